@@ -18,9 +18,17 @@ from contextlib import suppress
 from pathlib import Path
 
 from cluster.demo_tasks import app, count, report, total
-from cluster.up import page_of
+from cluster.up import find_web_url
 from tq import Client, TaskFailed, group
-from tq.bench.processes import Broker, Ground, Process, ProcessFailed, end_on_sigterm, pause_while_alive, start_all
+from tq.bench.processes import (
+    Broker,
+    Process,
+    ProcessFailed,
+    Sandbox,
+    interrupt_on_sigterm,
+    pause_while_alive,
+    start_all,
+)
 from tq.errors import TqError
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -31,7 +39,7 @@ SETTINGS = {
 }
 SECONDS_MAX = 100.0
 
-WHERE_NEXT = """
+NEXT_STEPS = """
 Next steps:
   cluster/demo_tasks.py             the tasks in this demo, as a template for your own
   tq dev cluster.demo_tasks         run them with a broker, a worker and the web UI
@@ -49,10 +57,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         "--files", type=int, default=2_000, metavar="N", help="maximum number of files to count (default: 2000)"
     )
     options = parser.parse_args(argv)
-    end_on_sigterm()
+    interrupt_on_sigterm()
     library = Path(sysconfig.get_paths()["stdlib"])
     files = sorted(path for path in library.rglob("*.py") if "site-packages" not in path.parts)[: options.files]
-    with Ground("tq-demo-") as ground:
+    with Sandbox("tq-demo-") as ground:
         demo = Demo(ground)
         try:
             demo.run([*files, ground.folder / "late.py"])
@@ -64,9 +72,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         except KeyboardInterrupt:
             print("\ndemo: interrupted, stopping all processes", file=sys.stderr)
             return 130
-        print(WHERE_NEXT)
+        print(NEXT_STEPS)
         if sys.stdout.isatty():
-            where = demo.page or demo.brokers
+            where = demo.web_url or demo.brokers
             print(f"\nThe cluster is still running at {where}\nPress Ctrl-C to stop it.", flush=True)
             with suppress(KeyboardInterrupt):
                 signal.pause()
@@ -76,16 +84,16 @@ def main(argv: Sequence[str] | None = None) -> int:
 class Demo:
     """One run. handlers: the module that the workers load."""
 
-    def __init__(self, ground: Ground, handlers: str = "cluster.demo_tasks") -> None:
+    def __init__(self, ground: Sandbox, handlers: str = "cluster.demo_tasks") -> None:
         self.nodes = ground.brokers(3, SETTINGS)
         self.brokers = ",".join(node.address for node in self.nodes)
         self.workers = [
             ground.worker(self.brokers, handlers, "--concurrency", "4", name=name, path=[ROOT])
             for name in ("worker-1", "worker-2")
         ]
-        self.begun = time.perf_counter()
-        self.reported: str | None = None
-        self.page = ""
+        self.started_at = time.perf_counter()
+        self.last_report_id: str | None = None
+        self.web_url = ""
 
     def run(self, files: Sequence[Path]) -> None:
         """The last of the files does not exist yet. Raises DemoFailed, ProcessFailed, TqError."""
@@ -93,72 +101,72 @@ class Demo:
         for worker in self.workers:
             worker.start()
         with Client(self.brokers) as client, app.use(client):
-            self.say(f"Started three brokers and two workers. The leader is {self.leader().name}.")
-            self.page = page_of(self.brokers)
-            if self.page:
-                self.say(f"Web UI: {self.page}")
+            self.log(f"Started three brokers and two workers. The leader is {self.wait_for_leader().name}.")
+            self.web_url = find_web_url(self.brokers)
+            if self.web_url:
+                self.log(f"Web UI: {self.web_url}")
 
             work = group(count.task(str(path)) for path in files).then(total).submit()
             counted = work.steps[0]
-            self.say(
+            self.log(
                 f"Submitted {len(files):,} tasks that each count one file, and a final task that sums their results."
             )
 
-            self.watch(lambda: client.group(counted.id).members["completed"] > len(files) // 4)
-            self.kill(self.workers[0], "a worker. Its unfinished tasks will be retried")
-            self.watch(lambda: client.group(counted.id).members["completed"] > len(files) // 2)
-            self.kill(self.leader(), "the leader. The other brokers will elect a new one")
-            self.say(f"The new leader is {self.leader().name}.")
+            self.report_until(lambda: client.group(counted.id).members["completed"] > len(files) // 4)
+            self.kill_and_restart(self.workers[0], "a worker. Its unfinished tasks will be retried")
+            self.report_until(lambda: client.group(counted.id).members["completed"] > len(files) // 2)
+            self.kill_and_restart(self.wait_for_leader(), "the leader. The other brokers will elect a new one")
+            self.log(f"The new leader is {self.wait_for_leader().name}.")
 
-            self.watch(lambda: work.status().ended)
+            self.report_until(lambda: work.status().ended)
             try:
                 work.result()
             except TaskFailed as error:
-                self.say(f"One task failed three times and is in the dead-letter queue: {error.remote.message}")
+                self.log(f"One task failed three times and is in the dead-letter queue: {error.remote.message}")
             files[-1].write_text("print('better late than never')\n")
-            self.say("Created the missing file. Retrying only the dead task, which then triggers the sum:")
+            self.log("Created the missing file. Retrying only the dead task, which then triggers the sum:")
             work.retry()
             found = work.result(timeout=SECONDS_MAX)
 
         expected = total([count(str(path)) for path in files])  # a plain call runs the function here
-        self.say(f"    tq          {found}")
-        self.say(f"    plain loop  {expected}")
+        self.log(f"    tq          {found}")
+        self.log(f"    plain loop  {expected}")
         if found != expected:
             raise DemoFailed("the sums differ")
-        self.say("The totals match: no file was lost or counted twice.")
+        self.log("The totals match: no file was lost or counted twice.")
 
-    def watch(self, until: Callable[[], bool]) -> None:
+    def report_until(self, until: Callable[[], bool]) -> None:
         """Tell what the scheduled task reports, until then."""
         while not until():
             for cron in app.client.crons():  # none before the first worker has declared it
-                if cron.last_id is not None and cron.last_id != self.reported:
-                    self.reported = cron.last_id
-                    self.say("    " + report.handle(cron.last_id).result(timeout=SECONDS_MAX))
+                if cron.last_id is not None and cron.last_id != self.last_report_id:
+                    self.last_report_id = cron.last_id
+                    self.log("    " + report.handle(cron.last_id).result(timeout=SECONDS_MAX))
             for process in (*self.nodes, *self.workers):
                 if not process.alive:
                     raise DemoFailed(f"{process.name} exited unexpectedly with code {process.exit_code}")
-            if time.perf_counter() > self.begun + SECONDS_MAX:
+            if time.perf_counter() > self.started_at + SECONDS_MAX:
                 raise DemoFailed(f"the workflow did not finish within {SECONDS_MAX:g} s")
             pause_while_alive(self.nodes[0])
 
-    def kill(self, process: Process, who: str) -> None:
+    def kill_and_restart(self, process: Process, who: str) -> None:
         """And start it again."""
         process.kill()
-        self.say(f"kill -9 {process.pid}: {process.name}, {who}.")
+        self.log(f"kill -9 {process.pid}: {process.name}, {who}.")
         process.start()
 
-    def leader(self) -> Broker:
+    def wait_for_leader(self) -> Broker:
         """Waits until there is one."""
         while True:
             for node in self.nodes:
-                if node.alive and node.leads():
+                if node.alive and node.is_leader():
                     return node
-            if time.perf_counter() > self.begun + SECONDS_MAX:
+            if time.perf_counter() > self.started_at + SECONDS_MAX:
                 raise DemoFailed("no leader was elected")
             pause_while_alive(self.nodes[0])
 
-    def say(self, text: str) -> None:
-        print(f"{time.perf_counter() - self.begun:5.1f} s  {text}", flush=True)
+    def log(self, text: str) -> None:
+        print(f"{time.perf_counter() - self.started_at:5.1f} s  {text}", flush=True)
 
 
 if __name__ == "__main__":

@@ -9,22 +9,22 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from cluster import spec
-from cluster.up import STOP_SECONDS_MAX, Cluster, Node, UpFailed, say
+from cluster.up import STOP_SECONDS_MAX, Cluster, ClusterError, Node, log_status
 from tq.errors import ConfigError
 
 
 def kill(cluster: Cluster, node: Node) -> str:
     """Kill the node with SIGKILL."""
     _signal(node, signal.SIGKILL)
-    node.ended(STOP_SECONDS_MAX)
+    node.wait_for_exit(STOP_SECONDS_MAX)
     return "killed with SIGKILL"
 
 
 def stop(cluster: Cluster, node: Node) -> str:
     """Stop the node gracefully with SIGTERM."""
     _signal(node, signal.SIGTERM)
-    if not node.ended(STOP_SECONDS_MAX):
-        raise UpFailed(f"{node.name} did not exit within {STOP_SECONDS_MAX:g} s")
+    if not node.wait_for_exit(STOP_SECONDS_MAX):
+        raise ClusterError(f"{node.name} did not exit within {STOP_SECONDS_MAX:g} s")
     return "stopped"
 
 
@@ -47,13 +47,13 @@ def resume(cluster: Cluster, node: Node) -> str:
 
 def cut(cluster: Cluster, node: Node) -> str:
     """Partition the node from the other nodes. Clients can still reach it."""
-    _cut(cluster, node, True)
+    _set_partitioned(cluster, node, True)
     return "partitioned from the other nodes"
 
 
 def heal(cluster: Cluster, node: Node) -> str:
     """Reconnect a partitioned node."""
-    _cut(cluster, node, False)
+    _set_partitioned(cluster, node, False)
     return "reconnected"
 
 
@@ -70,13 +70,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     )  # fmt: skip
     parser.add_argument("fault", choices=list(FAULTS))
     parser.add_argument("node", help="a node id such as n1, or `leader` for the current leader")
-    parser.add_argument("--file", type=Path, default=spec.THREE, help="cluster definition (default: three.toml)")
+    parser.add_argument("--file", type=Path, default=spec.DEFAULT_FILE, help="cluster definition (default: three.toml)")
     options = parser.parse_args(argv)
     try:
         cluster = Cluster(spec.read(options.file))
         node = cluster.node(options.node)
-        say(f"{node.name} {FAULTS[options.fault](cluster, node)}")
-    except (UpFailed, ConfigError) as error:
+        log_status(f"{node.name} {FAULTS[options.fault](cluster, node)}")
+    except (ClusterError, ConfigError) as error:
         print(f"cluster: {error}", file=sys.stderr)
         return 1
     return 0
@@ -84,17 +84,19 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _signal(node: Node, number: int) -> None:
     if not node.signal(number):
-        raise UpFailed(f"{node.name} is not running. Start it with `python -m cluster.faults start {node.name}`")
+        raise ClusterError(f"{node.name} is not running. Start it with `python -m cluster.faults start {node.name}`")
 
 
-def _cut(cluster: Cluster, node: Node, is_cut: bool) -> None:
-    if not cluster.links.are_used:
-        raise UpFailed(
+def _set_partitioned(cluster: Cluster, node: Node, is_cut: bool) -> None:
+    if not cluster.proxy_state.is_enabled:
+        raise ClusterError(
             "cannot partition nodes that are connected directly. Start the cluster with `make cluster LINKS=1`"
         )
-    if cluster.carrier.pid is None:
-        raise UpFailed("the proxy between the nodes has exited. Run `make cluster-down`, then `make cluster LINKS=1`")
-    cluster.links.set_cut(node.name, is_cut)
+    if cluster.proxy.pid is None:
+        raise ClusterError(
+            "the proxy between the nodes has exited. Run `make cluster-down`, then `make cluster LINKS=1`"
+        )
+    cluster.proxy_state.set_partitioned(node.name, is_cut)
 
 
 if __name__ == "__main__":

@@ -17,33 +17,33 @@ from types import FrameType
 from typing import Any
 
 from cluster.spec import ClusterSpec
-from cluster.tcp_proxy import Ways
+from cluster.tcp_proxy import TcpProxy
 
-LOOK_SECONDS = 0.1
+POLL_SECONDS = 0.1
 
 
-class Links:
+class ProxyState:
     """The file."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     @staticmethod
-    def of(cluster: ClusterSpec) -> Links:
-        return Links(cluster.folder / "links.json")
+    def for_cluster(cluster: ClusterSpec) -> ProxyState:
+        return ProxyState(cluster.folder / "links.json")
 
     @property
-    def are_used(self) -> bool:
+    def is_enabled(self) -> bool:
         return self.path.exists()
 
-    def ask(self, cluster: ClusterSpec) -> None:
+    def request_routes(self, cluster: ClusterSpec) -> None:
         """For ways between all nodes, none of them cut."""
         self._write({"targets": {node.id: node.peer_listen for node in cluster.nodes}, "cut": []})
 
-    def offer(self, ways: dict[tuple[str, str], str]) -> None:
+    def publish_routes(self, ways: dict[tuple[str, str], str]) -> None:
         self._write({**self._read(), "ways": [[*pair, address] for pair, address in ways.items()]})
 
-    def ways(self) -> dict[tuple[str, str], str] | None:
+    def read_routes(self) -> dict[tuple[str, str], str] | None:
         """(from, to) -> address; None: not yet."""
         found = self._read().get("ways")
         return None if found is None else {(source, target): address for source, target, address in found}
@@ -53,14 +53,14 @@ class Links:
         return dict(self._read()["targets"])
 
     @property
-    def cut(self) -> frozenset[str]:
+    def partitioned(self) -> frozenset[str]:
         """Nodes that are cut off."""
         return frozenset(self._read()["cut"])
 
-    def set_cut(self, id: str, is_cut: bool) -> None:
-        self._write({**self._read(), "cut": sorted(self.cut | {id} if is_cut else self.cut - {id})})
+    def set_partitioned(self, id: str, is_cut: bool) -> None:
+        self._write({**self._read(), "cut": sorted(self.partitioned | {id} if is_cut else self.partitioned - {id})})
 
-    def forget(self) -> None:
+    def delete(self) -> None:
         self.path.unlink(missing_ok=True)
 
     def _read(self) -> dict[str, Any]:
@@ -72,27 +72,27 @@ class Links:
         os.replace(new, self.path)
 
 
-def run(links: Links) -> None:
+def run(links: ProxyState) -> None:
     """Until the process is ended."""
-    with Ways() as ways:
+    with TcpProxy() as ways:
         targets = links.targets
         pairs = [(source, target) for source in targets for target in targets if source != target]
-        links.offer({pair: ways.add(*pair, targets[pair[1]]) for pair in pairs})
+        links.publish_routes({pair: ways.add(*pair, targets[pair[1]]) for pair in pairs})
         cut: frozenset[str] = frozenset()
         while True:
-            wanted = links.cut
+            wanted = links.partitioned
             if wanted != cut:
                 ways.heal_all()
                 for node in wanted:
                     ways.isolate(node)
                 cut = wanted
-            threading.Event().wait(LOOK_SECONDS)
+            threading.Event().wait(POLL_SECONDS)
 
 
-def _end(_signal: int, _frame: FrameType | None) -> None:
+def _exit(_signal: int, _frame: FrameType | None) -> None:
     sys.exit(0)
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, _end)
-    run(Links(Path(sys.argv[1])))
+    signal.signal(signal.SIGTERM, _exit)
+    run(ProxyState(Path(sys.argv[1])))

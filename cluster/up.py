@@ -29,32 +29,32 @@ from typing import BinaryIO
 import psutil
 
 from cluster import spec
-from cluster.proxy_process import Links
+from cluster.proxy_process import ProxyState
 from cluster.spec import ClusterSpec
 from tq import Client
-from tq.bench.processes import TQ, signals_held
+from tq.bench.processes import TQ_COMMAND, defer_signals
 from tq.errors import ConfigError, TqError
 
 STOP_SECONDS_MAX = 15.0  # a broker takes 10 at most
-ELECTED_SECONDS_MAX = 30.0
-REST_SECONDS_MAX = 10.0  # for the other nodes, when one leads
+ELECTION_SECONDS_MAX = 30.0
+FOLLOWERS_SECONDS_MAX = 10.0  # for the other nodes, when one leads
 POLL_SECONDS = 0.1
 TAIL_LINES = 15
-PAGE_SECONDS = 5.0
+STATUS_TIMEOUT_SECONDS = 5.0
 
 
-class UpFailed(Exception):
+class ClusterError(Exception):
     """The cluster is not as it was asked for; the message says what to do."""
 
 
-class Managed:
+class DetachedProcess:
     """A process that outlives whoever started it. ``mark`` is an argument of its own, by which it is known again."""
 
     def __init__(self, name: str, argv: Sequence[str], mark: str, folder: Path) -> None:
         self.name = name
         self.log = folder / f"{name}.log"
         self._argv = list(argv)
-        self._mark = mark
+        self._marker = mark
         self._pid_file = folder / f"{name}.pid"
         self._child: subprocess.Popen[bytes] | None = None
 
@@ -66,7 +66,7 @@ class Managed:
         try:
             pid = int(self._pid_file.read_text())
             process = psutil.Process(pid)
-            if process.status() != psutil.STATUS_ZOMBIE and self._mark in process.cmdline():
+            if process.status() != psutil.STATUS_ZOMBIE and self._marker in process.cmdline():
                 return pid
         except (FileNotFoundError, ValueError, psutil.NoSuchProcess, psutil.AccessDenied):
             return None
@@ -76,8 +76,8 @@ class Managed:
         """Its log goes on behind what stands there. Raises UpFailed: it runs already."""
         running = self.pid
         if running is not None:
-            raise UpFailed(f"{self.name} is already running (pid {running})")
-        with self.log.open("ab") as log, signals_held():
+            raise ClusterError(f"{self.name} is already running (pid {running})")
+        with self.log.open("ab") as log, defer_signals():
             self._child = subprocess.Popen(
                 self._argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
@@ -95,7 +95,7 @@ class Managed:
             return False
         return True
 
-    def ended(self, seconds: float) -> bool:
+    def wait_for_exit(self, seconds: float) -> bool:
         """Wait for its end, so long at most."""
         end = time.perf_counter() + seconds
         while self.pid is not None:
@@ -111,12 +111,12 @@ class Managed:
         return "\n".join(f"{self.name} | {line}" for line in lines)
 
 
-class Node(Managed):
+class Node(DetachedProcess):
     """One broker of the cluster."""
 
     def __init__(self, cluster: ClusterSpec, id: str) -> None:
         config = str(cluster.config(id))
-        super().__init__(id, [*TQ, "broker", "--config", config], config, cluster.folder)
+        super().__init__(id, [*TQ_COMMAND, "broker", "--config", config], config, cluster.folder)
         self.spec = cluster.node(id)
 
     def role(self) -> str | None:
@@ -140,9 +140,11 @@ class Cluster:
     def __init__(self, cluster: ClusterSpec) -> None:
         self.spec = cluster
         self.nodes = [Node(cluster, node.id) for node in cluster.nodes]
-        self.links = Links.of(cluster)
-        mark = str(self.links.path)
-        self.carrier = Managed("links", [sys.executable, "-m", "cluster.proxy_process", mark], mark, cluster.folder)
+        self.proxy_state = ProxyState.for_cluster(cluster)
+        mark = str(self.proxy_state.path)
+        self.proxy = DetachedProcess(
+            "links", [sys.executable, "-m", "cluster.proxy_process", mark], mark, cluster.folder
+        )
 
     def node(self, name: str) -> Node:
         """By its id, or ``leader``. Raises ConfigError, UpFailed."""
@@ -150,7 +152,7 @@ class Cluster:
             return next(node for node in self.nodes if node.name == self.spec.node(name).id)
         found = [node for node in self.nodes if node.pid is not None and node.role() == "leader"]
         if len(found) != 1:
-            raise UpFailed("the cluster has no leader at the moment. Specify a node id, or try again")
+            raise ClusterError("the cluster has no leader at the moment. Specify a node id, or try again")
         return found[0]
 
     @property
@@ -159,34 +161,34 @@ class Cluster:
 
     def start(self, *, with_links: bool) -> list[Node]:
         """Those nodes that do not run. Returns them."""
-        with self._alone():
+        with self._start_lock():
             running = self.running
             if not running:
                 self._prepare(with_links)
-            elif self.links.are_used and self.carrier.pid is None:
-                raise UpFailed("the proxy between the nodes has exited. Run `make cluster-down` first")
+            elif self.proxy_state.is_enabled and self.proxy.pid is None:
+                raise ClusterError("the proxy between the nodes has exited. Run `make cluster-down` first")
             missing = [node for node in self.nodes if node not in running]
             for node in missing:
                 node.start()
             return missing
 
     def _prepare(self, with_links: bool) -> None:
-        self.carrier.signal(signal.SIGKILL)
-        for managed in (*self.nodes, self.carrier):
+        self.proxy.signal(signal.SIGKILL)
+        for managed in (*self.nodes, self.proxy):
             managed.log.unlink(missing_ok=True)
         ways = None
         if with_links:
-            self.links.ask(self.spec)
-            self.carrier.start()
-            while (ways := self.links.ways()) is None:
-                if self.carrier.pid is None:
-                    raise UpFailed(f"the proxy between the nodes has exited:\n{self.carrier.tail()}")
+            self.proxy_state.request_routes(self.spec)
+            self.proxy.start()
+            while (ways := self.proxy_state.read_routes()) is None:
+                if self.proxy.pid is None:
+                    raise ClusterError(f"the proxy between the nodes has exited:\n{self.proxy.tail()}")
                 pause()
         else:
-            self.links.forget()
+            self.proxy_state.delete()
         spec.write(self.spec, ways)
 
-    def wait_elected(self, started: Sequence[Node]) -> Node:
+    def wait_for_leader(self, started: Sequence[Node]) -> Node:
         """Until one leads. Raises UpFailed: that took too long, or one of those that were started has ended."""
         begun = time.perf_counter()
         leader = None
@@ -194,34 +196,34 @@ class Cluster:
             roles = {node.name: node.role() for node in self.nodes}
             for node in started:
                 if node.pid is None:
-                    raise UpFailed(f"{node.name} exited during startup. Log output:\n{node.tail()}")
+                    raise ClusterError(f"{node.name} exited during startup. Log output:\n{node.tail()}")
             leader = next((node for node in self.nodes if roles[node.name] == "leader"), None)
             passed = time.perf_counter() - begun
             waiting = [node.name for node in self.nodes if roles[node.name] is None]
-            if leader is not None and (not waiting or passed > REST_SECONDS_MAX):
+            if leader is not None and (not waiting or passed > FOLLOWERS_SECONDS_MAX):
                 return leader
-            if passed > ELECTED_SECONDS_MAX:
+            if passed > ELECTION_SECONDS_MAX:
                 logs = "\n".join(node.tail() for node in self.nodes)
-                raise UpFailed(f"no leader within {ELECTED_SECONDS_MAX:g} s. Log output:\n{logs}")
+                raise ClusterError(f"no leader within {ELECTION_SECONDS_MAX:g} s. Log output:\n{logs}")
             pause()
 
     def stop(self) -> list[str]:
         """SIGTERM to all, and SIGKILL to those that do not end. Returns the names of those that ran."""
-        running = [managed for managed in (*self.nodes, self.carrier) if managed.pid is not None]
+        running = [managed for managed in (*self.nodes, self.proxy) if managed.pid is not None]
         try:
             for managed in running:
                 managed.signal(signal.SIGCONT)
                 managed.signal(signal.SIGTERM)
             for managed in running:
-                if not managed.ended(STOP_SECONDS_MAX):
-                    say(f"{managed.name} did not exit within {STOP_SECONDS_MAX:g} s, sending SIGKILL")
+                if not managed.wait_for_exit(STOP_SECONDS_MAX):
+                    log_status(f"{managed.name} did not exit within {STOP_SECONDS_MAX:g} s, sending SIGKILL")
         finally:
             for managed in running:
                 managed.signal(signal.SIGKILL)
-        return [managed.name for managed in running if managed is not self.carrier]
+        return [managed.name for managed in running if managed is not self.proxy]
 
     @contextmanager
-    def _alone(self) -> Iterator[None]:
+    def _start_lock(self) -> Iterator[None]:
         """Nobody else starts nodes of this cluster meanwhile."""
         self.spec.folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with open(self.spec.folder / "up.lock", "w") as file:
@@ -236,7 +238,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(
         prog="python -m cluster.up", description="Start the nodes of a cluster on this machine, and show their logs."
     )
-    parser.add_argument("--file", type=Path, default=spec.THREE, help="cluster definition (default: three.toml)")
+    parser.add_argument("--file", type=Path, default=spec.DEFAULT_FILE, help="cluster definition (default: three.toml)")
     parser.add_argument(
         "--links",
         action="store_true",
@@ -253,7 +255,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if options.down:
             return down(cluster)
         return background(cluster, options.links) if options.background else foreground(cluster, options.links)
-    except (UpFailed, ConfigError) as error:
+    except (ClusterError, ConfigError) as error:
         print(f"cluster: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
@@ -263,23 +265,23 @@ def main(argv: Sequence[str] | None = None) -> int:
 def background(cluster: Cluster, with_links: bool) -> int:
     started = cluster.start(with_links=with_links)
     try:
-        leader = cluster.wait_elected(started)
-    except (UpFailed, KeyboardInterrupt):
-        _end(started)
+        leader = cluster.wait_for_leader(started)
+    except (ClusterError, KeyboardInterrupt):
+        _kill(started)
         if not cluster.running:
             cluster.stop()
         raise
     for node in cluster.nodes:
         how = "started" if node in started else "already running"
         waits = "" if node.role() is not None else "; not ready yet, see its log"
-        say(f"{node.name} {how} (pid {node.pid}), clients at {node.spec.listen}, log {node.log}{waits}")
-    _tell(cluster, leader)
+        log_status(f"{node.name} {how} (pid {node.pid}), clients at {node.spec.listen}, log {node.log}{waits}")
+    _print_addresses(cluster, leader)
     return 0
 
 
 def down(cluster: Cluster) -> int:
     stopped = cluster.stop()
-    say(
+    log_status(
         f"stopped {', '.join(stopped)}. The data remains in {cluster.spec.folder}"
         if stopped
         else "no nodes are running"
@@ -290,26 +292,26 @@ def down(cluster: Cluster) -> int:
 def foreground(cluster: Cluster, with_links: bool) -> int:
     if cluster.running:
         names = ", ".join(f"{node.name} (pid {node.pid})" for node in cluster.running)
-        raise UpFailed(
+        raise ClusterError(
             f"the cluster is already running: {names}. Stop it with `make cluster-down`, or start its stopped nodes "
             "with `make cluster-up`"
         )
     started = cluster.start(with_links=with_links)
     followed = threading.Event()
-    follower = threading.Thread(target=follow, args=(cluster.nodes, followed), daemon=True)
+    follower = threading.Thread(target=follow_logs, args=(cluster.nodes, followed), daemon=True)
     follower.start()
     try:
         try:
-            leader = cluster.wait_elected(started)
-        except UpFailed as error:
-            raise UpFailed(str(error).partition(" Log output:")[0] + " See the log above") from None
-        _tell(cluster, leader)
-        say("press Ctrl-C to stop all nodes")
+            leader = cluster.wait_for_leader(started)
+        except ClusterError as error:
+            raise ClusterError(str(error).partition(" Log output:")[0] + " See the log above") from None
+        _print_addresses(cluster, leader)
+        log_status("press Ctrl-C to stop all nodes")
         _watch(cluster)
-        say("all nodes have exited")
+        log_status("all nodes have exited")
         return 0
     except KeyboardInterrupt:
-        say("stopping")
+        log_status("stopping")
         return 0
     finally:
         cluster.stop()
@@ -317,7 +319,7 @@ def foreground(cluster: Cluster, with_links: bool) -> int:
         follower.join()
 
 
-def follow(nodes: Sequence[Node], until: threading.Event) -> None:
+def follow_logs(nodes: Sequence[Node], until: threading.Event) -> None:
     """Print what the nodes write to their logs, each line under its node's name."""
     files: dict[str, BinaryIO] = {}
     rests = {node.name: b"" for node in nodes}
@@ -343,30 +345,32 @@ def _watch(cluster: Cluster) -> None:
         now = {node.name for node in cluster.running}
         for name in sorted(alive - now):
             if now:
-                say(f"{name} has exited, and the other nodes are still running. Restart it with `make cluster-up`")
+                log_status(
+                    f"{name} has exited, and the other nodes are still running. Restart it with `make cluster-up`"
+                )
         for name in sorted(now - alive):
-            say(f"{name} is running again")
+            log_status(f"{name} is running again")
         alive = now
 
 
-def _tell(cluster: Cluster, leader: Node) -> None:
-    say(f"{leader.name} is the leader. Connect clients and workers with --brokers {cluster.spec.addresses}")
-    page = page_of(cluster.spec.addresses)
+def _print_addresses(cluster: Cluster, leader: Node) -> None:
+    log_status(f"{leader.name} is the leader. Connect clients and workers with --brokers {cluster.spec.addresses}")
+    page = find_web_url(cluster.spec.addresses)
     if page:
-        say(f"web UI at {page}")
+        log_status(f"web UI at {page}")
 
 
-def page_of(brokers: str) -> str:
+def find_web_url(brokers: str) -> str:
     """Of one of the nodes; empty: none has one, or nobody answers."""
     try:
-        with Client(brokers, timeout=PAGE_SECONDS) as client:
+        with Client(brokers, timeout=STATUS_TIMEOUT_SECONDS) as client:
             nodes = client.cluster_status()["nodes"]
     except TqError:
         return ""
     return next((str(node["page"]) for node in nodes if node.get("page")), "")
 
 
-def _end(nodes: Sequence[Node]) -> None:
+def _kill(nodes: Sequence[Node]) -> None:
     for node in nodes:
         node.signal(signal.SIGKILL)
 
@@ -379,7 +383,7 @@ def pause() -> None:
     threading.Event().wait(POLL_SECONDS)
 
 
-def say(text: str) -> None:
+def log_status(text: str) -> None:
     print(f"cluster | {text}", flush=True)
 
 

@@ -30,7 +30,7 @@ from tq.util import user_files
 from tq.util.shell_quote import command
 
 
-def _key(default: Any, comment: str, more: str = "", **kwargs: Any) -> Any:
+def _setting(default: Any, comment: str, more: str = "", **kwargs: Any) -> Any:
     """Define a setting.
 
     ``comment`` is the one-line description that ``tq config show -v`` prints. The configuration reference appends
@@ -39,7 +39,7 @@ def _key(default: Any, comment: str, more: str = "", **kwargs: Any) -> Any:
     return attrs.field(default=default, metadata={"comment": comment, "more": more}, **kwargs)
 
 
-def may_be_path(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
+def validate_path_prefix(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
     if value and not re.fullmatch(r"(/[A-Za-z0-9._~-]+)+", value):
         raise ValueError(
             f'{attribute.name} = "{value}": must be a URL path that starts with a slash and does not end with one, '
@@ -47,7 +47,7 @@ def may_be_path(_instance: object, attribute: attrs.Attribute[Any], value: str) 
         )
 
 
-def may_be_link(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
+def validate_optional_url(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
     if value and not (re.match(r"https?://[^/\s]", value) and value.isprintable() and " " not in value):
         raise ValueError(f'{attribute.name} = "{value}": must be a URL that starts with https:// or http://')
 
@@ -64,68 +64,68 @@ class Between:
             raise ValueError(f"{attribute.name} = {value}: must be between {self.low:,} and {self.high:,}")
 
 
-def is_name(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
+def validate_name(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
     if not value.strip() or len(value) > limits.NAME_CHARS_MAX:
         raise ValueError(f'{attribute.name} = "{value}": must have 1 to {limits.NAME_CHARS_MAX} characters')
 
 
-def is_folder(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
+def validate_directory(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
     if not value.strip():
         raise ValueError(f'{attribute.name} = "{value}": must be the path of a directory')
 
 
-def is_host_port(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
+def validate_address(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
     parse_address(attribute.name, value)
 
 
-def may_be_host_port(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
+def validate_optional_address(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
     if value:
         parse_address(attribute.name, value)
 
 
-def are_hosts(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
-    for name in split(value):
+def validate_hosts(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
+    for name in split_commas(value):
         if not _is_host(name):
-            raise ValueError(f"{attribute.name}: {host_fault(name)}")
+            raise ValueError(f"{attribute.name}: {describe_invalid_host(name)}")
 
 
-def are_origins(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
-    for origin in split(value):
+def validate_origins(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
+    for origin in split_commas(value):
         if not re.fullmatch(r"https?://[^/\s?#@]+", origin):
-            raise ValueError(f"{attribute.name}: {origin_fault(origin)}")
+            raise ValueError(f"{attribute.name}: {describe_invalid_origin(origin)}")
 
 
-def host_fault(name: str) -> str | None:
+def describe_invalid_host(name: str) -> str | None:
     """Why no browser has this name in an address."""
-    if _is_in_urls(name):
+    if _is_url_host(name):
         return None
     return (
         f'"{name}" is not a valid host name. Use a name such as "tasks.example", without a scheme, port or path. '
-        f"Wildcards are not supported. {PUNYCODE}"
+        f"Wildcards are not supported. {PUNYCODE_HINT}"
     )
 
 
-def origin_fault(origin: str) -> str | None:
+def describe_invalid_origin(origin: str) -> str | None:
     """Why no browser says that a page is of there."""
     parts = _ORIGIN.fullmatch(origin)
-    if parts is None or not _is_in_urls(parts["name"]) or origin != origin.lower():
+    if parts is None or not _is_url_host(parts["name"]) or origin != origin.lower():
         return (
             f'"{origin}" is not a valid origin. Use "https://name" or "http://name:port", in lower case and without a '
-            f"path. Wildcards are not supported. {PUNYCODE}"
+            f"path. Wildcards are not supported. {PUNYCODE_HINT}"
         )
     port = parts["port"]
-    if port is not None and (not _is_port(port) or port == USUAL_PORTS[parts["scheme"]]):
+    if port is not None and (not _is_port(port) or port == DEFAULT_PORTS[parts["scheme"]]):
         return f'"{origin}" never matches, because browsers do not send this port in an origin. Remove ":{port}"'
     return None
 
 
-PUNYCODE: Final = "Write non-ASCII names in Punycode, such as xn--mnchen-3ya.example"
-USUAL_PORTS: Final = {"http": "80", "https": "443"}
+PUNYCODE_HINT: Final = "Write non-ASCII names in Punycode, such as xn--mnchen-3ya.example"
+DEFAULT_PORTS: Final = {"http": "80", "https": "443"}
 """Browsers leave them out."""
 _ORIGIN: Final = re.compile(r"(?P<scheme>https?)://(?P<name>\[[^\]]+\]|[^:]+)(:(?P<port>.*))?", re.IGNORECASE)
 
 
-def _is_in_urls(name: str) -> bool:
+def _is_url_host(name: str) -> bool:
     return bool(re.fullmatch(r"\w([\w.-]*\w)?", name, re.ASCII)) or _is_ip(name.strip("[]"))
 
 
@@ -137,8 +137,8 @@ def _is_ip(text: str) -> bool:
     return True
 
 
-def are_networks(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
-    for network in split(value):
+def validate_networks(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
+    for network in split_commas(value):
         try:
             ipaddress.ip_network(network)
         except ValueError as error:
@@ -147,17 +147,17 @@ def are_networks(_instance: object, attribute: attrs.Attribute[Any], value: str)
             ) from None
 
 
-def split(text: str) -> list[str]:
+def split_commas(text: str) -> list[str]:
     """Of what has commas between."""
     return [part.strip() for part in text.split(",") if part.strip()]
 
 
-def may_be_page(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
+def validate_http_address(_instance: object, attribute: attrs.Attribute[Any], value: str) -> None:
     if value not in ("", HTTP_AUTO):
         parse_address(attribute.name, value)
 
 
-EVERY_ADDRESS = ("0.0.0.0", "::")
+WILDCARD_HOSTS = ("0.0.0.0", "::")
 
 
 def is_loopback(address: str) -> bool:
@@ -169,7 +169,7 @@ def is_loopback(address: str) -> bool:
         return True
 
 
-def is_here(address: str) -> bool:
+def is_strictly_local(address: str) -> bool:
     """Only this machine can reach it, for sure: any name but localhost may stand for another address tomorrow."""
     host, _port = parse_address("address", address)
     try:
@@ -206,41 +206,41 @@ def _is_port(text: str) -> bool:
 class NodeSection:
     """This node's name, data directory and network addresses."""
 
-    id: str = _key(
+    id: str = _setting(
         "n1",
         "The node's name, which must be unique in the cluster.",
         "The Raft term files record this name, so do not change it once the data directory is in use.",
-        validator=is_name,
+        validator=validate_name,
     )
-    data_dir: str = _key(
+    data_dir: str = _setting(
         "tq-data",
         "The directory for the journal and the store.",
         "The broker creates it if necessary, with access for its owner only, and locks it while running.",
-        validator=is_folder,
+        validator=validate_directory,
     )
-    listen: str = _key(
+    listen: str = _setting(
         f"127.0.0.1:{limits.PORT_CLIENT}",
         "The address on which the node accepts clients and workers.",
         "If other machines can reach this address, clients need [TLS and an API key](security.md) by default.",
-        validator=is_host_port,
+        validator=validate_address,
     )
-    advertise: str = _key(
+    advertise: str = _setting(
         "",
         "The address that clients use to reach a single node, if it differs from `listen`.",
         "In a cluster, set `client` in `cluster.peers` instead.",
-        validator=may_be_host_port,
+        validator=validate_optional_address,
     )
-    peer_listen: str = _key(
+    peer_listen: str = _setting(
         f"127.0.0.1:{limits.PORT_PEER}",
         "The address on which the node accepts connections from other nodes.",
         "A single node does not use it. It must be a loopback address unless the nodes use [TLS](#tls).",
-        validator=is_host_port,
+        validator=validate_address,
     )
-    metrics_listen: str = _key(
+    metrics_listen: str = _setting(
         f"127.0.0.1:{limits.PORT_METRICS}",
         "The address that serves /metrics, /health/live and /health/ready.",
         "See [Health and metrics](#health-and-metrics).",
-        validator=is_host_port,
+        validator=validate_address,
     )
 
     def __attrs_post_init__(self) -> None:
@@ -254,16 +254,16 @@ class NodeSection:
 class PeerEntry:
     """One node of the cluster, as all of them know it."""
 
-    id: str = attrs.field(validator=is_name)
-    peer: str = attrs.field(validator=is_host_port)
-    client: str = attrs.field(validator=is_host_port)
+    id: str = attrs.field(validator=validate_name)
+    peer: str = attrs.field(validator=validate_address)
+    client: str = attrs.field(validator=validate_address)
 
 
 CLUSTER_SIZES = (0, 1, 3, 5, 7)
 PEERS_EXAMPLE = '{id = "n1", peer = "127.0.0.1:7380", client = "127.0.0.1:7379"}'
 
 
-def are_peers(_instance: object, attribute: attrs.Attribute[Any], value: tuple[PeerEntry, ...]) -> None:
+def validate_peers(_instance: object, attribute: attrs.Attribute[Any], value: tuple[PeerEntry, ...]) -> None:
     """No two share a name or an address. What is no size to form a cluster of may be one to join (``Identity``)."""
     if len(value) == 2 or len(value) > limits.RAFT_MEMBERS_MAX:
         raise ValueError(f"{attribute.name} lists {len(value)} nodes, but a cluster must have 1, 3, 5 or 7")
@@ -280,21 +280,21 @@ def are_peers(_instance: object, attribute: attrs.Attribute[Any], value: tuple[P
 class ClusterSection:
     """The cluster that this node belongs to. A single node does not need this section."""
 
-    name: str = _key(
+    name: str = _setting(
         "tq",
         "A human-readable name for the cluster.",
         "It is written to the Raft log when the cluster is created.",
-        validator=is_name,
+        validator=validate_name,
     )
-    peers: tuple[PeerEntry, ...] = _key(
+    peers: tuple[PeerEntry, ...] = _setting(
         (),
         "All nodes of the cluster, including this one. Omit it for a single node.",
         f"Each entry has the form `{PEERS_EXAMPLE}`. Other nodes connect to `peer`, and clients connect to `client`. "
         "The list must be identical on all nodes when the cluster is created. After that, the cluster tracks its own "
         "membership, including nodes that you add later.",
-        validator=are_peers,
+        validator=validate_peers,
     )
-    secret_file: str = _key(
+    secret_file: str = _setting(
         "",
         "The file with the shared secret that nodes use to authenticate each other.",
         "It is required if there are several nodes. The secret must be at least 16 bytes long and identical on all "
@@ -302,20 +302,20 @@ class ClusterSection:
         "second line, then swap the lines, then remove the old secret. Restart the nodes one at a time after each "
         "step.",
     )
-    join: Literal["true", "false"] = _key(
+    join: Literal["true", "false"] = _setting(
         "false",
         "Whether a new node joins the cluster automatically, without `tq cluster add`.",
         "Use it where machines are created automatically, as on Kubernetes. The node needs an empty data directory "
         "and an unused name. If the node is not listed in `peers`, its `node.id` must be its host name.",
     )
-    bootstrap: Literal["true", "false"] = _key(
+    bootstrap: Literal["true", "false"] = _setting(
         "true",
         "Whether nodes with empty data directories may create a new cluster.",
         "Set it to false once the cluster exists, so that lost or unmounted disks cannot lead to a second cluster. "
         "An empty node can then still be added, be rebuilt, or join a restored node. An empty node without peers "
         "does not start.",
     )
-    profile: Literal["default", "fast"] = _key(
+    profile: Literal["default", "fast"] = _setting(
         "default",
         "The Raft heartbeat interval and election timeout.",
         "`default` sends heartbeats every 150 ms and has an election timeout of 600 to 1,200 ms. `fast` uses 50 ms "
@@ -328,25 +328,25 @@ class LeasesSection:
     """The timeouts after which a worker loses its tasks. The leader's values apply, so use the same values on all
     nodes. A node logs a message if its values differ. To change them, restart the nodes one at a time."""
 
-    lease_ms: int = _key(
+    lease_ms: int = _setting(
         limits.LEASE_MS_DEFAULT,
         "How long a lease lasts without renewal before the task is reassigned.",
         "A lower value retries a dead worker's tasks sooner. A higher value tolerates longer network interruptions.",
         validator=Between(200, limits.DAY_MS),
     )
-    heartbeat_ms: int = _key(
+    heartbeat_ms: int = _setting(
         limits.HEARTBEAT_MS_DEFAULT,
         "How often workers send a heartbeat.",
         "It must be at most half of both `lease_ms` and `session_ms`. Workers receive this value when they register.",
         validator=Between(50, limits.HOUR_MS),
     )
-    session_ms: int = _key(
+    session_ms: int = _setting(
         limits.SESSION_MS_DEFAULT,
         "How long a worker can be silent before its session expires.",
         "The worker then loses all of its leases.",
         validator=Between(200, limits.DAY_MS),
     )
-    crashes_max: int = _key(
+    crashes_max: int = _setting(
         limits.CRASHES_MAX_DEFAULT,
         "The number of crashes (lost leases) after which a task is dead, with the reason `poison`.",
         validator=Between(1, 1_000),
@@ -365,21 +365,21 @@ class RetentionSection:
     """How long finished tasks are kept. As with `[leases]`, the leader's values apply. A change also affects tasks that
     have already finished, but not the IDs of tasks that have already been purged."""
 
-    finished_keep_ms: int = _key(
+    finished_keep_ms: int = _setting(
         limits.FINISHED_KEEP_MS_DEFAULT,
         "How long completed, cancelled, expired and skipped tasks are kept.",
         validator=Between(0, limits.DURATION_MS_MAX),
     )
-    finished_keep_tasks: int = _key(
+    finished_keep_tasks: int = _setting(
         limits.FINISHED_KEEP_TASKS_DEFAULT,
         "The maximum number of completed, cancelled, expired and skipped tasks to keep.",
         "The oldest are purged first. Each task's payload and result use disk space.",
         validator=Between(0, 100_000_000),
     )
-    dead_keep_ms: int = _key(
+    dead_keep_ms: int = _setting(
         limits.DEAD_KEEP_MS_DEFAULT, "How long dead tasks are kept.", validator=Between(0, limits.DURATION_MS_MAX)
     )
-    tombstone_keep_ms: int = _key(
+    tombstone_keep_ms: int = _setting(
         limits.TOMBSTONE_KEEP_MS_DEFAULT,
         "The deduplication window: how long the IDs of purged tasks and of operations are kept.",
         "A request that is repeated after this time counts as a new request. Clients receive this value when they "
@@ -392,27 +392,27 @@ class RetentionSection:
 class StorageSection:
     """How this node writes to its disk."""
 
-    sync: Literal["inline", "thread", "auto"] = _key(
+    sync: Literal["inline", "thread", "auto"] = _setting(
         "auto",
         "Whether the journal is synced to disk on the event loop or in a separate thread.",
         "`inline` always [syncs](raft.md#sync) on the event loop, and `thread` always uses the thread. `auto` uses "
         "the thread when the disk is slow.",
     )
-    checkpoint_ms: int = _key(
+    checkpoint_ms: int = _setting(
         limits.CHECKPOINT_MS_DEFAULT,
         "How often the store is synced to disk.",
         "A higher value means fewer writes, but a longer replay after a crash. It does not affect durability, "
         "because the journal holds every change since the last checkpoint.",
         validator=Between(10, 10_000),
     )
-    log_keep_bytes: int = _key(
+    log_keep_bytes: int = _setting(
         limits.RAFT_KEEP_BYTES,
         "How much of the Raft log is kept so that unavailable nodes can catch up.",
         "A node that falls further behind receives a [snapshot](raft.md#snapshots), which is a copy of the whole "
         "state. The setting applies only to clusters.",
         validator=Between(limits.MIB, 1 << 40),
     )
-    remote_disk: Literal["refuse", "allow"] = _key(
+    remote_disk: Literal["refuse", "allow"] = _setting(
         "refuse",
         "Whether a new data directory may be on NFS, CIFS, 9P or FUSE.",
         "These file systems can lose acknowledged tasks. A directory that already has data is accepted with a warning.",
@@ -429,20 +429,20 @@ class LimitsSection:
     """The limits that you can configure. All other limits are fixed, and are defined in `tq/limits.py`. The [wire
     protocol](protocol.md#limits) lists those that affect clients."""
 
-    disk_free_min_bytes: int = _key(
+    disk_free_min_bytes: int = _setting(
         limits.DISK_FREE_BYTES_MIN_DEFAULT,
         "The free disk space below which the broker rejects submissions.",
         "The broker checks once a second, and responds with `DISK_FULL`. Other operations continue. When only the "
         "[reserve](operations.md#full-disk) is left, workers also hold back results larger than 1 KiB.",
         validator=Between(0, 1 << 60),
     )
-    connections_max: int = _key(
+    connections_max: int = _setting(
         limits.CONNECTIONS_MAX,
         "The maximum number of concurrent client and worker connections.",
         "Further connections are rejected with `BACKPRESSURE`. Each connection needs a file descriptor (`ulimit -n`).",
         validator=Between(1, 1_000_000),
     )
-    connections_address_max: int = _key(
+    connections_address_max: int = _setting(
         0,
         "The maximum number of client and worker connections from one IP address, or 0 for no limit.",
         "Clients behind NAT or in containers may share an address.",
@@ -456,26 +456,26 @@ class TlsSection:
     together. Without them, nodes can only connect to each other over loopback. Use the CA only for this cluster's
     nodes. If a certificate has an Extended Key Usage extension, it must allow both server and client authentication."""
 
-    ca_file: str = _key("", "The PEM certificate of the CA that signs the node certificates.")
-    cert_file: str = _key("", "This node's PEM certificate, followed by any intermediate certificates.")
-    key_file: str = _key(
+    ca_file: str = _setting("", "The PEM certificate of the CA that signs the node certificates.")
+    cert_file: str = _setting("", "This node's PEM certificate, followed by any intermediate certificates.")
+    key_file: str = _setting(
         "",
         "The PEM private key for `cert_file`.",
         "The key must not have a passphrase. The file must not be world-readable.",
     )
-    clients: Literal["auto", "true", "false", "both"] = _key(
+    clients: Literal["auto", "true", "false", "both"] = _setting(
         "auto",
         "Whether clients and workers must use TLS.",
         "`auto` requires TLS if other machines can reach `node.listen`. `both` accepts TLS and plaintext "
         "connections, so that you can enable TLS without downtime. The setting also applies to "
         "`node.metrics_listen`.",
     )
-    client_cert_file: str = _key(
+    client_cert_file: str = _setting(
         "",
         "The PEM certificate that the node presents to clients. Defaults to `cert_file`.",
         "It can come from a public CA. It must cover the host names or IP addresses that clients connect to.",
     )
-    client_key_file: str = _key(
+    client_key_file: str = _setting(
         "", "The PEM private key for `client_cert_file`.", "It has the same requirements as `key_file`."
     )
 
@@ -487,13 +487,13 @@ class TlsSection:
                 raise ValueError(f"{given[0]} is set, so {missing} must be set too")
 
     @property
-    def is_on(self) -> bool:
+    def is_enabled(self) -> bool:
         """Between the nodes."""
         return bool(self.ca_file)
 
-    def check_clients(self) -> None:
+    def validate_client_certificate(self) -> None:
         """Raises ValueError: they cannot come over TLS."""
-        if not self.client_pair[0]:
+        if not self.client_cert_and_key[0]:
             raise ValueError(
                 "tls.cert_file is not set, but clients must use TLS because other machines can reach node.listen or "
                 "tls.clients requires it. Create a certificate with `tq certs issue`, or set tls.clients = false to "
@@ -501,7 +501,7 @@ class TlsSection:
             )
 
     @property
-    def client_pair(self) -> tuple[str, str]:
+    def client_cert_and_key(self) -> tuple[str, str]:
         """Files of the certificate that clients see, and of its key; empty where there is none."""
         if self.client_cert_file:
             return self.client_cert_file, self.client_key_file
@@ -512,14 +512,14 @@ class TlsSection:
 class AuthSection:
     """Authentication of clients and workers. Create API keys with `tq keys create`. See [Security](security.md)."""
 
-    required: Literal["auto", "true", "false", "elsewhere"] = _key(
+    required: Literal["auto", "true", "false", "elsewhere"] = _setting(
         "auto",
         "Whether clients and workers need an API key.",
         "Use the same value on all nodes. `auto` requires a key if other machines can reach any node of the cluster. "
         "`elsewhere` requires a key except for plaintext connections from this machine. Use it with `tls.clients = "
         '"both"` until your local clients have keys. A key that a client presents is always validated.',
     )
-    admin_key_file: str = _key(
+    admin_key_file: str = _setting(
         "",
         "The file with an API key that has all permissions on this node.",
         "Use this key to create the first API key, or to regain access. It is never written to a log or a backup. "
@@ -534,45 +534,45 @@ HTTP_AUTO = "auto"
 class HttpSection:
     """This node's web UI and [HTTP API](http.md)."""
 
-    listen: str = _key(
+    listen: str = _setting(
         HTTP_AUTO,
         "The address of the web UI and the HTTP API. An empty string disables both.",
         f"`auto` uses `127.0.0.1:{limits.PORT_HTTP}` if that port is free. If other machines can reach the address, "
         "the brokers require API keys. The listener then uses HTTPS if the node has a certificate for clients.",
-        validator=may_be_page,
+        validator=validate_http_address,
     )
-    hosts: str = _key(
+    hosts: str = _setting(
         "",
         "A comma-separated list of the host names by which this node is reached in URLs.",
         "IP addresses and `localhost` are always accepted. Other names are rejected to prevent DNS rebinding.",
-        validator=are_hosts,
+        validator=validate_hosts,
     )
-    origins: str = _key(
+    origins: str = _setting(
         "",
         "A comma-separated list of the origins that may call the HTTP API from a browser (CORS).",
         "An example is `https://dash.example`. If API keys are required, scripts from these origins must send one. "
         "They cannot use a web UI login.",
-        validator=are_origins,
+        validator=validate_origins,
     )
-    path_prefix: str = _key(
+    path_prefix: str = _setting(
         "",
         "The path under which a reverse proxy serves the web UI and the HTTP API, such as `/tq`.",
         "The proxy may either strip the prefix or forward it.",
-        validator=may_be_path,
+        validator=validate_path_prefix,
     )
-    proxies: str = _key(
+    proxies: str = _setting(
         "",
         "A comma-separated list of trusted reverse proxy addresses or networks, such as `10.0.0.0/8`.",
         "The node accepts `X-Forwarded-For` and `X-Forwarded-Proto` headers from these proxies. Proxies on this "
         "machine are always trusted.",
-        validator=are_networks,
+        validator=validate_networks,
     )
-    log_url: str = _key(
+    log_url: str = _setting(
         "",
         "A URL template for links from a task to your log viewer.",
         "`{id}` is replaced by the task ID, and `{worker}` by the attempt's worker. `{time}` is the attempt's start "
         "time, such as 2026-11-26T10:00:00.250Z. `{time_ms}` is the same time in Unix milliseconds.",
-        validator=may_be_link,
+        validator=validate_optional_url,
     )
 
     @property
@@ -580,20 +580,20 @@ class HttpSection:
         return f"127.0.0.1:{limits.PORT_HTTP}" if self.listen == HTTP_AUTO else self.listen
 
     @property
-    def names(self) -> list[str]:
-        return split(self.hosts.lower())
+    def host_names(self) -> list[str]:
+        return split_commas(self.hosts.lower())
 
 
 @attrs.frozen
 class GrpcSection:
     """The [gRPC API](http.md#grpc), which requires additional packages."""
 
-    listen: str = _key(
+    listen: str = _setting(
         "",
         "The address of the gRPC API. An empty string disables it.",
         "If other machines can reach the address, the brokers require API keys. The listener then uses TLS if the "
         "node has a certificate for clients.",
-        validator=may_be_host_port,
+        validator=validate_optional_address,
     )
 
 
@@ -603,8 +603,8 @@ class LogSection:
     an event name and key-value fields. The event name is a fixed string that you can search for. Tracebacks do not
     include the values of variables."""
 
-    level: Literal["debug", "info", "warning", "error"] = _key("info", "The lowest severity that is logged.")
-    format: Literal["text", "json"] = _key(
+    level: Literal["debug", "info", "warning", "error"] = _setting("info", "The lowest severity that is logged.")
+    format: Literal["text", "json"] = _setting(
         "text",
         "The log format: human-readable text, or one JSON object per line.",
         "Text is coloured on a terminal, unless `NO_COLOR` or `TERM=dumb` is set.",
@@ -629,7 +629,7 @@ class Config:
 
     def __attrs_post_init__(self) -> None:
         peers = self.cluster.peers
-        if not self.tls.is_on:
+        if not self.tls.is_enabled:
             for field, address in [
                 ("node.peer_listen", self.node.peer_listen), *(("cluster.peers: peer", entry.peer) for entry in peers)
             ]:  # fmt: skip
@@ -638,11 +638,11 @@ class Config:
                         f'{field} = "{address}": nodes on different machines need TLS. '
                         "Set tls.ca_file, tls.cert_file and tls.key_file"
                     )
-        if self.takes_tls:
-            self.tls.check_clients()
+        if self.accepts_client_tls:
+            self.tls.validate_client_certificate()
         if self.cluster.join == "true" and len(peers) <= 1:
             raise ValueError("cluster.join = true requires cluster.peers to list the nodes of the cluster to join")
-        if peers and self._listed is None:
+        if peers and self._listed_entry is None:
             if self.cluster.join != "true":
                 raise ValueError(
                     f'node.id = "{self.node.id}" is not in cluster.peers. Add this node to the list, or correct node.id'
@@ -658,48 +658,50 @@ class Config:
             )
 
     @property
-    def takes_tls(self) -> bool:
+    def accepts_client_tls(self) -> bool:
         """Of clients and workers."""
         if self.tls.clients == "auto":
             return not is_loopback(self.node.listen)
         return self.tls.clients != "false"
 
     @property
-    def asks_for_keys(self) -> bool:
+    def requires_api_keys(self) -> bool:
         """Of clients and workers. By itself as soon as one of them may be on another machine, wherever it connects;
         what the name in ``node.listen`` stands for is seen when the socket is opened
         (``tq/broker/server/addresses.py``)."""
         if self.auth.required != "auto":
             return self.auth.required != "false"
-        return not is_loopback(self.node.listen) or not all(is_here(entry.client) for entry in self.cluster.peers)
+        return not is_loopback(self.node.listen) or not all(
+            is_strictly_local(entry.client) for entry in self.cluster.peers
+        )
 
     @property
-    def is_open_to_strangers(self) -> bool:
+    def allows_remote_anonymous(self) -> bool:
         """Somebody has said so: clients may be on other machines, and need no key."""
         addresses = [self.node.listen, *(entry.client for entry in self.cluster.peers)]
-        return self.auth.required == "false" and not all(map(is_here, addresses))
+        return self.auth.required == "false" and not all(map(is_strictly_local, addresses))
 
     @property
     def client_address(self) -> str:
         """Where clients reach this node, as the others tell it."""
-        return self.entry.client if self.cluster.peers else self.node.advertise or self.node.listen
+        return self.peer_entry.client if self.cluster.peers else self.node.advertise or self.node.listen
 
     @property
-    def entry(self) -> PeerEntry:
+    def peer_entry(self) -> PeerEntry:
         """This node as the others of its cluster know it."""
         peer, client = (parse_address("", address)[1] for address in (self.node.peer_listen, self.node.listen))
         host = self.node.id
-        return self._listed or PeerEntry(host, f"{host}:{peer}", self.node.advertise or f"{host}:{client}")
+        return self._listed_entry or PeerEntry(host, f"{host}:{peer}", self.node.advertise or f"{host}:{client}")
 
     @property
-    def _listed(self) -> PeerEntry | None:
+    def _listed_entry(self) -> PeerEntry | None:
         return next((entry for entry in self.cluster.peers if entry.id == self.node.id), None)
 
     @property
-    def dialed_address(self) -> str | None:
+    def connectable_address(self) -> str | None:
         """The same; None: it is all addresses of this machine, and nobody can dial that."""
         host, _port = parse_address("address", self.client_address)
-        return None if host in EVERY_ADDRESS else self.client_address
+        return None if host in WILDCARD_HOSTS else self.client_address
 
 
 SECRET_BYTES_MIN = 16
@@ -711,7 +713,7 @@ def read_secret(file: str) -> bytes:
     Raises:
         ConfigError: no such file, too short, or readable by other users.
     """
-    secret = read_private("cluster.secret_file", file).strip()
+    secret = read_private_file("cluster.secret_file", file).strip()
     if len(secret) < SECRET_BYTES_MIN:
         raise ConfigError(
             f'cluster.secret_file = "{file}" contains only {len(secret)} bytes. The secret must be at least '
@@ -720,7 +722,7 @@ def read_secret(file: str) -> bytes:
     return secret
 
 
-def read_private(key: str, file: str) -> bytes:
+def read_private_file(key: str, file: str) -> bytes:
     """What is in a file that a key of the configuration names, and that others must not read. Its
     group may: Kubernetes writes secrets so.
 
@@ -730,7 +732,7 @@ def read_private(key: str, file: str) -> bytes:
     path = Path(file)
     try:
         data = user_files.read(path)
-        exposed = why_exposed(key, file)
+        exposed = describe_exposure(key, file)
     except OSError as error:
         raise ConfigError(f'{key} = "{path}" cannot be read: {error.strerror}') from error
     if exposed:
@@ -738,21 +740,21 @@ def read_private(key: str, file: str) -> bytes:
     return data
 
 
-def why_exposed(key: str, file: str) -> str | None:
+def describe_exposure(key: str, file: str) -> str | None:
     """What to do about a private file that all users can read, where that can be changed. Raises OSError."""
     path = Path(file)
-    if not is_open_to_all(file) or os.statvfs(path).f_flag & os.ST_RDONLY:
+    if not is_world_accessible(file) or os.statvfs(path).f_flag & os.ST_RDONLY:
         return None
     return f'{key} = "{path}" can be read by other users. Run `{command("chmod 600 {}", path)}`'
 
 
-def is_open_to_all(file: str) -> bool:
+def is_world_accessible(file: str) -> bool:
     """Any user of this machine can read it. Raises OSError."""
     return bool(Path(file).stat().st_mode & 0o007)
 
 
 @attrs.frozen
-class Loaded:
+class LoadedConfig:
     """config, and where each of its values came from:
     ``{"node.listen": "file" | "TQ_NODE__LISTEN" | "flag" | "default"}``."""
 
@@ -775,7 +777,7 @@ SECTIONS: dict[str, type] = {
 }
 
 
-def load(path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any] | None = None) -> Loaded:
+def load(path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any] | None = None) -> LoadedConfig:
     """Merge file, environment and flags.
 
     Args:
@@ -793,7 +795,7 @@ def load(path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any]
     origins = {f"{name}.{field.name}": "default" for name, cls in SECTIONS.items() for field in attrs.fields(cls)}
     problems: list[str] = []
     if path is not None:
-        path = Path(at_home(str(path), Path()))
+        path = Path(expand_home(str(path), Path()))
         _merge_file(path, tree, origins, problems)
     _merge_environment(environ, tree, origins, problems)
     for key, value in (flags or {}).items():
@@ -801,7 +803,7 @@ def load(path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any]
             section, _, name = key.partition(".")
             tree[section][name] = value
             origins[key] = "flag"
-    sections = {name: _structure(name, cls, tree[name], origins, problems) for name, cls in SECTIONS.items()}
+    sections = {name: _build_section(name, cls, tree[name], origins, problems) for name, cls in SECTIONS.items()}
     config = None
     if not problems:
         try:
@@ -811,24 +813,24 @@ def load(path: Path | None, environ: Mapping[str, str], flags: Mapping[str, Any]
     if config is None:
         where = f" in {path}" if path else ""
         raise ConfigError(f"invalid configuration{where}:\n  " + "\n  ".join(problems))
-    return Loaded(_found(path, config, origins), origins)
+    return LoadedConfig(_resolve_paths(path, config, origins), origins)
 
 
-PATHS = {
+PATH_SETTINGS = {
     "auth.admin_key_file", "node.data_dir", "cluster.secret_file", "tls.ca_file", "tls.cert_file", "tls.key_file", "tls.client_cert_file",
     "tls.client_key_file",
 }  # fmt: skip
 
 
-def _found(file: Path | None, config: Config, origins: Mapping[str, str]) -> Config:
+def _resolve_paths(file: Path | None, config: Config, origins: Mapping[str, str]) -> Config:
     """Relative paths of the file, or defaults beside a file, are below the file's folder."""
-    for key in sorted(PATHS):
+    for key in sorted(PATH_SETTINGS):
         section, _, name = key.partition(".")
         record = getattr(config, section)
         value = getattr(record, name)
         folder = file.parent if file is not None and origins[key] in ("file", "default") else None
         try:
-            path = at_home(value, folder or Path())
+            path = expand_home(value, folder or Path())
             if path and folder is not None:
                 path = str(folder.absolute() / path)  # links stay: Kubernetes sets them to other files
         except UnicodeEncodeError as error:
@@ -840,30 +842,30 @@ def _found(file: Path | None, config: Config, origins: Mapping[str, str]) -> Con
     return config
 
 
-def at_home(path: str, folder: Path) -> str:
+def expand_home(path: str, folder: Path) -> str:
     """With ``~`` and ``$HOME`` as in a shell, unless something has that very name in the folder."""
     if not path.startswith(("~", "$")) or os.path.exists(folder / path):
         return path
     return os.path.expanduser(os.path.expandvars(path))
 
 
-ALIEN = {"\xa0": "a no-break space", "“": "a typographic quote", "”": "a typographic quote", "„": "a typographic quote", "’": "a typographic quote", "–": "an en dash"}  # fmt: skip
+CONFUSABLE_CHARACTERS = {"\xa0": "a no-break space", "“": "a typographic quote", "”": "a typographic quote", "„": "a typographic quote", "’": "a typographic quote", "–": "an en dash"}  # fmt: skip
 """What is copied from web pages and word processors, and looks right."""
 
 
-def alien(line: str) -> str:
+def find_confusable(line: str) -> str:
     """The first of these in the line; empty: there is none."""
-    return next((name for mark, name in ALIEN.items() if mark in line), "")
+    return next((name for mark, name in CONFUSABLE_CHARACTERS.items() if mark in line), "")
 
 
-def _parsed(text: str) -> dict[str, Any]:
+def _parse_toml(text: str) -> dict[str, Any]:
     """Raises TOMLDecodeError, with what cannot be seen in the line."""
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         at = re.search(r"at line (\d+)", str(error))
         line = text.split("\n")[int(at[1]) - 1] if at else ""
-        found = alien(line)
+        found = find_confusable(line)
         raise tomllib.TOMLDecodeError(
             f"{error}: the line contains {found}. Replace it with the plain ASCII character" if found else str(error)
         ) from None
@@ -871,8 +873,8 @@ def _parsed(text: str) -> dict[str, Any]:
 
 def _merge_file(path: Path, tree: dict[str, dict[str, Any]], origins: dict[str, str], problems: list[str]) -> None:
     try:
-        text = user_files.text(path)
-        document = _parsed(text.replace("\r\n", "\n").replace("\r", "\n"))
+        text = user_files.read_text(path)
+        document = _parse_toml(text.replace("\r\n", "\n").replace("\r", "\n"))
     except FileNotFoundError:
         raise ConfigError(f"the configuration file {path} does not exist. Create one with `tq config init`") from None
     except OSError as error:
@@ -885,7 +887,7 @@ def _merge_file(path: Path, tree: dict[str, dict[str, Any]], origins: dict[str, 
             problems.append(f"{section} is not inside a section. Move it below [{owner}]")
             continue
         if section not in SECTIONS:
-            problems.append(f"[{section}] is not a section{_nearest(section, SECTIONS)}")
+            problems.append(f"[{section}] is not a section{_suggest(section, SECTIONS)}")
             continue
         if not isinstance(values, dict):
             problems.append(f"{section} must be a section. Write [{section}] with its settings below it")
@@ -903,18 +905,20 @@ def _merge_environment(
             continue
         section, _, name = variable[3:].lower().partition("__")
         if section not in SECTIONS:
-            problems.append(f"environment variable {variable}: {section} is not a section{_nearest(section, SECTIONS)}")
+            problems.append(f"environment variable {variable}: {section} is not a section{_suggest(section, SECTIONS)}")
         elif variable != variable.upper():
             problems.append(f"environment variable {variable} must be upper case: {variable.upper()}")
         else:
             try:
-                tree[section][name] = _Text(text if f"{section}.{name}" in PATHS else os.fsencode(text).decode())
+                tree[section][name] = _EnvironmentValue(
+                    text if f"{section}.{name}" in PATH_SETTINGS else os.fsencode(text).decode()
+                )
                 origins[f"{section}.{name}"] = variable
             except UnicodeDecodeError:
                 problems.append(f"environment variable {variable} is not valid UTF-8")
 
 
-def unread(environ: Mapping[str, str]) -> Iterator[str]:
+def describe_ignored_variables(environ: Mapping[str, str]) -> Iterator[str]:
     """Variables that are meant for a key and passed over, and what to write."""
     known = {
         f"TQ_{name}_{field.name}".upper(): (name, field.name)
@@ -927,15 +931,17 @@ def unread(environ: Mapping[str, str]) -> Iterator[str]:
             yield f"{variable} is ignored. Use TQ_{section.upper()}__{name.upper()}, with two underscores"
 
 
-WHOLE_NUMBER_DIGITS_MAX = 30
+INTEGER_DIGITS_MAX = 30
 """More are no number of ours, and int() refuses thousands with a message about itself."""
 
 
-class _Text(str):
+class _EnvironmentValue(str):
     """A value from the environment: the one layer in which "300" may stand for 300."""
 
 
-def _structure(section: str, cls: type, values: dict[str, Any], origins: Mapping[str, str], problems: list[str]) -> Any:
+def _build_section(
+    section: str, cls: type, values: dict[str, Any], origins: Mapping[str, str], problems: list[str]
+) -> Any:
     """The section's record; None where there are problems, and then they are told, each with where it came from."""
     told = len(problems)
     fields = {field.name: field for field in attrs.fields(attrs.resolve_types(cls))}
@@ -944,8 +950,8 @@ def _structure(section: str, cls: type, values: dict[str, Any], origins: Mapping
         field = fields.get(name)
         try:
             if field is None:
-                raise ValueError(f"{name} is not a setting{_nearest(name, fields)}")
-            usable[name] = _structured(name, value, field.type)
+                raise ValueError(f"{name} is not a setting{_suggest(name, fields)}")
+            usable[name] = _convert_value(name, value, field.type)
             if field.validator is not None:
                 field.validator(None, field, usable[name])
         except ValueError as error:
@@ -963,7 +969,7 @@ def _structure(section: str, cls: type, values: dict[str, Any], origins: Mapping
     return None
 
 
-def _structured(name: str, value: Any, kind: Any) -> Any:
+def _convert_value(name: str, value: Any, kind: Any) -> Any:
     try:
         return _CONVERTER.structure(value, kind)
     except ValueError as error:
@@ -971,68 +977,68 @@ def _structured(name: str, value: Any, kind: Any) -> Any:
         raise ValueError(f"{name} = {error}{unit}") from None
 
 
-def _nearest(name: str, known: Iterable[str]) -> str:
+def _suggest(name: str, known: Iterable[str]) -> str:
     close = difflib.get_close_matches(name.lower(), list(known), 1)
     return f". Did you mean {close[0]}?" if close else f". The valid names are {', '.join(sorted(known))}"
 
 
-def _whole_number(value: Any, _type: type) -> int:
-    if isinstance(value, _Text):
+def _convert_integer(value: Any, _type: type) -> int:
+    if isinstance(value, _EnvironmentValue):
         digits = value.removeprefix("-")
-        if digits.isascii() and digits.isdigit() and len(digits) <= WHOLE_NUMBER_DIGITS_MAX:
+        if digits.isascii() and digits.isdigit() and len(digits) <= INTEGER_DIGITS_MAX:
             return int(value)
     if isinstance(value, bool) or not isinstance(value, int):
-        raise ValueError(f"{_shown(value)}: must be an integer")
+        raise ValueError(f"{_format_value(value)}: must be an integer")
     return value
 
 
-def _text(value: Any, _type: type) -> str:
+def _convert_string(value: Any, _type: type) -> str:
     if not isinstance(value, str):
-        raise ValueError(f"{_shown(value)}: must be a string in quotes")
+        raise ValueError(f"{_format_value(value)}: must be a string in quotes")
     if "\0" in value:
-        raise ValueError(f"{_shown(value)}: must not contain a NUL character")
+        raise ValueError(f"{_format_value(value)}: must not contain a NUL character")
     return str(value)
 
 
-def _choice(value: Any, kind: Any) -> Any:
+def _convert_choice(value: Any, kind: Any) -> Any:
     choices = kind.__args__
     if isinstance(value, bool) and "true" in choices:
         value = str(value).lower()
     if not isinstance(value, str) or value.strip().lower() not in choices:
-        raise ValueError(f"{_shown(value)}: must be one of {', '.join(choices)}")
+        raise ValueError(f"{_format_value(value)}: must be one of {', '.join(choices)}")
     return value.strip().lower()
 
 
-def _peers(value: Any, _type: type) -> tuple[PeerEntry, ...]:
+def _convert_peers(value: Any, _type: type) -> tuple[PeerEntry, ...]:
     if not isinstance(value, list) or not all(isinstance(entry, dict) for entry in value):
-        raise ValueError(f"{_shown(value)}: must be a list of nodes, for example [{PEERS_EXAMPLE}, ...]")
+        raise ValueError(f"{_format_value(value)}: must be a list of nodes, for example [{PEERS_EXAMPLE}, ...]")
     found = []
     keys = [field.name for field in attrs.fields(PeerEntry)]
     for entry in value:
         if sorted(entry) != sorted(keys) or not all(isinstance(text, str) for text in entry.values()):
             raise ValueError(
-                f"{_shown(entry)}: each node needs exactly the string fields {', '.join(keys)}, for example {PEERS_EXAMPLE}"
+                f"{_format_value(entry)}: each node needs exactly the string fields {', '.join(keys)}, for example {PEERS_EXAMPLE}"
             )
         found.append(PeerEntry(**entry))
     return tuple(found)
 
 
-def _shown(value: Any) -> str:
+def _format_value(value: Any) -> str:
     """As TOML has it, near enough, and not longer than a line."""
     text = f'"{value}"' if isinstance(value, str) else str(value).lower() if isinstance(value, bool) else str(value)
     return text if len(text) <= 60 else text[:57] + "..."
 
 
-def _converter() -> cattrs.Converter:
+def _create_converter() -> cattrs.Converter:
     converter = cattrs.Converter()
-    converter.register_structure_hook(int, _whole_number)
-    converter.register_structure_hook(str, _text)
-    converter.register_structure_hook_func(lambda kind: kind == tuple[PeerEntry, ...], _peers)
-    converter.register_structure_hook_func(lambda kind: getattr(kind, "__origin__", None) is Literal, _choice)
+    converter.register_structure_hook(int, _convert_integer)
+    converter.register_structure_hook(str, _convert_string)
+    converter.register_structure_hook_func(lambda kind: kind == tuple[PeerEntry, ...], _convert_peers)
+    converter.register_structure_hook_func(lambda kind: getattr(kind, "__origin__", None) is Literal, _convert_choice)
     return converter
 
 
-_CONVERTER = _converter()
+_CONVERTER = _create_converter()
 
 
 def as_tree(config: Config) -> dict[str, dict[str, Any]]:
@@ -1040,6 +1046,6 @@ def as_tree(config: Config) -> dict[str, dict[str, Any]]:
     return {name: attrs.asdict(getattr(config, name)) for name in SECTIONS}
 
 
-def comment(section: str, name: str) -> str:
+def describe_setting(section: str, name: str) -> str:
     """What a key does, in a line."""
     return str(getattr(attrs.fields(SECTIONS[section]), name).metadata["comment"])

@@ -11,7 +11,7 @@ import reprlib
 from sys import maxsize
 from typing import Any, ClassVar, Literal
 
-from tq.util.redact import key_in, masked
+from tq.util.redact import find_key_id, mask_secrets
 
 Fault = Literal["caller", "broker", "cluster"]
 SHOWN_CHARS_MAX = 80  # of a value, in a message
@@ -51,7 +51,7 @@ class TqError(Exception):
         leader: str | None = None,
         detail: dict[str, Any] | None = None,
     ) -> None:
-        self.message = masked(message)
+        self.message = mask_secrets(message)
         super().__init__(self.message)
         self.retry_after = retry_after
         self.leader = leader
@@ -92,7 +92,7 @@ class InvalidRequest(TqError):
     @classmethod
     def of(cls, field: str, value: object, bound: str) -> InvalidRequest:
         """Build an error from a field name, its value (truncated to 80 characters) and the violated constraint."""
-        shown = _shown(value)
+        shown = _format_value(value)
         return cls(f"{field} is {shown}: {bound}", detail={"field": field, "value": shown, "bound": bound})
 
 
@@ -100,10 +100,10 @@ _REPR = reprlib.Repr()  # takes any error of a value's own repr
 _REPR.maxother = maxsize
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     """Return a truncated ``repr`` of the value, or a placeholder if ``repr`` fails."""
     if isinstance(value, str):
-        value = masked(value)
+        value = mask_secrets(value)
     if isinstance(value, (str, bytes)):
         value = value[:SHOWN_CHARS_MAX]
     shown = _REPR.repr_instance(value, 1)
@@ -116,7 +116,7 @@ def _shown(value: object) -> str:
 
 def check_leak(text: str) -> None:
     """Raise ``InvalidRequest`` if ``text``, which is about to be used as a name, contains an API key's secret."""
-    id = key_in(text)
+    id = find_key_id(text)
     if id is not None:
         raise InvalidRequest(
             f"the request was rejected because a name in it contains the secret of API key {id}. Treat the key as "

@@ -19,9 +19,9 @@ ID_BYTES: Final = 16
 PAYLOAD_BYTES_MAX: Final = 10 * MIB
 RESULT_BYTES_MAX: Final = 10 * MIB
 CHECKPOINT_BYTES_MAX: Final = 64 * KIB  # what a handler keeps for the next attempt
-MEMORY_ROWS_MAX: Final = 10_000  # that a task remembers: steps, waits, tasks that it has submitted
-MEMORY_ROW_BYTES_MAX: Final = 10 * MIB
-MEMORY_BYTES_MAX: Final = 64 * MIB  # of a task
+STEP_LOG_ROWS_MAX: Final = 10_000  # that a task remembers: steps, waits, tasks that it has submitted
+STEP_LOG_ROW_BYTES_MAX: Final = 10 * MIB
+STEP_LOG_BYTES_MAX: Final = 64 * MIB  # of a task
 UNDOS_MAX: Final = 1_000  # of a task
 UNDO_AFTER_MS_DEFAULT: Final = DAY_MS  # so long a task that has failed can be retried before it is undone
 PROGRESS_NOTE_CHARS_MAX: Final = 256
@@ -75,7 +75,7 @@ SESSION_TYPES_MAX: Final = 1_000
 SESSION_QUEUES_MAX: Final = 100
 DRAIN_MS_DEFAULT: Final = 25 * SECOND_MS  # Kubernetes kills after 30 s
 WORKER_CONCURRENCY_DEFAULT: Final = 4
-WORKER_AHEAD_DEFAULT: Final = 250  # tasks at hand beyond those that run, while they are short
+WORKER_PREFETCH_DEFAULT: Final = 250  # tasks at hand beyond those that run, while they are short
 
 # ---- requests --------------------------------------------------------------------------------------
 BATCH_TASKS_MAX: Final = 1_000
@@ -83,8 +83,8 @@ BATCH_BYTES_MAX: Final = 12 * MIB  # specs of one submit, results of one report
 GRANT_BYTES_MAX: Final = 12 * MIB  # one claim's grants, at least one task
 TASK_INPUTS_BYTES_MAX: Final = 64 * KIB  # results of other tasks in a grant; its worker asks for more
 GRANT_INPUTS_BYTES_MAX: Final = 2 * MIB  # of these, and of what tasks remember, in all grants of one claim
-TASK_MEMORY_BYTES_MAX: Final = 256 * KIB  # of what a task remembers in a grant; its worker asks for more
-MEMORY_PAGE_BYTES: Final = 1 * MIB  # or one row
+GRANT_STEP_LOG_BYTES_MAX: Final = 256 * KIB  # of what a task remembers in a grant; its worker asks for more
+STEP_LOG_PAGE_BYTES: Final = 1 * MIB  # or one row
 FRAME_BYTES_MAX: Final = 16 * MIB  # type byte and body
 FRAME_HELLO_BYTES_MAX: Final = 64 * KIB  # before HELLO is answered
 CBOR_DEPTH_MAX: Final = 16
@@ -94,8 +94,8 @@ REQUESTS_IN_FLIGHT_MAX: Final = 1_024  # a connection
 UPLOADS_BYTES_MAX: Final = 128 * MIB  # of requests that clients are in the middle of sending; more of them wait
 UNREAD_BYTES_MAX: Final = 128 * MIB  # of large answers that clients have not read yet; the next ones wait
 CONNECTIONS_MAX: Final = 10_000
-KNOCKS_MAX: Final = 1_024  # connections that have not said HELLO yet
-KNOCKS_PER_S: Final = 100  # of those that never do, when more than that many have come at once
+HANDSHAKES_MAX: Final = 1_024  # connections that have not said HELLO yet
+HANDSHAKES_PER_S: Final = 100  # of those that never do, when more than that many have come at once
 BACKLOG: Final = 384  # connections that the kernel holds for a listener
 SESSION_CLAIMS_PARKED_MAX: Final = 1
 CONNECTION_OUT_BYTES_MAX: Final = 64 * MIB  # replies not yet read by the peer
@@ -103,18 +103,18 @@ SUBSCRIBER_EVENTS_MAX: Final = 10_000  # not yet read; a slower one is cut off
 EVENTS_REPLAY_MAX: Final = 10_000
 WAITS_MAX: Final = 100_000  # of WAIT_TASK, a node
 WAIT_MS_MAX: Final = 30 * SECOND_MS  # one WAIT_TASK; a client asks again
-WORDS_MAX: Final = 1_000  # of one TELL
-WORD_BYTES_MAX: Final = 4 * MIB
-WORD_OVERHEAD_BYTES: Final = 256  # of one, besides its data; roughly
-EARS_MAX: Final = 10_000  # who listen to words in passing
-EAR_TOPICS_MAX: Final = 100
-EAR_BYTES_MAX: Final = 8 * MIB  # of words that one has not fetched; above that it loses the oldest
-EARS_BYTES_MAX: Final = 128 * MIB  # the same of all
-EAR_REPLY_BYTES_MAX: Final = 1 * MIB  # or one word
-EAR_KEEP_MS: Final = 1 * MINUTE_MS  # after its last question
+PUBSUB_MESSAGES_MAX: Final = 1_000  # of one TELL
+PUBSUB_MESSAGE_BYTES_MAX: Final = 4 * MIB
+PUBSUB_MESSAGE_OVERHEAD_BYTES: Final = 256  # of one, besides its data; roughly
+PUBSUB_SUBSCRIBERS_MAX: Final = 10_000  # who listen to words in passing
+PUBSUB_TOPICS_MAX: Final = 100
+PUBSUB_SUBSCRIBER_BYTES_MAX: Final = 8 * MIB  # of words that one has not fetched; above that it loses the oldest
+PUBSUB_TOTAL_BYTES_MAX: Final = 128 * MIB  # the same of all
+PUBSUB_REPLY_BYTES_MAX: Final = 1 * MIB  # or one word
+PUBSUB_SUBSCRIBER_KEEP_MS: Final = 1 * MINUTE_MS  # after its last question
 LIST_TASKS_MAX: Final = 1_000  # a page
 DRY_RUN_MS: Final = 800  # so long one counts: people are told within a second
-DRY_RUN_SHOWN: Final = 20
+DRY_RUN_SAMPLE_TASKS: Final = 20
 LIST_HEADERS_MAX: Final = 4_000  # looked at for a page, or what costs as much; the cursor goes on behind it
 LIST_PAYLOAD_BYTES_MAX: Final = 4 * KIB  # of each task: the beginning of its payload
 LIST_READ_BYTES_MAX: Final = 4 * MIB  # of specs and history, for a page
@@ -138,10 +138,10 @@ OVERLOAD_RETRY_AFTER_MS: Final = 500
 KEYS_MAX: Final = 1_000  # of clients, those that ended too: the ones that ended first are forgotten for new ones
 KEY_QUEUES_MAX: Final = 100  # patterns of queues that one is bound to
 KEY_RATE_MAX: Final = 1_000_000  # tasks and other requests a second
-KEY_ENDS_SOON_MS: Final = 14 * DAY_MS  # from then on a key in use is named in status, log and metrics
+KEY_EXPIRY_WARNING_MS: Final = 14 * DAY_MS  # from then on a key in use is named in status, log and metrics
 AUDIT_ROWS_MAX: Final = 10_000
 AUDIT_KEEP_MS: Final = 366 * DAY_MS
-AUDIT_FACTS_BYTES_MAX: Final = 2 * KIB  # of a change; of a longer one only its size is written down
+AUDIT_DETAILS_BYTES_MAX: Final = 2 * KIB  # of a change; of a longer one only its size is written down
 AUDIT_PAGE_MAX: Final = 1_000
 
 # ---- schedules -------------------------------------------------------------------------------------
@@ -184,7 +184,7 @@ MAP_HEADROOM_BYTES: Final = 128 * MIB
 # ---- retention -------------------------------------------------------------------------------------
 RESULT_TTL_MS_DEFAULT: Final = DAY_MS
 PROMISE_MS_DEFAULT: Final = 365 * DAY_MS  # unless it is answered
-EARLY_ANSWER_KEEP_MS: Final = 30 * DAY_MS  # of a promise that nobody has asked for yet
+EARLY_PROMISE_KEEP_MS: Final = 30 * DAY_MS  # of a promise that nobody has asked for yet
 FINISHED_KEEP_MS_DEFAULT: Final = DAY_MS
 FINISHED_KEEP_TASKS_DEFAULT: Final = 1_000_000
 DEAD_KEEP_MS_DEFAULT: Final = 30 * DAY_MS
@@ -199,10 +199,10 @@ RAFT_HEARTBEAT_MS_DEFAULT: Final = 150
 RAFT_ELECTION_MS_DEFAULT: Final = (600, 1_200)
 RAFT_HEARTBEAT_MS_FAST: Final = 50
 RAFT_ELECTION_MS_FAST: Final = (200, 400)
-COMMIT_TELL_MS: Final = 1  # a commit index waits so long for an append that tells it to the members
+COMMIT_NOTIFY_MS: Final = 1  # a commit index waits so long for an append that tells it to the members
 RAFT_PROPOSALS_MAX: Final = 1_024  # proposed and not yet committed
 RAFT_PROPOSALS_BYTES_MAX: Final = 128 * MIB
-RAFT_ALONE_WAKE_MS: Final = 500  # a leader without others has nothing to do by time; SyncObj's own chores
+RAFT_SINGLE_NODE_WAKE_MS: Final = 500  # a leader without others has nothing to do by time; SyncObj's own chores
 RAFT_VOTERS_MAX: Final = 7
 RAFT_VOTERS_SAFE_MIN: Final = 3  # of fewer none may fail: of two, the one that is left has no majority to elect it
 FOLLOWER_READY_MS: Final = 10 * SECOND_MS  # for so long a new member keeps up before it votes
@@ -214,12 +214,12 @@ PEER_INFLIGHT_MESSAGES_MAX: Final = 128
 SNAPSHOT_PART_BYTES: Final = 1 * MIB
 SNAPSHOT_PARTS_MAX: Final = 4  # on their way to one member: about as much as the buffers of a connection hold
 SNAPSHOT_SYNC_BYTES: Final = 4 * MIB  # received between two syncs, which hold up the loop
-SNAPSHOT_MAKE_MS_MAX: Final = 5 * MINUTE_MS  # a reader of the store for longer lets its file grow too much
+SNAPSHOT_CREATE_MS_MAX: Final = 5 * MINUTE_MS  # a reader of the store for longer lets its file grow too much
 SNAPSHOT_OFFER_HOLD_MS: Final = 5 * SECOND_MS  # the log is held for one on offer until its first part is sent
 SNAPSHOT_KEEP_MS: Final = 30 * SECOND_MS  # one that nobody reads is kept, for a member that was cut off for a moment
 SNAPSHOT_RETRY_MS: Final = 10 * SECOND_MS  # after one that could not be made
 BACKUPS_MAX: Final = 4  # at once, of one node: each is a file of the store's size
-BACKUP_ANSWER_MS: Final = 5 * SECOND_MS  # so long a request waits for one that is being made
+BACKUP_REPLY_MS: Final = 5 * SECOND_MS  # so long a request waits for one that is being made
 BACKUP_KEEP_MS: Final = 10 * MINUTE_MS  # one that nobody reads, though its reader is there
 BACKUP_ORPHAN_KEEP_MS: Final = 30 * SECOND_MS  # after its reader's connection ended: it may come again
 SNAPSHOT_HOLD_MS: Final = 10 * MINUTE_MS  # the log is held for who gets a snapshot, until nothing came for so long
@@ -235,13 +235,13 @@ PEER_OUT_BYTES_MAX: Final = 128 * MIB  # waiting for one peer
 PEER_URGENT_BYTES_MAX: Final = 1 * MIB  # of that, kept for signs of life
 PEER_HANDSHAKE_MS: Final = 5 * SECOND_MS  # from connected to known
 PEER_SOCKET_BYTES: Final = 4 * MIB  # asked of the kernel, each way
-PEER_STRANGERS_MAX: Final = 64  # connections that are not known yet
+PEER_UNAUTHENTICATED_MAX: Final = 64  # connections that are not known yet
 PEER_PING_MS: Final = 1 * SECOND_MS  # of silence
 PEER_SILENCE_MS: Final = 5 * SECOND_MS  # after which a connection is given up
-PEER_DIAL_MS_MIN: Final = 50  # between two tries, doubled each time
-PEER_DIAL_MS_MAX: Final = 1 * SECOND_MS
+PEER_RECONNECT_MS_MIN: Final = 50  # between two tries, doubled each time
+PEER_RECONNECT_MS_MAX: Final = 1 * SECOND_MS
 # An empty node waits this long before it founds a cluster. Existing members reconnect within 1.5 * PEER_DIAL_MS_MAX.
-BOOTSTRAP_WAIT_MS: Final = 2 * PEER_DIAL_MS_MAX
+BOOTSTRAP_WAIT_MS: Final = 2 * PEER_RECONNECT_MS_MAX
 
 # ---- ports -----------------------------------------------------------------------------------------
 PORT_CLIENT: Final = 7379
@@ -253,9 +253,9 @@ PORT_HTTP: Final = 8_080
 assert PAYLOAD_BYTES_MAX < SPEC_BYTES_MAX < BATCH_BYTES_MAX < FRAME_BYTES_MAX
 assert SPEC_BYTES_MAX < GRANT_BYTES_MAX
 assert GRANT_BYTES_MAX + GRANT_INPUTS_BYTES_MAX < FRAME_BYTES_MAX
-assert EAR_REPLY_BYTES_MAX + WORD_BYTES_MAX < FRAME_BYTES_MAX
+assert PUBSUB_REPLY_BYTES_MAX + PUBSUB_MESSAGE_BYTES_MAX < FRAME_BYTES_MAX
 assert RESULT_BYTES_MAX < BATCH_BYTES_MAX
-assert MEMORY_ROW_BYTES_MAX < BATCH_BYTES_MAX
+assert STEP_LOG_ROW_BYTES_MAX < BATCH_BYTES_MAX
 assert FRAME_BYTES_MAX < ENTRY_BYTES_MAX < APPEND_BATCH_BYTES
 assert FRAME_BYTES_MAX < UPLOADS_BYTES_MAX
 assert ENTRY_TARGET_BYTES < ENTRY_BYTES_MAX

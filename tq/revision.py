@@ -18,7 +18,7 @@ from typing import Final
 
 FILE: Final = Path(__file__).with_name("revision.txt")
 DIGITS: Final = 8
-GIT_S: Final = 5.0
+GIT_TIMEOUT_S: Final = 5.0
 
 
 @cache
@@ -29,7 +29,7 @@ def revision() -> str | None:
     except OSError:
         said = ""
     if not said or said.startswith("$"):  # as it stands in a checkout
-        said = _ask_git(FILE.parents[1])
+        said = _read_git_revision(FILE.parents[1])
     commit, plus, changed = said.partition("+")
     return commit[:DIGITS] + plus + changed or None
 
@@ -47,7 +47,7 @@ def begin() -> Callable[..., str | None]:
     return tell
 
 
-def _ask_git(root: Path) -> str:
+def _read_git_revision(root: Path) -> str:
     """Of this folder, and of none above it: that would be a repository in which tq is only installed."""
     if not (root / ".git").exists():
         return ""
@@ -56,7 +56,7 @@ def _ask_git(root: Path) -> str:
         "describe", "--always", "--exclude=*", "--abbrev=40", "--dirty=+dirty",
     ]  # fmt: skip
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=GIT_S, check=False, cwd=root)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=GIT_TIMEOUT_S, check=False, cwd=root)
     except (OSError, subprocess.TimeoutExpired):
         return ""
     return done.stdout.strip()

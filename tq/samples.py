@@ -44,7 +44,7 @@ def compute(payload: bytes, ctx: Context) -> bytes:
     below = int(payload or b"100000")
     if not 0 <= below <= COMPUTE_BELOW_MAX:
         raise Fatal(f"cannot count primes below {below}: the number must be between 0 and {COMPUTE_BELOW_MAX}")
-    return b"%d" % primes_below(below)
+    return b"%d" % count_primes_below(below)
 
 
 @HANDLERS.handler("fail")
@@ -58,7 +58,7 @@ def fail(payload: bytes, ctx: Context) -> bytes:
     raise Failed(text)
 
 
-def primes_below(bound: int) -> int:
+def count_primes_below(bound: int) -> int:
     """How many primes are less than ``bound``: a sieve of odd numbers."""
     if bound <= 2:
         return 0

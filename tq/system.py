@@ -112,7 +112,7 @@ class RealClock:
         return time.time_ns() // 1_000_000
 
 
-def processor_s() -> float:
+def thread_cpu_s() -> float:
     """Of a processor, that this thread has used."""
     return time.thread_time()
 
@@ -198,10 +198,10 @@ class RealDisk:
         self.root = os.path.abspath(root)
         self._lock_descriptor = -1
         _make_with_parents(self.root)
-        mounts, real = _mounts(), os.path.realpath(self.root)
-        self.file_system = file_system_in(mounts, real)
+        mounts, real = _read_mounts(), os.path.realpath(self.root)
+        self.file_system = find_file_system(mounts, real)
         self.is_remote = is_remote(mounts, real)
-        self._is_refused = self.is_remote and not may_be_remote and not self.list()
+        self._is_rejected = self.is_remote and not may_be_remote and not self.list()
 
     def real_path(self, path: str) -> str:
         """Where ``path`` is for the kernel: for LMDB, which opens its files itself."""
@@ -252,7 +252,7 @@ class RealDisk:
     def lock(self) -> None:
         if self._lock_descriptor >= 0:
             raise BlockingIOError(errno.EAGAIN, "this process has already locked the data directory", self.root)
-        if self._is_refused:
+        if self._is_rejected:
             raise OSError(
                 errno.ENOTSUP,
                 f"the directory is on a file system of type {self.file_system}, where locks, syncs and memory-mapped "
@@ -277,11 +277,11 @@ class RealDisk:
             os.close(descriptor)
 
     @property
-    def held_bytes(self) -> int:
+    def reserved_bytes(self) -> int:
         """What ``hold_back`` has taken, be it in an earlier process."""
         return os.fstat(self._lock_descriptor).st_size
 
-    def hold_back(self, count: int) -> None:
+    def reserve(self, count: int) -> None:
         """Have the lock file take so many bytes of the disk, and no others. Raises OSError; then it takes none."""
         os.ftruncate(self._lock_descriptor, 0)
         if count:
@@ -292,7 +292,7 @@ class RealDisk:
                 raise
 
 
-def _mounts() -> str:
+def _read_mounts() -> str:
     try:
         with os.fdopen(os.open(MOUNTS, os.O_RDONLY | os.O_CLOEXEC), encoding="utf-8", errors="surrogateescape") as file:
             return file.read()
@@ -302,13 +302,13 @@ def _mounts() -> str:
 
 def is_remote(mounts: str, real: str) -> bool:
     """Whether the files there are another machine's, or a program's."""
-    kind = file_system_in(mounts, real) or ""
-    if kind == "9p" and file_system_in(mounts, "/") == "9p":
+    kind = find_file_system(mounts, real) or ""
+    if kind == "9p" and find_file_system(mounts, "/") == "9p":
         return False  # a sandbox (gVisor) that shows its own disk so
     return kind in NETWORK_FILE_SYSTEMS or kind.startswith("fuse.")
 
 
-def file_system_in(mounts: str, real: str) -> str | None:
+def find_file_system(mounts: str, real: str) -> str | None:
     """The type of what is mounted where ``real`` is; see proc(5) on mountinfo."""
     found, length = None, 0
     for line in mounts.splitlines():

@@ -37,7 +37,7 @@ class RetryAfter(Verdict):
     """
 
     def __init__(self, seconds: float, message: str = "") -> None:
-        self.seconds = _seconds("RetryAfter", seconds)
+        self.seconds = _validate_seconds("RetryAfter", seconds)
         super().__init__(message or f"retry requested after {seconds:g} s")
 
 
@@ -60,7 +60,7 @@ class Snooze(Verdict):
     """
 
     def __init__(self, seconds: float) -> None:
-        self.seconds = _seconds("Snooze", seconds)
+        self.seconds = _validate_seconds("Snooze", seconds)
         super().__init__(f"snoozed for {seconds:g} s")
 
 
@@ -122,7 +122,7 @@ def _again(kind: type[Verdict], args: tuple[Any, ...]) -> Verdict:
     return kind.__new__(kind, *args)
 
 
-def _seconds(name: str, seconds: float) -> float:
+def _validate_seconds(name: str, seconds: float) -> float:
     try:
         if isinstance(seconds, (int, float)) and math.isfinite(seconds) and seconds >= 0:
             return seconds

@@ -1,6 +1,6 @@
 """A Griffe extension that makes the API reference show tq's classes as users see them.
 
-Griffe reads the source without importing it. It therefore needs help with the client methods that ``verb()`` generates
+Griffe reads the source without importing it. It therefore needs help with the client methods that ``client_method()`` generates
 and with the constructors that attrs generates, and it cannot tell which members are only for tq's own use.
 """
 
@@ -62,12 +62,12 @@ def _classes(module: griffe.Module) -> Iterator[griffe.Class]:
 
 
 def _add_client_methods(cls: griffe.Class) -> None:
-    """Replace each ``name = verb(Verbs.name)`` with a method that has the wrapped method's signature and docstring."""
+    """Replace each ``name = client_method(Operations.name)`` with a method that has the wrapped method's signature and docstring."""
     if cls.name.startswith("Async"):
         return  # The page lists these methods once, for the blocking classes.
     for name, member in list(cls.members.items()):
         call = member.value if isinstance(member, griffe.Attribute) else None
-        if not isinstance(call, griffe.ExprCall) or str(call.function) != "verb":
+        if not isinstance(call, griffe.ExprCall) or str(call.function) != "client_method":
             continue
         owner, _, wrapped_name = call.arguments[0].canonical_path.rpartition(".")
         wrapped = cls.modules_collection[owner].all_members[wrapped_name]

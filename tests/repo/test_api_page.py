@@ -9,7 +9,7 @@ from pkgutil import resolve_name
 
 import tq
 from tq import testing
-from tq.app.options import DECLARED, SUBMITTED, Options, TaskOptions
+from tq.app.options import DECLARATION_OPTIONS, SUBMISSION_OPTIONS, Options, TaskOptions
 
 PAGE = (Path(__file__).parents[2] / "docs" / "api.md").read_text(encoding="utf-8")
 ENTRIES = re.findall(r"^::: (\S+)$", PAGE, re.MULTILINE)
@@ -32,4 +32,4 @@ def test_every_entry_has_a_docstring() -> None:
 
 def test_every_task_option_is_documented() -> None:
     docstrings = "\n".join(inspect.getdoc(options) or "" for options in (Options, TaskOptions))
-    assert set(re.findall(r"^    (\w+): ", docstrings, re.MULTILINE)) == DECLARED | SUBMITTED
+    assert set(re.findall(r"^    (\w+): ", docstrings, re.MULTILINE)) == DECLARATION_OPTIONS | SUBMISSION_OPTIONS

@@ -19,7 +19,7 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-from tq.bench.processes import free_ports
+from tq.bench.processes import find_free_ports
 from tq.revision import revision
 
 ROOT = Path(__file__).parents[2]
@@ -78,7 +78,7 @@ def try_out(python: Path, archive: Path, client: Path, version: str) -> None:
         said = run(here / "tq", "--version", cwd=folder).strip()
         assert said == f"tq {version} ({revision()})", said
         (folder / "tasks.py").write_text(TASKS)
-        addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+        addresses = [f"127.0.0.1:{port}" for port in find_free_ports(3)]
         options = [
             f"--{name}={address}" for name, address in zip(("listen", "metrics", "http"), addresses, strict=True)
         ]

@@ -16,7 +16,7 @@ from tq import limits
 from tq.bench import host_info
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
-from tq.statemachine.apply import Machine, encode_entry
+from tq.statemachine.apply import StateMachine, encode_entry
 from tq.store.digest import state_digest
 from tq.store.lmdb_store import LmdbStore
 from tq.system import RealClock, RealDisk
@@ -34,7 +34,7 @@ class _Run:
 
     def __init__(self, store: LmdbStore, monotonic_s: Callable[[], float]) -> None:
         self._store = store
-        self._machine = Machine(store.txn)
+        self._machine = StateMachine(store.txn)
         self._monotonic_s = monotonic_s
         self._index = 0
         self._due_s = monotonic_s()
@@ -63,7 +63,7 @@ class _Run:
 
     def _apply(self, command: c.Command) -> object:
         self._index += 1
-        answer = self._machine.apply(self._index, encode_entry(START_MS + self._index, [command])).answers[0]
+        answer = self._machine.apply(self._index, encode_entry(START_MS + self._index, [command])).responses[0]
         if self._monotonic_s() >= self._due_s or self._store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:
             self.checkpoint()
         return answer
@@ -77,7 +77,7 @@ def main() -> None:
     clock = RealClock()
     monotonic_s = clock.monotonic_s
     with tempfile.TemporaryDirectory(prefix="tq-bench-", dir=options.directory) as directory:
-        print("\n".join(host_info.gather(Path(directory)).lines()))
+        print("\n".join(host_info.gather(Path(directory)).format_lines()))
         disk = RealDisk(directory)
         store = LmdbStore.open(disk, "store", clock)
         run = _Run(store, monotonic_s)
@@ -90,7 +90,7 @@ def main() -> None:
         print(f"file {size.file_bytes:,} bytes, in use {size.used_bytes:,}, map {size.map_bytes:,}")
         _show("digest", monotonic_s, lambda: state_digest(store.txn))
         store.close()
-        _show("open", monotonic_s, lambda: Machine(LmdbStore.open(disk, "store", clock).txn))
+        _show("open", monotonic_s, lambda: StateMachine(LmdbStore.open(disk, "store", clock).txn))
 
 
 def _show_checkpoints(took_ms: list[float]) -> None:

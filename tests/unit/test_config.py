@@ -21,7 +21,7 @@ KEYS = {
 }
 
 
-def load(tmp_path: Path, text: str = "", flags: dict[str, Any] | None = None, **environ: str) -> c.Loaded:
+def load(tmp_path: Path, text: str = "", flags: dict[str, Any] | None = None, **environ: str) -> c.LoadedConfig:
     file = tmp_path / "n1.toml"
     file.write_text(text)
     return c.load(file, environ, flags)
@@ -256,7 +256,7 @@ def test_what_browsers_and_proxies_are(tmp_path: Path) -> None:
     origins = "https://dash.example, http://localhost:3000, http://[::1]:3000, https://dash.example:80"
     proxies = "10.0.0.7, 10.1.0.0/16, fd00::/8"
     """
-    assert load(tmp_path, text).config.http.names[0] == "tasks.example"
+    assert load(tmp_path, text).config.http.host_names[0] == "tasks.example"
 
 
 def test_variables_that_are_no_text(tmp_path: Path) -> None:
@@ -335,7 +335,7 @@ def test_between_machines_the_nodes_need_tls(tmp_path: Path) -> None:
     text = cluster(entry(1), entry(2, peer="10.0.0.2:7380"), entry(3))
     assert_mention(refusal(tmp_path, text), ('cluster.peers: peer = "10.0.0.2:7380"', "TLS"))
     config = load(tmp_path, text + TLS).config
-    assert config.tls.is_on
+    assert config.tls.is_enabled
     assert (config.tls.ca_file, config.tls.key_file) == (str(tmp_path / "ca.pem"), "/keys/n1.key")
 
 
@@ -343,9 +343,9 @@ def test_what_clients_dial(tmp_path: Path) -> None:
     text = cluster(entry(1), entry(2, client="10.0.0.2:7379"), entry(3, client="tq-3.tq:7379")) + TLS
     assert load(tmp_path, text).config.client_address == "127.0.0.1:7371"
     alone = load(tmp_path, "[node]\nlisten = '0.0.0.0:7379'" + TLS).config
-    assert (alone.client_address, alone.dialed_address) == ("0.0.0.0:7379", None)
+    assert (alone.client_address, alone.connectable_address) == ("0.0.0.0:7379", None)
     named = load(tmp_path, "[node]\nlisten = '0.0.0.0:7379'\nadvertise = 'tq.example:7379'" + TLS).config
-    assert named.client_address == named.dialed_address == "tq.example:7379"
+    assert named.client_address == named.connectable_address == "tq.example:7379"
     assert_mention(refusal(tmp_path, "[node]\nadvertise = 'tq'"), ('node.advertise = "tq"', "host:port"))
 
 
@@ -395,7 +395,9 @@ def test_a_variable_with_one_underscore_too_few_is_told() -> None:
         "NODE_LISTEN": "x",
     }
     assert_mention(
-        list(c.unread(environ)), ("TQ_NODE_LISTEN", "TQ_NODE__LISTEN"), ("TQ_LEASES_LEASE_MS", "TQ_LEASES__LEASE_MS")
+        list(c.describe_ignored_variables(environ)),
+        ("TQ_NODE_LISTEN", "TQ_NODE__LISTEN"),
+        ("TQ_LEASES_LEASE_MS", "TQ_LEASES__LEASE_MS"),
     )
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tq.system import LOCK_NAME, RealClock, RealDisk, RealRandom, file_system_in, is_remote
+from tq.system import LOCK_NAME, RealClock, RealDisk, RealRandom, find_file_system, is_remote
 
 
 def test_monotonic_time_does_not_go_back() -> None:
@@ -150,14 +150,14 @@ MOUNTS = r"""
     ],
 )
 def test_the_file_system_of_a_path(path: str, kind: str, is_far: bool) -> None:
-    assert file_system_in(MOUNTS, path) == kind
+    assert find_file_system(MOUNTS, path) == kind
     assert is_remote(MOUNTS, path) == is_far
 
 
 def test_a_sandbox_has_a_disk_of_its_own() -> None:
     mounts = "22 1 0:1 / / rw - 9p none rw\n23 22 0:2 / /data rw - 9p none rw\n24 22 0:3 / /nfs rw - nfs a:/ rw"
     assert [is_remote(mounts, path) for path in ("/", "/data", "/nfs")] == [False, False, True]
-    assert file_system_in("", "/data") is None
+    assert find_file_system("", "/data") is None
     assert not is_remote("", "/data")
 
 

@@ -10,30 +10,30 @@ from contextlib import contextmanager
 from types import MappingProxyType, TracebackType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, Self, TypeVar, Unpack, overload
 
-from tq.app.async_bridge import AsyncClients, here, in_thread
-from tq.app.crons import CronOptions, Crons
+from tq.app.async_bridge import AsyncClients, call_in_thread, call_inline
+from tq.app.crons import CronOptions, CronRegistry
 from tq.app.crons import T as AnyTask
 from tq.app.definition import Definition
 from tq.app.handle import TaskHandle
-from tq.app.import_paths import Shared, name_of, place_of
-from tq.app.invoke import handler_of
-from tq.app.options import DECLARED, RUNS, TaskOptions, check_names, gives_up
+from tq.app.import_paths import CopiedByReference, find_import_path, qualified_name
+from tq.app.invoke import make_handler
+from tq.app.options import DECLARATION_OPTIONS, EXECUTION_OPTIONS, TaskOptions, check_names, make_permanence_check
 from tq.app.promise import Promise, PromiseOptions
 from tq.app.serialization.codecs import Codec, JsonCodec
-from tq.app.streams import Teller
+from tq.app.streams import PartPublisher
 from tq.app.task import AsyncTask, Task
 from tq.app.workflows.handles import GroupHandle
 from tq.app.workflows.workflow import Workflow
-from tq.client.fork_safety import told_of_forks
+from tq.client.fork_safety import register_for_fork
 from tq.client.ids import TaskId, to_bytes
 from tq.client.middleware import ClientMiddleware
 from tq.client.models import Submitted, TaskInfo
-from tq.client.operations.outbox import SUBMITS, awaiting, outbox_here
+from tq.client.operations.outbox import SUBMIT_METHODS, call_and_await_writes, current_outbox
 from tq.client.operations.schedules import CronSpec
 from tq.client.sync_client import TIMEOUT_DEFAULT, Client, brokers_default
 from tq.errors import ConfigError, InvalidRequest, InvalidState
 from tq.net.options import Key, Pins
-from tq.worker.handlers import Executor, Handlers, adding
+from tq.worker.handlers import Executor, Handlers, resource_decorator
 
 if TYPE_CHECKING:
     from tq.client.async_client import AsyncClient
@@ -45,7 +45,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 RUNTIMES: Final[dict[str, Executor]] = {"trio": "async", "asyncio": "asyncio"}
 
 
-class Declare(Protocol):
+class TaskDecorator(Protocol):
     """The decorator that ``app.task(...)`` returns when it is called with options."""
 
     @overload
@@ -61,7 +61,7 @@ class Declare(Protocol):
     def __call__(self, function: Callable[P, R | Workflow[R]], /) -> Task[P, R]: ...
 
 
-class App(Shared):
+class App(CopiedByReference):
     """A registry of tasks, together with the settings for connecting to a cluster.
 
     Declare tasks with ``@app.task``, and run them with ``tq worker MODULE``, where ``MODULE`` defines ``app``.
@@ -139,23 +139,23 @@ class App(Shared):
         self._tasks: dict[str, Task[..., Any] | AsyncTask[..., Any]] = {}
         self._promises: dict[str, Promise[Any]] = {}
         self._handlers = Handlers()
-        self._crons = Crons()
+        self._crons = CronRegistry()
         self._lock = threading.Lock()
         self._client: Client | None = None
-        self._owner = 0  # process of the client
-        self._blocks = 0  # ``with app:`` that are open, in all threads
-        self._stand_ins: list[Any] = []
+        self._client_pid = 0  # process of the client
+        self._open_blocks = 0  # ``with app:`` that are open, in all threads
+        self._client_overrides: list[Any] = []
         self.stands_as = ""  # in its module, once that was asked for
         self._async_clients = AsyncClients()
-        self.teller = Teller(self)
-        told_of_forks(self)
+        self.teller = PartPublisher(self)
+        register_for_fork(self)
 
     def __repr__(self) -> str:
         return f"<App {self._brokers or brokers_default()} with {len(self._tasks)} tasks>"
 
     def __reduce__(self) -> str:
         """By its name in a module, whose own name goes with it."""
-        self.__module__, self.stands_as = place_of(self, (self.__module__, self.stands_as))
+        self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
         return self.stands_as
 
     @property
@@ -186,7 +186,7 @@ class App(Shared):
     def task(self, function: Callable[P, R | Workflow[R]], /) -> Task[P, R]: ...
 
     @overload
-    def task(self, /, **options: Unpack[TaskOptions]) -> Declare: ...
+    def task(self, /, **options: Unpack[TaskOptions]) -> TaskDecorator: ...
 
     def task(self, function: Callable[..., Any] | None = None, /, **options: Unpack[TaskOptions]) -> Any:
         """Register a function as a task, with ``@app.task`` or ``@app.task(queue="mail", ...)``.
@@ -244,7 +244,7 @@ class App(Shared):
             send_mail.submit("ana@example.org", body="Hello")
             ```
         """
-        check_names("@app.task()", options, DECLARED)
+        check_names("@app.task()", options, DECLARATION_OPTIONS)
         if function is not None:
             return self._declare(function, options)
         return lambda function: self._declare(function, options)
@@ -254,25 +254,25 @@ class App(Shared):
     ) -> Task[..., Any] | AsyncTask[..., Any]:
         if isinstance(function, staticmethod):
             function = function.__func__
-        name = options.get("name") or _name_of(function)
+        name = options.get("name") or _default_task_name(function)
         _check_function(name, function)
         if name in self._promises:
             raise ConfigError(
                 f"cannot register task {name!r}: a promise already has this name. Give the task a different `name=`."
             )
         definition = Definition(name, function, options.get("codec") or self.codec)
-        sent = {option: value for option, value in options.items() if option not in RUNS}
+        sent = {option: value for option, value in options.items() if option not in EXECUTION_OPTIONS}
         kind = AsyncTask if definition.is_async else Task
         task: Task[..., Any] | AsyncTask[..., Any] = kind(self, definition, sent)
         task.check()
         definition.check_declared()
         self._handlers.register(
             name,
-            handler_of(definition, self),
-            executor=_executor(definition, options),
+            make_handler(definition, self),
+            executor=_choose_executor(definition, options),
             content_type="",
-            gives_up=gives_up(options.get("retry_on"), options.get("give_up_on")),
-            asks=definition.asks,
+            gives_up=make_permanence_check(options.get("retry_on"), options.get("give_up_on")),
+            asks=definition.resources,
             reads_pages=True,
         )
         self._tasks[name] = task
@@ -336,7 +336,7 @@ class App(Shared):
             def nightly_report() -> None: ...
             ```
         """
-        return self._crons.declaring(expression, options)
+        return self._crons.make_decorator(expression, options)
 
     @property
     def crons(self) -> list[CronSpec]:
@@ -376,7 +376,7 @@ class App(Shared):
                 return http.get(url).text
             ```
         """
-        return adding(self.resources, name)
+        return resource_decorator(self.resources, name)
 
     @property
     def tasks(self) -> Mapping[str, Task[..., Any] | AsyncTask[..., Any]]:
@@ -442,16 +442,16 @@ class App(Shared):
 
         Use it to list tasks, manage queues, or submit task types that this app does not declare.
         """
-        if self._stand_ins:
-            stand_in: Client = self._stand_ins[-1]
+        if self._client_overrides:
+            stand_in: Client = self._client_overrides[-1]
             return stand_in
         client = self._client
-        if client is not None and self._owner == os.getpid():
+        if client is not None and self._client_pid == os.getpid():
             return client
         with self._lock:
-            if self._client is None or self._owner != os.getpid():
+            if self._client is None or self._client_pid != os.getpid():
                 self._client = self._connect()
-                self._owner = os.getpid()
+                self._client_pid = os.getpid()
             return self._client
 
     def begin_anew(self) -> None:
@@ -470,23 +470,23 @@ class App(Shared):
             client: An object with the methods of ``Client``. Coroutines use its ``async_client`` attribute, if it has
                 one. The ``with`` statement binds this same object.
         """
-        self._stand_ins.append(client)
+        self._client_overrides.append(client)
         try:
             yield client
         finally:
-            self._stand_ins.remove(client)
+            self._client_overrides.remove(client)
 
     @property
     def has_stand_in(self) -> bool:  # a test plays the brokers
-        return bool(self._stand_ins)
+        return bool(self._client_overrides)
 
     async def ask(self, verb: str, *args: Any, **kwargs: Any) -> Any:
         """Await a client method, using this event loop's ``AsyncClient`` if there is one and a thread otherwise."""
-        client = self._async_client_here()
+        client = self._current_async_client()
         if client is None:
-            if verb in SUBMITS and outbox_here() is not None:
-                return await awaiting(here, self.client, verb, *args, **kwargs)
-            return await in_thread(self.client, verb, *args, **kwargs)
+            if verb in SUBMIT_METHODS and current_outbox() is not None:
+                return await call_and_await_writes(call_inline, self.client, verb, *args, **kwargs)
+            return await call_in_thread(self.client, verb, *args, **kwargs)
         return await getattr(client, verb)(*args, **kwargs)
 
     @property
@@ -496,25 +496,25 @@ class App(Shared):
         Raises:
             InvalidState: The app was not opened with ``async with app:`` in this event loop.
         """
-        client = self._async_client_here()
+        client = self._current_async_client()
         if client is None:
             raise InvalidState("the app is not open in this event loop. Make this call inside `async with app:`.")
         return client
 
-    def _async_client_here(self) -> AsyncClient | None:
-        if self._stand_ins:
-            stand_in: AsyncClient | None = getattr(self._stand_ins[-1], "async_client", None)
+    def _current_async_client(self) -> AsyncClient | None:
+        if self._client_overrides:
+            stand_in: AsyncClient | None = getattr(self._client_overrides[-1], "async_client", None)
             return stand_in
-        return self._async_clients.here()
+        return self._async_clients.current()
 
     def close(self) -> None:
         """Close the connection of ``app.client``. Closing twice is safe, and the app reconnects if you use it again."""
         with self._lock:
             client, self._client = self._client, None
-        self._end(client)
+        self._close_client(client)
 
-    def _end(self, client: Client | None) -> None:
-        if client is not None and self._owner == os.getpid():
+    def _close_client(self, client: Client | None) -> None:
+        if client is not None and self._client_pid == os.getpid():
             client.close()
 
     async def __aenter__(self) -> Self:
@@ -527,11 +527,11 @@ class App(Shared):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._async_clients.leave()
+        await self._async_clients.exit()
 
     def __enter__(self) -> Self:
         with self._lock:
-            self._blocks += 1
+            self._open_blocks += 1
         return self
 
     def __exit__(
@@ -539,15 +539,15 @@ class App(Shared):
     ) -> None:
         client = None
         with self._lock:
-            self._blocks -= 1
-            if not self._blocks:  # else other threads are within theirs
+            self._open_blocks -= 1
+            if not self._open_blocks:  # else other threads are within theirs
                 client, self._client = self._client, None
-        self._end(client)
+        self._close_client(client)
 
 
-def _name_of(function: Any) -> str:
+def _default_task_name(function: Any) -> str:
     try:
-        return name_of(function)
+        return qualified_name(function)
     except AttributeError:
         why = (
             "has no name to use as the task type. Set one with `app.task(name=...)`."
@@ -570,7 +570,7 @@ def _check_function(name: str, function: Any) -> None:
         )
 
 
-def _executor(definition: Definition, options: Mapping[str, Any]) -> Executor | None:
+def _choose_executor(definition: Definition, options: Mapping[str, Any]) -> Executor | None:
     executor, runtime = options.get("executor"), options.get("runtime")
     if definition.is_async:
         if executor is not None:

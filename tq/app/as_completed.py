@@ -13,11 +13,11 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, Final, Generic, Self, TypeVar
 
-from tq.app.async_bridge import in_thread
-from tq.app.durable.await_tasks import gives_way
-from tq.app.durable.context import LOOK_MS, goes_on, has_timeout, passing, timeout_ms
-from tq.app.durable.effects import Act, Acts, arun, run, settling
-from tq.app.durable.step_call import Operation
+from tq.app.async_bridge import call_in_thread
+from tq.app.durable.await_tasks import current_durable_context
+from tq.app.durable.context import SUSPEND_POLL_MS, has_loop_timeout, record_seen_errors, replay_outcome, to_timeout_ms
+from tq.app.durable.effects import Effect, Effects, arun_effects, flush_step_log, run_effects
+from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
 from tq.app.handle import TaskHandle
 from tq.client.clock import SteadyClock
@@ -25,17 +25,17 @@ from tq.client.ids import to_bytes, to_text
 from tq.client.models import TaskEvent
 from tq.errors import Backpressure, InvalidRequest, InvalidState, WaitTimeout
 from tq.model import step_record
-from tq.model.enums import END_NAMES
-from tq.util.event_loop import loop_here
-from tq.worker.context import Context, waiting
-from tq.worker.durable.suspension import Awaited, Waits
+from tq.model.enums import FINAL_STATE_NAMES
+from tq.util.event_loop import current_loop_library
+from tq.worker.context import Context, waiting_for_tasks
+from tq.worker.durable.suspension import ActiveWait, WaitTracker
 
 T = TypeVar("T")
 
-ENDS: Final = sorted(END_NAMES | {"purged", "group_ended", "group_purged"})
+FINAL_EVENTS: Final = sorted(FINAL_STATE_NAMES | {"purged", "group_ended", "group_purged"})
 """Events after which a task or a group has ended."""
-LOOK_S_MIN: Final = 0.02
-LOOKS: Final = 50  # at the clock, where nothing happens until a time-out is over
+POLL_S_MIN: Final = 0.02
+POLLS_PER_TIMEOUT: Final = 50  # at the clock, where nothing happens until a time-out is over
 
 
 class Completed(Generic[T]):
@@ -47,14 +47,14 @@ class Completed(Generic[T]):
             if not isinstance(one, TaskHandle):
                 raise InvalidRequest.of("a handle", one, "must be a handle from `submit()` or `app.handle(id)`")
         self._ready = deque(handle for handle in found if handle.error is not None)  # there is no task behind it
-        self._left = {handle.id: handle for handle in found if handle.error is None}
+        self._unfinished = {handle.id: handle for handle in found if handle.error is None}
         self._timeout = timeout
-        self._look_s = None if timeout is None else max(timeout / LOOKS, LOOK_S_MIN)
-        self._end_ms: int | None = None
+        self._poll_s = None if timeout is None else max(timeout / POLLS_PER_TIMEOUT, POLL_S_MIN)
+        self._deadline_ms: int | None = None
         self._now_ms: Callable[[], int] | None = None
         self._events: Any = None
-        self._waits: Waits | None = None  # of a function that remembers
-        self._key = digest(b"next\0", *sorted(to_bytes("id", id) for id in self._left))
+        self._waits: WaitTracker | None = None  # of a function that remembers
+        self._key = digest(b"next\0", *sorted(to_bytes("id", id) for id in self._unfinished))
         apps = {id(handle.app): handle.app for handle in found}
         if len(apps) > 1:
             raise InvalidRequest("as_completed() received handles from several apps. Call it once for each app.")
@@ -67,24 +67,24 @@ class Completed(Generic[T]):
 
     def __next__(self) -> TaskHandle[T]:
         """Raises WaitTimeout."""
-        function = None if loop_here() else gives_way()
-        with waiting():
-            found = self.next_ended() if function is None else run(self._next_of(function))
+        function = None if current_loop_library() else current_durable_context()
+        with waiting_for_tasks():
+            found = self.next_ended() if function is None else run_effects(self._next_durable(function))
         if found is None:
             raise StopIteration
         return found
 
     def next_ended(self) -> TaskHandle[T] | None:
         """The next one; None: there is no other."""
-        while not self._ready and self._left:
+        while not self._ready and self._unfinished:
             client = self._app.client
             if self._events is None:
-                self._begin(client)
-                self._events = client.events(timeout=self._look_s, kind=ENDS)
-                self._look(client.states([*self._left]))
+                self._start_timeout(client)
+                self._events = client.events(timeout=self._poll_s, kind=FINAL_EVENTS)
+                self._collect_finished(client.states([*self._unfinished]))
                 continue
             try:
-                self._handle(next(self._events, None))
+                self._on_event(next(self._events, None))
             except Backpressure:
                 self._events = None  # they were not read in time: begin again
         if self._ready:
@@ -100,28 +100,28 @@ class Completed(Generic[T]):
 
     async def __anext__(self) -> TaskHandle[T]:
         """Raises WaitTimeout."""
-        function = gives_way()
-        with waiting():
-            found = await (self._anext_ended() if function is None else arun(self._next_of(function)))
+        function = current_durable_context()
+        with waiting_for_tasks():
+            found = await (self._anext_finished() if function is None else arun_effects(self._next_durable(function)))
         if found is None:
             raise StopAsyncIteration
         return found
 
-    async def _anext_ended(self) -> TaskHandle[T] | None:
+    async def _anext_finished(self) -> TaskHandle[T] | None:
         if self._app is None:
             return None
         try:
             client: Any = self._app.async_client
         except InvalidState:  # outside of ``async with app``
-            return await in_thread(self, "next_ended")  # type: ignore[no-any-return]
-        while not self._ready and self._left:
+            return await call_in_thread(self, "next_ended")  # type: ignore[no-any-return]
+        while not self._ready and self._unfinished:
             if self._events is None:
-                self._begin(client)
-                self._events = await client.events(timeout=self._look_s, kind=ENDS)
-                self._look(await client.states([*self._left]))
+                self._start_timeout(client)
+                self._events = await client.events(timeout=self._poll_s, kind=FINAL_EVENTS)
+                self._collect_finished(await client.states([*self._unfinished]))
                 continue
             try:
-                self._handle(await anext(self._events, None))
+                self._on_event(await anext(self._events, None))
             except Backpressure:
                 self._events = None  # they were not read in time: begin again
         if self._ready:
@@ -132,73 +132,77 @@ class Completed(Generic[T]):
 
     # ---- both ----------------------------------------------------------------------------------------
 
-    def _next_of(self, context: Context) -> Acts[TaskHandle[T] | None]:
+    def _next_durable(self, context: Context) -> Effects[TaskHandle[T] | None]:
         """In a function that remembers."""
-        is_over = not (self._ready or self._left)
+        is_over = not (self._ready or self._unfinished)
         if is_over or (self._ready and self._ready[0].error is not None):
-            return (yield Act(self.next_ended, self._anext_ended))  # type: ignore[no-any-return]
-        one = Operation(context, "as_completed", self._key)
-        yield from goes_on(one)
-        is_known = one.is_known()
-        if one.has_ended:  # by a time-out
-            yield from passing(one)
-        memory = one.memory
-        self._waits, self._now_ms, self._look_s = memory.waits, lambda: memory.log_ms, LOOK_MS / 1000
+            return (yield Effect(self.next_ended, self._anext_finished))  # type: ignore[no-any-return]
+        one = DurableOperation(context, "as_completed", self._key)
+        yield from record_seen_errors(one)
+        is_known = one.find_record()
+        if one.has_outcome:  # by a time-out
+            yield from replay_outcome(one)
+        memory = one.step_log
+        self._waits, self._now_ms, self._poll_s = memory.waits, lambda: memory.log_ms, SUSPEND_POLL_MS / 1000
         if is_known:
-            self._end_ms = one.ends_ms
+            self._deadline_ms = one.ends_ms
             if not one.is_open:
-                return self._take(to_text(one.ids[0]))
-        elif (for_ms := timeout_ms(self._timeout)) is not None and self._end_ms is None:
-            memory.write(step_record.tasks(one.key, one.name, [], for_ms, is_open=True))
-            yield settling(memory)
-            self._end_ms = memory.stored_ms + for_ms
-        ids = dict.fromkeys([to_bytes("id", id) for id in self._left], False)
-        with one, memory.waits.awaiting(Awaited(ids, self._end_ms, has_timeout())):
-            found: TaskHandle[T] = yield Act(self.next_ended, self._anext_ended)
-        memory.write(step_record.tasks(one.key, one.name, [to_bytes("id", found.id)], None, self._end_ms))
+                return self._pop_replayed(to_text(one.ids[0]))
+        elif (for_ms := to_timeout_ms(self._timeout)) is not None and self._deadline_ms is None:
+            memory.append(step_record.encode_tasks(one.key, one.name, [], for_ms, is_open=True))
+            yield flush_step_log(memory)
+            self._deadline_ms = memory.stored_ms + for_ms
+        ids = dict.fromkeys([to_bytes("id", id) for id in self._unfinished], False)
+        with one, memory.waits.awaiting(ActiveWait(ids, self._deadline_ms, has_loop_timeout())):
+            found: TaskHandle[T] = yield Effect(self.next_ended, self._anext_finished)
+        memory.append(step_record.encode_tasks(one.key, one.name, [to_bytes("id", found.id)], None, self._deadline_ms))
         return found
 
-    def _take(self, id: str) -> TaskHandle[T]:
+    def _pop_replayed(self, id: str) -> TaskHandle[T]:
         """Which a run before this one got."""
-        handle = self._left.pop(id, None)
+        handle = self._unfinished.pop(id, None)
         if handle is None:
             handle = next(one for one in self._ready if one.id == id)
             self._ready.remove(handle)
         return handle
 
-    def _begin(self, client: Any) -> None:
+    def _start_timeout(self, client: Any) -> None:
         """A client of the test kit has a clock of its own."""
         if self._timeout is not None and self._now_ms is None:
             self._now_ms = (getattr(client, "clock", None) or SteadyClock()).monotonic_ms
-            self._end_ms = self._now_ms() + round(self._timeout * 1000)
+            self._deadline_ms = self._now_ms() + round(self._timeout * 1000)
 
-    def _look(self, states: list[str | None]) -> None:
+    def _collect_finished(self, states: list[str | None]) -> None:
         """Those that have ended before, or are gone."""
-        for id, state in zip([*self._left], states, strict=True):
-            if state is None or state in END_NAMES:
-                self._end(id)
+        for id, state in zip([*self._unfinished], states, strict=True):
+            if state is None or state in FINAL_STATE_NAMES:
+                self._mark_finished(id)
 
-    def _end(self, id: str) -> None:
-        self._ready.append(self._left.pop(id))
+    def _mark_finished(self, id: str) -> None:
+        self._ready.append(self._unfinished.pop(id))
 
-    def _handle(self, event: TaskEvent | None) -> None:
+    def _on_event(self, event: TaskEvent | None) -> None:
         """None: nothing has happened for a while. Raises WaitTimeout."""
-        if event is not None and event.kind in ENDS and event.id in self._left:
-            self._end(event.id)
-        elif self._end_ms is not None and self._now_ms is not None and self._now_ms() >= self._end_ms:
-            raise WaitTimeout(f"as_completed() timed out after {self._timeout:g} s: {self._rest()}")
+        if event is not None and event.kind in FINAL_EVENTS and event.id in self._unfinished:
+            self._mark_finished(event.id)
+        elif self._deadline_ms is not None and self._now_ms is not None and self._now_ms() >= self._deadline_ms:
+            raise WaitTimeout(f"as_completed() timed out after {self._timeout:g} s: {self._describe_unfinished()}")
         elif self._waits is not None:
-            self._waits.check_patience()
+            self._waits.suspend_if_idle()
         elif event is None and self._timeout is None:
             raise WaitTimeout(
-                f"as_completed() would wait forever: {self._rest()}, and no further events will arrive. Check that a "
+                f"as_completed() would wait forever: {self._describe_unfinished()}, and no further events will arrive. Check that a "
                 "worker serves the task type and queue."
             )
         if not self._events.complete:
             self._events = None
 
-    def _rest(self) -> str:
-        return "1 task has not finished" if len(self._left) == 1 else f"{len(self._left)} tasks have not finished"
+    def _describe_unfinished(self) -> str:
+        return (
+            "1 task has not finished"
+            if len(self._unfinished) == 1
+            else f"{len(self._unfinished)} tasks have not finished"
+        )
 
 
 def as_completed(handles: Iterable[TaskHandle[T]], *, timeout: float | None = None) -> Completed[T]:

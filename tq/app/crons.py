@@ -12,7 +12,7 @@ import attrs
 
 from tq.app.task import BoundTask
 from tq.client.name_hints import check_names
-from tq.client.operations.schedules import CronSpec, Misfire, Overlap, plan_of, without_sense
+from tq.client.operations.schedules import CronSpec, Misfire, Overlap, encode_schedule, find_schedule_problem
 from tq.client.specs import TaskSpec
 from tq.errors import ConfigError, InvalidRequest, PayloadTooLarge
 
@@ -49,25 +49,25 @@ class CronOptions(TypedDict, total=False):
     jitter: float
 
 
-OF_CALL: Final = frozenset({"name", "args", "kwargs"})
+NON_SCHEDULE_OPTIONS: Final = frozenset({"name", "args", "kwargs"})
 
 
 @attrs.frozen
-class Declared:
+class CronDeclaration:
     task: BoundTask[..., Any]
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
-    when: CronSpec  # with a task that has no arguments
+    schedule: CronSpec  # with a task that has no arguments
 
     def spec(self) -> CronSpec:
-        return attrs.evolve(self.when, task=self.task.spec(*self.args, **self.kwargs))
+        return attrs.evolve(self.schedule, task=self.task.spec(*self.args, **self.kwargs))
 
 
-class Crons:
+class CronRegistry:
     def __init__(self) -> None:
-        self._declared: dict[str, Declared] = {}
+        self._declarations: dict[str, CronDeclaration] = {}
 
-    def declaring(self, expression: str, options: Mapping[str, Any]) -> Callable[[T], T]:
+    def make_decorator(self, expression: str, options: Mapping[str, Any]) -> Callable[[T], T]:
         check_names("@app.cron()", options, CronOptions.__annotations__, {})
 
         def declare(task: T) -> T:
@@ -77,21 +77,21 @@ class Crons:
                     "line below it."
                 )
             name = options.get("name") or task.name
-            if name in self._declared:
+            if name in self._declarations:
                 raise ConfigError(f"two schedules are named {name!r}. Give one of them a different `name=`.")
-            when = {option: value for option, value in options.items() if option not in OF_CALL}
-            found = Declared(
+            when = {option: value for option, value in options.items() if option not in NON_SCHEDULE_OPTIONS}
+            found = CronDeclaration(
                 task,
                 tuple(options.get("args", ())),
                 dict(options.get("kwargs", {})),
                 CronSpec(name, expression, TaskSpec(task.name), **when),
             )
-            with _config_errors(name):
-                odd = without_sense(found.when, plan_of(found.when))
+            with _as_config_error(name):
+                odd = find_schedule_problem(found.schedule, encode_schedule(found.schedule))
                 task.definition.parameters.bind(found.args, found.kwargs)
             if odd is not None:
                 warnings.warn(f"schedule {name}: {odd.message}", RuntimeWarning, stacklevel=2)
-            self._declared[name] = found
+            self._declarations[name] = found
             return task
 
         return declare
@@ -99,8 +99,8 @@ class Crons:
     def specs(self) -> list[CronSpec]:
         """Raises ConfigError: the arguments of one cannot be carried."""
         found = []
-        for name, declared in self._declared.items():
-            with _config_errors(name):
+        for name, declared in self._declarations.items():
+            with _as_config_error(name):
                 found.append(declared.spec())
         return found
 
@@ -108,13 +108,13 @@ class Crons:
         """As a worker declares them. Raises ConfigError."""
         found = []
         for spec in self.specs():
-            with _config_errors(spec.name):
-                found.append((spec.name, plan_of(spec)))
+            with _as_config_error(spec.name):
+                found.append((spec.name, encode_schedule(spec)))
         return found
 
 
 @contextmanager
-def _config_errors(name: str) -> Iterator[None]:
+def _as_config_error(name: str) -> Iterator[None]:
     """What is wrong is the program's."""
     try:
         yield

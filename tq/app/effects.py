@@ -21,7 +21,7 @@ T = TypeVar("T")
 class Request:
     """A method of the client, and what it is called with."""
 
-    verb: str
+    method: str
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
 
@@ -32,12 +32,12 @@ class Request:
 Requests = Generator[Request, Any, T]
 
 
-def run(app: App, requests: Requests[T]) -> T:
-    return drive(requests, lambda one: getattr(app.client, one.verb)(*one.args, **one.kwargs))
+def run_requests(app: App, requests: Requests[T]) -> T:
+    return drive(requests, lambda one: getattr(app.client, one.method)(*one.args, **one.kwargs))
 
 
-async def arun(app: App, requests: Requests[T]) -> T:
-    return await adrive(requests, lambda one: app.ask(one.verb, *one.args, **one.kwargs))
+async def arun_requests(app: App, requests: Requests[T]) -> T:
+    return await adrive(requests, lambda one: app.ask(one.method, *one.args, **one.kwargs))
 
 
 def drive(steps: Generator[S, Any, T], do: Callable[[S], Any]) -> T:

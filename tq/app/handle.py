@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from tq.app.effects import Request, Requests, arun, run
-from tq.app.import_paths import Shared
+from tq.app.effects import Request, Requests, arun_requests, run_requests
+from tq.app.import_paths import CopiedByReference
 from tq.app.streams import Stream
 from tq.client.models import Explanation, Submitted, TaskInfo
 from tq.client.name_hints import HANDLE_HINTS, AttributeHints
@@ -21,9 +21,9 @@ from tq.errors import (
     TqError,
     WaitTimeout,
 )
-from tq.model.enums import KEY_HEADER, QUESTION_HEADERS, end_error
-from tq.util.event_loop import loop_here
-from tq.worker.context import waiting
+from tq.model.enums import PROMISE_HEADERS, PROMISE_KEY_HEADER, final_error
+from tq.util.event_loop import current_loop_library
+from tq.worker.context import waiting_for_tasks
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -32,12 +32,12 @@ if TYPE_CHECKING:
     from tq.client.sync_client import Events
 
 T = TypeVar("T")
-Decode = Callable[[TaskInfo], Any]
+ResultDecoder = Callable[[TaskInfo], Any]
 EXPLAIN_TIMEOUT_S: Final = 1.0
 """The maximum extra time that an expired ``result(timeout=...)`` spends on finding out why the task is unfinished."""
 
 
-class TaskHandle(Shared, AttributeHints, Generic[T]):
+class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
     """A reference to a submitted task, for getting its result, checking its status or cancelling it.
 
     ``Task.submit`` and ``App.handle`` return handles. A handle holds no connection of its own, and two handles are
@@ -48,7 +48,7 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
     __slots__ = ("_app", "_decode", "_submitted")
     _attribute_hints = HANDLE_HINTS
 
-    def __init__(self, app: App, submitted: Submitted, decode: Decode) -> None:
+    def __init__(self, app: App, submitted: Submitted, decode: ResultDecoder) -> None:
         self._app = app
         self._submitted = submitted
         self._decode = decode
@@ -112,15 +112,15 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
         """
         from tq.app.durable import await_tasks
 
-        function = None if loop_here() else await_tasks.gives_way()
+        function = None if current_loop_library() else await_tasks.current_durable_context()
         if function is None:
             try:
                 return self.result_here(timeout)
             except WaitTimeout as error:
-                run(self._app, self._add_explanation(error, timeout))
+                run_requests(self._app, self._add_explanation(error, timeout))
                 raise
-        self._raise_refusal()
-        found: T = await_tasks.result_of(function, self, timeout)
+        self._raise_if_rejected()
+        found: T = await_tasks.wait_for_handle(function, self, timeout)
         return found
 
     def status(self) -> TaskInfo:
@@ -131,7 +131,7 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
         Raises:
             NotFound: The task is unknown or no longer retained.
         """
-        self._raise_refusal()
+        self._raise_if_rejected()
         return self._app.client.get(self._submitted.raw_id)
 
     def cancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
@@ -148,7 +148,7 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
             NotFound: The task is unknown or no longer retained.
             WaitTimeout: The task did not finish within ``wait`` seconds.
         """
-        self._raise_refusal()
+        self._raise_if_rejected()
         return self._app.client.cancel(self._submitted.raw_id, wait=wait, grace=grace)
 
     def retry(self, *, delay: float = 0) -> str:
@@ -164,7 +164,7 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
             NotFound: The task is unknown or no longer retained.
             InvalidState: The task cannot be retried, for example because it is unfinished or has completed.
         """
-        self._raise_refusal()
+        self._raise_if_rejected()
         return self._app.client.retry(self._submitted.raw_id, delay=delay)
 
     def explain(self) -> Explanation:
@@ -175,7 +175,7 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
         Raises:
             NotFound: The task is unknown or no longer retained.
         """
-        self._raise_refusal()
+        self._raise_if_rejected()
         return self._app.client.explain(self._submitted.raw_id)
 
     def events(self, *, timeout: float | None = None) -> Events:
@@ -189,7 +189,7 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
         Returns:
             An iterator of ``TaskEvent`` objects. Use it in a ``with`` block to close the subscription.
         """
-        self._raise_refusal()
+        self._raise_if_rejected()
         return self._app.client.events(self._submitted.raw_id, timeout=timeout)
 
     def stream(self) -> Stream:
@@ -201,7 +201,7 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
         Returns:
             An iterable for ``for`` or ``async for``, which ends when the task finishes.
         """
-        self._raise_refusal()
+        self._raise_if_rejected()
         return Stream(self._app, self._submitted.raw_id)
 
     def complete(self, result: T) -> bool:
@@ -221,8 +221,8 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
             InvalidState: The task is not a promise, or it has finished in another way, such as by expiring.
             NotFound: The promise is unknown.
         """
-        self._raise_refusal()
-        data, content_type = self._encoded(result)
+        self._raise_if_rejected()
+        data, content_type = self._encode_result(result)
         return self._app.client.complete(self._submitted.raw_id, data, content_type=content_type)
 
     def fail(self, text: str) -> bool:
@@ -241,7 +241,7 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
             InvalidState: The task is not a promise, or it has finished in another way, such as by expiring.
             NotFound: The promise is unknown.
         """
-        self._raise_refusal()
+        self._raise_if_rejected()
         return self._app.client.fail(self._submitted.raw_id, text)
 
     # ---- from coroutines ---------------------------------------------------------------------------
@@ -250,38 +250,38 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
         """Wait up to ``timeout`` seconds for the result of the task or group, on trio or asyncio. See ``result``."""
         from tq.app.durable import await_tasks
 
-        function = await_tasks.gives_way()
+        function = await_tasks.current_durable_context()
         if function is None:
             try:
                 return await self.aresult_here(timeout)
             except WaitTimeout as error:
-                await arun(self._app, self._add_explanation(error, timeout))
+                await arun_requests(self._app, self._add_explanation(error, timeout))
                 raise
-        self._raise_refusal()
-        found: T = await await_tasks.aresult_of(function, self, timeout)
+        self._raise_if_rejected()
+        found: T = await await_tasks.await_handle(function, self, timeout)
         return found
 
     async def astatus(self) -> TaskInfo:
         """Fetch the current state and details of the task or group from a coroutine. See ``status``."""
-        self._raise_refusal()
+        self._raise_if_rejected()
         info: TaskInfo = await self._app.ask("get", self._submitted.raw_id)
         return info
 
     async def acancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
         """Cancel the task from a coroutine. See ``cancel``."""
-        self._raise_refusal()
+        self._raise_if_rejected()
         state: str = await self._app.ask("cancel", self._submitted.raw_id, wait=wait, grace=grace)
         return state
 
     async def aretry(self, *, delay: float = 0) -> str:
         """Run a dead, cancelled, expired or skipped task again, from a coroutine. See ``retry``."""
-        self._raise_refusal()
+        self._raise_if_rejected()
         state: str = await self._app.ask("retry", self._submitted.raw_id, delay=delay)
         return state
 
     async def aexplain(self) -> Explanation:
         """Fetch an explanation of the current state of the task or group from a coroutine. See ``explain``."""
-        self._raise_refusal()
+        self._raise_if_rejected()
         explanation: Explanation = await self._app.ask("explain", self._submitted.raw_id)
         return explanation
 
@@ -301,7 +301,7 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
                     print(event)
             ```
         """
-        self._raise_refusal()
+        self._raise_if_rejected()
         return self._app.async_client.events(self._submitted.raw_id, timeout=timeout)
 
     async def acomplete(self, result: T) -> bool:
@@ -310,8 +310,8 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
         This method applies only to a promise's handle, not to an ordinary task or a group. The return value and
         exceptions are those of ``complete``.
         """
-        self._raise_refusal()
-        data, content_type = self._encoded(result)
+        self._raise_if_rejected()
+        data, content_type = self._encode_result(result)
         is_new: bool = await self._app.ask("complete", self._submitted.raw_id, data, content_type=content_type)
         return is_new
 
@@ -321,7 +321,7 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
         This method applies only to a promise's handle. To stop an ordinary task or a group, use ``acancel``. The return
         value and exceptions are those of ``fail``.
         """
-        self._raise_refusal()
+        self._raise_if_rejected()
         is_new: bool = await self._app.ask("fail", self._submitted.raw_id, text)
         return is_new
 
@@ -329,16 +329,16 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
 
     def result_here(self, timeout: float | None) -> T:
         """Wait for the result without ever suspending the calling task."""
-        self._raise_refusal()
-        with waiting(self._submitted.raw_id if timeout is None else None):
+        self._raise_if_rejected()
+        with waiting_for_tasks(self._submitted.raw_id if timeout is None else None):
             info = self._app.client.wait(self._submitted.raw_id, timeout)
-        return self._result_of(info)
+        return self._extract_result(info)
 
     async def aresult_here(self, timeout: float | None) -> T:
-        self._raise_refusal()
-        with waiting(self._submitted.raw_id if timeout is None else None):
+        self._raise_if_rejected()
+        with waiting_for_tasks(self._submitted.raw_id if timeout is None else None):
             info = await self._app.ask("wait", self._submitted.raw_id, timeout)
-        return self._result_of(info)
+        return self._extract_result(info)
 
     @property
     def definition(self) -> Definition | None:
@@ -361,13 +361,13 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
         error.message += f" `tq explain` reports: {explanation.why}"
         error.args = (error.message,)
 
-    def _encoded(self, result: T) -> tuple[bytes, str]:
+    def _encode_result(self, result: T) -> tuple[bytes, str]:
         definition = self.definition
         codec, hint = (self._app.codec, Any) if definition is None else (definition.codec, definition.result_hint)
         content_type, data = codec.encode(result, hint)
         return data, content_type
 
-    def _result_of(self, info: TaskInfo) -> T:
+    def _extract_result(self, info: TaskInfo) -> T:
         error = outcome_error(info)
         if error is not None:
             raise error from error.remote
@@ -385,11 +385,11 @@ class TaskHandle(Shared, AttributeHints, Generic[T]):
             value: T = self._decode(info)
         except InvalidRequest as wrong:  # of a promise: whoever answered first could not know what it must be
             mend = f"\nTo replace the promise's value, run `tq purge {info.id}`, complete the promise again, and retry the tasks that failed because of it."
-            said = f"cannot deserialize the result of {info.type} {info.id}: {wrong.message}{mend if KEY_HEADER in info.headers else ''}"
+            said = f"cannot deserialize the result of {info.type} {info.id}: {wrong.message}{mend if PROMISE_KEY_HEADER in info.headers else ''}"
             raise InvalidRequest(said, detail=wrong.detail) from wrong
         return value
 
-    def _raise_refusal(self) -> None:
+    def _raise_if_rejected(self) -> None:
         """There is no task behind a refused item of a batch."""
         if self._submitted.error is not None:
             raise self._submitted.error
@@ -416,24 +416,24 @@ def outcome_error(info: TaskInfo) -> TaskFailed | TaskCancelled | TaskExpired | 
         case "cancelled":
             error = TaskCancelled(f"{name} was cancelled{why}", detail=detail)
         case "expired":
-            is_question = not QUESTION_HEADERS.isdisjoint(info.headers)
+            is_question = not PROMISE_HEADERS.isdisjoint(info.headers)
             late = "the promise was not completed in time" if is_question else "it did not start in time"
             error = TaskExpired(f"{name} expired: {late}", detail=detail)
         case "skipped":
             error = TaskSkipped(f"{name} was skipped{why}", detail=detail)
         case _:
-            error = _failed(info, name, detail)
+            error = _task_failed_error(info, name, detail)
     error.remote = remote_error(info)
     return error
 
 
 def remote_error(info: TaskInfo) -> RemoteError:
     """Why a task did not complete."""
-    type_, message, trace = (*(info.error or end_error(info.state, info.reason)), "", "", "")[:3]
+    type_, message, trace = (*(info.error or final_error(info.state, info.reason)), "", "", "")[:3]
     return RemoteError(type_, message, trace)
 
 
-_REASONS: Final = {
+_DEAD_REASONS: Final = {
     "attempts": "it has no attempts left",
     "permanent": "the error is permanent, so it was not retried",
     "futile": "it was not retried, because another attempt would fail in the same way",
@@ -444,12 +444,14 @@ _REASONS: Final = {
 """Why a task is dead."""
 
 
-def _failed(info: TaskInfo, name: str, detail: dict[str, object]) -> TaskFailed:
+def _task_failed_error(info: TaskInfo, name: str, detail: dict[str, object]) -> TaskFailed:
     """The message has all there is, for logs that know nothing of causes."""
-    why = f": {_REASONS.get(info.reason, info.reason)}" if info.reason else ""
+    why = f": {_DEAD_REASONS.get(info.reason, info.reason)}" if info.reason else ""
     is_refused = info.reason == "permanent" and info.attempt == 0  # of a promise: somebody has said why
     text = (
-        f"{name} is a promise that was marked as failed" if is_refused else f"{name} failed after {_times(info)}{why}"
+        f"{name} is a promise that was marked as failed"
+        if is_refused
+        else f"{name} failed after {_describe_attempts(info)}{why}"
     )
     if info.error is not None:
         remote = remote_error(info)
@@ -462,7 +464,7 @@ def _failed(info: TaskInfo, name: str, detail: dict[str, object]) -> TaskFailed:
     return TaskFailed(text.rstrip("\n"), detail=detail)
 
 
-def _times(info: TaskInfo) -> str:
+def _describe_attempts(info: TaskInfo) -> str:
     counts = [f"{info.attempt} attempt{'' if info.attempt == 1 else 's'}"]
     if info.crashes:
         counts.append(f"{info.crashes} crash{'' if info.crashes == 1 else 'es'}")

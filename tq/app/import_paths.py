@@ -12,10 +12,10 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, Final, Self
 
-MAINS: Final = ("__main__", "__mp_main__")
+MAIN_MODULES: Final = ("__main__", "__mp_main__")
 
 
-class Shared:
+class CopiedByReference:
     """Copies are the thing itself, as with functions."""
 
     __slots__ = ()
@@ -27,17 +27,17 @@ class Shared:
         return self
 
 
-def place_of(value: object, likely: tuple[str, str]) -> tuple[str, str]:
+def find_import_path(value: object, likely: tuple[str, str]) -> tuple[str, str]:
     """(module, name) where it stands; looked for at a likely place first. Raises
     TypeError, as for all that cannot be sent."""
-    if _at(*likely) is value:
+    if _look_up(*likely) is value:
         return likely
     found = None
     for module, names in [(name, getattr(module, "__dict__", {})) for name, module in list(sys.modules.items())]:
         name = next((name for name, other in list(names.items()) if other is value), None)
         if name is not None:
             found = module, name
-            if module not in MAINS:  # the program itself may have another name elsewhere
+            if module not in MAIN_MODULES:  # the program itself may have another name elsewhere
                 break
     if found is None:
         raise TypeError(
@@ -47,7 +47,7 @@ def place_of(value: object, likely: tuple[str, str]) -> tuple[str, str]:
     return found
 
 
-def _at(module: str, name: str) -> object:
+def _look_up(module: str, name: str) -> object:
     """Name: also of a class, and what stands in it."""
     try:
         return attrgetter(name)(sys.modules[module])
@@ -55,10 +55,10 @@ def _at(module: str, name: str) -> object:
         return None
 
 
-def name_of(function: Callable[..., Any]) -> str:
+def qualified_name(function: Callable[..., Any]) -> str:
     """``module.function``. Raises AttributeError for what has no name."""
     module = function.__module__
-    if module in MAINS:
+    if module in MAIN_MODULES:
         main = sys.modules[module]
         spec = getattr(main, "__spec__", None)
         module = module_name(module, None if spec is None else spec.name, getattr(main, "__file__", None))
@@ -71,7 +71,7 @@ def module_name(module: str, spec_name: str | None, file: str | None) -> str:
     ``python -m shop.mail`` knows it; of ``python shop/mail.py`` it is the path through all folders that are packages. A
     session without a file has no other name.
     """
-    if spec_name is not None and spec_name not in MAINS:
+    if spec_name is not None and spec_name not in MAIN_MODULES:
         return spec_name.removesuffix(".__main__") if spec_name.endswith(".__main__") else spec_name
     if file is None:
         return module

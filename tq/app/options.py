@@ -8,7 +8,7 @@ from typing import Any, Final, Literal, Protocol, TypedDict
 from tq.app.serialization.codecs import Codec
 from tq.client import name_hints
 from tq.client.specs import TaskSpec
-from tq.client.task_records import Debounce, EachSubmit, OneSubmit, Unique
+from tq.client.task_records import Debounce, DeclarableOptions, SubmissionOptions, Unique
 from tq.errors import ConfigError, InvalidRequest
 from tq.verdicts import parts_of
 from tq.worker.handlers import GivesUp
@@ -19,7 +19,7 @@ UniqueKey = Unique | Debounce | str | Callable[..., Unique | Debounce | str]
 Key = str | Callable[..., str | None]
 """The same for the keys of limits. None: this call has none."""
 Tags = Iterable[str] | Callable[..., Iterable[str]]
-ErrorTest = type[BaseException] | Callable[[BaseException], bool]
+ErrorMatcher = type[BaseException] | Callable[[BaseException], bool]
 
 
 class Undo(Protocol):
@@ -28,7 +28,7 @@ class Undo(Protocol):
     def spec(self, /, *args: Any, **kwargs: Any) -> TaskSpec: ...
 
 
-class Keys(TypedDict, total=False):
+class ComputedOptions(TypedDict, total=False):
     """The options whose values can be computed from a call's arguments."""
 
     unique: UniqueKey | None
@@ -39,7 +39,7 @@ class Keys(TypedDict, total=False):
     tags: Tags | None
 
 
-class Options(OneSubmit, Keys, total=False):
+class Options(SubmissionOptions, ComputedOptions, total=False):
     """The options of a submission, as accepted by ``Task.options`` and ``Workflow.options``.
 
     An option that you omit keeps its value from ``@app.task``. Passing None restores the default. All durations are in
@@ -87,7 +87,7 @@ class Options(OneSubmit, Keys, total=False):
     undo: Undo | None
 
 
-class TaskOptions(EachSubmit, Keys, total=False):
+class TaskOptions(DeclarableOptions, ComputedOptions, total=False):
     """The options of ``@app.task``.
 
     These are the attributes below, which control how the function runs, and all of ``Options`` except ``id``,
@@ -106,17 +106,17 @@ class TaskOptions(EachSubmit, Keys, total=False):
     name: str | None
     executor: Literal["thread", "process"] | None
     runtime: Literal["trio", "asyncio"] | None
-    retry_on: ErrorTest | Iterable[ErrorTest] | None
-    give_up_on: ErrorTest | Iterable[ErrorTest] | None
+    retry_on: ErrorMatcher | Iterable[ErrorMatcher] | None
+    give_up_on: ErrorMatcher | Iterable[ErrorMatcher] | None
     codec: Codec | None
 
 
-RUNS: Final = frozenset({"name", "executor", "runtime", "retry_on", "give_up_on", "codec"})
+EXECUTION_OPTIONS: Final = frozenset({"name", "executor", "runtime", "retry_on", "give_up_on", "codec"})
 """Those of a declaration that say how it runs, and are not sent."""
-KEYS: Final = tuple(name for name in Keys.__annotations__ if name != "tags")
-NOT_SENT: Final = frozenset({*KEYS, "undo"})
-DECLARED: Final = frozenset(TaskOptions.__annotations__)
-SUBMITTED: Final = frozenset(Options.__annotations__)
+KEY_OPTIONS: Final = tuple(name for name in ComputedOptions.__annotations__ if name != "tags")
+PER_CALL_OPTIONS: Final = frozenset({*KEY_OPTIONS, "undo"})
+DECLARATION_OPTIONS: Final = frozenset(TaskOptions.__annotations__)
+SUBMISSION_OPTIONS: Final = frozenset(Options.__annotations__)
 
 
 def check_names(where: str, given: Iterable[str], known: frozenset[str]) -> None:
@@ -124,7 +124,7 @@ def check_names(where: str, given: Iterable[str], known: frozenset[str]) -> None
     name_hints.check_names(where, given, known, name_hints.OPTION_HINTS)
 
 
-def merged(before: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
+def merge_options(before: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """The options of a submit: later ones win, headers are joined. None takes back what was said before."""
     both = {**before, **changes}
     if before.get("headers") and changes.get("headers"):
@@ -136,14 +136,14 @@ def merged(before: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, A
     return both
 
 
-def fields(options: Mapping[str, Any]) -> dict[str, Any]:
+def static_spec_fields(options: Mapping[str, Any]) -> dict[str, Any]:
     """Those of a TaskSpec that are the same for each call, iterables made lasting. What is None has the broker's
     default and is left out."""
-    found = {name: value for name, value in options.items() if value is not None and name not in NOT_SENT}
+    found = {name: value for name, value in options.items() if value is not None and name not in PER_CALL_OPTIONS}
     if callable(found.get("tags")):
         del found["tags"]
     elif "tags" in found:
-        found["tags"] = tags_of(found["tags"])
+        found["tags"] = check_tags(found["tags"])
     if found.get("headers") is not None:
         if not isinstance(found["headers"], Mapping):
             raise InvalidRequest.of("headers", found["headers"], "must be a dict with string keys and values")
@@ -151,17 +151,17 @@ def fields(options: Mapping[str, Any]) -> dict[str, Any]:
     return found
 
 
-def tags_of(given: Any) -> tuple[str, ...]:
+def check_tags(given: Any) -> tuple[str, ...]:
     """Raises InvalidRequest for one text, which has letters."""
     if isinstance(given, str) or not isinstance(given, Iterable):
         raise InvalidRequest.of("tags", given, "must be a list of strings")
     return tuple(given)
 
 
-def gives_up(retry_on: Any, give_up_on: Any) -> GivesUp | None:
+def make_permanence_check(retry_on: Any, give_up_on: Any) -> GivesUp | None:
     """Whether an exception is permanent, and why; None if that is never asked. Raises ConfigError for what is no
     test."""
-    retried, given_up = _tests("retry_on", retry_on), _tests("give_up_on", give_up_on)
+    retried, given_up = _check_matchers("retry_on", retry_on), _check_matchers("give_up_on", give_up_on)
     if retried is None and given_up is None:
         return None
 
@@ -171,10 +171,12 @@ def gives_up(retry_on: Any, give_up_on: Any) -> GivesUp | None:
         cause = error.__cause__ if isinstance(error, MiddlewareFailed) else None
         parts = parts_of(cause or error)
         if given_up is not None:
-            named = [error] if _names(given_up, error) else [part for part in parts if _matches(given_up, part)]
+            named = (
+                [error] if _matches_by_class(given_up, error) else [part for part in parts if _matches(given_up, part)]
+            )
             if named:
-                return _said(given_up, named[0]) or f"{type(named[0]).__name__} is in give_up_on"
-        if retried is not None and not _names(retried, error):
+                return _matcher_reason(given_up, named[0]) or f"{type(named[0]).__name__} is in give_up_on"
+        if retried is not None and not _matches_by_class(retried, error):
             others = [part for part in parts if not _matches(retried, part)]
             if others:
                 return f"{type(others[0]).__name__} is not in retry_on"
@@ -183,7 +185,7 @@ def gives_up(retry_on: Any, give_up_on: Any) -> GivesUp | None:
     return is_permanent
 
 
-def _tests(field: str, given: Any) -> tuple[Any, ...] | None:
+def _check_matchers(field: str, given: Any) -> tuple[Any, ...] | None:
     if given is None:
         return None
     tests = tuple(given) if isinstance(given, Iterable) and not isinstance(given, (type, str)) else (given,)
@@ -196,13 +198,13 @@ def _tests(field: str, given: Any) -> tuple[Any, ...] | None:
     return tests
 
 
-def _said(tests: tuple[Any, ...], error: BaseException) -> str | None:
+def _matcher_reason(tests: tuple[Any, ...], error: BaseException) -> str | None:
     """A test may answer with its reason."""
     answers = [test(error) for test in tests if not isinstance(test, type)]
     return next((answer for answer in answers if answer and isinstance(answer, str)), None)
 
 
-def _names(tests: tuple[Any, ...], error: BaseException) -> bool:
+def _matches_by_class(tests: tuple[Any, ...], error: BaseException) -> bool:
     return any(isinstance(test, type) and isinstance(error, test) for test in tests)
 
 

@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, TypeVar
 from tq import limits
 from tq.app.definition import Definition
 from tq.app.handle import TaskHandle
-from tq.app.import_paths import Shared, place_of
+from tq.app.import_paths import CopiedByReference, find_import_path
 from tq.app.serialization.codecs import JsonCodec
-from tq.app.serialization.json_schema import schema_of
+from tq.app.serialization.json_schema import build_schema
 from tq.app.task import BoundTask
 from tq.app.workflows.workflow import Workflow
 from tq.client.ids import promise_id, to_text
 from tq.client.name_hints import check_names
 from tq.client.specs import TaskSpec
 from tq.errors import InvalidState
-from tq.model.enums import ANSWER_HEADER, KEY_HEADER
+from tq.model.enums import PROMISE_KEY_HEADER, PROMISE_SCHEMA_HEADER
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -50,7 +50,7 @@ class PromiseOptions(TypedDict, total=False):
     headers: Mapping[str, str]
 
 
-class Promise(Shared, Generic[R]):
+class Promise(CopiedByReference, Generic[R]):
     """A value of type ``R`` that a person or another program supplies later, such as an approval or a callback.
 
     Declare it with ``App.promise``. A task waits for the value with ``await promise.task(...)``. You supply the value
@@ -66,14 +66,14 @@ class Promise(Shared, Generic[R]):
         self._app = app
         self.name = name
         self.queue = str(options.get("queue") or "default")
-        definition = Definition(name, _asking(name, hint), app.codec)
+        definition = Definition(name, _make_signature_stub(name, hint), app.codec)
         definition.check_declared()
         headers = dict(options.get("headers") or {})
         if isinstance(app.codec, JsonCodec):
-            schema = json.dumps(schema_of(definition.result_hint), separators=(",", ":"))
-            headers |= {ANSWER_HEADER: schema} if len(schema) <= SCHEMA_BYTES_MAX else {}
-        self._question = _Question(app, definition, {**options, "headers": headers, "promise": True}, self)
-        self._question.check()
+            schema = json.dumps(build_schema(definition.result_hint), separators=(",", ":"))
+            headers |= {PROMISE_SCHEMA_HEADER: schema} if len(schema) <= SCHEMA_BYTES_MAX else {}
+        self._task = _PromiseTask(app, definition, {**options, "headers": headers, "promise": True}, self)
+        self._task.check()
         self.stands_as = ""
 
     def __repr__(self) -> str:
@@ -81,7 +81,7 @@ class Promise(Shared, Generic[R]):
 
     def __reduce__(self) -> str:
         """By its name in a module."""
-        self.__module__, self.stands_as = place_of(self, (self.__module__, self.stands_as))
+        self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
         return self.stands_as
 
     def task(self, question: Any = None, /, *, key: str | None = None) -> Workflow[R]:
@@ -99,7 +99,7 @@ class Promise(Shared, Generic[R]):
             InvalidRequest: The question cannot be serialized, or the key is invalid.
         """
         asked = {} if question is None else {"question": question}
-        return _Asked(self.question(key).task(**asked).nodes)
+        return _PromiseRequest(self.question(key).task(**asked).nodes)
 
     def handle(self, *, key: str) -> TaskHandle[R]:
         """Return a handle for the promise with this key, without contacting the broker.
@@ -109,7 +109,7 @@ class Promise(Shared, Generic[R]):
         Args:
             key: The key that is passed to ``task`` and ``complete``.
         """
-        return self._question.handle(promise_id(self.queue, self.name, key))
+        return self._task.handle(promise_id(self.queue, self.name, key))
 
     def complete(self, key: str, result: R) -> bool:
         """Supply the value to every task that is waiting for this key, or that waits for it later.
@@ -125,31 +125,31 @@ class Promise(Shared, Generic[R]):
             Conflict: The promise already has a different outcome.
             InvalidRequest: ``result`` does not have the declared type.
         """
-        spec, data, content_type = self._said(key, result)
+        spec, data, content_type = self._prepare_completion(key, result)
         return self._app.client.complete(spec, data, content_type=content_type)
 
     async def acomplete(self, key: str, result: R) -> bool:
         """Supply the value for this key from a coroutine. See ``complete``."""
-        spec, data, content_type = self._said(key, result)
+        spec, data, content_type = self._prepare_completion(key, result)
         is_new: bool = await self._app.ask("complete", spec, data, content_type=content_type)
         return is_new
 
-    def _said(self, key: str, result: R) -> tuple[TaskSpec, bytes, str]:
+    def _prepare_completion(self, key: str, result: R) -> tuple[TaskSpec, bytes, str]:
         """The promise goes with its answer, since it may not be there yet."""
         content_type, data = self.encoded(result)
         return self.question(key).spec(), data, content_type
 
     def question(self, key: str | None) -> BoundTask[..., Any]:
         """Return the task that represents this promise in the broker."""
-        return self._question if key is None else self._question.named(key)
+        return self._task if key is None else self._task.with_key(key)
 
     def encoded(self, result: R) -> tuple[str, bytes]:
         """Serialize a value as ``(content type, data)``. Raises ``InvalidRequest`` if it has the wrong type."""
-        definition = self._question.definition
+        definition = self._task.definition
         return definition.codec.encode(result, definition.result_hint)
 
 
-class _Asked(Workflow[R]):
+class _PromiseRequest(Workflow[R]):
     def __bool__(self) -> bool:
         """A forgotten ``await`` would be a yes."""
         raise InvalidState(
@@ -158,7 +158,7 @@ class _Asked(Workflow[R]):
         )
 
 
-class _Question(BoundTask[..., Any]):
+class _PromiseTask(BoundTask[..., Any]):
     """What is submitted for a promise."""
 
     def __init__(self, app: App, definition: Definition, options: Mapping[str, Any], promise: Promise[Any]) -> None:
@@ -166,12 +166,12 @@ class _Question(BoundTask[..., Any]):
         self._promise = promise
 
     def __reduce__(self) -> Any:
-        return _question_of, (self._promise, self.chosen.get("headers", {}).get(KEY_HEADER))
+        return _question_of, (self._promise, self.chosen.get("headers", {}).get(PROMISE_KEY_HEADER))
 
-    def named(self, key: str) -> _Question:
+    def with_key(self, key: str) -> _PromiseTask:
         id = promise_id(self.queue, self.name, key)
-        headers = {**self.chosen["headers"], KEY_HEADER: key}
-        return _Question(
+        headers = {**self.chosen["headers"], PROMISE_KEY_HEADER: key}
+        return _PromiseTask(
             self.app, self.definition, {**self.chosen, "id": to_text(id), "headers": headers}, self._promise
         )
 
@@ -180,7 +180,7 @@ def _question_of(promise: Promise[Any], key: str | None) -> BoundTask[..., Any]:
     return promise.question(key)
 
 
-def _asking(name: str, hint: Any) -> Callable[..., Any]:
+def _make_signature_stub(name: str, hint: Any) -> Callable[..., Any]:
     """A function that declares what is asked and what is answered. Nobody calls it."""
 
     def ask(question: Any = None) -> Any: ...

@@ -12,9 +12,9 @@ from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from tq import limits
-from tq.app.effects import Request, Requests, arun, run
-from tq.client.fork_safety import told_of_forks
-from tq.client.operations.streams import END, Part, StreamPage, from_word, to_word
+from tq.app.effects import Request, Requests, arun_requests, run_requests
+from tq.client.fork_safety import register_for_fork
+from tq.client.operations.streams import END, Part, StreamPage, decode_part, encode_part
 from tq.errors import PayloadTooLarge, TqError
 from tq.worker.context import Context
 
@@ -22,57 +22,57 @@ if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.serialization.codecs import Codec
 
-PENDING_BYTES: Final = limits.EAR_BYTES_MAX
-MESSAGE_BYTES: Final = limits.MIB  # or one part
-IDLE_S: Final = 10.0  # then the thread ends
+BUFFER_BYTES_MAX: Final = limits.PUBSUB_SUBSCRIBER_BYTES_MAX
+REQUEST_BYTES_MAX: Final = limits.MIB  # or one part
+THREAD_IDLE_S: Final = 10.0  # then the thread ends
 
-Word = tuple[str, str, bytes]
+Message = tuple[str, str, bytes]
 
 
-class Teller:
+class PartPublisher:
     """Of one app, in one process."""
 
     def __init__(self, app: App) -> None:
         self._app = app
         self.begin_anew()
-        told_of_forks(self)
+        register_for_fork(self)
 
     def begin_anew(self) -> None:
         """Also in the child of a fork, which has no thread yet."""
         self._changed = threading.Condition()
-        self._words: deque[Word] = deque()
-        self._size = 0
+        self._buffer: deque[Message] = deque()
+        self._buffered_bytes = 0
         self._is_running = False
-        self._streaming: set[tuple[bytes, int]] = set()
+        self._streaming_attempts: set[tuple[bytes, int]] = set()
 
-    def tell(self, context: Context, part: Any) -> None:
+    def publish(self, context: Context, part: Any) -> None:
         """Raises InvalidRequest, PayloadTooLarge."""
         content_type, encoded = context.codec.encode(part, Any)
-        data = to_word(Part(encoded, content_type))
-        if len(data) > limits.WORD_BYTES_MAX:
+        data = encode_part(Part(encoded, content_type))
+        if len(data) > limits.PUBSUB_MESSAGE_BYTES_MAX:
             raise PayloadTooLarge(
-                f"cannot stream a partial result of {len(data):,} bytes: the limit is {limits.WORD_BYTES_MAX:,} "
+                f"cannot stream a partial result of {len(data):,} bytes: the limit is {limits.PUBSUB_MESSAGE_BYTES_MAX:,} "
                 "bytes. Split it into smaller parts."
             )
-        if (simulated := _simulated(self._app)) is not None:
+        if (simulated := _simulated_client(self._app)) is not None:
             simulated.hand_out(context.id_bytes, data)
             return
-        self._streaming.add((context.id_bytes, context.fence))
-        self._put((context.queue, context.id, data))
+        self._streaming_attempts.add((context.id_bytes, context.fence))
+        self._enqueue((context.queue, context.id, data))
 
     def end(self, context: Context) -> None:
         """Its function has returned, or failed."""
-        if self._streaming and (run := (context.id_bytes, context.fence)) in self._streaming:
-            self._streaming.discard(run)
-            self._put((context.queue, context.id, END))
+        if self._streaming_attempts and (run := (context.id_bytes, context.fence)) in self._streaming_attempts:
+            self._streaming_attempts.discard(run)
+            self._enqueue((context.queue, context.id, END))
 
-    def _put(self, word: Word) -> None:
+    def _enqueue(self, word: Message) -> None:
         with self._changed:
-            size = _size(word)
-            if self._size + size > PENDING_BYTES and word[2] is not END:
+            size = _message_size(word)
+            if self._buffered_bytes + size > BUFFER_BYTES_MAX and word[2] is not END:
                 return
-            self._size += size
-            self._words.append(word)
+            self._buffered_bytes += size
+            self._buffer.append(word)
             if self._is_running:
                 self._changed.notify()
             else:
@@ -80,37 +80,37 @@ class Teller:
                 threading.Thread(target=self._run, name="tq-stream", daemon=True).start()
 
     def _run(self) -> None:
-        while words := self._next():
+        while words := self._take_batch():
             try:
                 self._app.client.tell(words)
             except TqError:
                 pass  # they are lost
 
-    def _next(self) -> list[Word]:
+    def _take_batch(self) -> list[Message]:
         """As many as one message takes; none: the thread ends."""
         with self._changed:
-            if not self._words and not self._changed.wait_for(lambda: self._words, IDLE_S):
+            if not self._buffer and not self._changed.wait_for(lambda: self._buffer, THREAD_IDLE_S):
                 self._is_running = False
                 return []
-            words: list[Word] = []
+            words: list[Message] = []
             size = 0
-            while self._words and len(words) < limits.WORDS_MAX:
-                size += _size(self._words[0])
-                if words and size > MESSAGE_BYTES:
+            while self._buffer and len(words) < limits.PUBSUB_MESSAGES_MAX:
+                size += _message_size(self._buffer[0])
+                if words and size > REQUEST_BYTES_MAX:
                     break
-                words.append(self._words.popleft())
-                self._size -= _size(words[-1])
+                words.append(self._buffer.popleft())
+                self._buffered_bytes -= _message_size(words[-1])
             return words
 
 
-def _simulated(app: App) -> Any:
+def _simulated_client(app: App) -> Any:
     """The client of ``tq.testing``, which keeps all parts: in virtual time a thread of its own would change what
     happens. Else None."""
     return app.client if app.has_stand_in and hasattr(app.client, "hand_out") else None
 
 
-def _size(word: Word) -> int:
-    return limits.WORD_OVERHEAD_BYTES + len(word[2])
+def _message_size(word: Message) -> int:
+    return limits.PUBSUB_MESSAGE_OVERHEAD_BYTES + len(word[2])
 
 
 class Stream:
@@ -121,36 +121,36 @@ class Stream:
         self._id = id
 
     def __iter__(self) -> Iterator[Any]:
-        listener = _Listener(self._app, self._id)
-        while not listener.is_over:
-            yield from run(self._app, listener.listen())
+        listener = _Subscriber(self._app, self._id)
+        while not listener.is_finished:
+            yield from run_requests(self._app, listener.fetch_parts())
 
     async def __aiter__(self) -> AsyncIterator[Any]:
-        listener = _Listener(self._app, self._id)
-        while not listener.is_over:
-            for part in await arun(self._app, listener.listen()):
+        listener = _Subscriber(self._app, self._id)
+        while not listener.is_finished:
+            for part in await arun_requests(self._app, listener.fetch_parts()):
                 yield part
 
 
-class _Listener:
+class _Subscriber:
     def __init__(self, app: App, id: bytes) -> None:
         self._app = app
-        self._task = id
+        self._task_id = id
         self._codec: Codec | None = None
         self._page: StreamPage | None = None
-        self._count = 0
-        self.is_over = False
+        self._received = 0
+        self.is_finished = False
 
-    def listen(self) -> Requests[list[Any]]:
+    def fetch_parts(self) -> Requests[list[Any]]:
         """The next parts; maybe none."""
         if self._codec is None:
-            task = self._app.tasks.get((yield Request("get", self._task, parts=0)).type)
+            task = self._app.tasks.get((yield Request("get", self._task_id, parts=0)).type)
             self._codec = self._app.codec if task is None else task.definition.codec
-        if _simulated(self._app) is not None:
-            words, self.is_over = yield Request("handed_out", self._task, self._count)
-            self._count += len(words)
-            parts = [from_word(word) for word in words]
+        if _simulated_client(self._app) is not None:
+            words, self.is_finished = yield Request("handed_out", self._task_id, self._received)
+            self._received += len(words)
+            parts = [decode_part(word) for word in words]
         else:
-            page = self._page = yield Request("streamed", self._task, self._page)
-            parts, self.is_over = page.parts, page.end is not None
+            page = self._page = yield Request("streamed", self._task_id, self._page)
+            parts, self.is_finished = page.parts, page.end is not None
         return [self._codec.decode(part.data, part.content_type, Any) for part in parts]

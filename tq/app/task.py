@@ -10,17 +10,25 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar, Unpack
 
 from tq.app.definition import Definition
-from tq.app.durable.early_submits import note
+from tq.app.durable.early_submits import note_submission
 from tq.app.durable.step_keys import submit_key, task_key
 from tq.app.handle import TaskHandle
-from tq.app.import_paths import Shared, place_of
-from tq.app.options import KEYS, SUBMITTED, Options, check_names, fields, merged, tags_of
-from tq.app.workflows.nodes import Node
+from tq.app.import_paths import CopiedByReference, find_import_path
+from tq.app.options import (
+    KEY_OPTIONS,
+    SUBMISSION_OPTIONS,
+    Options,
+    check_names,
+    check_tags,
+    merge_options,
+    static_spec_fields,
+)
+from tq.app.workflows.nodes import TaskNode
 from tq.app.workflows.workflow import Workflow
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Submitted, TaskInfo
 from tq.client.name_hints import TASK_HINTS, AttributeHints
-from tq.client.option_conflicts import warn_of
+from tq.client.option_conflicts import warn_about_conflicts
 from tq.client.specs import SpecTemplate, TaskSpec, encode
 from tq.errors import BatchRefused, InvalidRequest, PayloadTooLarge
 from tq.model.task_spec import parse
@@ -31,12 +39,12 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
-Call = tuple[Any, ...] | Mapping[str, Any]
+CallArguments = tuple[Any, ...] | Mapping[str, Any]
 """Arguments of one call: a tuple of those by place, or a mapping of those by name."""
-NOTED_BYTES_MAX: Final = 256
+RETAINED_PAYLOAD_BYTES_MAX: Final = 256
 
 
-class BoundTask(Shared, AttributeHints, Generic[P, R]):
+class BoundTask(CopiedByReference, AttributeHints, Generic[P, R]):
     """A task combined with submission options, as returned by ``Task.options``.
 
     You can reuse it for any number of submissions. ``P`` stands for the function's parameters, and ``R`` for its result
@@ -49,10 +57,10 @@ class BoundTask(Shared, AttributeHints, Generic[P, R]):
         self.app = app
         self.definition = definition
         self.chosen = options  # what its submits have
-        self._fields = fields(options)
-        self._keys = {name: key for name in KEYS if (key := options.get(name)) is not None}
+        self._static_fields = static_spec_fields(options)
+        self._per_call_options = {name: key for name in KEY_OPTIONS if (key := options.get(name)) is not None}
         if callable(tags := options.get("tags")):
-            self._keys["tags"] = tags
+            self._per_call_options["tags"] = tags
         self._template: tuple[str, SpecTemplate] | None = None  # of submit_many, and for which content type
 
     @property
@@ -71,7 +79,7 @@ class BoundTask(Shared, AttributeHints, Generic[P, R]):
     def __reduce__(self) -> Any:
         """As the declared task, and what these options change."""
         task = self.app.tasks[self.name]
-        changed = {name: value for name, value in self.chosen.items() if task.chosen.get(name, _UNSAID) is not value}
+        changed = {name: value for name, value in self.chosen.items() if task.chosen.get(name, _UNSET) is not value}
         return _with_options, (task, changed, [name for name in task.chosen if name not in self.chosen])
 
     def options(self, **changes: Unpack[Options]) -> BoundTask[P, R]:
@@ -90,8 +98,8 @@ class BoundTask(Shared, AttributeHints, Generic[P, R]):
             send_mail.options(delay=60, priority=Priority.HIGH).submit("ana@example.org")
             ```
         """
-        check_names(f"{self.name}.options()", changes, SUBMITTED)
-        return BoundTask(self.app, self.definition, merged(self.chosen, changes))
+        check_names(f"{self.name}.options()", changes, SUBMISSION_OPTIONS)
+        return BoundTask(self.app, self.definition, merge_options(self.chosen, changes))
 
     def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskHandle[R]:
         """Submit the task for a worker to run, and return as soon as the cluster has stored it.
@@ -119,14 +127,14 @@ class BoundTask(Shared, AttributeHints, Generic[P, R]):
         """
         context = CURRENT.get(None)
         if context is not None and (context.memory is not None or self.chosen.get("undo")):
-            return self._handle_of(self.task(*args, **kwargs).submit())
+            return self._to_task_handle(self.task(*args, **kwargs).submit())
         spec = self.spec(*args, **kwargs)
         submitted = self.app.client.submit_spec(spec)
         if context is not None:
-            _note(context, spec, submitted)
-        return self._handle(submitted)
+            _note_early_submission(context, spec, submitted)
+        return self._make_handle(submitted)
 
-    def submit_many(self, calls: Iterable[Call], *, atomic: bool = False) -> list[TaskHandle[R]]:
+    def submit_many(self, calls: Iterable[CallArguments], *, atomic: bool = False) -> list[TaskHandle[R]]:
         """Submit many calls of this task, in batches of up to 1,000 per request.
 
         Args:
@@ -151,7 +159,7 @@ class BoundTask(Shared, AttributeHints, Generic[P, R]):
         """
         from tq.app.durable.submits import submit_many
 
-        return self._handles(submit_many(self.app, self._specs(calls), atomic=atomic))
+        return self._make_handles(submit_many(self.app, self._build_specs(calls), atomic=atomic))
 
     async def asubmit(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskHandle[R]:
         """Submit the task from a trio or asyncio coroutine, without blocking the event loop.
@@ -161,18 +169,18 @@ class BoundTask(Shared, AttributeHints, Generic[P, R]):
         """
         context = CURRENT.get(None)
         if context is not None and (context.memory is not None or self.chosen.get("undo")):
-            return self._handle_of(await self.task(*args, **kwargs).asubmit())
+            return self._to_task_handle(await self.task(*args, **kwargs).asubmit())
         spec = self.spec(*args, **kwargs)
         submitted: Submitted = await self.app.ask("submit_spec", spec)
         if context is not None:
-            _note(context, spec, submitted)
-        return self._handle(submitted)
+            _note_early_submission(context, spec, submitted)
+        return self._make_handle(submitted)
 
-    async def asubmit_many(self, calls: Iterable[Call], *, atomic: bool = False) -> list[TaskHandle[R]]:
+    async def asubmit_many(self, calls: Iterable[CallArguments], *, atomic: bool = False) -> list[TaskHandle[R]]:
         """Submit many calls from a coroutine. The arguments, result and exceptions are those of ``submit_many``."""
         from tq.app.durable.submits import asubmit_many
 
-        return self._handles(await asubmit_many(self.app, self._specs(calls), atomic=atomic))
+        return self._make_handles(await asubmit_many(self.app, self._build_specs(calls), atomic=atomic))
 
     def task(self, /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R]:
         """Prepare a call with these arguments, without submitting it.
@@ -189,7 +197,7 @@ class BoundTask(Shared, AttributeHints, Generic[P, R]):
             ```
         """
         self.definition.encode_call(args, kwargs)
-        return Workflow((Node(self, args, kwargs),))
+        return Workflow((TaskNode(self, args, kwargs),))
 
     def spec(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskSpec:
         """Return the ``TaskSpec`` that ``submit`` would send for these arguments, without submitting it.
@@ -199,7 +207,7 @@ class BoundTask(Shared, AttributeHints, Generic[P, R]):
         Raises:
             InvalidRequest: An argument does not match the function's signature or cannot be serialized.
         """
-        return self._spec(args, kwargs)
+        return self._build_spec(args, kwargs)
 
     def handle(self, id: TaskId) -> TaskHandle[R]:
         """Return a handle for an existing task of this type without contacting the broker.
@@ -210,65 +218,72 @@ class BoundTask(Shared, AttributeHints, Generic[P, R]):
         Raises:
             InvalidRequest: ``id`` is not a UUID.
         """
-        return self._handle(Submitted(to_bytes("id", id), "", None))
+        return self._make_handle(Submitted(to_bytes("id", id), "", None))
 
     def check(self) -> None:
         """Raise ``InvalidRequest`` if a broker would reject the name or options, and warn about conflicting options."""
         said: dict[str, Any] = {
-            name: "key" if callable(key) else key for name, key in self._keys.items() if name != "tags"
+            name: "key" if callable(key) else key for name, key in self._per_call_options.items() if name != "tags"
         }
-        spec = TaskSpec(self.definition.name, **said, **self._fields)
+        spec = TaskSpec(self.definition.name, **said, **self._static_fields)
         try:
             parse(encode(spec, bytes(16)))
         except (InvalidRequest, PayloadTooLarge) as error:
             raise InvalidRequest(f"task {self.name}: {error.message}", detail=error.detail) from error
-        warn_of(spec, stacklevel=5)
+        warn_about_conflicts(spec, stacklevel=5)
 
     # ---- inside --------------------------------------------------------------------------------------
 
     def call(self, args: tuple[Any, ...], kwargs: Mapping[str, Any], takes: str | None) -> TaskSpec:
         """Build a ``TaskSpec``. ``takes`` names the parameter that will receive another task's result, if any."""
         if takes is None:
-            return self._spec(args, dict(kwargs))
-        content_type, payload = self.definition.encode_step(args, kwargs, takes)
-        for name, key in self._keys.items():
+            return self._build_spec(args, dict(kwargs))
+        content_type, payload = self.definition.encode_partial_call(args, kwargs, takes)
+        for name, key in self._per_call_options.items():
             if callable(key):
                 raise InvalidRequest(
                     f"cannot compute `{name}=` for {self.name} from its arguments, because {takes!r} is the result of "
                     f"an earlier task and is not known yet. Pass a fixed value with `.options({name}=...)`.",
                     detail={"field": name},
                 )
-        return TaskSpec(self.definition.name, payload, content_type=content_type, **{**self._fields, **self._keys})
+        return TaskSpec(
+            self.definition.name,
+            payload,
+            content_type=content_type,
+            **{**self._static_fields, **self._per_call_options},
+        )
 
-    def _spec(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> TaskSpec:
+    def _build_spec(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> TaskSpec:
         content_type, payload = self.definition.encode_call(args, kwargs)
-        if not self._keys:
-            return TaskSpec(self.definition.name, payload, content_type=content_type, **self._fields)
-        give = self.definition.parameters.give
-        made = {name: give(key, args, kwargs) if callable(key) else key for name, key in self._keys.items()}
-        fields = {**self._fields, **made}
+        if not self._per_call_options:
+            return TaskSpec(self.definition.name, payload, content_type=content_type, **self._static_fields)
+        give = self.definition.parameters.call_with_arguments
+        made = {name: give(key, args, kwargs) if callable(key) else key for name, key in self._per_call_options.items()}
+        fields = {**self._static_fields, **made}
         if "tags" in made:
-            fields["tags"] = tags_of(made["tags"] or ())
+            fields["tags"] = check_tags(made["tags"] or ())
         for name, limit in (("concurrency_key", "concurrency"), ("rate_key", "rate")):
             if name in made and made[name] is None:  # this call has no such limit
                 fields.pop(limit, None)
         return TaskSpec(self.definition.name, payload, content_type=content_type, **fields)
 
-    def _spec_of_many(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> TaskSpec:
+    def _build_batch_spec(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> TaskSpec:
         """As ``_spec``. What the calls have in common is put into bytes once."""
-        if self._keys:
-            return self._spec(args, kwargs)
+        if self._per_call_options:
+            return self._build_spec(args, kwargs)
         content_type, payload = self.definition.encode_call(args, kwargs)
         known = self._template
         if known is None or known[0] != content_type:
             try:
-                template = SpecTemplate(TaskSpec(self.definition.name, content_type=content_type, **self._fields))
+                template = SpecTemplate(
+                    TaskSpec(self.definition.name, content_type=content_type, **self._static_fields)
+                )
             except InvalidRequest:  # an option is wrong: each call is told so by the client
-                return self._spec(args, kwargs)
+                return self._build_spec(args, kwargs)
             known = self._template = (content_type, template)
         return known[1].spec(payload)
 
-    def _specs(self, calls: Iterable[Call]) -> list[TaskSpec]:
+    def _build_specs(self, calls: Iterable[CallArguments]) -> list[TaskSpec]:
         if self.chosen.get("undo"):
             raise InvalidRequest(
                 f"cannot use `submit_many()` for {self.name} because it has an `undo`. Submit each call separately, "
@@ -278,9 +293,9 @@ class BoundTask(Shared, AttributeHints, Generic[P, R]):
         for number, call in enumerate(calls):
             try:
                 if isinstance(call, Mapping):
-                    specs.append(self._spec_of_many((), dict(call)))
+                    specs.append(self._build_batch_spec((), dict(call)))
                 elif isinstance(call, (tuple, list)):
-                    specs.append(self._spec_of_many(tuple(call), {}))
+                    specs.append(self._build_batch_spec(tuple(call), {}))
                 else:
                     raise InvalidRequest.of(
                         "a call", call, "must be a tuple of positional arguments or a dict of keyword arguments"
@@ -290,15 +305,15 @@ class BoundTask(Shared, AttributeHints, Generic[P, R]):
                 raise InvalidRequest(f"call {number} of the batch: {error.message}", detail=detail) from error
         return specs
 
-    def _handle(self, submitted: Submitted) -> TaskHandle[R]:
+    def _make_handle(self, submitted: Submitted) -> TaskHandle[R]:
         return TaskHandle(self.app, submitted, self.decode)
 
-    def _handle_of(self, flow: TaskHandle[R]) -> TaskHandle[R]:
+    def _to_task_handle(self, flow: TaskHandle[R]) -> TaskHandle[R]:
         """Of a workflow of one task, which a function that remembers does not submit again."""
         return self.handle(flow.id).submitted_as(Submitted(to_bytes("id", flow.id), flow.outcome, None))
 
-    def _handles(self, submitted: list[Submitted]) -> list[TaskHandle[R]]:
-        handles = [self._handle(one) for one in submitted]
+    def _make_handles(self, submitted: list[Submitted]) -> list[TaskHandle[R]]:
+        handles = [self._make_handle(one) for one in submitted]
         refused = [number for number, one in enumerate(submitted) if one.error is not None]
         if refused:
             first = submitted[refused[0]]
@@ -312,7 +327,7 @@ class BoundTask(Shared, AttributeHints, Generic[P, R]):
         return self.definition.decode_result(info.result or b"", info.result_content_type or "")
 
 
-_UNSAID: Final = object()
+_UNSET: Final = object()
 
 
 def _with_options(task: BoundTask[P, R], changed: dict[str, Any], gone: list[str]) -> BoundTask[P, R]:
@@ -320,14 +335,14 @@ def _with_options(task: BoundTask[P, R], changed: dict[str, Any], gone: list[str
     return BoundTask(task.app, task.definition, {**options, **changed})
 
 
-def _note(context: Context, spec: TaskSpec, submitted: Submitted) -> None:
+def _note_early_submission(context: Context, spec: TaskSpec, submitted: Submitted) -> None:
     """Its key takes time, which only a function with steps is to spend; what is large is not held for that."""
-    is_large = len(spec.payload) > NOTED_BYTES_MAX
+    is_large = len(spec.payload) > RETAINED_PAYLOAD_BYTES_MAX
     what = submit_key([task_key(spec.type, spec.payload)]) if is_large else (spec.payload,)
-    note(context, (spec.type, what, [submitted.raw_id]))
+    note_submission(context, (spec.type, what, [submitted.raw_id]))
 
 
-class _Declared(BoundTask[P, R]):
+class _DeclaredTask(BoundTask[P, R]):
     """What stands in a module, under the name of its function."""
 
     __qualname__: str
@@ -335,11 +350,11 @@ class _Declared(BoundTask[P, R]):
 
     def __reduce__(self) -> str:
         """As a function."""
-        self.__module__, self.stands_as = place_of(self, (self.__module__, self.stands_as or self.__qualname__))
+        self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as or self.__qualname__))
         return self.stands_as
 
 
-class Task(_Declared[P, R]):
+class Task(_DeclaredTask[P, R]):
     """A ``def`` function that is registered with ``@app.task``.
 
     ``add.submit(2, 3)`` sends the task to a worker. ``add(2, 3)`` calls the function directly in the current process,
@@ -358,7 +373,7 @@ class Task(_Declared[P, R]):
         return self.function(*args, **kwargs)
 
 
-class AsyncTask(_Declared[P, R]):
+class AsyncTask(_DeclaredTask[P, R]):
     """An ``async def`` function that is registered with ``@app.task``.
 
     It has the same methods as ``Task``. ``await fetch(url)`` calls the function directly in the current process,

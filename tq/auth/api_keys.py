@@ -31,7 +31,7 @@ FILE_KEYS_MAX: Final = 2
 
 _DIGITS: Final = string.digits + string.ascii_uppercase + string.ascii_lowercase
 _BASE: Final = len(_DIGITS)
-_FORM: Final = re.compile(rf"{PREFIX}([0-9A-Za-z]{{{ID_CHARS}}})_[0-9A-Za-z]{{{SECRET_CHARS + CHECKSUM_CHARS}}}")
+_PATTERN: Final = re.compile(rf"{PREFIX}([0-9A-Za-z]{{{ID_CHARS}}})_[0-9A-Za-z]{{{SECRET_CHARS + CHECKSUM_CHARS}}}")
 
 assert _BASE**SECRET_CHARS >= 1 << 256
 assert _BASE**CHECKSUM_CHARS >= 1 << 32
@@ -49,19 +49,19 @@ class ApiKey:
         """What the cluster keeps of it."""
         return sha256(self.text.encode()).digest()
 
-    def has(self, hash: bytes) -> bool:
+    def matches_hash(self, hash: bytes) -> bool:
         """In the same time, however much of it is right."""
         return hmac.compare_digest(self.hash, hash)
 
 
 def new(random: Random, id: str | None = None) -> ApiKey:
     """A new secret; for a key that is there already, if it is named."""
-    id = id or _written(random.below(_BASE**ID_CHARS), ID_CHARS)
-    body = f"{PREFIX}{id}_{_written(int.from_bytes(random.bytes(32)), SECRET_CHARS)}"
+    id = id or _encode_base62(random.below(_BASE**ID_CHARS), ID_CHARS)
+    body = f"{PREFIX}{id}_{_encode_base62(int.from_bytes(random.bytes(32)), SECRET_CHARS)}"
     return ApiKey(id, body + _checksum(body))
 
 
-def bearer(authorization: bytes) -> str | None:
+def parse_bearer(authorization: bytes) -> str | None:
     """Return the credential in the value of an ``Authorization`` header, or None if its scheme is not Bearer.
 
     HTTP does not define the encoding. curl sends UTF-8, and Python's ``http.client`` sends Latin-1.
@@ -79,14 +79,14 @@ def parse(text: Any) -> ApiKey:
     """White space and quotes around it are no part of it. Raises InvalidRequest, which
     says nothing of what stands there."""
     text = text.strip().strip("\"'").strip() if isinstance(text, str) else ""
-    found = _FORM.fullmatch(text)
+    found = _PATTERN.fullmatch(text)
     if found is None:
-        raise _wrong(
+        raise _invalid_key(
             f"is malformed. A key consists of `{PREFIX}`, {ID_CHARS} characters, `_` and "
             f"{SECRET_CHARS + CHECKSUM_CHARS} more characters"
         )
     if _checksum(text[:-CHECKSUM_CHARS]) != text[-CHECKSUM_CHARS:]:
-        raise _wrong("has a wrong or missing character. Copy it again")
+        raise _invalid_key("has a wrong or missing character. Copy it again")
     return ApiKey(found[1], text)
 
 
@@ -95,11 +95,11 @@ def parse_file(text: str) -> tuple[ApiKey, ...]:
     both are accepted. Raises InvalidRequest."""
     lines = [line for line in text.splitlines() if line.strip()]
     if not 1 <= len(lines) <= FILE_KEYS_MAX:
-        raise _wrong(f"file has {len(lines)} lines. It must contain one key, or two keys on separate lines")
+        raise _invalid_key(f"file has {len(lines)} lines. It must contain one key, or two keys on separate lines")
     return tuple(map(parse, lines))
 
 
-def _written(number: int, chars: int) -> str:
+def _encode_base62(number: int, chars: int) -> str:
     digits = []
     for _ in range(chars):
         number, digit = divmod(number, _BASE)
@@ -108,8 +108,8 @@ def _written(number: int, chars: int) -> str:
 
 
 def _checksum(body: str) -> str:
-    return _written(crc32(body.encode()), CHECKSUM_CHARS)
+    return _encode_base62(crc32(body.encode()), CHECKSUM_CHARS)
 
 
-def _wrong(what: str) -> InvalidRequest:
+def _invalid_key(what: str) -> InvalidRequest:
     return InvalidRequest(f"the API key {what}", detail={"field": "api_key"})

@@ -16,7 +16,9 @@ import attrs
 
 LOGIN_MS: Final = 12 * 3_600_000
 CLUSTER_DIGITS: Final = 12
-_FORM: Final = re.compile(rf"tql_([0-9a-f]{{{CLUSTER_DIGITS}}})_([0-9A-Za-z]{{12}})_([0-9]{{1,15}})_([0-9a-f]{{64}})")
+_PATTERN: Final = re.compile(
+    rf"tql_([0-9a-f]{{{CLUSTER_DIGITS}}})_([0-9A-Za-z]{{12}})_([0-9]{{1,15}})_([0-9a-f]{{64}})"
+)
 
 
 @attrs.frozen
@@ -25,24 +27,24 @@ class Login:
 
     cluster: str
     id: str
-    ends_ms: int
+    expires_ms: int
     text: str = attrs.field(repr=False)
 
-    def has(self, secret: bytes, hash: bytes) -> bool:
+    def is_signed_with(self, secret: bytes, hash: bytes) -> bool:
         """Whether a node with this secret has signed it, for a key with this hash."""
-        return hmac.compare_digest(self.text, _signed(self.text.rpartition("_")[0], secret, hash))
+        return hmac.compare_digest(self.text, _sign(self.text.rpartition("_")[0], secret, hash))
 
 
 def new(cluster_id: bytes, id: str, ends_ms: int, secret: bytes, hash: bytes) -> Login:
     cluster = cluster_id.hex()[:CLUSTER_DIGITS]
-    return Login(cluster, id, ends_ms, _signed(f"tql_{cluster}_{id}_{ends_ms}", secret, hash))
+    return Login(cluster, id, ends_ms, _sign(f"tql_{cluster}_{id}_{ends_ms}", secret, hash))
 
 
 def parse(text: Any) -> Login | None:
     """None: it is something else."""
-    found = _FORM.fullmatch(text.strip()) if isinstance(text, str) else None
+    found = _PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
     return None if found is None else Login(found[1], found[2], int(found[3]), found[0])
 
 
-def _signed(body: str, secret: bytes, hash: bytes) -> str:
+def _sign(body: str, secret: bytes, hash: bytes) -> str:
     return f"{body}_{hmac.digest(secret, hash + body.encode(), 'sha256').hex()}"

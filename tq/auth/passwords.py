@@ -21,25 +21,25 @@ SECRET_CHARS_MIN: Final = 12
 SECRET_CHARS_MAX: Final = 1_000
 SALT_CHARS: Final = 22
 DIGEST_CHARS: Final = 31
-_FORM: Final = re.compile(
+_PATTERN: Final = re.compile(
     rb"\$bcrypt-sha256\$v=2,t=2b,r=(?P<rounds>\d{1,2})\$(?P<salt>[./0-9A-Za-z]{22})\$[./0-9A-Za-z]{31}"
 )
 """That of passlib's ``bcrypt_sha256``."""
 
 
 @attrs.frozen
-class Chosen:
+class PasswordKey:
     name: str
     secret: str = attrs.field(repr=False)
 
 
-def parse(text: str) -> Chosen | None:
+def parse(text: str) -> PasswordKey | None:
     """None: that is no such key."""
     name, colon, secret = text.partition(":")
-    return Chosen(name, secret) if name and colon and 0 < len(secret) <= SECRET_CHARS_MAX else None
+    return PasswordKey(name, secret) if name and colon and 0 < len(secret) <= SECRET_CHARS_MAX else None
 
 
-def hashed(secret: str) -> bytes:
+def hash_password(secret: str) -> bytes:
     """Raises InvalidRequest: it is too short."""
     from bcrypt import gensalt
 
@@ -49,10 +49,10 @@ def hashed(secret: str) -> bytes:
     return _hash(secret, ROUNDS, gensalt(ROUNDS)[-SALT_CHARS:])
 
 
-def is_right(secret: str, hash_: bytes) -> bool:
+def verify(secret: str, hash_: bytes) -> bool:
     """Nothing is, for a hash that is none, or that would take minutes: whoever
     registered it may have made it himself."""
-    form = _FORM.fullmatch(hash_)
+    form = _PATTERN.fullmatch(hash_)
     if form is None or int(form["rounds"]) > ROUNDS_MAX:
         return False
     try:

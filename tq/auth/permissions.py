@@ -35,7 +35,7 @@ ROLES: Final = {
 }
 
 
-def named(names: Iterable[str]) -> Permission:
+def from_names(names: Iterable[str]) -> Permission:
     """Raises KeyError: there is no such permission."""
     found = NONE
     for name in names:
@@ -47,7 +47,7 @@ def names_of(permissions: Permission) -> list[str]:
     return [name for name, permission in NAMES.items() if permission in permissions]
 
 
-def own_notes(key_name: str) -> str:
+def note_prefix(key_name: str) -> str:
     """Return the prefix of the notes that belong to the API keys with this name, whichever queues they are bound to.
 
     The HTTP API records requests that have an ``Idempotency-Key`` in these notes.
@@ -56,31 +56,31 @@ def own_notes(key_name: str) -> str:
 
 
 @attrs.frozen
-class Queues:
+class QueueScope:
     """Those that some patterns mean: a name, or the beginning of names and a ``*``. No pattern: all there are."""
 
     patterns: tuple[str, ...] = ()
-    are_all: bool = attrs.field(init=False, eq=False)
+    is_unrestricted: bool = attrs.field(init=False, eq=False)
     _names: frozenset[str] = attrs.field(init=False, repr=False, eq=False)
-    _beginnings: tuple[str, ...] = attrs.field(init=False, repr=False, eq=False)
+    _prefixes: tuple[str, ...] = attrs.field(init=False, repr=False, eq=False)
 
     @_names.default
-    def _of_names(self) -> frozenset[str]:
+    def _default_names(self) -> frozenset[str]:
         return frozenset(self.patterns)
 
-    @_beginnings.default
-    def _of_beginnings(self) -> tuple[str, ...]:
+    @_prefixes.default
+    def _default_prefixes(self) -> tuple[str, ...]:
         return tuple([pattern[:-1] for pattern in self.patterns if pattern.endswith("*")]) if self.patterns else ("",)
 
-    @are_all.default
-    def _of_all(self) -> bool:
+    @is_unrestricted.default
+    def _default_is_unrestricted(self) -> bool:
         return not self.patterns or "*" in self.patterns
 
     def __contains__(self, queue: str) -> bool:
-        return queue in self._names or queue.startswith(self._beginnings)
+        return queue in self._names or queue.startswith(self._prefixes)
 
-    def unseen(self, queues: Sequence[str]) -> list[str]:
+    def find_hidden(self, queues: Sequence[str]) -> list[str]:
         return [queue for queue in queues if queue not in self]
 
 
-ALL_QUEUES: Final = Queues()
+ALL_QUEUES: Final = QueueScope()

@@ -16,40 +16,40 @@ from contextlib import contextmanager
 
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
-from tq.statemachine.apply import Machine, encode_entry
+from tq.statemachine.apply import StateMachine, encode_entry
 from tq.store.lmdb_store import LmdbStore
 from tq.store.memory import MemoryStore
 from tq.store.store import Store
 from tq.system import RealClock, RealDisk
 
 TASKS_DEFAULT = 20_000
-SUBMIT_N = 500
-CLAIM_N = 100
+SUBMIT_BATCH = 500
+CLAIM_BATCH = 100
 ROUNDS = 5
 SESSION = b"bench-session-01"
 START_MS = 1_700_000_000_000
 CHECKPOINT_ENTRIES = 40  # a checkpoint now and then, not timed, as in a broker
 
 
-class Bench:
+class ApplyBenchmark:
     """One store, one machine, and the time spent in ``apply`` by kind of entry."""
 
     def __init__(self, store: Store, monotonic_s: Callable[[], float]) -> None:
         self._store = store
-        self._machine = Machine(store.txn)
+        self._machine = StateMachine(store.txn)
         self._monotonic_s = monotonic_s
         self._index = 0
         self.spent_s: dict[str, float] = {}
         self._apply("session", c.SessionOpen(SESSION, "bench", ["echo"], ["default"]))
 
-    def round(self, number: int, tasks: int) -> dict[str, float]:
+    def run_round(self, number: int, tasks: int) -> dict[str, float]:
         """µs a task, by kind."""
         self.spent_s.clear()
         ids = [START_MS.to_bytes(6, "big") + number.to_bytes(4, "big") + n.to_bytes(6, "big") for n in range(tasks)]
         specs = [encode(Spec(id, "echo", b"x" * 100)) for id in ids]
-        for at in range(0, tasks, SUBMIT_N):
-            self._apply("submit", c.Submit(specs[at : at + SUBMIT_N]))
-        while grants := self._apply("claim", c.Claim(SESSION, self._index, [], CLAIM_N)):
+        for at in range(0, tasks, SUBMIT_BATCH):
+            self._apply("submit", c.Submit(specs[at : at + SUBMIT_BATCH]))
+        while grants := self._apply("claim", c.Claim(SESSION, self._index, [], CLAIM_BATCH)):
             assert isinstance(grants, list)
             items = [[grant[0][2:18], grant[3], 0, ["text/plain", b"ok"]] for grant in grants]
             self._apply("report", c.Report(SESSION, items, 1))
@@ -63,16 +63,16 @@ class Bench:
         self.spent_s[kind] = self.spent_s.get(kind, 0) + self._monotonic_s() - began_s
         if self._index % CHECKPOINT_ENTRIES == 0:
             self._store.checkpoint(self._index)
-        return applied.answers[0]
+        return applied.responses[0]
 
 
-def best(bench: Bench, tasks: int) -> dict[str, float]:
-    rounds = [bench.round(number, tasks) for number in range(ROUNDS)]
+def measure_best(bench: ApplyBenchmark, tasks: int) -> dict[str, float]:
+    rounds = [bench.run_round(number, tasks) for number in range(ROUNDS)]
     return {kind: min(row[kind] for row in rounds) for kind in rounds[0]}
 
 
 @contextmanager
-def stores() -> Iterator[dict[str, Store]]:
+def open_stores() -> Iterator[dict[str, Store]]:
     clock = RealClock()
     with tempfile.TemporaryDirectory(prefix="tq-bench-") as directory:
         store = LmdbStore.open(RealDisk(directory), "store", clock)
@@ -86,15 +86,15 @@ def main(arguments: list[str]) -> None:
     numbers = [argument for argument in arguments if argument.isdigit()]
     tasks = int(numbers[0]) if numbers else TASKS_DEFAULT
     monotonic_s = RealClock().monotonic_s
-    with stores() as found:
+    with open_stores() as found:
         if "--profile" in arguments:
-            bench = Bench(found["lmdb"], monotonic_s)
+            bench = ApplyBenchmark(found["lmdb"], monotonic_s)
             with cProfile.Profile() as profile:
-                bench.round(0, tasks)
+                bench.run_round(0, tasks)
             pstats.Stats(profile).sort_stats("tottime").print_stats(25)
             return
         for name, store in found.items():
-            figures = best(Bench(store, monotonic_s), tasks)
+            figures = measure_best(ApplyBenchmark(store, monotonic_s), tasks)
             shown = "  ".join(f"{kind} {figure:5.2f}" for kind, figure in figures.items())
             print(f"{name:7} µs per task: {shown}  total {sum(figures.values()):5.2f}")
 

@@ -23,21 +23,21 @@ import attrs
 
 from tq import Client, TaskSpec
 from tq.bench.app_tasks import app, call
-from tq.bench.measurements import spread
+from tq.bench.measurements import summarize_latencies
 from tq.model import cbor, task_spec
 from tq.protocol import messages
 
 HEADER = struct.Struct(">IB")
 RECEIVE_BYTES = 1 << 16
 READY = "ready"
-GATE_LOOK_SECONDS = 0.005
-WAITING_MAX = 4_000
-WAITING_CHECK_BATCHES = 10
-WAITING_LOOK_SECONDS = 0.002
+GATE_POLL_SECONDS = 0.005
+BACKLOG_MAX = 4_000
+BACKLOG_CHECK_BATCHES = 10
+BACKLOG_POLL_SECONDS = 0.002
 
 
 @attrs.frozen
-class Plan:
+class LoadPlan:
     """What a generator was asked for."""
 
     address: str
@@ -49,11 +49,11 @@ class Plan:
     payload: bytes
     priority: int
 
-    def wait(self) -> float:
+    def wait_for_start(self) -> float:
         """Say that all is ready, wait for the common start (see ``Bed.go``); the moment of the end."""
         print(READY, flush=True)
         while not self.gate.exists():
-            time.sleep(GATE_LOOK_SECONDS)
+            time.sleep(GATE_POLL_SECONDS)
         start = float(self.gate.read_text("ascii"))
         time.sleep(max(0.0, start - time.monotonic()))
         return start + self.seconds
@@ -74,82 +74,82 @@ def main() -> None:
     parser.add_argument("--priority", type=int, default=150)
     o = parser.parse_args()
     payload = b"x" * o.payload_bytes
-    plan = Plan(o.address, o.type, o.gate, o.seconds, o.batch, o.connections, payload, o.priority)
+    plan = LoadPlan(o.address, o.type, o.gate, o.seconds, o.batch, o.connections, payload, o.priority)
     tasks, times = KINDS[o.kind](plan)
-    print(json.dumps({"tasks": tasks, "seconds": plan.seconds, **attrs.asdict(spread(times))}))
+    print(json.dumps({"tasks": tasks, "seconds": plan.seconds, **attrs.asdict(summarize_latencies(times))}))
 
 
-def one(plan: Plan) -> tuple[int, list[float]]:
+def submit_singly(plan: LoadPlan) -> tuple[int, list[float]]:
     """One blocking client, one task a call."""
     with Client(plan.address) as client:
         client.stats()
-        return _one_by_one(plan, lambda: client.submit(plan.type, plan.payload, priority=plan.priority))
+        return _time_calls(plan, lambda: client.submit(plan.type, plan.payload, priority=plan.priority))
 
 
-def reads(plan: Plan) -> tuple[int, list[float]]:
+def read_singly(plan: LoadPlan) -> tuple[int, list[float]]:
     """One blocking client that looks at one task again and again."""
     with Client(plan.address) as client:
         task = client.submit(plan.type, plan.payload)
-        return _one_by_one(plan, lambda: client.get(task.id, parts=0))
+        return _time_calls(plan, lambda: client.get(task.id, parts=0))
 
 
-def _one_by_one(plan: Plan, call: Callable[[], object]) -> tuple[int, list[float]]:
+def _time_calls(plan: LoadPlan, call: Callable[[], object]) -> tuple[int, list[float]]:
     times = []
-    end = plan.wait()
+    end = plan.wait_for_start()
     while (begun := time.perf_counter()) and time.monotonic() < end:
         call()
         times.append(time.perf_counter() - begun)
     return len(times), times
 
 
-def many(plan: Plan) -> tuple[int, list[float]]:
+def submit_batches(plan: LoadPlan) -> tuple[int, list[float]]:
     """One blocking client, a batch a call, as fast as it is answered."""
     times = []
     with Client(plan.address) as client:
         client.stats()
-        end = plan.wait()
+        end = plan.wait_for_start()
         while time.monotonic() < end:
             begun = time.perf_counter()
-            client.submit_many(specs(plan))
+            client.submit_many(build_specs(plan))
             times.append(time.perf_counter() - begun)
     return len(times) * plan.batch, times
 
 
-def feed(plan: Plan) -> tuple[int, list[float]]:
+def feed(plan: LoadPlan) -> tuple[int, list[float]]:
     """As ``many``, but no more than a few thousand tasks wait: what workers do is the measure."""
     with Client(plan.address) as client:
-        return _feed(plan, client, lambda: client.submit_many(specs(plan)))
+        return _feed(plan, client, lambda: client.submit_many(build_specs(plan)))
 
 
-def _feed(plan: Plan, client: Client, submit: Callable[[], object]) -> tuple[int, list[float]]:
+def _feed(plan: LoadPlan, client: Client, submit: Callable[[], object]) -> tuple[int, list[float]]:
     times = []
     client.stats()
-    end = plan.wait()
-    base = waiting(client)
+    end = plan.wait_for_start()
+    base = count_pending(client)
     while time.monotonic() < end:
         begun = time.perf_counter()
         submit()
         times.append(time.perf_counter() - begun)
-        while len(times) % WAITING_CHECK_BATCHES == 0 and waiting(client) - base > WAITING_MAX:
+        while len(times) % BACKLOG_CHECK_BATCHES == 0 and count_pending(client) - base > BACKLOG_MAX:
             if time.monotonic() > end:
                 break
-            time.sleep(WAITING_LOOK_SECONDS)  # to ask without a pause would take a core from what is measured
+            time.sleep(BACKLOG_POLL_SECONDS)  # to ask without a pause would take a core from what is measured
     return len(times) * plan.batch, times
 
 
 # ---- through the front door ------------------------------------------------------------------------
 
 
-def app_one(plan: Plan) -> tuple[int, list[float]]:
+def submit_singly_with_app(plan: LoadPlan) -> tuple[int, list[float]]:
     """As ``one``: a task with two arguments, of as many bytes."""
     text = plan.payload.decode()
     app.brokers = plan.address
     with app:
         app.client.stats()
-        return _one_by_one(plan, lambda: call.submit(text, number=7))
+        return _time_calls(plan, lambda: call.submit(text, number=7))
 
 
-def app_feed(plan: Plan) -> tuple[int, list[float]]:
+def feed_with_app(plan: LoadPlan) -> tuple[int, list[float]]:
     """As ``feed``."""
     text = plan.payload.decode()
     app.brokers = plan.address
@@ -157,11 +157,11 @@ def app_feed(plan: Plan) -> tuple[int, list[float]]:
         return _feed(plan, app.client, lambda: call.submit_many([(text, number) for number in range(plan.batch)]))
 
 
-def specs(plan: Plan) -> list[TaskSpec]:
+def build_specs(plan: LoadPlan) -> list[TaskSpec]:
     return [TaskSpec(type=plan.type, payload=plan.payload, priority=plan.priority) for _ in range(plan.batch)]
 
 
-def waiting(client: Client) -> int:
+def count_pending(client: Client) -> int:
     """Tasks of all queues that are ready."""
     return sum(queue.pending_total for queue in client.queues())
 
@@ -174,14 +174,14 @@ class _Connection:
         host, _, port = address.rpartition(":")
         self.socket = socket.create_connection((host, int(port)))
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.begun = 0.0
-        self._in = bytearray()
+        self.sent_at = 0.0
+        self._buffer = bytearray()
         self._send(messages.Hello.TYPE, [0, messages.PROTOCOL_VERSION, messages.PROTOCOL_VERSION, "tq-bench", [], None])
         self.wait_frame(messages.HelloReply.TYPE)
         self.socket.setblocking(False)
 
     def submit(self, raw: bytes, rid: int) -> None:
-        self.begun = time.perf_counter()
+        self.sent_at = time.perf_counter()
         self._send(messages.SubmitTask.TYPE, [rid, [raw], False])
 
     def receive(self) -> bytes | None:
@@ -192,26 +192,26 @@ class _Connection:
             return None
         if not data:
             raise ConnectionError("the broker closed the connection")
-        self._in += data
-        return self._frame()
+        self._buffer += data
+        return self._pop_frame()
 
     def wait_frame(self, type_expected: int) -> None:
-        while (frame := self._frame()) is None:
+        while (frame := self._pop_frame()) is None:
             data = self.socket.recv(RECEIVE_BYTES)
             if not data:
                 raise ConnectionError("the broker closed the connection")
-            self._in += data
+            self._buffer += data
         if frame[0] != type_expected:
             raise ConnectionError(f"expected message {type_expected:#x}, got {frame[0]:#x}: {cbor.loads(frame[1:])!r}")
 
-    def _frame(self) -> bytes | None:
-        if len(self._in) < 4:
+    def _pop_frame(self) -> bytes | None:
+        if len(self._buffer) < 4:
             return None
-        length = int.from_bytes(self._in[:4], "big")
-        if len(self._in) < 4 + length:
+        length = int.from_bytes(self._buffer[:4], "big")
+        if len(self._buffer) < 4 + length:
             return None
-        frame = bytes(self._in[4 : 4 + length])
-        del self._in[: 4 + length]
+        frame = bytes(self._buffer[4 : 4 + length])
+        del self._buffer[: 4 + length]
         return frame
 
     def _send(self, kind: int, fields: list[object]) -> None:
@@ -219,16 +219,16 @@ class _Connection:
         self.socket.sendall(HEADER.pack(1 + len(body), kind) + body)
 
 
-def singles(plan: Plan) -> tuple[int, list[float]]:
+def submit_over_many_connections(plan: LoadPlan) -> tuple[int, list[float]]:
     """Many connections, each with one task in flight."""
     connections = [_Connection(plan.address.partition(",")[0]) for _ in range(plan.connections)]
-    tasks = raw_specs(plan)
+    tasks = iter_encoded_specs(plan)
     times: list[float] = []
     rids = itertools.count(1)
     with selectors.DefaultSelector() as selector:
         for connection in connections:
             selector.register(connection.socket, selectors.EVENT_READ, connection)
-        end = plan.wait()
+        end = plan.wait_for_start()
         for connection in connections:
             connection.submit(next(tasks), next(rids))
         while time.monotonic() < end:
@@ -237,7 +237,7 @@ def singles(plan: Plan) -> tuple[int, list[float]]:
                 frame = connection.receive()
                 if frame is None:
                     continue
-                times.append(time.perf_counter() - connection.begun)
+                times.append(time.perf_counter() - connection.sent_at)
                 _check_created(frame)
                 connection.submit(next(tasks), next(rids))
     for connection in connections:
@@ -251,7 +251,7 @@ def _check_created(frame: bytes) -> None:
         raise ConnectionError(f"the task was not created. The broker responded with {frame[0]:#x} {body!r}")
 
 
-def raw_specs(plan: Plan) -> Iterator[bytes]:
+def iter_encoded_specs(plan: LoadPlan) -> Iterator[bytes]:
     """Encoded tasks with ids in order of time, as the client makes them."""
     base = uuid.uuid4().int & ((1 << 60) - 1)
     for number in itertools.count():
@@ -262,7 +262,7 @@ def raw_specs(plan: Plan) -> Iterator[bytes]:
 
 
 KINDS = {
-    "one": one, "reads": reads, "singles": singles, "many": many, "feed": feed, "app-one": app_one, "app-feed": app_feed,
+    "one": submit_singly, "reads": read_singly, "singles": submit_over_many_connections, "many": submit_batches, "feed": feed, "app-one": submit_singly_with_app, "app-feed": feed_with_app,
 }  # fmt: skip
 
 

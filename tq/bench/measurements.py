@@ -9,7 +9,7 @@ import attrs
 
 
 @attrs.frozen
-class Line:
+class Measurement:
     """One measured thing: what, the figure with its unit, the budget in the same words, and what else was seen.
 
     value: in ``unit``; None: not measured, the note says why. budget: None where none is set. better: which side of
@@ -29,7 +29,7 @@ class Line:
     without: float | None = None
 
     @property
-    def kept(self) -> bool | None:
+    def meets_budget(self) -> bool | None:
         """Within its budget; None where none is set, or nothing was measured."""
         if self.budget is None or self.value is None:
             return None
@@ -37,7 +37,7 @@ class Line:
 
 
 @attrs.frozen
-class Spread:
+class LatencySummary:
     """Of a list of times in seconds, in ms."""
 
     count: int
@@ -46,20 +46,22 @@ class Spread:
     max_ms: float
 
 
-def spread(seconds: Sequence[float]) -> Spread:
+def summarize_latencies(seconds: Sequence[float]) -> LatencySummary:
     """Nearest-rank percentiles. ValueError for no times."""
     if not seconds:
         raise ValueError("nothing was measured")
     ordered = sorted(seconds)
-    return Spread(len(ordered), rank(ordered, 0.50) * 1e3, rank(ordered, 0.99) * 1e3, ordered[-1] * 1e3)
+    return LatencySummary(
+        len(ordered), get_percentile(ordered, 0.50) * 1e3, get_percentile(ordered, 0.99) * 1e3, ordered[-1] * 1e3
+    )
 
 
-def rank(ordered: Sequence[float], share: float) -> float:
+def get_percentile(ordered: Sequence[float], share: float) -> float:
     """The smallest value that at least ``share`` of all are not above."""
     return ordered[max(0, math.ceil(share * len(ordered)) - 1)]
 
 
-def shown(value: float) -> str:
+def format_figure(value: float) -> str:
     """Three figures are enough for a person: 43,300 · 62.1 · 0.33."""
     if value >= 1_000:
         digits = 3 - len(str(int(value)))

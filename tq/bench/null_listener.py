@@ -14,35 +14,35 @@ import time
 from typing import Final, Self
 
 from tq import limits
-from tq.bench.preauth_load import raise_descriptors
+from tq.bench.preauth_load import raise_descriptor_limit
 
-LOOK_S: Final = 0.05
+POLL_S: Final = 0.05
 RECEIVE_BYTES: Final = 4_096
 
 
-class Decoy:
+class NullListener:
     """Leave its ``with`` block to end it."""
 
     def __init__(self) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=limits.BACKLOG)
         self._listener.setblocking(False)
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
-        self._is_over = threading.Event()
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._serve, name="decoy", daemon=True)
 
     def __enter__(self) -> Self:
-        raise_descriptors()
+        raise_descriptor_limit()
         self._thread.start()
         return self
 
     def __exit__(self, *_error: object) -> None:
-        self._is_over.set()
+        self._stopped.set()
         self._thread.join()
         self._listener.close()
 
     def _serve(self) -> None:
         held: dict[socket.socket, None] = {}  # the oldest first
-        room, seen_s = float(limits.KNOCKS_MAX), time.monotonic()
+        room, seen_s = float(limits.HANDSHAKES_MAX), time.monotonic()
         with selectors.DefaultSelector() as selector:
 
             def close(sock: socket.socket) -> None:
@@ -50,20 +50,20 @@ class Decoy:
                 del held[sock]
                 sock.close()
 
-            while not self._is_over.wait(LOOK_S):
+            while not self._stopped.wait(POLL_S):
                 for key, _events in selector.select(0):
                     assert isinstance(key.fileobj, socket.socket)
                     _read(key.fileobj)
                     close(key.fileobj)
                 now_s = time.monotonic()
-                room = min(limits.KNOCKS_MAX, room + (now_s - seen_s) * limits.KNOCKS_PER_S)
+                room = min(limits.HANDSHAKES_MAX, room + (now_s - seen_s) * limits.HANDSHAKES_PER_S)
                 seen_s = now_s
                 while sock := self._accept():
                     if room < 1:
                         sock.close()
                         continue
                     room -= 1
-                    if len(held) == limits.KNOCKS_MAX:
+                    if len(held) == limits.HANDSHAKES_MAX:
                         close(next(iter(held)))
                     held[sock] = None
                     selector.register(sock, selectors.EVENT_READ)

@@ -26,7 +26,7 @@ RECEIVE_BYTES: Final = 4_096
 GARBAGE_BYTES: Final = 512
 
 
-class Strangers:
+class PreauthLoad:
     """
     Args:
         address: of a broker on this machine that speaks TLS.
@@ -34,12 +34,12 @@ class Strangers:
 
     def __init__(self, address: str) -> None:
         host, _, port = address.rpartition(":")
-        self._place = (host, int(port))
+        self._address = (host, int(port))
         self._random = RealRandom()
         self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self._context.check_hostname = False
         self._context.verify_mode = ssl.CERT_NONE
-        self._first_flight = self._begin_handshake()
+        self._client_hello = self._begin_handshake()
 
     def _begin_handshake(self) -> bytes:
         """One for all: to make another costs as much as to answer it."""
@@ -50,7 +50,7 @@ class Strangers:
             pass
         return said.read()
 
-    async def come(self, kind: str, count: int, seconds: float) -> None:
+    async def run(self, kind: str, count: int, seconds: float) -> None:
         """``count`` of them, spread over ``seconds``; those that are left then are closed, or do
         not come where this machine is too slow."""
         visit = KINDS[kind]
@@ -60,28 +60,28 @@ class Strangers:
                 await trio.sleep_until(begun + seconds * number / count)
                 if trio.current_time() > begun + seconds:
                     break
-                nursery.start_soon(self._visit, visit)
+                nursery.start_soon(self._connect, visit)
             await trio.sleep_until(begun + seconds)
             nursery.cancel_scope.cancel()
 
-    async def _visit(self, visit: Callable[[Strangers, trio.SocketStream], Awaitable[None]]) -> None:
+    async def _connect(self, visit: Callable[[PreauthLoad, trio.SocketStream], Awaitable[None]]) -> None:
         try:
             with trio.socket.socket() as sock:
-                await sock.connect(self._place)
+                await sock.connect(self._address)
                 await visit(self, trio.SocketStream(sock))
         except (OSError, ssl.SSLError, trio.BrokenResourceError, trio.ClosedResourceError):
             pass  # it was thrown out, which is what it came for
 
-    async def say_nothing(self, stream: trio.SocketStream) -> None:
-        await _hear(stream)
+    async def stay_silent(self, stream: trio.SocketStream) -> None:
+        await _read_until_closed(stream)
 
-    async def stop_halfway(self, stream: trio.SocketStream) -> None:
-        await stream.send_all(self._first_flight)
-        await _hear(stream)
+    async def stall_handshake(self, stream: trio.SocketStream) -> None:
+        await stream.send_all(self._client_hello)
+        await _read_until_closed(stream)
 
-    async def talk_nonsense(self, stream: trio.SocketStream) -> None:
+    async def send_garbage(self, stream: trio.SocketStream) -> None:
         await stream.send_all(self._random.bytes(GARBAGE_BYTES))
-        await _hear(stream)
+        await _read_until_closed(stream)
 
     async def guess_key(self, stream: trio.SocketStream) -> None:
         inside = trio.SSLStream(stream, self._context, https_compatible=True)
@@ -89,24 +89,24 @@ class Strangers:
             1, m.PROTOCOL_VERSION, m.PROTOCOL_VERSION, "guest", auth=["key", api_keys.new(self._random).text]
         )
         await inside.send_all(ClientConnection().send(hello))
-        await _hear(inside)
+        await _read_until_closed(inside)
 
 
-async def _hear(stream: trio.abc.Stream) -> None:
+async def _read_until_closed(stream: trio.abc.Stream) -> None:
     """Until the end."""
     while await stream.receive_some(RECEIVE_BYTES):
         pass
 
 
 KINDS: Final = {
-    "silent": Strangers.say_nothing,
-    "half a handshake": Strangers.stop_halfway,
-    "garbage": Strangers.talk_nonsense,
-    "guessed keys": Strangers.guess_key,
+    "silent": PreauthLoad.stay_silent,
+    "half a handshake": PreauthLoad.stall_handshake,
+    "garbage": PreauthLoad.send_garbage,
+    "guessed keys": PreauthLoad.guess_key,
 }
 
 
-def raise_descriptors() -> None:
+def raise_descriptor_limit() -> None:
     """Each connection needs one."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     with suppress(OSError, ValueError):  # some systems allow less than they say
@@ -120,10 +120,10 @@ def main() -> None:
     parser.add_argument("--count", type=int, required=True)
     parser.add_argument("--seconds", type=float, required=True)
     options = parser.parse_args()
-    raise_descriptors()
-    strangers = Strangers(options.address)
+    raise_descriptor_limit()
+    strangers = PreauthLoad(options.address)
     print(READY, flush=True)
-    trio.run(strangers.come, options.kind, options.count, options.seconds)
+    trio.run(strangers.run, options.kind, options.count, options.seconds)
 
 
 if __name__ == "__main__":

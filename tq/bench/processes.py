@@ -30,9 +30,9 @@ from typing import Any, Self
 
 from tq.system import RealRandom
 
-TQ = [sys.executable, "-c", "import sys; from tq.cli.main import main; sys.exit(main())"]
+TQ_COMMAND = [sys.executable, "-c", "import sys; from tq.cli.main import main; sys.exit(main())"]
 READY_SECONDS_MAX = 30.0
-END_SECONDS_MAX = 20.0
+EXIT_SECONDS_MAX = 20.0
 POLL_SECONDS = 0.02
 PORTS = range(10_000, 32_768)
 RESERVED_MAX = 100
@@ -77,7 +77,7 @@ class Process:
 
     def start(self) -> None:
         assert not self.alive, f"{self.name} is already running"
-        with self.log.open("ab") as log, signals_held():
+        with self.log.open("ab") as log, defer_signals():
             self._process = subprocess.Popen(
                 self.argv,
                 cwd=self._folder,
@@ -94,7 +94,7 @@ class Process:
         """kill -9, and wait for the end. Its children are left to notice by themselves, as after a real crash."""
         if self.alive:
             os.kill(self.pid, signal.SIGKILL)
-            self.wait(END_SECONDS_MAX)
+            self.wait(EXIT_SECONDS_MAX)
 
     def pause(self) -> None:
         os.kill(self.pid, signal.SIGSTOP)
@@ -118,7 +118,7 @@ class Process:
                 f"{self.name} (pid {self.pid}) did not exit within {timeout:g} s\n{self.tail()}"
             ) from None
 
-    def stop(self, timeout: float = END_SECONDS_MAX) -> int:
+    def stop(self, timeout: float = EXIT_SECONDS_MAX) -> int:
         """SIGTERM and wait; the exit code."""
         if self._paused:
             self.resume()
@@ -126,7 +126,7 @@ class Process:
             self.terminate()
         return self.wait(timeout)
 
-    def end(self) -> None:
+    def kill_group(self) -> None:
         """Kill it and its children, whatever they do."""
         if self._process is None:
             return
@@ -134,7 +134,7 @@ class Process:
             os.killpg(self._process.pid, signal.SIGKILL)
         except ProcessLookupError:
             pass  # the whole group is gone
-        self._process.wait(END_SECONDS_MAX)
+        self._process.wait(EXIT_SECONDS_MAX)
 
     def tail(self, lines: int = 40) -> str:
         """The end of its log."""
@@ -151,7 +151,7 @@ class Broker(Process):
         self, folder: Path, settings: Settings, name: str = "broker", ports: tuple[int, int, int] | None = None
     ) -> None:
         """ports: for clients, other nodes and metrics; free ones if not given."""
-        client, peer, metrics = ports or free_ports(3)
+        client, peer, metrics = ports or find_free_ports(3)
         self.address = f"127.0.0.1:{client}"
         self.peer_address = f"127.0.0.1:{peer}"
         self.metrics_address = f"127.0.0.1:{metrics}"
@@ -165,8 +165,8 @@ class Broker(Process):
         }
         config = folder / f"{name}.toml"
         merged = {"http": {"listen": ""}, **settings, "node": {**node, **settings.get("node", {})}}
-        config.write_text(toml({key: value for key, value in merged.items() if value}), "utf-8")
-        super().__init__(name, [*TQ, "broker", "--config", str(config)], folder)
+        config.write_text(render_toml({key: value for key, value in merged.items() if value}), "utf-8")
+        super().__init__(name, [*TQ_COMMAND, "broker", "--config", str(config)], folder)
 
     def start_ready(self, timeout: float = READY_SECONDS_MAX) -> float:
         """Start and wait until it serves. Returns the seconds that took. Raises ProcessFailed."""
@@ -177,17 +177,17 @@ class Broker(Process):
 
     def wait_ready(self, timeout: float = READY_SECONDS_MAX) -> None:
         end = time.perf_counter() + timeout
-        while not self.ready():
+        while not self.is_ready():
             if not self.alive:
                 raise ProcessFailed(f"{self.name} exited with code {self.exit_code} before it was ready\n{self.tail()}")
             if time.perf_counter() > end:
                 raise ProcessFailed(f"{self.name} was not ready within {timeout:g} s\n{self.tail()}")
             pause_while_alive(self)
 
-    def ready(self) -> bool:
+    def is_ready(self) -> bool:
         return self.http("/health/ready")[0] == 200
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         status, body = self.http("/health/ready")
         return status == 200 and json.loads(body)["role"] == "leader"
 
@@ -212,7 +212,7 @@ def pause_while_alive(process: Process) -> None:
         pass  # it runs on, which is what the caller hopes for
 
 
-class Ground:
+class Sandbox:
     """A temporary folder and the processes in it."""
 
     def __init__(self, prefix: str = "tq-") -> None:
@@ -227,14 +227,14 @@ class Ground:
         return broker
 
     def brokers(
-        self, count: int, settings: Settings | None = None, way: Callable[[str, str, str], str] | None = None
+        self, count: int, settings: Settings | None = None, route: Callable[[str, str, str], str] | None = None
     ) -> list[Broker]:
         """The nodes n1, n2 ... of one cluster, not yet started.
 
         way: given (from, to, address of ``to``), says which address ``from`` shall
         dial; without it they dial each other.
         """
-        numbers = free_ports(3 * count)
+        numbers = find_free_ports(3 * count)
         ports = list(zip(numbers[::3], numbers[1::3], numbers[2::3], strict=True))
         names = [f"n{number}" for number in range(1, count + 1)]
         secret = self.folder / "secret"
@@ -246,8 +246,8 @@ class Ground:
             peers = []
             for peer, (client, port, _metrics) in zip(names, ports, strict=True):
                 address = f"127.0.0.1:{port}"
-                if way is not None and peer != name:
-                    address = way(name, peer, address)
+                if route is not None and peer != name:
+                    address = route(name, peer, address)
                 peers.append({"id": peer, "peer": address, "client": f"127.0.0.1:{client}"})
             cluster = {"secret_file": str(secret), "peers": peers, **given.get("cluster", {})}
             brokers.append(Broker(self.folder, {**given, "cluster": cluster}, name, own))
@@ -265,7 +265,7 @@ class Ground:
     ) -> Process:
         """``tq worker module ...``, not yet started. broker: or addresses. path: where its modules are found."""
         brokers = broker if isinstance(broker, str) else broker.address
-        argv = [*TQ, "worker", module, "--brokers", brokers, *arguments]
+        argv = [*TQ_COMMAND, "worker", module, "--brokers", brokers, *arguments]
         return self.process(name, argv, path, environ)
 
     def process(
@@ -284,7 +284,7 @@ class Ground:
 
     def close(self) -> None:
         for process in reversed(self.processes):
-            process.end()
+            process.kill_group()
         if not self._keep:
             shutil.rmtree(self.folder, ignore_errors=True)
 
@@ -298,7 +298,7 @@ class Ground:
 
 
 @contextmanager
-def signals_held() -> Iterator[None]:
+def defer_signals() -> Iterator[None]:
     """Ctrl-C and SIGTERM take effect behind the block: a process must be known before an exception lets it be ended."""
     if threading.current_thread() is not threading.main_thread():
         yield  # only the main thread is interrupted
@@ -315,7 +315,7 @@ def signals_held() -> Iterator[None]:
         signal.raise_signal(came[0])
 
 
-def end_on_sigterm() -> None:
+def interrupt_on_sigterm() -> None:
     """Let SIGTERM do as Ctrl-C does: without this nothing that a ``Ground`` started would be ended."""
 
     def interrupt(_signal: int, _frame: FrameType | None) -> None:
@@ -324,7 +324,7 @@ def end_on_sigterm() -> None:
     signal.signal(signal.SIGTERM, interrupt)
 
 
-def free_ports(count: int) -> list[int]:
+def find_free_ports(count: int) -> list[int]:
     """Ports of 127.0.0.1 that nobody listens on now, all different.
 
     They are drawn below those that kernels give to whoever names none: such a one is free now, and taken by some
@@ -344,7 +344,7 @@ _reserved: deque[socket.socket] = deque()
 
 
 @atexit.register
-def _give_back() -> None:
+def _release_ports() -> None:
     while _reserved:
         _reserved.popleft().close()
 
@@ -374,28 +374,28 @@ def start_all(brokers: Sequence[Broker], timeout: float = READY_SECONDS_MAX) -> 
         broker.wait_ready(timeout)
 
 
-def toml(settings: Settings) -> str:
+def render_toml(settings: Settings) -> str:
     """Sections of numbers, booleans, texts, lists and tables."""
     lines = []
     for section, values in settings.items():
         lines.append(f"[{section}]")
-        lines.extend(f"{key} = {_value(value)}" for key, value in values.items())
+        lines.extend(f"{key} = {_format_toml_value(value)}" for key, value in values.items())
     return "\n".join(lines) + "\n"
 
 
-def _value(value: Any) -> str:
+def _format_toml_value(value: Any) -> str:
     match value:
         case bool():
             return str(value).lower()
         case str():
-            return _quoted(value)
+            return _quote(value)
         case list():
-            return f"[{', '.join(map(_value, value))}]"
+            return f"[{', '.join(map(_format_toml_value, value))}]"
         case dict():
-            return "{" + ", ".join(f"{key} = {_value(item)}" for key, item in value.items()) + "}"
+            return "{" + ", ".join(f"{key} = {_format_toml_value(item)}" for key, item in value.items()) + "}"
     return repr(value)
 
 
-def _quoted(text: str) -> str:
+def _quote(text: str) -> str:
     escaped = text.replace("\\", "\\\\").replace('"', '\\"')
     return f'"{escaped}"'

@@ -16,29 +16,29 @@ from pathlib import Path
 import attrs
 
 from tq.bench import host_info, report
-from tq.bench.measurements import Line
-from tq.bench.processes import ProcessFailed, end_on_sigterm
-from tq.bench.scenarios import FULL, ONE_NODE_ONLY, OWN_TABLE, QUICK, SCENARIOS, Scale
+from tq.bench.measurements import Measurement
+from tq.bench.processes import ProcessFailed, interrupt_on_sigterm
+from tq.bench.scenarios import FULL, ONE_NODE_ONLY, QUICK, SCENARIOS, SEPARATE_TABLES, Scale
 from tq.errors import TqError
 
-ACCESS = ("TQ_API_KEY", "TQ_API_KEY_FILE", "TQ_CA_FILE")
+ACCESS_VARIABLES = ("TQ_API_KEY", "TQ_API_KEY_FILE", "TQ_CA_FILE")
 
 
 def main(arguments: list[str]) -> int:
     """Returns the exit code: 0 measured, whatever the figures; 1 something failed; 2 usage."""
     try:
-        options = _parser().parse_args(arguments)
+        options = _build_parser().parse_args(arguments)
     except SystemExit as end:
         return int(end.code or 0)
-    end_on_sigterm()
-    for variable in ACCESS:
+    interrupt_on_sigterm()
+    for variable in ACCESS_VARIABLES:
         os.environ.pop(variable, None)  # they are for the user's brokers, not for those that are measured
     names = options.scenarios or [name for name in SCENARIOS if options.nodes == 1 or name not in ONE_NODE_ONLY]
     unknown = [name for name in names if name not in SCENARIOS]
     if unknown:
         print(f"tq bench: unknown scenario {', '.join(unknown)}. Choose from {', '.join(SCENARIOS)}", file=sys.stderr)
         return 2
-    tables = {name if name in OWN_TABLE else "" for name in names}
+    tables = {name if name in SEPARATE_TABLES else "" for name in names}
     if options.output is not None and not all(report.has_markers(options.output, options.nodes, own) for own in tables):
         print(
             f"tq bench: cannot write to {options.output}: it does not exist, or lacks the begin and end markers of "
@@ -48,7 +48,7 @@ def main(arguments: list[str]) -> int:
         return 2
     with tempfile.TemporaryDirectory(prefix="tq-bench-") as folder:
         machine = host_info.gather(Path(folder))
-    print("\n".join(machine.lines()), file=sys.stderr, flush=True)
+    print("\n".join(machine.format_lines()), file=sys.stderr, flush=True)
     scale = attrs.evolve(QUICK if options.quick else FULL, nodes=options.nodes)
     if options.seconds is not None:
         scale = attrs.evolve(scale, seconds=options.seconds, work_seconds=3 * options.seconds)
@@ -60,36 +60,36 @@ def main(arguments: list[str]) -> int:
     except KeyboardInterrupt:
         print("tq bench: interrupted. The results so far are listed above", file=sys.stderr)
         return 130
-    print(report.as_json(machine, lines) if options.json else report.as_text(machine, lines))
+    print(report.format_json(machine, lines) if options.json else report.format_text(machine, lines))
     if options.output is not None:
         for own in tables:
-            shown = [line for line in lines if own == (line.scenario if line.scenario in OWN_TABLE else "")]
-            report.write(options.output, report.as_markdown(machine, shown), options.nodes, own)
+            shown = [line for line in lines if own == (line.scenario if line.scenario in SEPARATE_TABLES else "")]
+            report.write(options.output, report.format_markdown(machine, shown), options.nodes, own)
     return 0
 
 
-def measure(names: Sequence[str], scale: Scale, say: Callable[[str], None], rounds: int = 1) -> list[Line]:
+def measure(names: Sequence[str], scale: Scale, say: Callable[[str], None], rounds: int = 1) -> list[Measurement]:
     """Run scenarios by name, in order; ``say`` gets each line as soon as it is there.
 
     rounds: of each scenario; the lines of the best are kept, because a busy machine only takes away.
     """
-    lines: list[Line] = []
-    others = host_info.Others()
+    lines: list[Measurement] = []
+    others = host_info.BackgroundLoad()
     for name in names:
-        found: list[list[Line]] = []
+        found: list[list[Measurement]] = []
         for _ in range(rounds):
             found.append([])
             for line in SCENARIOS[name](scale):
-                found[-1].append(attrs.evolve(line, others=others.percent()))
-                say("  ".join(cell for cell in report.row(found[-1][-1]) if cell))
-        lines += best(found)
+                found[-1].append(attrs.evolve(line, others=others.sample_percent()))
+                say("  ".join(cell for cell in report.format_row(found[-1][-1]) if cell))
+        lines += pick_best_round(found)
     return lines
 
 
-def best(found: Sequence[list[Line]]) -> list[Line]:
+def pick_best_round(found: Sequence[list[Measurement]]) -> list[Measurement]:
     """The round whose first line is the best; its other lines come with it, so that all are of one run."""
 
-    def goodness(lines: list[Line]) -> float:
+    def goodness(lines: list[Measurement]) -> float:
         first = lines[0]
         value = first.value or 0.0
         return value if first.better == "higher" else -value
@@ -97,7 +97,7 @@ def best(found: Sequence[list[Line]]) -> list[Line]:
     return max(found, key=goodness)
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="tq bench", description=(__doc__ or "").partition("\n\n")[0])
     parser.add_argument(
         "scenarios", nargs="*", metavar="SCENARIO", help=f"scenarios to run: {', '.join(SCENARIOS)} (default: all)"
@@ -122,26 +122,26 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--rounds",
-        type=_rounds,
+        type=_parse_rounds,
         default=1,
         help="run each scenario this many times and keep the best result (default: 1)",
     )
     parser.add_argument(
         "--seconds",
-        type=_seconds,
+        type=_parse_seconds,
         help="duration of each load phase in seconds (default: 10); scenarios S5 and S9 run three times as long",
     )
     return parser
 
 
-def _seconds(text: str) -> float:
+def _parse_seconds(text: str) -> float:
     seconds = float(text)
     if not 0.1 <= seconds <= 3_600:
         raise argparse.ArgumentTypeError(f"{text!r} must be from 0.1 to 3600")
     return seconds
 
 
-def _rounds(text: str) -> int:
+def _parse_rounds(text: str) -> int:
     if not 1 <= int(text) <= 100:
         raise argparse.ArgumentTypeError(f"{text!r} must be from 1 to 100")
     return int(text)

@@ -14,11 +14,11 @@ import attrs
 
 from tq import Client, TaskSpec
 from tq.bench.load_generators import READY
-from tq.bench.processes import Broker, Ground, Process, ProcessFailed, Settings, start_all
+from tq.bench.processes import Broker, Process, ProcessFailed, Sandbox, Settings, start_all
 
 HANDLERS = "tq.bench.tasks"
 SETTINGS: Settings = {"limits": {"disk_free_min_bytes": 0}}
-LEAD_SECONDS = 0.05  # for all that are ready to see the gate open
+START_DELAY_SECONDS = 0.05  # for all that are ready to see the gate open
 READY_SECONDS_MAX = 60.0
 OVERTIME_SECONDS = 60.0  # a generator may wait so long for its last answers
 POLL_SECONDS = 0.005
@@ -26,7 +26,7 @@ WORKERS_READY_SECONDS_MAX = 30.0
 
 
 @attrs.frozen
-class Load:
+class LoadResult:
     """What one generator said: tasks answered in its time, and the spread of its calls."""
 
     tasks: int
@@ -37,45 +37,45 @@ class Load:
     max_ms: float
 
 
-class Bed:
+class BenchCluster:
     """Leave its ``with`` block to end everything."""
 
     def __init__(self, nodes: int = 1, profile: str = "default", settings: Settings | None = None) -> None:
         """profile: cluster.profile of several nodes. settings: of the brokers, beside those of every bench."""
-        self.ground = Ground("tq-bench-")
+        self.sandbox = Sandbox("tq-bench-")
         given = {**SETTINGS, **(settings or {})}
         if nodes == 1:
-            self.brokers = [self.ground.broker(given)]
+            self.brokers = [self.sandbox.broker(given)]
         else:
-            self.brokers = self.ground.brokers(nodes, {**given, "cluster": {"profile": profile}})
+            self.brokers = self.sandbox.brokers(nodes, {**given, "cluster": {"profile": profile}})
         self.workers: list[Process] = []
         self.client: Client
         self.environ: dict[str, str] = {}  # of generators and workers, besides ours
-        self._loads = 0
+        self._load_count = 0
 
-    def __enter__(self) -> Bed:
+    def __enter__(self) -> BenchCluster:
         try:
             start_all(self.brokers)
-            self.broker = self.leader()
+            self.broker = self.wait_for_leader()
             self.client = self.connect()
         except BaseException:
-            self.ground.close()
+            self.sandbox.close()
             raise
         return self
 
     def __exit__(self, *_error: object) -> None:
         self.client.close()
-        self.ground.close()
+        self.sandbox.close()
 
     def connect(self) -> Client:
         return Client(self.addresses)
 
-    def leader(self) -> Broker:
+    def wait_for_leader(self) -> Broker:
         """The node that leads, once one does. Raises ProcessFailed."""
         end = time.monotonic() + READY_SECONDS_MAX
         while time.monotonic() < end:
             for broker in self.brokers:
-                if broker.alive and broker.leads():
+                if broker.alive and broker.is_leader():
                     return broker
             time.sleep(POLL_SECONDS)
         raise ProcessFailed(f"no leader was elected within {READY_SECONDS_MAX:g} s\n{self.brokers[0].tail()}")
@@ -88,26 +88,26 @@ class Bed:
 
     # ---- loads -------------------------------------------------------------------------------------
 
-    def load(self, kind: str, seconds: float, processes: int = 1, **options: object) -> list[Load]:
+    def run_load(self, kind: str, seconds: float, processes: int = 1, **options: object) -> list[LoadResult]:
         """Run generators (see load.py) to their end."""
-        begun = self.prepare(kind, seconds, processes, **options)
-        self.go(begun)
-        return self.finish(begun, seconds)
+        begun = self.prepare_load(kind, seconds, processes, **options)
+        self.start_load(begun)
+        return self.finish_load(begun, seconds)
 
-    def prepare(self, kind: str, seconds: float, processes: int = 1, **options: object) -> list[Process]:
+    def prepare_load(self, kind: str, seconds: float, processes: int = 1, **options: object) -> list[Process]:
         """Start generators; they connect and wait for ``go``."""
         arguments = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
         prepared = []
         for _ in range(processes):
-            self._loads += 1
-            name = f"load-{self._loads}"
+            self._load_count += 1
+            name = f"load-{self._load_count}"
             argv = [sys.executable, "-m", "tq.bench.load_generators", kind, "--address", self.addresses]
-            argv += ["--gate", str(self._gate(name)), "--seconds", str(seconds), *arguments]
-            prepared.append(self.ground.process(name, argv, environ=self.environ))
+            argv += ["--gate", str(self._get_gate_path(name)), "--seconds", str(seconds), *arguments]
+            prepared.append(self.sandbox.process(name, argv, environ=self.environ))
             prepared[-1].start()
         return prepared
 
-    def go(self, *prepared: Sequence[Process]) -> None:
+    def start_load(self, *prepared: Sequence[Process]) -> None:
         """Wait until all are ready, and let them begin at one moment, which is now. Raises ProcessFailed."""
         processes = [process for group in prepared for process in group]
         end = time.monotonic() + READY_SECONDS_MAX
@@ -120,25 +120,25 @@ class Bed:
                         f"{process.name} was not ready within {READY_SECONDS_MAX:g} s\n{process.tail()}"
                     )
                 time.sleep(POLL_SECONDS)
-        start = time.monotonic() + LEAD_SECONDS
+        start = time.monotonic() + START_DELAY_SECONDS
         for process in processes:
-            gate = self._gate(process.name)
+            gate = self._get_gate_path(process.name)
             draft = gate.with_suffix(".draft")
             draft.write_text(repr(start), "ascii")
             draft.rename(gate)
-        time.sleep(LEAD_SECONDS)
+        time.sleep(START_DELAY_SECONDS)
 
-    def finish(self, begun: Sequence[Process], seconds: float) -> list[Load]:
+    def finish_load(self, begun: Sequence[Process], seconds: float) -> list[LoadResult]:
         """What they said. Raises ProcessFailed."""
         loads = []
         for process in begun:
             if process.wait(seconds + OVERTIME_SECONDS) != 0:
                 raise ProcessFailed(f"{process.name} failed\n{process.tail()}")
-            loads.append(Load(**json.loads(process.tail(1).partition("| ")[2])))
+            loads.append(LoadResult(**json.loads(process.tail(1).partition("| ")[2])))
         return loads
 
-    def _gate(self, name: str) -> Path:
-        return self.ground.folder / f"{name}.gate"
+    def _get_gate_path(self, name: str) -> Path:
+        return self.sandbox.folder / f"{name}.gate"
 
     def fill(self, count: int, type: str, priority: int = 150, batch: int = 1_000) -> None:
         """``count`` more waiting tasks."""
@@ -154,7 +154,7 @@ class Bed:
         """Real ``tq worker`` processes; returns when all have a session."""
         for number in range(count):
             name = f"worker-{number + 1}"
-            worker = self.ground.worker(
+            worker = self.sandbox.worker(
                 self.addresses,
                 module,
                 "--concurrency",
@@ -177,7 +177,7 @@ class Bed:
 
     # ---- what is there -----------------------------------------------------------------------------
 
-    def counts(self) -> dict[str, int]:
+    def count_tasks(self) -> dict[str, int]:
         """Tasks by state, over all queues."""
         total: dict[str, int] = {"waiting": 0, "running": 0, "completed": 0}
         for queue in self.client.queues():
@@ -189,13 +189,13 @@ class Bed:
     def wait_completed(self, count: int, seconds_max: float) -> float:
         """When that many are completed, in seconds of the monotonic clock. Raises ProcessFailed."""
         end = time.monotonic() + seconds_max
-        while (completed := self.counts()["completed"]) < count:
+        while (completed := self.count_tasks()["completed"]) < count:
             if time.monotonic() > end:
                 raise ProcessFailed(f"only {completed} of {count} tasks completed within {seconds_max:g} s")
             time.sleep(POLL_SECONDS)
         return time.monotonic()
 
-    def syncs(self) -> str:
+    def describe_syncs(self) -> str:
         """How long the broker's last syncs took, in words."""
         raft = self.client.stats()["raft"]
         return f"disk sync p50 {raft['sync_p50_ms']:.2f} ms, p99 {raft['sync_p99_ms']:.2f} ms ({raft['sync_mode']})"

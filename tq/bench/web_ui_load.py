@@ -8,11 +8,11 @@ import threading
 import time
 from typing import Final
 
-EVERY_S: Final = 2.0
+REFRESH_INTERVAL_S: Final = 2.0
 TIMEOUT_S: Final = 20.0
 
 
-def look(address: str, begin_s: float, end_s: float, took_s: list[float]) -> None:
+def poll_overview(address: str, begin_s: float, end_s: float, took_s: list[float]) -> None:
     """One of them, on one connection. Raises OSError, and AssertionError at any answer but the page."""
     time.sleep(max(0.0, begin_s - time.monotonic()))
     connection = http.client.HTTPConnection(address, timeout=TIMEOUT_S)
@@ -24,7 +24,7 @@ def look(address: str, begin_s: float, end_s: float, took_s: list[float]) -> Non
         assert answer.status == 200, f"{answer.status}: {body[:500]!r}"
         now_s = time.monotonic()
         took_s.append(now_s - asked_s)
-        time.sleep(max(0.0, asked_s + EVERY_S - now_s))
+        time.sleep(max(0.0, asked_s + REFRESH_INTERVAL_S - now_s))
     connection.close()
 
 
@@ -37,7 +37,8 @@ def main() -> None:
     now_s, took_s = time.monotonic(), list[float]()
     threads = [
         threading.Thread(
-            target=look, args=(given.address, now_s + EVERY_S * n / given.count, now_s + given.seconds, took_s)
+            target=poll_overview,
+            args=(given.address, now_s + REFRESH_INTERVAL_S * n / given.count, now_s + given.seconds, took_s),
         )
         for n in range(given.count)
     ]

@@ -10,10 +10,17 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from tq.broker.authn.authentication import ASKS_FOR_KEY, AdminKeys, is_admin, is_spared, no_admin_keys, shown_key
+from tq.broker.authn.authentication import (
+    KEY_REQUIRED_MESSAGE,
+    AdminKeys,
+    is_admin_key,
+    is_exempt,
+    no_admin_keys,
+    parse_credential,
+)
 from tq.broker.core.connection import Connection
-from tq.broker.core.framing import take_requests
-from tq.broker.stats.node_status import BOUNDS, waiting_node, waiting_view
+from tq.broker.core.framing import receive_data
+from tq.broker.stats.node_status import HELLO_LIMITS, waiting_node, waiting_view
 from tq.config import Config
 from tq.errors import BrokerUnavailable, TqError, Unauthenticated
 from tq.protocol import messages as m
@@ -23,10 +30,10 @@ from tq.version import VERSION
 NO_CLUSTER = bytes(16)
 RETRY_AFTER_S = 0.5
 
-Ways = Mapping[str, Mapping[str, Any]]
+PeerStates = Mapping[str, Mapping[str, Any]]
 
 
-class Unformed:
+class BootstrapResponder:
     """Stands at the listener of clients as long as there is no broker (``listen.Owner``).
 
     Args:
@@ -40,34 +47,34 @@ class Unformed:
     """
 
     def __init__(
-        self, config: Config, clock: Clock, waits_for: Callable[[], Sequence[str]], ways: Callable[[], Ways],
+        self, config: Config, clock: Clock, waits_for: Callable[[], Sequence[str]], peer_states: Callable[[], PeerStates],
         admin_keys: AdminKeys = no_admin_keys, revision: Callable[[], str | None] = lambda: None,
-        is_new: Callable[[], bool] = lambda: False, leader: Callable[[], str | None] = lambda: None,
+        is_joining: Callable[[], bool] = lambda: False, leader_address: Callable[[], str | None] = lambda: None,
         obstacle: Callable[[], str | None] = lambda: None,
     ) -> None:  # fmt: skip
         self.config = config
         self.connections: dict[Connection, None] = {}
-        self.dirty: dict[Connection, None] = {}
+        self.unflushed: dict[Connection, None] = {}
         self._clock = clock
         self._started_ms = clock.monotonic_ms()
         self._waits_for = waits_for
-        self._ways = ways
+        self._peer_states = peer_states
         self._admin_keys = admin_keys
         self._revision = revision
-        self._is_new = is_new
-        self._leader = leader
+        self._is_joining = is_joining
+        self._leader_address = leader_address
         self._obstacle = obstacle
 
     # ---- for the listener --------------------------------------------------------------------------
 
-    def take_requests(self, connection: Connection, data: bytes) -> bool:
-        return take_requests(self, connection, data)
+    def receive_data(self, connection: Connection, data: bytes) -> bool:
+        return receive_data(self, connection, data)
 
-    def request(self, connection: Connection, message: m.Message) -> None:
+    def handle_request(self, connection: Connection, message: m.Message) -> None:
         rid: int = message.rid  # type: ignore[attr-defined]  # every request has one
         match message:
             case m.Hello():
-                self._greet(connection, message)
+                self._handle_hello(connection, message)
             case m.Ping():
                 connection.send(m.PingReply(rid, 0))
             case m.ClusterStatus():
@@ -76,44 +83,44 @@ class Unformed:
                 connection.send_error(
                     rid,
                     BrokerUnavailable(
-                        f"this node cannot serve requests yet: {self.why()}. Nothing was changed",
+                        f"this node cannot serve requests yet: {self.describe_wait()}. Nothing was changed",
                         retry_after=RETRY_AFTER_S,
                     ),
                 )
-                connection.send(m.GoAway("this node does not belong to a cluster yet", self._leader()))
+                connection.send(m.GoAway("this node does not belong to a cluster yet", self._leader_address()))
 
     def flush(self) -> None:
-        while self.dirty:
-            connection = next(iter(self.dirty))
-            del self.dirty[connection]
+        while self.unflushed:
+            connection = next(iter(self.unflushed))
+            del self.unflushed[connection]
             connection.flush()
 
     def release_undelivered(self, session: bytes, grants: list[Any]) -> None:
         raise AssertionError("a node without a cluster never grants tasks")
 
-    def connection_refused(self) -> None:
+    def on_connection_rejected(self) -> None:
         """There are as many as it takes."""
 
     # ---- what it knows -----------------------------------------------------------------------------
 
-    def why(self) -> str:
+    def describe_wait(self) -> str:
         """Return a human-readable description of what this node is waiting for."""
-        me, ways = self.config.node.id, self._ways()
-        if not self._is_new():
-            reasons = [f"{id} ({_reason(ways.get(id, {}))})" for id in self._waits_for()]
+        me, ways = self.config.node.id, self._peer_states()
+        if not self._is_joining():
+            reasons = [f"{id} ({_wait_reason(ways.get(id, {}))})" for id in self._waits_for()]
             if (obstacle := self._obstacle()) is not None:
                 return f"{obstacle}. {me} is also waiting for {', '.join(reasons)}" if reasons else obstacle
             if not reasons:
                 return f"{me} is checking that no cluster exists before it forms a new one"
             return f"{me} is waiting for {', '.join(reasons)} to form the cluster"
         if any(way.get("reachable") for way in ways.values()):
-            if self._leader() is not None:
+            if self._leader_address() is not None:
                 return f"{me} is waiting to be added to the cluster. Run `tq cluster add {me}`"
             return (
                 f"{me} is waiting to be added to a cluster, but has not found its leader yet. Start that cluster's "
                 "nodes. To form a new cluster instead, list 1, 3, 5 or 7 nodes in cluster.peers"
             )
-        reasons = [f"{id} ({_reason(way)})" for id, way in ways.items()]
+        reasons = [f"{id} ({_wait_reason(way)})" for id, way in ways.items()]
         return (
             f"{me} is waiting to be added to a cluster, but cannot reach any of that cluster's nodes: "
             f"{', '.join(reasons)}"
@@ -124,12 +131,12 @@ class Unformed:
         me = waiting_node(
             config.node.id,
             config.client_address,
-            self.why(),
-            self._ways(),
+            self.describe_wait(),
+            self._peer_states(),
             self._clock.monotonic_ms() - self._started_ms,
             self._revision(),
         )
-        return waiting_view(config.cluster.name, me, config.cluster.peers, self._ways())
+        return waiting_view(config.cluster.name, me, config.cluster.peers, self._peer_states())
 
     def close(self) -> None:
         """A broker takes over, or the process ends."""
@@ -140,25 +147,25 @@ class Unformed:
 
     # ---- inside ------------------------------------------------------------------------------------
 
-    def _greet(self, connection: Connection, message: m.Hello) -> None:
+    def _handle_hello(self, connection: Connection, message: m.Hello) -> None:
         try:
-            key = shown_key(message.auth)
-            if key is None and self.config.asks_for_keys and not is_spared(self.config, connection):
-                raise Unauthenticated(ASKS_FOR_KEY)
-            if key is not None and not is_admin(key, self._admin_keys()):
+            key = parse_credential(message.auth)
+            if key is None and self.config.requires_api_keys and not is_exempt(self.config, connection):
+                raise Unauthenticated(KEY_REQUIRED_MESSAGE)
+            if key is not None and not is_admin_key(key, self._admin_keys()):
                 raise BrokerUnavailable(
-                    f"this node cannot validate API keys yet: {self.why()}", retry_after=RETRY_AFTER_S
+                    f"this node cannot validate API keys yet: {self.describe_wait()}", retry_after=RETRY_AFTER_S
                 )
-            connection.welcome(self._hello(message.rid))
+            connection.accept_hello(self._hello_reply(message.rid))
         except TqError as error:
             connection.send_error(message.rid, error)
 
-    def _hello(self, rid: int) -> m.HelloReply:
+    def _hello_reply(self, rid: int) -> m.HelloReply:
         return m.HelloReply(
-            rid, m.PROTOCOL_VERSION, [], BOUNDS, self.config.retention.tombstone_keep_ms, NO_CLUSTER, self.config.node.id,
+            rid, m.PROTOCOL_VERSION, [], HELLO_LIMITS, self.config.retention.tombstone_keep_ms, NO_CLUSTER, self.config.node.id,
             None, f"tq/{VERSION}", self._clock.wall_ms(),
         )  # fmt: skip
 
 
-def _reason(way: Mapping[str, Any]) -> str:
+def _wait_reason(way: Mapping[str, Any]) -> str:
     return str(way.get("refused") or way.get("reason") or "it has not confirmed yet that it belongs to the cluster")

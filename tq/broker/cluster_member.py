@@ -13,12 +13,12 @@ from typing import Any, Final
 from tq import limits
 from tq.broker.broker import Broker
 from tq.broker.cluster import notices
-from tq.broker.cluster.address_change import entry_of
+from tq.broker.cluster.address_change import parse_address_notice
 from tq.broker.cluster.notices import Notice
-from tq.broker.cluster.unlisted_peers import Callers
+from tq.broker.cluster.unlisted_peers import UnlistedPeers
 from tq.config import Config, PeerEntry
 from tq.errors import DataDamaged
-from tq.raft.log.damage_messages import alone_text
+from tq.raft.log.damage_messages import describe_rejected_single_voter
 from tq.raft.log.sync import SyncStrategy
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.node import Node
@@ -30,7 +30,7 @@ from tq.system import Clock, Disk, Random
 ELECTION_MS = {"default": limits.RAFT_ELECTION_MS_DEFAULT, "fast": limits.RAFT_ELECTION_MS_FAST}
 HEARTBEAT_MS = {"default": limits.RAFT_HEARTBEAT_MS_DEFAULT, "fast": limits.RAFT_HEARTBEAT_MS_FAST}
 
-TELL_MS: Final = 5_000
+REMOVED_PEER_LINGER_MS: Final = 5_000
 """So long a node that is no member any more stays connected: it is told when that is committed."""
 
 
@@ -46,13 +46,13 @@ def new_node(
         "keep_bytes": config.storage.log_keep_bytes,
     }
     node = Node(
-        node_id=config.node.id, peers=list(identity.members), disk=disk, clock=clock,
-        random=random, sync=sync, applied_index=applied_index, joins=identity.joins, founders=identity.members,
+        node_id=config.node.id, peers=list(identity.initial_members), disk=disk, clock=clock,
+        random=random, sync=sync, applied_index=applied_index, is_joiner=identity.is_joiner, founders=identity.initial_members,
         **(as_configured | others),
     )  # fmt: skip
-    identity.begin_log()
-    node.voting.set_removed(is_removed=identity.is_removed)
-    node.voting.on_removed = lambda: identity.set_removed(is_removed=node.voting.removed)
+    identity.mark_log_created()
+    node.membership.set_removed(is_removed=identity.is_removed)
+    node.membership.on_removed = lambda: identity.set_removed(is_removed=node.membership.is_removed)
     return node
 
 
@@ -73,86 +73,90 @@ class Member:
         self._table = table
         self._connect = connect
         self._leaving: dict[str, PeerEntry] = {}
-        self._callers = Callers(broker.config, broker.deadlines, self._connect_all)
-        self._is_alone = node.voting.alone
+        self._unlisted_peers = UnlistedPeers(broker.config, broker.deadlines, self._connect_all)
+        self._is_alone = node.membership.is_only_voter
         node.send = self._send_raft
-        node.voting.on_change = broker.routing.roster.on_move = self._members_changed
-        identity.refusal = node.refusal
-        identity.is_gone = node.is_gone
-        identity.belongs = lambda name: name in node.voting.members
-        broker.leadership.adding.refusals = table.refusals.current
-        broker.leadership.adding.last_refusal = table.refusals.last_reason
-        table.on_farewell = self._heard_farewell
-        self._waiting_room = broker.leadership.adding.waiting_room
-        self._waiting_room.on_change = self._connect_all
-        broker.status.peer_statistics = self._waiting_room.ways = table.report
-        self._members_changed()
+        node.membership.on_change = broker.router.address_book.on_address_change = self._on_members_changed
+        identity.check_incarnation = node.check_incarnation
+        identity.is_peer_removed = node.is_peer_removed
+        identity.is_member = lambda name: name in node.membership.members
+        broker.leadership.membership.rejections = table.rejections.current
+        broker.leadership.membership.last_rejection = table.rejections.get_last_reason
+        table.on_bye = self._on_peer_rejection
+        self._join_requests = broker.leadership.membership.join_requests
+        self._join_requests.on_change = self._connect_all
+        broker.status.peer_statistics = self._join_requests.peer_states = table.report
+        self._on_members_changed()
         if identity.was_added:
-            table.hear_again()
+            table.close_inbound()
         for peer in table.reachable:
             broker.on_peer(peer, True)
 
-    def received(self, ident: Ident, channel: int, message: bytes) -> None:
+    def on_message(self, ident: Ident, channel: int, message: bytes) -> None:
         """Raises ProtocolError: no node of ours says that."""
         if ident.cluster_id is None:  # it is in no cluster yet, and can only say that it waits
-            if channel == CHANNEL_STATUS and notices.is_a(Notice.WAITS, message):
-                self._waiting_room.received(message)
+            if channel == CHANNEL_STATUS and notices.is_notice(Notice.JOIN_REQUEST, message):
+                self._join_requests.on_join_request(message)
             return
-        if ident.node_id not in self.broker.routing.roster.others:
-            listens = channel == CHANNEL_STATUS and notices.is_a(Notice.LISTENS, message)
-            self._callers.hear(ident.node_id, entry_of(ident.node_id, message) if listens else None)
+        if ident.node_id not in self.broker.router.address_book.peer_ids:
+            listens = channel == CHANNEL_STATUS and notices.is_notice(Notice.ADDRESS, message)
+            self._unlisted_peers.record_activity(
+                ident.node_id, parse_address_notice(ident.node_id, message) if listens else None
+            )
         if channel == CHANNEL_RAFT:
             self.node.receive(ident.node_id, message, ident.incarnation)
         else:
             self.broker.on_peer_message(ident.node_id, channel, message)
 
-    def peer_gone(self, peer: str) -> None:
+    def on_peer_gone(self, peer: str) -> None:
         """No connection with it is left, in either direction."""
-        self.node.peer_gone(peer)
+        self.node.on_peer_exit(peer)
         if self.node.wake is not None:
             self.node.wake()
 
-    def _members_changed(self) -> None:
+    def _on_members_changed(self) -> None:
         """Other data directories may count than before, and other nodes belong to the cluster."""
-        before = self._others()
-        self.broker.routing.roster.look()
-        for id in sorted(before.keys() - self._others().keys()):
+        before = self._peer_entries()
+        self.broker.router.address_book.refresh()
+        for id in sorted(before.keys() - self._peer_entries().keys()):
             self._leaving[id] = before[id]
-            self.broker.deadlines.after(TELL_MS, partial(self._part, id))
+            self.broker.deadlines.call_later(REMOVED_PEER_LINGER_MS, partial(self._disconnect_removed, id))
         self._connect_all()
-        self._drop()
-        if self._is_alone and not self.node.voting.alone:
-            self.broker.deadlines.after(0, self.draw_mark)  # an image from before would lead alone
-        self._is_alone = self.node.voting.alone
+        self._drop_outdated_peers()
+        if self._is_alone and not self.node.membership.is_only_voter:
+            self.broker.deadlines.call_later(0, self.rotate_rollback_token)  # an image from before would lead alone
+        self._is_alone = self.node.membership.is_only_voter
 
-    def draw_mark(self) -> None:
+    def rotate_rollback_token(self) -> None:
         """An older copy of the data directory is told from this one by it."""
-        self._identity.draw_mark()
-        self._table.tell_marks()
+        self._identity.generate_token()
+        self._table.broadcast_tokens()
 
-    def _part(self, id: str) -> None:
+    def _disconnect_removed(self, id: str) -> None:
         self._leaving.pop(id, None)
         self._connect_all()
-        self._drop()
+        self._drop_outdated_peers()
 
-    def _drop(self) -> None:
+    def _drop_outdated_peers(self) -> None:
         """End connections with directories that count no more."""
-        self._table.drop(lambda ident: ident.node_id not in self._leaving and self._identity.is_ruled_out(ident))
+        self._table.disconnect_rejected(
+            lambda ident: ident.node_id not in self._leaving and self._identity.should_disconnect(ident)
+        )
 
-    def _heard_farewell(self, code: bytes, words: str) -> None:
+    def _on_peer_rejection(self, code: bytes, words: str) -> None:
         """Raises DataDamaged: this node leads alone, beside its cluster."""
         if code == REMOVED:  # whoever led may have died before it could say so
-            self.node.voting.set_removed(is_removed=True)
-        elif self.node.voting.alone:
-            raise DataDamaged(alone_text(words))
+            self.node.membership.set_removed(is_removed=True)
+        elif self.node.membership.is_only_voter:
+            raise DataDamaged(describe_rejected_single_voter(words))
 
     def _connect_all(self) -> None:
-        waiting = {entry.id: entry for entry in self._waiting_room.entries}
-        self._connect(list((self._callers.entries | waiting | self._leaving | self._others()).values()))
+        waiting = {entry.id: entry for entry in self._join_requests.entries}
+        self._connect(list((self._unlisted_peers.entries | waiting | self._leaving | self._peer_entries()).values()))
 
-    def _others(self) -> dict[str, PeerEntry]:
-        roster = self.broker.routing.roster
-        return {entry.id: entry for entry in roster.nodes if entry.id in roster.others}
+    def _peer_entries(self) -> dict[str, PeerEntry]:
+        roster = self.broker.router.address_book
+        return {entry.id: entry for entry in roster.nodes if entry.id in roster.peer_ids}
 
     def _send_raft(self, peer: str, message: bytes) -> None:
         self._table.send(peer, CHANNEL_RAFT, message)

@@ -16,51 +16,53 @@ import attrs
 from tq import limits
 from tq.broker.cluster_member import ELECTION_MS
 from tq.broker.run import STORE_DIRECTORY
-from tq.broker.server.certificates import DAY_S, Certificates
-from tq.broker.server.connection_limits import shares
+from tq.broker.server.certificates import DAY_S, CertificateMonitor
+from tq.broker.server.connection_limits import compute_budget
 from tq.config import Config
 from tq.errors import ConfigError
-from tq.raft.log.damage_messages import others_text
-from tq.raft.log.records import BadHeader, scan_segment, synced_behind
+from tq.raft.log.damage_messages import describe_wrong_owner
+from tq.raft.log.records import BadHeader, find_synced_index_after, scan_segment
 from tq.raft.log.segments import DIRECTORY as JOURNAL_DIRECTORY
 from tq.raft.log.segments import SEGMENT_SUFFIX
 from tq.raft.membership import bootstrap
-from tq.store.lmdb_file import structure_problem
+from tq.store.lmdb_file import find_structure_problem
 from tq.system import LOCK_NAME, Clock, RealDisk
 
-SYNCS: Final = 100
+SYNC_SAMPLES: Final = 100
 SYNC_FILE: Final = "checkup.tmp"
 SYNC_BYTES: Final = 4 * limits.KIB
-DAMAGE: Final = "Check the disk first. Then restore a backup on a single node, or run `tq cluster rebuild` in a cluster"
+CORRUPTION_ADVICE: Final = (
+    "Check the disk first. Then restore a backup on a single node, or run `tq cluster rebuild` in a cluster"
+)
 
 
 @attrs.frozen
 class Finding:
     """about: one word. text: what was found and, if it is wrong, what to do."""
 
-    about: str
+    subject: str
     text: str
-    is_wrong: bool = False
+    is_problem: bool = False
 
 
-def look(config: Config, clock: Clock, *, is_deep: bool) -> Iterator[Finding]:
+def check_node(config: Config, clock: Clock, *, is_deep: bool) -> Iterator[Finding]:
     """One after the other; the slow ones last. is_deep: read the store, too."""
-    yield _descriptors(config)
-    yield from _certificates(config, clock)
+    yield _check_open_file_limit(config)
+    yield from _check_certificates(config, clock)
     folder = config.node.data_dir
     if not os.path.isdir(folder):
         yield Finding("disk", f"{folder} does not exist yet. The broker creates it on its first start")
         return
     disk = RealDisk(folder, may_be_remote=True)
-    yield from _owner(disk, config)
-    yield _file_system(disk)
-    yield _room(disk, config)
-    yield _syncs(disk, config, clock)
-    is_free = _lock(disk)
+    yield from _check_owner(disk, config)
+    yield _check_file_system(disk)
+    yield _check_free_space(disk, config)
+    yield _check_sync_latency(disk, config, clock)
+    is_free = _try_lock(disk)
     try:
-        yield _log(disk, is_whole=is_free)
+        yield _check_log(disk, is_stopped=is_free)
         if is_deep and disk.exists(STORE_DIRECTORY):
-            yield _store(disk, is_free=is_free)
+            yield _check_store(disk, is_stopped=is_free)
     finally:
         disk.unlock()
 
@@ -68,14 +70,14 @@ def look(config: Config, clock: Clock, *, is_deep: bool) -> Iterator[Finding]:
 # ---- limits and files --------------------------------------------------------------------------------------
 
 
-def _descriptors(config: Config) -> Finding:
+def _check_open_file_limit(config: Config) -> Finding:
     descriptors, wanted = resource.getrlimit(resource.RLIMIT_NOFILE)[1], config.limits.connections_max
     if descriptors == resource.RLIM_INFINITY:
         return Finding("descriptors", "there is no open file limit")
     try:
-        found = shares(descriptors, wanted, max(0, len(config.cluster.peers) - 1)).clients
+        found = compute_budget(descriptors, wanted, max(0, len(config.cluster.peers) - 1)).clients
     except ConfigError as error:
-        return Finding("descriptors", error.message, is_wrong=True)
+        return Finding("descriptors", error.message, is_problem=True)
     text = f"the open file limit is {descriptors}, which is enough for {found} of the {wanted} configured connections"
     return Finding(
         "descriptors",
@@ -84,43 +86,43 @@ def _descriptors(config: Config) -> Finding:
     )
 
 
-def _certificates(config: Config, clock: Clock) -> Iterator[Finding]:
-    certificates = Certificates(config, None, None, clock)
-    if not certificates.ends_s:
+def _check_certificates(config: Config, clock: Clock) -> Iterator[Finding]:
+    certificates = CertificateMonitor(config, None, None, clock)
+    if not certificates.expiry_times_s:
         return
     for warning in (warnings := certificates.warnings()):
-        yield Finding("certificates", warning, is_wrong=True)
+        yield Finding("certificates", warning, is_problem=True)
     if not warnings:
-        left_s = min(certificates.ends_s.values()) - clock.wall_ms() / 1000
+        left_s = min(certificates.expiry_times_s.values()) - clock.wall_ms() / 1000
         yield Finding("certificates", f"the earliest certificate expiry is in {left_s / DAY_S:.0f} days")
 
 
 # ---- the disk ----------------------------------------------------------------------------------------------
 
 
-def _owner(disk: RealDisk, config: Config) -> Iterator[Finding]:
+def _check_owner(disk: RealDisk, config: Config) -> Iterator[Finding]:
     try:
-        record = bootstrap.peek(disk)
+        record = bootstrap.read_identity(disk)
     except OSError:
         return  # what follows says it
     if record is not None and record.node_id != config.node.id:
-        yield Finding("data", others_text(config.node.id, record.node_id), is_wrong=True)
+        yield Finding("data", describe_wrong_owner(config.node.id, record.node_id), is_problem=True)
 
 
-def _file_system(disk: RealDisk) -> Finding:
+def _check_file_system(disk: RealDisk) -> Finding:
     if disk.is_remote:
         text = (
             f"{disk.file_system} is a network file system, so accepted tasks may be lost. Move {disk.root} to a local "
             "disk"
         )
-        return Finding("file system", text, is_wrong=True)
+        return Finding("file system", text, is_problem=True)
     if disk.file_system == "tmpfs":
         text = f"{disk.root} is in memory (tmpfs) and is lost when the machine restarts. Move it to a disk"
-        return Finding("file system", text, is_wrong=True)
+        return Finding("file system", text, is_problem=True)
     return Finding("file system", disk.file_system or "unknown type")
 
 
-def _room(disk: RealDisk, config: Config) -> Finding:
+def _check_free_space(disk: RealDisk, config: Config) -> Finding:
     free, least = disk.free_bytes(), config.limits.disk_free_min_bytes
     text = f"{free / limits.MIB:,.0f} MiB free"
     if free >= least:
@@ -129,10 +131,10 @@ def _room(disk: RealDisk, config: Config) -> Finding:
         f". Submissions are rejected below {least / limits.MIB:,.0f} MiB (limits.disk_free_min_bytes). Free some "
         "space, or run `tq purge`"
     )
-    return Finding("disk", text, is_wrong=True)
+    return Finding("disk", text, is_problem=True)
 
 
-def _syncs(disk: RealDisk, config: Config, clock: Clock) -> Finding:
+def _check_sync_latency(disk: RealDisk, config: Config, clock: Clock) -> Finding:
     """As the log does them."""
     if disk.exists(SYNC_FILE):
         disk.remove(SYNC_FILE)
@@ -140,7 +142,7 @@ def _syncs(disk: RealDisk, config: Config, clock: Clock) -> Finding:
     try:
         file = disk.open(SYNC_FILE, create=True)
         try:
-            for _ in range(SYNCS):
+            for _ in range(SYNC_SAMPLES):
                 began_s = clock.monotonic_s()
                 file.append(bytes(SYNC_BYTES))
                 file.sync()
@@ -149,23 +151,23 @@ def _syncs(disk: RealDisk, config: Config, clock: Clock) -> Finding:
             file.close()
             disk.remove(SYNC_FILE)
     except OSError as error:
-        return Finding("syncs", f"cannot write to {disk.root}: {error.strerror}", is_wrong=True)
+        return Finding("syncs", f"cannot write to {disk.root}: {error.strerror}", is_problem=True)
     took_ms.sort()
     slow_ms, election_ms = took_ms[-2], ELECTION_MS[config.cluster.profile][0]
-    text = f"disk syncs take {took_ms[SYNCS // 2]:.1f} ms (median) and {slow_ms:.0f} ms (p99)"
+    text = f"disk syncs take {took_ms[SYNC_SAMPLES // 2]:.1f} ms (median) and {slow_ms:.0f} ms (p99)"
     if slow_ms * 10 <= election_ms:
         return Finding("syncs", text)
     text += (
         f", which is too slow for the election timeout of {election_ms} ms. Use a faster disk, or check what else is "
         "writing to this one"
     )
-    return Finding("syncs", text, is_wrong=True)
+    return Finding("syncs", text, is_problem=True)
 
 
 # ---- damage ------------------------------------------------------------------------------------------------
 
 
-def _lock(disk: RealDisk) -> bool:
+def _try_lock(disk: RealDisk) -> bool:
     """Whether no broker runs there; if so, none can start now."""
     if not disk.exists(LOCK_NAME):
         return True  # made here, it might be another user's than the broker's
@@ -176,7 +178,7 @@ def _lock(disk: RealDisk) -> bool:
     return True
 
 
-def _log(disk: RealDisk, *, is_whole: bool) -> Finding:
+def _check_log(disk: RealDisk, *, is_stopped: bool) -> Finding:
     """is_whole: nobody writes to the last file now."""
     names = [name for name in disk.list(JOURNAL_DIRECTORY) if name.endswith(SEGMENT_SUFFIX)]
     size, last = 0, ""
@@ -191,27 +193,29 @@ def _log(disk: RealDisk, *, is_whole: bool) -> Finding:
             size += scan.end
             last = f". The last entry is {scan.last_index} in term {scan.last_term}"
             is_torn = scan.end < scan.size and (
-                not is_last or (is_whole and scan.last_index < synced_behind(file, scan))
+                not is_last or (is_stopped and scan.last_index < find_synced_index_after(file, scan))
             )
         except BadHeader:
             is_torn = True
         except OSError as error:
-            return Finding("log", f"cannot read {path}: {error.strerror}. {DAMAGE}", is_wrong=True)
+            return Finding("log", f"cannot read {path}: {error.strerror}. {CORRUPTION_ADVICE}", is_problem=True)
         finally:
             file.close()
         if is_torn:
-            return Finding("log", f"{path} is corrupt. {DAMAGE}", is_wrong=True)
+            return Finding("log", f"{path} is corrupt. {CORRUPTION_ADVICE}", is_problem=True)
     return Finding("log", f"the Raft log has {size / limits.MIB:,.0f} MiB, and all checksums match{last}")
 
 
-def _store(disk: RealDisk, *, is_free: bool) -> Finding:
-    if not is_free:
+def _check_store(disk: RealDisk, *, is_stopped: bool) -> Finding:
+    if not is_stopped:
         return Finding(
             "store",
             "not checked, because a broker is using the store. Stop the broker first, or run `tq backup` and check "
             "the backup",
         )
-    problem = structure_problem(disk.real_path(STORE_DIRECTORY))
+    problem = find_structure_problem(disk.real_path(STORE_DIRECTORY))
     if problem is not None:
-        return Finding("store", f"{disk.root}/{STORE_DIRECTORY} is corrupt ({problem}). {DAMAGE}", is_wrong=True)
+        return Finding(
+            "store", f"{disk.root}/{STORE_DIRECTORY} is corrupt ({problem}). {CORRUPTION_ADVICE}", is_problem=True
+        )
     return Finding("store", "the store's structure is intact")

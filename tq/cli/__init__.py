@@ -11,16 +11,16 @@ def program() -> None:
     except KeyboardInterrupt:
         raise SystemExit(130) from None
     except ModuleNotFoundError as error:
-        raise SystemExit(_lacks(error)) from error
+        raise SystemExit(_format_missing_dependency(error)) from error
     try:
         main()
     except ModuleNotFoundError as error:
-        if not _is_ours(error):
+        if not _is_imported_by_tq(error):
             raise
-        raise SystemExit(_lacks(error)) from error
+        raise SystemExit(_format_missing_dependency(error)) from error
 
 
-def _is_ours(error: ModuleNotFoundError) -> bool:
+def _is_imported_by_tq(error: ModuleNotFoundError) -> bool:
     """A module of tq asked for it, not one of the user."""
     at = error.__traceback__
     while at is not None and at.tb_next is not None:
@@ -28,7 +28,7 @@ def _is_ours(error: ModuleNotFoundError) -> bool:
     return at is not None and str(at.tb_frame.f_globals.get("__name__")).startswith("tq.")
 
 
-def _lacks(error: ModuleNotFoundError) -> str:
+def _format_missing_dependency(error: ModuleNotFoundError) -> str:
     return (
         f"tq: {error.name} is not installed. In a clone of the tq repository, run "
         "`pip install './deploy/client[worker]'` for a worker. "

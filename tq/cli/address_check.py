@@ -8,13 +8,15 @@ from typing import Any, Final
 import attrs
 import typer
 
-from tq.cli.base import Common, connect
+from tq.cli.base import CommonOptions, connect
 from tq.errors import PermissionDenied, TqError, Unauthenticated
 
 TIMEOUT_S: Final = 5.0
 
 
-def address_problem(context: typer.Context, common: Common, status: Mapping[str, Any], name: str) -> str | None:
+def check_announced_address(
+    context: typer.Context, common: CommonOptions, status: Mapping[str, Any], name: str
+) -> str | None:
     """Connect to the announced address of a running member as a client would, and describe what is wrong with it."""
     nodes = status["nodes"]
     address = next((node.get("address") for node in nodes if node["id"] == name and node["reachable"]), None)

@@ -24,21 +24,21 @@ import typer
 
 from tq import errors
 from tq.cli import times
-from tq.cli.console import close_output, safe, say
+from tq.cli.console import close_output, print_message, sanitize
 
 if TYPE_CHECKING:
     from tq.client.sync_client import Client
 
 T = TypeVar("T")
 
-DONE = 0
-FAILED = 1
-USAGE = 2
-UNREACHABLE = 3
-NOT_ALLOWED = 4
-INTERRUPTED = 130
+EXIT_OK = 0
+EXIT_FAILED = 1
+EXIT_USAGE = 2
+EXIT_UNREACHABLE = 3
+EXIT_DENIED = 4
+EXIT_INTERRUPTED = 130
 
-REACH_SECONDS = 3.0
+CONNECT_TIMEOUT_S = 3.0
 """So long a command looks for a broker before it says that there is none."""
 
 
@@ -52,7 +52,7 @@ class Format(enum.StrEnum):
     YAML = "yaml"
 
 
-def _brokers(text: str) -> str:
+def _parse_brokers(text: str) -> str:
     """With commas, however they were parted."""
     for scheme in re.findall(r"(\w+)://", text):
         if scheme not in ("tq", "tqs"):
@@ -67,7 +67,7 @@ Brokers = Annotated[
     typer.Option(
         "--brokers",
         envvar="TQ_BROKERS",
-        parser=_brokers,
+        parser=_parse_brokers,
         metavar="HOST:PORT,...",
         help="Comma-separated broker addresses. Use tqs://HOST:PORT for TLS. [default: 127.0.0.1:7379]",
     ),
@@ -75,7 +75,7 @@ Brokers = Annotated[
 
 
 @attrs.frozen
-class Access:
+class AccessOptions:
     """Behind ``--brokers``, wherever that is. An attribute is an option."""
 
     api_key_file: Annotated[
@@ -115,7 +115,7 @@ class Access:
     ] = None
 
 
-def _format(text: str) -> Format:
+def _parse_format(text: str) -> Format:
     try:
         return Format(text.strip().lower())
     except ValueError:
@@ -127,7 +127,7 @@ Output = Annotated[
     typer.Option(
         "--output",
         "-o",
-        parser=_format,
+        parser=_parse_format,
         metavar="table|json|yaml",
         help="Output format.",
         autocompletion=lambda incomplete: [form.value for form in Format if form.value.startswith(incomplete)],
@@ -136,8 +136,8 @@ Output = Annotated[
 Verbose = Annotated[bool, typer.Option("--verbose", "-v", help="Print more details on standard error.")]
 
 
-def _timeout(text: str) -> float:
-    found = times.seconds("--timeout", str(text)) or 0.0
+def _parse_timeout(text: str) -> float:
+    found = times.parse_duration("--timeout", str(text)) or 0.0
     if found < TIMEOUT_SECONDS_MIN:
         raise typer.BadParameter(f"{text!r} is too short. The minimum is {TIMEOUT_SECONDS_MIN:g}s")
     return found
@@ -148,7 +148,7 @@ Timeout = Annotated[
     float,
     typer.Option(
         "--timeout",
-        parser=_timeout,
+        parser=_parse_timeout,
         metavar="DURATION",
         help="Timeout for each request to a broker. [default: 30s]",
         show_default=False,
@@ -157,7 +157,7 @@ Timeout = Annotated[
 
 
 @attrs.frozen
-class Common:
+class CommonOptions:
     """What each command that asks a broker may be told, as it was typed. An attribute is an option."""
 
     brokers: Brokers = None
@@ -166,7 +166,7 @@ class Common:
     timeout: Timeout = 30.0
 
 
-COMMON = Common()
+DEFAULT_OPTIONS = CommonOptions()
 
 Watch = Annotated[bool, typer.Option("--watch", "-w", help="Refresh the output until you press Ctrl-C.")]
 Every = Annotated[
@@ -185,7 +185,9 @@ DryRun = Annotated[bool, typer.Option("--dry-run", help="Show what the command w
 def new_client(brokers: str | None, timeout: float, **access: Any) -> Client:
     from tq.client.sync_client import Client
 
-    return Client(brokers, timeout=timeout, reach=min(REACH_SECONDS, timeout), name=f"tq-cli/{os.getpid()}", **access)
+    return Client(
+        brokers, timeout=timeout, reach=min(CONNECT_TIMEOUT_S, timeout), name=f"tq-cli/{os.getpid()}", **access
+    )
 
 
 def _now() -> float:
@@ -194,27 +196,27 @@ def _now() -> float:
     return RealClock().wall_ms() / 1000
 
 
-def _shell(command: str) -> int:
+def _run_shell(command: str) -> int:
     """The exit code. What it prints is no answer of ours, so it goes to standard error."""
     with subprocess.Popen(command, shell=True, stdout=2) as process:
         return process.wait()
 
 
 @attrs.define
-class World:
+class CliEnv:
     """What a command gets from outside, so that tests can play it."""
 
-    client: Callable[..., Any] = new_client
+    client_factory: Callable[..., Any] = new_client
     is_terminal: Callable[[], bool] = lambda: sys.stdout.isatty()
     is_interactive: Callable[[], bool] = lambda: sys.stdin.isatty()
-    pause: Callable[[float], object] = threading.Event().wait
+    sleep: Callable[[float], object] = threading.Event().wait
     """Let so many seconds pass: for ``--watch``."""
     now: Callable[[], float] = _now
     """Epoch seconds."""
-    size: Callable[[], tuple[int, int]] = shutil.get_terminal_size
+    terminal_size: Callable[[], tuple[int, int]] = shutil.get_terminal_size
     """Columns and lines of the terminal."""
     environ: Mapping[str, str] = os.environ
-    shell: Callable[[str], int] = _shell
+    run_shell: Callable[[str], int] = _run_shell
     """Run a command of the user to its end."""
     verbose: bool = False
     access: dict[str, Any] = attrs.field(factory=dict, repr=False)
@@ -222,33 +224,33 @@ class World:
 
     def has_colour(self) -> bool:
         """Colour is for terminals that have it, and for people who want it (https://no-color.org)."""
-        return self.is_screen() and not self.environ.get("NO_COLOR")
+        return self.can_redraw() and not self.environ.get("NO_COLOR")
 
-    def is_screen(self) -> bool:
+    def can_redraw(self) -> bool:
         """A terminal that can be drawn anew, and not one line below the other only."""
         return self.is_terminal() and self.environ.get("TERM") != "dumb"
 
 
-def world(context: typer.Context) -> World:
+def get_env(context: typer.Context) -> CliEnv:
     found = context.find_root().obj
-    assert isinstance(found, World)
+    assert isinstance(found, CliEnv)
     return found
 
 
-def is_said(context: typer.Context, option: str) -> bool:
+def is_on_command_line(context: typer.Context, option: str) -> bool:
     """On the command line itself, not by the environment or a default."""
     source = context.get_parameter_source(option)
     return source is not None and source.name == "COMMANDLINE"
 
 
-def is_listing(context: typer.Context) -> bool:
+def should_list(context: typer.Context) -> bool:
     """A noun alone lists. Behind a verb its own options stand, so one before it
     would be lost: that raises BadParameter."""
     verb = context.invoked_subcommand
     if verb is None:
         return True
     for name in context.params:
-        if is_said(context, name):
+        if is_on_command_line(context, name):
             program = f"tq {context.info_name} {verb}"
             raise typer.BadParameter(
                 f"this option must come after the subcommand {verb!r}. See `{program} --help`",
@@ -257,15 +259,15 @@ def is_listing(context: typer.Context) -> bool:
     return False
 
 
-def connect(context: typer.Context, common: Common) -> Any:
+def connect(context: typer.Context, common: CommonOptions) -> Any:
     """A client for this command; use it as a context manager."""
-    here = world(context)
+    here = get_env(context)
     here.verbose = common.verbose
-    return here.client(common.brokers, common.timeout, **here.access)
+    return here.client_factory(common.brokers, common.timeout, **here.access)
 
 
-def fail(text: str, code: int = FAILED) -> NoReturn:
-    say(f"tq: {text}")
+def fail(text: str, code: int = EXIT_FAILED) -> NoReturn:
+    print_message(f"tq: {text}")
     raise typer.Exit(code)
 
 
@@ -273,19 +275,19 @@ def confirm(context: typer.Context, yes: bool, question: str) -> None:
     """Ask before what cannot be undone; without a terminal, ``--yes`` must say it."""
     if yes:
         return
-    if not world(context).is_interactive():
+    if not get_env(context).is_interactive():
         way_to_look = ", or preview the change with --dry-run" if "dry_run" in context.params else ""
-        fail(f"{question} Cannot prompt without a terminal. Confirm with --yes{way_to_look}.", USAGE)
+        fail(f"{question} Cannot prompt without a terminal. Confirm with --yes{way_to_look}.", EXIT_USAGE)
     try:
-        is_meant = typer.confirm(safe(question), err=True)
+        is_meant = typer.confirm(sanitize(question), err=True)
     except typer.Abort:  # Ctrl-C, or the end of the input
-        say("")
-        fail("aborted. Nothing was changed", INTERRUPTED)
+        print_message("")
+        fail("aborted. Nothing was changed", EXIT_INTERRUPTED)
     if not is_meant:
         fail("aborted. Nothing was changed")
 
 
-def options_of(record: type[Any]) -> list[inspect.Parameter]:
+def build_parameters(record: type[Any]) -> list[inspect.Parameter]:
     """An option for each attribute."""
     hints = get_type_hints(record, include_extras=True)
     return [
@@ -296,8 +298,8 @@ def options_of(record: type[Any]) -> list[inspect.Parameter]:
     ]
 
 
-_COMMON = options_of(Common)
-_ACCESS = options_of(Access)
+_COMMON_PARAMETERS = build_parameters(CommonOptions)
+_ACCESS_PARAMETERS = build_parameters(AccessOptions)
 
 
 def reports_errors(command: Callable[..., T]) -> Callable[..., T]:
@@ -308,59 +310,63 @@ def reports_errors(command: Callable[..., T]) -> Callable[..., T]:
 
     @functools.wraps(command)
     def run(**typed: Any) -> T:
-        typed = {name: _as_text(name, value) for name, value in typed.items()}
-        _take_access(typed)
+        typed = {name: _normalize_text(name, value) for name, value in typed.items()}
+        _extract_access_options(typed)
         given = dict(typed)
         if has_common:
-            given["common"] = Common(**{option.name: given.pop(option.name) for option in _COMMON})
+            given["common"] = CommonOptions(**{option.name: given.pop(option.name) for option in _COMMON_PARAMETERS})
         try:
             return command(**given)
         except errors.TqError as error:
-            say(f"tq: {explain(error, typed)}")
-            raise typer.Exit(USAGE if _typed(error, typed) else exit_code(error)) from error
+            print_message(f"tq: {format_error(error, typed)}")
+            raise typer.Exit(EXIT_USAGE if _find_rejected_parameter(error, typed) else get_exit_code(error)) from error
         except KeyboardInterrupt:
-            raise typer.Exit(INTERRUPTED) from None
+            raise typer.Exit(EXIT_INTERRUPTED) from None
         except BrokenPipeError:
             close_output()  # whoever reads us has enough (``| head``)
-            raise typer.Exit(DONE) from None
+            raise typer.Exit(EXIT_OK) from None
 
     parameters: list[inspect.Parameter] = []
     for parameter in signature.parameters.values():
         own = parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)
-        for option in _COMMON if parameter.name == "common" else [own]:
-            parameters += [option, *_ACCESS] if option.name == "brokers" else [option]
+        for option in _COMMON_PARAMETERS if parameter.name == "common" else [own]:
+            parameters += [option, *_ACCESS_PARAMETERS] if option.name == "brokers" else [option]
     run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
     return run
 
 
-def _take_access(typed: dict[str, Any]) -> None:
+def _extract_access_options(typed: dict[str, Any]) -> None:
     """Keep it for ``connect``."""
-    found = Access(**{option.name: typed.pop(option.name, None) for option in _ACCESS})
+    found = AccessOptions(**{option.name: typed.pop(option.name, None) for option in _ACCESS_PARAMETERS})
     if found.api_key is not None:
-        say(
+        print_message(
             "tq: other users of this machine can see the value of --api-key in the process list. Use --api-key-file "
             "or TQ_API_KEY_FILE instead"
         )
     context = typed.get("context")
     if context is not None:
-        world(context).access = plain_options(
+        get_env(context).access = omit_none(
             api_key=found.api_key or found.api_key_file, ca_file=found.ca_file, insecure=found.insecure
         )
 
 
-NAMES = ("type", "queue", "tag", "worker", "node", "error")
+STRIPPED_PARAMETERS = ("type", "queue", "tag", "worker", "node", "error")
 """Parameters that have no white space at their ends: it was copied along."""
-BYTES = ("payload", "data_dir", "database")
+BINARY_PARAMETERS = ("payload", "data_dir", "database")
 """Parameters that may be bytes which are no text. So may all that are a Path."""
 
 
-def _as_text(name: str, value: Any) -> Any:
+def _normalize_text(name: str, value: Any) -> Any:
     """A shell may hand over any bytes; names, ids and the like are text. Raises BadParameter."""
     if isinstance(value, list):
-        return [_as_text(name, item) for item in value]
-    if isinstance(value, str) and name in NAMES:
+        return [_normalize_text(name, item) for item in value]
+    if isinstance(value, str) and name in STRIPPED_PARAMETERS:
         value = value.strip()
-    if name in BYTES or not isinstance(value, str) or not any("\ud800" <= mark <= "\udfff" for mark in value):
+    if (
+        name in BINARY_PARAMETERS
+        or not isinstance(value, str)
+        or not any("\ud800" <= mark <= "\udfff" for mark in value)
+    ):
         return value
     typed = os.fsencode(value)
     try:
@@ -370,26 +376,26 @@ def _as_text(name: str, value: Any) -> Any:
         raise typer.BadParameter(f"{name.replace('_', '-')} '{shown}' is not valid UTF-8") from None
 
 
-def exit_code(error: errors.TqError) -> int:
+def get_exit_code(error: errors.TqError) -> int:
     if isinstance(error, (errors.BrokerUnavailable, errors.NotLeader)):
-        return UNREACHABLE
+        return EXIT_UNREACHABLE
     if isinstance(error, (errors.Unauthenticated, errors.PermissionDenied)):
-        return NOT_ALLOWED
+        return EXIT_DENIED
     if isinstance(error, errors.ConfigError) or error.detail.get("field") in ("brokers", "api_key", "tls"):
-        return USAGE
-    return FAILED
+        return EXIT_USAGE
+    return EXIT_FAILED
 
 
-_ID = re.compile(r"\b([0-9a-f]{8})([0-9a-f]{4})([0-9a-f]{4})([0-9a-f]{4})([0-9a-f]{12})\b")
+_HEX_ID = re.compile(r"\b([0-9a-f]{8})([0-9a-f]{4})([0-9a-f]{4})([0-9a-f]{4})([0-9a-f]{12})\b")
 """As brokers write it into their messages; here it is printed as everywhere else."""
 
 
-def dashed(text: str) -> str:
-    return _ID.sub(r"\1-\2-\3-\4-\5", text)
+def hyphenate_ids(text: str) -> str:
+    return _HEX_ID.sub(r"\1-\2-\3-\4-\5", text)
 
 
 _INTEGER = re.compile(r"(a whole number|an integer) ")
-OPTIONS = {
+FIELD_PARAMETERS = {
     "timeout": "attempt_timeout", "retry.max_attempts": "max_attempts", "unique.key": "unique", "tags": "tag", "headers": "header",
     "filter.id_prefix": "id", "finished_keep": "keep_finished", "dead_keep": "keep_dead", "to": "node",
     "created_since": "since", "created_until": "until", "ended_until": "older_than",
@@ -397,28 +403,28 @@ OPTIONS = {
 """Field of a request -> what was typed for it, where that has another name."""
 
 
-def _typed(error: errors.TqError, typed: Mapping[str, Any]) -> str:
+def _find_rejected_parameter(error: errors.TqError, typed: Mapping[str, Any]) -> str:
     """The parameter that a refused field comes from; empty: none."""
     field = str(error.detail.get("field")).removesuffix("_ms")
-    name = OPTIONS.get(field, field.rpartition(".")[2])
+    name = FIELD_PARAMETERS.get(field, field.rpartition(".")[2])
     return name if isinstance(error, errors.InvalidRequest) and typed.get(name) is not None else ""
 
 
-def _as_typed(error: errors.InvalidRequest, typed: Mapping[str, Any]) -> str:
+def _format_rejection(error: errors.InvalidRequest, typed: Mapping[str, Any]) -> str:
     """A refused field as the option that it came from."""
-    name, bound = _typed(error, typed), str(error.detail.get("bound"))
+    name, bound = _find_rejected_parameter(error, typed), str(error.detail.get("bound"))
     if not name:
         return error.message
     given = typed[name]
     if str(error.detail["field"]).endswith("_ms"):
-        bound = re.sub(r"\d+", lambda found: times.span(int(found[0]) / 1000), _INTEGER.sub("", bound))
+        bound = re.sub(r"\d+", lambda found: times.format_duration(int(found[0]) / 1000), _INTEGER.sub("", bound))
     if "uuid.UUID" in bound:
         bound = "must be a UUID, such as the output of `uuidgen`"
     value = str(error.detail.get("value")) if isinstance(given, list) else repr(given)
-    return f"invalid {_parameter_label(name, typed)} {value}: {bound.replace(' .. ', ' to ')}"
+    return f"invalid {_get_parameter_label(name, typed)} {value}: {bound.replace(' .. ', ' to ')}"
 
 
-def _parameter_label(name: str, typed: Mapping[str, Any]) -> str:
+def _get_parameter_label(name: str, typed: Mapping[str, Any]) -> str:
     """Return a parameter's name as the usage line shows it: ``NAME`` for an argument, ``--name`` for an option."""
     context = typed.get("context")
     for param in () if context is None else context.command.params:
@@ -427,9 +433,11 @@ def _parameter_label(name: str, typed: Mapping[str, Any]) -> str:
     return f"--{name.replace('_', '-')}"
 
 
-def explain(error: errors.TqError, typed: Mapping[str, Any] | None = None) -> str:
+def format_error(error: errors.TqError, typed: Mapping[str, Any] | None = None) -> str:
     """The message, and what to do next where we know it. typed: what the command was given, by parameter."""
-    text = dashed(_as_typed(error, typed or {}) if isinstance(error, errors.InvalidRequest) else error.message)
+    text = hyphenate_ids(
+        _format_rejection(error, typed or {}) if isinstance(error, errors.InvalidRequest) else error.message
+    )
     if isinstance(error, errors.BatchRefused):
         text += "".join(f"\n  {item.id} {item.outcome}" for item in error.items[:10])
     if isinstance(error, errors.BrokerUnavailable) and not error.detail.get("sent"):
@@ -449,16 +457,16 @@ def explain(error: errors.TqError, typed: Mapping[str, Any] | None = None) -> st
     return text
 
 
-def every_seconds(watch: bool, every: str | None) -> float | None:
+def parse_watch_interval(watch: bool, every: str | None) -> float | None:
     """How often to look; None: once. ``--every`` alone is a wish to watch, too."""
     if every is None:
         return WATCH_SECONDS if watch else None
-    found = times.seconds("--every", every)
+    found = times.parse_duration("--every", every)
     if found is None or found < WATCH_SECONDS_MIN:
         raise typer.BadParameter(f"{every!r} is too short. The minimum is {WATCH_SECONDS_MIN:g}s", param_hint="--every")
     return found
 
 
-def plain_options(**values: Any) -> dict[str, Any]:
+def omit_none(**values: Any) -> dict[str, Any]:
     """Only those that were given."""
     return {name: value for name, value in values.items() if value is not None}

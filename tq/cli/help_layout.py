@@ -12,7 +12,7 @@ import attrs
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from tq.cli.options.filters import Given
+from tq.cli.options.filters import FilterOptions
 
 TOPICS: Final = {
     "Run": ("dev", "worker", "broker", "web", "outbox"),
@@ -27,7 +27,7 @@ TOPICS: Final = {
 CONNECTION_FLAGS: Final = frozenset(
     {"--brokers", "--api-key-file", "--api-key", "--ca-file", "--insecure", "--timeout"}
 )
-FILTERS: Final = frozenset(field.name for field in attrs.fields(Given))
+FILTERS: Final = frozenset(field.name for field in attrs.fields(FilterOptions))
 """The parameter names of the task filter options."""
 
 
@@ -36,7 +36,7 @@ def has_filters(command: Any) -> bool:
     return {param.name for param in command.params} >= FILTERS
 
 
-def argument_name(param: Any) -> str:
+def format_argument(param: Any) -> str:
     """Return an argument as a usage line shows it, such as ``ID`` or ``[NODE]...``."""
     name = str(param.metavar or param.name.upper())
     many = "..." if param.nargs != 1 else ""
@@ -54,7 +54,7 @@ def _write_parameters(command: Any, context: Any, formatter: Any) -> None:
             continue
         if param.param_type_name == "argument":
             # Typer's own label for an argument includes its Python type.
-            sections["Arguments"].append((argument_name(param), record[1]))
+            sections["Arguments"].append((format_argument(param), record[1]))
         elif CONNECTION_FLAGS.intersection(param.opts):
             sections["Connection options"].append(record)
         else:

@@ -9,8 +9,8 @@ from typing import Annotated
 
 import typer
 
-from tq.cli.base import FAILED, INTERRUPTED, USAGE, World
-from tq.cli.console import close_output, echo, is_of_output, prepare, say
+from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CliEnv
+from tq.cli.console import close_output, echo, is_output_error, prepare_streams, print_message
 from tq.cli.help_layout import Root, apply_layout
 
 COMMANDS = {
@@ -53,7 +53,7 @@ EPILOG = (
 )
 
 
-def _version(asked: bool) -> None:
+def _print_version(asked: bool) -> None:
     if asked:
         from tq.revision import revision
         from tq.version import VERSION
@@ -79,7 +79,7 @@ def new_app(typed: str = "") -> typer.Typer:
     def root(
         context: typer.Context,
         version: Annotated[
-            bool, typer.Option("--version", callback=_version, is_eager=True, help="Print the version and exit.")
+            bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Print the version and exit.")
         ] = False,
     ) -> None:
         """A distributed task queue for Python, with durable execution and a built-in, highly available broker.
@@ -87,7 +87,7 @@ def new_app(typed: str = "") -> typer.Typer:
         Example: tq dev
         """
         if context.obj is None:
-            context.obj = World()
+            context.obj = CliEnv()
 
     wanted = [module for module, commands in COMMANDS.items() if typed in commands]
     for module in wanted or COMMANDS:
@@ -96,29 +96,29 @@ def new_app(typed: str = "") -> typer.Typer:
     return app
 
 
-DASHES = ("–", "—", "−")
+TYPOGRAPHIC_DASHES = ("–", "—", "−")
 """What word processors make of hyphens."""
 
 
 def main() -> None:
-    prepare()
-    warnings.showwarning = lambda message, *_where: say(f"tq: {message}")
+    prepare_streams()
+    warnings.showwarning = lambda message, *_where: print_message(f"tq: {message}")
     try:
         new_app(*sys.argv[1:2])(prog_name="tq")
     except SystemExit as end:
-        typed = next((text for text in sys.argv[1:] if text.startswith(DASHES)), None)
-        if end.code == USAGE and typed is not None:
-            name = typed.lstrip("".join(DASHES))
-            say(
+        typed = next((text for text in sys.argv[1:] if text.startswith(TYPOGRAPHIC_DASHES)), None)
+        if end.code == EXIT_USAGE and typed is not None:
+            name = typed.lstrip("".join(TYPOGRAPHIC_DASHES))
+            print_message(
                 f"{typed!r} starts with a typographic dash instead of a hyphen. Retype it as "
                 f"{'--' if len(name) > 1 else '-'}{name}"
             )
         raise
     except KeyboardInterrupt:  # while a shell waited for a completion, or before a command began
-        raise SystemExit(INTERRUPTED) from None
+        raise SystemExit(EXIT_INTERRUPTED) from None
     except OSError as error:
-        if not is_of_output(error):
+        if not is_output_error(error):
             raise
-        say(f"tq: cannot write to standard output: {error.strerror}")
+        print_message(f"tq: cannot write to standard output: {error.strerror}")
         close_output()
-        raise SystemExit(FAILED) from None
+        raise SystemExit(EXIT_FAILED) from None

@@ -8,16 +8,16 @@ from collections.abc import Callable
 import typer
 
 _SEPARATOR = re.compile(r"(?<=\d)[,_ ](?=\d{3}(?!\d))", re.ASCII)
-_WHOLE = re.compile(r"\d{1,18}", re.ASCII)
+_DIGITS = re.compile(r"\d{1,18}", re.ASCII)
 
 
-def whole(low: int = 0, high: int | None = None) -> Callable[[str], int]:
+def make_integer_parser(low: int = 0, high: int | None = None) -> Callable[[str], int]:
     """A parser for an option. It raises BadParameter."""
     bounds = f"of at least {low:,}" if high is None else f"from {low:,} to {high:,}"
 
     def read(text: str) -> int:
         digits = _SEPARATOR.sub("", str(text).strip())
-        if not _WHOLE.fullmatch(digits) or int(digits) < low or (high is not None and int(digits) > high):
+        if not _DIGITS.fullmatch(digits) or int(digits) < low or (high is not None and int(digits) > high):
             raise typer.BadParameter(f"{str(text)!r} must be an integer {bounds}")
         return int(digits)
 

@@ -5,49 +5,51 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from tq.cli.base import World
-from tq.cli.console import say
+from tq.cli.base import CliEnv
+from tq.cli.console import print_message
 from tq.cli.output import render
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.model.enums import NODE_KEYS
 
-POLL_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 
 Status = dict[str, Any]
-Missing = Callable[[Status, int], str]
+ReadinessCheck = Callable[[Status, int], str]
 """What is missing, by a status and how many entries came since the one before; empty: nothing."""
 
 
-def uniform(answer: Any) -> Status:
+def normalize_status(answer: Any) -> Status:
     """The same keys in each row, also where an older broker has left some out."""
-    found = render.plain(answer)
+    found = render.to_json(answer)
     nodes = found.get("nodes", [])
     keys = dict.fromkeys([*NODE_KEYS, *(key for node in nodes for key in node)])
     return {**found, "nodes": [{**keys, **node} for node in nodes]}
 
 
-def wait(here: World, client: Any, missing: Missing, within_s: float, silent_s: float) -> tuple[Status, str]:
+def wait_until_ready(
+    here: CliEnv, client: Any, missing: ReadinessCheck, within_s: float, silent_s: float
+) -> tuple[Status, str]:
     """The last status, and what is still missing after ``within_s``. silent_s: from then on it is told what is."""
     begun, told_of = here.now(), ""
     found: Status = {}
     committed: int | None = None
     while True:
         try:
-            found = uniform(client.cluster_status())
+            found = normalize_status(client.cluster_status())
             before, committed = committed, max((node["commit"] or 0 for node in found["nodes"]), default=0)
             lacking = missing(found, 0 if before is None else committed - before)
         except (BrokerUnavailable, NotLeader) as error:
             lacking = error.message
         waited = here.now() - begun
         if lacking and lacking != told_of and waited >= silent_s:
-            say(lacking)
+            print_message(lacking)
             told_of = lacking
         if not lacking or waited >= within_s:
             return found, lacking
-        here.pause(POLL_S)
+        here.sleep(POLL_INTERVAL_S)
 
 
-def missing(found: Status, wanted: int | None, news: int) -> str:
+def describe_unready(found: Status, wanted: int | None, news: int) -> str:
     """What keeps so many nodes from being up to date. None: all.
 
     news: entries that came since the look before. Under load a node always lags by a

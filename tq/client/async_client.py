@@ -16,55 +16,57 @@ import anyio
 import anyio.abc
 import anyio.lowlevel
 
-from tq.client.base import ClientBase, EventsBase, SessionBase, dress
-from tq.client.effects import T, Verb
+from tq.client.base import ClientBase, EventsBase, SessionBase, copy_signature
+from tq.client.effects import Operation, T
 from tq.client.filters import EventFilters, Filters
 from tq.client.ids import TaskId
-from tq.client.io.async_driver import AsyncShell, open_socket
-from tq.client.middleware import Chain
+from tq.client.io.async_driver import AsyncDriver, open_socket
+from tq.client.middleware import MiddlewareChain
 from tq.client.models import CancelRequest, TaskEvent, TaskInfo
-from tq.client.operations.outbox import SUBMITS, awaiting, keeping, outbox_here
-from tq.client.operations.session import SessionVerbs
-from tq.client.operations.tasks import ListOf, Pages, Verbs
+from tq.client.operations.outbox import SUBMIT_METHODS, call_and_await_writes, current_outbox, write_to_outbox
+from tq.client.operations.session import SessionOperations
+from tq.client.operations.tasks import ListOf, Operations, TaskPager
 from tq.client.validation import to_ms
 from tq.errors import InvalidState, TqError
-from tq.net.connect import Way
+from tq.net.connect import ConnectedSocket
 from tq.protocol.addresses import Address
-from tq.util.event_loop import loop_here
+from tq.util.event_loop import current_loop_library
 
 P = ParamSpec("P")
 V = TypeVar("V")
 V_co = TypeVar("V_co", covariant=True)
 
 
-class Runs(Generic[V_co]):
+class OperationHost(Generic[V_co]):
     """A base class for objects whose methods run the requests defined by ``V_co``."""
 
-    _verbs: V_co
-    _chain: Chain | None
-    _run: Callable[[Verb[Any]], Coroutine[Any, Any, Any]]
+    _operations: V_co
+    _chain: MiddlewareChain | None
+    _run: Callable[[Operation[Any]], Coroutine[Any, Any, Any]]
 
 
-def verb(of: Callable[Concatenate[V, P], Verb[T]]) -> Callable[Concatenate[Runs[V], P], Coroutine[Any, Any, T]]:
+def client_method(
+    of: Callable[Concatenate[V, P], Operation[T]],
+) -> Callable[Concatenate[OperationHost[V], P], Coroutine[Any, Any, T]]:
     """Wrap a request generator in a coroutine method that returns its result."""
     name = of.__name__
-    may_be_kept = name in SUBMITS
+    may_be_kept = name in SUBMIT_METHODS
 
-    async def call(self: Runs[V], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        steps = of(self._verbs, *args, **kwargs)
-        outbox = outbox_here() if may_be_kept else None
+    async def call(self: OperationHost[V], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        steps = of(self._operations, *args, **kwargs)
+        outbox = current_outbox() if may_be_kept else None
         if outbox is not None:
-            steps = keeping(steps, outbox, self._verbs)
+            steps = write_to_outbox(steps, outbox, self._operations)
         if self._chain is not None:
             steps = self._chain.around(name, steps)
-        result: T = await (self._run(steps) if outbox is None else awaiting(self._run, steps))
+        result: T = await (self._run(steps) if outbox is None else call_and_await_writes(self._run, steps))
         return result
 
-    dress(call, of)
+    copy_signature(call, of)
     return call
 
 
-class AsyncClient(ClientBase, Runs[Verbs]):
+class AsyncClient(ClientBase, OperationHost[Operations]):
     """An asyncio and trio client for submitting, inspecting and managing tasks.
 
     It has the same constructor arguments, methods and errors as ``Client``, but you await the methods. Open it with
@@ -90,12 +92,12 @@ class AsyncClient(ClientBase, Runs[Verbs]):
         ```
     """
 
-    async def _open_socket(self, address: Address) -> Way:
+    async def _open_socket(self, address: Address) -> ConnectedSocket:
         return await open_socket(address, self._access)
 
-    def _begin(self) -> None:
-        self._shell = AsyncShell(self._core, self._clock, self._open_socket)
-        self._run = self._shell.run
+    def _create_driver(self) -> None:
+        self._driver = AsyncDriver(self._core, self._clock, self._open_socket)
+        self._run = self._driver.run
         self._tasks: Any = None  # a task group of anyio, or what plays one
 
     async def close(self) -> None:
@@ -103,99 +105,99 @@ class AsyncClient(ClientBase, Runs[Verbs]):
 
         This does not close worker sessions. Close them first, or their tasks stay leased until the leases expire.
         """
-        self._shell.close()
+        self._driver.close()
         await anyio.lowlevel.checkpoint()
 
     async def __aenter__(self) -> Self:
         if self._tasks is not None:
             raise InvalidState("an AsyncClient can be opened only once. Create a new one.")
-        if loop_here() == "asyncio":
-            from tq.client.io.asyncio_host import OwnTask
+        if current_loop_library() == "asyncio":
+            from tq.client.io.asyncio_host import AsyncioHost
 
-            self._tasks = OwnTask()
+            self._tasks = AsyncioHost()
         else:
             self._tasks = anyio.create_task_group()
         await self._tasks.__aenter__()
-        await self._tasks.start(self._shell.keep)
+        await self._tasks.start(self._driver.supervise)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._shell.close()
+        self._driver.close()
         # The error of the block is not the group's: it goes on as it is, not in an ExceptionGroup.
         await self._tasks.__aexit__(None, None, None)
 
-    submit = verb(Verbs.submit)
-    submit_spec = verb(Verbs.submit_spec)
-    submit_many = verb(Verbs.submit_many)
-    submit_groups = verb(Verbs.submit_groups)
+    submit = client_method(Operations.submit)
+    submit_spec = client_method(Operations.submit_spec)
+    submit_many = client_method(Operations.submit_many)
+    submit_groups = client_method(Operations.submit_groups)
 
-    get = status = verb(Verbs.get)
-    states = verb(Verbs.states)
-    wait = verb(Verbs.wait)
-    complete = verb(Verbs.complete)
-    fail = verb(Verbs.fail)
-    cancel = verb(Verbs.cancel)
-    cancel_many = verb(Verbs.cancel_many)
-    retry = verb(Verbs.retry)
-    retry_many = verb(Verbs.retry_many)
-    purge = verb(Verbs.purge)
-    purge_many = verb(Verbs.purge_many)
-    explain = verb(Verbs.explain)
-    steps = verb(Verbs.steps)
-    run_again = verb(Verbs.run_again)
-    streamed = verb(Verbs.streamed)
-    group = verb(Verbs.group)
-    group_members = verb(Verbs.group_members)
+    get = status = client_method(Operations.get)
+    states = client_method(Operations.states)
+    wait = client_method(Operations.wait)
+    complete = client_method(Operations.complete)
+    fail = client_method(Operations.fail)
+    cancel = client_method(Operations.cancel)
+    cancel_many = client_method(Operations.cancel_many)
+    retry = client_method(Operations.retry)
+    retry_many = client_method(Operations.retry_many)
+    purge = client_method(Operations.purge)
+    purge_many = client_method(Operations.purge_many)
+    explain = client_method(Operations.explain)
+    steps = client_method(Operations.steps)
+    run_again = client_method(Operations.run_again)
+    streamed = client_method(Operations.streamed)
+    group = client_method(Operations.group)
+    group_members = client_method(Operations.group_members)
 
-    list = verb(Verbs.list)
-    retry_where = verb(Verbs.retry_where)
-    purge_where = verb(Verbs.purge_where)
-    cancel_where = verb(Verbs.cancel_where)
-    dry_run = verb(Verbs.dry_run)
-    jobs = verb(Verbs.jobs)
-    get_job = verb(Verbs.get_job)
-    stop_job = verb(Verbs.stop_job)
+    list = client_method(Operations.list)
+    retry_where = client_method(Operations.retry_where)
+    purge_where = client_method(Operations.purge_where)
+    cancel_where = client_method(Operations.cancel_where)
+    dry_run = client_method(Operations.dry_run)
+    jobs = client_method(Operations.jobs)
+    get_job = client_method(Operations.get_job)
+    stop_job = client_method(Operations.stop_job)
 
-    pause = verb(Verbs.pause)
-    resume = verb(Verbs.resume)
-    set_queue = verb(Verbs.set_queue)
+    pause = client_method(Operations.pause)
+    resume = client_method(Operations.resume)
+    set_queue = client_method(Operations.set_queue)
 
-    crons = verb(Verbs.crons)
-    get_cron = verb(Verbs.get_cron)
-    set_cron = verb(Verbs.set_cron)
-    set_cron_spec = verb(Verbs.set_cron_spec)
-    remove_cron = verb(Verbs.remove_cron)
-    pause_cron = verb(Verbs.pause_cron)
-    resume_cron = verb(Verbs.resume_cron)
-    run_cron = verb(Verbs.run_cron)
-    tell = verb(Verbs.tell)
-    hear = verb(Verbs.hear)
-    notes = verb(Verbs.notes)
-    change_notes = verb(Verbs.change_notes)
+    crons = client_method(Operations.crons)
+    get_cron = client_method(Operations.get_cron)
+    set_cron = client_method(Operations.set_cron)
+    set_cron_spec = client_method(Operations.set_cron_spec)
+    remove_cron = client_method(Operations.remove_cron)
+    pause_cron = client_method(Operations.pause_cron)
+    resume_cron = client_method(Operations.resume_cron)
+    run_cron = client_method(Operations.run_cron)
+    tell = client_method(Operations.tell)
+    hear = client_method(Operations.hear)
+    notes = client_method(Operations.notes)
+    change_notes = client_method(Operations.change_notes)
 
-    queues = verb(Verbs.queues)
-    workers = verb(Verbs.workers)
-    drain_worker = verb(Verbs.drain_worker)
-    stats = verb(Verbs.stats)
-    failures = verb(Verbs.failures)
-    history = verb(Verbs.history)
-    cluster_status = verb(Verbs.cluster_status)
-    transfer_leadership = verb(Verbs.transfer_leadership)
-    replace_node = verb(Verbs.replace_node)
-    add_node = verb(Verbs.add_node)
-    remove_node = verb(Verbs.remove_node)
-    plan_nodes = verb(Verbs.plan_nodes)
-    read_backup = verb(Verbs.read_backup)
+    queues = client_method(Operations.queues)
+    workers = client_method(Operations.workers)
+    drain_worker = client_method(Operations.drain_worker)
+    stats = client_method(Operations.stats)
+    failures = client_method(Operations.failures)
+    history = client_method(Operations.history)
+    cluster_status = client_method(Operations.cluster_status)
+    transfer_leadership = client_method(Operations.transfer_leadership)
+    replace_node = client_method(Operations.replace_node)
+    add_node = client_method(Operations.add_node)
+    remove_node = client_method(Operations.remove_node)
+    plan_nodes = client_method(Operations.plan_nodes)
+    read_backup = client_method(Operations.read_backup)
 
-    who_am_i = verb(Verbs.who_am_i)
-    log_in = verb(Verbs.log_in)
-    create_key = verb(Verbs.create_key)
-    list_keys = verb(Verbs.list_keys)
-    revoke_key = verb(Verbs.revoke_key)
-    rotate_key = verb(Verbs.rotate_key)
-    audit = verb(Verbs.audit)
+    who_am_i = client_method(Operations.who_am_i)
+    log_in = client_method(Operations.log_in)
+    create_key = client_method(Operations.create_key)
+    list_keys = client_method(Operations.list_keys)
+    revoke_key = client_method(Operations.revoke_key)
+    rotate_key = client_method(Operations.rotate_key)
+    audit = client_method(Operations.audit)
 
     async def list_all(
         self, *, limit: int | None = None, oldest_first: bool = False, **filter: Unpack[Filters]
@@ -210,9 +212,9 @@ class AsyncClient(ClientBase, Runs[Verbs]):
         Yields:
             Each matching task, without its payload.
         """
-        pages = Pages(self._verbs, limit, filter, oldest_first=oldest_first)
-        while pages.goes_on:
-            for task in await self._run(pages.take()):
+        pages = TaskPager(self._operations, limit, filter, oldest_first=oldest_first)
+        while pages.has_more:
+            for task in await self._run(pages.fetch_next()):
                 yield task
 
     def events(
@@ -244,7 +246,7 @@ class AsyncClient(ClientBase, Runs[Verbs]):
                     print(event.kind, event.id)
             ```
         """
-        return AsyncEvents(self._shell, self._verbs, id, after, timeout, only)
+        return AsyncEvents(self._driver, self._operations, id, after, timeout, only)
 
     def register_worker(
         self,
@@ -255,7 +257,7 @@ class AsyncClient(ClientBase, Runs[Verbs]):
         info: dict[str, Any] | None = None,
         on_cancel: Callable[[ListOf[CancelRequest]], None] | None = None,
         timeout: float | None = None,
-    ) -> Opening:
+    ) -> SessionOpener:
         """Open a worker session, for building a custom worker. Most applications run ``tq worker`` instead.
 
         Args:
@@ -271,11 +273,11 @@ class AsyncClient(ClientBase, Runs[Verbs]):
         Returns:
             An object that opens an ``AsyncSession``. Use it with ``async with``, or await it and call ``close`` later.
         """
-        verbs = self._session(types, queues, name, on_cancel)
+        verbs = self._new_session(types, queues, name, on_cancel)
         opening = verbs.open(info or {}, timeout)
         if self._chain is not None:
             opening = self._chain.around("register_worker", opening)
-        return Opening(AsyncSession(verbs, self._chain, self._shell), opening, self._shell)
+        return SessionOpener(AsyncSession(verbs, self._chain, self._driver), opening, self._driver)
 
     def session(self, id: TaskId) -> AsyncSession:
         """Attach to an existing worker session, possibly from another process, without contacting the broker.
@@ -286,10 +288,10 @@ class AsyncClient(ClientBase, Runs[Verbs]):
         Args:
             id: The ``id`` of a session that ``register_worker`` opened.
         """
-        return AsyncSession(self._known_session(id), self._chain, self._shell)
+        return AsyncSession(self._attach_session(id), self._chain, self._driver)
 
 
-class AsyncSession(SessionBase, Runs[SessionVerbs]):
+class AsyncSession(SessionBase, OperationHost[SessionOperations]):
     """The asynchronous version of ``Session``. Open one with ``AsyncClient.register_worker``.
 
     The session does not send heartbeats automatically. Call ``heartbeat`` every ``heartbeat_every`` seconds to renew
@@ -304,30 +306,30 @@ class AsyncSession(SessionBase, Runs[SessionVerbs]):
         ```
     """
 
-    def __init__(self, verbs: SessionVerbs, chain: Chain | None, shell: AsyncShell) -> None:
-        self._verbs = verbs
+    def __init__(self, verbs: SessionOperations, chain: MiddlewareChain | None, shell: AsyncDriver) -> None:
+        self._operations = verbs
         self._chain = chain
         self._run = shell.run
 
-    claim = verb(SessionVerbs.claim)
-    heartbeat = verb(SessionVerbs.heartbeat)
-    close = verb(SessionVerbs.close)
-    progress = verb(SessionVerbs.progress)
-    declare_crons = verb(SessionVerbs.declare_crons)
-    checkpoint = verb(SessionVerbs.checkpoint)
-    checkpoint_many = verb(SessionVerbs.checkpoint_many)
+    claim = client_method(SessionOperations.claim)
+    heartbeat = client_method(SessionOperations.heartbeat)
+    close = client_method(SessionOperations.close)
+    progress = client_method(SessionOperations.progress)
+    declare_crons = client_method(SessionOperations.declare_crons)
+    checkpoint = client_method(SessionOperations.checkpoint)
+    checkpoint_many = client_method(SessionOperations.checkpoint_many)
 
-    complete = verb(SessionVerbs.complete)
-    fail = verb(SessionVerbs.fail)
-    release = verb(SessionVerbs.release)
-    snooze = verb(SessionVerbs.snooze)
-    cancelled = verb(SessionVerbs.cancelled)
-    complete_many = verb(SessionVerbs.complete_many)
-    fail_many = verb(SessionVerbs.fail_many)
-    release_many = verb(SessionVerbs.release_many)
-    snooze_many = verb(SessionVerbs.snooze_many)
-    cancelled_many = verb(SessionVerbs.cancelled_many)
-    report_many = verb(SessionVerbs.report_many)
+    complete = client_method(SessionOperations.complete)
+    fail = client_method(SessionOperations.fail)
+    release = client_method(SessionOperations.release)
+    snooze = client_method(SessionOperations.snooze)
+    cancelled = client_method(SessionOperations.cancelled)
+    complete_many = client_method(SessionOperations.complete_many)
+    fail_many = client_method(SessionOperations.fail_many)
+    release_many = client_method(SessionOperations.release_many)
+    snooze_many = client_method(SessionOperations.snooze_many)
+    cancelled_many = client_method(SessionOperations.cancelled_many)
+    report_many = client_method(SessionOperations.report_many)
 
     async def __aenter__(self) -> Self:
         return self
@@ -343,16 +345,16 @@ class AsyncSession(SessionBase, Runs[SessionVerbs]):
                 raise  # else the block's own error is the one to see
 
 
-class Opening(Awaitable[AsyncSession]):
+class SessionOpener(Awaitable[AsyncSession]):
     """A session that is opened when this is awaited or entered."""
 
-    def __init__(self, session: AsyncSession, opening: Verb[None], shell: AsyncShell) -> None:
+    def __init__(self, session: AsyncSession, opening: Operation[None], shell: AsyncDriver) -> None:
         self._session = session
-        self._opening = opening
-        self._shell = shell
+        self._open_operation = opening
+        self._driver = shell
 
     def __await__(self) -> Generator[Any, Any, AsyncSession]:
-        yield from self._shell.run(self._opening).__await__()
+        yield from self._driver.run(self._open_operation).__await__()
         return self._session
 
     async def __aenter__(self) -> AsyncSession:
@@ -373,28 +375,28 @@ class AsyncEvents(EventsBase):
 
     def __init__(
         self,
-        shell: AsyncShell,
-        verbs: Verbs,
+        shell: AsyncDriver,
+        verbs: Operations,
         id: TaskId | None,
         after: tuple[int, int] | None,
         timeout: float | None,
         only: EventFilters,
     ) -> None:
         self._rows: deque[ListOf[Any] | TqError] = deque()
-        super().__init__(id, after, self._keep, self._rows.__len__, only)
-        self._shell = shell
-        self._verbs = verbs
+        super().__init__(id, after, self._enqueue, self._rows.__len__, only)
+        self._driver = shell
+        self._operations = verbs
         self._timeout = None if timeout is None else max(0, to_ms("timeout", timeout) / 1000)
         self._is_open = False
-        self._came = anyio.Event()
+        self._row_arrived = anyio.Event()
 
-    def _keep(self, row: ListOf[Any] | TqError) -> None:
+    def _enqueue(self, row: ListOf[Any] | TqError) -> None:
         self._rows.append(row)
-        self._came.set()
+        self._row_arrived.set()
 
     async def _open(self) -> Self:
         if not self._is_open:
-            await self._shell.run(self._verbs.listen(self._subscription))
+            await self._driver.run(self._operations.listen(self._subscription))
             self._is_open = True
         return self
 
@@ -416,19 +418,19 @@ class AsyncEvents(EventsBase):
         await self._open()
         await anyio.lowlevel.checkpoint()
         while not self._rows:
-            if self._is_closed or not await self._comes():
+            if self._is_closed or not await self._wait_for_row():
                 raise StopAsyncIteration
         row = self._rows.popleft()
         if isinstance(row, TqError):
             await self.close()
-        return self._event(row)
+        return self._to_event(row)
 
-    async def _comes(self) -> bool:
+    async def _wait_for_row(self) -> bool:
         """Wait until an item arrives or the subscription closes. Return False on timeout."""
-        if self._came.is_set():
-            self._came = anyio.Event()
+        if self._row_arrived.is_set():
+            self._row_arrived = anyio.Event()
         with anyio.move_on_after(self._timeout) as scope:
-            await self._came.wait()
+            await self._row_arrived.wait()
         return not scope.cancelled_caught
 
     async def close(self) -> None:
@@ -436,8 +438,8 @@ class AsyncEvents(EventsBase):
         if not self._is_closed:
             self._is_closed = True
             self._rows.clear()
-            self._came.set()
-            self._shell.unsubscribe(self._subscription)
+            self._row_arrived.set()
+            self._driver.unsubscribe(self._subscription)
 
     async def __aenter__(self) -> Self:
         return await self

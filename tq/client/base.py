@@ -17,21 +17,29 @@ from typing import TYPE_CHECKING, Any, NoReturn, Self, SupportsIndex
 from tq import limits
 from tq.client.clock import SteadyClock
 from tq.client.core import ClientCore, Subscription
-from tq.client.filters import EventFilters, only_of
+from tq.client.filters import EventFilters, encode_event_filters
 from tq.client.ids import TaskId, to_bytes, to_text
-from tq.client.middleware import Chain, ClientMiddleware
+from tq.client.middleware import ClientMiddleware, MiddlewareChain
 from tq.client.models import CancelRequest, TaskEvent
-from tq.client.operations.session import SessionVerbs
-from tq.client.operations.tasks import Verbs
-from tq.client.validation import cleaned, for_people, pairs, text, texts, to_ms, whole
+from tq.client.operations.session import SessionOperations
+from tq.client.operations.tasks import Operations
+from tq.client.validation import (
+    check_integer,
+    check_pairs,
+    check_text,
+    check_texts,
+    replace_surrogates,
+    sanitize_text,
+    to_ms,
+)
 from tq.errors import Backpressure, TqError
-from tq.net.options import Access, Key, Pins
-from tq.protocol.addresses import Address, Addresses
-from tq.protocol.event_filter import Only
+from tq.net.options import ConnectionOptions, Key, Pins
+from tq.protocol.addresses import Address, AddressRotation
+from tq.protocol.event_filter import EventFilter
 from tq.system import Clock, Random, RealRandom
 
 if TYPE_CHECKING:
-    from tq.net.tls import Tls
+    from tq.net.tls import ClientTls
 
 BROKERS_DEFAULT = f"127.0.0.1:{limits.PORT_CLIENT}"
 TIMEOUT_DEFAULT = 30.0
@@ -43,13 +51,13 @@ def brokers_default() -> str:
     return os.environ.get("TQ_BROKERS") or BROKERS_DEFAULT
 
 
-def user() -> str:
+def current_user() -> str:
     """Return ``user@host`` for this process. The value comes from the environment and is not authenticated."""
     name = os.environ.get("LOGNAME") or os.environ.get("USER") or "somebody"
     return f"{name}@{socket.gethostname()}"
 
 
-def dress(method: Callable[..., Any], verb: Callable[..., Any]) -> None:
+def copy_signature(method: Callable[..., Any], verb: Callable[..., Any]) -> None:
     """Copy the name, docstring and signature of ``verb`` to the ``method`` that runs it."""
     update_wrapper(method, verb)
     signature = inspect.signature(verb)
@@ -57,7 +65,7 @@ def dress(method: Callable[..., Any], verb: Callable[..., Any]) -> None:
     method.__signature__ = signature.replace(return_annotation=result)  # type: ignore[attr-defined]
 
 
-class Bound:
+class Unpicklable:
     """A base class for objects that cannot be pickled or copied because they hold a connection."""
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> NoReturn:
@@ -67,7 +75,7 @@ class Bound:
         )
 
 
-class ClientBase(Bound):
+class ClientBase(Unpicklable):
     """The state and methods that both clients share. ``Client`` documents the constructor arguments."""
 
     def __init__(
@@ -89,20 +97,20 @@ class ClientBase(Bound):
         given = brokers_default() if brokers is None else brokers
         self._clock = clock or SteadyClock()
         self._random = random or RealRandom()
-        self._access = Access(
-            given if isinstance(given, str) else texts("brokers", given),
+        self._access = ConnectionOptions(
+            given if isinstance(given, str) else check_texts("brokers", given),
             api_key=api_key, tls=tls, ca_file=ca_file, insecure=insecure, pins=pins,
         )  # fmt: skip
-        self._name = for_people("name", name or f"tq-python/{os.getpid()}")[:NAME_CHARS_MAX]
+        self._name = sanitize_text("name", name or f"tq-python/{os.getpid()}")[:NAME_CHARS_MAX]
         self._reach_ms = None if reach is None else to_ms("reach", reach)
         self._core = self._new_core()
-        chain = Chain(middleware)
-        self._chain = chain if chain.sees_requests else None
-        self._verbs = Verbs(self._core, self._clock, self._random, to_ms("timeout", timeout), chain)
-        self._verbs.who = cleaned(user())
+        chain = MiddlewareChain(middleware)
+        self._chain = chain if chain.has_request_hooks else None
+        self._operations = Operations(self._core, self._clock, self._random, to_ms("timeout", timeout), chain)
+        self._operations.caller_name = replace_surrogates(current_user())
         if brokers is not None or os.environ.get("TQ_BROKERS"):
-            self._verbs.destination = tuple(self._access.addresses)
-        self._begin()
+            self._operations.destination = tuple(self._access.addresses)
+        self._create_driver()
 
     def once(self, key: str) -> Self:
         """Return a view of this client that uses ``key`` as the idempotency key for one change.
@@ -119,7 +127,7 @@ class ClientBase(Bound):
             ```
         """
         found = object.__new__(type(self))
-        vars(found).update(vars(self), _verbs=self._verbs.once(key))
+        vars(found).update(vars(self), _verbs=self._operations.once(key))
         return found
 
     def new_ids(self, count: int) -> list[str]:
@@ -127,14 +135,18 @@ class ClientBase(Bound):
 
         Use them as ``TaskSpec.id`` when tasks in one batch must refer to each other, for example in ``depends_on``.
         """
-        return [to_text(id.to_bytes(limits.ID_BYTES, "big")) for id in self._verbs.ids.take(count)]
+        return [to_text(id.to_bytes(limits.ID_BYTES, "big")) for id in self._operations.ids.take(count)]
 
     def _new_core(self) -> ClientCore:
         return ClientCore(
-            Addresses(self._access.addresses, self._access.pin), self._clock, self._random, self._name, self._reach_ms
+            AddressRotation(self._access.addresses, self._access.pin),
+            self._clock,
+            self._random,
+            self._name,
+            self._reach_ms,
         )
 
-    def _begin(self) -> None:
+    def _create_driver(self) -> None:
         """Create the shell, which performs the network I/O."""
         raise NotImplementedError
 
@@ -155,59 +167,65 @@ class ClientBase(Bound):
         return [*self._access.addresses, *self._access.pin.members]
 
     @property
-    def tls_settings(self) -> Tls | None:
+    def tls_settings(self) -> ClientTls | None:
         """The TLS settings of this client's connections, or None if they are unencrypted. For tq's own use."""
         return self._access.tls
 
-    def _session(
+    def _new_session(
         self,
         types: Sequence[str],
         queues: Sequence[str],
         name: str | None,
         on_cancel: Callable[[list[CancelRequest]], None] | None,
-    ) -> SessionVerbs:
+    ) -> SessionOperations:
         if name is None:
-            name = cleaned(f"{socket.gethostname()}-{os.getpid()}-{self._random.bytes(4).hex()}")
-        return SessionVerbs(self._verbs, texts("types", types), texts("queues", queues), text("name", name), on_cancel)
+            name = replace_surrogates(f"{socket.gethostname()}-{os.getpid()}-{self._random.bytes(4).hex()}")
+        return SessionOperations(
+            self._operations,
+            check_texts("types", types),
+            check_texts("queues", queues),
+            check_text("name", name),
+            on_cancel,
+        )
 
-    def _known_session(self, id: TaskId) -> SessionVerbs:
-        verbs = SessionVerbs(self._verbs, (), (), "")
+    def _attach_session(self, id: TaskId) -> SessionOperations:
+        verbs = SessionOperations(self._operations, (), (), "")
         verbs.id = to_bytes("id", id)
         return verbs
 
 
-class SessionBase(Bound):
+class SessionBase(Unpicklable):
     """The properties that both session classes provide without contacting the broker."""
 
-    _verbs: SessionVerbs
+    _operations: SessionOperations
 
     @property
     def id(self) -> str:
         """The session ID, as a UUID string."""
-        return to_text(self._verbs.id)
+        return to_text(self._operations.id)
 
     @property
     def name(self) -> str:
         """The worker name under which the session was registered."""
-        return self._verbs.name
+        return self._operations.name
 
     @property
     def lease(self) -> float:
         """The lease duration in seconds. The broker can reassign a task whose lease is not renewed in time."""
-        return self._verbs.told.lease_ms / 1000
+        return self._operations.registration.lease_ms / 1000
 
     @property
     def heartbeat_every(self) -> float:
         """The interval in seconds at which the broker expects you to call ``heartbeat``."""
-        return self._verbs.told.heartbeat_ms / 1000
+        return self._operations.registration.heartbeat_ms / 1000
 
     @property
     def held(self) -> dict[str, int]:
         """The tasks that this session holds, as a mapping from task ID to fencing token."""
-        return {to_text(task): fence for task, fence in list(self._verbs.held)}
+        return {to_text(task): fence for task, fence in list(self._operations.held)}
 
 
-class EventsBase(Bound):
+class EventsBase(Unpicklable):
     """A subscription with a limited buffer of unread events, shared by ``Events`` and ``AsyncEvents``."""
 
     _is_closed = True  # until it is made
@@ -223,10 +241,12 @@ class EventsBase(Bound):
         """Create the subscription. ``put`` buffers an event or a final error, and ``count`` returns the buffer size."""
         raw = None if id is None else to_bytes("id", id)
         if after is not None:
-            ((index, ordinal),) = pairs("after", [after], "an event's `position`, which is an (index, ordinal) pair")
-            after = whole("after", index), whole("after", ordinal)
-        wanted = only_of(only)
-        self._subscription = Subscription(raw, after, _bounded(put, count, wanted), only=wanted)
+            ((index, ordinal),) = check_pairs(
+                "after", [after], "an event's `position`, which is an (index, ordinal) pair"
+            )
+            after = check_integer("after", index), check_integer("after", ordinal)
+        wanted = encode_event_filters(only)
+        self._subscription = Subscription(raw, after, _make_bounded_sink(put, count, wanted), only=wanted)
         self._is_closed = False
 
     @property
@@ -244,14 +264,14 @@ class EventsBase(Bound):
         return self._is_closed
 
     @staticmethod
-    def _event(row: list[Any] | TqError) -> TaskEvent:
+    def _to_event(row: list[Any] | TqError) -> TaskEvent:
         if isinstance(row, TqError):
             raise row
         return TaskEvent.of(row)
 
 
-def _bounded(
-    put: Callable[[list[Any] | TqError], None], count: Callable[[], int], only: Only | None
+def _make_bounded_sink(
+    put: Callable[[list[Any] | TqError], None], count: Callable[[], int], only: EventFilter | None
 ) -> Callable[[list[list[Any]] | TqError], None]:
     """Return the core's event callback, which must not reference the iterator so that it can be garbage-collected."""
     is_full = False
@@ -261,7 +281,7 @@ def _bounded(
         if is_full:
             return
         if only is not None and not isinstance(rows, TqError):
-            rows = [row for row in rows if only.takes_row(row)]
+            rows = [row for row in rows if only.matches_row(row)]
         if isinstance(rows, TqError):
             put(rows)
         elif count() + len(rows) > 2 * limits.SUBSCRIBER_EVENTS_MAX:

@@ -10,10 +10,14 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tq.errors import InvalidState
-from tq.util.event_loop import loop_here
+from tq.util.event_loop import current_loop_library
 
-WAIT: Final = "`await handle.aresult()`, `await handle.acancel(wait=...)`, or `await client.wait()` with an AsyncClient"
-EVENTS: Final = "`async for` with `as_completed(handles)`, `handle.aevents()`, or `client.events()` of an AsyncClient"
+WAIT_ALTERNATIVES: Final = (
+    "`await handle.aresult()`, `await handle.acancel(wait=...)`, or `await client.wait()` with an AsyncClient"
+)
+EVENTS_ALTERNATIVES: Final = (
+    "`async for` with `as_completed(handles)`, `handle.aevents()`, or `client.events()` of an AsyncClient"
+)
 
 
 class CallerGone(BaseException):
@@ -21,25 +25,25 @@ class CallerGone(BaseException):
     ``Exception``: nothing is repeated for it."""
 
 
-class _Caller(threading.local):
+class _CallerState(threading.local):
     """gone: set when the coroutine is for which this thread waits; None: it waits for itself."""
 
-    gone: threading.Event | None = None
+    cancelled: threading.Event | None = None
 
 
-CALLER: Final = _Caller()
+CALLER: Final = _CallerState()
 
 
-def call_for(gone: threading.Event, call: Callable[[], Any]) -> Any:
+def call_for_coroutine(gone: threading.Event, call: Callable[[], Any]) -> Any:
     """In the thread that does it."""
-    CALLER.gone = gone
+    CALLER.cancelled = gone
     try:
         return call()
     finally:
-        CALLER.gone = None
+        CALLER.cancelled = None
 
 
-class _Handlers(threading.local):
+class _ActiveHandlers(threading.local):
     """
     Attributes:
         count: coroutines of handlers that are under way in this thread. No context variable: a worker gives
@@ -49,33 +53,33 @@ class _Handlers(threading.local):
     count = 0
 
 
-_HANDLERS: Final = _Handlers()
+_ACTIVE_HANDLERS: Final = _ActiveHandlers()
 
 
-def runs_here() -> bool:
+def is_in_event_loop() -> bool:
     """An event loop runs in this thread, and has something else to do. That of a
     notebook, which runs each cell, has not."""
-    loop = loop_here()
+    loop = current_loop_library()
     return loop == "trio" or (loop == "asyncio" and "ipykernel" not in sys.modules)
 
 
-def handler_begins() -> None:
-    _HANDLERS.count += 1
+def enter_async_handler() -> None:
+    _ACTIVE_HANDLERS.count += 1
 
 
-def handler_ends() -> None:
-    _HANDLERS.count -= 1
+def exit_async_handler() -> None:
+    _ACTIVE_HANDLERS.count -= 1
 
 
-def is_handler() -> bool:
+def is_in_async_handler() -> bool:
     """A worker's event loop runs here: a wait would hold up other tasks, or for ever the one that is waited for."""
-    return _HANDLERS.count > 0 and runs_here()
+    return _ACTIVE_HANDLERS.count > 0 and is_in_event_loop()
 
 
-def tell(instead: str) -> None:
+def report_blocking_wait(instead: str) -> None:
     """Who is about to wait so. Raises InvalidState in a handler, where others would pay for it."""
     text = f"this synchronous wait blocks the event loop and every coroutine on it. Use {instead}."
-    if is_handler():
+    if is_in_async_handler():
         raise InvalidState(text, detail={"instead": instead})
     frame, level = sys._getframe(), 1
     while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("tq."):

@@ -15,23 +15,25 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
-from tq.util.redact import masked
+from tq.util.redact import mask_secrets
 
 READ_BYTES_MAX: Final = limits.MIB
 """Of a message, or of a result: what is longer has its headers, or its state, alone."""
-HEADERS: Final = '{"headers": '
+HEADERS_PREFIX: Final = '{"headers": '
 """How a message begins; those of older versions begin with the body."""
-BODY: Final = b'{"body": "'
+BODY_PREFIX: Final = b'{"body": "'
 RESULT_KEY: Final = "celery-task-meta-"
 NO_TAG: Final = "00000000-0000-0000-0000-000000000000"
 """Tag of a message that has the id of its task: a schedule submits it again and again."""
 TEXT_CHARS_MAX: Final = 2_048
-STEPS_MAX: Final = 100
+CHAIN_LENGTH_MAX: Final = 100
 ERROR_STATES: Final = ("FAILURE", "RETRY", "REVOKED")
 """Their result is an error, which tq knows, too."""
 
-_STATE: Final = re.compile(rb'\{"status": "(\w{1,64})"')
-_PART: Final = re.compile(r"""'([^\W\d]\w*)': |'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[\[({]|[\])}]|, |.""", re.DOTALL)
+_STATE_PATTERN: Final = re.compile(rb'\{"status": "(\w{1,64})"')
+_TOKEN_PATTERN: Final = re.compile(
+    r"""'([^\W\d]\w*)': |'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|[\[({]|[\])}]|, |.""", re.DOTALL
+)
 
 
 @attrs.frozen
@@ -64,44 +66,44 @@ class CeleryTask:
     chain: tuple[tuple[str, str], ...] = ()
 
 
-def headers_of(start: bytes) -> dict[str, Any] | None:
+def parse_headers(start: bytes) -> dict[str, Any] | None:
     """Return the Celery headers from the start of a payload, or None if they are absent or incomplete."""
-    is_new = start.startswith(HEADERS.encode())
-    if not is_new and not start.startswith(BODY):
+    is_new = start.startswith(HEADERS_PREFIX.encode())
+    if not is_new and not start.startswith(BODY_PREFIX):
         return None
     try:
         text = start.decode(errors="ignore")  # it may be cut within a character
-        headers = json.JSONDecoder().raw_decode(text, len(HEADERS))[0] if is_new else json.loads(text)["headers"]
+        headers = json.JSONDecoder().raw_decode(text, len(HEADERS_PREFIX))[0] if is_new else json.loads(text)["headers"]
     except (LookupError, RecursionError, TypeError, ValueError):
         return None
     is_task = isinstance(headers, dict) and isinstance(headers.get("task"), str) and "lang" in headers
     return headers if is_task else None
 
 
-def read(payload: bytes, id: str) -> CeleryTask | None:
+def parse_task(payload: bytes, id: str) -> CeleryTask | None:
     """Decode the payload of the tq task ``id``. Returns None if it is not a Celery message."""
-    headers = headers_of(payload[:READ_BYTES_MAX])
+    headers = parse_headers(payload[:READ_BYTES_MAX])
     if headers is None:
         return None
-    _args, _kwargs, then = _body(payload) or ([], {}, {})
+    _args, _kwargs, then = _parse_body(payload) or ([], {}, {})
     retries, chain = headers.get("retries"), then.get("chain")
-    steps = chain[::-1][:STEPS_MAX] if isinstance(chain, list) else []
+    steps = chain[::-1][:CHAIN_LENGTH_MAX] if isinstance(chain, list) else []
     return CeleryTask(
-        _text(headers.get("id")) or id,  # a schedule submits one message again and again
-        arguments_of(headers),
+        _sanitize_text(headers.get("id")) or id,  # a schedule submits one message again and again
+        format_arguments(headers),
         retries if type(retries) is int and 0 <= retries < 1 << 31 else 0,
-        eta=_text(headers.get("eta")),
-        parent=_text(headers.get("parent_id")),
-        root=_text(headers.get("root_id")),
-        group=_text(headers.get("group")),
-        chord=_step(then.get("chord")),
-        chain=tuple(filter(None, map(_step, steps))),
+        eta=_sanitize_text(headers.get("eta")),
+        parent=_sanitize_text(headers.get("parent_id")),
+        root=_sanitize_text(headers.get("root_id")),
+        group=_sanitize_text(headers.get("group")),
+        chord=_parse_signature(then.get("chord")),
+        chain=tuple(filter(None, map(_parse_signature, steps))),
     )
 
 
 def with_state(task: CeleryTask, note: bytes | None) -> tuple[CeleryTask, bytes | None]:
     """The same with its state, and its result in JSON. note: what stands under RESULT_KEY and its id."""
-    found = _STATE.match(note or b"")
+    found = _STATE_PATTERN.match(note or b"")
     if note is None or found is None:  # or Celery writes results in another way
         return task, None
     state = found[1].decode(errors="replace")
@@ -114,13 +116,13 @@ def with_state(task: CeleryTask, note: bytes | None) -> tuple[CeleryTask, bytes 
     return attrs.evolve(task, state=state), result
 
 
-def editable(payload: bytes) -> bytes | None:
+def extract_arguments(payload: bytes) -> bytes | None:
     """The arguments alone, in JSON. None: they are in another form, or too long."""
-    body = _body(payload)
+    body = _parse_body(payload)
     return None if body is None else json.dumps({"args": body[0], "kwargs": body[1]}).encode()
 
 
-def sent_anew(payload: bytes, arguments: bytes) -> bytes:
+def build_resubmission(payload: bytes, arguments: bytes) -> bytes:
     """The message for a run by itself, without the chain or chord that it was in, with these arguments (``editable``).
     Celery takes the id of the task for its own. Raises ValueError: they are none."""
     given = json.loads(arguments)
@@ -135,21 +137,21 @@ def sent_anew(payload: bytes, arguments: bytes) -> bytes:
     return json.dumps(message).encode()
 
 
-def arguments_of(headers: dict[str, Any]) -> str:
+def format_arguments(headers: dict[str, Any]) -> str:
     """As one would write the call: ``20, 22, to='ana'``. They are those that Celery shows, which hides what it was told
     to hide."""
-    args, kwargs = (_text(headers.get(name)) or "" for name in ("argsrepr", "kwargsrepr"))
+    args, kwargs = (_sanitize_text(headers.get(name)) or "" for name in ("argsrepr", "kwargsrepr"))
     if args.startswith("(") and args.endswith(")"):
         args = args[1:-1].removesuffix(",")
-    return masked(", ".join(filter(None, (args, _named(kwargs)))))
+    return mask_secrets(", ".join(filter(None, (args, _format_kwargs(kwargs)))))
 
 
-def _named(text: str) -> str:
+def _format_kwargs(text: str) -> str:
     """``{'to': 'ana', 'n': 3}`` as ``to='ana', n=3``."""
     if not (text.startswith("{") and text.endswith("}")):
         return text
     found, depth, is_first = [], 0, True
-    for part in _PART.finditer(text[1:-1]):
+    for part in _TOKEN_PATTERN.finditer(text[1:-1]):
         mark = part[0]
         found.append(f"{part[1]}=" if part[1] and is_first and not depth else mark)
         depth += (mark in "[({") - (mark in "])}")
@@ -157,7 +159,7 @@ def _named(text: str) -> str:
     return "".join(found)
 
 
-def _body(payload: bytes) -> tuple[list[Any], dict[str, Any], dict[str, Any]] | None:
+def _parse_body(payload: bytes) -> tuple[list[Any], dict[str, Any], dict[str, Any]] | None:
     """Arguments by place and by name, and what Celery does when the task is done. None: it is pickle, for example."""
     if len(payload) > READ_BYTES_MAX:
         return None
@@ -170,14 +172,14 @@ def _body(payload: bytes) -> tuple[list[Any], dict[str, Any], dict[str, Any]] | 
     return None
 
 
-def _step(signature: Any) -> tuple[str, str] | None:
+def _parse_signature(signature: Any) -> tuple[str, str] | None:
     if not isinstance(signature, dict):
         return None
     options = signature.get("options")
     id = options.get("task_id") if isinstance(options, dict) else None
-    return _text(signature.get("task")) or "", _text(id) or ""
+    return _sanitize_text(signature.get("task")) or "", _sanitize_text(id) or ""
 
 
-def _text(value: Any) -> str | None:
+def _sanitize_text(value: Any) -> str | None:
     """Half a surrogate pair, which only an escape can write, is replaced."""
     return value[:TEXT_CHARS_MAX].encode(errors="replace").decode() if isinstance(value, str) else None

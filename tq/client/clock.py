@@ -11,9 +11,9 @@ import os
 
 from tq.system import Clock, RealClock
 
-TRUSTED_MS = 1_000  # behind the last comparison
-SAME_MAX = 32  # readings that found no time gone since the one before: it may stand
-WRONG_MS = 50  # well above a tick
+CHECK_INTERVAL_MS = 1_000  # behind the last comparison
+EQUAL_READINGS_MAX = 32  # readings that found no time gone since the one before: it may stand
+DRIFT_MS_MAX = 50  # well above a tick
 
 
 class SteadyClock:
@@ -23,37 +23,37 @@ class SteadyClock:
         given = clock or RealClock()
         self.wall_ms = given.wall_ms
         self._read_ms = given.monotonic_ms
-        self._ahead_ms = 0  # of the clock
-        self._compared = (self._read_ms(), _ticks_ms())
-        self._last_ms = self._compared[0]
-        self._until_ms = self._last_ms + TRUSTED_MS
-        self._same = 0
+        self._offset_ms = 0  # of the clock
+        self._reference = (self._read_ms(), _ticks_ms())
+        self._last_ms = self._reference[0]
+        self._next_check_ms = self._last_ms + CHECK_INTERVAL_MS
+        self._equal_readings = 0
 
     def monotonic_s(self) -> float:
         return self.monotonic_ms() / 1000
 
     def monotonic_ms(self) -> int:
-        now_ms = self._read_ms() + self._ahead_ms
-        if self._last_ms < now_ms < self._until_ms:
+        now_ms = self._read_ms() + self._offset_ms
+        if self._last_ms < now_ms < self._next_check_ms:
             self._last_ms = now_ms
             return now_ms
-        if now_ms == self._last_ms and self._same < SAME_MAX:
-            self._same += 1
+        if now_ms == self._last_ms and self._equal_readings < EQUAL_READINGS_MAX:
+            self._equal_readings += 1
             return now_ms
-        return self._compare(now_ms)
+        return self._check_against_ticks(now_ms)
 
-    def _compare(self, now_ms: int) -> int:
+    def _check_against_ticks(self, now_ms: int) -> int:
         ticks_ms = _ticks_ms()
-        since_ms, since_ticks_ms = self._compared
+        since_ms, since_ticks_ms = self._reference
         real_ms = since_ms + ticks_ms - since_ticks_ms
-        if abs(real_ms - now_ms) > WRONG_MS:
-            self._ahead_ms = real_ms - self._read_ms()
+        if abs(real_ms - now_ms) > DRIFT_MS_MAX:
+            self._offset_ms = real_ms - self._read_ms()
             now_ms = real_ms
-        if real_ms - since_ms >= TRUSTED_MS:
-            self._compared = (now_ms, ticks_ms)
-        self._same = 0
+        if real_ms - since_ms >= CHECK_INTERVAL_MS:
+            self._reference = (now_ms, ticks_ms)
+        self._equal_readings = 0
         self._last_ms = now_ms
-        self._until_ms = self._compared[0] + TRUSTED_MS
+        self._next_check_ms = self._reference[0] + CHECK_INTERVAL_MS
         return now_ms
 
 

@@ -7,18 +7,18 @@ import socket
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from tq.client.effects import Verb
+from tq.client.effects import Operation
 from tq.client.ids import to_bytes
-from tq.client.operations.submits import Submits
-from tq.client.sync_client import Client, verb
+from tq.client.operations.submits import SubmitOperations
+from tq.client.sync_client import Client, client_method
 from tq.errors import BrokerUnavailable, InvalidRequest, TqError, Unauthenticated
-from tq.net.options import Access
-from tq.net.tls import Tls
+from tq.net.options import ConnectionOptions
+from tq.net.tls import ClientTls
 from tq.protocol import messages as m
-from tq.protocol.addresses import UNIX, Address, parse_one, show
+from tq.protocol.addresses import UNIX, Address, format_address, parse_one
 from tq.protocol.peer import FINGERPRINT, RESTORED_INDEX_MIN, fingerprint
 
-PROBE_S: Final = 2.0
+PROBE_TIMEOUT_S: Final = 2.0
 _KEY_REQUIRED: Final = "key required"
 """Replaces the fingerprint of a broker of 0.3.0 or older, which identifies itself only to clients with an API key."""
 
@@ -51,7 +51,7 @@ def compare(client: Client, brokers: Sequence[str], timeout: float) -> Match:
     if not set(addresses).isdisjoint(client.known_addresses):
         return Match.SAME
     _applied_index(client, timeout)
-    if not _resolved(addresses).isdisjoint(_resolved(client.known_addresses)):
+    if not _resolve_addresses(addresses).isdisjoint(_resolve_addresses(client.known_addresses)):
         return Match.SAME
     tls = client.tls_settings
     found = _identify(addresses, tls)
@@ -72,12 +72,12 @@ def restored_at_ms(client: Client, timeout: float) -> int | None:
     return index // 1_000 if index >= RESTORED_INDEX_MIN else None
 
 
-@verb
-def _applied_index(verbs: Submits, timeout: float) -> Verb[int]:
-    return (yield from verbs.ask(m.Ping, m.PingReply, timeout)).index
+@client_method
+def _applied_index(verbs: SubmitOperations, timeout: float) -> Operation[int]:
+    return (yield from verbs.request(m.Ping, m.PingReply, timeout)).index
 
 
-def _resolved(addresses: Iterable[Address]) -> set[Address]:
+def _resolve_addresses(addresses: Iterable[Address]) -> set[Address]:
     """Return the addresses together with the IP addresses of their host names."""
     found = set(addresses)
     for host, port in [address for address in found if not address[0].startswith(UNIX)]:
@@ -88,13 +88,13 @@ def _resolved(addresses: Iterable[Address]) -> set[Address]:
     return found
 
 
-def _identify(addresses: Sequence[Address], own_tls: Tls | None) -> str | Match:
+def _identify(addresses: Sequence[Address], own_tls: ClientTls | None) -> str | Match:
     """Return the fingerprint of the cluster at ``addresses``, or the reason why there is none."""
     reason = Match.UNREACHABLE
-    for tls in (own_tls, Tls(None) if own_tls is None else None):  # A load balancer may add or remove TLS.
+    for tls in (own_tls, ClientTls(None) if own_tls is None else None):  # A load balancer may add or remove TLS.
         try:
             with _Probe(addresses, tls) as probe:
-                _applied_index(probe, PROBE_S)
+                _applied_index(probe, PROBE_TIMEOUT_S)
                 return _fingerprint_of(probe) or Match.UNKNOWN
         except Unauthenticated as error:
             return str(error.detail.get(FINGERPRINT, _KEY_REQUIRED))
@@ -108,19 +108,19 @@ def _fingerprint_of(client: Client) -> str | None:
     return None if client.cluster_id is None else fingerprint(to_bytes("cluster_id", client.cluster_id))
 
 
-class _AnonymousAccess(Access):
-    def auth(self) -> None:
+class _AnonymousAccess(ConnectionOptions):
+    def read_auth(self) -> None:
         return None
 
 
 class _Probe(Client):
     """A client that ignores the API key in the environment, because its addresses may belong to anyone."""
 
-    def __init__(self, addresses: Sequence[Address], tls: Tls | None) -> None:
+    def __init__(self, addresses: Sequence[Address], tls: ClientTls | None) -> None:
         self._tls = tls
-        super().__init__([show(address) for address in addresses], tls=False, reach=0, name="tq-outbox")
+        super().__init__([format_address(address) for address in addresses], tls=False, reach=0, name="tq-outbox")
 
-    def _begin(self) -> None:
-        self._access = _AnonymousAccess([show(address) for address in self._access.addresses], tls=False)
+    def _create_driver(self) -> None:
+        self._access = _AnonymousAccess([format_address(address) for address in self._access.addresses], tls=False)
         self._access.tls = self._tls
-        super()._begin()
+        super()._create_driver()

@@ -47,7 +47,7 @@ from typing import Any, Final
 
 import attrs
 
-from tq.client.requests import Connection, encoded
+from tq.client.requests import Connection, encode_request
 from tq.errors import (
     BrokerUnavailable,
     InvalidRequest,
@@ -60,23 +60,46 @@ from tq.errors import (
     from_wire,
 )
 from tq.protocol import messages as m
-from tq.protocol.addresses import BACKOFF_MS_MAX, BACKOFF_MS_MIN, STRANGE_MS, Address, Addresses, backoff_ms, show
+from tq.protocol.addresses import (
+    BACKOFF_MS_MAX,
+    BACKOFF_MS_MIN,
+    DISCOVERED_TIMEOUT_MS,
+    Address,
+    AddressRotation,
+    backoff_ms,
+    format_address,
+)
 from tq.protocol.cluster_pin import NO_CLUSTER, WrongBroker
-from tq.protocol.event_filter import Only
-from tq.protocol.peer import CONNECT_MS, HELLO_MS, NODES, QUIET_MS, Life, Lost, Silence, heard, hello, rid_of
+from tq.protocol.event_filter import EventFilter
+from tq.protocol.peer import (
+    CONNECT_TIMEOUT_MS,
+    HELLO_REPLY_TIMEOUT_MS,
+    NODES,
+    PING_AFTER_MS,
+    ConnectionLost,
+    Keepalive,
+    Liveness,
+    build_hello,
+    receive_messages,
+    to_request_id,
+)
 from tq.system import Clock, Random
 
 IN_FLIGHT_MAX: Final = 1_000  # below the broker's bound: calls given up still count there
 RETRY_MS_DEFAULT: Final = 100  # before a request is sent again that was answered "not now"
 DRAIN_MS: Final = 1_000
-QUIET_OTHERS_MS: Final = 400  # silence of a peer that owes an answer, when there are other addresses
-REACH_OTHERS_MS: Final = 1_000  # to get a socket, or the answer to HELLO, as long as another address was not tried yet
-ELSEWHERE_MS: Final = 1_500  # without a leader, before another address is tried: longer than most elections
-LATE_MS: Final = 1_000  # behind its deadline, a call that nobody gave up is forgotten
-DONE_UNKNOWN: Final = ". It is unknown whether the request was applied. You can safely repeat it with the same IDs."
+MULTI_BROKER_SILENCE_MS: Final = 400  # silence of a peer that owes an answer, when there are other addresses
+MULTI_BROKER_CONNECT_MS: Final = (
+    1_000  # to get a socket, or the answer to HELLO, as long as another address was not tried yet
+)
+LEADERLESS_SWITCH_MS: Final = 1_500  # without a leader, before another address is tried: longer than most elections
+OVERDUE_GRACE_MS: Final = 1_000  # behind its deadline, a call that nobody gave up is forgotten
+OUTCOME_UNKNOWN_ADVICE: Final = (
+    ". It is unknown whether the request was applied. You can safely repeat it with the same IDs."
+)
 ORDINAL_LAST: Final = (1 << 31) - 1
 
-Make = Callable[[int], m.Message]
+RequestFactory = Callable[[int], m.Message]
 """Makes the request for a rid; called again when it is sent again."""
 
 
@@ -94,27 +117,43 @@ class Call:
     """One request somebody waits for. ``reply`` or ``error`` is set when ``done``."""
 
     __slots__ = (
-        "answer", "deadline_ms", "done", "error", "frame", "is_abandoned", "make", "number", "refusal", "refused_by", "refused_ms",
-        "reply", "sent", "started_ms", "subscription", "waiter",
+        "deadline_ms",
+        "done",
+        "error",
+        "frame",
+        "is_abandoned",
+        "last_rejection",
+        "make_request",
+        "number",
+        "rejected_on",
+        "rejected_since_ms",
+        "reply",
+        "reply_type",
+        "sent",
+        "started_ms",
+        "subscription",
+        "waiter",
     )  # fmt: skip
 
-    def __init__(self, number: int, make: Make, started_ms: int, deadline_ms: int | None, waiter: Any) -> None:
+    def __init__(
+        self, number: int, make: RequestFactory, started_ms: int, deadline_ms: int | None, waiter: Any
+    ) -> None:
         self.number = number
-        self.make = make
+        self.make_request = make
         self.started_ms = started_ms
         self.deadline_ms = deadline_ms
         self.waiter = waiter
         self.subscription: Subscription | None = None  # that it begins
         self.frame: bytes | None = None  # from when it is made until it is sent
-        self.answer = 0  # number of the message that answers it
+        self.reply_type = 0  # number of the message that answers it
         self.done = False
         self.is_abandoned = False
         self.sent = False  # on any connection, ever
         self.reply: Any = None
         self.error: TqError | None = None
-        self.refusal: TqError | None = None  # the last "not now"
-        self.refused_by: Connection | None = None  # that it came on, and since when it says so
-        self.refused_ms = 0
+        self.last_rejection: TqError | None = None  # the last "not now"
+        self.rejected_on: Connection | None = None  # that it came on, and since when it says so
+        self.rejected_since_ms = 0
 
 
 @attrs.define(eq=False)
@@ -125,7 +164,7 @@ class Subscription:
     position: tuple[int, int] | None
     sink: Callable[[list[list[Any]] | TqError], None]
     complete: bool = True  # no gap so far
-    only: Only | None = None  # which of them to send; the sink may get others, too
+    only: EventFilter | None = None  # which of them to send; the sink may get others, too
     call: Call | None = None  # the Subscribe under way
     rid: int | None = None  # of the Subscribe that holds on the present connection
 
@@ -135,7 +174,7 @@ class Connect:
     """Open a socket, in at most ``within_ms``; then ``connected`` or ``connect_failed``."""
 
     address: Address
-    within_ms: int = CONNECT_MS
+    within_ms: int = CONNECT_TIMEOUT_MS
 
 
 @attrs.frozen
@@ -150,17 +189,19 @@ class Wait:
     until_ms: int | None
 
 
-Step = Connect | Close | Wait
+DriverAction = Connect | Close | Wait
 
 
 class ClientCore:
     """See the theory above. One thread has it; what any thread may do says so."""
 
-    def __init__(self, addresses: Addresses, clock: Clock, random: Random, name: str, reach_ms: int | None) -> None:
+    def __init__(
+        self, addresses: AddressRotation, clock: Clock, random: Random, name: str, reach_ms: int | None
+    ) -> None:
         """reach_ms: calls fail when no broker could be reached for so long; None: at their deadline only. Those that
         have no deadline, as a subscription that was lost and goes on, are nobody's to wait for, and never fail so."""
         self.state = State.IDLE
-        self.seen = [0]  # the highest index; any thread may add one, by a single operation of the interpreter
+        self.index_cell = [0]  # the highest index; any thread may add one, by a single operation of the interpreter
         self.cluster_id: bytes | None = None
         self.finished: list[Call] = []
         self.on_cancel: dict[bytes, Callable[[list[list[Any]]], None]] = {}  # session -> told of CANCEL_RUNNING
@@ -171,40 +212,42 @@ class ClientCore:
         self._random = random
         self._name = name
         self._reach_ms = reach_ms
-        self._has_others = len(addresses) > 1
-        self.silence = Silence(QUIET_OTHERS_MS if self._has_others else QUIET_MS)
+        self._has_multiple_brokers = len(addresses) > 1
+        self.silence = Keepalive(MULTI_BROKER_SILENCE_MS if self._has_multiple_brokers else PING_AFTER_MS)
         self._address: Address | None = None
         self._connection: Connection | None = None
-        self._close_wanted = False
-        self._numbers = count(1)
+        self._should_close = False
+        self._call_numbers = count(1)
         self._queue: deque[Call] = deque()
-        self._flying: dict[int, Call] = {}
-        self._later: list[tuple[int, Call]] = []  # (when, call) answered "not now"
-        self._out: list[bytes] = []
-        self._until_ms = 0  # the end of the present BACKOFF, GREETING or LEAVING
-        self._failures = 0  # connections in a row that did not become ready; those to strange addresses do not count
-        self._refusal: TqError | None = None  # the last one for good among them
-        self._has_answered = False  # the present one, a request
-        self._barren = 0  # connections in a row that were lost without an answer
-        self._failure = "no connection has been tried yet"
+        self._in_flight: dict[int, Call] = {}
+        self._retries: list[tuple[int, Call]] = []  # (when, call) answered "not now"
+        self._output: list[bytes] = []
+        self._state_deadline_ms = 0  # the end of the present BACKOFF, GREETING or LEAVING
+        self._failed_connections = (
+            0  # connections in a row that did not become ready; those to strange addresses do not count
+        )
+        self._permanent_rejection: TqError | None = None  # the last one for good among them
+        self._has_received_reply = False  # the present one, a request
+        self._unanswered_connections = 0  # connections in a row that were lost without an answer
+        self._last_failure = "no connection has been tried yet"
         self._wrong_broker: str | None = None  # why a broker was last rejected, since a connection was last ready
-        self._is_answered = False  # somebody is there, and that is what he said
+        self._has_peer_responded = False  # somebody is there, and that is what he said
         self._subscriptions: dict[int, Subscription] = {}  # by the rid that holds on this connection
-        self._late_ms = 0  # when to look again for calls that nobody gave up
+        self._next_overdue_check_ms = 0  # when to look again for calls that nobody gave up
 
     # ---- callers -----------------------------------------------------------------------------------
 
-    def start(self, make: Make, deadline_ms: int | None, waiter: Any = None) -> Call:
+    def start(self, make: RequestFactory, deadline_ms: int | None, waiter: Any = None) -> Call:
         """Begin a call; its request leaves with the next ``take_output`` if there is a connection and room."""
         call = self.prepare(make, deadline_ms, waiter)
         self.begin(call)
         return call
 
-    def prepare(self, make: Make, deadline_ms: int | None, waiter: Any = None) -> Call:
+    def prepare(self, make: RequestFactory, deadline_ms: int | None, waiter: Any = None) -> Call:
         """A call that nobody knows of yet. It is done if it cannot be sent. Any thread may
         do this, also in the middle of itself."""
-        call = Call(next(self._numbers), make, self._clock.monotonic_ms(), deadline_ms, waiter)
-        _encode(call)
+        call = Call(next(self._call_numbers), make, self._clock.monotonic_ms(), deadline_ms, waiter)
+        _encode_call(call)
         call.done = call.error is not None
         return call
 
@@ -212,8 +255,8 @@ class ClientCore:
         if call.done:
             self.finished.append(call)
         elif self.state is State.CLOSED:
-            self._finish(call, error=closed(call))
-        elif self.state is State.READY and not self._queue and len(self._flying) < IN_FLIGHT_MAX:
+            self._finish(call, error=client_closed_error(call))
+        elif self.state is State.READY and not self._queue and len(self._in_flight) < IN_FLIGHT_MAX:
             self.write(call)
         else:
             self._queue.append(call)
@@ -222,10 +265,10 @@ class ClientCore:
         """Its deadline is over, or its caller went away: end it now. A reply that comes later is dropped."""
         if call.done:
             return
-        if self._flying.get(rid_of(call.number)) is call:
-            self._tell_given_up(call)
-        self._forget(call)
-        self._finish(call, error=self.unavailable(call))
+        if self._in_flight.get(to_request_id(call.number)) is call:
+            self._send_give_up(call)
+        self._remove_call(call)
+        self._finish(call, error=self.timeout_error(call))
         self.finished.remove(call)
 
     def abandon(self, call: Call) -> None:
@@ -234,15 +277,15 @@ class ClientCore:
             self.give_up(call)
         elif has_grants(call) and not call.is_abandoned:
             call.is_abandoned = True
-            self._tell_given_up(call)
+            self._send_give_up(call)
 
-    def _tell_given_up(self, call: Call) -> None:
+    def _send_give_up(self, call: Call) -> None:
         """What is parked at the broker is let go, and what a claim was granted goes back. It is told once: what is
         parked dies with its connection, and a claim that is made again has its number."""
         if self.state is not State.READY:
             return
-        rid = rid_of(call.number)
-        message = call.make(rid)
+        rid = to_request_id(call.number)
+        message = call.make_request(rid)
         if isinstance(message, m.ClaimTask):
             claim = [message.session, message.seq]
         elif isinstance(message, m.WaitTask):
@@ -263,7 +306,7 @@ class ClientCore:
         def make(rid: int) -> m.Message:
             after = None if subscription.position is None else list(subscription.position)
             return m.Subscribe(
-                rid, subscription.id, after, None if subscription.only is None else subscription.only.row()
+                rid, subscription.id, after, None if subscription.only is None else subscription.only.to_row()
             )
 
         call = self.prepare(make, deadline_ms, waiter)
@@ -275,7 +318,7 @@ class ClientCore:
         """End it. Nothing waits for the broker's answer: events that still come are dropped."""
         rid = subscription.rid
         if subscription.call is not None and not subscription.call.done:
-            self._forget(subscription.call)
+            self._remove_call(subscription.call)
         if rid is not None and self._subscriptions.get(rid) is subscription:
             del self._subscriptions[rid]
             subscription.rid = None
@@ -283,24 +326,24 @@ class ClientCore:
                 self._send(m.Unsubscribe(self._new_rid(), rid))
 
     @property
-    def is_wanted(self) -> bool:
+    def has_pending_work(self) -> bool:
         """Somebody waits for something."""
-        return bool(self._queue or self._flying or self._later or self._subscriptions)
+        return bool(self._queue or self._in_flight or self._retries or self._subscriptions)
 
     @property
-    def _is_hasty(self) -> bool:
+    def _has_untried_address(self) -> bool:
         """There is an address left that may answer sooner. In the next round each gets its full time."""
-        return self._addresses.has_others and self._failures < len(self._addresses)
+        return self._addresses.has_alternatives and self._failed_connections < len(self._addresses)
 
     @property
-    def is_on_its_way(self) -> bool:
+    def is_ready(self) -> bool:
         """There is a connection that takes requests."""
         return self.state is State.READY
 
     @property
     def is_steady(self) -> bool:
         """A connection takes requests, and nothing but time can make ``step`` say something new."""
-        return self.state is State.READY and not self._later and not self._close_wanted
+        return self.state is State.READY and not self._retries and not self._should_close
 
     @property
     def is_idle(self) -> bool:
@@ -308,196 +351,196 @@ class ClientCore:
         answer, no event, no word of a cancel."""
         return (
             self.is_steady
-            and not (self.is_wanted or self.on_cancel or self._out)
+            and not (self.has_pending_work or self.on_cancel or self._output)
             and self._connection is not None
             and self._connection.is_quiet
         )
 
     @property
     def address(self) -> str | None:
-        return None if self._address is None else show(self._address)
+        return None if self._address is None else format_address(self._address)
 
     def close(self) -> None:
         """No more calls. Those under way end with an error."""
         if self.state is State.CLOSED:
             return
-        for call in [*self._flying.values(), *self._queue, *(call for _when, call in self._later)]:
-            self._finish(call, error=closed(call))
+        for call in [*self._in_flight.values(), *self._queue, *(call for _when, call in self._retries)]:
+            self._finish(call, error=client_closed_error(call))
         subscriptions = list(self._subscriptions.values())
-        self._flying.clear()
+        self._in_flight.clear()
         self._queue.clear()
-        self._later.clear()
+        self._retries.clear()
         self._drop_connection()
         self._subscriptions.clear()
         self.state = State.CLOSED
         for subscription in subscriptions:
-            subscription.sink(closed())
+            subscription.sink(client_closed_error())
 
-    def saw(self, index: int) -> None:
+    def observe_index(self, index: int) -> None:
         """An answer named this index. Reads ask for it from then on."""
-        heappushpop(self.seen, index)
+        heappushpop(self.index_cell, index)
 
     @property
     def last_index(self) -> int:
         """The highest that an answer named."""
-        return self.seen[0]
+        return self.index_cell[0]
 
     # ---- the shell ---------------------------------------------------------------------------------
 
-    def step(self) -> Step:
+    def step(self) -> DriverAction:
         """Let time pass, and say what the shell must do. Call again after Connect and Close are done."""
         now_ms = self.stepped_ms = self._clock.monotonic_ms()
-        if self.is_steady and now_ms < self._late_ms:  # as almost always
-            until_ms = self.silence.until_ms(owes=bool(self._flying))
+        if self.is_steady and now_ms < self._next_overdue_check_ms:  # as almost always
+            until_ms = self.silence.next_deadline_ms(is_busy=bool(self._in_flight))
             if now_ms < until_ms:
                 return Wait(until_ms)
-        if self._close_wanted:
-            self._close_wanted = False
+        if self._should_close:
+            self._should_close = False
             return Close()
-        self._send_again(now_ms)
-        if now_ms >= self._late_ms:
-            self._late_ms = now_ms + LATE_MS
-            self._forget_late(now_ms - LATE_MS)
+        self._requeue_due_retries(now_ms)
+        if now_ms >= self._next_overdue_check_ms:
+            self._next_overdue_check_ms = now_ms + OVERDUE_GRACE_MS
+            self._expire_overdue_calls(now_ms - OVERDUE_GRACE_MS)
         match self.state:
-            case State.IDLE if self.is_wanted:
+            case State.IDLE if self.has_pending_work:
                 self.state = State.CONNECTING
-                self._address = self._addresses.take()
-                return Connect(self._address, self._patience_ms(CONNECT_MS))
+                self._address = self._addresses.next_address()
+                return Connect(self._address, self._connect_timeout_ms(CONNECT_TIMEOUT_MS))
             case State.IDLE:
                 self._addresses.pause()
             case State.BACKOFF:
-                self._end_unreachable(now_ms)
-                if now_ms >= self._until_ms or not self.is_wanted:
+                self._fail_unreachable_calls(now_ms)
+                if now_ms >= self._state_deadline_ms or not self.has_pending_work:
                     self.state = State.IDLE
                     return self.step()
-            case State.GREETING if now_ms >= self._until_ms:
-                self._fail(f"{self.address} accepted the connection but did not respond")
+            case State.GREETING if now_ms >= self._state_deadline_ms:
+                self._fail_connection(f"{self.address} accepted the connection but did not respond")
                 return self.step()
-            case State.LEAVING if now_ms >= self._until_ms or not self._flying:
-                self.lost("the broker asked the client to reconnect")
+            case State.LEAVING if now_ms >= self._state_deadline_ms or not self._in_flight:
+                self.on_connection_lost("the broker asked the client to reconnect")
                 return self.step()
-            case State.READY if self._is_dead(now_ms):
+            case State.READY if self._detect_dead_peer(now_ms):
                 return self.step()
-        return Wait(self._wake_ms())
+        return Wait(self._next_wakeup_ms())
 
-    def _patience_ms(self, most_ms: int) -> int:
+    def _connect_timeout_ms(self, most_ms: int) -> int:
         """With the present address."""
         assert self._address is not None
-        if self._addresses.is_strange(self._address):
-            return STRANGE_MS
-        return REACH_OTHERS_MS if self._is_hasty else most_ms
+        if self._addresses.is_discovered(self._address):
+            return DISCOVERED_TIMEOUT_MS
+        return MULTI_BROKER_CONNECT_MS if self._has_untried_address else most_ms
 
-    def connected(self, auth: list[str] | None = None) -> None:
+    def on_connected(self, auth: list[str] | None = None) -> None:
         """The socket is open: say HELLO, and who we are."""
         if self.state is State.CLOSED:
-            self._close_wanted = True
+            self._should_close = True
             return
         self._connection = Connection()
         self.state = State.GREETING
-        self._until_ms = self._clock.monotonic_ms() + self._patience_ms(HELLO_MS)
-        self._send(hello(self._name, auth, [NODES]))
+        self._state_deadline_ms = self._clock.monotonic_ms() + self._connect_timeout_ms(HELLO_REPLY_TIMEOUT_MS)
+        self._send(build_hello(self._name, auth, [NODES]))
 
-    def connect_failed(self, why: str) -> None:
+    def on_connect_failed(self, why: str) -> None:
         """There is no socket."""
         if self.state is not State.CLOSED:
-            self._fail(f"{self.address}: {why}")
+            self._fail_connection(f"{self.address}: {why}")
 
-    def refused(self, error: TqError) -> None:
+    def on_rejected(self, error: TqError) -> None:
         """There is no connection, or HELLO was refused: for good, or for now."""
         if self.state is State.CLOSED:
             return
         if not error.retryable and (self.hello is None or isinstance(error, Unauthenticated)):
-            self._refusal = error
+            self._permanent_rejection = error
         self._addresses.prefer(error.leader, self._clock.monotonic_ms())
-        self._fail(f"{self.address}: {error.message}", is_answer=True)
+        self._fail_connection(f"{self.address}: {error.message}", has_responded=True)
 
-    def received(self, data: bytes) -> None:
+    def on_data(self, data: bytes) -> None:
         """Bytes of the present connection; empty at the end of the stream."""
         connection = self._connection
         if connection is None:
             return
-        self.silence.ends(self._clock.monotonic_ms())
+        self.silence.on_received(self._clock.monotonic_ms())
         try:
-            for message in heard(connection, data):
-                self._message(message)
+            for message in receive_messages(connection, data):
+                self._on_message(message)
                 if self._connection is not connection:
                     return
-        except Lost as lost:
+        except ConnectionLost as lost:
             if lost.error is not None:
-                self._end_flying(lost.error)
-            self.lost(str(lost), is_answer=lost.error is not None)
+                self._fail_in_flight(lost.error)
+            self.on_connection_lost(str(lost), has_responded=lost.error is not None)
 
-    def lost(self, why: str, *, is_answer: bool = False) -> None:
+    def on_connection_lost(self, why: str, *, has_responded: bool = False) -> None:
         """The present connection is over; what was in flight is sent again on the next one. is_answer: the peer said
         why."""
         if self._connection is None:
             return
         if self.state is State.GREETING:
-            self._fail(f"{self.address}: {why}", is_answer=is_answer)
+            self._fail_connection(f"{self.address}: {why}", has_responded=has_responded)
             return
-        self._failure = f"{self.address}: {why}"
+        self._last_failure = f"{self.address}: {why}"
         self.state = State.IDLE
         self._drop_connection()
-        self._requeue()
-        if self._has_answered:
-            self._barren = 0
+        self._requeue_in_flight()
+        if self._has_received_reply:
+            self._unanswered_connections = 0
             return
-        self._barren += 1
-        if self._barren > 1:  # it may be one of the requests that ends them
+        self._unanswered_connections += 1
+        if self._unanswered_connections > 1:  # it may be one of the requests that ends them
             self.state = State.BACKOFF
-            self._until_ms = self._clock.monotonic_ms() + backoff_ms(
-                self._barren - 1, self._random.below(BACKOFF_MS_MAX)
+            self._state_deadline_ms = self._clock.monotonic_ms() + backoff_ms(
+                self._unanswered_connections - 1, self._random.below(BACKOFF_MS_MAX)
             )
 
     def take_output(self) -> bytes:
         """Bytes to write, in order, to the present connection."""
-        if len(self._out) == 1:
-            return self._out.pop()
-        data = b"".join(self._out)
-        self._out.clear()
+        if len(self._output) == 1:
+            return self._output.pop()
+        data = b"".join(self._output)
+        self._output.clear()
         return data
 
     @property
     def has_output(self) -> bool:
-        return bool(self._out)
+        return bool(self._output)
 
     # ---- messages ----------------------------------------------------------------------------------
 
-    def _message(self, event: Any) -> None:
+    def _on_message(self, event: Any) -> None:
         kind = event.__class__
         if kind is m.ErrorReply:
-            self._error(event.rid, from_wire(event.error))
+            self._on_error_reply(event.rid, from_wire(event.error))
         elif kind is m.HelloReply:
-            self._greeted(event)
+            self._on_hello_reply(event)
         elif kind is m.Event:
-            self._events(event)
+            self._on_events(event)
         elif kind is m.CancelRunning:
             told = self.on_cancel.get(event.session)
             if told is not None:
                 told(event.tasks)
         elif kind is m.GoAway:
             self._addresses.prefer(event.leader, self._clock.monotonic_ms())
-            self._leave()
+            self._drain_connection()
         elif kind is m.Nodes:
             assert self.cluster_id is not None, "the response to HELLO must arrive before NODES"
             self._addresses.learn(event, self.cluster_id)
         else:
-            self.saw(getattr(event, "index", 0))
-            self._has_answered = self._addresses.pin.is_confirmed = True
-            call = self._flying.pop(event.rid, None)
+            self.observe_index(getattr(event, "index", 0))
+            self._has_received_reply = self._addresses.pin.is_confirmed = True
+            call = self._in_flight.pop(event.rid, None)
             if call is not None:
                 if kind is m.SubscribeReply:
-                    self._subscribed(event)
+                    self._on_subscribe_reply(event)
                 self._finish(call, reply=event)
-                self._fill()
+                self._send_queued()
 
-    def _greeted(self, hello: m.HelloReply) -> None:
+    def _on_hello_reply(self, hello: m.HelloReply) -> None:
         assert self._address is not None
         try:
             self._addresses.admit(hello, self._address, self._clock.monotonic_ms())
         except WrongBroker as wrong:
             self._wrong_broker = f"{self.address}: {wrong}"
-            self._fail(self._wrong_broker, is_answer=True)
+            self._fail_connection(self._wrong_broker, has_responded=True)
             return
         if self.cluster_id in (None, NO_CLUSTER):
             self.cluster_id = hello.cluster_id
@@ -507,39 +550,39 @@ class ClientCore:
         self._wrong_broker = None
         self.hello = hello
         self.state = State.READY
-        self._failures = 0
-        self._refusal = None
-        self._has_answered = False
-        self._fill()
+        self._failed_connections = 0
+        self._permanent_rejection = None
+        self._has_received_reply = False
+        self._send_queued()
 
     def _forget_log_positions(self) -> None:
         """Start reads and event streams at the beginning of a replacement cluster's log."""
-        self.seen = [0]
-        for call in [*self._queue, *(call for _when, call in self._later)]:
+        self.index_cell = [0]
+        for call in [*self._queue, *(call for _when, call in self._retries)]:
             call.frame = None  # the encoded request can contain an index of the old cluster
             if call.subscription is not None and call.subscription.position is not None:
                 call.subscription.position = (0, 0)
                 call.subscription.complete = False
 
-    def _error(self, rid: int | None, error: TqError) -> None:
+    def _on_error_reply(self, rid: int | None, error: TqError) -> None:
         if rid is None:
             if not error.retryable and not isinstance(
                 error, Unauthenticated
             ):  # there may be a new key for the next connection
-                self._end_flying(error)
-            self.lost(error.message, is_answer=True)
+                self._fail_in_flight(error)
+            self.on_connection_lost(error.message, has_responded=True)
             return
         if self.state is State.GREETING:
-            self.refused(error)
+            self.on_rejected(error)
             return
-        self._has_answered = True
-        call = self._flying.pop(rid, None)
+        self._has_received_reply = True
+        call = self._in_flight.pop(rid, None)
         if call is None:
             return
-        if isinstance(error, RateLimited) and self._has_time(call, error):
-            self._later.append((self._clock.monotonic_ms() + _wait_ms(error), call))
+        if isinstance(error, RateLimited) and self._has_time_to_retry(call, error):
+            self._retries.append((self._clock.monotonic_ms() + _retry_delay_ms(error), call))
         elif isinstance(error, (NotLeader, BrokerUnavailable)):
-            self._not_now(call, error)
+            self._retry_later(call, error)
         elif isinstance(error, Unsupported) and call.subscription is not None and call.subscription.only is not None:
             self._subscriptions.pop(rid, None)
             call.subscription.only = None  # a broker of the first release sends all
@@ -547,31 +590,31 @@ class ClientCore:
         else:
             self._subscriptions.pop(rid, None)
             self._finish(call, error=error)
-        self._fill()
+        self._send_queued()
 
-    def _has_time(self, call: Call, error: TqError) -> bool:
+    def _has_time_to_retry(self, call: Call, error: TqError) -> bool:
         """To wait as long as the broker says."""
-        return call.deadline_ms is None or self._clock.monotonic_ms() + _wait_ms(error) < call.deadline_ms
+        return call.deadline_ms is None or self._clock.monotonic_ms() + _retry_delay_ms(error) < call.deadline_ms
 
-    def _not_now(self, call: Call, error: TqError) -> None:
-        call.refusal = error
+    def _retry_later(self, call: Call, error: TqError) -> None:
+        call.last_rejection = error
         now_ms = self._clock.monotonic_ms()
-        if call.refused_by is not self._connection:
-            call.refused_by, call.refused_ms = self._connection, now_ms
-        self._later.append((now_ms + self._jitter(max(_wait_ms(error), BACKOFF_MS_MIN)), call))
+        if call.rejected_on is not self._connection:
+            call.rejected_on, call.rejected_since_ms = self._connection, now_ms
+        self._retries.append((now_ms + self._apply_jitter(max(_retry_delay_ms(error), BACKOFF_MS_MIN)), call))
         if (error.leader != self.address and self._addresses.prefer(error.leader, now_ms)) or (
-            self._has_others and now_ms - call.refused_ms >= ELSEWHERE_MS
+            self._has_multiple_brokers and now_ms - call.rejected_since_ms >= LEADERLESS_SWITCH_MS
         ):
-            self._leave()
+            self._drain_connection()
 
-    def _leave(self) -> None:
+    def _drain_connection(self) -> None:
         if self.state is State.READY:
             self.state = State.LEAVING
-            self._until_ms = self._clock.monotonic_ms() + DRAIN_MS
+            self._state_deadline_ms = self._clock.monotonic_ms() + DRAIN_MS
 
     # ---- events ------------------------------------------------------------------------------------
 
-    def _subscribed(self, reply: m.SubscribeReply) -> None:
+    def _on_subscribe_reply(self, reply: m.SubscribeReply) -> None:
         subscription = self._subscriptions.get(reply.rid)
         if subscription is None:
             return
@@ -580,7 +623,7 @@ class ClientCore:
         if subscription.position is None:
             subscription.position = (reply.index, ORDINAL_LAST)
 
-    def _events(self, event: m.Event) -> None:
+    def _on_events(self, event: m.Event) -> None:
         subscription = self._subscriptions.get(event.subscription)
         if subscription is None:
             return
@@ -606,16 +649,16 @@ class ClientCore:
         """Its request leaves with the next ``take_output``."""
         assert self._connection is not None
         if call.frame is None:
-            _encode(call)
+            _encode_call(call)
         frame, call.frame = call.frame, None
         if frame is None:
             self._finish(call, error=call.error)
             return
-        if not self._flying:
-            self.silence.begins(call.started_ms)
-        rid = rid_of(call.number)
-        self._out.append(self._connection.send_encoded(rid, call.answer, frame))
-        self._flying[rid] = call
+        if not self._in_flight:
+            self.silence.on_busy(call.started_ms)
+        rid = to_request_id(call.number)
+        self._output.append(self._connection.send_encoded(rid, call.reply_type, frame))
+        self._in_flight[rid] = call
         call.sent = True
         if call.subscription is not None:
             self._subscriptions[rid] = call.subscription
@@ -623,71 +666,71 @@ class ClientCore:
 
     def _send(self, message: m.Message) -> None:
         assert self._connection is not None
-        self._out.append(self._connection.send(message))
+        self._output.append(self._connection.send(message))
 
-    def _fill(self) -> None:
+    def _send_queued(self) -> None:
         """Send what waits, as far as there is room."""
         queue = self._queue
-        while queue and self.state is State.READY and len(self._flying) < IN_FLIGHT_MAX:
+        while queue and self.state is State.READY and len(self._in_flight) < IN_FLIGHT_MAX:
             self.write(queue.popleft())
 
-    def _send_again(self, now_ms: int) -> None:
+    def _requeue_due_retries(self, now_ms: int) -> None:
         """Calls that were told "not now" and have waited long enough stand in the queue again."""
-        if self._later:
-            due = [call for when, call in self._later if when <= now_ms]
+        if self._retries:
+            due = [call for when, call in self._retries if when <= now_ms]
             if due:
-                self._later = [pair for pair in self._later if pair[0] > now_ms]
+                self._retries = [pair for pair in self._retries if pair[0] > now_ms]
                 self._queue.extendleft(reversed(due))
-                self._fill()
+                self._send_queued()
 
-    def _is_dead(self, now_ms: int) -> bool:
+    def _detect_dead_peer(self, now_ms: int) -> bool:
         """Ask a peer that is silent, and leave one that stays so."""
-        life = self.silence.look(now_ms, owes=bool(self._flying))
-        if life is Life.ASK:
+        life = self.silence.poll(now_ms, is_busy=bool(self._in_flight))
+        if life is Liveness.NEEDS_PING:
             self._send(m.Ping(self._new_rid()))
-        elif life is Life.DEAD:
-            self.lost(f"the broker sent nothing for {now_ms - self.silence.since_ms} ms")
-        return life is Life.DEAD
+        elif life is Liveness.DEAD:
+            self.on_connection_lost(f"the broker sent nothing for {now_ms - self.silence.silent_since_ms} ms")
+        return life is Liveness.DEAD
 
-    def _wake_ms(self) -> int | None:
-        times = [when for when, _call in self._later]
+    def _next_wakeup_ms(self) -> int | None:
+        times = [when for when, _call in self._retries]
         if self.state in (State.BACKOFF, State.GREETING, State.LEAVING):
-            times.append(self._until_ms)
+            times.append(self._state_deadline_ms)
             if self.state is State.BACKOFF and self._reach_ms is not None and not self._addresses.has_replacement:
                 times += [call.started_ms + self._reach_ms for call in self._queue if call.deadline_ms is not None]
         elif self.state is State.READY:
-            times.append(self.silence.until_ms(owes=bool(self._flying)))
+            times.append(self.silence.next_deadline_ms(is_busy=bool(self._in_flight)))
         return min(times, default=None)
 
     # ---- connections -------------------------------------------------------------------------------
 
-    def _fail(self, why: str, *, is_answer: bool = False) -> None:
+    def _fail_connection(self, why: str, *, has_responded: bool = False) -> None:
         """This connection did not become ready: try the next address, and from the second round on wait first."""
-        self._failure = why
-        self._is_answered = is_answer
+        self._last_failure = why
+        self._has_peer_responded = has_responded
         self._drop_connection()
-        self._requeue()
+        self._requeue_in_flight()
         now_ms = self._clock.monotonic_ms()
         assert self._address is not None
-        if self._addresses.is_strange(self._address):
-            self._addresses.failed(self._address, now_ms)
+        if self._addresses.is_discovered(self._address):
+            self._addresses.on_failure(self._address, now_ms)
             self.state = State.IDLE
             return
-        self._failures += 1
-        round_, place = divmod(self._failures, len(self._addresses))
-        if place == 0 and self._refusal is not None:
+        self._failed_connections += 1
+        round_, place = divmod(self._failed_connections, len(self._addresses))
+        if place == 0 and self._permanent_rejection is not None:
             waiting, self._queue = self._queue, deque()
             for call in waiting:
-                self._finish(call, error=self._refusal)
-            self._refusal = None
-        if round_ >= 1 and not self._addresses.must_search_on:
+                self._finish(call, error=self._permanent_rejection)
+            self._permanent_rejection = None
+        if round_ >= 1 and not self._addresses.should_keep_searching:
             self.state = State.BACKOFF
-            self._until_ms = now_ms + backoff_ms(round_, self._random.below(BACKOFF_MS_MAX))
-            self._end_unreachable(now_ms)
+            self._state_deadline_ms = now_ms + backoff_ms(round_, self._random.below(BACKOFF_MS_MAX))
+            self._fail_unreachable_calls(now_ms)
         else:
             self.state = State.IDLE
 
-    def _end_unreachable(self, now_ms: int) -> None:
+    def _fail_unreachable_calls(self, now_ms: int) -> None:
         if self._reach_ms is None or self._addresses.has_replacement:
             return
         late = [
@@ -695,11 +738,11 @@ class ClientCore:
         ]
         for call in late:
             self._queue.remove(call)
-            self._finish(call, error=self.unavailable(call))
+            self._finish(call, error=self.timeout_error(call))
 
-    def _forget_late(self, ended_ms: int) -> None:
+    def _expire_overdue_calls(self, ended_ms: int) -> None:
         """Calls whose callers were to give them up, and were interrupted in the middle of that."""
-        calls = [*self._flying.values(), *self._queue, *(call for _when, call in self._later)]
+        calls = [*self._in_flight.values(), *self._queue, *(call for _when, call in self._retries)]
         for call in calls:
             if call.deadline_ms is not None and call.deadline_ms <= ended_ms:
                 self.give_up(call)
@@ -707,24 +750,24 @@ class ClientCore:
     def _drop_connection(self) -> None:
         if self._connection is not None:
             self._connection = None
-            self._close_wanted = True
-        self._out.clear()
+            self._should_close = True
+        self._output.clear()
 
-    def _requeue(self) -> None:
+    def _requeue_in_flight(self) -> None:
         """What was in flight stands in the queue again, oldest first; subscriptions ask to go on."""
-        calls = [*self._flying.values(), *self._queue]
+        calls = [*self._in_flight.values(), *self._queue]
         calls.sort(key=lambda call: call.number)
         self._queue = deque(calls)
-        self._flying.clear()
+        self._in_flight.clear()
         held, self._subscriptions = self._subscriptions, {}
         for subscription in held.values():
             self._resubscribe(subscription)
 
-    def _end_flying(self, error: TqError) -> None:
+    def _fail_in_flight(self, error: TqError) -> None:
         """The peer broke the protocol, or says that we did: sending the same again would not help."""
-        for call in self._flying.values():
+        for call in self._in_flight.values():
             self._finish(call, error=error)
-        self._flying.clear()
+        self._in_flight.clear()
 
     # ---- small things ------------------------------------------------------------------------------
 
@@ -736,53 +779,53 @@ class ClientCore:
         if error is not None and call.subscription is not None and call.waiter is None:
             call.subscription.sink(error)  # it was to go on, and nobody waits for that but who reads it
 
-    def _forget(self, call: Call) -> None:
-        rid = rid_of(call.number)
-        if self._flying.get(rid) is call:
-            del self._flying[rid]
+    def _remove_call(self, call: Call) -> None:
+        rid = to_request_id(call.number)
+        if self._in_flight.get(rid) is call:
+            del self._in_flight[rid]
         elif call in self._queue:
             self._queue.remove(call)
         else:
-            self._later = [pair for pair in self._later if pair[1] is not call]
+            self._retries = [pair for pair in self._retries if pair[1] is not call]
 
-    def _jitter(self, wait_ms: int) -> int:
+    def _apply_jitter(self, wait_ms: int) -> int:
         """Half to all of the wait, so that clients that lost a broker together do not come back together."""
         return wait_ms // 2 + self._random.below(wait_ms // 2 + 1)
 
     def _new_rid(self) -> int:
-        return rid_of(next(self._numbers))
+        return to_request_id(next(self._call_numbers))
 
-    def unavailable(self, call: Call) -> BrokerUnavailable:
+    def timeout_error(self, call: Call) -> BrokerUnavailable:
         """Why it was not answered in time. Any thread may ask."""
         waited_ms = self._clock.monotonic_ms() - call.started_ms
         detail = {"sent": call.sent, "waited_ms": waited_ms, "addresses": str(self._addresses)}
-        if call.refusal is not None:
+        if call.last_rejection is not None:
             return BrokerUnavailable(
-                f"the request timed out after {waited_ms} ms: {call.refusal.message}", detail=detail
+                f"the request timed out after {waited_ms} ms: {call.last_rejection.message}", detail=detail
             )
         if self.state in (State.READY, State.LEAVING):
             why = f"no response from {self.address} within {waited_ms} ms"
         else:
-            why = f"cannot reach {self._addresses} within {waited_ms} ms ({self._failure})"
-            if self._wrong_broker not in (None, self._failure):
+            why = f"cannot reach {self._addresses} within {waited_ms} ms ({self._last_failure})"
+            if self._wrong_broker not in (None, self._last_failure):
                 why += f"; {self._wrong_broker}"
-            if self._is_answered or self._wrong_broker is not None:
+            if self._has_peer_responded or self._wrong_broker is not None:
                 detail["is_answered"] = True
-            elif not self._failure.endswith("?"):
+            elif not self._last_failure.endswith("?"):
                 why += ". Check that a broker is running there"
         if call.sent:
-            why = why.removesuffix(".") + DONE_UNKNOWN
+            why = why.removesuffix(".") + OUTCOME_UNKNOWN_ADVICE
         return BrokerUnavailable(why, detail=detail)
 
 
-def _wait_ms(error: TqError) -> int:
+def _retry_delay_ms(error: TqError) -> int:
     return RETRY_MS_DEFAULT if error.retry_after is None else round(error.retry_after * 1000)
 
 
-def _encode(call: Call) -> None:
+def _encode_call(call: Call) -> None:
     """Its frame, or its error."""
     try:
-        call.answer, call.frame = encoded(call.make(rid_of(call.number)))
+        call.reply_type, call.frame = encode_request(call.make_request(to_request_id(call.number)))
     except (InvalidRequest, PayloadTooLarge) as error:
         call.error = error
 
@@ -792,6 +835,8 @@ def has_grants(call: Call) -> bool:
     return isinstance(call.reply, m.ClaimReply) and bool(call.reply.grants)
 
 
-def closed(call: Call | None = None) -> BrokerUnavailable:
+def client_closed_error(call: Call | None = None) -> BrokerUnavailable:
     is_sent = call is not None and call.sent
-    return BrokerUnavailable("this client is closed" + (DONE_UNKNOWN if is_sent else ""), detail={"sent": is_sent})
+    return BrokerUnavailable(
+        "this client is closed" + (OUTCOME_UNKNOWN_ADVICE if is_sent else ""), detail={"sent": is_sent}
+    )

@@ -7,8 +7,8 @@ from typing import Any
 import attrs
 
 from tq.client import celery_tasks
-from tq.client.args_preview import arguments_of
-from tq.client.filters import keywords
+from tq.client.args_preview import preview_arguments
+from tq.client.filters import decode_filters
 from tq.client.ids import to_text
 from tq.client.models import (
     Attempt,
@@ -25,50 +25,50 @@ from tq.client.models import (
     RunTimes,
     TaskInfo,
     WorkerInfo,
-    seconds,
     state_name,
+    to_seconds,
 )
 from tq.client.specs import Retry
-from tq.model.enums import KEY_HEADER
+from tq.model.enums import PROMISE_KEY_HEADER
 from tq.model.task_spec import parse
 
-_TASK = {field.name for field in attrs.fields(TaskInfo)}
-_ATTEMPT = {field.name for field in attrs.fields(Attempt)}
-_SETTINGS = {field.name for field in attrs.fields(QueueSettings)}
-_QUEUE = {field.name for field in attrs.fields(QueueInfo)}
-_JOB = {field.name for field in attrs.fields(Job)}
-_WORKER = {field.name for field in attrs.fields(WorkerInfo)}
-_MOMENTS = {"created", "due", "started", "ended", "expires", "deadline", "opened", "heard", "oldest_ready"}
+_TASK_FIELDS = {field.name for field in attrs.fields(TaskInfo)}
+_ATTEMPT_FIELDS = {field.name for field in attrs.fields(Attempt)}
+_SETTINGS_FIELDS = {field.name for field in attrs.fields(QueueSettings)}
+_QUEUE_FIELDS = {field.name for field in attrs.fields(QueueInfo)}
+_JOB_FIELDS = {field.name for field in attrs.fields(Job)}
+_WORKER_FIELDS = {field.name for field in attrs.fields(WorkerInfo)}
+_TIMESTAMP_STEMS = {"created", "due", "started", "ended", "expires", "deadline", "opened", "heard", "oldest_ready"}
 
 
-def _renamed(row: dict[str, Any]) -> dict[str, Any]:
+def _convert_times(row: dict[str, Any]) -> dict[str, Any]:
     """``x_at_ms`` and the moments ``x_ms`` become ``x_at``, durations ``x_ms`` become ``x``; all of them in seconds."""
     found: dict[str, Any] = {}
     for name, value in row.items():
         if name.endswith("_ms"):
             stem = name[:-3]
-            found[stem + "_at" if stem in _MOMENTS else stem] = seconds(value)
+            found[stem + "_at" if stem in _TIMESTAMP_STEMS else stem] = to_seconds(value)
         else:
             found[name] = value
     return found
 
 
-def _known(values: dict[str, Any], known: set[str]) -> dict[str, Any]:
+def _collect_unknown_fields(values: dict[str, Any], known: set[str]) -> dict[str, Any]:
     more = {name: values.pop(name) for name in list(values) if name not in known}
     values["more"] = more
     return values
 
 
-def _error(value: Any) -> tuple[str, ...] | None:
+def _error_tuple(value: Any) -> tuple[str, ...] | None:
     return None if value is None else tuple(value)
 
 
 def task_info(row: dict[str, Any], index: int) -> TaskInfo:
     """A task map of GET, LIST or WAIT."""
-    values = _known(_renamed(row), _TASK)
+    values = _collect_unknown_fields(_convert_times(row), _TASK_FIELDS)
     values["id"] = to_text(values["id"])
     values["state"] = state_name(values["state"])
-    values["error"] = _error(values.get("error"))
+    values["error"] = _error_tuple(values.get("error"))
     values["history"] = tuple(attempt(item) for item in values.get("history") or ())
     values["tags"] = tuple(values.get("tags") or ())
     values["headers"] = dict(values.get("headers") or {})
@@ -83,9 +83,9 @@ def task_info(row: dict[str, Any], index: int) -> TaskInfo:
     payload = values.get("payload")
     start = values["more"].pop("payload_start", payload)
     if start is not None:
-        values["arguments"] = arguments_of(start, values["headers"].get(KEY_HEADER))
+        values["arguments"] = preview_arguments(start, values["headers"].get(PROMISE_KEY_HEADER))
     if payload is not None:
-        values["celery"] = celery_tasks.read(payload, values["id"])
+        values["celery"] = celery_tasks.parse_task(payload, values["id"])
     return TaskInfo(**values)
 
 
@@ -94,13 +94,13 @@ def progress(row: dict[str, Any] | None) -> Progress | None:
 
 
 def attempt(row: dict[str, Any]) -> Attempt:
-    values = _known(_renamed(row), _ATTEMPT)
-    values["error"] = _error(values.get("error"))
+    values = _collect_unknown_fields(_convert_times(row), _ATTEMPT_FIELDS)
+    values["error"] = _error_tuple(values.get("error"))
     return Attempt(**values)
 
 
 def explanation(why: str, row: dict[str, Any]) -> Explanation:
-    facts = _renamed(row)
+    facts = _convert_times(row)
     if "id" in facts:
         facts["id"] = to_text(facts["id"])
     if facts.get("group") is not None:
@@ -119,13 +119,13 @@ def explanation(why: str, row: dict[str, Any]) -> Explanation:
     facts["history"] = [attempt(item) for item in facts.get("history") or ()]
     start = facts.pop("payload_start", None)
     if start is not None:
-        facts["arguments"] = arguments_of(start, (facts.get("headers") or {}).get(KEY_HEADER))
-        facts["celery"] = celery_tasks.read(start, facts["id"])
+        facts["arguments"] = preview_arguments(start, (facts.get("headers") or {}).get(PROMISE_KEY_HEADER))
+        facts["celery"] = celery_tasks.parse_task(start, facts["id"])
     return Explanation(why, facts)
 
 
 def queue_info(row: dict[str, Any]) -> QueueInfo:
-    values = _known(_renamed(row), _QUEUE)
+    values = _collect_unknown_fields(_convert_times(row), _QUEUE_FIELDS)
     values["settings"] = queue_settings(values.get("settings") or {})
     values["ready_types"] = tuple(values.get("ready_types", ()))
     return QueueInfo(**values)
@@ -133,7 +133,7 @@ def queue_info(row: dict[str, Any]) -> QueueInfo:
 
 def queue_settings(row: dict[str, Any]) -> QueueSettings:
     """The settings of a queue, of QUEUES or SET_QUEUE."""
-    values = _known(_renamed(row), _SETTINGS)
+    values = _collect_unknown_fields(_convert_times(row), _SETTINGS_FIELDS)
     pause, retry = values.get("paused"), values.get("retry")
     if pause is not None:
         values["paused"] = QueuePause(pause["by"], pause["since_ms"] / 1000, pause["reason"])
@@ -145,17 +145,17 @@ def queue_settings(row: dict[str, Any]) -> QueueSettings:
 
 def failure_group(row: dict[str, Any]) -> FailureGroup:
     values = {**row, "example": to_text(row["example"]), "lately": tuple(row.get("lately", ()))}
-    first_at, last_at = [seconds(values.pop(name)) for name in ("first_ms", "last_ms")]
+    first_at, last_at = [to_seconds(values.pop(name)) for name in ("first_ms", "last_ms")]
     return FailureGroup(**values, first_at=first_at, last_at=last_at)
 
 
 def job(row: dict[str, Any]) -> Job:
-    values = _known(_renamed(row), _JOB)
+    values = _collect_unknown_fields(_convert_times(row), _JOB_FIELDS)
     del values["more"]
     values |= {
         "operation": to_text(row["operation"]),
         "finished": row["end"] is not None,
-        "filter": keywords(row.get("filter", {})),
+        "filter": decode_filters(row.get("filter", {})),
     }
     return Job(**values)
 
@@ -177,7 +177,7 @@ def _run_times(row: dict[str, Any]) -> RunTimes:
 
 
 def worker_info(row: dict[str, Any]) -> WorkerInfo:
-    values = _known(_renamed(row), _WORKER)
+    values = _collect_unknown_fields(_convert_times(row), _WORKER_FIELDS)
     values["session"] = to_text(values["session"])
     values["types"] = tuple(values["types"])
     values["queues"] = tuple(values["queues"])
@@ -188,5 +188,12 @@ def grant(row: list[Any]) -> Grant:
     raw, attempt_, crashes, fence, lease_ms, timeout_ms, deadline_ms, *more = row
     checkpoint = more[0] if more else None
     return Grant(
-        parse(raw), attempt_, crashes, fence, lease_ms / 1000, seconds(timeout_ms), seconds(deadline_ms), checkpoint
+        parse(raw),
+        attempt_,
+        crashes,
+        fence,
+        lease_ms / 1000,
+        to_seconds(timeout_ms),
+        to_seconds(deadline_ms),
+        checkpoint,
     )

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 import attrs
 
-from tq.client.core import Call, Make, Subscription
+from tq.client.core import Call, RequestFactory, Subscription
 from tq.errors import ProtocolError
 from tq.protocol import messages as m
 
@@ -21,30 +21,30 @@ R = TypeVar("R", bound=m.Message)
 
 
 @attrs.frozen
-class Ask:
+class SendRequest:
     """Send a request, come back with its reply."""
 
-    make: Make
+    make_request: RequestFactory
     deadline_ms: int | None
 
 
 @attrs.frozen
-class Begin:
+class StartRequest:
     """Send a request, come back at once with the call, so that several are under way."""
 
-    make: Make
+    make_request: RequestFactory
     deadline_ms: int | None
 
 
 @attrs.frozen
-class Await:
+class AwaitReply:
     """Come back with the reply of a call that was begun."""
 
     call: Call
 
 
 @attrs.frozen
-class Listen:
+class Subscribe:
     """Begin a subscription, come back when the broker said yes. If that fails it is ended."""
 
     subscription: Subscription
@@ -58,16 +58,16 @@ class Pause:
     wait_ms: int
 
 
-Step = Ask | Begin | Await | Listen | Pause
-Verb = Generator[Step, Any, T]
+Effect = SendRequest | StartRequest | AwaitReply | Subscribe | Pause
+Operation = Generator[Effect, Any, T]
 
 
-def bind(value: T, make: Callable[[int, T], m.Message]) -> Make:
+def bind_request(value: T, make: Callable[[int, T], m.Message]) -> RequestFactory:
     """A request of this turn of a loop; a bare lambda would see the value of the last one."""
     return lambda rid: make(rid, value)
 
 
-def expect(reply: Any, kind: type[R]) -> R:
+def expect_reply(reply: Any, kind: type[R]) -> R:
     if not isinstance(reply, kind):
         raise ProtocolError(
             f"the broker sent an unexpected response ({type(reply).__name__} instead of {kind.__name__}). Check that "

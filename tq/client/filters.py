@@ -7,10 +7,10 @@ from typing import Any, TypedDict
 
 from tq import limits
 from tq.client.ids import to_text
-from tq.client.validation import Moment, absolute_ms, milli, text, texts
+from tq.client.validation import Moment, absolute_ms, check_text, check_texts, to_bounded_milli
 from tq.errors import InvalidRequest
 from tq.model.enums import EVENT_KINDS
-from tq.protocol.event_filter import Only
+from tq.protocol.event_filter import EventFilter
 from tq.system import Clock
 
 
@@ -72,26 +72,26 @@ class EventFilters(TypedDict, total=False):
     kind: str | Iterable[str] | None
 
 
-def only_of(given: EventFilters) -> Only | None:
+def encode_event_filters(given: EventFilters) -> EventFilter | None:
     """Validate event filters and convert them. Returns None if they match all events."""
     for name in given:
         if name not in EventFilters.__annotations__:
             raise InvalidRequest.of("filter", name, f"must be one of {', '.join(EventFilters.__annotations__)}")
     queue, type_, kind = given.get("queue"), given.get("type"), given.get("kind")
-    kinds = [] if kind is None else [text("kind", kind)] if isinstance(kind, str) else texts("kind", kind)
+    kinds = [] if kind is None else [check_text("kind", kind)] if isinstance(kind, str) else check_texts("kind", kind)
     for one in kinds:
         if one not in EVENT_KINDS:
             raise InvalidRequest.of("kind", one, f"must be one of {', '.join(EVENT_KINDS)}")
-    only = Only(
-        None if queue is None else text("queue", queue),
-        None if type_ is None else text("type", type_),
+    only = EventFilter(
+        None if queue is None else check_text("queue", queue),
+        None if type_ is None else check_text("type", type_),
         frozenset(map(EVENT_KINDS.index, kinds)),
     )
-    return None if only == Only() else only
+    return None if only == EventFilter() else only
 
 
-_TEXTS = ("type", "queue", "tag", "id_prefix", "place", "payload")
-_MOMENTS = {
+_STRING_FILTERS = ("type", "queue", "tag", "id_prefix", "place", "payload")
+_TIME_FILTERS = {
     "created_since": "created_since_ms",
     "created_until": "created_before_ms",
     "ended_since": "ended_since_ms",
@@ -99,37 +99,37 @@ _MOMENTS = {
 }
 
 
-def keywords(asked: dict[str, Any]) -> dict[str, Any]:
+def decode_filters(asked: dict[str, Any]) -> dict[str, Any]:
     """Convert a wire-format filter to the equivalent ``Filters`` keywords."""
-    names = {field: name for name, field in _MOMENTS.items()}
+    names = {field: name for name, field in _TIME_FILTERS.items()}
     return {names.get(field, field): value / 1000 if field in names else value for field, value in asked.items()}
 
 
-def filter_of(clock: Clock, given: Filters) -> dict[str, Any]:
+def encode_filters(clock: Clock, given: Filters) -> dict[str, Any]:
     """Convert ``Filters`` keywords to the wire format. This checks names and types, and the broker checks values."""
     for name in given:
         if name not in Filters.__annotations__:
             raise InvalidRequest.of("filter", name, f"must be one of {', '.join(Filters.__annotations__)}")
     values: dict[str, Any] = {}
-    for name in _TEXTS:
+    for name in _STRING_FILTERS:
         if given.get(name) is not None:
-            values[name] = text(name, given.get(name))
+            values[name] = check_text(name, given.get(name))
     state, error = given.get("state"), given.get("error")
     worker: Any = given.get("worker")
     if state is not None:
-        values["state"] = text("state", state) if isinstance(state, str) else texts("state", state)
+        values["state"] = check_text("state", state) if isinstance(state, str) else check_texts("state", state)
     if worker is not None:
-        values["worker"] = to_text(worker) if isinstance(worker, bytes) else text("worker", worker)
+        values["worker"] = to_text(worker) if isinstance(worker, bytes) else check_text("worker", worker)
     if isinstance(error, type):
         error = error.__qualname__ if error.__module__ == "builtins" else f"{error.__module__}.{error.__qualname__}"
     if error is not None:
-        values["error"] = text("error", error)
-    for name, field in _MOMENTS.items():
+        values["error"] = check_text("error", error)
+    for name, field in _TIME_FILTERS.items():
         moment: Moment | None = given.get(name)  # type: ignore[assignment]
         if moment is not None:
             values[field] = absolute_ms(name, moment)
     older_than = given.get("older_than")
     if older_than is not None:
-        before_ms = max(0, clock.wall_ms() - milli("older_than", older_than, 0, limits.TIME_MS_MAX))
+        before_ms = max(0, clock.wall_ms() - to_bounded_milli("older_than", older_than, 0, limits.TIME_MS_MAX))
         values["ended_before_ms"] = min(before_ms, values.get("ended_before_ms", before_ms))
     return values

@@ -12,23 +12,23 @@ import weakref
 from typing import Protocol
 
 
-class Forked(Protocol):
+class ForkAware(Protocol):
     def begin_anew(self) -> None:
         """In the child, where there is one thread."""
         ...
 
 
-_KNOWN: weakref.WeakSet[Forked] = weakref.WeakSet()
+_REGISTERED: weakref.WeakSet[ForkAware] = weakref.WeakSet()
 
 
-def told_of_forks(one: Forked) -> None:
+def register_for_fork(one: ForkAware) -> None:
     """``one`` is told as long as it lives."""
-    _KNOWN.add(one)
+    _REGISTERED.add(one)
 
 
-def _tell() -> None:
-    for one in list(_KNOWN):
+def _reset_all() -> None:
+    for one in list(_REGISTERED):
         one.begin_anew()
 
 
-os.register_at_fork(after_in_child=_tell)
+os.register_at_fork(after_in_child=_reset_all)

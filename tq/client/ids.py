@@ -17,7 +17,7 @@ from hashlib import sha256
 from itertools import count as counter
 from itertools import islice
 
-from tq.client.fork_safety import told_of_forks
+from tq.client.fork_safety import register_for_fork
 from tq.errors import InvalidRequest
 from tq.model.task_spec import promise_id as promise_id
 from tq.system import Clock, Random
@@ -26,52 +26,52 @@ TaskId = str | bytes | uuid.UUID
 """What callers may give: the text of a UUID, its 16 bytes, or the object."""
 
 _TAIL_BITS = 62
-_STARTS = 1 << _TAIL_BITS - 1  # the upper half is room to count
-_KEPT = 8  # milliseconds; more than one for threads that were held up between two steps
+_START_RANGE = 1 << _TAIL_BITS - 1  # the upper half is room to count
+_COUNTERS_KEPT = 8  # milliseconds; more than one for threads that were held up between two steps
 _VERSION = 7 << 76
 _VARIANT = 2 << 62
 
 
-class IdMaker:
+class IdGenerator:
     """Safe for threads, and to be asked again in the middle of itself: all callers of one client share it."""
 
     def __init__(self, clock: Clock, random: Random) -> None:
         self._clock = clock
         self._random = random
-        self._ms = -1
+        self._latest_ms = -1
         self._counters: dict[int, Iterator[int]] = {}  # of the latest milliseconds
-        told_of_forks(self)
+        register_for_fork(self)
 
     def begin_anew(self) -> None:
         """In the child of a fork: the ids to come are the parent's."""
-        self._ms += 1
+        self._latest_ms += 1
         self._counters = {}
 
     def take(self, count: int) -> Sequence[int]:
         """``count`` ids as whole numbers, rising; ``n.to_bytes(16, "big")`` is the id."""
-        ms = max(self._clock.wall_ms(), self._ms)
+        ms = max(self._clock.wall_ms(), self._latest_ms)
         ids = self._counters.get(ms)
         while ids is None:
-            ids = self._begin(ms)
-            if ms < self._ms:
+            ids = self._start_counter(ms)
+            if ms < self._latest_ms:
                 # This caller was delayed, so the counter may be a second one for its millisecond, with lower IDs.
-                ms = self._ms
+                ms = self._latest_ms
                 ids = self._counters.get(ms)
         return list(islice(ids, count))
 
-    def _begin(self, ms: int) -> Iterator[int]:
+    def _start_counter(self, ms: int) -> Iterator[int]:
         chance = int.from_bytes(self._random.bytes(10), "big")
         head = ms << 80 | _VERSION | (chance & 0xFFF) << 64 | _VARIANT
         counters = self._counters
-        ids = counters.setdefault(ms, counter(head | (chance >> 12) % _STARTS))
-        if ms > self._ms:
-            self._ms = ms
-        for old_ms in sorted(counters)[:-_KEPT]:
+        ids = counters.setdefault(ms, counter(head | (chance >> 12) % _START_RANGE))
+        if ms > self._latest_ms:
+            self._latest_ms = ms
+        for old_ms in sorted(counters)[:-_COUNTERS_KEPT]:
             counters.pop(old_ms, None)
         return ids
 
 
-class KeyedIds:
+class KeyedIdGenerator:
     """Ids out of a key: who asks again with the same one gets the same ids, in any process."""
 
     def __init__(self, key: str) -> None:
@@ -79,9 +79,9 @@ class KeyedIds:
         self._numbers = counter()
 
     def take(self, count: int) -> Sequence[int]:
-        return [self._id(number) for number in islice(self._numbers, count)]
+        return [self._derive_id(number) for number in islice(self._numbers, count)]
 
-    def _id(self, number: int) -> int:
+    def _derive_id(self, number: int) -> int:
         return uuid.UUID(bytes=sha256(b"%d %s" % (number, self._key)).digest()[:16], version=5).int
 
 

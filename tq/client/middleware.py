@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from tq.client.effects import T, Verb
+from tq.client.effects import Operation, T
 from tq.client.models import Submitted
 from tq.client.specs import TaskSpec
-from tq.client.validation import items
+from tq.client.validation import check_list
 from tq.errors import InvalidRequest
 
 
@@ -59,7 +59,7 @@ class ClientMiddleware:
             submitted: The outcome for that task.
         """
 
-    def around(self, verb: str, steps: Verb[T]) -> Verb[T]:
+    def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
         """Wrap each request that the client makes.
 
         Write this hook as a generator, so that it works with both clients. ``result = yield from steps`` performs the
@@ -85,29 +85,31 @@ class ClientMiddleware:
         return steps
 
 
-class Chain:
+class MiddlewareChain:
     """The middleware of one client."""
 
     def __init__(self, middleware: Iterable[ClientMiddleware]) -> None:
         """Collect the overridden hooks. Raises ``InvalidRequest`` if an item is not a ``ClientMiddleware``."""
-        given = items("middleware", middleware, "a list of ClientMiddleware")
+        given = check_list("middleware", middleware, "a list of ClientMiddleware")
         for one in given:
             if not isinstance(one, ClientMiddleware):
                 raise InvalidRequest.of("middleware", one, "must be an instance of a ClientMiddleware subclass")
-        self._befores = [one for one in given if type(one).before_submit is not ClientMiddleware.before_submit]
-        self._afters = [one for one in reversed(given) if type(one).after_submit is not ClientMiddleware.after_submit]
-        self._arounds = [one for one in reversed(given) if type(one).around is not ClientMiddleware.around]
+        self._before_hooks = [one for one in given if type(one).before_submit is not ClientMiddleware.before_submit]
+        self._after_hooks = [
+            one for one in reversed(given) if type(one).after_submit is not ClientMiddleware.after_submit
+        ]
+        self._around_hooks = [one for one in reversed(given) if type(one).around is not ClientMiddleware.around]
 
     @property
-    def sees_submits(self) -> bool:
-        return bool(self._befores or self._afters)
+    def has_submit_hooks(self) -> bool:
+        return bool(self._before_hooks or self._after_hooks)
 
     @property
-    def sees_requests(self) -> bool:
-        return bool(self._arounds)
+    def has_request_hooks(self) -> bool:
+        return bool(self._around_hooks)
 
     def before(self, spec: TaskSpec) -> TaskSpec:
-        for one in self._befores:
+        for one in self._before_hooks:
             spec = one.before_submit(spec)
             if not isinstance(spec, TaskSpec):
                 raise InvalidRequest.of(
@@ -116,10 +118,10 @@ class Chain:
         return spec
 
     def after(self, spec: TaskSpec, submitted: Submitted) -> None:
-        for one in self._afters:
+        for one in self._after_hooks:
             one.after_submit(spec, submitted)
 
-    def around(self, verb: str, steps: Verb[T]) -> Verb[T]:
-        for one in self._arounds:
+    def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
+        for one in self._around_hooks:
             steps = one.around(verb, steps)
         return steps

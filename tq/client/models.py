@@ -18,7 +18,7 @@ from tq.client.task_records import Retry
 from tq.client.task_records import TaskInfo as TaskInfo
 from tq.errors import Conflict, TqError, from_wire
 from tq.model import cursors
-from tq.model.enums import EVENT_KINDS, JOB_VERBS, STATE_NAMES, SUBMIT_OUTCOMES
+from tq.model.enums import EVENT_KINDS, JOB_OPERATIONS, STATE_NAMES, SUBMIT_OUTCOMES
 from tq.model.task_spec import Spec
 
 Outcome = Literal["applied", "already"]
@@ -28,19 +28,19 @@ def state_name(state: int | str | None) -> str | None:
     """Return the name of a state given as a number or a name. An unknown number is returned as a string."""
     if state is None or isinstance(state, str):
         return state
-    return word(STATE_NAMES, state)
+    return name_at(STATE_NAMES, state)
 
 
-def word(words: Sequence[str], number: int) -> str:
+def name_at(words: Sequence[str], number: int) -> str:
     """Return ``words[number]``, or the number as a string if it is out of range."""
     return words[number] if number < len(words) else str(number)
 
 
-def seconds(value_ms: float | None) -> float | None:
+def to_seconds(value_ms: float | None) -> float | None:
     return None if value_ms is None else value_ms / 1000
 
 
-def error_of(fields: Any) -> TqError | None:
+def decode_error(fields: Any) -> TqError | None:
     return None if fields is None else from_wire(fields)
 
 
@@ -75,8 +75,8 @@ class Submitted:
         if item == 0:
             return cls(raw_id)
         outcome, state, named, error = item
-        name = word(SUBMIT_OUTCOMES, outcome)
-        refusal = error_of(error)
+        name = name_at(SUBMIT_OUTCOMES, outcome)
+        refusal = decode_error(error)
         if isinstance(refusal, Conflict) and named:
             id, known = to_text(named), state_name(state)
             refusal = Conflict(
@@ -101,7 +101,7 @@ class Changed:
 
     @classmethod
     def of(cls, id: bytes, item: Sequence[Any]) -> Changed:
-        return cls(to_text(id), state_name(item[0]), error_of(item[1]))
+        return cls(to_text(id), state_name(item[0]), decode_error(item[1]))
 
 
 @attrs.frozen
@@ -155,7 +155,7 @@ class Job:
     @classmethod
     def of(cls, fields: Sequence[Any]) -> Job:
         operation, verb, done, matched, finished = fields
-        return cls(to_text(operation), word(JOB_VERBS, verb), done, matched, bool(finished))
+        return cls(to_text(operation), name_at(JOB_OPERATIONS, verb), done, matched, bool(finished))
 
 
 @attrs.frozen
@@ -256,7 +256,7 @@ class TaskEvent:
     @classmethod
     def of(cls, row: Sequence[Any]) -> TaskEvent:
         index, ordinal, kind, task, time_ms, queue, type_, fence, extra = row[:9]
-        name = word(EVENT_KINDS, kind)
+        name = name_at(EVENT_KINDS, kind)
         return cls(index, ordinal, name, to_text(task) if any(task) else "", time_ms / 1000, queue, type_, fence, extra)
 
 

@@ -7,13 +7,13 @@ import warnings
 from tq.client.specs import Debounce, Retry, TaskSpec
 
 
-def warn_of(spec: TaskSpec, stacklevel: int) -> None:
-    odd = never_runs(spec) or without_effect(spec)
+def warn_about_conflicts(spec: TaskSpec, stacklevel: int) -> None:
+    odd = find_blocking_option(spec) or find_ineffective_option(spec)
     if odd is not None:
         warnings.warn(f"task {spec.type}: `{odd[0]}` {odd[1]}", RuntimeWarning, stacklevel=stacklevel)
 
 
-def never_runs(spec: TaskSpec) -> tuple[str, str] | None:
+def find_blocking_option(spec: TaskSpec) -> tuple[str, str] | None:
     """The option because of which such a task can never start, and why."""
     waits = [("delay", spec.delay)]
     if isinstance(spec.unique, Debounce):
@@ -27,7 +27,7 @@ def never_runs(spec: TaskSpec) -> tuple[str, str] | None:
     return None
 
 
-def without_effect(spec: TaskSpec) -> tuple[str, str] | None:
+def find_ineffective_option(spec: TaskSpec) -> tuple[str, str] | None:
     """An option that another one leaves no room for, and why."""
     if spec.timeout is not None and spec.deadline is not None and spec.timeout > spec.deadline:
         return "timeout", f"has no effect because it is longer than the deadline of {spec.deadline:g} s"

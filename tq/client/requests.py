@@ -14,14 +14,14 @@ from typing import Final, NoReturn
 import attrs
 
 from tq import limits
-from tq.client.validation import check_plain
+from tq.client.validation import check_encodable
 from tq.errors import InvalidRequest, ProtocolError, Unsupported
 from tq.protocol import messages as m
 from tq.protocol.codec import REPLY_BIT, decode, encode
 from tq.protocol.connection import ClientConnection, State
-from tq.protocol.frames import HEAD_BYTES, FrameReader
+from tq.protocol.frames import HEADER_BYTES, FrameReader
 
-CHECKED: Final = frozenset(
+PREVALIDATED: Final = frozenset(
     {
         m.SubmitTask,
         m.TaskResult,
@@ -37,10 +37,10 @@ CHECKED: Final = frozenset(
     }
 )
 """What is in them was judged where they are made."""
-WORDS: Final = {
+PYTHON_TYPE_NAMES: Final = {
     "a boolean": "True or False", "a byte string": "bytes", "an array": "a list", "a map": "a dict",
 }  # fmt: skip
-_FIELD: Final = re.compile(r"[A-Z]\.(\w+)(?:\.(\w+))?")
+_FIELD_PATTERN: Final = re.compile(r"[A-Z]\.(\w+)(?:\.(\w+))?")
 
 
 class Connection(ClientConnection):
@@ -56,30 +56,30 @@ class Connection(ClientConnection):
     @property
     def is_quiet(self) -> bool:
         """Nothing is to be answered, and nothing has come in part."""
-        return not self._in_flight and self._reader.is_at_border
+        return not self._in_flight and self._reader.is_at_boundary
 
 
-def encoded(message: m.Message) -> tuple[int, bytes]:
+def encode_request(message: m.Message) -> tuple[int, bytes]:
     """The number of its reply, and its frame. Raises InvalidRequest, PayloadTooLarge."""
-    if message.__class__ in CHECKED:
+    if message.__class__ in PREVALIDATED:
         return message.TYPE | REPLY_BIT, encode(message)
     for field in attrs.fields(message.__class__):
-        check_plain(field.name, getattr(message, field.name))
+        check_encodable(field.name, getattr(message, field.name))
     frame = encode(message)
     try:
-        decode(message.TYPE, frame[HEAD_BYTES:])
+        decode(message.TYPE, frame[HEADER_BYTES:])
     except (InvalidRequest, ProtocolError, Unsupported) as error:
-        _refuse(message, error)
+        _raise_invalid_argument(message, error)
     return message.TYPE | REPLY_BIT, frame
 
 
-def answer_in(data: bytes, rid: int, type_: int) -> m.Message | None:
+def parse_single_reply(data: bytes, rid: int, type_: int) -> m.Message | None:
     """The reply to that request, if these bytes are its frame and nothing else."""
     reader = FrameReader(limits.FRAME_BYTES_MAX)
     reader.receive(data)
     try:
         frame = reader.next_frame()
-        if frame is None or frame[0] != type_ or not reader.is_at_border:
+        if frame is None or frame[0] != type_ or not reader.is_at_boundary:
             return None
         reply = decode(*frame)
     except ProtocolError:
@@ -87,9 +87,9 @@ def answer_in(data: bytes, rid: int, type_: int) -> m.Message | None:
     return reply if reply.rid == rid else None  # type: ignore[attr-defined]  # every reply has one
 
 
-def _refuse(message: m.Message, error: InvalidRequest | ProtocolError | Unsupported) -> NoReturn:
+def _raise_invalid_argument(message: m.Message, error: InvalidRequest | ProtocolError | Unsupported) -> NoReturn:
     """In the words of who called: a field of a message has the name of the argument that it comes from."""
-    found = _FIELD.search(str(error.detail.get("field")))
+    found = _FIELD_PATTERN.search(str(error.detail.get("field")))
     if found is None:
         raise InvalidRequest(error.message) from error
     name, key = found.groups()
@@ -97,4 +97,4 @@ def _refuse(message: m.Message, error: InvalidRequest | ProtocolError | Unsuppor
     if key is not None and isinstance(value, dict):
         name, value = key, value.get(key)
     bound = str(error.detail.get("bound"))
-    raise InvalidRequest.of(name, value, f"must be {WORDS.get(bound, bound)}") from None
+    raise InvalidRequest.of(name, value, f"must be {PYTHON_TYPE_NAMES.get(bound, bound)}") from None

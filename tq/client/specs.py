@@ -23,17 +23,25 @@ from tq.client.task_records import Retry as Retry
 from tq.client.task_records import TaskFields as TaskFields
 from tq.client.task_records import TaskSpec as TaskSpec
 from tq.client.task_records import Unique as Unique
-from tq.client.validation import absolute_ms, as_bytes, flag, items, milli, text, whole
+from tq.client.validation import (
+    absolute_ms,
+    as_bytes,
+    check_bool,
+    check_integer,
+    check_list,
+    check_text,
+    to_bounded_milli,
+)
 from tq.errors import InvalidRequest
 from tq.model import rates
 from tq.model.cbor import INT_MAX, INT_MIN, dumps, dumps_bytes
 from tq.model.task_options import FIELDS, Duration, Text, option_of
 from tq.model.task_spec import JSON, ON_NAMES, ON_SUCCESS, UNIQUE_PENDING, UNIQUE_RUNNING, Option
 
-_BESIDE_OPTIONS = {"id", "type", "payload", "queue", "priority"}
-_options = itemgetter(*[field.name for field in attrs.fields(TaskSpec) if field.name not in _BESIDE_OPTIONS])
-_NO_OPTIONS = _options(vars(TaskSpec("")))
-_ONLY_JSON = _options(vars(TaskSpec("", content_type=JSON)))
+_NON_OPTION_FIELDS = {"id", "type", "payload", "queue", "priority"}
+_get_options = itemgetter(*[field.name for field in attrs.fields(TaskSpec) if field.name not in _NON_OPTION_FIELDS])
+_NO_OPTIONS = _get_options(vars(TaskSpec("")))
+_ONLY_JSON = _get_options(vars(TaskSpec("", content_type=JSON)))
 
 
 def encode(spec: TaskSpec, id: bytes) -> bytes:
@@ -42,40 +50,42 @@ def encode(spec: TaskSpec, id: bytes) -> bytes:
     if payload.__class__ is not bytes:
         payload = as_bytes("payload", payload)
     fields = spec.__dict__
-    around = fields.get(_AROUND) or _around_plain(spec, _options(fields))
+    around = fields.get(_ENVELOPE_KEY) or _simple_envelope(spec, _get_options(fields))
     if around is not None:
         return b"".join((around[0], id, around[1], dumps_bytes(payload), around[2]))
     bounds = f"must be an integer from {limits.PRIORITY_MIN} to {limits.PRIORITY_MAX}"
-    priority = whole("priority", spec.priority, INT_MIN, INT_MAX, bounds)
-    return dumps([id, text("type", spec.type), payload, text("queue", spec.queue), priority, _encoded(spec)])
+    priority = check_integer("priority", spec.priority, INT_MIN, INT_MAX, bounds)
+    return dumps(
+        [id, check_text("type", spec.type), payload, check_text("queue", spec.queue), priority, _encode_options(spec)]
+    )
 
 
-Around = tuple[bytes, bytes, bytes]
+Envelope = tuple[bytes, bytes, bytes]
 """What stands before the id of a task, between that and the payload, and behind the payload."""
 
 
-def _around_plain(spec: TaskSpec, options: tuple[Any, ...]) -> Around | None:
+def _simple_envelope(spec: TaskSpec, options: tuple[Any, ...]) -> Envelope | None:
     """Of a task without options but being JSON, as most are. None: it has others, or something in it is wrong."""
     name, queue, priority = spec.type, spec.queue, spec.priority
     if not (name.__class__ is queue.__class__ is str and priority.__class__ is int and -1 < priority < 256):
         return None
     try:
         if options == _NO_OPTIONS:
-            return _around(name, queue, priority, False)
-        return _around(name, queue, priority, True) if options == _ONLY_JSON else None
+            return _cached_envelope(name, queue, priority, False)
+        return _cached_envelope(name, queue, priority, True) if options == _ONLY_JSON else None
     except (TypeError, ValueError):  # text that is none; what will not be compared, as arrays
         return None
 
 
 @lru_cache(1_000)
-def _around(name: str, queue: str, priority: int, is_json: bool) -> Around:
+def _cached_envelope(name: str, queue: str, priority: int, is_json: bool) -> Envelope:
     fields = [bytes(limits.ID_BYTES), name, b"", queue, priority, {int(Option.CONTENT_TYPE): JSON}]
     if not is_json:
         fields = fields[: 3 if (queue, priority) == ("default", limits.PRIORITY_DEFAULT) else 5]
-    return _cut(dumps(fields), name)
+    return _split_envelope(dumps(fields), name)
 
 
-def _cut(raw: bytes, name: str) -> Around:
+def _split_envelope(raw: bytes, name: str) -> Envelope:
     """Of a task with an empty payload."""
     id_at = 2  # behind the heads of the array and of the id
     type_at = id_at + limits.ID_BYTES
@@ -95,7 +105,7 @@ class SpecTemplate:
 
     def __init__(self, spec: TaskSpec) -> None:
         raw = encode(attrs.evolve(spec, payload=b"", id=None), bytes(limits.ID_BYTES))
-        self._fields = {**vars(spec), _AROUND: _cut(raw, spec.type)}
+        self._fields = {**vars(spec), _ENVELOPE_KEY: _split_envelope(raw, spec.type)}
 
     def spec(self, payload: bytes) -> TaskSpec:
         made = _new(TaskSpec)
@@ -104,95 +114,97 @@ class SpecTemplate:
 
 
 _new = object.__new__
-_AROUND = "_around"  # in the dictionary of a TaskSpec beside its fields: what a mould knows of its bytes
+_ENVELOPE_KEY = "_around"  # in the dictionary of a TaskSpec beside its fields: what a mould knows of its bytes
 
 
-def _encoded(spec: TaskSpec) -> dict[int, Any]:
+def _encode_options(spec: TaskSpec) -> dict[int, Any]:
     """The options map: what has its default is left out."""
     options: dict[int, Any] = {}
     if spec.content_type != CONTENT_TYPE_DEFAULT:
-        options[Option.CONTENT_TYPE] = text("content_type", spec.content_type)
+        options[Option.CONTENT_TYPE] = check_text("content_type", spec.content_type)
     if spec.not_before is not None:
         options[Option.NOT_BEFORE_MS] = absolute_ms("not_before", spec.not_before)
-    for option, name, least_ms in _DURATIONS:
+    for option, name, least_ms in _DURATION_OPTIONS:
         seconds = getattr(spec, name)
         if seconds is not None:
-            options[option] = milli(name, seconds, least_ms, limits.DURATION_MS_MAX)
+            options[option] = to_bounded_milli(name, seconds, least_ms, limits.DURATION_MS_MAX)
     if spec.retry is not None:
-        options[Option.RETRY] = retry_fields(spec.retry)
+        options[Option.RETRY] = encode_retry(spec.retry)
     if isinstance(spec.unique, Debounce):
-        options[Option.DEBOUNCE] = _debounce(spec.unique)
+        options[Option.DEBOUNCE] = _encode_debounce(spec.unique)
     elif spec.unique is not None:
-        options[Option.UNIQUE] = _unique(spec.unique)
+        options[Option.UNIQUE] = _encode_unique(spec.unique)
         if isinstance(spec.unique, Unique) and spec.unique.seconds is not None:
-            options[Option.UNIQUE_MS] = milli("unique.seconds", spec.unique.seconds, 1, limits.UNIQUE_MS_MAX)
+            options[Option.UNIQUE_MS] = to_bounded_milli("unique.seconds", spec.unique.seconds, 1, limits.UNIQUE_MS_MAX)
     if spec.idempotency_key is not None:
-        options[Option.IDEMPOTENCY_KEY] = text("idempotency_key", spec.idempotency_key)
-    tags = [text("tags", tag) for tag in items("tags", spec.tags, "a list of strings, not a single string")]
+        options[Option.IDEMPOTENCY_KEY] = check_text("idempotency_key", spec.idempotency_key)
+    tags = [check_text("tags", tag) for tag in check_list("tags", spec.tags, "a list of strings, not a single string")]
     if tags:
         options[Option.TAGS] = tags
     if spec.headers:
         if not isinstance(spec.headers, Mapping):
             raise InvalidRequest.of("headers", spec.headers, "must be a dict of strings")
-        options[Option.HEADERS] = {text("headers", n): text("headers", v) for n, v in spec.headers.items()}
+        options[Option.HEADERS] = {check_text("headers", n): check_text("headers", v) for n, v in spec.headers.items()}
     if spec.depends_on != ():
-        given = items("depends_on", spec.depends_on, "a list of task IDs or After objects")
-        edges = [_edge(after) for after in given]
+        given = check_list("depends_on", spec.depends_on, "a list of task IDs or After objects")
+        edges = [_encode_dependency(after) for after in given]
         if edges:
             options[Option.DEPENDS_ON] = edges
         inputs = [
-            [edge[0], text("depends_on.result_to", after.result_to)]
+            [edge[0], check_text("depends_on.result_to", after.result_to)]
             for after, edge in zip(given, edges, strict=True)
             if isinstance(after, After) and after.result_to is not None
         ]
         if inputs:
             options[Option.INPUTS] = inputs
-    for option, name in _TEXTS:
+    for option, name in _STRING_OPTIONS:
         key = getattr(spec, name)
         if key is not None:
-            options[option] = text(name, key)
-    most = None if spec.concurrency is None else whole("concurrency", spec.concurrency, 1, limits.CONCURRENCY_MAX)
+            options[option] = check_text(name, key)
+    most = (
+        None if spec.concurrency is None else check_integer("concurrency", spec.concurrency, 1, limits.CONCURRENCY_MAX)
+    )
     often = None if spec.rate is None else str(rates.parse("rate", spec.rate))
-    _add_key(options, Option.CONCURRENCY_KEY, "concurrency_key", spec.concurrency_key, "concurrency", most)
-    _add_key(options, Option.RATE_KEY, "rate_key", spec.rate_key, "rate", often)
-    if spec.promise is not False and flag("promise", spec.promise):
+    _add_limit_key(options, Option.CONCURRENCY_KEY, "concurrency_key", spec.concurrency_key, "concurrency", most)
+    _add_limit_key(options, Option.RATE_KEY, "rate_key", spec.rate_key, "rate", often)
+    if spec.promise is not False and check_bool("promise", spec.promise):
         options[Option.PROMISE] = True
     if spec.kept_for is not None:
         options[Option.KEPT_FOR] = to_bytes("kept_for", spec.kept_for)
     return {int(option): value for option, value in options.items()}
 
 
-def _add_key(
+def _add_limit_key(
     options: dict[int, Any], option: Option, name: str, key: Any, limit_name: str, limit: int | str | None
 ) -> None:
     """A key, with the limit that holds for it from now on, if one is given."""
     if key is not None:
-        options[option] = text(name, key) if limit is None else [text(name, key), limit]
+        options[option] = check_text(name, key) if limit is None else [check_text(name, key), limit]
     elif limit is not None:
         raise InvalidRequest.of(limit_name, limit, f"requires a {name} to apply to")
 
 
-_DURATIONS = [
-    (option_of(field), field.name, field.form.least_ms) for field in FIELDS if isinstance(field.form, Duration)
+_DURATION_OPTIONS = [
+    (option_of(field), field.name, field.form.minimum_ms) for field in FIELDS if isinstance(field.form, Duration)
 ]
-_TEXTS = [(option_of(field), field.name) for field in FIELDS if isinstance(field.form, Text)]
+_STRING_OPTIONS = [(option_of(field), field.name) for field in FIELDS if isinstance(field.form, Text)]
 
 
-def retry_fields(retry: Retry) -> list[int]:
+def encode_retry(retry: Retry) -> list[int]:
     """As on the wire. Raises InvalidRequest for what is no number, or out of bounds: here, where fields have users'
     names and units."""
     if not isinstance(retry, Retry):
         raise InvalidRequest.of("retry", retry, "must be a Retry, for example `Retry(max_attempts=3)`")
     return [
-        whole("retry.max_attempts", retry.max_attempts, 1, limits.ATTEMPTS_MAX),
-        milli("retry.backoff_base", retry.backoff_base, 0, limits.DURATION_MS_MAX),
-        milli("retry.factor", retry.factor, 1_000, limits.BACKOFF_FACTOR_MILLI_MAX, "a number"),
-        milli("retry.cap", retry.cap, 0, limits.DURATION_MS_MAX),
-        milli("retry.jitter", retry.jitter, 0, 1_000, "a number"),
+        check_integer("retry.max_attempts", retry.max_attempts, 1, limits.ATTEMPTS_MAX),
+        to_bounded_milli("retry.backoff_base", retry.backoff_base, 0, limits.DURATION_MS_MAX),
+        to_bounded_milli("retry.factor", retry.factor, 1_000, limits.BACKOFF_FACTOR_MILLI_MAX, "a number"),
+        to_bounded_milli("retry.cap", retry.cap, 0, limits.DURATION_MS_MAX),
+        to_bounded_milli("retry.jitter", retry.jitter, 0, 1_000, "a number"),
     ]
 
 
-def _edge(after: TaskId | After) -> list[Any]:
+def _encode_dependency(after: TaskId | After) -> list[Any]:
     if not isinstance(after, After):
         return [to_bytes("depends_on", after), ON_SUCCESS]
     if after.on not in ON_NAMES:
@@ -200,16 +212,16 @@ def _edge(after: TaskId | After) -> list[Any]:
     return [to_bytes("depends_on.task", after.task), ON_NAMES.index(after.on)]
 
 
-def _debounce(debounce: Debounce) -> list[Any]:
-    wait_ms = milli("debounce.seconds", debounce.seconds, 1, limits.DURATION_MS_MAX)
+def _encode_debounce(debounce: Debounce) -> list[Any]:
+    wait_ms = to_bounded_milli("debounce.seconds", debounce.seconds, 1, limits.DURATION_MS_MAX)
     at_most = debounce.at_most
-    at_most_ms = 0 if at_most is None else milli("debounce.at_most", at_most, 1, limits.DURATION_MS_MAX)
-    return [text("debounce.key", debounce.key), wait_ms, at_most_ms]
+    at_most_ms = 0 if at_most is None else to_bounded_milli("debounce.at_most", at_most, 1, limits.DURATION_MS_MAX)
+    return [check_text("debounce.key", debounce.key), wait_ms, at_most_ms]
 
 
-def _unique(unique: Unique | str) -> list[Any]:
+def _encode_unique(unique: Unique | str) -> list[Any]:
     if isinstance(unique, str):
-        return [text("unique", unique), UNIQUE_RUNNING]
+        return [check_text("unique", unique), UNIQUE_RUNNING]
     if not isinstance(unique, Unique):
         raise InvalidRequest.of("unique", unique, "must be a string, a Unique or a Debounce")
     match unique.during:
@@ -219,4 +231,4 @@ def _unique(unique: Unique | str) -> list[Any]:
             during = UNIQUE_PENDING
         case _:
             raise InvalidRequest.of("unique.during", unique.during, 'must be "pending" or "running"')
-    return [text("unique.key", unique.key), during]
+    return [check_text("unique.key", unique.key), during]

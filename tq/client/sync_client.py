@@ -14,17 +14,17 @@ from threading import TIMEOUT_MAX
 from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, Unpack
 
-from tq.client.base import TIMEOUT_DEFAULT, ClientBase, EventsBase, SessionBase, brokers_default, dress
-from tq.client.blocking_warning import CALLER, EVENTS, CallerGone, runs_here, tell
-from tq.client.effects import T, Verb
+from tq.client.base import TIMEOUT_DEFAULT, ClientBase, EventsBase, SessionBase, brokers_default, copy_signature
+from tq.client.blocking_warning import CALLER, EVENTS_ALTERNATIVES, CallerGone, is_in_event_loop, report_blocking_wait
+from tq.client.effects import Operation, T
 from tq.client.filters import EventFilters, Filters
 from tq.client.ids import TaskId
-from tq.client.io.sync_driver import Shell
-from tq.client.middleware import Chain
+from tq.client.io.sync_driver import SyncDriver
+from tq.client.middleware import MiddlewareChain
 from tq.client.models import CancelRequest, TaskEvent, TaskInfo
-from tq.client.operations.outbox import SUBMITS, keeping, outbox_here
-from tq.client.operations.session import SessionVerbs
-from tq.client.operations.tasks import ListOf, Pages, Verbs
+from tq.client.operations.outbox import SUBMIT_METHODS, current_outbox, write_to_outbox
+from tq.client.operations.session import SessionOperations
+from tq.client.operations.tasks import ListOf, Operations, TaskPager
 from tq.client.validation import to_ms
 from tq.errors import InvalidState, TqError
 
@@ -35,36 +35,36 @@ V = TypeVar("V")
 V_co = TypeVar("V_co", covariant=True)
 
 
-LOOK_S: Final = 1.0  # between two looks whether the coroutine is gone for which a thread waits
+CANCEL_POLL_S: Final = 1.0  # between two looks whether the coroutine is gone for which a thread waits
 
 
-class Runs(Generic[V_co]):
+class OperationHost(Generic[V_co]):
     """A base class for objects whose methods run the requests defined by ``V_co``."""
 
-    _verbs: V_co
-    _chain: Chain | None
-    _run: Callable[[Verb[Any]], Any]
+    _operations: V_co
+    _chain: MiddlewareChain | None
+    _run: Callable[[Operation[Any]], Any]
 
 
-def verb(of: Callable[Concatenate[V, P], Verb[T]]) -> Callable[Concatenate[Runs[V], P], T]:
+def client_method(of: Callable[Concatenate[V, P], Operation[T]]) -> Callable[Concatenate[OperationHost[V], P], T]:
     """Wrap a request generator in a method that blocks until its result is available."""
     name = of.__name__
-    may_be_kept = name in SUBMITS
+    may_be_kept = name in SUBMIT_METHODS
 
-    def call(self: Runs[V], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        steps = of(self._verbs, *args, **kwargs)
-        if may_be_kept and (outbox := outbox_here()) is not None:
-            steps = keeping(steps, outbox, self._verbs)
+    def call(self: OperationHost[V], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        steps = of(self._operations, *args, **kwargs)
+        if may_be_kept and (outbox := current_outbox()) is not None:
+            steps = write_to_outbox(steps, outbox, self._operations)
         if self._chain is not None:
             steps = self._chain.around(name, steps)
         result: T = self._run(steps)
         return result
 
-    dress(call, of)
+    copy_signature(call, of)
     return call
 
 
-class Client(ClientBase, Runs[Verbs]):
+class Client(ClientBase, OperationHost[Operations]):
     """A blocking, thread-safe client for submitting, inspecting and managing tasks.
 
     ``Client`` sends and receives payloads as bytes. Use ``App`` to submit Python functions with typed arguments, and
@@ -108,22 +108,22 @@ class Client(ClientBase, Runs[Verbs]):
         ```
     """
 
-    def _begin(self) -> None:
+    def _create_driver(self) -> None:
         if not hasattr(select, "poll"):
             raise InvalidState(
                 "Client needs `select.poll`, which is not available in this process. Windows does not have it, and "
                 "eventlet's monkey patching removes it (gevent's does not)."
             )
-        self._shell = Shell(self._core, self._access, self._clock, self._new_core)
-        self._run = self._shell.run
-        self._verbs.stops_loop = runs_here
+        self._driver = SyncDriver(self._core, self._access, self._clock, self._new_core)
+        self._run = self._driver.run
+        self._operations.would_block_loop = is_in_event_loop
 
     def close(self) -> None:
         """Close the connection. Calls in progress raise ``BrokerUnavailable``.
 
         This does not close worker sessions. Close them first, or their tasks stay leased until the leases expire.
         """
-        self._shell.close()
+        self._driver.close()
 
     def __enter__(self) -> Self:
         return self
@@ -133,76 +133,76 @@ class Client(ClientBase, Runs[Verbs]):
     ) -> None:
         self.close()
 
-    submit = verb(Verbs.submit)
-    submit_spec = verb(Verbs.submit_spec)
-    submit_many = verb(Verbs.submit_many)
-    submit_groups = verb(Verbs.submit_groups)
+    submit = client_method(Operations.submit)
+    submit_spec = client_method(Operations.submit_spec)
+    submit_many = client_method(Operations.submit_many)
+    submit_groups = client_method(Operations.submit_groups)
 
-    get = status = verb(Verbs.get)
-    states = verb(Verbs.states)
-    wait = verb(Verbs.wait)
-    complete = verb(Verbs.complete)
-    fail = verb(Verbs.fail)
-    cancel = verb(Verbs.cancel)
-    cancel_many = verb(Verbs.cancel_many)
-    retry = verb(Verbs.retry)
-    retry_many = verb(Verbs.retry_many)
-    purge = verb(Verbs.purge)
-    purge_many = verb(Verbs.purge_many)
-    explain = verb(Verbs.explain)
-    steps = verb(Verbs.steps)
-    run_again = verb(Verbs.run_again)
-    streamed = verb(Verbs.streamed)
-    group = verb(Verbs.group)
-    group_members = verb(Verbs.group_members)
+    get = status = client_method(Operations.get)
+    states = client_method(Operations.states)
+    wait = client_method(Operations.wait)
+    complete = client_method(Operations.complete)
+    fail = client_method(Operations.fail)
+    cancel = client_method(Operations.cancel)
+    cancel_many = client_method(Operations.cancel_many)
+    retry = client_method(Operations.retry)
+    retry_many = client_method(Operations.retry_many)
+    purge = client_method(Operations.purge)
+    purge_many = client_method(Operations.purge_many)
+    explain = client_method(Operations.explain)
+    steps = client_method(Operations.steps)
+    run_again = client_method(Operations.run_again)
+    streamed = client_method(Operations.streamed)
+    group = client_method(Operations.group)
+    group_members = client_method(Operations.group_members)
 
-    list = verb(Verbs.list)
-    retry_where = verb(Verbs.retry_where)
-    purge_where = verb(Verbs.purge_where)
-    cancel_where = verb(Verbs.cancel_where)
-    dry_run = verb(Verbs.dry_run)
-    jobs = verb(Verbs.jobs)
-    get_job = verb(Verbs.get_job)
-    stop_job = verb(Verbs.stop_job)
+    list = client_method(Operations.list)
+    retry_where = client_method(Operations.retry_where)
+    purge_where = client_method(Operations.purge_where)
+    cancel_where = client_method(Operations.cancel_where)
+    dry_run = client_method(Operations.dry_run)
+    jobs = client_method(Operations.jobs)
+    get_job = client_method(Operations.get_job)
+    stop_job = client_method(Operations.stop_job)
 
-    pause = verb(Verbs.pause)
-    resume = verb(Verbs.resume)
-    set_queue = verb(Verbs.set_queue)
+    pause = client_method(Operations.pause)
+    resume = client_method(Operations.resume)
+    set_queue = client_method(Operations.set_queue)
 
-    crons = verb(Verbs.crons)
-    get_cron = verb(Verbs.get_cron)
-    set_cron = verb(Verbs.set_cron)
-    set_cron_spec = verb(Verbs.set_cron_spec)
-    remove_cron = verb(Verbs.remove_cron)
-    pause_cron = verb(Verbs.pause_cron)
-    resume_cron = verb(Verbs.resume_cron)
-    run_cron = verb(Verbs.run_cron)
-    tell = verb(Verbs.tell)
-    hear = verb(Verbs.hear)
-    notes = verb(Verbs.notes)
-    change_notes = verb(Verbs.change_notes)
+    crons = client_method(Operations.crons)
+    get_cron = client_method(Operations.get_cron)
+    set_cron = client_method(Operations.set_cron)
+    set_cron_spec = client_method(Operations.set_cron_spec)
+    remove_cron = client_method(Operations.remove_cron)
+    pause_cron = client_method(Operations.pause_cron)
+    resume_cron = client_method(Operations.resume_cron)
+    run_cron = client_method(Operations.run_cron)
+    tell = client_method(Operations.tell)
+    hear = client_method(Operations.hear)
+    notes = client_method(Operations.notes)
+    change_notes = client_method(Operations.change_notes)
 
-    queues = verb(Verbs.queues)
-    workers = verb(Verbs.workers)
-    drain_worker = verb(Verbs.drain_worker)
-    stats = verb(Verbs.stats)
-    failures = verb(Verbs.failures)
-    history = verb(Verbs.history)
-    cluster_status = verb(Verbs.cluster_status)
-    transfer_leadership = verb(Verbs.transfer_leadership)
-    replace_node = verb(Verbs.replace_node)
-    add_node = verb(Verbs.add_node)
-    remove_node = verb(Verbs.remove_node)
-    plan_nodes = verb(Verbs.plan_nodes)
-    read_backup = verb(Verbs.read_backup)
+    queues = client_method(Operations.queues)
+    workers = client_method(Operations.workers)
+    drain_worker = client_method(Operations.drain_worker)
+    stats = client_method(Operations.stats)
+    failures = client_method(Operations.failures)
+    history = client_method(Operations.history)
+    cluster_status = client_method(Operations.cluster_status)
+    transfer_leadership = client_method(Operations.transfer_leadership)
+    replace_node = client_method(Operations.replace_node)
+    add_node = client_method(Operations.add_node)
+    remove_node = client_method(Operations.remove_node)
+    plan_nodes = client_method(Operations.plan_nodes)
+    read_backup = client_method(Operations.read_backup)
 
-    who_am_i = verb(Verbs.who_am_i)
-    log_in = verb(Verbs.log_in)
-    create_key = verb(Verbs.create_key)
-    list_keys = verb(Verbs.list_keys)
-    revoke_key = verb(Verbs.revoke_key)
-    rotate_key = verb(Verbs.rotate_key)
-    audit = verb(Verbs.audit)
+    who_am_i = client_method(Operations.who_am_i)
+    log_in = client_method(Operations.log_in)
+    create_key = client_method(Operations.create_key)
+    list_keys = client_method(Operations.list_keys)
+    revoke_key = client_method(Operations.revoke_key)
+    rotate_key = client_method(Operations.rotate_key)
+    audit = client_method(Operations.audit)
 
     def list_all(
         self, *, limit: int | None = None, oldest_first: bool = False, **filter: Unpack[Filters]
@@ -217,9 +217,9 @@ class Client(ClientBase, Runs[Verbs]):
         Yields:
             Each matching task, without its payload.
         """
-        pages = Pages(self._verbs, limit, filter, oldest_first=oldest_first)
-        while pages.goes_on:
-            yield from self._run(pages.take())
+        pages = TaskPager(self._operations, limit, filter, oldest_first=oldest_first)
+        while pages.has_more:
+            yield from self._run(pages.fetch_next())
 
     def events(
         self,
@@ -249,7 +249,7 @@ class Client(ClientBase, Runs[Verbs]):
                     print(event.kind, event.id)
             ```
         """
-        return Events(self._shell, self._verbs, id, after, timeout, only)
+        return Events(self._driver, self._operations, id, after, timeout, only)
 
     def register_worker(
         self,
@@ -276,10 +276,10 @@ class Client(ClientBase, Runs[Verbs]):
         Returns:
             The open session. Close it when you are done, or use it in a ``with`` block.
         """
-        verbs = self._session(types, queues, name, on_cancel)
+        verbs = self._new_session(types, queues, name, on_cancel)
         opening = verbs.open(info or {}, timeout)
         self._run(opening if self._chain is None else self._chain.around("register_worker", opening))
-        return Session(verbs, self._chain, self._shell)
+        return Session(verbs, self._chain, self._driver)
 
     def session(self, id: TaskId) -> Session:
         """Attach to an existing worker session, possibly from another process, without contacting the broker.
@@ -290,10 +290,10 @@ class Client(ClientBase, Runs[Verbs]):
         Args:
             id: The ``id`` of a session that ``register_worker`` opened.
         """
-        return Session(self._known_session(id), self._chain, self._shell)
+        return Session(self._attach_session(id), self._chain, self._driver)
 
 
-class Session(SessionBase, Runs[SessionVerbs]):
+class Session(SessionBase, OperationHost[SessionOperations]):
     """A worker session, which claims tasks and reports their outcomes. Open one with ``Client.register_worker``.
 
     The session does not send heartbeats automatically. Call ``heartbeat`` every ``heartbeat_every`` seconds to renew
@@ -308,30 +308,30 @@ class Session(SessionBase, Runs[SessionVerbs]):
         ```
     """
 
-    def __init__(self, verbs: SessionVerbs, chain: Chain | None, shell: Shell) -> None:
-        self._verbs = verbs
+    def __init__(self, verbs: SessionOperations, chain: MiddlewareChain | None, shell: SyncDriver) -> None:
+        self._operations = verbs
         self._chain = chain
         self._run = shell.run
 
-    claim = verb(SessionVerbs.claim)
-    heartbeat = verb(SessionVerbs.heartbeat)
-    close = verb(SessionVerbs.close)
-    progress = verb(SessionVerbs.progress)
-    declare_crons = verb(SessionVerbs.declare_crons)
-    checkpoint = verb(SessionVerbs.checkpoint)
-    checkpoint_many = verb(SessionVerbs.checkpoint_many)
+    claim = client_method(SessionOperations.claim)
+    heartbeat = client_method(SessionOperations.heartbeat)
+    close = client_method(SessionOperations.close)
+    progress = client_method(SessionOperations.progress)
+    declare_crons = client_method(SessionOperations.declare_crons)
+    checkpoint = client_method(SessionOperations.checkpoint)
+    checkpoint_many = client_method(SessionOperations.checkpoint_many)
 
-    complete = verb(SessionVerbs.complete)
-    fail = verb(SessionVerbs.fail)
-    release = verb(SessionVerbs.release)
-    snooze = verb(SessionVerbs.snooze)
-    cancelled = verb(SessionVerbs.cancelled)
-    complete_many = verb(SessionVerbs.complete_many)
-    fail_many = verb(SessionVerbs.fail_many)
-    release_many = verb(SessionVerbs.release_many)
-    snooze_many = verb(SessionVerbs.snooze_many)
-    cancelled_many = verb(SessionVerbs.cancelled_many)
-    report_many = verb(SessionVerbs.report_many)
+    complete = client_method(SessionOperations.complete)
+    fail = client_method(SessionOperations.fail)
+    release = client_method(SessionOperations.release)
+    snooze = client_method(SessionOperations.snooze)
+    cancelled = client_method(SessionOperations.cancelled)
+    complete_many = client_method(SessionOperations.complete_many)
+    fail_many = client_method(SessionOperations.fail_many)
+    release_many = client_method(SessionOperations.release_many)
+    snooze_many = client_method(SessionOperations.snooze_many)
+    cancelled_many = client_method(SessionOperations.cancelled_many)
+    report_many = client_method(SessionOperations.report_many)
 
     def __enter__(self) -> Self:
         return self
@@ -354,16 +354,16 @@ class Events(EventsBase):
 
     def __init__(
         self,
-        shell: Shell,
-        verbs: Verbs,
+        shell: SyncDriver,
+        verbs: Operations,
         id: TaskId | None,
         after: tuple[int, int] | None,
         timeout: float | None,
         only: EventFilters,
     ) -> None:
         self._rows: queues_.SimpleQueue[list[Any] | TqError] = queues_.SimpleQueue()
-        self._shell = shell
-        self._stops_loop = verbs.stops_loop
+        self._driver = shell
+        self._would_block_loop = verbs.would_block_loop
         self._timeout = None if timeout is None else min(max(0, to_ms("timeout", timeout) / 1000), TIMEOUT_MAX)
         super().__init__(id, after, self._rows.put, self._rows.qsize, only)
         try:
@@ -374,7 +374,7 @@ class Events(EventsBase):
 
     def __del__(self) -> None:
         if not self._is_closed:
-            self._shell.drop(self._subscription)
+            self._driver.drop(self._subscription)
 
     def __iter__(self) -> Iterator[TaskEvent]:
         return self
@@ -388,23 +388,23 @@ class Events(EventsBase):
         """
         if self._is_closed:
             raise StopIteration
-        if self._rows.empty() and self._timeout != 0 and self._stops_loop():
-            tell(EVENTS)
+        if self._rows.empty() and self._timeout != 0 and self._would_block_loop():
+            report_blocking_wait(EVENTS_ALTERNATIVES)
         try:
-            row = self._take()
+            row = self._wait_for_row()
         except queues_.Empty:
             raise StopIteration from None
         if isinstance(row, TqError):
             self.close()
-        return self._event(row)
+        return self._to_event(row)
 
-    def _take(self) -> list[Any] | TqError:
+    def _wait_for_row(self) -> list[Any] | TqError:
         """Wait for the next buffered item. Raises ``queue.Empty`` on timeout."""
-        gone, left_s = CALLER.gone, self._timeout
+        gone, left_s = CALLER.cancelled, self._timeout
         if gone is None:
             return self._rows.get(timeout=left_s)
         while True:
-            look_s = LOOK_S if left_s is None else min(left_s, LOOK_S)
+            look_s = CANCEL_POLL_S if left_s is None else min(left_s, CANCEL_POLL_S)
             try:
                 return self._rows.get(timeout=look_s)
             except queues_.Empty:
@@ -418,7 +418,7 @@ class Events(EventsBase):
     def close(self) -> None:
         """Close the subscription. Calling this again has no effect."""
         if not self._is_closed:
-            self._shell.unsubscribe(self._subscription)
+            self._driver.unsubscribe(self._subscription)
             self._is_closed = True
 
     def __enter__(self) -> Self:

@@ -18,7 +18,7 @@ from tq.client.celery_tasks import CeleryTask
 from tq.client.ids import TaskId
 from tq.client.name_hints import RETRY_HINTS, with_keyword_hints
 from tq.client.validation import Moment
-from tq.model.enums import END_NAMES
+from tq.model.enums import FINAL_STATE_NAMES
 from tq.verdicts import RetryAfter
 
 CONTENT_TYPE_DEFAULT = "application/octet-stream"
@@ -232,7 +232,7 @@ class TaskSpec:
     undo_after: float | None = None
 
 
-class EachSubmit(TypedDict, total=False):
+class DeclarableOptions(TypedDict, total=False):
     """Keyword types of the options that can also be set as defaults for a task function."""
 
     queue: str
@@ -249,7 +249,7 @@ class EachSubmit(TypedDict, total=False):
     rate: str | None
 
 
-class OneSubmit(EachSubmit, total=False):
+class SubmissionOptions(DeclarableOptions, total=False):
     """Keyword types of the submission options that both ``App`` tasks and clients accept."""
 
     not_before: datetime.datetime | float | None
@@ -258,7 +258,7 @@ class OneSubmit(EachSubmit, total=False):
     depends_on: Iterable[TaskId | After]
 
 
-class TaskFields(OneSubmit, total=False):
+class TaskFields(SubmissionOptions, total=False):
     """Keyword types of the ``TaskSpec`` fields that ``Client.submit`` accepts."""
 
     tags: Iterable[str]
@@ -421,4 +421,4 @@ class TaskInfo:
     @property
     def ended(self) -> bool:
         """Whether the task is in a final state: completed, cancelled, expired, skipped or dead."""
-        return self.state in END_NAMES
+        return self.state in FINAL_STATE_NAMES

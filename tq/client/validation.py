@@ -16,17 +16,17 @@ from tq import limits
 from tq.errors import InvalidRequest
 from tq.model import task_options as options
 from tq.model.cbor import INT_MAX, INT_MIN
-from tq.protocol.outcomes import sound
+from tq.protocol.outcomes import replace_surrogates as sound
 
 Moment = datetime.datetime | float
 """An absolute time: an aware datetime, or epoch seconds."""
 
-SECONDS = "a number of seconds"
+SECONDS_FORMAT = "a number of seconds"
 NOT_UNICODE = "contains an unpaired surrogate, which is not valid Unicode (file names and JSON can have them). Replace it with `text.encode(errors='replace').decode()`"
 DEPTH_MAX = 8
 
 
-def text(field: str, value: Any) -> str:
+def check_text(field: str, value: Any) -> str:
     if not isinstance(value, str):
         raise InvalidRequest.of(field, value, "must be a string")
     if not is_unicode(value):
@@ -45,38 +45,38 @@ def is_unicode(value: str) -> bool:
     return True
 
 
-def for_people(field: str, value: Any) -> str:
+def sanitize_text(field: str, value: Any) -> str:
     """Text that only people read: it is taken as far as it is text."""
     if not isinstance(value, str):
         raise InvalidRequest.of(field, value, "must be a string")
-    return cleaned(value)
+    return replace_surrogates(value)
 
 
-def cleaned(value: str) -> str:
+def replace_surrogates(value: str) -> str:
     """What is no character becomes ``?``."""
     return str(sound(value))
 
 
-def texts(field: str, value: Any) -> list[str]:
-    return [text(field, item) for item in items(field, value, "a list of strings")]
+def check_texts(field: str, value: Any) -> list[str]:
+    return [check_text(field, item) for item in check_list(field, value, "a list of strings")]
 
 
-def items(field: str, value: Any, what: str) -> list[Any]:
+def check_list(field: str, value: Any, what: str) -> list[Any]:
     """Of a list or another iterable, but no text: that one would fall apart into its letters."""
     if isinstance(value, (str, bytes)) or not isinstance(value, Iterable):
         raise InvalidRequest.of(field, value, f"must be {what}")
     return list(value)
 
 
-def pairs(field: str, value: Any, what: str) -> list[tuple[Any, Any]]:
-    found = items(field, value, what)
+def check_pairs(field: str, value: Any, what: str) -> list[tuple[Any, Any]]:
+    found = check_list(field, value, what)
     for pair in found:
         if not isinstance(pair, (tuple, list)) or len(pair) != 2:
             raise InvalidRequest.of(field, pair, f"must be {what}")
     return [(first, second) for first, second in found]
 
 
-def plain(value: Any) -> Any:
+def normalize_number(value: Any) -> Any:
     """A number of another kind (NumPy's, a fraction) as one of Python's own; all else as it is."""
     if value.__class__ is int or value.__class__ is float or isinstance(value, bool) or not isinstance(value, Real):
         return value
@@ -86,9 +86,9 @@ def plain(value: Any) -> Any:
         return None
 
 
-def whole(field: str, value: Any, least: int = 0, most: int = (1 << 63) - 1, bound: str | None = None) -> int:
+def check_integer(field: str, value: Any, least: int = 0, most: int = (1 << 63) - 1, bound: str | None = None) -> int:
     """bound: what is said of a value beyond."""
-    found = plain(value)
+    found = normalize_number(value)
     if isinstance(found, bool) or not isinstance(found, int):
         raise InvalidRequest.of(field, value, "must be an integer")
     if not least <= found <= most:
@@ -102,29 +102,29 @@ def whole(field: str, value: Any, least: int = 0, most: int = (1 << 63) - 1, bou
     return int(found)
 
 
-def number(field: str, value: Any, most: int) -> float:
+def check_number(field: str, value: Any, most: int) -> float:
     """From 0."""
-    found = plain(value)
+    found = normalize_number(value)
     if isinstance(found, bool) or not isinstance(found, (int, float)) or not 0 <= found <= most:  # nor NaN
         raise InvalidRequest.of(field, value, f"must be a number from 0 to {most:,}")
     return found
 
 
-def flag(field: str, value: Any) -> bool:
+def check_bool(field: str, value: Any) -> bool:
     if not isinstance(value, bool):
         raise InvalidRequest.of(field, value, "must be True or False")
     return value
 
 
-def to_ms(field: str, seconds: Any, what: str = SECONDS) -> int:
+def to_ms(field: str, seconds: Any, what: str = SECONDS_FORMAT) -> int:
     """Seconds to whole milliseconds, rounded. Raises InvalidRequest for what is not a finite number."""
-    found = plain(seconds)
+    found = normalize_number(seconds)
     if isinstance(found, bool) or not isinstance(found, (int, float)) or not abs(found) < 1e300:
         raise InvalidRequest.of(field, seconds, f"must be {what}")
     return round(found * 1000)
 
 
-def milli(field: str, value: Any, least: int, most: int, what: str = SECONDS) -> int:
+def to_bounded_milli(field: str, value: Any, least: int, most: int, what: str = SECONDS_FORMAT) -> int:
     """Thousandths, rounded, and within bounds. Raises InvalidRequest."""
     found = to_ms(field, value, what)
     if not least <= found <= most:
@@ -132,23 +132,23 @@ def milli(field: str, value: Any, least: int, most: int, what: str = SECONDS) ->
     return found
 
 
-def on_wire(field: options.Field, value: Any) -> Any:
+def encode_option(field: options.Field, value: Any) -> Any:
     """Of a field that has the same form at every door."""
     match field.form:
         case options.Duration(least_ms, most_ms):
-            return milli(field.name, value, least_ms, most_ms)
-        case options.Whole(least, most):
-            return whole(field.name, value, least, most)
-        case options.Moment():
+            return to_bounded_milli(field.name, value, least_ms, most_ms)
+        case options.Integer(least, most):
+            return check_integer(field.name, value, least, most)
+        case options.Timestamp():
             return None if value is None else absolute_ms(field.name, value)
         case options.Choice(words) if not isinstance(value, str) or value not in words:
             raise InvalidRequest.of(field.name, value, f"must be one of {', '.join(words)}")
-    return text(field.name, value)
+    return check_text(field.name, value)
 
 
 def duration_ms(field: str, seconds: Any, least_ms: int = 0) -> int:
     """That a broker keeps."""
-    return milli(field, seconds, least_ms, limits.DURATION_MS_MAX)
+    return to_bounded_milli(field, seconds, least_ms, limits.DURATION_MS_MAX)
 
 
 def absolute_ms(field: str, moment: Any) -> int:
@@ -172,12 +172,12 @@ def as_bytes(field: str, value: Any) -> bytes:
     raise InvalidRequest.of(field, value, "must be bytes. Convert a string with `.encode()`")
 
 
-def check_plain(field: str, value: Any, depth: int = DEPTH_MAX) -> None:
+def check_encodable(field: str, value: Any, depth: int = DEPTH_MAX) -> None:
     """Raise InvalidRequest for what has no bytes on the wire, and name the place."""
     if value is None or isinstance(value, (bool, bytes)):
         return
     if isinstance(value, str):
-        text(field, value)
+        check_text(field, value)
     elif isinstance(value, int):
         if not INT_MIN <= value <= INT_MAX:
             raise InvalidRequest.of(field, value, "must be an integer that fits in 64 bits")
@@ -192,7 +192,7 @@ def check_plain(field: str, value: Any, depth: int = DEPTH_MAX) -> None:
         raise InvalidRequest.of(field, "a value", f"must not be nested deeper than {DEPTH_MAX} lists or dicts")
     elif isinstance(value, dict):
         for key, item in value.items():
-            check_plain(f"{field}.{text(f'a key of {field}', key)}", item, depth - 1)
+            check_encodable(f"{field}.{check_text(f'a key of {field}', key)}", item, depth - 1)
     else:
         for item in value:
-            check_plain(field, item, depth - 1)
+            check_encodable(field, item, depth - 1)

@@ -30,13 +30,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NoReturn
 
 from tq.app.app import App
 from tq.app.handle import TaskHandle
-from tq.app.import_paths import Shared, name_of, place_of
+from tq.app.import_paths import CopiedByReference, find_import_path, qualified_name
 from tq.app.serialization.annotations import signature_of
 from tq.app.task import BoundTask, Task
 from tq.client.ids import TaskId
 from tq.client.models import TaskInfo
 from tq.client.specs import Retry
-from tq.contrib.celery_errors import as_raised
+from tq.contrib.celery_errors import convert_error
 from tq.errors import (
     ConfigError,
     NotFound,
@@ -48,7 +48,7 @@ from tq.errors import (
     Unsupported,
     WaitTimeout,
 )
-from tq.model.enums import END_NAMES, STATE_NAMES
+from tq.model.enums import FINAL_STATE_NAMES, STATE_NAMES
 from tq.verdicts import RetryAfter
 from tq.worker.context import Context, current
 from tq.worker.handlers import Handlers
@@ -56,31 +56,31 @@ from tq.worker.handlers import Handlers
 RETRIES_DEFAULT: Final = 3
 RETRY_DELAY_DEFAULT: Final = 180.0
 BACKOFF_MAX_DEFAULT: Final = 600.0
-JITTER_SHARE: Final = 0.5
+JITTER_FRACTION: Final = 0.5
 
 PENDING, STARTED, RETRY, SUCCESS, FAILURE, REVOKED = "PENDING", "STARTED", "RETRY", "SUCCESS", "FAILURE", "REVOKED"
 _STATES: Final = {
-    **dict.fromkeys(STATE_NAMES, PENDING), **dict.fromkeys(END_NAMES, REVOKED),
+    **dict.fromkeys(STATE_NAMES, PENDING), **dict.fromkeys(FINAL_STATE_NAMES, REVOKED),
     "running": STARTED, "completed": SUCCESS, "dead": FAILURE,
 }  # fmt: skip
 
 PRIORITY_STEP: Final = {"rabbitmq": 10, "redis": -10}
 """Between two of Celery's priorities, by the broker whose direction they have."""
-PRIORITY_NONE: Final = 150
+PRIORITY_BASE: Final = 150
 """Ours where none is given; theirs is 0 then, with both brokers."""
 
-_ALWAYS: Final = {
+_FIXED_OPTIONS: Final = {
     "acks_late": True, "acks_on_failure_or_timeout": True, "reject_on_worker_lost": True, "track_started": True,
     "serializer": "json", "store_errors_even_if_ignored": True,
 }  # fmt: skip
 """What is so whatever one says: the same value is taken, another one refused."""
-_OF_THEIR_MODULE: Final = frozenset({
+_UNSUPPORTED_EXPORTS: Final = frozenset({
     "Task", "bugreport", "current_app", "current_task", "maybe_signature", "shared_task", "signature", "subtask", "xmap", "xstarmap",
 })  # fmt: skip
-_CANVAS: Final = frozenset({"Signature", "chain", "chord", "chunks", "group"})
+_CANVAS_EXPORTS: Final = frozenset({"Signature", "chain", "chord", "chunks", "group"})
 
 
-_INSTEAD: Final = {
+_ALTERNATIVES: Final = {
     "link": "Use a chain instead: `task.s(...) | next.s()`",
     "shared_task": "Use `@app.task` instead",
     "rate_limit": "Set a rate limit on the queue with `tq queues set QUEUE --rate RATE`",
@@ -93,23 +93,23 @@ _INSTEAD: Final = {
 }
 
 
-def _instead(name: str) -> str:
-    return _INSTEAD.get(name, "Remove it, or port this code to `tq.App`")
+def _suggest_alternative(name: str) -> str:
+    return _ALTERNATIVES.get(name, "Remove it, or port this code to `tq.App`")
 
 
 class NotHere(Unsupported, AttributeError):
     """The attribute exists in Celery, but tq's compatibility API does not provide it."""
 
 
-class Shaped:
+class CeleryEmulation:
     """A base class for partial equivalents of Celery's classes. A missing attribute raises ``NotHere`` with a hint."""
 
-    _theirs = "Celery"
+    _celery_name = "Celery"
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
             raise AttributeError(name)
-        raise NotHere(f"tq.contrib.celery does not support `{self._theirs}.{name}`. {_instead(name)}")
+        raise NotHere(f"tq.contrib.celery does not support `{self._celery_name}.{name}`. {_suggest_alternative(name)}")
 
 
 if TYPE_CHECKING:
@@ -121,12 +121,12 @@ if TYPE_CHECKING:
 if not TYPE_CHECKING:  # who checks types is told by them
 
     def __getattr__(name: str) -> Any:
-        if name in _CANVAS:
+        if name in _CANVAS_EXPORTS:
             from tq.contrib import celery_canvas
 
             return getattr(celery_canvas, name)
-        if name in _OF_THEIR_MODULE:
-            raise ImportError(f"tq.contrib.celery does not support `celery.{name}`. {_instead(name)}")
+        if name in _UNSUPPORTED_EXPORTS:
+            raise ImportError(f"tq.contrib.celery does not support `celery.{name}`. {_suggest_alternative(name)}")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
@@ -134,18 +134,18 @@ class MaxRetriesExceededError(Exception):
     """``self.retry()`` was called without ``exc`` after the task had used all of its retries."""
 
 
-class _Inner(App):
+class _InnerApp(App):
     """The ``App`` inside a ``Celery`` object. It is pickled as a reference to that object's ``tq`` attribute."""
 
     def __init__(self, outer: Celery, brokers: str | None) -> None:
         super().__init__(brokers)
-        self._outer = outer
+        self._celery = outer
 
     def __reduce__(self) -> Any:
-        return getattr, (self._outer, "tq")
+        return getattr, (self._celery, "tq")
 
 
-class Celery(Shaped, Shared):
+class Celery(CeleryEmulation, CopiedByReference):
     """A tq app with the interface of Celery's ``Celery`` class.
 
     Run it with ``tq worker MODULE``, or pass it to the ``tq.testing`` helpers. Its ``tq`` attribute is the underlying
@@ -187,13 +187,13 @@ class Celery(Shaped, Shared):
         self.main = main
         self.priority_step = PRIORITY_STEP[priorities]
         self.stands_as = ""
-        self.tq = _Inner(self, broker)
+        self.tq = _InnerApp(self, broker)
         self.task_default_queue = task_default_queue
         self.tasks: dict[str, CeleryTask] = {}
 
     def __reduce__(self) -> str:
         """Pickle the app as a reference to its name in a module."""
-        self.__module__, self.stands_as = place_of(self, (self.__module__, self.stands_as))
+        self.__module__, self.stands_as = find_import_path(self, (self.__module__, self.stands_as))
         return self.stands_as
 
     # ---- what tq asks of an app ----------------------------------------------------------------------
@@ -248,10 +248,10 @@ class Celery(Shaped, Shared):
             Unsupported: tq does not support one of the options. The message names it.
         """
         if function is not None:
-            return self._declare(function, options)
-        return lambda function: self._declare(function, options)
+            return self._register(function, options)
+        return lambda function: self._register(function, options)
 
-    def _declare(self, function: Callable[..., Any], options: Mapping[str, Any]) -> CeleryTask:
+    def _register(self, function: Callable[..., Any], options: Mapping[str, Any]) -> CeleryTask:
         task = CeleryTask(self, function, {"queue": self.task_default_queue, **options})
         self.tasks[task.name] = task
         return task
@@ -279,13 +279,13 @@ class Celery(Shaped, Shared):
         self.tq.close()
 
 
-class CeleryTask(Shaped, Shared):
+class CeleryTask(CeleryEmulation, CopiedByReference):
     """A task with the interface of a Celery task, created by ``Celery.task``.
 
     Calling it runs the function locally. Its ``tq`` attribute is the underlying ``tq.Task``.
     """
 
-    _theirs = "Task"
+    _celery_name = "Task"
     __qualname__: str
     MaxRetriesExceededError = MaxRetriesExceededError
 
@@ -294,18 +294,18 @@ class CeleryTask(Shaped, Shared):
         self._is_bound = bool(options.get("bind"))
         self._function = function
         self.max_retries = options.get("max_retries", RETRIES_DEFAULT)
-        self._direct = threading.local()  # ``depth`` of calls that are no task
-        settings = _settings(options, app.priority_step)
+        self._direct_calls = threading.local()  # ``depth`` of calls that are no task
+        settings = _translate_task_options(options, app.priority_step)
         self.default_retry_delay = float(options.get("default_retry_delay", RETRY_DELAY_DEFAULT))
         self.tq: Task[..., Any] = app.tq.task(
-            name=options.get("name") or name_of(function), give_up_on=_gives_up(options), **settings
-        )(self._as_called())
+            name=options.get("name") or qualified_name(function), give_up_on=_build_give_up_check(options), **settings
+        )(self._bind_function())
         update_wrapper(self, function)
         self.tq.stands_as = f"{self.__qualname__}.tq"
 
     def __reduce__(self) -> str:
         """Pickle the task as a reference to its qualified name, like a function."""
-        return place_of(self, (self.__module__, self.__qualname__))[1]
+        return find_import_path(self, (self.__module__, self.__qualname__))[1]
 
     @property
     def name(self) -> str:
@@ -315,7 +315,7 @@ class CeleryTask(Shaped, Shared):
     def __repr__(self) -> str:
         return f"<CeleryTask {self.name}>"
 
-    def _as_called(self) -> Callable[..., Any]:
+    def _bind_function(self) -> Callable[..., Any]:
         """Return the function with ``self`` bound if the task uses ``bind=True``, and with a matching signature."""
         if not self._is_bound:
             return self._function
@@ -331,12 +331,12 @@ class CeleryTask(Shaped, Shared):
         return bound
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        depth = getattr(self._direct, "depth", 0)
-        self._direct.depth = depth + 1
+        depth = getattr(self._direct_calls, "depth", 0)
+        self._direct_calls.depth = depth + 1
         try:
-            return self._as_called()(*args, **kwargs)
+            return self._bind_function()(*args, **kwargs)
         finally:
-            self._direct.depth = depth
+            self._direct_calls.depth = depth
 
     run = __call__
 
@@ -386,9 +386,9 @@ class CeleryTask(Shaped, Shared):
 
     def starmap(self, items: Iterable[Any]) -> group:
         """Return a group that runs the task once for each tuple of positional arguments, concurrently."""
-        from tq.contrib.celery_canvas import each
+        from tq.contrib.celery_canvas import build_starmap
 
-        return each(self, items)
+        return build_starmap(self, items)
 
     def chunks(self, items: Iterable[Any], size: int) -> group:
         """Return a group like ``starmap``, whose results are nested in lists of up to ``size`` items."""
@@ -398,14 +398,14 @@ class CeleryTask(Shaped, Shared):
 
     def with_options(self, options: Mapping[str, Any]) -> BoundTask[..., Any]:
         """Return the underlying tq task, configured with these ``apply_async`` options."""
-        return self.tq.options(**submit_options(options, self.app.priority_step)) if options else self.tq
+        return self.tq.options(**translate_submit_options(options, self.app.priority_step)) if options else self.tq
 
     # ---- in a handler --------------------------------------------------------------------------------
 
     @property
     def request(self) -> Request:
         """The current attempt's ``Request``. In a direct call, ``called_directly`` is true and ``id`` is None."""
-        if not getattr(self._direct, "depth", 0):
+        if not getattr(self._direct_calls, "depth", 0):
             try:
                 return Request(current())
             except NotInHandler:
@@ -456,7 +456,7 @@ class CeleryTask(Shaped, Shared):
             )
         wait_s = self.default_retry_delay if countdown is None else countdown
         if eta is not None:
-            wait_s = _seconds_until(eta)
+            wait_s = _compute_countdown(eta)
         bound = self.max_retries if max_retries is None else max_retries
         request = self.request
         if not request.called_directly and (bound is None or request.retries < bound):
@@ -470,7 +470,7 @@ class CeleryTask(Shaped, Shared):
         )
 
 
-class Request(Shaped):
+class Request(CeleryEmulation):
     """The equivalent of Celery's ``self.request``, which describes the current attempt.
 
     Attributes:
@@ -483,7 +483,7 @@ class Request(Shaped):
             worker lost its lease on the task.
     """
 
-    _theirs = "Task.request"
+    _celery_name = "Task.request"
 
     def __init__(self, context: Context | None, name: str = "") -> None:
         """Describe the attempt in ``context``. A direct call has no context and passes the task's ``name``."""
@@ -498,16 +498,16 @@ class Request(Shaped):
         }
 
 
-class AsyncResult(Shaped):
+class AsyncResult(CeleryEmulation):
     """A task handle with the interface of Celery's ``AsyncResult``. Its ``tq`` attribute is the ``TaskHandle``."""
 
-    _theirs = "AsyncResult"
+    _celery_name = "AsyncResult"
 
     def __init__(self, app: App, handle: TaskHandle[Any], before: Sequence[TaskHandle[Any]] | None = None) -> None:
         """Wrap ``handle``. ``before`` lists the earlier tasks of its chain, and defaults to those of the handle."""
         self.tq = handle
         self._app = app
-        self._before = getattr(handle, "steps", [])[:-1] if before is None else before
+        self._predecessors = getattr(handle, "steps", [])[:-1] if before is None else before
 
     @property
     def id(self) -> str:
@@ -541,23 +541,23 @@ class AsyncResult(Shaped):
         try:
             return self.tq.result(timeout)
         except (TaskFailed, TaskCancelled, TaskExpired, TaskSkipped) as error:
-            raised = as_raised(error)
+            raised = convert_error(error)
             if propagate:
                 raise raised from error.remote
             return raised
         except WaitTimeout as error:
-            raise as_raised(error) from None
+            raise convert_error(error) from None
 
     @property
     def parent(self) -> AsyncResult | None:
         """The result of the previous task in the chain, or None."""
-        if not self._before:
+        if not self._predecessors:
             return None
-        from tq.contrib.celery_canvas import result_of
+        from tq.contrib.celery_canvas import wrap_handle
 
-        return result_of(self._app, self._before[-1], self._before[:-1])
+        return wrap_handle(self._app, self._predecessors[-1], self._predecessors[:-1])
 
-    def _info(self) -> TaskInfo | None:
+    def _fetch_info(self) -> TaskInfo | None:
         try:
             return self.tq.status()
         except NotFound:
@@ -566,7 +566,7 @@ class AsyncResult(Shaped):
     @property
     def state(self) -> str:
         """The Celery state: PENDING, STARTED, RETRY, SUCCESS, FAILURE or REVOKED. An unknown task is PENDING."""
-        info = self._info()
+        info = self._fetch_info()
         if info is None:
             return PENDING
         if info.state == "scheduled" and info.attempt:
@@ -595,7 +595,7 @@ class AsyncResult(Shaped):
     @property
     def traceback(self) -> str | None:
         """The traceback of the last failed attempt, or None."""
-        info = self._info()
+        info = self._fetch_info()
         return None if info is None or not info.error else info.error[2]
 
     def revoke(self, terminate: bool = False, wait: bool = False, timeout: float | None = None) -> None:
@@ -606,13 +606,13 @@ class AsyncResult(Shaped):
             wait: Wait for the cancellation to finish. This has no effect if a task is left running.
             timeout: The maximum number of seconds to wait. Defaults to 30.
         """
-        begun, others = ([], []) if terminate else self._parts()
+        begun, others = ([], []) if terminate else self._list_unfinished()
         if not begun:
             self.tq.cancel(wait=(timeout or 30.0) if wait else None)
         elif others:
             self._app.client.cancel_many(others)
 
-    def _parts(self) -> tuple[list[str], list[str]]:
+    def _list_unfinished(self) -> tuple[list[str], list[str]]:
         """Return the IDs of the running tasks and the IDs of the queued tasks."""
         steps = [step.id for step in reversed(getattr(self.tq, "steps", [])) if step.id != self.id]
         ids = [self.id, *steps]  # the last ones first: none begins because another one is cancelled
@@ -630,25 +630,25 @@ class AsyncResult(Shaped):
 # ---- options -----------------------------------------------------------------------------------------------
 
 
-def _settings(options: Mapping[str, Any], priority_step: int) -> dict[str, Any]:
+def _translate_task_options(options: Mapping[str, Any], priority_step: int) -> dict[str, Any]:
     """Translate Celery's task decorator options to tq's. Raises ``Unsupported`` for an option that tq lacks."""
     left = dict(options)
     for known in ("name", "bind", "autoretry_for", "dont_autoretry_for", "retry_kwargs"):
         left.pop(known, None)
-    settings = _common(left, priority_step)
-    settings["retry"] = _retry(left, options.get("retry_kwargs") or {})
+    settings = _pop_shared_options(left, priority_step)
+    settings["retry"] = _pop_retry_policy(left, options.get("retry_kwargs") or {})
     settings["queue"] = left.pop("queue")
     expires = left.pop("expires", None)
     if expires is not None:
-        settings["expires_in"] = _seconds_left(expires)
-    _refuse(left)
+        settings["expires_in"] = _validate_expires(expires)
+    _reject_unsupported(left)
     return settings
 
 
-def submit_options(options: Mapping[str, Any], priority_step: int) -> dict[str, Any]:
+def translate_submit_options(options: Mapping[str, Any], priority_step: int) -> dict[str, Any]:
     """Translate options of ``apply_async`` to those of tq. Raises Unsupported for an option that tq lacks."""
     left = {name: value for name, value in options.items() if value is not None}
-    settings = _common(left, priority_step)
+    settings = _pop_shared_options(left, priority_step)
     for theirs, ours in (
         ("countdown", "delay"),
         ("eta", "not_before"),
@@ -659,33 +659,33 @@ def submit_options(options: Mapping[str, Any], priority_step: int) -> dict[str, 
         if theirs in left:
             settings[ours] = left.pop(theirs)
     if "expires" in left:
-        settings["expires_in"] = _seconds_left(left.pop("expires"))
-    _refuse(left)
+        settings["expires_in"] = _validate_expires(left.pop("expires"))
+    _reject_unsupported(left)
     return settings
 
 
-def _common(left: dict[str, Any], priority_step: int) -> dict[str, Any]:
+def _pop_shared_options(left: dict[str, Any], priority_step: int) -> dict[str, Any]:
     """Takes out of ``left`` what a declaration and a submit both have."""
     settings: dict[str, Any] = {}
     limits_s = [left.pop(name) for name in ("time_limit", "soft_time_limit") if left.get(name) is not None]
     if limits_s:
         settings["timeout"] = float(min(limits_s))
     if "priority" in left:
-        settings["priority"] = _priority(left.pop("priority"), priority_step)
+        settings["priority"] = _translate_priority(left.pop("priority"), priority_step)
     if left.pop("ignore_result", False):
         settings["result_ttl"] = 0
-    for name, value in _ALWAYS.items():
+    for name, value in _FIXED_OPTIONS.items():
         if name in left and left[name] == value:
             del left[name]
     return settings
 
 
-def _priority(theirs: Any, step: int) -> Any:
+def _translate_priority(theirs: Any, step: int) -> Any:
     """0 to 9 are Celery's; what is above is ours already."""
-    return PRIORITY_NONE + step * theirs if isinstance(theirs, int) and 0 <= theirs <= 9 else theirs
+    return PRIORITY_BASE + step * theirs if isinstance(theirs, int) and 0 <= theirs <= 9 else theirs
 
 
-def _retry(left: dict[str, Any], more: Mapping[str, Any]) -> Retry:
+def _pop_retry_policy(left: dict[str, Any], more: Mapping[str, Any]) -> Retry:
     retries = more.get("max_retries", left.pop("max_retries", RETRIES_DEFAULT))
     left.pop("max_retries", None)
     if retries is None:
@@ -693,13 +693,13 @@ def _retry(left: dict[str, Any], more: Mapping[str, Any]) -> Retry:
     delay_s = float(more.get("countdown", left.pop("default_retry_delay", RETRY_DELAY_DEFAULT)))
     left.pop("default_retry_delay", None)
     backoff, cap_s = left.pop("retry_backoff", False), float(left.pop("retry_backoff_max", BACKOFF_MAX_DEFAULT))
-    jitter = JITTER_SHARE if left.pop("retry_jitter", True) and backoff else 0.0
+    jitter = JITTER_FRACTION if left.pop("retry_jitter", True) and backoff else 0.0
     if backoff:
         return Retry(int(retries) + 1, backoff_base=float(backoff), factor=2, cap=cap_s, jitter=jitter)
     return Retry(int(retries) + 1, backoff_base=delay_s, factor=1, cap=max(delay_s, 1.0), jitter=jitter)
 
 
-def _gives_up(options: Mapping[str, Any]) -> Callable[[BaseException], Any]:
+def _build_give_up_check(options: Mapping[str, Any]) -> Callable[[BaseException], Any]:
     """A failure is final, as in Celery, unless it stands in ``autoretry_for``. Answers why."""
     retried = tuple(options.get("autoretry_for") or ())
     excluded = tuple(options.get("dont_autoretry_for") or ())
@@ -712,22 +712,24 @@ def _gives_up(options: Mapping[str, Any]) -> Callable[[BaseException], Any]:
     return why
 
 
-def _refuse(left: Mapping[str, Any]) -> None:
+def _reject_unsupported(left: Mapping[str, Any]) -> None:
     for name, value in left.items():
-        if name in _ALWAYS:
+        if name in _FIXED_OPTIONS:
             raise Unsupported(
-                f"{name}={value!r} is not supported: tq always uses {name}={_ALWAYS[name]!r}. Remove the option"
+                f"{name}={value!r} is not supported: tq always uses {name}={_FIXED_OPTIONS[name]!r}. Remove the option"
             )
-        raise Unsupported(f"tq.contrib.celery does not support the option {name}={value!r}. {_instead(name)}")
+        raise Unsupported(
+            f"tq.contrib.celery does not support the option {name}={value!r}. {_suggest_alternative(name)}"
+        )
 
 
-def _seconds_left(expires: float | datetime.datetime) -> float:
+def _validate_expires(expires: float | datetime.datetime) -> float:
     if isinstance(expires, datetime.datetime):
         raise Unsupported(f"expires={expires!r} is not supported. Pass a number of seconds from now, not a datetime")
     return float(expires)
 
 
-def _seconds_until(eta: datetime.datetime) -> float:
+def _compute_countdown(eta: datetime.datetime) -> float:
     if eta.tzinfo is None:
         raise Unsupported(f"eta={eta!r} has no time zone. Pass a timezone-aware datetime, or use countdown=")
     return max(0.0, (eta - datetime.datetime.now(eta.tzinfo)).total_seconds())

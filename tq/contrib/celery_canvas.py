@@ -20,11 +20,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from tq.app.workflows.handles import GroupHandle
-from tq.app.workflows.workflow import Workflow, spread
+from tq.app.workflows.workflow import Workflow, build_group
 from tq.client.ids import to_bytes
 from tq.client.models import Submitted, TaskInfo
-from tq.contrib.celery import AsyncResult, Shaped, submit_options
-from tq.contrib.celery_errors import as_raised
+from tq.contrib.celery import AsyncResult, CeleryEmulation, translate_submit_options
+from tq.contrib.celery_errors import convert_error
 from tq.errors import InvalidRequest, RemoteError, Unsupported, WaitTimeout
 
 if TYPE_CHECKING:
@@ -35,22 +35,22 @@ if TYPE_CHECKING:
     from tq.contrib.celery import CeleryTask
 
 
-class Canvas(Shaped):
+class Canvas(CeleryEmulation):
     """The base class of signatures, chains, groups and chords. Call one to submit it, or combine them with ``|``."""
 
-    _theirs = "Signature"
+    _celery_name = "Signature"
 
     def __init__(self) -> None:
         self.errbacks: list[Signature] = []
 
     def flow(self, before: Workflow[Any] | None = None) -> Workflow[Any]:
         """Convert the canvas to a ``tq.Workflow`` that runs after ``before``, if given."""
-        flow = self._flow(before)
+        flow = self._build_workflow(before)
         for errback in self.errbacks:
             flow = flow.on_failure(errback.bound(), *errback.args, **errback.kwargs)
         return flow
 
-    def _flow(self, before: Workflow[Any] | None) -> Workflow[Any]:
+    def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
         raise AssertionError(f"{type(self).__name__} must implement _flow()")
 
     def __or__(self, other: Canvas) -> Canvas:
@@ -90,7 +90,7 @@ class Canvas(Shaped):
         """Submit the canvas. Raises Unsupported for arguments and options, which belong on its signatures."""
         names = [name for name, value in options.items() if value is not None]
         if names:
-            submit_options(options, priority_step=0)  # Do not advise an option that signatures reject too.
+            translate_submit_options(options, priority_step=0)  # Do not advise an option that signatures reject too.
             raise Unsupported(
                 f"a {type(self).__name__} does not accept {' or '.join(names)}. Set options on its signatures: "
                 f"`task.s(...).set({', '.join(f'{name}=...' for name in names)})`"
@@ -101,7 +101,7 @@ class Canvas(Shaped):
                 "`task.s(...)`"
             )
         handle = self.flow().submit()
-        return result_of(handle.app, handle)
+        return wrap_handle(handle.app, handle)
 
 
 class Signature(Canvas):
@@ -148,7 +148,7 @@ class Signature(Canvas):
     def bound(self) -> BoundTask[..., Any]:
         return self.task.with_options(self.options)
 
-    def _flow(self, before: Workflow[Any] | None) -> Workflow[Any]:
+    def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
         task = self.bound()
         if before is None:
             return task.task(*self.args, **self.kwargs)
@@ -163,9 +163,9 @@ class chain(Canvas):  # as Celery has it
 
     def __init__(self, *steps: Any) -> None:
         super().__init__()
-        self.tasks = _listed(steps)
+        self.tasks = _normalize_members(steps)
 
-    def _flow(self, before: Workflow[Any] | None) -> Workflow[Any]:
+    def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
         for step in self.tasks:
             before = step.flow(before)
         assert before is not None
@@ -177,11 +177,11 @@ class group(Canvas):
 
     def __init__(self, *tasks: Any) -> None:
         super().__init__()
-        self.tasks = _listed(tasks)
+        self.tasks = _normalize_members(tasks)
 
-    def _flow(self, before: Workflow[Any] | None) -> Workflow[Any]:
+    def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
         flows = [task.flow(before) for task in self.tasks]
-        return spread(() if before is None else before.nodes, flows, "group", "stop")
+        return build_group(() if before is None else before.nodes, flows, "group", "stop")
 
 
 class chord(Canvas):
@@ -195,7 +195,7 @@ class chord(Canvas):
         self.header = header if isinstance(header, Canvas) else group(header)
         self.body = body
 
-    def _flow(self, before: Workflow[Any] | None) -> Workflow[Any]:
+    def _build_workflow(self, before: Workflow[Any] | None) -> Workflow[Any]:
         if self.body is None:
             raise InvalidRequest("a chord needs a body. Write `chord(header, body)` or `chord(header)(body)`")
         return self.body.flow(self.header.flow(before))
@@ -206,7 +206,7 @@ class chord(Canvas):
         return whole.apply_async()
 
 
-def each(task: CeleryTask, items: Iterable[Any]) -> group:
+def build_starmap(task: CeleryTask, items: Iterable[Any]) -> group:
     """Return a group with one call of ``task`` for each tuple of arguments."""
     return group([Signature(task, tuple(args), {}) for args in items])
 
@@ -215,10 +215,10 @@ def chunks(task: CeleryTask, items: Iterable[Any], size: int) -> group:
     """Return a group with one call of ``task`` for each tuple of arguments, nested in groups of up to ``size``."""
     rest = iter(items)
     parts = iter(lambda: list(itertools.islice(rest, size)), [])
-    return group([each(task, part) for part in parts])
+    return group([build_starmap(task, part) for part in parts])
 
 
-def result_of(app: App, handle: TaskHandle[Any], before: Sequence[TaskHandle[Any]] | None = None) -> AsyncResult:
+def wrap_handle(app: App, handle: TaskHandle[Any], before: Sequence[TaskHandle[Any]] | None = None) -> AsyncResult:
     """Wrap a task handle in an ``AsyncResult``, or a group handle in a ``GroupResult``."""
     return (GroupResult if isinstance(handle, GroupHandle) else AsyncResult)(app, handle, before)
 
@@ -226,7 +226,7 @@ def result_of(app: App, handle: TaskHandle[Any], before: Sequence[TaskHandle[Any
 class GroupResult(AsyncResult):
     """A group handle with the interface of Celery's ``GroupResult``. Its ``tq`` attribute is the ``GroupHandle``."""
 
-    _theirs = "GroupResult"
+    _celery_name = "GroupResult"
     tq: GroupHandle[Any]
 
     def get(self, timeout: float | None = None, propagate: bool = True) -> Any:
@@ -240,9 +240,9 @@ class GroupResult(AsyncResult):
             return super().get(timeout)
         submitted = Submitted(to_bytes("id", self.id), "", None)
         try:
-            return _raised(GroupHandle(self._app, submitted, self._app.decode, [], [], "keep").result(timeout))
+            return _convert_errors(GroupHandle(self._app, submitted, self._app.decode, [], [], "keep").result(timeout))
         except WaitTimeout as error:
-            raise as_raised(error) from None
+            raise convert_error(error) from None
 
     def join(self, timeout: float | None = None, propagate: bool = True) -> Any:
         """Wait for the group and return its members' results. This is the same as ``get``."""
@@ -262,10 +262,10 @@ class GroupResult(AsyncResult):
         """Return whether the group has not finished yet."""
         return not self.ready()
 
-    def _parts(self) -> tuple[list[str], list[str]]:
+    def _list_unfinished(self) -> tuple[list[str], list[str]]:
         begun: list[str] = []
         others: list[str] = []
-        for info in _members(self._app.client, self.id):
+        for info in _iter_nested_members(self._app.client, self.id):
             if not info.ended:
                 (begun if info.state == "running" else others).append(info.id)
         return begun, others
@@ -281,13 +281,13 @@ class GroupResult(AsyncResult):
     def results(self) -> list[AsyncResult]:
         """The result objects of the members, in order."""
         return [
-            result_of(self._app, (self._app.handle if info.members is None else self._app.group)(info.id))
-            for info in _pages(self._app.client, self.id)
+            wrap_handle(self._app, (self._app.handle if info.members is None else self._app.group)(info.id))
+            for info in _iter_members(self._app.client, self.id)
             if not info.step
         ]
 
 
-def _pages(client: Client, group: str) -> Iterator[TaskInfo]:
+def _iter_members(client: Client, group: str) -> Iterator[TaskInfo]:
     cursor = None
     while True:
         page = client.group_members(group, parts=0, limit=1_000, cursor=cursor)
@@ -297,23 +297,23 @@ def _pages(client: Client, group: str) -> Iterator[TaskInfo]:
             return
 
 
-def _members(client: Client, group: str) -> Iterator[TaskInfo]:
+def _iter_nested_members(client: Client, group: str) -> Iterator[TaskInfo]:
     """Yield the group's tasks, including those of nested groups."""
-    for info in _pages(client, group):
+    for info in _iter_members(client, group):
         if info.members is None:
             yield info
         else:
-            yield from _members(client, info.id)
+            yield from _iter_nested_members(client, info.id)
 
 
-def _raised(value: Any) -> Any:
+def _convert_errors(value: Any) -> Any:
     """Convert each ``RemoteError`` in a group's results to the exception class that the task raised."""
     if isinstance(value, RemoteError):
-        return as_raised(value)
-    return list(map(_raised, value)) if isinstance(value, list) else value
+        return convert_error(value)
+    return list(map(_convert_errors, value)) if isinstance(value, list) else value
 
 
-def _listed(given: tuple[Any, ...]) -> list[Canvas]:
+def _normalize_members(given: tuple[Any, ...]) -> list[Canvas]:
     """Normalize the arguments of ``group(a, b)`` and ``group([a, b])`` to a list of canvases."""
     first: Any = given[0] if len(given) == 1 else None
     found = list(first) if first is not None and not isinstance(first, Canvas) else list(given)

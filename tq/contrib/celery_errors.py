@@ -13,10 +13,10 @@ from typing import Any, Final, TypeVar
 
 from tq.errors import RemoteError, TaskCancelled, TaskExpired, TaskFailed, TaskSkipped, WaitTimeout
 
-Told = TaskFailed | TaskCancelled | TaskExpired | TaskSkipped | WaitTimeout | RemoteError
-E = TypeVar("E", bound=Told)
+WaitError = TaskFailed | TaskCancelled | TaskExpired | TaskSkipped | WaitTimeout | RemoteError
+E = TypeVar("E", bound=WaitError)
 
-CELERYS: Final[dict[type, tuple[str, ...]]] = {
+CELERY_EQUIVALENTS: Final[dict[type, tuple[str, ...]]] = {
     WaitTimeout: ("celery.exceptions.TimeoutError", "TimeoutError"),
     TaskCancelled: ("celery.exceptions.TaskRevokedError",),
     TaskExpired: ("celery.exceptions.TaskRevokedError",),
@@ -24,23 +24,23 @@ CELERYS: Final[dict[type, tuple[str, ...]]] = {
 """What Celery raises: programs have its classes as long as it is installed."""
 
 
-def as_raised(error: E) -> E:
+def convert_error(error: E) -> E:
     """The same, also of the class that the task raised; as it is if there is no such class here."""
-    names = CELERYS.get(type(error))
+    names = CELERY_EQUIVALENTS.get(type(error))
     if names is None:
         remote = error if isinstance(error, RemoteError) else getattr(error, "remote", None)
         names = () if remote is None else (remote.type,)
-    kinds: list[Any] = [kind for kind in map(_class_of, names) if kind is not None]
-    both = _both(type(error), *kinds) if kinds else None  # type: ignore[arg-type]  # classes can be hashed
+    kinds: list[Any] = [kind for kind in map(_find_exception_class, names) if kind is not None]
+    both = _combine_classes(type(error), *kinds) if kinds else None  # type: ignore[arg-type]  # classes can be hashed
     if both is None:
         return error
-    raised = _make(both)
+    raised = _create_uninitialized(both)
     raised.__dict__.update(error.__dict__, said=error)
     raised.args = (getattr(error, "remote", error).message,)
     return raised  # type: ignore[no-any-return]
 
 
-def _class_of(name: str) -> type[Exception] | None:
+def _find_exception_class(name: str) -> type[Exception] | None:
     """``ValueError``, ``shop.errors.CardRefused`` or ``shop.Client.Refused``."""
     parts = name.split(".")
     for cut in range(len(parts) - 1, -1, -1):
@@ -53,25 +53,25 @@ def _class_of(name: str) -> type[Exception] | None:
 
 
 @cache
-def _both(ours: Any, *theirs: Any) -> type[Exception] | None:
+def _combine_classes(ours: Any, *theirs: Any) -> type[Exception] | None:
     if any(issubclass(kind, ours) or issubclass(ours, kind) for kind in theirs):
         return None
-    names = {"__module__": theirs[0].__module__, "__str__": _text, "__reduce__": _reduce}
+    names = {"__module__": theirs[0].__module__, "__str__": _format_message, "__reduce__": _reduce}
     try:
         return type(theirs[0].__name__, (ours, *theirs), names)
     except TypeError:  # a class that has no heirs, or another way to make them
         return None
 
 
-def _make(kind: type[Exception]) -> Any:
+def _create_uninitialized(kind: type[Exception]) -> Any:
     """Without a call of ``__init__``, whose arguments nobody knows."""
     native: Any = next(one for one in kind.__mro__ if one.__module__ == "builtins")
     return native.__new__(kind)
 
 
-def _text(error: Any) -> str:
+def _format_message(error: Any) -> str:
     return str(error.message)
 
 
 def _reduce(error: Any) -> Any:
-    return as_raised, (error.said,)
+    return convert_error, (error.said,)

@@ -17,17 +17,17 @@ from tq.client.io import fast_path, sync_driver
 from tq.net import connect
 
 
-class Poll:
+class SelectPoll:
     """As of ``select.poll``, as far as the client uses it."""
 
     def __init__(self) -> None:
         self._events: dict[int, int] = {}
 
     def register(self, file: object, events: int) -> None:
-        self._events[_number(file)] = events
+        self._events[_get_descriptor(file)] = events
 
     def unregister(self, file: object) -> None:
-        del self._events[_number(file)]
+        del self._events[_get_descriptor(file)]
 
     def poll(self, wait_ms: float | None = None) -> list[tuple[int, int]]:
         reads = [number for number, events in self._events.items() if events & select.POLLIN]
@@ -39,11 +39,11 @@ class Poll:
         return list(found.items())
 
 
-def _number(file: object) -> int:
+def _get_descriptor(file: object) -> int:
     return file if isinstance(file, int) else file.fileno()  # type: ignore[attr-defined]
 
 
-def real_threads() -> Callable[[Callable[[], object], tuple[()]], object] | None:
+def get_native_thread_starter() -> Callable[[Callable[[], object], tuple[()]], object] | None:
     """What starts a real one; None: those of ``threading`` are real."""
     gevent: Any = sys.modules.get("gevent.monkey")
     eventlet: Any = sys.modules.get("eventlet.patcher")
@@ -55,12 +55,12 @@ def real_threads() -> Callable[[Callable[[], object], tuple[()]], object] | None
     return start
 
 
-def enter() -> None:
+def adapt_client() -> None:
     """Where it is needed. Green threads save nothing by a connection that is lent, and eventlet lets a single one wait
     for a socket."""
-    if real_threads() is not None:
-        sync_driver.Shell.lends = False
+    if get_native_thread_starter() is not None:
+        sync_driver.SyncDriver.is_fast_path_enabled = False
     if not hasattr(select, "poll"):
         names = {name: getattr(select, name) for name in ("select", "POLLIN", "POLLOUT", "POLLHUP", "POLLERR")}
         for module in (sync_client, fast_path, sync_driver, connect):
-            vars(module)["select"] = SimpleNamespace(**names, poll=Poll)
+            vars(module)["select"] = SimpleNamespace(**names, poll=SelectPoll)

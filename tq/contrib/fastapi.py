@@ -74,10 +74,10 @@ def add_error_handlers(api: Starlette) -> None:
     Args:
         api: The FastAPI or Starlette application.
     """
-    api.add_exception_handler(TqError, _answer)
+    api.add_exception_handler(TqError, _handle_error)
 
 
-async def _answer(_request: Request, error: Exception) -> JSONResponse:
+async def _handle_error(_request: Request, error: Exception) -> JSONResponse:
     assert isinstance(error, TqError)
     status = STATUS.get(error.code, 500)
     after = RETRY_AFTER_S if error.retry_after is None and status in (429, 503) else error.retry_after

@@ -26,11 +26,11 @@ from opentelemetry.context import Context as Carried
 from opentelemetry.context import attach, detach
 from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 
-from tq.client.effects import T, Verb
+from tq.client.effects import Operation, T
 from tq.client.middleware import ClientMiddleware
 from tq.client.models import Submitted
 from tq.client.specs import TaskSpec
-from tq.contrib.trace_propagation import with_context
+from tq.contrib.trace_propagation import add_trace_context
 from tq.errors import TqError
 from tq.observability.log_format import safe_str
 from tq.system import RealClock
@@ -44,7 +44,7 @@ from tq.worker.process_state import telemetry
 SYSTEM = "tq"
 
 
-def _attributes(type: str, queue: str, operation: str, **more: Any) -> dict[str, Any]:
+def _build_attributes(type: str, queue: str, operation: str, **more: Any) -> dict[str, Any]:
     """Return span attributes that follow OpenTelemetry's messaging conventions where they apply."""
     return {
         "messaging.system": SYSTEM, "messaging.operation.name": operation, "messaging.operation.type": operation,
@@ -53,13 +53,13 @@ def _attributes(type: str, queue: str, operation: str, **more: Any) -> dict[str,
     }  # fmt: skip
 
 
-def _tracer(provider: trace.TracerProvider | None) -> trace.Tracer:
+def _get_tracer(provider: trace.TracerProvider | None) -> trace.Tracer:
     if provider is not None:
         telemetry.register(provider)
     return trace.get_tracer("tq", VERSION, provider)
 
 
-_SENDING: ContextVar[list[Span] | None] = ContextVar("tq_sending", default=None)
+_OPEN_SPANS: ContextVar[list[Span] | None] = ContextVar("tq_sending", default=None)
 """Of the request under way, in the order of its tasks."""
 
 
@@ -77,21 +77,21 @@ class TracingClient(ClientMiddleware):
 
     def __init__(self, tracer_provider: trace.TracerProvider | None = None) -> None:
         self._provider = tracer_provider  # Neither a tracer nor the registry for flushing keeps it alive.
-        self._tracer = _tracer(tracer_provider)
+        self._tracer = _get_tracer(tracer_provider)
 
-    def around(self, verb: str, steps: Verb[T]) -> Verb[T]:
+    def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
         """End the request's remaining spans, and record the error on them if the request fails."""
         sending: list[Span] = []
-        before = _SENDING.get()
-        _SENDING.set(sending)
+        before = _OPEN_SPANS.get()
+        _OPEN_SPANS.set(sending)
         try:
             return (yield from steps)
         except BaseException as error:
             for span in sending:
-                _fail(span, error)
+                _mark_failed(span, error)
             raise
         finally:
-            _SENDING.set(before)
+            _OPEN_SPANS.set(before)
             for span in sending:
                 span.end()
 
@@ -101,10 +101,10 @@ class TracingClient(ClientMiddleware):
         span = self._tracer.start_span(
             f"send {spec.queue}",
             kind=SpanKind.PRODUCER,
-            attributes=_attributes(spec.type, spec.queue, "send"),
+            attributes=_build_attributes(spec.type, spec.queue, "send"),
             links=[Link(given)] if given.is_valid else [],
         )
-        sending = _SENDING.get()
+        sending = _OPEN_SPANS.get()
         if sending is None:
             span.end()
         else:
@@ -113,7 +113,7 @@ class TracingClient(ClientMiddleware):
             return spec
         context: dict[str, str] = {}
         propagate.inject(context, trace.set_span_in_context(span))
-        return with_context(spec, context)
+        return add_trace_context(spec, context)
 
     def after_submit(self, spec: TaskSpec, submitted: Submitted) -> None:
         """Record the task ID and outcome on the submission's span and on the caller's span."""
@@ -121,23 +121,23 @@ class TracingClient(ClientMiddleware):
         name = "tq.task.refused" if error is not None else "tq.task.submitted"
         attributes = {"tq.task.outcome": submitted.outcome, "messaging.message.id": submitted.id}
         trace.get_current_span().add_event(name, attributes)
-        if sending := _SENDING.get():
+        if sending := _OPEN_SPANS.get():
             span = sending.pop(0)
             span.set_attributes(attributes)
             if error is not None:
-                _fail(span, error)
+                _mark_failed(span, error)
             span.end()
 
 
-def _fail(span: Span, error: BaseException) -> None:
-    span.set_attribute("error.type", _name_of(error))
+def _mark_failed(span: Span, error: BaseException) -> None:
+    span.set_attribute("error.type", _get_qualified_name(error))
     span.set_status(Status(StatusCode.ERROR, f"{type(error).__name__}: {safe_str(error)}"))
 
 
-def _record(span: Span, error: BaseException) -> None:
+def _record_exception(span: Span, error: BaseException) -> None:
     """Add an exception event. ``record_exception`` would raise if the error's ``__str__`` does."""
     attributes = {
-        "exception.type": _name_of(error),
+        "exception.type": _get_qualified_name(error),
         "exception.message": safe_str(error),
         "exception.stacktrace": "".join(traceback.format_exception(error)),
         "exception.escaped": "False",
@@ -145,7 +145,7 @@ def _record(span: Span, error: BaseException) -> None:
     span.add_event("exception", attributes)
 
 
-def _name_of(error: BaseException) -> str:
+def _get_qualified_name(error: BaseException) -> str:
     return f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
 
 
@@ -161,15 +161,15 @@ class TracingWorker(Observer):
 
     def __init__(self, *, child: bool = False, tracer_provider: trace.TracerProvider | None = None) -> None:
         self._provider = tracer_provider  # Neither a tracer nor the registry for flushing keeps it alive.
-        self._tracer = _tracer(tracer_provider)
+        self._tracer = _get_tracer(tracer_provider)
         self._is_child = child
 
     def around(self, ctx: Context, call_next: Callable[[], Any]) -> Any:
-        with self._attempt(ctx):
+        with self._trace_attempt(ctx):
             return call_next()
 
     async def around_async(self, ctx: Context, call_next: Callable[[], Awaitable[Any]]) -> Any:
-        with self._attempt(ctx):
+        with self._trace_attempt(ctx):
             return await call_next()
 
     def failed_inside(self, failure: Failure) -> None:
@@ -180,12 +180,12 @@ class TracingWorker(Observer):
 
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
         if not saw_error:  # otherwise the attempt already has a span with an error
-            with self._span(failure.context, (RealClock().wall_ms() - failure.duration_ms) * 1_000_000):
+            with self._start_span(failure.context, (RealClock().wall_ms() - failure.duration_ms) * 1_000_000):
                 self.failed_inside(failure)
 
     @contextmanager
-    def _attempt(self, ctx: Context) -> Iterator[None]:
-        with self._span(ctx) as span:
+    def _trace_attempt(self, ctx: Context) -> Iterator[None]:
+        with self._start_span(ctx) as span:
             try:
                 yield
             except BaseException as error:
@@ -195,19 +195,19 @@ class TracingWorker(Observer):
                     span.add_event("snoozed")
                 else:
                     if not isinstance(error, Verdict) or isinstance(error, RetryAfter):
-                        _record(span, error)
-                    _fail(span, error)
+                        _record_exception(span, error)
+                    _mark_failed(span, error)
                 raise
 
     @contextmanager
-    def _span(self, ctx: Context, start_ns: int | None = None) -> Iterator[Span]:
+    def _start_span(self, ctx: Context, start_ns: int | None = None) -> Iterator[Span]:
         carried = propagate.extract(ctx.headers, Carried())
         links = []
         if not self._is_child:
             sent = trace.get_current_span(carried).get_span_context()
             links = [Link(sent)] if sent.is_valid else []
             carried = trace.set_span_in_context(trace.INVALID_SPAN, carried)
-        attributes = _attributes(
+        attributes = _build_attributes(
             ctx.type, ctx.queue, "process",
             **{"messaging.message.id": ctx.id, "tq.task.attempt": ctx.attempt, "tq.task.fence": str(ctx.fence)},
         )  # fmt: skip

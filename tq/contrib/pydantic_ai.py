@@ -33,12 +33,12 @@ from tq.app.durable.step import step
 from tq.errors import NotInHandler
 from tq.worker.context import current
 
-VARIES: Final = frozenset({"timestamp", "run_id", "conversation_id"})
+VOLATILE_FIELDS: Final = frozenset({"timestamp", "run_id", "conversation_id"})
 """What each run of the function has anew in the same messages."""
 NAMES_MAX: Final = 1_000
-Asks = Callable[..., Coroutine[Any, Any, Any]]
-_RESULTS: Final[dict[str, Any]] = {"value": TypeAdapter(ToolReturnContent), "return": TypeAdapter(ToolReturn)}
-_ANSWERS: Final[dict[str, Any]] = {"retry": ModelRetry, "failed": ToolFailed}
+AsyncFunction = Callable[..., Coroutine[Any, Any, Any]]
+_RESULT_ADAPTERS: Final[dict[str, Any]] = {"value": TypeAdapter(ToolReturnContent), "return": TypeAdapter(ToolReturn)}
+_TOOL_ERRORS: Final[dict[str, Any]] = {"retry": ModelRetry, "failed": ToolFailed}
 """Errors of a tool that the model is told. They are results: the agent goes on with them."""
 
 
@@ -56,24 +56,24 @@ class Steps(AbstractCapability[Any]):
             waiting: The names of tools that wait for tasks or promises, or that have their own steps. These tools are
                 not wrapped in a step, so their code outside steps runs again on each replay.
         """
-        self._waiting = frozenset(waiting)
+        self._unwrapped_tools = frozenset(waiting)
 
     def get_wrapper_model(self, model: Model) -> Model:
-        return _Model(model)
+        return _DurableModel(model)
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
-        return _Tools(toolset, self._waiting)
+        return _DurableToolset(toolset, self._unwrapped_tools)
 
 
-class _Model(WrapperModel):
+class _DurableModel(WrapperModel):
     async def request(
         self,
         messages: list[ModelMessage],
         model_settings: ModelSettings | None,
         model_request_parameters: ModelRequestParameters,
     ) -> ModelResponse:
-        return _read(
-            await _named(self.model_id, request, _asked)(
+        return _decode_response(
+            await _create_step(self.model_id, request, _get_request_key)(
                 self.wrapped, messages, model_settings, model_request_parameters
             )
         )
@@ -87,33 +87,33 @@ class _Model(WrapperModel):
         run_context: RunContext[Any] | None = None,
     ) -> AsyncIterator[StreamedResponse]:
         """Store the whole response as a step, then replay it to the agent. The task's subscribers get it live."""
-        ask = _named(self.model_id, request_stream, _asked)
+        ask = _create_step(self.model_id, request_stream, _get_request_key)
         data = await ask(self.wrapped, messages, model_settings, model_request_parameters, run_context)
         yield CompletedStreamedResponse(
-            _read(data), model_request_parameters=model_request_parameters, replay_events=True
+            _decode_response(data), model_request_parameters=model_request_parameters, replay_events=True
         )
 
 
 @dataclass
-class _Tools(WrapperToolset[Any]):
-    waiting: frozenset[str]
+class _DurableToolset(WrapperToolset[Any]):
+    unwrapped_tools: frozenset[str]
 
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
-        if name in self.waiting:
+        if name in self.unwrapped_tools:
             return await self.wrapped.call_tool(name, tool_args, ctx, tool)
-        kind, data = await _named(name, call_tool, _called)(self.wrapped, name, tool_args, ctx, tool)
-        if kind in _ANSWERS:
-            raise _ANSWERS[kind](data)
-        return _RESULTS[kind].validate_python(data)
+        kind, data = await _create_step(name, call_tool, _get_tool_call_key)(self.wrapped, name, tool_args, ctx, tool)
+        if kind in _TOOL_ERRORS:
+            raise _TOOL_ERRORS[kind](data)
+        return _RESULT_ADAPTERS[kind].validate_python(data)
 
 
 # ---- the steps ---------------------------------------------------------------------------------------------
 
 
 @lru_cache(NAMES_MAX)
-def _named(name: str, function: Asks, key: Callable[..., Any]) -> Asks:
+def _create_step(name: str, function: AsyncFunction, key: Callable[..., Any]) -> AsyncFunction:
     """As a step of this name, by which it is also known."""
 
     @wraps(function)
@@ -124,25 +124,25 @@ def _named(name: str, function: Asks, key: Callable[..., Any]) -> Asks:
     return step(key=key)(call)
 
 
-def _asked(messages: Any) -> Any:
-    return _lasting(ModelMessagesTypeAdapter.dump_python(messages, mode="json"))
+def _get_request_key(messages: Any) -> Any:
+    return _strip_volatile_fields(ModelMessagesTypeAdapter.dump_python(messages, mode="json"))
 
 
-def _called(ctx: Any) -> Any:
+def _get_tool_call_key(ctx: Any) -> Any:
     return ctx.tool_call_id
 
 
 async def request(model: Any, messages: Any, settings: Any, parameters: Any) -> Any:
-    return _written(await model.request(messages, settings, parameters))
+    return _encode_response(await model.request(messages, settings, parameters))
 
 
 async def request_stream(model: Any, messages: Any, settings: Any, parameters: Any, ctx: Any) -> Any:
     async with model.request_stream(messages, settings, parameters, ctx) as response:
         async for event in response:
-            text = _text_of(event)
+            text = _extract_text(event)
             if text:
-                _hand_out(text)
-        return _written(response.get())
+                _stream_text(text)
+        return _encode_response(response.get())
 
 
 async def call_tool(tools: Any, name: str, arguments: Any, ctx: Any, tool: Any) -> Any:
@@ -151,17 +151,17 @@ async def call_tool(tools: Any, name: str, arguments: Any, ctx: Any, tool: Any) 
     except (ModelRetry, ToolFailed) as error:
         return ["retry" if isinstance(error, ModelRetry) else "failed", error.message]
     kind = "return" if isinstance(value, ToolReturn) else "value"
-    return [kind, _RESULTS[kind].dump_python(value, mode="json")]
+    return [kind, _RESULT_ADAPTERS[kind].dump_python(value, mode="json")]
 
 
-def _hand_out(text: str) -> None:
+def _stream_text(text: str) -> None:
     try:
         current().stream(text)
     except NotInHandler:  # no task
         pass
 
 
-def _text_of(event: Any) -> str:
+def _extract_text(event: Any) -> str:
     """What the model has said more."""
     match event.event_kind:
         case "part_start" if event.part.part_kind == "text":
@@ -171,16 +171,16 @@ def _text_of(event: Any) -> str:
     return ""
 
 
-def _written(response: ModelResponse) -> Any:
+def _encode_response(response: ModelResponse) -> Any:
     return ModelMessagesTypeAdapter.dump_python([response], mode="json")
 
 
-def _read(data: Any) -> ModelResponse:
+def _decode_response(data: Any) -> ModelResponse:
     (response,) = ModelMessagesTypeAdapter.validate_python(data)
     return response
 
 
-def _lasting(value: Any) -> Any:
+def _strip_volatile_fields(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: _lasting(item) for key, item in value.items() if key not in VARIES}
-    return [_lasting(item) for item in value] if isinstance(value, list) else value
+        return {key: _strip_volatile_fields(item) for key, item in value.items() if key not in VOLATILE_FIELDS}
+    return [_strip_volatile_fields(item) for item in value] if isinstance(value, list) else value

@@ -18,7 +18,7 @@ from sentry_sdk.utils import event_from_exception
 
 from tq.client.middleware import ClientMiddleware
 from tq.client.specs import TaskSpec
-from tq.contrib.trace_propagation import with_context
+from tq.contrib.trace_propagation import add_trace_context
 from tq.verdicts import Snooze, deciding
 from tq.worker.attempts.failure import Failure
 from tq.worker.context import Context
@@ -37,7 +37,7 @@ class SentryClient(ClientMiddleware):
     def before_submit(self, spec: TaskSpec) -> TaskSpec:
         if TRACE_HEADER in (spec.headers or {}) or not sentry_sdk.get_client().is_active():
             return spec
-        return with_context(spec, dict(sentry_sdk.get_current_scope().iter_trace_propagation_headers()))
+        return add_trace_context(spec, dict(sentry_sdk.get_current_scope().iter_trace_propagation_headers()))
 
 
 class SentryWorker(Observer):
@@ -63,7 +63,7 @@ class SentryWorker(Observer):
 
     def failed_inside(self, failure: Failure) -> None:
         if self._reports_retried or not failure.will_retry:
-            error = {"type": failure.type, "value": failure.message, "mechanism": _mechanism()}
+            error = {"type": failure.type, "value": failure.message, "mechanism": _build_mechanism()}
             # Without a stack trace, Sentry would group the failures of all task types into one issue.
             fingerprint = ["tq", failure.type, failure.context.type]
             sentry_sdk.capture_event({"level": "error", "exception": {"values": [error]}, "fingerprint": fingerprint})
@@ -78,11 +78,11 @@ class SentryWorker(Observer):
             try:
                 yield
             except BaseException as error:
-                if self._is_reported(ctx, error):
+                if self._should_report(ctx, error):
                     _capture(error)
                 raise
 
-    def _is_reported(self, ctx: Context, error: BaseException) -> bool:
+    def _should_report(self, ctx: Context, error: BaseException) -> bool:
         was_stopped = ctx.cancelled and not isinstance(error, Exception)
         if was_stopped or ctx.lost or is_suspended(ctx) or isinstance(deciding(error), Snooze):
             return False
@@ -101,22 +101,22 @@ def _task_scope(ctx: Context) -> Iterator[None]:
         for name, value in tags.items():
             scope.set_tag(f"task_{name}", value)
         scope.set_context("task", {**tags, "max_attempts": ctx.max_attempts, "crashes": ctx.crashes})
-        scope.add_event_processor(_without_tq_variables)
+        scope.add_event_processor(_strip_tq_variables)
         yield
 
 
 def _capture(error: BaseException) -> None:
     # Version 2 ignores the privacy options unless they are passed. Version 3 reads them from the client.
     options: dict[str, Any] = {"client_options": sentry_sdk.get_client().options} if IS_SDK_2 else {}
-    event, hint = event_from_exception(error, mechanism=_mechanism(), **options)
+    event, hint = event_from_exception(error, mechanism=_build_mechanism(), **options)
     sentry_sdk.capture_event(event, hint=hint)
 
 
-def _mechanism() -> dict[str, Any]:
+def _build_mechanism() -> dict[str, Any]:
     return {"type": "tq", "handled": False}
 
 
-def _without_tq_variables(event: Any, _hint: Any) -> Any:
+def _strip_tq_variables(event: Any, _hint: Any) -> Any:
     """Remove the local variables of tq's frames.
 
     Sentry scrubs secrets by variable name. These frames hold the same arguments under names such as ``payload``.

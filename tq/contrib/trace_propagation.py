@@ -14,27 +14,27 @@ BAGGAGE: Final = "baggage"
 TRACE_IDS: Final = ("traceparent", "sentry-trace")
 
 
-def with_context(spec: TaskSpec, context: Mapping[str, str]) -> TaskSpec:
+def add_trace_context(spec: TaskSpec, context: Mapping[str, str]) -> TaskSpec:
     """Return the task with the context added to its headers.
 
     Tracing must never make a submission fail, so a field that would exceed the size limit for headers is omitted. Trace
     IDs are added first. Baggage is merged, because both SDKs write that header.
     """
     headers = dict(spec.headers or {})
-    size = sum(map(_size, headers.items()))
+    size = sum(map(_count_bytes, headers.items()))
     for name in sorted(context, key=lambda name: name not in TRACE_IDS):
-        value = _merged(headers.get(name, ""), context[name]) if name == BAGGAGE else context[name]
-        growth = _size((name, value)) - (_size((name, headers[name])) if name in headers else 0)
+        value = _merge_baggage(headers.get(name, ""), context[name]) if name == BAGGAGE else context[name]
+        growth = _count_bytes((name, value)) - (_count_bytes((name, headers[name])) if name in headers else 0)
         if size + growth <= limits.HEADERS_BYTES_MAX:
             headers[name] = value
             size += growth
     return attrs.evolve(spec, headers=headers) if headers else spec
 
 
-def _merged(old: str, new: str) -> str:
+def _merge_baggage(old: str, new: str) -> str:
     members = [member.strip() for member in f"{old},{new}".split(",")]
     return ",".join({member.partition("=")[0]: member for member in members if member}.values())
 
 
-def _size(header: tuple[str, str]) -> int:
+def _count_bytes(header: tuple[str, str]) -> int:
     return sum(len(text.encode()) for text in header)

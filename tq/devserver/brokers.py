@@ -13,25 +13,25 @@ import attrs
 import trio
 
 from tq import limits
-from tq.devserver.subprocesses import Child, Say
+from tq.devserver.subprocesses import PrintLine, Subprocess
 from tq.errors import ConfigError
 
 HOST: Final = "127.0.0.1"
-HOLD: Final = "127.3.7.9"
-PORTS_APART: Final = 10  # of the nodes of a cluster: 7379, 7389, 7399
-READY_S: Final = 30.0
+RESERVATION_HOST: Final = "127.3.7.9"
+PORT_STRIDE: Final = 10  # of the nodes of a cluster: 7379, 7389, 7399
+READY_TIMEOUT_S: Final = 30.0
 POLL_S: Final = 0.05
-ANSWER_BYTES_MAX: Final = 10_000
-METRICS: Final = "TQ_NODE__METRICS_LISTEN"
-PAGE: Final = "TQ_HTTP__LISTEN"
-DISK_FREE_MIN: Final = "TQ_LIMITS__DISK_FREE_MIN_BYTES"
+READ_BYTES: Final = 10_000
+METRICS_VARIABLE: Final = "TQ_NODE__METRICS_LISTEN"
+WEB_VARIABLE: Final = "TQ_HTTP__LISTEN"
+DISK_FREE_MIN_VARIABLE: Final = "TQ_LIMITS__DISK_FREE_MIN_BYTES"
 DISK_FREE_MIN_BYTES: Final = 32 << 20  # temporary folders are often small
 ALL: Final = "all"
 LEADER: Final = "leader"
 
 
 @attrs.frozen
-class Places:
+class NodeAddresses:
     """Addresses of a broker: for clients, for metrics and health, for the other
     nodes if there are any, and of its page."""
 
@@ -39,42 +39,42 @@ class Places:
     metrics: str
     peer: str = ""
     name: str = "broker"
-    page: str = ""
+    web: str = ""
 
 
-def choose_places(
+def choose_addresses(
     listen: str | None,
     count: int,
     environ: Mapping[str, str],
-    ports: Ports,
+    ports: PortReservations,
     metrics: str | None = None,
     pages: str | None = None,
-) -> list[Places]:
+) -> list[NodeAddresses]:
     """What was asked for, by options or for the first one by the environment; else the usual ports, or free ones if
     these are taken. Raises ConfigError."""
-    clients = _asked("--listen", listen, count)
-    numbers = _asked("--metrics", metrics, count)
-    web = _asked("--http", pages, count)
+    clients = _parse_addresses("--listen", listen, count)
+    numbers = _parse_addresses("--metrics", metrics, count)
+    web = _parse_addresses("--http", pages, count)
 
     def free(wished: int) -> str:
         return f"{HOST}:{ports.choose(wished)}"
 
     found = []
     for at in range(count):
-        client = clients[at] if clients else free(limits.PORT_CLIENT + at * PORTS_APART)
-        number = numbers[at] if numbers else (environ.get(METRICS) if at == 0 else None)
+        client = clients[at] if clients else free(limits.PORT_CLIENT + at * PORT_STRIDE)
+        number = numbers[at] if numbers else (environ.get(METRICS_VARIABLE) if at == 0 else None)
         number = number or free(limits.PORT_METRICS + at)
-        page = web[at] if web else environ.get(PAGE) if at == 0 else None
+        page = web[at] if web else environ.get(WEB_VARIABLE) if at == 0 else None
         page = free(limits.PORT_HTTP + at) if page is None else page
         if count == 1:
-            found.append(Places(client, number, page=page))
+            found.append(NodeAddresses(client, number, web=page))
         else:
-            peer = free(0 if clients else limits.PORT_PEER + at * PORTS_APART)
-            found.append(Places(client, number, peer, f"n{at + 1}", page))
+            peer = free(0 if clients else limits.PORT_PEER + at * PORT_STRIDE)
+            found.append(NodeAddresses(client, number, peer, f"n{at + 1}", page))
     return found
 
 
-def _asked(option: str, addresses: str | None, count: int) -> list[str]:
+def _parse_addresses(option: str, addresses: str | None, count: int) -> list[str]:
     """One for each node; none: nobody asked. Raises ConfigError."""
     found = [] if addresses is None else [address.strip() for address in addresses.split(",")]
     if found and len(found) != count:
@@ -84,7 +84,7 @@ def _asked(option: str, addresses: str | None, count: int) -> list[str]:
     return found
 
 
-class Ports:
+class PortReservations:
     """Of 127.0.0.1, that nobody listens on and no other ``tq dev`` has chosen.
     Leave its ``with`` block to give them back.
 
@@ -93,13 +93,13 @@ class Ports:
     """
 
     def __init__(self) -> None:
-        self._held: list[socket.socket] = []
+        self._sockets: list[socket.socket] = []
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_error: object) -> None:
-        for held in self._held:
+        for held in self._sockets:
             held.close()
 
     def choose(self, wished: int = 0) -> int:
@@ -112,123 +112,125 @@ class Ports:
                 except OSError:
                     continue
                 found: int = probe.getsockname()[1]
-                if self._hold(found):
+                if self._reserve(found):
                     return found
         raise ConfigError(f"cannot find a free port on {HOST}. Choose an address with `--listen HOST:PORT`.")
 
-    def _hold(self, port: int) -> bool:
+    def _reserve(self, port: int) -> bool:
         holder = socket.socket()
-        self._held.append(holder)
+        self._sockets.append(holder)
         try:
-            holder.bind((HOLD, port))
+            holder.bind((RESERVATION_HOST, port))
         except OSError as error:
             return error.errno == errno.EADDRNOTAVAIL  # macOS has no such address until somebody adds it
         return True
 
 
-class Brokers:
+class DevBrokers:
     """on_end: when the only one ended by itself. Of several the others go on."""
 
     def __init__(
         self,
-        places: Sequence[Places],
+        places: Sequence[NodeAddresses],
         folder: Path,
         environ: Mapping[str, str],
         log_level: str,
-        say: Say,
-        on_end: Callable[[Child, str], None],
+        say: PrintLine,
+        on_end: Callable[[Subprocess, str], None],
     ) -> None:
-        self._places = {place.name: place for place in places}
-        self._say = say
+        self._addresses = {place.name: place for place in places}
+        self._print_line = say
         self._is_cluster = len(places) > 1
-        self._children = {
-            place.name: Child(
+        self._processes = {
+            place.name: Subprocess(
                 place.name,
                 broker_command(place, folder, log_level, is_cluster=self._is_cluster),
                 broker_environ(environ, place, is_cluster=self._is_cluster),
-                self._lost if self._is_cluster else on_end,
+                self._on_node_exit if self._is_cluster else on_end,
                 say,
             )
             for place in places
         }
 
-    def _lost(self, child: Child, how: str) -> None:
-        self._say("dev", f"{child.name} {how}. Restart it with `tq dev --start {child.name}`.")
+    def _on_node_exit(self, child: Subprocess, how: str) -> None:
+        self._print_line("dev", f"{child.name} {how}. Restart it with `tq dev --start {child.name}`.")
 
     async def start(self, nursery: trio.Nursery, ended: trio.Event) -> bool:
         """All of them. False: it does not come to that they serve."""
-        for child in self._children.values():
+        for child in self._processes.values():
             await child.start(nursery)
-        with trio.move_on_after(READY_S):
+        with trio.move_on_after(READY_TIMEOUT_S):
             while not ended.is_set():
-                roles = [await _role(place) for place in self._places.values()]
+                roles = [await _fetch_role(place) for place in self._addresses.values()]
                 if None not in roles:
                     return True
-                if not any(child.is_alive for child in self._children.values()):
+                if not any(child.is_alive for child in self._processes.values()):
                     return False
                 await trio.sleep(POLL_S)
             return False
-        late = [name for name, place in self._places.items() if await _role(place) is None]
-        self._say("dev", f"{' and '.join(late)} did not become ready within {READY_S:g} s")
+        late = [name for name, place in self._addresses.items() if await _fetch_role(place) is None]
+        self._print_line("dev", f"{' and '.join(late)} did not become ready within {READY_TIMEOUT_S:g} s")
         return False
 
-    async def act(self, nursery: trio.Nursery, line: str) -> str:
+    async def handle_command(self, nursery: trio.Nursery, line: str) -> str:
         """``kill leader``, ``start n2``, ``start all``. Raises ConfigError."""
         verb, _, name = line.partition(" ")
         if verb == "kill":
-            child = self._child(await self._leader() if name == LEADER else name)
+            child = self._get_process(await self._find_leader() if name == LEADER else name)
             if not child.is_alive:
                 raise ConfigError(f"{child.name} is not running. Start it with `tq dev --start {child.name}`.")
             child.kill()
-            await child.ended()
-            self._say("dev", f"{child.name} was killed. Restart it with `tq dev --start {child.name}`.")
+            await child.wait()
+            self._print_line("dev", f"{child.name} was killed. Restart it with `tq dev --start {child.name}`.")
             return f"{child.name} was killed with SIGKILL"
         missing = [
-            child for child in (self._children.values() if name == ALL else [self._child(name)]) if not child.is_alive
+            child
+            for child in (self._processes.values() if name == ALL else [self._get_process(name)])
+            if not child.is_alive
         ]
         if not missing:
             raise ConfigError("all nodes are already running" if name == ALL else f"{name} is already running")
         for child in missing:
             await child.start(nursery)
         names = " and ".join(child.name for child in missing)
-        with trio.move_on_after(READY_S):
-            while None in [await _role(self._places[child.name]) for child in missing]:
+        with trio.move_on_after(READY_TIMEOUT_S):
+            while None in [await _fetch_role(self._addresses[child.name]) for child in missing]:
                 await trio.sleep(POLL_S)
             return f"{names} started"
         return (
-            f"{names} started, but did not become ready within {READY_S:g} s. "
+            f"{names} started, but did not become ready within {READY_TIMEOUT_S:g} s. "
             "Check that a majority of the nodes are running, and see the output of `tq dev` for errors."
         )
 
-    def _child(self, name: str) -> Child:
-        if name not in self._children:
-            raise ConfigError(f"unknown node {name!r}. The nodes are {', '.join(self._children)}.")
-        return self._children[name]
+    def _get_process(self, name: str) -> Subprocess:
+        if name not in self._processes:
+            raise ConfigError(f"unknown node {name!r}. The nodes are {', '.join(self._processes)}.")
+        return self._processes[name]
 
-    async def _leader(self) -> str:
-        for name, place in self._places.items():
-            if await _role(place) == LEADER:
+    async def _find_leader(self) -> str:
+        for name, place in self._addresses.items():
+            if await _fetch_role(place) == LEADER:
                 return name
         raise ConfigError("the cluster currently has no leader. Specify a node by name, or try again in a moment.")
 
     async def stop(self) -> None:
         async with trio.open_nursery() as nursery:
-            for child in self._children.values():
+            for child in self._processes.values():
                 nursery.start_soon(child.stop)
 
     def kill(self) -> None:
-        for child in self._children.values():
+        for child in self._processes.values():
             child.kill()
 
 
-def broker_command(place: Places, folder: Path, log_level: str, *, is_cluster: bool = False) -> list[str]:
+def broker_command(place: NodeAddresses, folder: Path, log_level: str, *, is_cluster: bool = False) -> list[str]:
     """is_cluster: there is a configuration for each node, because the list of nodes is no option."""
     if is_cluster:
         return ["broker", "--config", str(folder / f"{place.name}.toml"), "--log-level", log_level]
     return ["broker", "--listen", place.listen, "--data-dir", str(folder), "--log-level", log_level]
 
 
-def broker_environ(environ: Mapping[str, str], place: Places, *, is_cluster: bool = False) -> dict[str, str]:
+def broker_environ(environ: Mapping[str, str], place: NodeAddresses, *, is_cluster: bool = False) -> dict[str, str]:
     """What there is no flag for; what the environment says already goes before, but
     not for what differs from node to node."""
     kept = {
@@ -237,15 +239,15 @@ def broker_environ(environ: Mapping[str, str], place: Places, *, is_cluster: boo
         if not (is_cluster and name.startswith(("TQ_NODE__", "TQ_CLUSTER__")))
     }
     return {
-        DISK_FREE_MIN: str(DISK_FREE_MIN_BYTES),
+        DISK_FREE_MIN_VARIABLE: str(DISK_FREE_MIN_BYTES),
         **kept,
-        METRICS: place.metrics,
-        PAGE: place.page,
+        METRICS_VARIABLE: place.metrics,
+        WEB_VARIABLE: place.web,
         "PYTHONUNBUFFERED": "1",
     }
 
 
-async def _role(place: Places) -> str | None:
+async def _fetch_role(place: NodeAddresses) -> str | None:
     """``leader`` or ``follower``; None while it does not serve."""
     host, _colon, port = place.metrics.rpartition(":")
     answer = b""
@@ -253,7 +255,7 @@ async def _role(place: Places) -> str | None:
         stream = await trio.open_tcp_stream(host.strip("[]"), int(port))
         async with stream:
             await stream.send_all(b"GET /health/ready HTTP/1.1\r\nHost: dev\r\nConnection: close\r\n\r\n")
-            while data := await stream.receive_some(ANSWER_BYTES_MAX):
+            while data := await stream.receive_some(READ_BYTES):
                 answer += data
     except (OSError, trio.BrokenResourceError):
         return None

@@ -14,24 +14,24 @@ import shutil
 import signal
 import threading
 
-TEMPORARY = "TQ_DEV_TEMPORARY"
+TEMPORARY_DIRECTORY_VARIABLE = "TQ_DEV_TEMPORARY"
 """Names a folder in the environment of the child that lives in it. The parent
 removes it, this child if the parent cannot."""
 
 
-def program(pipe: int) -> str:
+def bootstrap_code(pipe: int) -> str:
     """For ``python -c``: the program ``tq``, as a child that has this end of a pipe."""
     return f"from tq.devserver.parent_watch import watch_parent; watch_parent({pipe}); from tq.cli.main import main; main()"
 
 
 def watch_parent(pipe: int) -> None:
     """From now on, stop when the parent ends."""
-    threading.Thread(target=_stop_at_its_end, args=(pipe,), name="tq-dev-parent", daemon=True).start()
+    threading.Thread(target=_terminate_on_parent_exit, args=(pipe,), name="tq-dev-parent", daemon=True).start()
 
 
-def _stop_at_its_end(pipe: int) -> None:
+def _terminate_on_parent_exit(pipe: int) -> None:
     os.read(pipe, 1)
-    folder = os.environ.get(TEMPORARY)
+    folder = os.environ.get(TEMPORARY_DIRECTORY_VARIABLE)
     if folder is not None:
         atexit.register(shutil.rmtree, folder, ignore_errors=True)
     os.kill(os.getpid(), signal.SIGTERM)

@@ -22,21 +22,21 @@ import trio
 
 from tq import limits
 from tq.devserver import control_socket
-from tq.devserver.brokers import HOST, Brokers, Places, Ports, choose_places
-from tq.devserver.parent_watch import TEMPORARY
-from tq.devserver.subprocesses import FAILED, Child, Say
+from tq.devserver.brokers import HOST, DevBrokers, NodeAddresses, PortReservations, choose_addresses
+from tq.devserver.parent_watch import TEMPORARY_DIRECTORY_VARIABLE
+from tq.devserver.subprocesses import EXIT_FAILED, PrintLine, Subprocess
 from tq.errors import ConfigError
 
-__all__ = ["Helpers", "Places", "Plan", "main", "order"]
+__all__ = ["DevOptions", "Hooks", "NodeAddresses", "control_node", "main"]
 
-DONE: Final = 0
-INTERRUPTED: Final = 130
+EXIT_OK: Final = 0
+EXIT_INTERRUPTED: Final = 130
 DRAIN_S: Final = 5.0  # for what the worker runs when it is stopped
-SAMPLES: Final = "tq.samples"
+SAMPLES_MODULE: Final = "tq.samples"
 
 
 @attrs.frozen
-class Plan:
+class DevOptions:
     """What is to be run.
 
     Attributes:
@@ -50,7 +50,7 @@ class Plan:
         nodes: how many brokers, as one cluster.
     """
 
-    module: str = SAMPLES
+    module: str = SAMPLES_MODULE
     listen: str | None = None
     data: Path | None = None
     concurrency: int = limits.WORKER_CONCURRENCY_DEFAULT
@@ -59,40 +59,40 @@ class Plan:
     log_level: str = "info"
     nodes: int = 1
     metrics: str | None = None
-    pages: str | None = None
+    web: str | None = None
     log_format: str = "text"
 
 
 @attrs.frozen
-class Helpers:
+class Hooks:
     """What needs more of tq than this room knows.
 
     configure: write the files of a cluster's nodes into a folder. follow: tell from now on what becomes of tasks, of
     the brokers at these addresses; returns what ends that.
     """
 
-    configure: Callable[[Path, Sequence[Places]], None]
-    follow: Callable[[str], Callable[[], None]]
+    write_configs: Callable[[Path, Sequence[NodeAddresses]], None]
+    follow_tasks: Callable[[str], Callable[[], None]]
 
 
-def main(plan: Plan, environ: Mapping[str, str], say: Say, helpers: Helpers) -> int:
+def main(plan: DevOptions, environ: Mapping[str, str], say: PrintLine, helpers: Hooks) -> int:
     """Run all of it until a signal. The exit code: 0, or that of the child that
     ended by itself; 130 after a second signal.
 
     Raises ConfigError: no folder, or no port.
     """
-    with _folder(plan.data) as folder:
+    with _data_directory(plan.data) as folder:
         return trio.run(serve, plan, folder, environ, say, helpers)
 
 
-def order(listen: str, verb: str, node: str) -> str:
+def control_node(listen: str, verb: str, node: str) -> str:
     """Kill or start a node of the ``tq dev`` with one of these brokers. What was done. Raises ConfigError."""
     ports = [address.rpartition(":")[2] for address in listen.split(",")]
-    return control_socket.ask(ports, f"{verb} {node}")
+    return control_socket.send_command(ports, f"{verb} {node}")
 
 
 @contextmanager
-def _folder(data: Path | None) -> Iterator[Path]:
+def _data_directory(data: Path | None) -> Iterator[Path]:
     if data is not None:
         yield data.resolve()  # the broker makes it, and says what is wrong with it
         return
@@ -107,82 +107,89 @@ def _folder(data: Path | None) -> Iterator[Path]:
 
 
 @attrs.define
-class End:
+class Shutdown:
     """Why this comes to its end. by: the child that ended first, without being asked."""
 
-    came: trio.Event = attrs.field(factory=trio.Event)
-    by: Child | None = None
+    requested: trio.Event = attrs.field(factory=trio.Event)
+    cause: Subprocess | None = None
     is_forced: bool = False
 
 
-async def serve(plan: Plan, folder: Path, environ: Mapping[str, str], say: Say, helpers: Helpers) -> int:
+async def serve(plan: DevOptions, folder: Path, environ: Mapping[str, str], say: PrintLine, helpers: Hooks) -> int:
     """All children, from their start to their end. The exit code."""
-    with Ports() as ports:
-        places = choose_places(plan.listen, plan.nodes, environ, ports, plan.metrics, plan.pages)
+    with PortReservations() as ports:
+        places = choose_addresses(plan.listen, plan.nodes, environ, ports, plan.metrics, plan.web)
         return await _serve(plan, places, folder, environ, say, helpers)
 
 
 async def _serve(
-    plan: Plan, places: Sequence[Places], folder: Path, environ: Mapping[str, str], say: Say, helpers: Helpers
+    plan: DevOptions,
+    places: Sequence[NodeAddresses],
+    folder: Path,
+    environ: Mapping[str, str],
+    say: PrintLine,
+    helpers: Hooks,
 ) -> int:
-    end = End()
+    end = Shutdown()
 
-    def ended(child: Child, how: str) -> None:
-        if end.by is None:
+    def ended(child: Subprocess, how: str) -> None:
+        if end.cause is None:
             say("dev", f"the {child.name} {how}. See its output above. Shutting down.")
-            end.by = child
-            end.came.set()
+            end.cause = child
+            end.requested.set()
 
     if plan.nodes > 1:
-        helpers.configure(folder, places)
-    temporary = {} if plan.data is not None else {TEMPORARY: str(folder)}
+        helpers.write_configs(folder, places)
+    temporary = {} if plan.data is not None else {TEMPORARY_DIRECTORY_VARIABLE: str(folder)}
     # Three nodes that find each other write more than anybody reads.
     log_level = "warning" if plan.nodes > 1 and plan.log_level == "info" else plan.log_level
-    brokers = Brokers(places, folder, {**environ, **temporary}, log_level, say, ended)
-    worker = Child("worker", worker_command(plan, places), {**environ, "PYTHONUNBUFFERED": "1"}, ended, say)
+    brokers = DevBrokers(places, folder, {**environ, **temporary}, log_level, say, ended)
+    worker = Subprocess("worker", worker_command(plan, places), {**environ, "PYTHONUNBUFFERED": "1"}, ended, say)
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_until_signals, signals, end, worker, brokers)
-            if await brokers.start(nursery, end.came):
+            nursery.start_soon(_handle_signals, signals, end, worker, brokers)
+            if await brokers.start(nursery, end.requested):
                 for line in banner(plan, places, folder, environ):
                     say("dev", line)
                 if plan.nodes > 1:
                     port = places[0].listen.rpartition(":")[2]
-                    nursery.start_soon(control_socket.serve, port, partial(brokers.act, nursery), partial(say, "dev"))
-                unfollow = helpers.follow(_addresses(places))
+                    nursery.start_soon(
+                        control_socket.serve, port, partial(brokers.handle_command, nursery), partial(say, "dev")
+                    )
+                unfollow = helpers.follow_tasks(_join_addresses(places))
                 await worker.start(nursery)
-                await end.came.wait()
+                await end.requested.wait()
                 await worker.stop()
                 await trio.to_thread.run_sync(unfollow)
             await brokers.stop()
             nursery.cancel_scope.cancel()
-    if end.by is not None:
-        return end.by.exit_code
-    if not end.came.is_set():
-        return FAILED
-    return INTERRUPTED if end.is_forced else DONE
+    if end.cause is not None:
+        return end.cause.exit_code
+    if not end.requested.is_set():
+        return EXIT_FAILED
+    return EXIT_INTERRUPTED if end.is_forced else EXIT_OK
 
 
-async def _until_signals(signals: AsyncIterator[int], end: End, worker: Child, brokers: Brokers) -> None:
+async def _handle_signals(signals: AsyncIterator[int], end: Shutdown, worker: Subprocess, brokers: DevBrokers) -> None:
     """The first one asks, each further one kills."""
     async for _signal in signals:
-        if end.came.is_set():
+        if end.requested.is_set():
             end.is_forced = True
             worker.kill()
             brokers.kill()
-        end.came.set()
+        end.requested.set()
 
 
 # ---- what is run -----------------------------------------------------------------------------------------
 
 
-def _addresses(places: Sequence[Places]) -> str:
+def _join_addresses(places: Sequence[NodeAddresses]) -> str:
     return ",".join(place.listen for place in places)
 
 
-def worker_command(plan: Plan, places: Sequence[Places]) -> list[str]:
+def worker_command(plan: DevOptions, places: Sequence[NodeAddresses]) -> list[str]:
     command = [
-        "worker", plan.module, "--brokers", _addresses(places), "--concurrency", str(plan.concurrency),
+        "worker", plan.module, "--brokers", _join_addresses(places), "--concurrency", str(plan.concurrency),
         "--drain", f"{DRAIN_S:g}", "--log-level", plan.log_level,
     ]  # fmt: skip
     if plan.queues is not None:
@@ -192,21 +199,21 @@ def worker_command(plan: Plan, places: Sequence[Places]) -> list[str]:
     return [*command, "--reload"] if plan.reload else command
 
 
-def banner(plan: Plan, places: Sequence[Places], folder: Path, environ: Mapping[str, str]) -> list[str]:
+def banner(plan: DevOptions, places: Sequence[NodeAddresses], folder: Path, environ: Mapping[str, str]) -> list[str]:
     """What was started, and what to type next."""
     again = " and restarts when your code changes" if plan.reload else ""
     kept = "kept on exit" if plan.data is not None else "deleted on exit; use --data DIR to keep it"
     is_cluster = len(places) > 1
-    lines = [f"web UI at http://{place.page}" for place in places[:1] if place.page]
+    lines = [f"web UI at http://{place.web}" for place in places[:1] if place.web]
     lines += [
         f"{place.name if is_cluster else 'broker'} at {place.listen}, metrics at http://{place.metrics}/metrics"
         for place in places
     ]
     lines += [f"data in {folder} ({kept})", f"worker runs {plan.module}{again}", "in another terminal:"]
     default = f"{HOST}:{limits.PORT_CLIENT}"
-    if environ.get("TQ_BROKERS", default) != _addresses(places):
-        lines.append(f"  export TQ_BROKERS={_addresses(places)}")
-    is_samples = plan.module.partition(":")[0] == SAMPLES
+    if environ.get("TQ_BROKERS", default) != _join_addresses(places):
+        lines.append(f"  export TQ_BROKERS={_join_addresses(places)}")
+    is_samples = plan.module.partition(":")[0] == SAMPLES_MODULE
     lines.append(
         "  tq submit --type echo --payload hello --wait" if is_samples else "  tq workers; tq queue-depth --watch"
     )

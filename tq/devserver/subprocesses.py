@@ -14,18 +14,18 @@ from typing import Final
 
 import trio
 
-from tq.devserver.parent_watch import program
+from tq.devserver.parent_watch import bootstrap_code
 
-FAILED: Final = 1
-STOP_S: Final = 15.0  # a child that takes longer is killed; a broker takes 10 at most
-OUTPUT_END_S: Final = 1.0  # whoever a child started may hold its output open
+EXIT_FAILED: Final = 1
+STOP_TIMEOUT_S: Final = 15.0  # a child that takes longer is killed; a broker takes 10 at most
+OUTPUT_TIMEOUT_S: Final = 1.0  # whoever a child started may hold its output open
 LINE_BYTES_MAX: Final = 64 << 10
 
-Say = Callable[[str, str], None]
+PrintLine = Callable[[str, str], None]
 """Print a line of who wrote it: ``dev``, ``tasks``, ``worker``, ``broker`` or the name of a node."""
 
 
-class Child:
+class Subprocess:
     """One process. on_end: called when it ends without being asked, with how it did."""
 
     def __init__(
@@ -33,32 +33,32 @@ class Child:
         name: str,
         command: Sequence[str],
         environ: Mapping[str, str],
-        on_end: Callable[[Child, str], None],
-        say: Say,
+        on_end: Callable[[Subprocess, str], None],
+        say: PrintLine,
     ) -> None:
         self.name = name
         self._command = list(command)
         self._environ = dict(environ)
-        self._on_end = on_end
-        self._say = say
+        self._on_unexpected_exit = on_end
+        self._print_line = say
         self._process: trio.Process | None = None
-        self._is_asked = False
-        self._said_all = trio.Event()
+        self._is_stopping = False
+        self._output_closed = trio.Event()
 
     @property
     def exit_code(self) -> int:
         """As this command's own: that of a process that was killed is none of ours."""
         code = None if self._process is None else self._process.returncode
-        return code if code is not None and 0 < code < 5 else FAILED
+        return code if code is not None and 0 < code < 5 else EXIT_FAILED
 
     async def start(self, nursery: trio.Nursery) -> None:
         """For the first time, or again after its end."""
-        self._is_asked = False
-        self._said_all = trio.Event()
+        self._is_stopping = False
+        self._output_closed = trio.Event()
         theirs, ours = os.pipe()
         try:
             self._process = await trio.lowlevel.open_process(
-                [sys.executable, "-P", "-c", program(theirs), *self._command],
+                [sys.executable, "-P", "-c", bootstrap_code(theirs), *self._command],
                 env=self._environ,
                 stdin=DEVNULL,
                 stdout=PIPE,
@@ -68,14 +68,14 @@ class Child:
             )
         finally:
             os.close(theirs)
-        nursery.start_soon(self._pass_on, self._process)
-        nursery.start_soon(self._watch, self._process, ours)
+        nursery.start_soon(self._forward_output, self._process)
+        nursery.start_soon(self._watch_exit, self._process, ours)
 
     @property
     def is_alive(self) -> bool:
         return self._process is not None and self._process.returncode is None
 
-    async def ended(self) -> None:
+    async def wait(self) -> None:
         if self._process is not None:
             await self._process.wait()
 
@@ -84,36 +84,36 @@ class Child:
         process = self._process
         if process is None:
             return
-        self._is_asked = True
+        self._is_stopping = True
         process.terminate()
-        with trio.move_on_after(STOP_S) as patience:
+        with trio.move_on_after(STOP_TIMEOUT_S) as patience:
             await process.wait()
         if patience.cancelled_caught:
-            self._say("dev", f"{self.name} did not exit within {STOP_S:g} s, sending SIGKILL")
+            self._print_line("dev", f"{self.name} did not exit within {STOP_TIMEOUT_S:g} s, sending SIGKILL")
         self.kill()
         await process.wait()
-        with trio.move_on_after(OUTPUT_END_S):
-            await self._said_all.wait()
+        with trio.move_on_after(OUTPUT_TIMEOUT_S):
+            await self._output_closed.wait()
 
     def kill(self) -> None:
         """With all that it started."""
-        self._is_asked = True
+        self._is_stopping = True
         if self._process is not None:
             try:
                 os.killpg(self._process.pid, signal.SIGKILL)
             except ProcessLookupError:
                 pass  # nobody of them is left
 
-    async def _watch(self, process: trio.Process, pipe: int) -> None:
+    async def _watch_exit(self, process: trio.Process, pipe: int) -> None:
         """pipe: by its end the process learns of ours."""
         try:
             code = await process.wait()
         finally:
             os.close(pipe)
-        if not self._is_asked:
-            self._on_end(self, f"was killed by signal {-code}" if code < 0 else f"exited with code {code}")
+        if not self._is_stopping:
+            self._on_unexpected_exit(self, f"was killed by signal {-code}" if code < 0 else f"exited with code {code}")
 
-    async def _pass_on(self, process: trio.Process) -> None:
+    async def _forward_output(self, process: trio.Process) -> None:
         assert process.stdout is not None
         rest = b""
         async with process.stdout:
@@ -122,7 +122,7 @@ class Child:
                 if len(rest) > LINE_BYTES_MAX:
                     lines, rest = [*lines, rest], b""
                 for line in lines:
-                    self._say(self.name, line.decode("utf-8", "replace"))
+                    self._print_line(self.name, line.decode("utf-8", "replace"))
         if rest:
-            self._say(self.name, rest.decode("utf-8", "replace"))
-        self._said_all.set()
+            self._print_line(self.name, rest.decode("utf-8", "replace"))
+        self._output_closed.set()

@@ -42,17 +42,17 @@ dumps = cbor2.dumps
 def dumps_bytes(data: bytes) -> bytes:
     """``dumps`` of a byte string. A short one takes a tenth of the time: the encoder costs a microsecond a call."""
     size = len(data)
-    return _BYTES_HEADS[size] + data if size < 256 else dumps(data)
+    return _BYTES_HEADERS[size] + data if size < 256 else dumps(data)
 
 
-def dumps_whole(number: int) -> bytes:
+def dumps_uint(number: int) -> bytes:
     """``dumps`` of a whole number below 2**64. A large one takes a fifth of the time."""
     if number > 0xFFFF_FFFF:
         return _pack_u64(0x1B, number)
     return _pack_u32(0x1A, number) if number > 0xFFFF else dumps(number)
 
 
-def head_of_array(count: int) -> bytes:
+def array_header(count: int) -> bytes:
     """What stands before ``count`` items, below 2**16 of them."""
     if count < 24:
         return bytes((0x80 | count,))
@@ -61,7 +61,7 @@ def head_of_array(count: int) -> bytes:
 
 _pack_u32 = struct.Struct(">BI").pack
 _pack_u64 = struct.Struct(">BQ").pack
-_BYTES_HEADS = [dumps(bytes(size))[: 1 if size < 24 else 2] for size in range(256)]
+_BYTES_HEADERS = [dumps(bytes(size))[: 1 if size < 24 else 2] for size in range(256)]
 
 
 def loads(data: bytes) -> Any:
@@ -79,7 +79,7 @@ def loads_shaped(data: bytes) -> Any:
 def loads_joined(datas: Sequence[bytes]) -> list[Any]:
     """What ``loads_shaped`` makes of each, in a third of the time, if each is one value. That is for the caller to see:
     here they are read as one array, and one that is too long takes from its neighbour."""
-    values: list[Any] = _read(_readers, CBOR_DEPTH_MAX, head_of_array(len(datas)) + b"".join(datas))
+    values: list[Any] = _read(_readers, CBOR_DEPTH_MAX, array_header(len(datas)) + b"".join(datas))
     return values
 
 
@@ -88,7 +88,7 @@ def loads_entry(data: bytes) -> Any:
     return _read(_entry_readers, ENTRY_DEPTH_MAX, data)
 
 
-def check_values(datas: Sequence[bytes], most: int) -> None:
+def check_value_count(datas: Sequence[bytes], most: int) -> None:
     """Raises ValueError: they hold more than ``most`` values. The library takes up to half a microsecond for each and
     cannot be interrupted: 16 MiB of empty lists hold a broker for seconds. Here only their heads are looked at."""
     count = 0
@@ -128,7 +128,7 @@ def _read(readers: list[Reader], depth_max: int, data: bytes) -> Any:
         raise ValueError(f"not valid CBOR: {error.__cause__ or error}") from error
     if file.tell() != len(data):
         raise ValueError("there is more data after the CBOR value")
-    if len(data) > _KEPT_BYTES:
+    if len(data) > _RETAINED_BYTES_MAX:
         file.__init__(b"")  # type: ignore[misc]
     readers.append(reader)
     return value
@@ -136,13 +136,13 @@ def _read(readers: list[Reader], depth_max: int, data: bytes) -> Any:
 
 def require_plain(value: object) -> None:
     """Raise ValueError if ``value`` holds what ``loads_shaped`` lets by."""
-    if type(value) in _PLAIN_AT_SIGHT:
+    if type(value) in _ALWAYS_PLAIN:
         return
     rest = [value]
     while rest:
         item = rest.pop()
         kind = type(item)
-        if kind in _PLAIN_AT_SIGHT:
+        if kind in _ALWAYS_PLAIN:
             continue
         if kind is list:
             rest.extend(item)  # type: ignore[arg-type]
@@ -164,20 +164,20 @@ def require_plain(value: object) -> None:
 INT_MIN = -(1 << 63)
 INT_MAX = (1 << 64) - 1
 
-_PLAIN_AT_SIGHT = frozenset({str, bytes, bool, type(None)})
+_ALWAYS_PLAIN = frozenset({str, bytes, bool, type(None)})
 
-_KEPT_BYTES = 4096  # that a reader may hold until it is used again
+_RETAINED_BYTES_MAX = 4096  # that a reader may hold until it is used again
 
 
-def _refuse(*_args: Any) -> NoReturn:
+def _reject_tag(*_args: Any) -> NoReturn:
     raise ValueError("CBOR tags are not allowed")
 
 
 # The library's own tags can be overridden, not switched off; a test tries every number.
 _TAGS_BUILT_IN = (0, 1, 2, 3, 4, 5, 25, 28, 29, 30, 35, 36, 37, 43000, 52, 54, 100, 256, 258, 260, 261, 1004, 55799)
 _STRICT: dict[str, Any] = {
-    "tag_hook": _refuse,
-    "semantic_decoders": dict.fromkeys(_TAGS_BUILT_IN, _refuse),
+    "tag_hook": _reject_tag,
+    "semantic_decoders": dict.fromkeys(_TAGS_BUILT_IN, _reject_tag),
     "allow_indefinite": False,
     "allow_duplicate_keys": False,
     "strict_hashable_types": True,

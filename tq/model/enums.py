@@ -43,7 +43,7 @@ class Reason(enum.IntEnum):
 
 NO_FAILURE: Final = frozenset({Reason.UNNEEDED, Reason.REPLACED})
 """Nobody misses a task that ended for these: no group fails with it, and it is not retried unless it is named."""
-BELIEVED: Final = frozenset({Reason.PERMANENT, Reason.DEADLINE})
+IMMEDIATE_UNDO_REASONS: Final = frozenset({Reason.PERMANENT, Reason.DEADLINE})
 """Of a dead task: somebody has said that it is over, so what it did is undone at once. A cancel says so, too."""
 NOT_TRIED: Final = "not tried yet"
 """Why a node cannot be reached, until the first try has ended."""
@@ -141,12 +141,12 @@ class Feature(enum.StrEnum):
 FEATURES: Final = frozenset(Feature)
 
 
-def listed(names: Sequence[str]) -> str:
+def join_names(names: Sequence[str]) -> str:
     """As people write it: ``n1, n2 and n3``."""
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
 
 
-def without_number(error: str) -> str:
+def strip_errno(error: str) -> str:
     """Of an OSError of a connection: without its number, and the address, which stands beside it."""
     return _ERRNO.sub("", error)
 
@@ -154,7 +154,7 @@ def without_number(error: str) -> str:
 _ERRNO: Final = re.compile(r"^\[Errno -?\d+\] (Error connecting to \(.*?\): )?")
 
 
-def names(kind: type[enum.IntEnum]) -> tuple[str, ...]:
+def enum_names(kind: type[enum.IntEnum]) -> tuple[str, ...]:
     """By number."""
     return tuple(member.name.lower() for member in kind)
 
@@ -162,45 +162,45 @@ def names(kind: type[enum.IntEnum]) -> tuple[str, ...]:
 COMPLETE, FAIL, RELEASE, SNOOZE, CANCELLED, UNSTARTED, FOLLOW, WAIT = map(int, Outcome)
 """As plain numbers, for who looks at many outcomes or sends them."""
 
-JOB_VERBS: Final = ("retry", "purge", "cancel")
-JOB_RETRY, JOB_PURGE, JOB_CANCEL = range(len(JOB_VERBS))
+JOB_OPERATIONS: Final = ("retry", "purge", "cancel")
+JOB_RETRY, JOB_PURGE, JOB_CANCEL = range(len(JOB_OPERATIONS))
 
 STEP_HEADER: Final = "tq-step"
 """Of a task that undoes a step: the id by which that was done."""
-AGAIN_HEADER: Final = "tq-again"
+RUN_AGAIN_HEADER: Final = "tq-again"
 """Of a task that runs an ended one again: id of that."""
 CRON_HEADER: Final = "tq-cron"
 CRON_TIME_HEADER: Final = "tq-scheduled-at"
 """Of the tasks of a schedule: its name, and the time in ms that they are for. Workers of any version hand them on."""
-ANSWER_HEADER: Final = "tq-answer"
-KEY_HEADER: Final = "tq-key"
+PROMISE_SCHEMA_HEADER: Final = "tq-answer"
+PROMISE_KEY_HEADER: Final = "tq-key"
 """Of promises: JSON Schema of the result, and the key of one that has a key."""
-QUESTION_HEADERS: Final = frozenset((ANSWER_HEADER, KEY_HEADER))
+PROMISE_HEADERS: Final = frozenset((PROMISE_SCHEMA_HEADER, PROMISE_KEY_HEADER))
 """What an app asks has one of them."""
 MISFIRES: Final = ("once", "skip", "all")
 """What becomes of runs that a schedule has missed."""
 OVERLAPS: Final = ("skip", "queue", "cancel", "allow")
 """What becomes of a run when the last one has not ended."""
 
-STATE_NAMES: Final = names(State)
+STATE_NAMES: Final = enum_names(State)
 PURGED: Final = "purged"
 """Beside states, of what stands in a group where a member was purged."""
 GROUP: Final = "group"
 """Beside states, in rows of results that a task takes: a group within a group, whose members follow."""
-SUBMIT_OUTCOMES: Final = names(SubmitOutcome)
-EVENT_KINDS: Final = names(EventKind)
-ENDS: Final = frozenset({State.COMPLETED, State.CANCELLED, State.EXPIRED, State.SKIPPED, State.DEAD})
-END_NAMES: Final = frozenset(STATE_NAMES[state] for state in ENDS)
-_LIVE: Final = frozenset(State) - ENDS
-GROUPS: Final = {
-    "queued": _LIVE - {State.RUNNING},
-    "live": _LIVE,
-    "ended": ENDS,
-    "failed": ENDS - {State.COMPLETED},
+SUBMIT_OUTCOMES: Final = enum_names(SubmitOutcome)
+EVENT_KINDS: Final = enum_names(EventKind)
+FINAL_STATES: Final = frozenset({State.COMPLETED, State.CANCELLED, State.EXPIRED, State.SKIPPED, State.DEAD})
+FINAL_STATE_NAMES: Final = frozenset(STATE_NAMES[state] for state in FINAL_STATES)
+_UNFINISHED: Final = frozenset(State) - FINAL_STATES
+STATE_GROUPS: Final = {
+    "queued": _UNFINISHED - {State.RUNNING},
+    "live": _UNFINISHED,
+    "ended": FINAL_STATES,
+    "failed": FINAL_STATES - {State.COMPLETED},
 }
 """What a filter may name beside single states."""
 
-_END_ERRORS: Final = {
+_FINAL_ERRORS: Final = {
     "poison": ("WorkerLost", "its worker was lost repeatedly while it ran"),
     "deadline": ("DeadlinePassed", "its deadline has passed"),
     "replaced": ("TaskCancelled", "a later task took its place"),
@@ -214,14 +214,14 @@ _END_ERRORS: Final = {
 """By reason, else by state."""
 
 
-def end_error(state: str, reason: str | None = None) -> list[str]:
+def final_error(state: str, reason: str | None = None) -> list[str]:
     """``[type, message, traceback]``, as of an attempt that failed, for a task that ended and did not complete, though
     no handler raised anything."""
-    kind, message = _END_ERRORS.get(reason or state) or _END_ERRORS.get(state) or ("TaskFailed", f"it is {state}")
+    kind, message = _FINAL_ERRORS.get(reason or state) or _FINAL_ERRORS.get(state) or ("TaskFailed", f"it is {state}")
     return [kind, message, ""]
 
 
-class NodeStanding(enum.StrEnum):
+class MemberState(enum.StrEnum):
     """What a node is to its cluster, by the log."""
 
     VOTES = "votes"
@@ -231,7 +231,7 @@ class NodeStanding(enum.StrEnum):
     REMOVED = "removed"
 
 
-class RefusalKind(enum.StrEnum):
+class RejectionKind(enum.StrEnum):
     """Why a node rejects a peer, as ``peers.*.refused_kind`` in the cluster status reports it."""
 
     EMPTY = "empty"  # the peer has an empty data directory

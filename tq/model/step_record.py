@@ -32,7 +32,7 @@ class Kind(enum.IntEnum):
 
 
 @attrs.frozen
-class Step:
+class StepRecord:
     """One row.
 
     Attributes:
@@ -71,25 +71,25 @@ class Step:
         return self.until_ms if self.for_ms is None else time_ms + self.for_ms
 
 
-def result(key: bytes, name: str, ms: int, content_type: str, data: bytes | None) -> bytes:
+def encode_result(key: bytes, name: str, ms: int, content_type: str, data: bytes | None) -> bytes:
     return cbor.dumps([int(Kind.RESULT), key, name, ms, content_type, data])
 
 
-def error(key: bytes, name: str, ms: int, error: list[str], raises: Any) -> bytes:
+def encode_error(key: bytes, name: str, ms: int, error: list[str], raises: Any) -> bytes:
     return cbor.dumps([int(Kind.ERROR), key, name, ms, error, raises])
 
 
-def begun(key: bytes, name: str, undo: bytes, part_of: bytes = b"") -> bytes:
+def encode_begun(key: bytes, name: str, undo: bytes, part_of: bytes = b"") -> bytes:
     """undo: id of the task that will undo it."""
     fields = [int(Kind.BEGUN), key, name, 0, [undo]]
     return cbor.dumps([*fields, part_of] if part_of else fields)
 
 
-def sleep(key: bytes, for_ms: int | None, until_ms: int | None) -> bytes:
+def encode_sleep(key: bytes, for_ms: int | None, until_ms: int | None) -> bytes:
     return cbor.dumps([int(Kind.SLEEP), key, "sleep", 0, for_ms, until_ms])
 
 
-def tasks(
+def encode_tasks(
     key: bytes,
     name: str,
     ids: Sequence[bytes],
@@ -103,11 +103,11 @@ def tasks(
     return cbor.dumps([*fields, has_failed, is_open] if has_failed or is_open else fields)
 
 
-def cut(key: bytes, name: str, ms: int) -> bytes:
+def encode_cut(key: bytes, name: str, ms: int) -> bytes:
     return cbor.dumps([int(Kind.CUT), key, name, ms])
 
 
-def passed(keys: Sequence[bytes]) -> bytes:
+def encode_passed(keys: Sequence[bytes]) -> bytes:
     return cbor.dumps([int(Kind.PASSED), b"", "", 0, list(keys)])
 
 
@@ -122,28 +122,28 @@ _FIELDS = {
 }
 
 
-def read(row: bytes) -> Step:
+def decode(row: bytes) -> StepRecord:
     """Raises ValueError for what is no row."""
     fields = cbor.loads(row)
     try:
         kind, key, name, ms, *rest = fields
         kind = Kind(kind)
-        return Step(kind, key, name, ms, **dict(zip(_FIELDS[kind], rest, strict=False)))
+        return StepRecord(kind, key, name, ms, **dict(zip(_FIELDS[kind], rest, strict=False)))
     except (TypeError, ValueError) as error:
         raise ValueError(f"not a valid step record: {error}") from error
 
 
-_SEEN = (Kind.ERROR, Kind.CUT)
+_WRITTEN_TOGETHER = (Kind.ERROR, Kind.CUT)
 """Written together, when the function goes on: what was cut off, and the error because of which it was."""
 
 
-def done_before(steps: Sequence[Step], key: bytes) -> list[int] | None:
+def rows_finished_before(steps: Sequence[StepRecord], key: bytes) -> list[int] | None:
     """Numbers of the rows with which a new task can begin at this step: what had ended when it began. None: no row is
     of that step."""
     place = next((number for number, step in enumerate(steps) if step.key == key), None)
     if place is None:
         return None
-    while place and steps[place].kind in _SEEN and steps[place - 1].kind in _SEEN:
+    while place and steps[place].kind in _WRITTEN_TOGETHER and steps[place - 1].kind in _WRITTEN_TOGETHER:
         place -= 1  # else the one that was cut off would wait for ever for that
     last = {step.key: step for step in steps[:place]}
     done = {key for key, step in last.items() if not (step.is_open or step.kind is Kind.BEGUN)}

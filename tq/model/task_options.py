@@ -45,12 +45,12 @@ class Option(enum.IntEnum):
     UNIQUE_MS = 21  # the key of UNIQUE is held for so long from the submit, whatever becomes of the task
 
 
-SINCE: Final[dict[int, int]] = {
+FIRST_FORMAT: Final[dict[int, int]] = {
     Option.DEPENDS_ON: 3, Option.ORDER_KEY: 3, Option.CONCURRENCY_KEY: 3, Option.FAIR_KEY: 3, Option.INPUTS: 3, Option.RATE_KEY: 3, Option.UNIQUE_MS: 3, Option.DEBOUNCE: 3, Option.PROMISE: 4, Option.KEPT_FOR: 4, Option.UNDO_AFTER_MS: 4
 }  # fmt: skip
 """The first format of log entries that may have an option, where that is not 1 (``tq/statemachine/format_version.py``).
 In older ones it does not exist: a node of an older version refuses it, so all must."""
-WANTS: Final[dict[int, int]] = {**SINCE, Option.DEPENDS_ON: 4}
+PREFERRED_FORMAT: Final[dict[int, int]] = {**FIRST_FORMAT, Option.DEPENDS_ON: 4}
 """The format whose rules are made for an option, as soon as every node knows them."""
 
 Inputs = tuple[tuple[bytes, str], ...]
@@ -112,30 +112,30 @@ class Text(NamedTuple):
 class Duration(NamedTuple):
     """Seconds; on the wire whole ms, in an option whose name ends so."""
 
-    least_ms: int = 1
-    most_ms: int = limits.DURATION_MS_MAX
+    minimum_ms: int = 1
+    maximum_ms: int = limits.DURATION_MS_MAX
 
 
-class Moment(NamedTuple):
+class Timestamp(NamedTuple):
     """A datetime or epoch seconds, or nothing; on the wire ms."""
 
 
 class Choice(NamedTuple):
     """The first is the default."""
 
-    words: tuple[str, ...]
+    choices: tuple[str, ...]
 
 
 class Flag(NamedTuple):
     """True or False, which is the default."""
 
 
-class Whole(NamedTuple):
-    least: int = 0
-    most: int = (1 << 63) - 1
+class Integer(NamedTuple):
+    minimum: int = 0
+    maximum: int = (1 << 63) - 1
 
 
-Form = Text | Duration | Moment | Choice | Whole | Flag
+Form = Text | Duration | Timestamp | Choice | Integer | Flag
 
 
 class Field(NamedTuple):
@@ -147,18 +147,18 @@ class Field(NamedTuple):
     """
 
     name: str
-    value: str
+    metavar: str
     help: str
     form: Form | None = None
     flag: str = ""
-    is_many: bool = False
-    is_carried: bool = False
+    is_repeatable: bool = False
+    is_opaque: bool = False
     default: str | None = None
 
     @property
-    def wire(self) -> str:
+    def wire_name(self) -> str:
         """Its name on the wire."""
-        return f"{self.name}_ms" if isinstance(self.form, (Duration, Moment)) else self.name
+        return f"{self.name}_ms" if isinstance(self.form, (Duration, Timestamp)) else self.name
 
 
 FIELDS: Final = (
@@ -213,23 +213,23 @@ FIELDS: Final = (
         "Run only after the task with this ID has completed. Append :failure to run if that task fails "
         "instead, or :done to run after any outcome. Can be repeated.",
         flag="after",
-        is_many=True,
+        is_repeatable=True,
     ),
     Field(
         "tags",
         "TAG",
         "Tag that you can use to filter tasks. Can be repeated.",
         flag="tag",
-        is_many=True,
-        is_carried=True,
+        is_repeatable=True,
+        is_opaque=True,
     ),
     Field(
         "headers",
         "NAME=VALUE",
         "Header that the task's code can read. Can be repeated.",
         flag="header",
-        is_many=True,
-        is_carried=True,
+        is_repeatable=True,
+        is_opaque=True,
     ),
     Field(
         "promise",
@@ -239,7 +239,7 @@ FIELDS: Final = (
         Flag(),
     ),
     Field("kept_for", "ID", "Keep the new task and its result until the task with this ID has finished."),
-    Field("content_type", "TYPE/SUBTYPE", "Media type of the payload, such as application/json.", is_carried=True),
+    Field("content_type", "TYPE/SUBTYPE", "Media type of the payload, such as application/json.", is_opaque=True),
     Field(
         "id", "UUID", "Use this UUID as the task ID, so that repeating the command does not create a duplicate task."
     ),
@@ -249,12 +249,12 @@ FIELDS: Final = (
 
 def option_of(field: Field) -> Option:
     """That of a field which has one of its own."""
-    return Option[field.wire.upper()]
+    return Option[field.wire_name.upper()]
 
 
-PLAIN: Final = {option_of(field): field.form for field in FIELDS if isinstance(field.form, (Text, Duration))}
+SCALAR_OPTIONS: Final = {option_of(field): field.form for field in FIELDS if isinstance(field.form, (Text, Duration))}
 """Options that are one text or one duration."""
-CARRIED: Final = sorted([option_of(field) for field in FIELDS if field.is_carried])
+OPAQUE_OPTIONS: Final = sorted([option_of(field) for field in FIELDS if field.is_opaque])
 """Options that the broker keeps with the task and shows, and does nothing else with."""
-NOTES: Final = tuple([field.name for field in FIELDS if field.is_carried and field.form is not None])
+DISPLAYED_FIELDS: Final = tuple([field.name for field in FIELDS if field.is_opaque and field.form is not None])
 """Fields that are shown to people because of that, each in a line."""

@@ -39,8 +39,8 @@ from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, TqError, Unsupported
 from tq.model import rates
 from tq.model.cbor import dumps, loads_joined, loads_shaped
-from tq.model.task_options import CARRIED, PLAIN, SINCE, Text
-from tq.model.task_options import WANTS as WANTS
+from tq.model.task_options import FIRST_FORMAT, OPAQUE_OPTIONS, SCALAR_OPTIONS, Text
+from tq.model.task_options import PREFERRED_FORMAT as PREFERRED_FORMAT
 from tq.model.task_options import Inputs as Inputs
 from tq.model.task_options import Option as Option
 from tq.model.task_options import Retry as Retry
@@ -50,7 +50,7 @@ JSON: Final = "application/json"
 JSON_OPTIONS: Final = dumps({int(Option.CONTENT_TYPE): JSON})
 """The options of most tasks that have some."""
 SMALL_BYTES_MAX: Final = 64 * limits.KIB  # a task that is copied rather than read by hand
-REMEMBERED_BYTES_MAX: Final = 256  # options of one task
+CACHED_OPTIONS_BYTES_MAX: Final = 256  # options of one task
 
 UNIQUE_PENDING = 0  # while waiting, scheduled or pending
 UNIQUE_RUNNING = 1  # while pending or running (the default of the client)
@@ -62,25 +62,25 @@ OF_TASK, OF_GROUP = range(2)
 """What the id of an edge names. May be said: no task has the id of a group."""
 
 
-PROMISE: Final = b"prom"
+PROMISE_ID_PREFIX: Final = b"prom"
 """So begin ids of promises with a key, and no others that are made here: those begin with the time."""
 
 
 def promise_id(queue: str, name: str, key: str) -> bytes:
     """Of a promise with a key: the same for all who name it, so that any of them may be first."""
-    digest = blake2b(dumps(["promise", queue, name, key]), digest_size=limits.ID_BYTES - len(PROMISE))
-    return PROMISE + digest.digest()
+    digest = blake2b(dumps(["promise", queue, name, key]), digest_size=limits.ID_BYTES - len(PROMISE_ID_PREFIX))
+    return PROMISE_ID_PREFIX + digest.digest()
 
 
 def encode(spec: Spec) -> bytes:
     """The bytes of ``spec``, defaults left out. Does not check; ``parse`` does."""
-    if spec[5:] == _REST:
+    if spec[5:] == _DEFAULT_OPTIONS:
         if spec[3:5] == _QUEUE_AND_PRIORITY:
             return dumps(spec[:3])
         return dumps(spec[:5])
     options = {
         number: value if pack is None else pack(value)
-        for (number, _check, pack), value, default in zip(_OPTIONS, spec[5:], _REST, strict=True)
+        for (number, _check, pack), value, default in zip(_OPTIONS, spec[5:], _DEFAULT_OPTIONS, strict=True)
         if value != default
     }
     return dumps((*spec[:5], options))
@@ -100,12 +100,12 @@ def parse(raw: bytes, format_: int | None = None) -> Spec:
     size = len(raw)
     if size > limits.SPEC_BYTES_MAX:
         raise _too_large("spec", size, limits.SPEC_BYTES_MAX)
-    rest = _REST
+    rest = _DEFAULT_OPTIONS
     try:
         if raw[:1] in _HEADS_WITHOUT_OPTIONS:
             fields = loads_shaped(raw)
         else:
-            fields, rest = _with_options(raw, format_)
+            fields, rest = _decode_with_options(raw, format_)
     except ValueError as error:
         raise InvalidRequest(f"the task spec is malformed: {error}", detail={"field": "spec"}) from error
     count = len(fields)
@@ -151,12 +151,12 @@ def parse_each(raws: Sequence[bytes]) -> list[Spec | TqError]:
     """``parse`` of each, or what it raises: in half the time where ``parse_plain`` would take them."""
     rows = _plain_rows(raws) if raws else None
     if rows is None:
-        return [_parsed(raw) for raw in raws]
-    rests = [_REST if raw[:1] in _HEADS_WITHOUT_OPTIONS else _REST_JSON for raw in raws]
+        return [_parse_or_error(raw) for raw in raws]
+    rests = [_DEFAULT_OPTIONS if raw[:1] in _HEADS_WITHOUT_OPTIONS else _JSON_DEFAULT_OPTIONS for raw in raws]
     return [_new(Spec, (*row, *rest)) for row, rest in zip(rows, rests, strict=True)]
 
 
-def _parsed(raw: bytes) -> Spec | TqError:
+def _parse_or_error(raw: bytes) -> Spec | TqError:
     try:
         return parse(raw)
     except (InvalidRequest, PayloadTooLarge, Unsupported) as error:
@@ -225,11 +225,11 @@ def options_of(raw: bytes) -> frozenset[int]:
     """Numbers of the options that the bytes of a valid task name, also with the value that they have unnamed."""
     if raw[:1] in _HEADS_WITHOUT_OPTIONS:
         return frozenset()
-    _fields, options = _read_short(raw) or _read_by_hand(raw)
-    return frozenset(_pairs(options)[::2])
+    _fields, options = _read_short(raw) or _read_general(raw)
+    return frozenset(_flatten_options(options)[::2])
 
 
-def format_of(raws: Iterable[bytes], since: Mapping[int, int] = SINCE) -> int:
+def format_of(raws: Iterable[bytes], since: Mapping[int, int] = FIRST_FORMAT) -> int:
     """The least format of a log entry that may submit these tasks; with WANTS, the one that should. What is no task
     at all fits any: it is refused there.
 
@@ -239,7 +239,7 @@ def format_of(raws: Iterable[bytes], since: Mapping[int, int] = SINCE) -> int:
     if not with_options:
         return 1
     behind_ids = b"".join([raw[_ID_END:] for raw in with_options])
-    marks = [mark for mark in _LATER_MARKS if behind_ids.find(mark) >= 0]  # `in` takes twice as long
+    marks = [mark for mark in _LATER_SUFFIXES if behind_ids.find(mark) >= 0]  # `in` takes twice as long
     marked = {raw for mark in marks for raw in with_options if raw.find(mark, _ID_END) > 0}
     return max([_format_of(raw, since) for raw in marked], default=1)
 
@@ -249,7 +249,7 @@ def later_options(spec: Spec) -> dict[int, Any]:
     return {int(number): spec[at] for number, at, default in _LATER if spec[at] != default}
 
 
-def carried(spec: Spec) -> dict[str, Any]:
+def opaque_options(spec: Spec) -> dict[str, Any]:
     """What the broker only keeps and shows, by name."""
     return {name: spec[at] if pack is None else pack(spec[at]) for name, at, pack in _CARRIED}
 
@@ -291,7 +291,7 @@ def _too_large(field: str, size: int, bound: int) -> PayloadTooLarge:
 # ---- options ---------------------------------------------------------------------------------------
 
 
-def _whole(field: str, least: int, most: int) -> Callable[[Any], int]:
+def _integer_checker(field: str, least: int, most: int) -> Callable[[Any], int]:
     bound = f"must be between {least} and {most}"
 
     def check(value: Any) -> int:
@@ -302,16 +302,16 @@ def _whole(field: str, least: int, most: int) -> Callable[[Any], int]:
     return check
 
 
-def _text(field: str, chars_max: int) -> Callable[[Any], str]:
+def _text_checker(field: str, chars_max: int) -> Callable[[Any], str]:
     return lambda value: _check_text(field, value, chars_max)
 
 
 _RETRY_FIELDS = (
-    _whole("retry.attempts_max", 1, limits.ATTEMPTS_MAX),
-    _whole("retry.base_ms", 0, limits.DURATION_MS_MAX),
-    _whole("retry.factor_milli", 1_000, limits.BACKOFF_FACTOR_MILLI_MAX),
-    _whole("retry.cap_ms", 0, limits.DURATION_MS_MAX),
-    _whole("retry.jitter_milli", 0, 1_000),
+    _integer_checker("retry.attempts_max", 1, limits.ATTEMPTS_MAX),
+    _integer_checker("retry.base_ms", 0, limits.DURATION_MS_MAX),
+    _integer_checker("retry.factor_milli", 1_000, limits.BACKOFF_FACTOR_MILLI_MAX),
+    _integer_checker("retry.cap_ms", 0, limits.DURATION_MS_MAX),
+    _integer_checker("retry.jitter_milli", 0, 1_000),
 )
 
 
@@ -376,7 +376,7 @@ def _check_inputs(value: Any) -> Inputs:
 
 
 def _check_concurrency_key(value: Any) -> tuple[str, int]:
-    key, most = _key_with("concurrency_key", value)
+    key, most = _split_key_and_limit("concurrency_key", value)
     if most is None:
         return key, 0
     if type(most) is not int or not 1 <= most <= limits.CONCURRENCY_MAX:
@@ -387,11 +387,11 @@ def _check_concurrency_key(value: Any) -> tuple[str, int]:
 
 
 def _check_rate_key(value: Any) -> tuple[str, str]:
-    key, rate = _key_with("rate_key", value)
+    key, rate = _split_key_and_limit("rate_key", value)
     return key, "" if rate is None else str(rates.parse("rate_key", rate))
 
 
-def _key_with(field: str, value: Any) -> tuple[str, Any]:
+def _split_key_and_limit(field: str, value: Any) -> tuple[str, Any]:
     """A key, and what was said for it."""
     if type(value) is not list:
         value = [value, None]
@@ -405,8 +405,8 @@ def _check_debounce(value: Any) -> tuple[str, int, int]:
         raise InvalidRequest.of("debounce", value, "must be [key, wait_ms, at_most_ms]")
     key, wait_ms, at_most_ms = value
     checks = (
-        _whole("debounce.wait_ms", 1, limits.DURATION_MS_MAX),
-        _whole("debounce.at_most_ms", 0, limits.DURATION_MS_MAX),
+        _integer_checker("debounce.wait_ms", 1, limits.DURATION_MS_MAX),
+        _integer_checker("debounce.at_most_ms", 0, limits.DURATION_MS_MAX),
     )
     return _check_text("debounce.key", key, limits.KEY_CHARS_MAX), checks[0](wait_ms), checks[1](at_most_ms)
 
@@ -442,18 +442,18 @@ def _check_headers(value: Any) -> tuple[tuple[str, str], ...]:
 
 
 _CHECKS: Final[dict[Option, Callable[[Any], Any]]] = {
-    Option.CONTENT_TYPE: _text("content_type", limits.CONTENT_TYPE_CHARS_MAX),
-    Option.NOT_BEFORE_MS: _whole("not_before_ms", 0, limits.TIME_MS_MAX),
+    Option.CONTENT_TYPE: _text_checker("content_type", limits.CONTENT_TYPE_CHARS_MAX),
+    Option.NOT_BEFORE_MS: _integer_checker("not_before_ms", 0, limits.TIME_MS_MAX),
     Option.RETRY: check_retry,
     Option.UNIQUE: _check_unique,
-    Option.IDEMPOTENCY_KEY: _text("idempotency_key", limits.KEY_CHARS_MAX),
+    Option.IDEMPOTENCY_KEY: _text_checker("idempotency_key", limits.KEY_CHARS_MAX),
     Option.TAGS: _check_tags,
     Option.HEADERS: _check_headers,
     Option.DEPENDS_ON: _check_depends_on,
     Option.INPUTS: _check_inputs,
     Option.CONCURRENCY_KEY: _check_concurrency_key,
     Option.RATE_KEY: _check_rate_key,
-    Option.UNIQUE_MS: _whole("unique_ms", 1, limits.UNIQUE_MS_MAX),
+    Option.UNIQUE_MS: _integer_checker("unique_ms", 1, limits.UNIQUE_MS_MAX),
     Option.DEBOUNCE: _check_debounce,
     Option.PROMISE: _check_promise,
     Option.KEPT_FOR: _check_id,
@@ -465,18 +465,18 @@ _PACKS: Final[dict[Option, Callable[[Any], Any]]] = {
 """How a value is written where that differs from how it is kept."""
 
 
-def _check_of(option: Option) -> Callable[[Any], Any]:
-    if option not in PLAIN:  # KeyError: it has no row in FIELDS, and no check of its own
+def _checker_for(option: Option) -> Callable[[Any], Any]:
+    if option not in SCALAR_OPTIONS:  # KeyError: it has no row in FIELDS, and no check of its own
         return _CHECKS[option]
-    name, form = option.name.lower(), PLAIN[option]
+    name, form = option.name.lower(), SCALAR_OPTIONS[option]
     if isinstance(form, Text):
-        return _text(name, form.chars_max)
-    return _whole(name, form.least_ms, limits.DURATION_MS_MAX)
+        return _text_checker(name, form.chars_max)
+    return _integer_checker(name, form.minimum_ms, limits.DURATION_MS_MAX)
 
 
 # One row per field of Spec from content_type on, in that order.
 _OPTIONS = [
-    (option, _check_of(option), _PACKS.get(option))
+    (option, _checker_for(option), _PACKS.get(option))
     for option in map(Option.__getitem__, map(str.upper, Spec._fields[5:]))
 ]
 _SLOTS = {int(number): (slot, check) for slot, (number, check, _pack) in enumerate(_OPTIONS)}
@@ -484,23 +484,23 @@ _RESERVED = {
     int(number): number.name.lower()
     for number in (Option.DEPENDS_ON, Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.FAIR_KEY)
 }
-_OTHER_WAITS = {Option.DELAY_MS, Option.NOT_BEFORE_MS, Option.DEPENDS_ON, Option.UNIQUE}
-_OF_RUNS = {Option.DELAY_MS, Option.NOT_BEFORE_MS, Option.DEPENDS_ON, Option.DEBOUNCE} | {
+_CONFLICTS_WITH_DEBOUNCE = {Option.DELAY_MS, Option.NOT_BEFORE_MS, Option.DEPENDS_ON, Option.UNIQUE}
+_CONFLICTS_WITH_PROMISE = {Option.DELAY_MS, Option.NOT_BEFORE_MS, Option.DEPENDS_ON, Option.DEBOUNCE} | {
     Option.ORDER_KEY, Option.CONCURRENCY_KEY, Option.RATE_KEY, Option.FAIR_KEY
 }  # fmt: skip
-_FORMAT_LAST = max(SINCE.values(), default=1)
+_FORMAT_LAST = max(FIRST_FORMAT.values(), default=1)
 
 
 def _check_options(pairs: list[Any], format_: int | None) -> tuple[Any, ...]:
     """The fields of Spec behind priority, from numbers and values by turns."""
-    rest = list(_REST)
+    rest = list(_DEFAULT_OPTIONS)
     seen = set()
     for at in range(0, len(pairs), 2):
         number, value = pairs[at], pairs[at + 1]
         if type(number) is not int:
             raise InvalidRequest.of("options", number, "each key must be an option number")
         found = _SLOTS.get(number)
-        if found is None or (format_ is not None and SINCE.get(number, 1) > format_):
+        if found is None or (format_ is not None and FIRST_FORMAT.get(number, 1) > format_):
             name = _RESERVED.get(number)
             if name is None:
                 raise Unsupported(
@@ -519,7 +519,7 @@ def _check_options(pairs: list[Any], format_: int | None) -> tuple[Any, ...]:
         raise InvalidRequest.of(
             "not_before_ms", rest[_SLOTS[Option.NOT_BEFORE_MS][0]], "cannot be combined with a delay"
         )
-    if Option.DEBOUNCE in seen and seen & _OTHER_WAITS:
+    if Option.DEBOUNCE in seen and seen & _CONFLICTS_WITH_DEBOUNCE:
         raise InvalidRequest.of(
             "debounce",
             rest[_SLOTS[Option.DEBOUNCE][0]],
@@ -527,7 +527,7 @@ def _check_options(pairs: list[Any], format_: int | None) -> tuple[Any, ...]:
         )
     if Option.UNIQUE_MS in seen and Option.UNIQUE not in seen:
         raise InvalidRequest.of("unique_ms", rest[_SLOTS[Option.UNIQUE_MS][0]], "requires a unique key")
-    if rest[_SLOTS[Option.PROMISE][0]] and seen & _OF_RUNS:
+    if rest[_SLOTS[Option.PROMISE][0]] and seen & _CONFLICTS_WITH_PROMISE:
         raise InvalidRequest.of(
             "promise",
             True,
@@ -550,7 +550,7 @@ _FIELDS = (("id", _BYTES), ("type", _TEXT), ("payload", _BYTES), ("queue", _TEXT
 _ARGUMENT_BYTES = {24: 1, 25: 2, 26: 4, 27: 8}
 
 
-def _head(raw: bytes, at: int) -> tuple[int, int, int]:
+def _read_header(raw: bytes, at: int) -> tuple[int, int, int]:
     """Major type and argument of the item at ``at``, and where its content begins."""
     if at >= len(raw):
         raise ValueError("the data is truncated")
@@ -564,20 +564,20 @@ def _head(raw: bytes, at: int) -> tuple[int, int, int]:
     return major, int.from_bytes(raw[at:end]), end
 
 
-def _with_options(raw: bytes, format_: int | None) -> tuple[list[Any], tuple[Any, ...]]:
+def _decode_with_options(raw: bytes, format_: int | None) -> tuple[list[Any], tuple[Any, ...]]:
     """The fields as they stand in the array, and those of Spec behind priority."""
     bare = _without_json(raw)
     if bare:
         try:
-            return loads_shaped(bare), _REST_JSON
+            return loads_shaped(bare), _JSON_DEFAULT_OPTIONS
         except ValueError:
             pass  # the end of another text looks like it, or it is wrong altogether
-    fields, options = _read_short(raw) or _read_by_hand(raw)
+    fields, options = _read_short(raw) or _read_general(raw)
     if not options:
-        return fields, _REST
-    if len(options) > REMEMBERED_BYTES_MAX:
-        return fields, _check_options(_pairs(options), format_)
-    return fields, _remembered(options, None if format_ is None or format_ >= _FORMAT_LAST else format_)
+        return fields, _DEFAULT_OPTIONS
+    if len(options) > CACHED_OPTIONS_BYTES_MAX:
+        return fields, _check_options(_flatten_options(options), format_)
+    return fields, _check_options_cached(options, None if format_ is None or format_ >= _FORMAT_LAST else format_)
 
 
 def _without_json(raw: bytes) -> bytes:
@@ -588,15 +588,15 @@ def _without_json(raw: bytes) -> bytes:
 
 
 @lru_cache(maxsize=1_024)
-def _remembered(options: bytes, format_: int | None) -> tuple[Any, ...]:
-    return _check_options(_pairs(options), format_)
+def _check_options_cached(options: bytes, format_: int | None) -> tuple[Any, ...]:
+    return _check_options(_flatten_options(options), format_)
 
 
-def _pairs(options: bytes) -> list[Any]:
+def _flatten_options(options: bytes) -> list[Any]:
     """Numbers and values of a map of options by turns, from its bytes; of none if there are none."""
     if not options:
         return []
-    major, argument, at = _head(options, 0)
+    major, argument, at = _read_header(options, 0)
     if major != _MAP or argument > len(Option):
         raise ValueError(f"the options are not a map of at most {len(Option)} entries")
     pairs: list[Any] = loads_shaped(bytes((0x98, 2 * argument)) + options[at:])
@@ -607,17 +607,17 @@ def _format_of(raw: bytes, since: Mapping[int, int]) -> int:
     try:
         short = _read_short(raw)
         options = raw[_options_at(raw) :] if short is None else short[1]
-        if not any(mark in options for mark in _LATER_MARKS):
+        if not any(mark in options for mark in _LATER_SUFFIXES):
             return 1  # what was found stands in the payload
         if short is None:
-            _fields, options = _read_by_hand(raw)
-        numbers = _pairs(options)[::2]
+            _fields, options = _read_general(raw)
+        numbers = _flatten_options(options)[::2]
     except (ValueError, InvalidRequest):
         return 1
     return max([since.get(number, 1) for number in numbers if number.__class__ is int], default=1)
 
 
-def _marks(number: int) -> list[bytes]:
+def _encoded_suffixes(number: int) -> list[bytes]:
     """How each way to write it ends. From 24 on a head stands before it, or a zero. Alone, 24 is the head of most
     priorities."""
     last = bytes((number,))
@@ -626,9 +626,9 @@ def _marks(number: int) -> list[bytes]:
 
 def _options_at(raw: bytes) -> int:
     """Where they begin, if there are some. Raises ValueError."""
-    _major, _count, at = _head(raw, 0)
+    _major, _count, at = _read_header(raw, 0)
     for _field in _FIELDS:
-        major, argument, at = _head(raw, at)
+        major, argument, at = _read_header(raw, at)
         if major != _UNSIGNED:
             at += argument
     return at
@@ -672,14 +672,14 @@ def _read_short(raw: bytes) -> tuple[list[Any], bytes] | None:
     return (fields, raw[at:]) if at < len(raw) else None
 
 
-def _read_by_hand(raw: bytes) -> tuple[list[Any], bytes]:
+def _read_general(raw: bytes) -> tuple[list[Any], bytes]:
     """The fields of an array with any kind of head, and the bytes of its options."""
-    major, count, at = _head(raw, 0)
+    major, count, at = _read_header(raw, 0)
     if major != _ARRAY or not 3 <= count <= 6:
         raise ValueError("expected an array of 3 to 6 items")
     fields: list[Any] = []
     for field, expected in _FIELDS[:count]:
-        major, argument, at = _head(raw, at)
+        major, argument, at = _read_header(raw, at)
         if major != expected:
             raise InvalidRequest.of(field, f"CBOR major type {major}", f"must have major type {expected}")
         if major == _UNSIGNED:
@@ -707,13 +707,13 @@ _SHORT_MAJORS = (_TEXT << 5, _SHORT_BYTES, _TEXT << 5)  # type, payload, queue
 _ROWS_MAX = 0xFFFF  # of what is joined
 _ID_AND_HEAD_BYTES = len(dumps([bytes(limits.ID_BYTES)]))
 _ID_END = 18  # at least: behind the heads of the array and of the id
-_LATER_MARKS = [mark for number in SINCE for mark in _marks(number)]
+_LATER_SUFFIXES = [mark for number in FIRST_FORMAT for mark in _encoded_suffixes(number)]
 _new = tuple.__new__
 _DEFAULT = Spec(bytes(limits.ID_BYTES), "", b"")
 FIELD_OF: Final = {number: at for at, (number, _check, _pack) in enumerate(_OPTIONS, 5)}
 """Where the value of an option stands in a Spec."""
-_LATER = tuple((number, at, _DEFAULT[at]) for number, at in FIELD_OF.items() if SINCE.get(number, 1) > 1)
-_CARRIED = [(option.name.lower(), FIELD_OF[option], _PACKS.get(option)) for option in CARRIED]
+_LATER = tuple((number, at, _DEFAULT[at]) for number, at in FIELD_OF.items() if FIRST_FORMAT.get(number, 1) > 1)
+_CARRIED = [(option.name.lower(), FIELD_OF[option], _PACKS.get(option)) for option in OPAQUE_OPTIONS]
 _QUEUE_AND_PRIORITY = _DEFAULT[3:5]
-_REST = _DEFAULT[5:]
-_REST_JSON = (JSON, *_REST[1:])
+_DEFAULT_OPTIONS = _DEFAULT[5:]
+_JSON_DEFAULT_OPTIONS = (JSON, *_DEFAULT_OPTIONS[1:])

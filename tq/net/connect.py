@@ -21,11 +21,11 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, supp
 from typing import Any, Final, NamedTuple
 
 from tq.errors import TqError
-from tq.net.options import Access
+from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import UNIX, Address
 from tq.system import RealClock
 
-APART_MS: Final = 250
+ATTEMPT_DELAY_MS: Final = 250
 
 
 class Wait(NamedTuple):
@@ -33,24 +33,24 @@ class Wait(NamedTuple):
 
     reading: Sequence[socket.socket]
     writing: Sequence[socket.socket]
-    ms: int | None = None
+    timeout_ms: int | None = None
 
 
-class Way(NamedTuple):
+class ConnectedSocket(NamedTuple):
     """A socket that does not block, and what HELLO says of us there."""
 
     socket: socket.socket
     auth: list[str] | None
 
 
-Dialing = Generator[Wait, list[socket.socket], Way]
-Place = tuple[Any, ...]
+ConnectSteps = Generator[Wait, list[socket.socket], ConnectedSocket]
+AddressInfo = tuple[Any, ...]
 """As ``getaddrinfo`` has them."""
 
 
-def places(address: Address) -> list[Place]:
+def resolve(address: Address) -> list[AddressInfo]:
     """Where its name leads to, looked up now. Raises OSError."""
-    if near := near_places(address):
+    if near := resolve_unix(address):
         return near
     try:
         return socket.getaddrinfo(*address, type=socket.SOCK_STREAM)
@@ -58,51 +58,51 @@ def places(address: Address) -> list[Place]:
         raise OSError(f"{address[0]} is not a valid host name") from error
 
 
-def near_places(address: Address) -> list[Place]:
+def resolve_unix(address: Address) -> list[AddressInfo]:
     """Of a socket in the file system; of others none."""
     if not address[0].startswith(UNIX):
         return []
     return [(socket.AF_UNIX, socket.SOCK_STREAM, 0, "", address[0].removeprefix(UNIX))]
 
 
-def dialing(access: Access, address: Address, found: Sequence[Place]) -> Dialing:
+def connect_steps(access: ConnectionOptions, address: Address, found: Sequence[AddressInfo]) -> ConnectSteps:
     """found: the ``places`` of the address.
 
     Raises:
         OSError: it may go better next time. ConfigError: not before somebody changes something.
     """
     try:
-        auth = access.auth()
+        auth = access.read_auth()
     except TqError as error:  # it was good before; somebody is about to change it
         raise OSError(error.message) from error
-    sock = yield from _first(found)
+    sock = yield from _connect_first(found)
     if sock.family == socket.AF_UNIX:
-        return Way(sock, auth)  # nobody is between
+        return ConnectedSocket(sock, auth)  # nobody is between
     try:
         if access.tls is not None:
             sock = access.tls.wrap(sock, address)
-            yield from _shake_hands(sock, address)
+            yield from _handshake(sock, address)
         elif auth is not None:
-            access.check_plain(sock, address)
+            access.check_plaintext_allowed(sock, address)
     except BaseException:
         sock.close()
         raise
-    return Way(sock, auth)
+    return ConnectedSocket(sock, auth)
 
 
-def _first(found: Sequence[Place]) -> Generator[Wait, list[socket.socket], socket.socket]:
-    left = _in_turn(found)
+def _connect_first(found: Sequence[AddressInfo]) -> Generator[Wait, list[socket.socket], socket.socket]:
+    left = _interleave_families(found)
     trying: list[socket.socket] = []
     failed = OSError("the host name resolves to no address")
     try:
         while left or trying:
             if left:
                 try:
-                    trying.append(_begin(left.pop(0)))
+                    trying.append(_start_connect(left.pop(0)))
                 except OSError as error:
                     failed = error
                     continue
-            for sock in (yield Wait((), tuple(trying), APART_MS if left else None)):
+            for sock in (yield Wait((), tuple(trying), ATTEMPT_DELAY_MS if left else None)):
                 trying.remove(sock)
                 code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
                 if code == 0:
@@ -115,7 +115,7 @@ def _first(found: Sequence[Place]) -> Generator[Wait, list[socket.socket], socke
     raise failed
 
 
-def _begin(place: Place) -> socket.socket:
+def _start_connect(place: AddressInfo) -> socket.socket:
     """Raises OSError: it failed at once."""
     family, kind, protocol, _name, where = place
     sock = socket.socket(family, kind, protocol)
@@ -129,7 +129,7 @@ def _begin(place: Place) -> socket.socket:
     return sock
 
 
-def _in_turn(found: Sequence[Place]) -> list[Place]:
+def _interleave_families(found: Sequence[AddressInfo]) -> list[AddressInfo]:
     """The first of each family, then the second."""
     seen: Counter[int] = Counter()
     ranked = []
@@ -139,10 +139,10 @@ def _in_turn(found: Sequence[Place]) -> list[Place]:
     return [place for _rank, place in sorted(ranked, key=lambda pair: pair[0])]
 
 
-def _shake_hands(sock: Any, address: Address) -> Generator[Wait, list[socket.socket], None]:
+def _handshake(sock: Any, address: Address) -> Generator[Wait, list[socket.socket], None]:
     import ssl
 
-    from tq.net.tls import told
+    from tq.net.tls import translate_handshake_error
 
     while True:
         try:
@@ -155,12 +155,14 @@ def _shake_hands(sock: Any, address: Address) -> Generator[Wait, list[socket.soc
             rest = b""
             with suppress(OSError):
                 rest = socket.socket.recv(sock, 3, socket.MSG_PEEK)
-            raise told(error, address, rest) from error
+            raise translate_handshake_error(error, address, rest) from error
         else:
             return
 
 
-def wait_here(steps: Dialing, within_ms: int, ear: tuple[int, Callable[[], bool]] | None = None) -> Way:
+def run_blocking(
+    steps: ConnectSteps, within_ms: int, interrupt: tuple[int, Callable[[], bool]] | None = None
+) -> ConnectedSocket:
     """On a thread. ear: a descriptor that may be readable meanwhile, and what to call then; True: give up.
 
     Raises:
@@ -179,19 +181,20 @@ def wait_here(steps: Dialing, within_ms: int, ear: tuple[int, Callable[[], bool]
                 poll.register(sock, select.POLLIN)
             for sock in wait.writing:
                 poll.register(sock, select.POLLOUT)
-            if ear is not None:
-                poll.register(ear[0], select.POLLIN)
+            if interrupt is not None:
+                poll.register(interrupt[0], select.POLLIN)
             descriptors = [
-                descriptor for descriptor, _ in poll.poll(left_ms if wait.ms is None else min(left_ms, wait.ms))
+                descriptor
+                for descriptor, _ in poll.poll(left_ms if wait.timeout_ms is None else min(left_ms, wait.timeout_ms))
             ]
-            if ear is not None and ear[0] in descriptors:
-                if ear[1]():
+            if interrupt is not None and interrupt[0] in descriptors:
+                if interrupt[1]():
                     raise TimeoutError("the connection attempt was cancelled")
                 if len(descriptors) == 1:
                     continue
             wait = steps.send([sock for sock in (*wait.reading, *wait.writing) if sock.fileno() in descriptors])
     except StopIteration as done:
-        way: Way = done.value
+        way: ConnectedSocket = done.value
         return way
     finally:
         steps.close()
@@ -206,20 +209,20 @@ class EventLoop(NamedTuple):
     wait_writable: Callable[[socket.socket], Awaitable[None]]
 
 
-async def wait_for(steps: Dialing, loop: EventLoop) -> Way:
+async def run_async(steps: ConnectSteps, loop: EventLoop) -> ConnectedSocket:
     """Awaits it."""
     try:
         wait = next(steps)
         while True:
-            wait = steps.send(await _ready(wait, loop))
+            wait = steps.send(await _wait_ready(wait, loop))
     except StopIteration as done:
-        way: Way = done.value
+        way: ConnectedSocket = done.value
         return way
     finally:
         steps.close()
 
 
-async def _ready(wait: Wait, loop: EventLoop) -> list[socket.socket]:
+async def _wait_ready(wait: Wait, loop: EventLoop) -> list[socket.socket]:
     ready: list[socket.socket] = []
 
     async def one(waits: Callable[[socket.socket], Awaitable[None]], sock: socket.socket) -> None:
@@ -227,7 +230,7 @@ async def _ready(wait: Wait, loop: EventLoop) -> list[socket.socket]:
         ready.append(sock)
         group.cancel_scope.cancel()
 
-    with loop.move_on_after(math.inf if wait.ms is None else wait.ms / 1000):
+    with loop.move_on_after(math.inf if wait.timeout_ms is None else wait.timeout_ms / 1000):
         async with loop.group() as group:
             for sock in wait.reading:
                 group.start_soon(one, loop.wait_readable, sock)
@@ -236,5 +239,5 @@ async def _ready(wait: Wait, loop: EventLoop) -> list[socket.socket]:
     return ready
 
 
-def reason(error: OSError) -> str:
+def describe_error(error: OSError) -> str:
     return error.strerror or str(error) or type(error).__name__

@@ -13,13 +13,13 @@ from urllib.parse import unquote
 
 from tq.auth import api_keys, logins, passwords
 from tq.errors import ConfigError, InvalidRequest
-from tq.protocol.addresses import Address, is_secure, parse, show, users
+from tq.protocol.addresses import Address, format_address, is_secure, parse, parse_userinfo
 from tq.protocol.cluster_pin import ClusterPin
 from tq.util import user_files
-from tq.util.redact import key_in
+from tq.util.redact import find_key_id
 
 if TYPE_CHECKING:
-    from tq.net.tls import Tls
+    from tq.net.tls import ClientTls
 
 Key = str | os.PathLike[str]
 """An API key, or the file that holds it, which is read again for each connection."""
@@ -27,7 +27,7 @@ Pins = dict[frozenset[Address], ClusterPin]
 """The pinned cluster for each broker list. Clients that share this dictionary stay with the same cluster."""
 
 
-class Access:
+class ConnectionOptions:
     """
     Attributes:
         addresses: the addresses that were given.
@@ -49,10 +49,10 @@ class Access:
         self.addresses = parse(brokers)
         pin = ClusterPin(_log_replacement)
         self.pin = pin if pins is None else pins.setdefault(frozenset(self.addresses), pin)
-        self.tls: Tls | None = None
+        self.tls: ClientTls | None = None
         self._insecure = insecure
-        self._key = api_key if api_key is not None else _key_of_addresses(brokers) or _key_of_environment()
-        auth = self.auth()  # what is wrong with it is told now
+        self._key = api_key if api_key is not None else _key_from_addresses(brokers) or _key_from_environment()
+        auth = self.read_auth()  # what is wrong with it is told now
         if auth is not None and isinstance(self._key, os.PathLike) and Path(self._key).is_fifo():
             self._key = auth[1]  # of another program, which says it once
         if isinstance(self._key, os.PathLike) and _is_exposed(self._key):
@@ -74,19 +74,19 @@ class Access:
             tls = by_address
         ca_file = ca_file if ca_file is not None else os.environ.get("TQ_CA_FILE") or None
         if tls or (tls is None and ca_file is not None):
-            from tq.net.tls import Tls  # and with it ssl, which most do without
+            from tq.net.tls import ClientTls  # and with it ssl, which most do without
 
-            self.tls = Tls(None if ca_file is None else os.fspath(ca_file))
+            self.tls = ClientTls(None if ca_file is None else os.fspath(ca_file))
 
-    def auth(self) -> list[str] | None:
+    def read_auth(self) -> list[str] | None:
         """What HELLO says of us. Raises InvalidRequest, ConfigError."""
         key = self._key
         if key is None:
             return None
         if isinstance(key, str):
-            return ["key", _checked(key)]
+            return ["key", _validate_key(key)]
         try:
-            text = user_files.text(key)
+            text = user_files.read_text(key)
         except OSError as error:
             raise ConfigError(f"cannot read the API key file {os.fspath(key)}: {error.strerror}") from error
         except ValueError as error:
@@ -96,12 +96,12 @@ class Access:
         except InvalidRequest as error:
             raise InvalidRequest(f"{os.fspath(key)}: {error.message}", detail=error.detail) from error
 
-    def check_plain(self, sock: socket.socket, address: Address) -> None:
+    def check_plaintext_allowed(self, sock: socket.socket, address: Address) -> None:
         """Before a key is sent in plain text. Raises ConfigError: others could read it."""
         if not self._insecure and not ipaddress.ip_address(sock.getpeername()[0].partition("%")[0]).is_loopback:
             raise ConfigError(
-                f"the API key would be sent in plain text to {show(address)}, which is another machine. Use "
-                f"tqs://{show(address)} for TLS. On a trusted network, you can set insecure=True (--insecure) instead"
+                f"the API key would be sent in plain text to {format_address(address)}, which is another machine. Use "
+                f"tqs://{format_address(address)} for TLS. On a trusted network, you can set insecure=True (--insecure) instead"
             )
 
 
@@ -110,7 +110,7 @@ def _log_replacement(old: bytes, new: bytes, address: Address) -> None:
         "Switched to cluster %s at %s, because no node of cluster %s can be reached. This is expected after "
         "`tq restore` or a restart of `tq dev`. Otherwise, check the broker addresses and restart this program.",
         new.hex(),
-        show(address),
+        format_address(address),
         old.hex(),
     )
 
@@ -120,20 +120,20 @@ def _is_exposed(file: os.PathLike[str]) -> bool:
     return bool(os.stat(file).st_mode & 0o007) and not os.statvfs(file).f_flag & os.ST_RDONLY
 
 
-def _checked(key: str) -> str:
+def _validate_key(key: str) -> str:
     return key if passwords.parse(key) or logins.parse(key) else api_keys.parse(key).text
 
 
-def _key_of_addresses(brokers: str | list[str]) -> str | None:
+def _key_from_addresses(brokers: str | list[str]) -> str | None:
     """Of ``tqs://:KEY@host:port``, as in the configuration of Celery; or ``NAME:SECRET``, which somebody has chosen.
 
     Raises:
         InvalidRequest: there are two.
     """
     found = set()
-    for who in map(unquote, users(brokers)):
+    for who in map(unquote, parse_userinfo(brokers)):
         secret = who.partition(":")[2]
-        found.add(secret if key_in(secret) else who.removeprefix(":"))
+        found.add(secret if find_key_id(secret) else who.removeprefix(":"))
     if len(found) > 1:
         raise InvalidRequest(
             "the broker addresses contain different API keys. Use the same key in all of them",
@@ -142,7 +142,7 @@ def _key_of_addresses(brokers: str | list[str]) -> str | None:
     return found.pop() if found else None
 
 
-def _key_of_environment() -> Key | None:
+def _key_from_environment() -> Key | None:
     if os.environ.get("TQ_API_KEY"):
         return os.environ["TQ_API_KEY"]
     file = os.environ.get("TQ_API_KEY_FILE")

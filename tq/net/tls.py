@@ -9,32 +9,32 @@ from contextlib import suppress
 from typing import Any, Final
 
 from tq.errors import ConfigError
-from tq.protocol.addresses import Address, show
-from tq.protocol.frames import WEB_TOLD
+from tq.protocol.addresses import Address, format_address
+from tq.protocol.frames import WEB_SERVER_MESSAGE
 from tq.util import user_files
 
-UNKNOWN: Final = (
+UNTRUSTED_CA: Final = (
     "is not signed by a trusted CA. Specify the cluster's CA certificate with ca_file=, TQ_CA_FILE or --ca-file"
 )
-NO_LINK: Final = (
-    f"{UNKNOWN}. If you already did, append the missing intermediate certificate to the broker's certificate file"
+MISSING_ISSUER: Final = (
+    f"{UNTRUSTED_CA}. If you already did, append the missing intermediate certificate to the broker's certificate file"
 )
-WRONG: Final = {
+CERTIFICATE_PROBLEMS: Final = {
     "has expired": "has expired. Issue a new one, or correct this machine's clock",
     "not yet valid": "is not valid yet. Check the clocks of this machine and of the machine that issued it",
     "mismatch": "is for another host. Connect with a name or address that it covers, or issue a certificate for this host",
-    "issuer certificate": NO_LINK,
-    "self-signed": UNKNOWN,
-    "signature failure": UNKNOWN,
+    "issuer certificate": MISSING_ISSUER,
+    "self-signed": UNTRUSTED_CA,
+    "signature failure": UNTRUSTED_CA,
     "purpose": "does not allow server authentication. Issue one that does",
 }
 """What OpenSSL says of a certificate, and what to do."""
-PLAIN: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST", "PACKET_LENGTH_TOO_LONG")
+PLAINTEXT_REASONS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "HTTP_REQUEST", "PACKET_LENGTH_TOO_LONG")
 """What it says of an answer that is none."""
-WEB_REST: Final = (b"1.0", b"1.1")
+HTTP_VERSIONS: Final = (b"1.0", b"1.1")
 """Behind HTTP/"""
 
-NODES_ONLY: Final = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
+PEER_PORT_ALERT: Final = "TLSV13_ALERT_CERTIFICATE_REQUIRED"
 """It comes after the handshake. Brokers ask each other for certificates, and no client."""
 
 
@@ -47,7 +47,7 @@ class TlsSocket(ssl.SSLSocket):
         except (ssl.SSLWantReadError, ssl.SSLWantWriteError):
             raise BlockingIOError from None
         except ssl.SSLError as error:
-            if error.reason != NODES_ONLY:
+            if error.reason != PEER_PORT_ALERT:
                 raise
             raise ConnectionError(
                 "this port is for connections between brokers. Connect to the broker's node.listen address instead"
@@ -60,37 +60,37 @@ class TlsSocket(ssl.SSLSocket):
             raise BlockingIOError from None
 
 
-class Tls:
+class ClientTls:
     def __init__(self, ca_file: str | None) -> None:
         """ca_file: certificates of signers; None: those that this machine knows. Raises ConfigError."""
         self._ca_file = ca_file
-        self._signers = None if ca_file is None else _read(ca_file)
-        self._context = _context(ca_file, self._signers)
+        self._ca_data = None if ca_file is None else _read_ca_file(ca_file)
+        self._context = _create_context(ca_file, self._ca_data)
 
     def wrap(self, sock: socket.socket, address: Address) -> ssl.SSLSocket:
         """Before the handshake."""
         if self._ca_file is not None:
             with suppress(ConfigError):  # somebody is writing it
-                self._look_again(self._ca_file)
+                self._reload_ca(self._ca_file)
         return self._context.wrap_socket(sock, server_hostname=address[0], do_handshake_on_connect=False)
 
-    def _look_again(self, ca_file: str) -> None:
+    def _reload_ca(self, ca_file: str) -> None:
         """Signers are replaced while clients and workers run."""
-        signers = _read(ca_file)
-        if signers != self._signers:
-            self._context = _context(ca_file, signers)
-            self._signers = signers
+        signers = _read_ca_file(ca_file)
+        if signers != self._ca_data:
+            self._context = _create_context(ca_file, signers)
+            self._ca_data = signers
 
 
-def _read(ca_file: str) -> bytes:
+def _read_ca_file(ca_file: str) -> bytes:
     try:
         return user_files.read(ca_file)
     except OSError as error:
         raise ConfigError(f"cannot read the CA certificate {ca_file}: {error.strerror}") from error
 
 
-def _context(ca_file: str | None, signers: bytes | None) -> ssl.SSLContext:
-    known = None if signers is None else user_files.certificates(signers)
+def _create_context(ca_file: str | None, signers: bytes | None) -> ssl.SSLContext:
+    known = None if signers is None else user_files.to_cadata(signers)
     try:
         if known is not None and not known:
             raise ssl.SSLError("the file is empty")  # which would stand for those that this machine knows
@@ -101,18 +101,18 @@ def _context(ca_file: str | None, signers: bytes | None) -> ssl.SSLContext:
     return context
 
 
-def told(error: ssl.SSLError, address: Address, rest: bytes) -> ConfigError | OSError:
+def translate_handshake_error(error: ssl.SSLError, address: Address, rest: bytes) -> ConfigError | OSError:
     """Why the handshake failed, for people. rest: what stands behind the five bytes that
     a record begins with. OSError: it may go better next time."""
     if isinstance(error, ssl.SSLCertVerificationError):
         said = error.verify_message
-        what = next((text for sign, text in WRONG.items() if sign in said), f"cannot be used: {said}")
-        return ConfigError(f"the certificate of {show(address)} {what}")
-    if rest in WEB_REST:
-        return ConfigError(f"{show(address)}: {WEB_TOLD}")
-    if error.reason in PLAIN:
+        what = next((text for sign, text in CERTIFICATE_PROBLEMS.items() if sign in said), f"cannot be used: {said}")
+        return ConfigError(f"the certificate of {format_address(address)} {what}")
+    if rest in HTTP_VERSIONS:
+        return ConfigError(f"{format_address(address)}: {WEB_SERVER_MESSAGE}")
+    if error.reason in PLAINTEXT_REASONS:
         return ConfigError(
-            f"{show(address)} does not use TLS. Remove tqs://, tls= and ca_file= (TQ_CA_FILE), or set `clients = "
+            f"{format_address(address)} does not use TLS. Remove tqs://, tls= and ca_file= (TQ_CA_FILE), or set `clients = "
             "true` in the broker's [tls] section. By default, a broker uses TLS only on addresses that other "
             "machines can reach"
         )

@@ -14,24 +14,24 @@ from typing import Any, Final, Protocol
 from tq.observability import node_diagnostics
 from tq.observability.node_diagnostics import Problem, Urgency
 from tq.util.shell_quote import command as typed
-from tq.util.time_format import plain
+from tq.util.time_format import format_rough_duration
 
 CODES: Final = (
     "not_formed", "no_majority", "no_leader", "node_down", "refused", "cut_off", "disk", "snapshot", "clock", "slow_disk", "joining", "warning",
     "time_zones", "versions", "no_worker", "behind", "queue_full", "paused", "dead", "stuck", "removed", "slow_copy", "even", "peers", "waiting",
 )  # fmt: skip
 """Of the metric. ``failing`` is found among groups of failures, for which a broker doesn't search at each scrape."""
-WAITS_LONG_S: Final = 300.0
+BACKLOG_AGE_MAX_S: Final = 300.0
 """Tasks that are ready and served, and still wait so long: there are too few workers."""
-URGENT: Final = 100
+URGENT_WEIGHT: Final = 100
 """A task that needs somebody now weighs as much as so many that can wait."""
-MANY: Final = 10
-FAILING: Final = 0.1
+FAILING_COUNT_MIN: Final = 10
+FAILING_SHARE_MIN: Final = 0.1
 """MANY tasks that failed alike in LATELY_STEPS, and this share of their queue's attempts, need somebody now."""
-LATELY_STEPS: Final = 3
+RECENT_INTERVALS: Final = 3
 """Of five minutes."""
-SEE_WHY: Final = "find the cause, then retry or delete them"
-RUN_AGAIN: Final = "find the cause, then run them again or delete them"
+RETRY_ACTION: Final = "find the cause, then retry or delete them"
+RUN_AGAIN_ACTION: Final = "find the cause, then run them again or delete them"
 
 
 class Pause(Protocol):
@@ -116,7 +116,7 @@ class History(Protocol):
     def lately(self) -> Mapping[str, tuple[float, float, float]]: ...
 
 
-def problems_of(
+def list_problems(
     status: Mapping[str, Any],
     queues: Iterable[Queue],
     workers: Sequence[Worker] | None,
@@ -124,20 +124,20 @@ def problems_of(
     history: History | None = None,
 ) -> list[Problem]:
     """All there are, the worst first. workers, failures, history: None: they are not known now, as without a leader."""
-    found = [problem for problem in search(status, queues, workers, failures, history) if problem is not None]
-    return sorted(found, key=_place)
+    found = [problem for problem in scan_problems(status, queues, workers, failures, history) if problem is not None]
+    return sorted(found, key=_rank)
 
 
-def _place(problem: Problem) -> tuple[int, int, float]:
+def _rank(problem: Problem) -> tuple[int, int, float]:
     """First what is wrong with the cluster now; then what hurts most tasks, and of equals what began first; then what
     hurts none."""
     is_urgent = problem.urgency == "now"
     if not problem.count:
         return 0 if is_urgent else 2, 0, problem.since or 0.0
-    return 1, -problem.count * (URGENT if is_urgent else 1), problem.since or 0.0
+    return 1, -problem.count * (URGENT_WEIGHT if is_urgent else 1), problem.since or 0.0
 
 
-def search(
+def scan_problems(
     status: Mapping[str, Any],
     queues: Iterable[Queue],
     workers: Sequence[Worker] | None,
@@ -145,57 +145,57 @@ def search(
     history: History | None = None,
 ) -> Iterator[Problem | None]:
     """In no order, and None after each queue: there may be thousands, and the caller may have other things to do."""
-    yield from node_diagnostics.problems(status)
-    takers = by_queue(workers or ())
+    yield from node_diagnostics.find_node_problems(status)
+    takers = group_by_queue(workers or ())
     alone: list[tuple[Queue, Problem]] = []  # where no worker is connected at all
     for queue in queues:
-        for problem in of_queue(queue, None if workers is None else takers.get(queue.name, ())):
+        for problem in check_queue(queue, None if workers is None else takers.get(queue.name, ())):
             if problem.code == "no_worker" and not workers:
                 alone.append((queue, problem))
             else:
                 yield problem
         if failures is None and queue.dead:
-            text = f"{_tasks(queue.dead, 'dead')} in queue {queue.name}"
+            text = f"{_format_tasks(queue.dead, 'dead')} in queue {queue.name}"
             command = typed("tq list --state dead --queue {}", queue.name)
-            yield Problem("dead", "today", text, queue.name, None, SEE_WHY, command, count=queue.dead)
+            yield Problem("dead", "today", text, queue.name, None, RETRY_ACTION, command, count=queue.dead)
         yield None
     if len(alone) == 1:
         yield alone[0][1]
     elif alone:
-        yield _without_workers([queue for queue, _problem in alone])
+        yield _merge_no_worker_problems([queue for queue, _problem in alone])
     for group in failures or ():
-        yield _of_failures(group, None if history is None else history.lately.get(group.queue))
-    yield from _of_workers(workers or ())
+        yield _check_failure_group(group, None if history is None else history.lately.get(group.queue))
+    yield from _check_workers(workers or ())
 
 
-def _of_failures(group: Failures, rates: tuple[float, float, float] | None) -> Problem | None:
+def _check_failure_group(group: Failures, rates: tuple[float, float, float] | None) -> Problem | None:
     """rates: of its queue: what came, was completed and failed a second. None: it is not busy."""
     _came, done, failed = rates or (0.0, 0.0, 0.0)
     share = failed / (done + failed) if failed else None
-    is_failing = sum(group.lately[-LATELY_STEPS:]) >= MANY and (share or 1.0) >= FAILING
+    is_failing = sum(group.lately[-RECENT_INTERVALS:]) >= FAILING_COUNT_MIN and (share or 1.0) >= FAILING_SHARE_MIN
     if not group.dead and not is_failing:
         return None
     kind = f"{group.error.rpartition('.')[2]} in {group.place or group.type}"
     rest = f". {share:.0%} of the attempts in queue {group.queue} are failing" if is_failing and share else ""
     urgency: Urgency = "now" if is_failing else "today"
     if not group.dead:
-        text = f"{_tasks(group.retrying)} failed and will be retried: {kind}{rest}"
+        text = f"{_format_tasks(group.retrying)} failed and will be retried: {kind}{rest}"
         return Problem(
             "failing", urgency, text, group.queue, group.first_at, "find the cause", "tq failures", {}, group.retrying
         )
-    found = filter_of_group(group)
+    found = build_group_filter(group)
     options = " ".join(f"--{name} {{}}" for name in found)
-    text = f"{_tasks(group.dead, 'dead')}: {kind}{rest}"
+    text = f"{_format_tasks(group.dead, 'dead')}: {kind}{rest}"
     if group.compensated:
-        text += f". {_tasks(group.compensated)} cannot be retried after compensation: use `tq run-again ID`"
+        text += f". {_format_tasks(group.compensated)} cannot be retried after compensation: use `tq run-again ID`"
     if group.compensated == group.dead:
         command = typed(f"tq list --state dead {options}", *found.values())
-        return Problem("dead", urgency, text, group.queue, group.first_at, RUN_AGAIN, command, {}, group.dead)
+        return Problem("dead", urgency, text, group.queue, group.first_at, RUN_AGAIN_ACTION, command, {}, group.dead)
     command = typed(f"tq retry --state dead {options}", *found.values())
-    return Problem("dead", urgency, text, group.queue, group.first_at, SEE_WHY, command, found, group.dead)
+    return Problem("dead", urgency, text, group.queue, group.first_at, RETRY_ACTION, command, found, group.dead)
 
 
-def filter_of_group(group: Failures) -> dict[str, str]:
+def build_group_filter(group: Failures) -> dict[str, str]:
     """What finds its tasks."""
     found = {"queue": group.queue, "type": group.type, "error": group.error, "place": group.place}
     return {name: value for name, value in found.items() if value}
@@ -204,7 +204,7 @@ def filter_of_group(group: Failures) -> dict[str, str]:
 # ---- queues and workers ------------------------------------------------------------------------------
 
 
-def limit_advice(facts: Mapping[str, Any]) -> tuple[str, str] | None:
+def advise_on_limit(facts: Mapping[str, Any]) -> tuple[str, str] | None:
     """Return advice and a command for a pending task that a limit blocks, or None if no limit blocks it.
 
     Args:
@@ -232,7 +232,7 @@ def limit_advice(facts: Mapping[str, Any]) -> tuple[str, str] | None:
     return None
 
 
-def by_queue(workers: Iterable[Worker]) -> dict[str, list[Worker]]:
+def group_by_queue(workers: Iterable[Worker]) -> dict[str, list[Worker]]:
     """Who takes from it."""
     found: dict[str, list[Worker]] = {}
     for worker in workers:
@@ -241,7 +241,7 @@ def by_queue(workers: Iterable[Worker]) -> dict[str, list[Worker]]:
     return found
 
 
-def of_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]:
+def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]:
     """workers: of this queue."""
     name, ready, settings = queue.name, queue.pending_total, queue.settings
     found: list[Problem] = []
@@ -261,12 +261,10 @@ def of_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]:
         )
     if ready and settings.paused is not None:
         pause = settings.paused
-        text = (
-            f"Queue {name} was paused by {pause.by}{f' ({pause.reason})' if pause.reason else ''}, and {_wait(ready)}"
-        )
+        text = f"Queue {name} was paused by {pause.by}{f' ({pause.reason})' if pause.reason else ''}, and {_format_pending(ready)}"
         tell("paused", "today", text, "resume the queue", typed("tq queues resume {}", name), pause.since)
     elif ready and workers is not None and not workers:
-        text = f"No worker takes tasks from queue {name}, and {_wait(ready)}"
+        text = f"No worker takes tasks from queue {name}, and {_format_pending(ready)}"
         tell(
             "no_worker",
             "now",
@@ -275,8 +273,8 @@ def of_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]:
             typed("tq worker MODULE --queues {}", name),
             queue.oldest_ready_at,
         )
-    elif ready and workers and (alone := _unserved(queue, workers)):
-        text = f"No worker for queue {name} can run {alone[0]}, and {_wait(ready)}"
+    elif ready and workers and (alone := _find_unserved_types(queue, workers)):
+        text = f"No worker for queue {name} can run {alone[0]}, and {_format_pending(ready)}"
         tell(
             "no_worker",
             "now",
@@ -285,41 +283,41 @@ def of_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]:
             typed("tq worker MODULE --queues {}", name),
             queue.oldest_ready_at,
         )
-    elif ready and queue.oldest_ready_age > WAITS_LONG_S:
-        text = f"Queue {name} is falling behind: {_wait(ready)}, the oldest for {plain(queue.oldest_ready_age)}"
+    elif ready and queue.oldest_ready_age > BACKLOG_AGE_MAX_S:
+        text = f"Queue {name} is falling behind: {_format_pending(ready)}, the oldest for {format_rough_duration(queue.oldest_ready_age)}"
         tell("behind", "now", text, "start more workers", "tq workers", queue.oldest_ready_at)
     return found
 
 
-def _without_workers(queues: Sequence[Queue]) -> Problem:
+def _merge_no_worker_problems(queues: Sequence[Queue]) -> Problem:
     """Told once, not for each queue."""
     waiting = sum(queue.pending_total for queue in queues)
-    text = f"No worker is connected, and {_wait(waiting)} in {len(queues):,} queues"
+    text = f"No worker is connected, and {_format_pending(waiting)} in {len(queues):,} queues"
     since = min((queue.oldest_ready_at for queue in queues if queue.oldest_ready_at is not None), default=None)
     return Problem("no_worker", "now", text, "", since, "start a worker", "tq worker MODULE", count=waiting)
 
 
-def _unserved(queue: Queue, workers: Sequence[Worker]) -> list[str]:
+def _find_unserved_types(queue: Queue, workers: Sequence[Worker]) -> list[str]:
     """Types of ready tasks that no worker of the queue runs. Of workers with very many types not all are known."""
     if any("left_out" in worker.more for worker in workers):
         return []
     return [name for name in queue.ready_types if not any(name in worker.types for worker in workers)]
 
 
-def _of_workers(workers: Sequence[Worker]) -> Iterator[Problem]:
+def _check_workers(workers: Sequence[Worker]) -> Iterator[Problem]:
     for worker in workers:
         stuck = worker.stats.get("stuck")
         if stuck:
             text = (
-                f"Worker {worker.name} has {_tasks(stuck, 'stuck')} that could not be stopped, which reduces its "
+                f"Worker {worker.name} has {_format_tasks(stuck, 'stuck')} that could not be stopped, which reduces its "
                 "capacity"
             )
             yield Problem("stuck", "today", text, worker.name, None, "restart the worker", "tq workers", count=stuck)
 
 
-def _tasks(count: int, adjective: str = "") -> str:
+def _format_tasks(count: int, adjective: str = "") -> str:
     return " ".join(filter(None, [f"{count:,}", adjective, "task" if count == 1 else "tasks"]))
 
 
-def _wait(count: int) -> str:
-    return f"{_tasks(count)} {'is' if count == 1 else 'are'} pending"
+def _format_pending(count: int) -> str:
+    return f"{_format_tasks(count)} {'is' if count == 1 else 'are'} pending"

@@ -15,7 +15,7 @@ import traceback
 from collections.abc import Container, Mapping
 from typing import Any, Final
 
-from tq.util.shell_quote import escaped
+from tq.util.shell_quote import escape_controls
 
 Values = dict[str, Any]
 
@@ -52,9 +52,9 @@ class Coloured(str):
     __slots__ = ()
 
 
-def escaped_entry(text: str, *, keep_colours: bool = False) -> str:
+def escape_entry(text: str, *, keep_colours: bool = False) -> str:
     """Escape a log entry of several lines, and indent each later line that starts with a date as a new entry does."""
-    return _LIKE_A_NEW_ENTRY.sub(_INDENTED, escaped(text, keep_colours=keep_colours))
+    return _LIKE_A_NEW_ENTRY.sub(_INDENTED, escape_controls(text, keep_colours=keep_colours))
 
 
 def safe_repr(value: object) -> str:
@@ -73,7 +73,7 @@ def safe_str(value: object) -> str:
         return f"<{type(value).__name__}: str() raised {type(error).__name__}>"
 
 
-def parsed(line: str) -> Values | None:
+def parse_json_line(line: str) -> Values | None:
     """Return the JSON object in ``line``, or None if it holds anything else."""
     if not line.lstrip().startswith("{"):
         return None
@@ -84,7 +84,7 @@ def parsed(line: str) -> Values | None:
     return values
 
 
-def renamed(values: Mapping[Any, Any], taken: Container[str]) -> Values:
+def rename_clashing_keys(values: Mapping[Any, Any], taken: Container[str]) -> Values:
     """Return ``values`` with string keys, and with the prefix EXTRA on each name that is ``taken``."""
     result: Values = {}
     for key, value in values.items():
@@ -98,7 +98,7 @@ def renamed(values: Mapping[Any, Any], taken: Container[str]) -> Values:
 def with_fields(values: Mapping[str, Any], fields: Mapping[str, str]) -> Values:
     """Add tq's own ``fields`` to a line. A different value of the same name is kept under another name."""
     others = {name: value for name, value in values.items() if not (type(value) is str and fields.get(name) == value)}
-    return {**fields, **renamed(others, fields)}
+    return {**fields, **rename_clashing_keys(others, fields)}
 
 
 def error_of(values: Mapping[str, Any]) -> BaseException | None:
@@ -129,7 +129,7 @@ def values_of(record: logging.LogRecord) -> Values:
         values = dict(record.msg)
     else:
         message = record.msg if isinstance(record.msg, Coloured) and not record.args else record.getMessage()
-        values = {"event": message, **renamed(extra, RECORD_FIELDS)}
+        values = {"event": message, **rename_clashing_keys(extra, RECORD_FIELDS)}
     values |= {"level": record.levelname.lower(), "logger": record.name}
     # A filter redacts a traceback by setting `exc_text`, which is also where formatters cache the original.
     if record.exc_text and not (
@@ -153,16 +153,16 @@ class JsonRenderer:
 
     def __call__(self, values: Mapping[str, Any]) -> str:
         error = error_of(values)
-        line = renamed(values, () if error is None else ("exception",))
+        line = rename_clashing_keys(values, () if error is None else ("exception",))
         line.pop("exc_info", None)
         if error is not None:
-            line["exception"] = self._described(error)
+            line["exception"] = self._describe_error(error)
         try:
             return json.dumps(line, default=_substitute, allow_nan=False)
         except Exception:  # noqa: BLE001 - keys that are not strings, NaN, cycles, or the application's methods
-            return json.dumps({name: _encodable(value, ()) for name, value in line.items()})
+            return json.dumps({name: _make_encodable(value, ()) for name, value in line.items()})
 
-    def _described(self, error: BaseException) -> object:
+    def _describe_error(self, error: BaseException) -> object:
         try:
             return self._frames((type(error), error, error.__traceback__))
         except Exception:  # noqa: BLE001 - an exception with unusual attributes
@@ -174,7 +174,7 @@ def _substitute(value: Any) -> object:
     return value.__structlog__() if hasattr(type(value), "__structlog__") else safe_repr(value)
 
 
-def _encodable(value: Any, parents: tuple[int, ...]) -> object:
+def _make_encodable(value: Any, parents: tuple[int, ...]) -> object:
     """Return ``value`` with every part that JSON cannot encode replaced by a string."""
     try:
         if isinstance(value, (dict, list, tuple)):
@@ -182,8 +182,8 @@ def _encodable(value: Any, parents: tuple[int, ...]) -> object:
                 return safe_repr(value)
             parents = (*parents, id(value))
             if isinstance(value, dict):
-                return {name: _encodable(item, parents) for name, item in renamed(value, ()).items()}
-            return [_encodable(item, parents) for item in value]
+                return {name: _make_encodable(item, parents) for name, item in rename_clashing_keys(value, ()).items()}
+            return [_make_encodable(item, parents) for item in value]
         if isinstance(value, float) and not math.isfinite(value):
             return repr(value)
         return json.loads(json.dumps(value, default=_substitute, allow_nan=False))
@@ -207,14 +207,14 @@ class TextRenderer:
         if error is not None:
             below.append("".join(traceback.format_exception(error)).rstrip("\n"))
         line: Values = {}
-        for name, value in renamed(rest, ("stack", "exception")).items():
+        for name, value in rename_clashing_keys(rest, ("stack", "exception")).items():
             if name in ("event", "level", "logger", "logger_name", "timestamp"):
-                line[name] = _indented(value if isinstance(value, str) else safe_str(value))
+                line[name] = _indent(value if isinstance(value, str) else safe_str(value))
             else:
                 is_plain = isinstance(value, str) and value.isprintable()
-                line[_indented(name)] = value if is_plain else _Verbatim(_indented(safe_repr(value)))
+                line[_indent(name)] = value if is_plain else _Verbatim(_indent(safe_repr(value)))
         head = self._console(None, "", line)
-        return head + escaped_entry("".join(f"\n{text}" for text in below))
+        return head + escape_entry("".join(f"\n{text}" for text in below))
 
 
 class _Verbatim:
@@ -227,5 +227,5 @@ class _Verbatim:
         return self._text
 
 
-def _indented(text: str) -> str:
-    return escaped(text, keep_colours=isinstance(text, Coloured)).replace("\n", _INDENTED)
+def _indent(text: str) -> str:
+    return escape_controls(text, keep_colours=isinstance(text, Coloured)).replace("\n", _INDENTED)

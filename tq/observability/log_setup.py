@@ -33,13 +33,13 @@ from tq.observability.log_format import (
     Line,
     TextRenderer,
     Values,
-    parsed,
-    renamed,
+    parse_json_line,
+    rename_clashing_keys,
     values_of,
     with_fields,
 )
-from tq.util.redact import masked
-from tq.util.shell_quote import escaped_json
+from tq.util.redact import mask_secrets
+from tq.util.shell_quote import escape_json_controls
 
 LEVELS: Final = {
     "debug": logging.DEBUG,
@@ -51,7 +51,7 @@ FORMATS: Final = ("text", "json")
 TRACE: Final = "Traceback (most recent call last)"
 PRINTED_CHARS_MAX: Final = 65_536  # A longer printed line is split.
 
-Heard = Callable[[Mapping[str, Any]], bool]
+LineFilter = Callable[[Mapping[str, Any]], bool]
 """Called with the values of a line that is about to be written. Returning False drops the line."""
 
 _STAMP: Final = structlog.processors.TimeStamper(fmt="iso", utc=True)
@@ -61,9 +61,9 @@ _JSON: Final = JsonRenderer()
 def configure(
     level: str,
     format_: str,
-    facts: Callable[[], Mapping[str, str]] = dict,
-    raw: Raw | None = None,
-    heard: Heard | None = None,
+    fields: Callable[[], Mapping[str, str]] = dict,
+    raw: RawStream | None = None,
+    line_filter: LineFilter | None = None,
 ) -> None:
     """Set up logging for this process. Call it once, before anything is logged.
 
@@ -80,9 +80,9 @@ def configure(
     for name, value, choices in (("level", level, LEVELS), ("format", format_, FORMATS)):
         if value not in choices:
             raise ConfigError(f'log {name} = "{value}": must be one of {", ".join(choices)}')
-    _Chosen.names, _Chosen.facts, _Chosen.heard = (level, format_), facts, heard
-    _Chosen.render = _JSON if format_ == "json" else TextRenderer(colours=has_colours())
-    lines = _Chosen.lines = Lines(raw or _unbuffered(), format_)
+    _Settings.level_and_format, _Settings.fields, _Settings.line_filter = (level, format_), fields, line_filter
+    _Settings.render = _JSON if format_ == "json" else TextRenderer(colours=has_colours())
+    lines = _Settings.lines = LineWriter(raw or _raw_stderr(), format_)
     structlog.configure(
         processors=[structlog.contextvars.merge_contextvars, _add_level_and_time, _render],  # type: ignore[list-item]
         wrapper_class=structlog.make_filtering_bound_logger(LEVELS[level]),
@@ -91,28 +91,28 @@ def configure(
     )
     logging.lastResort = logging.StreamHandler(lines)
     logging.lastResort.setFormatter(_Formatter())
-    warnings.showwarning = _warned
+    warnings.showwarning = _show_warning
     if format_ == "json":
-        only_json()
+        redirect_output_to_json()
 
 
-class _Chosen:
+class _Settings:
     """The settings of this process."""
 
-    names: Sequence[str] = ()
-    facts: Callable[[], Mapping[str, str]] = dict
-    heard: Heard | None = None
-    lines: Lines | None = None
+    level_and_format: Sequence[str] = ()
+    fields: Callable[[], Mapping[str, str]] = dict
+    line_filter: LineFilter | None = None
+    lines: LineWriter | None = None
     render: Callable[[Mapping[str, Any]], str] = _JSON
 
 
-def chosen() -> Sequence[str]:
+def current_settings() -> Sequence[str]:
     """Return the level and the format, for a child process. Empty if logging is not configured."""
-    return _Chosen.names
+    return _Settings.level_and_format
 
 
 def is_json() -> bool:
-    return "json" in _Chosen.names
+    return "json" in _Settings.level_and_format
 
 
 def has_colours() -> bool:
@@ -124,32 +124,34 @@ def has_colours() -> bool:
     )
 
 
-def rendered(values: Mapping[str, Any]) -> Line:
+def render_line(values: Mapping[str, Any]) -> Line:
     """Render a line that did not pass through tq's structlog processors, in the format of this process."""
-    context = renamed(structlog.contextvars.get_contextvars(), ("event", "level", "timestamp"))
+    context = rename_clashing_keys(structlog.contextvars.get_contextvars(), ("event", "level", "timestamp"))
     line = _STAMP(None, "", {**context, **values})
-    return Line.of(_Chosen.render(with_fields(line, _Chosen.facts())), dict(values))
+    return Line.of(_Settings.render(with_fields(line, _Settings.fields())), dict(values))
 
 
 def _add_level_and_time(logger: Any, method: str, values: Values) -> Any:
     return _STAMP(
-        logger, method, structlog.processors.add_log_level(logger, method, renamed(values, ("level", "timestamp")))
+        logger,
+        method,
+        structlog.processors.add_log_level(logger, method, rename_clashing_keys(values, ("level", "timestamp"))),
     )
 
 
 def _render(_logger: Any, _method: str, values: Values) -> Line:
-    return Line.of(_Chosen.render(with_fields(values, _Chosen.facts())), values)
+    return Line.of(_Settings.render(with_fields(values, _Settings.fields())), values)
 
 
 def write(values: Mapping[str, Any]) -> None:
     """Render a line and write it to the log."""
-    assert _Chosen.lines is not None, "log_setup.configure must be called first"
-    _Chosen.lines.write(f"{rendered(values)}\n")
+    assert _Settings.lines is not None, "log_setup.configure must be called first"
+    _Settings.lines.write(f"{render_line(values)}\n")
 
 
 class _Formatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
-        return rendered(values_of(record))
+        return render_line(values_of(record))
 
 
 def silence() -> None:
@@ -158,7 +160,7 @@ def silence() -> None:
 
 
 @contextmanager
-def hushed() -> Iterator[None]:
+def suppress_below_error() -> Iterator[None]:
     """For a process that has not configured its logs: nothing below an error is written meanwhile."""
     if structlog.is_configured():
         yield
@@ -170,7 +172,7 @@ def hushed() -> Iterator[None]:
         structlog.reset_defaults()
 
 
-class Raw(Protocol):
+class RawStream(Protocol):
     """An unbuffered stream: how much it took, or None if it would have to wait."""
 
     def write(self, data: memoryview, /) -> int | None: ...
@@ -179,7 +181,7 @@ class Raw(Protocol):
 class _Logger:
     """The logger behind structlog. Its own ``WriteLogger`` has a lock that a forked child can inherit while held."""
 
-    def __init__(self, lines: Lines) -> None:
+    def __init__(self, lines: LineWriter) -> None:
         self._file = lines  # structlog's loggers use this name, and `user_logging` reads it.
 
     def msg(self, message: str) -> None:
@@ -193,10 +195,10 @@ _WRITE_LOCKS: Final[dict[int, threading.RLock]] = {}
 os.register_at_fork(after_in_child=_WRITE_LOCKS.clear)
 
 
-class Lines:
+class LineWriter:
     """Writes whole lines to a raw stream and never raises. ``lost`` counts failed writes until they are reported."""
 
-    def __init__(self, raw: Raw, format_: str) -> None:
+    def __init__(self, raw: RawStream, format_: str) -> None:
         self.lost = 0
         self._raw = raw
         self._format = format_
@@ -204,7 +206,7 @@ class Lines:
     def write(self, text: str) -> None:
         try:
             if self.lost:
-                self._write(self._told())
+                self._write(self._format_loss_report())
                 self.lost = 0
             self._write(text)
         except (OSError, ValueError):  # ValueError: a task has closed the stream.
@@ -214,7 +216,7 @@ class Lines:
         """Nothing is held back."""
 
     def _write(self, text: str) -> None:
-        rest = memoryview(masked(text).encode(errors="backslashreplace"))
+        rest = memoryview(mask_secrets(text).encode(errors="backslashreplace"))
         with _WRITE_LOCKS.setdefault(id(self._raw), threading.RLock()):
             while rest:
                 taken = self._raw.write(rest)
@@ -222,22 +224,22 @@ class Lines:
                     raise BlockingIOError("the log stream is not accepting data")
                 rest = rest[taken:]
 
-    def _told(self) -> str:
+    def _format_loss_report(self) -> str:
         event = "log lines could not be written"
         if self._format == "json":
             return json.dumps({"event": event, "level": "warning", "lost": self.lost}) + "\n"
         return f"[warning] {event} lost={self.lost}\n"
 
 
-def _unbuffered() -> Raw:
+def _raw_stderr() -> RawStream:
     """Standard error below its buffers: after a failed write they would keep the line, and fail again at the end."""
     if sys.stderr is None:
-        return _nowhere()
+        return _open_null_stream()
     buffer = sys.stderr.buffer
     return getattr(buffer, "raw", buffer)
 
 
-def _nowhere() -> Raw:
+def _open_null_stream() -> RawStream:
     """Standard error is closed. Its number, and those of the other two, must not become those of files: whatever a
     library writes there would stand in the journal."""
     taken = os.open(os.devnull, os.O_RDWR)
@@ -246,9 +248,9 @@ def _nowhere() -> Raw:
     return os.fdopen(taken, "wb", buffering=0)
 
 
-def pass_on(process: str, line: str) -> None:
+def forward_child_line(process: str, line: str) -> None:
     """Add a line of a child process's output, which may already be JSON, to a JSON log."""
-    values = parsed(line)
+    values = parse_json_line(line)
     if values is None:
         structlog.get_logger().info(line, process=process)
     else:
@@ -258,7 +260,7 @@ def pass_on(process: str, line: str) -> None:
 # ---- what others say -------------------------------------------------------------------------------------
 
 
-def _warned(
+def _show_warning(
     message: Warning | str,
     category: type[Warning],
     filename: str,
@@ -273,13 +275,13 @@ def _warned(
     logging.getLogger("warnings").warning("%s: %s", category.__name__, message, extra={"place": f"{filename}:{lineno}"})
 
 
-def only_json() -> None:
+def redirect_output_to_json() -> None:
     """From now on what is printed is JSON, too, and errors that nobody caught are. For who may fail before
     ``configure``."""
     for name in ("stdout", "stderr"):
         stream = getattr(sys, name)
-        if stream is not None and not isinstance(stream, Printed):
-            setattr(sys, name, Printed(stream, name))
+        if stream is not None and not isinstance(stream, JsonStream):
+            setattr(sys, name, JsonStream(stream, name))
     log = structlog.get_logger("errors")
 
     def uncaught(kind: type[BaseException], error: BaseException | None, trace: TracebackType | None) -> None:
@@ -294,19 +296,19 @@ def only_json() -> None:
 def flush_printed() -> None:
     """Write this thread's unfinished printed lines to a JSON log."""
     for stream in (sys.stdout, sys.stderr):
-        if type(stream) is Printed:
+        if type(stream) is JsonStream:
             stream.flush()
 
 
-class _Begun(threading.local):
+class _PartialLine(threading.local):
     """A thread's unfinished line, and the fields and context of the task that began it."""
 
     text = ""
-    facts: Mapping[str, str]
+    fields: Mapping[str, str]
     context: contextvars.Context
 
 
-class Printed(io.TextIOBase):
+class JsonStream(io.TextIOBase):
     """A standard stream of a process whose log is JSON: what is written there and is none becomes a line of it."""
 
     encoding = "utf-8"
@@ -315,8 +317,8 @@ class Printed(io.TextIOBase):
     def __init__(self, stream: Any, name: str) -> None:
         self._stream = stream
         self._name = name
-        self._lines = Lines(getattr(stream.buffer, "raw", stream.buffer), "json")
-        self._begun = _Begun()
+        self._lines = LineWriter(getattr(stream.buffer, "raw", stream.buffer), "json")
+        self._partial = _PartialLine()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stream, name)
@@ -335,30 +337,32 @@ class Printed(io.TextIOBase):
         """A handler may; others go on."""
 
     def write(self, text: str, /) -> int:
-        begun, facts = self._begun, _Chosen.facts()
-        if begun.text and begun.facts != facts:  # Another task on this thread left its line unfinished.
+        begun, facts = self._partial, _Settings.fields()
+        if begun.text and begun.fields != facts:  # Another task on this thread left its line unfinished.
             self.flush()
         if not begun.text:
-            begun.facts, begun.context = facts, contextvars.copy_context()
+            begun.fields, begun.context = facts, contextvars.copy_context()
         begun.text += text
-        if len(self._begun.text) > PRINTED_CHARS_MAX or (text.endswith("\n") and not _is_amid_trace(self._begun.text)):
+        if len(self._partial.text) > PRINTED_CHARS_MAX or (
+            text.endswith("\n") and not _is_inside_traceback(self._partial.text)
+        ):
             self.flush()
         return len(text)
 
     def flush(self) -> None:
-        text, self._begun.text = self._begun.text.strip("\r\n"), ""
+        text, self._partial.text = self._partial.text.strip("\r\n"), ""
         if text:
-            self._begun.context.run(self._log, text)
+            self._partial.context.run(self._log, text)
 
     def _log(self, text: str) -> None:
-        if None not in map(parsed, text.split("\n")):
-            self._lines.write(f"{escaped_json(text)}\n")
+        if None not in map(parse_json_line, text.split("\n")):
+            self._lines.write(f"{escape_json_controls(text)}\n")
         else:
             values = {"level": "info", "logger": self._name, "event": text}
-            if _Chosen.heard is None or _Chosen.heard(values):
-                self._lines.write(f"{_JSON(with_fields(_STAMP(None, '', values), _Chosen.facts()))}\n")
+            if _Settings.line_filter is None or _Settings.line_filter(values):
+                self._lines.write(f"{_JSON(with_fields(_STAMP(None, '', values), _Settings.fields()))}\n")
 
 
-def _is_amid_trace(text: str) -> bool:
+def _is_inside_traceback(text: str) -> bool:
     """Which is printed line by line, and ends with one that stands at the left."""
     return text.startswith(TRACE) and text.rstrip("\n").rpartition("\n")[2].startswith((" ", TRACE))

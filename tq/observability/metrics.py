@@ -67,7 +67,7 @@ def render(
         may_fail: how many nodes may fail now; None: not all have been heard yet.
     """
     parts: list[str] = []
-    for pages, families_of in ((events, _events), (queues, _queues)):
+    for pages, families_of in ((events, _event_metrics), (queues, _queue_metrics)):
         known = {family.name: family.lines for family in families_of(())}  # all are there, also without queues
         for page in pages:
             for family in families_of(page):
@@ -75,9 +75,9 @@ def render(
             yield
         parts += [line for lines in known.values() for line in lines]
     if stats is not None:
-        for families in (_losses, _times, _node, _doors, _peers):
+        for families in (_lease_metrics, _latency_metrics, _node_metrics, _listener_metrics, _peer_metrics):
             parts += [line for family in families(stats) for line in family.lines]
-    parts += _problems(problems).lines
+    parts += _problem_metrics(problems).lines
     if may_fail is not None:
         parts += Gauge(
             "tq_nodes_may_fail", "Number of further node failures that the cluster tolerates", may_fail
@@ -86,7 +86,7 @@ def render(
     return "".join(parts).encode("utf-8")
 
 
-def _problems(counts: Mapping[str, int]) -> Gauge:
+def _problem_metrics(counts: Mapping[str, int]) -> Gauge:
     found = Gauge(
         "tq_problems",
         "Problems that tq doctor reports. Only the leader reports problems with workers",
@@ -97,14 +97,14 @@ def _problems(counts: Mapping[str, int]) -> Gauge:
     return found
 
 
-def _events(rows: Sequence[Any]) -> Iterable[Gauge]:
+def _event_metrics(rows: Sequence[Any]) -> Iterable[Gauge]:
     total = Counter("tq_tasks", "Task state changes, by queue and event", labels=["queue", "event"])
     for queue, event, count in rows:
         total.add([queue, event], count)
     yield total
 
 
-def _queues(queues: Sequence[Any]) -> Iterable[Gauge]:
+def _queue_metrics(queues: Sequence[Any]) -> Iterable[Gauge]:
     pending = Gauge("tq_tasks_pending", "Tasks ready to run", labels=["queue", "band"])
     running = Gauge("tq_tasks_running", "Tasks that are leased to a worker", labels=["queue"])
     scheduled = Gauge("tq_tasks_scheduled", "Tasks that are scheduled to run later", labels=["queue"])
@@ -125,12 +125,12 @@ def _queues(queues: Sequence[Any]) -> Iterable[Gauge]:
     yield from (pending, running, scheduled, oldest, paused, bound)
 
 
-def _losses(stats: dict[str, Any]) -> Iterable[Gauge]:
+def _lease_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
     yield Counter("tq_leases_expired", "Leases that expired", stats["leases_expired"])
     yield Counter("tq_stale_results", "Outcomes rejected because of a stale fencing token", stats["stale_results"])
 
 
-def _node(stats: dict[str, Any]) -> Iterable[Gauge]:
+def _node_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
     raft, applier, store, proposer = stats["raft"], stats["applier"], stats["store"], stats["proposer"]
     names = Gauge("tq_names", "Queue names or task type names in use. The limit is 65,536 of each", labels=["kind"])
     for kind, count in stats["names"].items():
@@ -164,7 +164,7 @@ def _node(stats: dict[str, Any]) -> Iterable[Gauge]:
     yield Gauge("tq_disk_is_low", "1 if free disk space is too low to accept submissions", int(stats["disk_is_low"]))
 
 
-def _doors(stats: dict[str, Any]) -> Iterable[Gauge]:
+def _listener_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
     told = stats["doors"]
     yield Gauge(
         "tq_clients_overheard", "1 if other machines can reach the client listener and it has no TLS", int(told.get("is_overheard", 0))
@@ -183,7 +183,7 @@ def _doors(stats: dict[str, Any]) -> Iterable[Gauge]:
     yield ends
 
 
-def _times(stats: dict[str, Any]) -> Iterable[Gauge]:
+def _latency_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
     for name, text in (
         ("submit", "Time from reading a submission to responding"),
         ("claim_wait", "Time from a claim to its response, for claims that received tasks"),
@@ -191,7 +191,7 @@ def _times(stats: dict[str, Any]) -> Iterable[Gauge]:
         yield Histogram(f"tq_{name}_seconds", text, stats[f"{name}_seconds"])
 
 
-def _peers(stats: dict[str, Any]) -> Iterable[Gauge]:
+def _peer_metrics(stats: dict[str, Any]) -> Iterable[Gauge]:
     yield Counter(
         "tq_raft_elections", "Elections that this node started", stats["raft"]["terms_begun"]
     )  # fmt: skip

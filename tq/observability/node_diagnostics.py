@@ -11,26 +11,26 @@ from typing import Any, Final, Literal
 import attrs
 
 from tq import limits
-from tq.model.enums import RefusalKind, listed, without_number
+from tq.model.enums import RejectionKind, join_names, strip_errno
 from tq.util.shell_quote import command as typed
-from tq.util.time_format import plain
+from tq.util.time_format import format_rough_duration
 
 Node = Mapping[str, Any]
 Urgency = Literal["now", "today"]
-LOOK: Final = "tq cluster-status"
+STATUS_COMMAND: Final = "tq cluster-status"
 """To type where nothing else helps."""
-ADD: Final = "tq cluster add NODE"
-RESTORE: Final = "tq restore --help"
-STANDINGS: Final = {
+ADD_COMMAND: Final = "tq cluster add NODE"
+RESTORE_COMMAND: Final = "tq restore --help"
+MEMBERSHIP_LABELS: Final = {
     "joins": "joining",
     "spare": "non-voting standby",
     "leaves": "leaving",
     "removed": "removed",
 }
 """What a node is to its cluster, where it does not just vote."""
-TO_DECIDE: Final = ("node_down", "slow_copy", "even", "peers")
+CONDITIONAL_FIX_CODES: Final = ("node_down", "slow_copy", "even", "peers")
 """Codes of problems where the command is one way of several: the words beside it say which."""
-AHEAD_S: Final = 60.0
+LOG_TIME_AHEAD_MAX_S: Final = 60.0
 """Log time goes on at half pace when a clock was set back: a minute more or less is nobody's concern."""
 ID_DIGITS: Final = 8
 """Of the cluster's id, for people."""
@@ -69,7 +69,7 @@ class Problem:
 # ---- what they are -----------------------------------------------------------------------------------
 
 
-def headline(status: Mapping[str, Any]) -> str:
+def format_headline(status: Mapping[str, Any]) -> str:
     """Summarize the cluster's health in one line that starts with Healthy, Degraded, Unavailable or Removed."""
     cluster = status.get("cluster") or {}
     id = str(cluster.get("id") or "")
@@ -78,9 +78,9 @@ def headline(status: Mapping[str, Any]) -> str:
     )
     if cluster.get("waits"):
         return f"Unavailable. {name} has not formed yet: {cluster['waits']}"
-    if (me := removed(status)) is not None:
+    if (me := get_removed_responder(status)) is not None:
         return f"Removed. {name} no longer includes {me}. Stop its broker and connect to another node."
-    reachable, voters = _majority(status)
+    reachable, voters = _count_voters(status)
     if reachable * 2 <= voters:
         return (
             f"Unavailable. {name} has no quorum: {cluster.get('answered_by')} can reach only {reachable} of {voters} "
@@ -88,9 +88,9 @@ def headline(status: Mapping[str, Any]) -> str:
         )
     if not cluster.get("leader"):
         return f"Unavailable. {name} has no leader. Writes are not accepted until one is elected."
-    is_degraded = lacks_redundancy(status) or any(problem.urgency == "now" for problem in problems(status))
+    is_degraded = lacks_redundancy(status) or any(problem.urgency == "now" for problem in find_node_problems(status))
     return (
-        f"{'Degraded' if is_degraded else 'Healthy'}. {name} {may_lose(status['may_lose'])}. "
+        f"{'Degraded' if is_degraded else 'Healthy'}. {name} {describe_tolerance(status['may_lose'])}. "
         f"Leader: {cluster['leader']} (term {cluster['term']})."
     )
 
@@ -100,26 +100,26 @@ def lacks_redundancy(status: Mapping[str, Any]) -> bool:
     return len(status.get("nodes", [])) > 1 and not status["may_lose"]
 
 
-def may_lose(count: int) -> str:
+def describe_tolerance(count: int) -> str:
     return f"tolerates {count} node failure{'' if count == 1 else 's'}" if count else "cannot tolerate a node failure"
 
 
-def why(reason: object) -> str:
+def format_reason(reason: object) -> str:
     """Of a connection; older nodes say more."""
-    return without_number(str(reason))
+    return strip_errno(str(reason))
 
 
-def standing(node: Node) -> str:
+def describe_membership(node: Node) -> str:
     """What it is, and how far; empty of one that votes and has all."""
-    return ": ".join(filter(None, [STANDINGS.get(str(node.get("standing")), ""), copied(node)]))
+    return ": ".join(filter(None, [MEMBERSHIP_LABELS.get(str(node.get("standing")), ""), describe_copy_progress(node)]))
 
 
-def newcomers(status: Mapping[str, Any]) -> list[Node]:
+def list_newcomers(status: Mapping[str, Any]) -> list[Node]:
     """Who runs and waits to be added to the cluster, as the leader knows it."""
     return [found for node in status.get("nodes", []) for found in node.get("newcomers") or ()]
 
 
-def rejection(status: Mapping[str, Any], name: str) -> str | None:
+def find_rejection(status: Mapping[str, Any], name: str) -> str | None:
     """Return why any member rejects the broker called ``name``, or None."""
     ways = ((node.get("peers") or {}).get(name) or {} for node in status.get("nodes", []))
     return next((str(way["refused"]) for way in ways if way.get("refused")), None)
@@ -130,68 +130,72 @@ def is_down(node: Node) -> bool:
     return not node.get("reachable") and not node.get("copy")
 
 
-def copied(node: Node) -> str:
+def describe_copy_progress(node: Node) -> str:
     """How far one is that does not have all yet, and about how long it still needs; empty: it has."""
     copy = node.get("copy")
     if not copy:
         return ""
     if copy["of_bytes"] is None:
         return "the leader is preparing a snapshot"
-    found = f"has {_part(copy['bytes'], copy['of_bytes'])}"
-    return found if copy["left_ms"] is None else f"{found}, about {plain(copy['left_ms'] / 1000)} left"
+    found = f"has {_format_fraction(copy['bytes'], copy['of_bytes'])}"
+    return found if copy["left_ms"] is None else f"{found}, about {format_rough_duration(copy['left_ms'] / 1000)} left"
 
 
-def _part(here_bytes: int, whole_bytes: int) -> str:
+def _format_fraction(here_bytes: int, whole_bytes: int) -> str:
     """``1.2 of 3.4 GiB``"""
     at = next((at for at in range(len(_UNITS)) if whole_bytes < 1024 ** (at + 1)), len(_UNITS) - 1)
     form = ".1f" if at else ".0f"
     return f"{here_bytes / 1024**at:{form}} of {whole_bytes / 1024**at:{form}} {_UNITS[at]}"
 
 
-def _speed(bytes_per_s: int) -> str:
+def _format_speed(bytes_per_s: int) -> str:
     return f"{bytes_per_s / 2**20:.1f} MiB/s"
 
 
-def removed(status: Mapping[str, Any]) -> str | None:
+def get_removed_responder(status: Mapping[str, Any]) -> str | None:
     """The node that answers, if it was."""
     me = (status.get("cluster") or {}).get("answered_by")
-    return next((str(me) for node in status.get("nodes", []) if node["id"] == me and _is(node, "removed")), None)
+    return next(
+        (str(me) for node in status.get("nodes", []) if node["id"] == me and _has_standing(node, "removed")), None
+    )
 
 
-def _majority(status: Mapping[str, Any]) -> tuple[int, int]:
+def _count_voters(status: Mapping[str, Any]) -> tuple[int, int]:
     """How many of those that vote can be reached, and how many vote."""
     voters = [node for node in status.get("nodes", []) if not node.get("joining")]
     return sum(1 for node in voters if node.get("reachable")), len(voters)
 
 
-def _is(node: Node, standing: str) -> bool:
+def _has_standing(node: Node, standing: str) -> bool:
     return bool(node.get("standing") == standing)
 
 
-def _follows(node: Node) -> bool:
+def _is_learner(node: Node) -> bool:
     """Without a vote."""
-    return _is(node, "joins") or _is(node, "spare")
+    return _has_standing(node, "joins") or _has_standing(node, "spare")
 
 
 # ---- what is wrong -----------------------------------------------------------------------------------
 
 
-def problems(status: Mapping[str, Any]) -> Iterator[Problem]:
+def find_node_problems(status: Mapping[str, Any]) -> Iterator[Problem]:
     nodes = status.get("nodes", [])
-    if (me := removed(status)) is not None:  # what it knows of the others is old
+    if (me := get_removed_responder(status)) is not None:  # what it knows of the others is old
         text = f"{me} was removed from the cluster. It accepts no writes, and its data is stale"
-        yield Problem("removed", "now", text, action="stop its broker and connect to another node", command=LOOK)
+        yield Problem(
+            "removed", "now", text, action="stop its broker and connect to another node", command=STATUS_COMMAND
+        )
         return
-    yield from _of_cluster(status)
-    yield from _of_files(nodes)
-    yield from _of_newcomers(status)
-    others = _Others.of(status)
+    yield from _check_cluster(status)
+    yield from _check_peer_lists(nodes)
+    yield from _check_newcomers(status)
+    others = _ClusterView.from_status(status)
     for node in nodes:
-        yield from _of_node(node, others)
+        yield from _check_node(node, others)
 
 
 @attrs.frozen
-class _Others:
+class _ClusterView:
     """The facts about the rest of the cluster on which the advice for one node depends.
 
     Attributes:
@@ -207,75 +211,77 @@ class _Others:
     """
 
     nodes: Sequence[Node]
-    ways: Mapping[str, Mapping[str, Any]]
-    are_up: Mapping[str, bool]
-    away: Sequence[str]
-    spares: Sequence[str]
-    can_spare: bool
-    add: str
-    is_alone: bool
-    have_majority: bool
+    connections: Mapping[str, Mapping[str, Any]]
+    is_reachable: Mapping[str, bool]
+    unreachable_voters: Sequence[str]
+    standbys: Sequence[str]
+    can_remove_voter: bool
+    add_command: str
+    is_single_node: bool
+    has_quorum: bool
 
     @classmethod
-    def of(cls, status: Mapping[str, Any]) -> _Others:
+    def from_status(cls, status: Mapping[str, Any]) -> _ClusterView:
         nodes = status.get("nodes", [])
         up = [node for node in nodes if node.get("reachable")]
-        follow = sorted((node for node in up if _follows(node)), key=lambda node: bool(node.get("copy")))
-        reachable, voters = _majority(status)
+        follow = sorted((node for node in up if _is_learner(node)), key=lambda node: bool(node.get("copy")))
+        reachable, voters = _count_voters(status)
         me = (status.get("cluster") or {}).get("answered_by")
         return cls(
             nodes=nodes,
-            ways=next((node.get("peers") or {} for node in nodes if node["id"] == me), {}),
-            are_up={node["id"]: node in up for node in nodes},
-            away=[node["id"] for node in nodes if _is(node, "votes") and node not in up],
-            spares=[node["id"] for node in follow],
-            can_spare=sum(1 for node in nodes if _is(node, "votes")) > limits.RAFT_VOTERS_SAFE_MIN,
-            add=_add(status),
-            is_alone=len(nodes) == 1,
-            have_majority=reachable * 2 > voters,
+            connections=next((node.get("peers") or {} for node in nodes if node["id"] == me), {}),
+            is_reachable={node["id"]: node in up for node in nodes},
+            unreachable_voters=[node["id"] for node in nodes if _has_standing(node, "votes") and node not in up],
+            standbys=[node["id"] for node in follow],
+            can_remove_voter=sum(1 for node in nodes if _has_standing(node, "votes")) > limits.RAFT_VOTERS_SAFE_MIN,
+            add_command=_format_add_command(status),
+            is_single_node=len(nodes) == 1,
+            has_quorum=reachable * 2 > voters,
         )
 
-    def connected_to(self, name: str) -> list[str]:
+    def list_connected_to(self, name: str) -> list[str]:
         """Return the nodes that have a working connection to ``name``."""
         return [node["id"] for node in self.nodes if ((node.get("peers") or {}).get(name) or {}).get("reachable")]
 
-    def refusal_kind(self, node: Node) -> str | None:
+    def get_rejection_kind(self, node: Node) -> str | None:
         """Return the ``RefusalKind`` behind the ``reason`` of an unreachable node, or None."""
-        way = self.ways.get(node["id"]) or {}
+        way = self.connections.get(node["id"]) or {}
         if "refused_kind" in way:
             return None if way["refused_kind"] is None else str(way["refused_kind"])
         # Before 0.4.0, brokers report an empty data directory only in the text of the reason.
-        return RefusalKind.EMPTY if "run tq cluster add " + node["id"] + ";" in str(node.get("reason")) else None
+        return RejectionKind.EMPTY if "run tq cluster add " + node["id"] + ";" in str(node.get("reason")) else None
 
 
-def _of_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
+def _check_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
     cluster, nodes = status.get("cluster") or {}, status.get("nodes", [])
-    reachable, voters = _majority(status)
+    reachable, voters = _count_voters(status)
     if cluster.get("waits"):
         text = f"The cluster has not formed yet and accepts no tasks: {cluster['waits']}"
-        yield Problem("not_formed", "now", text, action="start the other nodes", command=LOOK)
+        yield Problem("not_formed", "now", text, action="start the other nodes", command=STATUS_COMMAND)
     elif reachable * 2 <= voters:
         text = (
             f"No quorum: only {reachable} of {voters} voters can be reached. Writes are not accepted, and reads may be "
             "stale"
         )
-        yield Problem("no_majority", "now", text, action="start the other nodes", command=LOOK)
+        yield Problem("no_majority", "now", text, action="start the other nodes", command=STATUS_COMMAND)
     elif not cluster.get("leader"):
         text = "The cluster has no leader. Writes are not accepted until one is elected"
-        yield Problem("no_leader", "now", text, action="wait a few seconds for the election", command=LOOK)
-    if voters % 2 == 0 and nodes and all(_is(node, "votes") for node in nodes):
+        yield Problem("no_leader", "now", text, action="wait a few seconds for the election", command=STATUS_COMMAND)
+    if voters % 2 == 0 and nodes and all(_has_standing(node, "votes") for node in nodes):
         text = (
             f"The cluster has an even number of voters ({voters}), which tolerates no more failures than {voters - 1}"
         )
-        yield Problem("even", "today", text, action="add another node", command=_add(status))
+        yield Problem("even", "today", text, action="add another node", command=_format_add_command(status))
     ahead_s = max((node.get("log_time_ahead_ms") or 0 for node in nodes), default=0) / 1000
-    if ahead_s > AHEAD_S:
+    if ahead_s > LOG_TIME_AHEAD_MAX_S:
         text = (
-            f"The cluster's log time is {plain(ahead_s)} ahead of real time, because a node's clock was ahead. For the "
-            f"next {plain(2 * ahead_s)}, tasks with a fixed start time start too early, and delays take up to twice as "
+            f"The cluster's log time is {format_rough_duration(ahead_s)} ahead of real time, because a node's clock was ahead. For the "
+            f"next {format_rough_duration(2 * ahead_s)}, tasks with a fixed start time start too early, and delays take up to twice as "
             "long"
         )
-        yield Problem("clock", "today", text, action="synchronize clocks before starting brokers", command=LOOK)
+        yield Problem(
+            "clock", "today", text, action="synchronize clocks before starting brokers", command=STATUS_COMMAND
+        )
     zones: dict[str, list[str]] = {}
     for node in nodes:
         if node.get("tzdata"):
@@ -295,125 +301,132 @@ def _of_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
             f"The nodes run different versions ({' and '.join(sorted(versions))}). New features become available when "
             "all nodes are upgraded"
         )
-        yield Problem("versions", "today", text, action="upgrade the remaining nodes", command=LOOK)
+        yield Problem("versions", "today", text, action="upgrade the remaining nodes", command=STATUS_COMMAND)
 
 
-def _of_files(nodes: Sequence[Node]) -> Iterator[Problem]:
+def _check_peer_lists(nodes: Sequence[Node]) -> Iterator[Problem]:
     """Report where ``cluster.peers`` differs from the membership. It may also list nodes that wait to be added."""
-    ids = {node["id"] for node in nodes if not _is(node, "removed")}
+    ids = {node["id"] for node in nodes if not _has_standing(node, "removed")}
     new = {found["id"] for node in nodes for found in node.get("newcomers") or ()}
     files = {node["id"]: set(node["listed"]) for node in nodes if node.get("listed")}
     missing = {name: ids - peers for name, peers in files.items() if ids - peers}
     extra = {name: peers - ids - new for name, peers in files.items() if peers - ids - new}
     if missing:
         text = (
-            f"cluster.peers on {listed(list(missing))} does not list every member (missing: {_union(missing)}). A node "
+            f"cluster.peers on {join_names(list(missing))} does not list every member (missing: {_format_union(missing)}). A node "
             "needs that list only if it cannot reach any address in its log"
         )
-        yield Problem("peers", "today", text, "cluster.peers", action=f"list {listed(sorted(ids))} in cluster.peers")
+        yield Problem(
+            "peers", "today", text, "cluster.peers", action=f"list {join_names(sorted(ids))} in cluster.peers"
+        )
     if extra:
         text = (
-            f"cluster.peers on {listed(list(extra))} lists nodes that are not members ({_union(extra)}). Start and add "
+            f"cluster.peers on {join_names(list(extra))} lists nodes that are not members ({_format_union(extra)}). Start and add "
             "them if they are new, or delete them from the list if they were removed"
         )
         yield Problem("peers", "today", text, "cluster.peers", action="add the nodes, or update the list")
 
 
-def _union(names: Mapping[str, set[str]]) -> str:
-    return listed(sorted({name for some in names.values() for name in some}))
+def _format_union(names: Mapping[str, set[str]]) -> str:
+    return join_names(sorted({name for some in names.values() for name in some}))
 
 
-def _of_newcomers(status: Mapping[str, Any]) -> Iterator[Problem]:
-    ready = [str(node["id"]) for node in newcomers(status) if node["reachable"]]
+def _check_newcomers(status: Mapping[str, Any]) -> Iterator[Problem]:
+    ready = [str(node["id"]) for node in list_newcomers(status) if node["reachable"]]
     if ready:
-        text = f"{listed(ready)} {'is' if len(ready) == 1 else 'are'} waiting to be added to the cluster"
+        text = f"{join_names(ready)} {'is' if len(ready) == 1 else 'are'} waiting to be added to the cluster"
         yield Problem(
-            "waiting", "today", text, ready[0], action="add it" if len(ready) == 1 else "add them", command=_add(status)
+            "waiting",
+            "today",
+            text,
+            ready[0],
+            action="add it" if len(ready) == 1 else "add them",
+            command=_format_add_command(status),
         )
-    for node in newcomers(status):
+    for node in list_newcomers(status):
         if not node["reachable"]:
             text = (
                 f"{node['id']} is waiting to be added, but cannot be reached at its announced address {node['peer']}: "
-                f"{why(node['reason'])}"
+                f"{format_reason(node['reason'])}"
             )
-            yield Problem("waiting", "today", text, node["id"], action="correct its cluster.peers", command=LOOK)
+            yield Problem(
+                "waiting", "today", text, node["id"], action="correct its cluster.peers", command=STATUS_COMMAND
+            )
 
 
-def _add(status: Mapping[str, Any]) -> str:
+def _format_add_command(status: Mapping[str, Any]) -> str:
     """The command that adds who waits, if anybody does."""
-    ready = [node["id"] for node in newcomers(status) if node["reachable"]]
-    return typed("tq cluster add" + " {}" * len(ready), *ready) if ready else ADD
+    ready = [node["id"] for node in list_newcomers(status) if node["reachable"]]
+    return typed("tq cluster add" + " {}" * len(ready), *ready) if ready else ADD_COMMAND
 
 
-def _advice_when_down(node: Node, others: _Others) -> tuple[str, str]:
+def _advise_on_down_node(node: Node, others: _ClusterView) -> tuple[str, str]:
     """Return the action and the command for an unreachable node.
 
     Removing, replacing and restoring all give up the node's data directory, so each is offered with its condition.
     """
-    name, kind = node["id"], others.refusal_kind(node)
+    name, kind = node["id"], others.get_rejection_kind(node)
     remove = typed("tq cluster remove {}", name)
-    if others.connected_to(name):
-        return "check its load and the network", LOOK
-    if kind == RefusalKind.DUPLICATE:
-        return "stop the duplicate broker and start the original one", LOOK
-    if _is(node, "votes") and not others.have_majority:
-        return "start it. Only if most disks are permanently lost, restore the cluster", RESTORE
-    if kind == RefusalKind.EMPTY:
+    if others.list_connected_to(name):
+        return "check its load and the network", STATUS_COMMAND
+    if kind == RejectionKind.DUPLICATE:
+        return "stop the duplicate broker and start the original one", STATUS_COMMAND
+    if _has_standing(node, "votes") and not others.has_quorum:
+        return "start it. Only if most disks are permanently lost, restore the cluster", RESTORE_COMMAND
+    if kind == RejectionKind.EMPTY:
         return "mount its disk. Only if the disk is permanently lost, replace it", typed("tq cluster add {}", name)
-    if _is(node, "votes") and others.spares:
-        return f"start it. If it is permanently lost, remove it so that {others.spares[0]} replaces it", remove
-    if _follows(node) or (_is(node, "votes") and others.can_spare):
+    if _has_standing(node, "votes") and others.standbys:
+        return f"start it. If it is permanently lost, remove it so that {others.standbys[0]} replaces it", remove
+    if _is_learner(node) or (_has_standing(node, "votes") and others.can_remove_voter):
         return "start it. If it is permanently lost, remove it", remove
-    if _is(node, "votes") and not others.is_alone:
-        return "start it. If it is permanently lost, add a replacement", others.add
-    return "start its broker or its machine", LOOK
+    if _has_standing(node, "votes") and not others.is_single_node:
+        return "start it. If it is permanently lost, add a replacement", others.add_command
+    return "start its broker or its machine", STATUS_COMMAND
 
 
-def vote_condition(status: Mapping[str, Any], node: Node) -> str:
+def describe_vote_condition(status: Mapping[str, Any], node: Node) -> str:
     """Return what a joining node is waiting for before it becomes a voter, as a clause that follows "when"."""
-    return _vote_condition(node, _Others.of(status))
+    return _describe_vote_condition(node, _ClusterView.from_status(status))
 
 
-def _vote_condition(node: Node, others: _Others) -> str:
-    if others.away:
-        return f"{listed(others.away)} can be reached again or has been removed"
+def _describe_vote_condition(node: Node, others: _ClusterView) -> str:
+    if others.unreachable_voters:
+        return f"{join_names(others.unreachable_voters)} can be reached again or has been removed"
     if node.get("copy"):
-        return f"it is up to date ({copied(node)})"
-    partners = [other for other in others.nodes if _is(other, "joins") and other["id"] != node["id"]]
+        return f"it is up to date ({describe_copy_progress(node)})"
+    partners = [other for other in others.nodes if _has_standing(other, "joins") and other["id"] != node["id"]]
     late = [other["id"] for other in partners if other.get("copy") or not other.get("reachable")]
     if late and len(late) == len(partners):
         verb = "is" if len(late) == 1 else "are"
-        return f"{listed(late)} {verb} reachable and up to date too, because voters are added in pairs"
+        return f"{join_names(late)} {verb} reachable and up to date too, because voters are added in pairs"
     return f"it has stayed up to date for {limits.FOLLOWER_READY_MS // 1000} seconds"
 
 
-def _of_node(node: Node, others: _Others) -> list[Problem]:
+def _check_node(node: Node, others: _ClusterView) -> list[Problem]:
     found: list[Problem] = []
 
-    def tell(code: str, urgency: Urgency, text: str, action: str = "", command: str = LOOK) -> None:
+    def tell(code: str, urgency: Urgency, text: str, action: str = "", command: str = STATUS_COMMAND) -> None:
         found.append(Problem(code, urgency, text, node["id"], action=action, command=command))
 
     copy = node.get("copy") or {}
     if is_down(node):
-        text = f"cannot be reached: {why(node.get('reason'))}"
-        if witnesses := others.connected_to(node["id"]):
-            text += f", although it is still connected to {listed(witnesses)}"
-        tell("node_down", "today" if _follows(node) else "now", text, *_advice_when_down(node, others))
+        text = f"cannot be reached: {format_reason(node.get('reason'))}"
+        if witnesses := others.list_connected_to(node["id"]):
+            text += f", although it is still connected to {join_names(witnesses)}"
+        tell("node_down", "today" if _is_learner(node) else "now", text, *_advise_on_down_node(node, others))
         return found
     if copy.get("is_slow") and node.get("snapshot") != "installs":
         text = (
-            f"cannot catch up: it receives {_speed(copy['bytes_per_s'])}, and the log grows by "
-            f"{_speed(copy['log_bytes_per_s'])}"
+            f"cannot catch up: it receives {_format_speed(copy['bytes_per_s'])}, and the log grows by "
+            f"{_format_speed(copy['log_bytes_per_s'])}"
         )
-        if _follows(node):
+        if _is_learner(node):
             remove = typed("tq cluster remove {}", node["id"])
             tell("slow_copy", "today", text, "give it a faster disk or network link, or remove it", remove)
         else:
             tell("slow_copy", "today", text, "give it a faster disk or network link")
-    elif _is(node, "joins") or (node.get("joining") and node.get("standing") is None):
-        text = (
-            f"not a voter yet, so it adds no fault tolerance. It becomes a voter when {_vote_condition(node, others)}"
-        )
+    elif _has_standing(node, "joins") or (node.get("joining") and node.get("standing") is None):
+        text = f"not a voter yet, so it adds no fault tolerance. It becomes a voter when {_describe_vote_condition(node, others)}"
         tell("joining", "today", text)
     if node.get("disk_is_low"):
         text = (
@@ -428,21 +441,21 @@ def _of_node(node: Node, others: _Others) -> list[Problem]:
         tell("clock", "now", "its clock is too far off, so it cannot be the leader", "synchronize its clock")
     elif node.get("clock") == "warn":
         tell("clock", "today", "its clock differs from the other nodes' clocks", "synchronize its clock")
-    if (node.get("raft") or {}).get("election_is_short") and not others.is_alone:
+    if (node.get("raft") or {}).get("election_is_short") and not others.is_single_node:
         text = 'its disk is too slow for the election timeout. Use profile = "default" or a faster disk'
         tell("slow_disk", "today", text)
     for warning in node.get("warnings") or []:
         tell("warning", "today", warning)
     for peer, way in sorted((node.get("peers") or {}).items()):
-        if others.are_up.get(peer) is False:
+        if others.is_reachable.get(peer) is False:
             continue
         if way.get("refused"):
             tell("refused", "now", f"rejects connections from {peer}: {way['refused']}")
-        elif way.get("reachable") is False and peer in others.are_up:
+        elif way.get("reachable") is False and peer in others.is_reachable:
             tell(
                 "cut_off",
                 "now",
-                f"cannot reach {peer}: {why(way.get('reason'))}",
+                f"cannot reach {peer}: {format_reason(way.get('reason'))}",
                 "check the network between the two nodes",
             )
     return found

@@ -7,7 +7,7 @@ from typing import Final
 
 from tq import limits
 from tq.errors import InvalidRequest
-from tq.protocol.cluster_pin import NO_CLUSTER, ClusterPin, Search
+from tq.protocol.cluster_pin import NO_CLUSTER, ClusterPin, ReplacementSearch
 from tq.protocol.messages import HelloReply, Nodes
 from tq.protocol.peer import REMOVED
 
@@ -17,14 +17,14 @@ UNIX: Final = "unix:"
 
 BACKOFF_MS_MIN: Final = 50
 BACKOFF_MS_MAX: Final = 2_000
-STRANGE_MS: Final = 1_000  # for an address that only a broker named
-ALONE_MS: Final = 300_000
+DISCOVERED_TIMEOUT_MS: Final = 1_000  # for an address that only a broker named
+UNREACHABLE_SKIP_MS: Final = 300_000
 
 
 def parse(brokers: str | Iterable[str]) -> list[Address]:
     """``"host:port,host:port"`` or a list of such; the port may be left off, and a scheme
     stand before it, also with a key (``users``). Raises InvalidRequest."""
-    found = [parse_one(_cut(text)[1]) for text in _texts(brokers)]
+    found = [parse_one(_split_userinfo(text)[1]) for text in _split_list(brokers)]
     if not found:
         raise InvalidRequest.of(
             "brokers", brokers, f'specify at least one address, such as "127.0.0.1:{limits.PORT_CLIENT}"'
@@ -32,9 +32,9 @@ def parse(brokers: str | Iterable[str]) -> list[Address]:
     return list(dict.fromkeys(found))
 
 
-def users(brokers: str | Iterable[str]) -> set[str]:
+def parse_userinfo(brokers: str | Iterable[str]) -> set[str]:
     """What stands before the ``@`` of addresses, as in ``tqs://:KEY@host:port``."""
-    return {who for text in _texts(brokers) if (who := _cut(text)[0])}
+    return {who for text in _split_list(brokers) if (who := _split_userinfo(text)[0])}
 
 
 def is_secure(brokers: str | Iterable[str]) -> bool | None:
@@ -43,18 +43,18 @@ def is_secure(brokers: str | Iterable[str]) -> bool | None:
     Raises:
         InvalidRequest: ``tq://`` stands there, too, which is plain text.
     """
-    said = {text.partition("://")[0] == "tqs" for text in _texts(brokers) if "://" in text}
+    said = {text.partition("://")[0] == "tqs" for text in _split_list(brokers) if "://" in text}
     if len(said) > 1:
         raise InvalidRequest.of("brokers", brokers, "use tqs:// for all addresses or for none")
     return said.pop() if said else None
 
 
-def _texts(brokers: str | Iterable[str]) -> list[str]:
+def _split_list(brokers: str | Iterable[str]) -> list[str]:
     texts = brokers.replace(";", ",").split(",") if isinstance(brokers, str) else brokers
     return [text.strip() for text in texts if text.strip()]
 
 
-def _cut(text: str) -> tuple[str, str]:
+def _split_userinfo(text: str) -> tuple[str, str]:
     """Who somebody says that he is, and where the broker is."""
     scheme, mark, rest = text.rpartition("://")
     if rest.startswith(UNIX):
@@ -77,14 +77,14 @@ def parse_one(text: str) -> Address:
     return host.strip("[]"), int(port)
 
 
-def show(address: Address) -> str:
+def format_address(address: Address) -> str:
     host, port = address
     if host.startswith(UNIX):
         return host
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-class Addresses:
+class AddressRotation:
     """Round robin over the given addresses; a hint is tried once, first, even if nobody gave it. When all were tried in
     vain, those follow at which the cluster has its nodes now: all that were given may be gone for good.
 
@@ -93,43 +93,43 @@ class Addresses:
     """
 
     def __init__(self, known: list[Address], pin: ClusterPin | None = None) -> None:
-        self._known = known
+        self._configured = known
         self.pin = pin or ClusterPin()
-        self._search: Search | None = None
-        self._tried = 0  # of the given ones, since one was good
-        self._rest: list[Address] = []  # of those that were told, in this round
+        self._search: ReplacementSearch | None = None
+        self._tried_count = 0  # of the given ones, since one was good
+        self._remaining_members: list[Address] = []  # of those that were told, in this round
         self._next = 0
         self._hint: Address | None = None
-        self._alone: dict[Address, int] = {}  # until when
+        self._skip_until_ms: dict[Address, int] = {}  # until when
 
     def __len__(self) -> int:
-        return len(self._known)
+        return len(self._configured)
 
     def __str__(self) -> str:
-        return ", ".join(map(show, self._known))
+        return ", ".join(map(format_address, self._configured))
 
     @property
-    def has_others(self) -> bool:
+    def has_alternatives(self) -> bool:
         """Than one."""
-        return len(self._known) > 1 or bool(self._members)
+        return len(self._configured) > 1 or bool(self._members)
 
-    def take(self) -> Address:
+    def next_address(self) -> Address:
         """Return the address to try now."""
-        address = self._take()
+        address = self._advance()
         if self._search is not None:
             self._search.attempt(address)
         return address
 
-    def _take(self) -> Address:
-        if self._hint is None and self._rest:
-            return self._rest.pop(0)
-        address, self._hint = self._hint or self._known[self._next], None
-        if address in self._known:
-            self._next = (self._known.index(address) + 1) % len(self._known)
-            self._tried += 1
-            if self._tried >= len(self._known):
-                self._tried = 0
-                self._rest = [one for one in self._members if one not in self._known]
+    def _advance(self) -> Address:
+        if self._hint is None and self._remaining_members:
+            return self._remaining_members.pop(0)
+        address, self._hint = self._hint or self._configured[self._next], None
+        if address in self._configured:
+            self._next = (self._configured.index(address) + 1) % len(self._configured)
+            self._tried_count += 1
+            if self._tried_count >= len(self._configured):
+                self._tried_count = 0
+                self._remaining_members = [one for one in self._members if one not in self._configured]
         return address
 
     def admit(self, hello: HelloReply, address: Address, now_ms: int) -> None:
@@ -143,10 +143,10 @@ class Addresses:
         if self.pin.yields_immediately_to(hello, address):
             self.pin.replace(hello.cluster_id, address)
         elif self.pin.could_be_replaced_by(hello, address):
-            search = self._search = self._search or Search(now_ms)
+            search = self._search = self._search or ReplacementSearch(now_ms)
             search.tried.add(address)
             search.candidates.add(address)
-            if not self.must_search_on and search.has_waited(self.pin, now_ms):
+            if not self.should_keep_searching and search.has_waited(self.pin, now_ms):
                 self.pin.replace(hello.cluster_id, address)
         self.pin.check(hello, address)
         if hello.cluster_id != NO_CLUSTER:
@@ -158,21 +158,21 @@ class Addresses:
         return self._search is not None and bool(self._search.candidates)
 
     @property
-    def must_search_on(self) -> bool:
+    def should_keep_searching(self) -> bool:
         """Whether a replacement answers, but some addresses have not been tried for the pinned cluster yet."""
         search = self._search
         if search is None or not search.candidates:
             return False
-        return not search.tried.issuperset([*self._known, *self._members])
+        return not search.tried.issuperset([*self._configured, *self._members])
 
     def pause(self) -> None:
         """Discard the failed attempts, because the pinned cluster can return while the client is idle."""
         if self._search is not None:
-            self._search = Search(self._search.since_ms)
+            self._search = ReplacementSearch(self._search.since_ms)
 
     def learn(self, nodes: Nodes, cluster_id: bytes) -> None:
         """Store the member addresses that a broker of cluster ``cluster_id`` reported."""
-        self._tried, self._rest = 0, []
+        self._tried_count, self._remaining_members = 0, []
         if self.pin.cluster_id not in (None, cluster_id):
             return  # another connection that shares the pin has switched to a replacement
         self.pin.has_several_voters |= nodes.several
@@ -188,19 +188,19 @@ class Addresses:
 
         A program that was given only local addresses stays on this machine: it may use a tunnel, or lack TLS.
         """
-        if self._known[0][0].startswith(UNIX):
+        if self._configured[0][0].startswith(UNIX):
             return []
-        is_local = all(map(_is_here, self._known))
-        return [address for address in self.pin.members if not is_local or _is_here(address)]
+        is_local = all(map(_is_local, self._configured))
+        return [address for address in self.pin.members if not is_local or _is_local(address)]
 
-    def is_strange(self, address: Address) -> bool:
+    def is_discovered(self, address: Address) -> bool:
         """Only a broker named it."""
-        return address not in self._known
+        return address not in self._configured
 
-    def failed(self, address: Address, now_ms: int) -> None:
+    def on_failure(self, address: Address, now_ms: int) -> None:
         """It did not answer."""
-        if self.is_strange(address):
-            self._alone[address] = now_ms + ALONE_MS
+        if self.is_discovered(address):
+            self._skip_until_ms[address] = now_ms + UNREACHABLE_SKIP_MS
 
     def prefer(self, text: str | None, now_ms: int) -> bool:
         """A broker named its leader, or None. Whether that is tried next; a hint
@@ -209,18 +209,18 @@ class Addresses:
         Who speaks with the node of his own machine by a socket in its directory
         stays there: it asks the leader for him.
         """
-        if text is not None and not self._known[0][0].startswith(UNIX):
+        if text is not None and not self._configured[0][0].startswith(UNIX):
             try:
                 hint = parse_one(text)
             except InvalidRequest:
                 return False
-            if self._alone.get(hint, now_ms) <= now_ms:
+            if self._skip_until_ms.get(hint, now_ms) <= now_ms:
                 self._hint = hint
                 return True
         return False
 
 
-def _is_here(address: Address) -> bool:
+def _is_local(address: Address) -> bool:
     host = address[0]
     return host in ("localhost", "::1") or host.startswith(("127.", UNIX))
 

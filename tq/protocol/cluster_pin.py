@@ -24,7 +24,7 @@ import attrs
 
 from tq import limits
 from tq.protocol.messages import HelloReply
-from tq.protocol.peer import ALONE, REMOVED, RESTORED, Lost
+from tq.protocol.peer import ALONE, REMOVED, RESTORED, ConnectionLost
 
 if TYPE_CHECKING:
     from tq.protocol.addresses import Address
@@ -34,7 +34,7 @@ NO_CLUSTER: Final = bytes(limits.ID_BYTES)
 REPLACEMENT_WAIT_MS: Final = 3_000
 
 
-class WrongBroker(Lost):
+class WrongBroker(ConnectionLost):
     """A broker answered HELLO, but this program must not use it."""
 
 
@@ -111,7 +111,7 @@ class ClusterPin:
 
 
 @attrs.define
-class Search:
+class ReplacementSearch:
     """The evidence for conditions 2 and 3 that one connection has collected since it last reached its cluster.
 
     Attributes:

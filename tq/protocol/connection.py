@@ -47,7 +47,7 @@ from tq.errors import (
     Unsupported,
 )
 from tq.protocol import messages as m
-from tq.protocol.codec import MESSAGES, REPLY_BIT, REQUEST_TYPE_MAX, decode, encode, name_of
+from tq.protocol.codec import MESSAGES, REPLY_BIT, REQUEST_TYPE_MAX, decode, encode, message_name
 from tq.protocol.frames import FrameReader
 
 Message = m.Message
@@ -93,7 +93,7 @@ class ConnectionClosed:
 
 
 @attrs.frozen
-class Refused:
+class RejectedRequest:
     """A request that must not be done. The owner sends
     ``ErrorReply(rid, to_wire(error))``; with rid None that closes."""
 
@@ -132,7 +132,7 @@ BROKER_STATES: Final = {
 CLIENT_STATES: Final = _SHARED
 
 
-def _trigger_of(type_: int) -> Trigger:
+def _get_trigger(type_: int) -> Trigger:
     """By the number of a message; ErrorReply depends on its rid and is told apart where it occurs."""
     if type_ == m.Hello.TYPE:
         return Trigger.HELLO
@@ -160,7 +160,7 @@ class _Connection(Generic[EventT]):
         self.state = State.GREETING
         self._reader = FrameReader(limits.FRAME_HELLO_BYTES_MAX)
         self._in_flight: dict[int, int] = {}  # rid -> type of the reply
-        self._at_end = False
+        self._is_at_eof = False
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.state.value}, {len(self._in_flight)} in flight>"
@@ -171,9 +171,9 @@ class _Connection(Generic[EventT]):
         return len(self._in_flight)
 
     @property
-    def unfinished(self) -> tuple[int, int]:
+    def partial_frame_bytes(self) -> tuple[int, int]:
         """See ``FrameReader.unfinished``."""
-        return self._reader.unfinished
+        return self._reader.partial_frame_bytes
 
     def drop_unread(self) -> None:
         """Nothing that came is looked at any more."""
@@ -184,7 +184,7 @@ class _Connection(Generic[EventT]):
         if data:
             self._reader.receive(data)
         else:
-            self._at_end = True
+            self._is_at_eof = True
 
     def next_event(self) -> EventT | NeedData | ConnectionClosed:
         """The next thing that the peer said.
@@ -193,28 +193,28 @@ class _Connection(Generic[EventT]):
             ProtocolError: the peer broke the protocol; the connection is BROKEN.
         """
         if self.state is State.CLOSED or self.state is State.BROKEN:
-            return ConnectionClosed(is_clean=self.state is State.CLOSED and self._reader.is_at_border)
+            return ConnectionClosed(is_clean=self.state is State.CLOSED and self._reader.is_at_boundary)
         try:
             frame = self._reader.next_frame()
             if frame is not None:
-                return self._take(frame[0], frame[1])
-            if self.state is State.GREETING and self._reader.counts_its_length:
+                return self._handle_frame(frame[0], frame[1])
+            if self.state is State.GREETING and self._reader.is_length_self_inclusive:
                 raise ProtocolError(
                     "the frame length is 4 bytes too large: it must count the type and the body, but not the length "
                     "field itself"
                 )
         except ProtocolError:
-            self._move(Trigger.MISTAKE)
+            self._transition(Trigger.MISTAKE)
             raise
-        if not self._at_end:
+        if not self._is_at_eof:
             return NEED_DATA
-        self._move(Trigger.END)
-        return ConnectionClosed(is_clean=self._reader.is_at_border)
+        self._transition(Trigger.END)
+        return ConnectionClosed(is_clean=self._reader.is_at_boundary)
 
-    def _take(self, type_: int, body: bytes) -> EventT:
+    def _handle_frame(self, type_: int, body: bytes) -> EventT:
         raise NotImplementedError
 
-    def _move(self, trigger: Trigger) -> bool:
+    def _transition(self, trigger: Trigger) -> bool:
         """Whether the table allows it; if so the state has moved."""
         state = self._states.get((self.state, trigger))
         if state is None:
@@ -225,18 +225,18 @@ class _Connection(Generic[EventT]):
                 self._reader.frame_bytes_max = limits.FRAME_BYTES_MAX
         return True
 
-    def _peer_did(self, trigger: Trigger, what: str) -> None:
-        if not self._move(trigger):
+    def _transition_on_receive(self, trigger: Trigger, what: str) -> None:
+        if not self._transition(trigger):
             when = "before HELLO" if self.state is State.GREETING else f"while the connection was {self.state.value}"
             raise ProtocolError(f"received {what} {when}")
 
-    def _we_did(self, trigger: Trigger, message: Message) -> None:
+    def _transition_on_send(self, trigger: Trigger, message: Message) -> None:
         before = self.state
-        is_allowed = self._move(trigger)
+        is_allowed = self._transition(trigger)
         assert is_allowed, f"{type(message).__name__} sent while the connection was {before.value}"
 
 
-class BrokerConnection(_Connection["Message | Refused"]):
+class BrokerConnection(_Connection["Message | RejectedRequest"]):
     """The broker's end of one connection."""
 
     _states = BROKER_STATES
@@ -246,26 +246,27 @@ class BrokerConnection(_Connection["Message | Refused"]):
         self.state = State.OPEN
         self._reader.frame_bytes_max = limits.FRAME_BYTES_MAX
 
-    def late_hello(self) -> BrokerUnavailable:
+    def build_hello_timeout_error(self) -> BrokerUnavailable:
         """Why this connection is left before it began. A client that was only asleep may come again."""
-        missing = self._reader.missing
+        missing = self._reader.missing_description
         came = f"the frame is missing {missing}" if missing else "the client sent nothing"
         return BrokerUnavailable(
             f"no complete HELLO message arrived within {limits.HELLO_TIMEOUT_MS // 1000} s: {came}", retry_after=0
         )
 
-    def _take(self, type_: int, body: bytes) -> Message | Refused:
+    def _handle_frame(self, type_: int, body: bytes) -> Message | RejectedRequest:
         if type_ > REQUEST_TYPE_MAX:
             raise ProtocolError(f"message type {type_:#04x} is not a request")
         # The fast way of the common case; everything else goes by the table.
         if self.state is not State.OPEN or type_ == m.Hello.TYPE:
-            self._peer_did(
-                _trigger_of(type_), name_of(MESSAGES[type_]) if type_ in MESSAGES else f"request type {type_:#04x}"
+            self._transition_on_receive(
+                _get_trigger(type_),
+                message_name(MESSAGES[type_]) if type_ in MESSAGES else f"request type {type_:#04x}",
             )
         try:
             message = decode(type_, body)
         except (InvalidRequest, PayloadTooLarge, Unsupported) as error:
-            return self._refuse(type_, error.detail.pop("rid"), error)
+            return self._reject(type_, error.detail.pop("rid"), error)
         rid: int = message.rid  # type: ignore[attr-defined]  # every request has one
         in_flight = self._in_flight
         if rid in in_flight:
@@ -276,15 +277,15 @@ class BrokerConnection(_Connection["Message | Refused"]):
                 f"this connection has reached the limit of {limits.REQUESTS_IN_FLIGHT_MAX} requests in flight. Wait "
                 "for responses before sending more"
             )
-            return Refused(rid, Backpressure(text, retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000))
+            return RejectedRequest(rid, Backpressure(text, retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000))
         if self.state is not State.OPEN:
-            return self._judge(rid, message)
+            return self._validate_request(rid, message)
         return message
 
-    def _judge(self, rid: int, message: Message) -> Message | Refused:
+    def _validate_request(self, rid: int, message: Message) -> Message | RejectedRequest:
         """HELLO, and what comes behind GOAWAY."""
         if self.state is State.LEAVING:
-            return Refused(
+            return RejectedRequest(
                 rid, BrokerUnavailable("this broker is shutting down. The request had no effect", retry_after=0.2)
             )
         assert isinstance(message, m.Hello)
@@ -295,15 +296,15 @@ class BrokerConnection(_Connection["Message | Refused"]):
                 f"this broker supports protocol version {m.PROTOCOL_VERSION}, but the client supports only versions "
                 f"{wanted}"
             )
-            return Refused(rid, Unsupported(text, detail=detail))
+            return RejectedRequest(rid, Unsupported(text, detail=detail))
         return message
 
-    def _refuse(self, type_: int, rid: int | None, error: TqError) -> Refused:
+    def _reject(self, type_: int, rid: int | None, error: TqError) -> RejectedRequest:
         if rid is not None:
             if rid in self._in_flight:
                 raise ProtocolError(f"request id {rid} is already in use by a request in flight")
             self._in_flight[rid] = type_ | REPLY_BIT if type_ in MESSAGES else _ANY_REPLY
-        return Refused(rid, error)
+        return RejectedRequest(rid, error)
 
     def send(self, message: Message) -> bytes:
         """The bytes of a reply, a push or GOAWAY. Empty when the connection is over.
@@ -322,7 +323,7 @@ class BrokerConnection(_Connection["Message | Refused"]):
         if type_ & REPLY_BIT:
             rid: int | None = message.rid  # type: ignore[attr-defined]  # every reply has one
             if rid is None:
-                self._we_did(Trigger.FATAL, message)
+                self._transition_on_send(Trigger.FATAL, message)
                 return data
             expected = self._in_flight.pop(rid, None)
             assert expected is not None, f"{type(message).__name__} responds to request {rid}, which is not in flight"
@@ -331,9 +332,9 @@ class BrokerConnection(_Connection["Message | Refused"]):
                 trigger = Trigger.REPLY
                 if expected == m.HelloReply.TYPE:
                     trigger = Trigger.HELLO_REFUSED if type_ == _ERROR else Trigger.HELLO_REPLY
-                self._we_did(trigger, message)
+                self._transition_on_send(trigger, message)
         else:
-            self._we_did(_trigger_of(type_), message)
+            self._transition_on_send(_get_trigger(type_), message)
         return data
 
 
@@ -361,22 +362,22 @@ class ClientConnection(_Connection[Message]):
         assert rid not in self._in_flight, f"request id {rid} is already in flight"
         data = encode(message)
         if self.state is not State.OPEN or type_ == m.Hello.TYPE:
-            self._we_did(_trigger_of(type_), message)
+            self._transition_on_send(_get_trigger(type_), message)
         if isinstance(message, m.Hello):
             self._versions = (message.version_min, message.version_max)
         self._in_flight[rid] = type_ | REPLY_BIT
         return data
 
-    def _take(self, type_: int, body: bytes) -> Message:
+    def _handle_frame(self, type_: int, body: bytes) -> Message:
         if type_ <= REQUEST_TYPE_MAX:
             raise ProtocolError(f"the broker sent request type {type_:#04x}, but only clients may send requests")
         message = decode(type_, body)
         if not type_ & REPLY_BIT:
-            self._peer_did(_trigger_of(type_), type(message).__name__)
+            self._transition_on_receive(_get_trigger(type_), type(message).__name__)
             return message
         rid: int | None = message.rid  # type: ignore[attr-defined]  # every reply has one
         if rid is None:
-            self._peer_did(Trigger.FATAL, "an error without a request id")
+            self._transition_on_receive(Trigger.FATAL, "an error without a request id")
             return message
         expected = self._in_flight.pop(rid, None)
         if expected is None:
@@ -384,10 +385,10 @@ class ClientConnection(_Connection[Message]):
         if type_ not in (expected, _ERROR):
             raise ProtocolError(f"{type(message).__name__} is the wrong response type for request {rid}")
         if self.state is not State.OPEN:
-            self._open(expected, message)
+            self._transition_on_reply(expected, message)
         return message
 
-    def _open(self, expected: int, message: Message) -> None:
+    def _transition_on_reply(self, expected: int, message: Message) -> None:
         trigger = Trigger.REPLY
         if expected == m.HelloReply.TYPE:
             trigger = Trigger.HELLO_REFUSED
@@ -397,4 +398,4 @@ class ClientConnection(_Connection[Message]):
                     raise ProtocolError(
                         f"the broker chose protocol version {message.version}, which this client did not offer"
                     )
-        self._peer_did(trigger, type(message).__name__)
+        self._transition_on_receive(trigger, type(message).__name__)

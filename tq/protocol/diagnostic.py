@@ -15,14 +15,14 @@ CHARS_MAX: Final = 80
 def diagnostic(value: object) -> str:
     """At most CHARS_MAX characters; costs no more than that, however large the value is."""
     text = ""
-    for part in _parts(value):
+    for part in _render_parts(value):
         text += part
         if len(text) > CHARS_MAX:
             return text[: CHARS_MAX - 3] + "..."
     return text
 
 
-def _parts(value: Any) -> Iterator[str]:
+def _render_parts(value: Any) -> Iterator[str]:
     kind = type(value)
     if kind is str:
         yield json.dumps(value[:CHARS_MAX], ensure_ascii=False) + ("..." if len(value) > CHARS_MAX else "")
@@ -32,15 +32,15 @@ def _parts(value: Any) -> Iterator[str]:
         yield "["
         for at, item in enumerate(value):
             yield ", " if at else ""
-            yield from _parts(item)
+            yield from _render_parts(item)
         yield "]"
     elif kind is dict:
         yield "{"
         for at, (key, item) in enumerate(value.items()):
             yield ", " if at else ""
-            yield from _parts(key)
+            yield from _render_parts(key)
             yield ": "
-            yield from _parts(item)
+            yield from _render_parts(item)
         yield "}"
     else:
         yield {None: "null", True: "true", False: "false"}[value] if kind in (bool, type(None)) else repr(value)

@@ -9,13 +9,13 @@ from typing import Any, Final
 
 import attrs
 
-KIND_AT: Final = 2
-NAMES_AT: Final = slice(5, 7)
+KIND_POSITION: Final = 2
+NAME_POSITIONS: Final = slice(5, 7)
 """In a row of EVENT."""
 
 
 @attrs.frozen
-class Only:
+class EventFilter:
     """None, and no kinds: all of them."""
 
     queue: str | None = None
@@ -23,15 +23,15 @@ class Only:
     kinds: frozenset[int] = frozenset()
 
     @staticmethod
-    def of_row(row: Sequence[Any] | None) -> Only | None:
+    def from_row(row: Sequence[Any] | None) -> EventFilter | None:
         """As SUBSCRIBE has it."""
-        return None if row is None else Only(row[0], row[1], frozenset(row[2]))
+        return None if row is None else EventFilter(row[0], row[1], frozenset(row[2]))
 
-    def row(self) -> list[Any]:
+    def to_row(self) -> list[Any]:
         return [self.queue, self.type, sorted(self.kinds)]
 
-    def takes(self, kind: int, queue: str, type_: str) -> bool:
+    def matches(self, kind: int, queue: str, type_: str) -> bool:
         return (not self.kinds or kind in self.kinds) and self.queue in (None, queue) and self.type in (None, type_)
 
-    def takes_row(self, row: Sequence[Any]) -> bool:
-        return self.takes(row[KIND_AT], *row[NAMES_AT])
+    def matches_row(self, row: Sequence[Any]) -> bool:
+        return self.matches(row[KIND_POSITION], *row[NAME_POSITIONS])

@@ -23,7 +23,7 @@ from tq.model.enums import CANCELLED, COMPLETE, FAIL, FOLLOW, RELEASE, SNOOZE, U
 from tq.protocol.diagnostic import diagnostic
 
 Check = Callable[[Any], None]
-Kind = Callable[[str], Check]
+FieldType = Callable[[str], Check]
 
 U32_MAX = (1 << 32) - 1
 U63_MAX = (1 << 63) - 1
@@ -34,19 +34,19 @@ FILTER_STATES_MAX = 16
 AN_ITEM = "an item of "
 
 
-def wrong_kind(field: str, value: object, expected: str) -> NoReturn:
+def raise_wrong_type(field: str, value: object, expected: str) -> NoReturn:
     shown = diagnostic(value)
     detail = {"field": field, "value": shown, "bound": expected}
     raise ProtocolError(f"{field} is {shown}: it must be {expected}", detail=detail)
 
 
-def out_of_bounds(field: str, value: object, bound: str) -> InvalidRequest:
+def build_range_error(field: str, value: object, bound: str) -> InvalidRequest:
     shown = diagnostic(value)
     detail = {"field": field, "value": shown, "bound": bound}
     return InvalidRequest(f"{field} is {shown}: it must be {bound}", detail=detail)
 
 
-def naming_items(check: Check) -> Check:
+def with_item_index(check: Check) -> Check:
     """A check of an array that says which item was wrong. Its loop has one name for all items, ``an item of``; the
     number is looked for when something is wrong."""
 
@@ -54,7 +54,7 @@ def naming_items(check: Check) -> Check:
         try:
             check(value)
         except (ProtocolError, InvalidRequest) as error:
-            at = _first_wrong(check, value) if type(value) is list and AN_ITEM in error.message else None
+            at = _find_invalid_item(check, value) if type(value) is list and AN_ITEM in error.message else None
             if at is not None:
                 error.message = error.message.replace(AN_ITEM, f"item {at} of ", 1)
                 error.args = (error.message,)
@@ -64,7 +64,7 @@ def naming_items(check: Check) -> Check:
     return located
 
 
-def _first_wrong(check: Check, value: list[Any]) -> int | None:
+def _find_invalid_item(check: Check, value: list[Any]) -> int | None:
     for at, item in enumerate(value):
         try:
             check([item])
@@ -73,15 +73,15 @@ def _first_wrong(check: Check, value: list[Any]) -> int | None:
     return None
 
 
-def whole(least: int = 0, most: int = U63_MAX) -> Kind:
+def integer(minimum: int = 0, maximum: int = U63_MAX) -> FieldType:
     """An integer from ``least`` to ``most``."""
 
     def kind(field: str) -> Check:
         def check(value: Any) -> None:
             if type(value) is not int:
-                wrong_kind(field, value, "an integer")
-            if not least <= value <= most:
-                raise out_of_bounds(field, value, f"from {least} to {most}")
+                raise_wrong_type(field, value, "an integer")
+            if not minimum <= value <= maximum:
+                raise build_range_error(field, value, f"from {minimum} to {maximum}")
 
         return check
 
@@ -93,7 +93,7 @@ def rid(field: str) -> Check:
 
     def check(value: Any) -> None:
         if type(value) is not int or not 0 <= value <= U32_MAX:
-            wrong_kind(field, value, f"an integer from 0 to {U32_MAX}")
+            raise_wrong_type(field, value, f"an integer from 0 to {U32_MAX}")
 
     return check
 
@@ -101,31 +101,31 @@ def rid(field: str) -> Check:
 def flag(field: str) -> Check:
     def check(value: Any) -> None:
         if value is not True and value is not False:
-            wrong_kind(field, value, "a boolean")
+            raise_wrong_type(field, value, "a boolean")
 
     return check
 
 
-def text(chars_max: int, chars_min: int = 0) -> Kind:
+def text(chars_max: int, chars_min: int = 0) -> FieldType:
     def kind(field: str) -> Check:
         def check(value: Any) -> None:
             if type(value) is not str:
-                wrong_kind(field, value, "a string")
+                raise_wrong_type(field, value, "a string")
             if not chars_min <= len(value) <= chars_max:
-                raise out_of_bounds(field, value, f"a string of {chars_min} to {chars_max} characters")
+                raise build_range_error(field, value, f"a string of {chars_min} to {chars_max} characters")
 
         return check
 
     return kind
 
 
-def data(bytes_max: int) -> Kind:
+def byte_string(bytes_max: int) -> FieldType:
     def kind(field: str) -> Check:
         def check(value: Any) -> None:
             if type(value) is not bytes:
-                wrong_kind(field, value, "a byte string")
+                raise_wrong_type(field, value, "a byte string")
             if len(value) > bytes_max:
-                raise out_of_bounds(field, value, f"a byte string of at most {bytes_max:,} bytes")
+                raise build_range_error(field, value, f"a byte string of at most {bytes_max:,} bytes")
 
         return check
 
@@ -137,14 +137,14 @@ def id16(field: str) -> Check:
 
     def check(value: Any) -> None:
         if type(value) is not bytes:
-            wrong_kind(field, value, "a byte string")
+            raise_wrong_type(field, value, "a byte string")
         if len(value) != limits.ID_BYTES:
-            raise out_of_bounds(field, value, f"a byte string of {limits.ID_BYTES} bytes")
+            raise build_range_error(field, value, f"a byte string of {limits.ID_BYTES} bytes")
 
     return check
 
 
-def maybe(inner: Kind) -> Kind:
+def nullable(inner: FieldType) -> FieldType:
     def kind(field: str) -> Check:
         check_inner = inner(field)
 
@@ -157,7 +157,7 @@ def maybe(inner: Kind) -> Kind:
     return kind
 
 
-def many(inner: Kind, most: int) -> Kind:
+def array(inner: FieldType, most: int) -> FieldType:
     """An array of at most ``most``, each of the same kind."""
 
     def kind(field: str) -> Check:
@@ -168,12 +168,12 @@ def many(inner: Kind, most: int) -> Kind:
             for item in value:
                 check_item(item)
 
-        return naming_items(check)
+        return with_item_index(check)
 
     return kind
 
 
-def many_data(most: int, each_bytes: int | None = None) -> Kind:
+def bytes_array(most: int, each_bytes: int | None = None) -> FieldType:
     """An array of byte strings, of ``each_bytes`` where given; as ``many``, without a call an item."""
 
     def kind(field: str) -> Check:
@@ -182,16 +182,16 @@ def many_data(most: int, each_bytes: int | None = None) -> Kind:
             if not value:
                 return
             if set(map(type, value)) != {bytes}:
-                wrong_kind(field, value, "an array of byte strings")
+                raise_wrong_type(field, value, "an array of byte strings")
             if each_bytes is not None and set(map(len, value)) != {each_bytes}:
-                raise out_of_bounds(field, value, f"an array of byte strings of {each_bytes} bytes each")
+                raise build_range_error(field, value, f"an array of byte strings of {each_bytes} bytes each")
 
         return check
 
     return kind
 
 
-def row(*inner: Kind, optional: int = 0) -> Kind:
+def row(*inner: FieldType, optional: int = 0) -> FieldType:
     """An array with exactly these items; the last ``optional`` of them may be left off."""
 
     def kind(field: str) -> Check:
@@ -202,7 +202,7 @@ def row(*inner: Kind, optional: int = 0) -> Kind:
 
         def check(value: Any) -> None:
             if type(value) is not list or not least <= len(value) <= most:
-                wrong_kind(field, value, bound)
+                raise_wrong_type(field, value, bound)
             for check_item, item in zip(checks, value):  # noqa: B905  # those left off are not there
                 check_item(item)
 
@@ -211,22 +211,22 @@ def row(*inner: Kind, optional: int = 0) -> Kind:
     return kind
 
 
-def number(most: int) -> Kind:
+def number(most: int) -> FieldType:
     """A whole number or a float, from 0 to ``most``."""
 
     def kind(field: str) -> Check:
         def check(value: Any) -> None:
             if type(value) is not int and type(value) is not float:
-                wrong_kind(field, value, "a number")
+                raise_wrong_type(field, value, "a number")
             if not 0 <= value <= most:  # nor NaN
-                raise out_of_bounds(field, value, f"from 0 to {most}")
+                raise build_range_error(field, value, f"from 0 to {most}")
 
         return check
 
     return kind
 
 
-def number_or(inner: Kind) -> Kind:
+def number_or(inner: FieldType) -> FieldType:
     """A small number for the common case, else ``inner``."""
 
     def kind(field: str) -> Check:
@@ -235,7 +235,7 @@ def number_or(inner: Kind) -> Kind:
         def check(value: Any) -> None:
             if type(value) is int:
                 if not 0 <= value <= 255:
-                    raise out_of_bounds(field, value, "from 0 to 255")
+                    raise build_range_error(field, value, "from 0 to 255")
                 return
             check_inner(value)
 
@@ -262,7 +262,7 @@ def plain_map(field: str) -> Check:
 
     def check(value: Any) -> None:
         if type(value) is not dict:
-            wrong_kind(field, value, "a map")
+            raise_wrong_type(field, value, "a map")
         check_plain(value)
 
     return check
@@ -274,20 +274,22 @@ def flat_map(field: str) -> Check:
 
     def check(value: Any) -> None:
         if type(value) is not dict:
-            wrong_kind(field, value, "a map")
+            raise_wrong_type(field, value, "a map")
         if not value:
             return
         check_plain(value)
         if len(value) > FLAT_ENTRIES_MAX:
-            raise out_of_bounds(field, value, f"a map of at most {FLAT_ENTRIES_MAX} entries")
+            raise build_range_error(field, value, f"a map of at most {FLAT_ENTRIES_MAX} entries")
         for key, item in value.items():
             if len(key) > limits.NAME_CHARS_MAX:
-                raise out_of_bounds(f"a key of {field}", key, f"a string of at most {limits.NAME_CHARS_MAX} characters")
+                raise build_range_error(
+                    f"a key of {field}", key, f"a string of at most {limits.NAME_CHARS_MAX} characters"
+                )
             kind = type(item)
             if kind is list or kind is dict:
-                raise out_of_bounds(f"{field}.{key}", item, "a number, a string, a byte string, a boolean or null")
+                raise build_range_error(f"{field}.{key}", item, "a number, a string, a byte string, a boolean or null")
             if (kind is str or kind is bytes) and len(item) > FLAT_TEXT_CHARS_MAX:
-                raise out_of_bounds(
+                raise build_range_error(
                     f"{field}.{key}", item, f"a string or byte string with a length of at most {FLAT_TEXT_CHARS_MAX}"
                 )
 
@@ -302,12 +304,12 @@ def task_filter(field: str) -> Check:
     def check(value: Any) -> None:
         if type(value) is dict and None in value.values():
             name = next(name for name, item in value.items() if item is None)
-            raise out_of_bounds(f"{field}.{diagnostic(name)}", None, "non-null. Omit the field to match any value")
+            raise build_range_error(f"{field}.{diagnostic(name)}", None, "non-null. Omit the field to match any value")
         if type(value) is dict and type(value.get("state")) is list:
             states = value["state"]
             check_count(f"{field}.state", states, FILTER_STATES_MAX)
             if not set(map(type, states)) <= {str}:
-                wrong_kind(f"{field}.state", states, "a string or an array of strings")
+                raise_wrong_type(f"{field}.state", states, "a string or an array of strings")
             value = {key: item for key, item in value.items() if key != "state"}
         check_flat(value)
 
@@ -323,7 +325,7 @@ def queue_changes(field: str) -> Check:
             retry = value["retry"]
             check_count(f"{field}.retry", retry, RETRY_NUMBERS_MAX)
             if not set(map(type, retry)) <= {int}:
-                wrong_kind(f"{field}.retry", retry, "an array of integers")
+                raise_wrong_type(f"{field}.retry", retry, "an array of integers")
             value = {key: item for key, item in value.items() if key != "retry"}
         check_flat(value)
 
@@ -332,7 +334,7 @@ def queue_changes(field: str) -> Check:
 
 def check_count(field: str, value: Any, most: int) -> None:
     if type(value) is not list:
-        wrong_kind(field, value, "an array")
+        raise_wrong_type(field, value, "an array")
     if len(value) > most:
         detail = {"field": field, "value": f"{len(value)} items", "bound": f"at most {most}"}
         raise InvalidRequest(f"{field} has {len(value):,} items, but the limit is {most:,}", detail=detail)
@@ -348,37 +350,37 @@ def leases(field: str) -> Check:
         check_count(field, value, limits.SESSION_TASKS_MAX)
         for item in value:
             if type(item) is not list or len(item) != 2:
-                wrong_kind(f"an item of {field}", item, "[id, fence]")
+                raise_wrong_type(f"an item of {field}", item, "[id, fence]")
             check_lease(field, item[0], item[1])
 
-    return naming_items(check)
+    return with_item_index(check)
 
 
 def check_lease(field: str, id: Any, fence: Any) -> None:
     if type(id) is not bytes or type(fence) is not int:
-        wrong_kind(f"an item of {field}", [id, fence], "an array that starts with id and fence")
+        raise_wrong_type(f"an item of {field}", [id, fence], "an array that starts with id and fence")
     if len(id) != limits.ID_BYTES or not 0 <= fence <= U63_MAX:
-        raise out_of_bounds(f"an item of {field}", [id, fence], "a 16-byte id and a non-negative 63-bit fence")
+        raise build_range_error(f"an item of {field}", [id, fence], "a 16-byte id and a non-negative 63-bit fence")
 
 
-input_rows = many(
+input_rows = array(
     row(
-        whole(), id16, text(64), maybe(text(limits.CONTENT_TYPE_CHARS_MAX)), maybe(data(limits.RESULT_BYTES_MAX)),
-        maybe(row(text(U32_MAX), text(U32_MAX), text(U32_MAX))), whole(), optional=1,
+        integer(), id16, text(64), nullable(text(limits.CONTENT_TYPE_CHARS_MAX)), nullable(byte_string(limits.RESULT_BYTES_MAX)),
+        nullable(row(text(U32_MAX), text(U32_MAX), text(U32_MAX))), integer(), optional=1,
     ),
     limits.INPUTS_MAX,
 )  # fmt: skip
 """``[number of the input, id, state, content_type, result, error]`` each; in a group within a group its depth."""
 
-memory_rows = many(row(whole(), data(limits.MEMORY_ROW_BYTES_MAX)), limits.MEMORY_ROWS_MAX)
+step_rows = array(row(integer(), byte_string(limits.STEP_LOG_ROW_BYTES_MAX)), limits.STEP_LOG_ROWS_MAX)
 """``[log time, row]`` each."""
 
 
 grant = row(
-    data(limits.SPEC_BYTES_MAX), whole(), whole(), whole(), whole(), maybe(whole()), maybe(whole()),
-    maybe(data(limits.CHECKPOINT_BYTES_MAX)),
-    maybe(row(many(text(limits.NAME_CHARS_MAX), limits.INPUTS_MAX), input_rows, maybe(data(1_024)))),
-    row(whole(), memory_rows, maybe(data(1_024))), optional=3,
+    byte_string(limits.SPEC_BYTES_MAX), integer(), integer(), integer(), integer(), nullable(integer()), nullable(integer()),
+    nullable(byte_string(limits.CHECKPOINT_BYTES_MAX)),
+    nullable(row(array(text(limits.NAME_CHARS_MAX), limits.INPUTS_MAX), input_rows, nullable(byte_string(1_024)))),
+    row(integer(), step_rows, nullable(byte_string(1_024))), optional=3,
 )  # fmt: skip
 
 
@@ -408,10 +410,10 @@ def grants(field: str) -> Check:
                     continue
             check_row(item)
 
-    return naming_items(check)
+    return with_item_index(check)
 
 
-error = row(text(64, 1), text(U32_MAX), flag, maybe(whole()), maybe(text(256)), text(64), plain_map)
+error = row(text(64, 1), text(U32_MAX), flag, nullable(integer()), nullable(text(256)), text(64), plain_map)
 """``tq.errors.to_wire`` form."""
 
 
@@ -424,26 +426,30 @@ def outcomes(field: str) -> Check:
     check_failure = row(
         row(text(U32_MAX), text(U32_MAX), text(U32_MAX)),
         flag,
-        maybe(whole(0, limits.DURATION_MS_MAX)),
+        nullable(integer(0, limits.DURATION_MS_MAX)),
         flag,
         optional=1,
     )(f"the failure in {item_field}")
     check_following = row(id16, text(limits.NAME_CHARS_MAX))(f"the body in {item_field}")
     check_waiting = row(
-        many(row(id16, flag), limits.AWAITED_MAX), maybe(whole()), flag, many(id16, limits.MEMORY_ROWS_MAX), optional=1
+        array(row(id16, flag), limits.AWAITED_MAX),
+        nullable(integer()),
+        flag,
+        array(id16, limits.STEP_LOG_ROWS_MAX),
+        optional=1,
     )(f"the body in {item_field}")
-    check_snooze = whole(0, limits.DURATION_MS_MAX)(f"the delay in {item_field}")
+    check_snooze = integer(0, limits.DURATION_MS_MAX)(f"the delay in {item_field}")
 
     def check(value: Any) -> None:
         check_count(field, value, limits.BATCH_TASKS_MAX)
         for item in value:
             if type(item) is not list or len(item) != 4:
-                wrong_kind(item_field, item, "[id, fence, outcome, body]")
+                raise_wrong_type(item_field, item, "[id, fence, outcome, body]")
             id, fence, outcome, body = item
             if type(id) is not bytes or type(fence) is not int or type(outcome) is not int:
-                wrong_kind(item_field, item, "[id, fence, outcome, body]")
+                raise_wrong_type(item_field, item, "[id, fence, outcome, body]")
             if len(id) != limits.ID_BYTES or not 0 <= fence <= U63_MAX:
-                raise out_of_bounds(item_field, [id, fence], "a 16-byte id and a non-negative 63-bit fence")
+                raise build_range_error(item_field, [id, fence], "a 16-byte id and a non-negative 63-bit fence")
             if outcome == COMPLETE:
                 _check_result(item_field, body)
             elif outcome == FAIL:
@@ -455,36 +461,36 @@ def outcomes(field: str) -> Check:
             elif outcome == WAIT:
                 check_waiting(body)
             elif outcome not in (RELEASE, CANCELLED, UNSTARTED):
-                raise out_of_bounds(f"the outcome in {item_field}", outcome, "from 0 to 7")
+                raise build_range_error(f"the outcome in {item_field}", outcome, "from 0 to 7")
             elif body is not None:
-                wrong_kind(f"the body in {item_field}", body, "null for this outcome")
+                raise_wrong_type(f"the body in {item_field}", body, "null for this outcome")
 
-    return naming_items(check)
+    return with_item_index(check)
 
 
-def answer(field: str) -> Check:
+def promise_outcome(field: str) -> Check:
     """To a promise: ``[0, [content_type, result]]`` or ``[1, error]``."""
     check_error = row(text(U32_MAX), text(U32_MAX), text(U32_MAX))(f"the error in {field}")
 
     def check(value: Any) -> None:
         if type(value) is not list or len(value) != 2 or type(value[0]) is not int:
-            wrong_kind(field, value, "[outcome, body]")
+            raise_wrong_type(field, value, "[outcome, body]")
         outcome, body = value
         if outcome == COMPLETE:
             _check_result(field, body)
         elif outcome == FAIL:
             check_error(body)
         else:
-            raise out_of_bounds(f"the outcome in {field}", outcome, "0 or 1")
+            raise build_range_error(f"the outcome in {field}", outcome, "0 or 1")
 
     return check
 
 
 def _check_result(item_field: str, body: Any) -> None:
     if type(body) is not list or len(body) != 2 or type(body[0]) is not str or type(body[1]) is not bytes:
-        wrong_kind(f"the result in {item_field}", body, "[content type, bytes]")
+        raise_wrong_type(f"the result in {item_field}", body, "[content type, bytes]")
     if len(body[0]) > limits.CONTENT_TYPE_CHARS_MAX:
         bound = f"a string of at most {limits.CONTENT_TYPE_CHARS_MAX} characters"
-        raise out_of_bounds(f"the content type in {item_field}", body[0], bound)
+        raise build_range_error(f"the content type in {item_field}", body[0], bound)
     if len(body[1]) > limits.RESULT_BYTES_MAX:
         raise PayloadTooLarge.of("result", len(body[1]), limits.RESULT_BYTES_MAX, f"the result in {item_field}")

@@ -14,24 +14,24 @@ from tq import limits
 from tq.errors import PayloadTooLarge, ProtocolError
 from tq.model.cbor import loads_shaped
 
-HEAD_BYTES = 5
+HEADER_BYTES = 5
 _LENGTH_BYTES = 4
-_HEAD = struct.Struct(">IB")
-_pack_head = _HEAD.pack
-WEB = b"HTTP"
+_HEADER = struct.Struct(">IB")
+_pack_header = _HEADER.pack
+HTTP_RESPONSE_PREFIX = b"HTTP"
 """So an answer begins that is meant for browsers."""
-WEB_TOLD = (
+WEB_SERVER_MESSAGE = (
     "this address belongs to a web server, probably the tq web UI. Connect to the broker's node.listen address instead"
 )
-_unpack_head = _HEAD.unpack_from
+_unpack_header = _HEADER.unpack_from
 
 
 def encode_frame(type_: int, body: bytes) -> bytes:
     """The whole frame. Raises PayloadTooLarge where a peer would refuse its length."""
-    return head_of_frame(type_, len(body)) + body
+    return encode_header(type_, len(body)) + body
 
 
-def head_of_frame(type_: int, body_bytes: int) -> bytes:
+def encode_header(type_: int, body_bytes: int) -> bytes:
     """What stands before a body of so many bytes. Raises PayloadTooLarge, too."""
     length = 1 + body_bytes
     if length > limits.FRAME_BYTES_MAX:
@@ -39,10 +39,10 @@ def head_of_frame(type_: int, body_bytes: int) -> bytes:
         raise PayloadTooLarge(
             f"the message has {length:,} bytes, but the limit is {limits.FRAME_BYTES_MAX:,}", detail=detail
         )
-    return _pack_head(length, type_)
+    return _pack_header(length, type_)
 
 
-def _other_protocol(first: bytes) -> str | None:
+def _detect_protocol(first: bytes) -> str | None:
     """What speaks here, by the four bytes that should be a length. Each of them is far above any bound."""
     if first in (b"GET ", b"POST", b"PUT ", b"HEAD", b"DELE", b"OPTI", b"PATC", b"CONN", b"PRI "):
         return "HTTP"
@@ -62,65 +62,65 @@ class FrameReader:
         self.frame_bytes_max = frame_bytes_max
         """Of type and body. May be changed between frames."""
         self._data = b""  # arrived; unread from _at on
-        self._at = 0
+        self._offset = 0
         self._parts: list[bytearray] = []  # of a frame that needs more than one read
-        self._came_bytes = 0  # in them
+        self._received_bytes = 0  # in them
         self._body_type = 0
         self._missing_bytes = 0
 
     def receive(self, data: bytes) -> None:
-        self._data = self._data[self._at :] + data if self._at < len(self._data) else data
-        self._at = 0
+        self._data = self._data[self._offset :] + data if self._offset < len(self._data) else data
+        self._offset = 0
 
     def next_frame(self) -> tuple[int, bytes] | None:
         """Type and body of the next frame, or None until more bytes come. Raises ProtocolError for a bad length."""
         if self._missing_bytes:
-            return self._gather()
-        data, at = self._data, self._at
+            return self._continue_frame()
+        data, at = self._data, self._offset
         here = len(data) - at
-        if here < HEAD_BYTES:
+        if here < HEADER_BYTES:
             if here == _LENGTH_BYTES:
                 self._check_length(int.from_bytes(data[at:]))
             if at:
-                self._data, self._at = data[at:], 0  # a few bytes must not hold all that came with them
+                self._data, self._offset = data[at:], 0  # a few bytes must not hold all that came with them
             return None
-        length, type_ = _unpack_head(data, at)
+        length, type_ = _unpack_header(data, at)
         if not 0 < length <= self.frame_bytes_max:
             self._check_length(length)
         end = at + _LENGTH_BYTES + length
         if end <= len(data):
-            self._at = end
-            return type_, data[at + HEAD_BYTES : end]
-        self._keep(memoryview(data)[at + HEAD_BYTES :])
+            self._offset = end
+            return type_, data[at + HEADER_BYTES : end]
+        self._buffer(memoryview(data)[at + HEADER_BYTES :])
         self._body_type = type_
         self._missing_bytes = end - len(data)
-        self._data, self._at = b"", 0
+        self._data, self._offset = b"", 0
         return None
 
     @property
-    def is_at_border(self) -> bool:
+    def is_at_boundary(self) -> bool:
         """No frame has begun that is not complete."""
-        return self._missing_bytes == 0 and self._at == len(self._data)
+        return self._missing_bytes == 0 and self._offset == len(self._data)
 
     def drop(self) -> None:
         """Nothing is read any more: let go of what has come."""
-        self._data, self._at = b"", 0
+        self._data, self._offset = b"", 0
         self._parts.clear()
 
     @property
-    def unfinished(self) -> tuple[int, int]:
+    def partial_frame_bytes(self) -> tuple[int, int]:
         """Bytes that are held of a frame that has begun, and how many it will have; 0, 0 if none has."""
-        return self._came_bytes, self._came_bytes + self._missing_bytes
+        return self._received_bytes, self._received_bytes + self._missing_bytes
 
     @property
-    def missing(self) -> str:
+    def missing_description(self) -> str:
         """What the frame that has begun still lacks, for people; empty if none has begun."""
         if self._missing_bytes:
-            return f"{self._missing_bytes:,} of its {self._missing_bytes + self._came_bytes + 1:,} bytes"
-        return "" if self.is_at_border else "part of its 5-byte header"
+            return f"{self._missing_bytes:,} of its {self._missing_bytes + self._received_bytes + 1:,} bytes"
+        return "" if self.is_at_boundary else "part of its 5-byte header"
 
     @property
-    def counts_its_length(self) -> bool:
+    def is_length_self_inclusive(self) -> bool:
         """The frame that has begun lacks four bytes, and has a whole body: the peer counted the length itself."""
         if self._missing_bytes != _LENGTH_BYTES:
             return False
@@ -130,20 +130,20 @@ class FrameReader:
             return False
         return True
 
-    def _gather(self) -> tuple[int, bytes] | None:
-        piece = memoryview(self._data)[self._at : self._at + self._missing_bytes]
-        self._keep(piece)
-        self._at += len(piece)
+    def _continue_frame(self) -> tuple[int, bytes] | None:
+        piece = memoryview(self._data)[self._offset : self._offset + self._missing_bytes]
+        self._buffer(piece)
+        self._offset += len(piece)
         self._missing_bytes -= len(piece)
         if self._missing_bytes:
             return None
         body = b"".join(self._parts)
         self._parts.clear()
-        self._came_bytes = 0
+        self._received_bytes = 0
         return self._body_type, body
 
-    def _keep(self, piece: memoryview) -> None:
-        self._came_bytes += len(piece)
+    def _buffer(self, piece: memoryview) -> None:
+        self._received_bytes += len(piece)
         if self._parts and len(self._parts[-1]) + len(piece) <= limits.SOCKET_READ_BYTES:
             self._parts[-1] += piece
         else:
@@ -154,9 +154,9 @@ class FrameReader:
             raise ProtocolError("received a frame of length 0, but a frame must contain at least a type byte")
         if length > self.frame_bytes_max:
             first = length.to_bytes(_LENGTH_BYTES)
-            if first == WEB:
-                raise ProtocolError(WEB_TOLD)
-            other = _other_protocol(first)
+            if first == HTTP_RESPONSE_PREFIX:
+                raise ProtocolError(WEB_SERVER_MESSAGE)
+            other = _detect_protocol(first)
             if other is not None:
                 raise ProtocolError(
                     f"this port expects the tq protocol, but received {other}", detail={"speaks": other}

@@ -27,52 +27,58 @@ EVENT_KINDS_MAX = 64
 
 Rid = Annotated[int, f.rid]
 Id = Annotated[bytes, f.id16]
-Ids = Annotated[list[bytes], f.many_data(limits.BATCH_TASKS_MAX, limits.ID_BYTES)]
-Index = Annotated[int, f.whole()]
-Count = Annotated[int, f.whole()]
-Ms = Annotated[int, f.whole(0, limits.TIME_MS_MAX)]
-DurationMs = Annotated[int, f.whole(0, limits.DURATION_MS_MAX)]
+Ids = Annotated[list[bytes], f.bytes_array(limits.BATCH_TASKS_MAX, limits.ID_BYTES)]
+Index = Annotated[int, f.integer()]
+Count = Annotated[int, f.integer()]
+Ms = Annotated[int, f.integer(0, limits.TIME_MS_MAX)]
+DurationMs = Annotated[int, f.integer(0, limits.DURATION_MS_MAX)]
 Flag = Annotated[bool, f.flag]
-Parts = Annotated[int, f.whole(0, 7)]
+Parts = Annotated[int, f.integer(0, 7)]
 Name = Annotated[str, f.text(limits.NAME_CHARS_MAX, 1)]
-Address = Annotated[str | None, f.maybe(f.text(256))]
+Address = Annotated[str | None, f.nullable(f.text(256))]
 Text = Annotated[str, f.text(65_536)]
 PlainMap = Annotated[dict[str, Any], f.plain_map]
 Filter = Annotated[dict[str, Any], f.flat_map]
 TaskFilter = Annotated[dict[str, Any], f.task_filter]
 Error = Annotated[list[Any], f.error]
 
-_STATE = f.whole(0, 255)
-_STATE_ITEM = f.row(f.maybe(_STATE), f.maybe(f.error))
-_SUBMIT_ITEM = f.number_or(f.row(f.whole(0, 255), f.maybe(_STATE), f.maybe(f.id16), f.maybe(f.error)))
+_STATE = f.integer(0, 255)
+_STATE_ITEM = f.row(f.nullable(_STATE), f.nullable(f.error))
+_SUBMIT_ITEM = f.number_or(f.row(f.integer(0, 255), f.nullable(_STATE), f.nullable(f.id16), f.nullable(f.error)))
 _GROUP = f.row(
-    f.id16, f.maybe(f.text(limits.NAME_CHARS_MAX, 1)), f.maybe(f.whole(1, limits.DURATION_MS_MAX)),
-    f.many_data(limits.BATCH_TASKS_MAX, limits.ID_BYTES), f.many_data(limits.BATCH_TASKS_MAX, limits.ID_BYTES),
+    f.id16, f.nullable(f.text(limits.NAME_CHARS_MAX, 1)), f.nullable(f.integer(1, limits.DURATION_MS_MAX)),
+    f.bytes_array(limits.BATCH_TASKS_MAX, limits.ID_BYTES), f.bytes_array(limits.BATCH_TASKS_MAX, limits.ID_BYTES),
 )  # fmt: skip
-_REPORT_ITEM = f.number_or(f.row(f.whole(0, 255), f.maybe(_STATE)))
+_REPORT_ITEM = f.number_or(f.row(f.integer(0, 255), f.nullable(_STATE)))
 _PROGRESS = f.row(
-    f.id16, f.whole(), f.number(limits.PROGRESS_NUMBER_MAX), f.maybe(f.number(limits.PROGRESS_NUMBER_MAX)),
-    f.maybe(f.text(limits.PROGRESS_NOTE_CHARS_MAX)),
+    f.id16, f.integer(), f.number(limits.PROGRESS_NUMBER_MAX), f.nullable(f.number(limits.PROGRESS_NUMBER_MAX)),
+    f.nullable(f.text(limits.PROGRESS_NOTE_CHARS_MAX)),
 )  # fmt: skip
 LAST_LINES_ITEMS_MAX = 100
-_LAST_LINES = f.row(f.id16, f.whole(), f.text(LOG_BYTES_MAX))
-_CHECKPOINT = f.row(f.id16, f.whole(), f.whole(), f.maybe(f.data(limits.CHECKPOINT_BYTES_MAX)))
-_MEMORY = f.row(
-    f.id16, f.whole(), f.whole(), f.data(limits.MEMORY_ROW_BYTES_MAX), f.maybe(f.data(limits.SPEC_BYTES_MAX)), f.flag
+_LAST_LINES = f.row(f.id16, f.integer(), f.text(LOG_BYTES_MAX))
+_CHECKPOINT = f.row(f.id16, f.integer(), f.integer(), f.nullable(f.byte_string(limits.CHECKPOINT_BYTES_MAX)))
+_STEP_ROW = f.row(
+    f.id16, f.integer(), f.integer(), f.byte_string(limits.STEP_LOG_ROW_BYTES_MAX), f.nullable(f.byte_string(limits.SPEC_BYTES_MAX)), f.flag
 )  # fmt: skip
-_EVENT = f.row(f.whole(), f.whole(), f.whole(0, 255), f.id16, f.whole(), f.text(256), f.text(256), f.whole(), f.plain)
-_WORD = f.row(f.text(256), f.text(256), f.data(limits.WORD_BYTES_MAX))
-_NOTE = f.row(f.whole(0, 3), f.text(limits.KEY_CHARS_MAX, 1), f.plain, f.whole(0, limits.DURATION_MS_MAX))
+_EVENT = f.row(
+    f.integer(), f.integer(), f.integer(0, 255), f.id16, f.integer(), f.text(256), f.text(256), f.integer(), f.plain
+)
+_PUBLISHED_MESSAGE = f.row(f.text(256), f.text(256), f.byte_string(limits.PUBSUB_MESSAGE_BYTES_MAX))
+_KEY_VALUE_CHANGE = f.row(
+    f.integer(0, 3), f.text(limits.KEY_CHARS_MAX, 1), f.plain, f.integer(0, limits.DURATION_MS_MAX)
+)
 _MEMBER = f.row(f.text(limits.NAME_CHARS_MAX), f.text(256), f.text(256))
-_TOPIC = f.row(f.text(256), f.maybe(f.text(256)))
-_MAYBE_NAME = f.maybe(f.text(limits.NAME_CHARS_MAX, 1))
-_EVENTS = f.row(_MAYBE_NAME, _MAYBE_NAME, f.many(f.whole(0, 255), EVENT_KINDS_MAX))
-StateItems = Annotated[list[Any], f.many(_STATE_ITEM, limits.BATCH_TASKS_MAX)]
-MaybeStateItems = Annotated[list[Any] | None, f.maybe(f.many(_STATE_ITEM, limits.BATCH_TASKS_MAX))]
-Job = Annotated[list[Any] | None, f.maybe(f.row(f.id16, f.whole(0, 255), f.whole(), f.maybe(f.whole()), f.flag))]
-Cancels = Annotated[list[list[Any]], f.many(f.row(f.id16, f.whole(), f.whole()), limits.SESSION_TASKS_MAX)]
+_TOPIC = f.row(f.text(256), f.nullable(f.text(256)))
+_MAYBE_NAME = f.nullable(f.text(limits.NAME_CHARS_MAX, 1))
+_EVENTS = f.row(_MAYBE_NAME, _MAYBE_NAME, f.array(f.integer(0, 255), EVENT_KINDS_MAX))
+StateItems = Annotated[list[Any], f.array(_STATE_ITEM, limits.BATCH_TASKS_MAX)]
+MaybeStateItems = Annotated[list[Any] | None, f.nullable(f.array(_STATE_ITEM, limits.BATCH_TASKS_MAX))]
+Job = Annotated[
+    list[Any] | None, f.nullable(f.row(f.id16, f.integer(0, 255), f.integer(), f.nullable(f.integer()), f.flag))
+]
+Cancels = Annotated[list[list[Any]], f.array(f.row(f.id16, f.integer(), f.integer()), limits.SESSION_TASKS_MAX)]
 Leases = Annotated[list[list[Any]], f.leases]
-PlainMaps = Annotated[list[dict[str, Any]], f.many(f.plain_map, limits.NAMES_MAX)]
+PlainMaps = Annotated[list[dict[str, Any]], f.array(f.plain_map, limits.NAMES_MAX)]
 
 
 @attrs.frozen
@@ -92,14 +98,14 @@ class Hello(Message):
 
     TYPE = 0x01
     rid: Rid
-    version_min: Annotated[int, f.whole(0, 65_535)]
-    version_max: Annotated[int, f.whole(0, 65_535)]
+    version_min: Annotated[int, f.integer(0, 65_535)]
+    version_max: Annotated[int, f.integer(0, 65_535)]
     client: Annotated[str, f.text(256)]
-    features: Annotated[list[str], f.many(f.text(64), 256)] = attrs.field(factory=list)
-    auth: Annotated[list[Any] | None, f.maybe(f.many(f.plain, 8))] = None
+    features: Annotated[list[str], f.array(f.text(64), 256)] = attrs.field(factory=list)
+    auth: Annotated[list[Any] | None, f.nullable(f.array(f.plain, 8))] = None
 
 
-FOR: Final = " for "
+FORWARDED_FOR: Final = " for "
 """In ``client`` of who asks for others: their address stands behind it. Only the
 page of a node is believed, by that node."""
 
@@ -110,8 +116,8 @@ class HelloReply(Message):
 
     TYPE = 0x81
     rid: Rid
-    version: Annotated[int, f.whole(0, 65_535)]
-    features: Annotated[list[str], f.many(f.text(64), 256)]
+    version: Annotated[int, f.integer(0, 65_535)]
+    features: Annotated[list[str], f.array(f.text(64), 256)]
     limits: Annotated[dict[str, int], f.plain_map]
     memory_window_ms: Ms
     cluster_id: Id
@@ -145,10 +151,10 @@ class SubmitTask(Message):
     TYPE = 0x02
     LATER = 2
     rid: Rid
-    specs: Annotated[list[bytes], f.many_data(limits.BATCH_TASKS_MAX)]
+    specs: Annotated[list[bytes], f.bytes_array(limits.BATCH_TASKS_MAX)]
     atomic: Flag = False
-    groups: Annotated[list[list[Any]] | None, f.maybe(f.many(_GROUP, limits.BATCH_GROUPS_MAX))] = None
-    by: Annotated[list[Any] | None, f.maybe(f.row(f.id16, f.whole()))] = None
+    groups: Annotated[list[list[Any]] | None, f.nullable(f.array(_GROUP, limits.BATCH_GROUPS_MAX))] = None
+    by: Annotated[list[Any] | None, f.nullable(f.row(f.id16, f.integer()))] = None
 
 
 @attrs.frozen
@@ -159,8 +165,8 @@ class SubmitReply(Message):
     LATER = 1
     rid: Rid
     index: Index
-    items: Annotated[list[Any], f.many(_SUBMIT_ITEM, limits.BATCH_TASKS_MAX)]
-    groups: Annotated[list[Any] | None, f.maybe(f.many(_SUBMIT_ITEM, limits.BATCH_GROUPS_MAX))] = None
+    items: Annotated[list[Any], f.array(_SUBMIT_ITEM, limits.BATCH_TASKS_MAX)]
+    groups: Annotated[list[Any] | None, f.nullable(f.array(_SUBMIT_ITEM, limits.BATCH_GROUPS_MAX))] = None
 
 
 @attrs.frozen
@@ -191,7 +197,7 @@ class GetStates(Message):
 
     TYPE = 0x3D
     rid: Rid
-    ids: Annotated[list[bytes], f.many(f.id16, limits.BATCH_TASKS_MAX)]
+    ids: Annotated[list[bytes], f.array(f.id16, limits.BATCH_TASKS_MAX)]
     min_index: Index = 0
 
 
@@ -202,7 +208,7 @@ class StatesReply(Message):
     TYPE = 0xBD
     rid: Rid
     index: Index
-    states: Annotated[list[str | None], f.many(f.maybe(f.text(64)), limits.BATCH_TASKS_MAX)]
+    states: Annotated[list[str | None], f.array(f.nullable(f.text(64)), limits.BATCH_TASKS_MAX)]
 
 
 @attrs.frozen
@@ -214,12 +220,12 @@ class ListTasks(Message):
     LATER = 1
     rid: Rid
     filter: TaskFilter
-    limit: Annotated[int, f.whole(1, limits.LIST_TASKS_MAX)] = 100
-    cursor: Annotated[bytes | None, f.maybe(f.data(1_024))] = None
+    limit: Annotated[int, f.integer(1, limits.LIST_TASKS_MAX)] = 100
+    cursor: Annotated[bytes | None, f.nullable(f.byte_string(1_024))] = None
     min_index: Index = 0
     linearizable: Flag = False
     oldest_first: Flag = False
-    payload_bytes: Annotated[int, f.whole(0, limits.LIST_PAYLOAD_BYTES_MAX)] = 0
+    payload_bytes: Annotated[int, f.integer(0, limits.LIST_PAYLOAD_BYTES_MAX)] = 0
 
 
 @attrs.frozen
@@ -230,7 +236,7 @@ class ListReply(Message):
     rid: Rid
     index: Index
     tasks: PlainMaps
-    cursor: Annotated[bytes | None, f.maybe(f.data(1_024))]
+    cursor: Annotated[bytes | None, f.nullable(f.byte_string(1_024))]
 
 
 @attrs.frozen
@@ -240,7 +246,7 @@ class WaitTask(Message):
     TYPE = 0x0B
     rid: Rid
     id: Id
-    wait_ms: Annotated[int, f.whole(0, limits.WAIT_MS_MAX)]
+    wait_ms: Annotated[int, f.integer(0, limits.WAIT_MS_MAX)]
     parts: Parts = 2
     min_index: Index = 0
 
@@ -261,8 +267,8 @@ class Settle(Message):
 
     TYPE = 0x25
     rid: Rid
-    promise: Annotated[bytes, f.data(limits.SPEC_BYTES_MAX)]
-    answer: Annotated[list[Any], f.answer]
+    promise: Annotated[bytes, f.byte_string(limits.SPEC_BYTES_MAX)]
+    answer: Annotated[list[Any], f.promise_outcome]
 
 
 @attrs.frozen
@@ -272,7 +278,7 @@ class SettleReply(Message):
     TYPE = 0xA5
     rid: Rid
     index: Index
-    outcome: Annotated[int, f.whole(0, 255)]
+    outcome: Annotated[int, f.integer(0, 255)]
     state: Annotated[int, _STATE]
 
 
@@ -285,7 +291,7 @@ class RunAgain(Message):
     rid: Rid
     id: Id
     task: Id
-    rows: Annotated[list[int], f.many(f.whole(), limits.MEMORY_ROWS_MAX)]
+    rows: Annotated[list[int], f.array(f.integer(), limits.STEP_LOG_ROWS_MAX)]
 
 
 @attrs.frozen
@@ -323,9 +329,9 @@ class RetryTasks(Message):
     LATER = 1
     rid: Rid
     operation: Id
-    ids: Annotated[list[bytes] | None, f.maybe(f.many_data(limits.BATCH_TASKS_MAX, limits.ID_BYTES))] = None
-    filter: Annotated[dict[str, Any] | None, f.maybe(f.task_filter)] = None
-    limit: Annotated[int | None, f.maybe(f.whole(1))] = None
+    ids: Annotated[list[bytes] | None, f.nullable(f.bytes_array(limits.BATCH_TASKS_MAX, limits.ID_BYTES))] = None
+    filter: Annotated[dict[str, Any] | None, f.nullable(f.task_filter)] = None
+    limit: Annotated[int | None, f.nullable(f.integer(1))] = None
     delay_ms: DurationMs = 0
     alone: Flag = False
 
@@ -335,9 +341,9 @@ class PurgeTasks(Message):
     TYPE = 0x0E
     rid: Rid
     operation: Id
-    ids: Annotated[list[bytes] | None, f.maybe(f.many_data(limits.BATCH_TASKS_MAX, limits.ID_BYTES))] = None
-    filter: Annotated[dict[str, Any] | None, f.maybe(f.task_filter)] = None
-    limit: Annotated[int | None, f.maybe(f.whole(1))] = None
+    ids: Annotated[list[bytes] | None, f.nullable(f.bytes_array(limits.BATCH_TASKS_MAX, limits.ID_BYTES))] = None
+    filter: Annotated[dict[str, Any] | None, f.nullable(f.task_filter)] = None
+    limit: Annotated[int | None, f.nullable(f.integer(1))] = None
 
 
 @attrs.frozen
@@ -373,9 +379,9 @@ class BeginJob(Message):
     operation: Id
     verb: Annotated[str, f.text(64)]
     filter: TaskFilter
-    limit: Annotated[int | None, f.maybe(f.whole(1))] = None
+    limit: Annotated[int | None, f.nullable(f.integer(1))] = None
     delay_ms: DurationMs = 0
-    as_of_ms: Annotated[int | None, f.maybe(f.whole(0, limits.TIME_MS_MAX))] = None
+    as_of_ms: Annotated[int | None, f.nullable(f.integer(0, limits.TIME_MS_MAX))] = None
     by: Annotated[str, f.text(limits.KEY_CHARS_MAX)] = ""
 
 
@@ -415,8 +421,8 @@ class Jobs(Message):
 
     TYPE = 0x32
     rid: Rid
-    id: Annotated[bytes | None, f.maybe(f.id16)] = None
-    cursor: Annotated[bytes | None, f.maybe(f.data(1_024))] = None
+    id: Annotated[bytes | None, f.nullable(f.id16)] = None
+    cursor: Annotated[bytes | None, f.nullable(f.byte_string(1_024))] = None
     min_index: Index = 0
 
 
@@ -428,7 +434,7 @@ class JobsReply(Message):
     rid: Rid
     index: Index
     jobs: PlainMaps
-    cursor: Annotated[bytes | None, f.maybe(f.data(1_024))]
+    cursor: Annotated[bytes | None, f.nullable(f.byte_string(1_024))]
 
 
 @attrs.frozen
@@ -440,7 +446,7 @@ class DryRun(Message):
     rid: Rid
     verb: Annotated[str, f.text(64)]
     filter: TaskFilter
-    limit: Annotated[int | None, f.maybe(f.whole(1))] = None
+    limit: Annotated[int | None, f.nullable(f.integer(1))] = None
     undos: Flag = False
 
 
@@ -487,8 +493,8 @@ class GroupMembers(Message):
     rid: Rid
     id: Id
     parts: Parts = 0
-    limit: Annotated[int, f.whole(1, limits.LIST_TASKS_MAX)] = 100
-    cursor: Annotated[bytes | None, f.maybe(f.data(1_024))] = None
+    limit: Annotated[int, f.integer(1, limits.LIST_TASKS_MAX)] = 100
+    cursor: Annotated[bytes | None, f.nullable(f.byte_string(1_024))] = None
     min_index: Index = 0
 
 
@@ -500,7 +506,7 @@ class GroupMembersReply(Message):
     rid: Rid
     index: Index
     members: PlainMaps
-    cursor: Annotated[bytes | None, f.maybe(f.data(1_024))]
+    cursor: Annotated[bytes | None, f.nullable(f.byte_string(1_024))]
 
 
 # ---- workers ---------------------------------------------------------------------------------------
@@ -512,8 +518,8 @@ class RegisterWorker(Message):
     rid: Rid
     session: Id
     name: Name
-    types: Annotated[list[str], f.many(f.text(limits.NAME_CHARS_MAX, 1), limits.SESSION_TYPES_MAX)]
-    queues: Annotated[list[str], f.many(f.text(limits.NAME_CHARS_MAX, 1), limits.SESSION_QUEUES_MAX)]
+    types: Annotated[list[str], f.array(f.text(limits.NAME_CHARS_MAX, 1), limits.SESSION_TYPES_MAX)]
+    queues: Annotated[list[str], f.array(f.text(limits.NAME_CHARS_MAX, 1), limits.SESSION_QUEUES_MAX)]
     info: Filter = attrs.field(factory=dict)
 
 
@@ -551,10 +557,10 @@ class ClaimTask(Message):
     rid: Rid
     session: Id
     seq: Count
-    queues: Annotated[list[str], f.many(f.text(limits.NAME_CHARS_MAX, 1), limits.SESSION_QUEUES_MAX)]
-    max_n: Annotated[int, f.whole(1, limits.CLAIM_TASKS_MAX)]
-    wait_ms: Annotated[int, f.whole(0, limits.CLAIM_WAIT_MS_MAX)]
-    slots: Annotated[int | None, f.maybe(f.whole(0, limits.CLAIM_TASKS_MAX))] = None
+    queues: Annotated[list[str], f.array(f.text(limits.NAME_CHARS_MAX, 1), limits.SESSION_QUEUES_MAX)]
+    max_n: Annotated[int, f.integer(1, limits.CLAIM_TASKS_MAX)]
+    wait_ms: Annotated[int, f.integer(0, limits.CLAIM_WAIT_MS_MAX)]
+    slots: Annotated[int | None, f.nullable(f.integer(0, limits.CLAIM_TASKS_MAX))] = None
 
 
 @attrs.frozen
@@ -574,7 +580,7 @@ class GetInputs(Message):
     session: Id
     id: Id
     fence: Count
-    cursor: Annotated[bytes, f.data(1_024)]
+    cursor: Annotated[bytes, f.byte_string(1_024)]
 
 
 @attrs.frozen
@@ -584,8 +590,8 @@ class InputsReply(Message):
     TYPE = 0xAC
     rid: Rid
     index: Index
-    rows: Annotated[list[Any] | None, f.maybe(f.input_rows)]
-    cursor: Annotated[bytes | None, f.maybe(f.data(1_024))]
+    rows: Annotated[list[Any] | None, f.nullable(f.input_rows)]
+    cursor: Annotated[bytes | None, f.nullable(f.byte_string(1_024))]
 
 
 @attrs.frozen
@@ -605,7 +611,7 @@ class ResultReply(Message):
     TYPE = 0x84
     rid: Rid
     index: Index
-    items: Annotated[list[Any], f.many(_REPORT_ITEM, limits.BATCH_TASKS_MAX)]
+    items: Annotated[list[Any], f.array(_REPORT_ITEM, limits.BATCH_TASKS_MAX)]
 
 
 @attrs.frozen
@@ -643,8 +649,8 @@ class Progress(Message):
     LATER = 1
     rid: Rid
     session: Id
-    items: Annotated[list[list[Any]], f.many(_PROGRESS, limits.SESSION_TASKS_MAX)]
-    last_lines: Annotated[list[list[Any]] | None, f.maybe(f.many(_LAST_LINES, LAST_LINES_ITEMS_MAX))] = None
+    items: Annotated[list[list[Any]], f.array(_PROGRESS, limits.SESSION_TASKS_MAX)]
+    last_lines: Annotated[list[list[Any]] | None, f.nullable(f.array(_LAST_LINES, LAST_LINES_ITEMS_MAX))] = None
 
 
 @attrs.frozen
@@ -661,7 +667,7 @@ class Checkpoint(Message):
     TYPE = 0x1B
     rid: Rid
     session: Id
-    items: Annotated[list[list[Any]], f.many(_CHECKPOINT, limits.SESSION_TASKS_MAX)]
+    items: Annotated[list[list[Any]], f.array(_CHECKPOINT, limits.SESSION_TASKS_MAX)]
 
 
 @attrs.frozen
@@ -671,7 +677,7 @@ class CheckpointReply(Message):
     TYPE = 0x9B
     rid: Rid
     index: Index
-    items: Annotated[list[Any], f.many(_REPORT_ITEM, limits.SESSION_TASKS_MAX)]
+    items: Annotated[list[Any], f.array(_REPORT_ITEM, limits.SESSION_TASKS_MAX)]
 
 
 @attrs.frozen
@@ -683,7 +689,7 @@ class Remember(Message):
     TYPE = 0x23
     rid: Rid
     session: Id
-    items: Annotated[list[list[Any]], f.many(_MEMORY, limits.BATCH_TASKS_MAX)]
+    items: Annotated[list[list[Any]], f.array(_STEP_ROW, limits.BATCH_TASKS_MAX)]
 
 
 @attrs.frozen
@@ -694,7 +700,7 @@ class RememberReply(Message):
     rid: Rid
     index: Index
     time_ms: Ms
-    items: Annotated[list[Any], f.many(_REPORT_ITEM, limits.BATCH_TASKS_MAX)]
+    items: Annotated[list[Any], f.array(_REPORT_ITEM, limits.BATCH_TASKS_MAX)]
 
 
 @attrs.frozen
@@ -704,7 +710,7 @@ class GetSteps(Message):
     TYPE = 0x24
     rid: Rid
     id: Id
-    cursor: Annotated[bytes, f.data(4)] = b""
+    cursor: Annotated[bytes, f.byte_string(4)] = b""
     min_index: Index = 0
 
 
@@ -715,8 +721,8 @@ class StepsReply(Message):
     TYPE = 0xA4
     rid: Rid
     index: Index
-    rows: Annotated[list[Any] | None, f.maybe(f.memory_rows)]
-    cursor: Annotated[bytes | None, f.maybe(f.data(1_024))]
+    rows: Annotated[list[Any] | None, f.nullable(f.step_rows)]
+    cursor: Annotated[bytes | None, f.nullable(f.byte_string(1_024))]
 
 
 # ---- looking ---------------------------------------------------------------------------------------
@@ -826,8 +832,8 @@ class WhoAmIReply(Message):
     TYPE = 0xB0
     rid: Rid
     name: Annotated[str, f.text(256)]
-    permissions: Annotated[list[str], f.many(f.text(64), 64)]
-    queues: Annotated[list[str], f.many(f.text(limits.NAME_CHARS_MAX), limits.KEY_QUEUES_MAX)]
+    permissions: Annotated[list[str], f.array(f.text(64), 64)]
+    queues: Annotated[list[str], f.array(f.text(limits.NAME_CHARS_MAX), limits.KEY_QUEUES_MAX)]
 
 
 @attrs.frozen
@@ -844,7 +850,7 @@ class LogInReply(Message):
 
     TYPE = 0xBC
     rid: Rid
-    login: Annotated[str | None, f.maybe(f.text(256))]
+    login: Annotated[str | None, f.nullable(f.text(256))]
 
 
 @attrs.frozen
@@ -878,7 +884,7 @@ class History(Message):
     TYPE = 0x34
     rid: Rid
     is_day: Flag = False
-    queue: Annotated[str | None, f.maybe(f.text(limits.NAME_CHARS_MAX, 1))] = None
+    queue: Annotated[str | None, f.nullable(f.text(limits.NAME_CHARS_MAX, 1))] = None
 
 
 @attrs.frozen
@@ -946,9 +952,9 @@ class Subscribe(Message):
     TYPE = 0x16
     LATER = 1
     rid: Rid
-    id: Annotated[bytes | None, f.maybe(f.id16)] = None
-    after: Annotated[list[int] | None, f.maybe(f.row(f.whole(), f.whole()))] = None
-    only: Annotated[list[Any] | None, f.maybe(_EVENTS)] = None
+    id: Annotated[bytes | None, f.nullable(f.id16)] = None
+    after: Annotated[list[int] | None, f.nullable(f.row(f.integer(), f.integer()))] = None
+    only: Annotated[list[Any] | None, f.nullable(_EVENTS)] = None
 
 
 @attrs.frozen
@@ -984,7 +990,7 @@ class Backup(Message):
     TYPE = 0x18
     LATER = 1
     rid: Rid
-    backup: Annotated[bytes | None, f.maybe(f.id16)] = None
+    backup: Annotated[bytes | None, f.nullable(f.id16)] = None
     offset: Count = 0
     min_index: Index = 0
     members: Flag = False
@@ -1001,10 +1007,10 @@ class BackupReply(Message):
     rid: Rid
     index: Index
     backup: Id
-    size: Annotated[int | None, f.maybe(f.whole())]
-    digest: Annotated[bytes, f.data(32)]
-    data: Annotated[bytes, f.data(limits.SNAPSHOT_PART_BYTES)]
-    members: Annotated[list[list[str]] | None, f.maybe(f.many(_MEMBER, limits.RAFT_MEMBERS_MAX))] = None
+    size: Annotated[int | None, f.nullable(f.integer())]
+    digest: Annotated[bytes, f.byte_string(32)]
+    data: Annotated[bytes, f.byte_string(limits.SNAPSHOT_PART_BYTES)]
+    members: Annotated[list[list[str]] | None, f.nullable(f.array(_MEMBER, limits.RAFT_MEMBERS_MAX))] = None
 
 
 # ---- keys and audit --------------------------------------------------------------------------------
@@ -1039,7 +1045,7 @@ class Audit(Message):
 
     TYPE = 0x1A
     rid: Rid
-    before: Annotated[int | None, f.maybe(f.whole())] = None
+    before: Annotated[int | None, f.nullable(f.integer())] = None
     filter: Filter = attrs.field(factory=dict)
 
 
@@ -1051,7 +1057,7 @@ class AuditReply(Message):
     rid: Rid
     index: Index
     rows: PlainMaps
-    before: Annotated[int | None, f.maybe(f.whole())]
+    before: Annotated[int | None, f.nullable(f.integer())]
 
 
 # ---- schedules -------------------------------------------------------------------------------------
@@ -1064,9 +1070,9 @@ class Crons(Message):
     TYPE = 0x20
     LATER = 2
     rid: Rid
-    name: Annotated[str | None, f.maybe(f.text(limits.NAME_CHARS_MAX, 1))] = None
+    name: Annotated[str | None, f.nullable(f.text(limits.NAME_CHARS_MAX, 1))] = None
     min_index: Index = 0
-    limit: Annotated[int | None, f.maybe(f.whole(1, limits.CRONS_PAGE_MAX))] = None
+    limit: Annotated[int | None, f.nullable(f.integer(1, limits.CRONS_PAGE_MAX))] = None
     after: Annotated[str, f.text(limits.NAME_CHARS_MAX)] = ""
 
 
@@ -1080,7 +1086,7 @@ class CronsReply(Message):
     rid: Rid
     index: Index
     crons: PlainMaps
-    next: Annotated[str | None, f.maybe(f.text(limits.NAME_CHARS_MAX))] = None
+    next: Annotated[str | None, f.nullable(f.text(limits.NAME_CHARS_MAX))] = None
 
 
 @attrs.frozen
@@ -1103,7 +1109,7 @@ class SetCronReply(Message):
     TYPE = 0xA1
     rid: Rid
     index: Index
-    cron: Annotated[dict[str, Any] | None, f.maybe(f.plain_map)]
+    cron: Annotated[dict[str, Any] | None, f.nullable(f.plain_map)]
 
 
 @attrs.frozen
@@ -1114,7 +1120,7 @@ class DeclareCrons(Message):
     rid: Rid
     session: Id
     crons: Annotated[
-        list[list[Any]], f.many(f.row(f.text(limits.NAME_CHARS_MAX, 1), f.plain_map), limits.CRONS_DECLARED_MAX)
+        list[list[Any]], f.array(f.row(f.text(limits.NAME_CHARS_MAX, 1), f.plain_map), limits.CRONS_DECLARED_MAX)
     ]
 
 
@@ -1125,7 +1131,7 @@ class DeclareCronsReply(Message):
     TYPE = 0xA2
     rid: Rid
     index: Index
-    items: Annotated[list[Any], f.many(f.maybe(f.error), limits.CRONS_DECLARED_MAX)]
+    items: Annotated[list[Any], f.array(f.nullable(f.error), limits.CRONS_DECLARED_MAX)]
 
 
 # ---- words in passing ------------------------------------------------------------------------------
@@ -1137,7 +1143,7 @@ class Tell(Message):
 
     TYPE = 0x38
     rid: Rid
-    words: Annotated[list[list[Any]], f.many(_WORD, limits.WORDS_MAX)]
+    words: Annotated[list[list[Any]], f.array(_PUBLISHED_MESSAGE, limits.PUBSUB_MESSAGES_MAX)]
 
 
 @attrs.frozen
@@ -1157,7 +1163,7 @@ class Hear(Message):
     TYPE = 0x39
     rid: Rid
     ear: Id
-    topics: Annotated[list[list[Any]], f.many(_TOPIC, limits.EAR_TOPICS_MAX)]
+    topics: Annotated[list[list[Any]], f.array(_TOPIC, limits.PUBSUB_TOPICS_MAX)]
     after: Count
     wait_ms: DurationMs = 0
 
@@ -1169,7 +1175,7 @@ class HearReply(Message):
     TYPE = 0xB9
     rid: Rid
     last: Count
-    words: Annotated[list[list[Any]], f.many(_WORD, limits.EAR_BYTES_MAX)]
+    words: Annotated[list[list[Any]], f.array(_PUBLISHED_MESSAGE, limits.PUBSUB_SUBSCRIBER_BYTES_MAX)]
 
 
 @attrs.frozen
@@ -1181,8 +1187,10 @@ class ChangeNotes(Message):
     TYPE = 0x3A
     LATER = 1
     rid: Rid
-    items: Annotated[list[list[Any]], f.many(_NOTE, limits.BATCH_TASKS_MAX)]
-    ranks: Annotated[list[int | None] | None, f.maybe(f.many(f.maybe(f.whole()), limits.BATCH_TASKS_MAX))] = None
+    items: Annotated[list[list[Any]], f.array(_KEY_VALUE_CHANGE, limits.BATCH_TASKS_MAX)]
+    ranks: Annotated[list[int | None] | None, f.nullable(f.array(f.nullable(f.integer()), limits.BATCH_TASKS_MAX))] = (
+        None
+    )
 
 
 @attrs.frozen
@@ -1193,7 +1201,7 @@ class ChangeNotesReply(Message):
     TYPE = 0xBA
     rid: Rid
     index: Index
-    items: Annotated[list[int], f.many(f.whole(), limits.BATCH_TASKS_MAX)]
+    items: Annotated[list[int], f.array(f.integer(), limits.BATCH_TASKS_MAX)]
 
 
 @attrs.frozen
@@ -1202,7 +1210,7 @@ class ReadNotes(Message):
 
     TYPE = 0x3B
     rid: Rid
-    keys: Annotated[list[str], f.many(f.text(limits.KEY_CHARS_MAX, 1), limits.BATCH_TASKS_MAX)]
+    keys: Annotated[list[str], f.array(f.text(limits.KEY_CHARS_MAX, 1), limits.BATCH_TASKS_MAX)]
     after: Index = 0
     wait_ms: DurationMs = 0
     min_index: Index = 0
@@ -1215,7 +1223,9 @@ class ReadNotesReply(Message):
     TYPE = 0xBB
     rid: Rid
     index: Index
-    notes: Annotated[list[bytes | None], f.many(f.maybe(f.data(limits.RESULT_BYTES_MAX)), limits.BATCH_TASKS_MAX)]
+    notes: Annotated[
+        list[bytes | None], f.array(f.nullable(f.byte_string(limits.RESULT_BYTES_MAX)), limits.BATCH_TASKS_MAX)
+    ]
 
 
 # ---- giving up -------------------------------------------------------------------------------------
@@ -1230,7 +1240,7 @@ class GiveUp(Message):
     TYPE = 0x1D
     rid: Rid
     request: Rid
-    claim: Annotated[list[Any] | None, f.maybe(f.row(f.id16, f.whole()))] = None
+    claim: Annotated[list[Any] | None, f.nullable(f.row(f.id16, f.integer()))] = None
 
 
 @attrs.frozen
@@ -1267,7 +1277,7 @@ class Event(Message):
 
     TYPE = 0x42
     subscription: Rid
-    events: Annotated[list[list[Any]], f.many(_EVENT, limits.EVENTS_REPLAY_MAX)]
+    events: Annotated[list[list[Any]], f.array(_EVENT, limits.EVENTS_REPLAY_MAX)]
     last: Flag = False
 
 
@@ -1277,7 +1287,7 @@ class Nodes(Message):
     several: more than one of them vote, which stays so."""
 
     TYPE = 0x43
-    addresses: Annotated[list[str], f.many(f.text(256), 64)]
+    addresses: Annotated[list[str], f.array(f.text(256), 64)]
     several: Annotated[bool, f.flag] = False
 
 
@@ -1286,5 +1296,5 @@ class ErrorReply(Message):
     """error: tq.errors.to_wire form. rid None: the connection as a whole; it is then closed."""
 
     TYPE = 0xFF
-    rid: Annotated[int | None, f.maybe(f.rid)]
+    rid: Annotated[int | None, f.nullable(f.rid)]
     error: Error

@@ -10,35 +10,37 @@ from tq import limits
 from tq.errors import PayloadTooLarge
 from tq.model.enums import COMPLETE, FAIL, FOLLOW, WAIT
 
-Said = tuple[int, Any]
+AttemptOutcome = tuple[int, Any]
 """``(outcome, body)``."""
-Item = list[Any]
+OutcomeItem = list[Any]
 """``[id, fence, outcome, body]``: it with the task it is about."""
 
 ITEM_BYTES: Final = 64  # of an outcome, besides its body
 AWAITED_BYTES: Final = limits.KIB
 """What a task or group counts that an attempt waits for: more than it has, for what the broker does for each."""
 BYTES_MAX: Final = limits.BATCH_BYTES_MAX - limits.KIB * 64  # of items in one request
-CONTENT_TYPE: Final = f"it must be a string of at most {limits.CONTENT_TYPE_CHARS_MAX} characters"
-CUT: Final = "\n… (truncated)"
-TRACE_PARTS: Final = 4  # a quarter of the room is the traceback's, however long the message is
-_CUT: Final = CUT.encode()
+CONTENT_TYPE_RULE: Final = f"it must be a string of at most {limits.CONTENT_TYPE_CHARS_MAX} characters"
+TRUNCATION_MARK: Final = "\n… (truncated)"
+TRACEBACK_SHARE_DIVISOR: Final = 4  # a quarter of the room is the traceback's, however long the message is
+_TRUNCATION_BYTES: Final = TRUNCATION_MARK.encode()
 
 LOG_LINES_MAX: Final = 20
 LOG_BYTES_MAX: Final = 4 * limits.KIB
-LOG_HEAD: Final = "Last lines of its log:\n"
+LOG_HEADER: Final = "Last lines of its log:\n"
 """Begins a traceback that has them. A blank line ends them."""
 
 
-def completed(content_type: str, result: bytes) -> Said:
+def build_completion(content_type: str, result: bytes) -> AttemptOutcome:
     """Raises PayloadTooLarge."""
     if len(result) > limits.RESULT_BYTES_MAX:
         raise PayloadTooLarge.of("result", len(result), limits.RESULT_BYTES_MAX)
     return (COMPLETE, [content_type, result])
 
 
-def failed(type_: str, message: str, trace: str, *, permanent: bool = False, retry_after_ms: int | None = None) -> Said:
-    return (FAIL, [error_of(type_, message, trace), permanent, retry_after_ms])
+def build_failure(
+    type_: str, message: str, trace: str, *, permanent: bool = False, retry_after_ms: int | None = None
+) -> AttemptOutcome:
+    return (FAIL, [build_error(type_, message, trace), permanent, retry_after_ms])
 
 
 def check_checkpoint(data: bytes) -> None:
@@ -47,11 +49,11 @@ def check_checkpoint(data: bytes) -> None:
         raise PayloadTooLarge.of("data", len(data), limits.CHECKPOINT_BYTES_MAX, "the checkpoint")
 
 
-def fits_content_type(value: object) -> bool:
-    return isinstance(value, str) and len(value) <= limits.CONTENT_TYPE_CHARS_MAX and sound(value) == value
+def is_valid_content_type(value: object) -> bool:
+    return isinstance(value, str) and len(value) <= limits.CONTENT_TYPE_CHARS_MAX and replace_surrogates(value) == value
 
 
-def size_of(item: Item) -> int:
+def estimate_size(item: OutcomeItem) -> int:
     """In a message, roughly."""
     _id, _fence, outcome, body = item
     if body.__class__ is not list:
@@ -65,7 +67,7 @@ def size_of(item: Item) -> int:
     return ITEM_BYTES + min(4 * sum(map(len, body[0])), limits.ERROR_TEXT_BYTES_MAX)
 
 
-def fitting(sizes: Iterable[int]) -> int:
+def count_fitting(sizes: Iterable[int]) -> int:
     """How many of the first items go into one request; at least one."""
     total = count = 0
     for size in sizes:
@@ -76,48 +78,48 @@ def fitting(sizes: Iterable[int]) -> int:
     return count
 
 
-def error_of(type_: str, message: str, trace: str) -> list[str]:
+def build_error(type_: str, message: str, trace: str) -> list[str]:
     """``[type, message, traceback]`` within the bound. A long message loses its end, a long traceback its beginning,
     because it ends where the error was raised."""
     room = limits.ERROR_TEXT_BYTES_MAX
-    kind = sound(type_[: limits.NAME_CHARS_MAX])
+    kind = replace_surrogates(type_[: limits.NAME_CHARS_MAX])
     room -= len(kind.encode())
-    told, raw = sound(message[:room]).encode(), sound(trace[-room:]).encode()
+    told, raw = replace_surrogates(message[:room]).encode(), replace_surrogates(trace[-room:]).encode()
     if len(message) > room or len(told) + len(raw) > room:
-        most = room - min(len(raw), room // TRACE_PARTS)
+        most = room - min(len(raw), room // TRACEBACK_SHARE_DIVISOR)
         if len(told) > most or len(message) > room:
-            told = told[: most - len(_CUT)].decode(errors="ignore").encode() + _CUT
+            told = told[: most - len(_TRUNCATION_BYTES)].decode(errors="ignore").encode() + _TRUNCATION_BYTES
     room -= len(told)
     if len(trace) > limits.ERROR_TEXT_BYTES_MAX or len(raw) > room:
-        raw = _CUT[1:] + b"\n" + raw[max(0, len(raw) - room + len(_CUT)) :]
+        raw = _TRUNCATION_BYTES[1:] + b"\n" + raw[max(0, len(raw) - room + len(_TRUNCATION_BYTES)) :]
     return [kind, told.decode(), raw.decode(errors="ignore")]
 
 
-def with_log(error: list[str], lines: Iterable[str]) -> list[str]:
+def attach_log(error: list[str], lines: Iterable[str]) -> list[str]:
     """The error with what its attempt has logged last, as far as there is room: above the traceback, as on a console.
     So everything that knows tracebacks shows it, of any version, and whoever looks for the place of an error finds it
     at the end."""
     kind, message, trace = error
     room = min(LOG_BYTES_MAX, limits.ERROR_TEXT_BYTES_MAX - sum(len(text.encode()) for text in error))
-    room -= len(LOG_HEAD) + 1
+    room -= len(LOG_HEADER) + 1
     kept: list[str] = []
     for line in reversed(list(lines)):
-        text = "  " + "\n    ".join(part for part in sound(line).splitlines() if part.strip()) + "\n"
+        text = "  " + "\n    ".join(part for part in replace_surrogates(line).splitlines() if part.strip()) + "\n"
         room -= len(text.encode())
         if room < 0:
             break
         kept.append(text)
-    return [kind, message, f"{LOG_HEAD}{''.join(reversed(kept))}\n{trace}"] if kept else error
+    return [kind, message, f"{LOG_HEADER}{''.join(reversed(kept))}\n{trace}"] if kept else error
 
 
-def without_log(trace: str) -> tuple[str, str]:
+def split_log(trace: str) -> tuple[str, str]:
     """The last lines of the log, and the traceback, as ``with_log`` was given them."""
-    if not trace.startswith(LOG_HEAD):
+    if not trace.startswith(LOG_HEADER):
         return "", trace
-    lines, _blank, rest = trace[len(LOG_HEAD) :].partition("\n\n")
+    lines, _blank, rest = trace[len(LOG_HEADER) :].partition("\n\n")
     return "\n".join(line[2:] for line in lines.splitlines()), rest
 
 
-def sound(text: str) -> str:
+def replace_surrogates(text: str) -> str:
     """Without halves of surrogate pairs, which are no UTF-8: names of files have them, and JSON."""
     return text if text.isascii() else text.encode(errors="replace").decode()

@@ -13,14 +13,14 @@ from collections.abc import Callable
 from typing import assert_never
 
 from tq.errors import InternalError
-from tq.raft.elections import Ballot, Elections, HeldVotes
+from tq.raft.elections import ElectionState, UnsyncedVotes, VoteMessage
 from tq.raft.log.journal import Journal
-from tq.raft.membership.changes import Voting
+from tq.raft.membership.changes import Membership
 from tq.raft.messages import Message, PreVote, PreVoteReply, RequestVote, TimeoutNow, Vote
-from tq.raft.pysyncobj_adapter import Core, Role
+from tq.raft.pysyncobj_adapter import Role, SyncObjAdapter
 
 
-class Candidacy:
+class Candidate:
     """
     Args:
         known_leader: who leads the present term, if it is another node and was heard.
@@ -31,76 +31,78 @@ class Candidacy:
     """
 
     def __init__(
-        self, node_id: str, journal: Journal, voting: Voting, elections: Elections, *, core: Core,
+        self, node_id: str, journal: Journal, voting: Membership, elections: ElectionState, *, core: SyncObjAdapter,
         known_leader: Callable[[], str | None], send: Callable[[str, Message], None],
     ) -> None:  # fmt: skip
-        self.leader_missed = False
+        self.is_leader_missing = False
         self._node_id = node_id
         self._journal = journal
-        self._voting = voting
+        self._membership = voting
         self._elections = elections
-        self._core = core
+        self._syncobj = core
         self._known_leader = known_leader
         self._send = send
-        self._held = HeldVotes(node_id, journal)
+        self._unsynced_votes = UnsyncedVotes(node_id, journal)
 
-    def is_sticky(self, now_s: float) -> bool:
+    def has_live_leader(self, now_s: float) -> bool:
         """Whether a leader is alive as far as this node knows: then nobody is helped to depose it."""
-        return self._core.role is Role.LEADER or self._elections.is_sticky(now_s)
+        return self._syncobj.role is Role.LEADER or self._elections.has_live_leader(now_s)
 
-    def take(self, peer: str, message: PreVote | PreVoteReply | RequestVote | Vote | TimeoutNow, now_s: float) -> None:
+    def handle_message(
+        self, peer: str, message: PreVote | PreVoteReply | RequestVote | Vote | TimeoutNow, now_s: float
+    ) -> None:
         """``message`` is of the present term, or of a kind for which that does not matter."""
-        core = self._core
+        core = self._syncobj
         match message:
             case PreVote():
-                granted = message.term >= core.term and not self.is_sticky(now_s) and self._is_current(message)
+                granted = message.term >= core.term and not self.has_live_leader(now_s) and self._is_up_to_date(message)
                 if granted:
-                    self._elections.gave_prevote(now_s)
+                    self._elections.on_prevote_granted(now_s)
                 self._send(peer, PreVoteReply(core.term, message.round, granted))
             case PreVoteReply():
                 if not message.granted or core.role is Role.LEADER:
                     return
-                if self._elections.prevote_granted(peer, message.round):
-                    self.campaign(now_s, transfer=False)
+                if self._elections.count_prevote(peer, message.round):
+                    self.start_election(now_s, transfer=False)
             case RequestVote():
-                if message.transfer or not self.is_sticky(now_s):
+                if message.transfer or not self.has_live_leader(now_s):
                     core.feed_vote_request(peer, message.term, message.last_index, message.last_term, now_s)
             case Vote():
                 if (
                     core.role is Role.CANDIDATE
-                    and self._held.vote_is_synced(core.term, self._node_id)
-                    and self._elections.vote_is_new(peer)
+                    and self._unsynced_votes.is_vote_synced(core.term, self._node_id)
+                    and self._elections.count_vote(peer)
                 ):
                     core.feed_vote(peer, now_s)
             case TimeoutNow():
                 if core.role is Role.FOLLOWER and self._known_leader() == peer:
-                    self.campaign(now_s, transfer=True)
+                    self.start_election(now_s, transfer=True)
             case _:
                 assert_never(message)
 
-    def ask_prevotes(self, now_s: float) -> None:
+    def request_prevotes(self, now_s: float) -> None:
         """The timer ran out."""
-        self.leader_missed = True
-        round_ = self._elections.ask_prevotes(self._node_id, now_s)
+        self.is_leader_missing = True
+        round_ = self._elections.start_prevote(self._node_id, now_s)
         journal = self._journal
-        question = PreVote(self._core.term, round_, journal.last_index, journal.last_term)
-        for peer in self._voting.peers:
+        question = PreVote(self._syncobj.term, round_, journal.last_index, journal.last_term)
+        for peer in self._membership.peers:
             self._send(peer, question)
 
-    def leader_gone(self, now_s: float) -> None:
+    def on_leader_exit(self, now_s: float) -> None:
         """The process of the leader that this node follows ended."""
-        self.leader_missed = True
-        leader, voters = self._known_leader(), self._voting.voters
+        self.is_leader_missing = True
+        leader, voters = self._known_leader(), self._membership.voters
         places = [voter for voter in voters if voter != leader]
         if self._node_id in places:
-            self._elections.leader_gone(places.index(self._node_id), len(places), now_s)
+            self._elections.on_leader_exit(places.index(self._node_id), len(places), now_s)
         else:
             self._elections.forget_leader()
 
-    def campaign(self, now_s: float, *, transfer: bool) -> None:
+    def start_election(self, now_s: float, *, transfer: bool) -> None:
         """``transfer``: the leader asked for it, so nobody is to protect that one."""
-        core, journal, peers = self._core, self._journal, self._voting.peers
-        self._elections.begin(self._node_id, now_s)
+        core, journal, peers = self._syncobj, self._journal, self._membership.peers
+        self._elections.start_election(self._node_id, now_s)
         last_index, last_term = journal.last_index, journal.last_term
         core.campaign(now_s)
         if core.role is not Role.CANDIDATE:
@@ -109,16 +111,16 @@ class Candidacy:
         core.outbox[:] = [sent for sent in core.outbox if sent[1]["type"] != "request_vote"]
         if sorted(asked) != peers:
             raise InternalError(f"PySyncObj requested votes from {sorted(asked)}, expected {peers}")
-        self._held.hold([(peer, RequestVote(core.term, last_index, last_term, transfer)) for peer in peers])
+        self._unsynced_votes.hold([(peer, RequestVote(core.term, last_index, last_term, transfer)) for peer in peers])
 
-    def voted(self, peer: str, term: int, now_s: float) -> None:
+    def on_vote_granted(self, peer: str, term: int, now_s: float) -> None:
         """SyncObj gave its vote in ``term``."""
         self._elections.restart_timer(now_s)
-        self._held.hold([(peer, Vote(term))])
+        self._unsynced_votes.hold([(peer, Vote(term))])
 
-    def release(self, term: int) -> list[Ballot]:
+    def release_synced_votes(self, term: int) -> list[VoteMessage]:
         """Votes, and requests for them, that may leave now."""
-        return self._held.release(term)
+        return self._unsynced_votes.release(term)
 
-    def _is_current(self, message: PreVote) -> bool:
+    def _is_up_to_date(self, message: PreVote) -> bool:
         return (message.last_term, message.last_index) >= (self._journal.last_term, self._journal.last_index)

@@ -22,13 +22,13 @@ from tq import limits
 from tq.errors import InternalError
 from tq.raft.commit_queue import Entry
 from tq.raft.node import Node
-from tq.raft.read_index import ReadEnd
+from tq.raft.read_index import ReadResult
 
-_EARLY_S = 0.02
-_FAILED_S = 1.0  # the exception itself should end the process, and say more
+_ALARM_SLACK_S = 0.02
+_FAILURE_GRACE_S = 1.0  # the exception itself should end the process, and say more
 
 
-class Bell:
+class Wakeup:
     """Wakes one waiting task; may be rung from any thread. Rings while nobody waits are kept as one.
 
     The time-out of a wait is an alarm that a task of its own sets and that mostly only moves to later: a cancel scope
@@ -39,65 +39,65 @@ class Bell:
     def __init__(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         self._loop_thread = threading.get_ident()
-        self._is_rung = False
-        self._waiting: trio.lowlevel.Task | None = None
-        self._due_s = math.inf
+        self._is_pending = False
+        self._waiter: trio.lowlevel.Task | None = None
+        self._deadline_s = math.inf
         self._alarm = trio.CancelScope()
         self._is_open = True
-        trio.lowlevel.spawn_system_task(self._watch)
+        trio.lowlevel.spawn_system_task(self._run_alarm)
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         if threading.get_ident() == self._loop_thread:
-            self._ring()
+            self._notify()
         else:
             try:
-                self._token.run_sync_soon(self._ring, idempotent=True)
+                self._token.run_sync_soon(self._notify, idempotent=True)
             except trio.RunFinishedError:
                 return  # the loop has ended: nobody is left to wake
 
     async def wait(self, timeout_s: float) -> None:
         """Return when rung, or after ``timeout_s``."""
-        if self._is_rung:
-            self._is_rung = False
+        if self._is_pending:
+            self._is_pending = False
             await trio.lowlevel.checkpoint()
             return
         self.set_timeout(timeout_s)
-        self._waiting = trio.lowlevel.current_task()
-        await trio.lowlevel.wait_task_rescheduled(self._stop_waiting)
+        self._waiter = trio.lowlevel.current_task()
+        await trio.lowlevel.wait_task_rescheduled(self._abort_wait)
 
     def set_timeout(self, timeout_s: float) -> None:
         """Of the wait that goes on, from now."""
-        due_s = self._due_s = trio.current_time() + timeout_s
-        if not 0 <= due_s - self._alarm.deadline < _EARLY_S:
+        due_s = self._deadline_s = trio.current_time() + timeout_s
+        if not 0 <= due_s - self._alarm.deadline < _ALARM_SLACK_S:
             self._alarm.deadline = due_s
 
     def close(self) -> None:
         self._is_open = False
         self._alarm.cancel()
 
-    def _ring(self) -> None:
-        if self._waiting is None:
-            self._is_rung = True
+    def _notify(self) -> None:
+        if self._waiter is None:
+            self._is_pending = True
         else:
-            task, self._waiting = self._waiting, None
+            task, self._waiter = self._waiter, None
             trio.lowlevel.reschedule(task)
 
-    def _stop_waiting(self, _raise_cancel: object) -> trio.lowlevel.Abort:
-        self._waiting = None
+    def _abort_wait(self, _raise_cancel: object) -> trio.lowlevel.Abort:
+        self._waiter = None
         return trio.lowlevel.Abort.SUCCEEDED
 
-    async def _watch(self) -> None:
+    async def _run_alarm(self) -> None:
         while self._is_open:
             with self._alarm:
                 await trio.sleep_forever()
-            if trio.current_time() >= self._due_s:
-                self._due_s = math.inf
-                if self._waiting is not None:
-                    self._ring()
-            self._alarm = trio.CancelScope(deadline=self._due_s)
+            if trio.current_time() >= self._deadline_s:
+                self._deadline_s = math.inf
+                if self._waiter is not None:
+                    self._notify()
+            self._alarm = trio.CancelScope(deadline=self._deadline_s)
 
 
-class Passes:
+class PassRunner:
     """One pass after the other, without waiting in between: what the shell below and the simulator both drive.
 
     Args:
@@ -113,14 +113,14 @@ class Passes:
         before_turn: Callable[[], None],
         on_committed: Callable[[list[Entry]], None],
         on_role: Callable[[bool], None],
-        on_reads: Callable[[list[ReadEnd]], None],
+        on_reads: Callable[[list[ReadResult]], None],
     ) -> None:
         self._node = node
         self._before_turn = before_turn
         self._on_committed = on_committed
         self._on_role = on_role
         self._on_reads = on_reads
-        self._led_term = 0
+        self._leader_term = 0
 
     def run_once(self) -> bool:
         """Whether anything was done; then another pass may find more. Raises what the node or a callback does."""
@@ -129,18 +129,18 @@ class Passes:
         self._before_turn()
         node.turn()
         worked = node.last_index != last_index
-        while entries := node.committed.take(limits.ENTRY_TARGET_BYTES):
+        while entries := node.commit_queue.take(limits.ENTRY_TARGET_BYTES):
             worked = True
             self._on_committed(entries)
         # Who installs a snapshot may win an election, and knows what was committed before only when it is installed.
-        waits = node.is_leader and node.committed.installation is not None
-        for change in node.take_changes() if not waits else ():
+        waits = node.is_leader and node.commit_queue.pending_snapshot is not None
+        for change in node.take_role_changes() if not waits else ():
             leads = node.is_leader and change.term == node.term
-            if self._led_term and (not leads or change.term != self._led_term):
-                self._led_term = 0
+            if self._leader_term and (not leads or change.term != self._leader_term):
+                self._leader_term = 0
                 self._on_role(False)
-            if leads and self._led_term == 0:
-                self._led_term = change.term
+            if leads and self._leader_term == 0:
+                self._leader_term = change.term
                 self._on_role(True)
             worked = True
         if reads := node.reads.take():
@@ -154,13 +154,13 @@ async def run(
     before_turn: Callable[[], None],
     on_committed: Callable[[list[Entry]], None],
     on_role: Callable[[bool], None],
-    on_reads: Callable[[list[ReadEnd]], None],
+    on_reads: Callable[[list[ReadResult]], None],
 ) -> None:
     """Drive ``node`` until cancelled, with the callbacks of ``Passes``. An exception out of it or a callback ends
     this: the process must stop.
     """
-    bell = Bell()
-    passes = Passes(node, before_turn, on_committed, on_role, on_reads)
+    bell = Wakeup()
+    passes = PassRunner(node, before_turn, on_committed, on_role, on_reads)
     has_failed = False
 
     def run_now() -> None:
@@ -173,9 +173,9 @@ async def run(
         finally:
             if not is_done:
                 has_failed = True
-                bell.ring()
+                bell.notify()
 
-    node.wake = bell.ring
+    node.wake = bell.notify
     node.run_now = run_now
     try:
         while not has_failed:
@@ -185,7 +185,7 @@ async def run(
                 await trio.lowlevel.checkpoint()
             else:
                 await bell.wait(wait_ms / 1000)
-        await trio.sleep(_FAILED_S)
+        await trio.sleep(_FAILURE_GRACE_S)
         raise InternalError("the node is stopping because a Raft pass failed and its caller suppressed the exception")
     finally:
         node.wake = node.run_now = None

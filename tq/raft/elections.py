@@ -30,15 +30,15 @@ from tq.raft.log.journal import Journal
 from tq.raft.messages import RequestVote, Vote
 from tq.system import Random
 
-Ballot = tuple[str, RequestVote | Vote]
+VoteMessage = tuple[str, RequestVote | Vote]
 
-LEAD_PERMILLE = 50
+FIRST_SLOT_DELAY_PERMILLE = 50
 """Of the shorter bound: from the word that the leader is gone to the first slot."""
 SLOT_PERMILLE = 125
 """Of the shorter bound: in which one node asks for prevotes, and should have won before the next one asks."""
 
 
-class Elections:
+class ElectionState:
     """
     Attributes:
         deadline_s: when the timer runs out.
@@ -50,68 +50,73 @@ class Elections:
         self._quorum = voters // 2 + 1
         self._random = random
         self._election_ms = election_ms
-        self._heard_s = float("-inf")
+        self._leader_contact_s = float("-inf")
         self._prevotes: set[str] | None = None
         self._votes: set[str] | None = None
-        self._is_gone = False
-        self._turns_until_s = float("-inf")
-        self._turn_s = 0.0  # from one slot of ours to the next
-        self._drawn_s = 0.0
+        self._has_leader_exited = False
+        self._slots_end_s = float("-inf")
+        self._slot_cycle_s = 0.0  # from one slot of ours to the next
+        self._timeout_s = 0.0
         self.round = 0
-        self.started = 0
+        self.started_count = 0
         self.deadline_s = 0.0
         self.restart_timer(now_s)
 
     def set_voters(self, count: int, now_s: float) -> None:
         """How many vote now. An election that runs is over."""
         self._quorum = count // 2 + 1
-        self.end()
+        self.end_election()
         self.restart_timer(now_s)
 
     def restart_timer(self, now_s: float) -> None:
         if self._quorum == 1:
             return  # alone: it campaigns when it likes
         low, high = self._election_ms
-        self._turns_until_s = float("-inf")
-        self._drawn_s = (low + self._random.below(high - low + 1)) / 1000
-        self.deadline_s = now_s + self._drawn_s
+        self._slots_end_s = float("-inf")
+        self._timeout_s = (low + self._random.below(high - low + 1)) / 1000
+        self.deadline_s = now_s + self._timeout_s
 
-    def heard_leader(self, now_s: float) -> None:
-        if self._prevotes is not None or self._votes is not None or self._is_gone or not self.is_sticky(now_s):
-            self._is_gone = False
+    def on_leader_contact(self, now_s: float) -> None:
+        if (
+            self._prevotes is not None
+            or self._votes is not None
+            or self._has_leader_exited
+            or not self.has_live_leader(now_s)
+        ):
+            self._has_leader_exited = False
             self._prevotes = self._votes = None
             self.restart_timer(now_s)
         else:
-            self.deadline_s = now_s + self._drawn_s
-        self._heard_s = now_s
+            self.deadline_s = now_s + self._timeout_s
+        self._leader_contact_s = now_s
 
     def forget_leader(self) -> None:
         """Its reign is over: nobody is to be protected."""
-        self._heard_s = float("-inf")
+        self._leader_contact_s = float("-inf")
 
-    def leader_gone(self, place: int, places: int, now_s: float) -> None:
+    def on_leader_exit(self, place: int, places: int, now_s: float) -> None:
         """The process of the leader ended; that counts until one is heard. This node has the slot ``place`` of
         ``places``."""
-        if self._is_gone:
+        if self._has_leader_exited:
             return
-        self._is_gone = True
+        self._has_leader_exited = True
         self.forget_leader()
         low_s = self._election_ms[0] / 1000
         slot_s = low_s * SLOT_PERMILLE / 1000
-        self._turn_s = places * slot_s
-        self._turns_until_s = now_s + low_s
-        self.deadline_s = now_s + low_s * LEAD_PERMILLE / 1000 + place * slot_s
+        self._slot_cycle_s = places * slot_s
+        self._slots_end_s = now_s + low_s
+        self.deadline_s = now_s + low_s * FIRST_SLOT_DELAY_PERMILLE / 1000 + place * slot_s
 
-    def is_sticky(self, now_s: float) -> bool:
+    def has_live_leader(self, now_s: float) -> bool:
         """Whether a leader is alive as far as this follower knows."""
-        return now_s - self._heard_s < self._election_ms[0] / 1000
+        return now_s - self._leader_contact_s < self._election_ms[0] / 1000
 
     # ---- prevotes ----------------------------------------------------------------------------------
 
-    def ask_prevotes(self, own_id: str, now_s: float) -> int:
+    def start_prevote(self, own_id: str, now_s: float) -> int:
         """The timer ran out. Returns the round to ask in."""
-        if now_s < self._turns_until_s:
-            self.deadline_s = now_s + self._turn_s
+        if now_s < self._slots_end_s:
+            self.deadline_s = now_s + self._slot_cycle_s
         else:
             self.restart_timer(now_s)
         self.forget_leader()
@@ -119,7 +124,7 @@ class Elections:
         self._prevotes, self._votes = {own_id}, None
         return self.round
 
-    def prevote_granted(self, peer: str, round_: int) -> bool:
+    def count_prevote(self, peer: str, round_: int) -> bool:
         """Whether this grant makes it a majority; that ends the round."""
         if self._prevotes is None or round_ != self.round:
             return False
@@ -129,48 +134,48 @@ class Elections:
         self._prevotes = None
         return True
 
-    def gave_prevote(self, now_s: float) -> None:
+    def on_prevote_granted(self, now_s: float) -> None:
         """Another one may campaign now."""
-        if now_s < self._turns_until_s:
-            self.deadline_s = max(self.deadline_s, now_s + self._turn_s)
+        if now_s < self._slots_end_s:
+            self.deadline_s = max(self.deadline_s, now_s + self._slot_cycle_s)
 
     # ---- votes -------------------------------------------------------------------------------------
 
-    def begin(self, own_id: str, now_s: float) -> None:
+    def start_election(self, own_id: str, now_s: float) -> None:
         """A term of ours begins."""
-        self.started += 1
+        self.started_count += 1
         self._prevotes, self._votes = None, {own_id}
         self.restart_timer(now_s)
 
-    def vote_is_new(self, peer: str) -> bool:
+    def count_vote(self, peer: str) -> bool:
         """Take a vote of the current term; False if it was counted, or the election is over."""
         if self._votes is None or peer in self._votes:
             return False
         self._votes.add(peer)
         return True
 
-    def end(self) -> None:
+    def end_election(self) -> None:
         """Won, or in another term."""
         self._prevotes = self._votes = None
 
 
-class HeldVotes:
+class UnsyncedVotes:
     """Votes, and requests for them, wait until the vote that they speak of is synced; in another term they are dropped.
     Who forgets a vote could vote twice, and two would lead a term."""
 
     def __init__(self, own_id: str, journal: Journal) -> None:
         self._own_id = own_id
         self._journal = journal
-        self._held: list[Ballot] = []
+        self._held: list[VoteMessage] = []
 
-    def vote_is_synced(self, term: int, vote: str) -> bool:
+    def is_vote_synced(self, term: int, vote: str) -> bool:
         return (self._journal.durable_term, self._journal.durable_vote) == (term, vote)
 
-    def hold(self, ballots: list[Ballot]) -> None:
+    def hold(self, ballots: list[VoteMessage]) -> None:
         """In place of those held: there is one vote a term."""
         self._held = ballots
 
-    def release(self, term: int) -> list[Ballot]:
+    def release(self, term: int) -> list[VoteMessage]:
         """What may leave now."""
         if not self._held:
             return []
@@ -178,7 +183,7 @@ class HeldVotes:
         ready = [
             (peer, message)
             for peer, message in current
-            if self.vote_is_synced(term, peer if isinstance(message, Vote) else self._own_id)
+            if self.is_vote_synced(term, peer if isinstance(message, Vote) else self._own_id)
         ]
         self._held = [ballot for ballot in current if ballot not in ready]
         return ready

@@ -16,12 +16,12 @@ Theory
 from __future__ import annotations
 
 from tq.errors import DataDamaged, InternalError
-from tq.raft.log.damage_messages import KEEP, REBUILD
+from tq.raft.log.damage_messages import KEEP_DIRECTORY_ADVICE, REBUILD_COMMAND
 from tq.raft.log.journal import Journal
 from tq.raft.messages import Ack, Append, Lost, Reject
 
 
-class Following:
+class Follower:
     """The last leader that was heard, as its follower sees it.
 
     Attributes:
@@ -34,50 +34,50 @@ class Following:
         self.leader_id: str | None = None
         self.term = 0
         self._journal = journal
-        self._life_s = life_s
-        self._begin(0)
+        self._keepalive_s = life_s
+        self._reset(0)
 
-    def _begin(self, commit_index: int) -> None:
-        self.matched_index = commit_index
-        self.told_index = commit_index
-        self.first_told_index: int | None = None
-        self.held: Append | None = None
-        self._answered_s = float("-inf")
+    def _reset(self, commit_index: int) -> None:
+        self.match_index = commit_index
+        self.leader_commit = commit_index
+        self.first_leader_commit: int | None = None
+        self.deferred_append: Append | None = None
+        self._last_response_s = float("-inf")
         self._round = 0
         self._sequence = 0
-        self._told_index = 0
+        self._acked_index = 0
         self._owes_ack = False
 
-    def hear(self, leader_id: str, term: int, commit_index: int, *, is_anew: bool) -> None:
+    def on_leader_contact(self, leader_id: str, term: int, commit_index: int, *, is_after_silence: bool) -> None:
         """``leader_id`` leads ``term``. is_anew: none was heard for a while."""
         if self.term != term:
             self.leader_id, self.term = leader_id, term
-            self._begin(commit_index)
+            self._reset(commit_index)
         elif self.leader_id != leader_id:
             raise InternalError(
                 f"election safety violated: both {leader_id} and {self.leader_id} are leaders of term {term}"
             )
-        elif is_anew:
-            self.first_told_index = None
+        elif is_after_silence:
+            self.first_leader_commit = None
 
-    def needed_index(self, commit_index: int) -> int | None:
+    def get_catch_up_index(self, commit_index: int) -> int | None:
         """Who has applied this has all that was committed when the leader was heard first, or again. None: that is not
         known; a new leader knows what is committed by its own first entry."""
-        if self.first_told_index is None or self._journal.term_at(commit_index) != self.term:
+        if self.first_leader_commit is None or self._journal.term_at(commit_index) != self.term:
             return None
-        return max(self.first_told_index, self._journal.last_term_index)
+        return max(self.first_leader_commit, self._journal.last_term_start_index)
 
-    def check_loss(self, peer: str, message: Lost) -> None:
+    def check_lost_entries(self, peer: str, message: Lost) -> None:
         """Raises DataDamaged: the leader was told of entries that are not here."""
-        if (self.leader_id, self.term) == (peer, message.term) and self.matched_index < message.index:
+        if (self.leader_id, self.term) == (peer, message.term) and self.match_index < message.index:
             raise DataDamaged(
                 f"this node has lost log entries: it acknowledged entry {message.index} to {peer}, the leader of term "
-                f"{message.term}, but its log matches only up to entry {self.matched_index}. Either its disk falsely "
+                f"{message.term}, but its log matches only up to entry {self.match_index}. Either its disk falsely "
                 "reports syncs, or its data directory is an older copy. The node is stopping, and the other nodes "
-                f"continue without it. Give it a reliable disk and run {REBUILD} on it. {KEEP}"
+                f"continue without it. Give it a reliable disk and run {REBUILD_COMMAND} on it. {KEEP_DIRECTORY_ADVICE}"
             )
 
-    def append(self, message: Append, commit_index: int, wall_ms: int, now_s: float) -> Ack | Reject | None:
+    def handle_append(self, message: Append, commit_index: int, wall_ms: int, now_s: float) -> Ack | Reject | None:
         """Take an append of this term. Returns what to answer at once, if anything; see ``ack_due`` too.
 
         Raises InternalError: the logs contradict each other where they must not.
@@ -85,87 +85,87 @@ class Following:
         journal = self._journal
         fresh = message.round > self._round
         self._round = max(self._round, message.round)
-        self.matched_index = max(self.matched_index, commit_index)
-        self.told_index = max(self.told_index, message.commit_index)
-        if self.first_told_index is None:
-            self.first_told_index = message.commit_index
-        if not self._has_before(message):
-            self._answered_s = now_s
+        self.match_index = max(self.match_index, commit_index)
+        self.leader_commit = max(self.leader_commit, message.commit_index)
+        if self.first_leader_commit is None:
+            self.first_leader_commit = message.commit_index
+        if not self._has_prev_entry(message):
+            self._last_response_s = now_s
             return Reject(
-                self.term, message.sequence, self._round, wall_ms, message.prev_index, self.matched_index
+                self.term, message.sequence, self._round, wall_ms, message.prev_index, self.match_index
             )  # fmt: skip
-        at = self._first_new(message)
+        at = self._find_first_new_index(message)
         if at <= journal.last_index and at <= message.prev_index + len(message.entries):
-            if journal.syncing:
-                self.held = message
-                return self._answer(wall_ms, now_s)
+            if journal.is_syncing:
+                self.deferred_append = message
+                return self._build_ack(wall_ms, now_s)
             journal.truncate_from(at)
         for number in range(at, message.prev_index + len(message.entries) + 1):
             term, payload = message.entries[number - message.prev_index - 1]
             if term > self.term:
                 raise InternalError(f"the leader of term {self.term} sent an entry of term {term}")
             journal.append(payload, number, term)
-        self.matched_index = max(self.matched_index, message.prev_index + len(message.entries))
+        self.match_index = max(self.match_index, message.prev_index + len(message.entries))
         self._sequence = max(self._sequence, message.sequence)
         self._owes_ack = True
-        durable_index = self._durable_index()
-        is_news = fresh or durable_index > self._told_index or (message.entries and durable_index >= self.matched_index)
-        if is_news or now_s - self._answered_s >= self._life_s:
-            return self._answer(wall_ms, now_s)
+        durable_index = self._durable_match_index()
+        is_news = fresh or durable_index > self._acked_index or (message.entries and durable_index >= self.match_index)
+        if is_news or now_s - self._last_response_s >= self._keepalive_s:
+            return self._build_ack(wall_ms, now_s)
         return None
 
     def has_entry(self, index: int, term: int) -> bool:
         """Whether the log has what a snapshot ends with, and so all before it: it is committed."""
         journal = self._journal
-        if index <= self.matched_index:
+        if index <= self.match_index:
             return True
         if index > journal.last_index or journal.term_at(index) != term:
             return False
-        self.matched_index = index
+        self.match_index = index
         return True
 
-    def ack_due(self, wall_ms: int, now_s: float) -> Ack | None:
+    def take_due_ack(self, wall_ms: int, now_s: float) -> Ack | None:
         """What a sync brought, if the leader does not know it."""
-        if self._owes_ack and self._durable_index() > self._told_index:
-            return self._answer(wall_ms, now_s)
+        if self._owes_ack and self._durable_match_index() > self._acked_index:
+            return self._build_ack(wall_ms, now_s)
         return None
 
-    def _answer(self, wall_ms: int, now_s: float) -> Ack:
-        self._answered_s = now_s
-        self._told_index = self._durable_index()
-        self._owes_ack = self._told_index < self.matched_index
-        return Ack(self.term, self._sequence, self._round, wall_ms, self._told_index)
+    def _build_ack(self, wall_ms: int, now_s: float) -> Ack:
+        self._last_response_s = now_s
+        self._acked_index = self._durable_match_index()
+        self._owes_ack = self._acked_index < self.match_index
+        return Ack(self.term, self._sequence, self._round, wall_ms, self._acked_index)
 
-    def _durable_index(self) -> int:
+    def _durable_match_index(self) -> int:
         """What this node can vouch for: in the log as the leader has it, and synced together with the term."""
         journal = self._journal
-        return min(self.matched_index, journal.durable_index) if journal.durable_term >= self.term else 0
+        return min(self.match_index, journal.durable_index) if journal.durable_term >= self.term else 0
 
-    def _has_before(self, message: Append) -> bool:
+    def _has_prev_entry(self, message: Append) -> bool:
         journal, prev_index = self._journal, message.prev_index
         if prev_index > journal.last_index:
             return False
         if prev_index < journal.base_index or journal.term_at(prev_index) == message.prev_term:
             return True
-        if prev_index <= self.matched_index:
-            raise self._contradiction(prev_index, message.prev_term)
+        if prev_index <= self.match_index:
+            raise self._build_conflict_error(prev_index, message.prev_term)
         return False
 
-    def _contradiction(self, index: int, term: int) -> InternalError:
+    def _build_conflict_error(self, index: int, term: int) -> InternalError:
         return InternalError(
             f"this node is stopping because its log contradicts the leader's: entry {index} has term "
             f"{self._journal.term_at(index)} here and term {term} on {self.leader_id}, the leader of term "
-            f"{self.term}, although entries up to {self.matched_index} were already committed or matched. {KEEP}"
+            f"{self.term}, although entries up to {self.match_index} were already committed or matched. {KEEP_DIRECTORY_ADVICE}"
         )
 
-    def _first_new(self, message: Append) -> int:
+    def _find_first_new_index(self, message: Append) -> int:
         """The first index whose entry is not here, or is another one."""
         journal = self._journal
         for number, (term, _payload) in enumerate(message.entries, message.prev_index + 1):
             if number > journal.last_index:
                 return number
             if number >= journal.base_index and journal.term_at(number) != term:
-                if number <= self.matched_index:
-                    raise self._contradiction(number, term)
+                if number <= self.match_index:
+                    raise self._build_conflict_error(number, term)
                 return number
         return message.prev_index + len(message.entries) + 1

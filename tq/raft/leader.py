@@ -28,79 +28,81 @@ from tq import limits
 from tq.errors import InternalError
 from tq.raft.log.journal import Journal
 from tq.raft.messages import Ack, Append, Lost, Message, Reject, SnapshotAck
-from tq.raft.pysyncobj_adapter import Core, batch
-from tq.raft.snapshot_sender import SnapshotSending
+from tq.raft.pysyncobj_adapter import SyncObjAdapter, count_batch_entries
+from tq.raft.snapshot_sender import SnapshotSender
 from tq.raft.snapshots import SnapshotId, SnapshotSource
 
-_AWAY_HEARTBEATS = 10
-_ANSWERS_HEARTBEATS = 3
-_RESTARTS_MAX = 2
-_ABREAST_S = 1.0
-_SILENT_S = 10.0
+_ACTIVE_HEARTBEATS = 10
+_QUORUM_HEARTBEATS = 3
+_SNAPSHOT_RESTARTS_MAX = 2
+_CAUGHT_UP_LAG_S = 1.0
+_PROGRESS_REPORT_TIMEOUT_S = 10.0
 
 Send = Callable[[str, Message], None]
 
 
-class Progress:
+class PeerProgress:
     """One member. ``sequence`` is of the last append sent, ``next_index`` behind the last entry sent."""
 
     __slots__ = (
-        "behind_copy_s",
+        "acked_round",
+        "catch_up_progress_s",
         "caught_up_s",
         "commit_due_s",
         "commit_sent",
-        "fed_index",
-        "goal_index",
-        "goal_s",
-        "heard_s",
         "inflight",
         "inflight_bytes",
+        "is_paused",
+        "is_voter",
+        "last_response_s",
+        "last_sent_s",
         "match_index",
         "match_sequence",
         "next_index",
-        "paused",
+        "reported_index",
         "reset_sequence",
-        "round",
-        "round_sent",
-        "sending",
-        "sent_s",
+        "sent_round",
         "sequence",
-        "votes",
+        "snapshot_sender",
+        "target_index",
+        "target_set_s",
     )  # fmt: skip
 
-    def __init__(self, next_index: int, now_s: float, *, votes: bool = True) -> None:
-        self.votes = votes
+    def __init__(self, next_index: int, now_s: float, *, is_voter: bool = True) -> None:
+        self.is_voter = is_voter
         self.next_index = next_index
         self.match_index = 0
         self.match_sequence = self.reset_sequence = self.sequence = 0
-        self.fed_index = 0
+        self.reported_index = 0
         self.inflight: deque[tuple[int, int]] = deque()  # last index, bytes
         self.inflight_bytes = 0
-        self.paused = False
-        self.sending: SnapshotSending | None = None
-        self.behind_copy_s: float | None = None  # when it last got more of what follows its snapshot; None: it has that
-        self.heard_s = now_s
-        self.sent_s = float("-inf")
+        self.is_paused = False
+        self.snapshot_sender: SnapshotSender | None = None
+        self.catch_up_progress_s: float | None = (
+            None  # when it last got more of what follows its snapshot; None: it has that
+        )
+        self.last_response_s = now_s
+        self.last_sent_s = float("-inf")
         self.commit_sent = 0
         self.commit_due_s = float("inf")  # when a commit index that it does not know must be told
-        self.round = 0
-        self.round_sent = 0
+        self.acked_round = 0
+        self.sent_round = 0
         self.caught_up_s: float | None = None  # since when it has what there was a moment before
-        self.goal_index, self.goal_s = next_index - 1, now_s
+        self.target_index, self.target_set_s = next_index - 1, now_s
 
-    def look(self, last_index: int, now_s: float) -> None:
+    def update_caught_up(self, last_index: int, now_s: float) -> None:
         """Whether it keeps up: it has the end of the log as that was at most ABREAST_S ago."""
-        if self.match_index >= self.goal_index:
+        if self.match_index >= self.target_index:
             self.caught_up_s = now_s if self.caught_up_s is None else self.caught_up_s
-            self.goal_index, self.goal_s = last_index, now_s
-        elif now_s > self.goal_s + _ABREAST_S:
+            self.target_index, self.target_set_s = last_index, now_s
+        elif now_s > self.target_set_s + _CAUGHT_UP_LAG_S:
             self.caught_up_s = None
 
     def acknowledge(self, index: int) -> None:
         while self.inflight and self.inflight[0][0] <= index:
             self.inflight_bytes -= self.inflight.popleft()[1]
 
-    def forget_inflight(self) -> None:
+    def clear_inflight(self) -> None:
         self.inflight.clear()
         self.inflight_bytes = 0
 
@@ -112,7 +114,7 @@ class Progress:
         )
 
 
-class Leading:
+class Leader:
     """
     Attributes:
         term: the one that this node leads with others, as SyncObj has it; 0 if none.
@@ -122,12 +124,12 @@ class Leading:
     """
 
     def __init__(
-        self, core: Core, journal: Journal, send: Send, *, heartbeat_s: float, part_bytes: int, ready_ms: int
+        self, core: SyncObjAdapter, journal: Journal, send: Send, *, heartbeat_s: float, part_bytes: int, ready_ms: int
     ) -> None:
-        self.term = self.round = 0
-        self.progress: dict[str, Progress] = {}
-        self.source: SnapshotSource | None = None
-        self._core = core
+        self.term = self.read_round = 0
+        self.progress: dict[str, PeerProgress] = {}
+        self.snapshot_source: SnapshotSource | None = None
+        self._syncobj = core
         self._journal = journal
         self._send = send
         self._heartbeat_s = heartbeat_s
@@ -136,22 +138,22 @@ class Leading:
         self._now_s = 0.0
         self._wall_ms = 0
 
-    def begin(self, peers: list[str], followers: list[str], now_s: float, wall_ms: int) -> None:
+    def start_term(self, peers: list[str], followers: list[str], now_s: float, wall_ms: int) -> None:
         """SyncObj leads another term."""
-        self.term, self.round = self._core.term, 0
-        self.progress = {peer: Progress(self._journal.last_index, now_s) for peer in peers}
-        self.progress |= {peer: self._new_follower(now_s) for peer in followers}
+        self.term, self.read_round = self._syncobj.term, 0
+        self.progress = {peer: PeerProgress(self._journal.last_index, now_s) for peer in peers}
+        self.progress |= {peer: self._new_non_voter(now_s) for peer in followers}
         self.set_time(now_s, wall_ms)
 
-    def _new_follower(self, now_s: float) -> Progress:
-        return Progress(self._journal.durable_index + 1, now_s, votes=False)
+    def _new_non_voter(self, now_s: float) -> PeerProgress:
+        return PeerProgress(self._journal.durable_index + 1, now_s, is_voter=False)
 
-    def end(self) -> None:
+    def end_term(self) -> None:
         """SyncObj may send to all again, when it has something to say."""
         for peer, progress in self.progress.items():
-            if progress.paused:
+            if progress.is_paused:
                 self._resume(peer, progress)
-        self.term = self.round = 0
+        self.term = self.read_round = 0
         self.progress = {}
 
     def set_time(self, now_s: float, wall_ms: int) -> None:
@@ -160,14 +162,14 @@ class Leading:
 
     # ---- sending -----------------------------------------------------------------------------------
 
-    def append(self, peer: str, prev_index: int, prev_term: int, count: int) -> bool:
+    def send_entries(self, peer: str, prev_index: int, prev_term: int, count: int) -> bool:
         """SyncObj sends ``count`` entries behind ``prev_index``. Returns whether it may send more to ``peer``."""
         if count == 0:
             return True  # its own heartbeats; ours are below
         journal, progress = self._journal, self.progress[peer]
         first = prev_index + 1
-        is_old = journal.in_memory(first) is None
-        payloads = journal.payloads(first, count)
+        is_old = journal.get_cached(first) is None
+        payloads = journal.read_payloads(first, count)
         entries = tuple((journal.term_at(first + at), payload) for at, payload in enumerate(payloads))
         size = sum(len(payload) for _, payload in entries)
         progress.next_index = prev_index + count + 1
@@ -175,103 +177,103 @@ class Leading:
         progress.inflight_bytes += size
         self._send_append(peer, progress, prev_index, prev_term, entries)
         if progress.next_index > journal.last_index:
-            progress.behind_copy_s = None
-        progress.paused = (
+            progress.catch_up_progress_s = None
+        progress.is_paused = (
             is_old or progress.is_full()
         )  # what must be read goes a message at a time, or we would stand still
-        return not progress.paused
+        return not progress.is_paused
 
     @property
-    def lacks_entries(self) -> bool:
+    def has_unsent_entries(self) -> bool:
         """Whether there is something to send to a member that may be sent to."""
         last_index = self._journal.last_index
         return any(
-            progress.next_index <= last_index and not progress.paused and progress.votes
+            progress.next_index <= last_index and not progress.is_paused and progress.is_voter
             for progress in self.progress.values()
         )
 
-    def feed_followers(self) -> None:
+    def replicate_to_non_voters(self) -> None:
         """Send them what they lack of what is synced here: of more, a group of one voter does not know itself whether
         it will last."""
         journal = self._journal
         for peer, progress in self.progress.items():
-            while not (progress.votes or progress.paused) and progress.next_index <= journal.durable_index:
+            while not (progress.is_voter or progress.is_paused) and progress.next_index <= journal.durable_index:
                 first = progress.next_index
-                count = batch(journal, first, journal.durable_index + 1 - first)
-                self.append(peer, first - 1, journal.term_at(first - 1), count)
+                count = count_batch_entries(journal, first, journal.durable_index + 1 - first)
+                self.send_entries(peer, first - 1, journal.term_at(first - 1), count)
 
-    def heartbeats(self, now_s: float) -> None:
+    def send_heartbeats(self, now_s: float) -> None:
         """Send those that are due."""
-        commit_index = self._core.commit_index
+        commit_index = self._syncobj.commit_index
         for peer, progress in self.progress.items():
             if commit_index > progress.commit_sent:
-                progress.commit_due_s = min(progress.commit_due_s, now_s + limits.COMMIT_TELL_MS / 1000)
+                progress.commit_due_s = min(progress.commit_due_s, now_s + limits.COMMIT_NOTIFY_MS / 1000)
             if (
-                now_s >= progress.sent_s + self._heartbeat_s
+                now_s >= progress.last_sent_s + self._heartbeat_s
                 or now_s >= progress.commit_due_s
-                or self.round > progress.round_sent
+                or self.read_round > progress.sent_round
             ):
                 prev_index = max(progress.next_index - 1, self._journal.base_index)
                 self._send_append(peer, progress, prev_index, self._journal.term_at(prev_index), ())
 
     def _send_append(
-        self, peer: str, progress: Progress, prev_index: int, prev_term: int, entries: tuple[tuple[int, bytes], ...]
+        self, peer: str, progress: PeerProgress, prev_index: int, prev_term: int, entries: tuple[tuple[int, bytes], ...]
     ) -> None:
         progress.sequence += 1
-        progress.sent_s = self._now_s
-        progress.commit_sent = self._core.commit_index
+        progress.last_sent_s = self._now_s
+        progress.commit_sent = self._syncobj.commit_index
         progress.commit_due_s = float("inf")
-        progress.round_sent = self.round
+        progress.sent_round = self.read_round
         self._send(
             peer,
             Append(
-                self.term, progress.sequence, self.round, self._wall_ms, prev_index, prev_term, progress.commit_sent,
+                self.term, progress.sequence, self.read_round, self._wall_ms, prev_index, prev_term, progress.commit_sent,
                 entries,
             ),
         )  # fmt: skip
 
-    def wakes_at_s(self) -> float:
+    def next_deadline_s(self) -> float:
         """When the next heartbeat is due, as it is compared above."""
         return min(
-            min(progress.sent_s + self._heartbeat_s, progress.commit_due_s) for progress in self.progress.values()
+            min(progress.last_sent_s + self._heartbeat_s, progress.commit_due_s) for progress in self.progress.values()
         )
 
     def set_members(self, peers: list[str], followers: list[str], anew: Collection[str], now_s: float) -> None:
         """The members are others now; SyncObj knows of the voters. anew: whose directory is another than before."""
         known = {peer: progress for peer, progress in self.progress.items() if peer not in anew}
-        self.progress = {peer: known.get(peer) or Progress(self._journal.last_index, now_s) for peer in peers}
+        self.progress = {peer: known.get(peer) or PeerProgress(self._journal.last_index, now_s) for peer in peers}
         for peer in followers:
             follower = known.get(peer)
-            self.progress[peer] = follower if follower and not follower.votes else self._new_follower(now_s)
+            self.progress[peer] = follower if follower and not follower.is_voter else self._new_non_voter(now_s)
         for peer in peers:
             progress = self.progress[peer]
-            if not progress.votes:
-                self._gets_vote(peer, progress)
+            if not progress.is_voter:
+                self._promote(peer, progress)
 
-    def _gets_vote(self, peer: str, progress: Progress) -> None:
+    def _promote(self, peer: str, progress: PeerProgress) -> None:
         """SyncObj takes it for one that has nothing, and whose cursor stands at the end."""
-        progress.votes, progress.fed_index = True, 0
-        self._feed(peer, progress)
-        self._core.feed_cursor(peer, progress.next_index, progress.heard_s)
-        if progress.paused:
-            self._core.pause(peer)
+        progress.is_voter, progress.reported_index = True, 0
+        self._report_match_index(peer, progress)
+        self._syncobj.feed_next_index(peer, progress.next_index, progress.last_response_s)
+        if progress.is_paused:
+            self._syncobj.pause(peer)
 
     # ---- what members answer -----------------------------------------------------------------------
 
-    def answered(self, peer: str, answer: Ack | Reject | SnapshotAck, now_s: float) -> bool:
+    def handle_response(self, peer: str, answer: Ack | Reject | SnapshotAck, now_s: float) -> bool:
         """Returns whether SyncObj has work of it."""
         if isinstance(answer, Ack):
-            return self._acknowledged(peer, answer, now_s)
+            return self._handle_ack(peer, answer, now_s)
         if isinstance(answer, Reject):
-            self._rejected(peer, answer, now_s)
+            self._handle_reject(peer, answer, now_s)
         else:
-            self._snapshot_answered(peer, answer, now_s)
+            self._handle_snapshot_ack(peer, answer, now_s)
         return True
 
-    def _acknowledged(self, peer: str, ack: Ack, now_s: float) -> bool:
+    def _handle_ack(self, peer: str, ack: Ack, now_s: float) -> bool:
         """Returns whether SyncObj has work of it: something to commit, or to send.
         What a majority had before is neither."""
-        progress = self._heard(peer, ack, now_s)
+        progress = self._record_response(peer, ack, now_s)
         if ack.matched_index > self._journal.last_index:
             raise InternalError(
                 f"{peer} acknowledged entry {ack.matched_index} in term {self.term}, but the leader's log ends at "
@@ -280,21 +282,21 @@ class Leading:
         if ack.matched_index > progress.match_index:
             progress.match_index = ack.matched_index
             progress.match_sequence = progress.sequence
-            if progress.behind_copy_s is not None:
-                progress.behind_copy_s = now_s
+            if progress.catch_up_progress_s is not None:
+                progress.catch_up_progress_s = now_s
             progress.acknowledge(ack.matched_index)
             progress.next_index = max(progress.next_index, ack.matched_index + 1)
-        progress.look(self._journal.last_index, now_s)
-        is_news = self._feed(peer, progress)
-        if progress.paused and not progress.is_full(2) and not self._needs_snapshot(progress):
+        progress.update_caught_up(self._journal.last_index, now_s)
+        is_news = self._report_match_index(peer, progress)
+        if progress.is_paused and not progress.is_full(2) and not self._needs_snapshot(progress):
             self._resume(peer, progress)
             return True
         return is_news
 
-    def _rejected(self, peer: str, reject: Reject, now_s: float) -> None:
-        progress = self._heard(peer, reject, now_s)
-        if progress.votes:
-            self._core.feed_sign_of_life(peer, now_s)
+    def _handle_reject(self, peer: str, reject: Reject, now_s: float) -> None:
+        progress = self._record_response(peer, reject, now_s)
+        if progress.is_voter:
+            self._syncobj.feed_keepalive(peer, now_s)
         if reject.sequence <= progress.reset_sequence:
             return
         if reject.sequence > progress.match_sequence and reject.prev_index <= progress.match_index:
@@ -302,100 +304,104 @@ class Leading:
             return
         progress.reset_sequence = progress.sequence
         progress.next_index = max(reject.matched_index, progress.match_index) + 1
-        progress.forget_inflight()
+        progress.clear_inflight()
         if self._needs_snapshot(progress):
             self._pause(peer, progress)
             return
-        self._set_cursor(peer, progress, now_s)
-        if progress.paused:
+        self._report_next_index(peer, progress, now_s)
+        if progress.is_paused:
             self._resume(peer, progress)
 
-    def _set_cursor(self, peer: str, progress: Progress, now_s: float) -> None:
-        if progress.votes:
-            self._core.feed_cursor(peer, progress.next_index, now_s)
+    def _report_next_index(self, peer: str, progress: PeerProgress, now_s: float) -> None:
+        if progress.is_voter:
+            self._syncobj.feed_next_index(peer, progress.next_index, now_s)
 
-    def compacted(self) -> None:
+    def on_compacted(self) -> None:
         """The log begins further behind now."""
         for peer, progress in self.progress.items():
             if self._needs_snapshot(progress):
                 self._pause(peer, progress)
 
-    def synced(self) -> bool:
+    def on_synced(self) -> bool:
         """More is durable here: acknowledgements that waited for it count now, and followers get it. Returns whether
         there were any."""
         waited = [
-            item for item in self.progress.items() if not item[1].votes or item[1].match_index > item[1].fed_index
+            item
+            for item in self.progress.items()
+            if not item[1].is_voter or item[1].match_index > item[1].reported_index
         ]
         for peer, progress in waited:
-            self._feed(peer, progress)
+            self._report_match_index(peer, progress)
         return bool(waited)
 
-    def _heard(self, peer: str, answer: Ack | Reject, now_s: float) -> Progress:
+    def _record_response(self, peer: str, answer: Ack | Reject, now_s: float) -> PeerProgress:
         progress = self.progress[peer]
-        if now_s > progress.heard_s + _ABREAST_S:
+        if now_s > progress.last_response_s + _CAUGHT_UP_LAG_S:
             progress.caught_up_s = None
-        progress.heard_s = now_s
-        progress.round = max(progress.round, answer.round)
+        progress.last_response_s = now_s
+        progress.acked_round = max(progress.acked_round, answer.round)
         return progress
 
-    def _feed(self, peer: str, progress: Progress) -> bool:
+    def _report_match_index(self, peer: str, progress: PeerProgress) -> bool:
         """Tell SyncObj what it has. Returns whether there is something to commit, or to send to a follower."""
-        core = self._core
-        if not progress.votes:
+        core = self._syncobj
+        if not progress.is_voter:
             return progress.next_index <= self._journal.durable_index
         durable_index = min(progress.match_index, self._journal.durable_index)
-        if durable_index <= progress.fed_index:
-            core.feed_sign_of_life(peer, progress.heard_s)
+        if durable_index <= progress.reported_index:
+            core.feed_keepalive(peer, progress.last_response_s)
             return False
-        progress.fed_index = durable_index
-        core.feed_ack(peer, durable_index, progress.heard_s)
+        progress.reported_index = durable_index
+        core.feed_ack(peer, durable_index, progress.last_response_s)
         if progress.next_index != durable_index + 1:
-            core.feed_cursor(peer, progress.next_index, progress.heard_s)
+            core.feed_next_index(peer, progress.next_index, progress.last_response_s)
         return durable_index > core.commit_index
 
-    def _pause(self, peer: str, progress: Progress) -> None:
-        progress.paused = True
-        if progress.votes:
-            self._core.pause(peer)
+    def _pause(self, peer: str, progress: PeerProgress) -> None:
+        progress.is_paused = True
+        if progress.is_voter:
+            self._syncobj.pause(peer)
 
-    def _resume(self, peer: str, progress: Progress) -> None:
-        progress.paused = False
-        if progress.votes:
-            self._core.resume(peer)
+    def _resume(self, peer: str, progress: PeerProgress) -> None:
+        progress.is_paused = False
+        if progress.is_voter:
+            self._syncobj.resume(peer)
 
     # ---- snapshots ---------------------------------------------------------------------------------
 
-    def _needs_snapshot(self, progress: Progress) -> bool:
+    def _needs_snapshot(self, progress: PeerProgress) -> bool:
         return progress.next_index <= self._journal.base_index
 
     @property
     def wants_snapshot(self) -> bool:
         """Whether a member that is there needs one, and none that is good for it is offered."""
-        return not self._is_good(self.source) and any(map(self._awaits_snapshot, self.progress.values()))
+        return not self._is_usable(self.snapshot_source) and any(
+            map(self._is_awaiting_snapshot, self.progress.values())
+        )
 
-    def _is_good(self, source: SnapshotSource | None) -> bool:
+    def _is_usable(self, source: SnapshotSource | None) -> bool:
         return source is not None and source.id.index >= self._journal.base_index
 
-    def _awaits_snapshot(self, progress: Progress) -> bool:
-        return self._needs_snapshot(progress) and self._is_there(progress)
+    def _is_awaiting_snapshot(self, progress: PeerProgress) -> bool:
+        return self._needs_snapshot(progress) and self._is_active(progress)
 
-    def _is_there(self, progress: Progress) -> bool:
+    def _is_active(self, progress: PeerProgress) -> bool:
         """It was heard lately: nothing is kept, and nothing made, for who is away."""
-        return self._now_s - progress.heard_s < _AWAY_HEARTBEATS * self._heartbeat_s
+        return self._now_s - progress.last_response_s < _ACTIVE_HEARTBEATS * self._heartbeat_s
 
-    def _may_go_on(self, progress: Progress) -> bool:
+    def _can_resume(self, progress: PeerProgress) -> bool:
         """Its link may be cut for a moment: what it has of a copy is of use as long as the log behind that is there."""
-        return self._now_s - progress.heard_s < limits.SNAPSHOT_KEEP_MS / 1000
+        return self._now_s - progress.last_response_s < limits.SNAPSHOT_KEEP_MS / 1000
 
-    def hold_index(self, now_s: float) -> int | None:
+    def get_compaction_limit(self, now_s: float) -> int | None:
         """The log must not be compacted above it now, or a member that is sent a snapshot needs another: until it has
         got it, and then what came meanwhile. However long that takes: as long as it gets more."""
         held = []
         for progress in self.progress.values():
-            if progress.sending is not None:
-                grew_s, index = progress.sending.grew_s, progress.sending.source.id.index
-            elif progress.behind_copy_s is not None and self._may_go_on(progress):
-                grew_s, index = progress.behind_copy_s, progress.match_index
+            if progress.snapshot_sender is not None:
+                grew_s, index = progress.snapshot_sender.last_progress_s, progress.snapshot_sender.source.id.index
+            elif progress.catch_up_progress_s is not None and self._can_resume(progress):
+                grew_s, index = progress.catch_up_progress_s, progress.match_index
             else:
                 continue
             if now_s - grew_s < limits.SNAPSHOT_HOLD_MS / 1000:
@@ -405,69 +411,73 @@ class Leading:
     def send_snapshots(self, now_s: float) -> None:
         """The parts that are due. Raises OSError."""
         for peer, progress in self.progress.items():
-            sending = progress.sending
-            if sending is None and self.source is None:
+            sending = progress.snapshot_sender
+            if sending is None and self.snapshot_source is None:
                 continue
-            if sending is not None and sending.restarts > _RESTARTS_MAX and sending.source is self.source:
-                self.source = None  # it arrives damaged each time: another must be made
-            is_wanted = self._needs_snapshot(progress) and self._may_go_on(progress)
-            if not is_wanted or (sending is not None and sending.source is not self.source):
+            if (
+                sending is not None
+                and sending.restarts > _SNAPSHOT_RESTARTS_MAX
+                and sending.source is self.snapshot_source
+            ):
+                self.snapshot_source = None  # it arrives damaged each time: another must be made
+            is_wanted = self._needs_snapshot(progress) and self._can_resume(progress)
+            if not is_wanted or (sending is not None and sending.source is not self.snapshot_source):
                 sending = None
-            source = self.source if self._is_good(self.source) else None
-            if sending is None and source is not None and self._awaits_snapshot(progress):
-                sending = SnapshotSending(source, self._journal.members.at(source.id.index), now_s)
-            progress.sending = sending
+            source = self.snapshot_source if self._is_usable(self.snapshot_source) else None
+            if sending is None and source is not None and self._is_awaiting_snapshot(progress):
+                sending = SnapshotSender(source, self._journal.membership.at(source.id.index), now_s)
+            progress.snapshot_sender = sending
             while sending is not None:
-                part = sending.take(self.term, self._wall_ms, now_s, self._heartbeat_s, self._part_bytes)
+                part = sending.next_part(self.term, self._wall_ms, now_s, self._heartbeat_s, self._part_bytes)
                 if part is None:
                     break
                 self._send(peer, part)
 
-    def _snapshot_answered(self, peer: str, answer: SnapshotAck, now_s: float) -> None:
+    def _handle_snapshot_ack(self, peer: str, answer: SnapshotAck, now_s: float) -> None:
         progress = self.progress[peer]
-        progress.heard_s = now_s
+        progress.last_response_s = now_s
         if answer.done:
-            self._acknowledged(peer, Ack(self.term, 0, 0, answer.wall_ms, answer.index), now_s)
-            if progress.sending is not None and progress.sending.source.id.index <= answer.index:
-                progress.sending = None
-                progress.behind_copy_s = now_s
-            if not self._needs_snapshot(progress) and progress.paused:
-                self._set_cursor(peer, progress, now_s)
+            self._handle_ack(peer, Ack(self.term, 0, 0, answer.wall_ms, answer.index), now_s)
+            if progress.snapshot_sender is not None and progress.snapshot_sender.source.id.index <= answer.index:
+                progress.snapshot_sender = None
+                progress.catch_up_progress_s = now_s
+            if not self._needs_snapshot(progress) and progress.is_paused:
+                self._report_next_index(peer, progress, now_s)
                 self._resume(peer, progress)
             return
-        if progress.votes:
-            self._core.feed_sign_of_life(peer, now_s)
-        if progress.sending is not None:
+        if progress.is_voter:
+            self._syncobj.feed_keepalive(peer, now_s)
+        if progress.snapshot_sender is not None:
             snapshot_id = SnapshotId(answer.index, answer.snapshot_term, answer.size, answer.digest)
-            progress.sending.answered(snapshot_id, answer.offset, now_s)
+            progress.snapshot_sender.handle_ack(snapshot_id, answer.offset, now_s)
 
-    def furthest(self, among: Collection[str] | None = None) -> str:
+    def find_most_up_to_date(self, among: Collection[str] | None = None) -> str:
         """The voter that has most of the log, of those that answered last."""
         return max(
-            among or [peer for peer, progress in self.progress.items() if progress.votes],
-            key=lambda peer: (self.progress[peer].match_index, self.progress[peer].heard_s, peer),
+            among or [peer for peer, progress in self.progress.items() if progress.is_voter],
+            key=lambda peer: (self.progress[peer].match_index, self.progress[peer].last_response_s, peer),
         )
 
     # ---- members that come and go --------------------------------------------------------------------
 
-    def is_away(self, peer: str) -> bool:
+    def is_unavailable(self, peer: str) -> bool:
         """Whether it has been silent for so long that it may be gone, and not only slow."""
-        return peer in self.progress and self._now_s - self.progress[peer].heard_s >= self._ready_s
+        return peer in self.progress and self._now_s - self.progress[peer].last_response_s >= self._ready_s
 
-    def hears_majority(self, voters: Collection[str]) -> bool:
+    def has_active_quorum(self, voters: Collection[str]) -> bool:
         """Whether most of these answer now; this node is one of them."""
-        since_s = self._now_s - _ANSWERS_HEARTBEATS * self._heartbeat_s
+        since_s = self._now_s - _QUORUM_HEARTBEATS * self._heartbeat_s
         others = [self.progress[id] for id in voters if id in self.progress]
-        heard = [progress for progress in others if progress.match_index and progress.heard_s >= since_s]
+        heard = [progress for progress in others if progress.match_index and progress.last_response_s >= since_s]
         return len(heard) + 1 > len(voters) // 2
 
-    def is_ready(self, peer: str) -> bool:
+    def is_ready_to_vote(self, peer: str) -> bool:
         """Whether a follower has kept up for long enough to vote."""
         progress = self.progress.get(peer)
         return (
             progress is not None
             and progress.caught_up_s is not None
-            and self._is_there(progress)
+            and self._is_active(progress)
             and self._now_s - progress.caught_up_s >= self._ready_s
         )
 
@@ -478,20 +488,24 @@ class Leading:
             peer: self._missing_bytes(progress)
             for peer, progress in self.progress.items()
             if (progress.caught_up_s is None or self._needs_snapshot(progress))
-            and self._now_s - progress.heard_s < _SILENT_S
+            and self._now_s - progress.last_response_s < _PROGRESS_REPORT_TIMEOUT_S
         }
 
-    def _missing_bytes(self, progress: Progress) -> int | None:
+    def _missing_bytes(self, progress: PeerProgress) -> int | None:
         if not self._needs_snapshot(progress):
-            return self._journal.bytes_behind(progress.match_index)
-        if progress.sending is None:
+            return self._journal.bytes_after(progress.match_index)
+        if progress.snapshot_sender is None:
             return None
-        return progress.sending.missing_bytes + self._journal.bytes_behind(progress.sending.source.id.index)
+        return progress.snapshot_sender.missing_bytes + self._journal.bytes_after(
+            progress.snapshot_sender.source.id.index
+        )
 
     # ---- reads -------------------------------------------------------------------------------------
 
     def confirmed_round(self) -> int:
         """The highest round that a majority has answered."""
-        rounds = sorted((progress.round for progress in self.progress.values() if progress.votes), reverse=True)
+        rounds = sorted(
+            (progress.acked_round for progress in self.progress.values() if progress.is_voter), reverse=True
+        )
         quorum = (len(rounds) + 1) // 2 + 1
-        return rounds[quorum - 2] if quorum >= 2 else self.round
+        return rounds[quorum - 2] if quorum >= 2 else self.read_round

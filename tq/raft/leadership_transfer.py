@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from tq import limits
 from tq.errors import Backpressure
-from tq.raft.pysyncobj_adapter import Core
+from tq.raft.pysyncobj_adapter import SyncObjAdapter
 
 
-class Transfer:
+class LeadershipTransfer:
     """
     Attributes:
         target: who is to lead, or None if nothing is under way.
@@ -19,17 +19,17 @@ class Transfer:
 
     def __init__(self, deadline_s: float) -> None:
         self.target: str | None = None
-        self._for_s = deadline_s
-        self._ends_s = 0.0
-        self._told = False
+        self._timeout_s = deadline_s
+        self._deadline_s = 0.0
+        self._is_timeout_now_sent = False
 
     def begin(self, target: str, now_s: float) -> None:
-        self.target, self._ends_s, self._told = target, now_s + self._for_s, False
+        self.target, self._deadline_s, self._is_timeout_now_sent = target, now_s + self._timeout_s, False
 
     def end(self) -> None:
         self.target = None
 
-    def check_open(self) -> None:
+    def check_inactive(self) -> None:
         """Raises Backpressure while proposals pause."""
         if self.target is not None:
             raise Backpressure(
@@ -37,17 +37,17 @@ class Transfer:
                 retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
             )
 
-    def go_on(self, core: Core, now_s: float) -> str | None:
+    def poll(self, core: SyncObjAdapter, now_s: float) -> str | None:
         """Returns whom to tell now that it is to campaign, if it is time."""
         if self.target is None:
             return None
-        if now_s >= self._ends_s:
+        if now_s >= self._deadline_s:
             self.end()
             return None
-        if not self._told and core.transfer(self.target):
-            self._told = True
+        if not self._is_timeout_now_sent and core.try_transfer(self.target):
+            self._is_timeout_now_sent = True
             return self.target
         return None
 
-    def wakes_at_s(self) -> float:
-        return self._ends_s if self.target is not None else float("inf")
+    def next_deadline_s(self) -> float:
+        return self._deadline_s if self.target is not None else float("inf")

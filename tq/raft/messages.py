@@ -189,7 +189,7 @@ def _is_number(value: object) -> bool:
     return type(value) is int and 0 <= value <= INT_MAX
 
 
-_CHECKS: Final[dict[str, Callable[[object], bool]]] = {
+_VALIDATORS: Final[dict[str, Callable[[object], bool]]] = {
     "int": _is_number,
     "bytes": lambda value: type(value) is bytes and len(value) <= limits.SNAPSHOT_PART_BYTES,
     "bool": lambda value: type(value) is bool,
@@ -198,47 +198,47 @@ _CHECKS: Final[dict[str, Callable[[object], bool]]] = {
 
 
 @attrs.frozen
-class _Kind:
+class _MessageKind:
     number: int
-    make: Callable[..., Message]
-    fields: Callable[[Any], Any]
-    checks: tuple[tuple[str, Callable[[object], bool]], ...]
-    numbers: int  # so many of its fields, from the first on, are numbers
+    message_class: Callable[..., Message]
+    get_fields: Callable[[Any], Any]
+    validators: tuple[tuple[str, Callable[[object], bool]], ...]
+    leading_int_count: int  # so many of its fields, from the first on, are numbers
 
-    def is_right(self, values: list[object]) -> bool:
+    def is_valid(self, values: list[object]) -> bool:
         """As the checks say, without a call for each number."""
-        behind = self.numbers + 1
+        behind = self.leading_int_count + 1
         for value in values[1:behind]:
             if type(value) is not int or not 0 <= value <= INT_MAX:
                 return False
         return behind == len(values) or all(
-            check(values[at]) for at, (_, check) in enumerate(self.checks[self.numbers :], behind)
+            check(values[at]) for at, (_, check) in enumerate(self.validators[self.leading_int_count :], behind)
         )
 
 
-def _kind(number: int, cls: type[Any]) -> _Kind:
+def _describe_kind(number: int, cls: type[Any]) -> _MessageKind:
     names = [(field.name, str(field.type)) for field in attrs.fields(cls)]
-    checks = tuple((name, _CHECKS[kind]) for name, kind in names)
+    checks = tuple((name, _VALIDATORS[kind]) for name, kind in names)
     getter = attrgetter(*(name for name, _ in names))
     fields = getter if len(names) > 1 else (lambda message: (getter(message),))
     numbers = len(list(takewhile(lambda name: name[1] == "int", names)))
-    return _Kind(number, cls, fields, checks, numbers)
+    return _MessageKind(number, cls, fields, checks, numbers)
 
 
-_NUMBERS: Final[dict[type[Any], int]] = {
+_KIND_NUMBERS: Final[dict[type[Any], int]] = {
     PreVote: 1, PreVoteReply: 2, RequestVote: 3, Vote: 4, Append: 5, Ack: 6, Reject: 7, Stale: 8, TimeoutNow: 9,
     Lost: 10, SnapshotPart: 11, SnapshotAck: 12, Removed: 13,
 }  # fmt: skip
-_KINDS: Final = {cls: _kind(number, cls) for cls, number in _NUMBERS.items()}
+_KINDS: Final = {cls: _describe_kind(number, cls) for cls, number in _KIND_NUMBERS.items()}
 _BY_NUMBER: Final = {kind.number: kind for kind in _KINDS.values()}
 
 
-_VOTERS_AT: Final = 1 + [field.name for field in attrs.fields(SnapshotPart)].index("voters")
+_VOTERS_POSITION: Final = 1 + [field.name for field in attrs.fields(SnapshotPart)].index("voters")
 
 
 def encode(message: Message) -> bytes:
     kind = _KINDS[type(message)]
-    values = [kind.number, *kind.fields(message)]
+    values = [kind.number, *kind.get_fields(message)]
     if type(message) is Append:
         values[-1] = [part for entry in message.entries for part in entry]
     return cbor.dumps(values)
@@ -266,19 +266,19 @@ def decode(data: bytes) -> Message:
     kind = _BY_NUMBER.get(values[0])
     if kind is None:
         raise ProtocolError(f"a peer sent a Raft message of unknown kind {values[0]}")
-    name = kind.make.__name__
-    if len(values) != len(kind.checks) + 1:
-        raise ProtocolError(f"the Raft message {name} has {len(values) - 1} fields, expected {len(kind.checks)}")
-    if not kind.is_right(values):
-        fields = zip(kind.checks, values[1:], strict=True)
+    name = kind.message_class.__name__
+    if len(values) != len(kind.validators) + 1:
+        raise ProtocolError(f"the Raft message {name} has {len(values) - 1} fields, expected {len(kind.validators)}")
+    if not kind.is_valid(values):
+        fields = zip(kind.validators, values[1:], strict=True)
         wrong = next(field for (field, check), value in fields if not check(value))
         raise ProtocolError(f"the field {wrong} of the Raft message {name} is out of range or has the wrong type")
-    if kind.make is Append:
+    if kind.message_class is Append:
         flat = values[-1]
         values[-1] = tuple((flat[at], flat[at + 1]) for at in range(0, len(flat), 2))
-    elif kind.make is SnapshotPart and values[_VOTERS_AT]:
+    elif kind.message_class is SnapshotPart and values[_VOTERS_POSITION]:
         try:
-            voter_lists.unpack(values[_VOTERS_AT])
+            voter_lists.unpack(values[_VOTERS_POSITION])
         except ValueError as error:
             raise ProtocolError(f"the field voters of the Raft message {name} is invalid: {error}") from error
-    return kind.make(*values[1:])
+    return kind.message_class(*values[1:])

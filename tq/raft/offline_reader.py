@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tq.errors import DataDamaged
-from tq.raft.log.damage_messages import damage_text
+from tq.raft.log.damage_messages import describe_corruption
 from tq.raft.log.journal import FIRST_BASE_INDEX
-from tq.raft.log.records import RECORD_BYTES, BadHeader, Scan, scan_segment, synced_behind
-from tq.raft.log.recovery import goes_on_behind
+from tq.raft.log.records import RECORD_HEADER_BYTES, BadHeader, SegmentScan, find_synced_index_after, scan_segment
+from tq.raft.log.recovery import is_log_past_snapshot
 from tq.raft.log.segments import DIRECTORY, SEGMENT_SUFFIX
-from tq.raft.log.voter_lists import Members, Voters, decode, is_members
+from tq.raft.log.voter_lists import MembershipHistory, MembershipList, decode, is_membership_entry
 from tq.raft.log.voter_lists import load as load_members
 from tq.raft.snapshots import SnapshotId
 from tq.system import Disk
 
 
-class StoredLog:
+class OfflineLogReader:
     """
     Args:
         snapshot: one that was about to be installed. A log that has diverged from it counts as empty, as at a start.
@@ -30,16 +30,16 @@ class StoredLog:
 
     def __init__(self, disk: Disk, snapshot: SnapshotId | None = None) -> None:
         self._disk = disk
-        self._segments: list[tuple[str, Scan]] = []
+        self._segments: list[tuple[str, SegmentScan]] = []
         self.last_index, self.last_term = FIRST_BASE_INDEX, 0
-        self.is_whole = True
+        self.is_intact = True
         paths = [f"{DIRECTORY}/{name}" for name in disk.list(DIRECTORY) if name.endswith(SEGMENT_SUFFIX)]
-        if snapshot is not None and not goes_on_behind(disk, paths, snapshot.index, snapshot.term):
+        if snapshot is not None and not is_log_past_snapshot(disk, paths, snapshot.index, snapshot.term):
             self.last_index, self.last_term = snapshot.index, snapshot.term
             return
         for path in paths:
-            self.is_whole = self._add(path, is_last=path == paths[-1])
-            if not self.is_whole:
+            self.is_intact = self._add_segment(path, is_last=path == paths[-1])
+            if not self.is_intact:
                 break
 
     @property
@@ -47,25 +47,25 @@ class StoredLog:
         """The first entry comes behind this one."""
         return self._segments[0][1].header.base_index if self._segments else self.last_index
 
-    def entries(self, above: int) -> Iterator[tuple[int, bytes]]:
+    def read_entries(self, above: int) -> Iterator[tuple[int, bytes]]:
         """(index, what was proposed) behind entry ``above``; none if the log begins later. Raises OSError."""
-        for index, payload in self._payloads(max(above, FIRST_BASE_INDEX)):
-            yield index, b"" if is_members(payload) else payload[1:]
+        for index, payload in self._read_payloads(max(above, FIRST_BASE_INDEX)):
+            yield index, b"" if is_membership_entry(payload) else payload[1:]
 
-    def members(self) -> Voters | None:
+    def read_membership(self) -> MembershipList | None:
         """The last list of members. Raises DataDamaged, OSError."""
         lists = []
         for path, scan in self._segments:
-            for index in scan.members:
+            for index in scan.membership_indexes:
                 try:
-                    lists.append(decode(next(self._payloads(index - 1))[1], index))
+                    lists.append(decode(next(self._read_payloads(index - 1))[1], index))
                 except ValueError as error:
                     raise DataDamaged(
-                        damage_text(path, 0, f"entry {index} has an invalid membership list ({error})")
+                        describe_corruption(path, 0, f"entry {index} has an invalid membership list ({error})")
                     ) from error
-        return Members(self._disk, load_members(self._disk), lists).current
+        return MembershipHistory(self._disk, load_members(self._disk), lists).current
 
-    def _add(self, path: str, *, is_last: bool) -> bool:
+    def _add_segment(self, path: str, *, is_last: bool) -> bool:
         """Whether the log may go on behind it."""
         file = self._disk.open(path)
         try:
@@ -74,13 +74,13 @@ class StoredLog:
                 return False
             self._segments.append((path, scan))
             self.last_index, self.last_term = scan.last_index, scan.last_term
-            return scan.end == scan.size or (is_last and synced_behind(file, scan) <= scan.last_index)
+            return scan.end == scan.size or (is_last and find_synced_index_after(file, scan) <= scan.last_index)
         except BadHeader:
             return False
         finally:
             file.close()
 
-    def _payloads(self, above: int) -> Iterator[tuple[int, bytes]]:
+    def _read_payloads(self, above: int) -> Iterator[tuple[int, bytes]]:
         if not self._segments or self._segments[0][1].header.base_index > above:
             return
         for path, scan in self._segments:
@@ -91,7 +91,7 @@ class StoredLog:
             try:
                 for index in range(max(above, scan.header.base_index) + 1, scan.last_index + 1):
                     at = index - scan.header.base_index - 1
-                    start = scan.offsets[at] + RECORD_BYTES
+                    start = scan.offsets[at] + RECORD_HEADER_BYTES
                     yield index, file.read(start, ends[at] - start)
             finally:
                 file.close()

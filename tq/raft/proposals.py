@@ -8,71 +8,74 @@ from collections import deque
 from tq import limits
 from tq.errors import Backpressure, InvalidRequest
 from tq.raft.log.journal import Journal
-from tq.raft.log.voter_lists import is_members
+from tq.raft.log.voter_lists import is_membership_entry
 
 
-class Proposals:
+class ProposalQueue:
     """
     Attributes:
         waiting: payloads for the next tick, in order.
     """
 
     def __init__(self, journal: Journal) -> None:
-        self.waiting: list[bytes] = []
+        self.queued: list[bytes] = []
         self._journal = journal
-        self._open: deque[tuple[int, int]] = deque()  # index, bytes; in the log or waiting
-        self._open_bytes = 0
+        self._uncommitted: deque[tuple[int, int]] = deque()  # index, bytes; in the log or waiting
+        self._uncommitted_bytes = 0
 
     def add(self, term: int, data: bytes, prefix: bytes) -> tuple[int, int]:
         """Returns the (term, index) it will have. Raises Backpressure, InvalidRequest; nothing was taken then."""
-        if is_members(prefix + data[:1]):
+        if is_membership_entry(prefix + data[:1]):
             raise InvalidRequest.of(
                 "entry", data[:8], "it must not start with the byte 0xFF, which marks membership lists"
             )
         return self._add(term, data, prefix + data)
 
-    def add_members(self, term: int, payload: bytes) -> tuple[int, int]:
+    def add_membership(self, term: int, payload: bytes) -> tuple[int, int]:
         """A list of voters, as ``add``."""
         return self._add(term, payload, payload)
 
     @property
-    def has_members(self) -> bool:
+    def has_membership(self) -> bool:
         """Whether a list of voters waits for the next tick."""
-        return any(map(is_members, self.waiting))
+        return any(map(is_membership_entry, self.queued))
 
     @property
     def is_full(self) -> bool:
         """``add_members`` would be refused."""
         return (
-            len(self._open) >= limits.RAFT_PROPOSALS_MAX
-            or self._open_bytes + limits.KIB * limits.RAFT_VOTERS_MAX > limits.RAFT_PROPOSALS_BYTES_MAX
+            len(self._uncommitted) >= limits.RAFT_PROPOSALS_MAX
+            or self._uncommitted_bytes + limits.KIB * limits.RAFT_VOTERS_MAX > limits.RAFT_PROPOSALS_BYTES_MAX
         )
 
     def _add(self, term: int, data: bytes, payload: bytes) -> tuple[int, int]:
         size = len(data)
         if not 1 <= size <= limits.ENTRY_BYTES_MAX:
             raise InvalidRequest.of("entry", f"{size} bytes", f"it must have 1 to {limits.ENTRY_BYTES_MAX} bytes")
-        if len(self._open) >= limits.RAFT_PROPOSALS_MAX or self._open_bytes + size > limits.RAFT_PROPOSALS_BYTES_MAX:
+        if (
+            len(self._uncommitted) >= limits.RAFT_PROPOSALS_MAX
+            or self._uncommitted_bytes + size > limits.RAFT_PROPOSALS_BYTES_MAX
+        ):
             raise Backpressure(
                 "the leader is overloaded: too many log entries are waiting to be committed. Retry shortly",
                 retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
             )
-        self.waiting.append(payload)
-        index = self._journal.last_index + len(self.waiting)
-        self._open.append((index, size))
-        self._open_bytes += size
+        self.queued.append(payload)
+        index = self._journal.last_index + len(self.queued)
+        self._uncommitted.append((index, size))
+        self._uncommitted_bytes += size
         return term, index
 
-    def take_waiting(self) -> list[bytes]:
-        waiting, self.waiting = self.waiting, []
+    def take_queued(self) -> list[bytes]:
+        waiting, self.queued = self.queued, []
         return waiting
 
-    def end_committed(self, committed_index: int) -> None:
-        while self._open and self._open[0][0] <= committed_index:
-            self._open_bytes -= self._open.popleft()[1]
+    def on_committed(self, committed_index: int) -> None:
+        while self._uncommitted and self._uncommitted[0][0] <= committed_index:
+            self._uncommitted_bytes -= self._uncommitted.popleft()[1]
 
-    def end_all(self) -> None:
+    def clear(self) -> None:
         """Leadership went: what is in the log may yet be committed, what waits is lost."""
-        self._open.clear()
-        self._open_bytes = 0
-        self.waiting = []
+        self._uncommitted.clear()
+        self._uncommitted_bytes = 0
+        self.queued = []

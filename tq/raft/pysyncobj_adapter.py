@@ -27,15 +27,15 @@ from pysyncobj.transport import Transport
 from tq import limits
 from tq.errors import InternalError
 from tq.raft.log.journal import Journal
-from tq.raft.log.records import Pending
+from tq.raft.log.records import RawEntry
 
 VERSION = "0.3.17"
 NO_OP = b"\x01"  # the type byte of entries that SyncObj neither unpickles nor applies; alone it is a leader's first
 _MEMBERSHIP = b"\x02"  # of entries in which SyncObj pickles a change of its members
-_NEVER_S = 1e9  # its own time-outs must not fire: the node starts elections
+_DISABLED_TIMEOUT_S = 1e9  # its own time-outs must not fire: the node starts elections
 _CLOCK_OFFSET_S = 1.0  # it sets a deadline to 0 and asks whether it lies before now
 _SEND_PERIOD_S = 1e-6  # it sends once a period; every tick shall send
-_SEND_PERIOD_ALONE_S = 1e-3
+_SINGLE_NODE_SEND_PERIOD_S = 1e-3
 _TICK_STEP_S = 2e-6  # so two ticks that send at the same time are told apart by more than a period
 _LAST_APPLIED = "_SyncObj__raftLastApplied"
 
@@ -73,7 +73,7 @@ def _check_library() -> None:
 _check_library()
 
 
-class Member(Node):  # type: ignore[misc]
+class SyncObjNode(Node):  # type: ignore[misc]
     """As the library's own. It looks them up in sets and dictionaries without end, so the hash is made once."""
 
     def __init__(self, id: str) -> None:
@@ -90,7 +90,7 @@ OnAppend = Callable[[str, int, int, int], bool]
 """(member, index and term of the entry before, how many entries): whether more may be sent to that member now."""
 
 
-class Core:
+class SyncObjAdapter:
     """One SyncObj. All calls take the time, in seconds of the node's monotonic clock.
 
     Args:
@@ -112,52 +112,52 @@ class Core:
         self._fallback_s = fallback_s
         self._on_append = on_append
         self._syncobj: Any = None
-        self.renew(peers, applied_index, now_s)
+        self.recreate(peers, applied_index, now_s)
 
-    def renew(self, peers: list[str], applied_index: int, now_s: float) -> None:
+    def recreate(self, peers: list[str], applied_index: int, now_s: float) -> None:
         """Another SyncObj, on the log as it is now; it follows."""
         if self._syncobj is not None:
             self.close()
         self.outbox.clear()
         self.role = Role.FOLLOWER
         self._now_s = now_s
-        self._ticked_s = 0.0
-        self._members = {peer: Member(peer) for peer in peers}
-        self._lists: list[bytes] = []  # what stands in the log for SyncObj's changes that are queued
-        self._transport = _Transport(self.outbox, None if self._on_append is None else self._appends)
+        self._last_tick_s = 0.0
+        self._nodes = {peer: SyncObjNode(peer) for peer in peers}
+        self._pending_membership: list[bytes] = []  # what stands in the log for SyncObj's changes that are queued
+        self._transport = _Transport(self.outbox, None if self._on_append is None else self._send_append)
         configuration = SyncObjConf(
             autoTick=False,
-            appendEntriesPeriod=_SEND_PERIOD_S if peers else _SEND_PERIOD_ALONE_S,
+            appendEntriesPeriod=_SEND_PERIOD_S if peers else _SINGLE_NODE_SEND_PERIOD_S,
             dynamicMembershipChange=True,
             appendEntriesUseBatch=True,  # False leaks two descriptors an object
             appendEntriesBatchSizeBytes=limits.APPEND_BATCH_BYTES,
             commandsQueueSize=0,
             commandsWaitLeader=False,  # a queued proposal never outlives the tick
-            raftMinTimeout=_NEVER_S,
-            raftMaxTimeout=2 * _NEVER_S,
-            connectionTimeout=2 * _NEVER_S,
+            raftMinTimeout=_DISABLED_TIMEOUT_S,
+            raftMaxTimeout=2 * _DISABLED_TIMEOUT_S,
+            connectionTimeout=2 * _DISABLED_TIMEOUT_S,
             leaderFallbackTimeout=self._fallback_s,
             logCompactionMinEntries=1 << 62,
-            logCompactionMinTime=_NEVER_S * 1000,
+            logCompactionMinTime=_DISABLED_TIMEOUT_S * 1000,
             fullDumpFile=None,
             onStateChanged=self._on_state,
         )
         make_journal, clock = library.createJournal, library.monotonicTime
-        library.createJournal = lambda _file: SyncObjLog(self._journal, self._lists)
+        library.createJournal = lambda _file: SyncObjLog(self._journal, self._pending_membership)
         library.monotonicTime = self._clock
         try:
             self._syncobj = library.SyncObj(
-                Member(self._node_id), [self._members[peer] for peer in peers], configuration,
+                SyncObjNode(self._node_id), [self._nodes[peer] for peer in peers], configuration,
                 transport=self._transport,
             )  # fmt: skip
         finally:
             library.createJournal, library.monotonicTime = make_journal, clock
         setattr(self._syncobj, _LAST_APPLIED, applied_index)
-        self._look()
+        self._refresh_state()
         for peer in peers:
             self.resume(peer)
 
-    def _look(self) -> None:
+    def _refresh_state(self) -> None:
         """After whatever may have moved them: they are read more often than that."""
         self.term: int = self._syncobj.raftCurrentTerm
         self.commit_index: int = self._syncobj.raftCommitIndex
@@ -168,29 +168,31 @@ class Core:
     def _on_state(self, _old: int, new: int) -> None:
         self.role = _ROLES[new]
 
-    def _appends(self, peer: str, message: dict[str, Any]) -> bool:
+    def _send_append(self, peer: str, message: dict[str, Any]) -> bool:
         """SyncObj sends entries, in the middle of a tick."""
         assert self._on_append is not None
         self.term, self.commit_index = message["term"], message["commit_index"]
         return self._on_append(peer, message["prevLogIdx"], message["prevLogTerm"], len(message["entries"]))
 
-    def tick(self, now_s: float, *, sends: bool = True) -> None:
+    def tick(self, now_s: float, *, should_send: bool = True) -> None:
         """Commit, apply (nothing), send to members that lack something, append what is queued; in this order.
 
         sends: if not, SyncObj takes it for the time when it last sent, and skips that part.
         """
-        if sends:
-            self._ticked_s = max(now_s, self._ticked_s + _TICK_STEP_S)
-        self._now_s = self._ticked_s
+        if should_send:
+            self._last_tick_s = max(now_s, self._last_tick_s + _TICK_STEP_S)
+        self._now_s = self._last_tick_s
         clock = library.monotonicTime
         library.monotonicTime = self._clock
         try:
             self._syncobj.doTick(0.0)
         finally:
             library.monotonicTime = clock
-            self._look()
+            self._refresh_state()
 
-    def lead(self, now_s: float, *, queued: int = 0, sends: bool = True, is_lone: bool = False) -> bool:
+    def tick_leader(
+        self, now_s: float, *, queued: int = 0, should_send: bool = True, send_immediately: bool = False
+    ) -> bool:
         """A tick of a leader with so many proposals in the queue. Returns whether it
         leads still: then it has appended those.
 
@@ -198,9 +200,9 @@ class Core:
         """
         expected_index = self._journal.last_index + queued
         configuration = self._syncobj.conf
-        configuration.appendEntriesUseBatch = not is_lone
+        configuration.appendEntriesUseBatch = not send_immediately
         try:
-            self.tick(now_s, sends=sends)
+            self.tick(now_s, should_send=should_send)
         finally:
             configuration.appendEntriesUseBatch = True
         if self.role is not Role.LEADER:
@@ -219,7 +221,7 @@ class Core:
         self._feed(leader, {"type": "timeout_now", "term": self._syncobj.raftCurrentTerm}, now_s)
         self.tick(now_s)
 
-    def _feed(self, member: Member | None, message: dict[str, Any], now_s: float) -> None:
+    def _feed(self, member: SyncObjNode | None, message: dict[str, Any], now_s: float) -> None:
         self._now_s = now_s
         clock = library.monotonicTime
         library.monotonicTime = self._clock
@@ -227,9 +229,9 @@ class Core:
             self._transport._onMessageReceived(member, message)
         finally:
             library.monotonicTime = clock
-            self._look()
+            self._refresh_state()
 
-    def queue(self, payload: bytes) -> None:
+    def enqueue(self, payload: bytes) -> None:
         """Have the next tick append ``payload``, if this node leads then; else the tick drops it."""
         if payload[:1] != NO_OP:
             raise InternalError(f"cannot propose an entry of type {payload[:1]!r}: PySyncObj would unpickle it")
@@ -238,18 +240,18 @@ class Core:
     def change_voters(self, payload: bytes, *, add: str | None, remove: str | None) -> None:
         """Have the next tick add or remove a voter, and append ``payload`` for it. SyncObj's own entry is pickled, and
         never reaches the log."""
-        self._lists.append(payload)
+        self._pending_membership.append(payload)
         if add is not None:
             self._syncobj.conf.appendEntriesPeriod = _SEND_PERIOD_S
-            self._ticked_s += _SEND_PERIOD_ALONE_S  # alone it had sent lately, to nobody
-            self._syncobj.addNodeToCluster(self._member(add))
+            self._last_tick_s += _SINGLE_NODE_SEND_PERIOD_S  # alone it had sent lately, to nobody
+            self._syncobj.addNodeToCluster(self._get_node(add))
         if remove is not None:
-            self._syncobj.removeNodeFromCluster(self._member(remove))
+            self._syncobj.removeNodeFromCluster(self._get_node(remove))
 
-    def _member(self, peer: str) -> Member:
-        member = self._members.get(peer)
+    def _get_node(self, peer: str) -> SyncObjNode:
+        member = self._nodes.get(peer)
         if member is None:
-            member = self._members[peer] = Member(peer)
+            member = self._nodes[peer] = SyncObjNode(peer)
         return member
 
     @property
@@ -262,41 +264,41 @@ class Core:
     def feed_vote_request(self, peer: str, term: int, last_index: int, last_term: int, now_s: float) -> None:
         """A vote goes to the outbox if it is granted."""
         request = {"type": "request_vote", "term": term, "last_log_index": last_index, "last_log_term": last_term}
-        self._feed(self._member(peer), request, now_s)
+        self._feed(self._get_node(peer), request, now_s)
 
-    def step_up(self, peer: str, term: int, now_s: float) -> None:
+    def advance_term(self, peer: str, term: int, now_s: float) -> None:
         """Follow in ``term``: a vote request that cannot be granted, harmless in every role."""
         self.feed_vote_request(peer, term, 0, -1, now_s)
 
     def feed_vote(self, peer: str, now_s: float) -> None:
         """One vote for the current term. SyncObj counts and does not ask whose: feed each member's once."""
-        self._feed(self._member(peer), {"type": "response_vote", "term": self.term}, now_s)
+        self._feed(self._get_node(peer), {"type": "response_vote", "term": self.term}, now_s)
 
     def feed_heartbeat(self, peer: str, term: int, commit_index: int, now_s: float) -> None:
         """``peer`` leads ``term``, and all up to ``commit_index`` is committed and here. SyncObj's own append, which
         trusts and truncates, is never reached: it needs ``prevLogIdx``."""
         message = {"type": "append_entries", "term": term, "commit_index": commit_index}
-        self._feed(self._member(peer), message, now_s)
+        self._feed(self._get_node(peer), message, now_s)
 
     def feed_ack(self, peer: str, matched_index: int, now_s: float) -> None:
         """All up to ``matched_index`` is durable at ``peer``. The cursor is pulled back to behind it."""
-        self._answer(peer, matched_index + 1, now_s, success=True, reset=False)
+        self._feed_response(peer, matched_index + 1, now_s, success=True, reset=False)
 
-    def feed_cursor(self, peer: str, next_index: int, now_s: float) -> None:
+    def feed_next_index(self, peer: str, next_index: int, now_s: float) -> None:
         """Send to ``peer`` from ``next_index`` on. Counts as an answer of it, given at ``now_s``."""
-        self._answer(peer, next_index, now_s, success=False, reset=True)
+        self._feed_response(peer, next_index, now_s, success=False, reset=True)
 
-    def feed_sign_of_life(self, peer: str, now_s: float) -> None:
+    def feed_keepalive(self, peer: str, now_s: float) -> None:
         """``peer`` answered at ``now_s``: for check-quorum."""
-        self._answer(peer, 1, now_s, success=False, reset=False)
+        self._feed_response(peer, 1, now_s, success=False, reset=False)
 
-    def _answer(self, peer: str, next_index: int, now_s: float, *, success: bool, reset: bool) -> None:
+    def _feed_response(self, peer: str, next_index: int, now_s: float, *, success: bool, reset: bool) -> None:
         message = {"type": "next_node_idx", "next_node_idx": next_index, "reset": reset, "success": success}
-        self._feed(self._member(peer), message, now_s)
+        self._feed(self._get_node(peer), message, now_s)
 
-    def transfer(self, peer: str) -> bool:
+    def try_transfer(self, peer: str) -> bool:
         """Whether SyncObj hands over to ``peer``; it refuses unless that has everything. The caller tells ``peer``."""
-        self._syncobj.transferLeadership(self._member(peer))
+        self._syncobj.transferLeadership(self._get_node(peer))
         handed = [at for at, (to, message) in enumerate(self.outbox) if message["type"] == "timeout_now" and to == peer]
         for at in reversed(handed):
             del self.outbox[at]
@@ -304,10 +306,10 @@ class Core:
 
     def pause(self, peer: str) -> None:
         """Send nothing to ``peer`` until ``resume``."""
-        self._transport._onNodeDisconnected(self._member(peer))
+        self._transport._onNodeDisconnected(self._get_node(peer))
 
     def resume(self, peer: str) -> None:
-        self._transport._onNodeConnected(self._member(peer))
+        self._transport._onNodeConnected(self._get_node(peer))
 
     def close(self) -> None:
         self._syncobj.destroy()
@@ -324,13 +326,13 @@ class _Transport(Transport):  # type: ignore[misc]
         self._outbox = outbox
         self._on_append = on_append
 
-    def addNode(self, node: Member) -> None:
+    def addNode(self, node: SyncObjNode) -> None:
         self._onNodeConnected(node)
 
-    def dropNode(self, node: Member) -> None:
+    def dropNode(self, node: SyncObjNode) -> None:
         self._onNodeDisconnected(node)
 
-    def send(self, node: Member, message: dict[str, Any]) -> bool:
+    def send(self, node: SyncObjNode, message: dict[str, Any]) -> bool:
         if message["type"] != "append_entries" or self._on_append is None:
             self._outbox.append((node.id, message))
             return True
@@ -346,33 +348,35 @@ class SyncObjLog:
 
     def __init__(self, journal: Journal, lists: list[bytes] | None = None) -> None:
         self._journal = journal
-        self._lists = [] if lists is None else lists
+        self._pending_membership = [] if lists is None else lists
 
     def __len__(self) -> int:
         return self._journal.last_index - self._journal.base_index + 1
 
     @overload
-    def __getitem__(self, item: int) -> Entry: ...
+    def __getitem__(self, item: int) -> SyncObjEntry: ...
     @overload
-    def __getitem__(self, item: slice) -> Sequence[Entry]: ...
-    def __getitem__(self, item: int | slice) -> Entry | Sequence[Entry]:
+    def __getitem__(self, item: slice) -> Sequence[SyncObjEntry]: ...
+    def __getitem__(self, item: int | slice) -> SyncObjEntry | Sequence[SyncObjEntry]:
         journal = self._journal
         if item == -1:  # what it asks for again and again
-            return journal.in_memory(journal.last_index) or _entry(journal, journal.last_index)
+            return journal.get_cached(journal.last_index) or _get_entry(journal, journal.last_index)
         if item == 0:
             return NO_OP, journal.base_index, journal.base_term
         if isinstance(item, slice):
             start, stop, _step = item.indices(len(self))
             first, count = journal.base_index + start, max(0, stop - start)
             if count <= 1:
-                return [_entry(journal, first)] if count else []
-            return Entries(journal, first, count if item.stop is not None else batch(journal, first, count))
+                return [_get_entry(journal, first)] if count else []
+            return EntrySlice(
+                journal, first, count if item.stop is not None else count_batch_entries(journal, first, count)
+            )
         index = journal.base_index + item if item >= 0 else journal.last_index + 1 + item
-        return _entry(journal, index)
+        return _get_entry(journal, index)
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        if command[:1] == _MEMBERSHIP and self._lists:
-            command = self._lists.pop(0)
+        if command[:1] == _MEMBERSHIP and self._pending_membership:
+            command = self._pending_membership.pop(0)
         if command[:1] != NO_OP:
             raise InternalError(f"cannot append entry {idx} of type {command[:1]!r}: PySyncObj would unpickle it")
         self._journal.append(command, idx, term)
@@ -408,7 +412,7 @@ class SyncObjLog:
         raise InternalError(f"PySyncObj tried to compact the log to position {position}, but only tq may compact it")
 
 
-def batch(journal: Journal, first: int, count: int) -> int:
+def count_batch_entries(journal: Journal, first: int, count: int) -> int:
     """How many entries from ``first`` on go into one message: at least one, if there is one."""
     size = 0
     for number in range(min(count, limits.PEER_BATCH_ENTRIES_MAX)):
@@ -460,10 +464,10 @@ class StoredEntry:
         raise IndexError(item)
 
 
-Entry = Pending | StoredEntry
+SyncObjEntry = RawEntry | StoredEntry
 
 
-class Entries(Sequence[Entry]):
+class EntrySlice(Sequence[SyncObjEntry]):
     """A stretch of the log that copies nothing. SyncObj asks for whole tails; it gets as much as one message holds."""
 
     __slots__ = ("_count", "_first", "_journal")
@@ -477,20 +481,20 @@ class Entries(Sequence[Entry]):
         return self._count
 
     @overload
-    def __getitem__(self, item: int) -> Entry: ...
+    def __getitem__(self, item: int) -> SyncObjEntry: ...
     @overload
-    def __getitem__(self, item: slice) -> Entries: ...
-    def __getitem__(self, item: int | slice) -> Entry | Entries:
+    def __getitem__(self, item: slice) -> EntrySlice: ...
+    def __getitem__(self, item: int | slice) -> SyncObjEntry | EntrySlice:
         if isinstance(item, slice):
             start, stop, _step = item.indices(self._count)
-            return Entries(self._journal, self._first + start, max(0, stop - start))
+            return EntrySlice(self._journal, self._first + start, max(0, stop - start))
         position = item if item >= 0 else self._count + item
         if not 0 <= position < self._count:
             raise IndexError(item)
-        return _entry(self._journal, self._first + position)
+        return _get_entry(self._journal, self._first + position)
 
 
-def _entry(journal: Journal, index: int) -> Entry:
+def _get_entry(journal: Journal, index: int) -> SyncObjEntry:
     if index == journal.base_index:
         return NO_OP, index, journal.base_term
-    return journal.in_memory(index) or StoredEntry(journal, index)
+    return journal.get_cached(index) or StoredEntry(journal, index)

@@ -30,13 +30,13 @@ import attrs
 
 from tq import limits
 from tq.errors import DataDamaged, StorageFailed
-from tq.raft.log.damage_messages import damage_text
+from tq.raft.log.damage_messages import describe_corruption
 from tq.system import Disk, File
 
 DIRECTORY = "snapshot"
 DIGEST_BYTES = 32
-_PART, _WHOLE = ".part", ".whole"
-NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
+_PARTIAL_SUFFIX, _COMPLETE_SUFFIX = ".part", ".whole"
+DISK_FULL_ERRNOS = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 @attrs.frozen
@@ -58,7 +58,7 @@ class SnapshotId:
         return f"{self.index:020d}-{self.term}-{self.size}-{self.digest.hex()}"
 
     @classmethod
-    def of_name(cls, name: str) -> SnapshotId:
+    def from_name(cls, name: str) -> SnapshotId:
         """Raises ValueError."""
         index, term, size, digest = name.split("-")
         return cls(int(index), int(term), int(size), bytes.fromhex(digest))
@@ -85,15 +85,15 @@ class FileSource:
     def read(self, offset: int, count: int) -> bytes:
         return self._file.read(offset, count)
 
-    def is_whole(self) -> bool:
+    def is_intact(self) -> bool:
         """Compare all of it with its digest. Raises OSError."""
-        return self._file.size() == self.id.size and digest_of(self._file, self.id.size) == self.id.digest
+        return self._file.size() == self.id.size and compute_digest(self._file, self.id.size) == self.id.digest
 
     def close(self) -> None:
         self._file.close()
 
 
-def digest_of(file: File, size: int) -> bytes:
+def compute_digest(file: File, size: int) -> bytes:
     """Of its first ``size`` bytes, in bounded memory."""
     digest = new_digest()
     at = 0
@@ -110,34 +110,36 @@ def new_digest() -> hashlib.blake2b:
     return hashlib.blake2b(digest_size=DIGEST_BYTES)
 
 
-def pending_id(disk: Disk) -> SnapshotId | None:
+def find_pending_id(disk: Disk) -> SnapshotId | None:
     """Which one is to be installed, by its name alone: nothing of it is read."""
-    names = [name for name in disk.list(DIRECTORY) if name.endswith(_WHOLE)]
-    return SnapshotId.of_name(names[-1].removesuffix(_WHOLE)) if names else None
+    names = [name for name in disk.list(DIRECTORY) if name.endswith(_COMPLETE_SUFFIX)]
+    return SnapshotId.from_name(names[-1].removesuffix(_COMPLETE_SUFFIX)) if names else None
 
 
-def whole_path(snapshot_id: SnapshotId) -> str:
-    return f"{DIRECTORY}/{snapshot_id.name}{_WHOLE}"
+def complete_path(snapshot_id: SnapshotId) -> str:
+    return f"{DIRECTORY}/{snapshot_id.name}{_COMPLETE_SUFFIX}"
 
 
-def pending_snapshot(disk: Disk) -> FileSource | None:
+def open_pending_snapshot(disk: Disk) -> FileSource | None:
     """The one that is whole and to be installed, if a crash came in between. The caller's store takes it (if it has
     not) before the node is made. Raises DataDamaged, StorageFailed."""
-    snapshot_id = pending_id(disk)
+    snapshot_id = find_pending_id(disk)
     if snapshot_id is None:
         return None
-    path = whole_path(snapshot_id)
+    path = complete_path(snapshot_id)
     try:
         source = FileSource(disk, path, snapshot_id)
-        if not source.is_whole():
+        if not source.is_intact():
             source.close()
-            raise DataDamaged(damage_text(path, 0, "the snapshot that was being installed does not match its digest"))
+            raise DataDamaged(
+                describe_corruption(path, 0, "the snapshot that was being installed does not match its digest")
+            )
     except OSError as error:
         raise StorageFailed(f"cannot read the snapshot {path}: {error.strerror or error}") from error
     return source
 
 
-class Incoming:
+class IncomingSnapshot:
     """The place of one arriving snapshot.
 
     Args:
@@ -155,37 +157,42 @@ class Incoming:
         self._digest = new_digest()
         self._size = 0
         self._unsynced_bytes = 0
-        self.whole = whole
-        self.refusal: str | None = None
+        self.complete_id = whole
+        self.rejection: str | None = None
 
     @property
     def path(self) -> str:
         """Of the whole one."""
-        assert self.whole is not None
-        return whole_path(self.whole)
+        assert self.complete_id is not None
+        return complete_path(self.complete_id)
 
-    def take(self, snapshot_id: SnapshotId, offset: int, data: bytes) -> int:
+    def write_part(self, snapshot_id: SnapshotId, offset: int, data: bytes) -> int:
         """Keep a part if it is the next and there is room. Returns where to go on. OSErrors but a full disk's pass: the
         node stops for good."""
         try:
-            return self._take(snapshot_id, offset, data)
+            return self._write_part(snapshot_id, offset, data)
         except OSError as error:
-            if error.errno not in NO_ROOM:
+            if error.errno not in DISK_FULL_ERRNOS:
                 raise
-            self.refusal = f"the disk filled up while receiving a snapshot of {snapshot_id.size} bytes"
+            self.rejection = f"the disk filled up while receiving a snapshot of {snapshot_id.size} bytes"
             self._remove(snapshot_id)
             return 0
 
     @property
-    def arriving(self) -> tuple[int, int] | None:
+    def progress(self) -> tuple[int, int] | None:
         """(bytes that are here, of how many) of the one that is taken now."""
         return None if self._id is None else (self._size, self._id.size)
 
-    def _take(self, snapshot_id: SnapshotId, offset: int, data: bytes) -> int:
+    def _write_part(self, snapshot_id: SnapshotId, offset: int, data: bytes) -> int:
         if snapshot_id != self._id:
             self._open(snapshot_id)
         assert self._file is not None
-        if data and offset == self._size and offset + len(data) <= snapshot_id.size and self._has_room(snapshot_id):
+        if (
+            data
+            and offset == self._size
+            and offset + len(data) <= snapshot_id.size
+            and self._check_free_space(snapshot_id)
+        ):
             self._file.append(data)
             self._digest.update(data)
             self._size += len(data)
@@ -195,10 +202,10 @@ class Incoming:
                 self._unsynced_bytes = 0
         return self._size
 
-    def _has_room(self, snapshot_id: SnapshotId) -> bool:
+    def _check_free_space(self, snapshot_id: SnapshotId) -> bool:
         need_bytes, free_bytes = 2 * snapshot_id.size - self._size, self._disk.free_bytes()
         is_room = free_bytes >= need_bytes
-        self.refusal = (
+        self.rejection = (
             None
             if is_room
             else (
@@ -209,8 +216,8 @@ class Incoming:
         return is_room
 
     def _remove(self, snapshot_id: SnapshotId) -> None:
-        self.drop()
-        path = f"{DIRECTORY}/{snapshot_id.name}{_PART}"
+        self.close()
+        path = f"{DIRECTORY}/{snapshot_id.name}{_PARTIAL_SUFFIX}"
         if self._disk.exists(path):
             self._disk.remove(path)
 
@@ -219,39 +226,42 @@ class Incoming:
         snapshot_id, file = self._id, self._file
         assert snapshot_id is not None
         assert file is not None
-        path = f"{DIRECTORY}/{snapshot_id.name}{_PART}"
+        path = f"{DIRECTORY}/{snapshot_id.name}{_PARTIAL_SUFFIX}"
         is_good = self._digest.digest() == snapshot_id.digest
-        self.drop()
+        self.close()
         if is_good:
-            self.whole = snapshot_id
+            self.complete_id = snapshot_id
             self._disk.rename(path, self.path)
         else:
             self._disk.remove(path)
         self._disk.sync_directory(DIRECTORY)
         return is_good
 
-    def installed(self) -> None:
+    def on_installed(self) -> None:
         """Log and store have it: the mark goes, and those of older ones. Another may be arriving."""
-        assert self.whole is not None
+        assert self.complete_id is not None
         for name in self._disk.list(DIRECTORY):
-            if name.endswith(_WHOLE) and SnapshotId.of_name(name.removesuffix(_WHOLE)).index <= self.whole.index:
+            if (
+                name.endswith(_COMPLETE_SUFFIX)
+                and SnapshotId.from_name(name.removesuffix(_COMPLETE_SUFFIX)).index <= self.complete_id.index
+            ):
                 self._disk.remove(f"{DIRECTORY}/{name}")
         self._disk.sync_directory(DIRECTORY)
-        self.whole = None
+        self.complete_id = None
 
-    def drop(self) -> None:
+    def close(self) -> None:
         """Close the file. What is there stays, for whoever goes on."""
         if self._file is not None:
             self._file.close()
         self._id, self._file, self._size = None, None, 0
 
     def _open(self, snapshot_id: SnapshotId) -> None:
-        self.drop()
+        self.close()
         self._disk.make_directory(DIRECTORY)
         self._disk.sync_directory()
-        wanted = snapshot_id.name + _PART
+        wanted = snapshot_id.name + _PARTIAL_SUFFIX
         for name in self._disk.list(DIRECTORY):
-            if name.endswith(_PART) and name != wanted:
+            if name.endswith(_PARTIAL_SUFFIX) and name != wanted:
                 self._disk.remove(f"{DIRECTORY}/{name}")
         path = f"{DIRECTORY}/{wanted}"
         is_new = not self._disk.exists(path)

@@ -86,7 +86,7 @@ class SimClient:
         self.asked: dict[int, m.Message] = {}
         self.asked_ms: dict[int, int] = {}  # when that was noticed, for a checker
         self._was_paused = False  # requests were read and wait, because the broker's answers are unread
-        self.connection = Connection(self.socket, "client", broker.dirty, broker.release_undelivered)
+        self.connection = Connection(self.socket, "client", broker.unflushed, broker.release_undelivered)
         broker.connections[self.connection] = None
 
     # ---- the client ---------------------------------------------------------------------------------
@@ -146,7 +146,7 @@ class SimClient:
         socket = self.socket
         if self.connection.is_closed:
             return False
-        if self.connection.out_bytes > framing.READ_PAUSE_BYTES and not socket.is_broken:
+        if self.connection.unsent_bytes > framing.READ_PAUSE_BYTES and not socket.is_broken:
             return False
         return bool(socket.to_broker or socket.at_end or socket.is_broken or self._was_paused)
 
@@ -155,12 +155,12 @@ class SimClient:
         connection = self.connection
         try:
             if self._was_paused:
-                goes_on = framing.answer_requests(self.broker, connection)
+                goes_on = framing.handle_buffered_requests(self.broker, connection)
             else:
-                goes_on = framing.take_requests(self.broker, connection, self.socket.recv(limits.SOCKET_READ_BYTES))
+                goes_on = framing.receive_data(self.broker, connection, self.socket.recv(limits.SOCKET_READ_BYTES))
             if not goes_on:
                 connection.close()
-            self._was_paused = connection.out_bytes > framing.READ_PAUSE_BYTES
+            self._was_paused = connection.unsent_bytes > framing.READ_PAUSE_BYTES
         except ProtocolError as error:
             connection.send(m.ErrorReply(None, to_wire(error)))
             connection.flush()

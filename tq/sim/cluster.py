@@ -115,7 +115,7 @@ class SimCluster(TimeLoop):
     def stop(self, name: str) -> None:
         """SIGTERM: it hands leadership over, answers what is in flight, and ends. Time passes."""
         host, broker = self.hosts[name], self.broker(name)
-        if broker.leadership.hand_over.begin("it stops"):
+        if broker.leadership.transfer.try_start("it stops"):
             self._run_while(lambda: host.broker is broker and broker.node.leader_id in (None, name), ELECTION_MS[1])
         if host.broker is broker:
             broker.stop()
@@ -210,8 +210,8 @@ class SimCluster(TimeLoop):
             self.installations += 1
             self.logs.forget(host.name)
         self.logs.look(host.name, node.journal)
-        if node.leads_term and self.leaders.leads(host.name, node.leads_term):
-            self.committed.new_leader(host.name, node.leads_term, node.journal)
+        if node.leader_term and self.leaders.leads(host.name, node.leader_term):
+            self.committed.new_leader(host.name, node.leader_term, node.journal)
         check_answered(host.clients, host.running_ms)
 
     # ---- the watch ------------------------------------------------------------------------------------
@@ -236,8 +236,8 @@ class SimCluster(TimeLoop):
     def _holders(self, host: Host, entry: Entry) -> tuple[list[str], int]:
         """Those who vote and have it, and how many vote: by the list in which it stands, or by the one in force."""
         assert host.node is not None
-        listed = host.node.journal.members.at(entry.index)
-        lists = [host.node.voting.voters, self._founders if listed is None else listed.ids]
+        listed = host.node.journal.membership.at(entry.index)
+        lists = [host.node.membership.voters, self._founders if listed is None else listed.voters]
         found = [
             ([id for id in ids if id in self.hosts and self.hosts[id].platter.has(entry)], len(ids)) for ids in lists
         ]

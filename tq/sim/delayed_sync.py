@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tq.errors import InternalError
-from tq.raft.log.sync import Job, SyncDone, SyncStatistics
+from tq.raft.log.sync import Job, SyncResult, SyncStatistics
 
 
 class LateSync:
@@ -14,7 +14,7 @@ class LateSync:
     def __init__(self) -> None:
         self.wake: Callable[[], None] | None = None
         self._job: Job | None = None
-        self._done: SyncDone | None = None
+        self._done: SyncResult | None = None
         self._syncs = 0
 
     def start(self, job: Job) -> None:
@@ -31,12 +31,12 @@ class LateSync:
             self._job()
         except OSError as error:
             failure = error
-        self._job, self._done = None, SyncDone(failure, 0.0)
+        self._job, self._done = None, SyncResult(failure, 0.0)
         self._syncs += 1
         if self.wake is not None:
             self.wake()
 
-    def take(self) -> SyncDone | None:
+    def take(self) -> SyncResult | None:
         done, self._done = self._done, None
         return done
 

@@ -146,7 +146,7 @@ class Storm:
         for host in self.cluster.live():
             if host.node is not None and host.node.is_leader and not host.is_paused:
                 try:
-                    host.node.transfer()
+                    host.node.transfer_leadership()
                 except (NotLeader, Backpressure, InvalidRequest):
                     return False
                 host.wake_ms = self.cluster.now_ms

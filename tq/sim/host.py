@@ -15,7 +15,7 @@ import attrs
 from tq import config, limits
 from tq.auth.api_keys import ApiKey
 from tq.broker.broker import Broker
-from tq.broker.cluster.join import KNOCK_MS, Applicant
+from tq.broker.cluster.join import JOIN_INTERVAL_MS, JoinClient
 from tq.broker.cluster_member import Member, new_node
 from tq.broker.core import periodic
 from tq.broker.offline import rebuild
@@ -23,7 +23,7 @@ from tq.broker.replica.snapshot_install import finish_installation
 from tq.config import PeerEntry
 from tq.errors import TqError
 from tq.raft.commit_queue import Entry
-from tq.raft.driver import Passes
+from tq.raft.driver import PassRunner
 from tq.raft.log.recovery import has_journal
 from tq.raft.log.sync import InlineSync, SyncStrategy
 from tq.raft.membership.bootstrap import Identity
@@ -117,7 +117,7 @@ class Host:
         self._mailbox: list[Arrival] = []
         self._late: list[tuple[int, Ident, bytes]] = []  # due, who sent it, message
         self._sync: SyncStrategy | None = None
-        self._passes: Passes | None = None
+        self._passes: PassRunner | None = None
         self._is_rung = False
         self._bootstrap_due_ms = 0  # true time
         self._peers_due_ms = 0  # true time at which the connections to the others have something to do
@@ -129,7 +129,7 @@ class Host:
     @property
     def installed(self) -> int:
         """Snapshots that this process has taken."""
-        return self.broker.replica.snapshots.installed if self.broker is not None else 0
+        return self.broker.replica.snapshots.installed_count if self.broker is not None else 0
 
     @property
     def reachable(self) -> list[str]:
@@ -160,16 +160,16 @@ class Host:
             may_bootstrap=self.config.cluster.bootstrap == "true", waits_for_contact=self.bootstrap_wait_ms > 0,
         )  # fmt: skip
         self._bootstrap_due_ms = self._true_ms() + self.bootstrap_wait_ms
-        if self.identity.waits_to_be_added:
+        if self.identity.is_waiting_to_join:
             self.store = MemoryStore(self.disk.step, self.clock)  # what it had is put aside
         self.peers = SimPeers(
             others, self.identity, self.clock, self.random.fork(), self._streams, self._true_ms,
             self._on_message, self._on_change, self._on_gone, self._finds,
         )  # fmt: skip
-        self._applicant = Applicant(self.config, self.identity, self.peers.table, self._connect)
+        self._applicant = JoinClient(self.config, self.identity, self.peers.table, self._connect)
         self._streams.listening.add(self.name)
         self._looks_at = {entry.id: {entry.peer} for entry in self.config.cluster.peers}
-        self._streams.addresses[self.name] = self.config.entry.peer
+        self._streams.addresses[self.name] = self.config.peer_entry.peer
         self.wake_ms = self.look_ms = self._peers_due_ms = self._true_ms()
         self._attach_if_formed()
 
@@ -195,7 +195,7 @@ class Host:
         self.look_ms = self._true_ms()
         self.on_broker(self, broker)
         self._member = Member(self.identity, node, broker, self.peers.table, self._connect)
-        self._passes = Passes(node, broker.before_turn, self._on_committed, broker.on_role, broker.on_reads)
+        self._passes = PassRunner(node, broker.before_turn, self._on_committed, broker.on_role, broker.on_reads)
 
     def _connect(self, others: list[PeerEntry]) -> None:
         assert self.peers is not None
@@ -304,11 +304,11 @@ class Host:
         if self.broker is not None and (self._is_rung or self.wake_ms <= now_ms):
             self._run_passes(now_ms)
         if self.broker is not None and self.look_ms <= now_ms:
-            self.broker.look()
-            self.look_ms = now_ms + periodic.PERIOD_MS
+            self.broker.tick()
+            self.look_ms = now_ms + periodic.TICK_MS
         if self.broker is None and self.look_ms <= now_ms:
-            self._applicant.knock()
-            self.look_ms = now_ms + KNOCK_MS
+            self._applicant.send_join_request()
+            self.look_ms = now_ms + JOIN_INTERVAL_MS
         if isinstance(self._sync, LateSync) and self._sync.in_flight and not self.sync_due_ms:
             assert self.sync_ms is not None
             low, high = self.sync_ms
@@ -347,10 +347,10 @@ class Host:
 
     def _on_message(self, ident: Ident, channel: int, message: bytes) -> None:
         if self._member is None:
-            self._applicant.received(ident.node_id, channel, message)
+            self._applicant.on_message(ident.node_id, channel, message)
             return
         if channel != CHANNEL_RAFT:
-            self._member.received(ident, channel, message)
+            self._member.on_message(ident, channel, message)
             return
         trouble = self.trouble
         copies = 1 + self._chance(trouble.duplicate) - self._chance(trouble.loss)
@@ -367,14 +367,14 @@ class Host:
         due = [item for item in self._late if item[0] <= now_ms]
         self._late = [item for item in self._late if item[0] > now_ms]
         for _due, ident, message in due:
-            if self.identity is not None and not self.identity.is_ruled_out(
+            if self.identity is not None and not self.identity.should_disconnect(
                 ident
             ):  # a connection that is over says nothing
                 self._receive(ident, message)
 
     def _receive(self, ident: Ident, message: bytes) -> None:
         assert self._member is not None
-        self._member.received(ident, CHANNEL_RAFT, message)
+        self._member.on_message(ident, CHANNEL_RAFT, message)
         if self._member.node.needs_turn:
             self._ring()
 
@@ -382,11 +382,11 @@ class Host:
         if self.broker is not None:
             self.broker.on_peer(peer, is_reachable)
         elif is_reachable:
-            self._applicant.knock()
+            self._applicant.send_join_request()
 
     def _on_gone(self, peer: str) -> None:
         if self._member is not None:
-            self._member.peer_gone(peer)
+            self._member.on_peer_gone(peer)
 
     def _chance(self, permille: int) -> int:
         return int(permille > 0 and self.random.below(1000) < permille)

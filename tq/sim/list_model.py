@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from tq.model.enums import ENDS, GROUPS, EventKind, State
+from tq.model.enums import FINAL_STATES, STATE_GROUPS, EventKind, State
 
 LEADS_TO: dict[int, State | None] = {
     EventKind.CREATED: State.PENDING,  # SCHEDULED follows where it is not
@@ -49,7 +49,7 @@ class Listed:
         states = _states(fields.get("state"))
         wanted = [id for id in sorted(self._states) if self._meets(id, index, states, fields)]
         what = f"a list of {fields} at {index}"
-        if states is not None and states <= ENDS and "id_prefix" not in fields:
+        if states is not None and states <= FINAL_STATES and "id_prefix" not in fields:
             # In the order of their ends, of which events say nothing within a millisecond.
             assert len(set(ids)) == len(ids), f"{what} shows a task twice"
             assert set(ids) <= set(wanted), f"{what} shows what does not match"
@@ -88,5 +88,5 @@ def _states(named: str | Iterable[str] | None) -> frozenset[State] | None:
         return None
     found: set[State] = set()
     for name in [named] if isinstance(named, str) else named:
-        found |= GROUPS[name] if name in GROUPS else {State[name.upper()]}
+        found |= STATE_GROUPS[name] if name in STATE_GROUPS else {State[name.upper()]}
     return frozenset(found)

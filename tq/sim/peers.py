@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from tq import limits
 from tq.errors import ProtocolError
 from tq.raft.membership.bootstrap import Identity
-from tq.raft.transport.peer_table import Connection, OnChange, OnGone, OnMessage, PeerTable
+from tq.raft.transport.peer_table import ConnectionHandle, OnChange, OnMessage, OnPeerExit, PeerTable
 from tq.sim.network import Arrival, Sign, SimStreams, Wire
 from tq.system import Clock, Random
 
@@ -30,22 +30,22 @@ class SimPeers:
 
     def __init__(
         self, others: Sequence[str], identity: Identity, clock: Clock, random: Random, streams: SimStreams,
-        true_ms: Callable[[], int], on_message: OnMessage, on_change: OnChange, on_gone: OnGone,
+        true_ms: Callable[[], int], on_message: OnMessage, on_change: OnChange, on_gone: OnPeerExit,
         finds: Callable[[str], bool] = lambda _peer: True,
     ) -> None:  # fmt: skip
-        self.name = identity.ident().node_id
+        self.name = identity.build_ident().node_id
         self.refusals: list[str] = []
         self.table = PeerTable(
-            me=identity.ident, peers=others, secret=SECRET, judge=identity.judge, on_message=on_message,
-            on_change=on_change, on_gone=on_gone, stop=self._stop, clock=clock, random=random,
+            get_ident=identity.build_ident, peers=others, secret=SECRET, validate_peer=identity.validate_peer, on_message=on_message,
+            on_change=on_change, on_peer_exit=on_gone, stop=self._stop, clock=clock, random=random,
         )  # fmt: skip
-        identity.on_change = self.table.introduce_again
+        identity.on_change = self.table.reconnect_outbound
         self._finds = finds
         self._clock = clock
         self._streams = streams
         self._true_ms = true_ms
         self._dialed: dict[str, tuple[Wire, int]] = {}  # and until when it must be there
-        self._connections: dict[Wire, Connection] = {}
+        self._connections: dict[Wire, ConnectionHandle] = {}
         self._stopped: list[Wire] = []
 
     def arrived(self, arrival: Arrival) -> None:
@@ -53,19 +53,19 @@ class SimPeers:
         wire.unread[self.name] -= len(arrival.data)
         connection = self._connections.get(wire)
         if sign is Sign.CALL:
-            self._connections[wire] = self.table.accepted(lambda: self._stopped.append(wire))
+            self._connections[wire] = self.table.on_accepted(lambda: self._stopped.append(wire))
         elif sign is Sign.ACCEPT and self._is_dialed(wire):
-            self._connections[wire] = self.table.connected(wire.listener)
+            self._connections[wire] = self.table.on_connected(wire.listener)
         elif sign is not Sign.DATA:
             self._end(wire, sign.value, is_refused=sign is Sign.REFUSE and connection is None)
         elif connection is not None:
             try:
                 self.table.receive(connection, arrival.data)
             except ProtocolError as error:
-                self._streams.send(self._true_ms(), wire, self.name, connection.link.farewell(error.message))
-            if connection.link.farewell_heard is not None:
-                self.refusals.append(connection.link.farewell_heard)
-            if connection.link.is_over:
+                self._streams.send(self._true_ms(), wire, self.name, connection.protocol.build_bye(error.message))
+            if connection.protocol.bye_reason is not None:
+                self.refusals.append(connection.protocol.bye_reason)
+            if connection.protocol.is_closed:
                 self._end(wire, "over")
         self._end_stopped()
 
@@ -74,9 +74,9 @@ class SimPeers:
         now_ms = self._clock.monotonic_ms()
         for peer in self.table.peers:
             if peer not in self._dialed and now_ms >= self.table.due_ms(peer):
-                self.table.dials(peer)
+                self.table.on_connecting(peer)
                 if not self._finds(peer):
-                    self.table.ended(peer, "nobody listens there")
+                    self.table.on_outbound_closed(peer, "nobody listens there")
                     continue
                 wire = self._streams.connect(self._true_ms(), self.name, peer)
                 self._dialed[peer] = wire, now_ms + limits.PEER_HANDSHAKE_MS
@@ -84,19 +84,19 @@ class SimPeers:
             if wire not in self._connections and now_ms >= ends_ms:
                 self._end(wire, "no connection in time")
         for wire, connection in list(self._connections.items()):
-            if now_ms >= connection.link.tick_at_ms:
-                connection.link.tick()
-            if connection.link.is_over:
+            if now_ms >= connection.protocol.next_deadline_ms:
+                connection.protocol.tick()
+            if connection.protocol.is_closed:
                 self._end(wire, "silence")
         self._end_stopped()
         for wire, connection in self._connections.items():
-            while self._streams.room(wire, self.name) >= SEND_BYTES and (data := connection.link.data_to_send()):
+            while self._streams.room(wire, self.name) >= SEND_BYTES and (data := connection.protocol.data_to_send()):
                 self._streams.send(self._true_ms(), wire, self.name, data)
 
     def wait_ms(self) -> int:
         """Until ``tick`` has something to do."""
         now_ms = self._clock.monotonic_ms()
-        due = [connection.link.tick_at_ms for connection in self._connections.values()]
+        due = [connection.protocol.next_deadline_ms for connection in self._connections.values()]
         due += [ends_ms for wire, ends_ms in self._dialed.values() if wire not in self._connections]
         due += [self.table.due_ms(peer) for peer in self.table.peers if peer not in self._dialed]
         return max(0, min(due, default=now_ms + 1_000) - now_ms)
@@ -122,6 +122,6 @@ class SimPeers:
         self._streams.close(self._true_ms(), wire, self.name)
         if is_dialed:
             del self._dialed[wire.listener]
-            self.table.ended(wire.listener, reason, is_refused=is_refused)
+            self.table.on_outbound_closed(wire.listener, reason, is_refused=is_refused)
         elif connection is not None:
-            self.table.left(connection)
+            self.table.on_inbound_closed(connection)

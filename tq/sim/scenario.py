@@ -158,7 +158,7 @@ class Story:
         if leader is None:
             return 1
         txn = self.cluster.broker(leader).txn
-        counts = queries.counts(txn)
+        counts = queries.count_tasks(txn)
         unsure = sum(len(getattr(actor, "_unsure", ())) + len(getattr(actor, "_sent", ())) for actor in self.actors)
         undo = txn.first(Table.TIMERS, *keys.timers_until(Timer.UNDO, queries.log_time_ms(txn) + UNDO_SOON_MS))
         return sum(counts[state] for state in LIVE) + unsure + (undo is not None)

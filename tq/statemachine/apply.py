@@ -28,33 +28,33 @@ from tq.statemachine import commands as c
 from tq.statemachine import key_values, timers
 from tq.statemachine.access import audit, keyring
 from tq.statemachine.access.keyring import Keyring
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint, claim, feature_queues, report, session_lifecycle
-from tq.statemachine.attempts.ready_index import Ready
+from tq.statemachine.attempts.ready_index import ReadyIndex
 from tq.statemachine.attempts.session_state import load_sessions
 from tq.statemachine.decode import decode, encode
 from tq.statemachine.durable import promises, run_again, step_log
-from tq.statemachine.format_version import check_format, format_of
-from tq.statemachine.format_version import store as format_store
-from tq.statemachine.format_version import stored as format_stored
+from tq.statemachine.format_version import check_format, required_format
+from tq.statemachine.format_version import load as format_stored
+from tq.statemachine.format_version import save as format_store
 from tq.statemachine.limits import key_limits, queue_limits
 from tq.statemachine.limits.queue_limits import QueueLimits
 from tq.statemachine.queues import interning_gc, update_settings
-from tq.statemachine.queues.counts import Counts
-from tq.statemachine.queues.interning import Names
-from tq.statemachine.queues.queue_settings import QueueRules
-from tq.statemachine.results import NO_QUEUE, NO_TYPE, Applied
+from tq.statemachine.queues.counts import TaskCounts
+from tq.statemachine.queues.interning import NameTable
+from tq.statemachine.queues.queue_settings import QueueSettingsIndex
+from tq.statemachine.results import NO_QUEUE, NO_TYPE, ApplyResult
 from tq.statemachine.schedules import app_declared, crons
 from tq.statemachine.settings import Settings
-from tq.statemachine.settings import store as settings_store
-from tq.statemachine.settings import stored as settings_stored
+from tq.statemachine.settings import load as settings_stored
+from tq.statemachine.settings import save as settings_store
 from tq.statemachine.tasks import bulk_jobs, cancel, retry_purge, submit
 from tq.statemachine.workflows import dependencies, group_transitions
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import Txn
 
-__all__ = ["Machine", "Settings", "encode_entry"]
+__all__ = ["Settings", "StateMachine", "encode_entry"]
 
 _SETTINGS_DEFAULT: Final = Settings()
 
@@ -64,14 +64,14 @@ def encode_entry(time_ms: int, commands: Iterable[c.Command], format_: int | Non
     commands = list(commands)
     return b"".join(
         (
-            cbor.dumps([format_ or format_of(commands), time_ms, None])[:-1],
-            cbor.head_of_array(len(commands)),
+            cbor.dumps([format_ or required_format(commands), time_ms, None])[:-1],
+            cbor.array_header(len(commands)),
             *map(encode, commands),
         )
     )
 
 
-class Machine:
+class StateMachine:
     """On one transaction of a store. ``settings``: in force until the log sets others. ``ready``: {(queue number, type
     number): tasks that are ready to run}. ``cron_changes``: rises when a schedule comes or goes."""
 
@@ -81,16 +81,16 @@ class Machine:
         self.index = 0  # of the last entry that this object applied
         self.time_ms = keys.unpack_u64(txn.get(Table.META, keys.LOG_TIME))
         self._txn = txn
-        sweep = interning_gc.under_way(txn)
-        self._queues = Names(txn, keys.KIND_QUEUE, sweep)
-        self._types = Names(txn, keys.KIND_TYPE, sweep)
-        self._rules = QueueRules(txn)
-        self._counts = Counts(txn)
-        self._ready = Ready(txn, self._counts)
+        sweep = interning_gc.current_sweep(txn)
+        self._queues = NameTable(txn, keys.KIND_QUEUE, sweep)
+        self._types = NameTable(txn, keys.KIND_TYPE, sweep)
+        self._queue_settings = QueueSettingsIndex(txn)
+        self._counts = TaskCounts(txn)
+        self._ready_index = ReadyIndex(txn, self._counts)
         self._sessions = load_sessions(txn)
-        self.ready = self._ready.pairs
+        self.ready_counts = self._ready_index.counts_by_lane
         self.keyring = Keyring(txn)
-        self._queue_limits = QueueLimits(txn, self._rules, self._counts)
+        self._queue_limits = QueueLimits(txn, self._queue_settings, self._counts)
         self.cron_changes = 0
 
     @property
@@ -99,73 +99,75 @@ class Machine:
         return self._format
 
     @property
-    def tasks(self) -> dict[str, int]:
+    def task_counts(self) -> dict[str, int]:
         """By the name of their state; every state is there."""
         return dict(zip(STATE_NAMES, self._counts.by_state, strict=True))
 
     @property
-    def names(self) -> dict[str, int]:
+    def name_counts(self) -> dict[str, int]:
         """How many there are, of NAMES_MAX each."""
-        return {"queues": len(self._queues.texts), "types": len(self._types.texts)}
+        return {"queues": len(self._queues.names), "types": len(self._types.names)}
 
     @property
     def is_sweeping(self) -> bool:
         """NAMES_FORGET has begun and is not over."""
         return self._queues.sweep != 0
 
-    def take_touched(self) -> set[int]:
+    def take_changed_queues(self) -> set[int]:
         """Numbers of the queues that may look otherwise than when somebody asked last
         (``queries.queue_pages``); at first, all."""
-        return self._counts.take_touched() | self._rules.take_touched()
+        return self._counts.take_changed_queues() | self._queue_settings.take_changed_queues()
 
     def queue_name(self, number: int) -> str:
         """Empty for NO_QUEUE, which events of a group have."""
-        return self._queues.text(number) if number != NO_QUEUE else ""
+        return self._queues.name_of(number) if number != NO_QUEUE else ""
 
     def type_name(self, number: int) -> str:
         """Empty for NO_TYPE, which events of a queue have."""
-        return self._types.text(number) if number != NO_TYPE else ""
+        return self._types.name_of(number) if number != NO_TYPE else ""
 
-    def number_of_queue(self, name: str) -> int | None:
+    def queue_number(self, name: str) -> int | None:
         """None: it has neither tasks nor settings."""
         return self._queues.numbers.get(name)
 
-    def line_name(self, number: int) -> str:
+    def lane_name(self, number: int) -> str:
         """Of a type as in ``ready``: behind the features that its tasks need, if they do."""
-        return feature_queues.name(number, self._types.text(feature_queues.type_of(number)))
+        return feature_queues.format_name(number, self._types.name_of(feature_queues.type_of(number)))
 
-    def number_of_line(self, name: str) -> int | None:
+    def lane_number(self, name: str) -> int | None:
         """Of a name that ``line_name`` gives, or of a plain type. None: no task has it."""
-        type_, needs = feature_queues.of_name(name)
+        type_, needs = feature_queues.parse_name(name)
         number = self._types.numbers.get(type_)
         return None if number is None else number | needs
 
     def has_ready(self, queues: Iterable[str], types: Iterable[str], features: Collection[str] = ()) -> bool:
         """Whether a task of one of these types may be claimed from one of these
         queues now, by who knows these features."""
-        if not self.ready:
+        if not self.ready_counts:
             return False
         queue_numbers = [
-            number for name in queues if (number := self._queues.numbers.get(name)) is not None and self.free(number)
+            number for name in queues if (number := self._queues.numbers.get(name)) is not None and self.queue_capacity(number)
         ]  # fmt: skip
         type_numbers = [number for name in types if (number := self._types.numbers.get(name)) is not None]
-        return bool(self._ready.candidates(queue_numbers, feature_queues.granted(type_numbers, features)))
+        return bool(
+            self._ready_index.find_candidates(queue_numbers, feature_queues.claimable_lanes(type_numbers, features))
+        )
 
-    def free(self, queue: int) -> int:
+    def queue_capacity(self, queue: int) -> int:
         """How many tasks may be claimed from it; 0: it is paused, or its limits are reached."""
-        return self._queue_limits.free(queue, self.time_ms)
+        return self._queue_limits.capacity(queue, self.time_ms)
 
     @property
     def session_count(self) -> int:
         """The number of open worker sessions."""
         return len(self._sessions)
 
-    def is_to_drain(self, session: bytes) -> bool:
+    def should_drain(self, session: bytes) -> bool:
         """An operator has asked its worker to end."""
         known = self._sessions.get(session)
-        return known is not None and known.is_to_drain
+        return known is not None and known.should_drain
 
-    def apply(self, index: int, data: bytes) -> Applied:
+    def apply(self, index: int, data: bytes) -> ApplyResult:
         """Apply one entry, made by ``encode_entry``."""
         assert index > self.index, f"log entry {index} is out of order: entry {self.index} was already applied"
         format_, time_ms, arrays = cbor.loads_entry(data)
@@ -177,42 +179,42 @@ class Machine:
         if time_ms > self.time_ms:
             self.time_ms = time_ms
             self._txn.put(Table.META, keys.LOG_TIME, keys.pack_u64(time_ms))
-        entry = Entry(
-            self._txn, format_, self._format, self.settings, index, self.time_ms, self._queues, self._types, self._rules, self._counts, self._ready,
+        entry = ApplyContext(
+            self._txn, format_, self._format, self.settings, index, self.time_ms, self._queues, self._types, self._queue_settings, self._counts, self._ready_index,
             self._sessions, self.keyring, self._queue_limits,
         )  # fmt: skip
-        answers = [_command(entry, array, format_) for array in arrays]
-        if entry.has_news:
-            group_transitions.finish(entry)
+        answers = [_apply_command(entry, array, format_) for array in arrays]
+        if entry.has_workflow_work:
+            group_transitions.finish_entry(entry)
         if entry.key_limits:
-            key_limits.finish(entry)
-        if self._rules.limited or entry.limits_set:
+            key_limits.flush(entry)
+        if self._queue_settings.limited or entry.changed_limit_queues:
             queue_limits.wake_claims(entry)
         self.settings = entry.settings
         self.cron_changes += entry.crons_changed
         self._counts.flush(self._txn)
-        return Applied(
+        return ApplyResult(
             index,
             self.time_ms,
             answers,
             entry.events,
-            queue_limits.claimable(entry),
-            entry.granted_runs,
+            queue_limits.count_claimable(entry),
+            entry.grant_runs,
             entry.released,
             entry.cancels,
             entry.sessions_opened,
             entry.sessions_ended,
-            entry.keys_changed,
-            entry.notes_changed,
+            entry.api_keys_changed,
+            entry.values_changed,
         )
 
 
-def _command(entry: Entry, array: Any, format_: int) -> object:
+def _apply_command(entry: ApplyContext, array: Any, format_: int) -> object:
     command = decode(array, format_)
     return command if isinstance(command, TqError) else _HANDLERS[command.__class__](entry, command)
 
 
-def _cluster_form(entry: Entry, command: c.ClusterForm) -> bytes:
+def _form_cluster(entry: ApplyContext, command: c.ClusterForm) -> bytes:
     """The first one wins."""
     known = entry.txn.get(Table.META, keys.CLUSTER)
     if known is not None:
@@ -221,66 +223,66 @@ def _cluster_form(entry: Entry, command: c.ClusterForm) -> bytes:
     return command.cluster_id
 
 
-def _audited(entry: Entry, command: c.Audited) -> object:
+def _apply_audited(entry: ApplyContext, command: c.Audited) -> object:
     wanted = decode(command.command, entry.format)
     if isinstance(wanted, TqError):
         return wanted
-    if wanted.__class__ not in audit.AUDITED:
+    if wanted.__class__ not in audit.AUDITED_COMMANDS:
         return Unsupported(f"{wanted.__class__.__name__} commands cannot be recorded in the audit log")
     answer = _HANDLERS[wanted.__class__](entry, wanted)
     if not isinstance(answer, (InvalidRequest, Unsupported)):  # else it makes no sense, and did nothing
-        what, facts = audit.described(wanted)
-        audit.write(entry, command.by, command.address, what, facts, audit.outcome_of(answer))
+        what, facts = audit.describe(wanted)
+        audit.write(entry, command.by, command.address, what, facts, audit.error_code(answer))
     return answer
 
 
-def _settings_set(entry: Entry, command: c.SettingsSet) -> None:
+def _set_settings(entry: ApplyContext, command: c.SettingsSet) -> None:
     entry.settings = Settings(*attrs.astuple(command))
     settings_store(entry.txn, entry.settings)
 
 
-_HANDLERS: Final[dict[type[c.Command], Callable[[Entry, Any], object]]] = {
+_HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] = {
     c.Submit: submit.submit,
     c.SubmitGroups: submit.submit_groups,
-    c.SessionOpen: session_lifecycle.session_open,
-    c.SessionClose: session_lifecycle.session_close,
-    c.SessionDrain: session_lifecycle.session_drain,
+    c.SessionOpen: session_lifecycle.open_session,
+    c.SessionClose: session_lifecycle.close_session,
+    c.SessionDrain: session_lifecycle.drain_session,
     c.Claim: claim.claim,
     c.ClaimAhead: claim.claim_ahead,
     c.Report: report.report,
     c.Settle: promises.settle,
     c.RunAgain: run_again.run_again,
-    c.LeasesExpire: session_lifecycle.leases_expire,
-    c.SessionsEnd: session_lifecycle.sessions_end,
+    c.LeasesExpire: session_lifecycle.expire_leases,
+    c.SessionsEnd: session_lifecycle.end_sessions,
     c.Cancel: cancel.cancel,
     c.Advance: timers.advance,
     c.Retry: retry_purge.retry,
     c.RetryAlone: retry_purge.retry_alone,
-    c.DependentsStep: dependencies.step,
+    c.DependentsStep: dependencies.request_delivery,
     c.Purge: retry_purge.purge,
-    c.JobStart: bulk_jobs.job_start,
-    c.JobBegin: bulk_jobs.job_start,
-    c.JobStep: bulk_jobs.job_step,
-    c.JobStop: bulk_jobs.job_stop,
-    c.ClusterForm: _cluster_form,
-    c.SettingsSet: _settings_set,
-    c.QueueSet: update_settings.queue_set,
-    c.Checkpoint: checkpoint.checkpoint,
-    c.Remember: step_log.remember,
-    c.NamesForget: interning_gc.names_forget,
-    c.KeyCreate: keyring.key_create,
-    c.KeyRevoke: keyring.key_revoke,
-    c.KeyRotate: keyring.key_rotate,
-    c.KeySessionOpen: session_lifecycle.key_session_open,
-    c.CronSet: crons.cron_set,
-    c.CronRemove: crons.cron_remove,
-    c.CronPause: crons.cron_pause,
-    c.CronRun: crons.cron_run,
-    c.CronTick: crons.cron_tick,
-    c.CronMove: crons.cron_move,
-    c.CronsDeclare: app_declared.crons_declare,
-    c.NotesChange: key_values.change,
+    c.JobStart: bulk_jobs.start_job,
+    c.JobBegin: bulk_jobs.start_job,
+    c.JobStep: bulk_jobs.step_job,
+    c.JobStop: bulk_jobs.stop_job,
+    c.ClusterForm: _form_cluster,
+    c.SettingsSet: _set_settings,
+    c.QueueSet: update_settings.update_settings,
+    c.Checkpoint: checkpoint.save_checkpoints,
+    c.Remember: step_log.append_steps,
+    c.NamesForget: interning_gc.collect_names,
+    c.KeyCreate: keyring.create_key,
+    c.KeyRevoke: keyring.revoke_key,
+    c.KeyRotate: keyring.rotate_key,
+    c.KeySessionOpen: session_lifecycle.open_session_with_key,
+    c.CronSet: crons.set_schedule,
+    c.CronRemove: crons.remove_schedule,
+    c.CronPause: crons.pause_schedule,
+    c.CronRun: crons.run_now,
+    c.CronTick: crons.tick,
+    c.CronMove: crons.move_next_run,
+    c.CronsDeclare: app_declared.declare_schedules,
+    c.NotesChange: key_values.apply_changes,
     c.NotesExpire: key_values.expire,
-    c.Audited: _audited,
-    c.AuditNote: audit.audit_note,
+    c.Audited: _apply_audited,
+    c.AuditNote: audit.write_note,
 }

@@ -11,26 +11,26 @@ from collections.abc import Callable
 from typing import Annotated, Any, Final
 
 from tq import limits
-from tq.model.enums import COMPLETE, FAIL, JOB_VERBS
-from tq.statemachine.settings import CRASHES_BOUND
+from tq.model.enums import COMPLETE, FAIL, JOB_OPERATIONS
+from tq.statemachine.settings import CRASHES_MAX_LIMIT
 
 Check = Callable[[Any], bool]
 
 U63_MAX: Final = (1 << 63) - 1
-SCHEMES: Final = {"sha256": 32, "bcrypt": 200}
+HASH_BYTES_BY_SCHEME: Final = {"sha256": 32, "bcrypt": 200}
 """How the secret of a key is hashed: bytes of the hash at most."""
 _KEY_ID: Final = re.compile("[0-9A-Za-z]{12}")
 
 
-def whole(least: int = 0, most: int = U63_MAX) -> Check:
+def integer_between(least: int = 0, most: int = U63_MAX) -> Check:
     return lambda value: value.__class__ is int and least <= value <= most
 
 
-def many(item: Check, most: int) -> Check:
+def list_of(item: Check, most: int) -> Check:
     return lambda value: value.__class__ is list and len(value) <= most and all(map(item, value))
 
 
-def maybe(check: Check) -> Check:
+def optional(check: Check) -> Check:
     return lambda value: value is None or check(value)
 
 
@@ -38,15 +38,15 @@ def is_id(value: Any) -> bool:
     return value.__class__ is bytes and len(value) == limits.ID_BYTES
 
 
-def is_text(value: Any) -> bool:
+def is_string(value: Any) -> bool:
     return value.__class__ is str
 
 
-def is_flag(value: Any) -> bool:
+def is_boolean(value: Any) -> bool:
     return value.__class__ is bool
 
 
-def is_data(value: Any) -> bool:
+def is_bytes(value: Any) -> bool:
     return value.__class__ is bytes
 
 
@@ -55,25 +55,26 @@ def is_list(value: Any) -> bool:
 
 
 def is_map(value: Any) -> bool:
-    return value.__class__ is dict and all(map(is_text, value))
+    return value.__class__ is dict and all(map(is_string, value))
 
 
-is_number: Final = whole()
-is_duration: Final = whole(0, limits.DURATION_MS_MAX)
-is_ids: Final = many(is_id, limits.BATCH_TASKS_MAX)
-_are_awaited: Final = many(
-    lambda item: item.__class__ is list and len(item) == 2 and is_id(item[0]) and is_flag(item[1]), limits.AWAITED_MAX
+is_number: Final = integer_between()
+is_duration: Final = integer_between(0, limits.DURATION_MS_MAX)
+is_ids: Final = list_of(is_id, limits.BATCH_TASKS_MAX)
+_is_awaited_list: Final = list_of(
+    lambda item: item.__class__ is list and len(item) == 2 and is_id(item[0]) and is_boolean(item[1]),
+    limits.AWAITED_MAX,
 )
 
-_are_own: Final = many(is_id, limits.MEMORY_ROWS_MAX)
+_is_child_list: Final = list_of(is_id, limits.STEP_LOG_ROWS_MAX)
 
 
 def is_error(value: Any) -> bool:
     """[type, message, traceback]"""
-    return value.__class__ is list and len(value) == 3 and all(map(is_text, value))
+    return value.__class__ is list and len(value) == 3 and all(map(is_string, value))
 
 
-def is_item(value: Any) -> bool:
+def is_report_item(value: Any) -> bool:
     """Of a report; ``decode`` looks into it."""
     return value.__class__ is list and len(value) == 4
 
@@ -82,7 +83,7 @@ def is_lease(value: Any) -> bool:
     return value.__class__ is list and len(value) == 2 and is_id(value[0]) and is_number(value[1])
 
 
-def is_answer(value: Any) -> bool:
+def is_promise_outcome(value: Any) -> bool:
     """[COMPLETE, [content type, result]] or [FAIL, error]"""
     if value.__class__ is not list or len(value) != 2 or value[0].__class__ is not int:
         return False
@@ -91,8 +92,8 @@ def is_answer(value: Any) -> bool:
         return is_error(body)
     return (
         outcome == COMPLETE
-        and is_fact(body)
-        and is_data(body[1])
+        and is_named_value(body)
+        and is_bytes(body[1])
         and len(body[0]) <= limits.CONTENT_TYPE_CHARS_MAX
         and len(body[1]) <= limits.RESULT_BYTES_MAX
     )
@@ -104,28 +105,28 @@ def is_wait(value: Any) -> bool:
         return False
     items, until_ms, is_further, *more = value
     is_for_something = is_number(until_ms) or (until_ms is None and bool(items))
-    return _are_awaited(items) and is_for_something and is_flag(is_further) and all(map(_are_own, more))
+    return _is_awaited_list(items) and is_for_something and is_boolean(is_further) and all(map(_is_child_list, more))
 
 
 def is_checkpoint(value: Any) -> bool:
     if value.__class__ is not list or len(value) != 4:
         return False
     data = value[3]
-    is_kept = data is None or (is_data(data) and len(data) <= limits.CHECKPOINT_BYTES_MAX)
+    is_kept = data is None or (is_bytes(data) and len(data) <= limits.CHECKPOINT_BYTES_MAX)
     return is_lease(value[:2]) and is_number(value[2]) and is_kept
 
 
-def is_memory(value: Any) -> bool:
+def is_step_append(value: Any) -> bool:
     if value.__class__ is not list or len(value) != 6:
         return False
     _id, _fence, number, row, undo, further = value
     return (
         is_lease(value[:2])
         and is_number(number)
-        and is_data(row)
-        and len(row) <= limits.MEMORY_ROW_BYTES_MAX
-        and (undo is None or is_data(undo))
-        and is_flag(further)
+        and is_bytes(row)
+        and len(row) <= limits.STEP_LOG_ROW_BYTES_MAX
+        and (undo is None or is_bytes(undo))
+        and is_boolean(further)
     )
 
 
@@ -135,103 +136,123 @@ def is_group(value: Any) -> bool:
     id, name, open_ms, members, steps = value
     return (
         is_id(id)
-        and (name is None or is_text(name))
+        and (name is None or is_string(name))
         and (open_ms is None or is_duration(open_ms))
         and is_ids(members)
         and is_ids(steps)
     )
 
 
-def is_fact(value: Any) -> bool:
+def is_named_value(value: Any) -> bool:
     """[name, value]"""
-    return value.__class__ is list and len(value) == 2 and is_text(value[0])
+    return value.__class__ is list and len(value) == 2 and is_string(value[0])
 
 
-def is_declared(value: Any) -> bool:
-    return is_fact(value) and is_map(value[1])
+def is_schedule_declaration(value: Any) -> bool:
+    return is_named_value(value) and is_map(value[1])
 
 
 def is_reason(value: Any) -> bool:
-    return is_text(value) and len(value) <= limits.QUEUE_REASON_CHARS_MAX
+    return is_string(value) and len(value) <= limits.QUEUE_REASON_CHARS_MAX
 
 
 def is_key_id(value: Any) -> bool:
-    return is_text(value) and _KEY_ID.fullmatch(value) is not None
+    return is_string(value) and _KEY_ID.fullmatch(value) is not None
 
 
 def is_secret(value: Any) -> bool:
-    return is_fact(value) and is_data(value[1]) and 0 < len(value[1]) <= SCHEMES.get(value[0], 0)
+    return is_named_value(value) and is_bytes(value[1]) and 0 < len(value[1]) <= HASH_BYTES_BY_SCHEME.get(value[0], 0)
 
 
 # ---- kinds --------------------------------------------------------------------------------------------
 
-TASKS: Final = limits.BATCH_TASKS_MAX
-_FACTS: Final = 64  # settings of a queue in one command, permissions of a key, facts of a note in the audit
-_OPERATIONS: Final = limits.ENTRY_OPERATIONS_MAX
+BATCH_MAX: Final = limits.BATCH_TASKS_MAX
+_NAMED_VALUES_MAX: Final = 64  # settings of a queue in one command, permissions of a key, facts of a note in the audit
+_OPERATIONS_MAX: Final = limits.ENTRY_OPERATIONS_MAX
 
-Flag = Annotated[bool, is_flag, "must be a boolean"]
+Flag = Annotated[bool, is_boolean, "must be a boolean"]
 
 Number = Annotated[int, is_number, "must be a non-negative integer"]
-MaybeNumber = Annotated[int | None, maybe(is_number), "must be a non-negative integer"]
-MaybeTime = Annotated[int | None, maybe(is_number), "must be a timestamp in milliseconds"]
+OptionalNumber = Annotated[int | None, optional(is_number), "must be a non-negative integer"]
+OptionalTime = Annotated[int | None, optional(is_number), "must be a timestamp in milliseconds"]
 DurationMs = Annotated[int, is_duration, f"must be 0 to {limits.DURATION_MS_MAX} ms"]
-LifeMs = Annotated[int | None, maybe(whole(1, limits.DURATION_MS_MAX)), f"must be 1 to {limits.DURATION_MS_MAX} ms"]
-Draw = Annotated[int, whole(0, (1 << 32) - 1), "must be an unsigned 32-bit integer"]
-Limit = Annotated[int | None, maybe(whole(1)), "must be a positive integer"]
-Slice = Annotated[int, whole(1, _OPERATIONS), f"must be between 1 and {_OPERATIONS}"]
-Claimed = Annotated[int, whole(1, limits.CLAIM_TASKS_MAX), f"must be between 1 and {limits.CLAIM_TASKS_MAX}"]
-Slots = Annotated[int, whole(0, limits.CLAIM_TASKS_MAX), f"must be between 0 and {limits.CLAIM_TASKS_MAX}"]
-Crashes = Annotated[int, whole(1, CRASHES_BOUND), f"must be between 1 and {CRASHES_BOUND}"]
-Rate = Annotated[int | None, maybe(whole(1, limits.KEY_RATE_MAX)), f"must be between 1 and {limits.KEY_RATE_MAX}"]
-FirstVerb = Annotated[int, whole(0, 1), "must be 0 (retry) or 1 (purge)"]
-Verb = Annotated[int, whole(0, len(JOB_VERBS) - 1), f"must be the number of one of {', '.join(JOB_VERBS)}"]
+LifetimeMs = Annotated[
+    int | None, optional(integer_between(1, limits.DURATION_MS_MAX)), f"must be 1 to {limits.DURATION_MS_MAX} ms"
+]
+RandomBits = Annotated[int, integer_between(0, (1 << 32) - 1), "must be an unsigned 32-bit integer"]
+Limit = Annotated[int | None, optional(integer_between(1)), "must be a positive integer"]
+SliceSize = Annotated[int, integer_between(1, _OPERATIONS_MAX), f"must be between 1 and {_OPERATIONS_MAX}"]
+ClaimSize = Annotated[
+    int, integer_between(1, limits.CLAIM_TASKS_MAX), f"must be between 1 and {limits.CLAIM_TASKS_MAX}"
+]
+Slots = Annotated[int, integer_between(0, limits.CLAIM_TASKS_MAX), f"must be between 0 and {limits.CLAIM_TASKS_MAX}"]
+Crashes = Annotated[int, integer_between(1, CRASHES_MAX_LIMIT), f"must be between 1 and {CRASHES_MAX_LIMIT}"]
+Rate = Annotated[
+    int | None, optional(integer_between(1, limits.KEY_RATE_MAX)), f"must be between 1 and {limits.KEY_RATE_MAX}"
+]
+LegacyJobVerb = Annotated[int, integer_between(0, 1), "must be 0 (retry) or 1 (purge)"]
+JobVerb = Annotated[
+    int, integer_between(0, len(JOB_OPERATIONS) - 1), f"must be the number of one of {', '.join(JOB_OPERATIONS)}"
+]
 
-Text = Annotated[str, is_text, "must be a string"]
+Text = Annotated[str, is_string, "must be a string"]
 Reason = Annotated[
-    str | None, maybe(is_reason), f"must be a string of at most {limits.QUEUE_REASON_CHARS_MAX} characters"
+    str | None, optional(is_reason), f"must be a string of at most {limits.QUEUE_REASON_CHARS_MAX} characters"
 ]
 KeyId = Annotated[str, is_key_id, "must be 12 letters and digits"]
-Types = Annotated[list[str], many(is_text, limits.SESSION_TYPES_MAX), "must be a list of strings"]
-Queues = Annotated[list[str], many(is_text, limits.SESSION_QUEUES_MAX), "must be a list of strings"]
-Permissions = Annotated[list[str], many(is_text, _FACTS), "must be a list of strings"]
+Types = Annotated[list[str], list_of(is_string, limits.SESSION_TYPES_MAX), "must be a list of strings"]
+Queues = Annotated[list[str], list_of(is_string, limits.SESSION_QUEUES_MAX), "must be a list of strings"]
+Permissions = Annotated[list[str], list_of(is_string, _NAMED_VALUES_MAX), "must be a list of strings"]
 Patterns = Annotated[
-    list[str], many(is_text, limits.KEY_QUEUES_MAX), f"must be a list of at most {limits.KEY_QUEUES_MAX} queue patterns"
+    list[str],
+    list_of(is_string, limits.KEY_QUEUES_MAX),
+    f"must be a list of at most {limits.KEY_QUEUES_MAX} queue patterns",
 ]
 
 Id = Annotated[bytes, is_id, f"must be {limits.ID_BYTES} bytes"]
-Ids = Annotated[list[bytes], is_ids, f"must be a list of at most {TASKS} IDs of {limits.ID_BYTES} bytes each"]
-Rows = Annotated[
+Ids = Annotated[list[bytes], is_ids, f"must be a list of at most {BATCH_MAX} IDs of {limits.ID_BYTES} bytes each"]
+StepNumbers = Annotated[
     list[int],
-    many(is_number, limits.MEMORY_ROWS_MAX),
-    f"must be a list of at most {limits.MEMORY_ROWS_MAX} non-negative integers",
+    list_of(is_number, limits.STEP_LOG_ROWS_MAX),
+    f"must be a list of at most {limits.STEP_LOG_ROWS_MAX} non-negative integers",
 ]
-Promise = Annotated[bytes, is_data, "must be a promise ID or an encoded task"]
-Answer = Annotated[list[Any], is_answer, "must be [0, [content type, result]] or [1, error]"]
-Specs = Annotated[list[bytes], many(is_data, TASKS), f"must be a list of at most {TASKS} byte strings"]
+Promise = Annotated[bytes, is_bytes, "must be a promise ID or an encoded task"]
+PromiseOutcome = Annotated[list[Any], is_promise_outcome, "must be [0, [content type, result]] or [1, error]"]
+Specs = Annotated[list[bytes], list_of(is_bytes, BATCH_MAX), f"must be a list of at most {BATCH_MAX} byte strings"]
 
 Command = Annotated[list[object], is_list, "must be a command"]
 Filter = Annotated[list[object], is_list, "must be a filter"]
-Secret = Annotated[list[object], is_secret, f"must be [scheme, hash], where the scheme is {' or '.join(SCHEMES)}"]
-Lease = Annotated[list[Any] | None, maybe(is_lease), "must be [id, fence]"]
-Leases = Annotated[list[list[object]], many(is_lease, TASKS), "must be a list of [id, fence]"]
-Outcomes = Annotated[list[list[object]], many(is_item, TASKS), "must be a list of [id, fence, outcome, body]"]
+Secret = Annotated[
+    list[object], is_secret, f"must be [scheme, hash], where the scheme is {' or '.join(HASH_BYTES_BY_SCHEME)}"
+]
+Lease = Annotated[list[Any] | None, optional(is_lease), "must be [id, fence]"]
+Leases = Annotated[list[list[object]], list_of(is_lease, BATCH_MAX), "must be a list of [id, fence]"]
+Outcomes = Annotated[
+    list[list[object]], list_of(is_report_item, BATCH_MAX), "must be a list of [id, fence, outcome, body]"
+]
 Checkpoints = Annotated[
-    list[list[object]], many(is_checkpoint, TASKS),
+    list[list[object]], list_of(is_checkpoint, BATCH_MAX),
     f"must be a list of [id, fence, number, data], with at most {limits.CHECKPOINT_BYTES_MAX} bytes of data each",
 ]  # fmt: skip
-Memories = Annotated[
-    list[list[object]], many(is_memory, TASKS),
-    f"must be a list of [id, fence, number, row, undo, further], with rows of at most {limits.MEMORY_ROW_BYTES_MAX} bytes",
+StepAppends = Annotated[
+    list[list[object]], list_of(is_step_append, BATCH_MAX),
+    f"must be a list of [id, fence, number, row, undo, further], with rows of at most {limits.STEP_LOG_ROW_BYTES_MAX} bytes",
 ]  # fmt: skip
 Groups = Annotated[
-    list[list[Any]], many(is_group, limits.BATCH_GROUPS_MAX), "must be a list of [id, name, open_ms, members, steps]"
+    list[list[Any]], list_of(is_group, limits.BATCH_GROUPS_MAX), "must be a list of [id, name, open_ms, members, steps]"
 ]
 Changes = Annotated[
-    list[list[object]], many(is_fact, _FACTS), f"must be a list of at most {_FACTS} [name, value] pairs"
+    list[list[object]],
+    list_of(is_named_value, _NAMED_VALUES_MAX),
+    f"must be a list of at most {_NAMED_VALUES_MAX} [name, value] pairs",
 ]
-Facts = Annotated[list[list[object]], many(is_fact, _FACTS), f"must be a list of at most {_FACTS} [name, value] pairs"]
-Plan = Annotated[dict[str, object], is_map, "must be a map"]
-Plans = Annotated[
-    list[list[object]], many(is_declared, limits.CRONS_DECLARED_MAX),
+Facts = Annotated[
+    list[list[object]],
+    list_of(is_named_value, _NAMED_VALUES_MAX),
+    f"must be a list of at most {_NAMED_VALUES_MAX} [name, value] pairs",
+]
+ScheduleFields = Annotated[dict[str, object], is_map, "must be a map"]
+ScheduleDeclarations = Annotated[
+    list[list[object]], list_of(is_schedule_declaration, limits.CRONS_DECLARED_MAX),
     f"must be a list of at most {limits.CRONS_DECLARED_MAX} [name, plan] pairs",
 ]  # fmt: skip

@@ -20,23 +20,23 @@ import attrs
 
 from tq import limits
 from tq.model.enums import FAIL, FOLLOW, UNSTARTED, WAIT
-from tq.model.task_spec import WANTS, format_of
+from tq.model.task_spec import PREFERRED_FORMAT, format_of
 from tq.statemachine import command_fields as f
-from tq.statemachine.queues.queue_settings import format_of as format_of_settings
+from tq.statemachine.queues.queue_settings import required_format as format_of_settings
 
 FORMAT = 4
 """The newest. 1: the beginning. 2: QUEUE_SET, CHECKPOINT, and longer filters in JOB_START. 3: NAMES_FORGET, all that
 has to do with keys, the audit, schedules, dependencies between tasks, groups, and claims ahead. 4, new in 0.3.0: other
 rules for workflows, notes with a rank, filters with a payload, REMEMBER, SETTLE, RUN_AGAIN, and waits of functions."""
-WORKFLOW_RULES: Final = 4
+WORKFLOW_RULES_FORMAT: Final = 4
 """The format from which on workflows are kept as a whole, and have each result where its call stands. They hold in a
 state that has had an entry of it (``format_version.py``)."""
-END_ERRORS: Final = 4
+END_ERRORS_FORMAT: Final = 4
 """Likewise, bulk jobs find tasks that ended without their handler by their errors. So do lists, which say the same."""
 
-FAIL_FIELDS = {3: 1, 4: 4}
+FORMAT_BY_FAIL_LENGTH = {3: 1, 4: 4}
 """How many the body of a FAIL has, and the format that brought them."""
-FILTER_FIELDS = {5: 1, 12: 2, 13: 3, 14: 4}
+FORMAT_BY_FILTER_LENGTH = {5: 1, 12: 2, 13: 3, 14: 4}
 """How many a filter has in a command, and the format that brought them."""
 
 
@@ -124,7 +124,7 @@ class Command:
         return self.SINCE
 
     @property
-    def wants(self) -> int:
+    def preferred_format(self) -> int:
         return self.format
 
 
@@ -141,8 +141,8 @@ class Submit(Command):
         return format_of(self.specs)
 
     @property
-    def wants(self) -> int:
-        return format_of(self.specs, WANTS)
+    def preferred_format(self) -> int:
+        return format_of(self.specs, PREFERRED_FORMAT)
 
 
 @attrs.frozen
@@ -173,7 +173,7 @@ class Claim(Command):
     session: f.Id
     seq: f.Number
     queues: f.Queues  # empty: the session's
-    max_n: f.Claimed
+    max_n: f.ClaimSize
 
 
 @attrs.frozen
@@ -192,18 +192,18 @@ class Report(Command):
     OP = Op.REPORT
     session: f.Id
     items: f.Outcomes  # [id, fence, Outcome, body]
-    draw: f.Draw  # 32 bits of chance for the jitter of the batch
+    draw: f.RandomBits  # 32 bits of chance for the jitter of the batch
 
     @property
     def format(self) -> int:
         items: list[list[Any]] = self.items
         outcomes = {item[2] for item in items}
         least = 4 if WAIT in outcomes else 3 if not outcomes.isdisjoint({UNSTARTED, FOLLOW}) else 1
-        return max([least, *[FAIL_FIELDS[len(item[3])] for item in items if item[2] == FAIL]])
+        return max([least, *[FORMAT_BY_FAIL_LENGTH[len(item[3])] for item in items if item[2] == FAIL]])
 
     @property
-    def wants(self) -> int:
-        return WORKFLOW_RULES if FOLLOW in [item[2] for item in self.items] else self.format
+    def preferred_format(self) -> int:
+        return WORKFLOW_RULES_FORMAT if FOLLOW in [item[2] for item in self.items] else self.format
 
 
 @attrs.frozen
@@ -215,7 +215,7 @@ class Settle(Command):
     OP = Op.SETTLE
     SINCE = 4
     promise: f.Promise
-    answer: f.Answer
+    answer: f.PromiseOutcome
     by: f.Text
 
 
@@ -229,7 +229,7 @@ class RunAgain(Command):
     SINCE = 4
     id: f.Id
     task: f.Id
-    rows: f.Rows
+    rows: f.StepNumbers
 
 
 @attrs.frozen
@@ -262,9 +262,9 @@ class Advance(Command):
     """Leader: handle at most ``limit`` timers of one kind that are due at the entry's time. Answer: how many were."""
 
     OP = Op.ADVANCE
-    kind: Annotated[int, f.whole(0, max(Timer)), "must be the number of a timer kind"]
-    limit: f.Slice
-    draw: f.Draw
+    kind: Annotated[int, f.integer_between(0, max(Timer)), "must be the number of a timer kind"]
+    limit: f.SliceSize
+    draw: f.RandomBits
 
 
 @attrs.frozen
@@ -292,14 +292,14 @@ class JobStart(Command):
 
     OP = Op.JOB_START
     operation: f.Id
-    verb: f.FirstVerb  # 0 retry, 1 purge
+    verb: f.LegacyJobVerb  # 0 retry, 1 purge
     filter: f.Filter
     limit: f.Limit = None
     delay_ms: f.DurationMs = 0
 
     @property
     def format(self) -> int:
-        return FILTER_FIELDS.get(len(self.filter), 1)
+        return FORMAT_BY_FILTER_LENGTH.get(len(self.filter), 1)
 
 
 @attrs.frozen
@@ -308,7 +308,7 @@ class JobStep(Command):
 
     OP = Op.JOB_STEP
     operation: f.Id
-    limit: f.Slice
+    limit: f.SliceSize
 
 
 @attrs.frozen
@@ -318,11 +318,11 @@ class JobBegin(JobStart):
 
     OP = Op.JOB_BEGIN
     SINCE = 3
-    verb: f.Verb
+    verb: f.JobVerb
     filter: f.Filter  # these again: attrs puts what is declared anew behind what is not
     limit: f.Limit = None
     delay_ms: f.DurationMs = 0
-    as_of_ms: f.MaybeTime = None
+    as_of_ms: f.OptionalTime = None
     by: f.Text = ""
 
     @property
@@ -407,7 +407,7 @@ class Remember(Command):
 
     OP = Op.REMEMBER
     SINCE = 4
-    items: f.Memories  # [id, fence, number, row, undo | None, further]
+    items: f.StepAppends  # [id, fence, number, row, undo | None, further]
 
 
 @attrs.frozen
@@ -417,7 +417,7 @@ class NamesForget(Command):
 
     OP = Op.NAMES_FORGET
     SINCE = 3
-    limit: f.Slice
+    limit: f.SliceSize
 
 
 @attrs.frozen
@@ -427,7 +427,7 @@ class DependentsStep(Command):
 
     OP = Op.DEPENDENTS_STEP
     SINCE = 3
-    wants = WORKFLOW_RULES
+    preferred_format = WORKFLOW_RULES_FORMAT
 
 
 @attrs.frozen
@@ -450,7 +450,7 @@ class SubmitGroups(Command):
 
     OP = Op.SUBMIT_GROUPS
     SINCE = 3
-    wants = WORKFLOW_RULES
+    preferred_format = WORKFLOW_RULES_FORMAT
     specs: f.Specs
     groups: f.Groups
     by: f.Lease = None
@@ -474,7 +474,7 @@ class KeyCreate(Command):
     secret: f.Secret
     permissions: f.Permissions
     queues: f.Patterns
-    expires_in_ms: f.LifeMs
+    expires_in_ms: f.LifetimeMs
     rate: f.Rate
     by: f.Text
 
@@ -563,7 +563,7 @@ class CronSet(Command):
     SINCE = 3
     operation: f.Id
     name: f.Text
-    plan: f.Plan
+    plan: f.ScheduleFields
     by: f.Text
 
 
@@ -610,7 +610,7 @@ class CronTick(Command):
     name: f.Text
     revision: f.Number
     time: f.Number
-    next: f.MaybeNumber
+    next: f.OptionalNumber
     id: f.Id
 
 
@@ -623,7 +623,7 @@ class CronMove(Command):
     name: f.Text
     revision: f.Number
     time: f.Number
-    next: f.MaybeNumber
+    next: f.OptionalNumber
     missed: f.Number
 
 
@@ -634,18 +634,18 @@ class CronsDeclare(Command):
     OP = Op.CRONS_DECLARE
     SINCE = 3
     session: f.Id
-    crons: f.Plans
+    crons: f.ScheduleDeclarations
 
 
 # ---- notes (``key_values.py``) ------------------------------------------------------------------------------
 
 
-NOTE_WITH_RANK: Final = 5
+RANKED_NOTE_LENGTH: Final = 5
 """Parts of such an item."""
-NOTE_STAYS: Final = 2
+NOTE_UNCHANGED: Final = 2
 
 
-class Note(enum.IntEnum):
+class NoteAction(enum.IntEnum):
     """What is done with a note."""
 
     SET = 0  # body: its value
@@ -654,19 +654,19 @@ class Note(enum.IntEnum):
     COUNT = 3  # body: the member
 
 
-def _is_note(value: Any) -> bool:
-    if value.__class__ is not list or not 4 <= len(value) <= NOTE_WITH_RANK:
+def _is_note_change(value: Any) -> bool:
+    if value.__class__ is not list or not 4 <= len(value) <= RANKED_NOTE_LENGTH:
         return False
     what, key, body, ttl_ms, *rank = value
-    if not f.is_text(key) or not f.is_duration(ttl_ms) or what.__class__ is not int:
+    if not f.is_string(key) or not f.is_duration(ttl_ms) or what.__class__ is not int:
         return False
-    if rank and (what != Note.SET or not f.is_number(rank[0])):
+    if rank and (what != NoteAction.SET or not f.is_number(rank[0])):
         return False
-    if what == Note.SET:
-        return f.is_data(body) and len(body) <= limits.RESULT_BYTES_MAX
-    if what == Note.COUNT:
-        return f.is_text(body) and len(body) <= limits.KEY_CHARS_MAX
-    return what in (Note.REMOVE, Note.KEEP) and body is None
+    if what == NoteAction.SET:
+        return f.is_bytes(body) and len(body) <= limits.RESULT_BYTES_MAX
+    if what == NoteAction.COUNT:
+        return f.is_string(body) and len(body) <= limits.KEY_CHARS_MAX
+    return what in (NoteAction.REMOVE, NoteAction.KEEP) and body is None
 
 
 @attrs.frozen
@@ -679,13 +679,13 @@ class NotesChange(Command):
     SINCE = 3
     items: Annotated[
         list[list[object]],
-        f.many(_is_note, f.TASKS),
+        f.list_of(_is_note_change, f.BATCH_MAX),
         f"must be a list of [action, key, body, ttl_ms], with bodies of at most {limits.RESULT_BYTES_MAX} bytes",
     ]
 
     @property
     def format(self) -> int:
-        return 4 if any(len(item) == NOTE_WITH_RANK for item in self.items) else self.SINCE
+        return 4 if any(len(item) == RANKED_NOTE_LENGTH for item in self.items) else self.SINCE
 
 
 @attrs.frozen
@@ -694,4 +694,4 @@ class NotesExpire(Command):
 
     OP = Op.NOTES_EXPIRE
     SINCE = 3
-    limit: f.Slice
+    limit: f.SliceSize

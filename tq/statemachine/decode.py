@@ -17,15 +17,15 @@ from tq.model import cbor
 from tq.model.enums import Outcome
 from tq.statemachine import command_fields as f
 from tq.statemachine import commands
-from tq.statemachine.attempts.error_text import laid
-from tq.statemachine.commands import FAIL_FIELDS, FORMAT, Command, JobStart, NotesChange, Report
+from tq.statemachine.attempts.error_text import pack_error
+from tq.statemachine.commands import FORMAT, FORMAT_BY_FAIL_LENGTH, Command, JobStart, NotesChange, Report
 
 
 def decode(array: Any, format_: int = FORMAT) -> Command | TqError:
     """One item of the list of commands of an entry of this format."""
     if array.__class__ is not list or not array or array[0].__class__ is not int:
         return InvalidRequest("invalid log command: expected an array that starts with the command number")
-    cls = _BY_OP[format_].get(array[0])
+    cls = _COMMANDS_BY_FORMAT[format_].get(array[0])
     if cls is None:
         return Unsupported(f"log command {array[0]} does not exist in entry format {format_}")
     checks = _CHECKS[cls]
@@ -40,7 +40,7 @@ def decode(array: Any, format_: int = FORMAT) -> Command | TqError:
     if cls is NotesChange and command.format > format_:
         return InvalidRequest.of("items", array[1], f"log entry format {format_} does not support ranked values")
     if cls is Report:
-        return _report_refused(command, format_) or command  # type: ignore[arg-type]
+        return _validate_report(command, format_) or command  # type: ignore[arg-type]
     return command
 
 
@@ -48,26 +48,26 @@ def encode(command: Command) -> bytes:
     """The array of a command; the opposite of ``decode``."""
     cls = command.__class__
     if cls is Report:
-        return _report_bytes(command)  # type: ignore[arg-type]
-    return cbor.dumps(as_array(command))
+        return _encode_report(command)  # type: ignore[arg-type]
+    return cbor.dumps(to_array(command))
 
 
-def as_array(command: Command) -> list[object]:
+def to_array(command: Command) -> list[object]:
     cls = command.__class__
-    return [int(cls.OP), *[getattr(command, field) for field in _FIELDS[cls]]]
+    return [int(cls.OP), *[getattr(command, field) for field in _FIELD_NAMES[cls]]]
 
 
-def _report_bytes(command: Report) -> bytes:
+def _encode_report(command: Report) -> bytes:
     """Long messages of errors are laid out, see ``statemachine/attempts/error_text.py``. By hand, to the same bytes in
     half the time: the library takes longer for these small arrays than for anything else in an entry, and there is one
     a task."""
     heads: dict[str, bytes] = {}  # of results, by content type
-    whole, data = cbor.dumps_whole, cbor.dumps_bytes
+    whole, data = cbor.dumps_uint, cbor.dumps_bytes
     parts = [
-        cbor.head_of_array(4),
+        cbor.array_header(4),
         cbor.dumps(int(Report.OP)),
         data(command.session),
-        cbor.head_of_array(len(command.items)),
+        cbor.array_header(len(command.items)),
     ]
     items: list[list[Any]] = command.items
     for item in items:
@@ -80,47 +80,47 @@ def _report_bytes(command: Report) -> bytes:
             or len(body) != 2
             or body[1].__class__ is not bytes
         ):
-            if outcome == Outcome.FAIL and _is_body(outcome, body):
-                item = [id, fence, outcome, [laid(body[0]), *body[1:]]]
+            if outcome == Outcome.FAIL and _is_outcome_body(outcome, body):
+                item = [id, fence, outcome, [pack_error(body[0]), *body[1:]]]
             parts.append(cbor.dumps(item))  # whoever applies it judges
             continue
         content_type, result = body
         head = heads.get(content_type)
         if head is None:
-            head = heads[content_type] = cbor.dumps(_COMPLETE) + cbor.head_of_array(2) + cbor.dumps(content_type)
-        parts += (_HEAD_OF_ITEM, id, whole(fence), head, data(result))
+            head = heads[content_type] = cbor.dumps(_COMPLETE) + cbor.array_header(2) + cbor.dumps(content_type)
+        parts += (_ITEM_PREFIX, id, whole(fence), head, data(result))
     parts.append(cbor.dumps(command.draw))
     return b"".join(parts)
 
 
 _COMPLETE: Final = int(Outcome.COMPLETE)
-_HEAD_OF_ITEM: Final = cbor.dumps([bytes(limits.ID_BYTES), None, None, None])[:2]  # and of its id
+_ITEM_PREFIX: Final = cbor.dumps([bytes(limits.ID_BYTES), None, None, None])[:2]  # and of its id
 
 
 # ---- plans --------------------------------------------------------------------------------------------
 
 
-def _checks_of(cls: type[Command]) -> tuple[tuple[str, f.Check, str], ...]:
+def _read_field_checks(cls: type[Command]) -> tuple[tuple[str, f.Check, str], ...]:
     """Of each field its name, its check, and what is said of a wrong one."""
     hints = get_type_hints(cls, include_extras=True)
     return tuple([(field.name, *hints[field.name].__metadata__) for field in attrs.fields(cls)])
 
 
 _CHECKS: Final = {
-    cls: _checks_of(cls)
+    cls: _read_field_checks(cls)
     for cls in vars(commands).values()
     if isinstance(cls, type) and issubclass(cls, Command) and cls is not Command
 }
-_BY_OP: Final = {
+_COMMANDS_BY_FORMAT: Final = {
     format_: {int(cls.OP): cls for cls in _CHECKS if format_ >= cls.SINCE} for format_ in range(1, FORMAT + 1)
 }
-_FIELDS: Final = {cls: tuple([name for name, _, _ in checks]) for cls, checks in _CHECKS.items()}
+_FIELD_NAMES: Final = {cls: tuple([name for name, _, _ in checks]) for cls, checks in _CHECKS.items()}
 
 
 # ---- outcomes -----------------------------------------------------------------------------------------
 
 
-def _report_refused(command: Report, format_: int) -> TqError | None:
+def _validate_report(command: Report, format_: int) -> TqError | None:
     """A batch with one wrong item is refused as a whole: the worker's core made it, and would make it again."""
     for item in command.items:
         id, fence, outcome, body = item
@@ -138,41 +138,41 @@ def _report_refused(command: Report, format_: int) -> TqError | None:
             ):
                 return InvalidRequest.of("items.body", body, "must be [content type, bytes] for a completion")
             if len(body[1]) > limits.RESULT_BYTES_MAX:
-                return _too_large(len(body[1]))
-        elif not _is_body(outcome, body) or format_ < _since(outcome, body):
+                return _result_too_large(len(body[1]))
+        elif not _is_outcome_body(outcome, body) or format_ < _outcome_format(outcome, body):
             return InvalidRequest.of("items.body", [outcome, body], "must be a supported outcome with a valid body")
     return None
 
 
-def _since(outcome: Any, body: Any) -> int:
-    return FAIL_FIELDS[len(body)] if outcome == Outcome.FAIL else _SINCE.get(outcome, 1)
+def _outcome_format(outcome: Any, body: Any) -> int:
+    return FORMAT_BY_FAIL_LENGTH[len(body)] if outcome == Outcome.FAIL else _FORMAT_BY_OUTCOME.get(outcome, 1)
 
 
-_SINCE: Final[dict[object, int]] = {Outcome.UNSTARTED: 3, Outcome.FOLLOW: 3, Outcome.WAIT: 4}
+_FORMAT_BY_OUTCOME: Final[dict[object, int]] = {Outcome.UNSTARTED: 3, Outcome.FOLLOW: 3, Outcome.WAIT: 4}
 
 
-def _is_body(outcome: Any, body: Any) -> bool:
+def _is_outcome_body(outcome: Any, body: Any) -> bool:
     if outcome.__class__ is not int:
         return False
     if outcome == Outcome.FAIL:
         return (
             body.__class__ is list
-            and len(body) in FAIL_FIELDS
+            and len(body) in FORMAT_BY_FAIL_LENGTH
             and f.is_error(body[0])
             and body[1].__class__ is bool
             and (body[2] is None or f.is_duration(body[2]))
-            and all(map(f.is_flag, body[3:]))
+            and all(map(f.is_boolean, body[3:]))
         )  # fmt: skip
     if outcome == Outcome.SNOOZE:
         return f.is_duration(body)
     if outcome == Outcome.FOLLOW:
-        return body.__class__ is list and len(body) == 2 and f.is_id(body[0]) and f.is_text(body[1])
+        return body.__class__ is list and len(body) == 2 and f.is_id(body[0]) and f.is_string(body[1])
     if outcome == Outcome.WAIT:
         return f.is_wait(body)
     return outcome in (Outcome.RELEASE, Outcome.CANCELLED, Outcome.UNSTARTED) and body is None
 
 
-def _too_large(size: int) -> PayloadTooLarge:
+def _result_too_large(size: int) -> PayloadTooLarge:
     return PayloadTooLarge(
         f"the result is {size:,} bytes, but the limit is {limits.RESULT_BYTES_MAX:,}. Store it elsewhere and return a "
         "reference to it",

@@ -32,14 +32,14 @@ FORMATS: Final = range(1, FORMAT + 1)
 _UPGRADE_ADVICE: Final = f"but this version of tq supports only formats 1 to {FORMAT}. Upgrade tq on this node"
 
 
-def format_of(commands: Sequence[Command]) -> int:
+def required_format(commands: Sequence[Command]) -> int:
     """What an entry with these commands needs."""
     return max([command.format for command in commands], default=1)
 
 
-def wanted_by(commands: Sequence[Command]) -> int:
+def preferred_format(commands: Sequence[Command]) -> int:
     """What an entry with these commands has as soon as all voters know it."""
-    return max([command.wants for command in commands], default=1)
+    return max([command.preferred_format for command in commands], default=1)
 
 
 def check_format(format_: object, index: int) -> None:
@@ -49,7 +49,7 @@ def check_format(format_: object, index: int) -> None:
     assert format_ in FORMATS, f"log entry {index} has format {format_}, {_UPGRADE_ADVICE}"
 
 
-def stored(txn: ReadTxn) -> int:
+def load(txn: ReadTxn) -> int:
     """The highest format that made this state."""
     raw = txn.get(Table.META, keys.FORMAT)
     format_ = 1 if raw is None else keys.unpack_u64(raw)
@@ -57,5 +57,5 @@ def stored(txn: ReadTxn) -> int:
     return format_
 
 
-def store(txn: Txn, format_: int) -> None:
+def save(txn: Txn, format_: int) -> None:
     txn.put(Table.META, keys.FORMAT, keys.pack_u64(format_))

@@ -21,45 +21,45 @@ from typing import Any, Final
 
 from tq.errors import TqError
 from tq.model import cbor
-from tq.statemachine.apply_context import Entry
-from tq.statemachine.commands import NOTE_STAYS, Note, NotesChange, NotesExpire
+from tq.statemachine.apply_context import ApplyContext
+from tq.statemachine.commands import NOTE_UNCHANGED, NoteAction, NotesChange, NotesExpire
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
 Row = list[Any]
 """Time of its end, index, value; of one with a rank, that."""
-RANK_AT: Final = 3
+RANK_INDEX: Final = 3
 
 
-def change(entry: Entry, command: NotesChange) -> list[int] | TqError:
-    return [_change(entry, *item) for item in command.items]  # type: ignore[arg-type]  # checked where it was decoded
+def apply_changes(entry: ApplyContext, command: NotesChange) -> list[int] | TqError:
+    return [_apply_change(entry, *item) for item in command.items]  # type: ignore[arg-type]  # checked where it was decoded
 
 
-def _change(entry: Entry, what: int, key: str, body: Any, ttl_ms: int, *rank: int) -> int:
+def _apply_change(entry: ApplyContext, what: int, key: str, body: Any, ttl_ms: int, *rank: int) -> int:
     until_ms = entry.time_ms + ttl_ms
-    name = keys.hashed(key)
+    name = keys.hash_key(key)
     known = _read(entry.txn, name)
-    if rank and known is not None and known[RANK_AT:] > list(rank):
-        return NOTE_STAYS
-    entry.notes_changed.append(key)
+    if rank and known is not None and known[RANK_INDEX:] > list(rank):
+        return NOTE_UNCHANGED
+    entry.values_changed.append(key)
     match what:
-        case Note.SET:
+        case NoteAction.SET:
             _write(entry, name, known, until_ms, body, *rank)
-        case Note.REMOVE:
+        case NoteAction.REMOVE:
             if known is not None:
                 _remove(entry.txn, name, known)
-        case Note.KEEP:
+        case NoteAction.KEEP:
             if known is not None:
                 _write(entry, name, known, until_ms, *known[2:])
         case _:
-            return _count(entry, name, known, until_ms, body)
+            return _count_member(entry, name, known, until_ms, body)
     return int(known is not None)
 
 
-def _count(entry: Entry, name: bytes, known: Row | None, until_ms: int, member: str) -> int:
+def _count_member(entry: ApplyContext, name: bytes, known: Row | None, until_ms: int, member: str) -> int:
     """The place of the member, from 1; 0: all of this is over."""
-    own = name + keys.hashed(member)
+    own = name + keys.hash_key(member)
     counted = _read(entry.txn, own)
     if counted is not None:
         return 0 if known is None else int(counted[2])
@@ -69,41 +69,41 @@ def _count(entry: Entry, name: bytes, known: Row | None, until_ms: int, member: 
     return int(place)
 
 
-def expire(entry: Entry, command: NotesExpire) -> int:
+def expire(entry: ApplyContext, command: NotesExpire) -> int:
     """Leader: remove those whose time is over. Answer: how many."""
     txn = entry.txn
-    due = txn.scan(Table.KEYS, keys.NOTE_ENDS, keys.note_end(entry.time_ms + 1, b""), command.limit)
+    due = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.key_value_expiry(entry.time_ms + 1, b""), command.limit)
     for row, _ in due:
         txn.delete(Table.KEYS, row)
-        txn.delete(Table.KEYS, keys.NOTES + row[len(keys.NOTE_ENDS) + keys.U64.size :])
+        txn.delete(Table.KEYS, keys.KEY_VALUES + row[len(keys.KEY_VALUE_EXPIRIES) + keys.U64.size :])
     return len(due)
 
 
 def read(txn: ReadTxn, key: str) -> tuple[int, bytes] | None:
     """The index at which it was written last, and its value; of one that counts, the number."""
-    row = _read(txn, keys.hashed(key))
+    row = _read(txn, keys.hash_key(key))
     if row is None:
         return None
     return row[1], row[2] if row[2].__class__ is bytes else b"%d" % row[2]
 
 
-def next_end_ms(txn: ReadTxn) -> int | None:
-    rows = txn.scan(Table.KEYS, keys.NOTE_ENDS, keys.after(keys.NOTE_ENDS), 1)
-    return int(keys.U64.unpack_from(rows[0][0], len(keys.NOTE_ENDS))[0]) if rows else None
+def next_expiry_ms(txn: ReadTxn) -> int | None:
+    rows = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.prefix_end(keys.KEY_VALUE_EXPIRIES), 1)
+    return int(keys.U64.unpack_from(rows[0][0], len(keys.KEY_VALUE_EXPIRIES))[0]) if rows else None
 
 
 def _read(txn: ReadTxn, name: bytes) -> Row | None:
-    raw = txn.get(Table.KEYS, keys.NOTES + name)
+    raw = txn.get(Table.KEYS, keys.KEY_VALUES + name)
     return None if raw is None else cbor.loads(raw)
 
 
-def _write(entry: Entry, name: bytes, known: Row | None, until_ms: int, *value: object) -> None:
+def _write(entry: ApplyContext, name: bytes, known: Row | None, until_ms: int, *value: object) -> None:
     if known is not None:
-        entry.txn.delete(Table.KEYS, keys.note_end(known[0], name))
-    entry.txn.put(Table.KEYS, keys.NOTES + name, cbor.dumps([until_ms, entry.index, *value]))
-    entry.txn.put(Table.KEYS, keys.note_end(until_ms, name), b"")
+        entry.txn.delete(Table.KEYS, keys.key_value_expiry(known[0], name))
+    entry.txn.put(Table.KEYS, keys.KEY_VALUES + name, cbor.dumps([until_ms, entry.index, *value]))
+    entry.txn.put(Table.KEYS, keys.key_value_expiry(until_ms, name), b"")
 
 
 def _remove(txn: Txn, name: bytes, known: Row) -> None:
-    txn.delete(Table.KEYS, keys.NOTES + name)
-    txn.delete(Table.KEYS, keys.note_end(known[0], name))
+    txn.delete(Table.KEYS, keys.KEY_VALUES + name)
+    txn.delete(Table.KEYS, keys.key_value_expiry(known[0], name))

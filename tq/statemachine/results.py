@@ -31,7 +31,7 @@ from typing import Final
 import attrs
 
 from tq.model.enums import EventKind
-from tq.statemachine.event_batch import EventRuns
+from tq.statemachine.event_batch import EventBatch
 
 QUEUE_EVENTS: Final = frozenset({EventKind.QUEUE_PAUSED, EventKind.QUEUE_RESUMED, EventKind.QUEUE_SET})
 GROUP_EVENTS: Final = frozenset(
@@ -43,7 +43,7 @@ NO_QUEUE: Final = -1
 
 
 @attrs.frozen
-class Applied:
+class ApplyResult:
     """What ``apply`` returns.
 
     answers: one per command, or a TqError for a command that is refused as a whole.
@@ -63,20 +63,18 @@ class Applied:
 
     index: int
     time_ms: int
-    answers: list[object]
-    events: EventRuns
+    responses: list[object]
+    events: EventBatch
     ready: dict[tuple[int, int], int]
-    granted_runs: list[tuple[bytes, int, Sequence[bytes]]]
+    grant_runs: list[tuple[bytes, int, Sequence[bytes]]]
     released: list[tuple[bytes, int]]
     cancels: list[tuple[bytes, int, bytes, int]]
     sessions_opened: list[bytes]
     sessions_ended: list[bytes]
-    keys_changed: Sequence[str] = ()
-    notes_changed: Sequence[str] = ()
+    api_keys_changed: Sequence[str] = ()
+    values_changed: Sequence[str] = ()
 
     @property
     def granted(self) -> list[tuple[bytes, int, bytes]]:
         """``(id, fence, session)`` of each lease begun."""
-        return [
-            (id, fence, session) for session, first, ids in self.granted_runs for fence, id in enumerate(ids, first)
-        ]
+        return [(id, fence, session) for session, first, ids in self.grant_runs for fence, id in enumerate(ids, first)]

@@ -13,7 +13,7 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
-CRASHES_BOUND: Final = 0xFFFF  # what a header can count
+CRASHES_MAX_LIMIT: Final = 0xFFFF  # what a header can count
 
 
 @attrs.frozen
@@ -21,8 +21,8 @@ class Settings:
     """Durations in ms. ``finished``: completed, cancelled, expired and skipped tasks."""
 
     def __attrs_post_init__(self) -> None:
-        assert 1 <= self.crashes_max <= CRASHES_BOUND, (
-            f"crashes_max is {self.crashes_max}: must be between 1 and {CRASHES_BOUND}"
+        assert 1 <= self.crashes_max <= CRASHES_MAX_LIMIT, (
+            f"crashes_max is {self.crashes_max}: must be between 1 and {CRASHES_MAX_LIMIT}"
         )
 
     lease_ms: int = limits.LEASE_MS_DEFAULT
@@ -33,11 +33,11 @@ class Settings:
     tombstone_keep_ms: int = limits.TOMBSTONE_KEEP_MS_DEFAULT
 
 
-def stored(txn: ReadTxn) -> Settings | None:
+def load(txn: ReadTxn) -> Settings | None:
     """As last set by the log; None if never."""
     raw = txn.get(Table.META, keys.SETTINGS)
     return None if raw is None else Settings(*cbor.loads(raw))
 
 
-def store(txn: Txn, settings: Settings) -> None:
+def save(txn: Txn, settings: Settings) -> None:
     txn.put(Table.META, keys.SETTINGS, cbor.dumps(list(attrs.astuple(settings))))

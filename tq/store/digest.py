@@ -26,7 +26,7 @@ LARGE_TABLES: Final = frozenset({Table.SPECS, Table.RESULTS})
 _ROW: Final = struct.Struct(">HI")
 
 
-def is_state(table: Table, key: bytes) -> bool:
+def is_replicated_row(table: Table, key: bytes) -> bool:
     """Whether the row is the same on every node that has applied the same entries."""
     return table is not Table.META or not (key in (APPLIED_INDEX, STORE_FORMAT_KEY) or key.startswith(LOCAL_PREFIX))
 
@@ -55,4 +55,4 @@ def state_rows(txn: ReadTxn, table: Table) -> Iterator[list[Pair]]:
                 f"the store is corrupt: the keys of table {table.name} are out of order. Use another copy of the data"
             )
         start = keys[-1] + b"\0"
-        yield [row for row in rows if is_state(table, row[0])] if table is Table.META else rows
+        yield [row for row in rows if is_replicated_row(table, row[0])] if table is Table.META else rows

@@ -63,17 +63,17 @@ U64: Final = struct.Struct(">Q")
 U32: Final = struct.Struct(">I")
 READY: Final = struct.Struct(">IIBQI")
 READY_PAIR: Final = struct.Struct(">II")
-READY_PLACE: Final = struct.Struct(">BQI")
+READY_POSITION: Final = struct.Struct(">BQI")
 TIMER: Final = struct.Struct(">BQ16s")
 ENDED: Final = struct.Struct(">BQ16s")
-PLACE: Final = struct.Struct(">QI")
+POSITION: Final = struct.Struct(">QI")
 CHILD: Final = struct.Struct(">c16sB12s16sB")
-NEWS: Final = b"e"
+PROPAGATION_PREFIX: Final = b"e"
 CRONS: Final = b"s"
 GROUP_WORK: Final = b"m"
 JOB_ENDS: Final = b"x"
-NOTES: Final = b"yn"
-NOTE_ENDS: Final = b"yt"
+KEY_VALUES: Final = b"yn"
+KEY_VALUE_EXPIRIES: Final = b"yt"
 COUNT_STATE: Final = struct.Struct(">cIBB")
 COUNT_READY: Final = struct.Struct(">cII")
 LAST_CLAIM: Final = struct.Struct(">QQI")
@@ -83,9 +83,9 @@ pack_ready = READY.pack
 pack_ended = ENDED.pack
 COUNT_FINISHED: Final = b"f"
 COUNT_GROUPS: Final = b"g"
-_MEMORIES: Final = 1 << 31
-_UNDOS: Final = 3 << 30
-_REFUSED: Final = 7 << 29
+_STEP_LOG_BASE: Final = 1 << 31
+_UNDO_BASE: Final = 3 << 30
+_REJECTED_UNDO_BASE: Final = 7 << 29
 LAST_CLAIM_MARK: Final = b"\x01"
 DRAIN_MARK: Final = b"\x02"
 
@@ -95,19 +95,19 @@ def unpack_u64(value: bytes | None) -> int:
     return 0 if value is None else int(U64.unpack(value)[0])
 
 
-def after(prefix: bytes) -> bytes | None:
+def prefix_end(prefix: bytes) -> bytes | None:
     """The least key above all that begin with ``prefix``; None where there is none."""
     short = prefix.rstrip(b"\xff")
     return short[:-1] + bytes((short[-1] + 1,)) if short else None
 
 
-def hashed(key: str) -> bytes:
+def hash_key(key: str) -> bytes:
     """A user's key, in fixed length."""
     return blake2b(key.encode(), digest_size=HASH_BYTES).digest()
 
 
 def idempotency(key: str) -> bytes:
-    return b"i" + hashed(key)
+    return b"i" + hash_key(key)
 
 
 def unique_prefix(key_hash: bytes) -> bytes:
@@ -118,7 +118,7 @@ def unique(key_hash: bytes, id: bytes) -> bytes:
     return b"u" + key_hash + id
 
 
-def unique_timed(id: bytes = b"") -> bytes:
+def unique_ttl(id: bytes = b"") -> bytes:
     return b"w" + id
 
 
@@ -159,11 +159,11 @@ KEPT_FOR: Final = b"\1"
 """Of a row behind a task that has named whom it is kept for."""
 
 
-def behind(parent: bytes, id: bytes = b"") -> bytes:
+def dependent(parent: bytes, id: bytes = b"") -> bytes:
     return b"j\3" + parent + id
 
 
-def taker(parent: bytes, id: bytes) -> bytes:
+def input_consumer(parent: bytes, id: bytes) -> bytes:
     return b"j\1" + parent + id
 
 
@@ -180,19 +180,19 @@ def limit_holder(limit: bytes, id: bytes = b"") -> bytes:
     return b"lr" + limit + id
 
 
-def limit_away(limit: bytes, pair: bytes = b"", place: bytes = b"") -> bytes:
+def limit_parked(limit: bytes, pair: bytes = b"", place: bytes = b"") -> bytes:
     return b"la" + limit + pair + place
 
 
 def debounced(queue: str, type_: str, key: str) -> bytes:
-    return b"ld" + hashed(f"{queue}\0{type_}\0{key}")
+    return b"ld" + hash_key(f"{queue}\0{type_}\0{key}")
 
 
 def replaced(id: bytes) -> bytes:
     return b"ls" + id
 
 
-def heir(run: bytes) -> bytes:
+def successor(run: bytes) -> bytes:
     return b"ln" + run
 
 
@@ -204,11 +204,11 @@ def subqueue(id: bytes, pair: bytes = b"", place: bytes = b"") -> bytes:
     return b"lw" + id + pair + place
 
 
-def in_order(limit: bytes, place: bytes = b"") -> bytes:
+def limit_order(limit: bytes, place: bytes = b"") -> bytes:
     return b"o" + limit + place
 
 
-LINES_OF_KEYS: Final = (b"lh", b"la", b"lr", b"lw", b"o")
+KEY_LIMIT_PREFIXES: Final = (b"lh", b"la", b"lr", b"lw", b"o")
 """What the rows of tasks with limits begin with, while these live."""
 
 
@@ -226,15 +226,15 @@ def fair_last(queue: int, priority: int | None = None, key: str | None = None) -
     behind it."""
     if priority is None:
         return b"fk" + U32.pack(queue)
-    return fair_round(queue, priority) + (b"" if key is None else hashed(key))
+    return fair_round(queue, priority) + (b"" if key is None else hash_key(key))
 
 
 def queue_rate(queue: int) -> bytes:
     return b"r" + U32.pack(queue)
 
 
-def news(place: bytes) -> bytes:
-    return NEWS + place
+def propagation(place: bytes) -> bytes:
+    return PROPAGATION_PREFIX + place
 
 
 def cron_id(name: str) -> bytes:
@@ -268,18 +268,18 @@ def group_work(place: bytes) -> bytes:
     return GROUP_WORK + place
 
 
-def name_of_number(kind: bytes, number: int) -> bytes:
+def name_by_number(kind: bytes, number: int) -> bytes:
     return kind + U32.pack(number)
 
 
-def number_of_name(kind: bytes, name: str) -> bytes:
+def number_by_name(kind: bytes, name: str) -> bytes:
     raw = name.encode()
     if len(raw) > NAME_PLAIN_BYTES_MAX:
         raw = b"\xff" + blake2b(raw, digest_size=HASH_BYTES).digest()
     return kind.upper() + raw
 
 
-def number_in_key(key: bytes) -> int:
+def unpack_name_number(key: bytes) -> int:
     """Of ``name_of_number``."""
     return int(U32.unpack_from(key, 1)[0])
 
@@ -306,8 +306,8 @@ def job_ended(time_ms: int, operation: bytes) -> bytes:
     return JOB_ENDS + U64.pack(time_ms) + operation
 
 
-def note_end(time_ms: int, name: bytes) -> bytes:
-    return NOTE_ENDS + U64.pack(time_ms) + name
+def key_value_expiry(time_ms: int, name: bytes) -> bytes:
+    return KEY_VALUE_EXPIRIES + U64.pack(time_ms) + name
 
 
 def history(id: bytes, number: int) -> bytes:
@@ -318,30 +318,30 @@ def checkpoint(id: bytes) -> bytes:
     return id + b"\xff\xff\xff\xff"
 
 
-def memory_head(id: bytes) -> bytes:
+def step_log_head(id: bytes) -> bytes:
     return id + b"\xff\xff\xff\xfe"
 
 
-def memory(id: bytes, number: int) -> bytes:
-    return id + U32.pack(_MEMORIES | number)
+def step_log_row(id: bytes, number: int) -> bytes:
+    return id + U32.pack(_STEP_LOG_BASE | number)
 
 
 def undo(id: bytes, number: int) -> bytes:
     """Of the row with this number."""
-    return id + U32.pack(_UNDOS | number)
+    return id + U32.pack(_UNDO_BASE | number)
 
 
-def refused_undo(id: bytes, number: int) -> bytes:
+def rejected_undo(id: bytes, number: int) -> bytes:
     """In the place of the undo with this number."""
-    return id + U32.pack(_REFUSED | number)
+    return id + U32.pack(_REJECTED_UNDO_BASE | number)
 
 
-def number_of_memory(key: bytes) -> int:
+def unpack_step_number(key: bytes) -> int:
     """Of a row, or of its undo, refused or not."""
-    return int.from_bytes(key[-4:], "big") & ~_REFUSED
+    return int.from_bytes(key[-4:], "big") & ~_REJECTED_UNDO_BASE
 
 
-ASLEEP_BAND: Final = 3
+SUSPENDED_BAND: Final = 3
 """Of waiting tasks that have begun: they take no room in their queue."""
 
 

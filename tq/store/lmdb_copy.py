@@ -25,10 +25,10 @@ import lmdb
 
 from tq.errors import Unsupported
 from tq.limits import MIB
-from tq.store.store import CopyFailed, ReaderEnded
+from tq.store.store import CopyAborted, CopyFailed
 
 PIPE_BYTES = 1 * MIB
-NO_COPIES = (
+UNSUPPORTED_BUILD = (
     "the installed lmdb package cannot copy an open store, because it was built with LMDB_FORCE_SYSTEM or LMDB_PURE. "
     "Install the lmdb wheel from PyPI instead"
 )
@@ -47,55 +47,55 @@ class LmdbCopy:
         fail: Callable[[lmdb.Error], NoReturn], forget: Callable[[LmdbCopy], None],
     ) -> None:  # fmt: skip
         self.applied_index = applied_index
-        self.end_ms = end_ms
+        self.deadline_ms = end_ms
         self._environment = environment
         self._txn = txn
         self._path = path
         self._fail = fail
-        self._forget = forget
+        self._on_close = forget
         self._lock = threading.Lock()  # held while the pipe's end is used: its number may be another file's afterwards
-        self._ended = False
+        self._is_aborted = False
         self._pipe = -1
-        self._pump: threading.Thread | None = None
+        self._thread: threading.Thread | None = None
         self._error: lmdb.Error | None = None
-        self._is_whole = False
+        self._is_complete = False
 
     def read(self) -> bytes:
         with self._lock:
-            if self._ended:
-                raise ReaderEnded
-            if self._pump is None:
+            if self._is_aborted:
+                raise CopyAborted
+            if self._thread is None:
                 self._start()
             data = os.read(self._pipe, PIPE_BYTES)
             if data:
                 return data
-            assert self._pump is not None
-            self._pump.join()
-            error, is_whole = self._error, self._is_whole
+            assert self._thread is not None
+            self._thread.join()
+            error, is_whole = self._error, self._is_complete
         if isinstance(error, lmdb.IncompatibleError):  # what was counted is not what was walked
             raise CopyFailed(f"cannot copy {self._path}: it contains unreferenced pages ({error})")
         if error is not None:
             self._fail(error)
         if not is_whole:
             raise CopyFailed(
-                f"the copy of {self._path} is incomplete: {NO_COPIES if _is_unpatched() else 'lmdb failed'}"
+                f"the copy of {self._path} is incomplete: {UNSUPPORTED_BUILD if _is_unpatched() else 'lmdb failed'}"
             )
         return b""
 
-    def end(self) -> None:
+    def abort(self) -> None:
         """Called by the store, and by ``close``."""
         with self._lock:
-            if self._ended:
+            if self._is_aborted:
                 return
-            self._ended = True
-            if self._pump is not None:
+            self._is_aborted = True
+            if self._thread is not None:
                 os.close(self._pipe)
-                self._pump.join()
+                self._thread.join()
             self._txn.abort()
 
     def close(self) -> None:
-        self.end()
-        self._forget(self)
+        self.abort()
+        self._on_close(self)
 
     def _start(self) -> None:
         with ExitStack() as undo:
@@ -110,12 +110,12 @@ class LmdbCopy:
             except RuntimeError as error:
                 raise CopyFailed(f"cannot copy {self._path}: {error}") from error
             undo.pop_all()
-        self._pipe, self._pump = pipe, pump
+        self._pipe, self._thread = pipe, pump
 
     def _copy(self, write_end: int) -> None:
         try:
             self._environment.copyfd(write_end, compact=True, txn=self._txn)
-            self._is_whole = True
+            self._is_complete = True
         except lmdb.Error as error:
             self._error = error
         except TypeError:
@@ -131,4 +131,4 @@ def _is_unpatched() -> bool:
 def check_build() -> None:
     """Raises Unsupported if this build of lmdb cannot copy a store that is in use."""
     if _is_unpatched():
-        raise Unsupported(f"a cluster node must be able to send snapshots, but {NO_COPIES}")
+        raise Unsupported(f"a cluster node must be able to send snapshots, but {UNSUPPORTED_BUILD}")

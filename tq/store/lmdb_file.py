@@ -29,7 +29,7 @@ META_MAGIC: Final = (0xBEEFC0DE).to_bytes(4, sys.byteorder)
 META_PAGE_SIZE_AT: Final = slice(40, 44)
 META_LAST_PAGE_AT: Final = slice(136, 144)
 
-DAMAGE: Final = (
+CORRUPTION_ERRORS: Final = (
     lmdb.CorruptedError,
     lmdb.PageNotFoundError,
     lmdb.InvalidError,
@@ -58,7 +58,7 @@ def open_environment(real_directory: str, map_bytes: int) -> lmdb.Environment:
     )
 
 
-def make(disk: RealDisk, directory: str, map_bytes: int) -> None:
+def create_store(disk: RealDisk, directory: str, map_bytes: int) -> None:
     """Make an empty store that is there in whole or not at all, whenever the power goes."""
     unfinished = directory + UNFINISHED_SUFFIX
     for name in disk.list(unfinished):
@@ -84,28 +84,28 @@ def open_file(disk: RealDisk, path: str) -> RealFile:
     try:
         return disk.open(path)
     except FileNotFoundError as error:
-        raise damaged(disk.real_path(path), "the file is missing") from error
+        raise build_corruption_error(disk.real_path(path), "the file is missing") from error
 
 
-def lengthen(file: RealFile, path: str) -> None:
+def extend_file(file: RealFile, path: str) -> None:
     """See the theory: a short file must be reported, not end the process."""
     size = file.size()
     head = file.read(0, META_BYTES)
     page_bytes = int.from_bytes(head[META_PAGE_SIZE_AT], sys.byteorder)
     metas = [head, file.read(page_bytes, META_BYTES)]
     if any(len(meta) < META_BYTES or meta[META_MAGIC_AT] != META_MAGIC for meta in metas):
-        raise damaged(path, "the file has no valid LMDB header")
+        raise build_corruption_error(path, "the file has no valid LMDB header")
     last_page = max(int.from_bytes(meta[META_LAST_PAGE_AT], sys.byteorder) for meta in metas)
     need = (last_page + 1) * page_bytes
     if need <= size:
         return
-    problem = structure_problem(path)
+    problem = find_structure_problem(path)
     if problem is not None or need > size + MAP_GROWTH_BYTES_MAX:
-        raise damaged(path, f"the file has {size} bytes, but its header requires {need} ({problem})")
+        raise build_corruption_error(path, f"the file has {size} bytes, but its header requires {need} ({problem})")
     file.truncate(need)
 
 
-def structure_problem(path: str) -> str | None:
+def find_structure_problem(path: str) -> str | None:
     """What is wrong with a store that nobody writes to, in its file or directory. Reads all of it."""
     try:
         problems: list[str] = lmdb.verify.verify(path)  # type: ignore[no-untyped-call]  # it has no stub
@@ -114,7 +114,7 @@ def structure_problem(path: str) -> str | None:
     return problems[0] if problems else None
 
 
-def damaged(path: str, what: str) -> DataDamaged:
+def build_corruption_error(path: str, what: str) -> DataDamaged:
     return DataDamaged(
         f"the store {path} is corrupt: {what}. To inspect it, run `python -m lmdb verify DIRECTORY` on a copy of its "
         "directory. If the journal in raft/ still starts at entry 1, move the store's directory aside and restart "
@@ -123,7 +123,7 @@ def damaged(path: str, what: str) -> DataDamaged:
     )
 
 
-def typed(error: lmdb.Error, path: str) -> DataDamaged | StorageFailed:
-    if isinstance(error, DAMAGE):
-        return damaged(path, str(error))
+def translate_error(error: lmdb.Error, path: str) -> DataDamaged | StorageFailed:
+    if isinstance(error, CORRUPTION_ERRORS):
+        return build_corruption_error(path, str(error))
     return StorageFailed(f"cannot access the store {path}: {error}")

@@ -26,7 +26,7 @@ class LmdbIntake:
         self._disk = disk
         self._directory = directory
         self._map_bytes = map_bytes
-        self._local = local
+        self._local_rows = local
         self._path = f"{directory}/{lmdb_file.FILE_NAME}"
         self._file: RealFile | None = None
         self._unsynced_bytes = 0
@@ -43,20 +43,20 @@ class LmdbIntake:
     def finish(self, applied_index: int) -> None:
         file = self._file if self._file is not None else self._create()
         real = self._disk.real_path(self._path)
-        lmdb_file.lengthen(file, real)
+        lmdb_file.extend_file(file, real)
         file.sync()
         file.close()
         self._file = None
         try:
             environment = lmdb_file.open_environment(self._disk.real_path(self._directory), self._map_bytes)
             try:
-                self._look(environment, applied_index, real)
+                self._validate_and_localize(environment, applied_index, real)
             finally:
                 environment.close()
         except lmdb.Error as error:
-            raise lmdb_file.typed(error, real) from error
+            raise lmdb_file.translate_error(error, real) from error
 
-    def _look(self, environment: lmdb.Environment, applied_index: int, real: str) -> None:
+    def _validate_and_localize(self, environment: lmdb.Environment, applied_index: int, real: str) -> None:
         databases = [environment.open_db(lmdb_file.table_name(table), create=False) for table in Table]
         meta = databases[Table.META]
         with environment.begin(write=True) as txn:
@@ -68,12 +68,14 @@ class LmdbIntake:
                 )
             found = unpack_index(txn.get(APPLIED_INDEX, db=meta))
             if found != applied_index:
-                raise lmdb_file.damaged(real, f"the snapshot is at log index {found}, expected {applied_index}")
+                raise lmdb_file.build_corruption_error(
+                    real, f"the snapshot is at log index {found}, expected {applied_index}"
+                )
             cursor = txn.cursor(meta)
             foreign = cursor.set_range(LOCAL_PREFIX)
             while foreign and bytes(cursor.key()).startswith(LOCAL_PREFIX):
                 foreign = cursor.delete()
-            for key, value in self._local:
+            for key, value in self._local_rows:
                 txn.put(key, value, db=meta)
 
     def drop(self) -> None:

@@ -37,7 +37,7 @@ import lmdb
 from tq import limits
 from tq.errors import Backpressure, DataDamaged, StorageFailed, Unsupported
 from tq.store import lmdb_copy, lmdb_file
-from tq.store.keys import after
+from tq.store.keys import prefix_end
 from tq.store.lmdb_copy import LmdbCopy
 from tq.store.lmdb_intake import LmdbIntake
 from tq.store.store import (
@@ -72,7 +72,7 @@ class LmdbTxn:
         self._owner = owner
         self.dirty_bytes = 0
 
-    def renew(self, txn: Any, databases: list[Any]) -> None:
+    def rebind(self, txn: Any, databases: list[Any]) -> None:
         cursors = [txn.cursor(database) for database in databases]
         self._inner = txn
         self._databases = databases
@@ -211,7 +211,7 @@ class LmdbStore:
         self._map_bytes = map_bytes
         self._closed = False
         self._failure: str | None = None
-        self._full = False  # the transaction is: LMDB takes no more of it
+        self._is_map_full = False  # the transaction is: LMDB takes no more of it
         self._readers: list[LmdbCopy] = []
         self._readers_ended = 0
         self._reader_check_ms = 0
@@ -228,7 +228,7 @@ class LmdbStore:
         clock: Clock,
         *,
         map_bytes: int = limits.MAP_BYTES_INITIAL,
-        is_copied: bool = False,
+        needs_copy_support: bool = False,
     ) -> LmdbStore:
         """Open the store in ``directory`` below the data directory, made if it is not there.
         is_copied: other nodes may need its state.
@@ -236,7 +236,7 @@ class LmdbStore:
         Raises DataDamaged (the file is no store, or fails its checks), StorageFailed (the disk does not let us),
         Unsupported (written by a newer version; or lmdb cannot copy it).
         """
-        if is_copied:
+        if needs_copy_support:
             lmdb_copy.check_build()
         return LmdbStore(disk, directory, clock, map_bytes)
 
@@ -246,10 +246,10 @@ class LmdbStore:
         environment: lmdb.Environment | None = None
         try:
             if not disk.exists(directory):
-                lmdb_file.make(disk, directory, self._map_bytes)
+                lmdb_file.create_store(disk, directory, self._map_bytes)
             disk.sync_directory()
             file = lmdb_file.open_file(disk, f"{directory}/{lmdb_file.FILE_NAME}")
-            lmdb_file.lengthen(file, path)
+            lmdb_file.extend_file(file, path)
             environment = lmdb_file.open_environment(disk.real_path(directory), self._map_bytes)
             environment.sync(True)
             self._environment, self._file = environment, file
@@ -258,7 +258,7 @@ class LmdbStore:
             self._begin()
             self._check_format()
             self._index = unpack_index(self._txn.get(Table.META, APPLIED_INDEX))
-            self._keep_room()
+            self._ensure_capacity()
         except (lmdb.Error, OSError, DataDamaged, StorageFailed, Unsupported) as error:
             self._closed = True
             if environment is not None:
@@ -266,7 +266,7 @@ class LmdbStore:
             if file is not None:
                 file.close()
             if isinstance(error, lmdb.Error):
-                raise lmdb_file.typed(error, path) from error
+                raise lmdb_file.translate_error(error, path) from error
             if isinstance(error, OSError):
                 raise StorageFailed(f"cannot open the store {path}: {error.strerror}") from error
             raise
@@ -286,9 +286,9 @@ class LmdbStore:
     def checkpoint(self, applied_index: int) -> None:
         if applied_index < self._index:
             raise AssertionError(f"the applied index decreased from {self._index} to {applied_index}")
-        self._check()
-        self._end_readers(until_ms=self._clock.monotonic_ms())
-        self._forget_dead_readers()
+        self._check_open()
+        self._abort_readers(until_ms=self._clock.monotonic_ms())
+        self._clear_stale_readers()
         if applied_index == self._index and not self._txn.dirty_bytes:
             return
         self._txn.put(Table.META, APPLIED_INDEX, pack_index(applied_index))
@@ -301,7 +301,7 @@ class LmdbStore:
         except lmdb.Error as error:
             is_full = self._disk.free_bytes() < limits.MIB  # LMDB calls a write that was cut short an I/O error
             why = "the disk is full" if is_full else error
-            raise self._failed(
+            raise self._record_failure(
                 StorageFailed(f"cannot write the checkpoint at index {applied_index} to {self._path}: {why}")
             ) from error
         self._index = applied_index
@@ -309,16 +309,16 @@ class LmdbStore:
         self._checkpoint_ms_last = (self._clock.monotonic_s() - start_s) * 1000
         self._checkpoint_ms_max = max(self._checkpoint_ms_max, self._checkpoint_ms_last)
         self._begin()
-        self._keep_room()
+        self._ensure_capacity()
 
     def rollback(self) -> None:
-        self._check()
-        self._end_readers(until_ms=None)  # else the abort waits for as long as a copy takes
+        self._check_open()
+        self._abort_readers(until_ms=None)  # else the abort waits for as long as a copy takes
         self._inner.abort()
         self._begin()
 
     def grow(self) -> None:
-        self._check()
+        self._check_open()
         if self._txn.dirty_bytes:
             raise AssertionError("cannot grow the store with uncommitted changes: call rollback() first")
         map_bytes = self._environment.info()["map_size"]
@@ -327,13 +327,13 @@ class LmdbStore:
     def copy(self, limit_ms: int) -> LmdbCopy:
         txn = self._begin_reading()
         end_ms = self._clock.monotonic_ms() + limit_ms
-        copy = LmdbCopy(self._environment, txn, self._index, end_ms, self._path, self.fail, self._forget)
+        copy = LmdbCopy(self._environment, txn, self._index, end_ms, self._path, self.fail, self._remove_reader)
         self._readers.append(copy)
         return copy
 
     def _begin_reading(self) -> lmdb.Transaction:
         """Raises Backpressure."""
-        self._check()
+        self._check_open()
         if len(self._readers) >= READERS_MAX:
             raise Backpressure(
                 f"{READERS_MAX} snapshots or backups are already being copied. Retry later", retry_after=1
@@ -345,19 +345,19 @@ class LmdbStore:
                 "other processes are using all reader slots of the store. Retry later", retry_after=1
             ) from error
 
-    def _forget(self, reader: LmdbCopy) -> None:
+    def _remove_reader(self, reader: LmdbCopy) -> None:
         if reader in self._readers:
             self._readers.remove(reader)
 
     def intake(self) -> LmdbIntake:
-        self._check()
-        local = self._txn.scan(Table.META, LOCAL_PREFIX, after(LOCAL_PREFIX), LOCAL_ROWS_MAX)
+        self._check_open()
+        local = self._txn.scan(Table.META, LOCAL_PREFIX, prefix_end(LOCAL_PREFIX), LOCAL_ROWS_MAX)
         return LmdbIntake(self._disk, self._directory + lmdb_file.INTAKE_SUFFIX, self._map_bytes, local)
 
     def adopt(self, intake: StoreIntake) -> None:
         assert isinstance(intake, LmdbIntake)
-        self._check()
-        self._end_readers(until_ms=None)
+        self._check_open()
+        self._abort_readers(until_ms=None)
         self._inner.abort()
         self._environment.close()
         self._file.close()
@@ -370,7 +370,7 @@ class LmdbStore:
         self._open()
 
     def statistics(self) -> StoreStatistics:
-        self._check()
+        self._check_open()
         info = self._environment.info()
         stats = [self._inner.stat(database) for database in self._databases]
         pages = sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
@@ -392,7 +392,7 @@ class LmdbStore:
         if self._closed:
             return
         self._closed = True
-        self._end_readers(until_ms=None)
+        self._abort_readers(until_ms=None)
         self._inner.abort()
         self._environment.close()
         self._file.close()
@@ -401,20 +401,20 @@ class LmdbStore:
 
     def fail(self, error: lmdb.Error) -> NoReturn:
         """Turn what a read or write met into what the caller handles; all but a full map closes the store."""
-        if isinstance(error, lmdb.MapFullError) or (self._full and isinstance(error, lmdb.BadTxnError)):
-            self._full = True
+        if isinstance(error, lmdb.MapFullError) or (self._is_map_full and isinstance(error, lmdb.BadTxnError)):
+            self._is_map_full = True
             raise StoreFull from error
         if self._failure is not None:  # this error only follows from it
             raise StorageFailed(self._failure) from error
-        raise self._failed(lmdb_file.typed(error, self._path)) from error
+        raise self._record_failure(lmdb_file.translate_error(error, self._path)) from error
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         if self._failure is not None or self._closed:
             raise StorageFailed(
                 f"the store {self._path} is closed{'' if self._failure is None else ' because of an earlier error'}"
             )
 
-    def _failed(self, failure: DataDamaged | StorageFailed) -> DataDamaged | StorageFailed:
+    def _record_failure(self, failure: DataDamaged | StorageFailed) -> DataDamaged | StorageFailed:
         """Nothing is read or written from now on."""
         self._failure = failure.message
         return failure
@@ -422,22 +422,22 @@ class LmdbStore:
     def _begin(self) -> None:
         try:
             self._inner = self._environment.begin(write=True)
-            self._txn.renew(self._inner, self._databases)
+            self._txn.rebind(self._inner, self._databases)
         except lmdb.Error as error:
-            raise self._failed(lmdb_file.typed(error, self._path)) from error
-        self._full = False
+            raise self._record_failure(lmdb_file.translate_error(error, self._path)) from error
+        self._is_map_full = False
 
     def _check_format(self) -> None:
         found = self._txn.get(Table.META, STORE_FORMAT_KEY)
         if found is None:
-            raise lmdb_file.damaged(self._path, "the format number is missing")
+            raise lmdb_file.build_corruption_error(self._path, "the format number is missing")
         if (number := int.from_bytes(found, "big")) != STORE_FORMAT:
             raise Unsupported(
                 f"{self._path} has store format {number}, but this version supports only format {STORE_FORMAT}. Run "
                 "the version of tq that wrote it"
             )
 
-    def _keep_room(self) -> None:
+    def _ensure_capacity(self) -> None:
         """Behind a commit: the file as long as it says it is, and the map ahead of it.
 
         Growth ends copies, so while one is made it waits for a later checkpoint or a StoreFull.
@@ -448,32 +448,32 @@ class LmdbStore:
             if self._file.size() < need:
                 self._file.truncate(need)
         except OSError as error:
-            raise self._failed(
+            raise self._record_failure(
                 StorageFailed(f"cannot extend the store {self._path} to {need} bytes: {error.strerror}")
             ) from error
         while self._environment.info()["map_size"] - need < limits.MAP_HEADROOM_BYTES and not self._readers:
             self.grow()
 
     def _resize(self, map_bytes: int) -> None:
-        self._end_readers(until_ms=None)
+        self._abort_readers(until_ms=None)
         self._inner.abort()
         try:
             self._environment.set_mapsize(map_bytes)
         except lmdb.Error as error:
-            raise self._failed(
+            raise self._record_failure(
                 StorageFailed(f"cannot grow the memory map of {self._path} to {map_bytes} bytes: {error}")
             ) from error
         self._begin()
 
-    def _end_readers(self, until_ms: int | None) -> None:
+    def _abort_readers(self, until_ms: int | None) -> None:
         """End those whose time is up; all, with None."""
         for reader in list(self._readers):
-            if until_ms is None or reader.end_ms <= until_ms:
+            if until_ms is None or reader.deadline_ms <= until_ms:
                 self._readers.remove(reader)
                 self._readers_ended += 1
-                reader.end()
+                reader.abort()
 
-    def _forget_dead_readers(self) -> None:
+    def _clear_stale_readers(self) -> None:
         """A process that was killed while it read would keep pages from being used
         again until nobody has the file open."""
         now_ms = self._clock.monotonic_ms()

@@ -16,7 +16,7 @@ from sortedcontainers import SortedList
 
 from tq.errors import Backpressure, DataDamaged, StorageFailed
 from tq.store.digest import state_rows
-from tq.store.keys import after
+from tq.store.keys import prefix_end
 from tq.store.store import (
     APPLIED_INDEX,
     KEY_BYTES_MAX,
@@ -26,7 +26,7 @@ from tq.store.store import (
     STORE_FORMAT,
     STORE_FORMAT_KEY,
     BadKey,
-    ReaderEnded,
+    CopyAborted,
     StoreFull,
     StoreIntake,
     StoreStatistics,
@@ -38,7 +38,7 @@ from tq.store.txn import Pair
 from tq.system import Clock
 
 ROW_OVERHEAD_BYTES = 32
-_CHECK_BYTES = 16
+_CHECKSUM_BYTES = 16
 _ROW = Struct(">BHI")
 
 
@@ -54,7 +54,7 @@ class _Rows:
         self.stale: set[bytes] = set()
         self.undo: dict[bytes, bytes | None] = {}
 
-    def settled(self) -> SortedList:
+    def sorted_keys(self) -> SortedList:
         if self.stale:
             if len(self.stale) * 8 > len(self.order):
                 self.order = SortedList(self.data)
@@ -68,7 +68,7 @@ class _Rows:
             self.fresh.clear()
         return self.order
 
-    def before(self) -> dict[bytes, bytes]:
+    def copy_checkpoint(self) -> dict[bytes, bytes]:
         """A copy of the rows of the last checkpoint."""
         rows = dict(self.data)
         for key, value in self.undo.items():
@@ -78,7 +78,7 @@ class _Rows:
                 rows[key] = value
         return rows
 
-    def take_back(self) -> None:
+    def rollback(self) -> None:
         for key, value in self.undo.items():
             old = self.data.get(key)
             if value is None:
@@ -104,7 +104,7 @@ class _Rows:
             self.stale.add(key)
 
 
-class _Lost(list[_Rows]):
+class _FailedTables(list[_Rows]):
     """Of a store that has failed: nothing is read or written from now on."""
 
     def __getitem__(self, _table: Any) -> NoReturn:
@@ -134,7 +134,7 @@ class _MemoryReads:
 
     def first(self, table: Table, start: bytes, stop: bytes) -> Pair | None:
         rows = self._tables[table]
-        order = rows.settled()
+        order = rows.sorted_keys()
         at = order.bisect_left(start)
         if at == len(order):
             return None
@@ -144,7 +144,7 @@ class _MemoryReads:
     def scan(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
         rows = self._tables[table]
         data = rows.data
-        order = rows.settled()
+        order = rows.sorted_keys()
         begin = order.bisect_left(start)
         end = min(len(order) if stop is None else order.bisect_left(stop), begin + limit)
         return [(key, data[key]) for key in order.islice(begin, end)] if begin < end else []
@@ -152,7 +152,7 @@ class _MemoryReads:
     def scan_back(self, table: Table, start: bytes, stop: bytes | None, limit: int) -> list[Pair]:
         rows = self._tables[table]
         data = rows.data
-        order = rows.settled()
+        order = rows.sorted_keys()
         end = len(order) if stop is None else order.bisect_left(stop)
         begin = max(order.bisect_left(start), end - limit)
         return [(key, data[key]) for key in order.islice(begin, end, reverse=True)] if begin < end else []
@@ -169,14 +169,14 @@ class MemoryTxn(_MemoryReads):
         self.dirty_bytes = 0
         self.puts_until_full: int | None = None
 
-    def use(self, tables: list[_Rows]) -> None:
+    def set_tables(self, tables: list[_Rows]) -> None:
         self._tables = tables
 
     def put(self, table: Table, key: bytes, value: bytes) -> None:
         if not 0 < len(key) <= KEY_BYTES_MAX:
             raise BadKey(table, key)
         if self.puts_until_full is not None:
-            self._fill()
+            self._count_put()
         rows = self._tables[table]
         old = rows.data.get(key)
         if old is None:
@@ -207,7 +207,7 @@ class MemoryTxn(_MemoryReads):
     def delete_many(self, table: Table, keys: Iterable[bytes]) -> int:
         return sum([self.delete(table, key) for key in keys])
 
-    def _fill(self) -> None:
+    def _count_put(self) -> None:
         assert self.puts_until_full is not None
         if self.puts_until_full == 0:
             raise StoreFull
@@ -221,20 +221,20 @@ class MemoryCopy:
         self, tables: list[_Rows], applied_index: int, end_ms: int | None, forget: Callable[[MemoryCopy], None]
     ) -> None:
         self.applied_index = applied_index
-        self.end_ms = end_ms
-        self.ended = False
+        self.deadline_ms = end_ms
+        self.is_aborted = False
         self._txn = _MemoryReads(tables)
-        self._forget = forget
-        self._pieces: list[bytes] | None = None
+        self._on_close = forget
+        self._chunks: list[bytes] | None = None
 
     def read(self) -> bytes:
-        if self.ended:
-            raise ReaderEnded
-        if self._pieces is None:
-            self._pieces = self._whole()
-        return self._pieces.pop() if self._pieces else b""
+        if self.is_aborted:
+            raise CopyAborted
+        if self._chunks is None:
+            self._chunks = self._serialize()
+        return self._chunks.pop() if self._chunks else b""
 
-    def _whole(self) -> list[bytes]:
+    def _serialize(self) -> list[bytes]:
         """The last piece first."""
         parts = [pack_index(self.applied_index)]
         for table in Table:
@@ -242,28 +242,28 @@ class MemoryCopy:
                 for key, value in rows:
                     parts += (_ROW.pack(table, len(key), len(value)), key, value)
         body = b"".join(parts)
-        return [body, blake2b(body, digest_size=_CHECK_BYTES).digest()]
+        return [body, blake2b(body, digest_size=_CHECKSUM_BYTES).digest()]
 
     def close(self) -> None:
-        self.ended = True
-        self._forget(self)
+        self.is_aborted = True
+        self._on_close(self)
 
 
 class MemoryIntake:
     """Plays ``StoreIntake``."""
 
     def __init__(self, local: list[Pair]) -> None:
-        self._pieces: list[bytes] = []
-        self._local = local
+        self._chunks: list[bytes] = []
+        self._local_rows = local
         self.state: MemoryStore | None = None
 
     def write(self, data: bytes) -> None:
-        self._pieces.append(data)
+        self._chunks.append(data)
 
     def finish(self, applied_index: int) -> None:
-        data = b"".join(self._pieces)
-        check, body = data[:_CHECK_BYTES], data[_CHECK_BYTES:]
-        if check != blake2b(body, digest_size=_CHECK_BYTES).digest() or unpack_index(body[:8]) != applied_index:
+        data = b"".join(self._chunks)
+        check, body = data[:_CHECKSUM_BYTES], data[_CHECKSUM_BYTES:]
+        if check != blake2b(body, digest_size=_CHECKSUM_BYTES).digest() or unpack_index(body[:8]) != applied_index:
             raise DataDamaged(f"the snapshot is corrupt or is not at log index {applied_index}")
         state = MemoryStore()
         at = 8
@@ -272,12 +272,12 @@ class MemoryIntake:
             middle = at + _ROW.size + key_bytes
             state.txn.put(Table(table), body[at + _ROW.size : middle], body[middle : middle + value_bytes])
             at = middle + value_bytes
-        state.txn.put_many(Table.META, self._local)
+        state.txn.put_many(Table.META, self._local_rows)
         state.checkpoint(applied_index)
         self.state = state
 
     def drop(self) -> None:
-        self._pieces.clear()
+        self._chunks.clear()
         self.state = None
 
 
@@ -288,20 +288,20 @@ class MemoryStore:
     Faults to set: ``full_after(puts)`` (StoreFull until ``grow``), ``fail_checkpoint()`` (StorageFailed).
     """
 
-    def __init__(self, between: Callable[[], None] | None = None, clock: Clock | None = None) -> None:
+    def __init__(self, crash_point: Callable[[], None] | None = None, clock: Clock | None = None) -> None:
         self._tables = [_Rows() for _ in Table]
         self._txn = MemoryTxn(self._tables)
-        self._between = between
+        self._crash_point = crash_point
         self._clock = clock
         self._index = 0
         self._checkpoints = 0
         self._readers: list[MemoryCopy] = []
         self._readers_ended = 0
-        self._fails = False  # the next checkpoint will
+        self._should_fail_checkpoint = False  # the next checkpoint will
         self._failed = False
         self._closed = False
         self._txn.put(Table.META, STORE_FORMAT_KEY, STORE_FORMAT.to_bytes(4, "big"))
-        self._settle()
+        self._commit()
 
     @property
     def tables(self) -> list[_Rows]:
@@ -323,95 +323,97 @@ class MemoryStore:
     def checkpoint(self, applied_index: int) -> None:
         if applied_index < self._index:
             raise AssertionError(f"the applied index decreased from {self._index} to {applied_index}")
-        self._check()
-        self._end_late_readers()
+        self._check_open()
+        self._abort_expired_readers()
         if applied_index == self._index and not self._txn.dirty_bytes:
             return
         self._txn.put(Table.META, APPLIED_INDEX, pack_index(applied_index))
-        if self._between is not None:
-            self._between()
-        if self._fails:
+        if self._crash_point is not None:
+            self._crash_point()
+        if self._should_fail_checkpoint:
             self._failed = True
-            self._txn.use(_Lost())
+            self._txn.set_tables(_FailedTables())
             raise StorageFailed("the checkpoint failed because a test injected a fault")
-        self._settle()
+        self._commit()
         self._index = applied_index
         self._checkpoints += 1
-        if self._between is not None:
-            self._between()
+        if self._crash_point is not None:
+            self._crash_point()
 
-    def _settle(self) -> None:
+    def _commit(self) -> None:
         for rows in self._tables:
             rows.undo.clear()
         self._txn.dirty_bytes = 0
 
     def rollback(self) -> None:
-        self._check()
-        self._take_back()
+        self._check_open()
+        self._discard_changes()
 
-    def _take_back(self) -> None:
+    def _discard_changes(self) -> None:
         for rows in self._tables:
-            rows.take_back()
+            rows.rollback()
         self._txn.dirty_bytes = 0
 
     def grow(self) -> None:
-        self._check()
+        self._check_open()
         if self._txn.dirty_bytes:
             raise AssertionError("cannot grow the store with uncommitted changes: call rollback() first")
         self._txn.puts_until_full = None
-        self._end_all_readers()
+        self._abort_all_readers()
 
     def copy(self, limit_ms: int) -> MemoryCopy:
-        self._check()
+        self._check_open()
         if len(self._readers) >= READERS_MAX:
             raise Backpressure(
                 f"{READERS_MAX} snapshots or backups are already being copied. Retry later", retry_after=1
             )
         end_ms = None if self._clock is None else self._clock.monotonic_ms() + limit_ms
-        copy = MemoryCopy([_Rows(rows.before()) for rows in self._tables], self._index, end_ms, self._forget)
+        copy = MemoryCopy(
+            [_Rows(rows.copy_checkpoint()) for rows in self._tables], self._index, end_ms, self._remove_reader
+        )
         self._readers.append(copy)
         return copy
 
-    def _forget(self, copy: MemoryCopy) -> None:
+    def _remove_reader(self, copy: MemoryCopy) -> None:
         if copy in self._readers:
             self._readers.remove(copy)
 
     def intake(self) -> MemoryIntake:
-        self._check()
-        return MemoryIntake(self._txn.scan(Table.META, LOCAL_PREFIX, after(LOCAL_PREFIX), LOCAL_ROWS_MAX))
+        self._check_open()
+        return MemoryIntake(self._txn.scan(Table.META, LOCAL_PREFIX, prefix_end(LOCAL_PREFIX), LOCAL_ROWS_MAX))
 
     def adopt(self, intake: StoreIntake) -> None:
         assert isinstance(intake, MemoryIntake)
         assert intake.state is not None, "the snapshot must be finished before it is installed"
-        self._check()
-        self._end_all_readers()
-        if self._between is not None:
-            self._between()
+        self._check_open()
+        self._abort_all_readers()
+        if self._crash_point is not None:
+            self._crash_point()
         self._tables[:] = intake.state.tables
         self._index = intake.state.checkpointed_index
-        self._settle()
+        self._commit()
         intake.drop()
-        if self._between is not None:
-            self._between()
+        if self._crash_point is not None:
+            self._crash_point()
 
-    def _end_all_readers(self) -> None:
+    def _abort_all_readers(self) -> None:
         for reader in self._readers:
-            reader.ended = True
+            reader.is_aborted = True
         self._readers_ended += len(self._readers)
         self._readers.clear()
 
-    def _end_late_readers(self) -> None:
+    def _abort_expired_readers(self) -> None:
         if self._clock is None or not self._readers:
             return
         now_ms = self._clock.monotonic_ms()
         for reader in list(self._readers):
-            if reader.end_ms is not None and reader.end_ms <= now_ms:
-                reader.ended = True
+            if reader.deadline_ms is not None and reader.deadline_ms <= now_ms:
+                reader.is_aborted = True
                 self._readers_ended += 1
                 self._readers.remove(reader)
 
     def statistics(self) -> StoreStatistics:
-        self._check()
+        self._check_open()
         used = sum(len(key) + len(value) for rows in self._tables for key, value in rows.data.items())
         return StoreStatistics(
             map_bytes=0,
@@ -429,9 +431,9 @@ class MemoryStore:
 
     def close(self) -> None:
         self._closed = True
-        self._end_all_readers()
+        self._abort_all_readers()
 
-    def _check(self) -> None:
+    def _check_open(self) -> None:
         if self._failed or self._closed:
             raise StorageFailed(f"the store is closed{' because of an earlier error' if self._failed else ''}")
 
@@ -439,13 +441,13 @@ class MemoryStore:
 
     def power_loss(self) -> None:
         """The node dies and opens it again: the last checkpoint is what is left."""
-        self._end_all_readers()
-        self._take_back()
-        self._txn.use(self._tables)
-        self._fails = self._failed = self._closed = False
+        self._abort_all_readers()
+        self._discard_changes()
+        self._txn.set_tables(self._tables)
+        self._should_fail_checkpoint = self._failed = self._closed = False
 
     def full_after(self, puts: int) -> None:
         self._txn.puts_until_full = puts
 
     def fail_checkpoint(self) -> None:
-        self._fails = True
+        self._should_fail_checkpoint = True

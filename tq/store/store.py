@@ -38,7 +38,7 @@ class StoreFull(Exception):
     """The map has no page left for this change. Roll back, grow, apply again."""
 
 
-class ReaderEnded(Exception):
+class CopyAborted(Exception):
     """The copy was over its time, or the store had to grow. Make another."""
 
 

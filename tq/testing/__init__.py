@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Cluster", "Inline", "MemoryBroker", "Worker", "cluster", "crash_at_each_step", "inline", "memory_broker"]
 
-_HOME_OF = {
+_MODULE_BY_NAME = {
     "Cluster": "tq.testing.clusters",
     "cluster": "tq.testing.clusters",
     "Inline": "tq.testing.in_memory",
@@ -34,7 +34,7 @@ _HOME_OF = {
 
 
 def __getattr__(name: str) -> Any:
-    home = _HOME_OF.get(name)
+    home = _MODULE_BY_NAME.get(name)
     if home is None:
         raise AttributeError(f"module 'tq.testing' has no attribute {name!r}")
     return getattr(import_module(home), name)

@@ -13,8 +13,8 @@ from tq.testing.simulation import LEASE_DEFAULT, Simulation
 from tq.testing.worker import Worker
 
 SIZES = (1, 3, 5, 7)
-ELECT_MS = 30_000
-SETTLE_MS = 120_000
+ELECTION_TIMEOUT_MS = 30_000
+SETTLE_TIMEOUT_MS = 120_000
 CLIENT = "client"
 
 
@@ -32,19 +32,19 @@ class Cluster(Simulation):
         super().__enter__()
         return self
 
-    def _begin(self) -> None:
-        super()._begin()
-        self._world.elect(ELECT_MS)
+    def _start_nodes(self) -> None:
+        super()._start_nodes()
+        self._runtime.elect(ELECTION_TIMEOUT_MS)
 
     @property
     def nodes(self) -> list[str]:
         """The names of all nodes, including those that are not running."""
-        return list(self._world.hosts)
+        return list(self._runtime.hosts)
 
     @property
     def leader(self) -> str | None:
         """The name of the leader, or None if no leader is currently serving requests."""
-        return self._world.leader()
+        return self._runtime.leader()
 
     def elect(self) -> str:
         """Advance virtual time until a leader is serving requests, and return its name.
@@ -52,8 +52,8 @@ class Cluster(Simulation):
         Raises:
             AssertionError: No leader was elected within 30 virtual seconds, usually because there is no quorum.
         """
-        self._world.run_until(lambda: self.leader is not None, ELECT_MS, "a leader")
-        return self._name("leader")
+        self._runtime.run_until(lambda: self.leader is not None, ELECTION_TIMEOUT_MS, "a leader")
+        return self._resolve_name("leader")
 
     # ---- what may happen ----------------------------------------------------------------------------------------
 
@@ -72,8 +72,8 @@ class Cluster(Simulation):
         if isinstance(node, Worker):
             node.kill()
             return node.name
-        name = self._running(node)
-        self._world.kill(name)
+        name = self._require_running(node)
+        self._runtime.kill(name)
         return name
 
     def lose_power(self, node: str) -> str:
@@ -88,8 +88,8 @@ class Cluster(Simulation):
         Raises:
             InvalidState: The node is not running.
         """
-        name = self._running(node)
-        self._world.lose_power(name)
+        name = self._require_running(node)
+        self._runtime.lose_power(name)
         return name
 
     def stop(self, node: str) -> str:
@@ -106,8 +106,8 @@ class Cluster(Simulation):
         Raises:
             InvalidState: The node is not running.
         """
-        name = self._running(node)
-        self._world.stop(name)
+        name = self._require_running(node)
+        self._runtime.stop(name)
         return name
 
     def restart(self, node: str) -> None:
@@ -119,10 +119,10 @@ class Cluster(Simulation):
         Raises:
             InvalidState: The node is already running.
         """
-        name = self._name(node)
-        if self._world.hosts[name].is_up:
+        name = self._resolve_name(node)
+        if self._runtime.hosts[name].is_up:
             raise InvalidState(f"cannot restart {name}: it is already running")
-        self._world.start(name)
+        self._runtime.start(name)
 
     def partition(self, *groups: list[Any] | tuple[Any, ...] | set[Any]) -> None:
         """Partition the network into groups that cannot reach each other, until you call ``heal``.
@@ -141,7 +141,7 @@ class Cluster(Simulation):
             nodes.partition(["leader"])  # isolate the leader from the other nodes
             ```
         """
-        named = [{self._name(one) for one in group} for group in groups]
+        named = [{self._resolve_name(one) for one in group} for group in groups]
         seen: set[str] = set()
         for group in named:
             if group & seen:
@@ -150,18 +150,18 @@ class Cluster(Simulation):
         rest = set(self.nodes) - seen
         named += [rest] if rest else []
         self.heal()
-        self._world.groups = named
+        self._runtime.partitions = named
         for one in self.nodes:
             for other in self.nodes:
-                if self._world.is_cut(one, other):
-                    self._world.streams.cut(one, other)
+                if self._runtime.is_partitioned(one, other):
+                    self._runtime.streams.cut(one, other)
 
     def heal(self) -> None:
         """Remove the network partition. Nodes that were killed stay down until you call ``restart``."""
-        self._world.groups = []
-        self._world.streams.heal()
+        self._runtime.partitions = []
+        self._runtime.streams.heal()
 
-    def _name(self, node: Any) -> str:
+    def _resolve_name(self, node: Any) -> str:
         if isinstance(node, Worker):
             return node.name
         if node == "leader":
@@ -169,35 +169,37 @@ class Cluster(Simulation):
             if leader is None:
                 raise InvalidState("the cluster currently has no leader. Call `elect()` to wait for one.")
             return leader
-        if node not in self._world.hosts and node != CLIENT and not any(node == one.name for one in self._workers):
+        if node not in self._runtime.hosts and node != CLIENT and not any(node == one.name for one in self._workers):
             raise InvalidRequest.of("node", node, f'must be "leader" or one of {", ".join(self.nodes)}')
         return str(node)
 
-    def _running(self, node: str) -> str:
-        name = self._name(node)
-        if name not in self._world.hosts:
+    def _require_running(self, node: str) -> str:
+        name = self._resolve_name(node)
+        if name not in self._runtime.hosts:
             raise InvalidRequest.of("node", node, f'must be "leader" or one of {", ".join(self.nodes)}')
-        if not self._world.hosts[name].is_up:
+        if not self._runtime.hosts[name].is_up:
             raise InvalidState(f"node {name} is not running. Start it with `restart({name!r})`.")
         return name
 
     # ---- the verdict --------------------------------------------------------------------------------------------
 
-    def _judge(self) -> None:
+    def _check_guarantees(self) -> None:
         """Mend everything, let all nodes catch up, and compare them with each other, the log and what was seen."""
-        world = self._world
-        world.groups = []
+        world = self._runtime
+        world.partitions = []
         world.heal()
-        world.settle(SETTLE_MS)
+        world.settle(SETTLE_TIMEOUT_MS)
         for host in world.hosts.values():
             broker = world.broker(host.name)
             world.effects.compare(host.life, broker.applied_index, state_digest(broker.txn))
-        broker = world.broker(self._name("leader"))
+        broker = world.broker(self._resolve_name("leader"))
         settings = broker.replica.applier.machine.settings
-        self._raise(self._history.breaches(broker.txn, broker.config.retention.tombstone_keep_ms))
+        self._raise_violations(self._history.find_violations(broker.txn, broker.config.retention.tombstone_keep_ms))
         entries = [world.committed.entries[index] for index in sorted(world.committed.entries)]
         reads = self._history.records.reads
-        self._raise([str(breach) for breach in check_replay(entries, settings, reads, world.effects.digests)])
+        self._raise_violations(
+            [str(breach) for breach in check_replay(entries, settings, reads, world.effects.digests)]
+        )
 
 
 def cluster(

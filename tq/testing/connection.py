@@ -13,15 +13,15 @@ from typing import Protocol
 from tq.broker.broker import Broker
 from tq.errors import TqError
 from tq.protocol import messages as m
-from tq.protocol.addresses import Address, Addresses, backoff_ms
+from tq.protocol.addresses import Address, AddressRotation, backoff_ms
 from tq.protocol.connection import ClientConnection, State
-from tq.protocol.peer import HELLO_MS, Lost, greeted, heard, hello
+from tq.protocol.peer import HELLO_REPLY_TIMEOUT_MS, ConnectionLost, build_hello, expect_hello_reply, receive_messages
 from tq.sim.client import SimClient
 from tq.sim.host import Host
 from tq.system import Random
 
 
-class Refused(Exception):
+class ConnectFailed(Exception):
     """No connection; the message says why."""
 
 
@@ -30,17 +30,17 @@ class Network(Protocol):
 
     @property
     def now_ms(self) -> int: ...
-    def dial(self, endpoint: str, address: Address) -> Wire:
+    def connect(self, endpoint: str, address: Address) -> SimulatedConnection:
         """Raises Refused."""
         ...
 
 
-class Wire(SimClient):
+class SimulatedConnection(SimClient):
     """One connection. ``is_cut``: whether nothing passes now."""
 
     def __init__(self, host: Host, broker: Broker, is_cut: Callable[[], bool]) -> None:
         super().__init__(broker, host.name, host.disk.check_power)
-        self._is_cut = is_cut
+        self._is_partitioned = is_cut
         self._inbox = bytearray()
         host.clients.append(self)
 
@@ -59,18 +59,18 @@ class Wire(SimClient):
         return data
 
     @property
-    def is_over(self) -> bool:
+    def is_at_eof(self) -> bool:
         """Nothing will come any more, and the client's kernel knows it."""
-        return (self.socket.is_broken or self.is_closed) and not self._is_cut()
+        return (self.socket.is_broken or self.is_closed) and not self._is_partitioned()
 
     # ---- what the node's host does ----------------------------------------------------------------------
 
     @property
     def has_news(self) -> bool:
-        return super().has_news and not self._is_cut()
+        return super().has_news and not self._is_partitioned()
 
     def take(self) -> bool:
-        if self._is_cut():
+        if self._is_partitioned():
             return False
         data = bytes(self.socket.to_peer)
         self.socket.to_peer.clear()
@@ -78,7 +78,7 @@ class Wire(SimClient):
         return bool(data)
 
 
-class Line:
+class ReconnectingConnection:
     """A connection after another, for a worker: ``pump`` moves what is there.
 
     Args:
@@ -87,96 +87,96 @@ class Line:
     """
 
     def __init__(
-        self, network: Network, endpoint: str, client: str, addresses: Addresses, random: Random,
+        self, network: Network, endpoint: str, client: str, addresses: AddressRotation, random: Random,
         on_hello: Callable[[m.HelloReply], None], on_message: Callable[[m.Message], None], on_lost: Callable[[], None],
     ) -> None:  # fmt: skip
         self.addresses = addresses
         self.is_open = False
-        self.refusal: Exception | None = None  # the last one that will not pass
+        self.rejection: Exception | None = None  # the last one that will not pass
         self._network = network
         self._endpoint = endpoint
-        self._client = client
+        self._client_name = client
         self._random = random
         self._on_hello = on_hello
         self._on_message = on_message
         self._on_lost = on_lost
-        self._wire: Wire | None = None
+        self._connection: SimulatedConnection | None = None
         self._protocol = ClientConnection()
-        self._again_ms = 0  # when to dial; or, while greeting, until when to wait
+        self._due_ms = 0  # when to dial; or, while greeting, until when to wait
         self._failures = 0
 
     def pump(self) -> bool:
         """Whether anything happened."""
-        if self._wire is None:
-            return self._network.now_ms >= self._again_ms and self._dial()
-        data = self._wire.read()
+        if self._connection is None:
+            return self._network.now_ms >= self._due_ms and self._connect()
+        data = self._connection.read()
         if data:
             self._read(data)
-        elif self._wire.is_over or (not self.is_open and self._network.now_ms >= self._again_ms):
-            self.hang_up()
+        elif self._connection.is_at_eof or (not self.is_open and self._network.now_ms >= self._due_ms):
+            self.disconnect()
         else:
             return False
         return True
 
     def send(self, messages: list[m.Message]) -> None:
         """As ``tq/worker/session/connection.py``: a connection that is over, or leaves, takes nothing."""
-        if self._wire is not None and self._protocol.state is not State.LEAVING:
-            self._wire.write(b"".join([self._protocol.send(message) for message in messages]))
+        if self._connection is not None and self._protocol.state is not State.LEAVING:
+            self._connection.write(b"".join([self._protocol.send(message) for message in messages]))
 
     def due_ms(self) -> int | None:
-        return self._again_ms if self._wire is None or not self.is_open else None
+        return self._due_ms if self._connection is None or not self.is_open else None
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         """Close it, and dial another in a while."""
-        if self._wire is None:
+        if self._connection is None:
             return
-        self._wire.close()
-        self._wire = None
+        self._connection.close()
+        self._connection = None
         was_open, self.is_open = self.is_open, False
         self._failures = 1 if was_open else self._failures + 1
-        self._again_ms = self._network.now_ms + backoff_ms(self._failures, self._random.below(1 << 16))
+        self._due_ms = self._network.now_ms + backoff_ms(self._failures, self._random.below(1 << 16))
         if was_open:
             self._on_lost()
 
-    def vanish(self) -> None:
+    def abort(self) -> None:
         """The process is gone."""
-        if self._wire is not None:
-            self._wire.vanish()
+        if self._connection is not None:
+            self._connection.vanish()
 
-    def _dial(self) -> bool:
+    def _connect(self) -> bool:
         try:
-            self._wire = self._network.dial(self._endpoint, self.addresses.take())
-        except Refused:
+            self._connection = self._network.connect(self._endpoint, self.addresses.next_address())
+        except ConnectFailed:
             self._failures += 1
-            self._again_ms = self._network.now_ms + backoff_ms(self._failures, self._random.below(1 << 16))
+            self._due_ms = self._network.now_ms + backoff_ms(self._failures, self._random.below(1 << 16))
             return False
         self._protocol = ClientConnection()
-        self._again_ms = self._network.now_ms + HELLO_MS
-        self.send([hello(self._client)])
+        self._due_ms = self._network.now_ms + HELLO_REPLY_TIMEOUT_MS
+        self.send([build_hello(self._client_name)])
         return True
 
     def _read(self, data: bytes) -> None:
-        wire = self._wire
+        wire = self._connection
         try:
-            for message in heard(self._protocol, data):
-                self._take(message)
-                if self._wire is not wire:
+            for message in receive_messages(self._protocol, data):
+                self._handle_message(message)
+                if self._connection is not wire:
                     return
-        except Lost as lost:
-            self.hang_up()
+        except ConnectionLost as lost:
+            self.disconnect()
             if lost.error is not None:
                 raise lost.error from None  # both ends are ours: this is a bug
 
-    def _take(self, message: m.Message) -> None:
+    def _handle_message(self, message: m.Message) -> None:
         if self.is_open:
             self._on_message(message)
             return
         try:
-            answer = greeted(message)
+            answer = expect_hello_reply(message)
         except TqError as error:
-            self.refusal = None if error.retryable else error
+            self.rejection = None if error.retryable else error
             self.addresses.prefer(error.leader, self._network.now_ms)
-            self.hang_up()
+            self.disconnect()
         else:
             self.is_open = True
             self._on_hello(answer)

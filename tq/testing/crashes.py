@@ -11,51 +11,53 @@ from tq.model import step_record
 from tq.model.step_record import Kind
 from tq.statemachine.views import queries
 from tq.testing.in_memory import MemoryBroker
-from tq.testing.worker import Writes
+from tq.testing.worker import CrashInjector
 
-PATIENCE_S = 400 * 86_400.0  # of virtual time
+RUN_TIMEOUT_S = 400 * 86_400.0  # of virtual time
 
 
-class _Run(MemoryBroker):
+class _CrashRun(MemoryBroker):
     """Of one task, with two workers, of which the one that makes the write ``dies_at`` dies before."""
 
     def __enter__(self) -> Self:
         super().__enter__()
         return self
 
-    def end_of(self, task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], dies_at: int) -> tuple[Any, int]:
+    def run_task(self, task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], dies_at: int) -> tuple[Any, int]:
         """What became of it, and how many writes there were."""
-        writes = Writes(dies_at)
+        writes = CrashInjector(dies_at)
         self.use(task.app)
         for _ in range(2):
             self.worker(task.app).writes = writes
         handle = task.submit(*args, **kwargs)
-        writes.task = bytes.fromhex(handle.id.replace("-", ""))
-        self.run_until_done(PATIENCE_S)
+        writes.task_id = bytes.fromhex(handle.id.replace("-", ""))
+        self.run_until_done(RUN_TIMEOUT_S)
         end: Any
         try:
             end = handle.result(timeout=0)
         except TqError as error:
             remote: RemoteError | None = getattr(error, "remote", None)
             end = (type(error).__name__, None if remote is None else (remote.type, remote.message))
-        self._check(writes.task)
+        self._check_replay(writes.task_id)
         return end, writes.count
 
-    def _check(self, id: bytes) -> None:
+    def _check_replay(self, id: bytes) -> None:
         """Raises AssertionError."""
-        leader = self._world.leader()
+        leader = self._runtime.leader()
         assert leader is not None, "a single-node broker is always the leader"
-        txn, rows = self._world.broker(leader).txn, []
+        txn, rows = self._runtime.broker(leader).txn, []
         cursor: bytes | None = b""
         while cursor is not None:
-            page, cursor = queries.steps(txn, id, cursor)
-            rows += [step_record.read(row) for _time_ms, row in page or ()]
+            page, cursor = queries.read_steps(txn, id, cursor)
+            rows += [step_record.decode(row) for _time_ms, row in page or ()]
         counts = Counter(row.key for row in rows if row.kind is Kind.RESULT)
         again = [row.name for row in rows if counts[row.key] > 1]
         assert not again, f"step {again[0]} ran again after its result was stored"
-        runs = [context for context in self._world.contexts if context is not None and context.id_bytes == id]
+        runs = [context for context in self._runtime.contexts if context is not None and context.id_bytes == id]
         called = [context for context in runs if context.codec]  # not when the workflow has ended that it returned
-        twins = sorted(name for context in called if context.memory for name in context.memory.twins.names)
+        twins = sorted(
+            name for context in called if context.memory for name in context.memory.ambiguous_calls.step_names
+        )
         assert not twins, (
             f"concurrent branches called step {twins[0]} with equal arguments and got different results, so a replay "
             "could swap the results. Give each call its own key with `step(key=...)`."
@@ -91,12 +93,12 @@ def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping
             crash_at_each_step(sell, "order-17", 4200)
         ```
     """
-    with _Run(1, check=False, answers=answers) as run:
-        expected, count = run.end_of(task, args, kwargs, 0)
+    with _CrashRun(1, check=False, answers=answers) as run:
+        expected, count = run.run_task(task, args, kwargs, 0)
     for number in range(1, count + 1):
-        with _Run(1, check=False, answers=answers) as run:
+        with _CrashRun(1, check=False, answers=answers) as run:
             try:
-                end, _ = run.end_of(task, args, kwargs, number)
+                end, _ = run.run_task(task, args, kwargs, number)
                 assert end == expected, f"the outcome was {end!r:.200} after a crash, but {expected!r:.200} without one"
             except AssertionError as error:
                 error.add_note(f"the worker was killed just before write {number} of {count}")

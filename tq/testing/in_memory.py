@@ -13,11 +13,11 @@ from tq.model.task_spec import Spec, parse_each
 from tq.protocol import messages as m
 from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
-from tq.testing.simulation import LEASE_DEFAULT, Simulation, queues_of
+from tq.testing.simulation import LEASE_DEFAULT, Simulation, default_queues
 
-INLINE_S: Final = 30 * 86_400.0
-RETRIES_S: Final = 12 * 3_600.0  # of tasks that handlers submitted; results are kept for longer
-KEPT_S: Final = 365 * 86_400.0
+INLINE_TIMEOUT_S: Final = 30 * 86_400.0
+RETRY_TIMEOUT_S: Final = 12 * 3_600.0  # of tasks that handlers submitted; results are kept for longer
+RETENTION_S: Final = 365 * 86_400.0
 INLINE_RUNS_MAX: Final = 1_000
 INLINE_SLOTS: Final = 100  # handlers that wait for what they submitted hold one each
 
@@ -41,13 +41,13 @@ class Inline(Simulation):
     To get an instance, use ``with inline(app) as broker``. Inside the block, ``app`` submits its tasks to this broker.
     """
 
-    _reports = 0  # that were looked at
+    _seen_reports = 0  # that were looked at
 
     def begin(self, app: Any) -> None:
         self._worker = self.run(app, concurrency=INLINE_SLOTS)
-        for queue in queues_of(app):  # a task for next week must not age the results of others
-            self.client.set_queue(queue, result_ttl=KEPT_S, finished_keep=KEPT_S)
-        self._simulated.shell.settle = self._run_all
+        for queue in default_queues(app):  # a task for next week must not age the results of others
+            self.client.set_queue(queue, result_ttl=RETENTION_S, finished_keep=RETENTION_S)
+        self._simulated_client.driver.on_work_submitted = self._run_all
 
     def _run_all(self, brought: list[m.Message]) -> None:
         """What the test has submitted runs to its end, and what is due meanwhile. Within
@@ -55,53 +55,54 @@ class Inline(Simulation):
 
         The clock moves for these tasks and for retries, and not for what handlers submitted for later.
         """
-        world = self._world
+        world = self._runtime
         if world.is_in_handler:
             return
-        asked = [id for message in brought for id in _ids_of(message)]
-        if world.turns.is_late:  # a handler may wait for this thread, which must not wait for all that runs
+        asked = [id for message in brought for id in _submitted_ids(message)]
+        if world.scheduler.is_late:  # a handler may wait for this thread, which must not wait for all that runs
             world.drive(lambda: False, 0)
-            world.turns.sleep_until(lambda: not any(job.id in asked for job in world.plain.stack))
+            world.scheduler.sleep_until(lambda: not any(job.id in asked for job in world.sync_handlers.stack))
             return
         runs_max = self._worker.stats["claimed"] + INLINE_RUNS_MAX
-        self._reports = len(self._history.records.reports)
+        self._seen_reports = len(self._history.records.reports)
 
         def drive(ids: Callable[[], list[bytes]], seconds: float) -> None:
             end_ms = world.true_wall_ms + seconds * 1000
             world.drive(
                 lambda: (
-                    self._worker.stats["claimed"] > runs_max or not (self._has_work() or self._has_later(ids(), end_ms))
+                    self._worker.stats["claimed"] > runs_max
+                    or not (self._has_work() or self._has_scheduled(ids(), end_ms))
                 ),
                 seconds,
             )
 
-        drive(lambda: asked, INLINE_S)
+        drive(lambda: asked, INLINE_TIMEOUT_S)
         failed: list[bytes] = []
-        drive(lambda: self._add_failed(failed), RETRIES_S)
+        drive(lambda: self._add_failed(failed), RETRY_TIMEOUT_S)
 
     def _has_work(self) -> bool:
         """Something runs, or can run now."""
-        if self._world.count(State.RUNNING) or not self._worker.is_idle:
+        if self._runtime.count_tasks(State.RUNNING) or not self._worker.is_idle:
             return True
-        leader = self._world.leader()
-        return leader is None or self._worker.could_take(self._world.broker(leader).replica.applier.machine)
+        leader = self._runtime.leader()
+        return leader is None or self._worker.could_take(self._runtime.broker(leader).replica.applier.machine)
 
-    def _has_later(self, ids: list[bytes], end_ms: float) -> bool:
+    def _has_scheduled(self, ids: list[bytes], end_ms: float) -> bool:
         """One of them is to run later, and before that time. Forgets those that are not."""
-        leader = self._world.leader()
-        txn = None if leader is None else self._world.broker(leader).txn
+        leader = self._runtime.leader()
+        txn = None if leader is None else self._runtime.broker(leader).txn
         while ids and txn is not None and not _is_scheduled(txn, ids[-1], end_ms):
             ids.pop()
         return bool(ids)
 
     def _add_failed(self, ids: list[bytes]) -> list[bytes]:
         reports = self._history.records.reports
-        ids += [bytes.fromhex(report.id) for report in reports[self._reports :] if report.outcome == "fail"]
-        self._reports = len(reports)
+        ids += [bytes.fromhex(report.id) for report in reports[self._seen_reports :] if report.outcome == "fail"]
+        self._seen_reports = len(reports)
         return ids
 
 
-def _ids_of(message: m.Message) -> list[bytes]:
+def _submitted_ids(message: m.Message) -> list[bytes]:
     match message:
         case m.SubmitTask(specs=specs):
             return [spec.id for spec in parse_each(specs) if isinstance(spec, Spec)]  # others were refused

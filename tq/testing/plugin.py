@@ -37,7 +37,7 @@ def tq_inline(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) -> Iter
     """An in-memory broker that runs the tasks of ``tq_app`` when they are submitted. See ``tq.testing.inline``."""
     from tq.testing import inline
 
-    yield from _told(request, inline(tq_app, seed=tq_seed))
+    yield from _run_simulation(request, inline(tq_app, seed=tq_seed))
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def tq_memory_broker(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) 
     """An in-memory broker that ``tq_app`` submits to, with one worker. See ``tq.testing.memory_broker``."""
     from tq.testing import memory_broker
 
-    for broker in _told(request, memory_broker(seed=tq_seed)):
+    for broker in _run_simulation(request, memory_broker(seed=tq_seed)):
         broker.run(tq_app)
         yield broker
 
@@ -55,12 +55,12 @@ def tq_cluster(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) -> Ite
     """A simulated three-node cluster that ``tq_app`` submits to, with one worker. See ``tq.testing.cluster``."""
     from tq.testing import cluster
 
-    for nodes in _told(request, cluster(seed=tq_seed)):
+    for nodes in _run_simulation(request, cluster(seed=tq_seed)):
         nodes.run(tq_app)
         yield nodes
 
 
-def _told(request: pytest.FixtureRequest, made: AbstractContextManager[S]) -> Iterator[S]:
+def _run_simulation(request: pytest.FixtureRequest, made: AbstractContextManager[S]) -> Iterator[S]:
     """Enter a simulation, add its seed to the test report, and skip its final checks if the test has failed."""
     failed = request.session.testsfailed
     with made as simulation:

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tq.errors import StaleFence, TqError
-from tq.worker.attempts.inputs import Got, Page
-from tq.worker.context import Channel, Context, Saved
-from tq.worker.durable.writer import Kept, Row, Stored
+from tq.worker.attempts.inputs import Page, PageCallback
+from tq.worker.context import Channel, CheckpointCallback, Context
+from tq.worker.durable.writer import Row, WriteCallback, WriteResult
 
 Drive = Callable[[float | None, Callable[[], bool]], object]
 """(seconds, until): let the world go on."""
@@ -22,33 +22,35 @@ class DrivingChannel:
     """For a plain handler."""
 
     def __init__(self, channel: Channel, drive: Drive) -> None:
-        self.tell, self.now_ms, self.put_aside = channel.tell, channel.now_ms, channel.put_aside
+        self.report_progress, self.now_ms, self.suspend = channel.report_progress, channel.now_ms, channel.suspend
         self._channel = channel
         self._drive = drive
 
     @property
-    def patience_ms(self) -> int:
-        return self._channel.patience_ms
+    def suspend_after_ms(self) -> int:
+        return self._channel.suspend_after_ms
 
     @property
-    def remembers(self) -> bool:
-        return self._channel.remembers
+    def supports_steps(self) -> bool:
+        return self._channel.supports_steps
 
-    def save(self, context: Context, number: int, data: bytes | None, done: Saved) -> None:
+    def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
         answers: list[TqError | None] = []
-        self._channel.save(context, number, data, answers.append)
+        self._channel.save_checkpoint(context, number, data, answers.append)
         self._drive(None, lambda: bool(answers))
         done(answers[0])
 
-    def more(self, context: Context, number: int, cursor: bytes, got: Got, is_memory: bool = False) -> None:
+    def fetch_page(
+        self, context: Context, number: int, cursor: bytes, got: PageCallback, is_memory: bool = False
+    ) -> None:
         answers: list[Page | TqError] = []
-        self._channel.more(context, number, cursor, answers.append, is_memory)
+        self._channel.fetch_page(context, number, cursor, answers.append, is_memory)
         self._drive(None, lambda: bool(answers))
         got(answers[0])
 
-    def remember(self, context: Context, number: int, rows: list[Row], done: Kept) -> None:
-        answers: list[Stored] = []
-        self._channel.remember(context, number, rows, answers.append)
+    def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
+        answers: list[WriteResult] = []
+        self._channel.append_steps(context, number, rows, answers.append)
         try:
             self._drive(None, lambda: bool(answers))
         finally:
@@ -59,23 +61,25 @@ class PostingChannel:
     """For a coroutine. ``post``: have it called on its loop."""
 
     def __init__(self, channel: Channel, post: Post) -> None:
-        self.tell, self.now_ms, self.put_aside = channel.tell, channel.now_ms, channel.put_aside
+        self.report_progress, self.now_ms, self.suspend = channel.report_progress, channel.now_ms, channel.suspend
         self._channel = channel
         self._post = post
 
     @property
-    def patience_ms(self) -> int:
-        return self._channel.patience_ms
+    def suspend_after_ms(self) -> int:
+        return self._channel.suspend_after_ms
 
     @property
-    def remembers(self) -> bool:
-        return self._channel.remembers
+    def supports_steps(self) -> bool:
+        return self._channel.supports_steps
 
-    def save(self, context: Context, number: int, data: bytes | None, done: Saved) -> None:
-        self._channel.save(context, number, data, lambda error: self._post(lambda: done(error)))
+    def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
+        self._channel.save_checkpoint(context, number, data, lambda error: self._post(lambda: done(error)))
 
-    def more(self, context: Context, number: int, cursor: bytes, got: Got, is_memory: bool = False) -> None:
-        self._channel.more(context, number, cursor, lambda page: self._post(lambda: got(page)), is_memory)
+    def fetch_page(
+        self, context: Context, number: int, cursor: bytes, got: PageCallback, is_memory: bool = False
+    ) -> None:
+        self._channel.fetch_page(context, number, cursor, lambda page: self._post(lambda: got(page)), is_memory)
 
-    def remember(self, context: Context, number: int, rows: list[Row], done: Kept) -> None:
-        self._channel.remember(context, number, rows, lambda answer: self._post(lambda: done(answer)))
+    def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
+        self._channel.append_steps(context, number, rows, lambda answer: self._post(lambda: done(answer)))

@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from tq import config, limits
 from tq.client.sync_client import Client
 from tq.errors import ConfigError, InvalidRequest, InvalidState, WaitTimeout
-from tq.model.enums import ENDS, State
-from tq.observability.log_setup import hushed
+from tq.model.enums import FINAL_STATES, State
+from tq.observability.log_setup import suppress_below_error
 from tq.sim.checkers.violation import Breach
 from tq.statemachine.views import queries
 from tq.testing.client import SimulatedClient
-from tq.testing.history import History
-from tq.testing.loop_handoff import BatonLoop
-from tq.testing.promise_answers import UNANSWERED, Answers
-from tq.testing.runtime import World
+from tq.testing.history import HistoryRecorder
+from tq.testing.loop_handoff import HandoffLoop
+from tq.testing.promise_answers import UNANSWERED, PromiseCompleter
+from tq.testing.runtime import SimRuntime
 from tq.testing.worker import Worker
 
 if TYPE_CHECKING:
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 START: Final = datetime(2026, 1, 1, tzinfo=UTC)
 LEASE_DEFAULT: Final = 30.0
 LEASE_MIN: Final = 1.0
-IDLE_S: Final = 3_600.0
-ELECT_MS: Final = 30_000
+IDLE_TIMEOUT_S: Final = 3_600.0
+ELECTION_TIMEOUT_MS: Final = 30_000
 
 
 class Simulation:
@@ -59,29 +59,29 @@ class Simulation:
             )
         self.seed = seed
         self.check = check
-        self._start = start or START
+        self._start_time = start or START
         self._stack = ExitStack()
         self._workers: list[Worker] = []
         lease_ms = round(lease * 1000)
         leases = config.LeasesSection(lease_ms=lease_ms, heartbeat_ms=lease_ms // 2, session_ms=lease_ms)
-        self._world = World(seed, size, leases, round(self._start.timestamp() * 1000))
+        self._runtime = SimRuntime(seed, size, leases, round(self._start_time.timestamp() * 1000))
         if answers:
-            self._world.actors.append(Answers(self._world, answers))
-        self._history = History(lambda: self._world.now_ms)
+            self._runtime.actors.append(PromiseCompleter(self._runtime, answers))
+        self._history = HistoryRecorder(lambda: self._runtime.now_ms)
         self._client: SimulatedClient | None = None
 
     def __enter__(self) -> Self:
         if self._client is not None:
             raise InvalidState("a simulation can be entered only once. Create a new one for each `with` block.")
         with ExitStack() as stack:
-            stack.enter_context(hushed())
-            self._begin()
+            stack.enter_context(suppress_below_error())
+            self._start_nodes()
             self._stack = stack.pop_all()
         return self
 
-    def _begin(self) -> None:
-        self._world.start_all()
-        self._world.run_until(self._has_leader, ELECT_MS, "a first leader")
+    def _start_nodes(self) -> None:
+        self._runtime.start_all()
+        self._runtime.run_until(self._has_leader, ELECTION_TIMEOUT_MS, "a first leader")
         self._client = self._new_client()
 
     def __exit__(
@@ -91,24 +91,24 @@ class Simulation:
             for worker in self._workers:
                 worker.close()
             if error is None and self.check:
-                self._judge()
+                self._check_guarantees()
         except BaseException as breach:
-            breach.add_note(self._where())
+            breach.add_note(self._describe_run())
             raise
         finally:
             self._close()
         if error is not None:
-            error.add_note(self._where())
+            error.add_note(self._describe_run())
 
-    def _where(self) -> str:
-        return f"tq.testing: seed={self.seed}, after {self._world.now_ms / 1000:.3f} s of virtual time"
+    def _describe_run(self) -> str:
+        return f"tq.testing: seed={self.seed}, after {self._runtime.now_ms / 1000:.3f} s of virtual time"
 
     def _close(self) -> None:
-        self._world.turns.close()
-        for loop in self._world.loops.values():
-            assert isinstance(loop, BatonLoop)
+        self._runtime.scheduler.close()
+        for loop in self._runtime.loops.values():
+            assert isinstance(loop, HandoffLoop)
             loop.close()
-        self._simulated.close()
+        self._simulated_client.close()
         self._stack.close()
 
     # ---- clients and workers ------------------------------------------------------------------------------------
@@ -120,10 +120,10 @@ class Simulation:
         Raises:
             InvalidState: The ``with`` block has not been entered.
         """
-        return self._simulated
+        return self._simulated_client
 
     @property
-    def _simulated(self) -> SimulatedClient:
+    def _simulated_client(self) -> SimulatedClient:
         if self._client is None:
             raise InvalidState(
                 "the simulation has not started. Use it in a `with` block, as in `with memory_broker() as broker`."
@@ -147,7 +147,7 @@ class Simulation:
         Raises:
             InvalidState: The ``with`` block has not been entered.
         """
-        return self._simulated.async_client
+        return self._simulated_client.async_client
 
     def new_async_client(self, **options: Any) -> AsyncClient:
         """Return an additional ``AsyncClient``, for use as ``async with broker.new_async_client() as client``.
@@ -160,7 +160,7 @@ class Simulation:
         return client.async_client
 
     def _new_client(self, **options: Any) -> SimulatedClient:
-        return SimulatedClient(self._world, self._history, **options)
+        return SimulatedClient(self._runtime, self._history, **options)
 
     def use(self, app: Any) -> None:
         """Send an app's requests to this simulation until it ends, without starting a worker.
@@ -194,10 +194,10 @@ class Simulation:
             ResourceFailed: A resource's factory raised an exception.
         """
         name = name or f"worker-{len(self._workers) + 1}"
-        if name in self._world.hosts or name == "client" or any(name == other.name for other in self._workers):
+        if name in self._runtime.hosts or name == "client" or any(name == other.name for other in self._workers):
             raise ConfigError(f"the name {name!r} is already in use. Give the worker another name.")
         worker = Worker(
-            self._world, self._history, app, queues=queues_of(app) if queues is None else queues,
+            self._runtime, self._history, app, queues=default_queues(app) if queues is None else queues,
             concurrency=concurrency, name=name,
         )  # fmt: skip
         self._workers.append(worker)
@@ -221,7 +221,7 @@ class Simulation:
     @property
     def now(self) -> datetime:
         """The current virtual time, as a timezone-aware ``datetime``."""
-        return self._start + timedelta(milliseconds=self._world.now_ms)
+        return self._start_time + timedelta(milliseconds=self._runtime.now_ms)
 
     def advance(self, seconds: float) -> None:
         """Advance the virtual clock, and run everything that becomes due in that time.
@@ -234,9 +234,9 @@ class Simulation:
         """
         if not isinstance(seconds, (int, float)) or not 0 <= seconds < 1e10:
             raise InvalidRequest.of("seconds", seconds, "must be a number, 0 or more")
-        self._world.drive(lambda: False, seconds)
+        self._runtime.drive(lambda: False, seconds)
 
-    def run_until_idle(self, timeout: float = IDLE_S) -> None:
+    def run_until_idle(self, timeout: float = IDLE_TIMEOUT_S) -> None:
         """Run the simulation until no task is running or ready for a worker. Tasks scheduled for later keep waiting.
 
         Args:
@@ -247,7 +247,7 @@ class Simulation:
         """
         self._drive(self._is_idle, timeout, "idle")
 
-    def run_until_done(self, timeout: float = 10 * IDLE_S) -> None:
+    def run_until_done(self, timeout: float = 10 * IDLE_TIMEOUT_S) -> None:
         """Run the simulation until all tasks have finished, advancing the clock through delays and retries.
 
         Open promises that no task is waiting for are ignored.
@@ -263,12 +263,14 @@ class Simulation:
     @property
     def errors(self) -> list[tuple[str, BaseException]]:
         """The exception objects that tasks have raised, as ``(task ID, exception)`` pairs, oldest first."""
-        return list(self._world.errors)
+        return list(self._runtime.errors)
 
     def _drive(self, is_done: Callable[[], bool], timeout: float, what: str) -> None:
-        if not self._world.drive(is_done, timeout):
+        if not self._runtime.drive(is_done, timeout):
             counts = {
-                state.name.lower(): count for state in State if state not in ENDS and (count := self._count(state))
+                state.name.lower(): count
+                for state in State
+                if state not in FINAL_STATES and (count := self._count(state))
             }
             running = {worker.name: worker.running for worker in self._workers if worker.running}
             raise WaitTimeout(
@@ -277,25 +279,25 @@ class Simulation:
             )
 
     def _count(self, state: State) -> int:
-        return self._world.count(state)
+        return self._runtime.count_tasks(state)
 
     def _has_leader(self) -> bool:
-        return self._world.leader() is not None
+        return self._runtime.leader() is not None
 
     def _is_idle(self) -> bool:
-        world = self._world
+        world = self._runtime
         leader = world.leader()
-        if leader is None or world.has_jobs or not all(worker.is_idle for worker in self._workers):
+        if leader is None or world.has_attempts or not all(worker.is_idle for worker in self._workers):
             return False
         broker = world.broker(leader)
-        machine, held = broker.replica.applier.machine, broker.leadership.leases.held()
+        machine, held = broker.replica.applier.machine, broker.leadership.leases.lease_counts()
         return broker.is_idle and not any(one.could_take(machine) or one.has_leases(held) for one in self._workers)
 
     def _is_done(self) -> bool:
-        leader = self._world.leader()
-        if leader is None or self._world.unended() > self._world.count(State.WAITING):
+        leader = self._runtime.leader()
+        if leader is None or self._runtime.count_unfinished() > self._runtime.count_tasks(State.WAITING):
             return False
-        txn, cursor = self._world.broker(leader).txn, None
+        txn, cursor = self._runtime.broker(leader).txn, None
         while True:
             waiting, cursor = queries.list_tasks(txn, {"state": ["waiting"]}, limits.LIST_TASKS_MAX, cursor)
             if any(task["reason"] != UNANSWERED for task in waiting):
@@ -305,17 +307,17 @@ class Simulation:
 
     # ---- the verdict --------------------------------------------------------------------------------------------
 
-    def _judge(self) -> None:
-        leader = self._world.leader()
+    def _check_guarantees(self) -> None:
+        leader = self._runtime.leader()
         if leader is not None:
-            broker = self._world.broker(leader)
-            self._raise(self._history.breaches(broker.txn, broker.config.retention.tombstone_keep_ms))
+            broker = self._runtime.broker(leader)
+            self._raise_violations(self._history.find_violations(broker.txn, broker.config.retention.tombstone_keep_ms))
 
-    def _raise(self, breaches: list[str]) -> None:
+    def _raise_violations(self, breaches: list[str]) -> None:
         if breaches:
             raise Breach("tq's guarantees were violated. This is a bug in tq:\n" + "\n".join(breaches[:20]))
 
 
-def queues_of(app: Any) -> list[str]:
+def default_queues(app: Any) -> list[str]:
     named = getattr(app, "queues", None)
     return sorted(named) if named else ["default"]

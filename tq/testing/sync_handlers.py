@@ -11,23 +11,23 @@ from typing import Any
 import attrs
 
 from tq.errors import WaitTimeout
-from tq.protocol.outcomes import Said
+from tq.protocol.outcomes import AttemptOutcome
 from tq.testing.progress import Drive, DrivingChannel
 from tq.verdicts import Stopped
-from tq.worker.attempts.attempt import Job
-from tq.worker.attempts.outcomes import SAID_STOPPED
-from tq.worker.durable.branches import in_own_branch
-from tq.worker.executors.invoke import call
+from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME
+from tq.worker.durable.branches import run_in_new_branch
+from tq.worker.executors.invoke import invoke
 from tq.worker.handlers import Handler
 
-Done = Callable[[Job, Said], None]
+FinishCallback = Callable[[RunningAttempt, AttemptOutcome], None]
 
 
-class Endless(BaseException):
+class EndlessHandler(BaseException):
     """A handler keeps the test from going on."""
 
 
-class Event:
+class VirtualEvent:
     """Plays ``threading.Event`` for a handler that waits to be cancelled."""
 
     def __init__(self, drive: Drive) -> None:
@@ -46,24 +46,24 @@ class Event:
 
 
 @attrs.define(eq=False)
-class Frame:
+class HandlerFrame:
     """A handler that runs. ``stops``: Stopped is to be raised in it."""
 
-    job: Job
-    thread: int
-    stops: bool = False
+    attempt: RunningAttempt
+    thread_id: int
+    should_stop: bool = False
 
 
 @attrs.frozen(eq=False)
-class QueuedJob:
+class QueuedAttempt:
     """A handler that is to run."""
 
-    job: Job
-    done: Done
-    is_held: Callable[[], bool]
+    attempt: RunningAttempt
+    done: FinishCallback
+    is_paused: Callable[[], bool]
 
 
-class PlainHandlers:
+class SyncHandlers:
     """
     Args:
         drive: lets things happen that a handler waits for. idle: lets time pass.
@@ -74,70 +74,70 @@ class PlainHandlers:
     def __init__(
         self, drive: Drive, idle: Drive, errors: Any, away: Callable[[], AbstractContextManager[None]]
     ) -> None:
-        self.queued: list[QueuedJob] = []
-        self._away = away
+        self.queued: list[QueuedAttempt] = []
+        self._release_turn = away
         self._drive = drive
         self._idle = idle
         self._errors = errors
-        self._stack: list[Frame] = []
+        self._stack: list[HandlerFrame] = []
 
-    def start(self, job: Job, done: Done, is_held: Callable[[], bool]) -> None:
+    def start(self, job: RunningAttempt, done: FinishCallback, is_held: Callable[[], bool]) -> None:
         """Run it soon, but not while ``is_held``."""
-        self.queued.append(QueuedJob(job, done, is_held))
+        self.queued.append(QueuedAttempt(job, done, is_held))
 
-    def stop(self, job: Job) -> None:
+    def stop(self, job: RunningAttempt) -> None:
         """Tell it to end, when it lets anything happen."""
         for frame in self._stack:
-            if frame.job is job:
-                frame.stops = True
+            if frame.attempt is job:
+                frame.should_stop = True
 
     @property
-    def stack(self) -> list[Job]:
+    def stack(self) -> list[RunningAttempt]:
         """Those that run, the innermost last."""
-        return [frame.job for frame in self._stack]
+        return [frame.attempt for frame in self._stack]
 
-    def is_in(self, thread: int) -> bool:
+    def is_running_in(self, thread: int) -> bool:
         """One runs in this thread."""
-        return any(frame.thread == thread for frame in self._stack)
+        return any(frame.thread_id == thread for frame in self._stack)
 
     def run_one(self, thread: int) -> bool:
         """Run the next to its end, in this thread. False: there is none."""
-        waiting = next((one for one in self.queued if not one.is_held()), None)
+        waiting = next((one for one in self.queued if not one.is_paused()), None)
         if waiting is None:
             return False
         self.queued.remove(waiting)
-        waiting.done(waiting.job, self._run(waiting.job, thread))
+        waiting.done(waiting.attempt, self._run(waiting.attempt, thread))
         return True
 
     def raise_stopped(self, thread: int) -> None:
         """Raise Stopped if the innermost was told to end, and runs in this thread."""
-        frame = next((frame for frame in reversed(self._stack) if frame.thread == thread), None)
-        if frame is not None and frame.stops:
-            frame.stops = False
+        frame = next((frame for frame in reversed(self._stack) if frame.thread_id == thread), None)
+        if frame is not None and frame.should_stop:
+            frame.should_stop = False
             raise Stopped
 
-    def _run(self, job: Job, thread: int) -> Said:
+    def _run(self, job: RunningAttempt, thread: int) -> AttemptOutcome:
         if job.context.cancelled:
-            return SAID_STOPPED
-        job.context.wait_by(Event(self._idle))
+            return STOPPED_OUTCOME
+        job.context.wait_by(VirtualEvent(self._idle))
         if job.context.channel is not None:
             job.context.channel = DrivingChannel(job.context.channel, self._drive)
-        frame = Frame(job, thread)
+        frame = HandlerFrame(job, thread)
         self._stack.append(frame)
         try:
-            with self._away(), _no_loop():
-                said = in_own_branch(lambda: call(self._watched(job), job.payload, job.context))
+            with self._release_turn(), _without_asyncio_loop():
+                said = run_in_new_branch(lambda: invoke(self._with_error_recording(job), job.payload, job.context))
         except Stopped:
-            return SAID_STOPPED
+            return STOPPED_OUTCOME
         finally:
             self._stack.remove(frame)
         if self._errors and isinstance(self._errors[-1][1], KeyboardInterrupt):
             raise self._errors.pop()[1]  # it is for the test, not for the handler
-        if self._errors and isinstance(self._errors[-1][1], Endless):
+        if self._errors and isinstance(self._errors[-1][1], EndlessHandler):
             raise WaitTimeout(str(self._errors.pop()[1]))
         return said
 
-    def _watched(self, job: Job) -> Handler:
+    def _with_error_recording(self, job: RunningAttempt) -> Handler:
         """The handler, which remembers what it raises."""
         function, id, errors = job.handler.function, job.context.id, self._errors
 
@@ -154,7 +154,7 @@ class PlainHandlers:
 
 
 @contextmanager
-def _no_loop() -> Iterator[None]:
+def _without_asyncio_loop() -> Iterator[None]:
     """Where a coroutine of the test drives, its asyncio loop runs in this thread. In a worker none does, so that plain
     handlers may call ``asyncio.run`` or use Django's database."""
     loop = asyncio._get_running_loop()

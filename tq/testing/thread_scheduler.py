@@ -28,14 +28,14 @@ import attrs
 
 from tq.errors import InvalidState
 
-IDLE_S: Final = 1.0  # real time after which a turn is free that nobody makes use of
-OVER: Final = (
+IDLE_TAKEOVER_S: Final = 1.0  # real time after which a turn is free that nobody makes use of
+CLOSED_MESSAGE: Final = (
     "the simulation ended while this thread was still waiting for it. Join the thread before the `with` block ends."
 )
 
 
 @attrs.frozen
-class Guest:
+class CallingThread:
     """A thread in the middle of a call.
 
     Attributes:
@@ -44,8 +44,8 @@ class Guest:
         is_late: another one was there.
     """
 
-    handlers: int
-    is_sent: bool
+    handlers_on_entry: int
+    is_from_handler: bool
     is_late: bool
 
 
@@ -53,13 +53,13 @@ class Guest:
 class Waiter:
     """A thread without the turn. ``end_ms``: when its wait is over."""
 
-    thread: int
+    thread_id: int
     is_ready: Callable[[], bool]
-    end_ms: int | None
+    deadline_ms: int | None
     gate: threading.Semaphore = attrs.field(factory=lambda: threading.Semaphore(0))
 
 
-class Turns:
+class ThreadScheduler:
     """
     Args:
         handlers: how many plain ones run.
@@ -67,63 +67,63 @@ class Turns:
 
     def __init__(self, handlers: Callable[[], int]) -> None:
         self.holder = 0  # thread
-        self._uses = 0
-        self._handlers = handlers
-        self._guests: dict[int, Guest] = {}  # in the order in which they came
+        self._activity = 0
+        self._count_handlers = handlers
+        self._callers: dict[int, CallingThread] = {}  # in the order in which they came
         self._waiting: dict[int, Waiter] = {}
-        self._is_over = False
+        self._is_closed = False
         self._mutex = threading.RLock()  # a finalizer may call, too
 
     @contextmanager
     def call(self, is_sent: bool) -> Iterator[None]:
         """Have the turn, but for the time of waits. Raises InvalidState: the simulation is over."""
         here = threading.get_ident()
-        before = self._guests.get(here)
+        before = self._callers.get(here)
         had = self.holder == here
         if had and before is not None:
             yield
             return
         if not had:
-            self.take()
-        is_late = bool(self._guests) if before is None else before.is_late
-        self._guests[here] = Guest(self._handlers(), is_sent, is_late and not had)
+            self.acquire()
+        is_late = bool(self._callers) if before is None else before.is_late
+        self._callers[here] = CallingThread(self._count_handlers(), is_sent, is_late and not had)
         try:
             yield
         finally:
             if before is None:
-                del self._guests[here]
+                del self._callers[here]
             else:
-                self._guests[here] = before
+                self._callers[here] = before
             if not had and self.holder == here:
-                self.free()
+                self.release()
 
-    def take(self) -> None:
+    def acquire(self) -> None:
         """Wait for the turn. Raises InvalidState."""
         with self._mutex:
             if self.holder == 0:
                 self.holder = threading.get_ident()
                 return
-            waiter = self._wait(lambda: True, None)
+            waiter = self._add_waiter(lambda: True, None)
         self._sleep(waiter)
 
-    def free(self) -> None:
+    def release(self) -> None:
         """Let another one have it."""
         with self._mutex:
-            self._hand_to((self._ready() or self._driver()) if self._waiting else None)
+            self._hand_to((self._find_ready() or self._find_driver()) if self._waiting else None)
 
-    def give_way(self, is_ready: Callable[[], bool], end_ms: int | None) -> None:
+    def yield_turn(self, is_ready: Callable[[], bool], end_ms: int | None) -> None:
         """Before one waits: let those go first who have something to do, or are to
         drive. Returns when it is ready, or drives."""
         here = threading.get_ident()
-        while (self._waiting or not self._drives(here)) and not is_ready():
+        while (self._waiting or not self._can_drive(here)) and not is_ready():
             with self._mutex:
-                drives = self._drives(here)
-                other = self._ready() or self._driver(before=here if drives else 0)
+                drives = self._can_drive(here)
+                other = self._find_ready() or self._find_driver(before=here if drives else 0)
                 if other is None and drives:
                     return
-                if self._is_over:
-                    raise InvalidState(OVER)
-                waiter = self._wait(is_ready, end_ms)
+                if self._is_closed:
+                    raise InvalidState(CLOSED_MESSAGE)
+                waiter = self._add_waiter(is_ready, end_ms)
                 self._hand_to(other)
             if not self._sleep(waiter):
                 return
@@ -132,113 +132,113 @@ class Turns:
         """Wait for what another thread is about to end."""
         while not is_ready():
             with self._mutex:
-                waiter = self._wait(is_ready, None)
-                self._hand_to(self._ready() or self._driver())
+                waiter = self._add_waiter(is_ready, None)
+                self._hand_to(self._find_ready() or self._find_driver())
             self._sleep(waiter)
 
     @contextmanager
-    def lent(self, thread: int) -> Iterator[None]:
+    def lend(self, thread: int) -> Iterator[None]:
         """A loop's thread has it meanwhile."""
         self.holder = thread
-        self.used()
+        self.record_activity()
         yield
         with self._mutex:
             if self.holder == thread:
                 self.holder = threading.get_ident()
                 return
-        self.take()  # a coroutine has held up the loop
+        self.acquire()  # a coroutine has held up the loop
 
-    def used(self) -> None:
+    def record_activity(self) -> None:
         """Who has the turn does something with it."""
-        self._uses += 1
+        self._activity += 1
 
     @property
-    def is_wanted(self) -> bool:
+    def has_ready_waiter(self) -> bool:
         """Somebody has something to do."""
-        return self._ready() is not None
+        return self._find_ready() is not None
 
     @property
     def is_late(self) -> bool:
         """This thread came while another one was in the middle of a call."""
-        guest = self._guests.get(threading.get_ident())
+        guest = self._callers.get(threading.get_ident())
         return guest is not None and guest.is_late
 
     @property
-    def late(self) -> int:
+    def late_count(self) -> int:
         """Threads that came while others were there. They may be the real work that a coroutine waits for."""
-        return sum(guest.is_late for guest in list(self._guests.values()))
+        return sum(guest.is_late for guest in list(self._callers.values()))
 
     @property
-    def late_waiting(self) -> int:
+    def late_waiting_count(self) -> int:
         """Those of them that wait now."""
-        return sum(guest.is_late and thread in self._waiting for thread, guest in list(self._guests.items()))
+        return sum(guest.is_late and thread in self._waiting for thread, guest in list(self._callers.items()))
 
-    def first_end(self, end_ms: int | None) -> int | None:
+    def earliest_deadline(self, end_ms: int | None) -> int | None:
         """Of this wait and those of all others."""
-        ends = [end_ms, *(waiter.end_ms for waiter in list(self._waiting.values()))]
+        ends = [end_ms, *(waiter.deadline_ms for waiter in list(self._waiting.values()))]
         return min((end_ms for end_ms in ends if end_ms is not None), default=None)
 
     def close(self) -> None:
         """Nobody is going to drive any more: end all waits."""
         with self._mutex:
-            self._is_over = True
+            self._is_closed = True
             for waiter in self._waiting.values():
                 waiter.gate.release()
             self._waiting.clear()
 
     # ---- with the mutex -----------------------------------------------------------------------------------------
 
-    def _ready(self) -> Waiter | None:
+    def _find_ready(self) -> Waiter | None:
         return next((waiter for waiter in list(self._waiting.values()) if waiter.is_ready()), None)
 
-    def _driver(self, before: int = 0) -> Waiter | None:
+    def _find_driver(self, before: int = 0) -> Waiter | None:
         """The first that came and may drive, but none that came after the thread ``before``."""
-        for thread in list(self._guests):
+        for thread in list(self._callers):
             if thread == before:
                 return None
-            if thread in self._waiting and self._drives(thread):
+            if thread in self._waiting and self._can_drive(thread):
                 return self._waiting[thread]
         return None
 
-    def _drives(self, thread: int) -> bool:
-        guest = self._guests.get(thread)
-        return guest is None or guest.is_sent <= self._handlers() <= guest.handlers
+    def _can_drive(self, thread: int) -> bool:
+        guest = self._callers.get(thread)
+        return guest is None or guest.is_from_handler <= self._count_handlers() <= guest.handlers_on_entry
 
     def _hand_to(self, waiter: Waiter | None) -> None:
-        self.used()
+        self.record_activity()
         self.holder = 0
         if waiter is not None:
-            self.holder = waiter.thread
-            del self._waiting[waiter.thread]
+            self.holder = waiter.thread_id
+            del self._waiting[waiter.thread_id]
             waiter.gate.release()
 
-    def _wait(self, is_ready: Callable[[], bool], end_ms: int | None) -> Waiter:
+    def _add_waiter(self, is_ready: Callable[[], bool], end_ms: int | None) -> Waiter:
         waiter = Waiter(threading.get_ident(), is_ready, end_ms)
-        self._waiting[waiter.thread] = waiter
+        self._waiting[waiter.thread_id] = waiter
         return waiter
 
     # ---- without the turn ---------------------------------------------------------------------------------------
 
     def _sleep(self, waiter: Waiter) -> bool:
         """Until it has the turn. False: nobody gave it, but nobody makes use of it either."""
-        seen = self._uses
+        seen = self._activity
         is_given = True
         try:
-            while not waiter.gate.acquire(timeout=IDLE_S):
+            while not waiter.gate.acquire(timeout=IDLE_TAKEOVER_S):
                 with self._mutex:
-                    if waiter.thread in self._waiting and seen == self._uses and self._is_blocked():
+                    if waiter.thread_id in self._waiting and seen == self._activity and self._is_blocked():
                         is_given = False
                         self._hand_to(waiter)
-                    seen = self._uses
+                    seen = self._activity
         except BaseException:  # Ctrl-C
             with self._mutex:
-                if self._waiting.pop(waiter.thread, None) is None and self.holder == waiter.thread:
-                    self._hand_to(self._ready() or self._driver())
+                if self._waiting.pop(waiter.thread_id, None) is None and self.holder == waiter.thread_id:
+                    self._hand_to(self._find_ready() or self._find_driver())
             raise
-        if self.holder != waiter.thread:
-            raise InvalidState(OVER)
+        if self.holder != waiter.thread_id:
+            raise InvalidState(CLOSED_MESSAGE)
         return is_given
 
     def _is_blocked(self) -> bool:
         """A handler runs, and may wait for a thread that has not got the turn."""
-        return self.holder != 0 or self._handlers() > 0
+        return self.holder != 0 or self._count_handlers() > 0

@@ -8,42 +8,42 @@ from typing import Any
 import trio
 from trio.abc import Instrument
 
-from tq.testing.loop_handoff import BatonLoop
-from tq.testing.runtime import World
-from tq.testing.trio_order import repeatable
-from tq.worker.attempts.attempt import Job
-from tq.worker.executors.coroutines import Coroutines
+from tq.testing.loop_handoff import HandoffLoop
+from tq.testing.runtime import SimRuntime
+from tq.testing.trio_order import deterministic_scheduling
+from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.executors.coroutines import TrioExecutor
 
 
-class TrioLoop(BatonLoop):
+class TrioLoop(HandoffLoop):
     """Runs ``async def`` handlers as the worker does, by its own runners."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: SimRuntime) -> None:
         self.was_active = True  # a task has run since the loop came to us last
         super().__init__(world, "tq-testing-trio")
 
     def run(self) -> None:
-        with repeatable(self.world.seed):
-            trio.run(self._serve, clock=TrioClock(self), instruments=[Activity(self)])
+        with deterministic_scheduling(self.runtime.seed):
+            trio.run(self._serve, clock=TrioClock(self), instruments=[ActivityTracker(self)])
 
     async def _serve(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         self._limiter = trio.to_thread.current_default_thread_limiter()
-        self._sockets = 1  # the loop's own
+        self._own_sockets = 1  # the loop's own
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            self._coroutines = Coroutines(self.ended, nursery)
+            self._executor = TrioExecutor(self.on_finished, nursery)
             await trio.sleep_forever()
 
-    def soon(self, function: Callable[[], None]) -> None:
+    def call_soon(self, function: Callable[[], None]) -> None:
         self._token.run_sync_soon(function)
 
-    def real_work(self) -> int:
+    def external_work(self) -> int:
         if not hasattr(self, "_limiter"):
             return 0
         io: Any = trio.lowlevel.current_statistics().io_statistics
         sockets = getattr(io, "tasks_waiting_read", 0) + getattr(io, "tasks_waiting_write", 0)
-        return int(self._limiter.borrowed_tokens) + max(0, sockets - self._sockets)
+        return int(self._limiter.borrowed_tokens) + max(0, sockets - self._own_sockets)
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         async def run() -> None:
@@ -51,19 +51,19 @@ class TrioLoop(BatonLoop):
 
         self._nursery.start_soon(run)
 
-    def event(self) -> trio.Event:
+    def create_event(self) -> trio.Event:
         return trio.Event()
 
     async def sleep(self, seconds: float) -> None:
         await trio.sleep(seconds)
 
-    def _start(self, job: Job) -> None:
-        self._coroutines.start(job)
+    def _start(self, job: RunningAttempt) -> None:
+        self._executor.start(job)
 
-    def _stop(self, job: Job) -> None:
-        self._coroutines.stop(job)
+    def _stop(self, job: RunningAttempt) -> None:
+        self._executor.stop(job)
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         self._nursery.cancel_scope.cancel()
 
 
@@ -84,10 +84,10 @@ class TrioClock(trio.abc.Clock):
             self._loop.was_active = False
             self._loop.has_run = True
             return 0
-        return self._loop.idle(deadline)
+        return self._loop.on_idle(deadline)
 
 
-class Activity(Instrument):
+class ActivityTracker(Instrument):
     def __init__(self, loop: TrioLoop) -> None:
         self._loop = loop
 

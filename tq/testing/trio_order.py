@@ -16,7 +16,7 @@ from trio._core import _run
 
 
 @contextmanager
-def repeatable(seed: int) -> Iterator[None]:
+def deterministic_scheduling(seed: int) -> Iterator[None]:
     """Within the block the order is that of the seed. A trio without these names goes on as it likes."""
     if not (hasattr(_run, "_r") and hasattr(_run, "_ALLOW_DETERMINISTIC_SCHEDULING")):
         yield

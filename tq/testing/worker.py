@@ -18,46 +18,48 @@ from tq import limits
 from tq.errors import ConfigError, NotLeader, SessionLost, from_wire
 from tq.model.enums import COMPLETE, FAIL
 from tq.protocol import messages as m
-from tq.protocol.addresses import Addresses, parse
-from tq.protocol.outcomes import Said
-from tq.statemachine.apply import Machine
+from tq.protocol.addresses import AddressRotation, parse
+from tq.protocol.outcomes import AttemptOutcome
+from tq.statemachine.apply import StateMachine
 from tq.testing.asyncio_loop import AsyncioLoop
-from tq.testing.connection import Line
-from tq.testing.history import History
-from tq.testing.loop_handoff import BatonLoop, Held
-from tq.testing.runtime import KEEP_ALIVE_MS, MONOTONIC_START_MS, World
+from tq.testing.connection import ReconnectingConnection
+from tq.testing.history import HistoryRecorder
+from tq.testing.loop_handoff import HandoffLoop, LoopResources
+from tq.testing.runtime import KEEP_ALIVE_MS, MONOTONIC_START_MS, SimRuntime
 from tq.testing.trio_loop import TrioLoop
 from tq.verdicts import Stopped
-from tq.worker.attempts.attempt import Job
-from tq.worker.context import working
-from tq.worker.core import Settings, State, WorkerCore
+from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.context import running_as_worker
+from tq.worker.core import WorkerCore, WorkerSettings, WorkerState
 from tq.worker.handlers import Handlers
-from tq.worker.middleware import check, dressed, notifier
-from tq.worker.resources import make, plan
+from tq.worker.middleware import create_failure_notifier, prepare_handlers, validate_middleware
+from tq.worker.resources import create_resources, plan_resources
 
 DRAIN_S: Final = 30.0
-LAST_WORDS_S: Final = 60.0
-END_S: Final = 2.0  # for handlers that were told to stop
-NOTES_KEPT: Final = 1_000
-LOOPS: Final[dict[str, Callable[[World], BatonLoop]]] = {"async": TrioLoop, "asyncio": AsyncioLoop}
+CLOSE_TIMEOUT_S: Final = 60.0
+STOP_TIMEOUT_S: Final = 2.0  # for handlers that were told to stop
+LOG_EVENTS_MAX: Final = 1_000
+LOOPS: Final[dict[str, Callable[[SimRuntime], HandoffLoop]]] = {"async": TrioLoop, "asyncio": AsyncioLoop}
 HEARTBEAT_RID: Final = 1
 
 
-class Writes:
+class CrashInjector:
     """What some workers say that must not be lost: all that tasks remember, and how ``task`` ends. dies_at: the worker
     that is about to say this one dies; 0: none does."""
 
     def __init__(self, dies_at: int) -> None:
         self.count = 0
-        self.task = b""
-        self._dies_at = dies_at
+        self.task_id = b""
+        self._crash_at = dies_at
 
-    def kills(self, out: list[m.Message]) -> bool:
+    def count_writes(self, out: list[m.Message]) -> bool:
         before = self.count
         self.count += sum([isinstance(message, m.Remember) for message in out])
         reports = [item for message in out if isinstance(message, m.TaskResult) for item in message.items]
-        self.count += sum([id == self.task and outcome in (COMPLETE, FAIL) for id, _fence, outcome, _body in reports])
-        return before < self._dies_at <= self.count
+        self.count += sum(
+            [id == self.task_id and outcome in (COMPLETE, FAIL) for id, _fence, outcome, _body in reports]
+        )
+        return before < self._crash_at <= self.count
 
 
 class Worker:
@@ -73,56 +75,65 @@ class Worker:
     """
 
     def __init__(
-        self, world: World, history: History, app: Any, *, queues: Iterable[str], concurrency: int, name: str
+        self,
+        world: SimRuntime,
+        history: HistoryRecorder,
+        app: Any,
+        *,
+        queues: Iterable[str],
+        concurrency: int,
+        name: str,
     ) -> None:
         self.name = name
         self.is_up = True
-        self.notes: deque[tuple[str, dict[str, Any]]] = deque(maxlen=NOTES_KEPT)
-        self._world = world
+        self.notes: deque[tuple[str, dict[str, Any]]] = deque(maxlen=LOG_EVENTS_MAX)
+        self._runtime = world
         self._history = history
         self._is_frozen = False
-        self._dies_with: str | None = None
-        self.writes: Writes | None = None
+        self._kill_when: str | None = None
+        self.writes: CrashInjector | None = None
         self._stack = ExitStack()
-        self._held: list[tuple[BatonLoop, Held]] = []
-        bare, layers, factories = parts_of(app)
-        handlers = self._dress(bare, layers, factories)
+        self._loop_resources: list[tuple[HandoffLoop, LoopResources]] = []
+        bare, layers, factories = unpack_app(app)
+        handlers = self._prepare_handlers(bare, layers, factories)
         self._types = handlers.types
         self._queues = list(queues)
         brokers = parse(world.addresses)
-        settings = Settings(
+        settings = WorkerSettings(
             name=name, queues=self._queues, concurrency=concurrency, drain_ms=round(DRAIN_S * 1000),
-            info={"host": "simulated", "pid": 1, "slots": concurrency}, has_others=len(brokers) > 1,
+            info={"host": "simulated", "pid": 1, "slots": concurrency}, has_multiple_brokers=len(brokers) > 1,
             crons=app.cron_plans() if hasattr(app, "cron_plans") else (),
-            ahead=0,  # what a test sees as running does run
+            prefetch_max=0,  # what a test sees as running does run
         )  # fmt: skip
         random = world.random.fork()
         self.core = WorkerCore(settings, handlers, world.clock, random)
-        self.core.jobs.on_failure = notifier(layers)
-        self._line = Line(
-            world, name, f"tq-worker/{name}", Addresses(brokers), random.fork(),
-            self.core.connected, self.core.received, self.core.disconnected,
+        self.core.attempts.on_failure = create_failure_notifier(layers)
+        self._connection = ReconnectingConnection(
+            world, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
+            self.core.on_connected, self.core.on_message, self.core.on_disconnected,
         )  # fmt: skip
-        self._beats = Line(
-            world, name, f"tq-worker/{name}", Addresses(brokers), random.fork(),
-            lambda _hello: self._beat_now(), self._beat_answered, self._beat_lost,
+        self._heartbeat_connection = ReconnectingConnection(
+            world, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
+            lambda _hello: self._on_heartbeat_connected(), self._on_heartbeat_reply, self._on_heartbeat_disconnected,
         )  # fmt: skip
-        self._beat_ms: int | None = None  # when the next is due; None: no session
-        self._beat_session: bytes | None = None  # of the one that is not answered
+        self._heartbeat_due_ms: int | None = None  # when the next is due; None: no session
+        self._heartbeat_session: bytes | None = None  # of the one that is not answered
         test = threading.get_ident()
-        self._stack.enter_context(working(lambda: bool(self.core.jobs.running) and threading.get_ident() != test))
+        self._stack.enter_context(
+            running_as_worker(lambda: bool(self.core.attempts.running) and threading.get_ident() != test)
+        )
         world.actors.append(self)
 
     def __repr__(self) -> str:
         how = "frozen" if self._is_frozen else self.core.state.value if self.is_up else "stopped"
-        return f"<Worker {self.name} {how}, {len(self.core.jobs.running)} running>"
+        return f"<Worker {self.name} {how}, {len(self.core.attempts.running)} running>"
 
     # ---- for tests --------------------------------------------------------------------------------------------
 
     @property
     def running(self) -> list[str]:
         """The IDs of the tasks that this worker is running."""
-        return [job.context.id for job in self.core.jobs.running.values()]
+        return [job.context.id for job in self.core.attempts.running.values()]
 
     @property
     def stats(self) -> dict[str, int]:
@@ -140,10 +151,10 @@ class Worker:
                 the broker receives the outcome. The task then runs again, which tests whether it is idempotent.
         """
         if when == "handled":
-            self._dies_with = "handled"
+            self._kill_when = "handled"
             return
-        is_within = any(job in self.core.jobs.running.values() for job in self._world.plain.stack)
-        self._die()
+        is_within = any(job in self.core.attempts.running.values() for job in self._runtime.sync_handlers.stack)
+        self._crash()
         if is_within:
             raise Stopped
 
@@ -164,17 +175,17 @@ class Worker:
         if not self.is_up:
             return
         self.core.drain()
-        self._world.drive(lambda: self.core.state is State.OVER, DRAIN_S + LAST_WORDS_S)
-        self._world.drive(lambda: not self.core.jobs.running, END_S)
-        self._end()
+        self._runtime.drive(lambda: self.core.state is WorkerState.STOPPED, DRAIN_S + CLOSE_TIMEOUT_S)
+        self._runtime.drive(lambda: not self.core.attempts.running, STOP_TIMEOUT_S)
+        self._shut_down()
 
     def close(self) -> None:
         """Kill the worker and release its resources when the simulation ends."""
         if self.is_up:
-            self._die()
-        for loop, held in self._held:
-            loop.let_go(held)
-        self._held.clear()
+            self._crash()
+        for loop, held in self._loop_resources:
+            loop.close_resources(held)
+        self._loop_resources.clear()
         self._stack.close()
 
     # ---- an actor of the world ----------------------------------------------------------------------------------
@@ -187,16 +198,16 @@ class Worker:
     def sessions(self) -> dict[bytes, int]:
         if not self.is_up or self._is_frozen or self.core.session is None:
             return {}
-        return {self.core.session: len(self.core.jobs.held)}
+        return {self.core.session: len(self.core.attempts.leased)}
 
     @property
     def is_idle(self) -> bool:
         """Whether the worker is connected with nothing to run or report. Also true if it is frozen or down."""
         if not self.is_up or self._is_frozen:
             return True
-        return self.core.session is not None and not self.core.jobs.running and not self.core.stats().unreported
+        return self.core.session is not None and not self.core.attempts.running and not self.core.stats().unreported
 
-    def could_take(self, machine: Machine) -> bool:
+    def could_take(self, machine: StateMachine) -> bool:
         """Return whether a task that this worker can run is ready."""
         return self.is_up and not self._is_frozen and machine.has_ready(self._queues, self._types)
 
@@ -210,169 +221,178 @@ class Worker:
         if not self.is_up or self._is_frozen:
             return None
         wake_ms = self.core.wake_ms()
-        due = [self._line.due_ms(), self._beats.due_ms(), self._beat_ms]
+        due = [self._connection.due_ms(), self._heartbeat_connection.due_ms(), self._heartbeat_due_ms]
         if wake_ms is not None:
             due.append(wake_ms - MONOTONIC_START_MS)
-        if self._world.is_alone and self._is_parked:
+        if self._runtime.is_single_node and self._is_waiting_for_work:
             # Nothing depends on its signs of life: a node alone does not let it age
             # (see World), and time may jump over them.
-            soon_ms = self._world.now_ms + KEEP_ALIVE_MS
+            soon_ms = self._runtime.now_ms + KEEP_ALIVE_MS
             due = [at_ms for at_ms in due if at_ms is not None and at_ms < soon_ms]
         return min((at_ms for at_ms in due if at_ms is not None), default=None)
 
     @property
-    def _is_parked(self) -> bool:
+    def _is_waiting_for_work(self) -> bool:
         """It waits for work, and holds nothing."""
-        return self._line.is_open and self.is_idle and self.core.state is State.RUNNING and not self.core.jobs.held
+        return (
+            self._connection.is_open
+            and self.is_idle
+            and self.core.state is WorkerState.RUNNING
+            and not self.core.attempts.leased
+        )
 
     def pump(self) -> bool:
         if not self.is_up or self._is_frozen:
             return False
-        core, line = self.core, self._line
+        core, line = self.core, self._connection
         moved = line.pump()
-        if line.refusal is not None:
-            raise line.refusal
+        if line.rejection is not None:
+            raise line.rejection
         out = core.step()
-        if self.writes is not None and self.writes.kills(out):
-            for job in core.jobs.running.values():
+        if self.writes is not None and self.writes.count_writes(out):
+            for job in core.attempts.running.values():
                 job.context.cancel()
-                self._stop_job(job)
-            self._die()
+                self._stop_attempt(job)
+            self._crash()
             return True
         if out:
-            self._history.sent(out)
+            self._history.record_sent(out)
             line.send(out)
-        self._carry_out()
-        if core.wants_reconnect:
-            line.addresses.prefer(core.leader, self._world.now_ms)
-            line.hang_up()
+        self._dispatch_attempts()
+        if core.should_reconnect:
+            line.addresses.prefer(core.leader_hint, self._runtime.now_ms)
+            line.disconnect()
         if core.failure is not None:
             self.is_up = False
             raise core.failure
         moved |= bool(out)
-        return self._pump_beats() or moved
+        return self._pump_heartbeats() or moved
 
-    def _carry_out(self) -> None:
-        jobs = self.core.jobs
+    def _dispatch_attempts(self) -> None:
+        jobs = self.core.attempts
         while jobs.to_start:
             job = jobs.to_start.pop(0)
-            self._history.ran(self.name, job)
-            self._world.contexts.add(job.context)
+            self._history.record_start(self.name, job)
+            self._runtime.contexts.add(job.context)
             if job.handler.is_async:
-                self._loop(job.handler.executor).start(job, self._ended)
+                self._get_loop(job.handler.executor).start(job, self._on_finished)
             else:
-                self._world.plain.start(job, self._ended, lambda: self._is_frozen and self.is_up)
+                self._runtime.sync_handlers.start(job, self._on_finished, lambda: self._is_frozen and self.is_up)
         while jobs.to_stop:
-            self._stop_job(jobs.to_stop.pop(0))
+            self._stop_attempt(jobs.to_stop.pop(0))
         jobs.to_kill.clear()  # what does not stop keeps its slot
-        self.notes.extend(self.core.notes)
-        self.core.notes.clear()
+        self.notes.extend(self.core.log_events)
+        self.core.log_events.clear()
 
-    def _stop_job(self, job: Job) -> None:
+    def _stop_attempt(self, job: RunningAttempt) -> None:
         if job.handler.is_async:
-            self._loop(job.handler.executor).stop(job)
+            self._get_loop(job.handler.executor).stop(job)
         else:
-            self._world.plain.stop(job)
+            self._runtime.sync_handlers.stop(job)
 
-    def _ended(self, job: Job, said: Said) -> None:
+    def _on_finished(self, job: RunningAttempt, said: AttemptOutcome) -> None:
         """A handler is over."""
-        self._history.said(job, said)
-        if self._dies_with == "handled":
-            self._die()
+        self._history.record_outcome(job, said)
+        if self._kill_when == "handled":
+            self._crash()
         if self.is_up:
-            self.core.finished(job, said)
+            self.core.on_finished(job, said)
 
     # ---- heartbeats ---------------------------------------------------------------------------------------------
 
-    def _pump_beats(self) -> bool:
+    def _pump_heartbeats(self) -> bool:
         core, session = self.core, self.core.session
-        moved = self._beats.pump()
-        if session is None or core.told is None or core.state is State.OVER:
-            self._beat_ms = None
+        moved = self._heartbeat_connection.pump()
+        if session is None or core.registration is None or core.state is WorkerState.STOPPED:
+            self._heartbeat_due_ms = None
             return moved
-        if self._beat_ms is None:
-            self._beat_ms = self._world.now_ms
-        if not self._beats.is_open or self._world.now_ms < self._beat_ms:
+        if self._heartbeat_due_ms is None:
+            self._heartbeat_due_ms = self._runtime.now_ms
+        if not self._heartbeat_connection.is_open or self._runtime.now_ms < self._heartbeat_due_ms:
             return moved
-        self._beat_ms = self._world.now_ms + core.told.heartbeat_ms
-        if self._beat_session is None:
-            self._beat_session = session
-            tasks = [[job.id, job.fence] for job in core.jobs.held.values()]
-            self._beats.send([m.Heartbeat(HEARTBEAT_RID, session, tasks[: limits.SESSION_TASKS_MAX], {})])
+        self._heartbeat_due_ms = self._runtime.now_ms + core.registration.heartbeat_ms
+        if self._heartbeat_session is None:
+            self._heartbeat_session = session
+            tasks = [[job.id, job.fence] for job in core.attempts.leased.values()]
+            self._heartbeat_connection.send(
+                [m.Heartbeat(HEARTBEAT_RID, session, tasks[: limits.SESSION_TASKS_MAX], {})]
+            )
         return True
 
-    def _beat_now(self) -> None:
-        self._beat_session = None
-        if self._beat_ms is not None:
-            self._beat_ms = self._world.now_ms
+    def _on_heartbeat_connected(self) -> None:
+        self._heartbeat_session = None
+        if self._heartbeat_due_ms is not None:
+            self._heartbeat_due_ms = self._runtime.now_ms
 
-    def _beat_lost(self) -> None:
-        self._beat_session = None
+    def _on_heartbeat_disconnected(self) -> None:
+        self._heartbeat_session = None
 
-    def _beat_answered(self, message: m.Message) -> None:
-        session, self._beat_session = self._beat_session, None
+    def _on_heartbeat_reply(self, message: m.Message) -> None:
+        session, self._heartbeat_session = self._heartbeat_session, None
         if session is None:
             return
         if isinstance(message, m.HeartbeatReply):
-            self.core.heard(session, message)
+            self.core.on_heartbeat_reply(session, message)
         elif isinstance(message, m.ErrorReply):
             error = from_wire(message.error)
             if isinstance(error, SessionLost):
-                self.core.session_lost(session)
+                self.core.on_session_lost(session)
                 return
             if isinstance(error, NotLeader):
-                self._beats.addresses.prefer(error.leader, self._world.now_ms)
-            self._beats.hang_up()
+                self._heartbeat_connection.addresses.prefer(error.leader, self._runtime.now_ms)
+            self._heartbeat_connection.disconnect()
         else:
-            self._beat_session = session  # GOAWAY, or a push
+            self._heartbeat_session = session  # GOAWAY, or a push
 
     # ---- beginning and end --------------------------------------------------------------------------------------
 
-    def _dress(self, handlers: Handlers, layers: list[Any], factories: dict[str, Callable[..., Any]]) -> Handlers:
+    def _prepare_handlers(
+        self, handlers: Handlers, layers: list[Any], factories: dict[str, Callable[..., Any]]
+    ) -> Handlers:
         """What the worker's start does with them: middleware round the functions, resources made and handed in."""
         here = Handlers()
         for handler in handlers:
             here.add(attrs.evolve(handler, executor="thread") if handler.executor == "process" else handler)
-        check(layers, here)
-        places = plan(here, factories)
-        values = make(places.process, factories, self._stack)
+        validate_middleware(layers, here)
+        places = plan_resources(here, factories)
+        values = create_resources(places.process, factories, self._stack)
         for executor, names in (("async", places.trio), ("asyncio", places.asyncio)):
             if names:
-                loop = self._loop(executor)
-                held = loop.hold(names, factories)
-                self._held.append((loop, held))
+                loop = self._get_loop(executor)
+                held = loop.create_resources(names, factories)
+                self._loop_resources.append((loop, held))
                 values |= held.values
-        return dressed(here, layers, values, child=False)
+        return prepare_handlers(here, layers, values, child=False)
 
-    def _loop(self, executor: str) -> BatonLoop:
-        loop = self._world.loops.get(executor)
+    def _get_loop(self, executor: str) -> HandoffLoop:
+        loop = self._runtime.loops.get(executor)
         if loop is None:
-            loop = self._world.loops[executor] = LOOPS[executor](self._world)
-        assert isinstance(loop, BatonLoop)
+            loop = self._runtime.loops[executor] = LOOPS[executor](self._runtime)
+        assert isinstance(loop, HandoffLoop)
         return loop
 
-    def _die(self) -> None:
-        self._line.vanish()
-        self._beats.vanish()
-        for job in self.core.jobs.running.values():
+    def _crash(self) -> None:
+        self._connection.abort()
+        self._heartbeat_connection.abort()
+        for job in self.core.attempts.running.values():
             job.context.cancel(lost=True)
             if job.handler.is_async:
-                self._stop_job(job)
-        self.core.disconnected()
-        asides = self.core.asides
-        asides.wake = asides.look  # what threads of its handlers ask is lost, and they hear so
-        asides.look()
-        self._end()
+                self._stop_attempt(job)
+        self.core.on_disconnected()
+        asides = self.core.side_channel
+        asides.wake = asides.collect  # what threads of its handlers ask is lost, and they hear so
+        asides.collect()
+        self._shut_down()
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         self.is_up = False
-        self._line.hang_up()
-        self._beats.hang_up()
-        if self in self._world.actors:
-            self._world.actors.remove(self)
+        self._connection.disconnect()
+        self._heartbeat_connection.disconnect()
+        if self in self._runtime.actors:
+            self._runtime.actors.remove(self)
 
 
-def parts_of(app: Any) -> tuple[Handlers, list[Any], dict[str, Callable[..., Any]]]:
+def unpack_app(app: Any) -> tuple[Handlers, list[Any], dict[str, Callable[..., Any]]]:
     """Handlers, middleware and resources of an ``App`` or a ``Handlers``. Raises ConfigError."""
     handlers = app if isinstance(app, Handlers) else getattr(app, "handlers", None)
     if not isinstance(handlers, Handlers):

@@ -13,12 +13,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import IO, Final
 
-NO_PLACE: Final = (errno.EACCES, errno.EPERM, errno.EROFS)
+READ_ONLY_ERRNOS: Final = (errno.EACCES, errno.EPERM, errno.EROFS)
 """A folder takes no new file."""
 
 
 @contextmanager
-def replacing(path: str | os.PathLike[str], mode: int = 0o600) -> Iterator[IO[bytes]]:
+def open_replacement(path: str | os.PathLike[str], mode: int = 0o600) -> Iterator[IO[bytes]]:
     """What is written within takes the place of a file, all of it or nothing. Who could read the old one can read the
     new one: owner, group, mode and access list stay, and so does a link that leads there.
 
@@ -37,13 +37,13 @@ def replacing(path: str | os.PathLike[str], mode: int = 0o600) -> Iterator[IO[by
     place = os.path.realpath(path)
     name = f"{place}.new"
     try:
-        draft = _begin(name)
+        draft = _open_draft(name)
     except OSError as error:
-        if old is None or error.errno not in NO_PLACE:
+        if old is None or error.errno not in READ_ONLY_ERRNOS:
             raise
         with tempfile.TemporaryFile() as draft:
             yield draft
-            _copy(draft, place)
+            _overwrite(draft, place)
         return
     with draft:
         try:
@@ -51,9 +51,9 @@ def replacing(path: str | os.PathLike[str], mode: int = 0o600) -> Iterator[IO[by
             draft.flush()
             if old is None:
                 os.fchmod(draft.fileno(), mode)
-            if (old is None or _takes_rights(draft.fileno(), place, old)) and _moves(draft, name, place):
+            if (old is None or _try_copy_permissions(draft.fileno(), place, old)) and _try_rename(draft, name, place):
                 return
-            _copy(draft, place)
+            _overwrite(draft, place)
             os.unlink(name)
         except BaseException:
             with suppress(FileNotFoundError):
@@ -63,11 +63,11 @@ def replacing(path: str | os.PathLike[str], mode: int = 0o600) -> Iterator[IO[by
 
 def replace(path: str | os.PathLike[str], data: bytes, mode: int = 0o600) -> None:
     """See ``replacing``."""
-    with replacing(path, mode) as out:
+    with open_replacement(path, mode) as out:
         out.write(data)
 
 
-def _begin(name: str) -> IO[bytes]:
+def _open_draft(name: str) -> IO[bytes]:
     """An empty file of this name, for its owner only. One that is left of somebody who was killed is taken, so that
     they do not gather. Raises OSError: somebody is writing it."""
     while True:
@@ -87,7 +87,7 @@ def _begin(name: str) -> IO[bytes]:
         file.close()
 
 
-def _takes_rights(draft: int, place: str, old: os.stat_result) -> bool:
+def _try_copy_permissions(draft: int, place: str, old: os.stat_result) -> bool:
     """Whether a new file could be given those of the old one."""
     try:
         os.fchown(draft, old.st_uid, old.st_gid)
@@ -100,7 +100,7 @@ def _takes_rights(draft: int, place: str, old: os.stat_result) -> bool:
     return True
 
 
-def _moves(draft: IO[bytes], name: str, place: str) -> bool:
+def _try_rename(draft: IO[bytes], name: str, place: str) -> bool:
     """Whether it is in its place, and stays there when the power fails. A file that is mounted by itself, as Docker
     does, cannot be moved away."""
     os.fsync(draft.fileno())
@@ -118,7 +118,7 @@ def _moves(draft: IO[bytes], name: str, place: str) -> bool:
     return True
 
 
-def _copy(draft: IO[bytes], place: str) -> None:
+def _overwrite(draft: IO[bytes], place: str) -> None:
     """Into the file that is there, which is at no moment empty."""
     draft.seek(0)
     with open(place, "r+b") as out:

@@ -6,7 +6,7 @@ import sys
 from typing import Any, Literal
 
 
-def loop_here() -> Literal["trio", "asyncio"] | None:
+def current_loop_library() -> Literal["trio", "asyncio"] | None:
     """One whose library nobody has imported does not run."""
     trio: Any = sys.modules.get("trio")
     if trio is not None:
@@ -22,7 +22,7 @@ def loop_here() -> Literal["trio", "asyncio"] | None:
         return None
 
 
-def task_here() -> Any:
+def current_loop_task() -> Any:
     """The task of an event loop that runs here. None: none does."""
     trio: Any = sys.modules.get("trio")
     if trio is not None:

@@ -6,7 +6,7 @@ import re
 import shlex
 from typing import Final
 
-UNSEEN: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u00ad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
+INVISIBLE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u00ad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
 """What a terminal obeys, or does not show: it would be lost on the way from there into the shell."""
 COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m)")
 OPTION: Final = re.compile(r"--?[\w-]+[ =]$")
@@ -18,35 +18,35 @@ def command(template: str, *values: object) -> str:
     text, last = first, ""
     for value, following in zip(map(str, values), others, strict=True):
         if value.startswith("-") and not OPTION.search(text):
-            text, last = text.rstrip(), f"{last} {quoted(value)}"  # behind all options
+            text, last = text.rstrip(), f"{last} {quote(value)}"  # behind all options
         else:
-            text += quoted(value)
+            text += quote(value)
         text += following
     return f"{text.rstrip()} --{last}" if last else text
 
 
-def quoted(text: str) -> str:
+def quote(text: str) -> str:
     """As one word of a shell."""
-    if not UNSEEN.search(text):
+    if not INVISIBLE.search(text):
         return shlex.quote(text)
-    escaped = UNSEEN.sub(_shell_code, text.replace("\\", "\\\\").replace("'", "\\'"))
+    escaped = INVISIBLE.sub(_shell_escape, text.replace("\\", "\\\\").replace("'", "\\'"))
     return f"$'{escaped}'"
 
 
-def escaped(text: str, *, keep_colours: bool = False) -> str:
+def escape_controls(text: str, *, keep_colours: bool = False) -> str:
     """Replace control characters and invisible characters with their codes. Line feeds and tabs stay."""
     if keep_colours:
-        return "".join(part if at % 2 else escaped(part) for at, part in enumerate(COLOUR.split(text)))
-    return UNSEEN.sub(lambda found: found[0] if found[0] in "\n\t" else repr(found[0])[1:-1], text)
+        return "".join(part if at % 2 else escape_controls(part) for at, part in enumerate(COLOUR.split(text)))
+    return INVISIBLE.sub(lambda found: found[0] if found[0] in "\n\t" else repr(found[0])[1:-1], text)
 
 
-def escaped_json(text: str) -> str:
+def escape_json_controls(text: str) -> str:
     """Escape the same characters in a JSON document. Apart from whitespace, they can only appear inside strings."""
-    return UNSEEN.sub(
+    return INVISIBLE.sub(
         lambda found: found[0] if found[0] in "\n\t" else f"\\u{ord(found[0]):04x}", text.replace("\r", " ")
     )
 
 
-def _shell_code(found: re.Match[str]) -> str:
+def _shell_escape(found: re.Match[str]) -> str:
     code = ord(found[0])
     return f"\\x{code:02x}" if code < 0x80 else f"\\u{code:04x}"

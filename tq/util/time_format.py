@@ -5,13 +5,13 @@ from __future__ import annotations
 import datetime
 
 
-def moment(epoch: float) -> str:
+def format_timestamp(epoch: float) -> str:
     """``2026-11-26T10:00:00.250Z``"""
     when = datetime.datetime.fromtimestamp(epoch, datetime.UTC)
     return when.strftime("%Y-%m-%dT%H:%M:%S.") + f"{when.microsecond // 1000:03d}Z"
 
 
-def span(length_s: float) -> str:
+def format_duration(length_s: float) -> str:
     """The two largest units: 3d4h, 5h10m, 7m2s, 9.5s, 20ms."""
     whole = int(length_s)
     if 0 < length_s < 0.9995:
@@ -27,7 +27,7 @@ def span(length_s: float) -> str:
     return parts[0] + (parts[1] if len(parts) > 1 and parts[1][0] != "0" else "")
 
 
-def plain(length_s: float) -> str:
+def format_rough_duration(length_s: float) -> str:
     """For who reads and does not calculate: 40 ms, 2.5 s, 42 s, 9 min, 1 h 5 min,
     14 h, 3 days. The spaces do not break."""
     if length_s < 0.9995:
@@ -39,18 +39,18 @@ def plain(length_s: float) -> str:
         return f"{int(length_s)}\xa0s"
     if not hours:
         return f"{minutes}\xa0min"
-    if hours < HOURS_FINE:
+    if hours < HOURS_WITH_MINUTES_MAX:
         rest = minutes % 60
         return f"{hours}\xa0h" + (f"\xa0{rest}\xa0min" if rest else "")
-    return f"{hours}\xa0h" if days < DAYS_WHOLE else f"{days}\xa0days"
+    return f"{hours}\xa0h" if days < DAYS_MIN else f"{days}\xa0days"
 
 
-HOURS_FINE = 10
-DAYS_WHOLE = 2
+HOURS_WITH_MINUTES_MAX = 10
+DAYS_MIN = 2
 
 
-def ago(epoch: float, now: float) -> str:
+def format_age(epoch: float, now: float) -> str:
     """``7m2s``: how long ago; ``in 5s`` for what is to come; what clocks make of now is 0s."""
     if epoch > now + 1:
-        return f"in {span(epoch - now)}"
-    return span(float(max(0, round(now - epoch)))) if now - epoch >= 1 else "0s"
+        return f"in {format_duration(epoch - now)}"
+    return format_duration(float(max(0, round(now - epoch)))) if now - epoch >= 1 else "0s"

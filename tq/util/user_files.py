@@ -12,9 +12,9 @@ from tq import limits
 
 BYTES_MAX: Final = 16 * limits.MIB
 """More than the certificates of all the signers of the world."""
-UTF_16: Final = (b"\xff\xfe", b"\xfe\xff")
+UTF_16_BOMS: Final = (b"\xff\xfe", b"\xfe\xff")
 """How such files begin."""
-MARKS: Final = (*UTF_16, b"\xef\xbb\xbf")
+BOMS: Final = (*UTF_16_BOMS, b"\xef\xbb\xbf")
 """The same, and how Windows begins UTF-8."""
 
 
@@ -27,16 +27,16 @@ def read(path: str | os.PathLike[str]) -> bytes:
     return data
 
 
-def text(path: str | os.PathLike[str]) -> str:
+def read_text(path: str | os.PathLike[str]) -> str:
     """See ``text_of``. Raises OSError, ValueError."""
-    return text_of(read(path))
+    return decode_text(read(path))
 
 
-def text_of(data: bytes) -> str:
+def decode_text(data: bytes) -> str:
     """Of a file that somebody has saved: UTF-8, or what else says of itself what it
     is. Raises ValueError: save it as UTF-8."""
     try:
-        text = data.decode("utf-16" if data.startswith(UTF_16) else "utf-8-sig")
+        text = data.decode("utf-16" if data.startswith(UTF_16_BOMS) else "utf-8-sig")
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ValueError(f"line {line} is not valid UTF-8. Save the file as UTF-8") from None
@@ -46,28 +46,28 @@ def text_of(data: bytes) -> str:
     return text
 
 
-def certificates(data: bytes) -> str | bytes:
+def to_cadata(data: bytes) -> str | bytes:
     """As ``ssl`` takes them by ``cadata``: PEM, or one as Windows exports it (DER)."""
     if data.startswith(b"\x30") and b"-----BEGIN" not in data:
         return data
-    return pem(data).decode()
+    return normalize_pem(data).decode()
 
 
-def pem(data: bytes) -> bytes:
+def normalize_pem(data: bytes) -> bytes:
     """As all libraries read it."""
-    return data.decode("utf-16" if data.startswith(UTF_16) else "utf-8", "ignore").encode("ascii", "ignore")
+    return data.decode("utf-16" if data.startswith(UTF_16_BOMS) else "utf-8", "ignore").encode("ascii", "ignore")
 
 
 @contextmanager
-def as_pem(path: str) -> Iterator[str]:
+def open_pem_path(path: str) -> Iterator[str]:
     """A name by which OpenSSL can read a file of PEM that Windows has saved. Raises OSError."""
     data = read(path)
-    if not data.startswith(MARKS):
+    if not data.startswith(BOMS):
         yield path
         return
     memory = os.memfd_create("pem", os.MFD_CLOEXEC)  # a private key is written to no disk
     try:
-        os.write(memory, pem(data))
+        os.write(memory, normalize_pem(data))
         yield f"/proc/self/fd/{memory}"
     finally:
         os.close(memory)

@@ -11,11 +11,11 @@ from tq.errors import ConfigError
 from tq.util import user_files
 
 
-def load(cert_file: str, key_file: str, purpose: str = "HTTPS") -> ssl.SSLContext:
+def load_context(cert_file: str, key_file: str, purpose: str = "HTTPS") -> ssl.SSLContext:
     """Return a new server context. Raises ConfigError if the files are unreadable, invalid or do not match."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
-        with user_files.as_pem(cert_file) as cert, user_files.as_pem(key_file) as key:
+        with user_files.open_pem_path(cert_file) as cert, user_files.open_pem_path(key_file) as key:
             context.load_cert_chain(cert, key, lambda: "")  # Otherwise OpenSSL prompts for a passphrase.
     except OSError as error:  # This includes ssl.SSLError.
         raise ConfigError(
@@ -25,20 +25,20 @@ def load(cert_file: str, key_file: str, purpose: str = "HTTPS") -> ssl.SSLContex
     return context
 
 
-def tls(cert_file: str, key_file: str) -> ssl.SSLContext:
+def create_reloading_context(cert_file: str, key_file: str) -> ssl.SSLContext:
     """Return a server context that presents the newest usable certificate in each handshake. Raises ConfigError.
 
     A renewal is loaded into a new context, because a failed load leaves a context without a usable key.
     """
-    seen = _versions(cert_file, key_file)
-    first = current = load(cert_file, key_file)
+    seen = _stat_files(cert_file, key_file)
+    first = current = load_context(cert_file, key_file)
 
     def choose(connection: ssl.SSLObject | ssl.SSLSocket, _name: str | None, _context: object) -> None:
         nonlocal seen, current
-        if (versions := _versions(cert_file, key_file)) != seen:
+        if (versions := _stat_files(cert_file, key_file)) != seen:
             seen = versions
             try:
-                current = load(cert_file, key_file)
+                current = load_context(cert_file, key_file)
             except ConfigError as error:  # During a renewal, one file may be replaced before the other.
                 structlog.get_logger("tq.web").warning("keeping the previous certificate", why=error.message)
         connection.context = current
@@ -47,7 +47,7 @@ def tls(cert_file: str, key_file: str) -> ssl.SSLContext:
     return first
 
 
-def _versions(*files: str) -> list[tuple[int, int, int] | None]:
+def _stat_files(*files: str) -> list[tuple[int, int, int] | None]:
     """Return values that change when a file is rewritten, replaced, relinked or given other permissions."""
     found: list[tuple[int, int, int] | None] = []
     for file in files:

@@ -20,97 +20,99 @@ from tq.system import Clock
 
 CLIENTS_MAX = 200
 IDLE_S = 120.0
-RECENT_S = 1.0
+CACHE_TTL_S = 1.0
 T = TypeVar("T")
 
-New = Callable[[str | None, str], AsyncClient]
+ClientFactory = Callable[[str | None, str], AsyncClient]
 """Of a key, and the address of who shows it."""
-Name = tuple[str | None, str, bool]
+PoolKey = tuple[str | None, str, bool]
 """The key, the address of who shows it, and whether it is for what waits."""
 
 
-class Recent:
+class ResponseCache:
     """What was found out within the last second. All who look at the same time with one key share it, so ten
     browsers cost the brokers as much as one."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._found: dict[str, tuple[float, Any]] = {}
-        self._asking: dict[str, anyio.Lock] = {}
+        self._entries: dict[str, tuple[float, Any]] = {}
+        self._locks: dict[str, anyio.Lock] = {}
 
-    async def ask(self, name: str, ask: Callable[[], Awaitable[T]]) -> T:
-        async with self._asking.setdefault(name, anyio.Lock()):
-            found = self._found.get(name)
-            if found is None or self._clock.monotonic_s() - found[0] >= RECENT_S:
-                found = self._found[name] = (self._clock.monotonic_s(), await ask())
+    async def get_or_fetch(self, name: str, ask: Callable[[], Awaitable[T]]) -> T:
+        async with self._locks.setdefault(name, anyio.Lock()):
+            found = self._entries.get(name)
+            if found is None or self._clock.monotonic_s() - found[0] >= CACHE_TTL_S:
+                found = self._entries[name] = (self._clock.monotonic_s(), await ask())
             kept: T = found[1]
             return kept
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Something was changed: whoever did that wants to see it."""
-        self._found.clear()
+        self._entries.clear()
 
 
 @attrs.define(eq=False)
-class Kept:
+class PooledClient:
     client: AsyncClient
-    recent: Recent
-    used_s: float
-    users: int = 0
-    is_open: anyio.Event = attrs.field(factory=anyio.Event)
-    over: anyio.Event = attrs.field(factory=anyio.Event)
+    cache: ResponseCache
+    last_used_s: float
+    borrowers: int = 0
+    opened: anyio.Event = attrs.field(factory=anyio.Event)
+    closing: anyio.Event = attrs.field(factory=anyio.Event)
 
 
-class Clients:
-    def __init__(self, new: New, clock: Clock, tasks: anyio.abc.TaskGroup) -> None:
-        self._new = new
+class ClientPool:
+    def __init__(self, new: ClientFactory, clock: Clock, tasks: anyio.abc.TaskGroup) -> None:
+        self._create_client = new
         self._clock = clock
         self._tasks = tasks
-        self._kept: dict[Name, Kept] = {}
+        self._entries: dict[PoolKey, PooledClient] = {}
 
     @asynccontextmanager
-    async def of(self, key: str | None, address: str = "", *, waits: bool = False) -> AsyncIterator[Kept]:
+    async def borrow(
+        self, key: str | None, address: str = "", *, long_poll: bool = False
+    ) -> AsyncIterator[PooledClient]:
         """For the block. address: of the caller, so that the brokers can tell who changed what. Raises InvalidRequest:
         that is no key; Backpressure: too many are in use."""
-        name = (key, address, waits)
-        kept = self._kept.get(name)
+        name = (key, address, long_poll)
+        kept = self._entries.get(name)
         if kept is None:
-            self._make_room()
-            recent = next((one.recent for other, one in self._kept.items() if other[0] == key), None)
-            kept = self._kept[name] = Kept(
-                self._new(key, address), recent or Recent(self._clock), self._clock.monotonic_s()
+            self._evict_idle()
+            recent = next((one.cache for other, one in self._entries.items() if other[0] == key), None)
+            kept = self._entries[name] = PooledClient(
+                self._create_client(key, address), recent or ResponseCache(self._clock), self._clock.monotonic_s()
             )
-            self._tasks.start_soon(self._keep, kept)
-        kept.users += 1
+            self._tasks.start_soon(self._hold_open, kept)
+        kept.borrowers += 1
         try:
-            await kept.is_open.wait()
+            await kept.opened.wait()
             yield kept
         except Unauthenticated:
-            self._drop(name, kept)  # its key has ended, or never was one
+            self._evict(name, kept)  # its key has ended, or never was one
             raise
         finally:
-            kept.users -= 1
-            kept.used_s = self._clock.monotonic_s()
+            kept.borrowers -= 1
+            kept.last_used_s = self._clock.monotonic_s()
 
-    async def _keep(self, kept: Kept) -> None:
+    async def _hold_open(self, kept: PooledClient) -> None:
         async with kept.client:
-            kept.is_open.set()
-            await kept.over.wait()
+            kept.opened.set()
+            await kept.closing.wait()
 
-    def _make_room(self) -> None:
+    def _evict_idle(self) -> None:
         now_s = self._clock.monotonic_s()
-        idle = [(name, kept) for name, kept in self._kept.items() if not kept.users]
-        for name, kept in sorted(idle, key=lambda item: item[1].used_s):
-            if len(self._kept) >= CLIENTS_MAX or now_s - kept.used_s > IDLE_S:
-                self._drop(name, kept)
-        if len(self._kept) >= CLIENTS_MAX:
+        idle = [(name, kept) for name, kept in self._entries.items() if not kept.borrowers]
+        for name, kept in sorted(idle, key=lambda item: item[1].last_used_s):
+            if len(self._entries) >= CLIENTS_MAX or now_s - kept.last_used_s > IDLE_S:
+                self._evict(name, kept)
+        if len(self._entries) >= CLIENTS_MAX:
             raise Backpressure(
                 f"this web server is busy: all {CLIENTS_MAX} of its broker connections are in use by other callers. "
                 "Retry in a moment",
                 retry_after=1,
             )
 
-    def _drop(self, name: Name, kept: Kept) -> None:
-        if self._kept.get(name) is kept:
-            del self._kept[name]
-            kept.over.set()
+    def _evict(self, name: PoolKey, kept: PooledClient) -> None:
+        if self._entries.get(name) is kept:
+            del self._entries[name]
+            kept.closing.set()

@@ -19,11 +19,11 @@ from urllib.parse import urlsplit
 
 from tq.errors import PermissionDenied, WrongHost
 
-SAFE: Final = ("GET", "HEAD", "OPTIONS")
-OWN_SITES: Final = ("same-origin", "none")
+SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
+SAME_ORIGIN_FETCH_SITES: Final = ("same-origin", "none")
 
 
-class Guard:
+class CsrfGuard:
     def __init__(self, hosts: Collection[str], origins: Collection[str] = (), port: int | None = None) -> None:
         """hosts: names of this server, beside localhost and addresses, in small letters. origins: other sites whose
         scripts may use the API. port: at which browsers come if there is no proxy."""
@@ -35,12 +35,12 @@ class Guard:
         """headers: with names in lower case. is_page: it is for nobody else's scripts. Raises WrongHost,
         PermissionDenied."""
         host = headers.get("host")
-        if host is not None and not self._is_ours(host):  # each browser sends one, and health checks may not
+        if host is not None and not self._is_allowed_host(host):  # each browser sends one, and health checks may not
             raise WrongHost(
                 f"the host name {host[:100]!r} is not allowed. Use the server's IP address, or add the name to "
                 "http.hosts (`--host`)"
             )
-        if method in SAFE or self.is_own(headers) or (self.is_listed(headers) and not is_page):
+        if method in SAFE_METHODS or self.is_same_origin(headers) or (self.is_allowed_origin(headers) and not is_page):
             return
         raise PermissionDenied(
             f"rejected a cross-site request from {headers.get('origin', 'an unknown origin')[:100]}. If you open the web "
@@ -48,20 +48,20 @@ class Guard:
             "add it to http.origins (`--origin`)"
         )
 
-    def is_listed(self, headers: Mapping[str, str]) -> bool:
+    def is_allowed_origin(self, headers: Mapping[str, str]) -> bool:
         return headers.get("origin") in self._origins
 
-    def is_own(self, headers: Mapping[str, str]) -> bool:
+    def is_same_origin(self, headers: Mapping[str, str]) -> bool:
         """It comes from a page of ours, or from no browser."""
         site, origin = headers.get("sec-fetch-site"), headers.get("origin")
         if site is not None:
-            return site in OWN_SITES
+            return site in SAME_ORIGIN_FETCH_SITES
         if origin is None:
             return True
-        page, page_port = _place(origin)
+        page, page_port = _split_host_port(origin)
         for host in (headers.get("host", ""), *headers.get("x-forwarded-host", "").split(",")):
-            name, port = _place(f"//{host.strip()}")
-            if name != page or not self._is_ours(host):
+            name, port = _split_host_port(f"//{host.strip()}")
+            if name != page or not self._is_allowed_host(host):
                 continue
             if port in (None, page_port):
                 return True
@@ -69,8 +69,8 @@ class Guard:
                 return False  # no proxy is between, and the page is that of another port
         return page in self._hosts
 
-    def _is_ours(self, host: str) -> bool:
-        name, _port = _place(f"//{host.strip()}")
+    def _is_allowed_host(self, host: str) -> bool:
+        name, _port = _split_host_port(f"//{host.strip()}")
         try:
             ipaddress.ip_address(name.partition("%")[0])
         except ValueError:
@@ -81,13 +81,13 @@ class Guard:
         return True
 
 
-def _place(url: str) -> tuple[str, int | None]:
+def _split_host_port(url: str) -> tuple[str, int | None]:
     """Name, empty if there is none, and port."""
     try:
         parts = urlsplit(url.lower())
-        return parts.hostname or "", parts.port or USUAL_PORTS.get(parts.scheme)
+        return parts.hostname or "", parts.port or DEFAULT_PORTS.get(parts.scheme)
     except ValueError:
         return "", None
 
 
-USUAL_PORTS: Final = {"http": 80, "https": 443}
+DEFAULT_PORTS: Final = {"http": 80, "https": 443}

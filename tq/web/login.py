@@ -13,36 +13,38 @@ from starlette.responses import Response
 from tq.auth import logins
 from tq.system import Clock
 
-COOKIE: Final = "tq_"
+COOKIE_PREFIX: Final = "tq_"
 
 
-class Logins:
+class LoginCookies:
     def __init__(self, clock: Clock, path: str, cluster: str | None = None) -> None:
         """path: of the page. cluster: the first digits of its id; None: the first login will tell."""
         self._clock = clock
         self._path = path
-        self._cluster = cluster
+        self._cluster_id = cluster
 
-    def begin(self, text: str, response: Response, *, is_secure: bool) -> None:
+    def set_cookie(self, text: str, response: Response, *, is_secure: bool) -> None:
         """is_secure: the browser came over HTTPS, and shall show the cookie there only."""
         login = logins.parse(text)
         assert login is not None, "the broker returned a login token that cannot be parsed"
-        self._cluster = login.cluster
+        self._cluster_id = login.cluster
         response.set_cookie(
-            COOKIE + login.cluster, text, logins.LOGIN_MS // 1000, path=self._path, secure=is_secure, httponly=True, samesite="lax"
+            COOKIE_PREFIX + login.cluster, text, logins.LOGIN_MS // 1000, path=self._path, secure=is_secure, httponly=True, samesite="lax"
         )  # fmt: skip
 
-    def of(self, cookies: Mapping[str, str]) -> str | None:
+    def find_login(self, cookies: Mapping[str, str]) -> str | None:
         """What stands for the key of a visitor. Of several clusters, while it is not known
         which this is, that of the last login."""
         now_ms = self._clock.wall_ms()
         found = [
-            login for name, text in cookies.items() if (login := logins.parse(text)) and name == COOKIE + login.cluster
+            login
+            for name, text in cookies.items()
+            if (login := logins.parse(text)) and name == COOKIE_PREFIX + login.cluster
         ]
-        good = [login for login in found if login.ends_ms > now_ms and self._cluster in (None, login.cluster)]
-        return max(good, key=lambda login: login.ends_ms).text if good else None
+        good = [login for login in found if login.expires_ms > now_ms and self._cluster_id in (None, login.cluster)]
+        return max(good, key=lambda login: login.expires_ms).text if good else None
 
-    def end(self, cookies: Mapping[str, str], response: Response) -> None:
-        text = self.of(cookies)
+    def delete_cookie(self, cookies: Mapping[str, str], response: Response) -> None:
+        text = self.find_login(cookies)
         if text is not None:
             response.delete_cookie(next(name for name, value in cookies.items() if value == text), self._path)

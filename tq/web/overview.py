@@ -10,12 +10,12 @@ import attrs
 
 from tq.client.models import FailureGroup, History, QueueInfo, WorkerInfo
 from tq.errors import PermissionDenied, TqError, Unauthenticated
-from tq.observability.diagnostics import problems_of
+from tq.observability.diagnostics import list_problems
 from tq.observability.node_diagnostics import Problem
 from tq.web.request_context import RequestContext
 
 T = TypeVar("T")
-LEADER_S: Final = 1.5
+LEADER_TIMEOUT_S: Final = 1.5
 """So long the leader is waited for: what it alone knows can be missing."""
 
 
@@ -32,27 +32,27 @@ class Overview:
 
     @problems.default
     def _find_problems(self) -> list[Problem]:
-        return problems_of(self.status, self.queues, self.workers, self.failures, self.history)
+        return list_problems(self.status, self.queues, self.workers, self.failures, self.history)
 
 
-async def look(context: RequestContext) -> Overview:
+async def fetch_overview(context: RequestContext) -> Overview:
     """Raises TqError: no broker answers, or the key may not read."""
     client = context.client
 
     async def ask() -> Overview:
-        found = await together(
+        found = await gather(
             client.cluster_status,
             client.queues,
-            lambda: unless(client.workers(timeout=LEADER_S)),
-            lambda: unless(client.history(timeout=LEADER_S)),
-            lambda: unless(client.failures(timeout=LEADER_S)),
+            lambda: fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)),
+            lambda: fetch_or_none(client.history(timeout=LEADER_TIMEOUT_S)),
+            lambda: fetch_or_none(client.failures(timeout=LEADER_TIMEOUT_S)),
         )
         return Overview(*found)
 
-    return await context.recent.ask("look", ask)
+    return await context.cache.get_or_fetch("look", ask)
 
 
-async def unless(asked: Awaitable[T]) -> T | None:
+async def fetch_or_none(asked: Awaitable[T]) -> T | None:
     """None where it cannot be answered now."""
     try:
         return await asked
@@ -62,7 +62,7 @@ async def unless(asked: Awaitable[T]) -> T | None:
         return None
 
 
-async def together(*asked: Callable[[], Awaitable[Any]]) -> list[Any]:
+async def gather(*asked: Callable[[], Awaitable[Any]]) -> list[Any]:
     """The answers, in order, asked at the same time. Raises the first TqError, as it is."""
     found: list[Any] = [None] * len(asked)
     errors: list[TqError] = []

@@ -13,38 +13,40 @@ from typing import Final
 from starlette.datastructures import Headers
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-HERE: Final = ("127.0.0.0/8", "::1")
-ALL: Final = ("0.0.0.0/0", "::/0")
-VARIABLE: Final = "FORWARDED_ALLOW_IPS"
+LOOPBACK_NETWORKS: Final = ("127.0.0.0/8", "::1")
+ALL_NETWORKS: Final = ("0.0.0.0/0", "::/0")
+ALLOW_IPS_VARIABLE: Final = "FORWARDED_ALLOW_IPS"
 """Of uvicorn: in place of those on this machine; ``*`` stands for all."""
 
 
-class Proxies:
+class TrustedProxies:
     def __init__(self, listed: Sequence[str], variable: str | None = None) -> None:
         """listed: addresses and networks. variable: what VARIABLE has."""
         others = (
-            HERE if variable is None else [part.strip() for part in variable.replace("*", ",".join(ALL)).split(",")]
+            LOOPBACK_NETWORKS
+            if variable is None
+            else [part.strip() for part in variable.replace("*", ",".join(ALL_NETWORKS)).split(",")]
         )
-        self._networks = [network for text in (*listed, *others) if (network := _network(text)) is not None]
+        self._networks = [network for text in (*listed, *others) if (network := _parse_network(text)) is not None]
 
-    def are(self, address: str) -> bool:
-        found = _address(address)
+    def is_trusted(self, address: str) -> bool:
+        found = _parse_address(address)
         return found is not None and any(found in network for network in self._networks)
 
-    def asker(self, peer: str, forwarded_for: str) -> str:
+    def resolve_client_address(self, peer: str, forwarded_for: str) -> str:
         """The address of who asks: each proxy has put that of who asked it at the end."""
-        found = _bare(peer)
+        found = _normalize_address(peer)
         for text in reversed(forwarded_for.split(",")):
-            if not self.are(found) or _address(text) is None:
+            if not self.is_trusted(found) or _parse_address(text) is None:
                 break
-            found = _bare(text)
+            found = _normalize_address(text)
         return found
 
 
-class Forwarded:
+class ForwardedHeadersMiddleware:
     """Around an application: it sees the caller as the proxies before it do."""
 
-    def __init__(self, app: ASGIApp, proxies: Proxies) -> None:
+    def __init__(self, app: ASGIApp, proxies: TrustedProxies) -> None:
         self._app = app
         self._proxies = proxies
 
@@ -52,14 +54,17 @@ class Forwarded:
         if scope["type"] == "http" and scope["client"]:
             peer, port = scope["client"]
             headers = Headers(scope=scope)
-            scope["client"] = (self._proxies.asker(peer, ",".join(headers.getlist("x-forwarded-for"))), port)
+            scope["client"] = (
+                self._proxies.resolve_client_address(peer, ",".join(headers.getlist("x-forwarded-for"))),
+                port,
+            )
             scheme = headers.get("x-forwarded-proto", "").partition(",")[0].strip().lower()
-            if scheme in ("http", "https") and self._proxies.are(peer):
+            if scheme in ("http", "https") and self._proxies.is_trusted(peer):
                 scope["scheme"] = scheme
         await self._app(scope, receive, send)
 
 
-def _address(text: str) -> IPv4Address | IPv6Address | None:
+def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
     """Also with a port, as some write it."""
     text = text.strip()
     if text.startswith("["):
@@ -73,11 +78,11 @@ def _address(text: str) -> IPv4Address | IPv6Address | None:
     return getattr(found, "ipv4_mapped", None) or found
 
 
-def _bare(text: str) -> str:
-    return str(_address(text) or text)
+def _normalize_address(text: str) -> str:
+    return str(_parse_address(text) or text)
 
 
-def _network(text: str) -> IPv4Network | IPv6Network | None:
+def _parse_network(text: str) -> IPv4Network | IPv6Network | None:
     try:
         return ip_network(text)
     except ValueError:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 import attrs
 
 from tq.client.async_client import AsyncClient
-from tq.web.client_pool import Recent
+from tq.web.client_pool import ResponseCache
 
 
 @attrs.frozen
@@ -22,7 +22,7 @@ class RequestContext:
     """
 
     client: AsyncClient
-    patient: Callable[[], Awaitable[AsyncClient]]
+    get_long_poll_client: Callable[[], Awaitable[AsyncClient]]
     idempotency_key: str | None
-    left: Callable[[], Awaitable[None]]
-    recent: Recent
+    wait_for_disconnect: Callable[[], Awaitable[None]]
+    cache: ResponseCache

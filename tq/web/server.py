@@ -29,30 +29,30 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from tq.client.async_client import AsyncClient
 from tq.errors import ConfigError
 from tq.net.options import Key, Pins
-from tq.protocol.messages import FOR
+from tq.protocol.messages import FORWARDED_FOR
 from tq.system import Clock, RealClock
-from tq.util.receive_budget import Uploads
-from tq.web.api.event_stream import Feeds
-from tq.web.api.http import Api, crashed, not_served, refused
+from tq.util.receive_budget import ReceiveBudget
+from tq.web.api.event_stream import FeedRegistry
+from tq.web.api.http import HttpApi, build_error_response, build_routing_error, log_internal_error
 from tq.web.api.tasks import is_id
-from tq.web.certificates import tls
-from tq.web.client_pool import Clients, New
-from tq.web.connection_limits import KEPT_S, new_protocol
-from tq.web.csrf import Guard
-from tq.web.login import Logins
-from tq.web.proxies import VARIABLE, Forwarded, Proxies
-from tq.web.ui.pages import Pages, is_for_people
+from tq.web.certificates import create_reloading_context
+from tq.web.client_pool import ClientFactory, ClientPool
+from tq.web.connection_limits import KEEP_ALIVE_S, create_protocol_factory
+from tq.web.csrf import CsrfGuard
+from tq.web.login import LoginCookies
+from tq.web.proxies import ALLOW_IPS_VARIABLE, ForwardedHeadersMiddleware, TrustedProxies
+from tq.web.ui.pages import Pages, is_page_request
 from tq.web.ui.render import Renderer
 
 if TYPE_CHECKING:
     from tq.web.api.grpc_server import GrpcServer
 
-REACH_S: Final = 3.0
-TIMEOUT_S: Final = 20.0
-GRACEFUL_S: Final = 2
-IDLE_LOOK_S: Final = 5.0
-METHODS: Final = ("GET", "POST", "PUT", "DELETE")
-KEYS_OF_ENVIRONMENT: Final = ("TQ_API_KEY", "TQ_API_KEY_FILE")
+CONNECT_TIMEOUT_S: Final = 3.0
+REQUEST_TIMEOUT_S: Final = 20.0
+SHUTDOWN_GRACE_S: Final = 2
+IDLE_POLL_S: Final = 5.0
+CORS_METHODS: Final = ("GET", "POST", "PUT", "DELETE")
+API_KEY_VARIABLES: Final = ("TQ_API_KEY", "TQ_API_KEY_FILE")
 
 
 @attrs.frozen
@@ -87,7 +87,7 @@ class Settings:
     proxies: Sequence[str] = ()
 
 
-def new_clients(settings: Settings) -> New:
+def create_client_factory(settings: Settings) -> ClientFactory:
     pins: Pins = {}  # Shared, so that all callers stay with one cluster.
 
     def new(key: str | None, address: str) -> AsyncClient:
@@ -97,33 +97,33 @@ def new_clients(settings: Settings) -> New:
             ca_file=settings.ca_file,
             insecure=settings.insecure,
             pins=pins,
-            reach=REACH_S,
-            timeout=TIMEOUT_S,
-            name=f"tq-web/{os.getpid()}{address and FOR + address}",
+            reach=CONNECT_TIMEOUT_S,
+            timeout=REQUEST_TIMEOUT_S,
+            name=f"tq-web/{os.getpid()}{address and FORWARDED_FOR + address}",
         )
 
     return new
 
 
-def new_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
+def create_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
     """port: see ``Guard``."""
 
     @asynccontextmanager
     async def life(app: Starlette) -> AsyncIterator[None]:
         async with anyio.create_task_group() as tasks:
-            clients = Clients(new_clients(settings), clock, tasks)
-            api = Api(
+            clients = ClientPool(create_client_factory(settings), clock, tasks)
+            api = HttpApi(
                 clients,
-                Feeds(clients, tasks),
-                Logins(clock, f"{settings.path_prefix}/", settings.cluster),
-                Guard(settings.hosts, settings.origins, port),
+                FeedRegistry(clients, tasks),
+                LoginCookies(clock, f"{settings.path_prefix}/", settings.cluster),
+                CsrfGuard(settings.hosts, settings.origins, port),
                 clock,
                 settings.path_prefix,
             )
             pages = Pages(api, Renderer(clock, settings.path_prefix, settings.log_url))
-            app.router.routes.extend([*api.routes(), *pages.routes()])
+            app.router.routes.extend([*api.build_routes(), *pages.build_routes()])
             app.state.pages = pages
-            app.state.uploads = uploads = Uploads(anyio.Event, anyio.current_time)
+            app.state.uploads = uploads = ReceiveBudget(anyio.Event, anyio.current_time)
             tasks.start_soon(uploads.watch, anyio.sleep)
             app.state.end = tasks.cancel_scope.cancel
             yield
@@ -132,27 +132,27 @@ def new_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
     async def missing(request: Request, error: Exception) -> Response:
         if request.method == "OPTIONS" and isinstance(error, HTTPException) and error.status_code == 405:
             return Response(status_code=204, headers=error.headers)  # a health check of HAProxy
-        return app.state.pages.missing(request) if is_for_people(request) else not_served(error)
+        return app.state.pages.missing(request) if is_page_request(request) else build_routing_error(error)
 
     async def broken(request: Request, error: Exception) -> Response:
-        told = crashed(error)
-        return app.state.pages.trouble(request, told) if is_for_people(request) else refused(told)
+        told = log_internal_error(error)
+        return app.state.pages.trouble(request, told) if is_page_request(request) else build_error_response(told)
 
     app = Starlette(
         lifespan=life, exception_handlers={HTTPException: missing, Exception: broken},
         middleware=[
-            Middleware(NoStore),
+            Middleware(NoStoreMiddleware),
             Middleware(
-                CORSMiddleware, allow_origins=settings.origins, allow_methods=METHODS, allow_headers=["*"], expose_headers=["Retry-After"]
+                CORSMiddleware, allow_origins=settings.origins, allow_methods=CORS_METHODS, allow_headers=["*"], expose_headers=["Retry-After"]
             ),
-            Middleware(Below, prefix=settings.path_prefix),
+            Middleware(PathPrefixMiddleware, prefix=settings.path_prefix),
         ],
     )  # fmt: skip
     app.router.redirect_slashes = False  # it knows nothing of a prefix
     return app
 
 
-class NoStore:
+class NoStoreMiddleware:
     """Middleware that forbids caching of every response that does not set ``Cache-Control`` itself.
 
     A shared cache cannot tell that a response to a request with a login cookie is private.
@@ -170,7 +170,7 @@ class NoStore:
         await self._app(scope, receive, send_with_header)
 
 
-class Below:
+class PathPrefixMiddleware:
     """Around an application that a proxy shows below a path, whether the proxy cuts that off or not.
 
     Who shows it below ``/tasks`` may ask for ``/tasks/ID`` of ours, or have cut off nothing: where only the path as it
@@ -186,21 +186,21 @@ class Below:
         answer = self._app
         if scope["type"] == "http":
             path = "/" + scope["path"].lstrip("/")
-            if f"{path}/".startswith(f"{self._prefix}/") and not self._is_cut(scope, path):
+            if f"{path}/".startswith(f"{self._prefix}/") and not self._is_prefix_stripped(scope, path):
                 path = path.removeprefix(self._prefix)
                 if not path:  # the browser keeps its login for what is below
                     answer = RedirectResponse(f"{self._prefix}/")
             scope = {**scope, "path": path}
         await answer(scope, receive, send)
 
-    def _is_cut(self, scope: Scope, path: str) -> bool:
+    def _is_prefix_stripped(self, scope: Scope, path: str) -> bool:
         if Headers(scope=scope).get("x-forwarded-prefix", "").rstrip("/") == self._prefix:
             return True
         routes, rest = scope["app"].routes, path.removeprefix(self._prefix)
-        return _is_known(routes, path) and not (rest and _is_known(routes, rest))
+        return _has_route(routes, path) and not (rest and _has_route(routes, rest))
 
 
-def _is_known(routes: Sequence[BaseRoute], path: str) -> bool:
+def _has_route(routes: Sequence[BaseRoute], path: str) -> bool:
     """Whether something of ours is there, also with a slash too many."""
     scope = {"type": "http", "method": "GET", "path": path.rstrip("/") or "/"}
     for route in routes:
@@ -216,61 +216,65 @@ class Server(uvicorn.Server):
 
     def __init__(self, config: uvicorn.Config, inner: Starlette) -> None:
         super().__init__(config)
-        self._inner = inner
+        self._app = inner
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        self._inner.state.end()
+        self._app.state.end()
         await super().shutdown(sockets)
 
 
-class Watched:
+class IdleTracker:
     """Around an application: when it was asked last."""
 
     def __init__(self, app: ASGIApp, clock: Clock) -> None:
         self._app = app
         self._clock = clock
-        self._asked_s = clock.monotonic_s()
-        self._open = 0
+        self._last_request_s = clock.monotonic_s()
+        self._active_requests = 0
 
     @property
     def idle_s(self) -> float:
-        return 0.0 if self._open else self._clock.monotonic_s() - self._asked_s
+        return 0.0 if self._active_requests else self._clock.monotonic_s() - self._last_request_s
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         is_request = scope["type"] == "http"
-        self._open += is_request
+        self._active_requests += is_request
         try:
             await self._app(scope, receive, send)
         finally:
-            self._open -= is_request
-            self._asked_s = self._clock.monotonic_s()
+            self._active_requests -= is_request
+            self._last_request_s = self._clock.monotonic_s()
 
 
 def main(settings: Settings, listeners: Sequence[socket.socket]) -> int:
     """Serve until a signal, or until nobody has asked for long. The exit code. Raises ConfigError: about gRPC."""
-    for name in KEYS_OF_ENVIRONMENT:
+    for name in API_KEY_VARIABLES:
         os.environ.pop(name, None)  # it is that of who started this, not of who asks
     clock = RealClock()
     port = listeners[0].getsockname()[1] if listeners else None
-    proxies = Proxies(settings.proxies, os.environ.get(VARIABLE))
-    inner = new_app(settings, clock, port)
-    app = Watched(Forwarded(inner, proxies), clock)
+    proxies = TrustedProxies(settings.proxies, os.environ.get(ALLOW_IPS_VARIABLE))
+    inner = create_app(settings, clock, port)
+    app = IdleTracker(ForwardedHeadersMiddleware(inner, proxies), clock)
     config = uvicorn.Config(
-        app, log_config=None, access_log=False, server_header=False, ws="none", http=new_protocol(), loop="asyncio",
-        timeout_graceful_shutdown=GRACEFUL_S, timeout_keep_alive=KEPT_S, proxy_headers=False,
+        app, log_config=None, access_log=False, server_header=False, ws="none", http=create_protocol_factory(), loop="asyncio",
+        timeout_graceful_shutdown=SHUTDOWN_GRACE_S, timeout_keep_alive=KEEP_ALIVE_S, proxy_headers=False,
     )  # fmt: skip
     config.load()
     if settings.cert_file is not None and settings.key_file is not None:
-        config.ssl = tls(settings.cert_file, settings.key_file)
+        config.ssl = create_reloading_context(settings.cert_file, settings.key_file)
     server = Server(config, inner)
 
     async def serve() -> None:
-        calls = None if settings.grpc is None else _grpc_server(*settings.grpc, new_clients(settings), proxies, clock)
+        calls = (
+            None
+            if settings.grpc is None
+            else _create_grpc_server(*settings.grpc, create_client_factory(settings), proxies, clock)
+        )
         async with anyio.create_task_group() as tasks:
             if settings.idle_s is not None:
-                tasks.start_soon(_end_when_idle, server, app, settings.idle_s)
+                tasks.start_soon(_exit_when_idle, server, app, settings.idle_s)
             if settings.parent is not None:
-                tasks.start_soon(_end_with, server, settings.parent)
+                tasks.start_soon(_exit_with_parent, server, settings.parent)
             if calls is not None:
                 tasks.start_soon(calls.run)
             await server.serve(list(listeners))
@@ -281,8 +285,8 @@ def main(settings: Settings, listeners: Sequence[socket.socket]) -> int:
     return 0
 
 
-def _grpc_server(
-    address: str, pair: tuple[str, str] | None, new_client: New, proxies: Proxies, clock: Clock
+def _create_grpc_server(
+    address: str, pair: tuple[str, str] | None, new_client: ClientFactory, proxies: TrustedProxies, clock: Clock
 ) -> GrpcServer:
     """Of the running event loop. Raises ConfigError."""
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # its core writes to standard error, past any log
@@ -296,13 +300,13 @@ def _grpc_server(
     return GrpcServer(address, pair, new_client, proxies, clock)
 
 
-async def _end_when_idle(server: uvicorn.Server, app: Watched, idle_s: float) -> None:
+async def _exit_when_idle(server: uvicorn.Server, app: IdleTracker, idle_s: float) -> None:
     while app.idle_s < idle_s or server.server_state.connections:  # a balancer may be about to use one of them
-        await anyio.sleep(min(IDLE_LOOK_S, idle_s))
+        await anyio.sleep(min(IDLE_POLL_S, idle_s))
     server.should_exit = True
 
 
-async def _end_with(server: uvicorn.Server, pipe: int) -> None:
+async def _exit_with_parent(server: uvicorn.Server, pipe: int) -> None:
     """The listening socket is the parent's, and must be free when that starts again."""
     await anyio.wait_readable(pipe)
     server.should_exit = True

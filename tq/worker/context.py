@@ -18,62 +18,64 @@ from typing import Any, Final, Protocol
 from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotInHandler, TqError
 from tq.model.enums import CRON_TIME_HEADER, FAIL, STEP_HEADER
-from tq.protocol.outcomes import sound
+from tq.protocol.outcomes import replace_surrogates
 from tq.worker.attempts import checkpoints
-from tq.worker.attempts.inputs import Got, Inputs, Parent
-from tq.worker.attempts.log_capture import Logged
-from tq.worker.attempts.outcomes import raised
+from tq.worker.attempts.inputs import Inputs, PageCallback, Parent
+from tq.worker.attempts.log_capture import LogCapture
+from tq.worker.attempts.outcomes import outcome_of_error
 from tq.worker.attempts.own_group import OwnGroup
-from tq.worker.durable.branches import STEP
-from tq.worker.durable.step_log import Memory
-from tq.worker.durable.writer import Kept, Row, old_cluster
+from tq.worker.durable.branches import CURRENT_STEP
+from tq.worker.durable.step_log import StepLog
+from tq.worker.durable.writer import Row, WriteCallback, cluster_too_old
 from tq.worker.handlers import GivesUp
 from tq.worker.process_state import forks
 
-Saved = Callable[[TqError | None], None]
+CheckpointCallback = Callable[[TqError | None], None]
 """Told once what became of a checkpoint: None when it is durable."""
 
-Word = tuple[float, float | None, str | None]
+ProgressReport = tuple[float, float | None, str | None]
 """How far: done, total, note."""
 
-Noted = tuple[str, bytes | tuple[bytes], list[bytes]]
+EarlySubmission = tuple[str, bytes | tuple[bytes], list[bytes]]
 """What was submitted: name; key, or of one task the payload, of which that is made when it is needed; ids."""
 
 
-class Aside:
+class SideState:
     """What a handler says on the way. ``is_told``: the channel knows that there is a new word.
     ``waits``: threads that wait for a checkpoint. ``logged``: None: nothing.
     ``seen``: the errors that observers have seen, as the middleware's position and the error's name."""
 
-    __slots__ = ("is_told", "logged", "seen", "waits", "word")
+    __slots__ = ("blocked_waits", "is_progress_queued", "log_capture", "observed_errors", "progress")
 
     def __init__(self) -> None:
-        self.logged: Logged | None = None
-        self.word: Word | None = None
-        self.is_told = False
-        self.seen: list[tuple[int, str]] = []
-        self.waits: list[checkpoints.Wait] = []
+        self.log_capture: LogCapture | None = None
+        self.progress: ProgressReport | None = None
+        self.is_progress_queued = False
+        self.observed_errors: list[tuple[int, str]] = []
+        self.blocked_waits: list[checkpoints.InterruptibleWait] = []
 
 
 class Channel(Protocol):
     """The way from a handler to the broker. All of it may be called on any thread, and does not block."""
 
-    def tell(self, context: Context) -> None:
+    def report_progress(self, context: Context) -> None:
         """Its ``word`` has changed."""
         ...
 
-    def save(self, context: Context, number: int, data: bytes | None, done: Saved) -> None: ...
+    def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None: ...
 
-    def more(self, context: Context, number: int, cursor: bytes, got: Got, is_memory: bool = False) -> None:
+    def fetch_page(
+        self, context: Context, number: int, cursor: bytes, got: PageCallback, is_memory: bool = False
+    ) -> None:
         """Of the results that it takes, or of what it remembers. ``number``: names the question, as it does a
         checkpoint."""
         ...
 
-    def remember(self, context: Context, number: int, rows: list[Row], done: Kept) -> None:
+    def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
         """``number``: of the first row, over all attempts."""
         ...
 
-    def put_aside(self, context: Context) -> None:
+    def suspend(self, context: Context) -> None:
         """Its function is: cancel what of it still goes on in a while."""
         ...
 
@@ -82,18 +84,18 @@ class Channel(Protocol):
         ...
 
     @property
-    def patience_ms(self) -> int:
+    def suspend_after_ms(self) -> int:
         """How long a function may do nothing but wait before it is put aside."""
         ...
 
     @property
-    def remembers(self) -> bool:
+    def supports_steps(self) -> bool:
         """All brokers can keep what tasks remember."""
         ...
 
 
-class Teller(Protocol):
-    def tell(self, context: Context, part: Any) -> None: ...
+class StreamPublisher(Protocol):
+    def publish(self, context: Context, part: Any) -> None: ...
 
 
 class Context:
@@ -169,13 +171,13 @@ class Context:
         self.max_attempts = max_attempts
         self.gives_up = gives_up
         self.codec: Any = None  # of the task, by which steps are remembered
-        self.submitted: list[Noted] | None = None
-        self.teller: Teller | None = None  # of its app; None: parts lead nowhere
+        self.submitted: list[EarlySubmission] | None = None
+        self.teller: StreamPublisher | None = None  # of its app; None: parts lead nowhere
         self.undone: list[Any] | None = None  # in an undo: the step, if it has returned; None: nobody has asked yet
         self.waits = 0  # for other tasks: calls that are under way now
         self._event: threading.Event | None = None
-        self._aside: Aside | None = None
-        self.memory = None if remembered is None else Memory(self, remembered)
+        self._aside: SideState | None = None
+        self.memory = None if remembered is None else StepLog(self, remembered)
 
     def __repr__(self) -> str:
         return f"<Context {self.type} {self.id} attempt {self.attempt} fence {self.fence}>"
@@ -201,7 +203,7 @@ class Context:
         Pass it to external systems as an idempotency key. In a compensation (an ``undo`` task), it is the ID of the
         step being compensated. Anywhere else outside a step, it is the task's ID.
         """
-        step = STEP.get()
+        step = CURRENT_STEP.get()
         return self.headers.get(STEP_HEADER, self.id) if step is None else str(uuid.UUID(bytes=step()))
 
     @property
@@ -242,11 +244,11 @@ class Context:
         Args:
             error: The exception that the task raised.
         """
-        outcome, body = raised(error, self.gives_up)
-        if self.memory is not None and self.memory.waits.aside is not None:
+        outcome, body = outcome_of_error(error, self.gives_up)
+        if self.memory is not None and self.memory.waits.suspension is not None:
             return True
         is_inherited = self.memory is not None and self.memory.waits.is_from_waits(error)
-        return outcome != FAIL or not (body[1] or is_inherited or is_last(self))
+        return outcome != FAIL or not (body[1] or is_inherited or is_last_attempt(self))
 
     @property
     def parents(self) -> tuple[Parent, ...]:
@@ -284,13 +286,13 @@ class Context:
         Raises:
             InvalidRequest: ``done`` or ``total`` is not a number from 0 to ``2**53``.
         """
-        self.aside.word = (
-            _number("done", done),
-            None if total is None else _number("total", total),
-            None if note is None else sound(str(note)[: limits.PROGRESS_NOTE_CHARS_MAX]),
+        self.aside.progress = (
+            _validate_progress_number("done", done),
+            None if total is None else _validate_progress_number("total", total),
+            None if note is None else replace_surrogates(str(note)[: limits.PROGRESS_NOTE_CHARS_MAX]),
         )
-        if self.channel is not None and not forks.is_copy():
-            self.channel.tell(self)
+        if self.channel is not None and not forks.is_forked():
+            self.channel.report_progress(self)
 
     def stream(self, part: Any) -> None:
         """Send a partial result, such as a language model's next token, to callers of ``TaskHandle.stream``.
@@ -305,8 +307,8 @@ class Context:
             InvalidRequest: The value cannot be serialized.
             PayloadTooLarge: The serialized value exceeds 4 MiB.
         """
-        if self.teller is not None and not forks.is_copy():
-            self.teller.tell(self, part)
+        if self.teller is not None and not forks.is_forked():
+            self.teller.publish(self, part)
 
     def checkpoint(self, data: bytes | None) -> None:
         """Save data from which a later attempt can resume, and block until the cluster has stored it.
@@ -331,54 +333,54 @@ class Context:
                 ctx.checkpoint(str(page + 1).encode())
             ```
         """
-        checkpoints.save(self, data)
+        checkpoints.save_checkpoint(self, data)
 
     def acheckpoint(self, data: bytes | None) -> Awaitable[None]:
         """Save a checkpoint from a trio or asyncio coroutine. See ``checkpoint``.
 
         If the ``await`` is cancelled, the checkpoint may or may not have been saved.
         """
-        return checkpoints.asave(self, data)
+        return checkpoints.asave_checkpoint(self, data)
 
-    def has_submitted(self, noted: Noted) -> None:
+    def has_submitted(self, noted: EarlySubmission) -> None:
         """Record a submission, so that a replay does not repeat it if the task later runs a step. Called by tq."""
-        with _MAKING:
+        with _LAZY_INIT_LOCK:
             if self.submitted is None:
                 self.submitted = []
-            if len(self.submitted) <= limits.MEMORY_ROWS_MAX:  # one above the bound, which the first step will meet
+            if len(self.submitted) <= limits.STEP_LOG_ROWS_MAX:  # one above the bound, which the first step will meet
                 self.submitted.append(noted)
 
-    def take_submitted(self) -> list[Noted]:
-        with _MAKING:
+    def take_submitted(self) -> list[EarlySubmission]:
+        with _LAZY_INIT_LOCK:
             submitted, self.submitted = self.submitted, None
             return submitted or []
 
-    def remembering(self) -> Memory:
+    def remembering(self) -> StepLog:
         """Return the step history, creating it on first use. Raises ``Snooze`` if the cluster cannot store one yet."""
         if self.memory is not None:
             return self.memory
-        with _MAKING:
+        with _LAZY_INIT_LOCK:
             if self.memory is None:
-                if self.channel is not None and not self.channel.remembers:
-                    raise old_cluster()
-                self.memory = Memory(self, None)
+                if self.channel is not None and not self.channel.supports_steps:
+                    raise cluster_too_old()
+                self.memory = StepLog(self, None)
             return self.memory
 
     @property
-    def aside(self) -> Aside:
+    def aside(self) -> SideState:
         """The attempt's progress, log lines and checkpoint waits. Created lazily, because most tasks have none."""
         if self._aside is None:
-            self._aside = Aside()
+            self._aside = SideState()
         return self._aside
 
     @property
-    def word(self) -> Word | None:
+    def word(self) -> ProgressReport | None:
         """The latest progress report, or None."""
-        return None if self._aside is None else self._aside.word
+        return None if self._aside is None else self._aside.progress
 
     @property
-    def logged(self) -> Logged | None:
-        return None if self._aside is None else self._aside.logged
+    def logged(self) -> LogCapture | None:
+        return None if self._aside is None else self._aside.log_capture
 
     def cancel(self, *, lost: bool = False) -> None:
         """Notify the running function that it should stop. Called by the worker."""
@@ -389,20 +391,20 @@ class Context:
         if event is not None:
             event.set()
         if self._aside is not None:
-            for wait in list(self._aside.waits):
+            for wait in list(self._aside.blocked_waits):
                 wait.wake()
 
 
-_MAKING: Final = threading.Lock()
+_LAZY_INIT_LOCK: Final = threading.Lock()
 
 
-def is_last(context: Context) -> bool:
+def is_last_attempt(context: Context) -> bool:
     """No attempt is left after this one. One whose function came further than those before it counts as the first."""
-    attempt = 1 if context.memory is not None and context.memory.is_further else context.attempt
+    attempt = 1 if context.memory is not None and context.memory.has_progressed else context.attempt
     return attempt >= context.max_attempts
 
 
-def _number(field: str, value: Any) -> float:
+def _validate_progress_number(field: str, value: Any) -> float:
     """Raises InvalidRequest."""
     if value.__class__ is not int and value.__class__ is not float:
         try:
@@ -419,7 +421,7 @@ CURRENT: Final[ContextVar[Context]] = ContextVar("tq_current")
 
 
 @contextmanager
-def waiting(endless_for: bytes | None = None) -> Iterator[None]:
+def waiting_for_tasks(endless_for: bytes | None = None) -> Iterator[None]:
     """Round a wait for other tasks, in a handler or anywhere else. Raises InvalidState for one without end for the task
     whose handler waits."""
     context = CURRENT.get(None)
@@ -438,22 +440,22 @@ def waiting(endless_for: bytes | None = None) -> Iterator[None]:
         context.waits -= 1
 
 
-_workers: Final[list[Callable[[], bool]]] = []
+_worker_checks: Final[list[Callable[[], bool]]] = []
 
 
 @contextmanager
-def working(is_meant: Callable[[], bool] = lambda: True) -> Iterator[None]:
+def running_as_worker(is_meant: Callable[[], bool] = lambda: True) -> Iterator[None]:
     """Round a worker: steps where no handler runs are refused meanwhile. is_meant: asked at each, if the process has
     other things to do, as a test has."""
-    _workers.append(is_meant)
+    _worker_checks.append(is_meant)
     try:
         yield
     finally:
-        _workers.remove(is_meant)
+        _worker_checks.remove(is_meant)
 
 
 def is_worker() -> bool:
-    return any(is_meant() for is_meant in tuple(_workers))
+    return any(is_meant() for is_meant in tuple(_worker_checks))
 
 
 def current() -> Context:

@@ -51,68 +51,68 @@ from tq.errors import (
 )
 from tq.model.enums import FAIL, Feature
 from tq.protocol import messages as m
-from tq.protocol.outcomes import Item, Said, size_of
-from tq.protocol.peer import QUIET_MS, Life, Silence, rid_of
+from tq.protocol.outcomes import AttemptOutcome, OutcomeItem, estimate_size
+from tq.protocol.peer import PING_AFTER_MS, Keepalive, Liveness, to_request_id
 from tq.system import Clock, Random
-from tq.worker.attempts.attempt import Job
-from tq.worker.attempts.outcomes import instead
-from tq.worker.attempts.prefetch import Prefetch
-from tq.worker.attempts.side_channel import Asides
-from tq.worker.attempts.tracker import Jobs, Statistics
+from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.attempts.outcomes import replace_rejected_outcome
+from tq.worker.attempts.prefetch import PrefetchQueue
+from tq.worker.attempts.side_channel import SideChannel
+from tq.worker.attempts.tracker import AttemptTracker, Statistics
 from tq.worker.handlers import Handlers
-from tq.worker.session.queue_warnings import UNKNOWN, Doubts
-from tq.worker.session.retransmit import Outbox
-from tq.worker.session.schedules import Declaring
+from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT, QueueNameChecker
+from tq.worker.session.retransmit import RetransmitQueue
+from tq.worker.session.schedules import ScheduleDeclarer
 
-QUIET_MS_MIN: Final = 50  # after "not now"
-FAULT_MS: Final = 1_000  # after an error of the broker's own
-REFUSED_MS: Final = 2_000  # after a refusal that somebody has to mend
-FAULTS_MAX: Final = 5  # for the same outcome, or checkpoint
-REFUSED_BYTES_MAX: Final = 64 * limits.MIB  # of outcomes that wait for room: with more there are no claims
-EMPTY_PAUSE_MS_MAX: Final = 100  # between claims that come back empty at once
-QUIET_OTHERS_MS: Final = 1_000  # silence of a broker when there are others
-LATE_MS: Final = 1_000  # a step so much behind its time means that we could not listen
+BACKOFF_MS_MIN: Final = 50  # after "not now"
+INTERNAL_ERROR_BACKOFF_MS: Final = 1_000  # after an error of the broker's own
+REJECTED_BACKOFF_MS: Final = 2_000  # after a refusal that somebody has to mend
+INTERNAL_ERRORS_MAX: Final = 5  # for the same outcome, or checkpoint
+REJECTED_BYTES_MAX: Final = 64 * limits.MIB  # of outcomes that wait for room: with more there are no claims
+EMPTY_CLAIM_BACKOFF_MS_MAX: Final = 100  # between claims that come back empty at once
+MULTI_BROKER_SILENCE_MS: Final = 1_000  # silence of a broker when there are others
+STALL_MS: Final = 1_000  # a step so much behind its time means that we could not listen
 FOREVER_MS: Final = limits.DURATION_MS_MAX
-SLOTS: Final = "slots"  # a feature of brokers: they take claims for more than can begin
-STEPS: Final = "steps"  # another one: they keep what tasks remember
-LAST_LINES: Final = "last_lines"  # a feature of brokers: they store the log lines of timeouts and crashes
-GATHER_MS: Final = 5
-LEAVE_MS: Final = 1_000  # for what is in flight after GOAWAY
-CLOSE_MS: Final = 3_000  # for the last words
+PREFETCH_FEATURE: Final = "slots"  # a feature of brokers: they take claims for more than can begin
+STEPS_FEATURE: Final = "steps"  # another one: they keep what tasks remember
+LAST_LINES_FEATURE: Final = "last_lines"  # a feature of brokers: they store the log lines of timeouts and crashes
+REPORT_LINGER_MS: Final = 5
+GOAWAY_GRACE_MS: Final = 1_000  # for what is in flight after GOAWAY
+CLOSE_TIMEOUT_MS: Final = 3_000  # for the last words
 
 # Events of the log, said aloud:
-FAULT: Final = "broker returned an internal error"
-NOT_TAKEN: Final = "broker could not process a task update, retrying"
-REFUSED: Final = "brokers rejected this worker, retrying"
-NOTHING_SAID: Final = "could not report an outcome, the task's lease will expire"
+INTERNAL_ERROR_EVENT: Final = "broker returned an internal error"
+UPDATE_RETRY_EVENT: Final = "broker could not process a task update, retrying"
+WORKER_REJECTED_EVENT: Final = "brokers rejected this worker, retrying"
+UNREPORTABLE_EVENT: Final = "could not report an outcome, the task's lease will expire"
 
 T = TypeVar("T")
 
 
-class State(enum.Enum):
+class WorkerState(enum.Enum):
     RUNNING = "running"
     DRAINING = "draining"
     CLOSING = "closing"  # DEREGISTER_WORKER is to be answered
-    OVER = "over"
+    STOPPED = "over"
 
 
 @attrs.frozen
-class Settings:
+class WorkerSettings:
     name: str
     queues: list[str]
     concurrency: int
     drain_ms: int
     info: dict[str, Any]
-    has_others: bool = False  # a broker that is silent can be left for another
-    queues_typed: tuple[str, ...] = ()  # somebody's word alone; a slip is possible
-    queues_known: tuple[str, ...] = ()  # the app's tasks name them
+    has_multiple_brokers: bool = False  # a broker that is silent can be left for another
+    explicit_queues: tuple[str, ...] = ()  # somebody's word alone; a slip is possible
+    app_queues: tuple[str, ...] = ()  # the app's tasks name them
     crons: Sequence[tuple[str, dict[str, Any]]] = ()  # name and plan of each schedule of the app
-    ahead: int = limits.WORKER_AHEAD_DEFAULT  # tasks at hand at most, beyond those that run
-    was_let_in: bool = False  # in an earlier life
+    prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT  # tasks at hand at most, beyond those that run
+    has_registered_before: bool = False  # in an earlier life
 
 
 @attrs.define
-class Claim:
+class PendingClaim:
     """One that is not answered. rid None: it must be sent (again)."""
 
     seq: int
@@ -122,249 +122,251 @@ class Claim:
     sent_ms: int = 0
 
     @property
-    def is_ahead(self) -> bool:
+    def is_prefetching(self) -> bool:
         return self.max_n > self.slots
 
 
 class WorkerCore:
     """See the theory above."""
 
-    def __init__(self, settings: Settings, handlers: Handlers, clock: Clock, random: Random) -> None:
-        self.state = State.RUNNING
-        self._silence = Silence(QUIET_OTHERS_MS if settings.has_others else QUIET_MS)  # a claim is owed at all times
+    def __init__(self, settings: WorkerSettings, handlers: Handlers, clock: Clock, random: Random) -> None:
+        self.state = WorkerState.RUNNING
+        self._silence = Keepalive(
+            MULTI_BROKER_SILENCE_MS if settings.has_multiple_brokers else PING_AFTER_MS
+        )  # a claim is owed at all times
         self.statistics = Statistics()
         self.session: bytes | None = None  # open at the cluster
-        self.told: m.RegisterReply | None = None
+        self.registration: m.RegisterReply | None = None
         self.failure: TqError | None = None  # why the worker cannot go on
-        self.leader: str | None = None  # named by a broker that is not it
-        self.answers = 0  # that were no errors; the shell sees from it that a broker serves us
-        self.notes: list[tuple[str, dict[str, Any]]] = []  # for the log: event, values
+        self.leader_hint: str | None = None  # named by a broker that is not it
+        self.success_count = 0  # that were no errors; the shell sees from it that a broker serves us
+        self.log_events: list[tuple[str, dict[str, Any]]] = []  # for the log: event, values
         self._settings = settings
         self._handlers = handlers
         self._clock = clock
         self._random = random
         self._is_connected = False
-        self._leave_ms: int | None = None  # GOAWAY: give up the connection then
+        self._goaway_deadline_ms: int | None = None  # GOAWAY: give up the connection then
         self._is_dropped = False
-        self._next_rid = map(rid_of, count()).__next__
-        self._new_session = random.bytes(limits.ID_BYTES)
+        self._next_rid = map(to_request_id, count()).__next__
+        self._next_session = random.bytes(limits.ID_BYTES)
         self._register_rid: int | None = None
-        self._doubts = Doubts(settings.queues_typed, settings.queues_known)
-        self._declaring = Declaring(settings.crons, self._note)
-        self._refusals: set[str] = set()  # for good, that were told since a session was opened
-        self._seq = 0
-        self._claim: Claim | None = None
-        self._has_more = False  # the last claim got all that it asked for
+        self._queue_checker = QueueNameChecker(settings.explicit_queues, settings.app_queues)
+        self._schedule_declarer = ScheduleDeclarer(settings.crons, self._log_event)
+        self._logged_rejections: set[str] = set()  # for good, that were told since a session was opened
+        self._claim_seq = 0
+        self._claim: PendingClaim | None = None
+        self._was_claim_full = False  # the last claim got all that it asked for
         self._empty_claims = 0  # in a row, that came back at once
         self._claim_after_ms = 0
-        self._quiet_until_ms = 0
-        self._reports: Outbox[Item] = Outbox(size_of, limits.BATCH_TASKS_MAX)
-        self.asides = Asides(clock)
-        self.ahead = Prefetch(settings.ahead)
-        self.jobs = Jobs(
-            handlers, clock, self._reports, self.statistics, self._note, settings.concurrency, self.ahead, self.asides
+        self._backoff_until_ms = 0
+        self._reports: RetransmitQueue[OutcomeItem] = RetransmitQueue(estimate_size, limits.BATCH_TASKS_MAX)
+        self.side_channel = SideChannel(clock)
+        self.prefetch = PrefetchQueue(settings.prefetch_max)
+        self.attempts = AttemptTracker(
+            handlers, clock, self._reports, self.statistics, self._log_event, settings.concurrency, self.prefetch, self.side_channel
         )  # fmt: skip
-        self.finished: Callable[[Job, Said], None] = self.jobs.finished
+        self.on_finished: Callable[[RunningAttempt, AttemptOutcome], None] = self.attempts.on_finished
         self._deregister_rid: int | None = None
         self._drain_until_ms = 0
-        self._planned_ms = clock.monotonic_ms() + FOREVER_MS  # when ``step`` should come at the latest
+        self._expected_step_ms = clock.monotonic_ms() + FOREVER_MS  # when ``step`` should come at the latest
 
     # ---- the connection ----------------------------------------------------------------------------
 
-    def connected(self, hello: m.HelloReply) -> None:
+    def on_connected(self, hello: m.HelloReply) -> None:
         """HELLO was answered on a new connection."""
         now_ms = self._clock.monotonic_ms()
         self._is_connected = True
         self._is_dropped = False
-        self._leave_ms = None
-        self._silence.ends(now_ms)
-        self._quiet_until_ms = 0
-        self.jobs.set_time(hello.time_ms)
-        self.asides.connected([job.context for job in self.jobs.running.values()])
-        self.leader = None
-        self.jobs.knows_slots = SLOTS in hello.features
-        self.jobs.last_lines.is_supported = LAST_LINES in hello.features
-        self.asides.remembers = STEPS in hello.features
+        self._goaway_deadline_ms = None
+        self._silence.on_received(now_ms)
+        self._backoff_until_ms = 0
+        self.attempts.set_log_time(hello.time_ms)
+        self.side_channel.on_connected([job.context for job in self.attempts.running.values()])
+        self.leader_hint = None
+        self.attempts.supports_prefetch = PREFETCH_FEATURE in hello.features
+        self.attempts.last_lines.is_supported = LAST_LINES_FEATURE in hello.features
+        self.side_channel.supports_steps = STEPS_FEATURE in hello.features
         self.statistics.connections += 1
 
-    def disconnected(self) -> None:
+    def on_disconnected(self) -> None:
         """The connection is gone: what it had in flight is sent again on the next one."""
         self._is_connected = False
         self._register_rid = self._deregister_rid = None
         if self._claim is not None:
             self._claim.rid = None
-        self._reports.disconnected()
-        for outbox in self.asides.outboxes:
-            outbox.disconnected()
-        self._declaring.disconnected()
+        self._reports.on_disconnected()
+        for outbox in self.side_channel.queues:
+            outbox.on_disconnected()
+        self._schedule_declarer.on_disconnected()
 
     @property
-    def was_let_in(self) -> bool:
+    def has_registered(self) -> bool:
         """The cluster has taken this worker once, as it was started."""
-        return self._settings.was_let_in or self.statistics.sessions > 0
+        return self._settings.has_registered_before or self.statistics.sessions > 0
 
     @property
-    def wants_reconnect(self) -> bool:
+    def should_reconnect(self) -> bool:
         """The shell shall close this connection and open another."""
         return self._is_connected and self._is_dropped
 
-    def received(self, message: m.Message) -> None:
+    def on_message(self, message: m.Message) -> None:
         now_ms = self._clock.monotonic_ms()
-        self._silence.ends(now_ms)
+        self._silence.on_received(now_ms)
         kind = message.__class__
         if kind is m.ClaimReply:
-            self._claimed(message)  # type: ignore[arg-type]
+            self._on_claim_reply(message)  # type: ignore[arg-type]
         elif kind is m.ResultReply:
-            self._reported(message)  # type: ignore[arg-type]
+            self._on_result_reply(message)  # type: ignore[arg-type]
         elif isinstance(message, m.CheckpointReply):
-            self.asides.answered(message.rid, message.items)
+            self.side_channel.on_checkpoint_reply(message.rid, message.items)
         elif isinstance(message, m.RememberReply):
-            self.jobs.lost(self.asides.remembered(message))
+            self.attempts.on_leases_lost(self.side_channel.on_steps_stored(message))
         elif isinstance(message, (m.InputsReply, m.StepsReply)):
-            self.asides.found(message)
+            self.side_channel.on_page_reply(message)
         elif isinstance(message, m.CancelRunning):
             if message.session == self.session:
-                self.jobs.cancel(message.tasks)
+                self.attempts.cancel(message.tasks)
         elif isinstance(message, m.RegisterReply):
-            self._registered(message)
+            self._on_register_reply(message)
         elif isinstance(message, m.ErrorReply):
-            self.refused(message.rid, from_wire(message.error))
+            self.on_request_failed(message.rid, from_wire(message.error))
         elif isinstance(message, m.DeregisterReply):
             if message.rid == self._deregister_rid:
-                self._over()
+                self._set_stopped()
         elif isinstance(message, m.QueuesReply):
-            for values in self._doubts.answered(message):
-                self._note(UNKNOWN, values)
+            for values in self._queue_checker.on_reply(message):
+                self._log_event(UNKNOWN_QUEUE_EVENT, values)
         elif isinstance(message, m.DeclareCronsReply):
-            self._declaring.answered(message)
+            self._schedule_declarer.on_reply(message)
         elif isinstance(message, m.GoAway):
-            self.leader = message.leader
-            self._leave_ms = now_ms + LEAVE_MS
+            self.leader_hint = message.leader
+            self._goaway_deadline_ms = now_ms + GOAWAY_GRACE_MS
 
     # ---- time and messages -------------------------------------------------------------------------
 
     def step(self) -> list[m.Message]:
         """Let time pass; what to send on the present connection now."""
         now_ms = self._clock.monotonic_ms()
-        if now_ms - self._planned_ms > LATE_MS:
+        if now_ms - self._expected_step_ms > STALL_MS:
             # A handler held the loop, or the process stood still: the broker was not silent, we did not listen.
-            self._silence.ends(now_ms)
-        self._planned_ms = now_ms + FOREVER_MS
-        asides = self.asides
+            self._silence.on_received(now_ms)
+        self._expected_step_ms = now_ms + FOREVER_MS
+        asides = self.side_channel
         if asides.is_busy:
-            asides.look()
-            while asides.put_by:
-                self.jobs.put_aside(asides.put_by.popleft())
-        jobs_ms = self.jobs.wake_ms
+            asides.collect()
+            while asides.suspended:
+                self.attempts.on_suspended(asides.suspended.popleft())
+        jobs_ms = self.attempts.wake_ms
         if jobs_ms is not None and jobs_ms <= now_ms:
-            self.jobs.fire(now_ms)
-        if self.state is State.DRAINING:
-            self._drain_on(now_ms)
-        elif self.state is State.CLOSING and now_ms >= self._drain_until_ms:
-            self._note("could not close the session", {"unreported": self.stats().unreported})
-            self._over()
+            self.attempts.fire_timers(now_ms)
+        if self.state is WorkerState.DRAINING:
+            self._continue_drain(now_ms)
+        elif self.state is WorkerState.CLOSING and now_ms >= self._drain_until_ms:
+            self._log_event("could not close the session", {"unreported": self.stats().unreported})
+            self._set_stopped()
         if not self._is_connected or self._is_dropped:
             return []
-        if self._leave_ms is not None:
-            self._leave(now_ms)
+        if self._goaway_deadline_ms is not None:
+            self._handle_goaway(now_ms)
             return []
-        if now_ms < self._quiet_until_ms:
+        if now_ms < self._backoff_until_ms:
             return []
         out: list[m.Message] = []
         claims: list[m.Message] = []
-        if self.session is not None and self.state is State.RUNNING:
+        if self.session is not None and self.state is WorkerState.RUNNING:
             self._add_claim(claims, now_ms)
-            out += self._declaring.take(self._next_rid, self.session, now_ms)
-        if self._reports.has_waiting:
-            self._add_reports(out, now_ms, GATHER_MS if len(self.ahead) and not claims else 0)
+            out += self._schedule_declarer.take_messages(self._next_rid, self.session, now_ms)
+        if self._reports.has_unsent:
+            self._add_reports(out, now_ms, REPORT_LINGER_MS if len(self.prefetch) and not claims else 0)
         if asides.is_busy and self.session is not None:
-            out += asides.take(self._next_rid, self.session, now_ms)
+            out += asides.take_messages(self._next_rid, self.session, now_ms)
         if self.session is not None:
-            out += self.jobs.last_lines.take(self._next_rid, self.session)
+            out += self.attempts.last_lines.take_messages(self._next_rid, self.session)
         out += claims
         if self.session is None:
             self._add_register(out)
-        elif self.state is State.CLOSING:
+        elif self.state is WorkerState.CLOSING:
             self._add_deregister(out)
-        self._watch(out, now_ms)
+        self._check_liveness(out, now_ms)
         return out
 
     def wake_ms(self) -> int | None:
         """When ``step`` must be called again though nothing happened (monotonic), or None."""
         times = []
-        jobs_ms = self.jobs.wake_ms
+        jobs_ms = self.attempts.wake_ms
         if jobs_ms is not None:
             times.append(jobs_ms)
-        if self.state is State.DRAINING or self.state is State.CLOSING:
+        if self.state is WorkerState.DRAINING or self.state is WorkerState.CLOSING:
             times.append(self._drain_until_ms)
         if self._is_connected and not self._is_dropped:
             now_ms = self._clock.monotonic_ms()
             # As ``step``, which looks no further while it leaves or waits.
-            if self._leave_ms is not None:
-                times.append(self._leave_ms)
-            elif self._quiet_until_ms > now_ms:
-                times.append(self._quiet_until_ms)
+            if self._goaway_deadline_ms is not None:
+                times.append(self._goaway_deadline_ms)
+            elif self._backoff_until_ms > now_ms:
+                times.append(self._backoff_until_ms)
             else:
-                times.append(self._silence.until_ms())
+                times.append(self._silence.next_deadline_ms())
                 if self._claim_after_ms > now_ms:
                     times.append(self._claim_after_ms)
                 reports_ms = self._reports.wake_ms()
                 if reports_ms is not None:
                     times.append(reports_ms)
-                declare_ms = self._declaring.wake_ms()
-                if declare_ms is not None and self.session is not None and self.state is State.RUNNING:
+                declare_ms = self._schedule_declarer.wake_ms()
+                if declare_ms is not None and self.session is not None and self.state is WorkerState.RUNNING:
                     times.append(max(declare_ms, now_ms))
-                if self.asides.is_busy and self.session is not None:
-                    asides_ms = self.asides.wake_ms(now_ms)
+                if self.side_channel.is_busy and self.session is not None:
+                    asides_ms = self.side_channel.wake_ms(now_ms)
                     if asides_ms is not None:
                         times.append(asides_ms)
         if not times:
             return None
-        self._planned_ms = min(times)
-        return self._planned_ms
+        self._expected_step_ms = min(times)
+        return self._expected_step_ms
 
     def _add_register(self, out: list[m.Message]) -> None:
-        if self._register_rid is not None or self.state is not State.RUNNING:
+        if self._register_rid is not None or self.state is not WorkerState.RUNNING:
             return
         self._register_rid = self._next_rid()
         settings = self._settings
         types = [*self._handlers.types, *Feature][: limits.SESSION_TYPES_MAX]
         out.append(
             m.RegisterWorker(
-                self._register_rid, self._new_session, settings.name, types, settings.queues, settings.info
+                self._register_rid, self._next_session, settings.name, types, settings.queues, settings.info
             )
         )  # fmt: skip
-        if self._doubts:
-            out.append(self._doubts.ask(self._next_rid()))
+        if self._queue_checker:
+            out.append(self._queue_checker.create_request(self._next_rid()))
 
     def _add_claim(self, out: list[m.Message], now_ms: int) -> None:
         claim = self._claim
         if claim is None:
-            if now_ms < self._claim_after_ms or self._reports.refused_bytes > REFUSED_BYTES_MAX:
+            if now_ms < self._claim_after_ms or self._reports.rejected_bytes > REJECTED_BYTES_MAX:
                 return
-            held_max = limits.SESSION_TASKS_MAX - len(self.jobs.held)
-            free = min(self._settings.concurrency - len(self.jobs.running), held_max)
+            held_max = limits.SESSION_TASKS_MAX - len(self.attempts.leased)
+            free = min(self._settings.concurrency - len(self.attempts.running), held_max)
             more = 0
-            if self.jobs.knows_slots and (free > 0 or self._has_more):
-                more = min(self.ahead.room(now_ms), held_max - free)
+            if self.attempts.supports_prefetch and (free > 0 or self._was_claim_full):
+                more = min(self.prefetch.capacity(now_ms), held_max - free)
             if free + more <= 0:
                 return
-            self._seq += 1
-            claim = self._claim = Claim(self._seq, free + more, free)
+            self._claim_seq += 1
+            claim = self._claim = PendingClaim(self._claim_seq, free + more, free)
         elif claim.rid is not None:
             return
         claim.rid = self._next_rid()
         claim.sent_ms = now_ms
         assert self.session is not None
-        if claim.is_ahead and not self.jobs.knows_slots:  # another broker than the one that it was for
+        if claim.is_prefetching and not self.attempts.supports_prefetch:  # another broker than the one that it was for
             claim.max_n = claim.slots = max(1, claim.slots)
         wait_ms = limits.CLAIM_WAIT_MS_MAX if claim.slots else 0
-        slots = claim.slots if claim.is_ahead else None
+        slots = claim.slots if claim.is_prefetching else None
         out.append(m.ClaimTask(claim.rid, self.session, claim.seq, [], claim.max_n, wait_ms, slots))
 
     def _add_reports(self, out: list[m.Message], now_ms: int, gather_ms: int = 0) -> None:
-        session = self.session or self._new_session  # the fence is what counts
-        taken = self._reports.take(self._next_rid, now_ms, gather_ms)
+        session = self.session or self._next_session  # the fence is what counts
+        taken = self._reports.take_batches(self._next_rid, now_ms, gather_ms)
         out += [m.TaskResult(rid, session, items) for rid, items in taken]
 
     def _add_deregister(self, out: list[m.Message]) -> None:
@@ -374,84 +376,84 @@ class WorkerCore:
             self._deregister_rid = self._next_rid()
             out.append(m.DeregisterWorker(self._deregister_rid, self.session))
 
-    def _watch(self, out: list[m.Message], now_ms: int) -> None:
+    def _check_liveness(self, out: list[m.Message], now_ms: int) -> None:
         """A broker that is silent is asked, then given up."""
-        life = self._silence.look(now_ms)
-        if life is Life.DEAD:
-            self._drop("broker is not responding", silent_ms=now_ms - self._silence.since_ms)
-        elif life is Life.ASK:
+        life = self._silence.poll(now_ms)
+        if life is Liveness.DEAD:
+            self._drop_connection("broker is not responding", silent_ms=now_ms - self._silence.silent_since_ms)
+        elif life is Liveness.NEEDS_PING:
             out.append(m.Ping(self._next_rid()))
 
-    def _leave(self, now_ms: int) -> None:
+    def _handle_goaway(self, now_ms: int) -> None:
         """After GOAWAY: wait a little for what is in flight, but not for a parked claim."""
-        assert self._leave_ms is not None
+        assert self._goaway_deadline_ms is not None
         is_waiting = (
             self._reports.has_in_flight
-            or self.asides.saves.has_in_flight
-            or self.asides.memories.has_in_flight
+            or self.side_channel.checkpoints.has_in_flight
+            or self.side_channel.step_writes.has_in_flight
             or self._register_rid is not None
             or self._deregister_rid is not None
         )
-        if not is_waiting or now_ms >= self._leave_ms:
-            self._drop("broker is shutting down")
+        if not is_waiting or now_ms >= self._goaway_deadline_ms:
+            self._drop_connection("broker is shutting down")
 
-    def _drop(self, event: str, **values: Any) -> None:
+    def _drop_connection(self, event: str, **values: Any) -> None:
         self._is_dropped = True
-        self._note(event, values)
+        self._log_event(event, values)
 
     # ---- sessions ----------------------------------------------------------------------------------
 
-    def _registered(self, reply: m.RegisterReply) -> None:
+    def _on_register_reply(self, reply: m.RegisterReply) -> None:
         if reply.rid != self._register_rid:
             return
-        self.answers += 1
+        self.success_count += 1
         self._register_rid = None
-        self._refusals.clear()
-        self.session = self._new_session
-        self._declaring.opened()
-        self.told = reply
-        self._seq = 0
+        self._logged_rejections.clear()
+        self.session = self._next_session
+        self._schedule_declarer.on_session_opened()
+        self.registration = reply
+        self._claim_seq = 0
         self._claim = None
         self.statistics.sessions += 1
-        self._note("session opened", {"session": self.session.hex(), "lease_ms": reply.lease_ms})
+        self._log_event("session opened", {"session": self.session.hex(), "lease_ms": reply.lease_ms})
 
-    def session_lost(self, session: bytes) -> None:
+    def on_session_lost(self, session: bytes) -> None:
         """The cluster has ended the session: its leases are gone, another may have its tasks by now."""
         if session != self.session:
             return
-        if self.state is State.CLOSING:  # our own good-bye, seen from the parked claim; or it comes to the same
-            self._over()
+        if self.state is WorkerState.CLOSING:  # our own good-bye, seen from the parked claim; or it comes to the same
+            self._set_stopped()
             return
-        self._note("session lost", {"session": session.hex(), "running": len(self.jobs.running)})
+        self._log_event("session lost", {"session": session.hex(), "running": len(self.attempts.running)})
         self.session = None
-        self._new_session = self._random.bytes(limits.ID_BYTES)
+        self._next_session = self._random.bytes(limits.ID_BYTES)
         self._claim = None
-        self.jobs.lose_all()
-        self._drop_refused(lambda _fence: True)
+        self.attempts.on_all_leases_lost()
+        self._drop_lost_outcomes(lambda _fence: True)
 
     # ---- grants ------------------------------------------------------------------------------------
 
-    def _claimed(self, reply: m.ClaimReply) -> None:
-        self.answers += 1
+    def _on_claim_reply(self, reply: m.ClaimReply) -> None:
+        self.success_count += 1
         claim = self._claim
         if claim is None or reply.rid != claim.rid:
-            self.jobs.give_back(reply.grants)
+            self.attempts.release_grants(reply.grants)
             return
         self._claim = None
         grants = reply.grants
-        self._has_more = len(grants) >= claim.max_n
+        self._was_claim_full = len(grants) >= claim.max_n
         if not grants:
             if claim.slots:
-                self._came_back_empty(claim)
+                self._on_empty_claim(claim)
             return
         self._empty_claims = 0
-        self.asides.index = reply.index
-        if self.state is not State.RUNNING:
-            self.jobs.give_back(grants)
+        self.side_channel.grant_index = reply.index
+        if self.state is not WorkerState.RUNNING:
+            self.attempts.release_grants(grants)
             return
-        self.jobs.take(grants)
+        self.attempts.accept_grants(grants)
 
-    def _came_back_empty(self, claim: Claim) -> None:
+    def _on_empty_claim(self, claim: PendingClaim) -> None:
         """Nothing was ready to the end of the wait, or others were faster: then pause, a little longer each time."""
         now_ms = self._clock.monotonic_ms()
         if now_ms - claim.sent_ms >= limits.CLAIM_WAIT_MS_MAX // 2:
@@ -459,27 +461,27 @@ class WorkerCore:
             return
         self._empty_claims += 1
         if self._empty_claims > 1:
-            pause_ms = min(1 << min(self._empty_claims, 10), EMPTY_PAUSE_MS_MAX)
+            pause_ms = min(1 << min(self._empty_claims, 10), EMPTY_CLAIM_BACKOFF_MS_MAX)
             self._claim_after_ms = now_ms + pause_ms // 2 + self._random.below(pause_ms)
 
-    def _reported(self, reply: m.ResultReply) -> None:
-        self.answers += 1
-        items = self._reports.answered(reply.rid)
-        answered = self.jobs.answered
+    def _on_result_reply(self, reply: m.ResultReply) -> None:
+        self.success_count += 1
+        items = self._reports.acknowledge(reply.rid)
+        answered = self.attempts.forget_lease
         for item, answer in zip(items, reply.items, strict=True):
             if answer.__class__ is list:
-                self._came_too_late(item)
+                self._discard_stale_outcome(item)
             else:
                 answered(item[1])
 
-    def heard(self, session: bytes, reply: m.HeartbeatReply) -> None:
+    def on_heartbeat_reply(self, session: bytes, reply: m.HeartbeatReply) -> None:
         """What the heartbeat's connection brought."""
         if session != self.session:
             return
         if reply.lost:
-            self.jobs.lost(reply.lost)
-            self._drop_refused({fence for _id, fence in reply.lost}.__contains__)
-        self.jobs.cancel(reply.cancel)
+            self.attempts.on_leases_lost(reply.lost)
+            self._drop_lost_outcomes({fence for _id, fence in reply.lost}.__contains__)
+        self.attempts.cancel(reply.cancel)
         if reply.drain:
             self.drain()
 
@@ -487,180 +489,186 @@ class WorkerCore:
 
     def drain(self) -> None:
         """No more claims; end when what runs has ended, or after ``drain_ms``."""
-        if self.state is not State.RUNNING:
+        if self.state is not WorkerState.RUNNING:
             return
         now_ms = self._clock.monotonic_ms()
-        self.state = State.DRAINING
-        self.asides.patience_ms = 0
-        self.jobs.give_back_ahead(now_ms)
+        self.state = WorkerState.DRAINING
+        self.side_channel.suspend_after_ms = 0
+        self.attempts.release_prefetched(now_ms)
         self._drain_until_ms = now_ms + self._settings.drain_ms
-        self._note("worker draining", {"running": len(self.jobs.running), "drain_ms": self._settings.drain_ms})
+        self._log_event("worker draining", {"running": len(self.attempts.running), "drain_ms": self._settings.drain_ms})
 
-    def _drain_on(self, now_ms: int) -> None:
+    def _continue_drain(self, now_ms: int) -> None:
         if now_ms >= self._drain_until_ms:
-            self._quit()
-        elif not self.jobs.running and not len(self._reports):
-            self._close()
+            self._on_drain_timeout()
+        elif not self.attempts.running and not len(self._reports):
+            self._close_session()
 
-    def _quit(self) -> None:
+    def _on_drain_timeout(self) -> None:
         """The time to drain is over: handlers are stopped, what they hold goes back with the session."""
-        count = self.jobs.quit() + len(self._reports)
+        count = self.attempts.stop_all() + len(self._reports)
         if count:
-            self._note("drain timed out, releasing unfinished tasks", {"tasks": count})
-        self._close()
+            self._log_event("drain timed out, releasing unfinished tasks", {"tasks": count})
+        self._close_session()
 
-    def _close(self) -> None:
+    def _close_session(self) -> None:
         if self.session is None:
-            self._over()
+            self._set_stopped()
         else:
-            self.state = State.CLOSING
-            self._drain_until_ms = self._clock.monotonic_ms() + CLOSE_MS
+            self.state = WorkerState.CLOSING
+            self._drain_until_ms = self._clock.monotonic_ms() + CLOSE_TIMEOUT_MS
 
-    def _over(self) -> None:
-        self.state = State.OVER
+    def _set_stopped(self) -> None:
+        self.state = WorkerState.STOPPED
 
-    def turned_away(self, error: TqError) -> None:
+    def on_worker_rejected(self, error: TqError) -> None:
         """By all brokers, for something that does not pass by itself."""
-        if not self.was_let_in:
-            self.give_up(error)
-        elif error.message not in self._refusals:
-            self._refusals.add(error.message)
-            self._note(REFUSED, {"error": error.message})
+        if not self.has_registered:
+            self.fail(error)
+        elif error.message not in self._logged_rejections:
+            self._logged_rejections.add(error.message)
+            self._log_event(WORKER_REJECTED_EVENT, {"error": error.message})
 
-    def give_up(self, error: TqError) -> None:
+    def fail(self, error: TqError) -> None:
         """The worker cannot go on, and another try would not help."""
         self.failure = error
-        self._over()
+        self._set_stopped()
 
-    def farewell(self, *, elsewhere: bool = False) -> list[m.Message]:
+    def final_messages(self, *, on_new_connection: bool = False) -> list[m.Message]:
         """The last words of a worker that quits at once. elsewhere: they are not for the present connection."""
-        is_over = self.state is State.OVER
-        self._over()
+        is_over = self.state is WorkerState.STOPPED
+        self._set_stopped()
         if is_over or self.session is None:
             return []
-        if elsewhere:
-            self._reports.disconnected()
-        elif not self._is_connected or self._is_dropped or self._leave_ms is not None:
+        if on_new_connection:
+            self._reports.on_disconnected()
+        elif not self._is_connected or self._is_dropped or self._goaway_deadline_ms is not None:
             return []
         out: list[m.Message] = []
         now_ms = self._clock.monotonic_ms()
-        self.jobs.give_back_ahead(now_ms)
+        self.attempts.release_prefetched(now_ms)
         self._add_reports(out, now_ms)
         out.append(m.DeregisterWorker(self._next_rid(), self.session))
         return out
 
     # ---- refusals ----------------------------------------------------------------------------------
 
-    def refused(self, rid: int | None, error: TqError) -> None:
+    def on_request_failed(self, rid: int | None, error: TqError) -> None:
         """By the broker, or by the encoder before it got there: it costs what the
         request was about, and nothing else."""
         if rid is None:
-            self._drop("broker is closing the connection", error=error.message)
+            self._drop_connection("broker is closing the connection", error=error.message)
             return
         if rid in self._reports:
-            item = self._send_again(self._reports, rid, error)
+            item = self._retry_or_drop(self._reports, rid, error)
             if item is not None:
-                self._say_instead(item, error)
-        elif self._declaring.refused(rid, error, self._clock.monotonic_ms()):
+                self._replace_rejected_outcome(item, error)
+        elif self._schedule_declarer.on_request_failed(rid, error, self._clock.monotonic_ms()):
             pass
-        elif rid in self.asides.saves:
-            save = self._send_again(self.asides.saves, rid, error)
+        elif rid in self.side_channel.checkpoints:
+            save = self._retry_or_drop(self.side_channel.checkpoints, rid, error)
             if save is not None:
                 save.done(error)
-        elif rid in self.asides.memories:
-            memory = self._send_again(self.asides.memories, rid, error)
+        elif rid in self.side_channel.step_writes:
+            memory = self._retry_or_drop(self.side_channel.step_writes, rid, error)
             if memory is not None:
                 memory.done(error)
-        elif rid in self.asides.questions:
-            question = self._send_again(self.asides.questions, rid, error)
+        elif rid in self.side_channel.page_requests:
+            question = self._retry_or_drop(self.side_channel.page_requests, rid, error)
             if question is not None:
-                question.got(error)
+                question.done(error)
         elif rid == self._register_rid:
             self._register_rid = None
-            self._not_now(error)
+            self._back_off(error)
         elif rid == self._deregister_rid:
             self._deregister_rid = None
-            self._not_now(error)
+            self._back_off(error)
         elif self._claim is not None and rid == self._claim.rid:
             self._claim.rid = None
-            if isinstance(error, Unsupported) and self._claim.is_ahead and self.jobs.knows_slots:
-                self.jobs.knows_slots = False  # the leader, behind this broker, is of an older version
+            if isinstance(error, Unsupported) and self._claim.is_prefetching and self.attempts.supports_prefetch:
+                self.attempts.supports_prefetch = False  # the leader, behind this broker, is of an older version
             elif isinstance(error, SessionLost):
                 assert self.session is not None
-                self.session_lost(self.session)
+                self.on_session_lost(self.session)
             else:
-                self._not_now(error)
+                self._back_off(error)
 
-    def _not_now(self, error: TqError) -> None:
+    def _back_off(self, error: TqError) -> None:
         """Wait, and look for the leader."""
-        wait_ms = self._wait_ms(error)
-        self._quiet_until_ms = self._clock.monotonic_ms() + wait_ms
-        if is_for_good(error):
-            self.turned_away(error)
+        wait_ms = self._backoff_ms(error)
+        self._backoff_until_ms = self._clock.monotonic_ms() + wait_ms
+        if is_permanent_rejection(error):
+            self.on_worker_rejected(error)
             return
-        event = FAULT if isinstance(error, InternalError) else "broker asked to retry later"
-        self._note(event, {"error": error.message, "wait_ms": wait_ms})
+        event = INTERNAL_ERROR_EVENT if isinstance(error, InternalError) else "broker asked to retry later"
+        self._log_event(event, {"error": error.message, "wait_ms": wait_ms})
         if isinstance(error, NotLeader):
-            self.leader = error.leader
-            self._drop("looking for the leader", leader=error.leader)
+            self.leader_hint = error.leader
+            self._drop_connection("looking for the leader", leader=error.leader)
 
-    def _wait_ms(self, error: TqError) -> int:
+    def _backoff_ms(self, error: TqError) -> int:
         """Before the same is asked again: about as long as the broker says."""
-        least_ms = REFUSED_MS if is_for_good(error) else FAULT_MS if isinstance(error, InternalError) else QUIET_MS_MIN
+        least_ms = (
+            REJECTED_BACKOFF_MS
+            if is_permanent_rejection(error)
+            else INTERNAL_ERROR_BACKOFF_MS
+            if isinstance(error, InternalError)
+            else BACKOFF_MS_MIN
+        )
         wait_ms = max(round((error.retry_after or 0) * 1000), least_ms)
         return wait_ms // 2 + self._random.below(wait_ms)
 
-    def _send_again(self, outbox: Outbox[T], rid: int, error: TqError) -> T | None:
+    def _retry_or_drop(self, outbox: RetransmitQueue[T], rid: int, error: TqError) -> T | None:
         """What was refused. The one item that is refused for good, if it is found."""
         is_fault, is_full = isinstance(error, InternalError), isinstance(error, DiskFull)
         if (error.retryable and not is_full) or isinstance(error, (Unauthenticated, PermissionDenied)):
             # It is not about what was sent.
-            outbox.again(rid)
-            self._not_now(error)
+            outbox.requeue(rid)
+            self._back_off(error)
             return None
         if is_fault or is_full:
-            self._note(NOT_TAKEN, {"error": error.message})
-        tries = FAULTS_MAX if is_fault else math.inf if is_full else 1
-        return outbox.refused(rid, self._clock.monotonic_ms(), self._wait_ms(error), tries)
+            self._log_event(UPDATE_RETRY_EVENT, {"error": error.message})
+        tries = INTERNAL_ERRORS_MAX if is_fault else math.inf if is_full else 1
+        return outbox.on_rejected(rid, self._clock.monotonic_ms(), self._backoff_ms(error), tries)
 
-    def _say_instead(self, item: Item, error: TqError) -> None:
+    def _replace_rejected_outcome(self, item: OutcomeItem, error: TqError) -> None:
         id, fence, outcome, body = item
-        said = instead(outcome, body, error)
+        said = replace_rejected_outcome(outcome, body, error)
         values = {"id": id.hex(), "fence": fence, "error": error.message}
         if said is None:
-            self._note(NOTHING_SAID, values)
-            self.jobs.answered(fence)
+            self._log_event(UNREPORTABLE_EVENT, values)
+            self.attempts.forget_lease(fence)
         else:
-            self._note("broker rejected an outcome", values)
+            self._log_event("broker rejected an outcome", values)
             self._reports.add([id, fence, *said])
-            job = self.jobs.held.get(fence)
+            job = self.attempts.leased.get(fence)
             if job is not None and outcome != FAIL:  # a rejected failure has been reported already
-                self.jobs.notify_failed(job, said[1])
+                self.attempts.notify_failed(job, said[1])
 
-    def _drop_refused(self, is_lost: Callable[[int], bool]) -> None:
+    def _drop_lost_outcomes(self, is_lost: Callable[[int], bool]) -> None:
         """Outcomes that waited for room until their leases were lost."""
-        for item in self._reports.drop_refused(lambda item: is_lost(item[1])):
-            self._came_too_late(item)
+        for item in self._reports.drop_rejected(lambda item: is_lost(item[1])):
+            self._discard_stale_outcome(item)
 
-    def _came_too_late(self, item: Item) -> None:
-        self.jobs.answered(item[1])
+    def _discard_stale_outcome(self, item: OutcomeItem) -> None:
+        self.attempts.forget_lease(item[1])
         self.statistics.stale += 1
-        self._note("outcome discarded because the lease was lost", {"id": item[0].hex(), "fence": item[1]})
+        self._log_event("outcome discarded because the lease was lost", {"id": item[0].hex(), "fence": item[1]})
 
-    def _note(self, event: str, values: dict[str, Any]) -> None:
-        self.notes.append((event, values))
+    def _log_event(self, event: str, values: dict[str, Any]) -> None:
+        self.log_events.append((event, values))
 
     # ---- looking -----------------------------------------------------------------------------------
 
     def stats(self) -> Statistics:
         statistics = self.statistics
-        running = self.jobs.running
+        running = self.attempts.running
         statistics.running = len(running)
-        statistics.stuck = sum(1 for job in running.values() if job.is_given_up)
+        statistics.stuck = sum(1 for job in running.values() if job.is_abandoned)
         statistics.unreported = len(self._reports)
         return statistics
 
 
-def is_for_good(error: TqError) -> bool:
+def is_permanent_rejection(error: TqError) -> bool:
     """Until somebody mends something."""
     return not error.retryable and not isinstance(error, InternalError)

@@ -14,8 +14,8 @@ import attrs
 
 from tq import limits
 from tq.errors import ConfigError
-from tq.protocol.outcomes import CONTENT_TYPE, fits_content_type
-from tq.worker.resource_marker import asked
+from tq.protocol.outcomes import CONTENT_TYPE_RULE, is_valid_content_type
+from tq.worker.resource_marker import requested_resources
 
 Executor = Literal["thread", "process", "async", "asyncio"]
 Function = Callable[..., Any]
@@ -26,7 +26,7 @@ GivesUp = Callable[[BaseException], bool | str]
 
 EXECUTORS: tuple[str, ...] = get_args(Executor)
 EXECUTORS_ASYNC = ("async", "asyncio")
-NAMES_LOOKED_FOR = ("app", "HANDLERS")
+DEFAULT_APP_NAMES = ("app", "HANDLERS")
 
 
 @attrs.frozen
@@ -113,25 +113,25 @@ class Handlers:
         """
         if not 0 < len(type) <= limits.NAME_CHARS_MAX:
             raise ConfigError(f"invalid task type {type!r}: it must have 1 to {limits.NAME_CHARS_MAX} characters")
-        if not fits_content_type(content_type):
-            raise ConfigError(f"invalid content_type={content_type!r:.200} for task type {type!r}: {CONTENT_TYPE}")
+        if not is_valid_content_type(content_type):
+            raise ConfigError(f"invalid content_type={content_type!r:.200} for task type {type!r}: {CONTENT_TYPE_RULE}")
         if type in self._by_type:
             raise ConfigError(f"task type {type!r} is already registered. Give each handler its own type.")
         if not callable(function):
             raise ConfigError(f"the handler for task type {type!r} must be callable, got {function!r}")
-        is_async = returns_coroutine(function)
+        is_async = is_async_callable(function)
         if executor is None:
             executor = "async" if is_async else "thread"
         if executor not in EXECUTORS:
-            one_of = _either(EXECUTORS)
+            one_of = _format_choices(EXECUTORS)
             raise ConfigError(f"invalid executor={executor!r} for task type {type!r}. Use {one_of}.")
         if is_async != (executor in EXECUTORS_ASYNC):
-            fits = _either(name for name in EXECUTORS if (name in EXECUTORS_ASYNC) == is_async)
+            fits = _format_choices(name for name in EXECUTORS if (name in EXECUTORS_ASYNC) == is_async)
             kind = "async def" if is_async else "def"
             raise ConfigError(
                 f"executor={executor!r} cannot run the `{kind}` handler of task type {type!r}. Use {fits}."
             )
-        asks = asked(function) if asks is None else dict(asks)
+        asks = requested_resources(function) if asks is None else dict(asks)
         self.add(Handler(type, function, executor, content_type, gives_up, asks, reads_pages))
 
     def add(self, handler: Handler) -> None:
@@ -166,7 +166,7 @@ class Handlers:
         Raises:
             ConfigError: Another resource has this name.
         """
-        return adding(self.resources, name)
+        return resource_decorator(self.resources, name)
 
     @property
     def types(self) -> list[str]:
@@ -184,7 +184,7 @@ class Handlers:
 
 
 @attrs.frozen
-class Loaded:
+class LoadedApp:
     """What a worker finds in a module. app: an object round the handlers, which is
     told where the worker's brokers are."""
 
@@ -194,7 +194,7 @@ class Loaded:
     app: Any = None
 
 
-def load(target: str) -> Loaded:
+def load(target: str) -> LoadedApp:
     """Import ``MODULE`` or ``MODULE:NAME`` and take its handlers. The present directory is searched first.
 
     The name stands for a ``Handlers``, or for an object that has one as ``.handlers`` (an ``App``). Its attributes
@@ -209,8 +209,8 @@ def load(target: str) -> Loaded:
         raise ConfigError(f"{name!r} is not a module name. Write it as in an import statement: {meant!r}.")
     here = os.getcwd()
     if here not in sys.path:
-        if _has_names_of_others(here):
-            for ours in NEEDED_LATER:
+        if _has_shadowing_modules(here):
+            for ours in PRELOADED_MODULES:
                 importlib.import_module(ours)
         sys.path.insert(0, here)
     try:
@@ -219,7 +219,7 @@ def load(target: str) -> Loaded:
         if error.name is None or not (name == error.name or name.startswith(error.name + ".")):
             raise  # the module is there; something it imports is not
         raise ConfigError(f"cannot find module {name!r} in {here} or on the Python path") from error
-    wanted = (attribute,) if attribute else NAMES_LOOKED_FOR
+    wanted = (attribute,) if attribute else DEFAULT_APP_NAMES
     for candidate in wanted:
         found = getattr(module, candidate, None)
         handlers = found if isinstance(found, Handlers) else getattr(found, "handlers", None)
@@ -229,8 +229,8 @@ def load(target: str) -> Loaded:
                     f"{name}.{candidate} has no tasks. Specify the module that defines them, or import it in {name}."
                 )
             app = found if hasattr(found, "brokers") else None
-            return Loaded(handlers, getattr(found, "worker_middleware", ()), getattr(found, "resources", {}), app)
-    others = [other for other, value in vars(module).items() if _may_have_handlers(value)]
+            return LoadedApp(handlers, getattr(found, "worker_middleware", ()), getattr(found, "resources", {}), app)
+    others = [other for other, value in vars(module).items() if _can_have_handlers(value)]
     suggestions = " or ".join(f"`{name}:{other}`" for other in others)
     hint = f"Did you mean {suggestions}?" if others else f"If your app has another name, write `{name}:NAME`."
     mine = os.path.join(here, *name.split(".")) + ".py"
@@ -241,14 +241,14 @@ def load(target: str) -> Loaded:
     )
 
 
-NEEDED_LATER = (
+PRELOADED_MODULES = (
     "anyio", "asyncio", "concurrent.futures.thread", "tq.app.app", "tq.client.async_client", "tq.client.sync_client", "tq.worker.executors.asyncio_loop", "trio",
 )  # fmt: skip
 """What a worker or its handlers may import when the user's folder is searched first. A module there that is named like
 one of Python's or of a package, such as ``queue.py``, must not be found in its place."""
 
 
-def _has_names_of_others(folder: str) -> bool:
+def _has_shadowing_modules(folder: str) -> bool:
     try:
         names = {name.partition(".")[0] for name in os.listdir(folder)}
     except OSError:
@@ -258,17 +258,17 @@ def _has_names_of_others(folder: str) -> bool:
     )
 
 
-def returns_coroutine(function: Callable[..., Any]) -> bool:
+def is_async_callable(function: Callable[..., Any]) -> bool:
     """It is ``async def``, or an object whose class has ``async def __call__``."""
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(function.__class__.__call__)
 
 
-def _may_have_handlers(value: object) -> bool:
+def _can_have_handlers(value: object) -> bool:
     """Without asking the value itself: it may be anything."""
     return isinstance(value, Handlers) or isinstance(getattr(type(value), "handlers", None), (Handlers, property))
 
 
-def adding(resources: dict[str, Callable[..., Any]], name: str) -> Callable[[F], F]:
+def resource_decorator(resources: dict[str, Callable[..., Any]], name: str) -> Callable[[F], F]:
     """A decorator that puts a factory there."""
     if name in resources:
         raise ConfigError(f"resource {name!r} is already registered. Give each factory its own name.")
@@ -280,7 +280,7 @@ def adding(resources: dict[str, Callable[..., Any]], name: str) -> Callable[[F],
     return add
 
 
-def _either(names: Iterable[str]) -> str:
+def _format_choices(names: Iterable[str]) -> str:
     """'"a", "b" or "c"'"""
     *first, last = (f'"{name}"' for name in names)
     return f"{', '.join(first)} or {last}" if first else last

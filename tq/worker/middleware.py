@@ -18,8 +18,8 @@ import attrs
 from tq.errors import ConfigError
 from tq.model.enums import FAIL
 from tq.verdicts import Fatal, Snooze, Stopped, Verdict, deciding
-from tq.worker.attempts.failure import Failure, OnFailure
-from tq.worker.attempts.outcomes import completed, name_of
+from tq.worker.attempts.failure import Failure, FailureCallback
+from tq.worker.attempts.outcomes import error_type_name, outcome_of_result
 from tq.worker.context import Context
 from tq.worker.handlers import Handlers
 
@@ -134,16 +134,16 @@ class Observer(Middleware):
 def is_suspended(ctx: Context) -> bool:
     """Return whether a durable task is unwinding in order to run again later, so that its exception is no failure."""
     memory = ctx.memory
-    return memory is not None and (memory.waits.aside is not None or isinstance(memory.rows.failure, Stopped))
+    return memory is not None and (memory.waits.suspension is not None or isinstance(memory.writer.failure, Stopped))
 
 
-def notifier(layers: Sequence[Middleware]) -> OnFailure | None:
+def create_failure_notifier(layers: Sequence[Middleware]) -> FailureCallback | None:
     """Return a function that delivers a failure to each observer that has not seen it, or None without observers."""
     observers = [(index, layer) for index, layer in enumerate(layers) if isinstance(layer, Observer)]
     variables = copy_context()  # the function may be called within the context of an unrelated task
 
     def notify(failure: Failure) -> None:
-        seen = failure.context.aside.seen
+        seen = failure.context.aside.observed_errors
         for index, observer in observers:
             if (index, failure.type) in seen:
                 continue
@@ -163,13 +163,13 @@ class MiddlewareFailed(Exception):
     """The error of an attempt whose middleware raised in ``before`` or ``after``. ``__cause__`` is the original."""
 
 
-def check(layers: Sequence[Any], handlers: Handlers) -> None:
+def validate_middleware(layers: Sequence[Any], handlers: Handlers) -> None:
     """Whether they fit the handlers. Raises ConfigError."""
     for layer in layers:
         if not isinstance(layer, Middleware):
             raise ConfigError(f"worker middleware must be an instance of a `tq.Middleware` subclass, got {layer!r}")
         name = type(layer).__name__
-        is_plain, is_async = _has(layer, "around"), _has(layer, "around_async")
+        is_plain, is_async = _is_overridden(layer, "around"), _is_overridden(layer, "around_async")
         for handler in handlers if is_plain != is_async else ():
             if handler.is_async != is_async:
                 has, lacks = ("around_async", "around") if is_async else ("around", "around_async")
@@ -180,7 +180,9 @@ def check(layers: Sequence[Any], handlers: Handlers) -> None:
                 )
 
 
-def dressed(handlers: Handlers, layers: Sequence[Middleware], values: Mapping[str, Any], *, child: bool) -> Handlers:
+def prepare_handlers(
+    handlers: Handlers, layers: Sequence[Middleware], values: Mapping[str, Any], *, child: bool
+) -> Handlers:
     """The handlers with what they ask for, within the layers; of those alone that run in this process.
 
     values: resources by name. child: this process is a child, where handlers of executor "process" run.
@@ -191,37 +193,37 @@ def dressed(handlers: Handlers, layers: Sequence[Middleware], values: Mapping[st
         if (handler.executor == "process") == child:
             if handler.asks:
                 function = partial(function, **{name: values[resource] for name, resource in handler.asks.items()})
-            function = wrapped(function, layers, is_async=handler.is_async)
+            function = apply_middleware(function, layers, is_async=handler.is_async)
         found.add(attrs.evolve(handler, function=function))
     return found
 
 
-def wrapped(function: Function, layers: Sequence[Middleware], *, is_async: bool) -> Function:
+def apply_middleware(function: Function, layers: Sequence[Middleware], *, is_async: bool) -> Function:
     """The handler within its layers."""
     for index, layer in reversed(list(enumerate(layers))):
         if isinstance(layer, Observer):
-            function = _observed(function, layers, index, is_async=is_async)
-        function = _async_layer(layer, function) if is_async else _layer(layer, function)
+            function = _wrap_for_observer(function, layers, index, is_async=is_async)
+        function = _apply_async_layer(layer, function) if is_async else _apply_layer(layer, function)
     return function
 
 
-def _observed(inner: Function, layers: Sequence[Any], index: int, *, is_async: bool) -> Function:
+def _wrap_for_observer(inner: Function, layers: Sequence[Any], index: int, *, is_async: bool) -> Function:
     """Wrap the function that the observer at ``index`` calls, and record the errors that the observer sees."""
     around = "around_async" if is_async else "around"
-    is_result_final = all(isinstance(outer, Observer) or not _has(outer, around) for outer in layers[:index])
+    is_result_final = all(isinstance(outer, Observer) or not _is_overridden(outer, around) for outer in layers[:index])
 
     def raised(ctx: Context, error: BaseException) -> None:
         decisive = deciding(error)
         # These two can still end as a failure, which the observer cannot tell from the exception.
         if not isinstance(decisive, Snooze) and not (isinstance(decisive, Fatal) and decisive.may_fit_elsewhere):
-            ctx.aside.seen.append((index, name_of(type(decisive))))
+            ctx.aside.observed_errors.append((index, error_type_name(type(decisive))))
 
     def returned(payload: bytes, ctx: Context, result: Any) -> Any:
         if is_result_final and not ctx.cancelled and not is_suspended(ctx):
-            outcome, body = completed("", result)
+            outcome, body = outcome_of_result("", result)
             if outcome == FAIL:
                 type_, message, _trace = body[0]
-                ctx.aside.seen.append((index, type_))
+                ctx.aside.observed_errors.append((index, type_))
                 layers[index].failed_inside(Failure(ctx, payload, type_, message, will_retry=False))
         return result
 
@@ -244,56 +246,56 @@ def _observed(inner: Function, layers: Sequence[Any], index: int, *, is_async: b
     return arun if is_async else run
 
 
-def _layer(layer: Middleware, inner: Function) -> Function:
-    before, after = _of(layer, "before"), _of(layer, "after")
-    if _has(layer, "around"):
-        inner = _around(layer.around, inner)
+def _apply_layer(layer: Middleware, inner: Function) -> Function:
+    before, after = _get_override(layer, "before"), _get_override(layer, "after")
+    if _is_overridden(layer, "around"):
+        inner = _bind_around(layer.around, inner)
     if before is None and after is None:
         return inner
 
     def run(payload: bytes, ctx: Context) -> Any:
         if before is not None:
-            _before(before, ctx)
+            _call_before(before, ctx)
         try:
             result = inner(payload, ctx)
         except BaseException as error:
-            _after(after, ctx, Outcome(error=error))
+            _call_after(after, ctx, Outcome(error=error))
             raise
-        _after(after, ctx, Outcome(result))
+        _call_after(after, ctx, Outcome(result))
         return result
 
     return run
 
 
-def _async_layer(layer: Middleware, inner: Function) -> Function:
-    before, after = _of(layer, "before"), _of(layer, "after")
-    if _has(layer, "around_async"):
-        inner = _around_async(layer.around_async, inner)
+def _apply_async_layer(layer: Middleware, inner: Function) -> Function:
+    before, after = _get_override(layer, "before"), _get_override(layer, "after")
+    if _is_overridden(layer, "around_async"):
+        inner = _bind_around_async(layer.around_async, inner)
     if before is None and after is None:
         return inner
 
     async def run(payload: bytes, ctx: Context) -> Any:
         if before is not None:
-            _before(before, ctx)
+            _call_before(before, ctx)
         try:
             result = await inner(payload, ctx)
         except BaseException as error:
-            _after(after, ctx, Outcome(error=error))
+            _call_after(after, ctx, Outcome(error=error))
             raise
-        _after(after, ctx, Outcome(result))
+        _call_after(after, ctx, Outcome(result))
         return result
 
     return run
 
 
-def _around(around: Callable[[Context, Callable[[], Any]], Any], inner: Function) -> Function:
+def _bind_around(around: Callable[[Context, Callable[[], Any]], Any], inner: Function) -> Function:
     def run(payload: bytes, ctx: Context) -> Any:
         return around(ctx, lambda: inner(payload, ctx))
 
     return run
 
 
-def _around_async(
+def _bind_around_async(
     around: Callable[[Context, Callable[[], Awaitable[Any]]], Awaitable[Any]], inner: Function
 ) -> Function:
     async def run(payload: bytes, ctx: Context) -> Any:
@@ -302,39 +304,39 @@ def _around_async(
     return run
 
 
-def _before(before: Callable[[Context], None], ctx: Context) -> None:
+def _call_before(before: Callable[[Context], None], ctx: Context) -> None:
     try:
         before(ctx)
     except (Verdict, Stopped):
         raise
     except Exception as error:
-        raise _failed(before, error) from error
+        raise _middleware_error(before, error) from error
 
 
-def _after(after: Callable[[Context, Outcome], None] | None, ctx: Context, outcome: Outcome) -> None:
+def _call_after(after: Callable[[Context, Outcome], None] | None, ctx: Context, outcome: Outcome) -> None:
     if after is None:
         return
     try:
         after(ctx, outcome)
     except Exception as error:
         if outcome.error is not None:
-            outcome.error.add_note(f"After this error, {_failed(after, error)}")
+            outcome.error.add_note(f"After this error, {_middleware_error(after, error)}")
         elif isinstance(error, Verdict):
             raise
         else:
-            raise _failed(after, error) from error
+            raise _middleware_error(after, error) from error
 
 
-def _failed(method: Any, error: Exception) -> MiddlewareFailed:
+def _middleware_error(method: Any, error: Exception) -> MiddlewareFailed:
     return MiddlewareFailed(
         f"{type(method.__self__).__name__}.{method.__name__}() raised {type(error).__name__}: {error}"
     )
 
 
-def _has(layer: Middleware, name: str) -> bool:
+def _is_overridden(layer: Middleware, name: str) -> bool:
     return getattr(type(layer), name) is not getattr(Middleware, name)
 
 
-def _of(layer: Middleware, name: str) -> Any:
+def _get_override(layer: Middleware, name: str) -> Any:
     """The method, or None where the class did not write one."""
-    return getattr(layer, name) if _has(layer, name) else None
+    return getattr(layer, name) if _is_overridden(layer, name) else None

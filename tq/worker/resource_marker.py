@@ -10,7 +10,7 @@ from typing import Any
 from tq.errors import NotInHandler
 
 
-class Asked:
+class ResourceMarker:
     """The default of a parameter that the worker fills. Whoever uses it as the resource is told what is wrong."""
 
     def __init__(self, name: str | None) -> None:
@@ -43,10 +43,10 @@ def resource(name: str | None = None) -> Any:
         def count_orders(db: Pool = resource("db")) -> int: ...
         ```
     """
-    return Asked(name)
+    return ResourceMarker(name)
 
 
-def asked(function: Callable[..., Any]) -> dict[str, str]:
+def requested_resources(function: Callable[..., Any]) -> dict[str, str]:
     """Parameter -> resource, of those that ask for one."""
     try:
         parameters = _signature(function).parameters
@@ -55,7 +55,7 @@ def asked(function: Callable[..., Any]) -> dict[str, str]:
     return {
         name: parameter.default.tq_name or name
         for name, parameter in parameters.items()
-        if isinstance(parameter.default, Asked)
+        if isinstance(parameter.default, ResourceMarker)
     }
 
 

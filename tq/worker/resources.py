@@ -45,16 +45,16 @@ from tq.worker.handlers import Handler, Handlers
 from tq.worker.log import get_log
 
 Factory = Callable[..., Any]
-Place = Literal["process", "child", "trio", "asyncio"]
+Location = Literal["process", "child", "trio", "asyncio"]
 
-RUNTIMES: Final[dict[str, Place]] = {"async": "trio", "asyncio": "asyncio"}
+RUNTIMES: Final[dict[str, Location]] = {"async": "trio", "asyncio": "asyncio"}
 
 
 # ---- where each is made --------------------------------------------------------------------------------
 
 
 @attrs.frozen
-class Plan:
+class ResourcePlan:
     """Names by the place they are made in, in their order."""
 
     process: tuple[str, ...] = ()
@@ -63,7 +63,7 @@ class Plan:
     asyncio: tuple[str, ...] = ()
 
 
-def plan(handlers: Handlers, factories: Mapping[str, Factory]) -> Plan:
+def plan_resources(handlers: Handlers, factories: Mapping[str, Factory]) -> ResourcePlan:
     """Decide where each is made.
 
     Raises:
@@ -78,17 +78,17 @@ def plan(handlers: Handlers, factories: Mapping[str, Factory]) -> Plan:
                     f"task {handler.type!r} requests the unknown resource {name!r}. Registered resources: {known}."
                 )
             by_name[name].append(handler)
-    places: dict[Place, list[str]] = {"process": [], "child": [], "trio": [], "asyncio": []}
+    places: dict[Location, list[str]] = {"process": [], "child": [], "trio": [], "asyncio": []}
     for name, factory in factories.items():
         if not callable(factory):
             raise ConfigError(f"the factory of resource {name!r} must be a function, got {factory!r}")
-        for place in _places(name, factory, by_name[name], handlers):
+        for place in _choose_locations(name, factory, by_name[name], handlers):
             places[place].append(name)
-    return Plan(**{place: tuple(names) for place, names in places.items()})
+    return ResourcePlan(**{place: tuple(names) for place, names in places.items()})
 
 
-def _places(name: str, factory: Factory, users: list[Handler], handlers: Handlers) -> Iterable[Place]:
-    if not is_async(factory):
+def _choose_locations(name: str, factory: Factory, users: list[Handler], handlers: Handlers) -> Iterable[Location]:
+    if not is_async_factory(factory):
         are_in_child = {user.executor == "process" for user in users}
         if True in are_in_child:
             yield "child"
@@ -112,7 +112,7 @@ def _places(name: str, factory: Factory, users: list[Handler], handlers: Handler
     yield RUNTIMES[runtimes.pop()]
 
 
-def is_async(factory: Factory) -> bool:
+def is_async_factory(factory: Factory) -> bool:
     function = inspect.unwrap(factory)
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
@@ -120,7 +120,7 @@ def is_async(factory: Factory) -> bool:
 # ---- making and closing ----------------------------------------------------------------------------------
 
 
-def make(names: Iterable[str], factories: Mapping[str, Factory], stack: ExitStack) -> dict[str, Any]:
+def create_resources(names: Iterable[str], factories: Mapping[str, Factory], stack: ExitStack) -> dict[str, Any]:
     """Those of ``def``. What is to be closed is left on ``stack``, which raises nothing.
 
     Raises:
@@ -139,11 +139,13 @@ def make(names: Iterable[str], factories: Mapping[str, Factory], stack: ExitStac
             else:
                 values[name] = made
         except (Exception, SystemExit) as error:
-            raise _failed(name, error) from error
+            raise _creation_error(name, error) from error
     return values
 
 
-async def make_async(names: Iterable[str], factories: Mapping[str, Factory], stack: AsyncExitStack) -> dict[str, Any]:
+async def create_async_resources(
+    names: Iterable[str], factories: Mapping[str, Factory], stack: AsyncExitStack
+) -> dict[str, Any]:
     """Those of ``async def``, in a task of their loop; ``stack`` must be closed in the same one. As ``make``."""
     values = {}
     for name in names:
@@ -156,7 +158,7 @@ async def make_async(names: Iterable[str], factories: Mapping[str, Factory], sta
             else:
                 values[name] = await made
         except (Exception, SystemExit) as error:
-            raise _failed(name, error) from error
+            raise _creation_error(name, error) from error
     return values
 
 
@@ -164,19 +166,19 @@ def _close(name: str, close: Callable[[None, None, None], object]) -> None:
     try:
         close(None, None, None)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - users' code; the others are to be closed, too
-        _not_closed(name, error)
+        _log_close_error(name, error)
 
 
 async def _close_async(name: str, close: Callable[[None, None, None], Awaitable[object]]) -> None:
     try:
         await close(None, None, None)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - users' code; the others are to be closed, too
-        _not_closed(name, error)
+        _log_close_error(name, error)
 
 
-def _failed(name: str, error: BaseException) -> ResourceFailed:
+def _creation_error(name: str, error: BaseException) -> ResourceFailed:
     return ResourceFailed(f"cannot create resource {name!r}: {type(error).__name__}: {error}")
 
 
-def _not_closed(name: str, error: BaseException) -> None:
+def _log_close_error(name: str, error: BaseException) -> None:
     get_log().error("could not close a resource", resource=name, exc_info=error)

@@ -21,46 +21,46 @@ import trio
 
 from tq import limits
 from tq.errors import InternalError, SessionLost, TqError
-from tq.net.options import Access
+from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
-from tq.protocol.addresses import Addresses
-from tq.protocol.outcomes import Said
-from tq.protocol.peer import Lost
+from tq.protocol.addresses import AddressRotation
+from tq.protocol.outcomes import AttemptOutcome
+from tq.protocol.peer import ConnectionLost
 from tq.system import RealClock, RealRandom
 from tq.worker import resources
-from tq.worker.attempts.attempt import Done, Executor, Job
-from tq.worker.attempts.completions import Ended
-from tq.worker.attempts.prefetch import HELD_MS
-from tq.worker.context import working
-from tq.worker.core import Settings, State, WorkerCore
-from tq.worker.driver import Shell
-from tq.worker.executors.coroutines import Coroutines
-from tq.worker.executors.processes import ForkServer, Processes
-from tq.worker.executors.recycling import NEVER, Life, Recycling
-from tq.worker.executors.threads import Threads
-from tq.worker.handlers import Loaded
-from tq.worker.lifecycle.reload import LET_IN, Watcher
-from tq.worker.lifecycle.signals import LastResort, Signals
-from tq.worker.lifecycle.stuck_slots import Slots
-from tq.worker.lifecycle.watchdog import Loop, Watch
+from tq.worker.attempts.attempt import Executor, FinishCallback, RunningAttempt
+from tq.worker.attempts.completions import CompletionQueue
+from tq.worker.attempts.prefetch import HOLD_MS_MAX
+from tq.worker.context import running_as_worker
+from tq.worker.core import WorkerCore, WorkerSettings, WorkerState
+from tq.worker.driver import WorkerDriver
+from tq.worker.executors.coroutines import TrioExecutor
+from tq.worker.executors.processes import ForkServer, ProcessExecutor
+from tq.worker.executors.recycling import NO_RECYCLING, RecyclingBudget, RecyclingLimits
+from tq.worker.executors.threads import ThreadExecutor
+from tq.worker.handlers import LoadedApp
+from tq.worker.lifecycle.reload import HAS_REGISTERED_VARIABLE, FileWatcher
+from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals
+from tq.worker.lifecycle.stuck_slots import StuckSlotDetector
+from tq.worker.lifecycle.watchdog import Watchdog, WatchedLoop
 from tq.worker.log import get_log
-from tq.worker.middleware import check, dressed, notifier
+from tq.worker.middleware import create_failure_notifier, prepare_handlers, validate_middleware
 from tq.worker.process_state import exits, forks, telemetry
-from tq.worker.process_state.restore import Shared
-from tq.worker.process_state.usage import Usage, rss_bytes
-from tq.worker.session.heartbeats import Beat, Heartbeats, say_last
-from tq.worker.session.registration import fitting
+from tq.worker.process_state.restore import WorkerProcessState
+from tq.worker.process_state.usage import UsageReporter, rss_bytes
+from tq.worker.session.heartbeats import HeartbeatThread, SessionSnapshot, send_final_messages
+from tq.worker.session.registration import validate_settings
 
 if TYPE_CHECKING:
-    from tq.worker.executors.asyncio_loop import AsyncioLoop
+    from tq.worker.executors.asyncio_loop import AsyncioExecutor
 
-DONE: Final = 0
-INTERRUPTED: Final = 130
-ANEW: Final = -1  # no exit code: the program is to be run again
-END_S: Final = 2.0  # for handlers that were told to stop, at the very end
-CLOSE_S: Final = 10.0  # for resources
-STUCK_MS: Final = 5 * HELD_MS  # for tasks at hand
-LOOK_S: Final = 1.0  # between two looks at the memory
+EXIT_OK: Final = 0
+EXIT_INTERRUPTED: Final = 130
+RESTART: Final = -1  # no exit code: the program is to be run again
+STOP_TIMEOUT_S: Final = 2.0  # for handlers that were told to stop, at the very end
+CLOSE_TIMEOUT_S: Final = 10.0  # for resources
+PREFETCH_STUCK_MS: Final = 5 * HOLD_MS_MAX  # for tasks at hand
+MEMORY_POLL_S: Final = 1.0  # between two looks at the memory
 
 
 class Worker:
@@ -68,14 +68,14 @@ class Worker:
 
     def __init__(
         self,
-        settings: Settings,
-        loaded: Loaded,
+        settings: WorkerSettings,
+        loaded: LoadedApp,
         module: str,
-        access: Access,
+        access: ConnectionOptions,
         *,
-        recycling: Recycling = NEVER,
+        recycling: RecyclingLimits = NO_RECYCLING,
         reload_since_ms: int | None = None,
-        last_resort: Callable[[float], LastResort] = LastResort,
+        exit_timer: Callable[[float], ExitTimer] = ExitTimer,
     ) -> None:
         """module: what child processes import. reload_since_ms: begin anew when its code changes,
         which began to be loaded at this Unix time.
@@ -84,32 +84,34 @@ class Worker:
             ConfigError: resources or middleware do not fit the handlers, or no broker
                 would take what the worker says of itself.
         """
-        check(loaded.middleware, loaded.handlers)
-        self._plan = resources.plan(loaded.handlers, loaded.resources)
-        self._settings = attrs.evolve(fitting(settings, loaded.handlers.types), has_others=len(access.addresses) > 1)
+        validate_middleware(loaded.middleware, loaded.handlers)
+        self._resource_plan = resources.plan_resources(loaded.handlers, loaded.resources)
+        self._settings = attrs.evolve(
+            validate_settings(settings, loaded.handlers.types), has_multiple_brokers=len(access.addresses) > 1
+        )
         self._loaded = loaded
         self._module = module
         self._access = access
         self._recycling = recycling
         self._reload_since_ms = reload_since_ms
-        self._ending = last_resort(END_S)
-        self._closing = last_resort(CLOSE_S)
+        self._stop_timer = exit_timer(STOP_TIMEOUT_S)
+        self._close_timer = exit_timer(CLOSE_TIMEOUT_S)
         self._log = get_log()
         self._clock = RealClock()
         self._random = RealRandom()
-        self._code = DONE
+        self._code = EXIT_OK
         self._is_signalled = False
-        self._client = f"tq-worker/{self._settings.name}"
-        self._soon = _Soon()
-        self._watch = Watch(self._clock, self._look_round, self._poke_heartbeats, self._end_held)
+        self._client_name = f"tq-worker/{self._settings.name}"
+        self._call_soon = _CallSoon()
+        self._watchdog = Watchdog(self._clock, self._run_periodic_checks, self._wake_heartbeats, self._force_exit)
         self._core: WorkerCore | None = None  # these when they are there
-        self._shell: Shell | None = None
-        self._done: Done | None = None
-        self._ended: list[Ended] = []
-        self._heartbeats: Heartbeats | None = None
-        self._signals = Signals(self._on_signal, self._on_second_signal)
-        self._shared = Shared()
-        self._slots = Slots(settings.concurrency, self._clock)
+        self._driver: WorkerDriver | None = None
+        self._done: FinishCallback | None = None
+        self._completion_queues: list[CompletionQueue] = []
+        self._heartbeats: HeartbeatThread | None = None
+        self._signals = ShutdownSignals(self._on_signal, self._on_second_signal)
+        self._process_state = WorkerProcessState()
+        self._stuck_slots = StuckSlotDetector(settings.concurrency, self._clock)
 
     @property
     def _fork_server(self) -> ForkServer | None:
@@ -123,19 +125,19 @@ class Worker:
             ResourceFailed: one could not be made; nothing was claimed.
             TqError: a broker refuses this worker for good.
         """
-        forks.guard()
-        self._soon.token = trio.lowlevel.current_trio_token()
-        self._watch.loops.append(Loop("trio", threading.get_ident(), self._soon))
-        self._watch.start()
-        with self._signals, exits.refused(), working():
+        forks.install_fork_hooks()
+        self._call_soon.token = trio.lowlevel.current_trio_token()
+        self._watchdog.loops.append(WatchedLoop("trio", threading.get_ident(), self._call_soon))
+        self._watchdog.start()
+        with self._signals, exits.guard_exit_calls(), running_as_worker():
             async with AsyncExitStack() as stack:
                 stack.callback(telemetry.flush)
-                stack.callback(self._watch.stop)
-                stack.callback(self._closing.disarm)
-                values = await self._make_resources(stack)
-                loop = self._asyncio_loop(stack, values)
-                stack.callback(lambda: self._closing.arm(self._exit_code))
-                core, failure = await self._work(values, loop)
+                stack.callback(self._watchdog.stop)
+                stack.callback(self._close_timer.disarm)
+                values = await self._create_resources(stack)
+                loop = self._start_asyncio_executor(stack, values)
+                stack.callback(lambda: self._close_timer.arm(self._exit_code))
+                core, failure = await self._run_executors(values, loop)
         self._log.info("worker stopped", worker=self._settings.name, **attrs.asdict(core.stats()))
         if failure is not None:
             raise failure
@@ -144,253 +146,266 @@ class Worker:
     @property
     def _exit_code(self) -> int:
         """Also if the process is to be ended around something that hangs."""
-        return DONE if self._code == ANEW and self._is_signalled else self._code
+        return EXIT_OK if self._code == RESTART and self._is_signalled else self._code
 
     # ---- what comes from outside -------------------------------------------------------------------
 
     def _on_signal(self) -> None:
         self._is_signalled = True
-        self._watch.drain(self._settings.drain_ms)
-        self._soon(self._drain)
+        self._watchdog.drain(self._settings.drain_ms)
+        self._call_soon(self._drain)
 
     def _on_second_signal(self) -> None:
-        self._code = INTERRUPTED
-        self._ending.arm(INTERRUPTED)
-        self._soon(self._quit)
+        self._code = EXIT_INTERRUPTED
+        self._stop_timer.arm(EXIT_INTERRUPTED)
+        self._call_soon(self._quit)
 
     def _drain(self) -> None:
         if self._fork_server is not None:
-            self._fork_server.drains()
-        if self._shell is not None:
-            self._shell.drain()
-            self._poke_heartbeats()
+            self._fork_server.on_drain()
+        if self._driver is not None:
+            self._driver.drain()
+            self._wake_heartbeats()
 
-    def _poke_heartbeats(self) -> None:
+    def _wake_heartbeats(self) -> None:
         """They say that it drains: should it be killed before it is over, its tasks have done nothing wrong."""
         if self._heartbeats is not None:
-            self._heartbeats.poke()
+            self._heartbeats.wake()
 
-    def _look_round(self) -> bool:
+    def _run_periodic_checks(self) -> bool:
         """On the watch's thread, a few times a second: what handlers have taken from
         all is put back. Whether coroutines run."""
-        found = self._shared.look()
+        found = self._process_state.restore()
         if found:
             self._log.warning(
                 "restored process state that a handler changed",
                 restored=found,
                 hint='run handlers that close standard streams or lower resource limits with executor="process"',
             )
-        if self._signals.are_taken:
-            self._soon(self._take_signals_back)
-        self._give_back_ahead()
-        self._look_for_slots()
-        return self._core is not None and any(job.handler.is_async for job in list(self._core.jobs.running.values()))
+        if self._signals.is_overridden:
+            self._call_soon(self._reinstall_signals)
+        self._release_stuck_prefetched()
+        self._restart_if_stuck()
+        return self._core is not None and any(
+            job.handler.is_async for job in list(self._core.attempts.running.values())
+        )
 
-    def _give_back_ahead(self) -> None:
+    def _release_stuck_prefetched(self) -> None:
         """What the loop would have given back long ago, if it turned."""
         if self._core is not None and self._heartbeats is not None:
-            jobs = self._core.jobs
-            items = jobs.take_ahead(self._clock.monotonic_ms() - STUCK_MS)
+            jobs = self._core.attempts
+            items = jobs.take_prefetched(self._clock.monotonic_ms() - PREFETCH_STUCK_MS)
             if items:
-                self._heartbeats.give_back(items)
+                self._heartbeats.release(items)
                 for item in items:
-                    jobs.answered(item[1])
+                    jobs.forget_lease(item[1])
 
-    def _look_for_slots(self) -> None:
-        if self._core is not None and self._slots.look(list(self._core.jobs.running.values())):
-            self._soon(lambda: self._begin_anew("all slots are occupied by handlers that did not stop"))
+    def _restart_if_stuck(self) -> None:
+        if self._core is not None and self._stuck_slots.poll(list(self._core.attempts.running.values())):
+            self._call_soon(lambda: self._restart("all slots are occupied by handlers that did not stop"))
 
-    def _take_signals_back(self) -> None:
-        if self._signals.are_taken:
+    def _reinstall_signals(self) -> None:
+        if self._signals.is_overridden:
             self._log.warning("restored shutdown signal handlers that a task replaced")
-            self._signals.take_back()
+            self._signals.reinstall()
 
-    def _end_held(self) -> None:
+    def _force_exit(self) -> None:
         """On the watch's thread: the drain is over, and the loop does not hear of it. What ended is reported, the rest
         given back."""
         self._log.error("event loop is still blocked after draining, forcing exit", code=self._exit_code)
         try:
-            self._say_last()
+            self._send_final_messages()
         finally:
-            self._ending.end_now(self._exit_code)
+            self._stop_timer.exit_now(self._exit_code)
 
-    def _say_last(self) -> None:
+    def _send_final_messages(self) -> None:
         core = self._core
         if core is None or core.session is None:
             return
-        for ended in self._ended:
-            for job, said in ended.waiting():
-                core.finished(job, said)
+        for ended in self._completion_queues:
+            for job, said in ended.snapshot():
+                core.on_finished(job, said)
         try:
-            say_last(self._access, self._client, core.farewell(elsewhere=True), END_S / 2)
-        except Lost as lost:
+            send_final_messages(
+                self._access, self._client_name, core.final_messages(on_new_connection=True), STOP_TIMEOUT_S / 2
+            )
+        except ConnectionLost as lost:
             self._log.warning("could not close the session", reason=str(lost))
 
     def _quit(self) -> None:
-        if self._shell is not None:
-            self._shell.quit()
+        if self._driver is not None:
+            self._driver.quit()
 
-    def _begin_anew(self, why: str) -> None:
+    def _restart(self, why: str) -> None:
         """After a drain, unless it is on its way out already."""
-        if self._core is not None and self._core.state is State.RUNNING:
-            self._code = ANEW
-            if self._core.was_let_in:
-                os.environ[LET_IN] = "1"
+        if self._core is not None and self._core.state is WorkerState.RUNNING:
+            self._code = RESTART
+            if self._core.has_registered:
+                os.environ[HAS_REGISTERED_VARIABLE] = "1"
             self._log.info("worker restarting after drain", reason=why)
             self._drain()
 
-    def _heard(self, session: bytes, answer: m.HeartbeatReply | SessionLost) -> None:
-        assert self._core is not None and self._shell is not None  # noqa: PT018
+    def _on_heartbeat_reply(self, session: bytes, answer: m.HeartbeatReply | SessionLost) -> None:
+        assert self._core is not None and self._driver is not None  # noqa: PT018
         if isinstance(answer, SessionLost):
-            self._core.session_lost(session)
+            self._core.on_session_lost(session)
         else:
-            self._core.heard(session, answer)
-        self._shell.poke()
+            self._core.on_heartbeat_reply(session, answer)
+        self._driver.wake()
 
     # ---- what handlers need ------------------------------------------------------------------------
 
-    async def _make_resources(self, stack: AsyncExitStack) -> dict[str, Any]:
+    async def _create_resources(self, stack: AsyncExitStack) -> dict[str, Any]:
         factories = self._loaded.resources
-        values = resources.make(self._plan.process, factories, stack.enter_context(ExitStack()))
-        return values | await resources.make_async(self._plan.trio, factories, stack)
+        values = resources.create_resources(self._resource_plan.process, factories, stack.enter_context(ExitStack()))
+        return values | await resources.create_async_resources(self._resource_plan.trio, factories, stack)
 
-    def _asyncio_loop(self, stack: AsyncExitStack, values: dict[str, Any]) -> AsyncioLoop | None:
+    def _start_asyncio_executor(self, stack: AsyncExitStack, values: dict[str, Any]) -> AsyncioExecutor | None:
         """The loop with its resources, if there is something for it to do."""
-        names = self._plan.asyncio
+        names = self._resource_plan.asyncio
         if not names and all(handler.executor != "asyncio" for handler in self._loaded.handlers):
             return None
-        from tq.worker.executors.asyncio_loop import AsyncioLoop  # and with it asyncio, which most workers do without
+        from tq.worker.executors.asyncio_loop import (
+            AsyncioExecutor,  # and with it asyncio, which most workers do without
+        )
 
-        loop = AsyncioLoop(self._finished, self._soon, self._asyncio_died, self._follow)
+        loop = AsyncioExecutor(self._on_finished, self._call_soon, self._on_asyncio_crash, self._take_successor)
         stack.callback(loop.close)
-        self._ended.append(loop.ended)
+        self._completion_queues.append(loop.completions)
         values |= loop.open({name: self._loaded.resources[name] for name in names})
-        self._watch.loops.append(Loop("asyncio", loop.thread, loop.post))
+        self._watchdog.loops.append(WatchedLoop("asyncio", loop.thread_id, loop.post))
         return loop
 
-    def _finished(self, job: Job, said: Said) -> None:
+    def _on_finished(self, job: RunningAttempt, said: AttemptOutcome) -> None:
         assert self._done is not None
         self._done(job, said)
 
-    def _follow(self, job: Job) -> Job | None:
+    def _take_successor(self, job: RunningAttempt) -> RunningAttempt | None:
         assert self._core is not None
-        return self._core.jobs.follow(job)
+        return self._core.attempts.take_successor(job)
 
-    def _asyncio_died(self, error: BaseException) -> None:
-        if self._core is not None and self._shell is not None:
+    def _on_asyncio_crash(self, error: BaseException) -> None:
+        if self._core is not None and self._driver is not None:
             what = f"{type(error).__name__}: {error}"
-            self._core.give_up(InternalError(f"the asyncio event loop crashed in code that a handler started: {what}"))
-            self._shell.poke()
+            self._core.fail(InternalError(f"the asyncio event loop crashed in code that a handler started: {what}"))
+            self._driver.wake()
 
     # ---- the worker itself -------------------------------------------------------------------------
 
-    async def _work(self, values: dict[str, Any], loop: AsyncioLoop | None) -> tuple[WorkerCore, TqError | None]:
+    async def _run_executors(
+        self, values: dict[str, Any], loop: AsyncioExecutor | None
+    ) -> tuple[WorkerCore, TqError | None]:
         """All but the resources. How it was, and why it failed."""
-        clock, random, soon = self._clock, self._random, self._soon
-        handlers = dressed(self._loaded.handlers, self._loaded.middleware, values, child=False)
+        clock, random, soon = self._clock, self._random, self._call_soon
+        handlers = prepare_handlers(self._loaded.handlers, self._loaded.middleware, values, child=False)
         core = self._core = WorkerCore(self._settings, handlers, clock, random)
-        core.jobs.on_failure = notifier(self._loaded.middleware)
-        shell = self._shell = Shell(core, self._access, self._client, clock, random)
-        core.asides.wake = shell.poke_from(soon)
+        core.attempts.on_failure = create_failure_notifier(self._loaded.middleware)
+        shell = self._driver = WorkerDriver(core, self._access, self._client_name, clock, random)
+        core.side_channel.wake = shell.create_threadsafe_wake(soon)
         if self._is_signalled:
             shell.drain()
-        life = Life(self._recycling, random)
-        done = self._counting(core, life) if self._recycling.is_on else shell.finished
+        life = RecyclingBudget(self._recycling, random)
+        done = self._with_task_limit(core, life) if self._recycling.is_enabled else shell.on_finished
         self._done = done
         async with trio.open_nursery() as nursery:
-            threads = Threads(done, soon, core.jobs.follow)
-            self._ended.append(threads.ended)
-            processes = Processes(
-                shell.finished, nursery, self._module, self._recycling, random, fork_server=self._fork_server
+            threads = ThreadExecutor(done, soon, core.attempts.take_successor)
+            self._completion_queues.append(threads.completions)
+            processes = ProcessExecutor(
+                shell.on_finished, nursery, self._module, self._recycling, random, fork_server=self._fork_server
             )
             executors: dict[str, Executor] = {
-                "thread": threads, "process": processes, "async": Coroutines(done, nursery),
+                "thread": threads, "process": processes, "async": TrioExecutor(done, nursery),
             }  # fmt: skip
             if loop is not None:
                 executors["asyncio"] = loop
             shell.executors = executors
             if self._fork_server is not None:
-                failure = await processes.warm(self._settings.concurrency)
-                self._fork_server.ready()
+                failure = await processes.prestart(self._settings.concurrency)
+                self._fork_server.on_worker_ready()
             else:
-                failure = await processes.warm() if self._plan.child else None
+                failure = await processes.prestart() if self._resource_plan.child else None
             if failure is None:
-                await self._run(core, shell, nursery, life, processes)
+                await self._run_session(core, shell, nursery, life, processes)
                 failure = core.failure
-            self._watch.stop()  # from here on there are other bounds
-            self._ending.arm(self._exit_code)  # a handler that does not let itself be cancelled would keep us here
+            self._watchdog.stop()  # from here on there are other bounds
+            self._stop_timer.arm(self._exit_code)  # a handler that does not let itself be cancelled would keep us here
             nursery.cancel_scope.cancel()
         threads.close()
         if loop is not None:
-            loop.end_handlers()
-        self._ending.disarm()
+            loop.cancel_handlers()
+        self._stop_timer.disarm()
         processes.close()
         if self._fork_server is not None:
             self._fork_server.close()
         return core, failure
 
-    async def _run(
-        self, core: WorkerCore, shell: Shell, nursery: trio.Nursery, life: Life, processes: Processes
+    async def _run_session(
+        self,
+        core: WorkerCore,
+        shell: WorkerDriver,
+        nursery: trio.Nursery,
+        life: RecyclingBudget,
+        processes: ProcessExecutor,
     ) -> None:
-        settings, soon = self._settings, self._soon
-        heartbeats = self._heartbeats = Heartbeats(
+        settings, soon = self._settings, self._call_soon
+        heartbeats = self._heartbeats = HeartbeatThread(
             self._access,
-            self._client,
+            self._client_name,
             self._clock,
             self._random,
-            lambda: _beat(core),
-            lambda session, answer: soon(lambda: self._heard(session, answer)),
-            Usage(core, settings.concurrency, lambda: processes.pids, lambda: self._is_signalled, self._clock),
+            lambda: _snapshot_session(core),
+            lambda session, answer: soon(lambda: self._on_heartbeat_reply(session, answer)),
+            UsageReporter(core, settings.concurrency, lambda: processes.pids, lambda: self._is_signalled, self._clock),
         )
-        shell.on_session = heartbeats.poke
+        shell.on_session = heartbeats.wake
         self._log.info(
             "worker started",
             worker=settings.name,
             types=self._loaded.handlers.types,
             queues=settings.queues,
             slots=settings.concurrency,
-            brokers=str(Addresses(self._access.addresses)),
+            brokers=str(AddressRotation(self._access.addresses)),
         )
-        watcher: Watcher | None = None
+        watcher: FileWatcher | None = None
         if self._reload_since_ms is not None:
-            watcher = Watcher(self._reload_since_ms, lambda path: soon(lambda: self._begin_anew(f"{path} changed")))
+            watcher = FileWatcher(self._reload_since_ms, lambda path: soon(lambda: self._restart(f"{path} changed")))
             watcher.start()
         if self._recycling.memory_bytes_max is not None:
             nursery.start_soon(self._watch_memory, life)
         heartbeats.start()
-        nursery.start_soon(shell.connect)
+        nursery.start_soon(shell.keep_connected)
         await shell.run()
         heartbeats.stop()
         if watcher is not None:
             watcher.stop()
 
-    def _counting(self, core: WorkerCore, life: Life) -> Done:
-        assert self._shell is not None
-        done = self._shell.finished
+    def _with_task_limit(self, core: WorkerCore, life: RecyclingBudget) -> FinishCallback:
+        assert self._driver is not None
+        done = self._driver.on_finished
 
         def lower() -> None:
             if life.tasks_left is not None:
-                core.ahead.lower(life.tasks_left - self._settings.concurrency)
+                core.prefetch.lower_limit(life.tasks_left - self._settings.concurrency)
 
-        def count(job: Job, said: Said) -> None:
+        def count(job: RunningAttempt, said: AttemptOutcome) -> None:
             done(job, said)
-            why = life.task_ended()
+            why = life.count_task()
             lower()
             if why is not None:
-                self._begin_anew(why)
+                self._restart(why)
 
         lower()
         return count
 
-    async def _watch_memory(self, life: Life) -> None:
+    async def _watch_memory(self, life: RecyclingBudget) -> None:
         while True:
-            await trio.sleep(LOOK_S)
-            why = life.grown(rss_bytes())
+            await trio.sleep(MEMORY_POLL_S)
+            why = life.check_memory(rss_bytes())
             if why is not None:
-                self._begin_anew(why)
+                self._restart(why)
 
 
-class _Soon:
+class _CallSoon:
     """Run a function on the loop's thread, soon; from any thread and from signal handlers. Before it begins and after
     its end: never."""
 
@@ -405,11 +420,11 @@ class _Soon:
             return
 
 
-def _beat(core: WorkerCore) -> Beat | None:
+def _snapshot_session(core: WorkerCore) -> SessionSnapshot | None:
     """What the next heartbeat says; called on the heartbeats' thread, which may find each part of another moment."""
-    session, told = core.session, core.told
+    session, told = core.session, core.registration
     if session is None or told is None:
         return None
-    tasks = [[job.id, job.fence] for job in list(core.jobs.held.values())]
-    running = sorted({job.handler.type for job in list(core.jobs.running.values())})
-    return Beat(session, told.lease_ms, told.heartbeat_ms, tasks[: limits.SESSION_TASKS_MAX], running)
+    tasks = [[job.id, job.fence] for job in list(core.attempts.leased.values())]
+    running = sorted({job.handler.type for job in list(core.attempts.running.values())})
+    return SessionSnapshot(session, told.lease_ms, told.heartbeat_ms, tasks[: limits.SESSION_TASKS_MAX], running)

@@ -16,12 +16,12 @@ import pytest
 from celery import _state
 from celery.app import builtins  # noqa: F401  # fills the set of finalizers
 
-from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Ground, Process, eventually, free_ports
+from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Process, Sandbox, eventually, find_free_ports
 from tq import Client
 
-IS_WHOLE = "TQ_CELERY_GUIDE" in os.environ
-PLACES = ["tq", "redis"] if IS_WHOLE else ["tq"]
-URL = "GUIDE_URL"
+IS_FULL_RUN = "TQ_CELERY_GUIDE" in os.environ
+BACKENDS = ["tq", "redis"] if IS_FULL_RUN else ["tq"]
+URL_VARIABLE = "GUIDE_URL"
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -29,7 +29,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not IS_WHOLE:
+    if not IS_FULL_RUN:
         left = [item for item in items if Path(__file__).parent in item.path.parents and not is_short(item)]
         items[:] = [item for item in items if item not in set(left)]
         config.hook.pytest_deselected(items=left)
@@ -40,7 +40,7 @@ def is_short(item: pytest.Item) -> bool:
 
 
 @attrs.frozen(eq=False)
-class Place:
+class Backend:
     """Where messages and results are.
 
     Attributes:
@@ -49,7 +49,7 @@ class Place:
 
     name: str
     url: str
-    ground: Ground
+    ground: Sandbox
 
     @property
     def is_tq(self) -> bool:
@@ -57,11 +57,11 @@ class Place:
 
 
 @attrs.define(eq=False)
-class Page:
+class GuideApp:
     """A program of the guide, on one place. Its names are attributes."""
 
     program: ModuleType
-    place: Place
+    backend: Backend
     workers: list[Process] = attrs.field(factory=list)
 
     def __getattr__(self, name: str) -> Any:
@@ -69,46 +69,46 @@ class Page:
 
     def run(self, *arguments: str, environ: Mapping[str, str] | None = None) -> Process:
         """``celery -A PROGRAM ...``, begun."""
-        name = f"{self.place.name}-{len(self.place.ground.processes)}-{arguments[0]}"
+        name = f"{self.backend.name}-{len(self.backend.ground.processes)}-{arguments[0]}"
         argv = [sys.executable, "-m", "celery", "-A", self.program.__name__, *arguments]
-        process = self.place.ground.process(
-            name, argv, [ROOT], {URL: self.place.url, "C_FORCE_ROOT": "1", **(environ or {})}
+        process = self.backend.ground.process(
+            name, argv, [ROOT], {URL_VARIABLE: self.backend.url, "C_FORCE_ROOT": "1", **(environ or {})}
         )
         process.start()
         return process
 
-    def worker(self, *arguments: str, environ: Mapping[str, str] | None = None) -> Process:
+    def start_worker(self, *arguments: str, environ: Mapping[str, str] | None = None) -> Process:
         """One that is ready."""
-        name = f"w{len(self.workers)}@{self.place.name}"
+        name = f"w{len(self.workers)}@{self.backend.name}"
         process = self.run("worker", "-l", "INFO", "-n", name, *arguments, environ=environ)
         self.workers.append(process)
         eventually("it is ready", lambda: " ready." in process.log.read_text(), process)
         return process
 
-    def became(self, id: str) -> str | None:
+    def wait_for_state(self, id: str) -> str | None:
         """The state in which tq keeps the task; on Redis there is none."""
-        if not self.place.is_tq:
+        if not self.backend.is_tq:
             return None
         with self.client() as client:
             return client.wait(id, timeout=30).state
 
     def client(self) -> Client:
-        return Client(self.place.url.removeprefix("tq://"))
+        return Client(self.backend.url.removeprefix("tq://"))
 
-    def logged(self, text: str, process: Process | None = None, *, skip: int = 0) -> None:
+    def wait_for_log(self, text: str, process: Process | None = None, *, skip: int = 0) -> None:
         """Wait until a worker says it. skip: so much of its log is old."""
         one = process or self.workers[0]
         eventually(f"its log has {text!r}", lambda: text in one.log.read_text()[skip:], one)
 
 
 @pytest.fixture(scope="session")
-def ground() -> Iterator[Ground]:
-    with Ground("tq-guide-") as ground:
+def ground() -> Iterator[Sandbox]:
+    with Sandbox("tq-guide-") as ground:
         yield ground
 
 
 @pytest.fixture(scope="session")
-def urls(ground: Ground) -> Callable[[str], str]:
+def urls(ground: Sandbox) -> Callable[[str], str]:
     """Of a place; it is started when somebody wants it."""
     known: dict[str, str] = {}
 
@@ -120,14 +120,14 @@ def urls(ground: Ground) -> Callable[[str], str]:
     return url
 
 
-def start_tq(ground: Ground) -> str:
+def start_tq(ground: Sandbox) -> str:
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
     return f"tq://{broker.address}"
 
 
-def start_redis(ground: Ground) -> str:
-    (port,) = free_ports(1)
+def start_redis(ground: Sandbox) -> str:
+    (port,) = find_free_ports(1)
     options = f"--port {port} --bind 127.0.0.1 --dir {ground.folder} --save '' --appendonly no"
     server = ground.process("redis", ["redis-server", *options.replace("''", "").split(" ")])
     server.start()
@@ -135,21 +135,21 @@ def start_redis(ground: Ground) -> str:
     return f"redis://127.0.0.1:{port}/0"
 
 
-@pytest.fixture(scope="module", params=PLACES)
-def place(request: pytest.FixtureRequest, ground: Ground, urls: Callable[[str], str]) -> Place:
-    return Place(request.param, urls(request.param), ground)
+@pytest.fixture(scope="module", params=BACKENDS)
+def backend(request: pytest.FixtureRequest, ground: Sandbox, urls: Callable[[str], str]) -> Backend:
+    return Backend(request.param, urls(request.param), ground)
 
 
 @pytest.fixture(scope="module")
-def page(request: pytest.FixtureRequest, place: Place) -> Iterator[Page]:
+def page(request: pytest.FixtureRequest, backend: Backend) -> Iterator[GuideApp]:
     """The program of this test's page. Its worker has the arguments ``WORKER`` of the test's module; None: there is
     none."""
     file = Path(request.path)
     failed_before = request.session.testsfailed
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(URL, place.url)
+        patch.setenv(URL_VARIABLE, backend.url)
         patch.setattr(_state, "_on_app_finalizers", set(_state._on_app_finalizers))  # which give tasks to later apps
-        page = Page(load(file.with_name(file.name.removeprefix("test_"))), place)
+        page = GuideApp(load(file.with_name(file.name.removeprefix("test_"))), backend)
         page.app.set_current()
         arguments = getattr(request.module, "WORKER", ("-c", "2"))
         if arguments is not None:

@@ -10,8 +10,8 @@ import pytest
 from celery import Celery, group
 from celery.exceptions import TaskRevokedError
 
-from tests.integration.celery_guide.conftest import Page
-from tests.integration.cluster.processes import free_ports
+from tests.integration.celery_guide.conftest import GuideApp
+from tests.integration.cluster.processes import find_free_ports
 
 T = 30
 WORKER = ("-c", "2", "-Q", "calling,priority.high")
@@ -23,7 +23,7 @@ def now() -> datetime.datetime:
 
 
 @pytest.mark.short
-def test_three_ways_to_call(page: Page) -> None:
+def test_three_ways_to_call(page: GuideApp) -> None:
     assert page.add(2, 2) == 4
     assert page.add.delay(2, y=2).get(timeout=T) == 4
     assert page.add.apply_async((2,), {"y": 3}).get(timeout=T) == 5
@@ -32,7 +32,7 @@ def test_three_ways_to_call(page: Page) -> None:
 
 
 @pytest.mark.short
-def test_callbacks(page: Page) -> None:
+def test_callbacks(page: GuideApp) -> None:
     result = page.add.apply_async((2, 2), link=page.add.s(16))
     assert result.get(timeout=T) == 4
     assert result.children[0].get(timeout=T) == 20
@@ -42,12 +42,12 @@ def test_callbacks(page: Page) -> None:
 
 
 @pytest.mark.short
-def test_an_errback_gets_the_request_and_the_exception(page: Page) -> None:
+def test_an_errback_gets_the_request_and_the_exception(page: GuideApp) -> None:
     result = page.fail.apply_async(("no",), link_error=page.on_error.s())
-    page.logged(f"{result.id} raised ValueError('no')")
+    page.wait_for_log(f"{result.id} raised ValueError('no')")
 
 
-def test_on_message(page: Page) -> None:
+def test_on_message(page: GuideApp) -> None:
     heard: list[Any] = []
     result = page.hello.delay(1, 1)
     assert result.get(timeout=T, on_message=heard.append, propagate=False) == "hello world: 2"
@@ -58,7 +58,7 @@ def test_on_message(page: Page) -> None:
     ]
 
 
-def test_eta_and_countdown(page: Page) -> None:
+def test_eta_and_countdown(page: GuideApp) -> None:
     began = time.monotonic()
     results = [page.add.apply_async((2, 2), countdown=1), page.add.apply_async((2, 2), eta=now() + ETA)]
     assert [result.get(timeout=T) for result in results] == [4, 4]
@@ -66,7 +66,7 @@ def test_eta_and_countdown(page: Page) -> None:
 
 
 @pytest.mark.short
-def test_what_has_expired_is_revoked(page: Page) -> None:
+def test_what_has_expired_is_revoked(page: GuideApp) -> None:
     assert page.add.apply_async((1, 1), expires=60).get(timeout=T) == 2
     assert page.add.apply_async((1, 1), expires=now() + datetime.timedelta(days=1)).get(timeout=T) == 2
     late = page.add.apply_async((1, 1), expires=now() - ETA)
@@ -75,9 +75,9 @@ def test_what_has_expired_is_revoked(page: Page) -> None:
     assert late.state == "REVOKED"
 
 
-def test_nobody_is_there(page: Page) -> None:
-    (port,) = free_ports(1)
-    with Celery("away", broker=f"{page.place.name}://127.0.0.1:{port}/", set_as_current=False) as app:
+def test_nobody_is_there(page: GuideApp) -> None:
+    (port,) = find_free_ports(1)
+    with Celery("away", broker=f"{page.backend.name}://127.0.0.1:{port}/", set_as_current=False) as app:
 
         @app.task
         def add(x: int, y: int) -> int:
@@ -90,17 +90,17 @@ def test_nobody_is_there(page: Page) -> None:
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle", "yaml"])
-def test_serializers(page: Page, serializer: str) -> None:
+def test_serializers(page: GuideApp, serializer: str) -> None:
     kinds = page.kinds.apply_async((1.5, (1, 2), "ü", {"a": None}), serializer=serializer).get(timeout=T)
     assert kinds == ["float", "tuple" if serializer == "pickle" else "list", "str", "dict"]
 
 
 @pytest.mark.parametrize("compression", ["zlib", "bzip2", "gzip", "lzma"])
-def test_compression(page: Page, compression: str) -> None:
+def test_compression(page: GuideApp, compression: str) -> None:
     assert page.add.apply_async(("a" * 10_000, "b"), compression=compression).get(timeout=T) == "a" * 10_000 + "b"
 
 
-def test_a_connection_of_ones_own(page: Page) -> None:
+def test_a_connection_of_ones_own(page: GuideApp) -> None:
     numbers = [(2, 2), (4, 4), (8, 8)]
     with page.app.pool.acquire(block=True) as connection, page.app.amqp.Producer(connection) as producer:
         results = [page.add.apply_async(pair, producer=producer) for pair in numbers]
@@ -108,22 +108,22 @@ def test_a_connection_of_ones_own(page: Page) -> None:
     assert group(page.add.s(i, j) for i, j in numbers).apply_async().get(timeout=T) == [4, 8, 16]
 
 
-def test_a_queue_by_name(page: Page) -> None:
+def test_a_queue_by_name(page: GuideApp) -> None:
     assert page.where.apply_async(queue="priority.high").get(timeout=T) == "priority.high"
     assert page.where.delay().get(timeout=T) == "calling"
 
 
-def test_an_ignored_result_is_none(page: Page) -> None:
+def test_an_ignored_result_is_none(page: GuideApp) -> None:
     assert page.add.apply_async((1, 2), ignore_result=True).get() is None
     assert page.add.apply_async((1, 2), ignore_result=False).get(timeout=T) == 3
 
 
 @pytest.mark.short
-def test_an_id_of_ones_own(page: Page) -> None:
-    result = page.add.apply_async((1, 2), task_id=f"my own id {page.place.name}")
-    assert (result.id, result.get(timeout=T)) == (f"my own id {page.place.name}", 3)
+def test_an_id_of_ones_own(page: GuideApp) -> None:
+    result = page.add.apply_async((1, 2), task_id=f"my own id {page.backend.name}")
+    assert (result.id, result.get(timeout=T)) == (f"my own id {page.backend.name}", 3)
 
 
 @pytest.mark.parametrize("priority", [0, 5, 9, 255])
-def test_priorities_are_taken(page: Page, priority: int) -> None:
+def test_priorities_are_taken(page: GuideApp, priority: int) -> None:
     assert page.add.apply_async((1, 2), priority=priority).get(timeout=T) == 3

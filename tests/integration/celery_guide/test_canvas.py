@@ -10,12 +10,12 @@ from celery.canvas import StampingVisitor
 from celery.exceptions import ChordError
 from celery.result import GroupResult
 
-from tests.integration.celery_guide.conftest import Page
+from tests.integration.celery_guide.conftest import GuideApp
 
 T = 30
 
 
-def test_signatures(page: Page) -> None:
+def test_signatures(page: GuideApp) -> None:
     assert signature(page.add.name, args=(2, 2), countdown=0).delay().get(timeout=T) == 4
     sig = page.add.signature((2, 2), {"debug": True}, countdown=10)
     assert (sig.args, sig.kwargs, sig.options) == ((2, 2), {"debug": True}, {"countdown": 10})
@@ -25,7 +25,7 @@ def test_signatures(page: Page) -> None:
     assert ~page.add.s(2, 2) == 4
 
 
-def test_partials(page: Page) -> None:
+def test_partials(page: GuideApp) -> None:
     assert page.subtract.s(10).delay(30).get(timeout=T) == 20
     assert page.subtract.s(10).apply_async((30,)).get(timeout=T) == 20
     assert page.add.s(2, 2).delay(debug=True).get(timeout=T) == ["debug", 4]
@@ -36,7 +36,7 @@ def test_partials(page: Page) -> None:
 
 
 @pytest.mark.short
-def test_chains(page: Page) -> None:
+def test_chains(page: GuideApp) -> None:
     add, mul = page.add, page.mul
     result = chain(add.s(4, 4), mul.s(8), mul.s(10))()
     assert result.get(timeout=T) == 640
@@ -47,7 +47,7 @@ def test_chains(page: Page) -> None:
     assert (add.s(4, 16) | mul.s(2) | (add.s(4) | mul.s(8)))().get(timeout=T) == 352
 
 
-def test_the_graph_of_a_chain(page: Page) -> None:
+def test_the_graph_of_a_chain(page: GuideApp) -> None:
     first = page.add.s(2, 2)
     first.link(page.mul.s(4))
     result = first.delay()
@@ -61,15 +61,15 @@ def test_the_graph_of_a_chain(page: Page) -> None:
     assert dot.getvalue().count("->") == 2
 
 
-def test_a_chain_that_fails(page: Page) -> None:
+def test_a_chain_that_fails(page: GuideApp) -> None:
     result = (page.fail.s() | page.add.s(1)).on_error(page.on_error.s()).delay()
     with pytest.raises(ValueError, match="something something"):
         result.get(timeout=T)
-    page.logged("raised ValueError")
+    page.wait_for_log("raised ValueError")
 
 
 @pytest.mark.short
-def test_groups(page: Page) -> None:
+def test_groups(page: GuideApp) -> None:
     result = group(page.add.s(i, i) for i in range(10))()
     assert result.get(timeout=T) == result.join(timeout=T) == list(range(0, 20, 2))
     assert (result.ready(), result.successful(), result.failed(), result.waiting(), result.completed_count()) == (
@@ -81,7 +81,7 @@ def test_groups(page: Page) -> None:
     assert (mixed.ready(), mixed.successful(), mixed.failed(), mixed.completed_count()) == (True, False, True, 1)
 
 
-def test_a_group_can_be_kept(page: Page) -> None:
+def test_a_group_can_be_kept(page: GuideApp) -> None:
     result = group(page.add.s(2, 2), page.add.s(4, 4))()
     result.save()
     restored = GroupResult.restore(result.id)
@@ -91,19 +91,19 @@ def test_a_group_can_be_kept(page: Page) -> None:
     assert GroupResult.restore(result.id) is None
 
 
-def test_a_group_of_one_in_a_chain(page: Page) -> None:
+def test_a_group_of_one_in_a_chain(page: GuideApp) -> None:
     assert chain(group(page.add.s(1, 1)), page.add.s(2))().get(timeout=T) == 4
 
 
-def test_errbacks_of_a_group_are_called_for_each(page: Page) -> None:
+def test_errbacks_of_a_group_are_called_for_each(page: GuideApp) -> None:
     failing = group(page.fail.s(), page.fail.s())
     failing.link_error(page.on_error.s())
     for result in failing().results:
-        page.logged(f"{result.id} raised ValueError")
+        page.wait_for_log(f"{result.id} raised ValueError")
 
 
 @pytest.mark.short
-def test_chords(page: Page) -> None:
+def test_chords(page: GuideApp) -> None:
     add, tsum = page.add, page.tsum
     assert chord((add.s(i, i) for i in range(100)), tsum.s())().get(timeout=T) == 9900
     assert chord([add.s(i, i) for i in range(10)])(tsum.s()).get(timeout=T) == 90
@@ -114,19 +114,19 @@ def test_chords(page: Page) -> None:
     assert chain(add.s(4, 4), group(add.s(1), add.s(2)), tsum.s(), add.s(1))().get(timeout=T) == 20
 
 
-def test_a_chord_that_fails(page: Page) -> None:
+def test_a_chord_that_fails(page: GuideApp) -> None:
     failing = page.fail.s()
     failing.freeze()
     body = page.tsum.s().on_error(page.on_error.s())
     result = chord([page.add.s(4, 4), failing, page.add.s(8, 8)])(body)
     with pytest.raises(ChordError, match=rf"Dependency {failing.id} raised ValueError\('something something'"):
         page.app.AsyncResult(result.id).get(timeout=T)  # that of its own, and not of a part
-    page.logged(f"{result.id} raised ChordError")
+    page.wait_for_log(f"{result.id} raised ChordError")
     result = chord([page.fail.s(), page.add.s(1, 1)])(page.tsum.s().on_error(page.on_error_by_id.s()))
-    page.logged(f"{result.id} has failed")
+    page.wait_for_log(f"{result.id} has failed")
 
 
-def test_map_starmap_and_chunks(page: Page) -> None:
+def test_map_starmap_and_chunks(page: GuideApp) -> None:
     assert ~page.tsum.map([list(range(10)), list(range(100))]) == [45, 4950]
     assert ~page.add.starmap(zip(range(10), range(10), strict=True)) == list(range(0, 20, 2))
     pairs = list(zip(range(20), range(20), strict=True))
@@ -135,12 +135,12 @@ def test_map_starmap_and_chunks(page: Page) -> None:
     assert page.add.chunks(pairs, 10).group().skew(start=0, stop=1, step=0.1)().get(timeout=T) == chunks
 
 
-def test_a_task_that_is_replaced(page: Page) -> None:
+def test_a_task_that_is_replaced(page: GuideApp) -> None:
     assert page.replaced.delay(1, 2).get(timeout=T) == 30
     assert chord([page.replaced.s(1, 2), page.add.s(1, 1)])(page.tsum.s()).get(timeout=T) == 32
 
 
-def test_a_part_adds_to_its_chord(page: Page) -> None:
+def test_a_part_adds_to_its_chord(page: GuideApp) -> None:
     assert chord([page.grows.s(1), page.grows.s(2)])(page.tsum.s()).get(timeout=T) == 9
 
 
@@ -149,7 +149,7 @@ class InGroup(StampingVisitor):
         return {"monitoring_id": "m-1", "stamped_headers": ["monitoring_id"]}
 
 
-def test_stamps(page: Page) -> None:
+def test_stamps(page: GuideApp) -> None:
     first = page.add.si(2, 2)
     result = first.freeze()
     both = group(first, page.add.si(3, 3))

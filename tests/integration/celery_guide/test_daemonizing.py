@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.integration.celery_guide.conftest import Page
+from tests.integration.celery_guide.conftest import GuideApp
 
 WORKER = None
 
 
-def test_multi(page: Page, tmp_path: Path) -> None:
+def test_multi(page: GuideApp, tmp_path: Path) -> None:
     """As the units and scripts of Celery's sources start it."""
     where = [f"--pidfile={tmp_path}/%n.pid", f"--logfile={tmp_path}/%n%I.log"]
     environ = {"C_FORCE_ROOT": "1"}

@@ -7,19 +7,19 @@ from typing import Any
 import pytest
 from celery import signals
 
-from tests.integration.celery_guide.conftest import Page
+from tests.integration.celery_guide.conftest import GuideApp
 
 T = 30
 
 
-def test_each_signal_is_sent(page: Page) -> None:
+def test_each_signal_is_sent(page: GuideApp) -> None:
     worker = page.workers[0]
     assert page.add.delay(1, 1, again=True).get(timeout=T) == 2
     with pytest.raises(ValueError, match="no"):
         page.fail.delay().get(timeout=T)
     page.add.apply_async((1, 1), expires=-1)
     for name in page.OF_TASKS:
-        page.logged(f"signal {name}\n", worker)
+        page.wait_for_log(f"signal {name}\n", worker)
     worker.stop(T)
     for name in page.OF_WORKERS:
         assert f"signal {name}\n" in worker.log.read_text()
@@ -27,12 +27,12 @@ def test_each_signal_is_sent(page: Page) -> None:
 
 
 @pytest.mark.short
-def test_a_queue_for_each_worker(page: Page) -> None:
-    page.worker("-c", "1")
-    assert page.add.apply_async((1, 1), queue=f"w0@{page.place.name}.dq").get(timeout=T) == 2
+def test_a_queue_for_each_worker(page: GuideApp) -> None:
+    page.start_worker("-c", "1")
+    assert page.add.apply_async((1, 1), queue=f"w0@{page.backend.name}.dq").get(timeout=T) == 2
 
 
-def test_signals_of_who_sends(page: Page) -> None:
+def test_signals_of_who_sends(page: GuideApp) -> None:
     heard: list[Any] = []
 
     def before(headers: dict[str, Any], **said: Any) -> None:

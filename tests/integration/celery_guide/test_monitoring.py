@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from tests.integration.celery_guide.conftest import Page
+from tests.integration.celery_guide.conftest import GuideApp
 
 T = 30
 WORKER = ("-c", "2", "-E")
 
 
 @pytest.mark.short
-def test_events_in_real_time(page: Page) -> None:
+def test_events_in_real_time(page: GuideApp) -> None:
     state = page.app.events.State()
     failed: list[Any] = []
     sent: list[Any] = []
@@ -37,15 +37,15 @@ def test_events_in_real_time(page: Page) -> None:
     assert [worker.alive for worker in state.workers.values()] == [True]
 
 
-def test_a_camera(page: Page) -> None:
+def test_a_camera(page: GuideApp) -> None:
     camera = page.run("events", "-c", f"{page.program.__name__}:Camera", "--frequency=0.5")
     for _ in range(100):
         page.add.delay(1, 1).get(timeout=T)
         if "tasks, 1 workers" in camera.log.read_text():
             break
-    page.logged("tasks, 1 workers", camera)
+    page.wait_for_log("tasks, 1 workers", camera)
 
 
-def test_a_dump(page: Page) -> None:
+def test_a_dump(page: GuideApp) -> None:
     dump = page.run("events", "--dump")
-    page.logged("heartbeat", dump)
+    page.wait_for_log("heartbeat", dump)

@@ -6,28 +6,28 @@ import re
 import socket
 from pathlib import Path
 
-from tests.integration.celery_guide.conftest import Page
-from tests.integration.cluster.processes import eventually, free_ports
+from tests.integration.celery_guide.conftest import GuideApp
+from tests.integration.cluster.processes import eventually, find_free_ports
 
 T = 30
 WORKER = None
 
 
-def test_a_transient_queue(page: Page) -> None:
-    worker = page.worker("-c", "1")
+def test_a_transient_queue(page: GuideApp) -> None:
+    worker = page.start_worker("-c", "1")
     assert page.add.apply_async((1, 1), queue="passing").get(timeout=T) == 2
     assert page.add.apply_async((1, 1), delivery_mode="transient").get(timeout=T) == 2
     worker.stop()
 
 
-def test_one_task_at_a_time(page: Page, tmp_path: Path) -> None:
+def test_one_task_at_a_time(page: GuideApp, tmp_path: Path) -> None:
     """With late acknowledgement nobody holds a task that he cannot run."""
     go = tmp_path / "go"
-    busy = page.worker("-c", "1")
+    busy = page.start_worker("-c", "1")
     held = page.hold.delay(str(go))
-    page.logged(f"[{held.id}] received", busy)
+    page.wait_for_log(f"[{held.id}] received", busy)
     waits = page.add.delay(1, 1)
-    page.worker("-c", "1")
+    page.start_worker("-c", "1")
     assert waits.get(timeout=T) == 2
     go.touch()
     held.get(timeout=T)
@@ -35,9 +35,9 @@ def test_one_task_at_a_time(page: Page, tmp_path: Path) -> None:
         worker.stop()
 
 
-def test_a_remote_debugger(page: Page) -> None:
-    (port,) = free_ports(1)
-    worker = page.worker("-c", "1", environ={"CELERY_RDB_PORT": str(port)})
+def test_a_remote_debugger(page: GuideApp) -> None:
+    (port,) = find_free_ports(1)
+    worker = page.start_worker("-c", "1", environ={"CELERY_RDB_PORT": str(port)})
     result = page.debugged.delay(2)
     pattern = re.compile(r"telnet 127\.0\.0\.1 (\d+)")
     eventually("it waits for somebody", lambda: bool(pattern.search(worker.log.read_text())), worker)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.integration.celery_guide.conftest import Page
+from tests.integration.celery_guide.conftest import GuideApp
 
 T = 30
 
@@ -19,21 +19,21 @@ T = 30
         ("photo.resize", "media.photo"),
     ],
 )
-def test_routes(page: Page, task: str, key: str) -> None:
+def test_routes(page: GuideApp, task: str, key: str) -> None:
     """By the default exchange, a pattern, a function, and an exchange without a queue."""
     assert page.app.tasks[task].delay().get(timeout=T) == key
 
 
-def test_a_queue_and_its_key_at_the_call(page: Page) -> None:
+def test_a_queue_and_its_key_at_the_call(page: GuideApp) -> None:
     sent = page.app.tasks["plain"].apply_async(queue="feed_tasks", routing_key="feed.other")
     assert sent.get(timeout=T) == "feed.other"
 
 
 @pytest.mark.short
-def test_a_broadcast_reaches_each_worker(page: Page) -> None:
-    if not page.place.is_tq:
+def test_a_broadcast_reaches_each_worker(page: GuideApp) -> None:
+    if not page.backend.is_tq:
         pytest.skip("who sends has to declare the exchange on Redis, and the guide's example does not")
-    second = page.worker("-c", "1")
+    second = page.start_worker("-c", "1")
     page.reload_cache.delay(7)
-    page.logged(f"cache 7 reloaded by w0@{page.place.name}")
-    page.logged(f"cache 7 reloaded by w1@{page.place.name}", second)
+    page.wait_for_log(f"cache 7 reloaded by w0@{page.backend.name}")
+    page.wait_for_log(f"cache 7 reloaded by w1@{page.backend.name}", second)

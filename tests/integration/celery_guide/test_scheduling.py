@@ -6,17 +6,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.celery_guide.conftest import Page
+from tests.integration.celery_guide.conftest import GuideApp
 
 
 @pytest.mark.parametrize("scheduler", ["celery.beat:PersistentScheduler", "tq"])
-def test_periodic_tasks(page: Page, tmp_path: Path, scheduler: str) -> None:
-    if scheduler == "tq" and not page.place.is_tq:
+def test_periodic_tasks(page: GuideApp, tmp_path: Path, scheduler: str) -> None:
+    if scheduler == "tq" and not page.backend.is_tq:
         pytest.skip("it hands the schedule to the brokers")
     before = page.workers[0].log.read_text()
     beat = page.run("beat", "-l", "INFO", "--pidfile=", "-s", str(tmp_path / "schedule"), "-S", scheduler)
     for what in ("hello", "world", "own"):
-        page.logged(f"says {what}", skip=len(before))
+        page.wait_for_log(f"says {what}", skip=len(before))
     beat.stop()
     if scheduler == "tq":
         with page.client() as client:
@@ -25,7 +25,7 @@ def test_periodic_tasks(page: Page, tmp_path: Path, scheduler: str) -> None:
                 client.remove_cron(cron.name)
 
 
-def test_beat_in_a_worker(page: Page, tmp_path: Path) -> None:
-    worker = page.worker("-c", "1", "-B", "-s", str(tmp_path / "schedule"))
-    page.logged("Scheduler: Sending due task add every 1", worker)
+def test_beat_in_a_worker(page: GuideApp, tmp_path: Path) -> None:
+    worker = page.start_worker("-c", "1", "-B", "-s", str(tmp_path / "schedule"))
+    page.wait_for_log("Scheduler: Sending due task add every 1", worker)
     worker.stop()

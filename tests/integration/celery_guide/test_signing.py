@@ -7,22 +7,22 @@ from pathlib import Path
 
 import trustme
 
-from tests.integration.celery_guide.conftest import URL, Place
+from tests.integration.celery_guide.conftest import URL_VARIABLE, Backend
 from tests.integration.cluster.processes import ROOT, eventually
 
 
-def test_signed_messages(place: Place, tmp_path: Path) -> None:
+def test_signed_messages(backend: Backend, tmp_path: Path) -> None:
     """In processes of their own: signing is for all apps of one."""
     issued = trustme.CA(key_type=trustme.KeyType.RSA).issue_cert("worker", key_type=trustme.KeyType.RSA)
     issued.private_key_pem.write_to_path(tmp_path / "worker.key")
     issued.cert_chain_pems[0].write_to_path(tmp_path / "worker.pem")
-    environ = {URL: place.url, "GUIDE_FOLDER": str(tmp_path)}
+    environ = {URL_VARIABLE: backend.url, "GUIDE_FOLDER": str(tmp_path)}
     name = "tests.integration.celery_guide.signing"
     argv = [sys.executable, "-m", "celery", "-A", name, "worker", "-c", "1", "-l", "INFO"]
-    worker = place.ground.process(f"signing-{place.name}", argv, [ROOT], environ)
+    worker = backend.ground.process(f"signing-{backend.name}", argv, [ROOT], environ)
     worker.start()
     eventually("it is ready", lambda: " ready." in worker.log.read_text(), worker)
-    caller = place.ground.process(f"signed-{place.name}", [sys.executable, "-m", name], [ROOT], environ)
+    caller = backend.ground.process(f"signed-{backend.name}", [sys.executable, "-m", name], [ROOT], environ)
     caller.start()
     assert caller.wait(60) == 0, caller.tail() + worker.tail()
     assert "the sum is 4" in caller.log.read_text()

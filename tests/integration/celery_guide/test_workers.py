@@ -11,25 +11,25 @@ from typing import Any
 import pytest
 from celery.exceptions import TaskRevokedError
 
-from tests.integration.celery_guide.conftest import Page
+from tests.integration.celery_guide.conftest import GuideApp
 from tests.integration.cluster.processes import eventually
 
 T = 30
 
 
 @pytest.fixture
-def node(page: Page) -> str:
-    return f"w0@{page.place.name}"
+def node(page: GuideApp) -> str:
+    return f"w0@{page.backend.name}"
 
 
-def asked(page: Page, node: str, command: str, **arguments: Any) -> Any:
+def asked(page: GuideApp, node: str, command: str, **arguments: Any) -> Any:
     """The answer of this worker."""
     (reply,) = page.app.control.broadcast(command, arguments=arguments, reply=True, destination=[node], timeout=10)
     return reply[node]
 
 
 @pytest.mark.short
-def test_control(page: Page, node: str) -> None:
+def test_control(page: GuideApp, node: str) -> None:
     assert page.app.control.ping(timeout=10, destination=[node]) == [{node: {"ok": "pong"}}]
     name = page.add.name
     assert "ok" in asked(page, node, "rate_limit", task_name=name, rate_limit="200/m")
@@ -41,7 +41,7 @@ def test_control(page: Page, node: str) -> None:
 
 
 @pytest.mark.short
-def test_inspect(page: Page, node: str) -> None:
+def test_inspect(page: GuideApp, node: str) -> None:
     inspect = page.app.control.inspect([node], timeout=10)
     assert page.add.name in str(inspect.registered()[node])
     assert inspect.stats()[node]["pool"]["max-concurrency"] == 2
@@ -53,10 +53,10 @@ def test_inspect(page: Page, node: str) -> None:
     running.get(timeout=T)
 
 
-def test_a_countdown_is_shown_where_it_waits(page: Page, node: str) -> None:
+def test_a_countdown_is_shown_where_it_waits(page: GuideApp, node: str) -> None:
     """In Celery's worker, or in the brokers of tq."""
     later = page.add.apply_async((1, 1), countdown=60)
-    if page.place.is_tq:
+    if page.backend.is_tq:
         assert page.client().get(later.id).state == "scheduled"
     else:
         inspect = page.app.control.inspect([node], timeout=10)
@@ -64,7 +64,7 @@ def test_a_countdown_is_shown_where_it_waits(page: Page, node: str) -> None:
     later.revoke()
 
 
-def test_queues_at_run_time(page: Page, node: str) -> None:
+def test_queues_at_run_time(page: GuideApp, node: str) -> None:
     waits = page.add.apply_async((2, 2), queue="foo")
     assert "ok" in asked(page, node, "add_consumer", queue="foo")
     assert waits.get(timeout=T) == 4
@@ -73,7 +73,7 @@ def test_queues_at_run_time(page: Page, node: str) -> None:
 
 
 @pytest.mark.short
-def test_revoke(page: Page) -> None:
+def test_revoke(page: GuideApp) -> None:
     later = [page.add.apply_async((1, 1), countdown=1) for _ in range(3)]
     later[0].revoke()
     page.app.control.revoke([result.id for result in later[1:]])
@@ -83,17 +83,17 @@ def test_revoke(page: Page) -> None:
 
 
 @pytest.mark.parametrize("number", ["SIGTERM", "SIGKILL"])
-def test_revoke_and_terminate(page: Page, node: str, number: str) -> None:
+def test_revoke_and_terminate(page: GuideApp, node: str, number: str) -> None:
     runs = page.sleep.delay(60)
     inspect = page.app.control.inspect([node], timeout=10)
     eventually("it runs", lambda: bool(inspect.active()[node]), page.workers[0])
     page.app.control.revoke(runs.id, terminate=True, signal=number)
     with pytest.raises(TaskRevokedError):
         runs.get(timeout=T)
-    assert page.became(runs.id) in ("dead", "cancelled", None)
+    assert page.wait_for_state(runs.id) in ("dead", "cancelled", None)
 
 
-def test_revoke_by_stamps(page: Page) -> None:
+def test_revoke_by_stamps(page: GuideApp) -> None:
     stamp = uuid.uuid4().hex
     page.app.control.revoke_by_stamped_headers({"customer": [stamp]}, reply=True, timeout=5)
     sig = page.add.si(1, 1)
@@ -102,33 +102,33 @@ def test_revoke_by_stamps(page: Page) -> None:
         sig.delay().get(timeout=T)
 
 
-def test_a_warm_shutdown_ends_what_runs(page: Page) -> None:
-    worker = page.worker("-c", "1", "-Q", "warm")
+def test_a_warm_shutdown_ends_what_runs(page: GuideApp) -> None:
+    worker = page.start_worker("-c", "1", "-Q", "warm")
     runs = page.sleep.apply_async((2,), queue="warm")
-    page.logged(f"[{runs.id}] received", worker)
-    page.app.control.broadcast("shutdown", destination=[f"w{len(page.workers) - 1}@{page.place.name}"])
+    page.wait_for_log(f"[{runs.id}] received", worker)
+    page.app.control.broadcast("shutdown", destination=[f"w{len(page.workers) - 1}@{page.backend.name}"])
     assert runs.get(timeout=T) == "rested"
-    if page.place.is_tq:  # the one on Redis was there after half a minute, too
+    if page.backend.is_tq:  # the one on Redis was there after half a minute, too
         assert worker.wait(T) == 0
 
 
-def test_a_cold_shutdown_gives_back_what_is_acknowledged_late(page: Page, tmp_path: Path) -> None:
-    first = page.worker("-c", "1", "-Q", "cold")
+def test_a_cold_shutdown_gives_back_what_is_acknowledged_late(page: GuideApp, tmp_path: Path) -> None:
+    first = page.start_worker("-c", "1", "-Q", "cold")
     runs = page.sleep_late.apply_async((60, str(tmp_path / "begun")), queue="cold")
     eventually("it runs", (tmp_path / "begun").exists, first)
     os.kill(first.pid, signal.SIGQUIT)
     first.wait(T)
-    page.worker("-c", "1", "-Q", "cold")
+    page.start_worker("-c", "1", "-Q", "cold")
     assert runs.get(timeout=T) == "rested"
 
 
-def test_a_process_for_each_task_and_a_log_for_each_process(page: Page, tmp_path: Path) -> None:
-    page.worker("-c", "1", "-Q", "single", "--max-tasks-per-child=1", "--autoscale=2,1")
+def test_a_process_for_each_task_and_a_log_for_each_process(page: GuideApp, tmp_path: Path) -> None:
+    page.start_worker("-c", "1", "-Q", "single", "--max-tasks-per-child=1", "--autoscale=2,1")
     pids = [page.pid.apply_async(queue="single").get(timeout=T) for _ in range(3)]
     assert len(set(pids)) == 3
 
 
-def test_programs(page: Page, node: str) -> None:
+def test_programs(page: GuideApp, node: str) -> None:
     """As probes and people use them."""
     done = page.add.delay(2, 3)
     assert done.get(timeout=T) == 5
@@ -144,7 +144,7 @@ def test_programs(page: Page, node: str) -> None:
         assert said in run.log.read_text()
 
 
-def test_purge(page: Page) -> None:
+def test_purge(page: GuideApp) -> None:
     for _ in range(3):
         page.add.apply_async((1, 1), queue="thrown-away")
     run = page.run("purge", "-f", "-Q", "thrown-away")

@@ -8,27 +8,27 @@ import pytest
 
 from tests.integration.cluster.processes import SHORT_LEASES, Broker
 from tq import Client
-from tq.bench.processes import Ground
+from tq.bench.processes import Sandbox
 
 
 @pytest.fixture
-def ground(request: pytest.FixtureRequest) -> Iterator[Ground]:
-    with Ground("tq-test-") as ground:
+def ground(request: pytest.FixtureRequest) -> Iterator[Sandbox]:
+    with Sandbox("tq-test-") as ground:
         failed_before = request.session.testsfailed
         yield ground
         _show_logs(request, ground, failed_before)
 
 
 @pytest.fixture(scope="module")
-def shared_ground(request: pytest.FixtureRequest) -> Iterator[Ground]:
-    with Ground("tq-test-") as ground:
+def shared_ground(request: pytest.FixtureRequest) -> Iterator[Sandbox]:
+    with Sandbox("tq-test-") as ground:
         failed_before = request.session.testsfailed
         yield ground
         _show_logs(request, ground, failed_before)
 
 
 @pytest.fixture(scope="module")
-def shared_broker(shared_ground: Ground) -> Broker:
+def shared_broker(shared_ground: Sandbox) -> Broker:
     """One broker for all tests of a module that do it no harm; they take queues of their own."""
     broker = shared_ground.broker(SHORT_LEASES)
     broker.start_ready()
@@ -47,7 +47,7 @@ def queue(request: pytest.FixtureRequest) -> str:
     return request.node.name[:100]
 
 
-def _show_logs(request: pytest.FixtureRequest, ground: Ground, failed_before: int) -> None:
+def _show_logs(request: pytest.FixtureRequest, ground: Sandbox, failed_before: int) -> None:
     if request.session.testsfailed > failed_before:
         for process in ground.processes:
             print(process.tail())

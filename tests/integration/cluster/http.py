@@ -8,14 +8,14 @@ from typing import Any
 
 import attrs
 
-from tests.integration.cluster.processes import Broker, Ground, Process, eventually, free_ports
-from tq.bench.processes import TQ
+from tests.integration.cluster.processes import Broker, Process, Sandbox, eventually, find_free_ports
+from tq.bench.processes import TQ_COMMAND
 
 API = "/api/v1"
 
 
 @attrs.frozen
-class Answer:
+class HttpResponse:
     status: int
     headers: dict[str, str]
     """With names in lower case."""
@@ -26,19 +26,21 @@ class Answer:
         return json.loads(self.body)
 
 
-class Web:
-    def __init__(self, ground: Ground, brokers: str, *options: str) -> None:
+class WebServer:
+    def __init__(self, ground: Sandbox, brokers: str, *options: str) -> None:
         self.brokers = brokers
-        self.port = free_ports(1)[0]
+        self.port = find_free_ports(1)[0]
         self.address = f"127.0.0.1:{self.port}"
-        argv = [*TQ, "web", "--brokers", brokers, "--listen", self.address, *options]
+        argv = [*TQ_COMMAND, "web", "--brokers", brokers, "--listen", self.address, *options]
         self.process: Process = ground.process(f"web-{self.port}", argv)
 
     def start(self) -> None:
         self.process.start()
-        eventually("it listens", lambda: self.asks("/openapi.json"), self.process)
+        eventually("it listens", lambda: self.is_serving("/openapi.json"), self.process)
 
-    def ask(self, method: str, path: str, document: Any = None, *, body: bytes | None = None, **headers: str) -> Answer:
+    def request(
+        self, method: str, path: str, document: Any = None, *, body: bytes | None = None, **headers: str
+    ) -> HttpResponse:
         """Below the API, unless it begins with two slashes. Names of headers with ``_`` for ``-``."""
         connection = http.client.HTTPConnection(self.address, timeout=40)
         named = {name.replace("_", "-"): value for name, value in headers.items()}
@@ -48,24 +50,24 @@ class Web:
         try:
             connection.request(method, path[1:] if path.startswith("//") else API + path, body, named)
             response = connection.getresponse()
-            return Answer(response.status, {n.lower(): v for n, v in response.getheaders()}, response.read())
+            return HttpResponse(response.status, {n.lower(): v for n, v in response.getheaders()}, response.read())
         finally:
             connection.close()
 
-    def asks(self, path: str) -> bool:
+    def is_serving(self, path: str) -> bool:
         """Whether it answers now."""
         try:
-            return self.ask("GET", path).status == 200
+            return self.request("GET", path).status == 200
         except (OSError, http.client.HTTPException):
             return False
 
     def submit(self, type: str, queue: str, **fields: Any) -> str:
-        answer = self.ask("POST", "/tasks", {"type": type, "queue": queue, **fields})
+        answer = self.request("POST", "/tasks", {"type": type, "queue": queue, **fields})
         assert answer.status == 201, answer
         return str(answer.json["id"])
 
 
-def started(ground: Ground, broker: Broker, *options: str) -> Web:
-    web = Web(ground, broker.address, *options)
+def start_web_server(ground: Sandbox, broker: Broker, *options: str) -> WebServer:
+    web = WebServer(ground, broker.address, *options)
     web.start()
     return web

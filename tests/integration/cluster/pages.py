@@ -17,9 +17,9 @@ import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.integration.cluster.processes import ROOT, Ground, Process, eventually, free_ports
+from tests.integration.cluster.processes import ROOT, Process, Sandbox, eventually, find_free_ports
 from tq import BrokerUnavailable, Client
-from tq.bench.processes import TQ
+from tq.bench.processes import TQ_COMMAND
 
 COMMAND_SECONDS_MAX = 120
 SETUP = re.compile(r"(?:make [a-z]+|python3 -m venv .*|\. \.venv/bin/activate|pip install .*)(?:\n|$)(?:.*\n)*")
@@ -62,9 +62,9 @@ def matches(printed: list[str], wanted: list[str]) -> bool:
 class Reader:
     """In one folder. ``close`` ends what it started."""
 
-    def __init__(self, ground: Ground) -> None:
+    def __init__(self, ground: Sandbox) -> None:
         self.ground = ground
-        self.ports = dict(zip(PORTS, map(str, free_ports(len(PORTS))), strict=True))
+        self.ports = dict(zip(PORTS, map(str, find_free_ports(len(PORTS))), strict=True))
         self.clients = [f"127.0.0.1:{self.ports[port]}" for port in ("7379", "7389", "7399")]
         self.address = self.clients[0]
         paths = os.pathsep.join([str(ground.folder), str(ROOT)])
@@ -112,7 +112,7 @@ class Reader:
                 case "python", "manage.py", "tq_worker", *_:
                     self.start("worker", arguments, [sys.executable])
                 case "tq", *_:
-                    self.run([*TQ, *arguments], wanted)
+                    self.run([*TQ_COMMAND, *arguments], wanted)
                 case "export", assignment:
                     name, _, value = assignment.partition("=")
                     self.environ[name] = value
@@ -122,11 +122,11 @@ class Reader:
                 case _:
                     raise AssertionError(f"nobody tries this command: {command}")
 
-    def start(self, kind: str, arguments: list[str], program: Sequence[str] = TQ) -> None:
+    def start(self, kind: str, arguments: list[str], program: Sequence[str] = TQ_COMMAND) -> None:
         name = kind if kind not in self.background else f"{kind}-{len(self.background)}"
         if kind == "dev":
             clients = self.clients if "--nodes" in arguments else self.clients[:1]
-            web = ",".join(f"127.0.0.1:{port}" for port in free_ports(len(clients)))
+            web = ",".join(f"127.0.0.1:{port}" for port in find_free_ports(len(clients)))
             arguments = [*arguments, "--listen", ",".join(clients), "--http", web]
         environ = (
             {**self.environ, "TQ_NODE__METRICS_LISTEN": f"127.0.0.1:{self.ports['9091']}"}
@@ -178,7 +178,7 @@ class Reader:
             self.stop(name)
 
 
-def follow(ground: Ground, page: Path) -> None:
+def follow(ground: Sandbox, page: Path) -> None:
     """Read a whole page. AssertionError where it does not work as it says."""
     reader = Reader(ground)
     for block in blocks(page):

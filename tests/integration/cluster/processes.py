@@ -17,7 +17,7 @@ from typing import Any, Self
 
 import pytest
 
-from tq.bench.processes import TQ, Broker, Ground, Process, ProcessFailed, free_ports, start_all
+from tq.bench.processes import TQ_COMMAND, Broker, Process, ProcessFailed, Sandbox, find_free_ports, start_all
 from tq.cli.main import main
 from tq.protocol import messages as m
 from tq.protocol.connection import NEED_DATA, ClientConnection, ConnectionClosed
@@ -28,12 +28,12 @@ __all__ = [
     "ROOT",
     "SHORT_LEASES",
     "Broker",
-    "Ground",
     "Process",
     "ProcessFailed",
+    "Sandbox",
     "Wire",
     "eventually",
-    "free_ports",
+    "find_free_ports",
     "start_all",
     "tq",
     "tq_within",
@@ -42,7 +42,7 @@ __all__ = [
 LOAD_PAUSE_S = 0.02
 """Between two tasks of a steady load. At full speed it would take the processors from those that it looks at."""
 ROOT = Path(__file__).resolve().parents[3]
-EAGER = [*TQ[:2], f"from tq import limits; limits.FOLLOWER_READY_MS = 3_000; {TQ[2]}"]
+EAGER = [*TQ_COMMAND[:2], f"from tq import limits; limits.FOLLOWER_READY_MS = 3_000; {TQ_COMMAND[2]}"]
 """As TQ: a broker that gives new nodes their votes sooner than after ten seconds."""
 SHORT_LEASES: Mapping[str, Mapping[str, Any]] = {
     "leases": {"lease_ms": 1_500, "heartbeat_ms": 400, "session_ms": 1_500},
@@ -70,7 +70,7 @@ def tq(
     if brokers is not None:
         env["TQ_BROKERS"] = brokers
     return subprocess.run(
-        [*TQ, *arguments], input=text, capture_output=True, text=True, timeout=60, check=False, env=env, cwd=cwd
+        [*TQ_COMMAND, *arguments], input=text, capture_output=True, text=True, timeout=60, check=False, env=env, cwd=cwd
     )
 
 

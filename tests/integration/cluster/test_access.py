@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster.processes import Ground, start_all, tq
+from tests.integration.cluster.processes import Sandbox, start_all, tq
 from tests.support.certificates import Signer
 from tq import Client
 from tq.auth import api_keys
@@ -15,7 +15,7 @@ from tq.errors import ConfigError, Unauthenticated, Unsupported
 from tq.system import RealRandom
 
 
-def test_clients_and_workers_come_over_tls_with_a_key(ground: Ground, tmp_path: Path) -> None:
+def test_clients_and_workers_come_over_tls_with_a_key(ground: Sandbox, tmp_path: Path) -> None:
     signer, key = Signer(ground.folder), tmp_path / "admin.key"
     key.write_text(api_keys.new(RealRandom()).text)
     key.chmod(0o600)

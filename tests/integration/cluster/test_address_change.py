@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from tests.integration.cluster.processes import Broker, Ground, eventually, free_ports, start_all
+from tests.integration.cluster.processes import Broker, Sandbox, eventually, find_free_ports, start_all
 from tests.integration.cluster.test_rebuild import SETTINGS, config_of
 from tq import Client
 
 
-def test_the_others_and_clients_find_a_node_that_moved(ground: Ground) -> None:
+def test_the_others_and_clients_find_a_node_that_moved(ground: Sandbox) -> None:
     nodes = ground.brokers(3, SETTINGS)
     start_all(nodes)
-    moved = next(node for node in nodes if not node.leads())
+    moved = next(node for node in nodes if not node.is_leader())
     stays, gone = (node for node in nodes if node is not moved)
     text = config_of(moved).read_text()
     moved.stop()
-    ports = free_ports(3)
+    ports = find_free_ports(3)
     new = Broker(ground.folder, {}, moved.name, (ports[0], ports[1], ports[2]))
     ground.processes.append(new)
     for old, now in ((moved.address, new.address), (moved.peer_address, new.peer_address), (moved.metrics_address, new.metrics_address)):  # fmt: skip

@@ -28,7 +28,7 @@ from tq import (
     WaitTimeout,
     as_completed,
 )
-from tq.bench.processes import TQ, Ground
+from tq.bench.processes import TQ_COMMAND, Sandbox
 from tq.client.sync_client import Client
 
 MODULE = "tests.integration.cluster.app_tasks"
@@ -37,7 +37,7 @@ WAIT_S = 60.0
 
 
 @pytest.fixture(scope="module")
-def worker(shared_ground: Ground, shared_broker: Broker) -> Iterator[Process]:
+def worker(shared_ground: Sandbox, shared_broker: Broker) -> Iterator[Process]:
     """Started by the module alone: ``app`` is the name that is looked for."""
     worker = shared_ground.worker(shared_broker, MODULE, "--queues", "default,verdicts", name="worker", path=[ROOT])
     worker.start()
@@ -177,14 +177,14 @@ def test_a_handler_submits_more(worker: Process) -> None:
     assert [t.app.handle(id).result(WAIT_S).price for id in ids] == [0, 1, 2]
 
 
-def test_a_worker_goes_where_its_app_says(ground: Ground, shared_broker: Broker) -> None:
+def test_a_worker_goes_where_its_app_says(ground: Sandbox, shared_broker: Broker) -> None:
     """Without --brokers; and the program itself has the names that its importers use."""
     (ground.folder / "shop.py").write_text(
         f"from tq import App\napp = App({shared_broker.address!r})\n"
         "@app.task(queue='shop')\ndef sell(what: str) -> str:\n    return f'sold {what}'\n"
         "if __name__ == '__main__':\n    print(sell.submit('tea').result(60))\n"
     )
-    argv = [*TQ, "worker", "shop", "--queues", "shop"]
+    argv = [*TQ_COMMAND, "worker", "shop", "--queues", "shop"]
     worker = ground.process("shop", argv, path=[ROOT], environ={"TQ_BROKERS": "127.0.0.1:1"})
     worker.start()
     done = subprocess.run(
@@ -210,7 +210,7 @@ def test_other_ends() -> None:
         elsewhere.options(expires_in=0.05).submit([]).result(WAIT_S)
 
 
-def test_many_over_a_restart_of_the_broker(ground: Ground, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_many_over_a_restart_of_the_broker(ground: Sandbox, monkeypatch: pytest.MonkeyPatch) -> None:
     """What was submitted before is a handle after it; the app connects again by itself."""
     broker = ground.broker()
     broker.start_ready()

@@ -13,13 +13,15 @@ import attrs
 import pytest
 
 from tq.bench import failover, scenarios
-from tq.bench.processes import TQ
+from tq.bench.processes import TQ_COMMAND
 
 TINY = attrs.evolve(scenarios.QUICK, samples=5, drain=300)
 
 
 def test_the_command_measures_and_prints_one_document() -> None:
-    done = subprocess.run([*TQ, "bench", "--quick", "--json", "S1", "S7"], capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [*TQ_COMMAND, "bench", "--quick", "--json", "S1", "S7"], capture_output=True, text=True, timeout=60
+    )
     assert done.returncode == 0, done.stderr
     lines = json.loads(done.stdout)["lines"]
     assert [line["scenario"] for line in lines] == ["S1", "S1", "S1", "S1", "S1", "S7"]
@@ -31,26 +33,26 @@ def test_the_command_measures_and_prints_one_document() -> None:
 
 
 def test_the_leader_of_three_nodes_is_killed_under_load() -> None:
-    (pause_ms,) = failover.pauses_ms(3, "fast", 1)
+    (pause_ms,) = failover.measure_failovers_ms(3, "fast", 1)
     assert 0 < pause_ms < 30_000
 
 
 def test_submissions_over_many_connections_and_in_batches() -> None:
-    singles, p99 = scenarios.s1c(TINY)
+    singles, p99 = scenarios.measure_many_connections(TINY)
     assert singles.value is not None
     assert p99.value is not None
     assert singles.value > 100
-    one, four = scenarios.s2(TINY)
+    one, four = scenarios.measure_batches(TINY)
     assert one.value is not None
     assert four.value is not None
     assert min(one.value, four.value) > 1_000
 
 
 def test_workers_drain_and_answer() -> None:
-    (drain,) = scenarios.s3(TINY)
+    (drain,) = scenarios.measure_drain(TINY)
     assert drain.value is not None
     assert 0 < drain.value < scenarios.DRAIN_SECONDS_MAX
-    p50, p99, start = scenarios.s4_s8(TINY)
+    p50, p99, start = scenarios.measure_latency(TINY)
     assert p50.value is not None
     assert p99.value is not None
     assert start.value is not None
@@ -59,34 +61,34 @@ def test_workers_drain_and_answer() -> None:
 
 
 def test_the_two_workers_under_a_generator() -> None:
-    lines = list(scenarios.s5(attrs.evolve(TINY, work_seconds=1.0)))
+    lines = list(scenarios.measure_throughput(attrs.evolve(TINY, work_seconds=1.0)))
     assert all(line.value is not None and line.value > 0 for line in lines)
 
 
 def test_each_load_over_tls_with_a_key_and_without() -> None:
-    lines = list(scenarios.tls(TINY))
+    lines = list(scenarios.measure_tls(TINY))
     assert len(lines) == 3
     assert all(line.value and line.without for line in lines)
 
 
 def test_a_client_beside_strangers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scenarios, "KINDS", ["guessed keys"])
-    monkeypatch.setattr(scenarios, "TURNS", 1)
-    (line,) = scenarios.strangers(TINY)
+    monkeypatch.setattr(scenarios, "ALTERNATIONS", 1)
+    (line,) = scenarios.measure_connection_flood(TINY)
     assert line.value
     assert line.without
 
 
 def test_people_who_look_at_the_page(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(scenarios, "TURNS", 1)
-    (line,) = scenarios.browsers(attrs.evolve(TINY, work_seconds=1.0))
+    monkeypatch.setattr(scenarios, "ALTERNATIONS", 1)
+    (line,) = scenarios.measure_web_ui_load(attrs.evolve(TINY, work_seconds=1.0))
     assert "; 0 elections; " in line.note
     assert "pages" in line.note
 
 
 def test_sigterm_ends_all_its_processes_and_removes_its_folder(tmp_path: Path) -> None:
     bench = subprocess.Popen(
-        [*TQ, "bench", "S1"], env={**os.environ, "TMPDIR": str(tmp_path)}, stderr=subprocess.PIPE, text=True
+        [*TQ_COMMAND, "bench", "S1"], env={**os.environ, "TMPDIR": str(tmp_path)}, stderr=subprocess.PIPE, text=True
     )
     try:
         while not list(tmp_path.glob("tq-bench-*/load-1.log")):

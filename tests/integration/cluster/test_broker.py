@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.integration.cluster.processes import SHORT_LEASES, Broker, Ground, Wire, eventually, free_ports
+from tests.integration.cluster.processes import SHORT_LEASES, Broker, Sandbox, Wire, eventually, find_free_ports
 from tq import Client, TaskSpec, limits
 from tq.errors import BrokerUnavailable, DiskFull, NotFound
 from tq.model.task_spec import Spec, encode
@@ -41,7 +41,7 @@ def event(broker: Broker, name: str) -> dict[str, Any]:
 # ---- stop and start --------------------------------------------------------------------------------
 
 
-def test_sigterm_ends_it_with_everything_in_the_store(ground: Ground) -> None:
+def test_sigterm_ends_it_with_everything_in_the_store(ground: Sandbox) -> None:
     broker = ground.broker({**JSON_LOGS, "storage": {"checkpoint_ms": 10_000}})
     broker.start_ready()
     with Client(broker.address) as client:
@@ -57,7 +57,7 @@ def test_sigterm_ends_it_with_everything_in_the_store(ground: Ground) -> None:
         assert client.stats()["applier"]["entries"] <= 3
 
 
-def test_a_stopping_broker_says_goaway_and_answers_what_it_was_asked(ground: Ground) -> None:
+def test_a_stopping_broker_says_goaway_and_answers_what_it_was_asked(ground: Sandbox) -> None:
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
     ids = {rid: uuid.uuid4().bytes for rid in range(10, 910)}
@@ -85,7 +85,7 @@ def test_a_stopping_broker_says_goaway_and_answers_what_it_was_asked(ground: Gro
     assert found == {id for rid, id in ids.items() if rid not in refused}
 
 
-def test_a_stopping_broker_waits_for_who_reads_slowly_and_is_not_ready_meanwhile(ground: Ground) -> None:
+def test_a_stopping_broker_waits_for_who_reads_slowly_and_is_not_ready_meanwhile(ground: Sandbox) -> None:
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
     payload = b"p" * (8 * limits.MIB)
@@ -101,7 +101,7 @@ def test_a_stopping_broker_waits_for_who_reads_slowly_and_is_not_ready_meanwhile
     assert [reply.task["payload"] for reply in replies if isinstance(reply, m.GetReply)] == [payload, payload]
 
 
-def test_what_was_acknowledged_is_there_after_each_kill(ground: Ground) -> None:
+def test_what_was_acknowledged_is_there_after_each_kill(ground: Sandbox) -> None:
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
     acknowledged: list[str] = []
@@ -136,7 +136,7 @@ def test_what_was_acknowledged_is_there_after_each_kill(ground: Ground) -> None:
 # ---- refusals --------------------------------------------------------------------------------------
 
 
-def refused(ground: Ground, settings: dict[str, dict[str, Any]], name: str = "second") -> tuple[int, str]:
+def refused(ground: Sandbox, settings: dict[str, dict[str, Any]], name: str = "second") -> tuple[int, str]:
     """Exit code and words of a broker that must not start."""
     broker = ground.broker(settings, name)
     broker.start()
@@ -144,7 +144,7 @@ def refused(ground: Ground, settings: dict[str, dict[str, Any]], name: str = "se
 
 
 def test_a_second_broker_on_the_same_folder_is_refused_and_the_first_goes_on(
-    ground: Ground, shared_broker: Broker
+    ground: Sandbox, shared_broker: Broker
 ) -> None:
     broker = shared_broker
     code, text = refused(ground, {"node": {"data_dir": str(broker.data)}})
@@ -156,15 +156,15 @@ def test_a_second_broker_on_the_same_folder_is_refused_and_the_first_goes_on(
         assert client.submit("t").outcome == "created"
 
 
-def test_an_address_that_others_can_reach_needs_a_certificate(ground: Ground) -> None:
-    code, text = refused(ground, {"node": {"listen": f"0.0.0.0:{free_ports(1)[0]}"}})
+def test_an_address_that_others_can_reach_needs_a_certificate(ground: Sandbox) -> None:
+    code, text = refused(ground, {"node": {"listen": f"0.0.0.0:{find_free_ports(1)[0]}"}})
     assert code == 2
     assert "`tq certs issue`" in text
     assert "Traceback" not in text
 
 
 @pytest.mark.parametrize("field", ["listen", "metrics_listen"])
-def test_a_port_in_use_is_named(ground: Ground, field: str) -> None:
+def test_a_port_in_use_is_named(ground: Sandbox, field: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         code, text = refused(ground, {"node": {field: address}})
@@ -175,7 +175,7 @@ def test_a_port_in_use_is_named(ground: Ground, field: str) -> None:
     assert "Traceback" not in text
 
 
-def test_a_folder_that_cannot_be_used_is_named(ground: Ground, tmp_path: Path) -> None:
+def test_a_folder_that_cannot_be_used_is_named(ground: Sandbox, tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text("")
     code, text = refused(ground, {"node": {"data_dir": str(file)}})
@@ -184,7 +184,7 @@ def test_a_folder_that_cannot_be_used_is_named(ground: Ground, tmp_path: Path) -
     assert "Traceback" not in text
 
 
-def test_the_folder_of_another_node_is_refused(ground: Ground) -> None:
+def test_the_folder_of_another_node_is_refused(ground: Sandbox) -> None:
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
     assert broker.stop() == 0
@@ -194,7 +194,7 @@ def test_the_folder_of_another_node_is_refused(ground: Ground) -> None:
     assert "Traceback" not in text
 
 
-def test_damage_in_the_journal_stops_the_start(ground: Ground) -> None:
+def test_damage_in_the_journal_stops_the_start(ground: Sandbox) -> None:
     broker = ground.broker({**SHORT_LEASES, "storage": {"checkpoint_ms": 10_000}})
     broker.start_ready()
     with Client(broker.address) as client:
@@ -235,7 +235,7 @@ def test_bytes_that_are_no_protocol_end_their_connection_and_no_other(shared_bro
 # ---- room on the disk ------------------------------------------------------------------------------
 
 
-def test_below_the_watermark_submissions_are_refused_and_all_else_goes_on(ground: Ground) -> None:
+def test_below_the_watermark_submissions_are_refused_and_all_else_goes_on(ground: Sandbox) -> None:
     first = ground.broker(SHORT_LEASES)
     first.start_ready()
     with Client(first.address) as client:
@@ -262,7 +262,7 @@ def test_below_the_watermark_submissions_are_refused_and_all_else_goes_on(ground
             client.get(ids[0])
     samples = scraped(low)
     assert samples["tq_disk_is_low", ()] == 1
-    assert low.ready(), "workers can go on"
+    assert low.is_ready(), "workers can go on"
 
 
 # ---- looking at it ---------------------------------------------------------------------------------
@@ -280,7 +280,7 @@ def scraped(broker: Broker) -> dict[tuple[str, tuple[str, ...]], float]:
     }
 
 
-def test_metrics_follow_what_happens(ground: Ground) -> None:
+def test_metrics_follow_what_happens(ground: Sandbox) -> None:
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
     with Client(broker.address) as client:
@@ -326,7 +326,7 @@ def test_health_pages(shared_broker: Broker) -> None:
     assert broker.http("/health/live")[0] == 200
 
 
-def test_json_logs_have_context_in_each_line(ground: Ground) -> None:
+def test_json_logs_have_context_in_each_line(ground: Sandbox) -> None:
     broker = ground.broker(JSON_LOGS)
     broker.start_ready()
     assert broker.stop() == 0

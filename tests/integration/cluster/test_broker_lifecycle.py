@@ -6,13 +6,13 @@ import time
 
 import pytest
 
-from tests.integration.cluster.processes import SHORT_LEASES, Ground, Wire, eventually
+from tests.integration.cluster.processes import SHORT_LEASES, Sandbox, Wire, eventually
 from tq import Client, limits
 from tq.protocol import messages as m
 
 
 @pytest.mark.parametrize("again", [1, 5])
-def test_another_signal_ends_the_waiting_and_nothing_else(ground: Ground, again: int) -> None:
+def test_another_signal_ends_the_waiting_and_nothing_else(ground: Sandbox, again: int) -> None:
     """A client does not read what it asked for: for that a broker waits when it stops."""
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
@@ -31,7 +31,7 @@ def test_another_signal_ends_the_waiting_and_nothing_else(ground: Ground, again:
     assert "stopped" in broker.tail()
 
 
-def test_a_broker_whose_standard_error_is_closed_works(ground: Ground) -> None:
+def test_a_broker_whose_standard_error_is_closed_works(ground: Sandbox) -> None:
     broker = ground.broker(SHORT_LEASES)
     broker.argv = ["sh", "-c", 'exec "$0" "$@" 2>&-', *broker.argv]
     broker.start_ready()

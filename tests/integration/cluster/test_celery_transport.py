@@ -18,7 +18,7 @@ from celery.canvas import Signature
 from celery.exceptions import ChordError, Reject, SoftTimeLimitExceeded, TaskRevokedError, TimeLimitExceeded
 from celery.result import AsyncResult, GroupResult
 
-from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Ground, Process, eventually, start_all
+from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Process, Sandbox, eventually, start_all
 from tq import Client
 from tq.auth import api_keys
 from tq.system import RealRandom
@@ -26,7 +26,7 @@ from tq.system import RealRandom
 MODULE = "tests.integration.cluster.celery_shop"
 
 
-def worker_of(ground: Ground, broker: Broker, *arguments: str, name: str = "celery") -> Process:
+def worker_of(ground: Sandbox, broker: Broker, *arguments: str, name: str = "celery") -> Process:
     argv = [sys.executable, "-m", "celery", "-A", MODULE, "worker", "-l", "INFO", "-n", f"{name}@here", *arguments]
     return ground.process(name, argv, [ROOT], {"BROKER_URL": f"tq://{broker.address}"})
 
@@ -39,7 +39,7 @@ def ready(worker: Process) -> Process:
 
 
 @pytest.fixture(scope="module")
-def worker(shared_ground: Ground, shared_broker: Broker) -> Process:
+def worker(shared_ground: Sandbox, shared_broker: Broker) -> Process:
     return ready(worker_of(shared_ground, shared_broker, "-c", "2"))
 
 
@@ -152,7 +152,7 @@ def test_what_is_revoked_never_runs_and_what_is_cancelled_stops(app: Celery, wor
 
 
 def test_the_cluster_runs_the_schedule_without_beat(
-    app: Celery, worker: Process, ground: Ground, shared_broker: Broker, client: Client
+    app: Celery, worker: Process, ground: Sandbox, shared_broker: Broker, client: Client
 ) -> None:
     argv = [sys.executable, "-m", "celery", "-A", MODULE, "beat", "-S", "tq"]
     beat = ground.process("beat", argv, [ROOT], {"BROKER_URL": f"tq://{shared_broker.address}"})
@@ -178,7 +178,7 @@ def test_the_cluster_runs_the_schedule_without_beat(
 
 
 def test_the_same_tasks_without_celerys_worker(
-    app: Celery, ground: Ground, shared_broker: Broker, client: Client, tmp_path: Path
+    app: Celery, ground: Sandbox, shared_broker: Broker, client: Client, tmp_path: Path
 ) -> None:
     url = {"BROKER_URL": f"tq://{shared_broker.address}"}
     queue = "without"
@@ -207,7 +207,7 @@ def test_the_same_tasks_without_celerys_worker(
         app.send_task(f"{MODULE}.add", (1, 1), queue=queue, expires=-1).get(timeout=30)
 
 
-def test_with_keys(ground: Ground, tmp_path: Path) -> None:
+def test_with_keys(ground: Sandbox, tmp_path: Path) -> None:
     """One for who works, one for who sends; both in the URL."""
     admin = api_keys.new(RealRandom()).text
     file = tmp_path / "admin.key"
@@ -227,7 +227,7 @@ def test_with_keys(ground: Ground, tmp_path: Path) -> None:
         assert app.control.ping(timeout=10, limit=1) == [{"celery@here": {"ok": "pong"}}]
 
 
-def test_the_leader_of_three_dies_while_chords_and_retries_run(ground: Ground, tmp_path: Path) -> None:
+def test_the_leader_of_three_dies_while_chords_and_retries_run(ground: Sandbox, tmp_path: Path) -> None:
     """Each task runs once, and so does the body of each chord."""
     nodes = ground.brokers(3, {**SHORT_LEASES, "cluster": {"profile": "fast"}})
     start_all(nodes)
@@ -244,7 +244,7 @@ def test_the_leader_of_three_dies_while_chords_and_retries_run(ground: Ground, t
 
         before = [called(first) for first in range(0, 80, 4)]
         before[0].get(timeout=30)
-        next(node for node in nodes if node.leads()).kill()
+        next(node for node in nodes if node.is_leader()).kill()
         after = [called(first) for first in range(80, 120, 4)]
         sums = [result.get(timeout=60) for result in [*before, *after]]
         assert app.control.ping(timeout=10, limit=1) == [{"celery@here": {"ok": "pong"}}]
@@ -254,7 +254,7 @@ def test_the_leader_of_three_dies_while_chords_and_retries_run(ground: Ground, t
 
 @pytest.mark.parametrize("task", ["hang", "hang_once"])
 def test_a_killed_worker(
-    task: str, app: Celery, ground: Ground, shared_broker: Broker, client: Client, tmp_path: Path
+    task: str, app: Celery, ground: Sandbox, shared_broker: Broker, client: Client, tmp_path: Path
 ) -> None:
     """What was acknowledged early is not run again, as Celery has it, and not lost either."""
     queue = f"killed-{task}"

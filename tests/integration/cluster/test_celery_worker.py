@@ -14,7 +14,7 @@ from amqp.exceptions import NotFound
 from celery import Celery
 from kombu import Queue
 
-from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Ground, Process, ProcessFailed, eventually
+from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Process, ProcessFailed, Sandbox, eventually
 from tests.integration.cluster.test_celery_transport import ready
 from tq import Client
 from tq.auth import api_keys
@@ -37,7 +37,7 @@ def app(shared_broker: Broker) -> Iterator[Celery]:
         yield app
 
 
-def worker_of(ground: Ground, broker: Broker, *arguments: str, name: str = "celery") -> Process:
+def worker_of(ground: Sandbox, broker: Broker, *arguments: str, name: str = "celery") -> Process:
     argv = [sys.executable, "-m", "celery", "-A", MODULE, "worker", "-l", "INFO", "-n", f"{name}@here", *arguments]
     return ground.process(name, argv, [ROOT], {"BROKER_URL": f"tq://{broker.address}"})
 
@@ -51,7 +51,7 @@ def celery(*arguments: str, environ: Mapping[str, str], timeout: float = 60) -> 
 
 
 def test_all_queues_are_served_from_the_start(
-    app: Celery, ground: Ground, shared_broker: Broker, client: Client
+    app: Celery, ground: Sandbox, shared_broker: Broker, client: Client
 ) -> None:
     """Kombu names one after the other, and the worker finds nothing in the first one."""
     ready(worker_of(ground, shared_broker, "-c", "1", "-P", "threads", "-Q", "first,second,third", name="queues"))
@@ -69,7 +69,7 @@ def test_all_queues_are_served_from_the_start(
 
 
 def test_a_task_that_lets_no_other_run_keeps_its_lease(
-    app: Celery, ground: Ground, shared_broker: Broker, client: Client, tmp_path: Path
+    app: Celery, ground: Sandbox, shared_broker: Broker, client: Client, tmp_path: Path
 ) -> None:
     """Under gevent heartbeats are green, too. The lease lasts for 1.5 s."""
     ready(worker_of(ground, shared_broker, "-P", "gevent", "-c", "4", "-Q", "green"))
@@ -83,7 +83,7 @@ def test_a_task_that_lets_no_other_run_keeps_its_lease(
 BROADCAST = f"from {MODULE} import reload_cache; reload_cache.delay()"
 
 
-def test_queues_of_the_user_guide(app: Celery, ground: Ground, shared_broker: Broker, client: Client) -> None:
+def test_queues_of_the_user_guide(app: Celery, ground: Sandbox, shared_broker: Broker, client: Client) -> None:
     """A Broadcast reaches all workers, though who sends has declared nothing. Others share what they take."""
     workers = [ready(worker_of(ground, shared_broker, "-P", "solo", name=name)) for name in ("one", "two")]
     environ = {**os.environ, "BROKER_URL": f"tq://{shared_broker.address}"}
@@ -139,7 +139,7 @@ def test_the_length_of_a_queue(app: Celery) -> None:
 
 
 @pytest.mark.parametrize("place", ["url", "options", "url of a key that is bound to queues"])
-def test_a_key_of_a_worker_is_enough_for_probes_and_is_not_told(ground: Ground, place: str) -> None:
+def test_a_key_of_a_worker_is_enough_for_probes_and_is_not_told(ground: Sandbox, place: str) -> None:
     admin = api_keys.new(RealRandom()).text
     file = ground.folder / "admin.key"
     file.write_text(admin + "\n")
@@ -179,7 +179,7 @@ print(*said)
 """
 
 
-def test_who_asks_brokers_that_are_away_is_told_at_once(ground: Ground) -> None:
+def test_who_asks_brokers_that_are_away_is_told_at_once(ground: Sandbox) -> None:
     """A web request cannot wait for them; and an idle worker can be stopped."""
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
@@ -195,7 +195,7 @@ def test_who_asks_brokers_that_are_away_is_told_at_once(ground: Ground) -> None:
     assert worker.stop(SOON) == 0
 
 
-def test_a_task_waits_for_brokers(ground: Ground, tmp_path: Path) -> None:
+def test_a_task_waits_for_brokers(ground: Sandbox, tmp_path: Path) -> None:
     """What it sends is not lost while they are started again, though a web request would not wait so long."""
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
@@ -213,7 +213,7 @@ def test_a_task_waits_for_brokers(ground: Ground, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("kind", ["celery", "tq"])
-def test_the_life_of_a_worker(kind: str, ground: Ground, shared_broker: Broker, app: Celery, tmp_path: Path) -> None:
+def test_the_life_of_a_worker(kind: str, ground: Sandbox, shared_broker: Broker, app: Celery, tmp_path: Path) -> None:
     """Under both workers there are the same signals, in the same order and places; what tasks log is seen, with their
     names and ids; and no connection to the database stays open from task to task."""
     module = "tests.integration.cluster.celery_life"

@@ -20,22 +20,22 @@ import yaml
 from tests.integration.cluster.processes import (
     SHORT_LEASES,
     Broker,
-    Ground,
     Process,
     ProcessFailed,
+    Sandbox,
     eventually,
-    free_ports,
+    find_free_ports,
     tq,
     tq_within,
 )
 from tq import Client, TaskSpec
-from tq.bench.processes import TQ
-from tq.cli.base import REACH_SECONDS
+from tq.bench.processes import TQ_COMMAND
+from tq.cli.base import CONNECT_TIMEOUT_S
 from tq.client.specs import Retry
 
 
 @pytest.fixture(scope="module")
-def worker(shared_ground: Ground, shared_broker: Broker) -> Iterator[Process]:
+def worker(shared_ground: Sandbox, shared_broker: Broker) -> Iterator[Process]:
     """Runs the samples from the queues ``default`` and ``work``."""
     worker = shared_ground.worker(
         shared_broker, "tq.samples", "--queues", "default,work", "--concurrency", "2", "--name", "w1"
@@ -258,7 +258,7 @@ def test_explain_in_every_state(shared_broker: Broker, worker: Process, client: 
         client.cancel(running, wait=20)
 
 
-def test_explain_while_a_cancel_waits_for_its_handler(ground: Ground) -> None:
+def test_explain_while_a_cancel_waits_for_its_handler(ground: Sandbox) -> None:
     """A handler that hears nothing: the grace has to end it."""
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
@@ -271,11 +271,11 @@ def test_explain_while_a_cancel_waits_for_its_handler(ground: Ground) -> None:
     assert "forcibly cancelled" in said
 
 
-def test_events_go_on_when_a_broker_is_back(ground: Ground) -> None:
+def test_events_go_on_when_a_broker_is_back(ground: Sandbox) -> None:
     """Away for longer than a command looks for a broker, killed with -9 while nobody else is there."""
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
-    argv = [*TQ, "events", "--kind", "created", "--output", "json", "--brokers", broker.address]
+    argv = [*TQ_COMMAND, "events", "--kind", "created", "--output", "json", "--brokers", broker.address]
     events = ground.process("events", argv)
     events.start()
 
@@ -291,7 +291,7 @@ def test_events_go_on_when_a_broker_is_back(ground: Ground) -> None:
         eventually("one is heard", lambda: more_than(0), events)
         broker.kill()
         with pytest.raises(ProcessFailed):
-            events.wait(REACH_SECONDS + 1)  # it is still there
+            events.wait(CONNECT_TIMEOUT_S + 1)  # it is still there
         broker.start_ready()
         before = seen()
         eventually("one is heard again", lambda: more_than(before), events)
@@ -340,7 +340,7 @@ def test_config_check_and_show(tmp_path: Path) -> None:
 
 
 def test_without_a_broker_the_exit_code_is_3() -> None:
-    done = tq("stats", brokers=f"127.0.0.1:{free_ports(1)[0]}")
+    done = tq("stats", brokers=f"127.0.0.1:{find_free_ports(1)[0]}")
     assert (done.returncode, done.stdout) == (3, "")
     assert "tq broker --config FILE" in done.stderr
     assert "Traceback" not in done.stderr

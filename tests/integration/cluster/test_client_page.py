@@ -6,14 +6,14 @@ import re
 
 import pytest
 
-from tests.integration.cluster.processes import ROOT, Broker, Ground
+from tests.integration.cluster.processes import ROOT, Broker, Sandbox
 
 PAGE = ROOT / "docs" / "client.md"
 EXAMPLES = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
 
 
 @pytest.fixture(scope="module")
-def address(shared_ground: Ground, shared_broker: Broker) -> str:
+def address(shared_ground: Sandbox, shared_broker: Broker) -> str:
     worker = shared_ground.worker(shared_broker, "tq.samples")
     worker.start()
     return shared_broker.address

@@ -20,7 +20,7 @@ import pytest
 
 from cluster import spec
 from cluster.up import Cluster, Node
-from tests.integration.cluster.processes import ROOT, free_ports, tq
+from tests.integration.cluster.processes import ROOT, find_free_ports, tq
 from tq import Client
 from tq.errors import ConfigError
 
@@ -31,10 +31,10 @@ SECONDS_MAX = 60.0
 def file(tmp_path: Path) -> Iterator[Path]:
     """A description of three nodes; whatever of it still runs at the end is killed."""
     path = tmp_path / "three.toml"
-    path.write_text(description(free_ports(9)))
+    path.write_text(description(find_free_ports(9)))
     yield path
     cluster = Cluster(spec.read(path))
-    for managed in (*cluster.nodes, cluster.carrier):
+    for managed in (*cluster.nodes, cluster.proxy):
         managed.signal(signal.SIGKILL)
 
 
@@ -219,7 +219,7 @@ def test_a_description_that_cannot_be_used(tmp_path: Path, text: str, told: str)
 
 def test_two_nodes_are_refused_as_a_broker_refuses_them(tmp_path: Path) -> None:
     path = tmp_path / "two.toml"
-    path.write_text(description(free_ports(6)))
+    path.write_text(description(find_free_ports(6)))
     with pytest.raises(ConfigError, match="a cluster must have 1, 3, 5 or 7"):
         spec.write(spec.read(path))
 
@@ -234,7 +234,7 @@ def test_writing_again_keeps_the_secret(file: Path) -> None:
 
 
 def test_three_toml_has_the_known_ports() -> None:
-    nodes = spec.read(spec.THREE).nodes
+    nodes = spec.read(spec.DEFAULT_FILE).nodes
     assert [node.listen for node in nodes] == ["127.0.0.1:7379", "127.0.0.1:7389", "127.0.0.1:7399"]
     assert [node.peer_listen for node in nodes] == ["127.0.0.1:7380", "127.0.0.1:7390", "127.0.0.1:7400"]
     assert [node.metrics_listen for node in nodes] == ["127.0.0.1:9091", "127.0.0.1:9092", "127.0.0.1:9093"]

@@ -7,7 +7,7 @@ from pathlib import Path
 from fastapi import FastAPI
 from fastapi.testclient import TestClient
 
-from tests.integration.cluster.processes import Broker, Ground
+from tests.integration.cluster.processes import Broker, Sandbox
 from tq import App, NotFound
 from tq.contrib.fastapi import add_error_handlers, lifespan
 
@@ -46,7 +46,7 @@ def server(app: App) -> FastAPI:
     return api
 
 
-def test_a_server_submits_waits_and_answers_errors(ground: Ground, shared_broker: Broker) -> None:
+def test_a_server_submits_waits_and_answers_errors(ground: Sandbox, shared_broker: Broker) -> None:
     (ground.folder / "sums.py").write_text(TASKS)
     ground.worker(shared_broker, "sums", path=[Path(ground.folder)]).start()
     app = App(shared_broker.address)

@@ -16,7 +16,7 @@ import pytest
 
 from cluster.demo import ROOT, Demo, DemoFailed
 from cluster.demo_tasks import Counts, app, count, total
-from tests.integration.cluster.processes import Ground
+from tests.integration.cluster.processes import Sandbox
 from tq import group
 from tq.testing import inline
 
@@ -70,7 +70,7 @@ def test_ctrl_c_ends_all_its_processes_and_removes_its_folder(tmp_path: Path) ->
     assert not list(tmp_path.iterdir())
 
 
-def test_a_worker_that_ends_by_itself_is_a_failure_at_once(ground: Ground) -> None:
+def test_a_worker_that_ends_by_itself_is_a_failure_at_once(ground: Sandbox) -> None:
     begun = time.monotonic()
     with pytest.raises(DemoFailed, match=r"worker-\d exited unexpectedly"):
         Demo(ground, "tests.integration.cluster.no_such_module").run([ROOT / "README.md"])

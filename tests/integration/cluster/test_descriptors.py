@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import socket
 
-from tests.integration.cluster.processes import SHORT_LEASES, Broker, Ground
+from tests.integration.cluster.processes import SHORT_LEASES, Broker, Sandbox
 from tq import Client
 from tq.protocol import messages as m
 from tq.protocol.connection import ClientConnection
@@ -13,13 +13,13 @@ FILES = 100
 SILENT = 300
 
 
-def limited(ground: Ground, files: int) -> Broker:
+def limited(ground: Sandbox, files: int) -> Broker:
     broker = ground.broker({**SHORT_LEASES, "storage": {"log_keep_bytes": 4 << 20}})
     broker.argv = ["sh", "-c", f'ulimit -n {files} && exec "$0" "$@"', *broker.argv]
     return broker
 
 
-def test_connections_that_ask_for_nothing_stop_nobody(ground: Ground) -> None:
+def test_connections_that_ask_for_nothing_stop_nobody(ground: Sandbox) -> None:
     """Half of them never say HELLO, the others nothing more. The log needs new files meanwhile."""
     broker = limited(ground, FILES)
     broker.start_ready()
@@ -34,14 +34,14 @@ def test_connections_that_ask_for_nothing_stop_nobody(ground: Ground) -> None:
             for _ in range(8):  # a segment of the log has one megabyte here
                 client.submit("t", b"x" * (1 << 19), queue="q")
             assert client.stats()["connections"] < FILES
-        assert broker.ready()
+        assert broker.is_ready()
     finally:
         for sock in silent:
             sock.close()
     assert broker.stop() == 0
 
 
-def test_too_few_for_a_broker_are_said_at_its_start(ground: Ground) -> None:
+def test_too_few_for_a_broker_are_said_at_its_start(ground: Sandbox) -> None:
     broker = limited(ground, 40)
     broker.start()
     assert broker.wait(20) == 1

@@ -12,9 +12,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.integration.cluster.processes import Ground, eventually, free_ports, tq
+from tests.integration.cluster.processes import Sandbox, eventually, find_free_ports, tq
 from tq import Client, Retry
-from tq.bench.processes import TQ
+from tq.bench.processes import TQ_COMMAND
 
 TASKS = """
 from tq import App
@@ -37,8 +37,8 @@ def ask() -> str:
 class Dev:
     """One ``tq dev``, with addresses and temporary files of its own."""
 
-    def __init__(self, ground: Ground, *arguments: str, module: str = "tasks") -> None:
-        listen, metrics, page = (f"127.0.0.1:{port}" for port in free_ports(3))
+    def __init__(self, ground: Sandbox, *arguments: str, module: str = "tasks") -> None:
+        listen, metrics, page = (f"127.0.0.1:{port}" for port in find_free_ports(3))
         self.address = listen
         self.folder = ground.folder / "work"
         self.folder.mkdir(exist_ok=True)
@@ -46,7 +46,7 @@ class Dev:
         self.temporary.mkdir(exist_ok=True)
         (self.folder / "tasks.py").write_text(TASKS)
         environ = {"TMPDIR": str(self.temporary), "TQ_NODE__METRICS_LISTEN": metrics, "TQ_HTTP__LISTEN": page}
-        argv = [*TQ, "dev", module, "--listen", listen, *arguments]
+        argv = [*TQ_COMMAND, "dev", module, "--listen", listen, *arguments]
         self.process = ground.process("dev", argv, [self.folder], environ)
 
     def start(self) -> None:
@@ -73,7 +73,7 @@ class Dev:
         return self.process.wait(30)
 
 
-def test_it_runs_reloads_and_leaves_nothing(ground: Ground) -> None:
+def test_it_runs_reloads_and_leaves_nothing(ground: Sandbox) -> None:
     dev = Dev(ground)
     dev.start()
     with Client(dev.address) as client:
@@ -100,7 +100,7 @@ def test_it_runs_reloads_and_leaves_nothing(ground: Ground) -> None:
     assert stopped[-2:] == ["worker", "broker"], "what runs is given back before the broker goes"
 
 
-def test_data_are_kept_where_they_are_named(ground: Ground) -> None:
+def test_data_are_kept_where_they_are_named(ground: Sandbox) -> None:
     dev = Dev(ground, "--data", "kept", "--no-reload")
     dev.start()
     with Client(dev.address) as client:
@@ -115,7 +115,7 @@ def test_data_are_kept_where_they_are_named(ground: Ground) -> None:
 
 
 @pytest.mark.parametrize("word", ["broker", "worker"])
-def test_the_end_of_one_is_told_and_ends_the_other(ground: Ground, word: str) -> None:
+def test_the_end_of_one_is_told_and_ends_the_other(ground: Sandbox, word: str) -> None:
     dev = Dev(ground)
     dev.start()
     children = dev.children
@@ -126,7 +126,7 @@ def test_the_end_of_one_is_told_and_ends_the_other(ground: Ground, word: str) ->
     assert dev.folders == []
 
 
-def test_a_module_that_is_not_there_ends_it(ground: Ground) -> None:
+def test_a_module_that_is_not_there_ends_it(ground: Sandbox) -> None:
     dev = Dev(ground, "--no-reload", module="no.such.module")
     dev.process.start()
     assert dev.process.wait(60) == 2
@@ -135,7 +135,7 @@ def test_a_module_that_is_not_there_ends_it(ground: Ground) -> None:
     assert dev.folders == []
 
 
-def test_a_port_that_is_taken_is_told(ground: Ground) -> None:
+def test_a_port_that_is_taken_is_told(ground: Sandbox) -> None:
     dev = Dev(ground)
     host, _, port = dev.address.rpartition(":")
     with socket.create_server((host, int(port))):
@@ -145,7 +145,7 @@ def test_a_port_that_is_taken_is_told(ground: Ground) -> None:
     assert "dev    | the broker exited with code 1" in dev.said
 
 
-def test_kill_9_leaves_nothing_behind(ground: Ground) -> None:
+def test_kill_9_leaves_nothing_behind(ground: Sandbox) -> None:
     dev = Dev(ground)
     dev.start()
     children = dev.children
@@ -157,7 +157,7 @@ def test_kill_9_leaves_nothing_behind(ground: Ground) -> None:
     assert dev.folders == []
 
 
-def test_the_samples_run_the_submit_that_is_said_works_and_a_second_ctrl_c_does_not_wait(ground: Ground) -> None:
+def test_the_samples_run_the_submit_that_is_said_works_and_a_second_ctrl_c_does_not_wait(ground: Sandbox) -> None:
     dev = Dev(ground, module="tq.samples")
     dev.start()
     (said,) = re.findall(r"^dev    \|   tq (submit .*)$", dev.said, re.MULTILINE)
@@ -176,8 +176,8 @@ def test_the_samples_run_the_submit_that_is_said_works_and_a_second_ctrl_c_does_
     assert dev.folders == []
 
 
-def test_a_cluster_whose_nodes_are_killed_and_started_by_commands(ground: Ground) -> None:
-    addresses = ",".join(f"127.0.0.1:{port}" for port in free_ports(3))
+def test_a_cluster_whose_nodes_are_killed_and_started_by_commands(ground: Sandbox) -> None:
+    addresses = ",".join(f"127.0.0.1:{port}" for port in find_free_ports(3))
     dev = Dev(ground, "--listen", addresses, "--nodes", "3")
     dev.address = addresses
     dev.start()

@@ -8,7 +8,7 @@ import django
 import pytest
 
 from tests.integration.cluster.pages import Reader, blocks
-from tests.integration.cluster.processes import ROOT, Ground
+from tests.integration.cluster.processes import ROOT, Sandbox
 
 PAGE = ROOT / "docs" / "integrations.md"
 HAS_TASKS = django.VERSION >= (6,)
@@ -37,7 +37,7 @@ print(result.status, result.return_value, result.attempts, result.worker_ids)
 
 
 @pytest.mark.timeout(300)
-def test_the_page_can_be_followed(ground: Ground) -> None:
+def test_the_page_can_be_followed(ground: Sandbox) -> None:
     """It begins where a broker runs."""
     broker = ground.broker()
     broker.start_ready()
@@ -54,7 +54,7 @@ def test_the_page_can_be_followed(ground: Ground) -> None:
     reader.close()
 
 
-def test_a_worker_says_what_it_cannot_begin_with(ground: Ground) -> None:
+def test_a_worker_says_what_it_cannot_begin_with(ground: Sandbox) -> None:
     (ground.folder / "settings.py").write_text(
         f'INSTALLED_APPS = ["tq.contrib.django"{"" if HAS_TASKS else ", " + repr("django_tasks")}]\n'
         f'TASKS = {{"default": {{"BACKEND": "{"django.tasks" if HAS_TASKS else "django_tasks"}.backends.dummy.DummyBackend"}}}}\n'

@@ -10,7 +10,7 @@ from collections import Counter
 
 import pytest
 
-from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Ground, eventually, start_all
+from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Sandbox, eventually, start_all
 from tq import Client
 
 PROGRAMS = ROOT / "docs" / "examples" / "long_work"
@@ -32,7 +32,7 @@ def leader_of(nodes: list[Broker]) -> Broker:
     found: list[Broker] = []
 
     def look() -> bool:
-        found[:] = [node for node in nodes if node.leads()]
+        found[:] = [node for node in nodes if node.is_leader()]
         return len(found) == 1
 
     eventually("one node leads", look, nodes[0])
@@ -41,7 +41,7 @@ def leader_of(nodes: list[Broker]) -> Broker:
 
 @pytest.mark.timeout(300)
 def test_orders_are_paid_once_whoever_dies(
-    ground: Ground, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+    ground: Sandbox, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     monkeypatch.syspath_prepend(PROGRAMS)
     program = importlib.import_module(MODULE)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.integration.cluster.pages import follow
-from tests.integration.cluster.processes import ROOT, Ground
+from tests.integration.cluster.processes import ROOT, Sandbox
 
 
 @pytest.mark.timeout(300)
-def test_examples_print_the_documented_output(ground: Ground) -> None:
+def test_examples_print_the_documented_output(ground: Sandbox) -> None:
     follow(ground, ROOT / "docs" / "durable-execution.md")

@@ -10,7 +10,7 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.integration.cluster.processes import Broker, Ground, eventually
+from tests.integration.cluster.processes import Broker, Sandbox, eventually
 from tests.support.fault_injection.machine import Machine, Machines, why_not
 from tq import Client
 from tq.client.specs import TaskSpec
@@ -38,7 +38,7 @@ class Cluster:
         found: list[Broker] = []
 
         def look() -> bool:
-            found[:] = [node for node in self.nodes if node.alive and node.leads()]
+            found[:] = [node for node in self.nodes if node.alive and node.is_leader()]
             return len(found) == 1
 
         eventually("one node leads", look, next(node for node in self.nodes if node.alive))
@@ -65,7 +65,7 @@ class Cluster:
 
 
 @pytest.fixture(scope="module")
-def made(shared_ground: Ground) -> Cluster:
+def made(shared_ground: Sandbox) -> Cluster:
     machines = Machines(shared_ground.folder)
     nodes = shared_ground.brokers(3, SETTINGS)
     cluster = Cluster(nodes, [machines.under(node) for node in nodes])
@@ -97,10 +97,10 @@ def test_a_leader_whose_clock_is_wrong_hands_over_and_fires_nothing_early(cluste
         expiring = client.submit("echo", queue=queue, expires_in=1_800)
         cluster.machine(leader).wall_offset_ms = 60 * MINUTE_MS
         eventually(
-            "another one leads", lambda: any(node.leads() for node in cluster.nodes if node is not leader), leader
+            "another one leads", lambda: any(node.is_leader() for node in cluster.nodes if node is not leader), leader
         )
         cluster.until_status("its clock is called wrong", leader, lambda found: found.get("clock") == "far")
-        assert not leader.leads()
+        assert not leader.is_leader()
         assert client.submit("echo", queue=queue, request_timeout=10).outcome == "created"
         assert client.get(delayed.id, linearizable=True).state == "scheduled"
         assert client.get(expiring.id, linearizable=True).state == "pending"
@@ -112,7 +112,7 @@ def test_a_node_whose_clock_is_wrong_is_not_chosen_while_another_can_lead(cluste
     cluster.machine(wrong).wall_offset_ms = -10 * MINUTE_MS
     cluster.until_status("its clock is called wrong", wrong, lambda found: found.get("clock") == "far")
     leader.terminate()  # it hands over, and knows to whom
-    eventually("the one with the right clock leads", right.leads, right)
+    eventually("the one with the right clock leads", right.is_leader, right)
     with cluster.client(right, wrong) as client:
         due = client.submit("echo", queue=queue, delay=1.0)
         held = client.register_worker(["echo"], [queue])
@@ -126,7 +126,7 @@ def test_a_clock_that_differs_a_little_is_told_and_leads_on(cluster: Cluster) ->
     leader = cluster.leader()
     cluster.machine(leader).wall_offset_ms = 20_000
     cluster.until_status("it warns", leader, lambda found: found.get("clock") == "warn")
-    assert leader.leads()
+    assert leader.is_leader()
 
 
 # ---- disks --------------------------------------------------------------------------------------------

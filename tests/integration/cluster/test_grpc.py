@@ -21,11 +21,11 @@ from google.protobuf.empty_pb2 import Empty
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-from tests.integration.cluster.processes import ROOT, Broker, Ground, eventually, free_ports, tq
+from tests.integration.cluster.processes import ROOT, Broker, Sandbox, eventually, find_free_ports, tq
 from tests.support.certificates import Signer
 from tests.tools.docs import protoset
 from tq import Client
-from tq.client.operations.streams import Part, to_word
+from tq.client.operations.streams import Part, encode_part
 from tq.config import parse_address
 
 Stub = Any
@@ -43,8 +43,8 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 
 
 @pytest.fixture(scope="module")
-def broker(shared_ground: Ground) -> Broker:
-    address = f"127.0.0.1:{free_ports(1)[0]}"
+def broker(shared_ground: Sandbox) -> Broker:
+    address = f"127.0.0.1:{find_free_ports(1)[0]}"
     broker = shared_ground.broker({"grpc": {"listen": address}, "leases": {"lease_ms": 2_000, "heartbeat_ms": 500}})
     broker.grpc = address
     broker.start_ready()
@@ -163,7 +163,7 @@ def test_parts(made: Any, stub: Stub, broker: Broker, queue: str) -> None:
     parts = stub.StreamParts(made.StreamPartsRequest(id=id), timeout=60)
     parts.initial_metadata()
     with Client(broker.address) as client:
-        client.tell([(queue, id, to_word(Part(data, "text/plain"))) for data in (b"one", b"two")])
+        client.tell([(queue, id, encode_part(Part(data, "text/plain"))) for data in (b"one", b"two")])
     stub.CancelTask(made.CancelTaskRequest(id=id))
     assert [(part.data, part.content_type) for part in parts] == [(b"one", "text/plain"), (b"two", "text/plain")]
 
@@ -234,11 +234,11 @@ def test_who_asks_often_whether_it_is_alive_stays_connected(broker: Broker) -> N
                 answers.read(int.from_bytes(head[:3]))
 
 
-def test_over_tls_with_a_key(made: Any, ground: Ground, tmp_path: Path) -> None:
+def test_over_tls_with_a_key(made: Any, ground: Sandbox, tmp_path: Path) -> None:
     """Where others may come: as the page, it asks for both. New certificates are used without a restart."""
     old, new = Signer(tmp_path, "old"), Signer(tmp_path, "new")
     tls, (new_cert, new_key) = old.section(), new.pair("127.0.0.1")
-    grpc_port, port = free_ports(2)
+    grpc_port, port = find_free_ports(2)
     broker = ground.broker({
         "tls": tls, "auth": {"required": "true"},
         "grpc": {"listen": f"0.0.0.0:{grpc_port}"}, "http": {"listen": f"0.0.0.0:{port}"},
@@ -279,13 +279,13 @@ def serves_https(port: int, signer: Signer) -> bool:
 
 
 @pytest.mark.usefixtures("made", "channel")  # The channel fixture waits for the gRPC listener.
-def test_the_example_works(shared_ground: Ground, broker: Broker, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_example_works(shared_ground: Sandbox, broker: Broker, capsys: pytest.CaptureFixture[str]) -> None:
     shared_ground.worker(broker, "tq.samples").start()
     exec(EXAMPLE.replace("127.0.0.1:8081", broker.grpc), {})
     assert capsys.readouterr().out == "completed\n"
 
 
-def test_a_taken_port_is_said(ground: Ground, broker: Broker) -> None:
+def test_a_taken_port_is_said(ground: Sandbox, broker: Broker) -> None:
     other = ground.broker({"grpc": {"listen": broker.grpc}}, "other")
     other.start()
     assert other.wait(20) == 1

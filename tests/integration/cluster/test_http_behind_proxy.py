@@ -6,42 +6,42 @@ import re
 
 import pytest
 
-from tests.integration.cluster.http import Web, started
-from tests.integration.cluster.processes import Broker, Ground, tq
+from tests.integration.cluster.http import WebServer, start_web_server
+from tests.integration.cluster.processes import Broker, Sandbox, tq
 
 LOGS = "https://logs.example/?q={id}+{worker}&from={time_ms}"
 
 
 @pytest.fixture(scope="module")
-def web(shared_ground: Ground, shared_broker: Broker) -> Web:
+def web(shared_ground: Sandbox, shared_broker: Broker) -> WebServer:
     shared_ground.worker(shared_broker, "tq.samples").start()
-    return started(shared_ground, shared_broker, "--path-prefix", "/ops/tq", "--log-url", LOGS)
+    return start_web_server(shared_ground, shared_broker, "--path-prefix", "/ops/tq", "--log-url", LOGS)
 
 
 @pytest.mark.parametrize("path", ["/", "/tasks", "/queues/default", "/crons", "/cluster", "/nothing"])
-def test_all_links_obey_the_prefix(web: Web, path: str) -> None:
-    cut_off, left_on = web.ask("GET", f"/{path}"), web.ask("GET", f"//ops/tq{path}")
+def test_all_links_obey_the_prefix(web: WebServer, path: str) -> None:
+    cut_off, left_on = web.request("GET", f"/{path}"), web.request("GET", f"//ops/tq{path}")
     assert cut_off.status == left_on.status
     addresses = re.findall(r'(?:href|src|action)="(/[^"]*)"', left_on.body.decode())
     assert all(address.startswith("/ops/tq/") for address in addresses)
     assert addresses or path == "/nothing"
 
 
-def test_redirects_and_cookies_obey_it(web: Web) -> None:
-    pressed = web.ask("POST", "//ops/tq/do/pause_queue", body=b"name=q&back=/queues")
+def test_redirects_and_cookies_obey_it(web: WebServer) -> None:
+    pressed = web.request("POST", "//ops/tq/do/pause_queue", body=b"name=q&back=/queues")
     assert (pressed.status, pressed.headers["location"]) == (303, "/ops/tq/queues")
     assert "Path=/ops/tq/;" in pressed.headers["set-cookie"]
-    assert web.ask("GET", "//ops/tq/search?q=q").headers["location"] == "/ops/tq/queues/q"
-    assert web.ask("GET", "//ops/tq/queues/", Accept="text/html").headers["location"] == "/ops/tq/queues"
-    assert web.ask("GET", "////evil.example/", Accept="text/html").headers["location"] == "/ops/tq/evil.example"
-    assert web.ask("GET", "//ops/tq").headers["location"] == "/ops/tq/"
-    assert web.ask("GET", "//ops/tq/api/v1/openapi.json").json["servers"] == [{"url": "/ops/tq/api/v1"}]
+    assert web.request("GET", "//ops/tq/search?q=q").headers["location"] == "/ops/tq/queues/q"
+    assert web.request("GET", "//ops/tq/queues/", Accept="text/html").headers["location"] == "/ops/tq/queues"
+    assert web.request("GET", "////evil.example/", Accept="text/html").headers["location"] == "/ops/tq/evil.example"
+    assert web.request("GET", "//ops/tq").headers["location"] == "/ops/tq/"
+    assert web.request("GET", "//ops/tq/api/v1/openapi.json").json["servers"] == [{"url": "/ops/tq/api/v1"}]
 
 
-def test_a_task_links_to_its_logs(web: Web) -> None:
+def test_a_task_links_to_its_logs(web: WebServer) -> None:
     id = web.submit("echo", "default")
-    task = web.ask("GET", f"/tasks/{id}?wait=20").json
-    page = web.ask("GET", f"//tasks/{id}").body.decode()
+    task = web.request("GET", f"/tasks/{id}?wait=20").json
+    page = web.request("GET", f"//tasks/{id}").body.decode()
     link = f"https://logs.example/?q={id}+{task['worker']}&amp;from={task['started_at'] * 1000:.0f}"
     assert page.count(f'href="{link}"') == 2, "of the last attempt, and in the list of them"
 
@@ -54,21 +54,21 @@ def test_what_cannot_be_is_refused(option: str) -> None:
 
 
 @pytest.mark.parametrize("prefix", ["/tasks", "/queues", "/api", "/static", "/do"])
-def test_a_path_that_is_one_of_ours(shared_ground: Ground, shared_broker: Broker, prefix: str) -> None:
+def test_a_path_that_is_one_of_ours(shared_ground: Sandbox, shared_broker: Broker, prefix: str) -> None:
     """As proxies ask that strip it, that leave it on, and that say so."""
-    web = started(shared_ground, shared_broker, "--path-prefix", prefix)
+    web = start_web_server(shared_ground, shared_broker, "--path-prefix", prefix)
     id = web.submit("t", "tasks")
     screens = {
         "/": "", "/tasks": "Tasks", f"/tasks/{id}": "t ", "/queues": "Queues", "/queues/mail": "mail", "/queues/~?name=tasks": "tasks",
     }  # fmt: skip
     for path, title in screens.items():
-        asked = [web.ask("GET", f"/{path}", X_Forwarded_Prefix=prefix), web.ask("GET", f"/{prefix}{path}")]
+        asked = [web.request("GET", f"/{path}", X_Forwarded_Prefix=prefix), web.request("GET", f"/{prefix}{path}")]
         if path != "/":
-            asked.append(web.ask("GET", f"/{path}"))
+            asked.append(web.request("GET", f"/{path}"))
         for answer in asked:
             assert (answer.status, f"<title>{title}" in answer.body.decode()) == (200, True), path
     for before in ("/", f"/{prefix}"):
-        assert web.ask("GET", f"{before}/api/v1/tasks/{id}").json["id"] == id
-        assert web.ask("GET", f"{before}/static/page.css").status == 200
-    assert f'href="{prefix}/queues/' in web.ask("GET", "//queues").body.decode()
+        assert web.request("GET", f"{before}/api/v1/tasks/{id}").json["id"] == id
+        assert web.request("GET", f"{before}/static/page.css").status == 200
+    assert f'href="{prefix}/queues/' in web.request("GET", "//queues").body.decode()
     web.process.stop()

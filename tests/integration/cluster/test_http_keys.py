@@ -6,19 +6,19 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.integration.cluster.http import Web, started
-from tests.integration.cluster.processes import Ground, tq
+from tests.integration.cluster.http import WebServer, start_web_server
+from tests.integration.cluster.processes import Sandbox, tq
 from tq import Client
 
 
 @pytest.fixture(scope="module")
-def cluster(shared_ground: Ground) -> Iterator[tuple[Web, Client]]:
+def cluster(shared_ground: Sandbox) -> Iterator[tuple[WebServer, Client]]:
     admin = shared_ground.folder / "http-admin.key"
     assert tq("keys", "new", str(admin)).returncode == 0
     broker = shared_ground.broker({"auth": {"required": "true", "admin_key_file": str(admin)}})
     broker.start_ready()
     with Client(broker.address, api_key=admin) as client:
-        yield started(shared_ground, broker), client
+        yield start_web_server(shared_ground, broker), client
 
 
 @pytest.mark.parametrize(
@@ -26,36 +26,36 @@ def cluster(shared_ground: Ground) -> Iterator[tuple[Web, Client]]:
     [("all", "operator", []), ("bound", "operator", ["shop"]), ("operate", ["operate"], [])],
 )
 def test_an_idempotency_key_belongs_to_one_request(
-    cluster: tuple[Web, Client], name: str, permissions: str | list[str], queues: list[str]
+    cluster: tuple[WebServer, Client], name: str, permissions: str | list[str], queues: list[str]
 ) -> None:
     web, client = cluster
     key = client.create_key(name, permissions, queues=queues).key
     statuses = [
-        web.ask("POST", f"/queues/shop/{action}", Authorization=f"Bearer {key}", Idempotency_Key="1").status
+        web.request("POST", f"/queues/shop/{action}", Authorization=f"Bearer {key}", Idempotency_Key="1").status
         for action in ("pause", "pause", "resume")
     ]
     assert statuses == [200, 200, 422]
 
 
-def test_a_secret_may_contain_any_letter(cluster: tuple[Web, Client]) -> None:
+def test_a_secret_may_contain_any_letter(cluster: tuple[WebServer, Client]) -> None:
     web, client = cluster
     secret = "grünes-Fahrrad-voilà"  # In UTF-8 it ends with a byte that is white space in Latin-1.
     client.create_key("ute", "viewer", key=f"ute:{secret}")
     for encoding in ("utf-8", "latin-1"):
         header = f"Bearer ute:{secret}".encode(encoding).decode("latin-1")
-        assert web.ask("GET", "/queues", Authorization=header).status == 200
+        assert web.request("GET", "/queues", Authorization=header).status == 200
 
 
-def test_only_static_files_may_be_cached(cluster: tuple[Web, Client]) -> None:
+def test_only_static_files_may_be_cached(cluster: tuple[WebServer, Client]) -> None:
     web, client = cluster
     key = {"Authorization": f"Bearer {client.create_key('reader', 'viewer').key}"}
     id = client.submit("question", promise=True).id
     client.complete(id, b"private", content_type="text/plain")
     for path in (f"/tasks/{id}", f"/tasks/{id}/result", "/unknown", "//", "//static/unknown"):
-        assert web.ask("GET", path, **key).headers["cache-control"] == "no-store", path
-    assert "immutable" in web.ask("GET", "//static/page.css").headers["cache-control"]
+        assert web.request("GET", path, **key).headers["cache-control"] == "no-store", path
+    assert "immutable" in web.request("GET", "//static/page.css").headers["cache-control"]
 
 
-def test_a_form_with_too_many_fields_is_not_a_server_error(cluster: tuple[Web, Client]) -> None:
+def test_a_form_with_too_many_fields_is_not_a_server_error(cluster: tuple[WebServer, Client]) -> None:
     web, _client = cluster
-    assert web.ask("POST", "//login", body=b"a=1&" * 1_000).status < 500
+    assert web.request("POST", "//login", body=b"a=1&" * 1_000).status < 500

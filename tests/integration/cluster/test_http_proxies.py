@@ -13,9 +13,9 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from tests.integration.cluster.http import Answer, started
+from tests.integration.cluster.http import HttpResponse, start_web_server
 from tests.integration.cluster.pages import blocks
-from tests.integration.cluster.processes import ROOT, Broker, Ground, Process, eventually, free_ports, tq
+from tests.integration.cluster.processes import ROOT, Broker, Process, Sandbox, eventually, find_free_ports, tq
 from tests.support.programs import program
 
 NAME = "tasks.example"
@@ -37,7 +37,7 @@ class Shown:
     def site(self) -> str:
         return f"http://{self.name}:{self.port}"
 
-    def ask(self, method: str, path: str, form: str = "", **headers: str) -> Answer:
+    def ask(self, method: str, path: str, form: str = "", **headers: str) -> HttpResponse:
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=30, source_address=(ASKER, 0))
         named = {"Host": f"{self.name}:{self.port}", "Accept": "text/html"}
         if form:
@@ -46,7 +46,7 @@ class Shown:
         try:
             connection.request(method, self.prefix + path, form.encode(), named)
             answer = connection.getresponse()
-            return Answer(answer.status, {n.lower(): v for n, v in answer.getheaders()}, answer.read())
+            return HttpResponse(answer.status, {n.lower(): v for n, v in answer.getheaders()}, answer.read())
         finally:
             connection.close()
 
@@ -54,12 +54,12 @@ class Shown:
 @pytest.fixture(scope="module")
 def ours() -> tuple[str, str]:
     """Addresses of the broker's page, and of its gRPC."""
-    page, calls = free_ports(2)
+    page, calls = find_free_ports(2)
     return f"127.0.0.1:{page}", f"127.0.0.1:{calls}"
 
 
 @pytest.fixture(scope="module")
-def broker(shared_ground: Ground, ours: tuple[str, str]) -> Broker:
+def broker(shared_ground: Sandbox, ours: tuple[str, str]) -> Broker:
     key = shared_ground.folder / "admin.key"
     assert tq("keys", "new", str(key)).returncode == 0
     broker = shared_ground.broker({
@@ -71,12 +71,12 @@ def broker(shared_ground: Ground, ours: tuple[str, str]) -> Broker:
 
 
 @pytest.fixture(scope="module")
-def below(shared_ground: Ground, broker: Broker) -> str:
+def below(shared_ground: Sandbox, broker: Broker) -> str:
     """The address of another one, below a path that is one of our own, too."""
-    return started(shared_ground, broker, "--host", NAME, "--path-prefix", "/tasks").address
+    return start_web_server(shared_ground, broker, "--host", NAME, "--path-prefix", "/tasks").address
 
 
-def use(shown: Shown, ground: Ground, *, is_told: bool = True) -> None:
+def use(shown: Shown, ground: Sandbox, *, is_told: bool = True) -> None:
     """Sign in, look around, press a button. is_told: the proxy says who asks."""
     key = (ground.folder / "admin.key").read_text().strip()
     to_login = shown.ask("GET", "/queues?name=a")
@@ -118,7 +118,7 @@ def call(port: int) -> None:
         assert answer.status == health_pb2.HealthCheckResponse.SERVING
 
 
-def _path(answer: Answer) -> str:
+def _path(answer: HttpResponse) -> str:
     """Of a redirect, which some proxies make a whole address."""
     return re.sub(r"^http://[^/]+", "", answer.headers["location"])
 
@@ -139,9 +139,9 @@ NGINX = {
 
 
 @pytest.fixture(scope="module")
-def nginx(shared_ground: Ground, broker: Broker, ours: tuple[str, str], below: str) -> dict[str, Shown]:
+def nginx(shared_ground: Sandbox, broker: Broker, ours: tuple[str, str], below: str) -> dict[str, Shown]:
     """All of them, by one process."""
-    ports = free_ports(len(NGINX) + 2)
+    ports = find_free_ports(len(NGINX) + 2)
     servers = [f"upstream tq_servers {{ server {ours[0]}; }}"]
     for port, (path, does, _prefix) in zip(ports, NGINX.values(), strict=False):
         does = does.replace("{page}", ours[0]).replace("{below}", below)
@@ -159,7 +159,7 @@ def nginx(shared_ground: Ground, broker: Broker, ours: tuple[str, str], below: s
 
 
 @pytest.mark.parametrize("how", [*NGINX, "as documented"])
-def test_nginx(nginx: dict[str, Shown], shared_ground: Ground, how: str) -> None:
+def test_nginx(nginx: dict[str, Shown], shared_ground: Sandbox, how: str) -> None:
     use(nginx[how], shared_ground, is_told=how == "as documented")
 
 
@@ -203,13 +203,13 @@ def apache(folder: Path, text: str, port: int) -> list[str]:
     ("language", "prepare"), [("haproxy", haproxy), ("yaml", traefik), ("caddy", caddy), ("apache", apache)]
 )
 def test_others_as_documented(
-    shared_ground: Ground,
+    shared_ground: Sandbox,
     broker: Broker,
     ours: tuple[str, str],
     language: str,
     prepare: Callable[[Path, str, int], list[str]],
 ) -> None:
-    port, grpc_port = free_ports(2)
+    port, grpc_port = find_free_ports(2)
     argv = prepare(shared_ground.folder, documented(language, ours, grpc_port), port)
     process = shared_ground.process(language, argv)
     _start(process, Shown(port))

@@ -12,8 +12,8 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis.errors import Unsatisfiable
 from schemathesis import GenerationMode
 
-from tests.integration.cluster.http import API, Web, started
-from tests.integration.cluster.processes import Broker, Ground
+from tests.integration.cluster.http import API, WebServer, start_web_server
+from tests.integration.cluster.processes import Broker, Sandbox
 from tq.web.api.http import FORM_TYPE
 from tq.web.api.routes import OPERATIONS
 
@@ -27,12 +27,12 @@ in the place of a result."""
 
 
 @pytest.fixture(scope="module")
-def web(shared_ground: Ground, shared_broker: Broker) -> Web:
-    return started(shared_ground, shared_broker)
+def web(shared_ground: Sandbox, shared_broker: Broker) -> WebServer:
+    return start_web_server(shared_ground, shared_broker)
 
 
 @pytest.fixture(scope="module")
-def operations(web: Web) -> dict[str, Any]:
+def operations(web: WebServer) -> dict[str, Any]:
     schema = schemathesis.openapi.from_url(f"http://{web.address}{API}/openapi.json")
     found = [result.ok() for result in schema.get_all_operations()]
     return {operation.definition.raw["operationId"]: operation for operation in found}

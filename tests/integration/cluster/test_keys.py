@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from tests.integration.cluster.processes import Ground, Wire, eventually, start_all
+from tests.integration.cluster.processes import Sandbox, Wire, eventually, start_all
 from tq.auth import api_keys
 from tq.errors import ERRORS, from_wire
 from tq.model.task_spec import Spec, encode
@@ -25,7 +25,7 @@ def ask(wire: Wire, message: m.Message) -> Any:
     return wire.receive(1)[0]
 
 
-def test_a_key_is_good_at_all_nodes_until_it_is_revoked(ground: Ground, tmp_path: Path) -> None:
+def test_a_key_is_good_at_all_nodes_until_it_is_revoked(ground: Sandbox, tmp_path: Path) -> None:
     admin, ci = api_keys.new(RealRandom()), api_keys.new(RealRandom())
     file = tmp_path / "admin.key"
     file.write_text(admin.text + "\n")

@@ -6,18 +6,18 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.integration.cluster.processes import Ground, tq_within
+from tests.integration.cluster.processes import Sandbox, tq_within
 from tests.integration.cluster.test_permissions import PAGES, ROWS, Shop
 from tq.auth import api_keys
 from tq.system import RealRandom
-from tq.web.api.routes import BY_NAME
+from tq.web.api.routes import OPERATIONS_BY_NAME
 
 SHOWN = 20
 """Characters of a secret that nothing may have."""
 
 
 @pytest.fixture(scope="module")
-def shop(shared_ground: Ground) -> Shop:
+def shop(shared_ground: Sandbox) -> Shop:
     return Shop(shared_ground)
 
 
@@ -29,7 +29,7 @@ def key() -> str:
 def test_http_repeats_no_key(shop: Shop, key: str) -> None:
     for name, arguments in ROWS.items():
         path, more = arguments(shop, "shop")
-        for field in BY_NAME[name].kinds:
+        for field in OPERATIONS_BY_NAME[name].validators:
             if field in path:
                 answer = shop.ask(shop.key, name, {**path, field: key}, more)
             else:
@@ -51,7 +51,7 @@ def test_pages_repeat_no_key(shop: Shop, key: str) -> None:
     ]
     addresses += [f"{page}{'&' if '?' in page else '?'}name={key}" for page in PAGES]
     for address in addresses:
-        answer = shop.web.ask("GET", f"/{address}", Authorization=f"Bearer {shop.key}")
+        answer = shop.web.request("GET", f"/{address}", Authorization=f"Bearer {shop.key}")
         assert key[-SHOWN:] not in answer.body.decode() + str(answer.headers), address
     _look_at_files(shop, key)
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import json
 
-from tests.integration.cluster.processes import ROOT, Broker, Ground
+from tests.integration.cluster.processes import ROOT, Broker, Sandbox
 from tq import Client, Retry
 from tq.client.models import TaskInfo
 
 WAIT_S = 60.0
 
 
-def test_what_a_task_logs_is_not_lost(ground: Ground, shared_broker: Broker, client: Client, queue: str) -> None:
+def test_what_a_task_logs_is_not_lost(ground: Sandbox, shared_broker: Broker, client: Client, queue: str) -> None:
     """Wherever it runs."""
     environ = {"TQ_TEST_FOLDER": str(ground.folder)}
     words = ["--queues", queue, "--log-format", "json"]
@@ -37,7 +37,7 @@ def test_what_a_task_logs_is_not_lost(ground: Ground, shared_broker: Broker, cli
 
 
 def test_timeouts_deadlines_and_crashes_keep_their_last_lines(
-    ground: Ground, shared_broker: Broker, client: Client, queue: str
+    ground: Sandbox, shared_broker: Broker, client: Client, queue: str
 ) -> None:
     environ = {"TQ_TEST_FOLDER": str(ground.folder)}
     options = ["--queues", queue, "--concurrency", "8"]

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from tests.integration.cluster.processes import EAGER, Broker, Ground, eventually, start_all, tq
+from tests.integration.cluster.processes import EAGER, Broker, Sandbox, eventually, start_all, tq
 from tests.integration.cluster.test_rebuild import SETTINGS, Load
 from tests.system.hosts.network import why_not
 from tq import Client
-from tq.broker.server.addresses import NEAR_NAME
+from tq.broker.server.addresses import UNIX_SOCKET_NAME
 
 
-def nodes_of(ground: Ground, names: Sequence[str], others: Sequence[Broker]) -> list[Broker]:
+def nodes_of(ground: Sandbox, names: Sequence[str], others: Sequence[Broker]) -> list[Broker]:
     """New nodes with the secret of the cluster, and a list of all. Who is started from now on gives votes soon."""
     secret = ground.folder / "secret"
     found = [Broker(ground.folder, {}, name) for name in names]
@@ -61,7 +61,7 @@ def voters(node: Broker) -> list[str]:
 
 @pytest.mark.skipif(why_not() is None and "TQ_LONG" not in os.environ, reason="the same as on hosts of their own")
 @pytest.mark.timeout(600)
-def test_three_become_five_and_three_others_under_load(ground: Ground) -> None:
+def test_three_become_five_and_three_others_under_load(ground: Sandbox) -> None:
     nodes = ground.brokers(3, SETTINGS)
     new = nodes_of(ground, ["n4", "n5"], nodes)
     start_all(nodes)
@@ -86,7 +86,7 @@ def test_three_become_five_and_three_others_under_load(ground: Ground) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_a_client_and_a_worker_outlive_all_nodes_that_they_were_given(ground: Ground) -> None:
+def test_a_client_and_a_worker_outlive_all_nodes_that_they_were_given(ground: Sandbox) -> None:
     nodes = ground.brokers(3, SETTINGS)
     new = nodes_of(ground, ["n4", "n5", "n6"], nodes)
     start_all(nodes)
@@ -107,13 +107,13 @@ def test_a_client_and_a_worker_outlive_all_nodes_that_they_were_given(ground: Gr
 
 
 @pytest.mark.timeout(600)
-def test_one_becomes_three_after_one_restart(ground: Ground) -> None:
+def test_one_becomes_three_after_one_restart(ground: Sandbox) -> None:
     alone = ground.broker({"node": {"id": "n1"}, **SETTINGS}, "n1")
     alone.start_ready()
     with Client(alone.address) as client:
         ids = [client.submit("echo", b"%d" % number, queue="old").id for number in range(50)]
     alone.stop()
-    copy = shutil.copytree(alone.data, ground.folder / "copy", ignore=shutil.ignore_patterns(NEAR_NAME))
+    copy = shutil.copytree(alone.data, ground.folder / "copy", ignore=shutil.ignore_patterns(UNIX_SOCKET_NAME))
     (ground.folder / "secret").write_text(uuid.uuid4().hex + uuid.uuid4().hex)
     (ground.folder / "secret").chmod(0o600)
     new = nodes_of(ground, ["n2", "n3"], [alone])

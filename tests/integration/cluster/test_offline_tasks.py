@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster.processes import SHORT_LEASES, Ground
+from tests.integration.cluster.processes import SHORT_LEASES, Sandbox
 from tq import Client
 from tq.broker.offline import read_tasks
 from tq.client.specs import TaskSpec
@@ -15,29 +15,29 @@ from tq.errors import ConfigError
 from tq.statemachine.views.task_view import PART_PAYLOAD
 
 
-def test_the_tasks_of_a_directory_are_read_and_it_stays_as_it_is(ground: Ground) -> None:
+def test_the_tasks_of_a_directory_are_read_and_it_stays_as_it_is(ground: Sandbox) -> None:
     settings = {**SHORT_LEASES, "storage": {"checkpoint_ms": 10_000}}  # so that most stands in the log alone
     broker = ground.broker(settings)
     broker.start_ready()
     with Client(broker.address) as client:
         client.submit_many([TaskSpec("echo", b"%d" % number, queue="q") for number in range(1_000)])
         client.submit("echo", b"last", queue="other")
-        with pytest.raises(ConfigError, match="in use by a running broker"), read_tasks.opened(str(broker.data)):
+        with pytest.raises(ConfigError, match="in use by a running broker"), read_tasks.open_state(str(broker.data)):
             pass
         broker.kill()
         lost = ground.folder / "lost"
         shutil.move(broker.data, lost)
         for _ in range(2):
-            with read_tasks.opened(str(lost)) as txn:
-                rows = list(read_tasks.tasks(txn, {}, PART_PAYLOAD))
+            with read_tasks.open_state(str(lost)) as txn:
+                rows = list(read_tasks.iter_tasks(txn, {}, PART_PAYLOAD))
                 assert {row["payload"] for row in rows} == {b"last", *(b"%d" % number for number in range(1_000))}
-                assert [row["queue"] for row in read_tasks.tasks(txn, {"queue": "other"})] == ["other"]
+                assert [row["queue"] for row in read_tasks.iter_tasks(txn, {"queue": "other"})] == ["other"]
         shutil.move(lost, broker.data)
         broker.start_ready()
         assert sum(1 for _ in client.list_all(state="pending")) == 1_001
 
 
 def test_what_is_no_data_directory(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="not a tq data directory"), read_tasks.opened(str(tmp_path / "typo")):
+    with pytest.raises(ConfigError, match="not a tq data directory"), read_tasks.open_state(str(tmp_path / "typo")):
         pass
     assert not (tmp_path / "typo").exists()

@@ -21,11 +21,11 @@ from celery import Celery
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from tests.integration.cluster.processes import ROOT, Broker, Ground, eventually
+from tests.integration.cluster.processes import ROOT, Broker, Sandbox, eventually
 from tests.support.postgresql import Server, postgresql
 from tq import App, Client, InvalidState, PermissionDenied
 from tq.auth import api_keys
-from tq.bench.processes import TQ, Process
+from tq.bench.processes import TQ_COMMAND, Process
 from tq.contrib.outbox import Relay, create_tables, outbox
 from tq.contrib.outbox import admin as outbox_admin
 from tq.contrib.outbox.tables import open_database
@@ -45,7 +45,7 @@ def server() -> Iterator[Server]:
 
 
 @pytest.fixture(params=["postgresql", "sqlite"])
-def url(request: pytest.FixtureRequest, ground: Ground) -> Iterator[str]:
+def url(request: pytest.FixtureRequest, ground: Sandbox) -> Iterator[str]:
     """Of an empty database with an outbox, and a table of orders."""
     found = f"sqlite:///{ground.folder}/shop.db"
     if request.param == "postgresql":
@@ -96,12 +96,12 @@ def charged(broker: Broker) -> list[int]:
         )
 
 
-def relay(ground: Ground, url: str, broker: Broker, number: int) -> Process:
-    return ground.process(f"relay-{number}", [*TQ, "outbox", url, "--brokers", broker.address], [ROOT])
+def relay(ground: Sandbox, url: str, broker: Broker, number: int) -> Process:
+    return ground.process(f"relay-{number}", [*TQ_COMMAND, "outbox", url, "--brokers", broker.address], [ROOT])
 
 
 @pytest.mark.timeout(600)
-def test_a_relay_may_die_at_each_step(ground: Ground, url: str) -> None:
+def test_a_relay_may_die_at_each_step(ground: Sandbox, url: str) -> None:
     broker = ground.broker()
     broker.start_ready()
     number = 0
@@ -131,7 +131,7 @@ def test_a_relay_may_die_at_each_step(ground: Ground, url: str) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_ten_relays_while_brokers_and_relays_die(ground: Ground, url: str) -> None:
+def test_ten_relays_while_brokers_and_relays_die(ground: Sandbox, url: str) -> None:
     """Three threads take orders all the while; some are rolled back, as a whole or to a savepoint."""
     broker = ground.broker()
     broker.start_ready()
@@ -181,7 +181,7 @@ def test_ten_relays_while_brokers_and_relays_die(ground: Ground, url: str) -> No
     assert len(orders(url)) > 800
 
 
-def test_each_kind_of_connection(ground: Ground, server: Server) -> None:
+def test_each_kind_of_connection(ground: Sandbox, server: Server) -> None:
     """PostgreSQL is polled frequently even if ``every`` is an hour."""
     create_tables(server.url)
     broker = ground.broker()
@@ -216,7 +216,7 @@ def test_each_kind_of_connection(ground: Ground, server: Server) -> None:
     assert charged(broker) == [1, 2, 3, 4, 6, 7, 8]
 
 
-def test_a_key_without_permission(ground: Ground) -> None:
+def test_a_key_without_permission(ground: Sandbox) -> None:
     """Tasks of a queue that the key may not use stay, with the reason. With a key that may submit nothing all wait."""
     url = f"sqlite:///{ground.folder}/keys.db"
     create_tables(url)
@@ -238,18 +238,18 @@ def test_a_key_without_permission(ground: Ground) -> None:
         reader = admin.create_key("reader", ["read"])
         with Client(broker.address, api_key=reader.key) as client, pytest.raises(PermissionDenied):
             Relay(url, client).send()
-        assert outbox_admin.report(open_database(url)).waiting == 4
+        assert outbox_admin.read_status(open_database(url)).waiting == 4
         shop = admin.create_key("shop", ["submit"], queues=["shop"])
         with Client(broker.address, api_key=shop.key) as client:
             Relay(url, client).send()
-        report = outbox_admin.report(open_database(url))
+        report = outbox_admin.read_status(open_database(url))
         assert (report.waiting, [row.error.partition(":")[0] for row in report.rows]) == (0, ["PERMISSION_DENIED"] * 2)
         assert outbox_admin.retry(open_database(url), outbox_admin.ALL) == 2
         assert Relay(url, admin).send() == 2
         assert len(admin.list().tasks) == 5
 
 
-def test_calls_of_celery_in_a_process_that_has_never_seen_a_broker(ground: Ground) -> None:
+def test_calls_of_celery_in_a_process_that_has_never_seen_a_broker(ground: Sandbox) -> None:
     url = f"sqlite:///{ground.folder}/celery.db"
     create_tables(url)
     broker = ground.broker()
@@ -288,7 +288,7 @@ with transaction.atomic():
 """
 
 
-def test_django_on_postgresql(ground: Ground, server: Server) -> None:
+def test_django_on_postgresql(ground: Sandbox, server: Server) -> None:
     with psycopg.connect(server.url, autocommit=True) as connection:
         connection.execute("CREATE DATABASE django")
     (ground.folder / "settings.py").write_text(SETTINGS.format(host=server.folder))

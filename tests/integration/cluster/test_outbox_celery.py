@@ -11,7 +11,7 @@ import pytest
 from celery import Celery, chord
 from celery.contrib.testing.worker import start_worker
 
-from tests.integration.cluster.processes import Ground
+from tests.integration.cluster.processes import Sandbox
 from tq import Client
 from tq.contrib.outbox import Relay, create_tables, outbox
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.filterwarnings("ignore::celery.exceptions.SecurityWarni
 
 
 @pytest.fixture
-def path(ground: Ground) -> str:
+def path(ground: Sandbox) -> str:
     create_tables(f"sqlite:///{ground.folder}/shop.db")
     return f"{ground.folder}/shop.db"
 
@@ -30,7 +30,9 @@ def connection(path: str) -> Iterator[sqlite3.Connection]:
         yield connection
 
 
-def test_chords_retries_replacements_and_revocations(ground: Ground, path: str, connection: sqlite3.Connection) -> None:
+def test_chords_retries_replacements_and_revocations(
+    ground: Sandbox, path: str, connection: sqlite3.Connection
+) -> None:
     broker = ground.broker()
     url = f"tq://{broker.address}"
     celery = Celery("shop", broker=url, backend=url, set_as_current=False)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.integration.cluster.processes import Broker, Ground, eventually, start_all, tq
+from tests.integration.cluster.processes import Broker, Sandbox, eventually, start_all, tq
 from tests.integration.cluster.test_tls import issue
 from tests.support.certificates import Signer
 from tq import Client, ClientMiddleware
@@ -27,7 +27,7 @@ KEY = api_keys.new(RealRandom()).text
 @pytest.fixture(scope="module")
 def clusters() -> Iterator[list[Broker]]:
     """Two separate clusters that require the same API key."""
-    with Ground() as ground:
+    with Sandbox() as ground:
         file = ground.folder / "admin.key"
         file.touch(0o600)
         file.write_text(KEY)
@@ -96,7 +96,7 @@ def test_rows_are_matched_by_cluster_and_not_by_address(
     assert all(brokers in caplog.text for brokers in foreign)
 
 
-def test_a_load_balancer_is_recognized_over_tls(ground: Ground, url: str) -> None:
+def test_a_load_balancer_is_recognized_over_tls(ground: Sandbox, url: str) -> None:
     files = issue(Signer(ground.folder, "ours"), ground.folder, "broker")
     broker = ground.broker({"tls": files})
     broker.start_ready()
@@ -106,7 +106,7 @@ def test_a_load_balancer_is_recognized_over_tls(ground: Ground, url: str) -> Non
 
 
 def test_a_cluster_restored_at_a_new_address_receives_the_rows_of_the_former_one(
-    ground: Ground, url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    ground: Sandbox, url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(destinations, "RECHECK_MS", 0)
     old, new = ground.broker(name="old"), ground.broker(name="new")
@@ -118,9 +118,9 @@ def test_a_cluster_restored_at_a_new_address_receives_the_rows_of_the_former_one
     task = write(url, old.address)
     with Client(new.address) as client:
         seen = destinations.Destinations()
-        assert seen.objection(client, old.address, 0), "a restore drill must not take the rows of a live cluster"
+        assert seen.find_objection(client, old.address, 0), "a restore drill must not take the rows of a live cluster"
         old.stop()
-        assert seen.objection(client, old.address, 0), "nor those of a live cluster that has an outage"
+        assert seen.find_objection(client, old.address, 0), "nor those of a live cluster that has an outage"
         much_later = write(url, old.address)
         with closing(connect(url)) as connection, connection:
             connection.execute("UPDATE tq_outbox SET created_ms = 2 * created_ms WHERE task = ?", (much_later,))

@@ -18,7 +18,7 @@ import psycopg2
 import pytest
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 
-from tests.integration.cluster.processes import ROOT, Broker, Ground, eventually
+from tests.integration.cluster.processes import ROOT, Broker, Sandbox, eventually
 from tests.support.postgresql import Server, pgbouncer, postgresql
 from tq import AsyncClient, Client
 from tq.bench.processes import Process
@@ -51,7 +51,7 @@ def server() -> Iterator[Server]:
 
 @pytest.fixture(scope="module")
 def broker() -> Iterator[Broker]:
-    with Ground() as ground:
+    with Sandbox() as ground:
         broker = ground.broker()
         broker.start_ready()
         yield broker
@@ -61,7 +61,7 @@ def broker() -> Iterator[Broker]:
 class Shop:
     """An empty database, and a queue of the same name."""
 
-    ground: Ground
+    ground: Sandbox
     server: Server
     broker: Broker
     name: str
@@ -111,7 +111,7 @@ class Shop:
 
 
 @pytest.fixture
-def shop(ground: Ground, server: Server, broker: Broker) -> Shop:
+def shop(ground: Sandbox, server: Server, broker: Broker) -> Shop:
     name = f"shop{next(NUMBERS)}"
     with psycopg.connect(server.url, autocommit=True) as connection:
         connection.execute(f"CREATE DATABASE {name}")

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.integration.cluster.processes import SHORT_LEASES, Ground, Wire
+from tests.integration.cluster.processes import SHORT_LEASES, Sandbox, Wire
 from tq import Client, TaskSpec, limits
 from tq.errors import Backpressure, PayloadTooLarge
 from tq.model.task_spec import Spec, encode
@@ -47,7 +47,7 @@ def test_claims_of_large_tasks_are_cut_to_what_a_frame_takes(client: Client, que
     assert claimed == ids
 
 
-def test_too_many_requests_are_refused_and_each_is_answered(ground: Ground) -> None:
+def test_too_many_requests_are_refused_and_each_is_answered(ground: Sandbox) -> None:
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
     wires = [Wire(broker.address) for _ in range(45)]
@@ -76,7 +76,7 @@ def test_too_many_requests_are_refused_and_each_is_answered(ground: Ground) -> N
     assert found == created
 
 
-def test_a_full_broker_refuses_connections_and_the_client_comes_back(ground: Ground) -> None:
+def test_a_full_broker_refuses_connections_and_the_client_comes_back(ground: Sandbox) -> None:
     broker = ground.broker({**SHORT_LEASES, "limits": {"connections_max": 1, "disk_free_min_bytes": 0}})
     broker.start_ready()
     with Client(broker.address) as first:
@@ -92,7 +92,7 @@ def test_a_full_broker_refuses_connections_and_the_client_comes_back(ground: Gro
             assert third.stats()["connections"] == 1
 
 
-def test_a_reader_of_events_that_does_not_read_is_cut_off_and_told(ground: Ground) -> None:
+def test_a_reader_of_events_that_does_not_read_is_cut_off_and_told(ground: Sandbox) -> None:
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
     with Wire(broker.address, receive_bytes=64 * limits.KIB) as slow, Client(broker.address) as client:

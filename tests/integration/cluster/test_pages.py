@@ -7,12 +7,12 @@ import re
 import pytest
 
 from tests.integration.cluster.pages import follow, matches
-from tests.integration.cluster.processes import ROOT, Ground
+from tests.integration.cluster.processes import ROOT, Sandbox
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", ["monitoring", "logging", "celery", "outbox"])
-def test_the_page_can_be_followed(ground: Ground, page: str) -> None:
+def test_the_page_can_be_followed(ground: Sandbox, page: str) -> None:
     follow(ground, ROOT / "docs" / f"{page}.md")
 
 

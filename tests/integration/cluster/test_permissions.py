@@ -18,8 +18,8 @@ from google.protobuf import json_format
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
 
-from tests.integration.cluster.http import Answer, Web
-from tests.integration.cluster.processes import SHORT_LEASES, Ground, eventually, free_ports, tq_within
+from tests.integration.cluster.http import HttpResponse, WebServer
+from tests.integration.cluster.processes import SHORT_LEASES, Sandbox, eventually, find_free_ports, tq_within
 from tq import Client
 from tq.auth import api_keys
 from tq.auth.permissions import NAMES, Permission
@@ -27,7 +27,7 @@ from tq.client.operations.groups import GroupSpec
 from tq.client.specs import TaskSpec
 from tq.system import RealRandom
 from tq.web.api import protobuf
-from tq.web.api.routes import BY_NAME
+from tq.web.api.routes import OPERATIONS_BY_NAME
 
 EVERY_DAY = "0 3 * * *"
 HIDDEN, OTHER = "salaries", "others"
@@ -37,7 +37,7 @@ HIDDEN, OTHER = "salaries", "others"
 class Shop:
     """One broker with keys. Of the queue ``salaries`` each thing has the word ``wage`` in it, or an id in ``ids``."""
 
-    def __init__(self, ground: Ground) -> None:
+    def __init__(self, ground: Sandbox) -> None:
         self.key = api_keys.new(RealRandom()).text
         file = ground.folder / "admin.key"
         file.write_text(self.key)
@@ -47,10 +47,10 @@ class Shop:
         self.broker = ground.broker({**SHORT_LEASES, **leases, "auth": auth})
         self.broker.start_ready()
         self.admin = Client(self.broker.address, api_key=self.key)
-        self.grpc = f"127.0.0.1:{free_ports(1)[0]}"
-        self.web = Web(ground, self.broker.address, "--grpc", self.grpc)
+        self.grpc = f"127.0.0.1:{find_free_ports(1)[0]}"
+        self.web = WebServer(ground, self.broker.address, "--grpc", self.grpc)
         self.web.process.start()
-        eventually("it listens", lambda: self.web.asks("/openapi.json"), self.web.process)
+        eventually("it listens", lambda: self.web.is_serving("/openapi.json"), self.web.process)
         self.ids: set[str] = set()
         self._count = 0
 
@@ -99,14 +99,16 @@ class Shop:
 
     # ---- asking ------------------------------------------------------------------------------------
 
-    def ask(self, key: str, name: str, path: dict[str, str], more: Any) -> Answer:
-        operation = BY_NAME[name]
+    def ask(self, key: str, name: str, path: dict[str, str], more: Any) -> HttpResponse:
+        operation = OPERATIONS_BY_NAME[name]
         address = operation.path
         for field, value in path.items():
             address = address.replace(f"{{{field}}}", quote(value, safe=""))
-        if operation.has_document:
-            return self.web.ask(operation.method, address, more, Authorization=f"Bearer {key}")
-        return self.web.ask(operation.method, f"{address}?{urlencode(more, doseq=True)}", Authorization=f"Bearer {key}")
+        if operation.has_json_body:
+            return self.web.request(operation.method, address, more, Authorization=f"Bearer {key}")
+        return self.web.request(
+            operation.method, f"{address}?{urlencode(more, doseq=True)}", Authorization=f"Bearer {key}"
+        )
 
     def told(self, text: str, asked: object) -> list[str]:
         """What a text tells of the other queue, beside what was asked."""
@@ -215,7 +217,7 @@ STREAMS = {"follow_task", "follow_events"}
 
 
 @pytest.fixture(scope="module")
-def shop(shared_ground: Ground) -> Shop:
+def shop(shared_ground: Sandbox) -> Shop:
     found = Shop(shared_ground)
     for make in (Shop.task, Shop.ended, Shop.group, Shop.job, Shop.cron, Shop.session):
         make(found, HIDDEN)
@@ -225,7 +227,7 @@ def shop(shared_ground: Ground) -> Shop:
 
 
 def test_each_operation_has_its_row() -> None:
-    assert ROWS.keys() | STREAMS == BY_NAME.keys()
+    assert ROWS.keys() | STREAMS == OPERATIONS_BY_NAME.keys()
 
 
 @pytest.mark.parametrize("name", ROWS)
@@ -248,7 +250,7 @@ def test_who_is_refused_by_http_has_changed_nothing(shop: Shop, name: str) -> No
         path, more = ROWS[name](shop, OTHER)
         before = shop.all()
         answer = shop.ask(key or "", name, path, more)
-        may = bool(BY_NAME[name].needs & (NAMES[permission])) or NAMES[permission] is Permission.ADMIN
+        may = bool(OPERATIONS_BY_NAME[name].permissions & (NAMES[permission])) or NAMES[permission] is Permission.ADMIN
         assert (answer.status != 403) == may, (permission, answer)
         assert may or shop.all() == before
 
@@ -262,7 +264,7 @@ def test_grpc_tells_nothing_of_other_queues(shop: Shop) -> None:
     pool = DescriptorPool()
     before, answered = None, 0
     with grpc.insecure_channel(shop.grpc) as channel:
-        for method in protobuf.read_service(pool).methods:
+        for method in protobuf.load_service(pool).methods:
             name = "_".join(re.findall("[A-Z][a-z]*", method.name)).lower()
             if name not in ROWS:
                 continue
@@ -298,7 +300,7 @@ PAGES = (
 def test_pages_open_and_tell_nothing_of_other_queues(shop: Shop, role: str) -> None:
     key = shop.admin.create_key(f"page-{role}", role, queues=["shop"]).key
     for page in PAGES:
-        answer = shop.web.ask("GET", f"/{page}", Authorization=f"Bearer {key}")
+        answer = shop.web.request("GET", f"/{page}", Authorization=f"Bearer {key}")
         assert answer.status == 200, (page, answer)
         assert not shop.told(answer.body.decode(), page), page
     for page in (
@@ -307,7 +309,7 @@ def test_pages_open_and_tell_nothing_of_other_queues(shop: Shop, role: str) -> N
         f"/queues/{HIDDEN}",
         f"/search?q={HIDDEN}",
     ):
-        answer = shop.web.ask("GET", f"/{page}", Authorization=f"Bearer {key}")
+        answer = shop.web.request("GET", f"/{page}", Authorization=f"Bearer {key}")
         assert answer.status in (403, 404)
         assert not shop.told(answer.body.decode(), page), page
 

@@ -9,8 +9,8 @@ import sys
 import pytest
 
 from tests.integration.cluster.pages import Reader, blocks, commands
-from tests.integration.cluster.processes import ROOT, Ground, Process, eventually
-from tq.bench.processes import TQ
+from tests.integration.cluster.processes import ROOT, Process, Sandbox, eventually
+from tq.bench.processes import TQ_COMMAND
 
 PAGE = ROOT / "README.md"
 
@@ -29,7 +29,7 @@ def make_cluster(reader: Reader) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_the_readme_can_be_followed(ground: Ground) -> None:
+def test_the_readme_can_be_followed(ground: Sandbox) -> None:
     reader = Reader(ground)
     try:
         for language, text in blocks(PAGE):
@@ -61,6 +61,6 @@ def test_the_page_has_what_this_test_looks_for() -> None:
 
 def test_its_commands_exist() -> None:
     named = set(re.findall(r"`tq ([a-z][a-z-]*)", PAGE.read_text(encoding="utf-8")))
-    shown = subprocess.run([*TQ, "--help"], capture_output=True, text=True, check=True, timeout=60).stdout
+    shown = subprocess.run([*TQ_COMMAND, "--help"], capture_output=True, text=True, check=True, timeout=60).stdout
     assert named
     assert named <= set(re.findall(r"^\W*([a-z-]+)  ", shown, re.MULTILINE))

@@ -6,9 +6,9 @@ import shutil
 import threading
 from pathlib import Path
 
-from tests.integration.cluster.processes import LOAD_PAUSE_S, Broker, Ground, eventually, start_all, tq
+from tests.integration.cluster.processes import LOAD_PAUSE_S, Broker, Sandbox, eventually, start_all, tq
 from tq import Client, TaskSpec
-from tq.broker.server.addresses import NEAR_NAME
+from tq.broker.server.addresses import UNIX_SOCKET_NAME
 from tq.errors import TqError
 
 SETTINGS = {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}}
@@ -48,16 +48,16 @@ class Load:
         return self.accepted
 
 
-def test_a_node_that_lost_its_disk_is_rebuilt_under_load_and_counts_again(ground: Ground) -> None:
+def test_a_node_that_lost_its_disk_is_rebuilt_under_load_and_counts_again(ground: Sandbox) -> None:
     nodes = ground.brokers(3, SETTINGS)
     start_all(nodes)
-    lost = next(node for node in nodes if not node.leads())
+    lost = next(node for node in nodes if not node.is_leader())
     others = [node for node in nodes if node is not lost]
     load = Load([node.address for node in others])
     try:
         old = lost.data.with_name("old")
         lost.kill()
-        shutil.copytree(lost.data, old, ignore=shutil.ignore_patterns(NEAR_NAME))  # a socket
+        shutil.copytree(lost.data, old, ignore=shutil.ignore_patterns(UNIX_SOCKET_NAME))  # a socket
         (lost.data / "raft" / "term-a").unlink()
         said = rebuild(lost)
         assert "lost-1" in said
@@ -67,7 +67,7 @@ def test_a_node_that_lost_its_disk_is_rebuilt_under_load_and_counts_again(ground
             eventually("it counts again", lambda: client.cluster_status()["may_lose"] == 1, lost)
     finally:
         accepted = load.stop()
-    gone = next(node for node in nodes if node.leads())
+    gone = next(node for node in nodes if node.is_leader())
     gone.kill()
     left = [node for node in nodes if node is not gone]
     with Client([node.address for node in left]) as client:
@@ -83,7 +83,7 @@ def test_a_node_that_lost_its_disk_is_rebuilt_under_load_and_counts_again(ground
     eventually("it is told why", lambda: "rebuilt on another data directory" in lost.log.read_text(), lost)
 
 
-def test_a_node_that_lost_its_log_alone_neither_votes_nor_starts_anew(ground: Ground) -> None:
+def test_a_node_that_lost_its_log_alone_neither_votes_nor_starts_anew(ground: Sandbox) -> None:
     """n1 and n2 have accepted what n3 has not seen. Of n2 all is lost but who it is: with n3 it would be a majority."""
     nodes = n1, n2, n3 = ground.brokers(3, SETTINGS)
     start_all(nodes)
@@ -99,7 +99,7 @@ def test_a_node_that_lost_its_log_alone_neither_votes_nor_starts_anew(ground: Gr
     assert n2.wait(30) == 1
     assert "corrupt data in" in n2.tail()
     n1.start()
-    eventually("two of three have a leader", lambda: n1.leads() or n3.leads(), n1)
+    eventually("two of three have a leader", lambda: n1.is_leader() or n3.is_leader(), n1)
     rebuild(n2)
     n1.kill()
     n2.start_ready()

@@ -7,7 +7,7 @@ import shutil
 import threading
 from pathlib import Path
 
-from tests.integration.cluster.processes import LOAD_PAUSE_S, ROOT, Broker, Ground, Process, eventually, start_all, tq
+from tests.integration.cluster.processes import LOAD_PAUSE_S, ROOT, Broker, Process, Sandbox, eventually, start_all, tq
 from tq import Client
 from tq.errors import TqError
 
@@ -37,7 +37,7 @@ class Load:
         self._thread.join()
 
 
-def marks(ground: Ground, event: str) -> dict[str, list[int]]:
+def marks(ground: Sandbox, event: str) -> dict[str, list[int]]:
     """Fences of the attempts, by task."""
     found = {}
     for path in ground.folder.glob(f"{event}-*"):
@@ -49,7 +49,7 @@ def config_of(node: Broker) -> Path:
     return node.data.with_name(f"{node.name}.toml")
 
 
-def workers_of(ground: Ground, addresses: str) -> list[Process]:
+def workers_of(ground: Sandbox, addresses: str) -> list[Process]:
     workers = []
     for name in ("w1", "w2"):
         arguments = ("--concurrency", "8", "--queues", "default,held")
@@ -62,7 +62,7 @@ def workers_of(ground: Ground, addresses: str) -> list[Process]:
     return workers
 
 
-def test_all_nodes_are_lost_under_load_and_work_goes_on_from_the_backup(ground: Ground) -> None:
+def test_all_nodes_are_lost_under_load_and_work_goes_on_from_the_backup(ground: Sandbox) -> None:
     nodes = ground.brokers(3, SETTINGS)
     start_all(nodes)
     addresses = ",".join(node.address for node in nodes)
@@ -78,7 +78,7 @@ def test_all_nodes_are_lost_under_load_and_work_goes_on_from_the_backup(ground: 
             workers[0],
         )
         before = list(load.accepted)
-        follower = next(node for node in nodes if not node.leads())
+        follower = next(node for node in nodes if not node.is_leader())
         made = tq("backup", str(file), brokers=follower.address)
         assert made.returncode == 0, made.stderr
         count = len(load.accepted)
@@ -112,7 +112,7 @@ def test_all_nodes_are_lost_under_load_and_work_goes_on_from_the_backup(ground: 
     assert marks(ground, "begun")[held][1] > lost_fence
 
 
-def test_the_directory_of_a_node_that_was_killed_has_everything(ground: Ground) -> None:
+def test_the_directory_of_a_node_that_was_killed_has_everything(ground: Sandbox) -> None:
     node = ground.broker({**SETTINGS, "storage": {"checkpoint_ms": 10_000}})  # so that most stands in the log alone
     node.start_ready()
     with Client(node.address) as client:

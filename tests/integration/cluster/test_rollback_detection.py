@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import shutil
 
-from tests.integration.cluster.processes import Ground, eventually, start_all
+from tests.integration.cluster.processes import Sandbox, eventually, start_all
 from tq import Client, TaskSpec
 
 SETTINGS = {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}}
 
 
-def test_it_cannot_help_to_lose_what_was_accepted(ground: Ground) -> None:
+def test_it_cannot_help_to_lose_what_was_accepted(ground: Sandbox) -> None:
     """Only n1 and n2 accepted the last tasks, and n2 has forgotten them."""
     n1, n2, n3 = nodes = ground.brokers(3, SETTINGS)
     start_all(nodes)
@@ -32,8 +32,8 @@ def test_it_cannot_help_to_lose_what_was_accepted(ground: Ground) -> None:
     n3.start()
     with Client(n3.address) as client:
         eventually("n3 refuses it", lambda: "older copy" in reason(client, "n2"), n3)
-    assert not n2.ready()
-    assert not n3.ready()
+    assert not n2.is_ready()
+    assert not n3.is_ready()
 
     n1.start_ready()
     with Client([n1.address, n3.address]) as client:

@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from tests.integration.cluster.processes import Broker, Ground, eventually
+from tests.integration.cluster.processes import Broker, Sandbox, eventually
 from tq import Client
 from tq.errors import BrokerUnavailable
 
@@ -27,7 +27,7 @@ def waits(broker: Broker) -> bool:
 
 
 def test_a_node_serves_nobody_while_a_peer_belongs_to_another_cluster() -> None:
-    with Ground() as ground:
+    with Sandbox() as ground:
         first, tried, _ = ground.brokers(3, {"limits": {"disk_free_min_bytes": 0}})
         start_alone_once(first)
         start_alone_once(tried)
@@ -38,7 +38,7 @@ def test_a_node_serves_nobody_while_a_peer_belongs_to_another_cluster() -> None:
         tried.start()
         eventually("both nodes wait", lambda: waits(first) and "cannot accept tasks" in tried.tail(), first)
         for broker in (first, tried):
-            assert not broker.ready()
+            assert not broker.is_ready()
             with Client(broker.address, timeout=0.5) as client, pytest.raises(BrokerUnavailable):
                 client.submit("t")
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import uuid
 
-from tests.integration.cluster.processes import Ground, start_all
+from tests.integration.cluster.processes import Sandbox, start_all
 from tq import Client
 
 SETTINGS = {"cluster": {"profile": "fast"}, "limits": {"disk_free_min_bytes": 0}}
 
 
-def test_the_nodes_get_another_secret_without_a_stop(ground: Ground) -> None:
+def test_the_nodes_get_another_secret_without_a_stop(ground: Sandbox) -> None:
     nodes = ground.brokers(3, SETTINGS)
     start_all(nodes)
     file = ground.folder / "secret"

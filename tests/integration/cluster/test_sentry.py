@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 from celery import Celery
 
-from tests.integration.cluster.processes import ROOT, Ground
+from tests.integration.cluster.processes import ROOT, Sandbox
 from tests.integration.cluster.sentry_server import sentry_server
 from tq import Client, Retry
 
 WAIT_S = 60.0
 
 
-def test_each_failure_is_reported_once_with_its_task(ground: Ground, queue: str) -> None:
+def test_each_failure_is_reported_once_with_its_task(ground: Sandbox, queue: str) -> None:
     """Wherever it runs; and not what the task gets over by itself."""
     broker = ground.broker()  # whose leases last: on a slow machine others run a task twice
     broker.start_ready()
@@ -48,7 +48,7 @@ def test_each_failure_is_reported_once_with_its_task(ground: Ground, queue: str)
     assert sorted(event["transaction"] for event in found) == sorted(names[1:])
 
 
-def test_celerys_tasks_are_reported_by_sentrys_own_integration(ground: Ground, queue: str) -> None:
+def test_celerys_tasks_are_reported_by_sentrys_own_integration(ground: Sandbox, queue: str) -> None:
     """With ``tq worker --celery``, as with Celery's worker."""
     module = "tests.integration.cluster.sentry_celery"
     broker = ground.broker()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster.processes import SHORT_LEASES, Broker, Ground, Process, eventually
+from tests.integration.cluster.processes import SHORT_LEASES, Broker, Process, Sandbox, eventually
 from tq.client.sync_client import Client
 
 MODULE = "tests.integration.cluster.aside_handlers"
@@ -16,19 +16,19 @@ WAIT_S = 60.0
 
 
 @pytest.fixture
-def broker(ground: Ground) -> Broker:
+def broker(ground: Sandbox) -> Broker:
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
     return broker
 
 
-def a_worker(ground: Ground, broker: Broker, name: str) -> Process:
+def a_worker(ground: Sandbox, broker: Broker, name: str) -> Process:
     worker = ground.worker(broker, MODULE, "--name", name, "--concurrency", "8", name=name, path=[ROOT])
     worker.start()
     return worker
 
 
-def test_what_an_attempt_has_kept_survives_its_worker_and_the_broker(ground: Ground, broker: Broker) -> None:
+def test_what_an_attempt_has_kept_survives_its_worker_and_the_broker(ground: Sandbox, broker: Broker) -> None:
     with Client(broker.address) as client:
         first = a_worker(ground, broker, "first")
         ids = {kind: client.submit(f"steps-{kind}", kind.encode()).id for kind in KINDS}

@@ -10,7 +10,7 @@ import threading
 
 import pytest
 
-from tests.integration.cluster.processes import Broker, Ground, eventually, start_all
+from tests.integration.cluster.processes import Broker, Sandbox, eventually, start_all
 from tq import Client
 from tq.client.specs import TaskSpec
 from tq.errors import TqError
@@ -28,7 +28,7 @@ SETTINGS = {
 
 
 @pytest.fixture
-def nodes(ground: Ground) -> list[Broker]:
+def nodes(ground: Sandbox) -> list[Broker]:
     nodes = ground.brokers(3, SETTINGS)
     start_all(nodes)
     return nodes
@@ -36,14 +36,14 @@ def nodes(ground: Ground) -> list[Broker]:
 
 def follower_of(nodes: list[Broker]) -> Broker:
     leader_of(nodes)
-    return next(node for node in nodes if not node.leads())
+    return next(node for node in nodes if not node.is_leader())
 
 
 def leader_of(nodes: list[Broker]) -> Broker:
     found: list[Broker] = []
 
     def look() -> bool:
-        found[:] = [node for node in nodes if node.alive and node.leads()]
+        found[:] = [node for node in nodes if node.alive and node.is_leader()]
         return len(found) == 1
 
     eventually("one node leads", look, next(node for node in nodes if node.alive))
@@ -75,7 +75,7 @@ def wait_applied(node: Broker, index: int) -> None:
     """Until it is ready and has applied it."""
 
     def look() -> bool:
-        if not node.ready():
+        if not node.is_ready():
             return False
         with Client(node.address) as client:
             return bool(client.stats()["applier"]["applied_index"] >= index)
@@ -203,7 +203,7 @@ def test_the_leader_dies_while_it_sends(nodes: list[Broker], behind: Broker) -> 
     )
     leader.kill()
     eventually(
-        "another leads and sends its own", lambda: behind.ready() and statistics(behind)["installed"] == 1, behind
+        "another leads and sends its own", lambda: behind.is_ready() and statistics(behind)["installed"] == 1, behind
     )
     leader.start_ready()
     assert snapshot_files(leader, ".copy") == []

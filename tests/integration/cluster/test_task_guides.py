@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.integration.cluster.pages import follow
-from tests.integration.cluster.processes import ROOT, Ground
+from tests.integration.cluster.processes import ROOT, Sandbox
 
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", ["tutorial", "tasks", "task-reference", "scheduling", "workflows"])
-def test_the_examples_work(ground: Ground, page: str) -> None:
+def test_the_examples_work(ground: Sandbox, page: str) -> None:
     follow(ground, ROOT / "docs" / f"{page}.md")

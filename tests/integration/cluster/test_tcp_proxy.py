@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from cluster.tcp_proxy import Ways
+from cluster.tcp_proxy import TcpProxy
 
 
 class Echo:
@@ -41,8 +41,8 @@ def echo() -> Iterator[Echo]:
 
 
 @pytest.fixture
-def ways() -> Iterator[Ways]:
-    with Ways() as ways:
+def ways() -> Iterator[TcpProxy]:
+    with TcpProxy() as ways:
         yield ways
 
 
@@ -74,14 +74,14 @@ def is_silent(connection: socket.socket) -> bool:
     return False
 
 
-def test_carries_bytes_of_any_number(ways: Ways, echo: Echo) -> None:
+def test_carries_bytes_of_any_number(ways: TcpProxy, echo: Echo) -> None:
     with dial(ways.add("a", "b", echo.address)) as connection:
         many = bytes(range(256)) * 8_000
         threading.Thread(target=connection.sendall, args=(many,)).start()
         assert hear(connection, len(many)) == many
 
 
-def test_the_end_of_either_side_ends_both(ways: Ways, echo: Echo) -> None:
+def test_the_end_of_either_side_ends_both(ways: TcpProxy, echo: Echo) -> None:
     connection = dial(ways.add("a", "b", echo.address))
     assert ask(connection) == b"ping"
     connection.shutdown(socket.SHUT_WR)
@@ -89,7 +89,7 @@ def test_the_end_of_either_side_ends_both(ways: Ways, echo: Echo) -> None:
     connection.close()
 
 
-def test_a_cut_way_holds_back_what_is_there_and_what_comes_until_it_is_healed(ways: Ways, echo: Echo) -> None:
+def test_a_cut_way_holds_back_what_is_there_and_what_comes_until_it_is_healed(ways: TcpProxy, echo: Echo) -> None:
     address = ways.add("a", "b", echo.address)
     with dial(address) as old:
         assert ask(old) == b"ping"
@@ -104,18 +104,18 @@ def test_a_cut_way_holds_back_what_is_there_and_what_comes_until_it_is_healed(wa
             assert (hear(old, 4), hear(new, 3)) == (b"late", b"new")
 
 
-def test_a_broken_way_loses_its_connections_and_takes_new_ones(ways: Ways, echo: Echo) -> None:
+def test_a_broken_way_loses_its_connections_and_takes_new_ones(ways: TcpProxy, echo: Echo) -> None:
     address = ways.add("a", "b", echo.address)
     with dial(address) as old:
         assert ask(old) == b"ping"
-        ways.break_("a", "b")
+        ways.reset_connections("a", "b")
         with contextlib.suppress(ConnectionResetError):
             assert old.recv(1) == b""
     with dial(address) as new:
         assert ask(new) == b"ping"
 
 
-def test_a_slow_way_is_late_and_loses_nothing(ways: Ways, echo: Echo) -> None:
+def test_a_slow_way_is_late_and_loses_nothing(ways: TcpProxy, echo: Echo) -> None:
     with dial(ways.add("a", "b", echo.address)) as connection:
         ways.slow("a", "b", 0.05)
         begun = time.monotonic()
@@ -123,7 +123,7 @@ def test_a_slow_way_is_late_and_loses_nothing(ways: Ways, echo: Echo) -> None:
         assert time.monotonic() - begun >= 0.1  # there and back
 
 
-def test_a_node_is_isolated_one_way_or_both(ways: Ways, echo: Echo) -> None:
+def test_a_node_is_isolated_one_way_or_both(ways: TcpProxy, echo: Echo) -> None:
     pairs = [("a", "b"), ("b", "a"), ("b", "c"), ("c", "b")]
     with contextlib.ExitStack() as stack:
         connections = {pair: stack.enter_context(dial(ways.add(*pair, echo.address))) for pair in pairs}
@@ -144,6 +144,6 @@ def test_a_node_is_isolated_one_way_or_both(ways: Ways, echo: Echo) -> None:
         assert [hear(connections[pair], 2 - number) for number, pair in enumerate(pairs[:2])] == [b"xx", b"x"]
 
 
-def test_nobody_there_ends_the_connection(ways: Ways) -> None:
+def test_nobody_there_ends_the_connection(ways: TcpProxy) -> None:
     with dial(ways.add("a", "b", "127.0.0.1:1")) as connection:
         assert connection.recv(1) == b""

@@ -16,7 +16,7 @@ import psutil
 import pytest
 from celery import Celery
 
-from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Ground, eventually
+from tests.integration.cluster.processes import ROOT, SHORT_LEASES, Broker, Sandbox, eventually
 from tests.integration.cluster.sentry_server import sentry_server
 from tq import Client, Retry
 
@@ -33,7 +33,7 @@ def events(file: Path) -> list[str]:
 
 
 def test_a_restart_a_recycled_child_and_a_crash_lose_nothing(
-    ground: Ground, shared_broker: Broker, client: Client, queue: str, tmp_path: Path
+    ground: Sandbox, shared_broker: Broker, client: Client, queue: str, tmp_path: Path
 ) -> None:
     file = tmp_path / "telemetry"
     options = ["--queues", queue, "--max-tasks", "1", "--concurrency", "1"]
@@ -52,7 +52,7 @@ def test_a_restart_a_recycled_child_and_a_crash_lose_nothing(
 
 
 def test_celery_tasks_report_every_kind_of_failure(
-    ground: Ground, shared_broker: Broker, client: Client, queue: str, tmp_path: Path
+    ground: Sandbox, shared_broker: Broker, client: Client, queue: str, tmp_path: Path
 ) -> None:
     file, url = tmp_path / "telemetry", f"tq://{shared_broker.address}"
     options = ["--celery", "--queues", queue, "--concurrency", "1", "--name", "mail@%h"]
@@ -73,7 +73,7 @@ def test_celery_tasks_report_every_kind_of_failure(
 
 
 def test_the_celery_worker_responds_to_pings_while_it_can_run_tasks(
-    ground: Ground, shared_broker: Broker, queue: str, tmp_path: Path
+    ground: Sandbox, shared_broker: Broker, queue: str, tmp_path: Path
 ) -> None:
     url, node = f"tq://{shared_broker.address}", f"celery@{socket.gethostname()}"
     options = ["--celery", "--queues", queue, "--concurrency", "1", "--name", "mail"]
@@ -108,7 +108,7 @@ def test_the_celery_worker_responds_to_pings_while_it_can_run_tasks(
 
 
 @pytest.mark.parametrize("kind", ["celery", "tq"])
-def test_each_scheduled_run_checks_in_and_has_its_own_trace(kind: str, ground: Ground, tmp_path: Path) -> None:
+def test_each_scheduled_run_checks_in_and_has_its_own_trace(kind: str, ground: Sandbox, tmp_path: Path) -> None:
     if find_spec("opentelemetry.instrumentation") is None and not os.environ.get("CI"):
         pytest.skip("opentelemetry-instrumentation-celery is not installed: run `make install`")
     module, file = "tests.integration.cluster.telemetry_beat", tmp_path / "telemetry"

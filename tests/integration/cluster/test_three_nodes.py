@@ -14,8 +14,8 @@ from typing import Any
 import attrs
 import pytest
 
-from cluster.tcp_proxy import Ways
-from tests.integration.cluster.processes import Broker, Ground, Wire, eventually, start_all, tq
+from cluster.tcp_proxy import TcpProxy
+from tests.integration.cluster.processes import Broker, Sandbox, Wire, eventually, start_all, tq
 from tq import Client
 from tq.client.specs import TaskSpec
 from tq.errors import TqError
@@ -32,7 +32,7 @@ LATE_SECONDS = 2.0  # a call may come back so much behind its time-out, on a bus
 @attrs.frozen
 class Cluster:
     nodes: list[Broker]
-    ways: Ways
+    ways: TcpProxy
 
     def restore(self) -> None:
         """All nodes run and hear each other, and one leads them all."""
@@ -55,8 +55,8 @@ class Cluster:
 
 
 @pytest.fixture(scope="module")
-def made(shared_ground: Ground) -> Iterator[Cluster]:
-    with Ways() as ways:
+def made(shared_ground: Sandbox) -> Iterator[Cluster]:
+    with TcpProxy() as ways:
         cluster = Cluster(shared_ground.brokers(3, SETTINGS, ways.add), ways)
         for node in cluster.nodes:
             node.start()
@@ -80,7 +80,7 @@ def leader_of(nodes: list[Broker]) -> Broker:
     found: list[Broker] = []
 
     def look() -> bool:
-        found[:] = [node for node in nodes if node.alive and node.leads()]
+        found[:] = [node for node in nodes if node.alive and node.is_leader()]
         return len(found) == 1
 
     eventually("one node leads", look, next(node for node in nodes if node.alive))
@@ -143,7 +143,7 @@ def test_any_node_takes_work_and_shows_all_of_it(nodes: list[Broker], queue: str
 # ---- a node dies -----------------------------------------------------------------------------------
 
 
-def test_the_leader_dies_and_what_was_accepted_is_done(ground: Ground, nodes: list[Broker], queue: str) -> None:
+def test_the_leader_dies_and_what_was_accepted_is_done(ground: Sandbox, nodes: list[Broker], queue: str) -> None:
     worker = ground.worker(",".join(addresses(nodes)), "tq.samples", "--queues", queue, "--concurrency", "20")
     worker.start()
     specs = [TaskSpec(type="echo", payload=b"%d" % number, queue=queue) for number in range(600)]
@@ -157,7 +157,7 @@ def test_the_leader_dies_and_what_was_accepted_is_done(ground: Ground, nodes: li
             ended = client.wait(item.id, timeout=60)
             assert (ended.state, ended.result) == ("completed", b"%d" % number)
         leader.start_ready()
-        eventually("the old leader follows", lambda: leader.ready() and not leader.leads(), leader)
+        eventually("the old leader follows", lambda: leader.is_ready() and not leader.is_leader(), leader)
 
         def is_whole() -> bool:
             """Not at once: the others reach it again within a second."""
@@ -219,7 +219,7 @@ def test_without_a_majority_nothing_is_accepted_no_call_hangs_and_reads_go_on(cl
     assert held.id
 
 
-def test_five_nodes_bear_the_loss_of_two(ground: Ground) -> None:
+def test_five_nodes_bear_the_loss_of_two(ground: Sandbox) -> None:
     nodes = ground.brokers(5, SETTINGS)
     start_all(nodes)
     with Client(addresses(nodes)) as client:
@@ -235,7 +235,7 @@ def test_five_nodes_bear_the_loss_of_two(ground: Ground) -> None:
         eventually("three see each other", lambda: client.cluster_status()["may_lose"] == 0, alive)
 
 
-def test_a_node_that_waits_for_the_others_says_so_at_once(ground: Ground) -> None:
+def test_a_node_that_waits_for_the_others_says_so_at_once(ground: Sandbox) -> None:
     nodes = ground.brokers(3, SETTINGS)
     nodes[0].start()
     eventually("it answers", lambda: tq("cluster-status", brokers=nodes[0].address).returncode == 0, nodes[0])
@@ -253,11 +253,11 @@ def test_a_node_that_waits_for_the_others_says_so_at_once(ground: Ground) -> Non
         assert early.result(30).outcome == "created", "it waited until there was a cluster"
 
 
-def test_a_node_with_a_new_disk_is_refused(ground: Ground) -> None:
+def test_a_node_with_a_new_disk_is_refused(ground: Sandbox) -> None:
     """It has forgotten its votes: under its old name it may not come back by itself."""
     nodes = ground.brokers(3, SETTINGS)
     start_all(nodes)
-    wiped = next(node for node in nodes if not node.leads())
+    wiped = next(node for node in nodes if not node.is_leader())
     wiped.kill()
     shutil.rmtree(wiped.data)
     wiped.start()
@@ -267,7 +267,7 @@ def test_a_node_with_a_new_disk_is_refused(ground: Ground) -> None:
         lambda: "cannot rejoin the cluster, because its data directory" in wiped.log.read_text(),
         wiped,
     )
-    assert not wiped.ready()
+    assert not wiped.is_ready()
     told = tq("cluster-status", brokers=wiped.address).stderr
     assert "has not formed" in told
     assert "cannot rejoin the cluster, because its data directory" in told
@@ -309,7 +309,7 @@ def test_a_leader_that_stood_still_shows_nothing_old_as_new(cluster: Cluster, qu
         if is_cut:
             cluster.ways.isolate(leader.name)
         leader.pause()
-        eventually("another one leads", lambda: any(node.leads() for node in others), others[0])
+        eventually("another one leads", lambda: any(node.is_leader() for node in others), others[0])
         assert client.cancel(task.id, timeout=10) == "cancelled"
         for wire in wires:
             wire.send(m.GetTask(1, raw, 0, 0, True))
@@ -321,7 +321,7 @@ def test_a_leader_that_stood_still_shows_nothing_old_as_new(cluster: Cluster, qu
             else:
                 assert isinstance(answer, m.ErrorReply)
         cluster.ways.rejoin(leader.name)
-        eventually("it follows", lambda: leader.ready() and not leader.leads(), leader)
+        eventually("it follows", lambda: leader.is_ready() and not leader.is_leader(), leader)
     with Client(leader.address) as client:
         assert client.get(task.id, linearizable=True, timeout=10).state == "cancelled"
 
@@ -336,7 +336,7 @@ def test_a_leader_that_is_cut_off_accepts_nothing_and_follows_when_it_is_back(cl
         assert isinstance(refused, TqError)
         assert isinstance(in_time(1, lambda: minority.get(before.id, linearizable=True, timeout=1)), TqError)
         accepted = majority.submit("echo", queue=queue, request_timeout=10)
-        assert not leader.leads()
+        assert not leader.is_leader()
         cluster.ways.rejoin(leader.name)
         # What was refused may have been done meanwhile, and nobody may forget what was accepted.
         seen = {task.id for task in minority.list(queue=queue, linearizable=True, timeout=20).tasks}
@@ -368,7 +368,7 @@ def test_a_client_of_a_leader_that_stands_still_goes_to_another(cluster: Cluster
         assert client.submit("echo", queue=queue, request_timeout=8).outcome == "created"
 
 
-def test_a_worker_of_a_leader_that_stands_still_goes_to_another(ground: Ground, cluster: Cluster, queue: str) -> None:
+def test_a_worker_of_a_leader_that_stands_still_goes_to_another(ground: Sandbox, cluster: Cluster, queue: str) -> None:
     leader = cluster.leader()
     others = [node for node in cluster.nodes if node is not leader]
     known = ",".join(addresses([leader, *others]))

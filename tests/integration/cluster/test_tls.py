@@ -8,7 +8,7 @@ import shutil
 import signal
 from pathlib import Path
 
-from tests.integration.cluster.processes import Broker, Ground, Wire, eventually
+from tests.integration.cluster.processes import Broker, Sandbox, Wire, eventually
 from tests.support.certificates import Signer
 from tq.protocol import messages as m
 
@@ -29,7 +29,7 @@ def may_lose(node: Broker, signer: Signer) -> int:
         return int(wire.receive(1)[0].status["may_lose"])
 
 
-def test_nodes_and_clients_talk_over_tls_and_nodes_take_no_stranger(ground: Ground) -> None:
+def test_nodes_and_clients_talk_over_tls_and_nodes_take_no_stranger(ground: Sandbox) -> None:
     ours, strange = Signer(ground.folder, "ours"), Signer(ground.folder, "strange")
     nodes = ground.brokers(3, SETTINGS)
     for node, signer in zip(nodes, (ours, ours, strange), strict=True):
@@ -38,7 +38,7 @@ def test_nodes_and_clients_talk_over_tls_and_nodes_take_no_stranger(ground: Grou
         config.write_text(config.read_text() + f"[tls]\n{lines}")
         node.start()
     eventually("the third is a stranger", lambda: "certificate" in nodes[0].log.read_text().lower(), nodes[0])
-    assert not any(node.ready() for node in nodes)
+    assert not any(node.is_ready() for node in nodes)
     issue(ours, ground.folder, "n3")
     os.kill(nodes[2].pid, signal.SIGHUP)
     for node in nodes:

@@ -13,14 +13,14 @@ from tests.integration.cluster.processes import ROOT
 from tests.support.fault_injection.machine import why_not
 from tests.system.hosts import network
 from tests.tools.torture.run import Report, torture
-from tq.bench.processes import Ground
+from tq.bench.processes import Sandbox
 
 SECONDS = float(os.environ.get("TQ_TORTURE_SECONDS", "28"))
 """For one round in which each kind of trouble has its time. A lone broker knows half of them."""
 HAS_HOSTS = network.why_not() is None
 
 
-def run(ground: Ground, nodes: int) -> Report:
+def run(ground: Sandbox, nodes: int) -> Report:
     seed = int(os.environ.get("TQ_TORTURE_SEED", random.SystemRandom().randrange(1 << 32)))
     print(f"seed {seed}")
     report = torture(ground, SECONDS if nodes > 1 else SECONDS / 2, seed, print, nodes)
@@ -34,14 +34,14 @@ def run(ground: Ground, nodes: int) -> Report:
 
 
 @pytest.mark.timeout(300)
-def test_nothing_is_lost_under_kills_and_pauses(ground: Ground) -> None:
+def test_nothing_is_lost_under_kills_and_pauses(ground: Sandbox) -> None:
     report = run(ground, 1)
     assert report.faults["kill broker"] > 0
 
 
 @pytest.mark.skipif(HAS_HOSTS and "TQ_LONG" not in os.environ, reason="hosts of their own, below")  # the same faults
 @pytest.mark.timeout(300)
-def test_nothing_is_lost_on_three_nodes_under_kills_pauses_and_cuts(ground: Ground) -> None:
+def test_nothing_is_lost_on_three_nodes_under_kills_pauses_and_cuts(ground: Sandbox) -> None:
     report = run(ground, 3)
     for action in ("kill", "cut", "pause", *(() if why_not() else ("skew", "fill"))):
         assert report.faults[f"{action} leader"] > 0

@@ -15,12 +15,12 @@ from uuid import UUID, uuid4
 import pytest
 from playwright.sync_api import Page, expect, sync_playwright
 
-from tests.integration.cluster.http import Web, started
-from tests.integration.cluster.processes import ROOT, Broker, Ground, Wire, eventually, start_all, tq
+from tests.integration.cluster.http import WebServer, start_web_server
+from tests.integration.cluster.processes import ROOT, Broker, Sandbox, Wire, eventually, start_all, tq
 from tests.support.programs import program
 from tests.unit.client.test_celery_tasks import payload
 from tq import Client, GroupSpec, TaskSpec
-from tq.client.operations.streams import Part, to_word
+from tq.client.operations.streams import Part, encode_part
 from tq.model import step_record
 from tq.protocol import messages as m
 
@@ -31,9 +31,9 @@ SCREENS = ["/", "/queues", "/tasks", "/failures", "/crons", "/workers", "/cluste
 
 
 @pytest.fixture(scope="module")
-def web(shared_ground: Ground, shared_broker: Broker) -> Web:
+def web(shared_ground: Sandbox, shared_broker: Broker) -> WebServer:
     shared_ground.worker(shared_broker, "tq.samples").start()
-    return started(shared_ground, shared_broker)
+    return start_web_server(shared_ground, shared_broker)
 
 
 @pytest.fixture(scope="module")
@@ -46,7 +46,7 @@ def browser() -> Iterator[Any]:
 
 
 @pytest.fixture(scope="module")
-def tab(browser: Any, web: Web) -> tuple[Page, list[str]]:
+def tab(browser: Any, web: WebServer) -> tuple[Page, list[str]]:
     """And what went wrong in it. To open one takes longer than most tests."""
     page, wrong = browser.new_page(base_url=f"http://{web.address}"), []
     page.on("request", lambda request: request.url.startswith(f"http://{web.address}/") or wrong.append(request.url))
@@ -80,11 +80,11 @@ OUTSIDE: Any = """width => [...document.querySelectorAll("main :is(button, a, td
     .filter(part => part.getBoundingClientRect().right > width + 1).map(part => part.textContent)"""
 
 
-def test_long_names_hide_nothing(browser: Any, ground: Ground) -> None:
+def test_long_names_hide_nothing(browser: Any, ground: Sandbox) -> None:
     """Nor does anything stand where one has to scroll sideways for it."""
     broker = ground.broker()
     broker.start_ready()
-    web = started(ground, broker)
+    web = start_web_server(ground, broker)
     name = f"{7:0128}"
     page = browser.new_page(base_url=f"http://{web.address}")
     with Client(web.brokers) as client:
@@ -100,7 +100,7 @@ def test_long_names_hide_nothing(browser: Any, ground: Ground) -> None:
         session.claim(1, wait=5)
         client.pause(name, reason=name)
         client.create_key(name, queues=[name])
-        web.ask("PUT", f"/crons/{name}", {"expression": "@yearly", "task": {"type": name}})
+        web.request("PUT", f"/crons/{name}", {"expression": "@yearly", "task": {"type": name}})
         tasks = [
             f"/queues/{name}",
             f"/tasks/{first}",
@@ -118,7 +118,7 @@ def test_long_names_hide_nothing(browser: Any, ground: Ground) -> None:
     page.close()
 
 
-def test_it_is_readable_without_scripts(browser: Any, web: Web, queue: str) -> None:
+def test_it_is_readable_without_scripts(browser: Any, web: WebServer, queue: str) -> None:
     id = web.submit("t", queue, payload="plain")
     context = browser.new_context(base_url=f"http://{web.address}", java_script_enabled=False)
     page = context.new_page()
@@ -129,19 +129,19 @@ def test_it_is_readable_without_scripts(browser: Any, web: Web, queue: str) -> N
     context.close()
 
 
-def test_what_users_have_made_stays_text(page: Page, web: Web, queue: str) -> None:
+def test_what_users_have_made_stays_text(page: Page, web: WebServer, queue: str) -> None:
     """Names, payloads, errors and reasons, wherever they are shown."""
     hostile = HOSTILE[:100]
     named = quote(hostile, safe="")
     id = web.submit(HOSTILE, hostile, payload=HOSTILE, tags=[HOSTILE], headers={HOSTILE: HOSTILE})
-    web.ask("POST", f"/queues/~/pause?name={named}", {"reason": HOSTILE})
-    web.ask("PUT", f"/crons/~?name={named}", {"expression": "@yearly", "task": {"type": HOSTILE}})
-    key = web.ask("POST", "/keys", {"name": hostile}).json["id"]
+    web.request("POST", f"/queues/~/pause?name={named}", {"reason": HOSTILE})
+    web.request("PUT", f"/crons/~?name={named}", {"expression": "@yearly", "task": {"type": HOSTILE}})
+    key = web.request("POST", "/keys", {"name": hostile}).json["id"]
     failed = web.submit(HOSTILE, queue)
-    session = web.ask("POST", "/sessions", {"types": [HOSTILE], "queues": [queue], "name": HOSTILE}).json["id"]
-    (grant,) = web.ask("POST", f"/sessions/{session}/claims", {"seq": 1, "wait": 5}).json["items"]
+    session = web.request("POST", "/sessions", {"types": [HOSTILE], "queues": [queue], "name": HOSTILE}).json["id"]
+    (grant,) = web.request("POST", f"/sessions/{session}/claims", {"seq": 1, "wait": 5}).json["items"]
     outcome = {"id": failed, "fence": grant["fence"], "outcome": "failed", "error": HOSTILE, "permanent": True}
-    assert web.ask("POST", f"/sessions/{session}/results", {"results": [outcome]}).json["items"] == ["applied"]
+    assert web.request("POST", f"/sessions/{session}/results", {"results": [outcome]}).json["items"] == ["applied"]
 
     def look(path: str) -> str:
         page.goto(path)
@@ -155,27 +155,27 @@ def test_what_users_have_made_stays_text(page: Page, web: Web, queue: str) -> No
     for path in [f"/tasks/{id}", f"/tasks/{failed}", f"/queues/~?name={named}", f"/tasks?{of_type}", f"/bulk/retry_tasks?{of_type}", "/crons", "/keys"]:  # fmt: skip
         assert "<img src=x" in look(path), path
     eventually("failures are counted anew", lambda: "<img src=x" in look("/failures"), web.process)
-    nothing = web.ask("GET", f"//search?q={quote(HOSTILE)}x")
+    nothing = web.request("GET", f"//search?q={quote(HOSTILE)}x")
     assert (nothing.status, b"<img" in nothing.body) == (404, False)
-    assert web.ask("GET", f"/tasks/{id}").json["payload"] == HOSTILE
-    assert web.ask("DELETE", f"/keys/{key}").status == 200
+    assert web.request("GET", f"/tasks/{id}").json["payload"] == HOSTILE
+    assert web.request("DELETE", f"/keys/{key}").status == 200
 
 
 @pytest.mark.parametrize("width", [1280, 375])
-def test_a_task_s_steps_are_shown_over_time(page: Page, web: Web, queue: str, width: int) -> None:
+def test_a_task_s_steps_are_shown_over_time(page: Page, web: WebServer, queue: str, width: int) -> None:
     """With what became of each, of any length."""
     long, undo, child = "x" * 200, uuid4().bytes, web.submit("allowed", queue)
     id = web.submit("sell", queue)
-    session = web.ask("POST", "/sessions", {"types": ["sell"], "queues": [queue]}).json["id"]
-    (grant,) = web.ask("POST", f"/sessions/{session}/claims", {"seq": 1, "wait": 5}).json["items"]
+    session = web.request("POST", "/sessions", {"types": ["sell"], "queues": [queue]}).json["id"]
+    (grant,) = web.request("POST", f"/sessions/{session}/claims", {"seq": 1, "wait": 5}).json["items"]
     rows = [
-        step_record.begun(b"a" * 16, "charge", undo),
-        step_record.result(b"a" * 16, "charge", 200, "application/json", b'"receipt"'),
-        step_record.error(b"b" * 16, long, 10, ["shop.Away", HOSTILE, "Traceback"], None),
-        step_record.tasks(b"c" * 16, "allowed", [UUID(child).bytes]),
-        step_record.sleep(b"d" * 16, 3 * 86_400_000, None),
-        step_record.result(b"e" * 16, "think", 7, "application/json", f'"{long}"'.encode()),
-        step_record.tasks(b"f" * 16, "delivered", [UUID(child).bytes], 0, is_open=True),
+        step_record.encode_begun(b"a" * 16, "charge", undo),
+        step_record.encode_result(b"a" * 16, "charge", 200, "application/json", b'"receipt"'),
+        step_record.encode_error(b"b" * 16, long, 10, ["shop.Away", HOSTILE, "Traceback"], None),
+        step_record.encode_tasks(b"c" * 16, "allowed", [UUID(child).bytes]),
+        step_record.encode_sleep(b"d" * 16, 3 * 86_400_000, None),
+        step_record.encode_result(b"e" * 16, "think", 7, "application/json", f'"{long}"'.encode()),
+        step_record.encode_tasks(b"f" * 16, "delivered", [UUID(child).bytes], 0, is_open=True),
     ]
     items = [[UUID(id).bytes, int(grant["fence"]), at, row, None, False] for at, row in enumerate(rows)]
     with Wire(web.brokers) as wire:
@@ -198,11 +198,11 @@ def test_a_task_s_steps_are_shown_over_time(page: Page, web: Web, queue: str, wi
     assert page.locator("main img").count() == 0
     page.get_by_role("link", name="allowed").click()
     assert page.url.endswith(f"/tasks/{child}")
-    items = web.ask("GET", f"/tasks/{id}/steps").json["items"]
+    items = web.request("GET", f"/tasks/{id}/steps").json["items"]
     assert [item["undo"] for item in items][:2] == [str(UUID(bytes=undo)), None]
     assert items[0]["result"] == "receipt"
-    web.ask("POST", f"/tasks/{id}/cancel", {"grace": 0})
-    assert web.ask("GET", f"/tasks/{id}?wait=20").json["state"] == "cancelled"
+    web.request("POST", f"/tasks/{id}/cancel", {"grace": 0})
+    assert web.request("GET", f"/tasks/{id}?wait=20").json["state"] == "cancelled"
     page.goto(f"/tasks/{id}")
     assert page.evaluate("document.documentElement.scrollWidth") <= width
     page.get_by_role("button", name="Run again from here").nth(3).click()
@@ -213,7 +213,7 @@ def test_a_task_s_steps_are_shown_over_time(page: Page, web: Web, queue: str, wi
 
 
 @pytest.mark.parametrize("width", [1280, 375])
-def test_a_question_is_answered_on_its_page(page: Page, web: Web, queue: str, width: int) -> None:
+def test_a_question_is_answered_on_its_page(page: Page, web: WebServer, queue: str, width: int) -> None:
     page.set_viewport_size({"width": width, "height": 800})
 
     def ask(question: str, schema: Any) -> str:
@@ -229,23 +229,25 @@ def test_a_question_is_answered_on_its_page(page: Page, web: Web, queue: str, wi
     id = ask("May I?", {"type": "boolean"})
     page.get_by_role("button", name="No", exact=True).click()
     assert page.inner_text(".said") == "Promise completed."
-    assert web.ask("GET", f"/tasks/{id}/result").json is False
+    assert web.request("GET", f"/tasks/{id}/result").json is False
     text, number = {"type": "string"}, {"type": "integer"}
     id = ask(HOSTILE, {"type": "object", "properties": {"by": text, "parts": number}, "required": ["by", "parts"]})
     page.get_by_label("by").fill("ana")
     page.get_by_label("parts").fill("2")
     page.get_by_role("button", name="Complete promise").click()
-    assert web.ask("GET", f"/tasks/{id}/result").json == {"by": "ana", "parts": 2}
+    assert web.request("GET", f"/tasks/{id}/result").json == {"by": "ana", "parts": 2}
     assert page.get_by_role("button", name="Complete promise").count() == 0
 
 
-def test_who_asks_sees_what_a_task_hands_out(page: Page, web: Web, shared_broker: Broker, queue: str) -> None:
+def test_who_asks_sees_what_a_task_hands_out(page: Page, web: WebServer, shared_broker: Broker, queue: str) -> None:
     id = web.submit("t", queue)
     page.goto(f"/tasks/{id}")
     with page.expect_response("**/stream"):
         page.get_by_text("Stream partial results").click()
     with Client(shared_broker.address) as client:
-        words = [to_word(Part(json.dumps(part).encode(), "application/json")) for part in ("To ", HOSTILE, {"n": 1})]
+        words = [
+            encode_part(Part(json.dumps(part).encode(), "application/json")) for part in ("To ", HOSTILE, {"n": 1})
+        ]
         client.tell([(queue, id, word) for word in words[:2]])
         expect(page.locator("#stream pre")).to_have_text(f"To {HOSTILE}", timeout=30_000)
         session = client.register_worker(["t"], queues=[queue])
@@ -255,7 +257,7 @@ def test_who_asks_sees_what_a_task_hands_out(page: Page, web: Web, shared_broker
         expect(page.locator("#stream pre")).to_have_text(f'To {HOSTILE}{{"n":1}}', timeout=30_000)
 
 
-def test_a_queue_is_paused_and_resumed(page: Page, web: Web, queue: str) -> None:
+def test_a_queue_is_paused_and_resumed(page: Page, web: WebServer, queue: str) -> None:
     web.submit("t", queue)
     page.goto(f"/queues/{queue}")
     page.get_by_label("Reason").fill("provider is down")
@@ -265,28 +267,28 @@ def test_a_queue_is_paused_and_resumed(page: Page, web: Web, queue: str) -> None
     assert "provider is down" in page.inner_text(".needs")
     page.goto(f"/queues/{queue}")
     page.get_by_role("button", name="Resume").click()
-    assert web.ask("GET", f"/queues/{queue}").json["settings"]["paused"] is None
+    assert web.request("GET", f"/queues/{queue}").json["settings"]["paused"] is None
     page.get_by_label("Maximum length").fill("7")
     page.get_by_role("button", name="Save").click()
-    assert web.ask("GET", f"/queues/{queue}").json["settings"]["max_length"] == 7
+    assert web.request("GET", f"/queues/{queue}").json["settings"]["max_length"] == 7
 
 
-def test_many_are_retried_after_a_look(page: Page, web: Web, queue: str) -> None:
+def test_many_are_retried_after_a_look(page: Page, web: WebServer, queue: str) -> None:
     ids = [web.submit("t", queue) for _ in range(3)]
-    web.ask("POST", "/tasks/cancel", {"queue": queue})
+    web.request("POST", "/tasks/cancel", {"queue": queue})
     page.goto(f"/tasks?queue={queue}&state=cancelled")
     page.get_by_role("link", name="Retry").click()
     assert "Retry 3 tasks?" in page.inner_text("h1")
     assert f"tq retry --queue {queue} --state cancelled" in page.inner_text("main")
     page.get_by_role("button", name="Retry 3").click()
     assert "Retried 3 tasks" in page.inner_text(".said")
-    assert web.ask("GET", f"/tasks/{ids[0]}").json["state"] == "pending"
+    assert web.request("GET", f"/tasks/{ids[0]}").json["state"] == "pending"
 
 
-def test_a_job_that_takes_longer_is_followed(page: Page, web: Web, queue: str) -> None:
+def test_a_job_that_takes_longer_is_followed(page: Page, web: WebServer, queue: str) -> None:
     """To hold one up is more than a test can do: this one is over when it is looked at."""
     web.submit("t", queue)
-    job = web.ask("POST", "/tasks/cancel", {"queue": queue}).json
+    job = web.request("POST", "/tasks/cancel", {"queue": queue}).json
     page.goto(f"/jobs/{job['operation']}?of=3")
     assert page.inner_text("h1") == "Cancelled 1 task"
     assert "has finished" in page.inner_text("main")
@@ -294,9 +296,9 @@ def test_a_job_that_takes_longer_is_followed(page: Page, web: Web, queue: str) -
     assert queue in page.inner_text("main tbody tr:first-child")
 
 
-def test_a_task_runs_again_with_other_arguments(page: Page, web: Web) -> None:
+def test_a_task_runs_again_with_other_arguments(page: Page, web: WebServer) -> None:
     id = web.submit("echo", "default", payload={"n": 1})
-    assert web.ask("GET", f"/tasks/{id}?wait=20").json["state"] == "completed"
+    assert web.request("GET", f"/tasks/{id}?wait=20").json["state"] == "completed"
     page.goto(f"/tasks/{id}")
     page.get_by_role("link", name="Run again").click()
     page.get_by_label("Payload").fill('{"n": ')
@@ -307,7 +309,7 @@ def test_a_task_runs_again_with_other_arguments(page: Page, web: Web) -> None:
     page.get_by_role("button", name="Submit").click()
     again = page.url.rpartition("/")[2]
     assert again != id
-    assert web.ask("GET", f"/tasks/{again}?wait=20").json["payload"] == {"n": 2}
+    assert web.request("GET", f"/tasks/{again}?wait=20").json["payload"] == {"n": 2}
 
 
 @pytest.mark.parametrize(
@@ -323,7 +325,7 @@ def test_a_task_runs_again_with_other_arguments(page: Page, web: Web) -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_runs_again_is_the_same_bytes_once(page: Page, web: Web, payload: bytes, content_type: str) -> None:
+def test_what_runs_again_is_the_same_bytes_once(page: Page, web: WebServer, payload: bytes, content_type: str) -> None:
     """Also if somebody clicks again before there is an answer."""
     task = {"payload_base64": base64.b64encode(payload).decode(), "content_type": content_type}
     id = web.submit("same", "nobody", timeout=7, headers={"a": "Ü", "tq-again": "another one"}, **task)
@@ -336,26 +338,28 @@ def test_what_runs_again_is_the_same_bytes_once(page: Page, web: Web, payload: b
     form.get_by_role("button").click()
     page.wait_for_url(lambda url: id not in url)
     again = page.url.rpartition("/")[2]
-    second = web.ask("POST", f"//again/{id}", body=fields.encode(), Content_Type="application/x-www-form-urlencoded")
+    second = web.request(
+        "POST", f"//again/{id}", body=fields.encode(), Content_Type="application/x-www-form-urlencoded"
+    )
     assert second.headers["location"] == f"/tasks/{again}"
-    raw = web.ask("GET", f"/tasks/{again}").json
+    raw = web.request("GET", f"/tasks/{again}").json
     found = raw.get("payload_base64")
     assert (raw["content_type"], raw["timeout"], raw["headers"]) == (content_type, 7, {"a": "Ü"})
     with Client(web.brokers) as client:
         assert client.get(again).payload == payload, found
 
 
-def test_who_clicks_twice_still_sees_the_new_key(web: Web, queue: str) -> None:
-    (key,) = re.findall(r'name="key" value="(tq_\w+)"', web.ask("GET", "//keys").body.decode())
+def test_who_clicks_twice_still_sees_the_new_key(web: WebServer, queue: str) -> None:
+    (key,) = re.findall(r'name="key" value="(tq_\w+)"', web.request("GET", "//keys").body.decode())
     for _ in range(2):
-        made = web.ask("POST", "//keys", body=f"name={queue}&role=viewer&key={key}".encode())
+        made = web.request("POST", "//keys", body=f"name={queue}&role=viewer&key={key}".encode())
         assert f'<code class="secret">{key}</code>' in made.body.decode()
-    assert [one["name"] for one in web.ask("GET", "/keys").json["items"]].count(queue) == 1
+    assert [one["name"] for one in web.request("GET", "/keys").json["items"]].count(queue) == 1
 
 
-def test_a_task_is_found_by_an_argument(page: Page, web: Web, queue: str) -> None:
+def test_a_task_is_found_by_an_argument(page: Page, web: WebServer, queue: str) -> None:
     id = web.submit("shop.bill", queue, payload={"customer": "Ana Ñuñez", "lines": 3})
-    nothing = web.ask("GET", f"//search?q={quote('ana Ñ')}")
+    nothing = web.request("GET", f"//search?q={quote('ana Ñ')}")
     assert nothing.status == 404
     (link,) = re.findall(rb'href="(/tasks\?payload=.*?)"', nothing.body)
     page.goto(link.decode())
@@ -365,7 +369,7 @@ def test_a_task_is_found_by_an_argument(page: Page, web: Web, queue: str) -> Non
     assert page.url.endswith(id)
 
 
-def test_a_task_of_celerys_is_shown_as_such_and_runs_again(page: Page, web: Web, queue: str) -> None:
+def test_a_task_of_celerys_is_shown_as_such_and_runs_again(page: Page, web: WebServer, queue: str) -> None:
     with Client(web.brokers) as client:
         id = client.submit("shop.add", payload((20, 22), retries=1), queue=queue, content_type="application/json").id
     page.goto(f"/tasks/{id}")
@@ -378,25 +382,25 @@ def test_a_task_of_celerys_is_shown_as_such_and_runs_again(page: Page, web: Web,
     assert not page.url.endswith(id)
 
 
-def test_a_key_that_is_pasted_into_the_search_is_not_shown(web: Web, queue: str) -> None:
-    key = web.ask("POST", "/keys", {"name": queue, "role": "viewer"}).json["key"]
+def test_a_key_that_is_pasted_into_the_search_is_not_shown(web: WebServer, queue: str) -> None:
+    key = web.request("POST", "/keys", {"name": queue, "role": "viewer"}).json["key"]
     for path in (f"//search?q={key}", f"//tasks?type={key}", f"//queues/{key}", f"//{key}"):
-        answer = web.ask("GET", path, Accept="text/html")
+        answer = web.request("GET", path, Accept="text/html")
         assert (answer.status >= 400, key in answer.body.decode()) == (True, False), path
-    assert b"tq keys revoke" in web.ask("GET", f"//search?q={key}").body
+    assert b"tq keys revoke" in web.request("GET", f"//search?q={key}").body
 
 
-def test_the_example_in_javascript_works_in_its_console(page: Page, web: Web) -> None:
+def test_the_example_in_javascript_works_in_its_console(page: Page, web: WebServer) -> None:
     (example,) = re.findall(r"^```js\n(.*?)^```$", (ROOT / "docs" / "http.md").read_text(), re.MULTILINE | re.DOTALL)
     page.goto("/")
     text = example.replace("127.0.0.1:8080", web.address).replace("console.log", "return ")
     assert page.evaluate(f"async () => {{ {text} }}") == "completed"
 
 
-def test_it_follows_what_happens(page: Page, web: Web, queue: str) -> None:
+def test_it_follows_what_happens(page: Page, web: WebServer, queue: str) -> None:
     id = web.submit("t", queue)
     page.goto(f"/tasks/{id}")
-    web.ask("POST", f"/tasks/{id}/cancel")
+    web.request("POST", f"/tasks/{id}/cancel")
     page.wait_for_selector(".why.cancelled, .why .state.cancelled", timeout=20_000)
     page.goto("/")
     page.keyboard.press("/")
@@ -405,9 +409,9 @@ def test_it_follows_what_happens(page: Page, web: Web, queue: str) -> None:
     page.wait_for_url(f"**/tasks/{id}")
 
 
-def test_a_row_with_the_keyboard_s_focus_keeps_it(page: Page, web: Web, queue: str) -> None:
+def test_a_row_with_the_keyboard_s_focus_keeps_it(page: Page, web: WebServer, queue: str) -> None:
     for name in (queue, "above it"):
-        web.ask("PUT", f"/queues/~?name={quote(name)}", {"max_length": 9})
+        web.request("PUT", f"/queues/~?name={quote(name)}", {"max_length": 9})
     page.goto("/queues")
     page.keyboard.press("Tab")
     row = page.locator(f'tr[data-key="{queue}"]')
@@ -418,16 +422,16 @@ def test_a_row_with_the_keyboard_s_focus_keeps_it(page: Page, web: Web, queue: s
     assert page.evaluate("document.activeElement.textContent") == queue
 
 
-def test_who_has_read_nothing_finds_out_and_mends_it(browser: Any, ground: Ground) -> None:
+def test_who_has_read_nothing_finds_out_and_mends_it(browser: Any, ground: Sandbox) -> None:
     """By clicks alone, on three nodes: why a task does not run, a retry of all that failed alike, and who leads."""
     nodes = ground.brokers(3)
     start_all(nodes)
     ground.worker(nodes[0], "tq.samples").start()
-    web = started(ground, nodes[0])
+    web = start_web_server(ground, nodes[0])
     failed = [web.submit("fail", "default", payload_base64="ZmF0YWw6IG5v") for _ in range(3)]
     web.submit("label", "print")
     for id in failed:
-        assert web.ask("GET", f"/tasks/{id}?wait=20").json["state"] == "dead"
+        assert web.request("GET", f"/tasks/{id}?wait=20").json["state"] == "dead"
     context = browser.new_context(base_url=f"http://{web.address}")
     page = context.new_page()
 
@@ -443,27 +447,27 @@ def test_who_has_read_nothing_finds_out_and_mends_it(browser: Any, ground: Groun
     page.get_by_role("link", name="Retry 3 tasks…").click()
     assert page.inner_text("h1") == "Retry 3 tasks?"
     assert "until you confirm" in page.inner_text("main")
-    assert web.ask("GET", f"/tasks/{failed[0]}").json["state"] == "dead"
+    assert web.request("GET", f"/tasks/{failed[0]}").json["state"] == "dead"
     page.get_by_role("button", name="Retry 3").click()
     assert "Retried 3 tasks" in page.inner_text("main")
-    assert len(web.ask("GET", f"/tasks/{failed[0]}?wait=20").json["history"]) == 2
+    assert len(web.request("GET", f"/tasks/{failed[0]}?wait=20").json["history"]) == 2
 
     page.get_by_role("link", name="Cluster").click()
-    leader = web.ask("GET", "/cluster").json["cluster"]["leader"]
+    leader = web.request("GET", "/cluster").json["cluster"]["leader"]
     assert page.inner_text("h1") == f"Healthy. Leader: {leader}. Tolerates 1 node failure."
     context.close()
 
 
-def test_people_sign_in_with_a_key(browser: Any, ground: Ground) -> None:
+def test_people_sign_in_with_a_key(browser: Any, ground: Sandbox) -> None:
     admin = ground.folder / "admin.key"
     assert tq("keys", "new", str(admin)).returncode == 0
     broker = ground.broker({"auth": {"required": "true", "admin_key_file": str(admin)}})
     broker.start()
     key = admin.read_text().strip()
-    web = started(ground, broker)
+    web = start_web_server(ground, broker)
     bearer = {"Authorization": f"Bearer {key}"}
-    eventually("it leads", lambda: web.ask("GET", "/queues", **bearer).status == 200, broker)
-    viewer = web.ask("POST", "/keys", {"name": "ro", "role": "viewer"}, **bearer).json["key"]
+    eventually("it leads", lambda: web.request("GET", "/queues", **bearer).status == 200, broker)
+    viewer = web.request("POST", "/keys", {"name": "ro", "role": "viewer"}, **bearer).json["key"]
     context = browser.new_context(base_url=f"http://{web.address}")
     page = context.new_page()
     page.goto("/queues/mail")

@@ -12,7 +12,7 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.integration.cluster.processes import SHORT_LEASES, Broker, Ground, Process, eventually
+from tests.integration.cluster.processes import SHORT_LEASES, Broker, Process, Sandbox, eventually
 from tq import Retry, TaskSpec
 from tq.client.models import TaskInfo, WorkerInfo
 from tq.client.sync_client import Client
@@ -26,7 +26,7 @@ WAIT_S = 60.0
 class Field:
     """A broker that runs, a queue for this test alone, and workers on demand."""
 
-    ground: Ground
+    ground: Sandbox
     broker: Broker
     client: Client
     queue: str
@@ -66,7 +66,7 @@ class Field:
         return self.client.wait(id, WAIT_S)
 
 
-def a_worker(ground: Ground, broker: Broker, name: str, *arguments: str) -> Process:
+def a_worker(ground: Sandbox, broker: Broker, name: str, *arguments: str) -> Process:
     environ = {"TQ_TEST_FOLDER": str(ground.folder)}
     worker = ground.worker(broker, MODULE, "--name", name, *arguments, name=name, path=[ROOT], environ=environ)
     worker.start()
@@ -74,15 +74,15 @@ def a_worker(ground: Ground, broker: Broker, name: str, *arguments: str) -> Proc
 
 
 @pytest.fixture
-def field(shared_ground: Ground, shared_broker: Broker, client: Client, queue: str) -> Iterator[Field]:
+def field(shared_ground: Sandbox, shared_broker: Broker, client: Client, queue: str) -> Iterator[Field]:
     field = Field(shared_ground, shared_broker, client, queue)
     yield field
     for worker in field.started:
-        worker.end()
+        worker.kill_group()
 
 
 @pytest.fixture
-def lone_field(ground: Ground, queue: str) -> Iterator[Field]:
+def lone_field(ground: Sandbox, queue: str) -> Iterator[Field]:
     """Whose broker may be killed."""
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
@@ -91,7 +91,7 @@ def lone_field(ground: Ground, queue: str) -> Iterator[Field]:
 
 
 @pytest.fixture(scope="module")
-def worker(request: pytest.FixtureRequest, shared_ground: Ground, shared_broker: Broker) -> Iterator[Process]:
+def worker(request: pytest.FixtureRequest, shared_ground: Sandbox, shared_broker: Broker) -> Iterator[Process]:
     """One for all tests that leave it as it was; it serves the queues of those."""
     mine = [item for item in request.session.items if item.path == request.path]
     queues = {item.name[:100] for item in mine if "worker" in getattr(item, "fixturenames", ())}
@@ -338,7 +338,7 @@ def test_a_broker_that_stops_in_order_loses_nothing_either(lone_field: Field) ->
     assert worker.alive
 
 
-def test_a_worker_started_before_its_broker_waits_for_it(ground: Ground) -> None:
+def test_a_worker_started_before_its_broker_waits_for_it(ground: Sandbox) -> None:
     broker = ground.broker(SHORT_LEASES)
     worker = ground.worker(broker, "tq.samples")
     worker.start()
@@ -354,7 +354,7 @@ def test_a_worker_started_before_its_broker_waits_for_it(ground: Ground) -> None
     assert worker.stop() == 0
 
 
-def test_a_worker_that_cannot_begin_says_why(ground: Ground) -> None:
+def test_a_worker_that_cannot_begin_says_why(ground: Sandbox) -> None:
     broker = ground.broker()
     cases = [
         ("no.such.module", [], "find module 'no.such.module'"),

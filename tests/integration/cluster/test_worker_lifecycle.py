@@ -10,7 +10,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tests.integration.cluster.processes import Broker, Ground, Process, eventually
+from tests.integration.cluster.processes import Broker, Process, Sandbox, eventually
 from tq import TaskSpec
 from tq.client.sync_client import Client
 
@@ -34,7 +34,7 @@ def log(text):
 class Field:
     """A broker that runs, a queue for this test alone, and a module of a user's that the test writes."""
 
-    ground: Ground
+    ground: Sandbox
     broker: Broker
     client: Client
     queue: str
@@ -71,13 +71,13 @@ class Field:
 
 
 @pytest.fixture
-def field(shared_ground: Ground, shared_broker: Broker, client: Client, queue: str) -> Iterator[Field]:
+def field(shared_ground: Sandbox, shared_broker: Broker, client: Client, queue: str) -> Iterator[Field]:
     folder = shared_ground.folder / queue
     folder.mkdir()
     field = Field(shared_ground, shared_broker, client, queue, folder)
     yield field
     for worker in field.started:
-        worker.end()
+        worker.kill_group()
 
 
 # ---- recycling -------------------------------------------------------------------------------------------

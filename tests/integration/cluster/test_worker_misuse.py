@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster.processes import Broker, Ground, Process, eventually
+from tests.integration.cluster.processes import Broker, Process, Sandbox, eventually
 from tq import Client, Retry
 
 WAIT_S = 60.0
@@ -134,7 +134,7 @@ async def leaves_an_exit() -> str:
 
 
 @pytest.fixture(scope="module", autouse=True)
-def project(shared_ground: Ground, shared_broker: Broker) -> None:
+def project(shared_ground: Sandbox, shared_broker: Broker) -> None:
     """A flat one, with modules that are named like Python's own. The broker runs by then: it would find them."""
     (shared_ground.folder / "tasks.py").write_text(TASKS)
     for name in ("queue", "types", "signal", "selectors", "random", "difflib", "tempfile", "calendar"):
@@ -142,7 +142,7 @@ def project(shared_ground: Ground, shared_broker: Broker) -> None:
 
 
 @pytest.fixture(scope="module")
-def worker(shared_ground: Ground, shared_broker: Broker) -> Iterator[Process]:
+def worker(shared_ground: Sandbox, shared_broker: Broker) -> Iterator[Process]:
     environ: Mapping[str, str] = {"TQ_TEST_LOG": str(shared_ground.folder / "log"), "PYTHONSAFEPATH": "1"}
     worker = shared_ground.worker(shared_broker, "tasks", "--concurrency", "8", "--queues", "default", environ=environ)
     worker.start()
@@ -152,7 +152,7 @@ def worker(shared_ground: Ground, shared_broker: Broker) -> Iterator[Process]:
 
 @pytest.mark.parametrize("executor", ["thread", "process", "trio", "asyncio"])
 def test_a_copy_made_by_fork_says_nothing_for_the_worker(
-    shared_ground: Ground, worker: Process, client: Client, executor: str
+    shared_ground: Sandbox, worker: Process, client: Client, executor: str
 ) -> None:
     others = [client.submit(f"tasks.beside_{loop}").id for loop in ("trio", "asyncio")]
     for way in ("returns", "raises"):
@@ -182,7 +182,7 @@ def test_an_exit_that_a_task_of_asyncio_leaves_behind_does_not_end_the_worker(wo
 
 @pytest.mark.parametrize("way", ["sleeps", "spins"])
 def test_a_handler_that_holds_its_loop_is_named_and_does_not_outlast_the_drain(
-    shared_ground: Ground, shared_broker: Broker, client: Client, way: str
+    shared_ground: Sandbox, shared_broker: Broker, client: Client, way: str
 ) -> None:
     log = shared_ground.folder / f"log-{way}"
     environ = {"TQ_TEST_LOG": str(log), "PYTHONSAFEPATH": "1"}
@@ -205,7 +205,7 @@ def test_a_handler_that_holds_its_loop_is_named_and_does_not_outlast_the_drain(
 
 
 def test_what_a_handler_does_to_the_worker_keeps_it_from_nothing(
-    shared_ground: Ground, shared_broker: Broker, client: Client
+    shared_ground: Sandbox, shared_broker: Broker, client: Client
 ) -> None:
     environ = {"TQ_TEST_LOG": str(shared_ground.folder / "log-spoils"), "PYTHONSAFEPATH": "1"}
     worker = shared_ground.worker(shared_broker, "tasks", "--queues", "spoilt", name="spoilt", environ=environ)

@@ -11,7 +11,7 @@ from uuid import uuid4
 import attrs
 import pytest
 
-from tests.integration.cluster.processes import SHORT_LEASES, Broker, Ground, eventually, start_all
+from tests.integration.cluster.processes import SHORT_LEASES, Broker, Sandbox, eventually, start_all
 from tq import After, Client, GroupSpec, TaskSpec
 
 TASKS = 10_000 if os.environ.get("TQ_LONG") else 600
@@ -24,7 +24,7 @@ LEADERS = 10 if os.environ.get("TQ_LONG") else 3  # that die while a schedule go
 
 @attrs.frozen
 class Cluster:
-    ground: Ground
+    ground: Sandbox
     nodes: list[Broker]
 
     @property
@@ -36,7 +36,7 @@ class Cluster:
         found: list[Broker] = []
 
         def look() -> bool:
-            found[:] = [node for node in self.nodes if node.alive and node.leads()]
+            found[:] = [node for node in self.nodes if node.alive and node.is_leader()]
             return len(found) == 1
 
         eventually("one node leads", look, next(node for node in self.nodes if node.alive))
@@ -45,7 +45,7 @@ class Cluster:
 
 
 @pytest.fixture(scope="module")
-def cluster(shared_ground: Ground) -> Cluster:
+def cluster(shared_ground: Sandbox) -> Cluster:
     nodes = shared_ground.brokers(3, {**SHORT_LEASES, "cluster": {"profile": "fast"}})
     start_all(nodes)
     return Cluster(shared_ground, nodes)

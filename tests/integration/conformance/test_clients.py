@@ -19,10 +19,10 @@ import anyio
 import anyio.to_thread
 import pytest
 
-from tests.integration.cluster.processes import SHORT_LEASES, Broker, Ground, eventually, free_ports, start_all
+from tests.integration.cluster.processes import SHORT_LEASES, Broker, Sandbox, eventually, find_free_ports, start_all
 from tq import AsyncClient, Client, ClientMiddleware, CronSpec, Events, GroupSpec, Session, TaskSpec, limits
 from tq.client.operations.session import completed, released
-from tq.client.operations.streams import Part, to_word
+from tq.client.operations.streams import Part, encode_part
 from tq.client.specs import Retry, Unique
 from tq.errors import (
     Backpressure,
@@ -123,20 +123,20 @@ def kind(request: pytest.FixtureRequest) -> Kind:
 
 
 @pytest.fixture(scope="module")
-def ground() -> Iterator[Ground]:
-    with Ground("tq-clients-") as ground:
+def ground() -> Iterator[Sandbox]:
+    with Sandbox("tq-clients-") as ground:
         yield ground
 
 
 @pytest.fixture(scope="module")
-def broker(ground: Ground) -> Broker:
+def broker(ground: Sandbox) -> Broker:
     broker = ground.broker(SHORT_LEASES)
     broker.start_ready()
     return broker
 
 
 @pytest.fixture(scope="module")
-def nodes(ground: Ground) -> list[Broker]:
+def nodes(ground: Sandbox) -> list[Broker]:
     nodes = ground.brokers(3, {**SHORT_LEASES, "cluster": {"profile": "fast"}})
     start_all(nodes)
     return nodes
@@ -276,9 +276,9 @@ def test_streamed(kind: Kind, broker: Broker, queue: str) -> None:
         async with kind.client(broker.address) as client:
             id = (await client.submit("t", queue=queue)).id
             early, late = Part(b"early", "text/plain"), Part(b"late\n", "text/plain")
-            await client.tell([(queue, id, to_word(early))])
+            await client.tell([(queue, id, encode_part(early))])
             first = await client.streamed(id)
-            await client.tell([(queue, id, to_word(late))])
+            await client.tell([(queue, id, encode_part(late))])
             await client.cancel(id)
             last = await client.streamed(id, first)
             assert (first.parts, first.end, last.parts, last.end) == ([], None, [late], "cancelled")
@@ -783,7 +783,7 @@ def _interrupt_when_parked(broker: Broker, client: Client) -> None:
 
 
 def test_without_a_broker_calls_fail_in_time(kind: Kind) -> None:
-    address = f"127.0.0.1:{free_ports(1)[0]}"
+    address = f"127.0.0.1:{find_free_ports(1)[0]}"
 
     async def scenario() -> None:
         async def fails(call: Callable[[], Awaitable[Any]]) -> None:
@@ -833,7 +833,7 @@ def test_a_closed_client_says_so(kind: Kind, broker: Broker) -> None:
 
 
 @pytest.fixture(scope="module")
-def full_broker(ground: Ground) -> Broker:
+def full_broker(ground: Sandbox) -> Broker:
     broker = ground.broker({"limits": {"disk_free_min_bytes": 1 << 60}}, name="full")
     broker.start_ready()
     return broker
@@ -861,7 +861,7 @@ def leader_of(nodes: list[Broker]) -> Broker:
     found: list[Broker] = []
 
     def look() -> bool:
-        found[:] = [node for node in nodes if node.alive and node.leads()]
+        found[:] = [node for node in nodes if node.alive and node.is_leader()]
         return len(found) == 1
 
     eventually("one node leads", look, next(node for node in nodes if node.alive))

@@ -12,41 +12,41 @@ import pytest
 import trio
 
 from tests.integration.conformance.executor_handlers import EXECUTORS, table
-from tests.unit.worker.jobs import Ends, tell
+from tests.unit.worker.jobs import OutcomeRecorder, request_stop
 from tq.model.enums import COMPLETE, FAIL, SNOOZE
 from tq.sim.random import SeededRandom
-from tq.worker.attempts.attempt import Executor, Job, Why
-from tq.worker.attempts.outcomes import SAID_STOPPED
+from tq.worker.attempts.attempt import Executor, RunningAttempt, StopReason
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context
-from tq.worker.executors.asyncio_loop import AsyncioLoop
-from tq.worker.executors.coroutines import Coroutines
-from tq.worker.executors.processes import Processes
-from tq.worker.executors.recycling import NEVER
-from tq.worker.executors.threads import Threads
+from tq.worker.executors.asyncio_loop import AsyncioExecutor
+from tq.worker.executors.coroutines import TrioExecutor
+from tq.worker.executors.processes import ProcessExecutor
+from tq.worker.executors.recycling import NO_RECYCLING
+from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.handlers import Handlers
-from tq.worker.middleware import dressed
-from tq.worker.resources import make
+from tq.worker.middleware import prepare_handlers
+from tq.worker.resources import create_resources
 
 TARGET = "tests.integration.conformance.executor_handlers:PROCESS"
 
 
 class Rig:
-    def __init__(self, executor: Executor, handlers: Handlers, ends: Ends) -> None:
+    def __init__(self, executor: Executor, handlers: Handlers, ends: OutcomeRecorder) -> None:
         self.executor = executor
         self.handlers = handlers
         self.ends = ends
 
-    def start(self, type: str, payload: bytes = b"", number: int = 1) -> Job:
+    def start(self, type: str, payload: bytes = b"", number: int = 1) -> RunningAttempt:
         handler = self.handlers.get(type)
         assert handler is not None
         context = Context(number.to_bytes(16, "big"), type, "default", 2, 1, 1_000 + number, 5.5, {"a": "b"})
-        job = Job(context.id_bytes, context.fence, payload, handler, context)
+        job = RunningAttempt(context.id_bytes, context.fence, payload, handler, context)
         self.executor.start(job)
         return job
 
     async def end_of(self, number: int = 1) -> Any:
-        await until(lambda: number in [n for n, _said in self.ends.said])
-        return self.ends.of(number)
+        await until(lambda: number in [n for n, _said in self.ends.outcomes])
+        return self.ends.outcome_of(number)
 
     async def run(self, type: str, payload: bytes = b"", number: int = 1) -> Any:
         self.start(type, payload, number)
@@ -62,22 +62,22 @@ async def until(look: Any) -> None:
 @pytest.fixture(params=EXECUTORS)
 async def rig(request: pytest.FixtureRequest, nursery: trio.Nursery) -> AsyncIterator[Rig]:
     name = request.param
-    token, ends = trio.lowlevel.current_trio_token(), Ends()
+    token, ends = trio.lowlevel.current_trio_token(), OutcomeRecorder()
     handlers = table(name)
     with ExitStack() as stack:
         if name != "process":
-            values = make(["db"], handlers.resources, stack)
-            handlers = dressed(handlers, handlers.worker_middleware, values, child=False)
+            values = create_resources(["db"], handlers.resources, stack)
+            handlers = prepare_handlers(handlers, handlers.worker_middleware, values, child=False)
         executor: Any
         match name:
             case "thread":
-                executor = Threads(ends, token.run_sync_soon)
+                executor = ThreadExecutor(ends, token.run_sync_soon)
             case "process":
-                executor = Processes(ends, nursery, TARGET, NEVER, SeededRandom(7))
+                executor = ProcessExecutor(ends, nursery, TARGET, NO_RECYCLING, SeededRandom(7))
             case "async":
-                executor = Coroutines(ends, nursery)
+                executor = TrioExecutor(ends, nursery)
             case "asyncio":
-                executor = AsyncioLoop(ends, token.run_sync_soon, lambda error: None)
+                executor = AsyncioExecutor(ends, token.run_sync_soon, lambda error: None)
                 executor.open({})
         yield Rig(executor, handlers, ends)
         nursery.cancel_scope.cancel()
@@ -120,43 +120,45 @@ async def test_resources_are_given_and_layers_put_round(rig: Rig) -> None:
     assert await rig.run("given") == (COMPLETE, ["text/plain", b"made layer"])
 
 
-@pytest.mark.parametrize("why", [Why.CANCEL, Why.LOST])
-async def test_a_running_handler_is_stopped_cleans_up_and_others_go_on(rig: Rig, why: Why, tmp_path: Path) -> None:
+@pytest.mark.parametrize("why", [StopReason.CANCEL, StopReason.LOST])
+async def test_a_running_handler_is_stopped_cleans_up_and_others_go_on(
+    rig: Rig, why: StopReason, tmp_path: Path
+) -> None:
     paths = [tmp_path / "1", tmp_path / "2"]
     jobs = [rig.start("hold", str(path).encode(), number) for number, path in enumerate(paths, 1)]
     await until(lambda: all(path.exists() for path in paths))
-    tell(jobs[0], why)
+    request_stop(jobs[0], why)
     rig.executor.stop(jobs[0])
-    assert await rig.end_of(1) == SAID_STOPPED
-    assert paths[0].read_text() == f"cancelled=True lost={why is Why.LOST}"
+    assert await rig.end_of(1) == STOPPED_OUTCOME
+    assert paths[0].read_text() == f"cancelled=True lost={why is StopReason.LOST}"
     assert not jobs[1].context.cancelled
     assert await rig.run("echo", b"on", 3) == (COMPLETE, ["text/plain", b"on"])
     rig.executor.stop(jobs[0])  # late: it hits nobody
-    tell(jobs[1])
+    request_stop(jobs[1])
     rig.executor.stop(jobs[1])
-    assert await rig.end_of(2) == SAID_STOPPED
+    assert await rig.end_of(2) == STOPPED_OUTCOME
 
 
 async def test_one_that_completes_in_spite_of_the_stop_has_completed(rig: Rig, tmp_path: Path) -> None:
-    if isinstance(rig.executor, (Threads, Processes)):
+    if isinstance(rig.executor, (ThreadExecutor, ProcessExecutor)):
         pytest.skip("Stopped comes at any moment there: test_threads.py and test_child.py")
     job = rig.start("outruns", str(tmp_path / "begun").encode())
     await until((tmp_path / "begun").exists)
-    tell(job)
+    request_stop(job)
     rig.executor.stop(job)
     assert (await rig.end_of())[1][1] == b"done"
 
 
 async def test_one_that_is_stopped_before_it_begins_is_not_run(rig: Rig, tmp_path: Path) -> None:
     job = rig.start("hold", str(tmp_path / "never").encode())
-    tell(job)
+    request_stop(job)
     rig.executor.stop(job)
-    assert await rig.end_of() == SAID_STOPPED
+    assert await rig.end_of() == STOPPED_OUTCOME
 
 
 async def test_many_at_once_all_end_once(rig: Rig) -> None:
-    count = 4 if isinstance(rig.executor, Processes) else 200
+    count = 4 if isinstance(rig.executor, ProcessExecutor) else 200
     for number in range(1, count + 1):
         rig.start("echo", b"%d" % number, number)
-    await until(lambda: len(rig.ends.said) >= count)
-    assert sorted(int(said[1][1]) for _number, said in rig.ends.said) == list(range(1, count + 1))
+    await until(lambda: len(rig.ends.outcomes) >= count)
+    assert sorted(int(said[1][1]) for _number, said in rig.ends.outcomes) == list(range(1, count + 1))

@@ -16,7 +16,7 @@ from tq.sim.clock import VirtualClock
 from tq.store.digest import state_digest
 from tq.store.lmdb_store import LmdbStore
 from tq.store.memory import MemoryStore
-from tq.store.store import APPLIED_INDEX, KEY_BYTES_MAX, READERS_MAX, BadKey, ReaderEnded, Store, unpack_index
+from tq.store.store import APPLIED_INDEX, KEY_BYTES_MAX, READERS_MAX, BadKey, CopyAborted, Store, unpack_index
 from tq.store.tables import Table
 from tq.system import RealDisk
 
@@ -244,7 +244,7 @@ def test_growth_keeps_the_rows_and_ends_copies(store: Store) -> None:
     store.checkpoint(1)
     copy = store.copy(1_000)
     store.grow()
-    with pytest.raises(ReaderEnded):
+    with pytest.raises(CopyAborted):
         copy.read()
     assert store.statistics().readers_ended == 1
     assert store.txn.get(TASKS, b"a") == b"value of a"
@@ -431,7 +431,7 @@ def test_an_adopted_state_is_durable_and_written_on(make: Make) -> None:
     fill(other, TASKS, b"x")
     copy = other.copy(60_000)
     take(other, pieces_of(store), 5)
-    with pytest.raises(ReaderEnded):
+    with pytest.raises(CopyAborted):
         copy.read()
     assert other.txn is txn
     fill(other, TASKS, b"lost")
@@ -492,14 +492,14 @@ def test_a_copy_ends_when_it_is_over_its_time_or_closed(make: Make, clock: Virtu
     clock.advance_ms(1_000)
     store.checkpoint(2)
     for one in (copy, closed):
-        with pytest.raises(ReaderEnded):
+        with pytest.raises(CopyAborted):
             one.read()
         one.close()
     assert (store.statistics().readers, store.statistics().readers_ended) == (0, 1)
     copy = store.copy(1_000)
     copy.read()
     store.grow()
-    with pytest.raises(ReaderEnded):
+    with pytest.raises(CopyAborted):
         copy.read()
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from tests.integration.upgrade import life, life_of_workflows, released
 from tests.integration.upgrade.suspended import suspend_orders
 from tq import Client
-from tq.bench.processes import TQ, Broker, Ground
+from tq.bench.processes import TQ_COMMAND, Broker, Sandbox
 
 FOLDER = Path(__file__).parent / "stored"
 BACKUPS = Path(__file__).parent / "backups"
@@ -37,7 +37,7 @@ store.close()
 
 
 def keep(release: released.Release) -> Path:
-    with Ground("tq-stored-") as ground, tempfile.TemporaryDirectory() as folder:
+    with Sandbox("tq-stored-") as ground, tempfile.TemporaryDirectory() as folder:
         code = released.unpack(Path(folder), release.commit)
         broker = ground.broker({"limits": {"disk_free_min_bytes": 0}, "http": {}}, name="n1")
         broker.environ["PYTHONPATH"] = str(code)
@@ -65,7 +65,7 @@ def keep(release: released.Release) -> Path:
 
 def _keep_backup(release: released.Release, broker: Broker, code: Path) -> None:
     made = subprocess.run(
-        [*TQ, "backup", "-", "--brokers", broker.address], env={"PYTHONPATH": str(code)}, capture_output=True, check=True
+        [*TQ_COMMAND, "backup", "-", "--brokers", broker.address], env={"PYTHONPATH": str(code)}, capture_output=True, check=True
     )  # fmt: skip
     with lzma.open(BACKUPS / f"{release.commit}.xz", "wb") as stream:
         stream.write(made.stdout)

@@ -10,14 +10,14 @@ from pathlib import Path
 from tests.integration.cluster.processes import eventually
 from tests.integration.upgrade.durable_orders import AFTER_APPROVAL, BEFORE_APPROVAL, LEDGER
 from tq import Client
-from tq.bench.processes import Ground, Process
+from tq.bench.processes import Process, Sandbox
 
 HERE = Path(__file__).parent
 WAIT_S = 60.0
 ORDERS = ("approved", "cancelled")
 
 
-def suspend_orders(ground: Ground, brokers: str, code: Path | None) -> None:
+def suspend_orders(ground: Sandbox, brokers: str, code: Path | None) -> None:
     """Run the orders until they are suspended. ``code`` is a release's directory, or None for the current code."""
     worker = _start_worker(ground, brokers, code)
     for order in ORDERS:
@@ -33,7 +33,7 @@ def suspend_orders(ground: Ground, brokers: str, code: Path | None) -> None:
     assert _take_effects(ground) == dict.fromkeys(ORDERS, BEFORE_APPROVAL)
 
 
-def finish_orders(ground: Ground, brokers: str, code: Path | None) -> None:
+def finish_orders(ground: Sandbox, brokers: str, code: Path | None) -> None:
     """Approve one order and cancel the other. Check that no stored step runs again."""
     worker = _start_worker(ground, brokers, code)
     with Client(brokers) as client:
@@ -51,7 +51,7 @@ def finish_orders(ground: Ground, brokers: str, code: Path | None) -> None:
     assert _take_effects(ground) == {"approved": AFTER_APPROVAL, "cancelled": ["refund"]}
 
 
-def _start_worker(ground: Ground, brokers: str, code: Path | None) -> Process:
+def _start_worker(ground: Sandbox, brokers: str, code: Path | None) -> Process:
     shutil.copy(HERE / "durable_orders.py", ground.folder)  # keeps this checkout's path out of archived tracebacks
     worker = ground.worker(brokers, "durable_orders", path=[*filter(None, [code]), ground.folder])
     worker.start()
@@ -64,7 +64,7 @@ def _run(statement: str, brokers: str, code: Path | None) -> None:
     subprocess.run([sys.executable, "-P", "-c", program], env=environ, check=True, timeout=WAIT_S)
 
 
-def _take_effects(ground: Ground) -> dict[str, list[str]]:
+def _take_effects(ground: Sandbox) -> dict[str, list[str]]:
     """Return the recorded effects by order, and empty the ledger."""
     ledger = ground.folder / LEDGER
     effects: dict[str, list[str]] = {}

@@ -84,9 +84,9 @@ def test_every_released_module_exists_or_has_an_alias(old: Old) -> None:
 @ON_THIRD_RELEASE
 def test_stored_class_paths_are_the_same_as_in_the_release(old: Old) -> None:
     class_names, error_names = json.loads(run_python(RELEASED_NAMES, path=old.code))
-    assert [serialization.class_of(name) for name in class_names] == CLASSES
-    assert [serialization._name_of(cls) for cls in CLASSES] == class_names
-    assert [outcomes.name_of(error) for error in ERRORS] == error_names
+    assert [serialization.find_class(name) for name in class_names] == CLASSES
+    assert [serialization._class_path(cls) for cls in CLASSES] == class_names
+    assert [outcomes.error_type_name(error) for error in ERRORS] == error_names
 
 
 def test_entry_points_that_the_release_installed_load_without_a_warning() -> None:

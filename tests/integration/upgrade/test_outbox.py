@@ -10,7 +10,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from tests.integration.cluster.processes import Ground
+from tests.integration.cluster.processes import Sandbox
 from tests.integration.upgrade.released import ROOT, unpack
 from tests.support.postgresql import Server, postgresql
 from tq import Client
@@ -71,7 +71,7 @@ def python(code: Path, folder: Path, *arguments: str) -> subprocess.CompletedPro
 
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
 def test_each_version_delivers_the_rows_of_the_other(
-    request: pytest.FixtureRequest, ground: Ground, released: Path, kind: str
+    request: pytest.FixtureRequest, ground: Sandbox, released: Path, kind: str
 ) -> None:
     url = f"sqlite:///{ground.folder}/shop.db" if kind == "sqlite" else request.getfixturevalue("server").url
     broker = ground.broker()

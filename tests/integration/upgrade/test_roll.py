@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.cluster.processes import TQ, Broker, Ground, eventually, start_all
+from tests.integration.cluster.processes import TQ_COMMAND, Broker, Sandbox, eventually, start_all
 from tests.integration.cluster.test_membership import add, nodes_of
 from tests.integration.upgrade import released
 from tests.integration.upgrade.conftest import Old
@@ -28,7 +28,7 @@ class Site:
         accepted: ids of tasks.
     """
 
-    def __init__(self, ground: Ground, old: Old) -> None:
+    def __init__(self, ground: Sandbox, old: Old) -> None:
         self.folder = ground.folder
         self.nodes = ground.brokers(3, SETTINGS)
         self.brokers = ",".join(node.address for node in self.nodes)
@@ -47,7 +47,7 @@ class Site:
         said = self.folder / "roll.txt"
         with said.open("wb") as out:
             rolling = subprocess.Popen(
-                [*TQ, "cluster", "roll", *arguments, "--yes", "--brokers", self.brokers], stderr=out
+                [*TQ_COMMAND, "cluster", "roll", *arguments, "--yes", "--brokers", self.brokers], stderr=out
             )
         try:
             while rolling.poll() is None:
@@ -81,7 +81,7 @@ class Site:
         assert {(task.state, task.attempt) for task in done} == {("completed", 1)}
 
 
-def test_no_task_is_lost_or_done_twice_and_then_the_cluster_grows(ground: Ground, old: Old) -> None:
+def test_no_task_is_lost_or_done_twice_and_then_the_cluster_grows(ground: Sandbox, old: Old) -> None:
     site = Site(ground, old)
     with Client(site.brokers, timeout=WAIT_S) as client:
         leader = client.cluster_status()["cluster"]["leader"]
@@ -95,7 +95,7 @@ def test_no_task_is_lost_or_done_twice_and_then_the_cluster_grows(ground: Ground
         site.count(client)
 
 
-def test_a_new_version_that_does_not_start_costs_one_node(ground: Ground, old: Old) -> None:
+def test_a_new_version_that_does_not_start_costs_one_node(ground: Sandbox, old: Old) -> None:
     site = Site(ground, old)
     with Client(site.brokers, timeout=WAIT_S) as client:
         client.transfer_leadership("n3")

@@ -15,7 +15,7 @@ from tq.raft.membership import bootstrap
 from tq.raft.node import Node
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
-from tq.statemachine.apply import Machine
+from tq.statemachine.apply import StateMachine
 from tq.store.digest import state_digest
 from tq.store.lmdb_store import LmdbStore
 from tq.store.memory import MemoryStore
@@ -46,7 +46,7 @@ def test_the_store_has_the_state_that_it_had(data: Path) -> None:
 def test_the_log_gives_the_state_that_it_gave(data: Path) -> None:
     last_index, digest = told(data)
     disk, clock = RealDisk(str(data)), VirtualClock()
-    record = bootstrap.peek(disk)
+    record = bootstrap.read_identity(disk)
     assert record is not None
     assert record.is_formed
     node = Node(
@@ -54,12 +54,12 @@ def test_the_log_gives_the_state_that_it_gave(data: Path) -> None:
         applied_index=0, election_ms=(100, 200), heartbeat_ms=50, founders=record.members,
     )  # fmt: skip
     store = MemoryStore()
-    machine = Machine(store.txn)
+    machine = StateMachine(store.txn)
     try:
-        while node.committed.index < last_index:
+        while node.commit_queue.commit_index < last_index:
             clock.advance_ms(50)
             node.turn()
-        for entry in node.committed.read(1, last_index + 1):
+        for entry in node.commit_queue.read(1, last_index + 1):
             if entry.data:
                 machine.apply(entry.index, entry.data)
     finally:
@@ -68,12 +68,12 @@ def test_the_log_gives_the_state_that_it_gave(data: Path) -> None:
 
 
 def test_a_new_cluster_begins_with_it(data: Path, tmp_path: Path) -> None:
-    with read_tasks.opened(str(data)) as txn:
-        tasks = {row["id"] for row in read_tasks.tasks(txn, {})}
+    with read_tasks.open_state(str(data)) as txn:
+        tasks = {row["id"] for row in read_tasks.iter_tasks(txn, {})}
     disk = RealDisk(str(tmp_path / "new"))
     disk.lock()
     restored = restore.restore_node(disk, RealClock(), RealRandom(), "n1", str(data))
     disk.unlock()
-    assert restored.missing is None
-    with read_tasks.opened(str(tmp_path / "new")) as txn:
-        assert {row["id"] for row in read_tasks.tasks(txn, {})} == tasks
+    assert restored.data_loss is None
+    with read_tasks.open_state(str(tmp_path / "new")) as txn:
+        assert {row["id"] for row in read_tasks.iter_tasks(txn, {})} == tasks

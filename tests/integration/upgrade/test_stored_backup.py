@@ -34,5 +34,5 @@ def test_it_is_restored(name: str, tmp_path: Path) -> None:
         restored = restore.restore(disk, RealClock(), RealRandom(), "n1", stream)
     disk.unlock()
     assert {state: count for state, count in restored.tasks.items() if count} == TASKS[name]
-    with read_tasks.opened(str(tmp_path)) as txn:
-        assert len(list(read_tasks.tasks(txn, {}, parts=7))) == sum(restored.tasks.values())
+    with read_tasks.open_state(str(tmp_path)) as txn:
+        assert len(list(read_tasks.iter_tasks(txn, {}, parts=7))) == sum(restored.tasks.values())

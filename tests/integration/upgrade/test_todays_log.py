@@ -13,9 +13,9 @@ import pytest
 
 from tests.integration.upgrade import released
 from tests.integration.upgrade.conftest import Old
-from tq.broker.cluster.format_gate import Formats
+from tq.broker.cluster.format_gate import FormatGate
 from tq.sim.scenario import play
-from tq.statemachine.apply import Machine
+from tq.statemachine.apply import StateMachine
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
 
@@ -52,14 +52,16 @@ for index, data in entries:
     ids=lambda value: getattr(value, "commit", value),
 )
 def test_a_release_makes_the_same_of_it(seed: int, old: Old, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Formats, "known", lambda _self: [1, old.release.formats])  # an old node is there yet
+    monkeypatch.setattr(
+        FormatGate, "supported_range", lambda _self: [1, old.release.formats]
+    )  # an old node is there yet
     cluster = play(seed).cluster
     broker = next(iter(cluster.hosts.values())).broker
     assert broker is not None
     settings = broker.replica.applier.machine.settings
     entries = [(index, entry.data) for index, entry in sorted(cluster.committed.entries.items()) if entry.data]
     store = MemoryStore()
-    machine = Machine(store.txn, settings)
+    machine = StateMachine(store.txn, settings)
     digests = []
     for index, data in entries:
         machine.apply(index, data)

@@ -12,7 +12,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tests.integration.cluster.processes import Broker, Ground, eventually, start_all
+from tests.integration.cluster.processes import Broker, Sandbox, eventually, start_all
 from tests.integration.upgrade import life, life_of_workflows, released
 from tests.integration.upgrade.conftest import Old
 from tq import Client, TaskSpec
@@ -52,7 +52,7 @@ def run(program: str, brokers: str, code: Path | None) -> str:
     return done.stdout
 
 
-def let_work(ground: Ground, brokers: str, client: Path | None, worker: Path | None, apps: Sequence[str]) -> None:
+def let_work(ground: Sandbox, brokers: str, client: Path | None, worker: Path | None, apps: Sequence[str]) -> None:
     """Tasks of these apps, submitted and done. ``client``, ``worker``: whose code these run."""
     for app in apps:
         process = ground.worker(brokers, app, path=[*filter(None, [worker]), HERE])
@@ -94,7 +94,7 @@ def tasks(client: Client) -> dict[str, TaskInfo]:
     return found
 
 
-def test_todays_broker_goes_on_with_what_a_release_stored(ground: Ground, old: Old) -> None:
+def test_todays_broker_goes_on_with_what_a_release_stored(ground: Sandbox, old: Old) -> None:
     broker, lives = ground.broker(SETTINGS), Lives(old)
     use_version(broker, old)
     broker.start_ready()
@@ -130,7 +130,7 @@ def test_todays_broker_goes_on_with_what_a_release_stored(ground: Ground, old: O
         lives.live(client, "after")
 
 
-def test_a_releases_client_and_worker_at_todays_broker(ground: Ground, old: Old) -> None:
+def test_a_releases_client_and_worker_at_todays_broker(ground: Sandbox, old: Old) -> None:
     broker = ground.broker(SETTINGS)
     use_version(broker, None)
     broker.start_ready()
@@ -145,7 +145,7 @@ def test_a_releases_client_and_worker_at_todays_broker(ground: Ground, old: Old)
     let_work(ground, broker.address, old.code, old.code, apps_of(old))
 
 
-def test_a_cluster_is_upgraded_node_by_node(ground: Ground, old: Old) -> None:
+def test_a_cluster_is_upgraded_node_by_node(ground: Sandbox, old: Old) -> None:
     """Under work, with leaders of both versions, and one node back to the old one in between."""
     nodes, lives = ground.brokers(3, SETTINGS), Lives(old)
     brokers = ",".join(node.address for node in nodes)
@@ -186,7 +186,7 @@ def test_a_cluster_is_upgraded_node_by_node(ground: Ground, old: Old) -> None:
 
 
 @pytest.mark.parametrize("is_leader_old", [False, True])
-def test_a_node_of_the_other_version_gets_the_state(ground: Ground, old: Old, is_leader_old: bool) -> None:
+def test_a_node_of_the_other_version_gets_the_state(ground: Sandbox, old: Old, is_leader_old: bool) -> None:
     """It was away for longer than the log is kept."""
     leaders, others = (old, None) if is_leader_old else (None, old)
     nodes = ground.brokers(3, {**SETTINGS, "storage": {"log_keep_bytes": MIB}})
@@ -222,7 +222,7 @@ sys.exit(main())
 
 
 @pytest.mark.parametrize("old", [released.FIRST], ids=["be9228d"], indirect=True)
-def test_what_is_new_waits_for_the_last_old_node(ground: Ground, old: Old) -> None:
+def test_what_is_new_waits_for_the_last_old_node(ground: Sandbox, old: Old) -> None:
     nodes = ground.brokers(3, SETTINGS)
     n1, n2, late = nodes
     for node in (n1, n2):

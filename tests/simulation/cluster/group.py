@@ -20,9 +20,9 @@ from tq.errors import Backpressure, InvalidRequest, NotLeader, TqError
 from tq.model import cbor
 from tq.raft.commit_queue import Entry
 from tq.raft.log.sync import InlineSync, SyncStrategy
-from tq.raft.log.voter_lists import Admission, Standing, Voters
+from tq.raft.log.voter_lists import MemberRecord, MembershipList, MemberState
 from tq.raft.node import Node
-from tq.raft.snapshots import SnapshotId, new_digest, pending_snapshot
+from tq.raft.snapshots import SnapshotId, new_digest, open_pending_snapshot
 from tq.sim.checkers.raft_committed import RaftCommitted
 from tq.sim.checkers.raft_leaders import RaftLeaders
 from tq.sim.checkers.raft_logs import RaftLogs
@@ -150,8 +150,8 @@ class SimGroup(TimeLoop):
         self.keep_bytes = 0
         self.old: list[Member] = []
         self._founders = list(self.members)
-        seats = {name: Admission(member.incarnation, 0) for name, member in self.members.items()}
-        self._formed = Voters(0, tuple(self._founders), seats)
+        seats = {name: MemberRecord(member.incarnation, 0) for name, member in self.members.items()}
+        self._formed = MembershipList(0, tuple(self._founders), seats)
         for member in self.members.values():
             member.told = {other.name: other.incarnation for other in self.members.values()}
         self.installations = 0
@@ -184,7 +184,7 @@ class SimGroup(TimeLoop):
         member.lives += 1
         member.applied = member.applied[: member.checkpointed]
         member.mailbox = []
-        pending = pending_snapshot(member.disk)
+        pending = open_pending_snapshot(member.disk)
         if pending is not None and member.checkpointed < pending.id.index:
             member.take_state(state_of(pending.read(0, pending.id.size)))
         member.late = None if member.sync_ms is None else LateSync()
@@ -193,7 +193,7 @@ class SimGroup(TimeLoop):
         joins = member.name not in self._founders or member.generation > 0
         peers = list(self.members) if joins else self._founders
         member.node = Node(
-            node_id=member.name, peers=[other for other in peers if other != member.name], joins=joins, disk=member.disk,
+            node_id=member.name, peers=[other for other in peers if other != member.name], is_joiner=joins, disk=member.disk,
             clock=member.clock, random=member.random.fork(), sync=sync, applied_index=member.checkpointed,
             election_ms=ELECTION_MS, heartbeat_ms=HEARTBEAT_MS, segment_bytes=self._segment_bytes,
             tail_bytes_max=2_000, keep_bytes=self.keep_bytes, part_bytes=PART_BYTES, founders=member.told,
@@ -220,12 +220,12 @@ class SimGroup(TimeLoop):
         if leader is None or self.members[leader].paused:
             return False
         node = self.node(leader)
-        seat = node.voting.admitted.get(name)
+        seat = node.membership.records.get(name)
         if seat is None:
-            return not node.changes_members and node.voting.listed_index <= node.committed.index
-        left = [voter for voter in node.voting.voters if voter != name]
+            return not node.has_pending_membership and node.membership.list_index <= node.commit_queue.commit_index
+        left = [voter for voter in node.membership.voters if voter != name]
         here = [voter for voter in left if voter in self.members and self.members[voter].node is not None]
-        if seat.standing is not Standing.LEAVES and len(here) > len(left) // 2:  # else the broker refuses
+        if seat.state is not MemberState.LEAVING and len(here) > len(left) // 2:  # else the broker refuses
             self._ask(leader, lambda node: node.remove_member(name))
         return False
 
@@ -235,22 +235,22 @@ class SimGroup(TimeLoop):
         if leader is None or self.members[leader].paused:
             return False
         node = self.node(leader)
-        seat = node.voting.admitted.get(name)
-        if seat is not None and seat.standing is Standing.LEAVES:
-            self._ask(leader, lambda node: node.keep_member(name))
-        is_decided = not node.changes_members and node.voting.listed_index <= node.committed.index
-        return seat is None and is_decided and since is not None and node.committed.index >= since
+        seat = node.membership.records.get(name)
+        if seat is not None and seat.state is MemberState.LEAVING:
+            self._ask(leader, lambda node: node.cancel_removal(name))
+        is_decided = not node.has_pending_membership and node.membership.list_index <= node.commit_queue.commit_index
+        return seat is None and is_decided and since is not None and node.commit_queue.commit_index >= since
 
     def move(self, name: str, address: str) -> None:
         """Ask whoever leads to write down where ``name`` listens."""
         leader = self.leader()
-        if leader is not None and name in self.node(leader).voting.admitted:
-            self._ask(leader, lambda node: node.move_members({name: (address,)}))
+        if leader is not None and name in self.node(leader).membership.records:
+            self._ask(leader, lambda node: node.update_addresses({name: (address,)}))
 
-    def seats(self) -> Mapping[str, Admission]:
+    def seats(self) -> Mapping[str, MemberRecord]:
         """Who belongs to the group, as whoever leads has it."""
         leader = self.leader()
-        return {} if leader is None else self.node(leader).voting.admitted
+        return {} if leader is None else self.node(leader).membership.records
 
     def scrap(self, name: str) -> None:
         """Whoever was let go is stopped. Its disk may be started again all the same."""
@@ -299,17 +299,17 @@ class SimGroup(TimeLoop):
         if leader is None or leader == name or self.members[leader].paused:
             return False
         node = self.node(leader)
-        seat = node.voting.admitted.get(name)
+        seat = node.membership.records.get(name)
         if seat is None or seat.incarnation != member.incarnation:
-            if name in node.voting.members:
+            if name in node.membership.members:
                 self._ask(leader, lambda node: node.replace_voter(name, member.incarnation))
             else:
                 self._ask(leader, lambda node: node.add_member(name, member.incarnation, (member.label,)))
             return False
-        if node.committed.index < seat.index:
+        if node.commit_queue.commit_index < seat.index:
             return False
         member.admitted_index = seat.index
-        member.told = {other: known.incarnation for other, known in node.voting.admitted.items()}
+        member.told = {other: known.incarnation for other, known in node.membership.records.items()}
         self.start(name)
         return True
 
@@ -338,7 +338,7 @@ class SimGroup(TimeLoop):
     def _hears(self, member: Member, peer: Member) -> bool:
         if peer.admitted_index is None or member.node is None:
             return False
-        return member.node.refusal(peer.name, peer.incarnation, peer.admitted_index) is None
+        return member.node.check_incarnation(peer.name, peer.incarnation, peer.admitted_index) is None
 
     def _deliver(self, to: str, sender: str, message: bytes) -> None:
         by_incarnation = {member.incarnation: member for member in self._everybody()}
@@ -403,7 +403,7 @@ class SimGroup(TimeLoop):
 
     def change_voters(self, name: str, voters: list[str]) -> tuple[int, int]:
         """Raises NotLeader, Backpressure, InvalidRequest."""
-        added = [voter for voter in voters if voter not in self.node(name).voting.voters]
+        added = [voter for voter in voters if voter not in self.node(name).membership.voters]
         incarnation = self.members[added[0]].incarnation if added and added[0] in self.members else None
         term, index = self.node(name).change_voters(voters, incarnation)
         self.promises.proposed(term, index, b"")  # lists are handed out as empty entries
@@ -412,7 +412,7 @@ class SimGroup(TimeLoop):
 
     def read_index(self, name: str) -> int:
         """Raises NotLeader."""
-        ticket = self.node(name).read_index()
+        ticket = self.node(name).start_read()
         self.promises.read_began(self.members[name].life, ticket, self.committed.last_index)
         self.members[name].wake_ms = self.now_ms
         return ticket
@@ -508,7 +508,7 @@ class SimGroup(TimeLoop):
         mailbox, member.mailbox = member.mailbox, []
         for sender, message in mailbox:
             if message is None:
-                node.peer_gone(sender)
+                node.on_peer_exit(sender)
             else:
                 self._receive(node, sender, message)
             self._watch(member, node)
@@ -527,7 +527,7 @@ class SimGroup(TimeLoop):
     def _receive(self, node: Node, sender: str, message: bytes) -> None:
         """Unless the handshake, or what came into force after it, ends the connection."""
         incarnation, admitted_index = message[: limits.ID_BYTES], int.from_bytes(message[limits.ID_BYTES :][:8])
-        if node.refusal(sender, incarnation, admitted_index) is None:
+        if node.check_incarnation(sender, incarnation, admitted_index) is None:
             node.receive(sender, message[_STAMP_BYTES:], incarnation)
 
     # ---- the watch ------------------------------------------------------------------------------------
@@ -535,15 +535,17 @@ class SimGroup(TimeLoop):
     def _watch(self, member: Member, node: Node) -> None:
         journal = node.journal
         self.logs.look(member.label, journal)
-        self.lists.look(member.label, journal, leads_term=node.leads_term, committed_index=node.committed.index)
+        self.lists.look(
+            member.label, journal, leads_term=node.leader_term, committed_index=node.commit_queue.commit_index
+        )
         member.platter.note(journal)
-        if node.leads_term and self.leaders.leads(member.label, node.leads_term):
-            self.committed.new_leader(member.label, node.leads_term, journal)
-        if node.committed.installation is not None:
+        if node.leader_term and self.leaders.leads(member.label, node.leader_term):
+            self.committed.new_leader(member.label, node.leader_term, journal)
+        if node.commit_queue.pending_snapshot is not None:
             self._install(member, node)
         if node.wants_snapshot and member.applied:
             node.offer_snapshot(StateSource(member.applied))
-        while entries := node.committed.take(TAKE_BYTES):
+        while entries := node.commit_queue.take(TAKE_BYTES):
             for entry in entries:
                 if entry.index != len(member.applied) + 1:
                     raise Breach(f"{member.life} was given {entry}, but it has applied {len(member.applied)}")
@@ -552,10 +554,10 @@ class SimGroup(TimeLoop):
                     self._check_majority(node, entry)
         for end in node.reads.take():
             self.promises.read_ended(member.life, end)
-        node.take_changes()
+        node.take_role_changes()
 
     def _install(self, member: Member, node: Node) -> None:
-        installation = node.committed.installation
+        installation = node.commit_queue.pending_snapshot
         assert installation is not None
         file = member.disk.open(installation.path)
         state = state_of(file.read(0, file.size()))
@@ -566,28 +568,30 @@ class SimGroup(TimeLoop):
         member.take_state(state)
         self.installations += 1
         self.logs.forget(member.label)
-        node.committed.installed()
+        node.commit_queue.on_snapshot_installed()
 
     def _check_majority(self, node: Node, entry: Entry) -> None:
         """Of the voters now, or of those before, in case that the last change came after the entry was committed."""
-        listed = node.journal.members.current
+        listed = node.journal.membership.current
         before = listed
-        while before is not None and listed is not None and before.ids == listed.ids:  # two entries may have one list
-            before = node.journal.members.at(before.index - 1)
+        while (
+            before is not None and listed is not None and before.voters == listed.voters
+        ):  # two entries may have one list
+            before = node.journal.membership.at(before.index - 1)
         lists = [voters or self._formed for voters in (listed, before)]
         holders, size = max(
-            ((self._holders_of(entry, voters), len(voters.ids)) for voters in lists),
+            ((self._holders_of(entry, voters), len(voters.voters)) for voters in lists),
             key=lambda found: len(found[0]) / found[1],
         )
         self.committed.on_majority(entry, holders, size)
 
-    def _holders_of(self, entry: Entry, voters: Voters) -> list[str]:
+    def _holders_of(self, entry: Entry, voters: MembershipList) -> list[str]:
         holders = {member.name: member for member in self.members.values() if member.platter.has(entry)}
         counted = {member.incarnation for member in self._everybody() if member.platter.has(entry)}
         return [
             id
-            for id in voters.ids
-            if (voters.admitted[id].incarnation in counted if voters.admitted else id in holders)
+            for id in voters.voters
+            if (voters.records[id].incarnation in counted if voters.records else id in holders)
         ]
 
     def _holders(self, entry: Entry) -> list[str]:
@@ -597,7 +601,7 @@ class SimGroup(TimeLoop):
         """The state machine of ``name`` is durable up to what it has applied; its log may then be compacted."""
         member = self.members[name]
         member.checkpointed = len(member.applied)
-        if compact and member.node is not None and member.node.committed.installation is None:
+        if compact and member.node is not None and member.node.commit_queue.pending_snapshot is None:
             try:
                 member.node.compact(member.checkpointed)
             except PowerLoss:
@@ -629,7 +633,7 @@ class SimGroup(TimeLoop):
         index = self.commit(b"the last one", within_ms)
         leader = self.leader()
         assert leader is not None
-        voters = [self.members[name] for name in self.node(leader).voting.voters]
+        voters = [self.members[name] for name in self.node(leader).membership.voters]
         self.run_until(lambda: all(len(voter.applied) >= index for voter in voters), within_ms, "all have applied all")
         logs = {tuple(member.applied[:index]) for member in voters}
         if len(logs) != 1:

@@ -19,9 +19,9 @@ from tq.errors import NotFound, SessionLost
 from tq.model.enums import Outcome, ReportOutcome, State, SubmitOutcome
 from tq.model.task_spec import Retry, Spec, encode, parse
 from tq.protocol import messages as m
-from tq.protocol.connection import NEED_DATA, ClientConnection, Refused
+from tq.protocol.connection import NEED_DATA, ClientConnection, RejectedRequest
 from tq.raft.commit_queue import Entry
-from tq.raft.driver import Passes
+from tq.raft.driver import PassRunner
 from tq.raft.log.sync import InlineSync
 from tq.raft.node import Node
 from tq.sim.checkers.history import check
@@ -30,7 +30,7 @@ from tq.sim.clock import VirtualClock
 from tq.sim.delayed_sync import LateSync
 from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom
-from tq.statemachine.apply import Machine, Settings
+from tq.statemachine.apply import Settings, StateMachine
 from tq.statemachine.views import queries
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
@@ -93,7 +93,7 @@ class World:
     def replayed(self) -> bytes:
         """The digest of a machine that lived through all of it."""
         store = MemoryStore()
-        machine = Machine(store.txn, Settings(lease_ms=CONFIG.leases.lease_ms))
+        machine = StateMachine(store.txn, Settings(lease_ms=CONFIG.leases.lease_ms))
         for index, (_, data) in sorted(self.entries.items()):
             if data:
                 machine.apply(index, data)
@@ -191,7 +191,7 @@ class Peer:
         self._rid = 0
         self.pushes: list[m.Message] = []
         socket: Any = _Socket(world, self._receive)
-        self._connection = Connection(socket, "peer", broker.dirty, broker.release_undelivered)
+        self._connection = Connection(socket, "peer", broker.unflushed, broker.release_undelivered)
         broker.connections[self._connection] = None
         self.ask(lambda rid: m.Hello(rid, 1, 1, "simulated"), lambda reply: None)
 
@@ -201,11 +201,11 @@ class Peer:
         connection = self._connection
         connection.protocol.receive_data(self._protocol.send(make(self._rid)))
         while (event := connection.protocol.next_event()) is not NEED_DATA:
-            assert isinstance(event, m.Message | Refused)
-            if isinstance(event, Refused):
+            assert isinstance(event, m.Message | RejectedRequest)
+            if isinstance(event, RejectedRequest):
                 connection.send_error(event.rid, event.error)
             else:
-                self._broker.request(connection, event)
+                self._broker.handle_request(connection, event)
         self._broker.flush()
 
     def _receive(self, data: bytes) -> None:
@@ -235,7 +235,7 @@ class Life:
         world.begun(self.node)
         self.broker = Broker(CONFIG, world.store, self.node, world.disk, world.clock, world.random.fork(), bytes(16))
         self._applied = world.store.checkpointed_index
-        self._passes = Passes(
+        self._passes = PassRunner(
             self.node, self.broker.before_turn, self._on_committed, self._on_role, self.broker.on_reads
         )
         self.settle()
@@ -282,7 +282,7 @@ class Life:
             if not live:
                 return
             world.pass_time(400)
-            self.broker.look()
+            self.broker.tick()
             self.settle()
             self._claim(max_n=8)
             self.settle()
@@ -468,7 +468,7 @@ class Life:
     def _wait(self) -> None:
         """Time passes: leases, timers and checkpoints come due."""
         self.world.pass_time(30 + self.random.below(700))
-        self.broker.look()
+        self.broker.tick()
 
     def _refused(self, key: dict[str, Any], reply: m.Message) -> None:
         assert isinstance(reply, m.ErrorReply)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tq.raft.commit_queue import Entry
-from tq.raft.read_index import ReadEnd
+from tq.raft.read_index import ReadResult
 from tq.sim.checkers.violation import Breach
 
 
@@ -27,7 +27,7 @@ class RaftPromises:
         """``committed_index``: the highest that anybody handed out so far."""
         self._reads[(life, ticket)] = committed_index
 
-    def read_ended(self, life: str, end: ReadEnd) -> None:
+    def read_ended(self, life: str, end: ReadResult) -> None:
         committed_index = self._reads.pop((life, end.ticket))
         if end.index is None:
             return

@@ -10,7 +10,7 @@ from tests.simulation.cluster.test_rebuilt_brokers import lose_disk, rebuilt
 from tq.config import PeerEntry
 from tq.protocol import messages as m
 from tq.protocol.peer import NODES
-from tq.raft.log.voter_lists import Admission
+from tq.raft.log.voter_lists import MemberRecord
 from tq.sim.cluster import SimCluster
 
 
@@ -32,8 +32,8 @@ def move(cluster: SimCluster, name: str) -> None:
     cluster.start(name)
 
 
-def seats(cluster: SimCluster, name: str) -> dict[str, Admission]:
-    return dict(cluster.broker(name).node.voting.admitted)
+def seats(cluster: SimCluster, name: str) -> dict[str, MemberRecord]:
+    return dict(cluster.broker(name).node.membership.records)
 
 
 def addresses(cluster: SimCluster, name: str) -> dict[str, tuple[str, ...]]:
@@ -58,7 +58,7 @@ def test_the_log_has_the_new_address_and_the_old_role(who: str) -> None:
     assert isinstance(client.pushes[-1], m.Nodes)
     assert new.client in client.pushes[-1].addresses
     for name, seat in seats(cluster, stays).items():
-        assert (seat.incarnation, seat.standing) == (before[name].incarnation, before[name].standing)
+        assert (seat.incarnation, seat.state) == (before[name].incarnation, before[name].state)
     for name in cluster.hosts:  # their files have the old address
         cluster.kill(name)
         cluster.start(name)

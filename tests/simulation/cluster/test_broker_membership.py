@@ -8,13 +8,13 @@ import pytest
 
 from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end, leader_and_followers
 from tq import limits
-from tq.broker.cluster.format_gate import FORMAT_OF_SILENT
-from tq.broker.cluster_member import TELL_MS
+from tq.broker.cluster.format_gate import LEGACY_FORMAT
+from tq.broker.cluster_member import REMOVED_PEER_LINGER_MS
 from tq.broker.offline import rebuild
 from tq.config import PeerEntry
 from tq.errors import Backpressure, InvalidRequest, NotLeader, Unsupported
 from tq.protocol import messages as m
-from tq.raft.log.damage_messages import removed_text
+from tq.raft.log.damage_messages import describe_removed_node
 from tq.raft.log.voter_lists import PATH
 from tq.raft.membership.bootstrap import Identity
 from tq.sim.cluster import SimCluster
@@ -40,8 +40,8 @@ def newcomers(cluster: SimCluster) -> list[str]:
     leader = cluster.leader()
     if leader is None:
         return []
-    room = cluster.broker(leader).leadership.adding.waiting_room
-    return sorted(entry.id for entry in room.entries if room.obstacle(entry.id) is None)
+    room = cluster.broker(leader).leadership.membership.join_requests
+    return sorted(entry.id for entry in room.entries if room.find_unreachable_from(entry.id) is None)
 
 
 def add(cluster: SimCluster, *names: str) -> None:
@@ -56,7 +56,7 @@ def add(cluster: SimCluster, *names: str) -> None:
 
 def voters(cluster: SimCluster) -> tuple[str, ...]:
     leader = cluster.leader()
-    return () if leader is None else cluster.broker(leader).node.voting.voters
+    return () if leader is None else cluster.broker(leader).node.membership.voters
 
 
 def shown(cluster: SimCluster, name: str) -> dict[str, Any]:
@@ -90,7 +90,7 @@ def test_three_become_five_and_three_others_are_left() -> None:
         change(cluster, "remove", gone)
         cluster.run_until(lambda gone=gone: voters(cluster) and gone not in voters(cluster), 5_000, f"{gone} is gone")  # type: ignore[misc]
         cluster.run(1_000)
-        assert cluster.broker(gone).routing.is_removed
+        assert cluster.broker(gone).router.is_removed
         cluster.kill(gone)
         del cluster.hosts[gone]
     assert voters(cluster) == ("n3", "n4", "n5")
@@ -111,7 +111,7 @@ def test_who_was_down_follows_a_leader_that_was_added_meanwhile() -> None:
     change(cluster, "transfer", "n5", to="n5")
     cluster.run_until(lambda: cluster.leader() == "n5", 3_000, "n5 leads")
     cluster.start("n4")
-    cluster.run_until(lambda: "n5" in cluster.broker("n4").node.voting.members, 5_000, "n4 has the list")
+    cluster.run_until(lambda: "n5" in cluster.broker("n4").node.membership.members, 5_000, "n4 has the list")
     Talk(cluster, "n4").submit(1)
     equal_at_the_end(cluster)
 
@@ -125,14 +125,14 @@ def test_a_removal_that_was_never_committed_does_not_keep_a_node_from_its_leader
     cluster.run(1_000)
     cluster.streams.isolate(old, cluster.hosts)
     node = cluster.broker(old).node
-    node.change_voters([voter for voter in node.voting.voters if voter != gone])
-    cluster.run(2 * TELL_MS)
-    assert gone not in node.voting.members
+    node.change_voters([voter for voter in node.membership.voters if voter != gone])
+    cluster.run(2 * REMOVED_PEER_LINGER_MS)
+    assert gone not in node.membership.members
     if cluster.elect_among(old) != gone:
         Talk(cluster, cluster.elect_among(old)).call(m.ChangeCluster, "transfer", {"to": gone})
     cluster.run_until(lambda: cluster.leader() == gone, 3_000, "it leads")
     cluster.streams.heal()
-    cluster.run_until(lambda: gone in node.voting.members, 15_000, "the list is cut away")
+    cluster.run_until(lambda: gone in node.membership.members, 15_000, "the list is cut away")
     equal_at_the_end(cluster)
 
 
@@ -149,7 +149,7 @@ def test_a_node_without_a_vote_is_not_to_lead() -> None:
             change(cluster, "add", "n4")
             cluster.run(2_000)
         old = cluster.elect_among()
-        assert cluster.broker(old).leadership.hand_over.begin("it stops")
+        assert cluster.broker(old).leadership.transfer.try_start("it stops")
         cluster.run_until(lambda old=old: cluster.leader() not in (None, old), 150, "another leader")  # type: ignore[misc]
 
 
@@ -161,8 +161,8 @@ def test_the_disk_of_a_node_without_a_vote_refuses_nothing() -> None:
     cluster.run(2_000)
     leadership = cluster.broker(leader).leadership
     for full in (follower, "n4"):
-        leadership.disk_watch.reported(full, True)
-        assert not leadership.is_full()
+        leadership.disk_watch.on_peer_report(full, True)
+        assert not leadership.is_disk_full()
 
 
 def test_metrics_tell_of_the_cluster_while_a_node_waits() -> None:
@@ -170,11 +170,11 @@ def test_metrics_tell_of_the_cluster_while_a_node_waits() -> None:
     cluster.start_all()
     leader = cluster.elect()
     cluster.run(6_000)  # the others have said how they are
-    assert cluster.broker(leader).status.latest() is not None
+    assert cluster.broker(leader).status.cached_cluster_status() is not None
     cluster.arrive("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
-    assert cluster.broker(leader).status.latest() is not None
+    assert cluster.broker(leader).status.cached_cluster_status() is not None
 
 
 def test_who_was_removed_learns_it_though_no_leader_says_so() -> None:
@@ -184,10 +184,10 @@ def test_who_was_removed_learns_it_though_no_leader_says_so() -> None:
     cluster.elect()
     add(cluster, "n4")
     cluster.run(1_000)
-    cluster.broker("n4").node.voting.was_removed = lambda _index: None  # type: ignore[method-assign]
+    cluster.broker("n4").node.membership.handle_removed = lambda _index: None  # type: ignore[method-assign]
     change(cluster, "remove", "n4")
-    cluster.run(TELL_MS + 1_000)
-    assert cluster.broker("n4").routing.is_removed
+    cluster.run(REMOVED_PEER_LINGER_MS + 1_000)
+    assert cluster.broker("n4").router.is_removed
     assert cluster.hosts["n4"].reachable == []
 
 
@@ -212,7 +212,7 @@ def test_the_opposite_comes_after_what_is_not_written_yet() -> None:
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
     broker = cluster.broker(cluster.elect_among())
-    adding, voting = broker.leadership.adding, broker.node.voting
+    adding, voting = broker.leadership.membership, broker.node.membership
     adding.add("n4", lambda _answer: None)
     with pytest.raises(Backpressure):
         adding.remove("n4")
@@ -232,7 +232,7 @@ def test_a_voter_stays_when_the_only_spare_is_down() -> None:
     cluster.run(2_000)
     cluster.kill("n4")
     gone = min({"n1", "n2"} - {cluster.elect()})
-    cluster.run_until(lambda: cluster.broker(cluster.elect()).node.is_away("n4"), 15_000, "n4 is silent")
+    cluster.run_until(lambda: cluster.broker(cluster.elect()).node.is_unavailable("n4"), 15_000, "n4 is silent")
     refusal = f"cannot remove {gone} now: n4 .* cannot be reached"
     with pytest.raises(InvalidRequest, match=refusal):
         change(cluster, "remove", gone)
@@ -258,7 +258,7 @@ def test_who_is_added_tells_older_copies_of_the_others_from_then_on() -> None:
     assert new is not None
     assert new.is_formed
     old = Identity(copy, SeededRandom(1), node_id="n1", peers=["n2", "n3"], has_journal=True)
-    assert "runs on an older copy of its data directory" in str(new.judge(old.ident()))
+    assert "runs on an older copy of its data directory" in str(new.validate_peer(old.build_ident()))
 
 
 def test_of_eight_that_join_by_themselves_seven_vote() -> None:
@@ -276,7 +276,7 @@ def test_of_eight_that_join_by_themselves_seven_vote() -> None:
     cluster.run_until(lambda: len(voters(cluster)) == 7, 3 * READY_MS, "seven vote")
     cluster.run(READY_MS)
     assert len(voters(cluster)) == 7
-    assert len(cluster.broker("n5").node.voting.members) == 8
+    assert len(cluster.broker("n5").node.membership.members) == 8
 
 
 def test_who_says_an_address_where_nobody_finds_it_stays_outside() -> None:
@@ -290,7 +290,7 @@ def test_who_says_an_address_where_nobody_finds_it_stays_outside() -> None:
     cluster.run(3_000)
     with pytest.raises(InvalidRequest, match=r"cannot add n4: n\d cannot reach it at 127\.0\.0\.1:8004"):
         change(cluster, "add", "n4")
-    assert cluster.broker("n1").node.voting.members == ["n1", "n2", "n3"]
+    assert cluster.broker("n1").node.membership.members == ["n1", "n2", "n3"]
 
 
 def test_an_image_from_before_one_became_three_is_refused() -> None:
@@ -314,7 +314,7 @@ def test_an_image_from_before_one_became_three_is_refused() -> None:
     old = Identity(image, SeededRandom(1), node_id="n1", peers=["n2", "n3"], has_journal=True)
     for host in new:
         assert host.identity is not None
-        assert "runs on an older copy of its data directory" in str(host.identity.judge(old.ident()))
+        assert "runs on an older copy of its data directory" in str(host.identity.validate_peer(old.build_ident()))
 
 
 def test_one_that_votes_alone_outlives_a_mistyped_address() -> None:
@@ -367,12 +367,15 @@ def test_who_was_just_added_hinders_nobody() -> None:
         cluster.start(name)
     cluster.run_until(lambda: newcomers(cluster) == ["n4", "n5"], 5_000, "both wait")
     change(cluster, "add", "n4")
-    formats = cluster.broker(leader).others.formats
-    formats.open, formats._in_state = FORMAT_OF_SILENT, lambda: FORMAT_OF_SILENT  # nothing new was used before
-    formats.connected("n4", True)
-    formats.connected("n4", False)
+    formats = cluster.broker(leader).remote_nodes.format_gate
+    formats.allowed_format, formats._applied_format = (
+        LEGACY_FORMAT,
+        lambda: LEGACY_FORMAT,
+    )  # nothing new was used before
+    formats.on_peer_changed("n4", True)
+    formats.on_peer_changed("n4", False)
     change(cluster, "add", "n5")
-    assert cluster.broker(leader).node.voting.members == ["n1", "n2", "n3", "n4", "n5"]
+    assert cluster.broker(leader).node.membership.members == ["n1", "n2", "n3", "n4", "n5"]
 
 
 def test_a_dead_member_does_not_hinder_its_own_replacement() -> None:
@@ -381,9 +384,12 @@ def test_a_dead_member_does_not_hinder_its_own_replacement() -> None:
     cluster.start_all()
     leader, dead, _ = leader_and_followers(cluster)
     cluster.kill(dead)
-    formats = cluster.broker(leader).others.formats
-    formats.open, formats._in_state = FORMAT_OF_SILENT, lambda: FORMAT_OF_SILENT  # nothing new was used before
-    formats._newest.pop(dead)  # this leader never saw it
+    formats = cluster.broker(leader).remote_nodes.format_gate
+    formats.allowed_format, formats._applied_format = (
+        LEGACY_FORMAT,
+        lambda: LEGACY_FORMAT,
+    )  # nothing new was used before
+    formats._newest_formats.pop(dead)  # this leader never saw it
     cluster.arrive("n4")
     cluster.start("n4")
     cluster.run_until(lambda: newcomers(cluster) == ["n4"], 5_000, "n4 waits")
@@ -400,7 +406,7 @@ def test_a_member_of_an_older_version_hinders_nobody() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     _, older, _ = leader_and_followers(cluster)
-    cluster.broker(older).leadership.adding.waiting_room.received = lambda *_: None  # type: ignore[method-assign]
+    cluster.broker(older).leadership.membership.join_requests.on_join_request = lambda *_: None  # type: ignore[method-assign]
     add(cluster, "n4")
 
 
@@ -432,8 +438,8 @@ def test_a_wrong_clock_moves_nothing_when_a_node_is_added() -> None:
     leader = cluster.elect_among()
     cluster.hosts[leader].clock.jump_wall_ms(3_600_000)
     talk, broker = Talk(cluster, leader), cluster.broker(leader)
-    broker.leadership.adding.add("n4", lambda _answer: None)
-    cluster.run_until(lambda: "n4" in broker.node.voting.members, 1_000, "the log says so")
+    broker.leadership.membership.add("n4", lambda _answer: None)
+    cluster.run_until(lambda: "n4" in broker.node.membership.members, 1_000, "the log says so")
     talk.submit(1)
     assert cluster.log_time_ms() < cluster.true_wall_ms + 1_000
     cluster.run(1_000)
@@ -455,8 +461,8 @@ def test_who_says_the_address_of_another_node_stays_outside() -> None:
     cluster = SimCluster(1)
     cluster.start_all()
     cluster.elect()
-    host, other = cluster.arrive("n4", "n1", "n3", "n4"), cluster.hosts["n2"].config.entry
-    host.configure(PeerEntry("n4", host.config.entry.peer, other.client))
+    host, other = cluster.arrive("n4", "n1", "n3", "n4"), cluster.hosts["n2"].config.peer_entry
+    host.configure(PeerEntry("n4", host.config.peer_entry.peer, other.client))
     cluster.start("n4")
     cluster.run(2_000)
     with pytest.raises(InvalidRequest, match=rf"cannot add n4: .*{other.client} .* n2\. .*cluster\.peers"):
@@ -471,19 +477,19 @@ def test_who_was_removed_puts_its_files_aside_and_can_be_added_again(is_founder:
     cluster.elect()
     cluster.arrive("n4", "n1", "n2", "n3")
     cluster.start("n4")
-    cluster.run_until(lambda: "n4" in cluster.broker(cluster.elect()).node.voting.members, 5_000, "n4 has joined")
+    cluster.run_until(lambda: "n4" in cluster.broker(cluster.elect()).node.membership.members, 5_000, "n4 has joined")
     leader = cluster.elect()
     gone = min({"n1", "n2"} - {leader}) if is_founder else "n4"
     cluster.kill(gone)
     change(cluster, "remove", gone)
-    cluster.run_until(lambda: gone not in cluster.broker(leader).node.voting.members, 3 * READY_MS, "it is gone")
+    cluster.run_until(lambda: gone not in cluster.broker(leader).node.membership.members, 3 * READY_MS, "it is gone")
     cluster.run(1_000)
     cluster.start(gone)
     host = cluster.hosts[gone]
     cluster.run(1_000)
     assert host.peers is not None
     assert host.identity is not None
-    assert removed_text(gone) in host.peers.refusals
+    assert describe_removed_node(gone) in host.peers.refusals
     cluster_id = host.identity.cluster_id
     cluster.kill(gone)
     rebuild.begin(host.disk, SeededRandom(2), gone, cluster_id)
@@ -533,7 +539,7 @@ def test_an_old_list_of_members_brings_nobody_back(old: str) -> None:
         lambda: "n4" in voters(cluster) and gone not in voters(cluster), 3 * READY_MS, "n4 took its place"
     )
     cluster.run(1_000)  # that is committed
-    wanted = dict(cluster.broker(leader).node.voting.admitted)
+    wanted = dict(cluster.broker(leader).node.membership.records)
     for name in cluster.hosts:
         cluster.kill(name)
     if old == "raft/members":
@@ -545,5 +551,5 @@ def test_an_old_list_of_members_brings_nobody_back(old: str) -> None:
         cluster.start(name)
     cluster.run(3_000)
     assert voters(cluster) == tuple(sorted(wanted))
-    assert cluster.broker("n4").node.voting.admitted == wanted
+    assert cluster.broker("n4").node.membership.records == wanted
     assert gone not in cluster.hosts["n4"].reachable

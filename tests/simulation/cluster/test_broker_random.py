@@ -18,12 +18,12 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.rig import Peer, World
+from tests.unit.broker.rig import BrokerRig, Peer
 from tq.broker.broker import Broker
 from tq.broker.core.connection import Connection
-from tq.broker.leader.claims import Claims, ParkedClaim
+from tq.broker.leader.claims import ClaimManager, ParkedClaim
 from tq.broker.replica.applier import Applier
-from tq.broker.replica.events import Events
+from tq.broker.replica.events import EventStream
 from tq.errors import NotFound, StorageFailed, from_wire
 from tq.protocol import messages as m
 from tq.sim.checkers.history import Breach, check
@@ -38,10 +38,10 @@ from tq.sim.workload.shared import LIVE, Stage
 from tq.sim.workload.submitter import Submitter
 from tq.sim.workload.worker import Worker
 from tq.statemachine.attempts import checkpoint
-from tq.statemachine.event_batch import EventRuns
+from tq.statemachine.event_batch import EventBatch
 from tq.statemachine.queues import queue_settings, update_settings
-from tq.statemachine.queues.queue_settings import QueueRules, QueueSettings
-from tq.statemachine.results import Applied
+from tq.statemachine.queues.queue_settings import QueueSettings, QueueSettingsIndex
+from tq.statemachine.results import ApplyResult
 from tq.statemachine.tasks import submit
 from tq.statemachine.views import queries
 
@@ -58,7 +58,7 @@ pytestmark = pytest.mark.usefixtures("quiet")
 class OneBroker:
     """Where the broker of a world is."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: BrokerRig) -> None:
         self._world = world
 
     @property
@@ -77,7 +77,7 @@ class Run:
         self.steps = steps
         self.random = SeededRandom(seed)
         self.faults: Counter[str] = Counter()
-        self.world = World(seed, late=self.random.below(2) == 0)
+        self.world = BrokerRig(seed, has_late_sync=self.random.below(2) == 0)
         self.stage = Stage(OneBroker(self.world), self.random.fork())
         self.queues = QueuePromises()
         self.world.on_broker = self._watch
@@ -117,7 +117,7 @@ class Run:
             if random.below(3):
                 world.finish_sync()
             world.clock.advance_ms(random.below(60))
-            world.broker.look()
+            world.broker.tick()
             if random.below(4) == 0:
                 world.settle()
                 self._check_rest()
@@ -214,12 +214,14 @@ class Run:
         if not broker.leadership.proposer.is_idle:
             return  # a late sync is awaited
         txn = broker.txn
-        held = {fence for _session, _id, fence, _grace in queries.held(txn)}
+        held = {fence for _session, _id, fence, _grace in queries.iter_leases(txn)}
         assert set(broker.leadership.leases._leases) == held, "leases in memory and in the store differ"
-        assert set(broker.leadership.leases.sessions) == {row[0] for row in queries.sessions(txn)}, "sessions differ"
+        assert set(broker.leadership.leases.sessions) == {row[0] for row in queries.iter_sessions(txn)}, (
+            "sessions differ"
+        )
         machine = broker.replica.applier.machine
         for waiting in broker.leadership.claims._parked.values():
-            assert not waiting.asker.is_closed, "a claim outlives its connection"
+            assert not waiting.requester.is_closed, "a claim outlives its connection"
             if machine.has_ready(waiting.queues, waiting.types):
                 raise AssertionError(f"a claim sleeps, and tasks are ready in {waiting.queues} for {waiting.types}")
         for peer in self.world.peers:
@@ -252,7 +254,7 @@ class Run:
         self._read_ends()
 
     def _live(self) -> int:
-        counts = queries.counts(self.world.broker.txn)
+        counts = queries.count_tasks(self.world.broker.txn)
         unsure = sum(len(getattr(actor, "_unsure", ())) + len(getattr(actor, "_sent", ())) for actor in self.actors)
         return sum(counts[state] for state in LIVE) + unsure
 
@@ -326,7 +328,7 @@ def _granted_twice(patch: pytest.MonkeyPatch) -> None:
 
 def _effects_come_again(patch: pytest.MonkeyPatch) -> None:
     """A replay after a full map is not muted."""
-    replay = Applier._replay
+    replay = Applier._grow_and_replay
 
     def loud(self: Applier) -> None:
         first = self.store.checkpointed_index + 1
@@ -334,33 +336,33 @@ def _effects_come_again(patch: pytest.MonkeyPatch) -> None:
         for entry in self._read_log(first, self.applied_index + 1):
             if entry.data:
                 time_ms = self.machine.time_ms
-                again = EventRuns()
+                again = EventBatch()
                 again.add(0, b"again".ljust(16), 0, 0, 0)
-                self._on_applied(entry, Applied(entry.index, time_ms, [], again, {}, [], [], [], [], []))
+                self._on_applied(entry, ApplyResult(entry.index, time_ms, [], again, {}, [], [], [], [], []))
 
-    patch.setattr(Applier, "_replay", loud)
+    patch.setattr(Applier, "_grow_and_replay", loud)
 
 
 def _sleepers_are_not_woken(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Claims, "became_ready", lambda self, ready: None)
+    patch.setattr(ClaimManager, "on_tasks_ready", lambda self, ready: None)
 
 
 def _what_is_left_wakes_nobody(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Claims, "feed_rest", lambda self: None)
+    patch.setattr(ClaimManager, "wake_for_remaining", lambda self: None)
 
 
 def _leases_are_forgotten_at_a_restart(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(queries, "held", lambda txn: iter(()))
+    patch.setattr(queries, "iter_leases", lambda txn: iter(()))
 
 
 def _claims_outlive_their_connection(patch: pytest.MonkeyPatch) -> None:
-    park = Claims._park
+    park = ClaimManager._park
 
-    def forgetful(self: Claims, waiting: ParkedClaim, left_ms: int) -> None:
+    def forgetful(self: ClaimManager, waiting: ParkedClaim, left_ms: int) -> None:
         park(self, waiting, left_ms)
-        waiting.asker.on_close.pop(waiting, None)
+        waiting.requester.on_close.pop(waiting, None)
 
-    patch.setattr(Claims, "_park", forgetful)
+    patch.setattr(ClaimManager, "_park", forgetful)
 
 
 def _stale_outcomes_are_said_to_count(patch: pytest.MonkeyPatch) -> None:
@@ -386,38 +388,38 @@ def _replies_at_an_old_index(patch: pytest.MonkeyPatch) -> None:
 
 
 def _stop_answers_nobody(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Claims, "stop", lambda self: None)
+    patch.setattr(ClaimManager, "stop", lambda self: None)
 
 
 def _a_replay_is_said_to_be_whole(patch: pytest.MonkeyPatch) -> None:
-    subscribe = Events.subscribe
-    patch.setattr(Events, "subscribe", lambda self, *fields: subscribe(self, *fields) or True)
+    subscribe = EventStream.subscribe
+    patch.setattr(EventStream, "subscribe", lambda self, *fields: subscribe(self, *fields) or True)
 
 
 def _paused_queues_are_served(patch: pytest.MonkeyPatch) -> None:
-    lay_out = QueueRules._lay_out
+    lay_out = QueueSettingsIndex._index
 
-    def forgetful(self: QueueRules, number: int, settings: QueueSettings) -> None:
+    def forgetful(self: QueueSettingsIndex, number: int, settings: QueueSettings) -> None:
         lay_out(self, number, settings)
         self.paused.clear()
 
-    patch.setattr(QueueRules, "_lay_out", forgetful)
+    patch.setattr(QueueSettingsIndex, "_index", forgetful)
 
 
 def _full_queues_take_one_more(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(submit, "_length", lambda entry, counted: max(0, sum(map(entry.counts.value, counted)) - 1))
+    patch.setattr(submit, "_queue_length", lambda entry, counted: max(0, sum(map(entry.counts.value, counted)) - 1))
 
 
 def _resuming_wakes_nobody(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(update_settings, "_wake", lambda entry, number: None)
+    patch.setattr(update_settings, "_wake_claims", lambda entry, number: None)
 
 
 def _settings_of_queues_are_forgotten_at_a_restart(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(queue_settings, "stored", lambda txn: {})
+    patch.setattr(queue_settings, "read_all", lambda txn: {})
 
 
 def _overtaken_checkpoints_count(patch: pytest.MonkeyPatch) -> None:
-    head = checkpoint._HEAD
+    head = checkpoint._HEADER
 
     class Forgetful:
         size, pack = head.size, head.pack
@@ -426,11 +428,11 @@ def _overtaken_checkpoints_count(patch: pytest.MonkeyPatch) -> None:
         def unpack_from(raw: bytes) -> tuple[int, int, bool]:
             return 0, 0, head.unpack_from(raw)[2]
 
-    patch.setattr(checkpoint, "_HEAD", Forgetful)
+    patch.setattr(checkpoint, "_HEADER", Forgetful)
 
 
 def _checkpoints_are_not_handed_on(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(checkpoint, "kept", lambda txn, task: None)
+    patch.setattr(checkpoint, "load", lambda txn, task: None)
 
 
 def _pages_skip_a_task(patch: pytest.MonkeyPatch) -> None:

@@ -587,7 +587,7 @@ def test_who_listens_at_a_node_that_catches_up_hears_what_is_new():
     cluster.streams.heal()
     behind = cluster.broker(near)
     cluster.run_until(
-        lambda: (behind.node.told_index or 0) > behind.applied_index, 5_000, "it hears how far others are"
+        lambda: (behind.node.leader_commit or 0) > behind.applied_index, 5_000, "it hears how far others are"
     )
     listener = Talk(cluster, near)
     assert behind.applied_index < writer.last_index, "it has caught up already: nothing is tried here"
@@ -671,7 +671,9 @@ def test_a_node_without_room_for_a_snapshot_says_so_and_serves_what_it_has():
         nodes = writer.call(m.ClusterStatus).status["nodes"]
         return {node["id"]: node for node in nodes}[near]
 
-    cluster.run_until(lambda: cluster.broker(near).node.incoming.refusal is not None, 5_000, "it is sent one")
+    cluster.run_until(
+        lambda: cluster.broker(near).node.incoming_snapshot.rejection is not None, 5_000, "it is sent one"
+    )
     assert "are free" in shown()["snapshot_refused"]
     assert shown()["snapshot"].startswith("receives: 0 of")
     assert Talk(cluster, near).state(1) == "pending"
@@ -961,7 +963,7 @@ def test_a_node_whose_clock_was_wrong_before_it_heard_of_others_leads_by_the_rig
     Talk(cluster, near)
     cluster.streams.heal()
     cluster.elect()
-    cluster.broker(leader).node.transfer(near)
+    cluster.broker(leader).node.transfer_leadership(near)
     cluster.run_until(lambda: cluster.leader() == near, 1_000, "it leads")
     Talk(cluster, near).submit(2)
     cluster.run(1_000)
@@ -1020,7 +1022,7 @@ def test_leadership_that_is_handed_over_loses_no_request():
     talk = Talk(cluster, near)
     asked = [talk.ask(m.SubmitTask, [task(number)]) for number in range(20)]
     cluster.run(2)
-    assert cluster.broker(leader).leadership.hand_over.begin("a test asks for it")
+    assert cluster.broker(leader).leadership.transfer.try_start("a test asks for it")
     asked += [talk.ask(m.SubmitTask, [task(number)]) for number in range(20, 40)]
     took_ms = cluster.run_until(lambda: cluster.leader() not in (None, leader), 2_000, "another one leads")
     assert took_ms < 50
@@ -1070,7 +1072,7 @@ def test_nodes_that_make_different_things_of_an_entry_are_noticed():
 
     def other(index: int, data: bytes) -> Any:
         applied = apply(index, data)
-        applied.granted_runs.append((b"", 0, [b""]))
+        applied.grant_runs.append((b"", 0, [b""]))
         return applied
 
     machine.apply = other  # type: ignore[method-assign]

@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cluster.test_cluster_scripts import Talk, equal_at_the_end
-from tests.unit.broker.rig import blank
+from tests.unit.broker.rig import cron_task
 from tq.model.enums import CRON_TIME_HEADER
 from tq.protocol import messages as m
 from tq.sim.cluster import SimCluster
@@ -36,7 +36,7 @@ def test_each_time_runs_once_over_ten_changes_of_leader(seed: int) -> None:
     cluster.elect()
     cluster.run(200)  # until the nodes have told each other what they know
     talk = Talk(cluster, cluster.elect())
-    plan = {"expression": "@every 1s", "task": blank(), "overlap": "allow"}
+    plan = {"expression": "@every 1s", "task": cron_task(), "overlap": "allow"}
     talk.call(m.SetCron, b"operation-------", "beat", "set", {"plan": plan})
     for turn in range(10):
         cluster.run(SECONDS * PERIOD_MS + 137 * turn)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tq import limits
-from tq.broker.cluster.clock_skew import LOOK_MS, ClockState
+from tq.broker.cluster.clock_skew import POLL_INTERVAL_MS, ClockState
 from tq.errors import Backpressure, InvalidRequest, Unsupported, from_wire
 from tq.protocol import messages as m
 from tq.sim.cluster import SimCluster
@@ -20,7 +20,7 @@ def cluster(request: pytest.FixtureRequest) -> SimCluster:
     cluster = SimCluster(request.param)
     cluster.start_all()
     cluster.elect()
-    cluster.run(2 * LOOK_MS)  # all have heard all clocks
+    cluster.run(2 * POLL_INTERVAL_MS)  # all have heard all clocks
     return cluster
 
 
@@ -33,7 +33,7 @@ def leader(cluster: SimCluster) -> str:
 def test_nobody_waits_for_an_election(cluster: SimCluster) -> None:
     old = leader(cluster)
     term = cluster.broker(old).node.term
-    assert cluster.broker(old).leadership.hand_over.begin("it stops")
+    assert cluster.broker(old).leadership.transfer.try_start("it stops")
     took_ms = cluster.run_until(lambda: cluster.leader() not in (None, old), 2_000, "another leader")
     assert took_ms < 150  # a time-out takes 200 at least
     assert cluster.broker(leader(cluster)).node.term == term + 1
@@ -42,11 +42,11 @@ def test_nobody_waits_for_an_election(cluster: SimCluster) -> None:
 def test_a_follower_and_a_leader_without_others_have_nothing_to_hand_over(cluster: SimCluster) -> None:
     old = leader(cluster)
     for follower in cluster.followers():
-        assert not cluster.broker(follower).leadership.hand_over.begin("it stops")
+        assert not cluster.broker(follower).leadership.transfer.try_start("it stops")
         cluster.kill(follower)
     assert cluster.broker(old).node.is_leader
     cluster.run(100)  # the connections have ended
-    assert not cluster.broker(old).leadership.hand_over.begin("it stops")
+    assert not cluster.broker(old).leadership.transfer.try_start("it stops")
 
 
 def test_it_goes_to_a_node_that_can_be_reached(cluster: SimCluster) -> None:
@@ -54,34 +54,34 @@ def test_it_goes_to_a_node_that_can_be_reached(cluster: SimCluster) -> None:
     dead, alive = cluster.followers()
     cluster.kill(dead)
     cluster.run(100)
-    assert cluster.broker(old).leadership.hand_over.begin("it stops")
+    assert cluster.broker(old).leadership.transfer.try_start("it stops")
     cluster.run_until(lambda: cluster.leader() == alive, 1_000, "the one that is there leads")
 
 
 def test_a_leader_whose_clock_is_wrong_gives_way_and_stays_out(cluster: SimCluster) -> None:
     old = leader(cluster)
     cluster.hosts[old].clock.jump_wall_ms(FAR_MS)
-    cluster.run_until(lambda: cluster.leader() not in (None, old), 3 * LOOK_MS, "a leader with a right clock")
-    states = {name: cluster.broker(name).others.clock_watch.state for name in cluster.hosts}
+    cluster.run_until(lambda: cluster.leader() not in (None, old), 3 * POLL_INTERVAL_MS, "a leader with a right clock")
+    states = {name: cluster.broker(name).remote_nodes.clock_skew.state for name in cluster.hosts}
     assert states == {name: ClockState.FAR if name == old else ClockState.OK for name in cluster.hosts}
-    assert cluster.broker(old).status.of_node()["clock"] == "far"
+    assert cluster.broker(old).status.node_status()["clock"] == "far"
     new = leader(cluster)
-    cluster.broker(new).node.transfer(old)  # as an election may go
+    cluster.broker(new).node.transfer_leadership(old)  # as an election may go
     cluster.hosts[new].wake_ms = cluster.now_ms
     cluster.run_until(lambda: cluster.leader() == old, 1_000, "it leads again")
-    cluster.run_until(lambda: cluster.leader() not in (None, old), 3 * LOOK_MS, "and gives way again")
+    cluster.run_until(lambda: cluster.leader() not in (None, old), 3 * POLL_INTERVAL_MS, "and gives way again")
     cluster.hosts[old].clock.jump_wall_ms(-FAR_MS)
-    cluster.run(2 * LOOK_MS)
-    assert cluster.broker(old).others.clock_watch.state is ClockState.OK
+    cluster.run(2 * POLL_INTERVAL_MS)
+    assert cluster.broker(old).remote_nodes.clock_skew.state is ClockState.OK
 
 
 def test_it_is_not_given_to_a_node_whose_clock_is_wrong(cluster: SimCluster) -> None:
     old = leader(cluster)
     wrong, right = cluster.followers()
     cluster.hosts[wrong].clock.jump_wall_ms(-FAR_MS)
-    cluster.run(2 * LOOK_MS)
+    cluster.run(2 * POLL_INTERVAL_MS)
     assert cluster.leader() == old
-    assert cluster.broker(old).leadership.hand_over.begin("it stops")
+    assert cluster.broker(old).leadership.transfer.try_start("it stops")
     cluster.run_until(lambda: cluster.leader() == right, 1_000, "the one with a right clock leads")
 
 
@@ -91,8 +91,8 @@ def test_a_leader_with_a_wrong_clock_leads_on_if_no_other_can(cluster: SimCluste
     cluster.kill(dead)
     cluster.hosts[old].clock.jump_wall_ms(FAR_MS)
     cluster.hosts[wrong].clock.jump_wall_ms(-FAR_MS)
-    cluster.run(3 * LOOK_MS)
-    assert cluster.broker(old).others.clock_watch.state is ClockState.FAR
+    cluster.run(3 * POLL_INTERVAL_MS)
+    assert cluster.broker(old).remote_nodes.clock_skew.state is ClockState.FAR
     assert cluster.leader() == old
 
 
@@ -163,7 +163,7 @@ def test_a_node_that_should_not_lead_is_refused_with_the_reason(cluster: SimClus
     with pytest.raises(InvalidRequest, match="one of the other voters"):
         ask(cluster, old, old, "n9")
     cluster.hosts[second].clock.jump_wall_ms(FAR_MS)
-    cluster.run(3 * LOOK_MS)
+    cluster.run(3 * POLL_INTERVAL_MS)
     with pytest.raises(InvalidRequest, match=f"{second}: its clock"):
         ask(cluster, old, old, second)
     cluster.kill(first)

@@ -22,7 +22,7 @@ def others(group: SimGroup, *names: str) -> list[str]:
 def replace(group: SimGroup, name: str, within_ms: int = 10_000) -> None:
     group.run_until(lambda: group.admit(name), within_ms, f"{name} admitted")
     group.run_until(
-        lambda: name in (group.node(leader).voting.voters if (leader := group.leader()) else ()),
+        lambda: name in (group.node(leader).membership.voters if (leader := group.leader()) else ()),
         within_ms,
         f"{name} votes",
     )
@@ -67,9 +67,9 @@ def test_what_only_the_lost_disk_and_the_leader_had_is_on_another_before_the_new
     group.network.heal()
     group.run_until(lambda: group.admit(lost), 10_000, "admission")
     assert b"accepted" in [
-        group.node(late).journal.payload(index)[1:] for index in range(2, group.node(late).last_index + 1)
+        group.node(late).journal.read_payload(index)[1:] for index in range(2, group.node(late).last_index + 1)
     ]
-    group.run_until(lambda: lost in group.node(group.elect()).voting.voters, 5_000, "its vote")
+    group.run_until(lambda: lost in group.node(group.elect()).membership.voters, 5_000, "its vote")
     group.kill(group.elect())
     group.commit(b"after")
     group.finish()
@@ -82,9 +82,9 @@ def test_the_next_leader_gives_the_vote_if_the_one_that_admitted_it_dies_in_betw
     lost = others(group, leader)[0]
     group.lose_disk(lost)
     group.admit(lost)
-    group.run_until(lambda: lost not in group.node(leader).voting.voters, 1_000, "the first list")
+    group.run_until(lambda: lost not in group.node(leader).membership.voters, 1_000, "the first list")
     group.run_until(
-        lambda: sum(lost not in group.node(name).voting.voters for name in others(group, lost)) >= 3,
+        lambda: sum(lost not in group.node(name).membership.voters for name in others(group, lost)) >= 3,
         1_000,
         "on three of four",
     )
@@ -102,14 +102,16 @@ def test_a_follower_rests_when_the_leader_dies_between_the_two_lists():
     group.lose_disk(lost)
     group.admit(lost)
     group.run_until(
-        lambda: all(lost not in group.node(name).voting.voters for name in others(group, lost)), 1_000, "the first list"
+        lambda: all(lost not in group.node(name).membership.voters for name in others(group, lost)),
+        1_000,
+        "the first list",
     )
     group.kill(leader)
     replace(group, lost)
     group.commit(b"y")
     group.run(300)
     leader = group.elect()
-    assert [name for name in others(group, leader) if group.members[name].node and group.node(name)._wants_tick] == []
+    assert [name for name in others(group, leader) if group.members[name].node and group.node(name)._needs_tick] == []
 
 
 def test_an_admission_that_only_the_dead_leader_had_is_undone_and_the_old_disk_counts_again():
@@ -122,7 +124,7 @@ def test_an_admission_that_only_the_dead_leader_had_is_undone_and_the_old_disk_c
     group.network.isolate(old_leader, group.members)
     group.admit(lost)
     group.run(20)
-    assert group.node(old_leader).voting.joining == [lost]
+    assert group.node(old_leader).membership.rejoining == [lost]
     group.kill(old_leader)
     group.network.heal()
     [disk] = group.old
@@ -130,8 +132,8 @@ def test_an_admission_that_only_the_dead_leader_had_is_undone_and_the_old_disk_c
     both = (group.node(other), disk.node)
     group.run_until(lambda: any(node and node.is_leader for node in both), 5_000, "one of the two leads")
     group.start(old_leader)
-    group.run_until(lambda: group.node(old_leader).voting.voters == ("n1", "n2", "n3"), 5_000, "the tail is cut")
-    assert group.node(old_leader).voting.admitted[lost].incarnation == disk.incarnation
+    group.run_until(lambda: group.node(old_leader).membership.voters == ("n1", "n2", "n3"), 5_000, "the tail is cut")
+    assert group.node(old_leader).membership.records[lost].incarnation == disk.incarnation
     group.stop_old(disk)
     replace(group, lost)
     group.finish()
@@ -169,7 +171,7 @@ def test_the_old_disk_and_one_that_is_behind_cannot_lead_beside_the_new_one():
         group.admit(lost)
         group.run(50)
         new.admitted_index = group.node(leader).last_index  # an operator who does not wait
-        new.told = {name: seat.incarnation for name, seat in group.node(leader).voting.admitted.items()}
+        new.told = {name: seat.incarnation for name, seat in group.node(leader).membership.records.items()}
         group.start(lost)
         group.run(200)
         for number in range(5):
@@ -186,7 +188,7 @@ def test_the_old_disk_and_one_that_is_behind_cannot_lead_beside_the_new_one():
                     group.propose(member.name, b"of " + member.name.encode())
         group.stop_old(disk)
         group.network.heal()
-        if group.node(group.elect()).voting.admitted[lost].incarnation != new.incarnation:
+        if group.node(group.elect()).membership.records[lost].incarnation != new.incarnation:
             group.kill(lost)  # what admitted it was never committed
             new.admitted_index = None
         group.finish()
@@ -202,14 +204,14 @@ def test_who_is_behind_hears_a_leader_that_it_does_not_know_and_does_not_count_i
     replace(group, lost)
     group.commit(b"x")
     group.run(500)
-    target = group.node(leader).transfer(lost)
+    target = group.node(leader).transfer_leadership(lost)
     group.members[leader].wake_ms = group.now_ms
     group.run_until(lambda: group.leader() == target == lost, 3_000, "the rebuilt one leads")
-    assert group.node(behind).voting.admitted[lost].incarnation == group.old[0].incarnation
+    assert group.node(behind).membership.records[lost].incarnation == group.old[0].incarnation
     group.network.heal()
     group.run_until(lambda: len(group.members[behind].applied) >= group.committed.last_index, 5_000, "it catches up")
     assert group.leader() == lost
-    assert group.node(behind).voting.admitted[lost].incarnation == group.members[lost].incarnation
+    assert group.node(behind).membership.records[lost].incarnation == group.members[lost].incarnation
     group.finish()
 
 
@@ -239,7 +241,7 @@ def test_an_empty_disk_that_nobody_admitted_does_not_take_part():
     group.start(lost)
     group.run(3_000)
     assert group.node(lost).last_index == 1
-    assert not group.node(lost).voting.voters
+    assert not group.node(lost).membership.voters
     group.kill(lost)
     member.admitted_index = None
     replace(group, lost)

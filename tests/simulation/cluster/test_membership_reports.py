@@ -62,7 +62,7 @@ def test_an_empty_directory_is_forgotten_when_its_broker_stops(cluster: SimClust
 
 def test_add_reports_why_a_running_node_is_rejected(cluster: SimCluster) -> None:
     host = cluster.arrive("n4", "n1", "n2", "n4")
-    foreign = bootstrap.Record("n4", bytes(16), b"o" * 16, dict.fromkeys(["n1", "n2", "n4"], bytes(16)))
+    foreign = bootstrap.IdentityRecord("n4", bytes(16), b"o" * 16, dict.fromkeys(["n1", "n2", "n4"], bytes(16)))
     checksummed_file.replace(host.disk, bootstrap.FILE_NAME, foreign.encode())
     cluster.start("n4")
     cluster.run(1_000)
@@ -80,11 +80,11 @@ def test_add_reports_why_a_running_node_is_rejected(cluster: SimCluster) -> None
 
 def test_two_new_nodes_with_one_address_are_rejected_before_either_is_added(cluster: SimCluster) -> None:
     first, second = cluster.arrive("n4", "n1", "n2", "n4"), cluster.arrive("n5", "n1", "n2", "n5")
-    second.configure(PeerEntry("n5", second.config.entry.peer, first.config.entry.client))
+    second.configure(PeerEntry("n5", second.config.peer_entry.peer, first.config.peer_entry.client))
     cluster.start("n4")
     cluster.start("n5")
     cluster.run_until(lambda: newcomers(cluster) == ["n4", "n5"], 5_000, "both wait")
-    with pytest.raises(InvalidRequest, match=first.config.entry.client):
+    with pytest.raises(InvalidRequest, match=first.config.peer_entry.client):
         plan(cluster, add=["n4", "n5"])
 
 
@@ -95,7 +95,7 @@ def test_a_removed_node_is_distinguished_from_a_mistyped_name(cluster: SimCluste
     name = follower if is_founder else "n4"
     cluster.kill(name)
     change(cluster, "remove", name)
-    cluster.run_until(lambda: name not in cluster.broker(leader).node.voting.members, 3 * READY_MS, "it is removed")
+    cluster.run_until(lambda: name not in cluster.broker(leader).node.membership.members, 3 * READY_MS, "it is removed")
     cluster.run(2 * READY_MS)
     others = [other for other in cluster.hosts if other != name]
     for other in others:

@@ -77,9 +77,9 @@ class Life:
 
     def turn(self) -> None:
         self.node.turn()
-        while entries := self.node.committed.take(100):
+        while entries := self.node.commit_queue.take(100):
             self.witness.take(entries)
-        assert self.node.committed.index <= self.node.journal.durable_index <= self.node.last_index
+        assert self.node.commit_queue.commit_index <= self.node.journal.durable_index <= self.node.last_index
         if self.node.is_leader and not self.led:
             self.led = True
             self.witness.leads(self.node.term)

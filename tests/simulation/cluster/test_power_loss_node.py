@@ -109,7 +109,7 @@ def test_a_map_that_is_full_at_the_checkpoint_itself() -> None:
         life.step()
     world.store.full_after(0)
     world.clock.advance_ms(1_000)
-    life.broker.look()
+    life.broker.tick()
     assert life.broker.replica.applier.statistics().replays > 0
     assert world.store.checkpointed_index == life.broker.applied_index
     world.stop_dead()

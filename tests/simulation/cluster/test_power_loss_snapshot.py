@@ -13,10 +13,10 @@ import pytest
 import structlog
 
 from tests.simulation.cluster.three_brokers import STEP_MS, Brokers
-from tests.unit.broker.snapshot_rig import HeldWork
+from tests.unit.broker.snapshot_rig import HeldRunner
 from tq import limits
 from tq.protocol import messages as m
-from tq.raft.snapshots import DIRECTORY, pending_snapshot
+from tq.raft.snapshots import DIRECTORY, open_pending_snapshot
 from tq.sim.disk import PowerLoss
 from tq.sim.random import SeededRandom
 from tq.statemachine.views import queries
@@ -61,7 +61,7 @@ def check(brokers: Brokers) -> None:
     store = brokers["n1"].store
     assert all(queries.get_task(store.txn, id, 0)["state"] == "pending" for id in brokers.ids)
     for member in brokers.members.values():
-        assert pending_snapshot(member.disk) is None
+        assert open_pending_snapshot(member.disk) is None
         assert [name for name in member.disk.list(DIRECTORY) if not name.endswith((".copy", ".part"))] == []
 
 
@@ -132,7 +132,7 @@ def on_loss(brokers: Brokers, name: str, met: set[str]) -> None:
     def noting(lost: str) -> None:
         lose(lost)
         if lost == name:
-            pending = pending_snapshot(member.disk)
+            pending = open_pending_snapshot(member.disk)
             if pending is not None:
                 logs = member.disk.list("raft")
                 is_new = [log for log in logs if log.endswith(".seg")] == [f"{pending.id.index:020d}.seg"]
@@ -206,19 +206,19 @@ def test_who_waits_for_an_index_is_answered_by_the_new_state() -> None:
     assert replies[0].task["state"] == "pending"
 
 
-def holding(brokers: Brokers, name: str) -> list[HeldWork]:
+def holding(brokers: Brokers, name: str) -> list[HeldRunner]:
     """Start a member that installs nothing before it is let go. Returns when it has a snapshot."""
-    works: list[HeldWork] = []
+    works: list[HeldRunner] = []
 
-    def new_work() -> HeldWork:
-        works.append(HeldWork())
+    def new_work() -> HeldRunner:
+        works.append(HeldRunner())
         works[-1].is_held = True
         return works[-1]
 
     brokers.new_work = new_work
     brokers.start(name)
     node = brokers[name].node
-    brokers.run_until(lambda: node is not None and node.committed.installation is not None, "it is whole")
+    brokers.run_until(lambda: node is not None and node.commit_queue.pending_snapshot is not None, "it is whole")
     return works
 
 
@@ -232,7 +232,7 @@ def test_who_is_elected_while_it_installs_serves_when_it_has_installed() -> None
     assert broker is not None
     leader = brokers[brokers.elect()]
     assert leader.node is not None
-    leader.node.transfer(behind)
+    leader.node.transfer_leadership(behind)
     brokers.run_until(lambda: node.is_leader, "it leads")
     for _ in range(30):
         brokers.step()
@@ -247,7 +247,7 @@ def test_who_is_elected_while_it_installs_serves_when_it_has_installed() -> None
 def test_a_second_one_arrives_while_the_first_is_installed() -> None:
     brokers, behind = with_one_behind(7)
     works = holding(brokers, behind)
-    first = brokers[behind].node.committed.installation  # type: ignore[union-attr]
+    first = brokers[behind].node.commit_queue.pending_snapshot  # type: ignore[union-attr]
     assert first is not None
     brokers.run_until(lambda: works[1].job is not None, "it has begun")
     cut = {(behind, name) for name in brokers.members} | {(name, behind) for name in brokers.members}
@@ -260,7 +260,7 @@ def test_a_second_one_arrives_while_the_first_is_installed() -> None:
     brokers.cut.clear()
     node = brokers[behind].node
     brokers.run_until(
-        lambda: node is not None and node.committed.installation not in (None, first), "a second one", 60_000
+        lambda: node is not None and node.commit_queue.pending_snapshot not in (None, first), "a second one", 60_000
     )
     assert [name.endswith(".whole") for name in brokers[behind].disk.list(DIRECTORY)] == [True, True]
     for work in works:

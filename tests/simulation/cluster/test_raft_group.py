@@ -208,14 +208,14 @@ def test_the_stored_commit_index_is_not_ahead_of_the_group():
     old = group.elect()
     group.commit(b"before")
     group.network.isolate(old, group.members)
-    committed = group.node(old).committed.index
+    committed = group.node(old).commit_queue.commit_index
     for number in range(20):
         group.propose(old, b"tail %d" % number + bytes(100))
         group.run(5)
     assert group.node(old).journal.durable_index > committed + 15
     group.power_loss(old)
     group.start(old)
-    assert group.node(old).committed.index <= committed
+    assert group.node(old).commit_queue.commit_index <= committed
     group.run(2_000)
     group.commit(b"after")
     group.finish()
@@ -526,7 +526,7 @@ def test_the_log_is_kept_for_members_that_were_away_for_a_while(keep, spared, is
     for number in range(40):
         group.commit(b"%d " % number + bytes(200))
     for name in others(group, late):
-        group.node(name).spare_disk(spared)
+        group.node(name).limit_log_size(spared)
         group.checkpoint(name, compact=True)
     group.start(late)
     group.finish()
@@ -543,13 +543,13 @@ def test_a_member_without_room_for_a_snapshot_goes_on_without_it_and_gets_it_whe
     for number in range(20):
         group.commit(b"beside it %d" % number)
         group.run(100)
-    assert group.node(late).incoming.refusal is not None
+    assert group.node(late).incoming_snapshot.rejection is not None
     assert group.installations == 0
     assert len(group.leaders.by_term) == 1, "it answers, and deposes nobody"
     disk.mend()
     group.finish()
     assert group.installations == 1
-    assert group.node(late).incoming.refusal is None
+    assert group.node(late).incoming_snapshot.rejection is None
 
 
 def test_the_group_notices_what_it_is_there_to_notice():
@@ -587,8 +587,8 @@ def test_no_entry_is_handed_out_before_the_store_has_the_snapshot():
     group.run_until(lambda: bool(installed), 5_000, "the installation")
     group.commit(b"more")
     group.run(200)
-    assert node.committed.installation is not None
-    assert node.committed.take(1 << 20) == []
+    assert node.commit_queue.pending_snapshot is not None
+    assert node.commit_queue.take(1 << 20) == []
     assert len(group.members[late].applied) < 3
     assert [name.rpartition(".")[2] for name in group.members[late].disk.list("snapshot")] == ["whole"]
     group._install = install  # type: ignore[method-assign]

@@ -23,7 +23,7 @@ def started(size: int = 1, seed: int = 1, **options: object) -> SimGroup:
 
 def voters(group: SimGroup) -> tuple[str, ...]:
     leader = group.leader()
-    return () if leader is None else group.node(leader).voting.voters
+    return () if leader is None else group.node(leader).membership.voters
 
 
 def reach(group: SimGroup, *wanted: str, within_ms: int = 60_000) -> None:
@@ -70,7 +70,7 @@ def test_who_votes_alone_leads_again_though_the_one_that_it_added_never_answers(
         group.kill(name)
     group.start("n1")
     group.commit(b"alone")
-    assert group.node("n1").voting.members == ["n1", "n2"]
+    assert group.node("n1").membership.members == ["n1", "n2"]
     group.finish()
 
 
@@ -222,7 +222,7 @@ def test_one_becomes_three_and_one_of_the_new_ones_dies_at_once(gone):
     for name in ("n2", "n3"):
         group.arrive(name)
         group.run_until(lambda name=name: group.admit(name), 5_000, "admitted")  # type: ignore[misc]
-    group.run_until(lambda: len(group.node("n1").voting.voters) == 3, 3 * READY_MS, "three vote")
+    group.run_until(lambda: len(group.node("n1").membership.voters) == 3, 3 * READY_MS, "three vote")
     group.kill(gone)
     group.commit(b"without it")
     group.finish()
@@ -274,13 +274,13 @@ def test_a_list_is_cut_away_while_a_sync_runs():
     group.network.isolate(old, group.members)
     group.admit("n4")
     group.run(20)
-    assert "n4" in group.node(old).voting.members
+    assert "n4" in group.node(old).membership.members
     group.run_until(lambda: group.leader() not in (None, old), 2_000, "another leads")
     group.network.heal()
-    group.run_until(lambda: "n4" not in group.node(old).voting.members, 5_000, "the list is cut away")
+    group.run_until(lambda: "n4" not in group.node(old).membership.members, 5_000, "the list is cut away")
     group.members[old].sync_ms = (1, 2)
     group.run(1_000)
-    assert "n4" not in group.node(old).voting.members
+    assert "n4" not in group.node(old).membership.members
     group.finish()
 
 
@@ -314,11 +314,11 @@ def test_a_snapshot_from_before_a_removal_brings_nobody_back():
     group.scrap(gone)
     group.start(late)
     group.run_until(lambda: group.installations == 1, 5_000, "the snapshot is there")
-    assert gone in group.node(late).voting.members
+    assert gone in group.node(late).membership.members
     group.kill(late)
     group.start_old(group.old[0])
     group.start(late)
     group.commit(b"x")
     group.run(1_000)
-    assert gone not in group.node(late).voting.members
+    assert gone not in group.node(late).membership.members
     group.finish()

@@ -65,7 +65,7 @@ def test_a_rebuilt_broker_has_everything_and_makes_a_majority(is_cut: bool) -> N
     cluster.elect()
     cluster.settle()
     assert (cluster.installations > 0) == is_cut
-    assert set(cluster.broker(leader).node.voting.voters) == {leader, lost, other}
+    assert set(cluster.broker(leader).node.membership.voters) == {leader, lost, other}
     cluster.kill(leader)
     cluster.elect()
     again = Talk(cluster, lost)

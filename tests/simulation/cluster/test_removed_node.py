@@ -11,7 +11,7 @@ from tq.broker.offline import rebuild
 from tq.errors import InvalidRequest, NotLeader
 from tq.protocol import messages as m
 from tq.protocol.peer import REMOVED
-from tq.raft.log.damage_messages import removed_text
+from tq.raft.log.damage_messages import describe_removed_node
 from tq.raft.membership import removal_marker
 from tq.sim.cluster import SimCluster
 
@@ -28,7 +28,7 @@ def cluster() -> SimCluster:
 
 def remove(cluster: SimCluster, name: str) -> None:
     change(cluster, "remove", name)
-    cluster.run_until(lambda: cluster.broker(name).node.voting.removed, 20_000, f"{name} is removed")
+    cluster.run_until(lambda: cluster.broker(name).node.membership.is_removed, 20_000, f"{name} is removed")
 
 
 @pytest.mark.parametrize("name", ["n1", "n4"], ids=["voter", "standby"])
@@ -36,7 +36,7 @@ def test_every_request_is_rejected_with_the_address_of_a_member(cluster: SimClus
     remove(cluster, name)
     assert not cluster.broker(name).is_ready
     cluster.run(500)
-    members = {node.client for node in cluster.broker(cluster.elect_among()).routing.roster.nodes}
+    members = {node.client for node in cluster.broker(cluster.elect_among()).router.address_book.nodes}
     client = cluster.hosts[name].connect()
     rid = client.ask(m.Hello, 1, 1, "script")
     cluster.run_until(lambda: rid in client.answers, 1_000, "HELLO is answered")
@@ -81,11 +81,11 @@ def test_a_node_that_is_added_again_serves_after_a_restart(cluster: SimCluster) 
     cluster.run(2_000)
     cluster.kill("n4")
     cluster.start("n4")
-    assert not cluster.broker("n4").routing.is_removed
+    assert not cluster.broker("n4").router.is_removed
 
 
 def test_adding_a_removed_node_that_is_still_running_asks_for_a_restart(cluster: SimCluster) -> None:
     remove(cluster, "n4")
     with pytest.raises(InvalidRequest) as rejected:
         change(cluster, "add", "n4")
-    assert removed_text("n4") in rejected.value.message
+    assert describe_removed_node("n4") in rejected.value.message

@@ -42,7 +42,7 @@ def restore(host: Host, state: bytes, index: int) -> int:
     intake.write(state)
     intake.finish(index)
     host.store.adopt(intake)
-    begins = offline_restore.renew(host.store, host.clock.wall_ms())
+    begins = offline_restore.prepare_new_cluster(host.store, host.clock.wall_ms())
     offline_restore.finish(host.disk, host.random.fork(), begins)
     return begins
 

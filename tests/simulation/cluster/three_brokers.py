@@ -14,11 +14,11 @@ from tests.simulation.cluster.one_node import Peer
 from tq import config
 from tq.broker.broker import Broker
 from tq.broker.core import periodic
-from tq.broker.core.background import InlineWork, LongWork
+from tq.broker.core.background import BackgroundRunner, InlineRunner
 from tq.broker.replica.snapshot_install import finish_installation
 from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m
-from tq.raft.driver import Passes
+from tq.raft.driver import PassRunner
 from tq.raft.log.sync import InlineSync
 from tq.raft.node import Node
 from tq.raft.transport.frames import CHANNEL_RAFT
@@ -47,7 +47,7 @@ class Member:
         self.node: Node | None = None
         self.broker: Broker | None = None
         self.sync: InlineSync | LateSync = InlineSync(self.clock)
-        self.passes: Passes | None = None
+        self.passes: PassRunner | None = None
         self.look_ms = 0
         self.mailbox: deque[tuple[str, int, bytes]] = deque()
 
@@ -65,7 +65,7 @@ class Brokers:
         self.members = {name: Member(name, self.random.fork()) for name in NAMES}
         self.ids: list[bytes] = []
         self.cut: set[tuple[str, str]] = set()  # (from, to)
-        self.new_work: Callable[[], LongWork] = InlineWork  # of who is started next
+        self.new_work: Callable[[], BackgroundRunner] = InlineRunner  # of who is started next
 
     def __getitem__(self, name: str) -> Member:
         return self.members[name]
@@ -96,7 +96,9 @@ class Brokers:
         )  # fmt: skip
         member.node.send = lambda to, message: (self._send(name, to, CHANNEL_RAFT, message), None)[1]
         broker = member.broker
-        member.passes = Passes(member.node, broker.before_turn, broker.on_committed, broker.on_role, broker.on_reads)
+        member.passes = PassRunner(
+            member.node, broker.before_turn, broker.on_committed, broker.on_role, broker.on_reads
+        )
         member.mailbox.clear()
         for other in self.members.values():
             if other is not member and other.broker is not None:
@@ -146,8 +148,8 @@ class Brokers:
             if not member.passes.run_once() and member.node.wait_ms() > 0:
                 break
         if member.clock.monotonic_ms() >= member.look_ms:
-            member.look_ms = member.clock.monotonic_ms() + periodic.PERIOD_MS
-            member.broker.look()
+            member.look_ms = member.clock.monotonic_ms() + periodic.TICK_MS
+            member.broker.tick()
 
     def run_until(self, condition: Any, what: str, within_ms: int = 20_000) -> None:
         for _ in range(within_ms // STEP_MS):

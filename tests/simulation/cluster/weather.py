@@ -8,7 +8,7 @@ from typing import TypeVar
 from tests.simulation.cluster.group import Member, SimGroup
 from tq import limits
 from tq.errors import Backpressure, InvalidRequest, NotLeader
-from tq.raft.log.voter_lists import Standing
+from tq.raft.log.voter_lists import MemberState
 from tq.sim.random import SeededRandom
 
 T = TypeVar("T")
@@ -110,7 +110,7 @@ class Weather:
         name = self.group.leader()
         if name is None:
             return
-        voters = list(self.group.node(name).voting.voters)
+        voters = list(self.group.node(name).membership.voters)
         away = [other for other in self.group.members if other not in voters]
         chance = self.random.below(3)
         if chance == 0 and len(voters) > 2:
@@ -168,7 +168,7 @@ class Weather:
         for name in gone:
             if group.remove(name) and name in group.members:
                 group.scrap(name)
-        is_kept = all(seat.standing is not Standing.LEAVES for seat in seats.values())
+        is_kept = all(seat.state is not MemberState.LEAVING for seat in seats.values())
         return not gone and set(seats) == set(wanted) and is_kept
 
     def _change_mind(self, wanted: list[str]) -> None:
@@ -204,7 +204,7 @@ class Weather:
         for member in self.group.live():
             if member.node is not None and member.node.is_leader and len(self.group.members) > 1:
                 try:
-                    target = member.node.transfer()
+                    target = member.node.transfer_leadership()
                 except InvalidRequest:
                     continue  # it is alone
                 self._note(f"transfer from {member.name} to {target}")
@@ -235,15 +235,19 @@ class Weather:
         node = group.node(leader)
         is_latest = node.term == max(group.leaders.by_term)  # else others may have changed who votes
         is_one_lost = any(
-            member.is_lost or (member.admitted_index is None and name in node.voting.members)
+            member.is_lost or (member.admitted_index is None and name in node.membership.members)
             for name, member in group.members.items()
         )
-        listed = node.journal.members.current
-        is_settled = not node.voting.joining and (listed is None or listed.index <= node.committed.index)
-        if not is_latest or not is_settled or is_one_lost or len(node.voting.voters) < 3:
+        listed = node.journal.membership.current
+        is_settled = not node.membership.rejoining and (
+            listed is None or listed.index <= node.commit_queue.commit_index
+        )
+        if not is_latest or not is_settled or is_one_lost or len(node.membership.voters) < 3:
             return []
-        going = {id for id, seat in node.voting.admitted.items() if seat.standing is Standing.LEAVES}
-        return [id for id in node.voting.peers if len(node.voting.voters) > 3 or not going - {id}]  # two need both
+        going = {id for id, seat in node.membership.records.items() if seat.state is MemberState.LEAVING}
+        return [
+            id for id in node.membership.peers if len(node.membership.voters) > 3 or not going - {id}
+        ]  # two need both
 
     def _admit(self) -> None:
         for name in self.group.unadmitted:
@@ -294,7 +298,7 @@ class Weather:
             changing = [
                 member.name
                 for member in self.group.live()
-                if member.node is not None and member.node.voting.listed_index > member.node.committed.index
+                if member.node is not None and member.node.membership.list_index > member.node.commit_queue.commit_index
             ]
             if changing:
                 strike = self._one_of((self._kill_one, self._lose_power, self._lose_power, self._cut_off))
@@ -306,7 +310,7 @@ class Weather:
         """Whoever leads reaches only those that do not vote: it must not take them for a majority."""
         leader = self.group.leader()
         if leader is not None:
-            voters = self.group.node(leader).voting.voters
+            voters = self.group.node(leader).membership.voters
             side = [name for name in self.group.members if name == leader or name not in voters]
             self._note(f"partition {side}")
             self.group.network.partition(side, [name for name in self.group.members if name not in side])

@@ -4,7 +4,7 @@ import pytest
 
 
 @pytest.fixture(autouse=True)
-def all_in_reach(monkeypatch: pytest.MonkeyPatch) -> None:
+def all_heads_visible(monkeypatch: pytest.MonkeyPatch) -> None:
     """The model shows all that could be granted now. Of many with one key the machine shows a part:
     ``tests/unit/statemachine/limits/test_key_limits.py``."""
     monkeypatch.setattr("tq.statemachine.limits.key_limits.REACH", 1_000)

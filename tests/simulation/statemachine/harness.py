@@ -11,13 +11,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from tests.simulation.statemachine import indexes, model_crons, model_notes, queried
-from tests.simulation.statemachine.model import Model, Perhaps
+from tests.simulation.statemachine.model import Model, StaleOrAlready
 from tq.errors import TqError, from_wire
-from tq.model.enums import JOB_VERBS, ReportOutcome, State, SubmitOutcome
+from tq.model.enums import JOB_OPERATIONS, ReportOutcome, State, SubmitOutcome
 from tq.model.task_spec import parse
 from tq.statemachine import commands as c
-from tq.statemachine.apply import Machine, encode_entry
-from tq.statemachine.results import Applied
+from tq.statemachine.apply import StateMachine, encode_entry
+from tq.statemachine.results import ApplyResult
 from tq.statemachine.views import queries
 from tq.statemachine.views.filters import Filter
 from tq.store import keys
@@ -27,59 +27,61 @@ from tq.store.memory import MemoryStore
 START_MS = 1_700_000_000_000  # log time at which every test begins
 
 
-class Pair:
+class Harness:
     def __init__(self) -> None:
         self.store = MemoryStore()
-        self.machine = Machine(self.store.txn)
+        self.machine = StateMachine(self.store.txn)
         self.model = Model(self._queue_id)
         self.index = 0
         self.time_ms = START_MS
         self.entries: list[tuple[int, bytes]] = []
-        self.fence_last = -1
+        self.last_fence = -1
 
-    def apply(self, commands: Sequence[c.Command]) -> Applied:
+    def apply(self, commands: Sequence[c.Command]) -> ApplyResult:
         """One entry at ``time_ms``, on both; their answers must be alike."""
-        self._ring()
+        self._fire_key_timers()
         applied = self._apply(commands)
-        answers = [job_status(answer) for answer in applied.answers]
-        holders = [self._holders(command) for command in commands]
+        answers = [job_status(answer) for answer in applied.responses]
+        holders = [self._unique_key_holders(command) for command in commands]
         wanted = self.model.apply(self.index, self.time_ms, commands)
         for queue in list(self.model.turns.numbers):
-            if self.machine.number_of_queue(queue) is None:
+            if self.machine.queue_number(queue) is None:
                 self.model.turns.forget(queue)
-        self._settle()
-        self._finish(commands, answers)
+        self._adopt_jitter()
+        self._finish_jobs(commands, answers)
         assert applied.index == self.index
         assert applied.time_ms == self.model.time, "log time"
         self.time_ms = self.model.time
         for command, got, want, held in zip(commands, answers, wanted, holders, strict=True):
-            assert same(command, got, want, held), f"{command}\n  answers {plain(got)}\n  wanted  {plain(want)}"
+            assert responses_match(command, got, want, held), (
+                f"{command}\n  answers {normalize(got)}\n  wanted  {normalize(want)}"
+            )
         for _, fence, _ in applied.granted:
-            assert fence > self.fence_last, "a fence fell"
-            self.fence_last = fence
+            assert fence > self.last_fence, "a fence fell"
+            self.last_fence = fence
         return applied
 
-    def _apply(self, commands: Sequence[c.Command]) -> Applied:
+    def _apply(self, commands: Sequence[c.Command]) -> ApplyResult:
         self.index += 1
         raw = encode_entry(self.time_ms, commands, c.FORMAT)
         self.entries.append((self.index, raw))
         return self.machine.apply(self.index, raw)
 
-    def _ring(self) -> None:
+    def _fire_key_timers(self) -> None:
         """Gates of keys open by timers of the machine's own; the model looks at the time."""
         now_ms = max(self.time_ms, self.machine.time_ms)
-        for kind in indexes.TIMERS_OF_KEYS:
+        for kind in indexes.KEY_LIMIT_TIMERS:
             while (due := queries.next_due_ms(self.store.txn, kind, self.machine.settings)) and due <= now_ms:
                 self._apply([c.Advance(int(kind), 500, 0)])
 
     def restart(self) -> None:
         """The machine is made anew from the store, as after a crash."""
-        self.machine = Machine(self.store.txn)
+        self.machine = StateMachine(self.store.txn)
 
     def check(self) -> None:
         """Everything visible is as the model has it, and the tables agree with each other."""
         for id in self.model.tasks:
-            got, want = indexes.seen(self.store.txn, id), self.wanted(id)
+            got, want = indexes.read_task(self.store.txn, id), self.expected_view(id)
             assert got == want, f"{id!r}\n  shows  {got}\n  wanted {want}"
         indexes.check(self.store.txn, set(self.model.tasks), set(self.model.tombstones))
         indexes.check_sessions(self.store.txn, self.model)
@@ -89,7 +91,7 @@ class Pair:
         model_crons.check(self.store.txn, self.model)
         model_notes.check(self.store.txn, self.model)
 
-    def wanted(self, id: bytes) -> dict[str, Any]:
+    def expected_view(self, id: bytes) -> dict[str, Any]:
         task = self.model.tasks[id]
         return {
             "state": task.state,
@@ -115,19 +117,19 @@ class Pair:
     def digest(self) -> bytes:
         return state_digest(self.store.txn)
 
-    def _settle(self) -> None:
+    def _adopt_jitter(self) -> None:
         """Take over waits drawn with jitter, inside their bounds."""
         for id, task in self.model.tasks.items():
             if task.due_bounds is not None:
                 least, most = task.due_bounds
-                seen = indexes.seen(self.store.txn, id)
+                seen = indexes.read_task(self.store.txn, id)
                 assert seen is not None
                 due = seen["due_ms"]
                 assert due is not None, f"{id!r} does not wait"
                 assert least <= due <= most, f"{id!r} waits until {due}, not {least} to {most}"
                 self.model.settle(id, due)
 
-    def _finish(self, commands: Sequence[c.Command], answers: list[Any]) -> None:
+    def _finish_jobs(self, commands: Sequence[c.Command], answers: list[Any]) -> None:
         for command, answer in zip(commands, answers, strict=True):
             is_finished = isinstance(answer, list) and isinstance(command, c.JobStep) and answer[4]
             if is_finished and command.operation in self.model.jobs:
@@ -135,9 +137,9 @@ class Pair:
 
     def _queue_id(self, queue: str) -> bytes:
         """As timers of a queue have it. Numbers are the machine's own affair."""
-        return keys.U32.pack(self.machine.number_of_queue(queue) or 0).ljust(16, b"\0")
+        return keys.U32.pack(self.machine.queue_number(queue) or 0).ljust(16, b"\0")
 
-    def _holders(self, command: c.Command) -> set[bytes]:
+    def _unique_key_holders(self, command: c.Command) -> set[bytes]:
         """All that hold a unique key before the command."""
         if not isinstance(command, c.Submit | c.SubmitGroups):
             return set()
@@ -148,7 +150,7 @@ class Pair:
 
 
 def job_filter(fields: dict[str, Any]) -> list[object]:
-    return Filter.of_map(fields).command()
+    return Filter.from_map(fields).to_command()
 
 
 def job_status(answer: Any) -> Any:
@@ -157,45 +159,48 @@ def job_status(answer: Any) -> Any:
         return answer
     return [
         answer["operation"],
-        JOB_VERBS.index(answer["verb"]),
+        JOB_OPERATIONS.index(answer["verb"]),
         answer["done"],
         answer["matched"],
         bool(answer["end"]),
     ]
 
 
-def plain(answer: Any) -> Any:
+def normalize(answer: Any) -> Any:
     """An answer with its errors as codes, enums as numbers."""
     if isinstance(answer, TqError):
         return f"<{answer.code}>"
     if isinstance(answer, list | tuple):
         if len(answer) == 7 and isinstance(answer[0], str) and isinstance(answer[1], str):
             return f"<{from_wire(list(answer)).code}>"
-        return [plain(item) for item in answer]
+        return [normalize(item) for item in answer]
     return int(answer) if isinstance(answer, int) and not isinstance(answer, bool) else answer
 
 
-def same(command: c.Command, got: Any, want: Any, held: set[bytes]) -> bool:
+def responses_match(command: c.Command, got: Any, want: Any, held: set[bytes]) -> bool:
     if isinstance(command, c.Submit) and isinstance(got, list) and len(got) == len(want):
         return all(
-            _same_item(raw, g, w, held) for raw, g, w in zip(command.specs, plain(got), plain(want), strict=True)
+            _submit_items_match(raw, g, w, held)
+            for raw, g, w in zip(command.specs, normalize(got), normalize(want), strict=True)
         )
     if isinstance(command, c.SubmitGroups) and isinstance(got, list):
-        items = zip(command.specs, plain(got[0]), plain(want[0]), strict=True)
-        return plain(got[1]) == plain(want[1]) and all(_same_item(raw, g, w, held) for raw, g, w in items)
+        items = zip(command.specs, normalize(got[0]), normalize(want[0]), strict=True)
+        return normalize(got[1]) == normalize(want[1]) and all(
+            _submit_items_match(raw, g, w, held) for raw, g, w in items
+        )
     if isinstance(command, c.NamesForget):
         return bool(isinstance(got, bool) and want is None)  # how far it comes with one command is left open
     if isinstance(command, c.JobStep) and isinstance(got, list) and isinstance(want, list):
-        return bool(plain(got[:4]) == plain(want[:4]))  # the rest is judged by Model.finish
+        return bool(normalize(got[:4]) == normalize(want[:4]))  # the rest is judged by Model.finish
     if isinstance(command, c.Report) and isinstance(got, list):
         return len(got) == len(want) and all(
-            plain(g) == plain(w) or (isinstance(w, Perhaps) and g == ReportOutcome.ALREADY)
+            normalize(g) == normalize(w) or (isinstance(w, StaleOrAlready) and g == ReportOutcome.ALREADY)
             for g, w in zip(got, want, strict=True)
         )
-    return bool(plain(got) == plain(want))
+    return bool(normalize(got) == normalize(want))
 
 
-def _same_item(raw: bytes, got: Any, want: Any, held: set[bytes]) -> bool:
+def _submit_items_match(raw: bytes, got: Any, want: Any, held: set[bytes]) -> bool:
     if got == want:
         return True
     # Several tasks may hold one unique key (scope pending, in backoff): any of them may be named.
@@ -205,6 +210,6 @@ def _same_item(raw: bytes, got: Any, want: Any, held: set[bytes]) -> bool:
     return False
 
 
-def state_of(pair: Pair, id: bytes) -> State | None:
+def state_of(pair: Harness, id: bytes) -> State | None:
     task = pair.model.tasks.get(id)
     return None if task is None else task.state

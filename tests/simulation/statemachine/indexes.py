@@ -14,7 +14,7 @@ from tests.simulation.statemachine.model import Model
 from tests.simulation.statemachine.model_groups import NO_FAILURE
 from tq import limits
 from tq.model import cbor
-from tq.model.enums import ENDS, Reason, State
+from tq.model.enums import FINAL_STATES, Reason, State
 from tq.statemachine.attempts import checkpoint, history
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import step_log
@@ -25,22 +25,22 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-TIMERS_OF_KEYS = (Timer.KEY_LIMIT, Timer.KEYS_SET)
-IDLE = (State.WAITING, State.SCHEDULED, State.PENDING)
+KEY_LIMIT_TIMERS = (Timer.KEY_LIMIT, Timer.KEYS_SET)
+QUEUED_STATES = (State.WAITING, State.SCHEDULED, State.PENDING)
 
 
-def rows(txn: ReadTxn, table: Table) -> list[tuple[bytes, bytes]]:
+def read_table(txn: ReadTxn, table: Table) -> list[tuple[bytes, bytes]]:
     return txn.scan(table, b"\x00", None, 1_000_000)
 
 
-def seen(txn: ReadTxn, id: bytes) -> dict[str, Any] | None:
+def read_task(txn: ReadTxn, id: bytes) -> dict[str, Any] | None:
     """All that is visible of one task."""
     raw = txn.get(Table.TASKS, id)
     if raw is None:
         return None
     task = t.unpack(id, raw)
     result = txn.get(Table.RESULTS, id)
-    past = [(row[1], row[2], row[0]) for row in history.rows(txn, task) if row[0] != history.STALE]
+    past = [(row[1], row[2], row[0]) for row in history.read_rows(txn, task) if row[0] != history.STALE]
     if task.state is State.COMPLETED:
         past.append((task.fence, task.attempt, history.COMPLETED))
     return {
@@ -50,80 +50,88 @@ def seen(txn: ReadTxn, id: bytes) -> dict[str, Any] | None:
         "snoozes": task.snoozes,
         "fence": task.fence,
         "cancelling": task.is_cancelling,
-        "reason": t.REASON_TEXTS[task.reason],
-        "due_ms": task.due or None if task.state is State.SCHEDULED or task.reason == Reason.ASLEEP else None,
-        "deadline_ms": task.deadline or None,
-        "expires_ms": task.expires or None,
-        "ended_ms": task.ended or None,
+        "reason": t.REASON_NAMES[task.reason],
+        "due_ms": task.due_ms or None if task.state is State.SCHEDULED or task.reason == Reason.ASLEEP else None,
+        "deadline_ms": task.deadline_ms or None,
+        "expires_ms": task.expires_ms or None,
+        "ended_ms": task.ended_ms or None,
         "result": None if result is None else tuple(cbor.loads(result)),
         "history": past,
-        "checkpoint": checkpoint.kept(txn, task),
-        "memory": step_log.page(txn, id, b"", limits.MEMORY_BYTES_MAX)[0],
+        "checkpoint": checkpoint.load(txn, task),
+        "memory": step_log.read_page(txn, id, b"", limits.STEP_LOG_BYTES_MAX)[0],
     }
 
 
-def past(txn: ReadTxn, id: bytes) -> list[list[Any]]:
+def read_history(txn: ReadTxn, id: bytes) -> list[list[Any]]:
     """The rows of a task's history."""
     raw = txn.get(Table.TASKS, id)
-    return [] if raw is None else history.rows(txn, t.unpack(id, raw))
+    return [] if raw is None else history.read_rows(txn, t.unpack(id, raw))
 
 
 def check(txn: ReadTxn, ids: set[bytes], tombstones: set[bytes]) -> None:
-    tasks = {id: t.unpack(id, raw) for id, raw in rows(txn, Table.TASKS)}
+    tasks = {id: t.unpack(id, raw) for id, raw in read_table(txn, Table.TASKS)}
     assert set(tasks) == ids
-    assert {id for id, _ in rows(txn, Table.SPECS)} == ids
-    assert {id for id, _ in rows(txn, Table.TOMBSTONES)} == tombstones
+    assert {id for id, _ in read_table(txn, Table.SPECS)} == ids
+    assert {id for id, _ in read_table(txn, Table.TOMBSTONES)} == tombstones
 
-    ready = {id: key for key, id in rows(txn, Table.READY)}
-    assert len(ready) == len(rows(txn, Table.READY))
+    ready = {id: key for key, id in read_table(txn, Table.READY)}
+    assert len(ready) == len(read_table(txn, Table.READY))
     shown = {
-        id for id, task in tasks.items() if task.state is State.PENDING and not (task.flags & t.LIMITED and task.grace)
+        id
+        for id, task in tasks.items()
+        if task.state is State.PENDING and not (task.flags & t.LIMITED and task.state_value)
     }
     assert set(ready) == shown
     for id, key in ready.items():
         task = tasks[id]
-        place = (*inputs.line_of(txn, task), 255 - task.priority, task.ready_index, task.ready_ordinal)
+        place = (*inputs.queue_and_lane(txn, task), 255 - task.priority, task.ready_index, task.ready_ordinal)
         assert keys.READY.unpack(key) == place
 
-    held = [(key[16:], key[:16], keys.unpack_u64(fence)) for key, fence in rows(txn, Table.HELD)]
+    held = [(key[16:], key[:16], keys.unpack_u64(fence)) for key, fence in read_table(txn, Table.HELD)]
     running = [(id, task.session, task.fence) for id, task in tasks.items() if task.state is State.RUNNING]
     assert sorted(held) == sorted(running)
 
     for task in tasks.values():
         assert bool(task.session) == (task.state in (State.RUNNING, State.COMPLETED)), "whose session"
 
-    ended = [keys.ENDED.unpack(key) for key, _ in rows(txn, Table.ENDED)]
+    ended = [keys.ENDED.unpack(key) for key, _ in read_table(txn, Table.ENDED)]
     assert sorted(ended) == sorted(
-        (int(task.state), task.ended, id) for id, task in tasks.items() if task.state in ENDS
+        (int(task.state), task.ended_ms, id) for id, task in tasks.items() if task.state in FINAL_STATES
     )
-    assert {id for id, _ in rows(txn, Table.RESULTS)} <= {i for i, k in tasks.items() if k.state is State.COMPLETED}
-    assert {key[:16] for key, _ in rows(txn, Table.HISTORY)} <= ids
-    kept = {key[:16] for key, _ in rows(txn, Table.HISTORY) if key == keys.checkpoint(key[:16])}
-    remember = {id for id, task in tasks.items() if step_log.count(txn, task)}
-    assert remember == {key[:16] for key, _ in rows(txn, Table.HISTORY) if key == keys.memory_head(key[:16])}
+    assert {id for id, _ in read_table(txn, Table.RESULTS)} <= {
+        i for i, k in tasks.items() if k.state is State.COMPLETED
+    }
+    assert {key[:16] for key, _ in read_table(txn, Table.HISTORY)} <= ids
+    kept = {key[:16] for key, _ in read_table(txn, Table.HISTORY) if key == keys.checkpoint(key[:16])}
+    remember = {id for id, task in tasks.items() if step_log.count_records(txn, task)}
+    assert remember == {key[:16] for key, _ in read_table(txn, Table.HISTORY) if key == keys.step_log_head(key[:16])}
     assert kept | remember == {id for id, task in tasks.items() if task.flags & t.HAS_CHECKPOINT}
-    assert not any(tasks[id].state in ENDS for id in kept), "a checkpoint outlived its task"
+    assert not any(tasks[id].state in FINAL_STATES for id in kept), "a checkpoint outlived its task"
     _check_counts(txn, tasks)
     _check_names(txn, tasks)
 
 
-def names(txn: ReadTxn) -> list[tuple[str, str]]:
+def read_names(txn: ReadTxn) -> list[tuple[str, str]]:
     """Those that have a number, in the order of these."""
     kinds = {keys.KIND_QUEUE: "queue", keys.KIND_TYPE: "type"}
-    return [(kinds[key[:1]], name.decode()) for key, name in rows(txn, Table.NAMES) if key[:1] in kinds]
+    return [(kinds[key[:1]], name.decode()) for key, name in read_table(txn, Table.NAMES) if key[:1] in kinds]
 
 
 def _check_names(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
     """Each stands there both ways, and there is one for whatever has a number."""
-    found = {(key[:1], keys.number_in_key(key)): name for key, name in rows(txn, Table.NAMES) if key[:1] in b"qt"}
-    back = {
-        (key[:1].lower(), keys.unpack_number(raw)[0]): key for key, raw in rows(txn, Table.NAMES) if key[:1] in b"QT"
+    found = {
+        (key[:1], keys.unpack_name_number(key)): name for key, name in read_table(txn, Table.NAMES) if key[:1] in b"qt"
     }
-    assert back == {(kind, number): keys.number_of_name(kind, name.decode()) for (kind, number), name in found.items()}
+    back = {
+        (key[:1].lower(), keys.unpack_number(raw)[0]): key
+        for key, raw in read_table(txn, Table.NAMES)
+        if key[:1] in b"QT"
+    }
+    assert back == {(kind, number): keys.number_by_name(kind, name.decode()) for (kind, number), name in found.items()}
     used = {(keys.KIND_QUEUE, task.queue) for task in tasks.values()} | {
         (keys.KIND_TYPE, task.type) for task in tasks.values()
     }
-    used |= {(keys.KIND_QUEUE, number) for number in queue_settings.stored(txn)}
+    used |= {(keys.KIND_QUEUE, number) for number in queue_settings.read_all(txn)}
     assert used <= found.keys(), "a name was forgotten that something has"
 
 
@@ -133,21 +141,21 @@ def _check_counts(txn: ReadTxn, tasks: dict[bytes, t.Task]) -> None:
         band = 0 if task.priority < 100 else 1 if task.priority < 200 else 2
         if task.reason == Reason.ASLEEP:
             assert task.state is State.WAITING
-            band = keys.ASLEEP_BAND
+            band = keys.SUSPENDED_BAND
         wanted[keys.count_state(task.queue, task.state, band)] += 1
-        if task.state is State.PENDING and not (task.flags & t.LIMITED and task.grace):
-            wanted[keys.count_ready(*inputs.line_of(txn, task))] += 1
-        if task.state in ENDS and task.state is not State.DEAD and not task.flags & t.KEPT:
+        if task.state is State.PENDING and not (task.flags & t.LIMITED and task.state_value):
+            wanted[keys.count_ready(*inputs.queue_and_lane(txn, task))] += 1
+        if task.state in FINAL_STATES and task.state is not State.DEAD and not task.flags & t.OWN_RETENTION:
             wanted[keys.COUNT_FINISHED] += 1
-    wanted[keys.COUNT_GROUPS] = sum(key[:1] == b"g" for key, _ in rows(txn, Table.KEYS))
+    wanted[keys.COUNT_GROUPS] = sum(key[:1] == b"g" for key, _ in read_table(txn, Table.KEYS))
     wanted = +wanted
-    stored = {key: keys.unpack_u64(value) for key, value in rows(txn, Table.COUNTS)}
+    stored = {key: keys.unpack_u64(value) for key, value in read_table(txn, Table.COUNTS)}
     assert {key: n for key, n in stored.items() if n} == dict(wanted), "counts differ from a recount"
 
 
 def check_sessions(txn: ReadTxn, model: Model) -> None:
-    found = {key: cbor.loads(value) for key, value in rows(txn, Table.SESSIONS) if len(key) == 16}
-    assert {key[:16] for key, _ in rows(txn, Table.SESSIONS)} == set(found), "a row of a session that is over"
+    found = {key: cbor.loads(value) for key, value in read_table(txn, Table.SESSIONS) if len(key) == 16}
+    assert {key[:16] for key, _ in read_table(txn, Table.SESSIONS)} == set(found), "a row of a session that is over"
     wanted = {
         id: [s.name, list(s.types), list(s.queues), *([] if s.key is None else [s.key])]
         for id, s in model.sessions.items()
@@ -157,21 +165,21 @@ def check_sessions(txn: ReadTxn, model: Model) -> None:
 
 def check_order(txn: ReadTxn, model: Model) -> None:
     """Every timer that should ring, and no other; unique and idempotency keys; the order of each queue."""
-    timers = [keys.TIMER.unpack(key) for key, _ in rows(txn, Table.TIMERS) if key[0] not in TIMERS_OF_KEYS]
+    timers = [keys.TIMER.unpack(key) for key, _ in read_table(txn, Table.TIMERS) if key[0] not in KEY_LIMIT_TIMERS]
     wanted = [(int(kind), time, id) for kind in Timer if kind != Timer.RETENTION for time, id in model.timers(kind)]
     assert sorted(timers) == sorted(wanted), "timers"
 
-    uniques = {key[1 + keys.HASH_BYTES :] for key, _ in rows(txn, Table.KEYS) if key[:1] == b"u"}
+    uniques = {key[1 + keys.HASH_BYTES :] for key, _ in read_table(txn, Table.KEYS) if key[:1] == b"u"}
     named = {task.spec.unique[0] for task in model.tasks.values() if task.spec.unique is not None}
     assert uniques == {id for key in named for id in model.holders(key)}, "unique keys"
-    known = {key: id for key, id in rows(txn, Table.KEYS) if key[:1] == b"i"}
+    known = {key: id for key, id in read_table(txn, Table.KEYS) if key[:1] == b"i"}
     assert known == {keys.idempotency(key): id for key, id in model.idempotency.items()}, "idempotency keys"
 
     by_line: dict[bytes, list[bytes]] = {}
-    for key, id in rows(txn, Table.READY):
+    for key, id in read_table(txn, Table.READY):
         by_line.setdefault(key[: keys.READY_PAIR.size], []).append(id)
     shown = model.lanes.shown()
-    assert {id for _, id in rows(txn, Table.READY)} == shown, "who can be granted now"
+    assert {id for _, id in read_table(txn, Table.READY)} == shown, "who can be granted now"
     pending = [(model.tasks[id].entered, id) for id in shown]
     entered = sorted(pending)
     for line in by_line.values():
@@ -182,31 +190,31 @@ def check_order(txn: ReadTxn, model: Model) -> None:
 
 def check_groups(txn: ReadTxn, model: Model) -> None:
     """Each is as a walk over its members says."""
-    found = {key[1:]: group.Group.unpack(key[1:], raw) for key, raw in rows(txn, Table.KEYS) if key[:1] == b"g"}
+    found = {key[1:]: group.Group.unpack(key[1:], raw) for key, raw in read_table(txn, Table.KEYS) if key[:1] == b"g"}
     assert found.keys() == model.groups.groups.keys()
     for id, wanted in model.groups.groups.items():
         got = found[id]
-        assert (got.state, t.REASON_TEXTS[got.reason], got.open_ms) == (wanted.state, wanted.reason, wanted.open or 0)
-        rows_ = [row[1:] for row in group.places(txn, id, b"", 1_000)]
+        assert (got.state, t.REASON_NAMES[got.reason], got.open_ms) == (wanted.state, wanted.reason, wanted.open or 0)
+        rows_ = [row[1:] for row in group.read_members(txn, id, b"", 1_000)]
         assert rows_ == [(call.id, call.is_step, call.is_again) for call in wanted.calls]
-        assert (got.rows, got.others) == (len(wanted.rows), len(rows_) - len(wanted.rows))
+        assert (got.member_rows, got.placeholder_rows) == (len(wanted.rows), len(rows_) - len(wanted.rows))
         counts = [0] * group.COLUMNS
         for member in wanted.members:
             state, reason = model.groups.fate(member)
             if member.is_step:
-                column = group.STEP_ENDED if state in ENDS else group.STEP_LIVE
+                column = group.STEP_ENDED if state in FINAL_STATES else group.STEP_UNFINISHED
             else:
                 column = group.UNNEEDED if reason in NO_FAILURE else int(state)
             counts[column] += 1
         assert got.counts == counts, f"the members of {id!r}"
-    members = {id: task.member.group for id, raw in rows(txn, Table.TASKS) if (task := t.unpack(id, raw)).member}
+    members = {id: task.member.group for id, raw in read_table(txn, Table.TASKS) if (task := t.unpack(id, raw)).member}
     homes = {id: home.id for id in model.tasks if (home := model.groups.home(id))}
     assert members == homes
 
 
 def count_lines(txn: ReadTxn, queue_name: Callable[[int], str]) -> list[str]:
     lines = []
-    for key, value in rows(txn, Table.COUNTS):
+    for key, value in read_table(txn, Table.COUNTS):
         if key[:1] == b"s" and keys.unpack_u64(value):
             _, queue, state, band = keys.COUNT_STATE.unpack(key)
             band_text = ("low", "normal", "high", "asleep")[band]

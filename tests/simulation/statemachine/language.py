@@ -43,10 +43,10 @@ from typing import Any
 
 from tq import limits
 from tq.model import task_spec
-from tq.model.enums import JOB_VERBS, Outcome, State
+from tq.model.enums import JOB_OPERATIONS, Outcome, State
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
-from tq.statemachine.decode import as_array
+from tq.statemachine.decode import to_array
 
 UNITS = {"": 1, "ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 OUTCOMES = {
@@ -82,17 +82,17 @@ def duration_text(ms: int) -> str:
     return f"{ms}ms"
 
 
-def edges(text: str | None) -> tuple[tuple[bytes, int], ...]:
+def parse_edges(text: str | None) -> tuple[tuple[bytes, int], ...]:
     pairs = [word.partition(":") for word in text.split(",")] if text else []
     return tuple(sorted((name_id(name), task_spec.ON_NAMES.index(on or "success")) for name, _, on in pairs))
 
 
-def takes(text: str | None) -> task_spec.Inputs:
+def parse_inputs(text: str | None) -> task_spec.Inputs:
     pairs = [word.partition(":") for word in text.split(",")] if text else []
     return tuple((name_id(name), to) for name, _, to in pairs)
 
 
-def key_with(text: str | None, kind: Any, nothing: Any) -> Any:
+def parse_key_limit(text: str | None, kind: Any, nothing: Any) -> Any:
     """``key`` or ``key:number``."""
     if text is None:
         return None
@@ -100,7 +100,7 @@ def key_with(text: str | None, kind: Any, nothing: Any) -> Any:
     return key, kind(number) if number else nothing
 
 
-def debounce(text: str | None) -> Any:
+def parse_debounce(text: str | None) -> Any:
     """``key:5s`` or ``key:5s:1m``."""
     if text is None:
         return None
@@ -108,7 +108,7 @@ def debounce(text: str | None) -> Any:
     return key, duration_ms(wait), duration_ms(at_most[0]) if at_most else 0
 
 
-class Words:
+class Arguments:
     """The words of one item: names, flags, and ``key=value`` pairs, each to be used."""
 
     def __init__(self, line: str) -> None:
@@ -124,21 +124,21 @@ class Words:
     def take(self, key: str, default: str | None = None) -> Any:
         return self.pairs.pop(key, default)
 
-    def ms(self, key: str, default: int | None = None) -> Any:
+    def take_ms(self, key: str, default: int | None = None) -> Any:
         text = self.pairs.pop(key, None)
         return default if text is None else duration_ms(text)
 
-    def flag(self, name: str) -> bool:
+    def take_flag(self, name: str) -> bool:
         if name in self.names:
             self.names.remove(name)
             return True
         return False
 
-    def done(self) -> None:
+    def check_consumed(self) -> None:
         assert not self.pairs, f"unknown: {self.pairs}"
 
 
-class Reader:
+class ScriptParser:
     """Lines to commands. Remembers what a script leaves out: claim numbers, the last fence of a task."""
 
     def __init__(self, start_ms: int) -> None:
@@ -148,35 +148,35 @@ class Reader:
         self.holders: dict[bytes, str] = {}
         self.operations = 0
         self.checkpoints = 0  # number of the last one
-        self.memories: dict[bytes, int] = {}  # how many there are of a task
+        self.step_counts: dict[bytes, int] = {}  # how many there are of a task
 
-    def remember(self, granted: list[tuple[bytes, int, bytes]]) -> None:
+    def record_grants(self, granted: list[tuple[bytes, int, bytes]]) -> None:
         for id, fence, session in granted:
             self.fences[id] = fence
             self.holders[id] = id_name(session)
 
-    def command(self, line: str) -> c.Command:
+    def parse_command(self, line: str) -> c.Command:
         verb, _, rest = line.partition(" ")
         if verb == "audited":
             by, address, inner = rest.split(" ", 2)
-            return c.Audited(by, address, as_array(self.command(inner)))
-        items = [Words(part) for part in rest.split("|")]
+            return c.Audited(by, address, to_array(self.parse_command(inner)))
+        items = [Arguments(part) for part in rest.split("|")]
         words = items[0]
         has_items = verb in ("submit", "checkpoint", "remember", *OUTCOMES)
-        command = self._items(verb, items) if has_items else self._single(verb, words)
+        command = self._parse_batch(verb, items) if has_items else self._parse_single(verb, words)
         for words in items:
-            words.done()
+            words.check_consumed()
         return command
 
-    def _items(self, verb: str, items: list[Words]) -> c.Command:
+    def _parse_batch(self, verb: str, items: list[Arguments]) -> c.Command:
         if verb == "submit":
-            atomic = items[0].flag("atomic")
-            groups = [words for words in items if words.flag("group")]
+            atomic = items[0].take_flag("atomic")
+            groups = [words for words in items if words.take_flag("group")]
             if groups:
                 return self.groups([words for words in items if words not in groups], groups)
             return c.Submit([self.spec(words) for words in items], atomic)
         if verb == "remember":
-            return c.Remember([self.memory(words) for words in items])
+            return c.Remember([self.step_append(words) for words in items])
         if verb == "checkpoint":
             return c.Checkpoint([self.checkpoint(words) for words in items])
         by = items[0].take("by")
@@ -184,7 +184,7 @@ class Reader:
         session = by or self.holders.get(reports[0][0], "nobody")  # type: ignore[call-overload]
         return c.Report(name_id(session), reports, draw=0x80000000)
 
-    def _single(self, verb: str, words: Words) -> c.Command:
+    def _parse_single(self, verb: str, words: Arguments) -> c.Command:
         names = words.names
         ids = [name_id(name) for name in names if verb != "leases-expire"]
         match verb:
@@ -199,7 +199,7 @@ class Reader:
                 rows = [int(row) for row in words.take("rows", "").split(",") if row]
                 return c.RunAgain(name_id(words.take("new")), ids[0], rows)
             case "answer":
-                return self.answer(words)
+                return self.settle(words)
             case "close":
                 return c.SessionClose(ids[0])
             case "drain":
@@ -211,13 +211,13 @@ class Reader:
             case "sessions-end":
                 return c.SessionsEnd(ids)
             case "cancel":
-                return c.Cancel(ids, words.ms("grace", limits.CANCEL_GRACE_MS_DEFAULT))
+                return c.Cancel(ids, words.take_ms("grace", limits.CANCEL_GRACE_MS_DEFAULT))
             case "advance":
                 return c.Advance(Timer[names[0].upper()], int(words.take("limit", "500")), draw=0)
             case "retry":
-                return c.Retry(self.operation(words), ids, words.ms("delay", 0))
+                return c.Retry(self.operation(words), ids, words.take_ms("delay", 0))
             case "retry-alone":
-                return c.RetryAlone(self.operation(words), ids, words.ms("delay", 0))
+                return c.RetryAlone(self.operation(words), ids, words.take_ms("delay", 0))
             case "tell":
                 return c.DependentsStep()
             case "purge":
@@ -226,7 +226,7 @@ class Reader:
                 return self.job(names, words)
             case "job-begin":
                 job = self.job(names, words)
-                as_of = words.ms("as-of")
+                as_of = words.take_ms("as-of")
                 return c.JobBegin(
                     job.operation, job.verb, job.filter, job.limit, job.delay_ms,
                     None if as_of is None else self.start_ms + as_of, words.take("by", "ana"),
@@ -240,14 +240,14 @@ class Reader:
             case "note-set":
                 rank = [int(words.take("rank"))] if "rank" in words.pairs else []
                 value = words.take("value").encode()
-                return c.NotesChange([[c.Note.SET, names[0], value, words.ms("ttl", 60_000), *rank]])
+                return c.NotesChange([[c.NoteAction.SET, names[0], value, words.take_ms("ttl", 60_000), *rank]])
             case "note-remove":
-                return c.NotesChange([[c.Note.REMOVE, name, None, 0] for name in names])
+                return c.NotesChange([[c.NoteAction.REMOVE, name, None, 0] for name in names])
             case "note-keep":
-                return c.NotesChange([[c.Note.KEEP, names[0], None, words.ms("ttl", 60_000)]])
+                return c.NotesChange([[c.NoteAction.KEEP, names[0], None, words.take_ms("ttl", 60_000)]])
             case "note-count":
                 return c.NotesChange(
-                    [[c.Note.COUNT, names[0], member, words.ms("ttl", 60_000)] for member in names[1:]]
+                    [[c.NoteAction.COUNT, names[0], member, words.take_ms("ttl", 60_000)] for member in names[1:]]
                 )
             case "notes-expire":
                 return c.NotesExpire(int(words.take("limit", "500")))
@@ -258,9 +258,9 @@ class Reader:
             case "key-revoke":
                 return c.KeyRevoke(names[0])
             case "key-rotate":
-                return c.KeyRotate(names[0], secret(words.take("secret")), words.ms("keep", 0))
+                return c.KeyRotate(names[0], secret(words.take("secret")), words.take_ms("keep", 0))
             case "cron":
-                plan = {"expression": words.take("at", "0 3 * * *"), "jitter_ms": words.ms("jitter", 0)}
+                plan = {"expression": words.take("at", "0 3 * * *"), "jitter_ms": words.take_ms("jitter", 0)}
                 plan |= {field: words.take(field) for field in ("overlap", "misfire") if field in words.pairs}
                 operation = self.operation(words)
                 words.pairs["id"] = ""
@@ -273,11 +273,11 @@ class Reader:
             case "cron-run":
                 return c.CronRun(name_id(words.take("id")), names[0])
             case "tick" | "move":
-                next_ = words.ms("next")
+                next_ = words.take_ms("next")
                 of = (
                     names[0],
                     int(words.take("rev")),
-                    self.start_ms + words.ms("time"),
+                    self.start_ms + words.take_ms("time"),
                     None if next_ is None else self.start_ms + next_,
                 )
                 if verb == "move":
@@ -295,19 +295,19 @@ class Reader:
                 return c.ClusterForm(ids[0], names[0])
         raise AssertionError(f"unknown command: {verb}")
 
-    def spec(self, words: Words) -> bytes:
-        is_promise = words.flag("promise")
+    def spec(self, words: Arguments) -> bytes:
+        is_promise = words.take_flag("promise")
         kept_for = words.take("kept_for")
         (name,) = words.names
         retry = task_spec.Retry(
             attempts_max=int(words.take("attempts", str(limits.ATTEMPTS_DEFAULT))),
-            base_ms=words.ms("backoff", limits.BACKOFF_BASE_MS_DEFAULT),
+            base_ms=words.take_ms("backoff", limits.BACKOFF_BASE_MS_DEFAULT),
             factor_milli=int(words.take("factor", "2000")),
-            cap_ms=words.ms("cap", limits.BACKOFF_CAP_MS_DEFAULT),
+            cap_ms=words.take_ms("cap", limits.BACKOFF_CAP_MS_DEFAULT),
             jitter_milli=int(words.take("jitter", "0%").rstrip("%")) * 10,
         )
         unique, during = words.take("unique"), words.take("during", "running")
-        not_before = words.ms("not_before")
+        not_before = words.take_ms("not_before")
         tags, headers = words.take("tags"), words.take("headers")
         return task_spec.encode(
             task_spec.Spec(
@@ -317,31 +317,31 @@ class Reader:
                 queue=words.take("queue", "default"),
                 priority=int(words.take("priority", str(limits.PRIORITY_DEFAULT))),
                 content_type=words.take("content_type", "application/octet-stream"),
-                delay_ms=words.ms("delay", 0),
+                delay_ms=words.take_ms("delay", 0),
                 not_before_ms=None if not_before is None else self.start_ms + not_before,
-                expires_in_ms=words.ms("expires"),
-                timeout_ms=words.ms("timeout"),
-                deadline_ms=words.ms("deadline"),
+                expires_in_ms=words.take_ms("expires"),
+                timeout_ms=words.take_ms("timeout"),
+                deadline_ms=words.take_ms("deadline"),
                 retry=retry,
                 unique=None if unique is None else (unique, int(during == "running")),
                 idempotency_key=words.take("key"),
                 tags=tuple(tags.split(",")) if tags else (),
                 headers=tuple(tuple(h.split(":")) for h in headers.split(",")) if headers else (),  # type: ignore[misc]
-                result_ttl_ms=words.ms("result_ttl", limits.RESULT_TTL_MS_DEFAULT),
-                depends_on=edges(words.take("after")),
-                inputs=takes(words.take("takes")),
-                unique_ms=words.ms("for"),
-                debounce=debounce(words.take("debounce")),
+                result_ttl_ms=words.take_ms("result_ttl", limits.RESULT_TTL_MS_DEFAULT),
+                depends_on=parse_edges(words.take("after")),
+                inputs=parse_inputs(words.take("takes")),
+                unique_ms=words.take_ms("for"),
+                debounce=parse_debounce(words.take("debounce")),
                 order_key=words.take("order"),
-                concurrency_key=key_with(words.take("slots"), int, 0),
+                concurrency_key=parse_key_limit(words.take("slots"), int, 0),
                 fair_key=words.take("fair"),
-                rate_key=key_with(words.take("rate"), str, ""),
+                rate_key=parse_key_limit(words.take("rate"), str, ""),
                 promise=is_promise,
                 kept_for=None if kept_for is None else name_id(kept_for),
             )
         )
 
-    def groups(self, tasks: list[Words], groups: list[Words]) -> c.SubmitGroups:
+    def groups(self, tasks: list[Arguments], groups: list[Arguments]) -> c.SubmitGroups:
         members: dict[str, list[bytes]] = {words.names[0]: [] for words in groups}
         steps: dict[str, list[bytes]] = {words.names[0]: [] for words in groups}
         for words in [*tasks, *groups]:
@@ -351,12 +351,12 @@ class Reader:
         rows: list[list[Any]] = []
         by = None
         for words in groups:
-            adds, name = words.flag("more"), words.names[0]
+            adds, name = words.take_flag("more"), words.names[0]
             rows.append(
                 [
                     name_id(name),
                     None if adds else words.take("name", name),
-                    words.ms("open"),
+                    words.take_ms("open"),
                     members[name],
                     steps[name],
                 ]
@@ -365,7 +365,7 @@ class Reader:
                 by = [name_id(adder), self.fences[name_id(adder)]]
         return c.SubmitGroups([self.spec(words) for words in tasks], rows, by)
 
-    def claim(self, session: str, words: Words) -> c.Claim:
+    def claim(self, session: str, words: Arguments) -> c.Claim:
         last = self.seqs.get(session, 0)
         seq = words.take("seq", str(last + 1))
         number = last if seq == "same" else int(seq)
@@ -375,7 +375,7 @@ class Reader:
         slots = words.take("slots")
         return c.Claim(*fields) if slots is None else c.ClaimAhead(*fields, int(slots))
 
-    def report(self, verb: str, words: Words) -> list[object]:
+    def report(self, verb: str, words: Arguments) -> list[object]:
         (name,) = [n for n in words.names if n not in ("permanent", "futile", "unmet", "stuck")]
         id = name_id(name)
         fence_text = words.take("fence")
@@ -386,26 +386,26 @@ class Reader:
         elif verb == "fail":
             error = ["Error", words.take("error", "broken"), "traceback"]
             unmet = [name == "unmet" for name in words.names if name in ("futile", "unmet")]
-            body = [error, bool(unmet) or "permanent" in words.names, words.ms("after"), *unmet]
+            body = [error, bool(unmet) or "permanent" in words.names, words.take_ms("after"), *unmet]
         elif verb == "wait":
             pairs = [word.partition(":") for word in words.take("for", "").split(",") if word]
-            until = words.ms("until")
+            until = words.take_ms("until")
             items = [[name_id(other), own == "own"] for other, _, own in pairs]
             body = [items, None if until is None else self.start_ms + until, "stuck" not in words.names]
         elif verb == "snooze":
-            body = words.ms("delay", 60_000)
+            body = words.take_ms("delay", 60_000)
         return [id, fence, int(OUTCOMES[verb]), body]
 
-    def answer(self, words: Words) -> c.Settle:
+    def settle(self, words: Arguments) -> c.Settle:
         error, by = words.take("error"), words.take("by", "ana")
         said = [1, ["Error", error, ""]] if error else [0, ["text/plain", words.take("result", "yes").encode()]]
-        if words.flag("new"):
+        if words.take_flag("new"):
             words.names.append("promise")
             return c.Settle(self.spec(words), said, by)
         return c.Settle(name_id(words.names[0]), said, by)
 
-    def checkpoint(self, words: Words) -> list[object]:
-        is_none = words.flag("none")
+    def checkpoint(self, words: Arguments) -> list[object]:
+        is_none = words.take_flag("none")
         (name,) = words.names
         id = name_id(name)
         self.checkpoints += 1
@@ -414,14 +414,14 @@ class Reader:
         fence = parse_fence(fence_text) if fence_text else self.fences.get(id, 0)
         return [id, fence, number, None if is_none else words.take("data", "half").encode()]
 
-    def memory(self, words: Words) -> list[object]:
-        further, undo = words.flag("further"), words.take("undo")
+    def step_append(self, words: Arguments) -> list[object]:
+        further, undo = words.take_flag("further"), words.take("undo")
         (name,) = words.names
         id = name_id(name)
-        next_ = self.memories.get(id, 0)
+        next_ = self.step_counts.get(id, 0)
         number, fence_text = int(words.take("number", str(next_))), words.take("fence")
         if number == next_ and not fence_text:
-            self.memories[id] = next_ + 1
+            self.step_counts[id] = next_ + 1
         fence = parse_fence(fence_text) if fence_text else self.fences.get(id, 0)
         spec_ = None if undo is None else task_spec.encode(task_spec.Spec(name_id(undo), TYPE_DEFAULT, b""))
         return [id, fence, number, words.take("row", "done").encode(), spec_, further]
@@ -431,11 +431,11 @@ class Reader:
         id = name_id(name)
         return [id, parse_fence(fence) if fence else self.fences[id]]
 
-    def operation(self, words: Words) -> bytes:
+    def operation(self, words: Arguments) -> bytes:
         self.operations += 1
         return name_id(words.take("op", f"op{self.operations}"))
 
-    def queue(self, name: str, words: Words) -> c.QueueSet:
+    def queue(self, name: str, words: Arguments) -> c.QueueSet:
         operation, by = self.operation(words), words.take("by", "ana")
         return c.QueueSet(operation, name, by, [self.setting(key, words.take(key)) for key in sorted(words.pairs)])
 
@@ -451,7 +451,7 @@ class Reader:
             return [key, text == "yes"]
         return [key, text if key in ("reason", "rate", "key_rate") else int(text)]
 
-    def key(self, name: str, words: Words) -> c.KeyCreate:
+    def key(self, name: str, words: Arguments) -> c.KeyCreate:
         queues, rate = words.take("queues"), words.take("rate")
         return c.KeyCreate(
             key_id(words.take("id", name)),
@@ -459,15 +459,15 @@ class Reader:
             secret(words.take("secret", name)),
             words.take("can", "submit").split(","),
             queues.split(",") if queues else [],
-            words.ms("expires"),
+            words.take_ms("expires"),
             None if rate is None else int(rate),
             words.take("by", "ana"),
         )
 
-    def job(self, names: list[str], words: Words) -> c.JobStart:
+    def job(self, names: list[str], words: Arguments) -> c.JobStart:
         from tests.simulation.statemachine.harness import job_filter  # its form is the machine's
 
-        before = words.ms("before")
+        before = words.take_ms("before")
         found = {
             "state": words.take("state"),
             "type": words.take("type"),
@@ -478,10 +478,10 @@ class Reader:
         limit = words.take("limit")
         return c.JobStart(
             name_id(names[1]),
-            JOB_VERBS.index(names[0]),
+            JOB_OPERATIONS.index(names[0]),
             job_filter({key: value for key, value in found.items() if value is not None}),
             None if limit is None else int(limit),
-            words.ms("delay", 0),
+            words.take_ms("delay", 0),
         )
 
 

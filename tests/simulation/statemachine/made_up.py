@@ -19,8 +19,8 @@ from tq.client.decode import task_info
 from tq.client.specs import encode
 from tq.model import task_spec
 from tq.model.enums import SubmitOutcome
-from tq.model.task_options import CARRIED
-from tq.statemachine.apply import Machine, encode_entry
+from tq.model.task_options import OPAQUE_OPTIONS
+from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.commands import FORMAT, Claim, Purge, Report, SessionOpen, Submit
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.retention import content_hash
@@ -39,32 +39,32 @@ TASKS = [
 ]
 
 
-def raw_of(n: int, options: dict[int, Any]) -> bytes:
+def encode_task(n: int, options: dict[int, Any]) -> bytes:
     return cbor2.dumps([n.to_bytes(16, "big"), "echo", b"p", "default", 150, options])
 
 
-def remains(formats: list[int]) -> list[Any]:
+def observe_existing_behaviour(formats: list[int]) -> list[Any]:
     """Hashes of tasks without the option, what its use is answered in entries of
     these formats, and states of old logs."""
-    hashes = [content_hash(task_spec.parse(raw_of(1, options))).hex() for options in TASKS]
-    machine = Machine(MemoryStore().txn)
+    hashes = [content_hash(task_spec.parse(encode_task(1, options))).hex() for options in TASKS]
+    machine = StateMachine(MemoryStore().txn)
     answers = []
     for index, format_ in enumerate(formats, 1):
         raws = [
-            raw_of(1, {NUMBER: "n"}),
-            raw_of(2, {1: "text/plain", NUMBER: "n"}),
-            raw_of(3, {13: "n"}),
-            raw_of(4, {NUMBER: 5}),
+            encode_task(1, {NUMBER: "n"}),
+            encode_task(2, {1: "text/plain", NUMBER: "n"}),
+            encode_task(3, {13: "n"}),
+            encode_task(4, {NUMBER: 5}),
         ]
         entry = cbor2.dumps([format_, 1, [[1, raws, False], [1, raws[:1], True]]])
-        answers.append(machine.apply(index, entry).answers)
-    return json.loads(json.dumps([hashes, answers, wild.states(3)], default=str))  # type: ignore[no-any-return]
+        answers.append(machine.apply(index, entry).responses)
+    return json.loads(json.dumps([hashes, answers, wild.replay_digests(3)], default=str))  # type: ignore[no-any-return]
 
 
-def use() -> None:
+def check_state_machine() -> None:
     """It is a part of the task wherever tasks are compared, and no bulk path passes over it."""
     store = MemoryStore()
-    machine = Machine(store.txn)
+    machine = StateMachine(store.txn)
     index = 0
 
     def do(command: Any) -> Any:
@@ -72,29 +72,39 @@ def use() -> None:
         index += 1
         raw = encode_entry(index, [command])
         assert cbor2.loads(raw)[0] == command.format
-        return machine.apply(index, raw).answers[0]
+        return machine.apply(index, raw).responses[0]
 
     plain, note, other = (
-        raw_of(n, options) for n, options in enumerate(({1: "application/json"}, {NUMBER: "n"}, {NUMBER: "m"}))
+        encode_task(n, options) for n, options in enumerate(({1: "application/json"}, {NUMBER: "n"}, {NUMBER: "m"}))
     )
-    assert [Submit(raws).format for raws in ([], [plain, plain], [plain, note], [raw_of(1, {1: "x", 10: ["t"]})])] == [
+    assert [
+        Submit(raws).format for raws in ([], [plain, plain], [plain, note], [encode_task(1, {1: "x", 10: ["t"]})])
+    ] == [
         1,
         1,
         FORMAT,
         1,
     ]
-    wrong = [b"", b"\x86", note[:-1], note[:20], b"\x86" + b"\xff" * 30, raw_of(1, {NUMBER: 5}), b"\x98\x06" + note[1:]]
+    wrong = [
+        b"",
+        b"\x86",
+        note[:-1],
+        note[:20],
+        b"\x86" + b"\xff" * 30,
+        encode_task(1, {NUMBER: 5}),
+        b"\x98\x06" + note[1:],
+    ]
     assert [Submit([raw]).format for raw in wrong] == [1, 1, 1, 1, 1, FORMAT, FORMAT]
     assert do(Submit([plain, note])) == [0, 0]
     assert task_spec.parse(note).made_up == "n"  # type: ignore[attr-defined]
     flags = {id[-1]: t.unpack(id, raw).flags for id, raw in store.txn.scan(Table.TASKS, b"\0", None, 9)}
-    is_carried = task_spec.Option(NUMBER) in CARRIED
-    assert flags == {0: 0, 1: 0 if is_carried else t.HAS_LATER}
+    is_carried = task_spec.Option(NUMBER) in OPAQUE_OPTIONS
+    assert flags == {0: 0, 1: 0 if is_carried else t.HAS_EXTENDED_OPTIONS}
     shown = task_info(queries.get_task(store.txn, task_spec.parse(note).id, 0), index)
     assert shown.made_up == ("n" if is_carried else None)  # type: ignore[attr-defined]
     assert ("made_up" in STATUS_FIELDS) is is_carried
 
-    changed = raw_of(1, {NUMBER: "other"}), raw_of(1, {})
+    changed = encode_task(1, {NUMBER: "other"}), encode_task(1, {})
     assert [do(Submit([raw]))[0][0] for raw in (note, *changed)] == [
         SubmitOutcome.DUPLICATE,
         *[SubmitOutcome.CONFLICT] * 2,
@@ -120,15 +130,15 @@ def use() -> None:
     assert content_hash(task_spec.parse(note)) != content_hash(task_spec.parse(other))
 
 
-def say() -> None:
+def check_entry_points() -> None:
     """All doors take it."""
-    task = TASK.read("", {"type": "echo", "made_up": "n"})
+    task = TASK.validate("", {"type": "echo", "made_up": "n"})
     assert task_spec.parse(encode(task, bytes(16))).made_up == "n"  # type: ignore[attr-defined]
     command: Any = get_command(new_app())
     assert "--made-up" in [name for param in command.commands["submit"].params for name in param.opts]
 
 
 if __name__ == "__main__":
-    use()
-    say()
-    print(json.dumps(remains(list(range(1, FORMAT)))))
+    check_state_machine()
+    check_entry_points()
+    print(json.dumps(observe_existing_behaviour(list(range(1, FORMAT)))))

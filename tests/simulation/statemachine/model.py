@@ -20,16 +20,16 @@ from typing import Any
 import cbor2
 
 from tests.simulation.statemachine.model_again import run_again
-from tests.simulation.statemachine.model_askers import Askers
+from tests.simulation.statemachine.model_askers import Retention
 from tests.simulation.statemachine.model_crons import Crons
 from tests.simulation.statemachine.model_edges import Edges
 from tests.simulation.statemachine.model_groups import Groups
-from tests.simulation.statemachine.model_inputs import Takers
-from tests.simulation.statemachine.model_keys import WRITTEN_DOWN, Keys
-from tests.simulation.statemachine.model_lanes import Lanes, keys_of
+from tests.simulation.statemachine.model_inputs import Inputs
+from tests.simulation.statemachine.model_keys import AUDITED_COMMANDS, Keys
+from tests.simulation.statemachine.model_lanes import KeyLimits, keys_of
 from tests.simulation.statemachine.model_notes import Notes
-from tests.simulation.statemachine.model_rates import Gates
-from tests.simulation.statemachine.model_turns import Turns
+from tests.simulation.statemachine.model_rates import QueueLimits
+from tests.simulation.statemachine.model_turns import Fairness
 from tests.simulation.statemachine.model_undos import Undos
 from tests.simulation.statemachine.model_waits import Waits, is_same_promise
 from tq import limits
@@ -46,31 +46,31 @@ from tq.errors import (
     TqError,
     Unsupported,
 )
-from tq.model.enums import ENDS, Feature, Outcome, ReportOutcome, State, SubmitOutcome
+from tq.model.enums import FINAL_STATES, Feature, Outcome, ReportOutcome, State, SubmitOutcome
 from tq.model.task_spec import UNIQUE_PENDING, Retry, Spec, encode, parse
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.decode import decode
 
 RETRY, PURGE, CANCEL = range(3)  # verbs of jobs
-LOOKS = 8  # at tasks that a cancel passes over, for one that it cancels
-IDLE = (State.WAITING, State.SCHEDULED, State.PENDING)  # accepted, not running, not ended
-REFUSALS = (SubmitOutcome.CONFLICT, SubmitOutcome.QUEUE_FULL, SubmitOutcome.TOO_LARGE, SubmitOutcome.INVALID)
-GIVEN = {
+CANCEL_SCAN_FACTOR = 8  # at tasks that a cancel passes over, for one that it cancels
+QUEUED_STATES = (State.WAITING, State.SCHEDULED, State.PENDING)  # accepted, not running, not ended
+REJECTIONS = (SubmitOutcome.CONFLICT, SubmitOutcome.QUEUE_FULL, SubmitOutcome.TOO_LARGE, SubmitOutcome.INVALID)
+QUEUE_DEFAULT_OPTIONS = {
     5: "timeout_ms",
     4: "expires_in_ms",
     7: "retry",
     12: "result_ttl_ms",
 }  # options that a queue gives to its tasks
-SETTINGS = ("max_length", *GIVEN.values(), "finished_keep_ms", "dead_keep_ms")
-LATER = ("concurrency", "key_concurrency", "rate", "key_rate", "wait_max_ms")
+SETTINGS = ("max_length", *QUEUE_DEFAULT_OPTIONS.values(), "finished_keep_ms", "dead_keep_ms")
+FORMAT_3_SETTINGS = ("concurrency", "key_concurrency", "rate", "key_rate", "wait_max_ms")
 
 
-class NeedsRefused(InvalidRequest):
+class ParentRejected(InvalidRequest):
     """It depends on what was refused, which says why."""
 
 
-class Perhaps(list[Any]):
+class StaleOrAlready(list[Any]):
     """An answer to a report that may as well be ALREADY."""
 
 
@@ -79,14 +79,14 @@ class Task:
     spec: Spec
     raw: bytes
     created: int
-    rules: Spec  # what holds for it: its own options, and its queue's where it says none
+    options: Spec  # what holds for it: its own options, and its queue's where it says none
     state: State = State.PENDING
     attempt: int = 0
     crashes: int = 0
     snoozes: int = 0
     fence: int = 0
     session: bytes | None = None
-    entered: tuple[int, int] = (0, 0)  # (index, ordinal) of entering pending
+    position: tuple[int, int] = (0, 0)  # (index, ordinal) of entering pending
     ready_since: int = 0
     due: int | None = None
     due_bounds: tuple[int, int] | None = None  # while the jitter of ``due`` is unknown
@@ -100,43 +100,43 @@ class Task:
     result_until: int | None = None
     ended: int | None = None
     kept_until: int | None = None  # by a rule of its queue
-    passed: bool = False  # the common retention leaves it alone
-    undecided: set[tuple[bytes, int]] = field(default_factory=set)  # edges that it waits for
-    since: int = 0  # counts up: who came first to wait, or to be skipped
-    turn: tuple[int, int] | None = None  # since when it is in line with its order key
+    is_retention_skipped: bool = False  # the common retention leaves it alone
+    unresolved_edges: set[tuple[bytes, int]] = field(default_factory=set)  # edges that it waits for
+    wait_order: int = 0  # counts up: who came first to wait, or to be skipped
+    order_position: tuple[int, int] | None = None  # since when it is in line with its order key
     released: bool = False  # its edges are met for good
-    comes_with: bytes | None = None  # skipped because of this one
+    skip_cause: bytes | None = None  # skipped because of this one
     has_children: bool = False
     is_held: bool = False  # ended, and somebody needed its result then, or does now
     history: list[tuple[int, int, str]] = field(default_factory=list)  # (fence, attempt, what became of it)
-    said: dict[int, tuple[Outcome, Any]] = field(default_factory=dict)  # fence -> what its worker reported
-    kept: tuple[int, int, bytes | None] | None = None  # fence, number and data of its last checkpoint
+    reports: dict[int, tuple[Outcome, Any]] = field(default_factory=dict)  # fence -> what its worker reported
+    checkpoint: tuple[int, int, bytes | None] | None = None  # fence, number and data of its last checkpoint
     awaited: tuple[int, Any] | None = None  # fence and body of its last wait
-    wakes: set[bytes] = field(default_factory=set)  # whose end it waits for
-    asks: set[bytes] = field(default_factory=set)  # what is kept because of its last wait
-    closed: set[int] = field(default_factory=set)  # fences that have ended it by a wait
-    answer: Any = None  # to a promise
-    memory: list[list[Any]] = field(default_factory=list)  # log time and row of each
+    wake_ids: set[bytes] = field(default_factory=set)  # whose end it waits for
+    retained_ids: set[bytes] = field(default_factory=set)  # what is kept because of its last wait
+    ended_wait_fences: set[int] = field(default_factory=set)  # fences that have ended it by a wait
+    promise_outcome: Any = None  # to a promise
+    step_log: list[list[Any]] = field(default_factory=list)  # log time and row of each
     undos: dict[int, Spec] = field(default_factory=dict)  # by the number of their row
     undos_left: list[int] = field(default_factory=list)  # that are not submitted yet, though they were begun
-    refused: set[int] = field(default_factory=set)  # had an undo that could not be submitted
+    rejected_undos: set[int] = field(default_factory=set)  # had an undo that could not be submitted
     undo_at: int | None = None
     is_undone: bool = False
-    heir: bytes | None = None  # has taken over what it did
+    successor: bytes | None = None  # has taken over what it did
     timed_out: int | None = None  # when an attempt was, last
 
 
-def may_wait_at_a_worker(task: Task) -> bool:
+def has_prefetchable_options(task: Task) -> bool:
     """Whether it may be granted for no free slot."""
     return (
         not task.crashes
         and (task.spec.unique is None or task.spec.unique_ms is not None)
         and task.spec.debounce is None
-        and task.kept is None
-        and not task.memory
+        and task.checkpoint is None
+        and not task.step_log
         and task.expires is None
         and task.deadline is None
-        and (task.rules.timeout_ms is None or task.rules.timeout_ms >= 10_000)
+        and (task.options.timeout_ms is None or task.options.timeout_ms >= 10_000)
     )
 
 
@@ -190,12 +190,12 @@ class Model:
         self.edges = Edges(self)
         self.crons = Crons(self)
         self.notes = Notes(self)
-        self.takers = Takers(self)
-        self.askers = Askers(self)
-        self.gates = Gates(self)
+        self.inputs = Inputs(self)
+        self.retention = Retention(self)
+        self.queue_limits = QueueLimits(self)
         self.groups = Groups(self)
-        self.lanes = Lanes(self)
-        self.turns = Turns(self)
+        self.key_limits = KeyLimits(self)
+        self.fairness = Fairness(self)
         self.waits = Waits(self)
         self.undos = Undos(self)
         self.cluster: bytes | None = None
@@ -210,13 +210,13 @@ class Model:
         self.index = index
         self.time = max(self.time, time_ms)  # log time never runs backwards
         self.ordinal = self.grants = 0
-        self.lanes.forget()
+        self.key_limits.forget()
         answers = [self._command(command) for command in commands]
         self.groups.finish()
-        self.gates.wait()
+        self.queue_limits.wait()
         return answers
 
-    def settle(self, id: bytes, due: int) -> None:
+    def adopt_due_time(self, id: bytes, due: int) -> None:
         """The real machine drew this wait."""
         task = self.tasks[id]
         assert task.due_bounds is not None
@@ -248,7 +248,7 @@ class Model:
                 for item in command.items:
                     if item[4] is not None and not self._is_undo(item[4], item[0]):
                         return InvalidRequest("")
-                return [self.time, [self.remember(*item) for item in command.items]]
+                return [self.time, [self.append_step(*item) for item in command.items]]
             case c.LeasesExpire():
                 return self.leases_expire(command)
             case c.SessionsEnd():
@@ -261,7 +261,7 @@ class Model:
                 return self.advance(Timer(command.kind), command.limit)
             case c.Retry():
                 alone = isinstance(command, c.RetryAlone)
-                return self.once(
+                return self.run_once(
                     command.operation,
                     "retry alone" if alone else "retry",
                     lambda: [self.retry(id, command.delay_ms, alone) for id in command.ids],
@@ -269,7 +269,7 @@ class Model:
             case c.DependentsStep():
                 return None
             case c.Purge():
-                return self.once(command.operation, "purge", lambda: [self.purge(id) for id in command.ids])
+                return self.run_once(command.operation, "purge", lambda: [self.purge(id) for id in command.ids])
             case c.JobStart():
                 return self.job_start(command)
             case c.JobStep():
@@ -277,7 +277,7 @@ class Model:
             case c.JobStop():
                 if command.operation in self.jobs:
                     self.end_job(command.operation)
-                return self._remembered(command.operation, "job") or NotFound("")
+                return self._saved_response(command.operation, "job") or NotFound("")
             case c.QueueSet():
                 return self.queue_set(command)
             case c.NamesForget():
@@ -323,11 +323,11 @@ class Model:
         inner = decode(command.command)
         if isinstance(inner, TqError):
             return inner
-        if type(inner) not in WRITTEN_DOWN:
+        if type(inner) not in AUDITED_COMMANDS:
             return Unsupported("")
         answer = self._command(inner)
         if not isinstance(answer, InvalidRequest | Unsupported):
-            what = WRITTEN_DOWN[type(inner)]
+            what = AUDITED_COMMANDS[type(inner)]
             if isinstance(inner, c.JobStart):
                 what = ("tasks.retry", "tasks.purge", "tasks.cancel")[inner.verb]
             self.keys.note(self.time, command, what, answer)
@@ -336,26 +336,28 @@ class Model:
     # ---- submit ------------------------------------------------------------------------------------
 
     def submit(self, command: c.Submit) -> list[Any]:
-        before = self.before()
-        items = self.judge(command.specs)
-        if command.atomic and any(_outcome(item) in REFUSALS for item in items):
-            self.undo(before)
-            return self.none_done(items)
-        return self.look_again(items, before[0])
+        before = self.snapshot()
+        items = self.validate_batch(command.specs)
+        if command.atomic and any(_outcome(item) in REJECTIONS for item in items):
+            self.restore(before)
+            return self.reject_batch(items)
+        return self.finish_submit(items, before[0])
 
-    def before(self) -> tuple[dict[bytes, Task], dict[str, bytes], int, list[dict[str, Any]]]:
+    def snapshot(self) -> tuple[dict[bytes, Task], dict[str, bytes], int, list[dict[str, Any]]]:
         """All that a submission may change."""
-        parts = [{name: copy.copy(part) for name, part in vars(one).items()} for one in (self.lanes, self.turns)]
+        parts = [
+            {name: copy.copy(part) for name, part in vars(one).items()} for one in (self.key_limits, self.fairness)
+        ]
         return dict(self.tasks), dict(self.idempotency), self.ordinal, parts
 
-    def undo(self, before: tuple[dict[bytes, Task], dict[str, bytes], int, list[dict[str, Any]]]) -> None:
+    def restore(self, before: tuple[dict[bytes, Task], dict[str, bytes], int, list[dict[str, Any]]]) -> None:
         self.tasks, self.idempotency, self.ordinal, parts = before
-        vars(self.lanes).update(parts[0], model=self)
-        vars(self.turns).update(parts[1], model=self)
+        vars(self.key_limits).update(parts[0], model=self)
+        vars(self.fairness).update(parts[1], model=self)
         self.replaced.clear()
 
-    def judge(self, specs: list[bytes], groups: Any = None) -> list[Any]:
-        read = [_read(raw) for raw in specs]
+    def validate_batch(self, specs: list[bytes], groups: Any = None) -> list[Any]:
+        read = [_parse_or_reject(raw) for raw in specs]
 
         def one(place: int, spec: Spec | None, refused: bool) -> Any:
             return read[place] if spec is None else self._submit_one(spec, specs[place], refused)
@@ -363,29 +365,30 @@ class Model:
         return self.edges.submit([spec if isinstance(spec, Spec) else None for spec in read], one, groups)
 
     @staticmethod
-    def none_done(items: list[Any]) -> list[Any]:
+    def reject_batch(items: list[Any]) -> list[Any]:
         innocent = [SubmitOutcome.NOT_DONE, None, None, NotDone("another item was refused")]
         return [
-            item if _outcome(item) in REFUSALS and not isinstance(item[3], NeedsRefused) else innocent for item in items
+            item if _outcome(item) in REJECTIONS and not isinstance(item[3], ParentRejected) else innocent
+            for item in items
         ]
 
-    def look_again(self, items: list[Any], before: dict[bytes, Task]) -> list[Any]:
+    def finish_submit(self, items: list[Any], before: dict[bytes, Task]) -> list[Any]:
         """Who depends on others begins to wait, when all are there."""
         for former, heir in self.replaced:
             self.groups.take_place(former, heir)
-            self.takers.inherit(heir, former)
-            self.end(self.tasks[former], State.CANCELLED, "replaced")
+            self.inputs.inherit(heir, former)
+            self.to_final(self.tasks[former], State.CANCELLED, "replaced")
         self.replaced.clear()
         made = [id for id in self.tasks if id not in before]
         for id in made:
             if self.tasks[id].spec.depends_on:
                 self.edges.renew(self.tasks[id], with_inputs=True)
-                self.takers.begin(self.tasks[id])
+                self.inputs.begin(self.tasks[id])
                 self.edges.wait(self.tasks[id])
         return [[item[0], self.tasks[item[2]].state, *item[2:]] if item and item[2] in made else item for item in items]
 
     def read_spec(self, raw: bytes) -> Spec | None:
-        read = _read(raw)
+        read = _parse_or_reject(raw)
         return read if isinstance(read, Spec) else None
 
     def _submit_one(self, spec: Spec, raw: bytes, refused: bool) -> Any:
@@ -403,14 +406,14 @@ class Model:
                 return [SubmitOutcome.CONFLICT, first.state, keyed, Conflict("")]
             return [SubmitOutcome.DUPLICATE, first.state, keyed, None]
         if spec.unique is not None:
-            first = self.lanes.first(spec.unique[0])
+            first = self.key_limits.first(spec.unique[0])
             if known := first and (self.tasks.get(first) or self.tombstones.get(first)):
                 return [SubmitOutcome.DUPLICATE, known.state, first, None]
             for id in self.holders(spec.unique[0]):
                 return [SubmitOutcome.DUPLICATE, self.tasks[id].state, id, None]
         if refused:
-            return [SubmitOutcome.INVALID, None, None, NeedsRefused("")]
-        if self.edges.unknown(spec) or self.takers.miss(spec):
+            return [SubmitOutcome.INVALID, None, None, ParentRejected("")]
+        if self.edges.unknown(spec) or self.inputs.miss(spec):
             return [SubmitOutcome.INVALID, None, None, InvalidRequest("")]
         if self.length(spec.queue) >= self.settings(spec.queue).get("max_length", limits.QUEUE_LENGTH_MAX):
             return [SubmitOutcome.QUEUE_FULL, None, None, QueueFull("")]
@@ -421,7 +424,7 @@ class Model:
         return sum(
             1
             for task in self.tasks.values()
-            if task.spec.queue == queue and task.state in IDLE and task.reason != "asleep"
+            if task.spec.queue == queue and task.state in QUEUED_STATES and task.reason != "asleep"
         )
 
     def holders(self, key: str) -> list[bytes]:
@@ -432,14 +435,14 @@ class Model:
             if task.spec.unique is not None
             and task.spec.unique_ms is None
             and task.spec.unique[0] == key
-            and (task.state in IDLE or (task.state is State.RUNNING and task.spec.unique[1] != UNIQUE_PENDING))
+            and (task.state in QUEUED_STATES or (task.state is State.RUNNING and task.spec.unique[1] != UNIQUE_PENDING))
         ]
 
     def _create(self, spec: Spec, raw: bytes) -> Any:
-        task = self.tasks[spec.id] = Task(spec, raw, self.time, self._with_given(spec, raw))
-        self.turns.submit(spec)
-        self.lanes.say(spec)
-        self.lanes.hold(spec)
+        task = self.tasks[spec.id] = Task(spec, raw, self.time, self._with_queue_defaults(spec, raw))
+        self.fairness.submit(spec)
+        self.key_limits.say(spec)
+        self.key_limits.hold(spec)
         if spec.depends_on:  # workers need not know of it
             task.raw = encode(parse(raw)._replace(depends_on=(), inputs=()))
         if spec.idempotency_key is not None:
@@ -455,58 +458,62 @@ class Model:
         if spec.debounce is None:
             self._begin(task, due)
         else:
-            due, former = self.lanes.due(spec), self.lanes.take_place(spec)
+            due, former = self.key_limits.due(spec), self.key_limits.take_place(spec)
             self._begin(task, due)
             if former is not None:
                 self.replaced.append((former, spec.id))
         return 0 if task.state is State.PENDING else [SubmitOutcome.CREATED, task.state, spec.id, None]
 
-    def _with_given(self, spec: Spec, raw: bytes) -> Spec:
+    def _with_queue_defaults(self, spec: Spec, raw: bytes) -> Spec:
         settings, fields = self.settings(spec.queue), cbor2.loads(raw)
         said = fields[5] if len(fields) == 6 else {}
-        given = {name: settings[name] for option, name in GIVEN.items() if option not in said and name in settings}
+        given = {
+            name: settings[name]
+            for option, name in QUEUE_DEFAULT_OPTIONS.items()
+            if option not in said and name in settings
+        }
         if "retry" in given:
             given["retry"] = Retry(*given["retry"])
         return spec._replace(**given)
 
     def _begin(self, task: Task, due: int) -> None:
         """A task, new or retried, starts its life: relative times are resolved in log time."""
-        spec = task.rules
+        spec = task.options
         task.expires = None if spec.expires_in_ms is None else self.time + spec.expires_in_ms
         task.deadline = None if spec.deadline_ms is None else self.time + spec.deadline_ms
         if due > self.time:
-            self.scheduled(task, due)
+            self.to_scheduled(task, due)
         else:
-            self.pending(task)
+            self.to_pending(task)
 
     # ---- states ------------------------------------------------------------------------------------
 
-    def pending(self, task: Task, place: tuple[int, int] | None = None) -> None:
-        task.entered = self.turns.place(task) or place or (self.index, self.ordinal)
+    def to_pending(self, task: Task, place: tuple[int, int] | None = None) -> None:
+        task.position = self.fairness.place(task) or place or (self.index, self.ordinal)
         task.state, task.due, task.due_bounds = State.PENDING, None, None
         task.ready_since = self.time
         self.ordinal += 1
-        self.lanes.pending(task)
+        self.key_limits.pending(task)
 
-    def scheduled(self, task: Task, due: int | None, bounds: tuple[int, int] | None = None) -> None:
+    def to_scheduled(self, task: Task, due: int | None, bounds: tuple[int, int] | None = None) -> None:
         task.state, task.due, task.due_bounds = State.SCHEDULED, due, bounds
 
-    def end(self, task: Task, state: State, reason: str | None = None, *, was_cut_off: bool = False) -> None:
+    def to_final(self, task: Task, state: State, reason: str | None = None, *, was_interrupted: bool = False) -> None:
         task.state, task.reason, task.ended = state, reason, self.time
-        task.kept = task.turn = None
-        self.lanes.over(task)
+        task.checkpoint = task.order_position = None
+        self.key_limits.over(task)
         task.cancelling = False
         task.due = task.due_bounds = task.expires = task.deadline = None
-        task.is_held = self.takers.are_left(task.spec.id)
+        task.is_held = self.inputs.are_left(task.spec.id)
         has_rule = self._own_keep_ms(task, state) is not None
         task.kept_until = self.time + self.keep_ms(task, state) if has_rule and not task.is_held else None
-        task.passed = False
+        task.is_retention_skipped = False
         if state is State.COMPLETED:
-            self.takers.end(task)
+            self.inputs.end(task)
         else:
-            self.undos.plan(task, was_cut_off=was_cut_off)
-        task.undecided = set()
-        task.wakes = set()
+            self.undos.plan(task, was_interrupted=was_interrupted)
+        task.unresolved_edges = set()
+        task.wake_ids = set()
         if task.has_children:
             self.edges.news.append(("ended", task.spec.id, state, reason, self.edges.place()))
 
@@ -518,10 +525,10 @@ class Model:
         settings = self.settings(task.spec.queue)
         return settings.get("dead_keep_ms" if state is State.DEAD else "finished_keep_ms")
 
-    def let_go(self, task: Task, what: str) -> None:
+    def end_lease(self, task: Task, what: str) -> None:
         """The grant is over, whatever the task becomes; its line stands in the history."""
         task.history.append((task.fence, task.attempt, what))
-        self.lanes.stop(task)
+        self.key_limits.stop(task)
         task.session = task.timeout = task.grace = None
 
     # ---- sessions and claims -----------------------------------------------------------------------
@@ -562,10 +569,10 @@ class Model:
         slots = command.slots if isinstance(command, c.ClaimAhead) else command.max_n
         granted: list[tuple[bytes, int]] = []
         while len(granted) < room:
-            passed = dict(self.turns.passed)
-            task = self._next(session, queues)
-            if task is None or (len(granted) >= slots and not self.may_wait_at_a_worker(task)):
-                self.turns.passed = passed
+            passed = dict(self.fairness.passed)
+            task = self._next_task(session, queues)
+            if task is None or (len(granted) >= slots and not self.is_prefetchable(task)):
+                self.fairness.passed = passed
                 break
             self._start(task, command.session)
             granted.append((task.spec.id, task.fence))
@@ -573,9 +580,9 @@ class Model:
             session.seq, session.granted = command.seq, granted
         return [self.grant(self.tasks[id]) for id, _ in granted]
 
-    def _next(self, session: Session, queues: list[str]) -> Task | None:
+    def _next_task(self, session: Session, queues: list[str]) -> Task | None:
         """Who is granted next, of all that can start now."""
-        free = {queue for queue in queues if "paused" not in self.settings(queue) and self.gates.free(queue)}
+        free = {queue for queue in queues if "paused" not in self.settings(queue) and self.queue_limits.free(queue)}
         ready = [
             task
             for task in self.tasks.values()
@@ -583,16 +590,18 @@ class Model:
             and task.spec.queue in free
             and task.spec.type in session.types
             and (not task.spec.inputs or Feature.INPUTS in session.types)
-            and (not task.memory or Feature.STEPS in session.types)
-            and self.lanes.is_free(task)
+            and (not task.step_log or Feature.STEPS in session.types)
+            and self.key_limits.is_free(task)
         ]
-        late = self.turns.late(ready, [queue for queue in dict.fromkeys(queues) if queue in free]) if ready else None
-        return late or min(ready, key=lambda t: (-t.spec.priority, queues.index(t.spec.queue), t.entered), default=None)
+        late = self.fairness.late(ready, [queue for queue in dict.fromkeys(queues) if queue in free]) if ready else None
+        return late or min(
+            ready, key=lambda t: (-t.spec.priority, queues.index(t.spec.queue), t.position), default=None
+        )
 
-    def may_wait_at_a_worker(self, task: Task) -> bool:
+    def is_prefetchable(self, task: Task) -> bool:
         is_limited = task.spec.order_key is not None or keys_of(task.spec)
         return (
-            may_wait_at_a_worker(task)
+            has_prefetchable_options(task)
             and not is_limited
             and not self.settings(task.spec.queue).keys() & {"concurrency", "rate"}
         )
@@ -607,18 +616,18 @@ class Model:
         task.attempt += 1
         task.fence = self.index * limits.FENCE_ORDINALS + self.grants
         task.expires = None  # it started
-        task.timeout = None if task.rules.timeout_ms is None else self.time + task.rules.timeout_ms
+        task.timeout = None if task.options.timeout_ms is None else self.time + task.options.timeout_ms
         self.grants += 1
-        self.gates.start(task)
-        self.lanes.start(task)
-        self.lanes.over(task)
-        self.turns.start(task)
+        self.queue_limits.start(task)
+        self.key_limits.start(task)
+        self.key_limits.over(task)
+        self.fairness.start(task)
 
     def grant(self, task: Task) -> list[Any]:
-        spec = task.rules
-        kept = [] if task.kept is None or task.kept[2] is None else [task.kept[2]]
+        spec = task.options
+        kept = [] if task.checkpoint is None or task.checkpoint[2] is None else [task.checkpoint[2]]
         more = [*(kept or [None]), task.spec.inputs] if task.spec.inputs else kept
-        if task.memory:
+        if task.step_log:
             more = [*(kept or [None]), task.spec.inputs or None, self.time]
         return [
             task.raw,
@@ -639,19 +648,19 @@ class Model:
         if task is None:
             return [ReportOutcome.STALE, None]
         if task.state is State.RUNNING and task.fence == fence:
-            self._outcome(task, said, body)
-            task.said[fence] = (said, body)
+            self._apply_outcome(task, said, body)
+            task.reports[fence] = (said, body)
             return ReportOutcome.APPLIED
-        before, stale = task.said.get(fence), [ReportOutcome.STALE, task.state]
+        before, stale = task.reports.get(fence), [ReportOutcome.STALE, task.state]
         if said is Outcome.WAIT:
-            return ReportOutcome.ALREADY if task.awaited == (fence, body) or fence in task.closed else stale
+            return ReportOutcome.ALREADY if task.awaited == (fence, body) or fence in task.ended_wait_fences else stale
         if before is None or before[0] != said:
             return stale
         if before[1] == body or (said is Outcome.COMPLETE and task.result is None):
             return ReportOutcome.ALREADY
         if said is Outcome.COMPLETE or (said is Outcome.FAIL and before[1][0] != body[0]):
             return stale
-        return Perhaps(stale)  # as long as it can be seen by what became of the task
+        return StaleOrAlready(stale)  # as long as it can be seen by what became of the task
 
     def checkpoint(self, id: bytes, fence: int, number: int, data: bytes | None) -> Any:
         task = self.tasks.get(id)
@@ -659,9 +668,9 @@ class Model:
             return [ReportOutcome.STALE, None]
         if task.state is not State.RUNNING or task.fence != fence:
             return [ReportOutcome.STALE, task.state]
-        if task.kept is not None and task.kept[:2] >= (fence, number):
+        if task.checkpoint is not None and task.checkpoint[:2] >= (fence, number):
             return ReportOutcome.ALREADY
-        task.kept = (fence, number, data)
+        task.checkpoint = (fence, number, data)
         return ReportOutcome.APPLIED
 
     def _is_undo(self, raw: bytes, id: bytes) -> bool:
@@ -669,24 +678,24 @@ class Model:
         spec = self.read_spec(raw)
         return spec is not None and self.read_spec(encode(self.undos.spec(spec, id, None))) is not None
 
-    def remember(self, id: bytes, fence: int, number: int, row: bytes, undo: bytes | None, further: bool) -> Any:
+    def append_step(self, id: bytes, fence: int, number: int, row: bytes, undo: bytes | None, further: bool) -> Any:
         task = self.tasks.get(id)
         if task is None:
             return [ReportOutcome.STALE, None]
-        if task.state is not State.RUNNING or task.fence != fence or number > len(task.memory):
+        if task.state is not State.RUNNING or task.fence != fence or number > len(task.step_log):
             return [ReportOutcome.STALE, task.state]
-        if number < len(task.memory):
+        if number < len(task.step_log):
             return ReportOutcome.ALREADY
-        task.memory.append([self.time, row])
+        task.step_log.append([self.time, row])
         if undo is not None:
             task.undos[number] = parse(undo)
         if further:
             task.attempt, task.crashes = 1, 0
         return ReportOutcome.APPLIED
 
-    def _outcome(self, task: Task, outcome: Outcome, body: Any) -> None:
+    def _apply_outcome(self, task: Task, outcome: Outcome, body: Any) -> None:
         if outcome is Outcome.COMPLETE:  # beats a cancel, too
-            self.let_go(task, "completed")
+            self.end_lease(task, "completed")
             self.complete(task, body)
         elif outcome is Outcome.FAIL:
             _error, permanent, retry_after, *unmet = body
@@ -698,71 +707,71 @@ class Model:
             self.waits.wait(task, body)
         else:
             what = "cancelled" if outcome is Outcome.CANCELLED and task.cancelling else "released"
-            self.release(task, what, keeps_place=outcome is Outcome.UNSTARTED)
+            self.release(task, what, keeps_position=outcome is Outcome.UNSTARTED)
 
     def complete(self, task: Task, result: Any) -> None:
         if task.spec.promise:
             task.history.append((task.fence, 0, "completed"))
-        self.end(task, State.COMPLETED)
+        self.to_final(task, State.COMPLETED)
         task.result = (result[0], result[1])
         keep = self.keep_ms(task, State.COMPLETED)
-        if not task.is_held and task.rules.result_ttl_ms < keep:  # else the task goes no later itself
-            task.result_until = self.time + task.rules.result_ttl_ms
+        if not task.is_held and task.options.result_ttl_ms < keep:  # else the task goes no later itself
+            task.result_until = self.time + task.options.result_ttl_ms
 
     def fail(self, task: Task, what: str, *, permanent: str | None = None, retry_after: int | None = None) -> None:
-        self.let_go(task, what)
+        self.end_lease(task, what)
         if was_cut_off := what == "timed_out":
             task.timed_out = self.time
         if task.cancelling:
-            self.end(task, State.CANCELLED, was_cut_off=was_cut_off)
-        elif permanent or task.attempt >= task.rules.retry.attempts_max:
-            self.end(task, State.DEAD, permanent or "attempts", was_cut_off=was_cut_off)
+            self.to_final(task, State.CANCELLED, was_interrupted=was_cut_off)
+        elif permanent or task.attempt >= task.options.retry.attempts_max:
+            self.to_final(task, State.DEAD, permanent or "attempts", was_interrupted=was_cut_off)
         elif retry_after is not None:
-            self.scheduled(task, self.time + retry_after)
+            self.to_scheduled(task, self.time + retry_after)
         else:
-            least, most = backoff_bounds(task.rules, task.attempt)
+            least, most = backoff_bounds(task.options, task.attempt)
             known = self.time + least if least == most else None
-            self.scheduled(task, known, None if known is not None else (self.time + least, self.time + most))
+            self.to_scheduled(task, known, None if known is not None else (self.time + least, self.time + most))
 
-    def release(self, task: Task, what: str = "released", *, keeps_place: bool = False) -> None:
+    def release(self, task: Task, what: str = "released", *, keeps_position: bool = False) -> None:
         """Given back: the attempt is not counted."""
-        self.let_go(task, what)
+        self.end_lease(task, what)
         task.attempt -= 1
         if not task.cancelling:
-            self.gates.give_back(task)
-            self.lanes.give_back(task)
-        if keeps_place and not task.cancelling:
+            self.queue_limits.give_back(task)
+            self.key_limits.give_back(task)
+        if keeps_position and not task.cancelling:
             task.state = State.PENDING
         else:
-            self._back(task)
+            self._requeue(task)
 
-    def _back(self, task: Task) -> None:
+    def _requeue(self, task: Task) -> None:
         if task.cancelling:
-            self.end(task, State.CANCELLED)
+            self.to_final(task, State.CANCELLED)
         else:
-            self.pending(task)
+            self.to_pending(task)
 
     def snooze(self, task: Task, delay: int) -> None:
         if task.snoozes == limits.SNOOZES_MAX and not task.cancelling:
             self.fail(task, "failed")
             return
-        self.let_go(task, "snoozed")
+        self.end_lease(task, "snoozed")
         task.attempt -= 1
         if task.cancelling:
-            self.end(task, State.CANCELLED)
+            self.to_final(task, State.CANCELLED)
         else:
             task.snoozes += 1
-            self.scheduled(task, self.time + delay)
+            self.to_scheduled(task, self.time + delay)
 
     def crash(self, task: Task) -> None:
         """The lease ran out: the attempt is not counted, the crash is."""
-        self.let_go(task, "crashed")
+        self.end_lease(task, "crashed")
         task.attempt -= 1
         task.crashes += 1
         if not task.cancelling and task.crashes >= limits.CRASHES_MAX_DEFAULT:
-            self.end(task, State.DEAD, "poison")
+            self.to_final(task, State.DEAD, "poison")
         else:
-            self._back(task)
+            self._requeue(task)
 
     def leases_expire(self, command: c.LeasesExpire) -> None:
         for id, fence in command.items:
@@ -775,10 +784,10 @@ class Model:
             return self.groups.cancel(self.groups.groups[id], grace)
         task = self.tasks.get(id)
         if task is None:
-            return [None, self._missing(id)]
-        if task.state in IDLE:
+            return [None, self._not_found(id)]
+        if task.state in QUEUED_STATES:
             self.waits.leave(task, grace)
-            self.end(task, State.CANCELLED)
+            self.to_final(task, State.CANCELLED)
         elif task.state is State.RUNNING:
             task.cancelling = True
             task.grace = min(self.time + grace, task.grace or self.time + grace)
@@ -786,7 +795,7 @@ class Model:
             self.undos.hasten(task)
         return [task.state, None]
 
-    def _missing(self, id: bytes) -> TqError:
+    def _not_found(self, id: bytes) -> TqError:
         return NotFound("", detail={"purged": id in self.tombstones})
 
     # ---- time --------------------------------------------------------------------------------------
@@ -809,7 +818,7 @@ class Model:
         elif kind is Timer.RESULT_TTL:
             found = [(t.result_until, id) for id, t in tasks]
         elif kind is Timer.RETENTION:
-            found = [(t.ended and t.ended + keep_ms(t.state), id) for id, t in tasks if not t.passed]
+            found = [(t.ended and t.ended + keep_ms(t.state), id) for id, t in tasks if not t.is_retention_skipped]
         elif kind is Timer.KEPT:
             found = [(t.kept_until, id) for id, t in tasks]
         elif kind is Timer.KEY:
@@ -817,17 +826,17 @@ class Model:
         elif kind is Timer.CRON:
             found = self.crons.timers()
         elif kind is Timer.QUEUE_LIMIT:
-            return sorted(self.gates.timers())
+            return sorted(self.queue_limits.timers())
         elif kind is Timer.GROUP_OPEN:
             found = [(g.rings, id) for id, g in self.groups.groups.items() if g.open is not None]
         elif kind is Timer.GROUP_KEPT:
-            found = [(g.rings, id) for id, g in self.groups.groups.items() if g.state in ENDS]
+            found = [(g.rings, id) for id, g in self.groups.groups.items() if g.state in FINAL_STATES]
         elif kind in (Timer.KEY_LIMIT, Timer.KEYS_SET):
             return []
         elif kind is Timer.UNDO:
             found = [(t.undo_at, id) for id, t in tasks]
         elif kind is Timer.UNIQUE:
-            return sorted(self.lanes.rings)
+            return sorted(self.key_limits.rings)
         elif kind is Timer.TOMBSTONE:
             found = [(t.until, id) for id, t in self.tombstones.items()]
         else:
@@ -841,66 +850,66 @@ class Model:
             return 0
         due = [id for time, id in self.timers(kind) if time <= self.time][:limit]
         for id in due:
-            self._ring(kind, id)
+            self._fire_timer(kind, id)
         return len(due)
 
-    def _ring(self, kind: Timer, id: bytes) -> None:
+    def _fire_timer(self, kind: Timer, id: bytes) -> None:
         if kind is Timer.TOMBSTONE:
             del self.tombstones[id]
             self.idempotency = {key: first for key, first in self.idempotency.items() if first != id}
         elif kind is Timer.KEY:
             self.keys.ring(self.time, id)
         elif kind is Timer.QUEUE_LIMIT:
-            self.gates.ring(id)
+            self.queue_limits.ring(id)
         elif kind is Timer.UNIQUE:
-            self.lanes.rings.remove(min(ring for ring in self.lanes.rings if ring[1] == id))
+            self.key_limits.rings.remove(min(ring for ring in self.key_limits.rings if ring[1] == id))
         elif kind is Timer.OPERATION:
             del self.operations[id]
         elif kind in (Timer.GROUP_OPEN, Timer.GROUP_KEPT):
             self.groups.ring(id)
         elif kind is Timer.KEPT:
-            self.askers.leave(id)
+            self.retention.leave(id)
         elif kind is Timer.RETENTION:
             if self.tasks[id].kept_until is None and not self.tasks[id].is_held:
-                self.askers.leave(id)
+                self.retention.leave(id)
             if id in self.tasks:
-                self.tasks[id].passed = True
+                self.tasks[id].is_retention_skipped = True
         elif kind is Timer.RESULT_TTL:
             self.tasks[id].result_until = None
-            if not self.askers.any(id, is_crowded=True):
+            if not self.retention.any(id, is_over_capacity=True):
                 self.tasks[id].result = None
         elif kind is Timer.DUE:
-            self.pending(self.tasks[id])
+            self.to_pending(self.tasks[id])
         elif kind is Timer.WAKE:
             self.waits.wake(self.tasks[id])
         elif kind is Timer.UNDO:
             self.undos.begin(self.tasks[id])
         elif kind is Timer.EXPIRES:
-            self.end(self.tasks[id], State.EXPIRED)
+            self.to_final(self.tasks[id], State.EXPIRED)
         elif kind is Timer.TIMEOUT:
             self.fail(self.tasks[id], "timed_out")
         elif kind is Timer.GRACE:
-            self.let_go(self.tasks[id], "cancelled")
-            self.end(self.tasks[id], State.CANCELLED, was_cut_off=True)
+            self.end_lease(self.tasks[id], "cancelled")
+            self.to_final(self.tasks[id], State.CANCELLED, was_interrupted=True)
         else:
             task = self.tasks[id]
             was_cut_off = task.state is State.RUNNING
             if was_cut_off:
-                self.let_go(task, "deadline")
+                self.end_lease(task, "deadline")
             self.waits.leave(task, limits.CANCEL_GRACE_MS_DEFAULT)
-            self.end(task, State.DEAD, "deadline", was_cut_off=was_cut_off)
+            self.to_final(task, State.DEAD, "deadline", was_interrupted=was_cut_off)
 
     # ---- after the end -----------------------------------------------------------------------------
 
-    def once(self, operation: bytes, kind: str, do: Callable[[], Any]) -> Any:
+    def run_once(self, operation: bytes, kind: str, do: Callable[[], Any]) -> Any:
         """The same operation again answers the same; its id in a request of another kind is a conflict."""
-        known = self._remembered(operation, kind)
+        known = self._saved_response(operation, kind)
         if known is None:
             known = do()
             self.operations[operation] = (self.time + limits.TOMBSTONE_KEEP_MS_DEFAULT, kind, known)
         return known
 
-    def _remembered(self, operation: bytes, kind: str) -> Any:
+    def _saved_response(self, operation: bytes, kind: str) -> Any:
         if operation in self.jobs:
             return self._status(operation) if kind == "job" else Conflict("")
         if operation in self.operations:
@@ -913,24 +922,24 @@ class Model:
             return self.groups.retry(self.groups.groups[id], delay, alone)
         task = self.tasks.get(id)
         if task is None:
-            return [None, self._missing(id)]
-        if task.state not in ENDS or task.state is State.COMPLETED:
+            return [None, self._not_found(id)]
+        if task.state not in FINAL_STATES or task.state is State.COMPLETED:
             return [task.state, InvalidState("")]
         if error := self.edges.blocked(task):
             return [task.state, error]
-        self.again(task, delay, alone)
+        self.restart_task(task, delay, alone)
         return [task.state, None]
 
-    def again(self, task: Task, delay: int | None, alone: bool = False) -> None:
+    def restart_task(self, task: Task, delay: int | None, alone: bool = False) -> None:
         task.attempt = task.crashes = task.snoozes = 0
-        self.lanes.heirs.pop(task.spec.id, None)
+        self.key_limits.heirs.pop(task.spec.id, None)
         task.reason = task.ended = task.kept_until = task.undo_at = None
         task.is_held = False
-        task.passed = False
+        task.is_retention_skipped = False
         if task.spec.promise:
             self.waits.ask(task)
         elif self.edges.is_held(task):
-            task.deadline = None if task.rules.deadline_ms is None else self.time + task.rules.deadline_ms
+            task.deadline = None if task.options.deadline_ms is None else self.time + task.options.deadline_ms
             self.edges.wait(task, delay)
         else:
             assert delay is not None
@@ -944,17 +953,17 @@ class Model:
     def purge(self, id: bytes) -> list[Any]:
         if id in self.groups.groups:
             group = self.groups.groups[id]
-            if group.state in ENDS and self.takers.are_asked_for(id):
+            if group.state in FINAL_STATES and self.inputs.are_asked_for(id):
                 return [group.state, InvalidState("")]
             return self.groups.purge(group)
         task = self.tasks.get(id)
         if task is None:
-            return [None, self._missing(id)]
-        if task.state not in ENDS:
+            return [None, self._not_found(id)]
+        if task.state not in FINAL_STATES:
             return [task.state, InvalidState("")]
-        if self.undos.is_owed(task) or self.takers.keep(id) or self.takers.are_asked_for(id):
+        if self.undos.is_owed(task) or self.inputs.keep(id) or self.inputs.are_asked_for(id):
             return [task.state, InvalidState("")]
-        self._bury(id)
+        self._purge_task(id)
         return [task.state, None]
 
     # ---- queues ------------------------------------------------------------------------------------
@@ -964,20 +973,20 @@ class Model:
 
     def queue_set(self, command: c.QueueSet) -> Any:
         """Settings are what was said last of each; null takes one away. What is refused is not remembered."""
-        known = self._remembered(command.operation, "queue")
+        known = self._saved_response(command.operation, "queue")
         if known is not None:
             return known
         now = dict(self.settings(command.queue))
         changes = dict(command.changes)  # type: ignore[arg-type]
         for name, value in changes.items():
-            if name not in (*SETTINGS, *LATER, "paused", "reason"):
+            if name not in (*SETTINGS, *FORMAT_3_SETTINGS, "paused", "reason"):
                 return Unsupported("")
             least = {"max_length": 0, "concurrency": 1, "key_concurrency": 1}.get(name)  # type: ignore[call-overload]
             if least is not None and value is not None and value < least:  # type: ignore[operator]
                 return InvalidRequest("")
         if changes.get("reason") is not None and not changes.get("paused"):
             return InvalidRequest("")
-        for name in (*SETTINGS, *LATER):
+        for name in (*SETTINGS, *FORMAT_3_SETTINGS):
             if name in changes:
                 now[name] = changes[name]
         if "paused" in changes:
@@ -987,18 +996,18 @@ class Model:
                 told = was
             now["paused"] = told if changes["paused"] else None
         if now.get("wait_max_ms") is None:
-            self.turns.passed.pop(command.queue, None)
+            self.fairness.passed.pop(command.queue, None)
         if self.settings(command.queue).get("rate") != now.get("rate"):
-            self.gates.set_rate(command.queue, now.get("rate"))
+            self.queue_limits.set_rate(command.queue, now.get("rate"))
         self.queues[command.queue] = {name: value for name, value in now.items() if value is not None}
         if not self.queues[command.queue]:
             del self.queues[command.queue]
-        self.lanes.set_rate(command.queue)
-        return self.once(command.operation, "queue", lambda: self.shown(command.queue))
+        self.key_limits.set_rate(command.queue)
+        return self.run_once(command.operation, "queue", lambda: self.settings_view(command.queue))
 
-    def shown(self, queue: str) -> dict[str, Any]:
+    def settings_view(self, queue: str) -> dict[str, Any]:
         settings = self.settings(queue)
-        later = {name: settings[name] for name in LATER if name in settings}
+        later = {name: settings[name] for name in FORMAT_3_SETTINGS if name in settings}
         return {name: settings.get(name) for name in ("paused", *SETTINGS)} | later
 
     # ---- bulk jobs ---------------------------------------------------------------------------------
@@ -1006,10 +1015,10 @@ class Model:
     def job_start(self, command: c.JobStart) -> list[Any]:
         """What has ended by now is the job's to look at; what ends later is not."""
         state, queue, type_, tag, before = command.filter
-        possible = [end for end in sorted(ENDS) if command.verb == PURGE or end is not State.COMPLETED]
+        possible = [end for end in sorted(FINAL_STATES) if command.verb == PURGE or end is not State.COMPLETED]
         if command.verb == CANCEL:
-            possible = [one for one in State if one not in ENDS]
-        known = self._remembered(command.operation, "job")
+            possible = [one for one in State if one not in FINAL_STATES]
+        known = self._saved_response(command.operation, "job")
         if known is not None:
             return known
         if state is not None and state not in possible:
@@ -1039,11 +1048,11 @@ class Model:
         """Look at a bounded number of tasks. Whether the job is told finished now or at its next step is left open."""
         job = self.jobs.get(operation)
         if job is None:
-            return self._remembered(operation, "job") or NotFound("")
+            return self._saved_response(operation, "job") or NotFound("")
         if job.verb == CANCEL:
             self._cancel_some(job, limit)
             return self._status(operation)
-        walk = self._left(job)
+        walk = self._remaining(job)
         slice_, job.walk = walk[:limit], walk[limit:]
         for _, _, id in slice_:
             if job.matches(self.tasks[id]) and job.done != job.limit:
@@ -1061,7 +1070,7 @@ class Model:
     def _cancel_some(self, job: Job, room: int) -> None:
         """The newest ids first."""
         left = sorted([id for id in self.tasks if job.last is None or id < job.last], reverse=True)
-        for id in left[: room * LOOKS]:
+        for id in left[: room * CANCEL_SCAN_FACTOR]:
             if not room or job.done == job.limit:
                 return
             job.last = id
@@ -1073,9 +1082,9 @@ class Model:
 
     def _is_to_cancel(self, job: Job, id: bytes) -> bool:
         task = self.tasks[id]
-        return task.state not in ENDS and task.created <= job.until and job.matches(task)
+        return task.state not in FINAL_STATES and task.created <= job.until and job.matches(task)
 
-    def _left(self, job: Job) -> list[tuple[State, int | None, bytes]]:
+    def _remaining(self, job: Job) -> list[tuple[State, int | None, bytes]]:
         """What of its walk is still as it was when the job started."""
         return [
             (state, ended, id)
@@ -1087,10 +1096,10 @@ class Model:
         job = self.jobs[operation]
         return [operation, job.verb, job.done, job.matched, False]
 
-    def finish(self, operation: bytes) -> None:
+    def check_job_finished(self, operation: bytes) -> None:
         """The real machine says that this job is finished: nothing may be left of it."""
         job = self.jobs[operation]
-        left = [id for _, _, id in self._left(job) if job.matches(self.tasks[id])]
+        left = [id for _, _, id in self._remaining(job) if job.matches(self.tasks[id])]
         if job.verb == CANCEL:
             left = [id for id in self.tasks if (job.last is None or id < job.last) and self._is_to_cancel(job, id)]
         assert not left or job.done == job.limit, f"a job ended with {left} left"
@@ -1101,15 +1110,15 @@ class Model:
         del self.jobs[operation]
         self.operations[operation] = (self.time + limits.TOMBSTONE_KEEP_MS_DEFAULT, "job", status)
 
-    def _bury(self, id: bytes) -> None:
+    def _purge_task(self, id: bytes) -> None:
         self.groups.left(id, self.tasks[id].state, self.tasks[id].reason)
         task = self.tasks.pop(id)
-        self.lanes.heirs.pop(id, None)
+        self.key_limits.heirs.pop(id, None)
         self.tombstones[id] = Tombstone(
             task.spec, task.state, self.time + limits.TOMBSTONE_KEEP_MS_DEFAULT, task.reason
         )
         if task.state is not State.COMPLETED:
-            self.takers.end(task, is_leaving=True)
+            self.inputs.end(task, is_leaving=True)
 
 
 def backoff_bounds(spec: Spec, attempt: int) -> tuple[int, int]:
@@ -1124,7 +1133,7 @@ def keep_ms(state: State) -> int:
     return limits.DEAD_KEEP_MS_DEFAULT if state is State.DEAD else limits.FINISHED_KEEP_MS_DEFAULT
 
 
-def _read(raw: bytes) -> Any:
+def _parse_or_reject(raw: bytes) -> Any:
     """A Spec, or the answer."""
     try:
         return parse(raw)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from tq.errors import Conflict, InvalidRequest, InvalidState
-from tq.model.enums import ENDS, State, SubmitOutcome
+from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.model.task_spec import ON_DONE, encode
 from tq.statemachine import commands as c
 
@@ -21,7 +21,7 @@ def run_again(model: Model, command: c.RunAgain) -> Any:
     old = model.tasks.get(command.task)
     if old is None:
         return model._missing(command.task)
-    if old.spec.promise or old.state not in ENDS:
+    if old.spec.promise or old.state not in FINAL_STATES:
         return InvalidState("")
     if command.rows != sorted(set(command.rows)) or any(row >= len(old.memory) for row in command.rows):
         return InvalidRequest("")
@@ -29,7 +29,7 @@ def run_again(model: Model, command: c.RunAgain) -> Any:
         return error
     spec, last = old.spec, model.undos.last(old)
     parents = {id for id, _to in spec.inputs} | ({last} if last is not None else set())
-    is_open = any(item.state not in ENDS for id in parents if (item := model.edges.item(id)) is not None)
+    is_open = any(item.state not in FINAL_STATES for id in parents if (item := model.edges.item(id)) is not None)
     is_timed = spec.unique_ms is not None
     spec = spec._replace(
         id=command.id,

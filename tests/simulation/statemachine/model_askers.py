@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tq import limits
-from tq.model.enums import ENDS, State
+from tq.model.enums import FINAL_STATES, State
 
 if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model
@@ -13,19 +13,19 @@ if TYPE_CHECKING:
 DAY = 86_400_000
 
 
-class Askers:
+class Retention:
     def __init__(self, model: Model) -> None:
         self.model = model
 
-    def any(self, id: bytes, is_crowded: bool = False) -> bool:
+    def has_referrer(self, id: bytes, is_over_capacity: bool = False) -> bool:
         """Somebody has not ended, or not long ago."""
-        seen, new = {id}, self._of(id)
+        seen, new = {id}, self._direct_referrers(id)
         while new - seen:
             seen |= new
-            new = {asker for here in new for asker in self._of(here)}
-        return any(self._is_open(asker, is_crowded) for asker in seen - {id})
+            new = {asker for here in new for asker in self._direct_referrers(here)}
+        return any(self._is_retained(asker, is_over_capacity) for asker in seen - {id})
 
-    def _of(self, id: bytes) -> set[bytes]:
+    def _direct_referrers(self, id: bytes) -> set[bytes]:
         model = self.model
         found = {t.spec.id for t in model.tasks.values() if any(id == parent for parent, _ in t.spec.depends_on)}
         found |= {t.spec.id for t in model.tasks.values() if id in t.asks}
@@ -46,10 +46,10 @@ class Askers:
             id = calls[0].id
         return self.model.tasks[id].spec.kept_for if id in self.model.tasks else None
 
-    def _is_open(self, id: bytes, is_crowded: bool) -> bool:
+    def _is_retained(self, id: bytes, is_crowded: bool) -> bool:
         item = self.model.edges.item(id)
-        if item.state not in ENDS or (is_crowded and item.state is not State.DEAD):
-            return item.state not in ENDS
+        if item.state not in FINAL_STATES or (is_crowded and item.state is not State.DEAD):
+            return item.state not in FINAL_STATES
         return bool(item.ended + self.keep_ms(item) > self.model.time)
 
     def keep_ms(self, item: Any) -> int:
@@ -62,17 +62,17 @@ class Askers:
         own = [self.model.settings(queue).get(name) for queue in item.queues]
         return max([keep_ms(item.state) if ms is None else ms for ms in own], default=keep_ms(item.state))
 
-    def look_ms(self, item: Any) -> int:
+    def recheck_delay_ms(self, item: Any) -> int:
         return max(self.keep_ms(item), limits.NEEDED_KEEP_MS_MIN, min(self.model.time - item.ended, DAY))
 
-    def is_at_home(self, id: bytes) -> bool:
+    def is_retained_by_group(self, id: bytes) -> bool:
         """It leaves with its group."""
         home = self.model.groups.home(id)
         return home is not None and not home.leaving
 
-    def leave(self, id: bytes) -> None:
+    def expire(self, id: bytes) -> None:
         task = self.model.tasks[id]
-        if self.is_at_home(id) or self.any(id) or self.model.undos.is_owed(task):
-            task.is_held, task.kept_until, task.result_until = True, self.model.time + self.look_ms(task), None
+        if self.is_retained_by_group(id) or self.has_referrer(id) or self.model.undos.is_owed(task):
+            task.is_held, task.kept_until, task.result_until = True, self.model.time + self.recheck_delay_ms(task), None
         else:
             self.model._bury(id)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotFound, SessionLost, TqError, from_wire
-from tq.model.enums import ENDS, State, SubmitOutcome
+from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.model.task_spec import ON_DONE, encode, parse
 from tq.statemachine import commands as c
 from tq.statemachine.schedules import crons
@@ -29,9 +29,11 @@ class Crons:
     def __init__(self, model: Model) -> None:
         self.model = model
         self.crons: dict[str, dict[str, Any]] = {}
-        self.said: dict[bytes, dict[str, str]] = {}  # by session: name -> plan, as text
-        self.first: dict[tuple[str, str], int] = {}  # plans that somebody declares, in the order in which they came
-        self.places = 0
+        self.declarations: dict[bytes, dict[str, str]] = {}  # by session: name -> plan, as text
+        self.declaration_order: dict[
+            tuple[str, str], int
+        ] = {}  # plans that somebody declares, in the order in which they came
+        self.declaration_count = 0
 
     def timers(self) -> list[tuple[int | None, bytes]]:
         found = [(cron["next"], name) for name, cron in self.crons.items() if not cron["paused"]]
@@ -39,7 +41,7 @@ class Crons:
 
     # ---- changes -----------------------------------------------------------------------------------
 
-    def _wrong(self, name: object, plan: dict[str, Any]) -> bool:
+    def _is_invalid(self, name: object, plan: dict[str, Any]) -> bool:
         task = parse(plan["task"])
         only_once = task.idempotency_key or task.not_before_ms or task.depends_on
         waits_twice = task.debounce and (plan["overlap"] in ("queue", "cancel") or plan["jitter_ms"])
@@ -62,12 +64,12 @@ class Crons:
         known = self.model._remembered(command.operation, "cron set")
         if known is not None:
             return known
-        if self._wrong(command.name, plan):
+        if self._is_invalid(command.name, plan):
             return InvalidRequest("")
         self.change(command.name, plan, True)
         return self.model.once(command.operation, "cron set", lambda: True)
 
-    def one(self, operation: bytes, kind: str, name: str, do: Any) -> Any:
+    def update_once(self, operation: bytes, kind: str, name: str, do: Any) -> Any:
         known = self.model._remembered(operation, kind)
         if known is not None:
             return known
@@ -75,7 +77,9 @@ class Crons:
         return answer if isinstance(answer, TqError) else self.model.once(operation, kind, lambda: True)
 
     def remove(self, command: c.CronRemove) -> Any:
-        return self.one(command.operation, "cron remove", command.name, lambda _cron: self.crons.pop(command.name))
+        return self.update_once(
+            command.operation, "cron remove", command.name, lambda _cron: self.crons.pop(command.name)
+        )
 
     def pause(self, command: c.CronPause) -> Any:
         def do(cron: dict[str, Any]) -> None:
@@ -85,7 +89,7 @@ class Crons:
             elif cron["paused"]:
                 cron |= {"paused": None, "revision": self.model.index, "next": now, "aimed": False}
 
-        return self.one(command.operation, "cron pause", command.name, do)
+        return self.update_once(command.operation, "cron pause", command.name, do)
 
     # ---- runs --------------------------------------------------------------------------------------
 
@@ -93,7 +97,7 @@ class Crons:
         spec = parse(cron["plan"]["task"])
         headers = dict(spec.headers) | {"tq-cron": name, "tq-scheduled-at": str(time)}
         late = int.from_bytes(id[8:], "big") % (cron["plan"]["jitter_ms"] + 1)
-        live = [*self.live(cron), id]
+        live = [*self.unfinished_runs(cron), id]
         raw = encode(
             spec._replace(
                 id=id,
@@ -114,8 +118,8 @@ class Crons:
         error = item[3]
         return error if isinstance(error, TqError) else from_wire(error)
 
-    def live(self, cron: dict[str, Any]) -> list[bytes]:
-        return [id for id in cron["live"] if id in self.model.tasks and self.model.tasks[id].state not in ENDS]
+    def unfinished_runs(self, cron: dict[str, Any]) -> list[bytes]:
+        return [id for id in cron["live"] if id in self.model.tasks and self.model.tasks[id].state not in FINAL_STATES]
 
     def run(self, command: c.CronRun) -> Any:
         def do(cron: dict[str, Any]) -> TqError | None:
@@ -125,7 +129,7 @@ class Crons:
                 cron |= trial
             return error
 
-        return self.one(command.id, "cron run", command.name, do)
+        return self.update_once(command.id, "cron run", command.name, do)
 
     def tick(self, command: c.CronTick | c.CronMove) -> Any:
         cron = self.crons.get(command.name)
@@ -144,7 +148,7 @@ class Crons:
             cron["missed"] += command.missed
             return "moved"
         overlap = cron["plan"]["overlap"]
-        behind = [] if overlap == "allow" else self.live(cron)
+        behind = [] if overlap == "allow" else self.unfinished_runs(cron)
         if behind:
             if overlap == "skip" or any(self.model.tasks[id].state is State.WAITING for id in behind):
                 cron["skipped"] += 1
@@ -152,7 +156,7 @@ class Crons:
             if overlap == "cancel":
                 for id in behind:
                     self.model.cancel(id, limits.CANCEL_GRACE_MS_DEFAULT)
-                behind = self.live(cron)
+                behind = self.unfinished_runs(cron)
         error = self.submit(command.name, cron, command.id, command.time, behind)
         return "ran" if error is None else "skipped" if isinstance(error, InvalidState) else "refused"
 
@@ -165,35 +169,35 @@ class Crons:
         said: dict[str, str] = {}
         for name, fields in command.crons:
             plan = DEFAULTS | fields  # type: ignore[operator]
-            if self._wrong(name, plan) or name in said:
+            if self._is_invalid(name, plan) or name in said:
                 answers.append(InvalidRequest(""))
                 continue
             answers.append(None)
             text = said[name] = json.dumps(plan, default=bytes.hex)  # type: ignore[index, arg-type]
-            if (name, text) not in self.first:
-                self.places += 1
-                self.first[name, text] = self.places  # type: ignore[index]
-        before, self.said[command.session] = self.said.get(command.session, {}), said
-        self._settle(before, makes=False)
-        self._settle(said, makes=True)
+            if (name, text) not in self.declaration_order:
+                self.declaration_count += 1
+                self.declaration_order[name, text] = self.declaration_count  # type: ignore[index]
+        before, self.declarations[command.session] = self.declarations.get(command.session, {}), said
+        self._activate_newest(before, may_create=False)
+        self._activate_newest(said, may_create=True)
         return answers
 
-    def over(self, session: bytes) -> None:
-        self._settle(self.said.pop(session, {}), makes=False)
+    def on_session_end(self, session: bytes) -> None:
+        self._activate_newest(self.declarations.pop(session, {}), may_create=False)
 
-    def _settle(self, names: dict[str, str], *, makes: bool) -> None:
-        alive = {(name, plan) for said in self.said.values() for name, plan in said.items()}
-        self.first = {key: place for key, place in self.first.items() if key in alive}
+    def _activate_newest(self, names: dict[str, str], *, may_create: bool) -> None:
+        alive = {(name, plan) for said in self.declarations.values() for name, plan in said.items()}
+        self.declaration_order = {key: place for key, place in self.declaration_order.items() if key in alive}
         for name in names:
-            plans = [(place, plan) for (one, plan), place in self.first.items() if one == name]
+            plans = [(place, plan) for (one, plan), place in self.declaration_order.items() if one == name]
             known = self.crons.get(name)
-            if plans and (makes if known is None else not known["by_hand"]):
+            if plans and (may_create if known is None else not known["by_hand"]):
                 plan = json.loads(max(plans)[1])
                 self.change(name, plan | {"task": bytes.fromhex(plan["task"])}, False)
 
 
 def check(txn: ReadTxn, model: Model) -> None:
-    found = {cron.name: crons.shown(txn, cron) for cron in crons.every(txn)}
+    found = {cron.name: crons.to_view(txn, cron) for cron in crons.iter_all(txn)}
     assert found.keys() == model.crons.crons.keys()
     for name, cron in model.crons.crons.items():
         shown = found[name]

@@ -6,7 +6,7 @@ import copy
 from typing import TYPE_CHECKING, Any
 
 from tq.errors import InvalidRequest, InvalidState, TqError
-from tq.model.enums import ENDS, State, SubmitOutcome
+from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.model.task_spec import Spec
 
 if TYPE_CHECKING:
@@ -18,12 +18,12 @@ ACCEPTED = (SubmitOutcome.CREATED, SubmitOutcome.DUPLICATE)
 class Edges:
     def __init__(self, model: Model) -> None:
         self.model = model
-        self.news: list[tuple[str, bytes, State, str | None, int]] = []
-        self.places = 0
+        self.notifications: list[tuple[str, bytes, State, str | None, int]] = []
+        self.last_position = 0
 
-    def place(self) -> int:
-        self.places += 1
-        return self.places
+    def next_position(self) -> int:
+        self.last_position += 1
+        return self.last_position
 
     # ---- submit ------------------------------------------------------------------------------------
 
@@ -51,7 +51,7 @@ class Edges:
                 if parent in named and parent not in visited:
                     visit(parent)
             if groups and id in groups.named:
-                if id in self._reached(named, id):
+                if id in self._ancestors(named, id):
                     groups.refuse(id, InvalidRequest(""))
                     became[id] = None
                 else:
@@ -60,7 +60,7 @@ class Edges:
             for place, spec in enumerate(specs):
                 if spec is None or spec.id != id or not spec.depends_on:
                     continue
-                if id in self._reached(named, id):
+                if id in self._ancestors(named, id):
                     items[place] = [SubmitOutcome.INVALID, None, None, InvalidRequest("")]
                     became.setdefault(id, None)
                     continue
@@ -79,7 +79,7 @@ class Edges:
         return [items[place] for place in range(len(specs))]
 
     @staticmethod
-    def _reached(named: dict[bytes, list[bytes]], id: bytes) -> set[bytes]:
+    def _ancestors(named: dict[bytes, list[bytes]], id: bytes) -> set[bytes]:
         found: set[bytes] = set()
         new = set(named[id])
         while new:
@@ -87,7 +87,7 @@ class Edges:
             new = {there for here in new for there in named.get(here, ())} - found
         return found
 
-    def unknown(self, spec: Spec) -> bool:
+    def has_unknown_parent(self, spec: Spec) -> bool:
         model = self.model
         known = model.tasks.keys() | model.tombstones.keys() | model.groups.groups.keys() | model.groups.new
         return any(parent not in known for parent, _ in spec.depends_on)
@@ -98,7 +98,7 @@ class Edges:
 
     # ---- life --------------------------------------------------------------------------------------
 
-    def outlook(self, task: Task) -> Any:
+    def evaluate(self, task: Task) -> Any:
         """The edges that are undecided; or (parent, reason), if one can never be met."""
         left = []
         heir = self.model.lanes.heir
@@ -106,16 +106,16 @@ class Edges:
             known = self.item(parent) or self.model.tombstones.get(parent)
             if known is None:
                 return None, "unmet"
-            if known.state not in ENDS:
+            if known.state not in FINAL_STATES:
                 left.append((parent, on))
-            elif why := unmet(on, known.state, known.reason):
+            elif why := skip_reason(on, known.state, known.reason):
                 return parent, why
         return left
 
     def wait(self, task: Task, delay: int | None = None) -> None:
-        self.renew(task)
-        found = self.outlook(task)
-        task.since = self.place()
+        self.apply_replacements(task)
+        found = self.evaluate(task)
+        task.since = self.next_position()
         if isinstance(found, tuple):
             self.skip(task, *found)
         elif found:
@@ -138,30 +138,30 @@ class Edges:
             model.pending(task)
 
     def skip(self, task: Task, parent: bytes, why: str) -> None:
-        self.stand(task, parent)
+        self.record_skip_cause(task, parent)
         self.model.end(task, State.SKIPPED, why)
 
-    def stand(self, task: Task, parent: bytes | None) -> None:
-        task.since, task.undecided, task.comes_with = self.place(), set(), parent
+    def record_skip_cause(self, task: Task, parent: bytes | None) -> None:
+        task.since, task.undecided, task.comes_with = self.next_position(), set(), parent
         if self.item(parent) is not None:
             self.item(parent).has_children = True
 
-    def is_held(self, task: Task) -> bool:
+    def is_unreleased(self, task: Task) -> bool:
         return bool(task.spec.depends_on) and not task.released
 
-    def blocked(self, task: Task) -> TqError | None:
-        is_skipped = self.is_held(task) and isinstance(self.outlook(task), tuple)
+    def validate_retry(self, task: Task) -> TqError | None:
+        is_skipped = self.is_unreleased(task) and isinstance(self.evaluate(task), tuple)
         return InvalidState("") if is_skipped or task.is_undone else None
 
     # ---- news --------------------------------------------------------------------------------------
 
-    def tell(self) -> None:
+    def deliver_notification(self) -> None:
         """What became of one task or group."""
-        what, parent, state, reason, until = self.news.pop(0)
+        what, parent, state, reason, until = self.notifications.pop(0)
         tasks = sorted(self.model.tasks.values(), key=lambda task: task.since)
         if what == "retried":
             for task in [t for t in tasks if t.state is State.SKIPPED and t.comes_with == parent]:
-                self.come_back(task)
+                self.restore_skipped(task)
             return
         for task in tasks:
             if parent in task.wakes and task.since <= until:
@@ -171,15 +171,15 @@ class Edges:
                     continue
                 task.undecided.discard(edge)
                 if reason == "replaced":
-                    self.follow(task, edge, self.model.lanes.heir(self.model.takers.heirs[parent]))
-                elif why := unmet(edge[1], state, reason):
+                    self.follow_replacement(task, edge, self.model.lanes.heir(self.model.takers.heirs[parent]))
+                elif why := skip_reason(edge[1], state, reason):
                     self.skip(task, parent, why)
                 elif not task.undecided:
                     self.release(task)
         if reason == "replaced":
             self.model.takers.free(self.model.takers.heirs.pop(parent))
 
-    def follow(self, task: Task, edge: tuple[bytes, int], heir: bytes) -> None:
+    def follow_replacement(self, task: Task, edge: tuple[bytes, int], heir: bytes) -> None:
         """Another one took the place of its parent."""
         edges = set(task.spec.depends_on) - {edge}
         is_double = (heir, edge[1]) in edges
@@ -190,15 +190,15 @@ class Edges:
             self.model.takers.end(before)
             self.model.takers.begin(task)
         known = self.model.tasks[heir]
-        if not is_double and known.state not in ENDS:
+        if not is_double and known.state not in FINAL_STATES:
             task.undecided.add((heir, edge[1]))
             known.has_children = True
-        elif not is_double and (why := unmet(edge[1], known.state, known.reason)):
+        elif not is_double and (why := skip_reason(edge[1], known.state, known.reason)):
             self.skip(task, heir, why)
         elif not task.undecided:
             self.release(task)
 
-    def renew(self, task: Task, with_inputs: bool = False) -> None:
+    def apply_replacements(self, task: Task, with_inputs: bool = False) -> None:
         heir = self.model.lanes.heir
         if with_inputs:
             task.spec = task.spec._replace(inputs=tuple((heir(parent), to) for parent, to in task.spec.inputs))
@@ -206,18 +206,18 @@ class Edges:
             depends_on=tuple(sorted({(heir(parent), on) for parent, on in task.spec.depends_on}))
         )
 
-    def come_back(self, task: Task) -> None:
-        found = self.outlook(task)
+    def restore_skipped(self, task: Task) -> None:
+        found = self.evaluate(task)
         if not isinstance(found, tuple):
             self.model.again(task, None)
         elif found[0] is None:
             task.comes_with = None
         else:
             task.reason = found[1]
-            self.stand(task, found[0])
+            self.record_skip_cause(task, found[0])
 
 
-def unmet(on: int, state: State, reason: str | None) -> str | None:
+def skip_reason(on: int, state: State, reason: str | None) -> str | None:
     if on == 2:
         return None
     if reason == "unneeded":

@@ -9,7 +9,7 @@ import attrs
 
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound, TqError
-from tq.model.enums import ENDS, State, SubmitOutcome
+from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.statemachine import commands as c
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ NO_FAILURE = ("unneeded", "replaced")
 class Member:
     id: bytes
     is_step: bool
-    became: tuple[State, str | None] | None = None  # when it was purged
+    purged_as: tuple[State, str | None] | None = None  # when it was purged
 
 
 @dataclass
@@ -31,8 +31,8 @@ class Call:
 
     id: bytes  # of the task or group that it means
     is_step: bool
-    is_again: bool
-    named: bytes  # its own, where that is another one
+    is_alias: bool
+    call_id: bytes  # its own, where that is another one
 
 
 @dataclass
@@ -44,10 +44,10 @@ class Group:
     reason: str | None = None
     members: list[Member] = field(default_factory=list)
     calls: list[Call] = field(default_factory=list)
-    rings: int | None = None
+    timer_ms: int | None = None
     cancelled: bool = False
     abandoned: bool = False
-    leaving: bool = False
+    is_purging: bool = False
     retries: int = 0
     alone: bool = False
     has_children: bool = False
@@ -56,46 +56,48 @@ class Group:
 
     @property
     def rows(self) -> list[Member]:
-        return [member for member in self.members if member.became is None]
+        return [member for member in self.members if member.purged_as is None]
 
 
 class Groups:
     def __init__(self, model: Model) -> None:
         self.model = model
         self.groups: dict[bytes, Group] = {}
-        self.works: list[tuple[str, bytes, list[bytes], Any]] = []
+        self.work_queue: list[tuple[str, bytes, list[bytes], Any]] = []
         self.new: set[bytes] = set()  # of the submission that is judged
 
-    def home(self, id: bytes) -> Group | None:
+    def group_of(self, id: bytes) -> Group | None:
         found = [group for group in self.groups.values() if any(member.id == id for member in group.rows)]
         return found[0] if found else None
 
-    def fate(self, member: Member) -> tuple[State, str | None]:
-        if member.became is not None:
-            return member.became
+    def state_of(self, member: Member) -> tuple[State, str | None]:
+        if member.purged_as is not None:
+            return member.purged_as
         item = self.model.tasks.get(member.id) or self.groups[member.id]
         return item.state, item.reason
 
-    def is_live(self, group: Group) -> bool:
-        return group.retries > 0 or any(self.fate(member)[0] not in ENDS for member in group.members)
+    def has_unfinished(self, group: Group) -> bool:
+        return group.retries > 0 or any(self.state_of(member)[0] not in FINAL_STATES for member in group.members)
 
     def has_failed(self, group: Group) -> bool:
-        fates = [self.fate(member) for member in group.members if not member.is_step]
-        return any(state in ENDS and state is not State.COMPLETED and why not in NO_FAILURE for state, why in fates)
+        fates = [self.state_of(member) for member in group.members if not member.is_step]
+        return any(
+            state in FINAL_STATES and state is not State.COMPLETED and why not in NO_FAILURE for state, why in fates
+        )
 
-    def take_place(self, former: bytes, heir: bytes) -> None:
-        home = self.home(former)
-        if home is not None and not home.cancelled and self.home(heir) is None:
+    def replace_member(self, former: bytes, heir: bytes) -> None:
+        home = self.group_of(former)
+        if home is not None and not home.cancelled and self.group_of(heir) is None:
             next(member for member in home.rows if member.id == former).id = heir
-            call = next(call for call in home.calls if call.id == former and not call.is_again)
-            call.id, call.named = heir, b""
+            call = next(call for call in home.calls if call.id == former and not call.is_alias)
+            call.id, call.call_id = heir, b""
 
     # ---- submit ------------------------------------------------------------------------------------
 
     def submit(self, command: c.SubmitGroups) -> list[list[Any]]:
         model = self.model
         before = model.before()
-        judging = Judging(self, command)
+        judging = GroupSubmission(self, command)
         items = model.judge(command.specs, judging)
         self.new.clear()
         if any(item and item[0] not in (0, 1) for item in [*items, *judging.items]):
@@ -106,8 +108,8 @@ class Groups:
 
     # ---- life --------------------------------------------------------------------------------------
 
-    def wanted_state(self, group: Group) -> State:
-        if self.is_live(group) or group.open is not None:
+    def derive_state(self, group: Group) -> State:
+        if self.has_unfinished(group) or group.open is not None:
             return State.RUNNING
         if group.cancelled:
             return State.CANCELLED
@@ -119,8 +121,8 @@ class Groups:
             self.settle()
             if self.model.edges.news:
                 self.model.edges.tell()
-            elif self.works:
-                self.work(*self.works.pop(0))
+            elif self.work_queue:
+                self.run_work(*self.work_queue.pop(0))
             else:
                 break
         for group in self.groups.values():
@@ -129,71 +131,71 @@ class Groups:
     def settle(self) -> None:
         while True:
             for _, group in sorted(self.groups.items()):
-                if self.wanted_state(group) is not group.state:
-                    self.change(group, self.wanted_state(group))
+                if self.derive_state(group) is not group.state:
+                    self.change(group, self.derive_state(group))
                     break
-                if group.leaving and group.state in ENDS and not group.calls:
-                    self.bury(group)
+                if group.is_purging and group.state in FINAL_STATES and not group.calls:
+                    self.delete(group)
                     break
             else:
                 break
 
     def change(self, group: Group, state: State) -> None:
         model = self.model
-        if group.state in ENDS:
-            group.cancelled = group.abandoned = group.leaving = False
-            group.rings = None
+        if group.state in FINAL_STATES:
+            group.cancelled = group.abandoned = group.is_purging = False
+            group.timer_ms = None
             if group.has_children and not group.alone:
                 model.edges.news.append(("retried", group.id, State.RUNNING, None, 0))
-            outer = self.home(group.id)
+            outer = self.group_of(group.id)
             if outer is not None and group.alone:
                 outer.alone = True
         group.state, group.reason = state, None
-        if state in ENDS:
+        if state in FINAL_STATES:
             if state is State.DEAD:
                 group.reason = "abandoned" if group.abandoned else "members"
             group.ended = model.time
-            group.rings = model.time + model.askers.keep_ms(group)
+            group.timer_ms = model.time + model.askers.keep_ms(group)
             if group.has_children:
                 model.edges.news.append(("ended", group.id, state, group.reason, model.edges.place()))
 
-    def bury(self, group: Group) -> None:
+    def delete(self, group: Group) -> None:
         from tests.simulation.statemachine.model import Tombstone
 
-        self.left(group.id, group.state, group.reason)
+        self.on_member_purged(group.id, group.state, group.reason)
         del self.groups[group.id]
         until = self.model.time + limits.TOMBSTONE_KEEP_MS_DEFAULT
         self.model.tombstones[group.id] = Tombstone(None, group.state, until, group.reason, group.name)
 
-    def left(self, id: bytes, state: State, reason: str | None) -> None:
+    def on_member_purged(self, id: bytes, state: State, reason: str | None) -> None:
         """It is purged."""
-        home = self.home(id)
+        home = self.group_of(id)
         if home is not None:
-            next(member for member in home.rows if member.id == id).became = (state, reason)
-            if home.leaving:
-                home.calls = [call for call in home.calls if call.id != id or call.is_again]
+            next(member for member in home.rows if member.id == id).purged_as = (state, reason)
+            if home.is_purging:
+                home.calls = [call for call in home.calls if call.id != id or call.is_alias]
 
-    def ring(self, id: bytes) -> None:
+    def fire_timer(self, id: bytes) -> None:
         group = self.groups[id]
-        group.rings = None
-        if group.state in ENDS and not self.model.askers.is_at_home(id) and not self.model.askers.any(id):
+        group.timer_ms = None
+        if group.state in FINAL_STATES and not self.model.askers.is_at_home(id) and not self.model.askers.any(id):
             self.purge(group)
-        elif group.state in ENDS:
-            group.rings = self.model.time + self.model.askers.look_ms(group)
-        elif self.is_live(group):
+        elif group.state in FINAL_STATES:
+            group.timer_ms = self.model.time + self.model.askers.look_ms(group)
+        elif self.has_unfinished(group):
             assert group.open is not None
-            group.rings = self.model.time + group.open
+            group.timer_ms = self.model.time + group.open
         else:
             group.open, group.abandoned = None, True
 
     # ---- all members -------------------------------------------------------------------------------
 
     def cancel(self, group: Group, grace: int) -> list[Any]:
-        if group.state not in ENDS:
+        if group.state not in FINAL_STATES:
             if group.open is not None:
-                group.open = group.rings = None
+                group.open = group.timer_ms = None
             group.cancelled = True
-            self.order("cancel", group, grace)
+            self.queue_work("cancel", group, grace)
         return [group.state, None]
 
     def retry(self, group: Group, delay: int, alone: bool) -> list[Any]:
@@ -201,20 +203,20 @@ class Groups:
             return [group.state, InvalidState("")]
         group.retries += 1
         group.alone |= alone
-        self.order("retry alone" if alone else "retry", group, delay)
+        self.queue_work("retry alone" if alone else "retry", group, delay)
         return [State.RUNNING, None]
 
     def purge(self, group: Group) -> list[Any]:
-        if group.state not in ENDS:
+        if group.state not in FINAL_STATES:
             return [group.state, InvalidState("")]
-        group.leaving = True
-        self.order("purge", group, 0)
+        group.is_purging = True
+        self.queue_work("purge", group, 0)
         return [group.state, None]
 
-    def order(self, verb: str, group: Group, argument: int) -> None:
-        self.works.append((verb, group.id, [member.id for member in group.rows], argument))
+    def queue_work(self, verb: str, group: Group, argument: int) -> None:
+        self.work_queue.append((verb, group.id, [member.id for member in group.rows], argument))
 
-    def work(self, verb: str, id: bytes, ids: list[bytes], argument: Any) -> None:
+    def run_work(self, verb: str, id: bytes, ids: list[bytes], argument: Any) -> None:
         model = self.model
         if verb == "undo":
             model.undos.go_on(id)
@@ -225,19 +227,19 @@ class Groups:
             elif verb == "cancel":
                 model.cancel(member, argument)
             elif verb == "purge":
-                if task is None or task.state in ENDS:
+                if task is None or task.state in FINAL_STATES:
                     model.purge(member)
             elif task is None or (task.reason not in NO_FAILURE and not model.edges.blocked(task)):
                 model.retry(member, argument, verb == "retry alone")
         if verb.startswith("retry"):
             self.groups[id].retries -= 1
-        elif verb == "purge" and id in self.groups and self.groups[id].leaving:
+        elif verb == "purge" and id in self.groups and self.groups[id].is_purging:
             group = self.groups[id]
             left = [member.id for member in group.rows]
-            group.calls = [call for call in group.calls if call.id in left and not call.is_again]
+            group.calls = [call for call in group.calls if call.id in left and not call.is_alias]
 
 
-class Judging:
+class GroupSubmission:
     """Of the groups of one submission."""
 
     def __init__(self, groups: Groups, command: c.SubmitGroups) -> None:
@@ -245,17 +247,17 @@ class Judging:
         self.model = groups.model
         self.command = command = attrs.evolve(command, groups=[*command.groups])
         self.items: list[Any] = [None] * len(command.groups)
-        self.joining: dict[bytes, tuple[Group | None, list[Member]]] = {}
+        self.plans: dict[bytes, tuple[Group | None, list[Member]]] = {}
         self.calls: dict[bytes, list[Call]] = {}
         self.named: dict[bytes, list[bytes]] = {}
-        self.grown: set[bytes] = set()
+        self.extended_groups: set[bytes] = set()
         self.before = set(self.model.tasks)
-        self.heirs = {id: self.model.lanes.heir(id) for id in self.model.lanes.heirs}
+        self.replacements = {id: self.model.lanes.heir(id) for id in self.model.lanes.heirs}
         specs = {read.id for raw in command.specs if (read := self.model.read_spec(raw)) is not None}
         seen: list[bytes] = []
         for place, (id, _name, _open, members, steps) in enumerate(command.groups):
             if command.by is not None and id == command.by[0]:
-                home = groups.home(id)
+                home = groups.group_of(id)
                 if home is None:
                     self.items[place] = [SubmitOutcome.INVALID, None, None, InvalidState("")]
                     continue
@@ -269,30 +271,30 @@ class Judging:
             else:
                 self.named[id] = here
 
-    def refuse(self, id: bytes, error: TqError) -> None:
+    def reject(self, id: bytes, error: TqError) -> None:
         outcome = SubmitOutcome.CONFLICT if isinstance(error, Conflict) else SubmitOutcome.INVALID
-        self.items[self.place(id)] = [outcome, None, None, error]
+        self.items[self.position(id)] = [outcome, None, None, error]
 
-    def place(self, id: bytes) -> int:
+    def position(self, id: bytes) -> int:
         return next(at for at, row in enumerate(self.command.groups) if row[0] == id)
 
-    def judge(self, id: bytes, became: dict[bytes, bytes | None]) -> bytes | None:
+    def validate(self, id: bytes, became: dict[bytes, bytes | None]) -> bytes | None:
         try:
-            outcome, state, meant = self._judge(id, became)
+            outcome, state, meant = self._plan(id, became)
         except TqError as error:
-            self.refuse(id, error)
+            self.reject(id, error)
             return None
-        self.items[self.place(id)] = [outcome, state, meant, None]
+        self.items[self.position(id)] = [outcome, state, meant, None]
         return meant
 
-    def _judge(self, id: bytes, became: dict[bytes, bytes | None]) -> tuple[SubmitOutcome, State, bytes]:
-        from tests.simulation.statemachine.model import NeedsRefused
+    def _plan(self, id: bytes, became: dict[bytes, bytes | None]) -> tuple[SubmitOutcome, State, bytes]:
+        from tests.simulation.statemachine.model import ParentRejected
 
         model = self.model
-        _, name, _, _, steps = self.command.groups[self.place(id)]
+        _, name, _, _, steps = self.command.groups[self.position(id)]
         if any(became.get(named, b"") is None for named in self.named[id]):
-            raise NeedsRefused("")
-        members = {named: self._meant(named, became) for named in self.named[id]}
+            raise ParentRejected("")
+        members = {named: self._resolve_member(named, became) for named in self.named[id]}
         group = self.groups.groups.get(id)
         if group is None:
             gone = model.tombstones.get(id)
@@ -312,7 +314,7 @@ class Judging:
         homes: set[bytes] = set()
         known: list[bytes] = []
         for named, meant in members.items():
-            home = self._home(meant, named, group)
+            home = self._check_membership(meant, named, group)
             if home is None:
                 if meant not in [member.id for member in new]:
                     new.append(Member(meant, named in steps))
@@ -326,7 +328,7 @@ class Judging:
             if other is None or len(homes) > 1 or new or other.name != name or len(other.rows) != size:
                 raise Conflict("")
             return SubmitOutcome.DUPLICATE, other.state, other.id
-        if name is None and group is not None and (new or not self._has_placed(group, self.named[id])):
+        if name is None and group is not None and (new or not self._has_row_for(group, self.named[id])):
             known = [named for named in known if named == members[named]]
         calls = self.calls[id] = []
         for named, meant in members.items():
@@ -334,31 +336,31 @@ class Judging:
                 is_again = meant not in [m.id for m in new] or meant in [call.id for call in calls]
                 calls.append(Call(meant, named in steps, is_again, b"" if named == meant else named))
         if calls and group is not None:
-            self._may_grow(group, [member.id for member in new])
-        self.joining[id] = group, new
+            self._check_addition(group, [member.id for member in new])
+        self.plans[id] = group, new
         if group is None:
             self.groups.new.add(id)
             return SubmitOutcome.CREATED, State.RUNNING, id
         return SubmitOutcome.DUPLICATE, group.state, id
 
     @staticmethod
-    def _has_placed(group: Group, named: list[bytes]) -> bool:
+    def _has_row_for(group: Group, named: list[bytes]) -> bool:
         """Some of these calls are others' tasks, and have their places."""
-        return any(call.named in named for call in group.calls if call.named)
+        return any(call.call_id in named for call in group.calls if call.call_id)
 
-    def _meant(self, named: bytes, became: dict[bytes, bytes | None]) -> bytes:
+    def _resolve_member(self, named: bytes, became: dict[bytes, bytes | None]) -> bytes:
         meant = became.get(named)
         if meant is None:
             raise InvalidRequest("")
-        return meant if self.groups.home(meant) is not None else self.heirs.get(meant, meant)
+        return meant if self.groups.group_of(meant) is not None else self.replacements.get(meant, meant)
 
-    def _home(self, id: bytes, named: bytes, group: Group | None) -> bytes | None:
-        for one, (_, new) in self.joining.items():
+    def _check_membership(self, id: bytes, named: bytes, group: Group | None) -> bytes | None:
+        for one, (_, new) in self.plans.items():
             if id in [member.id for member in new]:
                 return one
         if self._is_new(id):
             return None
-        home = self.groups.home(id)
+        home = self.groups.group_of(id)
         if home is not None:
             return home.id
         task = self.model.tasks.get(id)
@@ -370,21 +372,21 @@ class Judging:
         return None
 
     def _is_new(self, id: bytes) -> bool:
-        if id in self.joining:
-            return self.joining[id][0] is None
+        if id in self.plans:
+            return self.plans[id][0] is None
         return id in self.model.tasks and id not in self.before
 
     @staticmethod
     def _may_wait(task: Task) -> bool:
         return task.state is not State.COMPLETED and bool(task.spec.depends_on)
 
-    def _may_grow(self, group: Group, new: list[bytes]) -> None:
-        if self.grown - {group.id}:
+    def _check_addition(self, group: Group, new: list[bytes]) -> None:
+        if self.extended_groups - {group.id}:
             raise InvalidRequest("")
-        self.grown.add(group.id)
+        self.extended_groups.add(group.id)
         if group.cancelled:
             raise InvalidState("")
-        if self.command.by is not None and not self._adder_runs():
+        if self.command.by is not None and not self._is_adder_running():
             raise InvalidState("")
         if group.open is None and not self._is_inside(group):
             raise InvalidState("")
@@ -392,8 +394,8 @@ class Judging:
         while True:
             more = set(above)
             for id in above:
-                if id in self.joining:
-                    more |= {member.id for member in self.joining[id][1]}
+                if id in self.plans:
+                    more |= {member.id for member in self.plans[id][1]}
                 elif self._is_new(id):
                     more |= {parent for parent, _ in self.model.tasks[id].spec.depends_on}
             if more == above:
@@ -405,7 +407,7 @@ class Judging:
                 continue
             if other is not None and other.state is not State.COMPLETED:
                 raise InvalidRequest("")
-            if task is not None and self._may_wait(task) and self.groups.home(id) is not group:
+            if task is not None and self._may_wait(task) and self.groups.group_of(id) is not group:
                 raise InvalidRequest("")
 
     def _waits_for(self, group: Group, id: bytes) -> bool:
@@ -419,7 +421,7 @@ class Judging:
             for task in self.model.tasks.values()
         )
 
-    def _adder_runs(self) -> bool:
+    def _is_adder_running(self) -> bool:
         id, fence = self.command.by or (b"", 0)
         task = self.model.tasks.get(id)
         return task is not None and task.state is State.RUNNING and task.fence == fence
@@ -429,24 +431,24 @@ class Judging:
         return adder is not None and self._is_within(adder, group)
 
     def _is_within(self, task: Task, group: Group) -> bool:
-        home = self.groups.home(task.spec.id)
+        home = self.groups.group_of(task.spec.id)
         while home is not None and home is not group:
-            home = self.groups.home(home.id)
+            home = self.groups.group_of(home.id)
         return home is group
 
     def write(self) -> None:
         model = self.model
-        for id, (group, new) in self.joining.items():
-            _, name, open_ms, _, _ = self.command.groups[self.place(id)]
+        for id, (group, new) in self.plans.items():
+            _, name, open_ms, _, _ = self.command.groups[self.position(id)]
             if group is None:
                 group = self.groups.groups[id] = Group(id, name, open_ms)
             elif open_ms is None and group.open is not None and not self._is_inside(group):
-                group.open = group.rings = None
+                group.open = group.timer_ms = None
             if open_ms is not None and group.open is not None:
-                group.open, group.rings = open_ms, self.model.time + open_ms
+                group.open, group.timer_ms = open_ms, self.model.time + open_ms
             group.members += new
             outer: Group | None = group
             while outer is not None:
                 outer.queues |= {model.tasks[m.id].spec.queue for m in new if m.id in model.tasks}
-                outer = self.groups.home(outer.id)
+                outer = self.groups.group_of(outer.id)
             group.calls += self.calls[id]

@@ -4,65 +4,65 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from tq.model.enums import ENDS, State
+from tq.model.enums import FINAL_STATES, State
 from tq.model.task_spec import Spec
 
 if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model, Task
 
 
-class Takers:
+class Inputs:
     def __init__(self, model: Model) -> None:
         self.model = model
-        self.heirs: dict[bytes, bytes] = {}  # by whom they replaced, until all that depend on that one know
+        self.replacements: dict[bytes, bytes] = {}  # by whom they replaced, until all that depend on that one know
 
-    def keep(self, id: bytes) -> bool:
+    def blocks_purge(self, id: bytes) -> bool:
         """It cannot be purged by hand. Who was skipped because of it does not need it."""
         is_completed = self.model.tasks[id].state is State.COMPLETED
-        return id in self.heirs.values() or any(
+        return id in self.replacements.values() or any(
             task.state is not State.COMPLETED and (is_completed or task.state is not State.SKIPPED)
             for task in self.model.tasks.values()
             if any(id == parent for parent, _ in task.spec.inputs)
         )
 
-    def are_asked_for(self, id: bytes) -> bool:
+    def has_durable_owner(self, id: bytes) -> bool:
         """By a function that has not ended: a task or group, or one that it is in."""
         home = self.model.groups.home(id)
         kept_for = self.model.askers.kept_for(id)
-        return (home is not None and self.are_asked_for(home.id)) or any(
-            task.state not in ENDS and (task.spec.id == kept_for or id in task.asks)
+        return (home is not None and self.has_durable_owner(home.id)) or any(
+            task.state not in FINAL_STATES and (task.spec.id == kept_for or id in task.asks)
             for task in self.model.tasks.values()
         )
 
-    def are_left(self, id: bytes) -> bool:
+    def has_consumer(self, id: bytes) -> bool:
         """Somebody may still need the result of this task."""
-        return id in self.heirs.values() or any(
+        return id in self.replacements.values() or any(
             task.state is not State.COMPLETED and any(id == parent for parent, _ in task.spec.inputs)
             for task in self.model.tasks.values()
         )
 
-    def miss(self, spec: Spec) -> bool:
+    def has_missing_input(self, spec: Spec) -> bool:
         """What it wants to take is gone."""
         known = [self.model.tasks.get(parent) for parent, _ in spec.inputs]
         return any(task is None or (task.state is State.COMPLETED and task.result is None) for task in known)
 
-    def begin(self, task: Task) -> None:
+    def register(self, task: Task) -> None:
         """It was submitted."""
         for parent, _ in task.spec.inputs:
             taken = self.model.tasks[parent]
             taken.has_children = True
-            if taken.state in ENDS:
+            if taken.state in FINAL_STATES:
                 taken.is_held, taken.kept_until, taken.result_until = True, None, None
 
-    def end(self, task: Task, is_leaving: bool = False) -> None:
+    def release_all(self, task: Task, is_leaving: bool = False) -> None:
         """It completed, or was purged."""
         for parent in dict.fromkeys(parent for parent, _ in task.spec.inputs):
-            self.free(parent, is_leaving)
+            self.release(parent, is_leaving)
 
-    def free(self, id: bytes, is_leaving: bool = False) -> None:
+    def release(self, id: bytes, is_leaving: bool = False) -> None:
         """Its times begin, if nobody needs it any more; they began long ago, if nobody did."""
         taken = self.model.tasks.get(id)
-        if taken is not None and taken.is_held and taken.kept_until is None and not self.are_left(id):
+        if taken is not None and taken.is_held and taken.kept_until is None and not self.has_consumer(id):
             keep = self.model.keep_ms(taken, taken.state)
             since = taken.ended or 0 if is_leaving else self.model.time
             taken.kept_until = max(self.model.time, since + keep)
@@ -73,4 +73,4 @@ class Takers:
         """Who depends on the former one does not know yet."""
         if self.model.tasks[former].has_children:
             self.model.tasks[heir].has_children = True
-            self.heirs[former] = heir
+            self.replacements[former] = heir

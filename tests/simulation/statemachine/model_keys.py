@@ -9,7 +9,7 @@ from tq.errors import Backpressure, Conflict, InvalidRequest, InvalidState, NotF
 from tq.statemachine import commands as c
 
 PERMISSIONS = ("submit", "read", "work", "operate", "admin")
-WRITTEN_DOWN = {
+AUDITED_COMMANDS = {
     c.QueueSet: "queue.set",
     c.Retry: "tasks.retry",
     c.Purge: "tasks.purge",
@@ -29,7 +29,7 @@ WRITTEN_DOWN = {
 class Keys:
     def __init__(self) -> None:
         self.keys: dict[str, dict[str, Any]] = {}
-        self.notes: list[tuple[int, str, str, str, str]] = []  # time, by, address, what, outcome
+        self.audit_log: list[tuple[int, str, str, str, str]] = []  # time, by, address, what, outcome
 
     def create(self, now: int, command: c.KeyCreate) -> Any:
         if not set(command.permissions) <= set(PERMISSIONS) or not command.permissions:
@@ -53,7 +53,7 @@ class Keys:
             is_same = lasts == command.expires_in_ms and all(known[name] == wanted[name] for name in asked)
             if not is_same or command.secret not in [secret for secret, _ in known["secrets"]]:
                 return Conflict("")
-            return self.shown(command.key)
+            return self.view(command.key)
         if any(key["name"] == command.name and key["ended_ms"] is None for key in self.keys.values()):
             return Conflict("")
         if len(self.keys) >= limits.KEYS_MAX:
@@ -62,7 +62,7 @@ class Keys:
                 return Backpressure("")
             del self.keys[min(ended)[1]]
         self.keys[command.key] = wanted
-        return self.shown(command.key)
+        return self.view(command.key)
 
     def find(self, key: str) -> str | None:
         if key in self.keys:
@@ -76,7 +76,7 @@ class Keys:
             return NotFound("")
         if self.keys[id]["ended_ms"] is None:
             self.keys[id] |= {"ended_ms": now, "revoked": True}
-        return self.shown(id)
+        return self.view(id)
 
     def rotate(self, now: int, command: c.KeyRotate) -> Any:
         id = self.find(command.key)
@@ -89,7 +89,7 @@ class Keys:
         if present != command.secret:
             old = [(present, now + command.keep_ms)] if command.keep_ms else []
             key["secrets"] = [(command.secret, None), *old]
-        return self.shown(id)
+        return self.view(id)
 
     def timers(self) -> list[tuple[int, bytes]]:
         found = []
@@ -99,22 +99,22 @@ class Keys:
                 found.append((min(time for time in times if time), id.encode().ljust(16, b"\0")))
         return found
 
-    def ring(self, now: int, id: bytes) -> None:
+    def fire_timer(self, now: int, id: bytes) -> None:
         key = self.keys[id.rstrip(b"\0").decode()]
         if key["expires_ms"] and key["expires_ms"] <= now:
             key["ended_ms"] = now
         else:
             key["secrets"] = [(secret, until) for secret, until in key["secrets"] if not until or until > now]
 
-    def is_good(self, id: str) -> bool:
+    def is_active(self, id: str) -> bool:
         return id in self.keys and self.keys[id]["ended_ms"] is None
 
-    def note(self, now: int, command: c.Audited | c.AuditNote, what: str, answer: Any) -> None:
+    def audit(self, now: int, command: c.Audited | c.AuditNote, what: str, answer: Any) -> None:
         outcome = answer.code if isinstance(answer, TqError) else ""
-        self.notes = [note for note in self.notes if note[0] + limits.AUDIT_KEEP_MS > now]
-        self.notes = [*self.notes, (now, command.by, command.address, what, outcome)][-limits.AUDIT_ROWS_MAX :]
+        self.audit_log = [note for note in self.audit_log if note[0] + limits.AUDIT_KEEP_MS > now]
+        self.audit_log = [*self.audit_log, (now, command.by, command.address, what, outcome)][-limits.AUDIT_ROWS_MAX :]
 
-    def shown(self, id: str) -> dict[str, Any]:
+    def view(self, id: str) -> dict[str, Any]:
         key = dict(self.keys[id])
         untils = [until for _, until in key.pop("secrets") if until]
         return key | {"old_secret_until_ms": untils[0] if untils else None}

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from tests.simulation.statemachine.model_rates import Bucket
 from tq import limits
-from tq.model.enums import ENDS, State
+from tq.model.enums import FINAL_STATES, State
 from tq.model.rates import Rate, parse
 from tq.model.task_spec import Spec
 from tq.store import keys
@@ -17,25 +17,25 @@ if TYPE_CHECKING:
 Key = tuple[str, str, str]  # kind, queue, key
 
 
-class Lanes:
+class KeyLimits:
     def __init__(self, model: Model) -> None:
         self.model = model
-        self.said: dict[Key, int | str] = {}
+        self.configured: dict[Key, int | str] = {}
         self.used: dict[Key, int] = {}
         self.buckets: dict[Key, Bucket] = {}
         self.timed: dict[str, tuple[bytes, int]] = {}  # unique for a time: the first task, until when
-        self.rings: set[tuple[int, bytes]] = set()
+        self.unique_timers: set[tuple[int, bytes]] = set()
         self.waiting: dict[object, tuple[bytes, int]] = {}  # debounced: who waits, since when the first one did
-        self.heirs: dict[bytes, bytes] = {}  # who was replaced: the first of those that were in a row
-        self.runs: dict[bytes, bytes] = {}  # the same of those that are not replaced, too
-        self.lasts: dict[bytes, bytes] = {}  # by that one
+        self.replaced: dict[bytes, bytes] = {}  # who was replaced: the first of those that were in a row
+        self.chains: dict[bytes, bytes] = {}  # the same of those that are not replaced, too
+        self.chain_ends: dict[bytes, bytes] = {}  # by that one
 
     # ---- who may start -----------------------------------------------------------------------------
 
-    def is_free(self, task: Task) -> bool:
-        return self.has_turn(task) and all(self.is_open(key) for key in keys_of(task.spec))
+    def can_start(self, task: Task) -> bool:
+        return self.holds_order_key(task) and all(self.is_open(key) for key in keys_of(task.spec))
 
-    def has_turn(self, task: Task) -> bool:
+    def holds_order_key(self, task: Task) -> bool:
         order = task.spec.order_key
         if order is None:
             return True
@@ -51,22 +51,22 @@ class Lanes:
         settings = self.model.settings(queue)
         if kind == "slots":
             running = [t for t in self.model.tasks.values() if t.state is State.RUNNING and key in keys_of(t.spec)]
-            return len(running) < int(self.said.get(key) or settings.get("key_concurrency") or 1)
+            return len(running) < int(self.configured.get(key) or settings.get("key_concurrency") or 1)
         rate = self.rate(key)
         return rate is None or self.bucket(key).free(self.model.time, rate) > 0
 
     def rate(self, key: Key) -> Rate | None:
-        text = self.said.get(key) or self.model.settings(key[1]).get("key_rate")
+        text = self.configured.get(key) or self.model.settings(key[1]).get("key_rate")
         return parse("rate", text) if text else None
 
     def bucket(self, key: Key) -> Bucket:
         return self.buckets.setdefault(key, Bucket())
 
-    def shown(self) -> set[bytes]:
+    def ready_ids(self) -> set[bytes]:
         """Pending tasks that could be granted now, of those with equal keys, type and priority only the first."""
         first: dict[object, Task] = {}
         for task in self.model.tasks.values():
-            if task.state is State.PENDING and self.is_free(task):
+            if task.state is State.PENDING and self.can_start(task):
                 own = keys_of(task.spec)
                 lane = (own, task.spec.type, bool(task.spec.inputs), task.spec.priority) if own else task.spec.id
                 if lane not in first or task.entered < first[lane].entered:
@@ -75,7 +75,7 @@ class Lanes:
 
     # ---- unique for a time -------------------------------------------------------------------------
 
-    def first(self, key: str) -> bytes | None:
+    def timed_unique_holder(self, key: str) -> bytes | None:
         id, until = self.timed.get(key, (b"", 0))
         return id if until > self.model.time else None
 
@@ -83,50 +83,50 @@ class Lanes:
         if spec.unique is not None and spec.unique_ms is not None:
             until = self.model.time + spec.unique_ms
             self.timed[spec.unique[0]] = (spec.id, until)
-            self.rings.add((until, keys.hashed(spec.unique[0])[:16]))
+            self.unique_timers.add((until, keys.hash_key(spec.unique[0])[:16]))
 
     # ---- debounce ----------------------------------------------------------------------------------
 
     def due(self, spec: Spec) -> int:
         assert spec.debounce is not None
         _, wait, at_most = spec.debounce
-        _, since = self.waiting.get(debounced(spec), (b"", self.model.time))
+        _, since = self.waiting.get(debounce_key(spec), (b"", self.model.time))
         due = self.model.time + wait
         return min(due, since + at_most) if at_most else due
 
-    def take_place(self, spec: Spec) -> bytes | None:
+    def replace_previous(self, spec: Spec) -> bytes | None:
         """Of which task."""
-        former, since = self.waiting.get(debounced(spec), (None, self.model.time))
-        self.waiting[debounced(spec)] = (spec.id, since)
+        former, since = self.waiting.get(debounce_key(spec), (None, self.model.time))
+        self.waiting[debounce_key(spec)] = (spec.id, since)
         if former is not None:
-            self.runs[former] = self.runs.get(former, former)
-            self.runs[spec.id] = self.heirs[former] = self.runs[former]
-            self.lasts[self.runs[former]] = spec.id
+            self.chains[former] = self.chains.get(former, former)
+            self.chains[spec.id] = self.replaced[former] = self.chains[former]
+            self.chain_ends[self.chains[former]] = spec.id
         return former
 
-    def over(self, task: Task) -> None:
-        if task.spec.debounce is not None and self.waiting.get(debounced(task.spec), (b"",))[0] == task.spec.id:
-            del self.waiting[debounced(task.spec)]
+    def release_debounce_key(self, task: Task) -> None:
+        if task.spec.debounce is not None and self.waiting.get(debounce_key(task.spec), (b"",))[0] == task.spec.id:
+            del self.waiting[debounce_key(task.spec)]
 
-    def heir(self, id: bytes) -> bytes:
-        return self.lasts[self.heirs[id]] if id in self.heirs else id
+    def find_replacement(self, id: bytes) -> bytes:
+        return self.chain_ends[self.replaced[id]] if id in self.replaced else id
 
     # ---- what happens to tasks ---------------------------------------------------------------------
 
-    def say(self, spec: Spec) -> None:
-        for key, number in numbers_of(spec):
-            if number and self.said.get(key) != number:
-                self._say(key, number)
+    def configure(self, spec: Spec) -> None:
+        for key, number in limits_of(spec):
+            if number and self.configured.get(key) != number:
+                self._configure_key(key, number)
 
     def pending(self, task: Task) -> None:
         if task.turn is None:
             task.turn = (self.model.index, self.model.ordinal)
-            for key, number in numbers_of(task.spec):
-                if number and not self.said.get(key):
-                    self._say(key, number)
+            for key, number in limits_of(task.spec):
+                if number and not self.configured.get(key):
+                    self._configure_key(key, number)
 
-    def _say(self, key: Key, number: int | str) -> None:
-        self.said[key], self.used[key] = number, self.model.time
+    def _configure_key(self, key: Key, number: int | str) -> None:
+        self.configured[key], self.used[key] = number, self.model.time
         self.set_rate(key[1])
 
     def set_rate(self, queue: str) -> None:
@@ -144,7 +144,7 @@ class Lanes:
             if key[0] == "slots":
                 self.used[key] = self.model.time
 
-    def give_back(self, task: Task) -> None:
+    def refund(self, task: Task) -> None:
         for key in keys_of(task.spec):
             if key[0] == "rate":
                 self._take(key, -1)
@@ -155,20 +155,24 @@ class Lanes:
         if rate is not None:
             self.bucket(key).take(self.model.time, rate, count)
 
-    def forget(self) -> None:
+    def expire_unused(self) -> None:
         """What nobody has used for long."""
-        for key in list(self.said):
-            tasks = [task for task in self.model.tasks.values() if task.state not in ENDS and key in keys_of(task.spec)]
+        for key in list(self.configured):
+            tasks = [
+                task
+                for task in self.model.tasks.values()
+                if task.state not in FINAL_STATES and key in keys_of(task.spec)
+            ]
             is_busy = any(
-                (task.state is State.PENDING and self.has_turn(task))
+                (task.state is State.PENDING and self.holds_order_key(task))
                 or (task.state is State.RUNNING and key[0] == "slots")
                 for task in tasks
             )
             if not is_busy and self.used[key] + limits.TOMBSTONE_KEEP_MS_DEFAULT <= self.model.time:
-                del self.said[key]
+                del self.configured[key]
 
 
-def numbers_of(spec: Spec) -> list[tuple[Key, int | str]]:
+def limits_of(spec: Spec) -> list[tuple[Key, int | str]]:
     found: list[tuple[Key, int | str]] = []
     if spec.concurrency_key is not None:
         found.append((("slots", spec.queue, spec.concurrency_key[0]), spec.concurrency_key[1]))
@@ -178,10 +182,10 @@ def numbers_of(spec: Spec) -> list[tuple[Key, int | str]]:
 
 
 def keys_of(spec: Spec) -> tuple[Key, ...]:
-    return tuple([key for key, _ in numbers_of(spec)])
+    return tuple([key for key, _ in limits_of(spec)])
 
 
-def debounced(spec: Spec) -> object:
+def debounce_key(spec: Spec) -> object:
     """What those have in common of which one takes the place of another."""
     assert spec.debounce is not None
     return spec.queue, spec.type, spec.debounce[0]

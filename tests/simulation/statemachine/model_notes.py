@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from tq.statemachine import key_values
-from tq.statemachine.commands import Note
+from tq.statemachine.commands import NoteAction
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -24,16 +24,16 @@ class Notes:
     def change(self, what: int, key: str, body: Any, ttl: int, rank: int | None = None) -> int:
         end, index = self.model.time + ttl, self.model.index
         known = self.notes.get(key)
-        if what == Note.SET:
+        if what == NoteAction.SET:
             if known and rank is not None and self.ranks.get(key, 0) > rank:
                 return 2
             self.notes[key] = (end, index, body)
             self.ranks[key] = rank or 0
-        elif what == Note.REMOVE:
+        elif what == NoteAction.REMOVE:
             self.notes.pop(key, None)
-        elif what == Note.KEEP and known:
+        elif what == NoteAction.KEEP and known:
             self.notes[key] = (end, index, known[2])
-        elif what == Note.COUNT:
+        elif what == NoteAction.COUNT:
             if (key, body) in self.places:
                 return self.places[key, body][1] if known else 0
             place = 1 + (known[2] if known and isinstance(known[2], int) else 0)
@@ -56,7 +56,7 @@ class Notes:
 
 
 def _name(key: str | tuple[str, str]) -> bytes:
-    return b"".join(map(keys.hashed, [key] if isinstance(key, str) else key))
+    return b"".join(map(keys.hash_key, [key] if isinstance(key, str) else key))
 
 
 def check(txn: ReadTxn, model: Model) -> None:
@@ -66,5 +66,5 @@ def check(txn: ReadTxn, model: Model) -> None:
     }
     assert {key: key_values.read(txn, key) for key in known} == known
     count = len(known) + len(model.notes.places)
-    for prefix in (keys.NOTES, keys.NOTE_ENDS):
-        assert len(txn.scan(Table.KEYS, prefix, keys.after(prefix), count + 1)) == count
+    for prefix in (keys.KEY_VALUES, keys.KEY_VALUE_EXPIRIES):
+        assert len(txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), count + 1)) == count

@@ -12,7 +12,7 @@ from tq.model.rates import Rate, parse
 if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model, Task
 
-ANY = 10**9
+UNLIMITED = 10**9
 
 
 class Bucket:
@@ -28,7 +28,7 @@ class Bucket:
     def take(self, now: int, rate: Rate, count: int) -> None:
         self.owed, self.time = max(-Fraction(now), self.at(now) + count * interval(rate)), now
 
-    def take_over(self, now: int, rate: Rate) -> None:
+    def adopt_rate(self, now: int, rate: Rate) -> None:
         """Another rate: no more is owed than for its burst."""
         self.owed, self.time = min(self.owed - (now - self.time), rate.burst * interval(rate)), now
 
@@ -41,15 +41,15 @@ def interval(rate: Rate) -> Fraction:
     return Fraction(-(-rate.per_ms * 1_000_000 // rate.starts), 1_000_000)
 
 
-class Gates:
+class QueueLimits:
     def __init__(self, model: Model) -> None:
         self.model = model
         self.buckets: dict[str, Bucket] = {}
-        self.waits: dict[str, int] = {}  # queue -> when its timer rings
+        self.timer_ms: dict[str, int] = {}  # queue -> when its timer rings
 
-    def free(self, queue: str) -> int:
+    def capacity(self, queue: str) -> int:
         settings = self.model.settings(queue)
-        free = ANY
+        free = UNLIMITED
         if "concurrency" in settings:
             running = [t for t in self.model.tasks.values() if t.state is State.RUNNING and t.spec.queue == queue]
             free = max(0, settings["concurrency"] - len(running))
@@ -65,19 +65,19 @@ class Gates:
         if rate := self.model.settings(queue).get("rate"):
             self.bucket(queue).take(self.model.time, parse("rate", rate), count)
 
-    def give_back(self, task: Task) -> None:
+    def refund(self, task: Task) -> None:
         self.start(task, -1)
 
     def set_rate(self, queue: str, rate: str | None) -> None:
-        self.waits.pop(queue, None)
+        self.timer_ms.pop(queue, None)
         if rate is None:
             self.buckets.pop(queue, None)
         else:
-            self.bucket(queue).take_over(self.model.time, parse("rate", rate))
+            self.bucket(queue).adopt_rate(self.model.time, parse("rate", rate))
 
     # ---- timers: one for each queue whose rate holds up tasks ---------------------------------------
 
-    def wait(self) -> None:
+    def set_timers(self) -> None:
         if not any("rate" in settings for settings in self.model.queues.values()):
             return
         ready = {self.model.tasks[id].spec.queue for id in self.model.lanes.shown()}
@@ -86,15 +86,15 @@ class Gates:
             if (
                 rate
                 and queue in ready
-                and queue not in self.waits
+                and queue not in self.timer_ms
                 and not self.bucket(queue).free(self.model.time, rate)
             ):
                 bucket = self.bucket(queue)
                 at = bucket.time + bucket.owed - (rate.burst - 1) * interval(rate)
-                self.waits[queue] = -(-at.numerator // at.denominator)
+                self.timer_ms[queue] = -(-at.numerator // at.denominator)
 
     def timers(self) -> list[tuple[int, bytes]]:
-        return [(time, self.model.queue_id(queue)) for queue, time in self.waits.items()]
+        return [(time, self.model.queue_id(queue)) for queue, time in self.timer_ms.items()]
 
-    def ring(self, id: bytes) -> None:
-        del self.waits[next(queue for queue in self.waits if self.model.queue_id(queue) == id)]
+    def fire_timer(self, id: bytes) -> None:
+        del self.timer_ms[next(queue for queue in self.timer_ms if self.model.queue_id(queue) == id)]

@@ -10,45 +10,45 @@ from tq.model.task_spec import Spec
 if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model, Task
 
-FIRST = 1 << 20
+FIRST_ORDINAL = 1 << 20
 
 
-class Turns:
+class Fairness:
     def __init__(self, model: Model) -> None:
         self.model = model
-        self.numbers: dict[str, int] = {}  # queues with fair keys, and the next place within a round
-        self.now: dict[tuple[str, int], int] = {}  # the round of a queue and priority
-        self.passed: dict[str, int] = {}  # tasks granted while one has waited for too long
-        self.last: dict[tuple[str, int, str | None], int] = {}  # of a key
+        self.next_ordinals: dict[str, int] = {}  # queues with fair keys, and the next place within a round
+        self.current_rounds: dict[tuple[str, int], int] = {}  # the round of a queue and priority
+        self.grants_while_overdue: dict[str, int] = {}  # tasks granted while one has waited for too long
+        self.last_rounds: dict[tuple[str, int, str | None], int] = {}  # of a key
 
     def submit(self, spec: Spec) -> None:
         if spec.fair_key is not None:
-            self.numbers.setdefault(spec.queue, FIRST)
+            self.next_ordinals.setdefault(spec.queue, FIRST_ORDINAL)
 
-    def place(self, task: Task) -> tuple[int, int] | None:
+    def assign_position(self, task: Task) -> tuple[int, int] | None:
         spec, model = task.spec, self.model
-        if spec.queue not in self.numbers:
+        if spec.queue not in self.next_ordinals:
             return None
         line = (spec.queue, spec.priority)
-        if line not in self.now:
+        if line not in self.current_rounds:
             task.state = State.WAITING  # it is not in line yet
             shown = [model.tasks[id] for id in model.lanes.shown()]
             rounds = [other.entered[0] for other in shown if (other.spec.queue, other.spec.priority) == line]
-            self.now[line] = min(rounds, default=model.index)
-            self.last[*line, None] = model.index - 1
-        last = self.last.get((*line, spec.fair_key), -1)
-        round_ = self.last[*line, spec.fair_key] = max(self.now[line], last + 1)
-        self.numbers[spec.queue] += 1
-        return round_, self.numbers[spec.queue] - 1
+            self.current_rounds[line] = min(rounds, default=model.index)
+            self.last_rounds[*line, None] = model.index - 1
+        last = self.last_rounds.get((*line, spec.fair_key), -1)
+        round_ = self.last_rounds[*line, spec.fair_key] = max(self.current_rounds[line], last + 1)
+        self.next_ordinals[spec.queue] += 1
+        return round_, self.next_ordinals[spec.queue] - 1
 
     def start(self, task: Task) -> None:
         line = (task.spec.queue, task.spec.priority)
-        if line in self.now:
-            self.now[line] = max(task.entered[0], self.now[line])
+        if line in self.current_rounds:
+            self.current_rounds[line] = max(task.entered[0], self.current_rounds[line])
 
     # ---- who has waited for long -------------------------------------------------------------------
 
-    def late(self, ready: list[Task], queues: list[str]) -> Task | None:
+    def pick_aged_task(self, ready: list[Task], queues: list[str]) -> Task | None:
         """Counts this grant to ``ready``, who could have it; the one that has it for its age, if it is the tenth."""
         found = None
         for queue in queues:
@@ -58,16 +58,16 @@ class Turns:
                 heads.setdefault((task.spec.type, bool(task.spec.inputs), task.spec.priority), task)
             oldest = min(heads.values(), key=lambda task: (task.ready_since, task.entered), default=None)
             if wait_max is None or oldest is None or self.model.time - oldest.ready_since <= wait_max:
-                self.passed.pop(queue, None)
+                self.grants_while_overdue.pop(queue, None)
                 continue
-            self.passed[queue] = self.passed.get(queue, 0) + 1
-            if self.passed[queue] >= 10 and found is None:
+            self.grants_while_overdue[queue] = self.grants_while_overdue.get(queue, 0) + 1
+            if self.grants_while_overdue[queue] >= 10 and found is None:
                 found = oldest
-                del self.passed[queue]
+                del self.grants_while_overdue[queue]
         return found
 
     def forget(self, queue: str) -> None:
         """Nothing had the queue any more."""
-        del self.numbers[queue]
-        self.now = {line: now for line, now in self.now.items() if line[0] != queue}
-        self.last = {key: last for key, last in self.last.items() if key[0] != queue}
+        del self.next_ordinals[queue]
+        self.current_rounds = {line: now for line, now in self.current_rounds.items() if line[0] != queue}
+        self.last_rounds = {key: last for key, last in self.last_rounds.items() if key[0] != queue}

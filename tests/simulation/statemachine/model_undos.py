@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from tq import limits
 from tq.errors import InvalidState, TqError
-from tq.model.enums import ENDS, State, SubmitOutcome
+from tq.model.enums import FINAL_STATES, State, SubmitOutcome
 from tq.model.task_spec import ON_DONE, Spec, encode
 from tq.statemachine import commands as c
 
@@ -25,34 +25,34 @@ class Undos:
         after = {id, *[other for other, _on in undo.depends_on if other in known]} | ({before} if before else set())
         return undo._replace(depends_on=tuple((one, ON_DONE) for one in sorted(after)), inputs=((id, ""),))
 
-    def plan(self, task: Task, *, was_cut_off: bool) -> None:
+    def schedule(self, task: Task, *, was_interrupted: bool) -> None:
         if not task.undos or task.is_undone:
             return
-        wait = limits.LEASE_MS_DEFAULT if was_cut_off else 0
-        if not self._is_over(task):
-            own = task.rules.undo_after_ms
+        wait = limits.LEASE_MS_DEFAULT if was_interrupted else 0
+        if not self._is_failure_final(task):
+            own = task.options.undo_after_ms
             wait = max(wait, limits.DAY_MS if own is None else own)
         if wait:
             task.undo_at = self.model.time + wait
         else:
-            self.begin(task)
+            self.start(task)
 
-    def begin(self, task: Task) -> None:
+    def start(self, task: Task) -> None:
         task.undo_at, task.is_undone = None, True
         task.undos_left = task.undos_left or sorted(task.undos, reverse=True)
         self.model.groups.works.append(("undo", task.spec.id, [], None))
 
-    def hasten(self, task: Task) -> None:
-        if task.undo_at is None or task.is_undone or self._is_over(task):
+    def start_early(self, task: Task) -> None:
+        if task.undo_at is None or task.is_undone or self._is_failure_final(task):
             return
         assert task.ended is not None
         noticed = task.ended + limits.LEASE_MS_DEFAULT
         if task.timed_out == task.ended and noticed > self.model.time:
             task.undo_at = noticed
         else:
-            self.begin(task)
+            self.start(task)
 
-    def go_on(self, id: bytes) -> None:
+    def submit_pending(self, id: bytes) -> None:
         model, task = self.model, self.model.tasks[id]
         before = self.last(task)
         for number in list(task.undos_left):
@@ -74,30 +74,30 @@ class Undos:
         done = [undo.id for number, undo in sorted(task.undos.items()) if number not in task.undos_left]
         return done[0] if done and done[0] in self.model.tasks else None
 
-    def is_owed(self, task: Task) -> bool:
+    def is_pending(self, task: Task) -> bool:
         return task.undo_at is not None or bool(task.undos_left)
 
-    def blocked(self, task: Task, rows: list[int]) -> TqError | None:
+    def validate_reuse(self, task: Task, rows: list[int]) -> TqError | None:
         """Whether a new task can take over these rows."""
         undone = task.undos.keys() | task.refused
-        is_owed = self.is_owed(task)
+        is_owed = self.is_pending(task)
         heir = task
         while heir.heir in self.model.tasks:
             heir = self.model.tasks[heir.heir]
         if (
-            (is_owed and (task.is_undone or self._is_over(task)))
+            (is_owed and (task.is_undone or self._is_failure_final(task)))
             or (task.is_undone and undone & set(rows))
-            or (heir is not task and (heir.state not in ENDS or self.is_owed(heir)))
+            or (heir is not task and (heir.state not in FINAL_STATES or self.is_pending(heir)))
             or (is_owed and undone - set(rows))
         ):
             return InvalidState("")
         return None
 
-    def hand_on(self, task: Task, heir: Task, rows: list[int]) -> None:
+    def transfer(self, task: Task, heir: Task, rows: list[int]) -> None:
         heir.undos = {number: task.undos[row] for number, row in enumerate(rows) if row in task.undos}
         if heir.undos and not task.is_undone:
-            task.undo_at, task.is_undone, task.heir = None, True, heir.spec.id
+            task.undo_at, task.is_undone, task.successor = None, True, heir.spec.id
 
     @staticmethod
-    def _is_over(task: Task) -> bool:
+    def _is_failure_final(task: Task) -> bool:
         return task.state is State.CANCELLED or task.reason in ("permanent", "deadline")

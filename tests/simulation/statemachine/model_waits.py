@@ -7,15 +7,15 @@ from typing import TYPE_CHECKING, Any
 
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, InvalidState, NotFound
-from tq.model.enums import ENDS, FAIL, SettleOutcome, State, SubmitOutcome
+from tq.model.enums import FAIL, FINAL_STATES, SettleOutcome, State, SubmitOutcome
 from tq.model.task_spec import Spec, parse
 from tq.statemachine import commands as c
 
 if TYPE_CHECKING:
     from tests.simulation.statemachine.model import Model, Task
 
-YEAR = 365 * 86_400_000
-EARLY = 30 * 86_400_000
+YEAR_MS = 365 * 86_400_000
+EARLY_COMPLETION_KEEP_MS = 30 * 86_400_000
 
 
 def is_same_promise(known: Spec | None, spec: Spec) -> bool:
@@ -34,7 +34,7 @@ class Waits:
         model = self.model
         items, until, is_further, *_more = body
         if task.cancelling:
-            self.abandon(task, body, limits.CANCEL_GRACE_MS_DEFAULT)
+            self.queue_child_cancellations(task, body, limits.CANCEL_GRACE_MS_DEFAULT)
             task.closed.add(task.fence)
             model.release(task, "cancelled")
             return
@@ -52,7 +52,7 @@ class Waits:
         task.asks = {id for id, _is_own in items if id in task.asks or id in known}
         for id in known:
             model.edges.item(id).has_children = True
-        task.wakes = {id for id in known if model.edges.item(id).state not in ENDS}
+        task.wakes = {id for id in known if model.edges.item(id).state not in FINAL_STATES}
         task.state, task.reason, task.due = State.WAITING, "asleep", until
         if gone or len(task.wakes) < len(set(known)) or (until is not None and until <= model.time):
             self.wake(task)
@@ -63,7 +63,7 @@ class Waits:
         index, ordinal = divmod(task.fence, limits.FENCE_ORDINALS)
         self.model.pending(task, (index, (1 << 31) + ordinal))
 
-    def abandon(self, task: Task, body: Any, grace: int) -> None:
+    def queue_child_cancellations(self, task: Task, body: Any, grace: int) -> None:
         """It ends, and what is its own with it."""
         own = [id for id, is_own in body[0] if is_own]
         for more in body[3:]:
@@ -71,15 +71,15 @@ class Waits:
         if own:
             self.model.groups.works.append(("abandon", b"", own, (task.created, grace)))
 
-    def leave(self, task: Task, grace: int) -> None:
+    def cancel_children(self, task: Task, grace: int) -> None:
         """Also if it was woken, and has not run since."""
         if task.awaited is not None and task.awaited[0] == task.fence:
-            self.abandon(task, task.awaited[1], grace)
+            self.queue_child_cancellations(task, task.awaited[1], grace)
 
-    def abandoned(self, id: bytes, since: int, grace: int) -> None:
+    def cancel_if_orphaned(self, id: bytes, since: int, grace: int) -> None:
         model = self.model
         item = model.edges.item(id)
-        if item is None or item.state in ENDS or item.created < since or model.groups.home(id) is not None:
+        if item is None or item.state in FINAL_STATES or item.created < since or model.groups.home(id) is not None:
             return
         for other in model.tasks.values():
             if other.state is State.WAITING and (id in other.wakes or {(id, 0), (id, 2)} & other.undecided):
@@ -91,10 +91,10 @@ class Waits:
 
     # ---- promises ----------------------------------------------------------------------------------
 
-    def ask(self, task: Task) -> None:
+    def open_promise(self, task: Task) -> None:
         model, rules = self.model, task.rules
         task.state, task.reason = State.WAITING, "unanswered"
-        task.expires = model.time + (YEAR if rules.expires_in_ms is None else rules.expires_in_ms)
+        task.expires = model.time + (YEAR_MS if rules.expires_in_ms is None else rules.expires_in_ms)
         task.deadline = None if rules.deadline_ms is None else model.time + rules.deadline_ms
 
     def settle(self, command: c.Settle) -> Any:
@@ -119,19 +119,19 @@ class Waits:
         if task is None:
             return NotFound("")
         if task.reason != "unanswered":
-            return self._again(task, outcome, body)
+            return self._check_repeat(task, outcome, body)
         if outcome == FAIL:
             task.history.append((task.fence, 0, "failed"))
             model.end(task, State.DEAD, "permanent")
         else:
             model.complete(task, body)
         if is_new:
-            task.kept_until, task.result_until = model.time + EARLY, None
+            task.kept_until, task.result_until = model.time + EARLY_COMPLETION_KEEP_MS, None
         task.answer = [outcome, body]
         return [SettleOutcome.APPLIED, task.state]
 
     @staticmethod
-    def _again(task: Task, outcome: int, body: Any) -> Any:
+    def _check_repeat(task: Task, outcome: int, body: Any) -> Any:
         if not task.spec.promise or task.answer is None or task.state not in (State.COMPLETED, State.DEAD):
             return InvalidState("")
         if task.reason == "deadline":

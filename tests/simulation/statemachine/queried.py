@@ -38,10 +38,10 @@ def check(txn: ReadTxn, model: Model) -> None:
 
 
 def _check_keys(txn: ReadTxn, model: Model) -> None:
-    assert {id: key.shown() for id, key in Keyring(txn).keys.items()} == {
+    assert {id: key.to_view() for id, key in Keyring(txn).keys.items()} == {
         id: model.keys.shown(id) for id in model.keys.keys
     }
-    rows, _ = audit.rows(txn, model.time)
+    rows, _ = audit.read_page(txn, model.time)
     found = [(row["time_ms"], row["by"], row["address"], row["what"], row["outcome"]) for row in rows]
     wanted = [note for note in model.keys.notes if note[0] + limits.AUDIT_KEEP_MS > model.time]
     assert found == wanted[::-1][: limits.AUDIT_PAGE_MAX]
@@ -65,21 +65,21 @@ def _check_task(shown: dict[str, Any], task: Task) -> None:
 
 
 def _check_sessions(txn: ReadTxn, model: Model) -> None:
-    assert {row[0] for row in queries.sessions(txn)} == set(model.sessions)
+    assert {row[0] for row in queries.iter_sessions(txn)} == set(model.sessions)
     for id, session in model.sessions.items():
         assert queries.last_seq(txn, id) == (-1 if session.seq is None else session.seq)
     running = {id: task for id, task in model.tasks.items() if task.state is State.RUNNING}
-    assert {(session, id, fence) for session, id, fence, _ in queries.held(txn)} == {
+    assert {(session, id, fence) for session, id, fence, _ in queries.iter_leases(txn)} == {
         (task.session, id, task.fence) for id, task in running.items()
     }
-    for _, id, _, grace_ms in queries.held(txn):
+    for _, id, _, grace_ms in queries.iter_leases(txn):
         grace = running[id].grace
         assert grace_ms == (None if grace is None else max(0, grace - model.time))
 
 
 def _check_numbers(txn: ReadTxn, model: Model) -> None:
     states = Counter(task.state.name.lower() for task in model.tasks.values())
-    assert {name: n for name, n in queries.counts(txn).items() if n} == dict(states)
+    assert {name: n for name, n in queries.count_tasks(txn).items() if n} == dict(states)
     rows = [row for page in queries.queue_pages(txn, queries.log_time_ms(txn)) for _number, row in page]
     assert {row["name"] for row in rows} == {task.spec.queue for task in model.tasks.values()} | model.queues.keys()
     shown = model.lanes.shown()

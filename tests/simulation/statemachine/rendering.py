@@ -6,72 +6,72 @@ from collections.abc import Sequence
 from typing import Any
 
 from tests.simulation.statemachine import indexes
-from tests.simulation.statemachine.harness import START_MS, Pair, job_status
+from tests.simulation.statemachine.harness import START_MS, Harness, job_status
 from tests.simulation.statemachine.language import duration_text, fence_text, id_name, name_id, state_text
 from tq.errors import TqError
 from tq.model import task_spec
-from tq.model.enums import JOB_VERBS, EventKind, Outcome, ReportOutcome, SettleOutcome, State, SubmitOutcome
+from tq.model.enums import JOB_OPERATIONS, EventKind, Outcome, ReportOutcome, SettleOutcome, State, SubmitOutcome
 from tq.statemachine import commands as c
 from tq.statemachine.access import audit
 from tq.statemachine.decode import decode
-from tq.statemachine.results import QUEUE_EVENTS, Applied
+from tq.statemachine.results import QUEUE_EVENTS, ApplyResult
 from tq.statemachine.schedules import crons
-from tq.statemachine.workflows.group import Group, places, read
+from tq.statemachine.workflows.group import Group, read, read_members
 
 
-def at(time_ms: int) -> str:
+def format_time(time_ms: int) -> str:
     return "+" + duration_text(time_ms - START_MS) if time_ms != START_MS else "+0"
 
 
 class Printer:
-    def __init__(self, pair: Pair) -> None:
-        self.pair = pair
+    def __init__(self, pair: Harness) -> None:
+        self.harness = pair
 
     def clock(self) -> str:
-        return f"at {at(self.pair.time_ms)}"
+        return f"at {format_time(self.harness.time_ms)}"
 
     # ---- an entry ----------------------------------------------------------------------------------
 
-    def entry(self, commands: Sequence[c.Command], applied: Applied) -> list[str]:
+    def entry(self, commands: Sequence[c.Command], applied: ApplyResult) -> list[str]:
         lines = []
-        for command, answer in zip(commands, applied.answers, strict=True):
-            lines += self.answer(command, answer)
+        for command, answer in zip(commands, applied.responses, strict=True):
+            lines += self.response(command, answer)
         lines += [self.event(*event) for event in applied.events]
         for id, fence, session, grace_ms in applied.cancels:
             lines.append(f"> tell {id_name(session)}: cancel {id_name(id)} {fence_text(fence)} grace={grace_ms}ms")
-        lines += [f"> key {id} changed" for id in applied.keys_changed]
+        lines += [f"> key {id} changed" for id in applied.api_keys_changed]
         lines += [f"> over {id_name(id)} {fence_text(fence)}" for id, fence in applied.released]
         return lines
 
     def event(self, kind: int, id: bytes, queue: int, _type: int, fence: int, extra: object) -> str:
         if kind in QUEUE_EVENTS:
-            return f"* {EventKind(kind).name} {self.pair.machine.queue_name(queue)} {extra}"
+            return f"* {EventKind(kind).name} {self.harness.machine.queue_name(queue)} {extra}"
         shown = "" if extra is None else f" {extra}"
         if kind == EventKind.STALE_REFUSED:
             shown = f" said under {fence_text(extra)}"  # type: ignore[arg-type]
         elif kind == EventKind.SCHEDULED:
-            shown = f" due={at(extra)}"  # type: ignore[arg-type]
+            shown = f" due={format_time(extra)}"  # type: ignore[arg-type]
         return f"* {EventKind(kind).name} {id_name(id)}" + (f" {fence_text(fence)}" if fence else "") + shown
 
-    def answer(self, command: c.Command, answer: Any) -> list[str]:
+    def response(self, command: c.Command, answer: Any) -> list[str]:
         if isinstance(answer, TqError):
             return [f"error {answer.code}"]
         match command:
             case c.Submit():
-                return [self.submitted(raw, item) for raw, item in zip(command.specs, answer, strict=True)]
+                return [self.submit_item(raw, item) for raw, item in zip(command.specs, answer, strict=True)]
             case c.SubmitGroups():
                 return [
-                    self.submitted(raw, item)
+                    self.submit_item(raw, item)
                     for raw, item in zip([*command.specs, *command.groups], [*answer[0], *answer[1]], strict=True)
                 ]
             case c.Claim():
                 return [self.grant(grant) for grant in answer] or ["nothing"]
             case c.Report() | c.Checkpoint():
-                return [self.reported(item, got) for item, got in zip(command.items, answer, strict=True)]
+                return [self.report_item(item, got) for item, got in zip(command.items, answer, strict=True)]
             case c.Remember():
-                return [self.reported(item, got) for item, got in zip(command.items, answer[1], strict=True)]
+                return [self.report_item(item, got) for item, got in zip(command.items, answer[1], strict=True)]
             case c.Cancel() | c.Retry() | c.Purge():
-                return [self.done(id, *item) for id, item in zip(command.ids, answer, strict=True)]
+                return [self.state_item(id, *item) for id, item in zip(command.ids, answer, strict=True)]
             case c.JobStart() | c.JobStep() | c.JobStop():
                 operation, verb, done, matched, finished = job_status(answer)
                 more = ""
@@ -79,7 +79,7 @@ class Printer:
                     more = f" looked={answer['looked']} asked={answer['asked']} by={answer['by']}"
                     more += f" end={answer['end']}" if finished else ""
                 return [
-                    f"job {id_name(operation)} {JOB_VERBS[verb]} done={done} matched={matched} finished={finished}{more}"
+                    f"job {id_name(operation)} {JOB_OPERATIONS[verb]} done={done} matched={matched} finished={finished}{more}"
                 ]
             case c.QueueSet():
                 shown = [f"{name}={value}" for name, value in self.settings(answer).items() if value is not None]
@@ -87,7 +87,7 @@ class Printer:
             case c.KeyCreate() | c.KeyRevoke() | c.KeyRotate():
                 return [self.key(answer)]
             case c.Audited():
-                return self.answer(decode(command.command), answer)  # type: ignore[arg-type]  # it is a command
+                return self.response(decode(command.command), answer)  # type: ignore[arg-type]  # it is a command
             case c.ClusterForm():
                 return [f"cluster {id_name(answer)}"]
             case c.CronTick() | c.CronMove():
@@ -111,16 +111,16 @@ class Printer:
         told += f" queues={','.join(shown['queues'])}" if shown["queues"] else ""
         told += f" rate={shown['rate']}" if shown["rate"] else ""
         for name in ("expires_ms", "old_secret_until_ms", "ended_ms"):
-            told += f" {name[:-3]}={at(shown[name])}" if shown[name] is not None else ""
+            told += f" {name[:-3]}={format_time(shown[name])}" if shown[name] is not None else ""
         return told + (" revoked" if shown["revoked"] else "")
 
     def settings(self, answer: dict[str, Any]) -> dict[str, Any]:
         pause = answer["paused"]
         if pause is None:
             return answer
-        return {**answer, "paused": f"{at(pause['since_ms'])} by={pause['by']} reason={pause['reason']}"}
+        return {**answer, "paused": f"{format_time(pause['since_ms'])} by={pause['by']} reason={pause['reason']}"}
 
-    def submitted(self, raw: Any, item: Any) -> str:
+    def submit_item(self, raw: Any, item: Any) -> str:
         if item == 0:
             return f"{id_name(task_spec.parse(raw).id)} created pending"
         outcome, state, id, error = item
@@ -136,7 +136,7 @@ class Printer:
         if timeout_ms is not None:
             line += f" timeout={duration_text(timeout_ms)}"
         if deadline_ms is not None:
-            line += f" deadline={at(deadline_ms)}"
+            line += f" deadline={format_time(deadline_ms)}"
         if kept is not None:
             line += f" checkpoint={kept.decode()}"
         if taken:
@@ -145,7 +145,7 @@ class Printer:
             line += " remembers"
         return line
 
-    def reported(self, item: list[Any], got: Any) -> str:
+    def report_item(self, item: list[Any], got: Any) -> str:
         name = id_name(item[0])
         if isinstance(got, int):
             return f"{name} {ReportOutcome(got).name.lower()}"
@@ -153,7 +153,7 @@ class Printer:
             return f"{name} full"
         return f"{name} stale, is {state_text(got[1])}"
 
-    def done(self, id: bytes, state: int | None, error: Any) -> str:
+    def state_item(self, id: bytes, state: int | None, error: Any) -> str:
         return f"{id_name(id)} {state_text(state)}{self.error(error)}"
 
     def error(self, error: Any) -> str:
@@ -165,7 +165,7 @@ class Printer:
 
     # ---- questions ---------------------------------------------------------------------------------
 
-    def question(self, line: str) -> list[str]:
+    def query(self, line: str) -> list[str]:
         verb, *names = line.split()
         match verb:
             case "show":
@@ -173,28 +173,29 @@ class Printer:
             case "history":
                 return [text for name in names for text in self.history(name)]
             case "counts":
-                return self.pair.count_lines()
+                return self.harness.count_lines()
             case "keys":
-                return [self.key(key.shown()) for key in self.pair.machine.keyring.keys.values()] or ["none"]
+                return [self.key(key.to_view()) for key in self.harness.machine.keyring.keys.values()] or ["none"]
             case "audit":
-                rows, _ = audit.rows(self.pair.store.txn, self.pair.time_ms)
+                rows, _ = audit.read_page(self.harness.store.txn, self.harness.time_ms)
                 return [
-                    f"{at(row['time_ms'])} {row['by']} {row['address']} {row['what']} {row['facts']} {row['outcome'] or 'done'}"
+                    f"{format_time(row['time_ms'])} {row['by']} {row['address']} {row['what']} {row['facts']} {row['outcome'] or 'done'}"
                     for row in rows
                 ] or ["none"]
             case "crons":
                 return [
-                    self.cron(cron) for cron in sorted(crons.every(self.pair.store.txn), key=lambda cron: cron.name)
+                    self.cron(cron)
+                    for cron in sorted(crons.iter_all(self.harness.store.txn), key=lambda cron: cron.name)
                 ] or ["none"]
             case "names":
-                return [f"{kind} {name}" for kind, name in indexes.names(self.pair.store.txn)]
+                return [f"{kind} {name}" for kind, name in indexes.read_names(self.harness.store.txn)]
         raise AssertionError(line)
 
     def show(self, name: str) -> str:
-        group = read(self.pair.store.txn, name_id(name))
+        group = read(self.harness.store.txn, name_id(name))
         if group is not None:
             return self.show_group(name, group)
-        seen = indexes.seen(self.pair.store.txn, name_id(name))
+        seen = indexes.read_task(self.harness.store.txn, name_id(name))
         if seen is None:
             return f"{name} not found"
         parts = [f"{name} {state_text(seen['state'])}"]
@@ -204,26 +205,28 @@ class Printer:
         if seen["fence"]:
             parts.append(f"fence={fence_text(seen['fence'])}")
         if seen["due_ms"] is not None:
-            parts.append(f"due={at(seen['due_ms'])}")
+            parts.append(f"due={format_time(seen['due_ms'])}")
         if seen["reason"]:
             parts.append(f"reason={seen['reason']}")
         if seen["checkpoint"] is not None:
             parts.append(f"checkpoint={seen['checkpoint'].decode()}")
         if seen["memory"]:
-            parts.append("remembers=" + ",".join(row.decode() + at(time_ms) for time_ms, row in seen["memory"]))
+            parts.append(
+                "remembers=" + ",".join(row.decode() + format_time(time_ms) for time_ms, row in seen["memory"])
+            )
         if seen["result"] is not None:
             parts.append(f"result={seen['result'][1].decode()}")
         return " ".join(parts)
 
-    def cron(self, cron: crons.Cron) -> str:
-        plan, by = cron.plan, "" if cron.is_by_hand else f" declared by {cron.by}"
+    def cron(self, cron: crons.Schedule) -> str:
+        plan, by = cron.plan, "" if cron.is_manual else f" declared by {cron.by}"
         told = f"{cron.name} {plan.expression!r} rev={cron.revision}{by}"
         if cron.paused:
             told += f" paused by {cron.paused.by}"
         elif cron.next_ms is None:
             told += " over"
         else:
-            told += f" {'next' if cron.is_aimed else 'look from'} {at(cron.next_ms)}"
+            told += f" {'next' if cron.is_next_known else 'look from'} {format_time(cron.next_ms)}"
         told += "" if cron.last_id is None else f" last={id_name(cron.last_id)}"
         told += f" error={cron.last_error}" if cron.last_error else ""
         return f"{told} runs={cron.runs} skipped={cron.skipped} missed={cron.missed}"
@@ -231,14 +234,14 @@ class Printer:
     def show_group(self, name: str, group: Group) -> str:
         columns = [*[state.name.lower() for state in State], "unneeded", "steps", "steps_ended"]
         counts = [f"{column}={n}" for column, n in zip(columns, group.counts, strict=True) if n]
-        named = [id_name(id) for _, id, *_ in places(self.pair.store.txn, group.id, b"", 100)]
+        named = [id_name(id) for _, id, *_ in read_members(self.harness.store.txn, group.id, b"", 100)]
         is_open = " open" if group.open_ms else ""
         return " ".join([f"{name} {group.state.name.lower()}{is_open}", *counts, f"members={','.join(named)}"])
 
     def history(self, name: str) -> list[str]:
-        txn, id = self.pair.store.txn, name_id(name)
+        txn, id = self.harness.store.txn, name_id(name)
         lines = []
-        for what, fence, attempt, _started, _ended, worker, outcome, error, times in indexes.past(txn, id):
+        for what, fence, attempt, _started, _ended, worker, outcome, error, times in indexes.read_history(txn, id):
             said = "" if outcome is None else f" said={Outcome(outcome).name.lower()}"
             told = "" if error is None else f" {error[0]}: {error[1]}"
             often = "" if times == 1 else f" ×{times}"

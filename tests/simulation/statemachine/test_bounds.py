@@ -13,16 +13,16 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.simulation.statemachine.harness import START_MS, Pair, job_filter
-from tests.simulation.statemachine.indexes import past, seen
+from tests.simulation.statemachine.harness import START_MS, Harness, job_filter
+from tests.simulation.statemachine.indexes import read_history, read_task
 from tq import limits
 from tq.errors import Backpressure, Conflict, InvalidRequest, PayloadTooLarge, TqError
 from tq.model import cbor, task_spec
 from tq.model.enums import Outcome, State
 from tq.statemachine import commands as c
-from tq.statemachine.apply import Machine, Settings, encode_entry
+from tq.statemachine.apply import Settings, StateMachine, encode_entry
 from tq.statemachine.commands import Op, Timer
-from tq.statemachine.schedules.schedule_spec import Plan
+from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
 
@@ -38,8 +38,8 @@ def task(n: int, **fields: Any) -> bytes:
     return task_spec.encode(task_spec.Spec(id=number_id(n), **{"type": "echo", "payload": b"", **fields}))
 
 
-def opened(types: list[str] | None = None, queues: list[str] | None = None) -> Pair:
-    pair = Pair()
+def opened(types: list[str] | None = None, queues: list[str] | None = None) -> Harness:
+    pair = Harness()
     pair.apply([c.SessionOpen(w, "w", types or ["echo"], queues or ["default"]) for w in (W1, W2)])
     return pair
 
@@ -49,8 +49,8 @@ def test_a_session_holds_no_more_than_its_bound_and_an_entry_grants_no_more_than
     for first in (0, 1_000, 2_000):
         pair.apply([c.Submit([task(n) for n in range(first, first + 1_000)])])
     applied = pair.apply([c.Claim(W1, 1, [], 600), c.Claim(W1, 2, [], 600), c.Claim(W2, 1, [], 10)])
-    assert [len(answer) for answer in applied.answers] == [600, 400, 0]  # type: ignore[arg-type]
-    assert [len(a) for a in pair.apply([c.Claim(W1, 3, [], 1), c.Claim(W2, 2, [], 1_000)]).answers] == [0, 1_000]  # type: ignore[arg-type]
+    assert [len(answer) for answer in applied.responses] == [600, 400, 0]  # type: ignore[arg-type]
+    assert [len(a) for a in pair.apply([c.Claim(W1, 3, [], 1), c.Claim(W2, 2, [], 1_000)]).responses] == [0, 1_000]  # type: ignore[arg-type]
     id, fence, _ = applied.granted[0]
     pair.apply([c.Report(W1, [[id, fence, int(Outcome.RELEASE), None]], 0)])
     assert len(pair.apply([c.Claim(W1, 3, [], 10)]).granted) == 1
@@ -77,7 +77,7 @@ def test_a_long_claim_over_many_lines_keeps_the_order() -> None:
 def test_claims_among_many_types_keep_the_order(data: st.DataObject) -> None:
     """Sessions that run one, some or all of twenty types, in two queues; tasks come, go and come back meanwhile."""
     types = [f"type{n}" for n in range(20)]
-    pair = Pair()
+    pair = Harness()
     pair.apply([c.SessionOpen(w, "w", t, ["a", "b"]) for w, t in ((W1, types[3:5]), (W2, types), (W3, types[::2]))])
     n = seq = 0
     granted: list[tuple[bytes, int, bytes]] = []
@@ -123,7 +123,7 @@ def test_checkpoints_count_among_the_bytes_of_a_grant() -> None:
         pair.apply([c.Checkpoint([[id, fence, 1, data] for id, fence, _ in granted[at : at + 100]])])
     pair.apply([c.SessionClose(W1)])
     raw = encode_entry(START_MS, [c.Claim(W2, 1, [], n)])
-    grants: Any = pair.machine.apply(pair.index + 1, raw).answers[0]
+    grants: Any = pair.machine.apply(pair.index + 1, raw).responses[0]
     assert 0 < len(grants) < n
     assert {grant[7] for grant in grants} == {data}
     assert sum(len(grant[0]) + len(grant[7]) for grant in grants) <= limits.GRANT_BYTES_MAX
@@ -137,7 +137,7 @@ def test_a_checkpoint_that_is_none_is_refused_and_changes_nothing(wrong: Any) ->
     before = state_digest(pair.store.txn)
     for items in ([[id, fence, 1, wrong]], [[id, fence, -1, b""]], [[id[1:], fence, 1, b""]], [[id, fence, 1]]):
         raw = encode_entry(START_MS, [c.Checkpoint(items)])
-        (answer,) = pair.machine.apply(pair.index + 1, raw).answers
+        (answer,) = pair.machine.apply(pair.index + 1, raw).responses
         assert isinstance(answer, InvalidRequest), items
         pair.index += 1
     assert state_digest(pair.store.txn) == before
@@ -155,16 +155,16 @@ def test_the_snooze_after_the_last_counts_as_a_failure() -> None:
 
     for _ in range(limits.SNOOZES_MAX):
         snooze()
-    shown = seen(pair.store.txn, number_id(1))
+    shown = read_task(pair.store.txn, number_id(1))
     assert shown is not None
     assert (shown["state"], shown["attempt"], shown["snoozes"]) == (State.PENDING, 0, limits.SNOOZES_MAX)
     snooze()
-    assert (seen(pair.store.txn, number_id(1)) or {})["attempt"] == 1
+    assert (read_task(pair.store.txn, number_id(1)) or {})["attempt"] == 1
     snooze()
-    shown = seen(pair.store.txn, number_id(1))
+    shown = read_task(pair.store.txn, number_id(1))
     assert shown is not None
     assert (shown["state"], shown["reason"]) == (State.DEAD, "attempts")
-    assert len(past(pair.store.txn, number_id(1))) == limits.HISTORY_ROWS_MAX
+    assert len(read_history(pair.store.txn, number_id(1))) == limits.HISTORY_ROWS_MAX
 
 
 def test_a_result_is_remembered_as_long_as_the_history_knows_it() -> None:
@@ -181,7 +181,7 @@ def test_a_result_is_remembered_as_long_as_the_history_knows_it() -> None:
         nonlocal index
         index += 1
         entry = encode_entry(START_MS, [c.Report(W1, [[number_id(1), fence, int(Outcome.RELEASE), None]], 0)])
-        return machine.apply(index, entry).answers[0]
+        return machine.apply(index, entry).responses[0]
 
     assert again(fences[1]) == [1]
     assert again(fences[-1]) == [1]
@@ -194,7 +194,7 @@ def test_a_long_error_is_cut_with_a_mark() -> None:
     ((id, fence, _),) = pair.apply([c.Claim(W1, 1, [], 1)]).granted
     error = ["E", "é" * limits.ERROR_TEXT_BYTES_MAX, "t" * limits.ERROR_TEXT_BYTES_MAX]
     pair.apply([c.Report(W1, [[id, fence, int(Outcome.FAIL), [error, True, None]]], 0)])
-    (row,) = past(pair.store.txn, id)
+    (row,) = read_history(pair.store.txn, id)
     kept = row[7]
     assert sum(len(text.encode()) for text in kept) <= limits.ERROR_TEXT_BYTES_MAX
     assert kept[1] != error[1]
@@ -204,13 +204,13 @@ def test_a_long_error_is_cut_with_a_mark() -> None:
 
 def test_retention_keeps_no_more_than_a_number_of_finished_tasks_the_latest_ones() -> None:
     store = MemoryStore()
-    machine = Machine(store.txn, Settings(finished_keep_tasks=2))
+    machine = StateMachine(store.txn, Settings(finished_keep_tasks=2))
     machine.apply(1, encode_entry(START_MS, [c.Submit([task(n) for n in range(5)])]))
     for n in range(4):
         machine.apply(n + 2, encode_entry(START_MS + n, [c.Cancel([number_id(n)], 0)]))
     applied = machine.apply(9, encode_entry(START_MS + 9, [c.Advance(int(Timer.RETENTION), 100, 0)]))
-    assert applied.answers == [2]
-    left = [n for n in range(5) if seen(store.txn, number_id(n)) is not None]
+    assert applied.responses == [2]
+    left = [n for n in range(5) if read_task(store.txn, number_id(n)) is not None]
     assert left == [2, 3, 4]
 
 
@@ -219,22 +219,22 @@ def test_retention_may_be_set_otherwise_between_two_runs(before_ms: int, after_m
     """Whatever was kept under one setting must go in order under another."""
     store = MemoryStore()
     hour = limits.HOUR_MS
-    machine = Machine(store.txn, Settings(finished_keep_ms=before_ms * hour))
+    machine = StateMachine(store.txn, Settings(finished_keep_ms=before_ms * hour))
     first = [c.SessionOpen(W1, "w", ["echo"], ["default"]), c.Submit([task(1)]), c.Claim(W1, 1, [], 1)]
     ((id, fence, _),) = machine.apply(1, encode_entry(START_MS, first)).granted
     machine.apply(2, encode_entry(START_MS, [c.Report(W1, [[id, fence, 0, ["t", b""]]], 0)]))
-    machine = Machine(store.txn, Settings(finished_keep_ms=after_ms * hour))
+    machine = StateMachine(store.txn, Settings(finished_keep_ms=after_ms * hour))
     for n, step in enumerate((2, 24, 49, 100)):
         both = [c.Advance(int(kind), 100, 0) for kind in (Timer.RETENTION, Timer.RESULT_TTL, Timer.TOMBSTONE)]
         machine.apply(3 + n, encode_entry(START_MS + step * hour, both))
-    assert seen(store.txn, id) is None
+    assert read_task(store.txn, id) is None
 
 
 def test_no_more_jobs_at_once_than_the_bound() -> None:
-    pair = Pair()
+    pair = Harness()
     starts = [c.JobStart(number_id(n), 1, job_filter({})) for n in range(limits.JOBS_MAX + 1)]
     raw = encode_entry(START_MS, starts)
-    answers = pair.machine.apply(1, raw).answers
+    answers = pair.machine.apply(1, raw).responses
     assert not any(isinstance(answer, TqError) for answer in answers[:-1])
     assert isinstance(answers[-1], Backpressure)
     assert answers[-1].retry_after
@@ -245,9 +245,9 @@ def test_an_operation_of_another_kind_is_a_conflict() -> None:
     operation = number_id(7)
     pair.apply([c.Retry(operation, [])])
     applied = pair.apply([c.Purge(operation, []), c.JobStart(operation, 0, job_filter({})), c.Retry(operation, [])])
-    assert isinstance(applied.answers[0], Conflict)
-    assert isinstance(applied.answers[1], Conflict)
-    assert applied.answers[2] == []
+    assert isinstance(applied.responses[0], Conflict)
+    assert isinstance(applied.responses[1], Conflict)
+    assert applied.responses[2] == []
     pair.check()
 
 
@@ -258,7 +258,7 @@ def test_a_result_above_its_bound_is_refused_and_changes_nothing() -> None:
     before = state_digest(pair.store.txn)
     body = ["t", bytes(limits.RESULT_BYTES_MAX + 1)]
     raw = encode_entry(START_MS, [c.Report(W1, [[id, fence, int(Outcome.COMPLETE), body]], 0)])
-    (answer,) = pair.machine.apply(pair.index + 1, raw).answers
+    (answer,) = pair.machine.apply(pair.index + 1, raw).responses
     assert isinstance(answer, PayloadTooLarge)
     assert state_digest(pair.store.txn) == before
 
@@ -320,7 +320,7 @@ def odd_commands(draw: st.DrawFn) -> Any:
         Op.CLAIM_AHEAD: [W1, 2, [], 1, draw(odd)],
     }
     plan = {"expression": "@daily", "task": task_spec.encode(task_spec.Spec(bytes(16), "echo", b""))}
-    plan |= {draw(st.sampled_from([*(field.name for field in attrs.fields(Plan)), "x"])): draw(odd)}  # type: ignore[dict-item]
+    plan |= {draw(st.sampled_from([*(field.name for field in attrs.fields(ScheduleSpec)), "x"])): draw(odd)}  # type: ignore[dict-item]
     right |= {
         Op.CRON_SET: [number_id(7), "nightly", plan, "ana"],
         Op.CRON_REMOVE: [number_id(8), "nightly"],
@@ -356,16 +356,16 @@ def encodable(value: Any) -> bool:
 @given(st.lists(odd_commands() | odd, max_size=4).filter(encodable))
 def test_apply_answers_whatever_it_is_given(commands: list[Any]) -> None:
     store = MemoryStore()
-    machine = Machine(store.txn)
+    machine = StateMachine(store.txn)
     first = [c.SessionOpen(W1, "w", ["echo"], ["default"]), c.Submit([task(1)])]
     machine.apply(1, encode_entry(START_MS, first))
     machine.apply(3, encode_entry(START_MS, [c.Claim(W1, 0, [], 1)]))
     applied = machine.apply(4, cbor.dumps([c.FORMAT, START_MS, commands]))
-    assert len(applied.answers) == len(commands)
+    assert len(applied.responses) == len(commands)
 
 
 def test_a_command_nobody_knows_is_refused_by_name() -> None:
-    (unknown, empty) = Machine(MemoryStore().txn).apply(1, cbor.dumps([c.FORMAT, START_MS, [[99], []]])).answers
+    (unknown, empty) = StateMachine(MemoryStore().txn).apply(1, cbor.dumps([c.FORMAT, START_MS, [[99], []]])).responses
     assert isinstance(unknown, TqError)
     assert unknown.code == "UNSUPPORTED"
     assert isinstance(empty, InvalidRequest)

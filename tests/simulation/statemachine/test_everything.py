@@ -17,14 +17,14 @@ import pytest
 
 from tests.simulation.statemachine import indexes
 from tq import limits
-from tq.model.enums import ENDS, EventKind, Feature, Outcome, Reason, State
+from tq.model.enums import FINAL_STATES, EventKind, Feature, Outcome, Reason, State
 from tq.model.task_spec import Retry, Spec, encode, parse
 from tq.statemachine import commands as c
 from tq.statemachine import key_values
-from tq.statemachine.apply import Machine, encode_entry
+from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import step_log, suspension_record
-from tq.statemachine.results import Applied
+from tq.statemachine.results import ApplyResult
 from tq.statemachine.schedules import crons
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views import queries
@@ -35,7 +35,7 @@ from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
-from tq.testing.quiescence import TIDIES_UP
+from tq.testing.quiescence import BACKGROUND_TIMERS
 
 SEEDS = range(1_000 if os.environ.get("TQ_LONG") else 16)
 ENTRIES = 100
@@ -57,7 +57,7 @@ class Twins:
 
     def __init__(self) -> None:
         self.stores = MemoryStore(), MemoryStore()
-        self.machines = [Machine(store.txn) for store in self.stores]
+        self.machines = [StateMachine(store.txn) for store in self.stores]
         self.index = 0
         self.created: set[bytes] = set()
 
@@ -65,11 +65,11 @@ class Twins:
     def txn(self) -> ReadTxn:
         return self.stores[0].txn
 
-    def apply(self, now_ms: int, commands: Sequence[c.Command], *, is_restarted: bool = False) -> Applied:
+    def apply(self, now_ms: int, commands: Sequence[c.Command], *, is_restarted: bool = False) -> ApplyResult:
         self.index += 1
         data = encode_entry(now_ms, commands)
         if is_restarted:
-            self.machines[1] = Machine(self.stores[1].txn)
+            self.machines[1] = StateMachine(self.stores[1].txn)
         before = self.claimable()
         one, two = [machine.apply(self.index, data) for machine in self.machines]
         assert repr(one) == repr(two), "a restarted node answers something else"
@@ -82,14 +82,14 @@ class Twins:
 
     def claimable(self) -> set[tuple[int, int]]:
         machine = self.machines[0]
-        return {pair for pair in machine.ready if machine.free(pair[0])}
+        return {pair for pair in machine.ready_counts if machine.queue_capacity(pair[0])}
 
     def check(self) -> None:
         one, two = [state_digest(store.txn) for store in self.stores]
         assert one == two, "a restarted node has another state"
-        ids, gone = [{id for id, _ in indexes.rows(self.txn, table)} for table in (Table.TASKS, Table.TOMBSTONES)]
+        ids, gone = [{id for id, _ in indexes.read_table(self.txn, table)} for table in (Table.TASKS, Table.TOMBSTONES)]
         indexes.check(self.txn, ids, gone)
-        if not queries.has_news(self.txn):
+        if not queries.has_workflow_work(self.txn):
             self._check_awake()
         for id in ids:  # whatever people ask
             queries.get_task(self.txn, id, 7)
@@ -97,27 +97,27 @@ class Twins:
 
     def _check_awake(self) -> None:
         txn = self.txn
-        for id, raw in indexes.rows(txn, Table.TASKS):
-            last = suspension_record.last(txn, id) if t.reason_of(raw) == Reason.ASLEEP else None
-            states = [dependency_edges.fate(txn, one)[0] for one in last.ids] if last is not None else []
-            assert ENDS.isdisjoint(states), "it sleeps, though something has ended for which it waits"
+        for id, raw in indexes.read_table(txn, Table.TASKS):
+            last = suspension_record.read(txn, id) if t.reason_of(raw) == Reason.ASLEEP else None
+            states = [dependency_edges.read_state(txn, one)[0] for one in last.ids] if last is not None else []
+            assert FINAL_STATES.isdisjoint(states), "it sleeps, though something has ended for which it waits"
 
     def check_undone(self) -> None:
         """What each task did that has ended, unless another one has taken that over."""
         txn = self.txn
-        for id, raw in indexes.rows(txn, Table.TASKS):
+        for id, raw in indexes.read_table(txn, Table.TASKS):
             task = t.unpack(id, raw)
-            known = step_log.head(txn, task)
-            if not known.undos or known.is_taken:
+            known = step_log.read_header(txn, task)
+            if not known.undo_count or known.has_successor:
                 continue
-            undos = [parse(spec).id for _row, spec in step_log.undos_back(txn, id, known.rows)]
+            undos = [parse(spec).id for _row, spec in step_log.iter_undos_reversed(txn, id, known.record_count)]
             if task.state is State.COMPLETED:
                 assert self.created.isdisjoint(undos), "what completed was undone"
                 continue
             assert self.created.issuperset(undos), "a step was not undone"
-            assert (known.is_undone, known.left) == (True, 0)
+            assert (known.is_undone, known.undos_pending_below) == (True, 0)
             for before, after in pairwise(undos):
-                parents = dict(dependency_edges.edges_of(txn, after))
+                parents = dict(dependency_edges.read_edges(txn, after))
                 if id in parents and txn.get(Table.TASKS, before) is not None:  # else it is another task by its key
                     assert before in parents, "an undo did not wait for the one before"
 
@@ -151,11 +151,11 @@ class Chance:
         self.nodes.apply(self.now_ms, [c.SessionOpen(session, "w", types, QUEUES) for session in sessions])
 
     def tasks(self, *states: State) -> list[t.Task]:
-        found = [t.unpack(id, raw) for id, raw in indexes.rows(self.nodes.txn, Table.TASKS)]
+        found = [t.unpack(id, raw) for id, raw in indexes.read_table(self.nodes.txn, Table.TASKS)]
         return [task for task in found if not states or task.state in states]
 
     def groups(self) -> list[bytes]:
-        return [key[1:] for key, _ in indexes.rows(self.nodes.txn, Table.KEYS) if key[:1] == keys.group(b"")]
+        return [key[1:] for key, _ in indexes.read_table(self.nodes.txn, Table.KEYS) if key[:1] == keys.group(b"")]
 
     def known(self) -> list[bytes]:
         return [task.id for task in self.tasks()] + self.groups()
@@ -211,7 +211,7 @@ class Chance:
         operation = self.new_id("o")
         return self.pick(  # type: ignore[no-any-return]
             c.Cancel(ids, self.pick(0, 1_000)), c.Retry(operation, ids), c.RetryAlone(operation, ids),
-            c.Purge(operation, ids), c.JobBegin(operation, self.random.randrange(3), Filter().command()),
+            c.Purge(operation, ids), c.JobBegin(operation, self.random.randrange(3), Filter().to_command()),
         )  # fmt: skip
 
     def answer(self) -> c.Command:
@@ -223,11 +223,11 @@ class Chance:
 
     def run_again(self) -> c.Command:
         """Of some that have ended, from their beginning or from a step on."""
-        ended = self.tasks(*ENDS)
+        ended = self.tasks(*FINAL_STATES)
         if not ended:
             return self.submit()
-        task = self.pick(*ended, *[task for task in ended if step_log.count(self.nodes.txn, task)] * 9)
-        rows = range(step_log.count(self.nodes.txn, task))
+        task = self.pick(*ended, *[task for task in ended if step_log.count_records(self.nodes.txn, task)] * 9)
+        rows = range(step_log.count_records(self.nodes.txn, task))
         return c.RunAgain(self.new_id(), task.id, list(rows[: self.pick(None, None, self.random.randrange(9))]))
 
     def set_queue(self) -> c.Command:
@@ -279,7 +279,7 @@ class Chance:
         items: list[list[Any]] = []
         running = self.tasks(State.RUNNING)
         for task in self.some(running, 3) if running else []:
-            first = max(0, step_log.count(self.nodes.txn, task) + self.pick(0, 0, 0, -1, 1))
+            first = max(0, step_log.count_records(self.nodes.txn, task) + self.pick(0, 0, 0, -1, 1))
             for number in range(first, first + self.pick(1, 3)):
                 undo = self.spec(self.known()[-3:])._replace(type=self.pick(*TYPES), debounce=None, promise=False)
                 items.append([task.id, task.fence, number, b"row", self.pick(None, encode(undo)), self.one_in(3)])
@@ -297,13 +297,13 @@ class Chance:
             for kind in Timer
             if kind is not Timer.CRON and (queries.next_due_ms(txn, kind, settings) or self.now_ms + 1) <= self.now_ms
         ]
-        found += [c.JobStep(operation, most) for operation in queries.jobs_unfinished(txn)]
-        found += [c.DependentsStep()] if queries.has_news(txn) else []
-        for cron in crons.due(txn, self.now_ms, 9):
+        found += [c.JobStep(operation, most) for operation in queries.list_unfinished_jobs(txn)]
+        found += [c.DependentsStep()] if queries.has_workflow_work(txn) else []
+        for cron in crons.list_due(txn, self.now_ms, 9):
             assert cron.next_ms is not None
             then = max(cron.next_ms, self.now_ms) + 5_000
             at = (cron.name, cron.revision, cron.next_ms, then)
-            found.append(c.CronTick(*at, self.new_id()) if cron.is_aimed else c.CronMove(*at, 0))
+            found.append(c.CronTick(*at, self.new_id()) if cron.is_next_known else c.CronMove(*at, 0))
         return [command for command in found if is_all or not self.one_in(3)]
 
     # ---- a life ------------------------------------------------------------------------------------
@@ -329,11 +329,11 @@ class Chance:
         self.open([LAST])
         idle = 0
         while (
-            self.tasks(*set(State) - ENDS)
-            or [one for one in self.groups() if group.state_of(self.nodes.txn, one) not in ENDS]
+            self.tasks(*set(State) - FINAL_STATES)
+            or [one for one in self.groups() if group.state_of(self.nodes.txn, one) not in FINAL_STATES]
             or queries.next_due_ms(self.nodes.txn, Timer.UNDO, self.nodes.machines[0].settings)
-            or queries.has_news(self.nodes.txn)
-            or queries.jobs_unfinished(self.nodes.txn)
+            or queries.has_workflow_work(self.nodes.txn)
+            or queries.list_unfinished_jobs(self.nodes.txn)
         ):
             self.now_ms += 1
             self.seqs[LAST] += 1
@@ -345,7 +345,7 @@ class Chance:
             self.nodes.apply(self.now_ms, [c.Report(LAST, items, 0)])
             idle = 0 if commands or items else idle + 1
             if idle:
-                self.now_ms = max(self.now_ms, self.next_ms(TIDIES_UP | {Timer.UNIQUE}) or 0)
+                self.now_ms = max(self.now_ms, self.next_ms(BACKGROUND_TIMERS | {Timer.UNIQUE}) or 0)
             assert idle < 3, "some wait for ever"
 
     def next_ms(self, but: frozenset[Timer] = frozenset()) -> int | None:
@@ -358,11 +358,11 @@ class Chance:
         default = [[name, None] for name in SETTINGS]
         ends: list[c.Command] = [c.QueueSet(self.new_id("o"), queue, "ana", default) for queue in QUEUES]
         self.nodes.apply(self.now_ms, [c.SettingsSet(30_000, 3, 0, 0, 0, 0), c.SessionClose(LAST), *ends])
-        while (next_ms := self.next_ms()) is not None or queries.has_news(self.nodes.txn):
+        while (next_ms := self.next_ms()) is not None or queries.has_workflow_work(self.nodes.txn):
             self.now_ms = max(self.now_ms + limits.HOUR_MS, next_ms or 0)
             self.nodes.apply(self.now_ms, self.due(500, is_all=True))
         for _ in range(2):
-            while self.nodes.apply(self.now_ms, [c.NamesForget(500)]).answers == [False]:
+            while self.nodes.apply(self.now_ms, [c.NamesForget(500)]).responses == [False]:
                 pass
 
 
@@ -382,7 +382,7 @@ def test_nobody_waits_for_ever_and_nothing_is_left(seed: int, monkeypatch: pytes
     chance.drain()
     chance.forget()
     txn = chance.nodes.txn
-    left = {table.name: indexes.rows(txn, table) for table in Table if table not in (Table.META, Table.NAMES)}
+    left = {table.name: indexes.read_table(txn, table) for table in Table if table not in (Table.META, Table.NAMES)}
     count_of_crons = (keys.CRONS, keys.pack_u64(0))
     assert {name: rows for name, rows in left.items() if rows not in ([], [count_of_crons])} == {}
-    assert not key_values.next_end_ms(txn)
+    assert not key_values.next_expiry_ms(txn)

@@ -45,4 +45,4 @@ def test_a_task_option_can_be_added(tmp_path: Path, is_carried: bool) -> None:
     command = [sys.executable, str(Path(made_up.__file__))]
     done = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert json.loads(done.stdout) == made_up.remains(list(range(1, FORMAT + 1)))
+    assert json.loads(done.stdout) == made_up.observe_existing_behaviour(list(range(1, FORMAT + 1)))

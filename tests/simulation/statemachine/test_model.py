@@ -17,16 +17,16 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from tests.simulation.statemachine.harness import START_MS, Pair, job_filter, state_digest
+from tests.simulation.statemachine.harness import START_MS, Harness, job_filter, state_digest
 from tq import limits
 from tq.errors import InvalidRequest
 from tq.model import task_spec
 from tq.model.enums import Feature, Outcome, State
 from tq.sim.clock import VirtualClock
 from tq.statemachine import commands as c
-from tq.statemachine.apply import Machine
+from tq.statemachine.apply import StateMachine
 from tq.statemachine.commands import Timer
-from tq.statemachine.decode import as_array
+from tq.statemachine.decode import to_array
 from tq.store.lmdb_store import LmdbStore
 from tq.store.memory import MemoryStore
 from tq.system import RealDisk
@@ -213,7 +213,7 @@ filters = st.fixed_dictionaries(
 class MachineAgainstModel(RuleBasedStateMachine):
     @initialize(is_set=st.sampled_from([False, True, True]))
     def begin(self, is_set: bool) -> None:
-        self.pair = Pair()
+        self.pair = Harness()
         self.waiting: list[c.Command] = []
         self.granted: list[tuple[bytes, int, bytes]] = []
         self.made = self.groups_made = 0
@@ -521,7 +521,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
     def queue_set(self, queue: str, changes: list[list[object]], by: str, operation: bytes | None, alone: bool) -> None:
         own = b"queue".ljust(8, b"\0") + (1_000 * self.pair.index + len(self.waiting)).to_bytes(8, "big")
         change = c.QueueSet(operation or own, queue, by, changes)
-        self.issue(change if alone else c.Audited(by, "here", as_array(change)), alone)
+        self.issue(change if alone else c.Audited(by, "here", to_array(change)), alone)
 
     @rule(queue=st.sampled_from(QUEUES), alone=st.booleans())
     def queue_opens(self, queue: str, alone: bool) -> None:
@@ -530,12 +530,12 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self.issue(c.QueueSet(own, queue, "ana", [["paused", False], ["max_length", None], ["rate", None]]), alone)
 
     @rule(
-        what=st.sampled_from(c.Note), key=st.sampled_from(["a", "b"]), body=st.sampled_from(["x", "y", "z"]),
+        what=st.sampled_from(c.NoteAction), key=st.sampled_from(["a", "b"]), body=st.sampled_from(["x", "y", "z"]),
         ttl=st.sampled_from([0, 1_000, 60_000]), rank=st.sampled_from([None, 0, 1, 2]), alone=st.booleans(),
     )  # fmt: skip
-    def notes_change(self, what: c.Note, key: str, body: str, ttl: int, rank: int | None, alone: bool) -> None:
-        said = {c.Note.SET: body.encode(), c.Note.COUNT: body}.get(what)
-        ranked = [rank] if what is c.Note.SET and rank is not None else []
+    def notes_change(self, what: c.NoteAction, key: str, body: str, ttl: int, rank: int | None, alone: bool) -> None:
+        said = {c.NoteAction.SET: body.encode(), c.NoteAction.COUNT: body}.get(what)
+        ranked = [rank] if what is c.NoteAction.SET and rank is not None else []
         self.issue(c.NotesChange([[int(what), key, said, ttl, *ranked]]), alone)
 
     @rule(limit=st.sampled_from([1, 500]), alone=st.booleans())
@@ -560,7 +560,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
         self, key: str, name: str, secret: int, can: list[str], queues: list[str], expires: int | None, alone: bool
     ) -> None:
         made = c.KeyCreate(key, name, ["sha256", bytes(31) + bytes((secret,))], can, queues, expires, None, "eve")
-        self.issue(made if alone else c.Audited("eve", "here", as_array(made)), alone)
+        self.issue(made if alone else c.Audited("eve", "here", to_array(made)), alone)
 
     @rule(key=st.sampled_from([*KEYS, "ana", "ben"]), secret=st.sampled_from([1, 2]), keep=st.sampled_from([0, 5_000]))
     def key_rotate(self, key: str, secret: int, keep: int) -> None:
@@ -568,7 +568,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
 
     @rule(key=st.sampled_from([*KEYS, "ana", "ben"]), alone=st.booleans())
     def key_revoke(self, key: str, alone: bool) -> None:
-        self.issue(c.KeyRevoke(key) if alone else c.Audited("eve", "here", as_array(c.KeyRevoke(key))), alone)
+        self.issue(c.KeyRevoke(key) if alone else c.Audited("eve", "here", to_array(c.KeyRevoke(key))), alone)
 
     @rule(session=st.sampled_from(SESSIONS), key=st.sampled_from(KEYS))
     def key_session_open(self, session: bytes, key: str) -> None:
@@ -681,14 +681,14 @@ class MachineAgainstModel(RuleBasedStateMachine):
         entries = self.pair.entries
         third = len(entries) // 3
         store = MemoryStore()
-        machine = Machine(store.txn)
+        machine = StateMachine(store.txn)
         for index, raw in entries[:third]:
             machine.apply(index, raw)
         store.checkpoint(third)
         for index, raw in entries[third : 2 * third]:
             machine.apply(index, raw)
         store.rollback()
-        machine = Machine(store.txn)
+        machine = StateMachine(store.txn)
         for index, raw in entries[third:]:
             machine.apply(index, raw)
         return state_digest(store.txn)
@@ -696,7 +696,7 @@ class MachineAgainstModel(RuleBasedStateMachine):
     def _on_lmdb(self) -> bytes:
         with tempfile.TemporaryDirectory() as folder:
             store = open_lmdb(Path(folder))
-            machine = Machine(store.txn)
+            machine = StateMachine(store.txn)
             for index, raw in self.pair.entries:
                 machine.apply(index, raw)
             digest = state_digest(store.txn)

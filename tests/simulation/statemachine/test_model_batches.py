@@ -13,7 +13,7 @@ from typing import Any
 import cbor2
 import pytest
 
-from tests.simulation.statemachine.harness import Pair
+from tests.simulation.statemachine.harness import Harness
 from tq.model import task_spec
 from tq.statemachine import commands as c
 
@@ -58,7 +58,7 @@ def test_what_is_refused_and_why(first: int) -> None:
     for seed in range(first, first + 25):
         print("seed", seed)
         chance = random.Random(seed)
-        pair = Pair()
+        pair = Harness()
         for _ in range(SUBMISSIONS):
             pair.apply([submission(chance)])
         pair.check()

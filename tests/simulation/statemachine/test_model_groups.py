@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.statemachine.harness import Pair
+from tests.simulation.statemachine.harness import Harness
 from tq.model import task_spec
-from tq.model.enums import ENDS, Outcome, State
+from tq.model.enums import FINAL_STATES, Outcome, State
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 
@@ -24,7 +24,7 @@ SESSION = b"session-1".ljust(16, b"\0")
 class Trouble:
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        self.pair = Pair()
+        self.pair = Harness()
         self.made = 0
         self.seq = 0
         self.sent: list[c.SubmitGroups] = []
@@ -165,7 +165,7 @@ class Trouble:
             running = [(id, task.fence) for id, task in model.tasks.items() if task.state is State.RUNNING]
             self.pair.apply([c.Report(SESSION, [[id, fence, 0, ["", b""]] for id, fence in running], 0)])
         items = model.tasks | model.groups.groups
-        assert not [id for id, item in items.items() if item.state not in ENDS]
+        assert not [id for id, item in items.items() if item.state not in FINAL_STATES]
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.statemachine.harness import START_MS, Pair
-from tests.simulation.statemachine.language import Reader, duration_ms
+from tests.simulation.statemachine.harness import START_MS, Harness
+from tests.simulation.statemachine.language import ScriptParser, duration_ms
 from tests.simulation.statemachine.rendering import Printer
 from tq.model import cbor
 from tq.statemachine.commands import Op
@@ -24,10 +24,10 @@ WITHOUT = {Op.SETTINGS_SET, Op.DEPENDENTS_STEP}
 """What leaders say, each with tests of its own."""
 
 
-def run(text: str) -> tuple[str, Pair]:
+def run(text: str) -> tuple[str, Harness]:
     """The script with what the machine says in place of what was expected; and who said it."""
-    pair = Pair()
-    reader, printer = Reader(START_MS), Printer(pair)
+    pair = Harness()
+    reader, printer = ScriptParser(START_MS), Printer(pair)
     out: list[str] = []
     for paragraph in text.strip("\n").split("\n\n"):
         if all(line.startswith("#") for line in paragraph.splitlines()):
@@ -39,7 +39,7 @@ def run(text: str) -> tuple[str, Pair]:
     return "\n\n".join(out) + "\n", pair
 
 
-def block(asked: str, pair: Pair, reader: Reader, printer: Printer) -> list[str]:
+def block(asked: str, pair: Harness, reader: ScriptParser, printer: Printer) -> list[str]:
     lines = [line for line in asked.splitlines() if not line.startswith("#")]
     if lines and (step := re.fullmatch(r"([+-])(\w+)", lines[0])):
         lines.pop(0)

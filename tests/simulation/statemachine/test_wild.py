@@ -13,12 +13,12 @@ WANTED, WOVEN = ((Path(__file__).parent / f"{name}_states.txt").read_text().spli
 
 @pytest.mark.parametrize("seed", wild.SEEDS)
 def test_a_log_of_an_old_format_leads_where_it_always_did(seed: int) -> None:
-    assert wild.states(seed) == WANTED[seed].split()
+    assert wild.replay_digests(seed) == WANTED[seed].split()
 
 
 @pytest.mark.parametrize("seed", woven.SEEDS)
 def test_so_does_one_with_workflows(seed: int) -> None:
-    assert wild.states(seed, woven.Woven) == WOVEN[seed].split()
+    assert wild.replay_digests(seed, woven.WorkflowLogGenerator) == WOVEN[seed].split()
 
 
 def test_there_is_a_line_for_each_seed() -> None:

@@ -19,7 +19,7 @@ import cbor2
 import pytest
 
 from tq import limits
-from tq.statemachine.apply import Machine
+from tq.statemachine.apply import StateMachine
 from tq.store.memory import MemoryStore
 
 try:
@@ -28,7 +28,7 @@ except ImportError:  # in the first release
     from tq.store.dump import state_digest  # type: ignore[import-not-found, no-redef]
 
 SEEDS = range(40)
-NARROW = range(24, 40)
+SMALL_BUDGET_SEEDS = range(24, 40)
 """Of these seeds, an entry may read next to nothing again, and reports are often repeated."""
 ENTRIES = 400
 DAY_MS = 86_400_000
@@ -37,17 +37,17 @@ SESSIONS = [b"session-%d-------" % n for n in range(3)]
 OPERATIONS = [b"operation-%d-----" % n for n in range(6)]
 QUEUES = ["default", "mail", "ü" * 128, "q4"]
 TYPES = ["echo", "t2", "t3"]
-LONG = ["E" * 2_000, "é" * 30_000, "frame\n" * 12_000]
+LONG_TEXTS = ["E" * 2_000, "é" * 30_000, "frame\n" * 12_000]
 
 
-class Wild:
+class LogGenerator:
     def __init__(self, seed: int) -> None:
         self._random = random.Random(seed)
         self._time_ms = 1_700_000_000_000
         self._seqs = dict.fromkeys(SESSIONS, 0)
         self.grants: list[tuple[bytes, int, bytes]] = []
         self._plain_only = seed % 4 == 0  # the bulk paths, mostly
-        self._repeats = seed in NARROW
+        self._repeats = seed in SMALL_BUDGET_SEEDS
         self._reported: list[Any] = []
 
     # ---- chance: only ``random()`` is the same in every Python --------------------------------------
@@ -83,7 +83,7 @@ class Wild:
             )
         make: Callable[[], list[Any]] = self.pick(
             self.submit, self.submit, self.submit, self.submit, self.open, self.claim, self.claim, self.claim, self.claim, self.report,
-            self.report, self.report, self.lease, self.over, self.cancel, self.advance, self.advance, self.again, self.again, self.job,
+            self.report, self.report, self.lease, self.end_session, self.cancel, self.advance, self.advance, self.retry_or_purge, self.retry_or_purge, self.job,
             self.step, self.queue, self.checkpoint, self.settings,
         )  # fmt: skip
         return make()
@@ -173,14 +173,14 @@ class Wild:
         if outcome == 1:
             error = ["E", self.pick("m", "n"), "t"]
             if self.below(3) == 0:
-                error[self.below(3)] = self.pick(*LONG)
+                error[self.below(3)] = self.pick(*LONG_TEXTS)
             return [error, self.below(5) == 0, self.pick(None, None, 0, 3_000)]
         return self.pick(1, 5_000) if outcome == 3 else None
 
     def lease(self) -> list[Any]:
         return [6, [list(self.grant()[:2]) for _ in range(1 + self.below(3))]]
 
-    def over(self) -> list[Any]:
+    def end_session(self) -> list[Any]:
         return self.pick([3, self.pick(*SESSIONS)], [7, self.some(SESSIONS, 2)], [14, self.pick(*IDS), "cluster"])
 
     def cancel(self) -> list[Any]:
@@ -189,7 +189,7 @@ class Wild:
     def advance(self) -> list[Any]:
         return [9, self.below(10), self.pick(1, 3, 500, 500), self.below(1 << 32)]
 
-    def again(self) -> list[Any]:
+    def retry_or_purge(self) -> list[Any]:
         operation = self.new_id() if self.below(4) else self.pick(*OPERATIONS)
         return self.pick([10, operation, self.some(IDS, 5), self.pick(0, 5_000)], [11, operation, self.some(IDS, 5)])
 
@@ -257,22 +257,22 @@ class Wild:
         return [17, items]
 
 
-def states(seed: int, kind: type[Wild] = Wild) -> list[str]:
+def replay_digests(seed: int, kind: type[LogGenerator] = LogGenerator) -> list[str]:
     """The digests behind each quarter of a log, cut to what tells them apart."""
     wild, store = kind(seed), MemoryStore()
-    machine = Machine(store.txn)
+    machine = StateMachine(store.txn)
     found = []
     with pytest.MonkeyPatch.context() as patch:
-        if seed in NARROW:
+        if seed in SMALL_BUDGET_SEEDS:
             patch.setattr(limits, "ENTRY_READ_BYTES_MAX", 20)
         for index in range(1, ENTRIES + 1):
             wild.grants += machine.apply(index, wild.entry()).granted
             if index % (ENTRIES // 4) == 0:
                 found.append(state_digest(store.txn).hex()[:16])
-                machine = Machine(store.txn)  # what it keeps in memory follows from the store
+                machine = StateMachine(store.txn)  # what it keeps in memory follows from the store
     return found
 
 
 if __name__ == "__main__":
     for seed in SEEDS:
-        print(*states(seed))
+        print(*replay_digests(seed))

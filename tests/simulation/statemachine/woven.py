@@ -10,13 +10,13 @@ from typing import Any
 
 import cbor2
 
-from tests.simulation.statemachine.wild import DAY_MS, OPERATIONS, QUEUES, SESSIONS, TYPES, Wild, states
+from tests.simulation.statemachine.wild import DAY_MS, OPERATIONS, QUEUES, SESSIONS, TYPES, LogGenerator, replay_digests
 
 SEEDS = range(16)
 RECENT = 40
 
 
-class Woven(Wild):
+class WorkflowLogGenerator(LogGenerator):
     """Tasks, and groups of them, that name each other. Mostly sensible."""
 
     def __init__(self, seed: int) -> None:
@@ -30,14 +30,14 @@ class Woven(Wild):
 
     def command(self) -> Any:
         return self.pick(
-            self.submit, self.submit, self.gather, self.gather, self.gather, self.grow, self.open, self.claim, self.claim, self.claim,
-            self.claim, self.report, self.report, self.report, self.report, self.follow, self.follow, self.lease, self.cancel,
-            self.advance, self.advance, self.advance, self.again, self.again, self.job, self.step, self.settings, self.queue, self.told,
+            self.submit, self.submit, self.submit_groups, self.submit_groups, self.submit_groups, self.extend_group, self.open, self.claim, self.claim, self.claim,
+            self.claim, self.report, self.report, self.report, self.report, self.delegate, self.delegate, self.lease, self.cancel,
+            self.advance, self.advance, self.advance, self.retry_or_purge, self.retry_or_purge, self.job, self.step, self.settings, self.queue, self.dependents_step,
         )()  # fmt: skip
 
     # ---- what there is --------------------------------------------------------------------------------
 
-    def known(self) -> bytes:
+    def recent_id(self) -> bytes:
         """A task or group, mostly one of the last."""
         ids = self._groups if self._groups and self.below(3) == 0 else self._ids
         return ids[-1 - self.below(min(len(ids), self.pick(5, RECENT)))] if ids else bytes(16)
@@ -48,7 +48,7 @@ class Woven(Wild):
         options: dict[int, Any] = {1: "application/json"}
         edges: dict[tuple[bytes, int], None] = {}
         for _ in range(self.below(4) if self.below(2) else 0):
-            edges[before[-1] if before and self.below(2) else self.known(), self.pick(0, 0, 0, 1, 2)] = None
+            edges[before[-1] if before and self.below(2) else self.recent_id(), self.pick(0, 0, 0, 1, 2)] = None
         if edges:
             options[13] = [list(edge) for edge in edges]
             taken = list(dict.fromkeys([parent for parent, _on in edges]))
@@ -76,7 +76,7 @@ class Woven(Wild):
         self._ids += made
         return [1, specs, self.below(5) == 0]
 
-    def gather(self) -> list[Any]:
+    def submit_groups(self) -> list[Any]:
         made: list[bytes] = []
         rows: list[list[Any]] = []
         specs = []
@@ -98,7 +98,7 @@ class Woven(Wild):
         self._ids += made
         return [32, specs, rows, None]
 
-    def grow(self) -> list[Any]:
+    def extend_group(self) -> list[Any]:
         made: list[bytes] = []
         id, fence, _session = self.grant()
         specs = [self.new_task(made) for _ in range(1 + self.below(2))]
@@ -116,32 +116,32 @@ class Woven(Wild):
     def open(self) -> list[Any]:
         return [2, self.pick(*SESSIONS), "w", [*TYPES, " inputs"], QUEUES[:2]]
 
-    def follow(self) -> list[Any]:
+    def delegate(self) -> list[Any]:
         """Handlers leave their tasks to others."""
         id, fence, session = self.grant()
-        return [5, session, [[id, fence, 6, [self.known(), self.pick("", "x")]]], 7]
+        return [5, session, [[id, fence, 6, [self.recent_id(), self.pick("", "x")]]], 7]
 
     def lease(self) -> list[Any]:
-        return self.over() if self.below(4) == 0 else super().lease()
+        return self.end_session() if self.below(4) == 0 else super().lease()
 
     def advance(self) -> list[Any]:
         return [9, self.pick(0, 1, 2, 3, 4, 5, 6, 6, 7, 8, 9, 11, 12), self.pick(1, 3, 500, 500), self.below(1 << 32)]
 
     def cancel(self) -> list[Any]:
-        return [8, [self.known()], self.pick(0, 5_000)]
+        return [8, [self.recent_id()], self.pick(0, 5_000)]
 
-    def again(self) -> list[Any]:
-        ids = [self.known() for _ in range(1 + self.below(3))]
+    def retry_or_purge(self) -> list[Any]:
+        ids = [self.recent_id() for _ in range(1 + self.below(3))]
         return self.pick([10, self.new_id(), ids, 0], [11, self.new_id(), ids], [31, self.new_id(), ids, 0])
 
     def job(self) -> list[Any]:
         found = [None] * 5 + [self.pick(None, None, [4, 8]), None, None, None, None, None, None]
         return [12, self.pick(*OPERATIONS), self.below(2), found, self.pick(None, 5), 0]
 
-    def told(self) -> list[Any]:
+    def dependents_step(self) -> list[Any]:
         return [30]
 
 
 if __name__ == "__main__":
     for seed in SEEDS:
-        print(*states(seed, Woven))
+        print(*replay_digests(seed, WorkflowLogGenerator))

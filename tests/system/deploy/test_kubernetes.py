@@ -119,7 +119,7 @@ def test_a_pod_that_no_file_names_joins_by_its_own_name(tmp_path: Path) -> None:
     environ = {one["name"]: one.get("value", "").replace("$(POD)", "tq-6") for one in broker["env"]}
     config = load(tmp_path / "tq-0.tq" / "broker.toml", environ).config
     assert config.cluster.join == "true"
-    assert config.entry == PeerEntry("tq-6.tq", "tq-6.tq:7380", "tq-6.tq:7379")
+    assert config.peer_entry == PeerEntry("tq-6.tq", "tq-6.tq:7380", "tq-6.tq:7379")
     certificate = x509.load_pem_x509_certificate(Path(config.tls.cert_file).read_bytes())
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert {f"tq-{number}.tq" for number in range(7)} <= set(names.get_values_for_type(x509.DNSName))

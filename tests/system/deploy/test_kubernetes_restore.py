@@ -12,7 +12,7 @@ from pathlib import Path
 import yaml
 
 from tests.integration.cluster.pages import blocks
-from tests.integration.cluster.processes import ROOT, Ground, tq
+from tests.integration.cluster.processes import ROOT, Sandbox, tq
 from tq import Client
 from tq.broker.offline import read_tasks
 from tq.raft.membership.bootstrap import Identity
@@ -40,7 +40,7 @@ if verb == "exec" and "tq-restore" in rest:
 
 
 def test_the_steps_lead_to_a_node_with_the_state(tmp_path: Path) -> None:
-    with Ground() as ground:
+    with Sandbox() as ground:
         broker = ground.broker({"limits": {"disk_free_min_bytes": 0}})
         broker.start_ready()
         with Client(broker.address) as client:
@@ -64,8 +64,8 @@ def test_the_steps_lead_to_a_node_with_the_state(tmp_path: Path) -> None:
     (container,) = yaml.safe_load((tmp_path / "StatefulSet.yaml").read_text())["spec"]["template"]["spec"]["containers"]
     there = next(one["value"] for one in container["env"] if one["name"] == "TQ_NODE__DATA_DIR")
     folder = there.replace("/var/lib/tq", str(disk))
-    with read_tasks.opened(folder) as txn:
-        assert len(list(read_tasks.tasks(txn, {}))) == 1
+    with read_tasks.open_state(folder) as txn:
+        assert len(list(read_tasks.iter_tasks(txn, {}))) == 1
     names = ["tq-0.tq", "tq-1.tq", "tq-2.tq"]
     Identity(
         RealDisk(folder), RealRandom(), node_id="tq-0.tq", peers=names, has_journal=True

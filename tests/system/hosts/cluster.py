@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from tests.integration.cluster.processes import tq
 from tests.system.hosts.network import Host, Network
 from tq import Client
-from tq.bench.processes import TQ, Process, ProcessFailed
+from tq.bench.processes import TQ_COMMAND, Process, ProcessFailed
 
 BROKERS = ("broker1", "broker2", "broker3")
 ADDRESSES = ",".join(f"{name}:7379" for name in BROKERS)
@@ -38,7 +38,7 @@ class Cluster:
             disk.mkdir()
             self._set_up(name)
         self.client, worker = network.host("client"), network.host("worker")
-        self._worker = worker.process("worker", [*TQ, "worker", "tq.samples"], self._access())
+        self._worker = worker.process("worker", [*TQ_COMMAND, "worker", "tq.samples"], self._access())
 
     def _access(self) -> dict[str, str]:
         """What a client needs to know."""
@@ -46,7 +46,7 @@ class Cluster:
 
     def _set_up(self, name: str) -> None:
         host = self._network.host(name, {self._settings / name: "/etc/tq", self._disks[name]: "/var/lib/tq"})
-        command = [*TQ, "broker", "--config", "/etc/tq/broker.toml"]
+        command = [*TQ_COMMAND, "broker", "--config", "/etc/tq/broker.toml"]
         self.brokers[name] = host
         self._processes[name] = host.process(name, command, SHORT)
 

@@ -151,7 +151,7 @@ class Host(Space):
 
     def close(self) -> None:
         for process in reversed(self.processes):
-            process.end()
+            process.kill_group()
         super().close()
 
 

@@ -16,8 +16,8 @@ from tests.integration.cluster.processes import EAGER, LOAD_PAUSE_S, ROOT, event
 from tests.system.hosts.cluster import SHORT, ask
 from tests.system.hosts.network import Host, Network, why_not
 from tq import Client
-from tq.bench.processes import TQ
-from tq.broker.server.addresses import NEAR_NAME
+from tq.bench.processes import TQ_COMMAND
+from tq.broker.server.addresses import UNIX_SOCKET_NAME
 from tq.errors import TqError
 
 pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
@@ -73,7 +73,7 @@ class Machines:
                 eventually(f"{on} runs", lambda: ask(host, "/health/live")[0] == 200, host.processes[0])
             case ["tq", *arguments]:
                 is_asked = arguments[:2] in (["cluster", "add"], ["cluster", "remove"])
-                self._run(host, *TQ, *arguments, *(["--yes"] if is_asked else []))
+                self._run(host, *TQ_COMMAND, *arguments, *(["--yes"] if is_asked else []))
             case command:
                 self._run(host, *command)
 
@@ -133,11 +133,15 @@ def test_one_becomes_three_five_and_three_others(tmp_path: Path) -> None:
 
         first.call(submit_alone)
         first.processes[0].stop()
-        image = shutil.copytree(tmp_path / "broker1", tmp_path / "image", ignore=shutil.ignore_patterns(NEAR_NAME))
+        image = shutil.copytree(
+            tmp_path / "broker1", tmp_path / "image", ignore=shutil.ignore_patterns(UNIX_SOCKET_NAME)
+        )
         machines.type("systemctl start tq-broker")
         machines.follow("From one node to three")
         assert desk.call(nodes) == vote(1, 2, 3)
-        worker = desk.process("worker", [*TQ, "worker", "tq.samples", "--brokers", "broker2:7379"], machines.access)
+        worker = desk.process(
+            "worker", [*TQ_COMMAND, "worker", "tq.samples", "--brokers", "broker2:7379"], machines.access
+        )
         worker.start()
         loading = threading.Thread(target=desk.call, args=(load,))
         loading.start()

@@ -17,7 +17,7 @@ from tests.integration.cluster.processes import EAGER
 from tests.system.hosts.cluster import ask, init
 from tests.system.hosts.network import Host, Network, why_not
 from tq import Client, limits
-from tq.bench.processes import TQ, pause_while_alive
+from tq.bench.processes import TQ_COMMAND, pause_while_alive
 
 pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 
@@ -62,7 +62,7 @@ class Pods:
 
     def run(self, *arguments: str) -> str:
         """kubectl exec tq-0 -- tq ..."""
-        return self._hosts["tq-0"].run(*TQ, *arguments, env={**os.environ, **_environ(self.container, "tq-0")})
+        return self._hosts["tq-0"].run(*TQ_COMMAND, *arguments, env={**os.environ, **_environ(self.container, "tq-0")})
 
     def ask(self, key: str) -> int:
         """By kubectl port-forward."""
@@ -104,7 +104,7 @@ def test_the_pods_form_a_cluster_do_a_task_and_are_scaled(tmp_path: Path) -> Non
         (access / "worker.key").write_text(pods.run("keys", "create", "--name", "shop", "--role", "worker"))
         (access / "ca.pem").write_bytes((pods.secret / "ca.pem").read_bytes())
         host = network.host("worker", _mounts(worker, access=_secret(access, worker_pod)))
-        host.process("worker", [*TQ, "worker", "tq.samples"], _environ(worker, "worker")).start()
+        host.process("worker", [*TQ_COMMAND, "worker", "tq.samples"], _environ(worker, "worker")).start()
         echo = ("submit", "--type=echo", "--payload=hello", "--wait", "--wait-timeout=60s")
         assert pods.run(*echo) == "hello"
 

@@ -15,7 +15,7 @@ from tests.system.hosts.network import Network, why_not
 from tests.system.hosts.test_membership import Machines
 from tq import Client, TaskSpec, limits
 from tq.errors import TqError
-from tq.observability.node_diagnostics import copied
+from tq.observability.node_diagnostics import describe_copy_progress
 
 pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 
@@ -70,7 +70,7 @@ def test_the_copy_arrives_though_the_log_grows_and_the_link_is_cut(tmp_path: Pat
         def arrived() -> int:
             node = desk.call(state)
             if node["copy"]:
-                shown.append(copied(node))
+                shown.append(describe_copy_progress(node))
                 seen.append(node["copy"]["bytes"])
             return seen[-1]
 

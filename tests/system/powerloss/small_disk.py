@@ -17,14 +17,14 @@ from pathlib import Path
 
 from tests.integration.cluster.processes import eventually
 from tq import Client, Grant, Session
-from tq.bench.processes import Broker, Ground, start_all
+from tq.bench.processes import Broker, Sandbox, start_all
 from tq.client.specs import TaskSpec
 from tq.errors import DiskFull
 
 MIB = 1 << 20
 
 
-def disk(ground: Ground, mib: int) -> Path:
+def disk(ground: Sandbox, mib: int) -> Path:
     """An empty one of that size."""
     folder = ground.folder / "disk"
     folder.mkdir()
@@ -32,7 +32,7 @@ def disk(ground: Ground, mib: int) -> Path:
     return folder
 
 
-def broker_on(ground: Ground, mib: int, free_mib: int) -> Broker:
+def broker_on(ground: Sandbox, mib: int, free_mib: int) -> Broker:
     """With the watermark at ``free_mib``."""
     node = {"data_dir": str(disk(ground, mib) / "data")}
     broker = ground.broker({"node": node, "limits": {"disk_free_min_bytes": free_mib * MIB}})
@@ -95,7 +95,7 @@ def finishes(session: Session, grant: Grant, result: bytes) -> bool:
 
 def submissions() -> None:
     """Filled by tasks."""
-    with Ground("tq-small-") as ground:
+    with Sandbox("tq-small-") as ground:
         broker = broker_on(ground, 200, 32)
         with Client(broker.address) as client:
             count = fill(client, MIB)
@@ -111,7 +111,7 @@ def submissions() -> None:
 
 def others() -> None:
     """Filled by somebody else, to the last byte."""
-    with Ground("tq-small-") as ground:
+    with Sandbox("tq-small-") as ground:
         broker = broker_on(ground, 200, 32)
         with Client(broker.address) as client:
             count = len(client.submit_many([TaskSpec("echo", bytes(10_000)) for _ in range(500)]))
@@ -131,7 +131,7 @@ def others() -> None:
 
 def member() -> None:
     """One node of a cluster, filled by somebody else: it is needed, and comes back."""
-    with Ground("tq-small-") as ground:
+    with Sandbox("tq-small-") as ground:
         n1, n2, n3 = nodes = ground.brokers(3, {"limits": {"disk_free_min_bytes": 32 * MIB}})
         n3.data.mkdir(parents=True)
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=200m", "small", str(n3.data)], check=True)
@@ -153,7 +153,7 @@ def member() -> None:
 def straggler() -> None:
     """A node that stood still for a moment, while the log is cut short for want of
     room, and there is none for a snapshot."""
-    with Ground("tq-small-") as ground:
+    with Sandbox("tq-small-") as ground:
         nodes = ground.brokers(3, {"limits": {"disk_free_min_bytes": 32 * MIB}})
         for node in nodes:
             node.data.mkdir(parents=True)
@@ -183,7 +183,7 @@ def is_level(client: Client) -> bool:
 
 def results(size: int) -> None:
     """Filled by what workers report: what has no room is refused, for them to say again, and the rest goes on."""
-    with Ground("tq-small-") as ground:
+    with Sandbox("tq-small-") as ground:
         broker = broker_on(ground, 160, 128)
         with Client(broker.address) as client:
             count = len(client.submit_many([TaskSpec("echo") for _ in range(200)]))
@@ -200,7 +200,7 @@ def results(size: int) -> None:
 
 def crowd() -> None:
     """Filled by several at once, while somebody else writes there as well."""
-    with Ground("tq-small-") as ground:
+    with Sandbox("tq-small-") as ground:
         broker = broker_on(ground, 300, 32)
         (ground.folder / "disk" / "other").write_bytes(bytes(90 * MIB))
 

@@ -16,7 +16,7 @@ import typer
 from typer.main import get_command
 
 from tests.tools.docs import config_reference
-from tq.cli.help_layout import FILTERS, argument_name, has_filters
+from tq.cli.help_layout import FILTERS, format_argument, has_filters
 from tq.cli.main import new_app
 
 MARK = "<!-- From here on: python -m tests.tools.docs.cli_reference docs/cli.md -->"
@@ -80,9 +80,9 @@ def _section(name: str, command: Any) -> str:
     text = re.sub(r"\n{3,}", "\n\n", text)
     arguments = [param for param in command.params if param.param_type_name == "argument"]
     options = [param for param in command.params if param.param_type_name == "option"]
-    usage = " ".join(["tq", name, *(argument_name(param) for param in arguments)])
+    usage = " ".join(["tq", name, *(format_argument(param) for param in arguments)])
     lines = [f"## tq {name}\n", f"{text}\n", "```", *(examples(command) or [usage]), "```\n"]
-    rows = [(f"`{argument_name(param)}`", param.help or "") for param in arguments]
+    rows = [(f"`{format_argument(param)}`", param.help or "") for param in arguments]
     is_filtered = name != "list" and has_filters(command)
     elsewhere = FILTERS if is_filtered else frozenset()
     own = [

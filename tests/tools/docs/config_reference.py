@@ -20,16 +20,16 @@ END = "<!-- From here on by hand -->"
 UNITS = {"_ms": "ms", "_bytes": "bytes"}
 """The unit for each suffix of a setting's name."""
 TEXTS: dict[Callable[..., None] | None, str] = {
-    config.is_name: f"string, 1 – {limits.NAME_CHARS_MAX} characters",
-    config.is_folder: "directory",
-    config.is_host_port: "`host:port`",
-    config.may_be_host_port: "`host:port`",
-    config.may_be_page: "`auto`, `host:port` or empty",
-    config.are_hosts: "host names",
-    config.may_be_path: "URL path",
-    config.may_be_link: "`https://…`",
-    config.are_origins: "`https://…`",
-    config.are_networks: "IP addresses or networks",
+    config.validate_name: f"string, 1 – {limits.NAME_CHARS_MAX} characters",
+    config.validate_directory: "directory",
+    config.validate_address: "`host:port`",
+    config.validate_optional_address: "`host:port`",
+    config.validate_http_address: "`auto`, `host:port` or empty",
+    config.validate_hosts: "host names",
+    config.validate_path_prefix: "URL path",
+    config.validate_optional_url: "`https://…`",
+    config.validate_origins: "`https://…`",
+    config.validate_networks: "IP addresses or networks",
     None: "file",
 }
 """A description of the valid values of a string setting, keyed by its validator."""
@@ -76,7 +76,7 @@ def default(field: attrs.Attribute[Any]) -> str:
         return f'`"{value}"`' if value else "none"
     readable = ""
     if unit(field.name) == "ms" and value >= 1_000:
-        readable = f" ({times.span(value / 1_000)})"
+        readable = f" ({times.format_duration(value / 1_000)})"
     elif unit(field.name) == "bytes" and value >= limits.MIB:
         readable = f" ({value / limits.MIB:g} MiB)"
     return f"{value:,}{readable}"

@@ -15,8 +15,8 @@ import attrs
 
 from tests.unit.protocol.cases import CASES
 from tq.model.cbor import loads
-from tq.model.task_options import CARRIED, PLAIN, Text
-from tq.protocol.codec import MESSAGES, name_of
+from tq.model.task_options import OPAQUE_OPTIONS, SCALAR_OPTIONS, Text
+from tq.protocol.codec import MESSAGES, message_name
 from tq.protocol.messages import PROTOCOL_VERSION
 
 FILE = Path(__file__).parents[3] / "docs" / "protocol.json"
@@ -55,7 +55,7 @@ def described() -> dict[str, Any]:
             for frame in frames
             if len(frame) <= EXAMPLE_CHARS_MAX
         ]
-        messages.append({"number": f"{number:#04x}", "name": name_of(cls), "fields": fields, "examples": examples})
+        messages.append({"number": f"{number:#04x}", "name": message_name(cls), "fields": fields, "examples": examples})
     return {"version": PROTOCOL_VERSION, "messages": messages}
 
 
@@ -69,11 +69,13 @@ def completed(page: str) -> str:
     """The page with a row for each option."""
     before, head, behind = page.partition("\n| Number | Option | Value | Default |\n")
     table, end, rest = behind.partition("\n\n")
-    for option, form in PLAIN.items():
+    for option, form in SCALAR_OPTIONS.items():
         row = f"| {option.value} | {option.name.lower()} |"
         if row not in table:
-            words = f"text of 1 … {form.chars_max:,} characters" if isinstance(form, Text) else f"ms ≥ {form.least_ms}"
-            shown = "; `task` of GET_TASK has it, too" if option in CARRIED else ""
+            words = (
+                f"text of 1 … {form.chars_max:,} characters" if isinstance(form, Text) else f"ms ≥ {form.minimum_ms}"
+            )
+            shown = "; `task` of GET_TASK has it, too" if option in OPAQUE_OPTIONS else ""
             table += f"\n{row} {words}{shown} | none |"
     return "".join([before, head, table, end, rest])
 

@@ -22,12 +22,12 @@ from tq.client.models import Submitted, TaskEvent
 from tq.client.operations.streams import Part
 from tq.errors import TqError
 from tq.web.api import protobuf
-from tq.web.api.grpc_server import operation_of
+from tq.web.api.grpc_server import find_operation
 from tq.web.api.operations import BODY
-from tq.web.api.schemas import Base64, Either, Line, Many, Maybe, Record
+from tq.web.api.schemas import Array, Base64, Nullable, OneOf, Record, SingleLine
 
 SOURCE = protobuf.PROTOSET.with_suffix(".proto")
-METHODS: list[MethodDescriptor] = list(protobuf.read_service(DescriptorPool()).methods)
+METHODS: list[MethodDescriptor] = list(protobuf.load_service(DescriptorPool()).methods)
 Meant = Iterator[tuple[Descriptor, dict[str, Any]]]
 """Messages, each with the names of the fields that it should have, and what they are: a kind of HTTP, or a hint."""
 
@@ -54,10 +54,10 @@ def said(method: MethodDescriptor) -> Meant:
 
 
 def taken(method: MethodDescriptor) -> Meant:
-    operation = operation_of(method.name)
-    kinds: dict[str, Any] = dict(operation.kinds)
-    if operation.raw_body is not None:
-        kinds |= {operation.raw_body: Base64(), "content_type": Line()}
+    operation = find_operation(method.name)
+    kinds: dict[str, Any] = dict(operation.validators)
+    if operation.raw_body_parameter is not None:
+        kinds |= {operation.raw_body_parameter: Base64(), "content_type": SingleLine()}
     if BODY in kinds:
         kinds = {"tasks": kinds[BODY]} if method.name == "SubmitTasks" else fields_of(kinds[BODY])
     for name, group in operation.groups.items():
@@ -79,18 +79,18 @@ def of_kinds(message: Descriptor, kinds: dict[str, Any]) -> Meant:
 
 def is_record(field: FieldDescriptor) -> bool:
     kind = field.message_type
-    return kind is not None and not kind.GetOptions().map_entry and kind.full_name not in protobuf.ANY_JSON
+    return kind is not None and not kind.GetOptions().map_entry and kind.full_name not in protobuf.JSON_MESSAGE_TYPES
 
 
 def fields_of(kind: Any) -> dict[str, Any]:
     """Of the object that it reads, perhaps among others."""
     while not isinstance(kind, (Record, dict)):
-        kind = kind.kinds["object"] if isinstance(kind, Either) else kind.of
-    return kind.kinds if isinstance(kind, Record) else kind
+        kind = kind.validators["object"] if isinstance(kind, OneOf) else kind.of
+    return kind.validators if isinstance(kind, Record) else kind
 
 
 def answered(method: MethodDescriptor) -> Meant:
-    answer = get_type_hints(operation_of(method.name).call)["return"]
+    answer = get_type_hints(find_operation(method.name).handler)["return"]
     if method.name == "SubmitTasks":
         (field,) = method.output_type.fields
         yield from of_hint(field.message_type, Submitted)
@@ -138,9 +138,9 @@ TYPES = {
 
 def type_of(meant: Any) -> str:
     """Raises KeyError: it is more than one value, or a list of them."""
-    if isinstance(meant, Maybe):
+    if isinstance(meant, Nullable):
         return type_of(meant.of)
-    if isinstance(meant, Many):
+    if isinstance(meant, Array):
         return f"repeated {TYPES[meant.of.schema['type']]}"
     if hasattr(meant, "schema"):
         return f"optional {TYPES[meant.schema['type']]}"

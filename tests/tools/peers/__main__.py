@@ -16,7 +16,7 @@ from tests.tools.peers import tasks
 from tests.tools.peers.python import is_optimized
 from tests.tools.peers.steps import measure, restate
 from tq.bench import report
-from tq.bench.processes import end_on_sigterm
+from tq.bench.processes import interrupt_on_sigterm
 
 PARTS = {
     "tasks": (tasks.table, "peers", ("redis-server", "rabbitmq-server")),
@@ -32,7 +32,7 @@ def main() -> int:
     parser.add_argument("--output", type=Path, help="write the tables between their markers in this Markdown file")
     parser.add_argument("--only", default="", help="measure only the systems whose name contains this text")
     options = parser.parse_args()
-    end_on_sigterm()
+    interrupt_on_sigterm()
     wanted = [PARTS[options.part]] if options.part else list(PARTS.values())
     for program in (program for _table, _mark, programs in wanted for program in programs):
         if shutil.which(program) is None:

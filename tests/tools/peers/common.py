@@ -6,7 +6,7 @@ import os
 import select
 from pathlib import Path
 
-from tq.bench.processes import Ground, Process, ProcessFailed, start_all
+from tq.bench.processes import Process, ProcessFailed, Sandbox, start_all
 
 ROOT = Path(__file__).resolve().parents[3]
 SILENT_SECONDS_MAX = 30.0
@@ -32,9 +32,9 @@ class Runs:
             count -= self.some(count, process)
 
 
-def tq(ground: Ground, count: int) -> str:
+def tq(ground: Sandbox, count: int) -> str:
     """The addresses of so many nodes, the leader's first."""
     settings = {"limits": {"disk_free_min_bytes": 0}}
     nodes = [ground.broker(settings)] if count == 1 else ground.brokers(count, settings)
     start_all(nodes)
-    return ",".join(node.address for node in sorted(nodes, key=lambda node: not node.leads()))
+    return ",".join(node.address for node in sorted(nodes, key=lambda node: not node.is_leader()))

@@ -9,7 +9,7 @@ import subprocess
 import time
 from pathlib import Path
 
-from tq.bench.processes import Ground, Process, ProcessFailed, free_ports
+from tq.bench.processes import Process, ProcessFailed, Sandbox, find_free_ports
 
 READY_SECONDS_MAX = 180.0
 ERLANG = "-start_epmd false -kernel inet_dist_use_interface {127,0,0,1}"
@@ -28,7 +28,7 @@ def version() -> str:
     return (_scripts() / "rabbitmq-server").resolve().parents[1].name.removeprefix("rabbitmq_server-")
 
 
-def start(ground: Ground, count: int) -> str:
+def start(ground: Sandbox, count: int) -> str:
     """So many nodes. Returns the address of the first one, when all have joined. Raises ProcessFailed."""
     scripts = _scripts()
     home = ground.folder / "home"
@@ -37,7 +37,7 @@ def start(ground: Ground, count: int) -> str:
     cookie.touch(0o600)
     cookie.write_text(secrets.token_hex(20))
     cookie.chmod(0o400)
-    mapper_port, tool_port, *ports = free_ports(2 + 2 * count)
+    mapper_port, tool_port, *ports = find_free_ports(2 + 2 * count)
     names = [f"tq{number}@localhost" for number in range(1, count + 1)]
     config = ground.folder / "rabbitmq.conf"
     lines = ["cluster_formation.peer_discovery_backend = classic_config", "log.console = true", "log.file = false"]

@@ -16,7 +16,7 @@ import attrs
 
 from tests.tools.peers import rabbitmq
 from tests.tools.peers.common import ROOT, Runs, tq
-from tq.bench.processes import TQ, Ground, Process, ProcessFailed, free_ports, pause_while_alive
+from tq.bench.processes import TQ_COMMAND, Process, ProcessFailed, Sandbox, find_free_ports, pause_while_alive
 
 SECONDS = 4.0
 LONE_CALLS = 200
@@ -31,12 +31,12 @@ class Peer:
     name: str
     module: str
     worker: list[str]
-    broker: Callable[[Ground], str]
+    broker: Callable[[Sandbox], str]
     packages: tuple[str, ...] = ()
 
 
 def peers() -> list[Peer]:
-    tq_worker = [*TQ, "worker", "tests.tools.peers.on_tq"]
+    tq_worker = [*TQ_COMMAND, "worker", "tests.tools.peers.on_tq"]
     celery = [str(BIN / "celery"), "-A", "tests.tools.peers.on_celery", "worker", "-l", "ERROR", "-c", "2"]
     return [
         Peer("tq", "on_tq", tq_worker, lambda ground: tq(ground, 1)),
@@ -73,7 +73,7 @@ class Figures:
 
 
 def measured(peer: Peer) -> Figures:
-    with Ground("tq-peers-") as ground:
+    with Sandbox("tq-peers-") as ground:
         address = peer.broker(ground)
         runs = Runs(ground.folder)
         environ = {
@@ -128,8 +128,8 @@ def lone_call(submitter: subprocess.Popen[str], runs: Runs, worker: Process) -> 
     return (time.perf_counter() - begun) * 1000
 
 
-def redis(ground: Ground) -> str:
-    (port,) = free_ports(1)
+def redis(ground: Sandbox) -> str:
+    (port,) = find_free_ports(1)
     options = f"--port {port} --bind 127.0.0.1 --dir {ground.folder} --appendonly yes --appendfsync always"
     server = ground.process("redis", ["redis-server", *options.split()])
     server.start()

@@ -20,11 +20,11 @@ from pathlib import Path
 import attrs
 
 from tq import TaskSpec
-from tq.bench.host_info import memory_mb, processor_seconds
-from tq.bench.load_generators import waiting
-from tq.bench.measurements import spread
-from tq.bench.processes import end_on_sigterm
-from tq.bench.testbed import Bed
+from tq.bench.host_info import read_cpu_seconds, read_memory_mb
+from tq.bench.load_generators import count_pending
+from tq.bench.measurements import summarize_latencies
+from tq.bench.processes import interrupt_on_sigterm
+from tq.bench.testbed import BenchCluster
 
 BATCHES_PER_S = 20
 SETTINGS = {"retention": {"finished_keep_tasks": 50_000, "tombstone_keep_ms": 180_000}}
@@ -60,11 +60,11 @@ def main() -> int:
     parser.add_argument("--nodes", type=int, choices=(1, 3, 5, 7), default=1)
     parser.add_argument("--rate", type=int, default=500, help="tasks a second")
     options = parser.parse_args()
-    end_on_sigterm()
+    interrupt_on_sigterm()
     names = [field.name for field in attrs.fields(Minute)]
     print(f"{'minute':>6}", *(f"{name:>10}" for name in names), flush=True)
     seen: list[Minute] = []
-    with Bed(options.nodes, settings=SETTINGS) as bed:
+    with BenchCluster(options.nodes, settings=SETTINGS) as bed:
         bed.start_workers(1, 100)
         for number in range(1, options.minutes + 1):
             minute = run_minute(bed, options.rate)
@@ -75,10 +75,10 @@ def main() -> int:
     return 1 if wrong else 0
 
 
-def run_minute(bed: Bed, rate: int) -> Minute:
+def run_minute(bed: BenchCluster, rate: int) -> Minute:
     """A batch each twentieth of a second; what is late is not left out, but follows at once."""
     size = max(1, rate // BATCHES_PER_S)
-    cpu_begun_s = sum(processor_seconds(broker.pid) for broker in bed.brokers)
+    cpu_begun_s = sum(read_cpu_seconds(broker.pid) for broker in bed.brokers)
     begun, times, tasks = time.monotonic(), [], 0
     while (late_s := time.monotonic() - begun) < 60:
         if tasks >= rate * late_s:
@@ -88,16 +88,16 @@ def run_minute(bed: Bed, rate: int) -> Minute:
         bed.client.submit_many([TaskSpec(type="bench.noop", payload=b"x" * 100) for _ in range(size)])
         times.append(time.perf_counter() - call)
         tasks += size
-    cpu_us = (sum(processor_seconds(broker.pid) for broker in bed.brokers) - cpu_begun_s) / tasks * 1e6
-    took = spread(times)
+    cpu_us = (sum(read_cpu_seconds(broker.pid) for broker in bed.brokers) - cpu_begun_s) / tasks * 1e6
+    took = summarize_latencies(times)
     return Minute(
         tasks,
         took.p50_ms,
         took.p99_ms,
         took.max_ms,
-        waiting(bed.client),
-        max(memory_mb(broker.pid)[0] for broker in bed.brokers),
-        max(memory_mb(worker.pid)[0] for worker in bed.workers),
+        count_pending(bed.client),
+        max(read_memory_mb(broker.pid)[0] for broker in bed.brokers),
+        max(read_memory_mb(worker.pid)[0] for worker in bed.workers),
         max(len(os.listdir(f"/proc/{broker.pid}/fd")) for broker in bed.brokers),
         cpu_us,
         max(disk_mb(broker.data / "raft") for broker in bed.brokers),

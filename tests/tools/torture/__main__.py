@@ -7,7 +7,7 @@ import sys
 
 from tests.system.hosts.network import why_not
 from tests.tools.torture.run import main
-from tq.bench.processes import end_on_sigterm
+from tq.bench.processes import interrupt_on_sigterm
 
 parser = argparse.ArgumentParser(prog="python -m tests.tools.torture", description=__doc__)
 parser.add_argument("--minutes", type=float, default=5.0, help="how long clients and faults go on")
@@ -20,5 +20,5 @@ parser.add_argument(
 options = parser.parse_args()
 if options.hosts and (reason := why_not()) is not None:
     parser.error(f"--hosts: {reason}")
-end_on_sigterm()
+interrupt_on_sigterm()
 sys.exit(main(options.minutes * 60, options.seed, options.nodes, options.profile, on_hosts=options.hosts))

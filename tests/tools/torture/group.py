@@ -10,7 +10,7 @@ from tests.tools.torture.failed import TortureFailed
 from tests.tools.torture.hosts import Hosts
 from tests.tools.torture.links import Links, Proxies
 from tq import Client
-from tq.bench.processes import Broker, Ground, Settings
+from tq.bench.processes import Broker, Sandbox, Settings
 from tq.errors import TqError
 from tq.store.digest import state_digest
 from tq.store.lmdb_store import LmdbStore
@@ -35,7 +35,7 @@ SETTLE_TRIES = 5
 class Group:
     """Leave its ``with`` block to end the links; the processes belong to the ground."""
 
-    def __init__(self, ground: Ground, nodes: int, profile: str, *, on_hosts: bool = False) -> None:
+    def __init__(self, ground: Sandbox, nodes: int, profile: str, *, on_hosts: bool = False) -> None:
         self.links: Links | None = None
         self.hosts: Hosts | None = None
         settings: Settings = SETTINGS
@@ -80,7 +80,7 @@ class Group:
 
     def leader(self, among: Sequence[str]) -> str | None:
         """Which of these nodes leads, if one does."""
-        return next((name for name in among if self.by_name[name].alive and self.by_name[name].leads()), None)
+        return next((name for name in among if self.by_name[name].alive and self.by_name[name].is_leader()), None)
 
     def healed(self) -> float:
         """Seconds until every node takes a read that only the leader can vouch for,

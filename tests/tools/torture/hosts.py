@@ -20,7 +20,7 @@ from tests.integration.cluster.processes import tq
 from tests.system.hosts.cluster import ask, init
 from tests.system.hosts.network import NETWORK, Host, Network
 from tq import Client
-from tq.bench.processes import Broker, Ground, Process, Settings
+from tq.bench.processes import Broker, Process, Sandbox, Settings
 
 PORTS = (7379, 7380, 9091)  # as ``tq config init`` has them
 ROLES = {"client": "operator", "worker": "worker", "seller": "worker", "rough": "worker"}
@@ -37,7 +37,7 @@ class Hosts:
     """The network is gone after ``close`` and the end of the processes in it. Whoever called
     ``brokers`` stays cut off from all else."""
 
-    def __init__(self, ground: Ground) -> None:
+    def __init__(self, ground: Sandbox) -> None:
         self._folder = ground.folder / "hosts"
         self._folder.mkdir()
         self._ground = ground
@@ -140,10 +140,10 @@ class HostBroker(Broker):
         self._host = host
         self._key = (folder / "admin.key").read_text().strip()
 
-    def ready(self) -> bool:
+    def is_ready(self) -> bool:
         return ask(self._host, "/health/ready")[0] == 200
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         status, body = ask(self._host, "/health/ready", self._key)
         return status == 200 and body["role"] == "leader"
 

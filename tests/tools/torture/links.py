@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 from typing import Protocol
 
-from cluster.tcp_proxy import Ways
+from cluster.tcp_proxy import TcpProxy
 
 SLOW_SECONDS = (0.01, 0.05, 0.2)
 
@@ -22,7 +22,7 @@ class Proxies:
     """Links between nodes alone, through the proxies of ``ways``."""
 
     def __init__(self) -> None:
-        self.ways = Ways()
+        self.ways = TcpProxy()
 
     def spoil(self, action: str, name: str, draw: random.Random) -> Callable[[], None]:
         ways = self.ways
@@ -35,11 +35,11 @@ class Proxies:
                 ways.isolate(name, into=False)
             case "slow":
                 delay_s = draw.choice(SLOW_SECONDS)
-                for source, target in ways.of(name):
+                for source, target in ways.routes_of(name):
                     ways.slow(source, target, delay_s)
             case "break":
-                for source, target in ways.of(name):
-                    ways.break_(source, target)
+                for source, target in ways.routes_of(name):
+                    ways.reset_connections(source, target)
         return lambda: ways.rejoin(name)
 
     def close(self) -> None:

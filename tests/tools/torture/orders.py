@@ -24,7 +24,7 @@ RETRY: Final = Retry(max_attempts=50, backoff_base=0.1, cap=0.5)
 
 LEDGER = Ledger(Path(os.environ["TQ_TORTURE_HISTORY"]))
 DRAW = random.Random(f"{os.environ.get('TQ_TORTURE_SEED')}-{os.getpid()}")
-side_channel.PATIENCE_MS = DRAW.choice((0, 100, 1_000))  # so that most waits end in another run than they began in
+side_channel.SUSPEND_AFTER_MS = DRAW.choice((0, 100, 1_000))  # so that most waits end in another run than they began in
 
 app = App()
 allowed = app.promise("allowed", str, queue=ANSWERS)

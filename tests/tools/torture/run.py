@@ -32,7 +32,7 @@ from tests.tools.torture.recorder import Recorder
 from tests.tools.torture.torment import Torment
 from tests.tools.torture.work import ORDERS, QUEUES, STOP
 from tq import Client
-from tq.bench.processes import Ground, Process
+from tq.bench.processes import Process, Sandbox
 from tq.errors import InvalidState, TqError
 from tq.sim.checkers.history import Breach, check, fence_highest
 from tq.sim.checkers.history_records import History, parse
@@ -104,7 +104,7 @@ class Report:
 
 
 def torture(
-    ground: Ground,
+    ground: Sandbox,
     seconds: float,
     seed: int,
     say: Callable[[str], None],
@@ -140,7 +140,7 @@ def torture(
 
 class _Round:
     def __init__(
-        self, ground: Ground, group: Group, report: Report, seconds: float, seed: int, say: Callable[[str], None]
+        self, ground: Sandbox, group: Group, report: Report, seconds: float, seed: int, say: Callable[[str], None]
     ) -> None:
         self._ground = ground
         self._group = group
@@ -325,7 +325,7 @@ def main(seconds: float, seed: int | None, nodes: int = 1, profile: str = "fast"
     """Print what is done and found; 1 when the contract was broken or the run failed. Logs are kept then."""
     chosen = random.SystemRandom().randrange(1 << 32) if seed is None else seed
     print(f"torture: {nodes} {'node' if nodes == 1 else 'nodes'}, {seconds:g} s, seed {chosen}", flush=True)
-    with Ground("tq-torture-") as ground:
+    with Sandbox("tq-torture-") as ground:
         try:
             report = torture(
                 ground, seconds, chosen, lambda line: print(line, flush=True), nodes, profile, on_hosts=on_hosts

@@ -105,7 +105,7 @@ class Torment:
                 process.terminate()
                 return lambda: self._replace(process)
             # One that has just been started does not know the signal yet.
-            codes = (0,) if self._group.by_name[process.name].ready() else (0, -signal.SIGTERM)
+            codes = (0,) if self._group.by_name[process.name].is_ready() else (0, -signal.SIGTERM)
             process.terminate()
             return lambda: self._start_again(process, codes)
         if action == "pause":
@@ -137,7 +137,7 @@ class Torment:
     def _has_stopped(self, broker: Broker) -> bool:
         """Whether its disk has ended it; that may take a moment, in which it serves nobody."""
         end = time.monotonic() + STOPPED_SECONDS_MAX
-        while broker.alive and not broker.ready() and time.monotonic() < end:
+        while broker.alive and not broker.is_ready() and time.monotonic() < end:
             pause_while_alive(broker)
         return not broker.alive
 

@@ -11,10 +11,10 @@ from tests.unit.client.fake_broker import FakeBroker
 from tests.unit.client.machine_broker import MachineBroker
 from tq import App
 from tq.model.enums import COMPLETE, FAIL, SNOOZE
-from tq.protocol.outcomes import Said
-from tq.worker.attempts.outcomes import ELSEWHERE
+from tq.protocol.outcomes import AttemptOutcome
+from tq.worker.attempts.outcomes import MISMATCHED
 from tq.worker.context import Context
-from tq.worker.executors.invoke import acall, call
+from tq.worker.executors.invoke import ainvoke, invoke
 
 
 @contextmanager
@@ -29,7 +29,7 @@ class Worker:
     def __init__(self, app: App) -> None:
         self.app = app
 
-    def run(self) -> list[Said]:
+    def run(self) -> list[AttemptOutcome]:
         """All tasks that are ready; what was said of each."""
         handlers = self.app.handlers
         said = []
@@ -50,24 +50,24 @@ class Worker:
                     handler = handlers.get(grant.type)
                     assert handler is not None
                     if handler.is_async:
-                        outcome = trio.run(acall, handler, grant.payload, context, trio.Cancelled)
+                        outcome = trio.run(ainvoke, handler, grant.payload, context, trio.Cancelled)
                     else:
-                        outcome = call(handler, grant.payload, context)
-                    if outcome[0] == ELSEWHERE:  # what a worker says when no other one has come
+                        outcome = invoke(handler, grant.payload, context)
+                    if outcome[0] == MISMATCHED:  # what a worker says when no other one has come
                         outcome = (FAIL, outcome[1])
                     said.append(outcome)
                     session.report_many([[grant.raw_id, grant.fence, *outcome]])
         return said
 
 
-def completed(said: Said) -> tuple[str, bytes]:
+def completed(said: AttemptOutcome) -> tuple[str, bytes]:
     """(content type, result)."""
     assert said[0] == COMPLETE, said
     content_type, data = said[1]
     return content_type, data
 
 
-def failed(said: Said) -> tuple[str, str, bool]:
+def failed(said: AttemptOutcome) -> tuple[str, str, bool]:
     """(type, message, whether for good)."""
     assert said[0] == FAIL, said
     error, permanent, _after_ms = said[1]

@@ -9,24 +9,24 @@ from typing import Any, Literal
 import trio
 
 from tq.app.definition import Definition
-from tq.app.invoke import handler_of
+from tq.app.invoke import make_handler
 from tq.app.serialization.codecs import JsonCodec
 from tq.errors import StaleFence
 from tq.model.enums import COMPLETE, WAIT
-from tq.model.step_record import Step, read
-from tq.protocol.outcomes import Said
+from tq.model.step_record import StepRecord, decode
+from tq.protocol.outcomes import AttemptOutcome
 from tq.worker.context import Context
-from tq.worker.durable.writer import Kept, Row
-from tq.worker.executors.invoke import acall, call
+from tq.worker.durable.writer import Row, WriteCallback
+from tq.worker.executors.invoke import ainvoke, invoke
 from tq.worker.handlers import Handler
 
 Loop = Literal["trio", "asyncio", "thread"]
 
 
-TASK = bytes(15) + b"t"
+TASK_ID = bytes(15) + b"t"
 
 
-class Runs:
+class DurableTaskRig:
     """Of one task.
 
     Attributes:
@@ -39,63 +39,63 @@ class Runs:
         self.payload = self.definition.encode_call(args, {})[1]
         self.loop = loop
         self.rows: list[list[Any]] = []
-        self.further: list[bool] = []
+        self.progress_flags: list[bool] = []
         self.attempt = 0
         self.now = 0
-        self.dies: Callable[[], str] = lambda: ""
+        self.crash_point: Callable[[], str] = lambda: ""
         self.is_dead = False
 
     @property
-    def steps(self) -> list[Step]:
-        return [read(row) for _, row in self.rows]
+    def steps(self) -> list[StepRecord]:
+        return [decode(row) for _, row in self.rows]
 
-    remembers = True
-    patience_ms = 0
+    supports_steps = True
+    suspend_after_ms = 0
 
-    def tell(self, context: Context) -> None: ...
-    def save(self, *args: Any) -> None: ...
-    def more(self, *args: Any) -> None: ...
-    def put_aside(self, context: Context) -> None: ...
+    def report_progress(self, context: Context) -> None: ...
+    def save_checkpoint(self, *args: Any) -> None: ...
+    def fetch_page(self, *args: Any) -> None: ...
+    def suspend(self, context: Context) -> None: ...
 
     def now_ms(self) -> int:
         return self.now
 
-    def remember(self, context: Context, number: int, rows: list[Row], done: Kept) -> None:
-        death = "" if self.is_dead else self.dies()
+    def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
+        death = "" if self.is_dead else self.crash_point()
         if self.is_dead or death == "before":
-            self._die(context, done)
+            self._crash(context, done)
             return
         assert number == len(self.rows)
         for row, _undo, is_further in rows:
             self.rows.append([self.now, row])
-            self.further.append(is_further)
+            self.progress_flags.append(is_further)
         if death:
-            self._die(context, done)
+            self._crash(context, done)
         else:
             done((self.now, [0] * len(rows)))
 
-    def _die(self, context: Context, done: Kept) -> None:
+    def _crash(self, context: Context, done: WriteCallback) -> None:
         """As a function sees it that the worker could still stop."""
         self.is_dead = True
         context.cancel(lost=True)
         done(StaleFence("gone"))
 
-    def run(self) -> Said:
+    def run(self) -> AttemptOutcome:
         """Once."""
         self.attempt += 1
         self.is_dead = False
         context = self.context = Context(
-            TASK, "t", "q", self.attempt, 0, self.attempt, None, {}, None, self,
+            TASK_ID, "t", "q", self.attempt, 0, self.attempt, None, {}, None, self,
             remembered=[self.now, list(self.rows), None] if self.rows else None,
         )  # fmt: skip
         executor: Any = {"trio": "async", "asyncio": "asyncio", "thread": "thread"}[self.loop]
-        handler = Handler("t", handler_of(self.definition), executor, "", reads_pages=True)
+        handler = Handler("t", make_handler(self.definition), executor, "", reads_pages=True)
         if self.loop == "thread":
-            said = call(handler, self.payload, context)
+            said = invoke(handler, self.payload, context)
         elif self.loop == "trio":
-            said = trio.run(acall, handler, self.payload, context, trio.Cancelled)
+            said = trio.run(ainvoke, handler, self.payload, context, trio.Cancelled)
         else:
-            said = asyncio.run(acall(handler, self.payload, context, asyncio.CancelledError))
+            said = asyncio.run(ainvoke(handler, self.payload, context, asyncio.CancelledError))
         if said[0] == WAIT:
             self.now = max(self.now, said[1][1])
         return said

@@ -167,7 +167,7 @@ def test_another_client_for_tests(app: App) -> None:
         assert used is elsewhere is app.client
         with app.use(Elsewhere()):
             assert app.client is not elsewhere
-        assert task._handle(app.client.submit_spec(task.spec()))._submitted == ("elsewhere", "t")  # type: ignore[comparison-overlap]
+        assert task._make_handle(app.client.submit_spec(task.spec()))._submitted == ("elsewhere", "t")  # type: ignore[comparison-overlap]
     assert task.submit().outcome == "created"
 
 

@@ -124,7 +124,7 @@ def test_in_a_handler(broker: MemoryBroker) -> None:
 
 
 def test_with_the_loop_of_others(broker: MemoryBroker) -> None:
-    broker.client._verbs.stops_loop = lambda: True
+    broker.client._operations.would_block_loop = lambda: True
     handle = nap.submit(1)
     with pytest.warns(RuntimeWarning, match=r"`async for` with `as_completed\(handles\)`") as told:
         assert list(as_completed([handle])) == [handle]

@@ -149,7 +149,7 @@ def test_a_wait_takes_no_thread_that_others_need(app: App, worker: Worker, backe
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_a_wait_that_is_cancelled_leaves_no_thread_behind(backend: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sync_driver, "LOOK_MS", 5)
+    monkeypatch.setattr(sync_driver, "CALLER_POLL_MS", 5)
 
     async def wait() -> None:
         with anyio.move_on_after(0.05) as scope:

@@ -14,7 +14,7 @@ import trio
 from tests.unit.app.shapes import Item
 from tq import resource
 from tq.app.definition import BadArguments, BadResult, Definition
-from tq.app.invoke import handler_of
+from tq.app.invoke import make_handler
 from tq.app.serialization.codecs import JsonCodec
 from tq.errors import ConfigError, InvalidRequest
 from tq.verdicts import Fatal
@@ -31,7 +31,7 @@ def define(function: Any, codec: Any = None) -> Definition:
 def run(definition: Definition, *args: Any, **kwargs: Any) -> Any:
     """All the way; what ``decode_result`` gives."""
     payload = definition.encode_call(args, kwargs)[1]
-    handler = handler_of(definition)
+    handler = make_handler(definition)
     result = trio.run(handler, payload, CONTEXT) if definition.is_async else handler(payload, CONTEXT)
     content_type, data = ("", b"") if result is None else result
     return definition.decode_result(data, content_type)
@@ -73,7 +73,7 @@ def test_a_payload_of_another_kind_is_told_by_its_content_type() -> None:
     """The codec was changed while tasks were waiting."""
     context = Context(b"i" * 16, "f", "q", 1, 0, 5, None, {}, content_type="application/msgpack")
     with pytest.raises(BadArguments, match=r"the payload .*application/msgpack.*application/json"):
-        handler_of(define(total))(b"\x80", context)
+        make_handler(define(total))(b"\x80", context)
 
 
 def test_what_one_can_go_through_is_a_list() -> None:
@@ -120,15 +120,15 @@ def test_a_plain_decorator_round_an_async_function_is_told() -> None:
 )
 def test_nothing_is_declared(value: Any) -> None:
     if isinstance(value, bytes):
-        handler = handler_of(define(lambda: value))
+        handler = make_handler(define(lambda: value))
         assert handler(b"", CONTEXT) == Result("application/octet-stream", value)
         return
     assert run(define(anything), value) == value
 
 
 def test_none_is_told_from_nothing() -> None:
-    assert handler_of(define(anything))(b'{"value":null}', CONTEXT) is None  # no bytes at all
-    assert handler_of(define(maybe))(b'{"value":null}', CONTEXT) == Result("application/json", b"null")
+    assert make_handler(define(anything))(b'{"value":null}', CONTEXT) is None  # no bytes at all
+    assert make_handler(define(maybe))(b'{"value":null}', CONTEXT) == Result("application/json", b"null")
     assert run(define(maybe), None) is None
 
 
@@ -146,7 +146,7 @@ def test_none_is_told_from_nothing() -> None:
 )
 def test_a_payload_that_does_not_fit_is_fatal(payload: bytes, why: str) -> None:
     with pytest.raises(BadArguments) as caught:
-        handler_of(define(total))(payload, CONTEXT)
+        make_handler(define(total))(payload, CONTEXT)
     assert why in str(caught.value)
     assert isinstance(caught.value, Fatal)
 
@@ -159,9 +159,9 @@ def test_a_result_that_cannot_be_carried_is_fatal() -> None:
         """Without a return."""
 
     with pytest.raises(BadResult, match=r"f\(\) .*result: must be int, not a set"):
-        handler_of(define(wrong))(b"", CONTEXT)
+        make_handler(define(wrong))(b"", CONTEXT)
     with pytest.raises(BadResult, match=r"result: must be int, not a NoneType"):
-        handler_of(define(forgot))(b"", CONTEXT)
+        make_handler(define(forgot))(b"", CONTEXT)
 
 
 def test_what_the_function_raises_passes() -> None:
@@ -169,7 +169,7 @@ def test_what_the_function_raises_passes() -> None:
         raise InvalidRequest("of the user's own client")
 
     with pytest.raises(InvalidRequest, match="own client"):
-        handler_of(define(fails))(b"", CONTEXT)
+        make_handler(define(fails))(b"", CONTEXT)
 
 
 def test_resources_are_filled_by_the_worker() -> None:
@@ -177,11 +177,11 @@ def test_resources_are_filled_by_the_worker() -> None:
         return f"{to} {db} {log}"
 
     definition = define(send)
-    assert definition.asks == {"db": "pool", "log": "log"}
+    assert definition.resources == {"db": "pool", "log": "log"}
     assert definition.hints.keys() == {"to"}
-    assert handler_of(definition)(b'{"to":"a"}', CONTEXT, db=1, log=2) == Result("application/json", b'"a 1 2"')
+    assert make_handler(definition)(b'{"to":"a"}', CONTEXT, db=1, log=2) == Result("application/json", b'"a 1 2"')
     with pytest.raises(BadArguments, match="has no argument 'db'"):
-        handler_of(definition)(b'{"to":"a","db":1}', CONTEXT)
+        make_handler(definition)(b'{"to":"a","db":1}', CONTEXT)
 
 
 def test_a_worker_does_not_begin_with_types_that_cannot_be_carried() -> None:
@@ -229,6 +229,6 @@ def test_asyncio_on_trio_is_told_what_to_write(wait: Any) -> None:
         await wait()
 
     with pytest.raises((RuntimeError, TypeError)) as caught:
-        trio.run(handler_of(define(task)), b"", CONTEXT)
+        trio.run(make_handler(define(task)), b"", CONTEXT)
     (note,) = caught.value.__notes__
     assert '@app.task(runtime="asyncio")' in note

@@ -106,13 +106,13 @@ def handle_of(app: App, **fields: Any) -> tuple[TaskHandle[Any], TaskInfo]:
 def test_a_result_that_is_gone(app: App) -> None:
     handle, info = handle_of(app, state="completed", result=None)
     with pytest.raises(NotFound, match="result_ttl"):
-        handle._result_of(info)
+        handle._extract_result(info)
 
 
 def test_ends_without_a_result(app: App) -> None:
     handle, info = handle_of(app, state="expired")
     with pytest.raises(TaskExpired):
-        handle._result_of(info)
+        handle._extract_result(info)
 
 
 def test_results_of_tasks_that_this_app_does_not_have(app: App) -> None:
@@ -120,7 +120,7 @@ def test_results_of_tasks_that_this_app_does_not_have(app: App) -> None:
         ("application/json", b"[1]", [1]), ("application/octet-stream", b"\xff", b"\xff"), ("", b"", None),
     ):  # fmt: skip
         handle, info = handle_of(app, state="completed", result=data, result_content_type=content_type)
-        assert handle._result_of(info) == value
+        assert handle._extract_result(info) == value
 
 
 def test_a_refused_item_of_a_batch_has_no_task(app: App) -> None:

@@ -24,34 +24,34 @@ def test_each_option_is_a_field_of_the_task() -> None:
         "promise",
         "kept_for",
     }  # by the call, app.promise, a function that waits
-    assert (known - elsewhere) | {"undo"} == o.SUBMITTED  # which is a task of its own
-    assert o.DECLARED - o.RUNS < o.SUBMITTED
-    assert get_type_hints(o.Options).keys() == o.SUBMITTED
+    assert (known - elsewhere) | {"undo"} == o.SUBMISSION_OPTIONS  # which is a task of its own
+    assert o.DECLARATION_OPTIONS - o.EXECUTION_OPTIONS < o.SUBMISSION_OPTIONS
+    assert get_type_hints(o.Options).keys() == o.SUBMISSION_OPTIONS
     described = f"{o.Options.__doc__}{TaskSpec.__doc__}"
-    for name in o.SUBMITTED:
+    for name in o.SUBMISSION_OPTIONS:
         assert f"    {name}: " in described, name
-    for name in o.RUNS:
+    for name in o.EXECUTION_OPTIONS:
         assert f"    {name}: " in (o.TaskOptions.__doc__ or ""), name
 
 
 def test_an_unknown_name_is_refused_with_the_nearest() -> None:
-    o.check_names("f.options()", ["queue", "delay"], o.SUBMITTED)
+    o.check_names("f.options()", ["queue", "delay"], o.SUBMISSION_OPTIONS)
     with pytest.raises(TypeError, match=r"f\.options\(\) has no option 'prioritty'\. Did you mean 'priority'\?"):
-        o.check_names("f.options()", ["prioritty"], o.SUBMITTED)
+        o.check_names("f.options()", ["prioritty"], o.SUBMISSION_OPTIONS)
     with pytest.raises(TypeError, match=r"'x'.*: concurrency, "):
-        o.check_names("f.options()", ["x"], o.SUBMITTED)
+        o.check_names("f.options()", ["x"], o.SUBMISSION_OPTIONS)
     with pytest.raises(TypeError, match="'executor'"):
-        o.check_names("f.options()", ["executor"], o.SUBMITTED)
+        o.check_names("f.options()", ["executor"], o.SUBMISSION_OPTIONS)
 
 
 def test_later_ones_win() -> None:
     before = {"queue": "a", "timeout": 5, "headers": {"x": "1", "y": "1"}, "delay": 5}
-    assert o.merged(before, {"timeout": None, "headers": {"y": "2"}}) == {
+    assert o.merge_options(before, {"timeout": None, "headers": {"y": "2"}}) == {
         "queue": "a", "timeout": None, "headers": {"x": "1", "y": "2"}, "delay": 5,
     }  # fmt: skip
-    assert o.merged(before, {"headers": None})["headers"] is None
-    assert "delay" not in o.merged(before, {"not_before": 5.0})
-    assert "not_before" not in o.merged({"not_before": 5.0}, {"delay": 1})
+    assert o.merge_options(before, {"headers": None})["headers"] is None
+    assert "delay" not in o.merge_options(before, {"not_before": 5.0})
+    assert "not_before" not in o.merge_options({"not_before": 5.0}, {"delay": 1})
     assert before["timeout"] == 5
 
 
@@ -59,21 +59,21 @@ def test_fields_of_a_spec() -> None:
     tags = iter(["a", "b"])
     retry = Retry(3)
     given = {"tags": tags, "timeout": None, "unique": "k", "retry": retry, "headers": {"a": "b"}}
-    found = o.fields(given)
+    found = o.static_spec_fields(given)
     assert found == {"tags": ("a", "b"), "retry": retry, "headers": {"a": "b"}}
     TaskSpec("t", b"", **found)
     with pytest.raises(InvalidRequest, match="tags"):
-        o.fields({"tags": "abc"})
+        o.static_spec_fields({"tags": "abc"})
     moment = datetime.datetime.now(datetime.UTC)
-    assert o.fields({"not_before": moment, "priority": 0, "delay": 0}) == {
+    assert o.static_spec_fields({"not_before": moment, "priority": 0, "delay": 0}) == {
         "not_before": moment,
         "priority": 0,
         "delay": 0,
     }
     with pytest.raises(InvalidRequest, match="tags is 5: must be a list of strings"):
-        o.fields({"tags": 5})
+        o.static_spec_fields({"tags": 5})
     with pytest.raises(InvalidRequest, match="headers is 'a': must be a dict"):
-        o.fields({"headers": "a"})
+        o.static_spec_fields({"headers": "a"})
 
 
 class Status(Exception):
@@ -98,7 +98,7 @@ ERRORS: list[BaseException] = [ConnectionError("x"), ValueError("x"), Status(404
     ],
 )
 def test_which_errors_are_permanent(retry_on: Any, give_up_on: Any, permanent: list[bool]) -> None:
-    test = o.gives_up(retry_on, give_up_on)
+    test = o.make_permanence_check(retry_on, give_up_on)
     assert test is not None
     assert [bool(test(error)) for error in ERRORS] == permanent
 
@@ -121,7 +121,7 @@ def test_a_group_of_errors_is_what_it_holds(retry_on: Any, give_up_on: Any, perm
         ExceptionGroup("two", [refused, ValueError("x")]),
         ExceptionGroup("two", [refused, Status(503)]),
     ]
-    test = o.gives_up(retry_on, give_up_on)
+    test = o.make_permanence_check(retry_on, give_up_on)
     assert test is not None
     assert [bool(test(error)) for error in groups] == permanent
 
@@ -137,26 +137,26 @@ def test_the_error_of_a_middleware_is_its_cause() -> None:
         (None, ConnectionError, True),
         (None, ValueError, False),
     ):
-        test = o.gives_up(retry_on, give_up_on)
+        test = o.make_permanence_check(retry_on, give_up_on)
         assert test is not None
         assert bool(test(error)) is permanent
 
 
 def test_nothing_is_asked_where_nothing_is_said() -> None:
-    assert o.gives_up(None, None) is None
+    assert o.make_permanence_check(None, None) is None
 
 
 @pytest.mark.parametrize("test", [5, "ValueError", int, (ValueError, 5)])
 def test_what_is_no_test(test: Any) -> None:
     with pytest.raises(ConfigError, match=r"`retry_on=`"):
-        o.gives_up(test, None)
+        o.make_permanence_check(test, None)
     with pytest.raises(ConfigError, match="`give_up_on=`"):
-        o.gives_up(None, test)
+        o.make_permanence_check(None, test)
 
 
 def test_who_gives_up_says_why() -> None:
-    named = o.gives_up(None, [ConnectionError, ValueError])
-    others = o.gives_up(OSError, None)
+    named = o.make_permanence_check(None, [ConnectionError, ValueError])
+    others = o.make_permanence_check(OSError, None)
     assert named is not None
     assert others is not None
     assert named(ValueError()) == "ValueError is in give_up_on"

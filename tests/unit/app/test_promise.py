@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tq import App, Conflict, InvalidRequest, InvalidState, TaskExpired, TaskFailed
-from tq.cli.commands.explain import what_next
+from tq.cli.commands.explain import suggest_next_steps
 from tq.errors import ConfigError
 from tq.testing import MemoryBroker, cluster, inline, memory_broker
 
@@ -108,7 +108,7 @@ def test_who_explains_a_function_that_waits_says_how_to_answer(broker: MemoryBro
     handle = waits_for_a_person.submit()
     broker.advance(60)
     (question,) = broker.client.list(type="allowed").tasks
-    assert any(f"tq complete {question.id} JSON" in step for step in what_next(handle.explain().facts))
+    assert any(f"tq complete {question.id} JSON" in step for step in suggest_next_steps(handle.explain().facts))
 
 
 def test_there_will_be_no_answer() -> None:

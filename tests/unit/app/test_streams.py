@@ -28,7 +28,7 @@ def test_parts_beyond_the_bound_are_dropped(app: App, worker: Worker, monkeypatc
         raise BrokerUnavailable("nobody is there")
 
     monkeypatch.setattr(app.client, "tell", tell)
-    monkeypatch.setattr(streams, "PENDING_BYTES", 5 * limits.WORD_OVERHEAD_BYTES)
+    monkeypatch.setattr(streams, "BUFFER_BYTES_MAX", 5 * limits.PUBSUB_MESSAGE_OVERHEAD_BYTES)
 
     @app.task
     def speak() -> None:
@@ -48,7 +48,7 @@ def test_a_part_that_cannot_go_is_refused(app: App, worker: Worker) -> None:
     @app.task
     def speak() -> str:
         with pytest.raises(PayloadTooLarge, match="cannot stream a partial result"):
-            current().stream(b"x" * (limits.WORD_BYTES_MAX + 1))
+            current().stream(b"x" * (limits.PUBSUB_MESSAGE_BYTES_MAX + 1))
         return "said"
 
     handle = speak.submit()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tq.app.import_paths import module_name, name_of
+from tq.app.import_paths import module_name, qualified_name
 
 SCRIPT = "from tq.app.import_paths import name_of\ndef send(): ...\nprint(name_of(send))\n"
 
@@ -20,10 +20,10 @@ def outer() -> None:
 def test_a_function_of_a_module() -> None:
     def inner() -> None: ...
 
-    assert name_of(outer) == f"{__name__}.outer"
-    assert name_of(inner) == f"{__name__}.test_a_function_of_a_module.<locals>.inner"
+    assert qualified_name(outer) == f"{__name__}.outer"
+    assert qualified_name(inner) == f"{__name__}.test_a_function_of_a_module.<locals>.inner"
     with pytest.raises(AttributeError):
-        name_of(object())  # type: ignore[arg-type]
+        qualified_name(object())  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("how", ["script", "-m"])

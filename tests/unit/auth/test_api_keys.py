@@ -56,8 +56,8 @@ def test_a_key_hides_its_secret():
 def test_a_key_is_known_by_its_hash():
     other = api_keys.new(SeededRandom(2), KEY.id)
     assert other.id == KEY.id
-    assert KEY.has(KEY.hash)
-    assert not other.has(KEY.hash)
+    assert KEY.matches_hash(KEY.hash)
+    assert not other.matches_hash(KEY.hash)
     assert KEY.text.encode() not in KEY.hash
 
 

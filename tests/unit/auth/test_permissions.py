@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from tq.auth.permissions import ALL, ALL_QUEUES, NAMES, ROLES, Permission, Queues, named, names_of
+from tq.auth.permissions import ALL, ALL_QUEUES, NAMES, ROLES, Permission, QueueScope, from_names, names_of
 
 
 def test_who_may_do_all_may_do_each() -> None:
-    assert named(["admin"]) == ALL == ROLES["admin"]
+    assert from_names(["admin"]) == ALL == ROLES["admin"]
     assert all(permission in ALL for permission in Permission)
-    assert names_of(named(["read", "submit"])) == ["submit", "read"]
-    assert named([]) == 0
+    assert names_of(from_names(["read", "submit"])) == ["submit", "read"]
+    assert from_names([]) == 0
     with pytest.raises(KeyError):
-        named(["fly"])
+        from_names(["fly"])
     assert list(NAMES) == ["submit", "read", "work", "operate", "admin"]
 
 
@@ -28,9 +28,9 @@ def test_who_may_do_all_may_do_each() -> None:
     ],
 )
 def test_patterns(patterns: tuple[str, ...], seen: list[str], hidden: list[str]) -> None:
-    queues = Queues(patterns)
+    queues = QueueScope(patterns)
     assert [queue for queue in seen + hidden if queue in queues] == seen
-    assert queues.unseen(seen + hidden) == hidden
-    assert queues.are_all == (not hidden)
-    assert Queues(patterns) == queues
-    assert ALL_QUEUES.are_all
+    assert queues.find_hidden(seen + hidden) == hidden
+    assert queues.is_unrestricted == (not hidden)
+    assert QueueScope(patterns) == queues
+    assert ALL_QUEUES.is_unrestricted

@@ -10,18 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.client.fake_broker import FakeBroker, created
+from tests.unit.client.fake_broker import FakeBroker, reply_created
 from tests.unit.client.test_sync_client import TASK
 from tq.bench import load_generators
 from tq.model import task_spec
 from tq.protocol import messages as m
 from tq.protocol.connection import NEED_DATA, BrokerConnection
 
-PLAN = load_generators.Plan("", "bench.noop", Path("gate"), 1.0, 10, 4, b"x" * 100, 150)
+PLAN = load_generators.LoadPlan("", "bench.noop", Path("gate"), 1.0, 10, 4, b"x" * 100, 150)
 
 
 def test_raw_specs_are_what_the_machine_parses_with_rising_ids() -> None:
-    raws = list(itertools.islice(load_generators.raw_specs(PLAN), 50))
+    raws = list(itertools.islice(load_generators.iter_encoded_specs(PLAN), 50))
     specs = [task_spec.parse(raw) for raw in raws]
     assert {one.type for one in specs} == {"bench.noop"}
     assert {one.payload for one in specs} == {PLAN.payload}
@@ -31,7 +31,7 @@ def test_raw_specs_are_what_the_machine_parses_with_rising_ids() -> None:
 
 
 def test_specs_are_a_batch() -> None:
-    batch = load_generators.specs(PLAN)
+    batch = load_generators.build_specs(PLAN)
     assert len(batch) == 10
     assert (batch[0].type, batch[0].priority, batch[0].payload) == ("bench.noop", 150, PLAN.payload)
 
@@ -72,7 +72,7 @@ def submit_once(items: list[object]) -> tuple[Peer, bytes]:
     peer = Peer(items)
     connection = load_generators._Connection(peer.address)
     try:
-        connection.submit(next(load_generators.raw_specs(PLAN)), 9)
+        connection.submit(next(load_generators.iter_encoded_specs(PLAN)), 9)
         while (frame := connection.receive()) is None:
             pass
         return peer, frame
@@ -95,12 +95,12 @@ def test_what_was_not_created_is_never_counted() -> None:
 
 def test_a_generator_waits_for_the_moment_in_its_gate(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     gate = tmp_path / "gate"
-    plan = load_generators.Plan("", "t", gate, 2.0, 1, 1, b"", 150)
+    plan = load_generators.LoadPlan("", "t", gate, 2.0, 1, 1, b"", 150)
     start = time.monotonic() + 0.05
     opened = threading.Timer(0.02, lambda: gate.with_suffix(".draft").rename(gate))
     gate.with_suffix(".draft").write_text(repr(start), "ascii")
     opened.start()
-    assert plan.wait() == start + 2.0
+    assert plan.wait_for_start() == start + 2.0
     assert time.monotonic() >= start
     assert capsys.readouterr().out == "ready\n"
     opened.join()
@@ -111,7 +111,7 @@ def test_lone_calls_are_counted(kind: str, tmp_path: Path) -> None:
     def answer(request: m.Message) -> m.Message:
         match request:
             case m.SubmitTask():
-                return created(request)
+                return reply_created(request)
             case m.GetTask():
                 return m.GetReply(request.rid, 1, TASK)
             case _:
@@ -121,7 +121,7 @@ def test_lone_calls_are_counted(kind: str, tmp_path: Path) -> None:
     gate = tmp_path / "gate"
     gate.write_text(repr(time.monotonic()), "ascii")
     with FakeBroker(answer) as broker:
-        plan = load_generators.Plan(broker.address, "t", gate, 0.1, 1, 1, b"", 150)
+        plan = load_generators.LoadPlan(broker.address, "t", gate, 0.1, 1, 1, b"", 150)
         count, times = load_generators.KINDS[kind](plan)
         asked = [type(request) for request in broker.requests[1:]]
     assert count == len(times) == len(asked) > 0

@@ -12,25 +12,25 @@ from pathlib import Path
 import pytest
 
 from tq.bench import processes
-from tq.bench.processes import Ground, Process, ProcessFailed, free_ports, signals_held, toml
+from tq.bench.processes import Process, ProcessFailed, Sandbox, defer_signals, find_free_ports, render_toml
 
 WAIT = [sys.executable, "-c", "import sys; print('up', flush=True); sys.stdin.read() or __import__('signal').pause()"]
 
 
 def test_toml_is_what_it_says() -> None:
     settings = {"node": {"data_dir": 'a "b"\\c', "count": 3}, "limits": {"on": True, "off": False}}
-    assert tomllib.loads(toml(settings)) == settings
+    assert tomllib.loads(render_toml(settings)) == settings
 
 
 def test_free_ports_differ() -> None:
-    assert len(set(free_ports(5))) == 5
+    assert len(set(find_free_ports(5))) == 5
 
 
 def test_a_port_that_is_taken_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         monkeypatch.setattr(processes, "PORTS", range(port - 5, port + 6))
-        assert port not in free_ports(1)
+        assert port not in find_free_ports(1)
 
 
 def test_a_process_starts_again_after_its_end_and_keeps_one_log(tmp_path: Path) -> None:
@@ -43,7 +43,7 @@ def test_a_process_starts_again_after_its_end_and_keeps_one_log(tmp_path: Path) 
 
 
 def test_leaving_the_ground_ends_what_runs_and_removes_the_folder() -> None:
-    with Ground() as ground:
+    with Sandbox() as ground:
         process = ground.process("p", WAIT)
         process.start()
         folder, pid = ground.folder, process.pid
@@ -57,7 +57,7 @@ CHILD = "import subprocess, sys; c = subprocess.Popen(['sleep', '600']); print(c
 
 
 def fail_with_a_paused_process(children: list[int]) -> None:
-    with Ground() as ground:
+    with Sandbox() as ground:
         process = ground.process("p", [sys.executable, "-c", CHILD])
         process.start()
         while not process.tail():
@@ -85,7 +85,7 @@ def runs(pid: int) -> bool:
 
 
 def test_a_kept_folder_stays(tmp_path: Path) -> None:
-    ground = Ground()
+    ground = Sandbox()
     with ground:
         folder = ground.keep()
     assert folder.exists()
@@ -93,7 +93,7 @@ def test_a_kept_folder_stays(tmp_path: Path) -> None:
 
 
 def test_a_broker_that_ends_at_once_is_reported_with_its_log() -> None:
-    with Ground() as ground:
+    with Sandbox() as ground:
         broker = ground.broker()
         broker.argv = [sys.executable, "-c", "raise SystemExit('no luck')"]
         with pytest.raises(ProcessFailed, match="no luck"):
@@ -101,9 +101,9 @@ def test_a_broker_that_ends_at_once_is_reported_with_its_log() -> None:
 
 
 def interrupted_while_starting(started: list[int]) -> None:
-    with Ground() as ground:
+    with Sandbox() as ground:
         process = ground.process("p", WAIT)
-        with signals_held():
+        with defer_signals():
             process.start()
             started.append(process.pid)
             signal.raise_signal(signal.SIGINT)

@@ -8,52 +8,52 @@ from pathlib import Path
 import pytest
 
 from tq.bench import host_info, report
-from tq.bench.measurements import Line
+from tq.bench.measurements import Measurement
 
 LINES = [
-    Line("S1", "submits", 2_345, "/s", 2_000, "higher", "one client", is_headline=True),
-    Line("S1", "p99", 3.0, "ms", 2, "lower"),
-    Line("S4", "p50", 2.0, "ms", None, "lower"),
+    Measurement("S1", "submits", 2_345, "/s", 2_000, "higher", "one client", is_headline=True),
+    Measurement("S1", "p99", 3.0, "ms", 2, "lower"),
+    Measurement("S4", "p50", 2.0, "ms", None, "lower"),
 ]
 
 
 @pytest.fixture(scope="module")
-def here(tmp_path_factory: pytest.TempPathFactory) -> host_info.Facts:
+def here(tmp_path_factory: pytest.TempPathFactory) -> host_info.HostInfo:
     return host_info.gather(tmp_path_factory.mktemp("facts"), syncs=3, busy_seconds=0.1)
 
 
-def test_facts_are_of_this_machine(here: host_info.Facts) -> None:
+def test_facts_are_of_this_machine(here: host_info.HostInfo) -> None:
     assert here.cores == len(os.sched_getaffinity(0))
     assert here.sync.count == 3
     assert here.libraries["pysyncobj"] == "0.3.17"
     assert 1 < here.python_step_ns < 1e6
-    assert "ns per calibration loop" in here.lines()[2]
+    assert "ns per calibration loop" in here.format_lines()[2]
 
 
-def test_text_names_figure_budget_and_verdict(here: host_info.Facts) -> None:
-    text = report.as_text(here, LINES)
+def test_text_names_figure_budget_and_verdict(here: host_info.HostInfo) -> None:
+    text = report.format_text(here, LINES)
     assert "2,340 /s" in text or "2,350 /s" in text
     assert "≥ 2,000 /s" in text
     assert "MISSED" in text
 
 
-def test_a_figure_stands_beside_the_one_without_what_it_is_about(here: host_info.Facts) -> None:
-    line = Line("tls", "over TLS", 900, "/s", None, "higher", is_headline=True, without=1_200)
-    assert "900 /s (baseline 1,200)" in report.as_text(here, [line])
-    assert "| over TLS | 900 /s (baseline 1,200) |" in report.as_markdown(here, [line])
+def test_a_figure_stands_beside_the_one_without_what_it_is_about(here: host_info.HostInfo) -> None:
+    line = Measurement("tls", "over TLS", 900, "/s", None, "higher", is_headline=True, without=1_200)
+    assert "900 /s (baseline 1,200)" in report.format_text(here, [line])
+    assert "| over TLS | 900 /s (baseline 1,200) |" in report.format_markdown(here, [line])
 
 
-def test_json_is_one_document(here: host_info.Facts) -> None:
-    document = json.loads(report.as_json(here, LINES))
+def test_json_is_one_document(here: host_info.HostInfo) -> None:
+    document = json.loads(report.format_json(here, LINES))
     assert [line["kept"] for line in document["lines"]] == [True, False, None]
     assert document["facts"]["cores"] == here.cores
 
 
-def test_write_replaces_what_stands_between_the_markers(tmp_path: Path, here: host_info.Facts) -> None:
+def test_write_replaces_what_stands_between_the_markers(tmp_path: Path, here: host_info.HostInfo) -> None:
     page = tmp_path / "performance.md"
     page.write_text(f"before\n{report.BEGIN}\nold\n{report.END}\nafter\n", "utf-8")
     for _ in range(2):
-        report.write(page, report.as_markdown(here, LINES))
+        report.write(page, report.format_markdown(here, LINES))
     text = page.read_text("utf-8")
     assert text.startswith(f"before\n{report.BEGIN}\n")
     assert text.endswith(f"{report.END}\nafter\n")
@@ -62,14 +62,14 @@ def test_write_replaces_what_stands_between_the_markers(tmp_path: Path, here: ho
     assert "p99 |" not in text, "headlines alone"
 
 
-def test_figures_of_several_nodes_have_a_place_of_their_own(tmp_path: Path, here: host_info.Facts) -> None:
+def test_figures_of_several_nodes_have_a_place_of_their_own(tmp_path: Path, here: host_info.HostInfo) -> None:
     page = tmp_path / "performance.md"
-    first, last = report.markers(3)
+    first, last = report.get_markers(3)
     page.write_text(f"{report.BEGIN}\none\n{report.END}\n{first}\nold\n{last}\nafter\n", "utf-8")
     assert report.has_markers(page, 1)
     assert report.has_markers(page, 3)
     assert not report.has_markers(page, 5)
-    report.write(page, report.as_markdown(here, LINES), 3)
+    report.write(page, report.format_markdown(here, LINES), 3)
     text = page.read_text("utf-8")
     assert text.startswith(f"{report.BEGIN}\none\n{report.END}\n{first}\n")
     assert text.endswith(f"{last}\nafter\n")
@@ -84,23 +84,23 @@ def test_write_refuses_a_page_without_markers(tmp_path: Path) -> None:
 
 
 def test_memory_and_processor_time_of_a_process() -> None:
-    anonymous, resident = host_info.memory_mb(os.getpid())
+    anonymous, resident = host_info.read_memory_mb(os.getpid())
     assert 1 < anonymous <= resident
-    assert host_info.processor_seconds(os.getpid()) > 0
+    assert host_info.read_cpu_seconds(os.getpid()) > 0
 
 
 def test_the_share_of_others_is_of_the_time_between_two_calls() -> None:
     looks = iter([(100.0, 40.0), (110.0, 43.0), (110.05, 43.05), (120.0, 43.0), (130.0, 60.0)])
-    others = host_info.Others(lambda: next(looks))
-    assert others.percent() == 30
-    assert others.percent() == 30, "too soon to tell"
-    assert others.percent() == 0
-    assert others.percent() == 100
+    others = host_info.BackgroundLoad(lambda: next(looks))
+    assert others.sample_percent() == 30
+    assert others.sample_percent() == 30, "too soon to tell"
+    assert others.sample_percent() == 0
+    assert others.sample_percent() == 100
 
 
 def test_our_own_work_is_not_that_of_others() -> None:
-    before = host_info.processor_use()
+    before = host_info.read_cpu_use()
     sum(number * number for number in range(2_000_000))
-    after = host_info.processor_use()
+    after = host_info.read_cpu_use()
     ours = (after[0] - before[0]) - (after[1] - before[1])
     assert ours > 0

@@ -9,20 +9,20 @@ from pathlib import Path
 import pytest
 
 from tq.bench import host_info, report, run
-from tq.bench.measurements import Line
+from tq.bench.measurements import Measurement
 from tq.bench.processes import ProcessFailed
 from tq.bench.scenarios import Scale
 
 
-def fast(_scale: Scale) -> Iterator[Line]:
-    yield Line("F", "fast thing", 12_345, "/s", 10_000, "higher", "a note", is_headline=True)
+def fast(_scale: Scale) -> Iterator[Measurement]:
+    yield Measurement("F", "fast thing", 12_345, "/s", 10_000, "higher", "a note", is_headline=True)
 
 
-def later(_scale: Scale) -> Iterator[Line]:
-    yield Line("L", "needs more nodes", None, "ms", None, "lower", "not yet")
+def later(_scale: Scale) -> Iterator[Measurement]:
+    yield Measurement("L", "needs more nodes", None, "ms", None, "lower", "not yet")
 
 
-def broken(_scale: Scale) -> Iterator[Line]:
+def broken(_scale: Scale) -> Iterator[Measurement]:
     raise ProcessFailed("the broker died\nbroker | its last words")
     yield  # a scenario is a generator
 
@@ -61,11 +61,11 @@ def test_the_table_goes_between_the_markers(tmp_path: Path) -> None:
 
 
 def test_a_scenario_with_a_table_of_its_own_leaves_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run, "OWN_TABLE", ("F",))
+    monkeypatch.setattr(run, "SEPARATE_TABLES", ("F",))
     page = tmp_path / "performance.md"
-    page.write_text("\n".join([report.BEGIN, "old", report.END, *report.markers(own="F"), "end"]), "utf-8")
+    page.write_text("\n".join([report.BEGIN, "old", report.END, *report.get_markers(scenario="F"), "end"]), "utf-8")
     assert run.main(["--output", str(page), "F"]) == 0
-    main, own = page.read_text("utf-8").split(report.markers(own="F")[0])
+    main, own = page.read_text("utf-8").split(report.get_markers(scenario="F")[0])
     assert main == f"{report.BEGIN}\nold\n{report.END}\n"
     assert "| fast thing |" in own
     assert run.main(["--output", str(page), "F", "L"]) == 0
@@ -87,7 +87,7 @@ def test_a_page_without_markers_is_refused_before_anything_is_measured(
 def test_the_number_of_nodes_reaches_the_scenarios(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[int] = []
 
-    def look(scale: Scale) -> Iterator[Line]:
+    def look(scale: Scale) -> Iterator[Measurement]:
         seen.append(scale.nodes)
         return fast(scale)
 
@@ -98,11 +98,11 @@ def test_the_number_of_nodes_reaches_the_scenarios(monkeypatch: pytest.MonkeyPat
 
 
 def test_a_key_and_a_signer_for_other_brokers_are_not_shown_to_these(monkeypatch: pytest.MonkeyPatch) -> None:
-    for variable in run.ACCESS:
+    for variable in run.ACCESS_VARIABLES:
         monkeypatch.setenv(variable, "of another cluster")
 
-    def look(scale: Scale) -> Iterator[Line]:
-        assert not {*run.ACCESS} & {*os.environ}
+    def look(scale: Scale) -> Iterator[Measurement]:
+        assert not {*run.ACCESS_VARIABLES} & {*os.environ}
         return fast(scale)
 
     monkeypatch.setattr(run, "SCENARIOS", {"look": look})
@@ -129,19 +129,19 @@ def test_a_failed_process_ends_it_with_its_last_words(capsys: pytest.CaptureFixt
 
 def test_the_page_of_the_documentation_has_the_markers() -> None:
     page = Path(__file__).resolve().parents[3] / "docs" / "performance.md"
-    assert all(report.has_markers(page, own=own) for own in ("", *run.OWN_TABLE))
+    assert all(report.has_markers(page, scenario=own) for own in ("", *run.SEPARATE_TABLES))
 
 
 def test_seconds_are_those_of_the_loads(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[Scale] = []
 
-    def look(scale: Scale) -> Iterator[Line]:
+    def look(scale: Scale) -> Iterator[Measurement]:
         seen.append(scale)
         return fast(scale)
 
     monkeypatch.setattr(run, "SCENARIOS", {"look": look})
     assert run.main(["--seconds", "2", "look"]) == 0
-    assert (seen[0].seconds, seen[0].work_seconds, seen[0].drain) == (2, 6, 10_000)
+    assert (seen[0].seconds, seen[0].work_seconds, seen[0].drain_tasks) == (2, 6, 10_000)
 
 
 def test_of_several_rounds_the_best_is_kept_whole(
@@ -149,10 +149,10 @@ def test_of_several_rounds_the_best_is_kept_whole(
 ) -> None:
     values = iter([(3.0, 30.0), (1.0, 50.0), (2.0, 10.0)])
 
-    def noisy(_scale: Scale) -> Iterator[Line]:
+    def noisy(_scale: Scale) -> Iterator[Measurement]:
         seconds, p99 = next(values)
-        yield Line("N", "seconds", seconds, "s", None, "lower")
-        yield Line("N", "p99", p99, "ms", None, "lower")
+        yield Measurement("N", "seconds", seconds, "s", None, "lower")
+        yield Measurement("N", "p99", p99, "ms", None, "lower")
 
     monkeypatch.setattr(run, "SCENARIOS", {"N": noisy, "L": later})
     assert run.main(["--json", "--rounds", "3", "N"]) == 0
@@ -161,5 +161,5 @@ def test_of_several_rounds_the_best_is_kept_whole(
 
 
 def test_the_best_rate_is_the_highest() -> None:
-    slow, quick = ([Line("N", "w", value, "/s", None, "higher")] for value in (1.0, 2.0))
-    assert run.best([slow, quick, slow]) is quick
+    slow, quick = ([Measurement("N", "w", value, "/s", None, "higher")] for value in (1.0, 2.0))
+    assert run.pick_best_round([slow, quick, slow]) is quick

@@ -9,8 +9,8 @@ import attrs
 import pytest
 
 from tq.bench import apply_cost, scenarios
-from tq.bench.scenarios import FULL, QUICK, SCENARIOS, rate
-from tq.bench.testbed import Load
+from tq.bench.scenarios import FULL, QUICK, SCENARIOS, sum_rates
+from tq.bench.testbed import LoadResult
 from tq.system import RealClock
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "performance.md"
@@ -30,7 +30,7 @@ def test_every_scenario_says_what_it_is() -> None:
 def test_what_needs_more_nodes_has_no_figure() -> None:
     (line,) = SCENARIOS["S7"](QUICK)
     assert line.value is None
-    assert line.kept is None
+    assert line.meets_budget is None
     assert "--nodes 3" in line.note
 
 
@@ -49,34 +49,39 @@ def test_failover_is_measured_with_both_profiles(monkeypatch: pytest.MonkeyPatch
         asked.append((nodes, kills))
         yield from times[profile]
 
-    monkeypatch.setattr(scenarios.failover, "pauses_ms", pauses_ms)
+    monkeypatch.setattr(scenarios.failover, "measure_failovers_ms", pauses_ms)
     lines = list(SCENARIOS["S7"](attrs.evolve(FULL, nodes=3)))
-    assert [(line.value, line.kept) for line in lines] == [(900, True), (2_100, False), (200, True), (300, True)]
+    assert [(line.value, line.meets_budget) for line in lines] == [
+        (900, True),
+        (2_100, False),
+        (200, True),
+        (300, True),
+    ]
     assert lines[0].note == "800 900 2100"
     assert asked == [(3, 20), (3, 20)]
 
 
 def test_budgets_are_of_one_and_of_three_nodes() -> None:
     scales = [attrs.evolve(QUICK, nodes=nodes) for nodes in (1, 3, 5)]
-    assert [scale.budget(2, 1) for scale in scales] == [2, 1, None]
+    assert [scale.pick_budget(2, 1) for scale in scales] == [2, 1, None]
 
 
 def test_rates_of_processes_add_up() -> None:
-    assert rate([Load(100, 2, 1, 0, 0, 0), Load(300, 2, 1, 0, 0, 0)]) == 200
+    assert sum_rates([LoadResult(100, 2, 1, 0, 0, 0), LoadResult(300, 2, 1, 0, 0, 0)]) == 200
 
 
 def test_quick_is_less_in_everything() -> None:
     assert QUICK.seconds < FULL.seconds
     assert QUICK.work_seconds < FULL.work_seconds
-    assert QUICK.behind < FULL.behind
+    assert QUICK.backlog_tasks < FULL.backlog_tasks
     assert QUICK.kills < FULL.kills
-    assert max(QUICK.memory) < max(FULL.memory)
+    assert max(QUICK.memory_backlogs) < max(FULL.memory_backlogs)
 
 
 def test_apply_measures_three_kinds_of_entries_on_each_store() -> None:
-    with apply_cost.stores() as stores:
+    with apply_cost.open_stores() as stores:
         for store in stores.values():
-            figures = apply_cost.best(apply_cost.Bench(store, RealClock().monotonic_s), 200)
+            figures = apply_cost.measure_best(apply_cost.ApplyBenchmark(store, RealClock().monotonic_s), 200)
             assert set(figures) >= {"submit", "claim", "report"}
             assert all(figure > 0 for figure in figures.values())
 

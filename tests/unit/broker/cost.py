@@ -11,10 +11,10 @@ from typing import Any
 import tq
 
 PRODUCT = str(Path(tq.__file__).parent)
-PLAYED = str(Path(PRODUCT, "sim"))
+SIMULATOR = str(Path(PRODUCT, "sim"))
 
 
-def steps(call: Callable[[], object]) -> int:
+def count_bytecodes(call: Callable[[], object]) -> int:
     """Those of the simulated clients do not count."""
     count = 0
 
@@ -22,7 +22,7 @@ def steps(call: Callable[[], object]) -> int:
         nonlocal count
         if event == "call":
             path = frame.f_code.co_filename
-            if not path.startswith(PRODUCT) or path.startswith(PLAYED):
+            if not path.startswith(PRODUCT) or path.startswith(SIMULATOR):
                 return None
             frame.f_trace_opcodes = True
             frame.f_trace_lines = False

@@ -24,7 +24,7 @@ from tq.errors import TqError, from_wire
 from tq.model.enums import Outcome
 from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m
-from tq.raft.driver import Passes
+from tq.raft.driver import PassRunner
 from tq.raft.log.sync import InlineSync
 from tq.raft.node import Node
 from tq.sim.client import KERNEL_BYTES, SimClient
@@ -39,15 +39,15 @@ CONFIG = config.Config(leases=LEASES)
 CLUSTER_ID = b"cluster of tests"
 SESSION = b"s" * 16
 PASSES_MAX = 20_000
-LOOKS_MAX = 5_000
+TICKS_MAX = 5_000
 
 
 class Peer(SimClient):
     """A client or worker that lets the world settle until it is answered."""
 
-    def __init__(self, world: World, room: int = KERNEL_BYTES) -> None:
+    def __init__(self, world: BrokerRig, room: int = KERNEL_BYTES) -> None:
         super().__init__(world.broker, "n1", world.disk.check_power, room)
-        self.world = world
+        self.rig = world
         world.peers.append(self)
 
     # ---- talking -----------------------------------------------------------------------------------
@@ -57,11 +57,11 @@ class Peer(SimClient):
 
     def call(self, kind: type[m.Message], *fields: Any, **more: Any) -> Any:
         """Ask, let it be answered now, and return the reply. Raises what the broker says."""
-        return self.answer(self.ask(kind, *fields, **more))
+        return self.reply(self.ask(kind, *fields, **more))
 
-    def answer(self, rid: int) -> Any:
+    def reply(self, rid: int) -> Any:
         """The reply to a request. Raises its error; AssertionError if it is not answered yet."""
-        self.world.settle()
+        self.rig.settle()
         assert rid in self.answers, f"request {rid} is not answered"
         reply = self.answers[rid]
         if isinstance(reply, m.ErrorReply):
@@ -70,13 +70,13 @@ class Peer(SimClient):
 
     def error(self, rid: int) -> TqError:
         """The error that a request is answered with."""
-        self.world.settle()
+        self.rig.settle()
         reply = self.answers[rid]
         assert isinstance(reply, m.ErrorReply), reply
         return from_wire(reply.error)
 
-    def has(self, rid: int) -> bool:
-        self.world.settle()
+    def has_reply(self, rid: int) -> bool:
+        self.rig.settle()
         return rid in self.answers
 
     def hello(self) -> Peer:
@@ -103,23 +103,23 @@ class Peer(SimClient):
         self.call(m.RegisterWorker, session, f"worker-{number}", list(types), list(queues))
         return session
 
-    def ask_claim(self, session: bytes, seq: int, n: int = 1, wait_ms: int = 0, queues: tuple[str, ...] = ()) -> int:
+    def send_claim(self, session: bytes, seq: int, n: int = 1, wait_ms: int = 0, queues: tuple[str, ...] = ()) -> int:
         return self.ask(m.ClaimTask, session, seq, list(queues), n, wait_ms)
 
     def claim(self, session: bytes, seq: int, n: int = 1, wait_ms: int = 0) -> list[Any]:
-        reply: m.ClaimReply = self.answer(self.ask_claim(session, seq, n, wait_ms))
+        reply: m.ClaimReply = self.reply(self.send_claim(session, seq, n, wait_ms))
         return reply.grants
 
     def report(self, session: bytes, *items: list[Any]) -> list[Any]:
         reply: m.ResultReply = self.call(m.TaskResult, session, list(items))
         return reply.items
 
-    def beat(self, session: bytes, *tasks: list[Any]) -> m.HeartbeatReply:
+    def heartbeat(self, session: bytes, *tasks: list[Any]) -> m.HeartbeatReply:
         reply: m.HeartbeatReply = self.call(m.Heartbeat, session, list(tasks))
         return reply
 
 
-class World:
+class BrokerRig:
     """See the module. ``late``: the journal's sync ends only in ``finish_sync``."""
 
     def __init__(
@@ -127,11 +127,11 @@ class World:
         seed: int = 1,
         *,
         settings: config.Config = CONFIG,
-        late: bool = False,
+        has_late_sync: bool = False,
         segment_bytes: int = limits.JOURNAL_SEGMENT_BYTES,
     ) -> None:
         self.settings = settings
-        self.late = late
+        self.has_late_sync = has_late_sync
         self.segment_bytes = segment_bytes
         self.random = SeededRandom(seed)
         self.clock = VirtualClock()
@@ -146,7 +146,7 @@ class World:
     def start(self) -> None:
         """A new process on what is there, until it serves."""
         self.disk.lock()
-        self.sync = LateSync() if self.late else InlineSync(self.clock)
+        self.sync = LateSync() if self.has_late_sync else InlineSync(self.clock)
         self.node = Node(
             node_id="n1", peers=[], disk=self.disk, clock=self.clock, random=self.random.fork(), sync=self.sync,
             applied_index=self.store.checkpointed_index, election_ms=(600, 1_200), heartbeat_ms=150,
@@ -157,7 +157,7 @@ class World:
             admin_keys=self.admin_keys,
         )  # fmt: skip
         self.on_broker(self.broker)
-        self.passes = Passes(
+        self.passes = PassRunner(
             self.node, self.broker.before_turn, self.broker.on_committed, self.broker.on_role, self.broker.on_reads
         )
         for _ in range(10):
@@ -175,13 +175,13 @@ class World:
 
     def crash(self) -> None:
         """kill -9: what the kernel has stays, all else of the process is gone."""
-        self._end_peers()
+        self._disconnect_peers()
         self.disk.crash()
         self.store.power_loss()
 
     def lose_power(self) -> None:
         """What was not synced is kept, torn or gone."""
-        self._end_peers()
+        self._disconnect_peers()
         self.disk.power_loss(self.random)
         self.store.power_loss()
 
@@ -189,7 +189,7 @@ class World:
         self.crash()
         self.start()
 
-    def _end_peers(self) -> None:
+    def _disconnect_peers(self) -> None:
         for peer in self.peers:
             peer.reads = False
             peer.socket.is_broken = True
@@ -211,21 +211,21 @@ class World:
     def advance_ms(self, by_ms: int) -> None:
         """Time passes; the broker looks as often as its own loop would, in hours less often."""
         self.settle()
-        period_ms = max(periodic.PERIOD_MS, by_ms // LOOKS_MAX)
+        period_ms = max(periodic.TICK_MS, by_ms // TICKS_MAX)
         while by_ms > 0:
             step = min(by_ms, period_ms)
             by_ms -= step
             self.clock.advance_ms(step)
-            self.look()
+            self.tick()
 
-    def look(self) -> None:
-        self.broker.look()
+    def tick(self) -> None:
+        self.broker.tick()
         self.settle()
 
     def pause_ms(self, by_ms: int) -> None:
         """SIGSTOP and SIGCONT: time passes, the broker does not notice."""
         self.clock.advance_ms(by_ms)
-        self.look()
+        self.tick()
 
     def stop(self) -> None:
         """What SIGTERM does, up to the end of the process."""
@@ -237,7 +237,7 @@ class World:
         moved = False
         for peer in list(self.peers):
             moved |= self._serve(peer)
-        moved |= self.passes.run_once() or self.broker.replica.sliced_answers.goes_on
+        moved |= self.passes.run_once() or self.broker.replica.chunked_replies.has_runnable_work
         for peer in list(self.peers):
             if peer.reads and peer.socket.to_peer:
                 peer.take()
@@ -263,7 +263,7 @@ class World:
 # ---- words -----------------------------------------------------------------------------------------
 
 
-def with_task(world: World) -> Peer:
+def connect_with_task(world: BrokerRig) -> Peer:
     """A client that has submitted task 1."""
     peer = world.connect()
     peer.submit(task(1))
@@ -278,7 +278,7 @@ def task(number: int, type: str = "work", payload: bytes = b"x", **more: Any) ->
     return encode(Spec(task_id(number), type, payload, **more))
 
 
-def blank(type: str = "work", payload: bytes = b"x", **more: Any) -> bytes:
+def cron_task(type: str = "work", payload: bytes = b"x", **more: Any) -> bytes:
     """The task of a schedule."""
     return encode(Spec(bytes(16), type, payload, **more))
 
@@ -299,7 +299,7 @@ def cancelled(grant: list[Any]) -> list[Any]:
     return [id_of(grant), grant[3], int(Outcome.CANCELLED), None]
 
 
-def counted(broker: Broker) -> list[list[object]]:
+def event_counts(broker: Broker) -> list[list[object]]:
     """``[queue, event, count]`` each."""
     return [row for page in broker.statistics.counters.pages() for row in page]
 
@@ -310,10 +310,10 @@ def lease(grant: list[Any]) -> list[Any]:
 
 
 def id_of(grant: list[Any]) -> bytes:
-    return bytes(grant[0][2:18]) if grant[0][1] == 0x50 else pytest_fail(grant)
+    return bytes(grant[0][2:18]) if grant[0][1] == 0x50 else _fail_on_bad_grant(grant)
 
 
-def pytest_fail(grant: list[Any]) -> bytes:
+def _fail_on_bad_grant(grant: list[Any]) -> bytes:
     raise AssertionError(f"not a spec with an id of 16 bytes: {grant[0][:20]!r}")
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from tq.broker.core.background import Job
-from tq.raft.commit_queue import Installation
+from tq.raft.commit_queue import PendingSnapshot
 from tq.raft.snapshots import DIRECTORY, SnapshotSource
 from tq.sim.clock import VirtualClock
 from tq.sim.disk import SimDisk
@@ -15,7 +15,7 @@ from tq.store.memory import MemoryStore
 from tq.store.tables import Table
 
 
-class HeldWork:
+class HeldRunner:
     """A job runs within ``take``, once it is let go."""
 
     def __init__(self) -> None:
@@ -27,7 +27,7 @@ class HeldWork:
         assert self.job is None
         self.job = job
 
-    def take(self) -> bool:
+    def poll(self) -> bool:
         if self.job is None or self.is_held:
             return False
         job, self.job = self.job, None
@@ -42,15 +42,15 @@ class FakeNode:
     """It is its own parts, too."""
 
     def __init__(self) -> None:
-        self.journal = self.committed = self.incoming = self
+        self.journal = self.commit_queue = self.incoming_snapshot = self
         self.wants_snapshot = False
-        self.leads_term = 7
+        self.leader_term = 7
         self.base_index = 3
         self.offers: list[SnapshotSource | None] = []
-        self.installation: Installation | None = None
-        self.refusal: str | None = None
-        self.arriving: tuple[int, int] | None = None
-        self.spares_disk = False
+        self.pending_snapshot: PendingSnapshot | None = None
+        self.rejection: str | None = None
+        self.progress: tuple[int, int] | None = None
+        self.is_disk_low = False
         self.log: list[str] = []
 
     def term_at(self, index: int) -> int:
@@ -61,13 +61,13 @@ class FakeNode:
         self.offers.append(source)
         self.wants_snapshot = False
 
-    def installed(self) -> None:
-        assert self.installation is not None
-        self.installation = None
+    def on_snapshot_installed(self) -> None:
+        assert self.pending_snapshot is not None
+        self.pending_snapshot = None
         self.log.append("installed")
 
 
-class Log:
+class FakeLog:
     def __init__(self) -> None:
         self.lines: list[str] = []
 
@@ -77,14 +77,14 @@ class Log:
     warning = info
 
 
-class Rig:
+class SnapshotRig:
     def __init__(self) -> None:
         self.node: Any = FakeNode()
         self.disk = SimDisk()
         self.clock = VirtualClock()
         self.store = MemoryStore(clock=self.clock)
-        self.work = HeldWork()
-        self.log = Log()
+        self.background = HeldRunner()
+        self.log = FakeLog()
         self.wakes = 0
         self.free_bytes_min = 0
 
@@ -92,12 +92,12 @@ class Rig:
     def context(self) -> Any:
         config = SimpleNamespace(limits=SimpleNamespace(disk_free_min_bytes=self.free_bytes_min))
         return SimpleNamespace(
-            config=config, node=self.node, store=self.store, disk=self.disk, clock=self.clock, new_work=self.new_work,
+            config=config, node=self.node, store=self.store, disk=self.disk, clock=self.clock, new_work=self.new_background,
             wake=self.wake, log=self.log,
         )  # fmt: skip
 
-    def new_work(self) -> HeldWork:
-        return self.work
+    def new_background(self) -> HeldRunner:
+        return self.background
 
     def wake(self) -> None:
         self.wakes += 1

@@ -14,7 +14,7 @@ from tests.unit.broker.rig import task
 from tests.unit.broker.server.test_listen import Client, free_port, open_listener
 from tq import config
 from tq.auth import api_keys
-from tq.broker.bootstrap_responder import Unformed
+from tq.broker.bootstrap_responder import BootstrapResponder
 from tq.broker.server import listen
 from tq.errors import Backpressure, BrokerUnavailable
 from tq.protocol import messages as m
@@ -37,7 +37,7 @@ class Node:
             "n3": {"reachable": True, "reason": None, "refused": None},
         }
         self.clock = VirtualClock()
-        self.waiting = Unformed(CONFIG, self.clock, lambda: self.waits_for, lambda: self.ways)
+        self.waiting = BootstrapResponder(CONFIG, self.clock, lambda: self.waits_for, lambda: self.ways)
         self.port = free_port()
         self.streams: list[trio.SocketStream] = []
 
@@ -125,7 +125,7 @@ async def test_clients_are_let_go_when_a_broker_takes_over():
 
 async def test_before_there_is_a_state_only_the_key_of_the_file_is_known() -> None:
     node, key = Node(), api_keys.new(SeededRandom(1))
-    node.waiting = Unformed(CONFIG, node.clock, lambda: ["n2"], lambda: node.ways, lambda: (key,))
+    node.waiting = BootstrapResponder(CONFIG, node.clock, lambda: ["n2"], lambda: node.ways, lambda: (key,))
     async with node.running():
         client = await node.connect(hello=False)
         await client.call(m.Hello, 1, 1, "admin", [], ["key", key.text])
@@ -138,7 +138,7 @@ async def test_before_there_is_a_state_only_the_key_of_the_file_is_known() -> No
 async def test_who_needs_no_key_on_this_machine_is_asked_to_wait_as_others_are() -> None:
     node = Node()
     config = attrs.evolve(CONFIG, auth=attrs.evolve(CONFIG.auth, required="elsewhere"))
-    node.waiting = Unformed(config, node.clock, lambda: ["n2"], lambda: node.ways)
+    node.waiting = BootstrapResponder(config, node.clock, lambda: ["n2"], lambda: node.ways)
     async with node.running():
         with pytest.raises(BrokerUnavailable, match="waiting for n2"):
             await (await node.connect()).call(m.Queues)
@@ -147,8 +147,8 @@ async def test_who_needs_no_key_on_this_machine_is_asked_to_wait_as_others_are()
 async def test_a_new_node_says_how_it_is_added_and_sends_clients_to_the_cluster():
     node = Node()
     leader: str | None = "127.0.0.1:7001"
-    node.waiting = Unformed(
-        CONFIG, node.clock, list, lambda: node.ways, is_new=lambda: True, leader=lambda: leader
+    node.waiting = BootstrapResponder(
+        CONFIG, node.clock, list, lambda: node.ways, is_joining=lambda: True, leader_address=lambda: leader
     )  # fmt: skip
     async with node.running():
         client = await node.connect()
@@ -158,6 +158,6 @@ async def test_a_new_node_says_how_it_is_added_and_sends_clients_to_the_cluster(
             await client.receive()
         assert client.answers[-1].leader == leader
     leader = None
-    assert "1, 3, 5 or 7 nodes in cluster.peers" in node.waiting.why()
+    assert "1, 3, 5 or 7 nodes in cluster.peers" in node.waiting.describe_wait()
     node.ways["n3"]["reachable"] = False
-    assert "nodes: n2 (Connection refused)" in node.waiting.why()
+    assert "nodes: n2 (Connection refused)" in node.waiting.describe_wait()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.rig import Peer, World, complete, id_of, lease, task, task_id
+from tests.unit.broker.rig import BrokerRig, Peer, complete, id_of, lease, task, task_id
 from tq import limits
-from tq.broker.core.periodic import PERIOD_MS, REST_MS
+from tq.broker.core.periodic import IDLE_TICK_MS, TICK_MS
 from tq.broker.core.routing import HOLD_MS
 from tq.errors import DataDamaged, StorageFailed
 from tq.protocol import messages as m
@@ -17,7 +17,7 @@ from tq.sim.random import SeededRandom
 
 
 def test_a_task_goes_through():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     assert peer.submit(task(1)).items == [0]
     session = peer.register()
@@ -27,42 +27,42 @@ def test_a_task_goes_through():
 
 
 def test_it_looks_less_often_while_nothing_is_to_be_done():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     broker = world.broker
     stirs = []
-    broker.stir = lambda: stirs.append(broker.applied_index)
+    broker.request_tick = lambda: stirs.append(broker.applied_index)
     world.advance_ms(1_000)
-    assert broker.look_wait_ms() == REST_MS
+    assert broker.tick_delay_ms() == IDLE_TICK_MS
     assert not stirs
     peer.submit(task(1, delay_ms=1_100))
     assert stirs
-    assert broker.look_wait_ms() == PERIOD_MS, "a checkpoint is due"
+    assert broker.tick_delay_ms() == TICK_MS, "a checkpoint is due"
     world.advance_ms(1_000)
-    assert PERIOD_MS <= broker.look_wait_ms() <= 100, "its timer is not late for that"
+    assert TICK_MS <= broker.tick_delay_ms() <= 100, "its timer is not late for that"
     world.advance_ms(1_000)
-    assert broker.look_wait_ms() == REST_MS
+    assert broker.tick_delay_ms() == IDLE_TICK_MS
     session = peer.register()
     (grant,) = peer.claim(session, 1)
     world.advance_ms(1_000)
-    assert broker.look_wait_ms() == PERIOD_MS, "a lease may run out"
+    assert broker.tick_delay_ms() == TICK_MS, "a lease may run out"
     peer.report(session, complete(grant))
     world.advance_ms(1_000)
-    assert broker.look_wait_ms() == REST_MS
+    assert broker.tick_delay_ms() == IDLE_TICK_MS
     peer.submit(task(2))
     world.advance_ms(1_000)
     stirs.clear()
     peer.ask(m.WaitTask, task_id(2), 100)
     world.settle()
     assert stirs, "it ends at a time that was not known before"
-    assert broker.look_wait_ms() <= 100
+    assert broker.tick_delay_ms() <= 100
 
 
 # ---- durable before visible ---------------------------------------------------------------------------
 
 
 def test_nothing_is_answered_before_its_sync():
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     rid = peer.ask(m.SubmitTask, [task(1)])
     world.advance_ms(2_000)
@@ -71,11 +71,11 @@ def test_nothing_is_answered_before_its_sync():
     world.settle()
     assert ping in peer.answers, "the loop goes on while the disk works"
     world.finish_sync()
-    assert peer.answer(rid).items == [0]
+    assert peer.reply(rid).items == [0]
 
 
 def test_many_clients_share_one_sync():
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peers = [world.connect() for _ in range(50)]
     peers[0].ask(m.SubmitTask, [task(0)])
     world.settle()
@@ -84,12 +84,12 @@ def test_many_clients_share_one_sync():
     world.settle()
     world.finish_sync()
     world.finish_sync()
-    assert all(peer.answer(rid).items == [0] for peer, rid in zip(peers, rids, strict=True))
+    assert all(peer.reply(rid).items == [0] for peer, rid in zip(peers, rids, strict=True))
     assert world.node.statistics().syncs - before == 2
 
 
 def test_a_failed_sync_stops_the_node_and_answers_nobody():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     world.disk.fail_sync()
     rid = peer.ask(m.SubmitTask, [task(1)])
@@ -102,7 +102,7 @@ def test_a_failed_sync_stops_the_node_and_answers_nobody():
 
 @pytest.mark.parametrize("error", [StorageFailed, DataDamaged])
 def test_a_store_that_cannot_be_read_stops_the_node_and_answers_nobody(monkeypatch, error):
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
 
     def fail(_table, _key):
@@ -116,7 +116,7 @@ def test_a_store_that_cannot_be_read_stops_the_node_and_answers_nobody(monkeypat
 
 
 def test_a_full_disk_stops_the_node_and_answers_nobody():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     peer.submit(task(1))
     world.disk.fill_after(50)
@@ -133,7 +133,7 @@ def test_a_full_disk_stops_the_node_and_answers_nobody():
 @pytest.mark.parametrize("seed", range(15))
 def test_power_goes_anywhere_and_what_was_answered_is_there(seed):
     random = SeededRandom(seed)
-    world = World(seed)
+    world = BrokerRig(seed)
     peer = world.connect()
     session = peer.register()
     world.disk.stop_at(world.disk.steps + 1 + random.below(60))
@@ -168,14 +168,14 @@ def test_power_goes_anywhere_and_what_was_answered_is_there(seed):
 
 
 def test_sessions_and_leases_survive_a_restart():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1), task(2))
     (grant,) = peer.claim(session, 1)
     world.restart()
     peer = world.connect()
-    assert peer.beat(session, lease(grant)).lost == []
+    assert peer.heartbeat(session, lease(grant)).lost == []
     assert peer.report(session, complete(grant)) == [0]
     assert [id_of(grant) for grant in peer.claim(session, 2)] == [task_id(2)]
     (worker,) = peer.call(m.Workers).workers
@@ -183,12 +183,12 @@ def test_sessions_and_leases_survive_a_restart():
 
 
 def test_a_claim_whose_reply_the_crash_took_is_repeated():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1))
     peer.reads = False
-    peer.ask_claim(session, 1)
+    peer.send_claim(session, 1)
     world.settle()
     world.restart()
     (grant,) = world.connect().claim(session, 1)
@@ -196,25 +196,25 @@ def test_a_claim_whose_reply_the_crash_took_is_repeated():
 
 
 def test_nothing_but_reads_before_it_serves():
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     rid = peer.ask(m.SubmitTask, [task(1)])
     world.settle()
     world.finish_sync()
-    assert peer.answer(rid)
-    world.broker.routing.is_serving = False
+    assert peer.reply(rid)
+    world.broker.router.is_serving = False
     rid = peer.ask(m.SubmitTask, [task(2)])
     world.settle()
     assert peer.call(m.GetTask, task_id(1))
     assert rid not in peer.answers, "it leads, so it serves soon"
     world.clock.advance_ms(HOLD_MS)
-    world.broker.look()
+    world.broker.tick()
     world.settle()
     assert isinstance(peer.answers[rid], m.ErrorReply)
 
 
 def test_log_time_goes_on_over_a_restart_with_the_clock_set_back():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     peer.submit(task(1, delay_ms=60_000))
     created = peer.get(task_id(1))["created_ms"]
@@ -229,7 +229,7 @@ def test_log_time_goes_on_over_a_restart_with_the_clock_set_back():
 
 
 def test_a_running_worker_is_not_harmed_by_checkpoints():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     for number in range(1, 40):
         peer.submit(task(number))
@@ -246,7 +246,7 @@ def test_a_running_worker_is_not_harmed_by_checkpoints():
 
 
 def test_graceful_stop_answers_what_is_in_flight():
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peer, idle = world.connect(), world.connect()
     rid = peer.ask(m.SubmitTask, [task(1)])
     world.settle()
@@ -267,7 +267,7 @@ def test_graceful_stop_answers_what_is_in_flight():
 
 
 def test_requests_behind_goaway_are_refused_not_lost():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     rid = peer.ask(m.Ping)
     world.broker.stop()  # the ping is on its way
@@ -279,7 +279,7 @@ def test_requests_behind_goaway_are_refused_not_lost():
 
 
 def test_it_is_not_idle_while_somebody_has_not_taken_its_answer():
-    world = World()
+    world = BrokerRig()
     peer = world.connect(room=2_000)
     peer.submit(task(1, payload=bytes(10_000)))
     peer.reads = False
@@ -292,7 +292,7 @@ def test_it_is_not_idle_while_somebody_has_not_taken_its_answer():
 
 
 def test_stopping_with_strangers_connected():
-    world = World()
+    world = BrokerRig()
     mute = Peer(world)
     half = Peer(world)
     half.send_bytes(b"\x00\x00")
@@ -306,7 +306,7 @@ def test_stopping_with_strangers_connected():
 
 
 def test_statistics_and_status():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1), task(2))
@@ -328,13 +328,13 @@ def test_statistics_and_status():
 
 def test_the_same_seed_gives_the_same_run():
     def run() -> tuple[bytes, int]:
-        world = World(5)
+        world = BrokerRig(5)
         peers = [world.connect() for _ in range(5)]
         for number, peer in enumerate(peers):
             peer.ask(m.SubmitTask, [task(number)])
             peer.ask(m.WaitTask, task_id(0), 100)
         world.advance_ms(300)
-        return world.node.committed.read(world.node.last_index, world.node.last_index + 1)[0].data, world.disk.steps
+        return world.node.commit_queue.read(world.node.last_index, world.node.last_index + 1)[0].data, world.disk.steps
 
     assert run() == run()
 
@@ -360,7 +360,7 @@ GARBAGE = {
 @pytest.mark.parametrize("name", GARBAGE)
 @pytest.mark.parametrize("after_hello", [False, True], ids=["first", "after hello"])
 def test_garbage_ends_its_connection_only(name, after_hello):
-    world = World()
+    world = BrokerRig()
     good = world.connect()
     bad = world.connect() if after_hello else Peer(world)
     rid = bad.ask(m.GetTask, task_id(1), 7, 1_000_000) if after_hello else None
@@ -377,7 +377,7 @@ def test_garbage_ends_its_connection_only(name, after_hello):
 
 
 def test_a_request_id_in_flight_twice():
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     bad = world.connect()
     data = encode(m.SubmitTask(77, [task(1)]))
     bad.send_bytes(data + data)
@@ -387,11 +387,11 @@ def test_a_request_id_in_flight_twice():
     world.finish_sync()
     good = world.connect()
     rid = good.ask(m.GetTask, task_id(1))
-    assert good.answer(rid).task["state"] == "pending", "what was sound was done"
+    assert good.reply(rid).task["state"] == "pending", "what was sound was done"
 
 
 def test_requests_before_hello():
-    world = World()
+    world = BrokerRig()
     bad = Peer(world)
     bad.send_bytes(encode(m.Ping(1)))
     world.settle()
@@ -399,7 +399,7 @@ def test_requests_before_hello():
 
 
 def test_a_client_that_leaves_with_a_thousand_in_flight():
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     good = world.connect()
     bad = world.connect()
     for number in range(limits.REQUESTS_IN_FLIGHT_MAX):
@@ -411,17 +411,17 @@ def test_a_client_that_leaves_with_a_thousand_in_flight():
         world.finish_sync()
     assert bad.is_closed
     rid = good.ask(m.Ping)
-    assert good.answer(rid)
+    assert good.reply(rid)
     assert len(world.broker.connections) == 1
 
 
 def test_a_crowd_that_claims_and_leaves():
-    world = World()
+    world = BrokerRig()
     good = world.connect()
     for number in range(1, 40):
         bad = world.connect()
         session = bad.register(number)
-        bad.ask_claim(session, 1, 1_000, 30_000)
+        bad.send_claim(session, 1, 1_000, 30_000)
         world.settle()
         bad.vanish() if number % 2 else bad.close()
     world.settle()
@@ -434,7 +434,7 @@ def test_a_crowd_that_claims_and_leaves():
 def test_mangled_conversations(seed):
     """Sound requests with flipped bytes, cut, doubled and thrown together, in pieces of any size."""
     random = SeededRandom(seed)
-    world = World(seed)
+    world = BrokerRig(seed)
     good = world.connect()
     good.submit(task(1))
     session = good.register()
@@ -497,22 +497,22 @@ def _request(random: SeededRandom, rid: int, session: bytes) -> m.Message:
 
 
 def test_how_long_submissions_and_claims_took_is_counted() -> None:
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     client, worker = world.connect(), world.connect()
     rid = worker.ask(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
     world.settle()
     world.finish_sync()
-    worker.answer(rid)
-    claim = worker.ask_claim(b"s" * 16, 1, wait_ms=30_000)
+    worker.reply(rid)
+    claim = worker.send_claim(b"s" * 16, 1, wait_ms=30_000)
     world.settle()
     submit = client.ask(m.SubmitTask, [task(1)])
     world.settle()
     world.clock.advance_ms(300)
     for _ in range(4):
         world.finish_sync()
-    client.answer(submit)
-    worker.answer(claim)
-    stats = world.broker.status.numbers()
+    client.reply(submit)
+    worker.reply(claim)
+    stats = world.broker.status.node_stats()
     for name in ("submit_seconds", "claim_wait_seconds"):
         told = stats[name]
         assert (told["count"], told["sum"]) == (1, pytest.approx(0.3)), name
@@ -523,6 +523,6 @@ def test_how_long_submissions_and_claims_took_is_counted() -> None:
 def test_connections_have_an_order():
     """Who is told first that the broker stops must not differ from run to run, or a
     seed would not tell the same story."""
-    world = World()
+    world = BrokerRig()
     peers = [world.connect() for _ in range(30)]
     assert list(world.broker.connections) == [peer.connection for peer in peers]

@@ -28,7 +28,7 @@ def disk(tmp_path: Path) -> Iterator[RealDisk]:
     disk.lock()
     with closing(LmdbStore.open(disk, "store", RealClock())):
         pass
-    with closing(open_journal(disk, RealRandom(), floor_index=0, segment_bytes=1_000)) as journal:
+    with closing(open_journal(disk, RealRandom(), applied_index=0, segment_bytes=1_000)) as journal:
         for index in range(2, 40):
             journal.append(b"\x01" + bytes(100), index, 1)
             journal.set_term(1, None)
@@ -42,11 +42,11 @@ def look(
     disk: RealDisk, *, clock: VirtualClock | RealClock | None = None, deep: bool = True, **sections: object
 ) -> dict[str, Finding]:
     settings = config.Config(node=config.NodeSection(data_dir=disk.root), **sections)  # type: ignore[arg-type]
-    return {finding.about: finding for finding in doctor.look(settings, clock or RealClock(), is_deep=deep)}
+    return {finding.subject: finding for finding in doctor.check_node(settings, clock or RealClock(), is_deep=deep)}
 
 
 def wrong(found: dict[str, Finding]) -> list[str]:
-    return [about for about, finding in found.items() if finding.is_wrong]
+    return [about for about, finding in found.items() if finding.is_problem]
 
 
 def flip(path: Path, at: int) -> None:
@@ -58,7 +58,7 @@ def flip(path: Path, at: int) -> None:
 def test_the_directory_of_another_node_is_named(disk: RealDisk) -> None:
     Identity(disk, RealRandom(), node_id="n9", peers=[], has_journal=False)
     found = look(disk)["data"]
-    assert found.is_wrong
+    assert found.is_problem
     assert 'belongs to "n9"' in found.text
 
 
@@ -75,10 +75,10 @@ def test_damage_of_the_log_is_found_and_a_torn_end_is_none(disk: RealDisk) -> No
     first, *_, last = sorted(Path(disk.root, "raft").glob("*.seg"))
     with last.open("ab") as file:
         file.write(b"half a record")
-    assert not look(disk, deep=False)["log"].is_wrong
+    assert not look(disk, deep=False)["log"].is_problem
     flip(first, 300)
     found = look(disk, deep=False)["log"]
-    assert found.is_wrong
+    assert found.is_problem
     assert first.name in found.text
     assert "restore a backup" in found.text
 
@@ -86,7 +86,7 @@ def test_damage_of_the_log_is_found_and_a_torn_end_is_none(disk: RealDisk) -> No
 def test_of_a_running_broker_the_store_is_not_read(disk: RealDisk) -> None:
     disk.lock()
     found = look(disk)["store"]
-    assert not found.is_wrong
+    assert not found.is_problem
     assert "not checked" in found.text
 
 
@@ -94,7 +94,7 @@ def test_damage_of_the_store_is_found_by_who_reads_it(disk: RealDisk) -> None:
     path = Path(disk.root, "store", "data.mdb")
     path.write_bytes(path.read_bytes()[: 3 * 4096])
     assert "store" not in look(disk, deep=False)
-    assert look(disk)["store"].is_wrong
+    assert look(disk)["store"].is_problem
 
 
 class SlowClock(VirtualClock):
@@ -125,11 +125,11 @@ def test_the_end_of_a_certificate(disk: RealDisk, tmp_path: Path, days: int, wor
     key.chmod(0o600)
     found = look(disk, deep=False, tls=config.TlsSection(str(cert), str(cert), str(key)))["certificates"]
     assert words in found.text
-    assert found.is_wrong == (days < 30)
+    assert found.is_problem == (days < 30)
 
 
 def test_a_restored_directory_is_healthy(tmp_path: Path) -> None:
     disk = RealDisk(str(tmp_path / "data"))
     restore.begin(disk, RealRandom(), "n1")
     restore.finish(disk, RealRandom(), 1_000)
-    assert not look(disk, deep=False)["log"].is_wrong
+    assert not look(disk, deep=False)["log"].is_problem

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from syrupy.assertion import SnapshotAssertion
 
-from tests.unit.broker.rig import SESSION, World
+from tests.unit.broker.rig import SESSION, BrokerRig
 from tq import config, limits
 from tq.broker.offline import backup_file
-from tq.broker.server.config_warnings import doubts
+from tq.broker.server.config_warnings import config_warnings
 from tq.errors import TqError
 from tq.protocol import messages as m
 
@@ -32,7 +32,7 @@ INVALID_REQUESTS = {
 
 
 def test_request_errors(snapshot: SnapshotAssertion) -> None:
-    world = World()
+    world = BrokerRig()
     client = world.connect()
     errors = {case: client.error(client.ask(*request)) for case, request in INVALID_REQUESTS.items()}
     assert {case: f"{error.code}: {error.message}" for case, error in errors.items()} == snapshot
@@ -44,11 +44,11 @@ def test_configuration_warnings(tmp_path: Path, snapshot: SnapshotAssertion) -> 
         leases=config.LeasesSection(lease_ms=60_000),
         auth=config.AuthSection(required="true"),
     )
-    assert list(doubts(settings)) == snapshot
+    assert list(config_warnings(settings)) == snapshot
 
 
 def test_backup_file_errors(snapshot: SnapshotAssertion) -> None:
-    header = backup_file.Head(1, 4, b"digest", 0, "id", "name", "0.3.0").encode()
+    header = backup_file.BackupHeader(1, 4, b"digest", 0, "id", "name", "0.3.0").encode()
     files = {
         "other file": b"something else",
         "truncated header": header[:15],
@@ -61,6 +61,6 @@ def test_backup_file_errors(snapshot: SnapshotAssertion) -> None:
     for case, data in files.items():
         stream = io.BytesIO(data)
         with pytest.raises(TqError) as raised:
-            list(backup_file.read_state(stream, backup_file.read_head(stream)))
+            list(backup_file.read_state(stream, backup_file.read_header(stream)))
         messages[case] = raised.value.message
     assert messages == snapshot

@@ -23,7 +23,7 @@ from tests.unit.broker.server.test_listen import Client, free_port
 from tq import config, system
 from tq.auth import api_keys
 from tq.broker import run
-from tq.broker.core.periodic import PERIOD_MS, REST_MS
+from tq.broker.core.periodic import IDLE_TICK_MS, TICK_MS
 from tq.broker.run import serve
 from tq.errors import DataDamaged, StorageFailed
 from tq.protocol import messages as m
@@ -249,7 +249,7 @@ def test_a_folder_that_cannot_be_made(settings, capsys, tmp_path):
 
 def test_a_node_of_several_whose_file_names_no_other(settings, capsys):
     members = {name: name.encode() * 8 for name in ("n1", "n2", "n3")}
-    record = bootstrap.Record("n1", members["n1"], b"c" * 16, members, is_formed=True)
+    record = bootstrap.IdentityRecord("n1", members["n1"], b"c" * 16, members, is_formed=True)
     bootstrap._write(system.RealDisk(settings.node.data_dir), record)
     said = main(settings, capsys)
     assert "cluster.peers is empty, but n1 belongs to a cluster with n2 and n3" in said
@@ -273,18 +273,18 @@ async def _once(settings: config.Config) -> None:
 async def test_a_look_waits_long_while_nothing_happens_and_comes_soon_after_something_did(autojump_clock, nursery):
     looks: list[float] = []
     broker: Any = SimpleNamespace(
-        look=lambda: looks.append(trio.current_time()), look_wait_ms=lambda: REST_MS, stir=lambda: None,
-        limits_wait_ms=lambda: PERIOD_MS,
+        look=lambda: looks.append(trio.current_time()), look_wait_ms=lambda: IDLE_TICK_MS, stir=lambda: None,
+        limits_wait_ms=lambda: TICK_MS,
     )  # fmt: skip
     began_s = trio.current_time()
-    nursery.start_soon(run._look, broker)
+    nursery.start_soon(run._tick_loop, broker)
     await trio.sleep(0.6)
     assert looks == pytest.approx([began_s + 0.25, began_s + 0.5])
     broker.stir()
     broker.stir()
     await trio.sleep(0.1)
     assert looks[2:] == pytest.approx([began_s + 0.65])
-    broker.look_wait_ms = lambda: PERIOD_MS
+    broker.look_wait_ms = lambda: TICK_MS
     await trio.sleep(0.22)
     assert len(looks) == 4, "it waits as it was told before"
     await trio.sleep(0.5)
@@ -297,13 +297,13 @@ async def test_limits_that_open_between_two_looks_do_not_wait_for_the_next(
 ) -> None:
     seen: list[str] = []
     broker: Any = SimpleNamespace(
-        look_wait_ms=lambda: PERIOD_MS,
+        look_wait_ms=lambda: TICK_MS,
         limits_wait_ms=lambda: opens_ms,
         open_limits=lambda: seen.append("limits"),
         look=lambda: seen.append("look"),
     )
-    nursery.start_soon(run._look, broker)
-    await trio.sleep(1.5 * PERIOD_MS / 1000)
+    nursery.start_soon(run._tick_loop, broker)
+    await trio.sleep(1.5 * TICK_MS / 1000)
     nursery.cancel_scope.cancel()
     assert seen[: times + 1] == ["limits"] * times + ["look"]
 
@@ -313,7 +313,7 @@ async def test_who_was_removed_hears_that_and_not_that_its_log_is_damaged(
     settings: config.Config, tmp_path: Path, is_removed: bool
 ) -> None:
     disk = system.RealDisk(str(tmp_path))
-    open_journal(disk, system.RealRandom(), floor_index=0).close()
+    open_journal(disk, system.RealRandom(), applied_index=0).close()
     for file in (tmp_path / "raft").glob("term-*"):
         file.unlink()
 
@@ -325,4 +325,4 @@ async def test_who_was_removed_hears_that_and_not_that_its_log_is_damaged(
         identity=SimpleNamespace(members={}, joins=False), peers=SimpleNamespace(was_removed=was_removed),
     )  # fmt: skip
     with nullcontext() if is_removed else pytest.raises(DataDamaged, match="term and vote"):
-        assert await run.Process.serve_group(process)
+        assert await run.BrokerProcess.serve_as_member(process)

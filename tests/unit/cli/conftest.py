@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-OWNER = 7379
+BROKER_UID = 7379
 
 
 @pytest.fixture
-def theirs() -> Iterator[Path]:
+def broker_owned_dir() -> Iterator[Path]:
     """An empty folder of the broker's own user, whom root is not."""
     if os.geteuid() != 0:
         pytest.skip("only root may give a folder to another user")
@@ -21,8 +21,8 @@ def theirs() -> Iterator[Path]:
         os.chmod(top, 0o711)
         folder = Path(top, "data")
         folder.mkdir(0o700)
-        os.chown(folder, OWNER, OWNER)
+        os.chown(folder, BROKER_UID, BROKER_UID)
         yield folder
         owners = {(path.stat().st_uid, path.stat().st_gid) for path in folder.rglob("*")}
-        assert owners == {(OWNER, OWNER)}, "the broker could not read what root has written"
+        assert owners == {(BROKER_UID, BROKER_UID)}, "the broker could not read what root has written"
         assert os.geteuid() == 0

@@ -10,7 +10,7 @@ import typer.testing
 from typer.main import get_command
 from typer.testing import CliRunner, Result
 
-from tq.cli.base import World
+from tq.cli.base import CliEnv
 from tq.cli.main import new_app
 from tq.client.models import (
     Changed,
@@ -31,7 +31,7 @@ from tq.client.models import (
 from tq.client.operations.steps import StepPage
 
 ID = "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90"
-RAW = bytes.fromhex(ID.replace("-", ""))
+RAW_ID = bytes.fromhex(ID.replace("-", ""))
 NOW = 1_000_000.0
 AS_OF = 1_000_000_000.25
 JOB = Job(
@@ -45,7 +45,7 @@ FACTS: dict[str, Any] = {
 }  # fmt: skip
 
 
-def task(**fields: Any) -> TaskInfo:
+def make_task(**fields: Any) -> TaskInfo:
     known = {
         "id": ID,
         "type": "echo",
@@ -62,19 +62,19 @@ class FakeClient:
     """Each verb gives what ``answers`` has under its name: a value, or an error to raise. ``asked`` has the calls."""
 
     def __init__(self, **answers: Any) -> None:
-        self.answers: dict[str, Any] = {
-            "submit": Submitted(RAW),
-            "wait": task(state="completed", result=b"done"),
-            "get": task(),
-            "list": Page([task()], None),
-            "list_all": [task()],
+        self.responses: dict[str, Any] = {
+            "submit": Submitted(RAW_ID),
+            "wait": make_task(state="completed", result=b"done"),
+            "get": make_task(),
+            "list": Page([make_task()], None),
+            "list_all": [make_task()],
             "cancel_many": [Changed(ID, "cancelled")],
             "retry_many": [Changed(ID, "pending")],
             "purge_many": [Changed(ID, "dead")],
             "retry_where": Job(ID, "retry", 7, 7, True),
             "purge_where": Job(ID, "purge", 7, 7, True),
             "cancel_where": Job(ID, "cancel", 7, 7, True),
-            "dry_run": lambda verb, **_fields: DryRun(verb, 3, False, (task(),) * 3, AS_OF),
+            "dry_run": lambda verb, **_fields: DryRun(verb, 3, False, (make_task(),) * 3, AS_OF),
             "jobs": [JOB],
             "get_job": JOB,
             "stop_job": JOB,
@@ -100,8 +100,8 @@ class FakeClient:
             "transfer_leadership": "n2",
             **answers,
         }
-        self.asked: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = []
-        self.where: tuple[str | None, float] | None = None
+        self.requests: list[tuple[str, tuple[Any, ...], dict[str, Any]]] = []
+        self.connection: tuple[str | None, float] | None = None
         self.access: dict[str, Any] = {}
 
     def __enter__(self) -> Self:
@@ -112,8 +112,8 @@ class FakeClient:
 
     def __getattr__(self, name: str) -> Any:
         def call(*args: Any, **kwargs: Any) -> Any:
-            self.asked.append((name, args, kwargs))
-            answer = self.answers[name]
+            self.requests.append((name, args, kwargs))
+            answer = self.responses[name]
             if isinstance(answer, BaseException):
                 raise answer
             return answer(*args, **kwargs) if callable(answer) else answer
@@ -125,14 +125,14 @@ class FakeEvents(list[TaskEvent]):
     """turns: how often they end before that is for good; they are had in the first."""
 
     complete = True
-    turns = 1
+    iterations_left = 1
 
     @property
     def closed(self) -> bool:
-        return self.turns == 0
+        return self.iterations_left == 0
 
     def __iter__(self) -> Iterator[TaskEvent]:
-        self.turns -= 1
+        self.iterations_left -= 1
         events = self[:]
         self.clear()
         return iter(events)
@@ -161,26 +161,26 @@ def run(
     ``shell``, one that runs others fails."""
 
     def connect(brokers: str | None, timeout: float, **access: Any) -> FakeClient:
-        client.where = (brokers, timeout)
+        client.connection = (brokers, timeout)
         client.access = access
         return client
 
-    world = World(
+    world = CliEnv(
         connect,
         lambda: terminal,
         lambda: interactive,
-        pause or _never,
+        pause or _fail_on_sleep,
         now,
         lambda: size,
         {"TERM": term} if colour else {"TERM": term, "NO_COLOR": "1"},
-        shell or _runs,
+        shell or _fail_on_shell,
     )
     return CliRunner().invoke(APP, list(args), input=text or None, obj=world, catch_exceptions=False)
 
 
-def _never(seconds: float) -> None:
+def _fail_on_sleep(seconds: float) -> None:
     raise AssertionError(f"waits {seconds} s")
 
 
-def _runs(command: str) -> int:
+def _fail_on_shell(command: str) -> int:
     raise AssertionError(f"runs {command}")

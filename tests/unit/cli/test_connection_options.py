@@ -11,7 +11,7 @@ from typer.testing import CliRunner, Result
 from tests.tools.docs.cli_reference import commands
 from tests.unit.cli.fake import APP, FakeClient
 from tq.auth import api_keys
-from tq.cli.base import World, exit_code
+from tq.cli.base import CliEnv, get_exit_code
 from tq.errors import InvalidRequest
 from tq.sim.random import SeededRandom
 
@@ -25,7 +25,9 @@ def stats(*options: str) -> tuple[Result, list[tuple[Any, ...]]]:
         asked.append((brokers, access))
         return FakeClient()
 
-    return CliRunner().invoke(APP, ["stats", *options], obj=World(client=connect), catch_exceptions=False), asked
+    return CliRunner().invoke(
+        APP, ["stats", *options], obj=CliEnv(client_factory=connect), catch_exceptions=False
+    ), asked
 
 
 def test_nothing_is_said_where_nothing_is_typed() -> None:
@@ -51,7 +53,7 @@ def test_a_key_may_go_in_plain_text_if_that_is_said() -> None:
 
 
 def test_a_key_is_in_no_repr() -> None:
-    world = World(client=lambda *_, **__: FakeClient())
+    world = CliEnv(client_factory=lambda *_, **__: FakeClient())
     CliRunner().invoke(APP, ["stats", "--api-key", KEY], obj=world)
     assert world.access["api_key"] == KEY
     assert KEY not in repr(world)
@@ -60,7 +62,7 @@ def test_a_key_is_in_no_repr() -> None:
 def test_a_slip_in_it_is_one_of_usage() -> None:
     with pytest.raises(InvalidRequest) as wrong:
         api_keys.parse("x")
-    assert exit_code(wrong.value) == 2
+    assert get_exit_code(wrong.value) == 2
 
 
 def test_each_command_that_asks_a_broker_takes_a_key_and_a_ca() -> None:

@@ -33,7 +33,7 @@ def test_names_are_understood_in_a_locale_that_knows_ascii_alone() -> None:
     client = FakeClient()
     typed = "grün".encode().decode("ascii", "surrogateescape")
     assert run(client, "submit", "-t", typed, "--tag", typed).exit_code == 0
-    assert client.asked[-1][1:] == (("grün", b""), {"queue": "default", "tags": ["grün"], "headers": {}})
+    assert client.requests[-1][1:] == (("grün", b""), {"queue": "default", "tags": ["grün"], "headers": {}})
 
 
 def listed(encoding: str, *arguments: str, terminal: bool = False) -> bytes:
@@ -104,5 +104,5 @@ def test_a_message_cannot_draw_on_a_terminal(
 ) -> None:
     """It may quote the error of a task."""
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    console.say("dead: \x1b[2J\rall is well")
+    console.print_message("dead: \x1b[2J\rall is well")
     assert capsys.readouterr().err == "dead: \\x1b[2J\\rall is well\n"

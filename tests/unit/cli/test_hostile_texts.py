@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.unit.cli.fake import FACTS, ID, NOW, FakeClient, FakeEvents, run, task
+from tests.unit.cli.fake import FACTS, ID, NOW, FakeClient, FakeEvents, make_task, run
 from tq.client.models import Explanation, FailureGroup, Job, Page, QueueInfo, TaskEvent, WorkerInfo
 from tq.errors import InvalidState
 
@@ -19,7 +19,7 @@ BAD = "a\x1b[31mb\rc\x9bd\u202ee\x07f\x7fg\nstate\tdead"
 UNSEEN = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202e]")
 
 WORKER = WorkerInfo(ID, BAD, (BAD,), (BAD,), 2, 1.5, 2.5, False, {"host": BAD}, {"cpu_percent": 1.0})
-DEAD = task(
+DEAD = make_task(
     type=BAD, queue=BAD, tags=(BAD,), headers={BAD: BAD}, payload=BAD.encode(), state="dead", worker=BAD, reason=BAD, error=(BAD, BAD, BAD)
 )  # fmt: skip
 HISTORY = [{"attempt": 1, "outcome": "failed", "worker": BAD, "started_at": 1.0, "ended_at": 2.0, "error": [BAD, BAD]}]

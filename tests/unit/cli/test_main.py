@@ -58,7 +58,7 @@ def test_help_of_the_benchmark_is_its_own() -> None:
 def test_a_time_out_is_a_duration(typed: str, seconds: float) -> None:
     client = FakeClient()
     assert run(client, "stats", "--timeout", typed).exit_code == 0
-    assert client.where == (None, seconds)
+    assert client.connection == (None, seconds)
     for wrong in ("soon", "0"):
         assert run(client, "stats", "--timeout", wrong).exit_code == 2
 
@@ -139,7 +139,7 @@ def test_what_cannot_be_meant_is_a_wrong_use_and_asks_nothing(typed: list[str], 
     result = run(client, *typed)
     assert result.exit_code == 2
     assert said in " ".join(result.stderr.split())
-    assert client.asked == []
+    assert client.requests == []
 
 
 def test_ids_are_printed_in_one_form() -> None:
@@ -289,12 +289,12 @@ def test_config_init_writes_what_a_broker_takes(tmp_path: Path, nodes: int) -> N
 
 def test_a_terminal_breaks_lines_between_words_and_never_an_id() -> None:
     from tests.unit.cli.fake import ID
-    from tq.cli.console import wrapped
+    from tq.cli.console import wrap_text
 
     text = f"next: tq retry {ID} runs it again, attempts from 0\nshort"
-    assert wrapped(text, 40, 6) == f"next: tq retry\n      {ID}\n      runs it again, attempts from 0\nshort"
-    assert wrapped(text, 200) == text
-    assert wrapped("to see why, run `tq explain ID` now", 20) == "to see why, run\n`tq explain ID` now"
+    assert wrap_text(text, 40, 6) == f"next: tq retry\n      {ID}\n      runs it again, attempts from 0\nshort"
+    assert wrap_text(text, 200) == text
+    assert wrap_text("to see why, run `tq explain ID` now", 20) == "to see why, run\n`tq explain ID` now"
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="no such device here")

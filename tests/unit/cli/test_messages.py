@@ -9,7 +9,7 @@ from typing import Any
 from syrupy.assertion import SnapshotAssertion
 
 from tests.unit.cli.fake import FACTS, ID, FakeClient, run
-from tq.cli.commands.explain import what_next
+from tq.cli.commands.explain import suggest_next_steps
 
 USAGE_ERRORS = (
     "list --state ded",
@@ -86,4 +86,4 @@ def test_terminal_output(snapshot: SnapshotAssertion) -> None:
 
 
 def test_explain_advice(snapshot: SnapshotAssertion) -> None:
-    assert {str(facts): what_next({**FACTS, "id": "ID", **facts}) for facts in TASK_FACTS} == snapshot
+    assert {str(facts): suggest_next_steps({**FACTS, "id": "ID", **facts}) for facts in TASK_FACTS} == snapshot

@@ -24,7 +24,7 @@ NOW = 1_764_151_200.0  # 2025-11-26T10:00:00Z
     ],
 )  # fmt: skip
 def test_durations(text: str, length: float) -> None:
-    assert times.seconds("--delay", text) == length
+    assert times.parse_duration("--delay", text) == length
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ def test_durations(text: str, length: float) -> None:
 )
 def test_what_is_no_duration_is_refused_with_what_to_write(text: str) -> None:
     with pytest.raises(typer.BadParameter, match="10m") as caught:
-        times.seconds("--delay", text)
+        times.parse_duration("--delay", text)
     assert caught.value.param_hint == "--delay"
 
 
@@ -48,7 +48,7 @@ def test_what_is_no_duration_is_refused_with_what_to_write(text: str) -> None:
     ],
 )
 def test_moments_of_the_past(text: str, moment: float) -> None:
-    assert times.past("--since", text, NOW) == moment
+    assert times.parse_past_time("--since", text, NOW) == moment
 
 
 @pytest.fixture
@@ -62,50 +62,50 @@ def berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @pytest.mark.usefixtures("berlin")
 def test_a_moment_without_a_zone_is_local_time_and_is_said(capsys: pytest.CaptureFixture[str]) -> None:
-    assert times.future("--not-before", "2025-11-26 11:00", NOW) == NOW
+    assert times.parse_future_time("--not-before", "2025-11-26 11:00", NOW) == NOW
     assert "local time (2025-11-26T10:00:00.000Z)" in capsys.readouterr().err
-    assert times.past("--since", "2025-11-26", NOW) == NOW - 11 * 3_600
-    assert times.zoned("--since", "2025-11-26") == "2025-11-26T00:00:00+01:00"
-    assert times.zoned("--since", "10m") == "10m"
+    assert times.parse_past_time("--since", "2025-11-26", NOW) == NOW - 11 * 3_600
+    assert times.add_time_zone("--since", "2025-11-26") == "2025-11-26T00:00:00+01:00"
+    assert times.add_time_zone("--since", "10m") == "10m"
 
 
 @pytest.mark.usefixtures("berlin")
 @pytest.mark.parametrize("text", ["2025-10-26T02:30", "2025-03-30T02:30"])
 def test_an_hour_that_is_there_twice_or_never_needs_its_zone(text: str) -> None:
     with pytest.raises(typer.BadParameter, match="UTC offset"):
-        times.future("--not-before", text, NOW)
+        times.parse_future_time("--not-before", text, NOW)
 
 
 @pytest.mark.usefixtures("berlin")
 def test_digits_that_are_a_day_or_milliseconds_are_no_duration(capsys: pytest.CaptureFixture[str]) -> None:
     """20251126 s would be 234 days."""
-    assert times.future("--not-before", "20251127", NOW) == NOW + 13 * 3_600
-    assert times.past("--since", "20251126", NOW) == NOW - 11 * 3_600
+    assert times.parse_future_time("--not-before", "20251127", NOW) == NOW + 13 * 3_600
+    assert times.parse_past_time("--since", "20251126", NOW) == NOW - 11 * 3_600
     assert "local time" in capsys.readouterr().err
-    for read in (times.past, times.future):
+    for read in (times.parse_past_time, times.parse_future_time):
         assert read("--since", "1764151200250", NOW) == NOW + 0.25
         with pytest.raises(typer.BadParameter, match="not a time"):
             read("--since", "17641512002500000", NOW)
 
 
 def test_a_capital_m_that_may_mean_months_is_said(capsys: pytest.CaptureFixture[str]) -> None:
-    assert times.seconds("--keep-dead", "6M") == 360
+    assert times.parse_duration("--keep-dead", "6M") == 360
     assert capsys.readouterr().err.startswith("--keep-dead 6M means 6m")
-    assert times.seconds("--keep-dead", "10 Min") == 600
-    assert times.seconds("--keep-dead", "10m") == 600
+    assert times.parse_duration("--keep-dead", "10 Min") == 600
+    assert times.parse_duration("--keep-dead", "10m") == 600
     assert capsys.readouterr().err == ""
 
 
 def test_moments_to_come() -> None:
-    assert times.future("--not-before", "in 10 min", NOW) == NOW + 600
-    assert times.future("--not-before", "10m", NOW) == NOW + 600
-    assert times.future("--not-before", "2025-11-26T10:00:01Z", NOW) == NOW + 1
-    assert times.future("--not-before", None, NOW) is None
+    assert times.parse_future_time("--not-before", "in 10 min", NOW) == NOW + 600
+    assert times.parse_future_time("--not-before", "10m", NOW) == NOW + 600
+    assert times.parse_future_time("--not-before", "2025-11-26T10:00:01Z", NOW) == NOW + 1
+    assert times.parse_future_time("--not-before", None, NOW) is None
 
 
 @pytest.mark.parametrize("text", ["yesterday", "2025-13-01", "26.11.2025", "10:00"])
 def test_what_is_no_moment_is_refused_with_what_to_write(text: str) -> None:
-    for read in (times.past, times.future):
+    for read in (times.parse_past_time, times.parse_future_time):
         with pytest.raises(typer.BadParameter, match="2026-11-26T10:00:00Z"):
             read("--since", text, NOW)
 
@@ -115,19 +115,19 @@ def test_what_is_no_moment_is_refused_with_what_to_write(text: str) -> None:
     [(0, "0s"), (0.0004, "1ms"), (0.25, "250ms"), (0.9999, "1s"), (9, "9s"), (9.5, "9.5s"), (42, "42s"), (60, "1m"), (422, "7m2s"), (3_600, "1h"), (3_661, "1h1m"), (273_601, "3d4h")],
 )  # fmt: skip
 def test_spans(length: float, shown: str) -> None:
-    assert times.span(length) == shown
+    assert times.format_duration(length) == shown
 
 
 @given(st.floats(0, 1e8))
 def test_what_is_shown_can_be_typed(length: float) -> None:
-    typed = times.seconds("--delay", times.span(length))
+    typed = times.parse_duration("--delay", times.format_duration(length))
     assert typed is not None
     assert abs(typed - length) <= max(0.051, length * 0.1)  # the two largest units
 
 
 def test_moments_shown() -> None:
-    assert times.moment(1.5) == "1970-01-01T00:00:01.500Z"
-    assert times.clock(1.5) == "00:00:01.500Z"
-    assert times.ago(NOW - 422, NOW) == "7m2s"
-    assert times.ago(NOW + 30, NOW) == "in 30s"
-    assert times.ago(NOW + 0.5, NOW) == "0s", "clocks differ"
+    assert times.format_timestamp(1.5) == "1970-01-01T00:00:01.500Z"
+    assert times.format_time_of_day(1.5) == "00:00:01.500Z"
+    assert times.format_age(NOW - 422, NOW) == "7m2s"
+    assert times.format_age(NOW + 30, NOW) == "in 30s"
+    assert times.format_age(NOW + 0.5, NOW) == "0s", "clocks differ"

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.unit.cli.fake import ID, NOW, FakeClient, FakeEvents, run, task
+from tests.unit.cli.fake import ID, NOW, FakeClient, FakeEvents, make_task, run
 from tq.client.models import Attempt, TaskEvent
 from tq.client.operations.steps import StepInfo, StepPage
 
@@ -16,7 +16,7 @@ HOSTILE = "x\nforged\tfield\rforged\u2028forged\x1b]0;title\x07\x1b[8m\x9b2J"
 def client_with(text: str) -> FakeClient:
     error = (text, text, f"Traceback\n{text}")
     attempt = Attempt("failed", 1, 2048, NOW - 50, NOW - 40, text, error)
-    info = task(
+    info = make_task(
         state="dead", type=text, queue=text, worker=text, payload=text.encode(), error=error, history=(attempt,)
     )
     events = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.cli.fake import ID, FakeClient, run
-from tq.cli.numbers import whole
+from tq.cli.numbers import make_integer_parser
 from tq.errors import InvalidRequest
 
 REFUSED = InvalidRequest.of
@@ -41,13 +41,13 @@ def test_a_change_by_an_empty_filter_is_refused(verb: str, option: str) -> None:
     result = run(client, verb, "--queue", "mail", option, " ", "--yes")
     assert result.exit_code == 2
     assert option in result.stderr
-    assert client.asked == []
+    assert client.requests == []
 
 
 def test_white_space_that_was_copied_with_a_name_is_left_away() -> None:
     client = FakeClient()
     assert run(client, "submit", "-t", " echo\n", "-q", "mail\xa0", "--tag", " a b ").exit_code == 0
-    _verb, args, fields = next(call for call in client.asked if call[0] == "submit")
+    _verb, args, fields = next(call for call in client.requests if call[0] == "submit")
     assert (args[0], fields["queue"], fields["tags"]) == ("echo", "mail", ["a b"])
 
 
@@ -74,27 +74,27 @@ def test_a_wrong_use_says_what_to_write(args: list[str], says: str) -> None:
     result = run(client, *args)
     assert result.exit_code == 2
     assert says in " ".join(result.stderr.split())
-    assert client.asked == []
+    assert client.requests == []
 
 
 @pytest.mark.parametrize(
     ("typed", "number"), [("5", 5), (" 1,000 ", 1_000), ("10_000", 10_000), ("1 000 000", 1_000_000)]
 )
 def test_whole_numbers(typed: str, number: int) -> None:
-    assert whole()(typed) == number
+    assert make_integer_parser()(typed) == number
 
 
 def test_several_ids_may_stand_in_one_text() -> None:
     client = FakeClient()
     assert run(client, "cancel", f'"{ID}", {ID.upper()};').exit_code == 0
-    assert client.asked[0][1] == ([ID, ID.upper()],)
+    assert client.requests[0][1] == ([ID, ID.upper()],)
 
 
 def test_addresses_may_be_parted_as_anywhere() -> None:
     client = FakeClient()
     assert run(client, "list", "--brokers", " a:1; b:2 c:3,\n").exit_code == 0
-    assert client.where is not None
-    assert client.where[0] == "a:1,b:2,c:3"
+    assert client.connection is not None
+    assert client.connection[0] == "a:1,b:2,c:3"
 
 
 LONG = "a" * 300

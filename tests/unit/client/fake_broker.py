@@ -15,7 +15,7 @@ from tq.protocol.connection import NEED_DATA, BrokerConnection, ConnectionClosed
 
 CLOSE = object()
 """An answer that closes the connection instead."""
-Answer = Callable[[Any], Any]
+Responder = Callable[[Any], Any]
 
 
 class FakeBroker:
@@ -29,13 +29,13 @@ class FakeBroker:
 
     def __init__(
         self,
-        answer: Answer,
+        answer: Responder,
         *,
-        refusal: TqError | None = None,
+        hello_error: TqError | None = None,
         tls: ssl.SSLContext | None = None,
         host: str = "127.0.0.1",
     ) -> None:
-        self.refusal = refusal
+        self.hello_error = hello_error
         self.features: list[str] = []  # in the answer to HELLO
         self.cluster_id = b"C" * 16
         self.auths: list[Any] = []
@@ -44,7 +44,7 @@ class FakeBroker:
         self.requests: list[Any] = []
         self.given_up: list[m.GiveUp] = []
         self.connections = 0
-        self._answer = answer
+        self._respond = answer
         self._listener = socket.create_server((host, 0))
         self._sockets: list[tuple[socket.socket, BrokerConnection]] = []
         self._lock = threading.Lock()
@@ -65,7 +65,7 @@ class FakeBroker:
         """Close all connections that are open."""
         with self._lock:
             for sock, _connection in self._sockets:
-                _end(sock)
+                _shut_down(sock)
 
     def __enter__(self) -> Self:
         return self
@@ -73,7 +73,7 @@ class FakeBroker:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        _end(self._listener)
+        _shut_down(self._listener)
         self._listener.close()
         self.drop()
         for thread in self._threads:
@@ -106,16 +106,16 @@ class FakeBroker:
                 data = sock.recv(1 << 20)
                 with self._lock:
                     connection.receive_data(data)
-                if not self._answer_all(sock, connection):
+                if not self._respond_to_all(sock, connection):
                     return
         except ProtocolError as error:
             sock.sendall(connection.send(m.ErrorReply(None, to_wire(error))))
         except OSError:
             return
         finally:
-            _end(sock)
+            _shut_down(sock)
 
-    def _answer_all(self, sock: socket.socket, connection: BrokerConnection) -> bool:
+    def _respond_to_all(self, sock: socket.socket, connection: BrokerConnection) -> bool:
         while True:
             with self._lock:
                 event = connection.next_event()
@@ -126,8 +126,8 @@ class FakeBroker:
             said: Any
             if isinstance(event, m.Hello):
                 self.auths.append(event.auth)
-                if self.refusal is not None:
-                    said = m.ErrorReply(event.rid, to_wire(self.refusal))
+                if self.hello_error is not None:
+                    said = m.ErrorReply(event.rid, to_wire(self.hello_error))
                 else:
                     said = m.HelloReply(
                         event.rid, 1, self.features, {}, 1_000, self.cluster_id, "n1", None, "tq/fake", 0
@@ -137,7 +137,7 @@ class FakeBroker:
                 said = m.GiveUpReply(event.rid)
             else:
                 self.requests.append(event)
-                said = self._answer(event)
+                said = self._respond(event)
             if said is CLOSE:
                 return False
             for message in said if isinstance(said, list) else [] if said is None else [said]:
@@ -145,12 +145,12 @@ class FakeBroker:
                     sock.sendall(connection.send(message))
 
 
-def _end(sock: socket.socket) -> None:
+def _shut_down(sock: socket.socket) -> None:
     try:
         sock.shutdown(socket.SHUT_RDWR)
     except OSError:
         return
 
 
-def created(request: m.SubmitTask) -> m.SubmitReply:
+def reply_created(request: m.SubmitTask) -> m.SubmitReply:
     return m.SubmitReply(request.rid, 10, [0] * len(request.specs))

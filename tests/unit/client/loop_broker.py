@@ -7,9 +7,9 @@ from typing import Any
 
 import trio
 
-from tests.unit.client.fake_broker import Answer
+from tests.unit.client.fake_broker import Responder
 from tq.client.async_client import AsyncClient
-from tq.net.connect import Way
+from tq.net.connect import ConnectedSocket
 from tq.protocol import messages as m
 from tq.protocol.connection import NEED_DATA, BrokerConnection, ConnectionClosed
 
@@ -21,41 +21,41 @@ class LoopBroker:
     ``hangs``: hosts. ``delay_s``: before each answer.
     """
 
-    def __init__(self, nursery: trio.Nursery, answer: Answer, *, pongs: bool = True) -> None:
+    def __init__(self, nursery: trio.Nursery, answer: Responder, *, pongs: bool = True) -> None:
         self.requests: list[Any] = []
         self.given_up: list[m.GiveUp] = []
         self.connections = 0
-        self.tried = 0
-        self.refuses: list[str] = []
-        self.hangs: list[str] = []
+        self.connect_attempts = 0
+        self.refusing_hosts: list[str] = []
+        self.hanging_hosts: list[str] = []
         self.delay_s = 0.0
         self._nursery = nursery
-        self._answer = answer
+        self._respond = answer
         self._pongs = pongs
-        self._newest: tuple[trio.SocketStream, BrokerConnection]
+        self._latest_connection: tuple[trio.SocketStream, BrokerConnection]
 
-    async def open(self, address: tuple[str, int]) -> Way:
+    async def open(self, address: tuple[str, int]) -> ConnectedSocket:
         """The client's end of a new connection."""
-        self.tried += 1
+        self.connect_attempts += 1
         await trio.lowlevel.checkpoint()
-        if address[0] in self.refuses:
+        if address[0] in self.refusing_hosts:
             raise ConnectionRefusedError(111, "Connection refused")
-        if address[0] in self.hangs:
+        if address[0] in self.hanging_hosts:
             await trio.sleep_forever()
         ours, theirs = socket.socketpair()
         self.connections += 1
         self._nursery.start_soon(self._serve, trio.SocketStream(trio.socket.from_stdlib_socket(theirs)))
         ours.setblocking(False)
-        return Way(ours, None)
+        return ConnectedSocket(ours, None)
 
     def push(self, *messages: m.Message) -> None:
         """Send them on the newest connection in one piece, as soon as there is room."""
-        stream, connection = self._newest
+        stream, connection = self._latest_connection
         self._nursery.start_soon(stream.send_all, b"".join(map(connection.send, messages)))
 
     async def _serve(self, stream: trio.SocketStream) -> None:
         connection = BrokerConnection()
-        self._newest = (stream, connection)
+        self._latest_connection = (stream, connection)
         async with stream:
             while True:
                 event = connection.next_event()
@@ -82,7 +82,7 @@ class LoopBroker:
             self.requests.append(request)
             if self.delay_s:
                 await trio.sleep(self.delay_s)
-            said = self._answer(request)
+            said = self._respond(request)
         if said is not None:
             try:
                 await stream.send_all(connection.send(said))

@@ -8,18 +8,18 @@ import time
 from typing import Any
 
 from tq.errors import TqError, to_wire
-from tq.model.enums import ENDS, JOB_VERBS
+from tq.model.enums import FINAL_STATES, JOB_OPERATIONS
 from tq.protocol import messages as m
 from tq.statemachine import commands as c
-from tq.statemachine.apply import Machine, encode_entry
+from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.tasks import bulk_jobs
 from tq.statemachine.views import queries
 from tq.statemachine.views.dry_run import dry_run
 from tq.statemachine.views.filters import Filter
-from tq.statemachine.views.task_view import show
+from tq.statemachine.views.task_view import task_view
 from tq.store.memory import MemoryStore
 
-END_NAMES = {state.name.lower() for state in ENDS}
+END_NAMES = {state.name.lower() for state in FINAL_STATES}
 
 
 class MachineBroker:
@@ -28,24 +28,24 @@ class MachineBroker:
 
     def __init__(self) -> None:
         self.store = MemoryStore()
-        self.machine = Machine(self.store.txn)
+        self.machine = StateMachine(self.store.txn)
         self._lock = threading.Lock()
 
     def __call__(self, request: Any) -> m.Message:
         with self._lock:
             try:
-                return self._answer(request)
+                return self._respond(request)
             except TqError as error:
                 return m.ErrorReply(request.rid, to_wire(error))
 
     def apply(self, command: c.Command) -> Any:
         entry = encode_entry(time.time_ns() // 1_000_000, [command])
-        answer = self.machine.apply(self.machine.index + 1, entry).answers[0]
+        answer = self.machine.apply(self.machine.index + 1, entry).responses[0]
         if isinstance(answer, TqError):
             raise answer
         return answer
 
-    def _answer(self, request: Any) -> m.Message:
+    def _respond(self, request: Any) -> m.Message:
         rid, apply, txn = request.rid, self.apply, self.store.txn
         match request:
             case m.SubmitTask() if request.groups:
@@ -71,27 +71,27 @@ class MachineBroker:
                 items = apply(c.Cancel(request.ids, request.grace_ms))
                 return m.CancelReply(rid, self.machine.index, items)
             case m.RetryTasks() | m.PurgeTasks():
-                return self._bulk(request)
+                return self._retry_or_purge(request)
             case m.BeginJob():
-                verb, filter_ = JOB_VERBS.index(request.verb), queries.filter_to_command(request.filter)
+                verb, filter_ = JOB_OPERATIONS.index(request.verb), queries.filter_to_command(request.filter)
                 fields = (request.limit, request.delay_ms, request.as_of_ms, request.by)
                 job = apply(c.JobBegin(request.operation, verb, filter_, *fields))
                 return m.BeginJobReply(rid, self.machine.index, job)
             case m.StopJob():
                 return m.StopJobReply(rid, self.machine.index, apply(c.JobStop(request.id, request.by)))
             case m.Jobs():
-                for operation in queries.jobs_unfinished(txn):
+                for operation in queries.list_unfinished_jobs(txn):
                     apply(c.JobStep(operation, self.job_slice))
                 found = (
-                    bulk_jobs.listed(txn, 100, request.cursor)[0]
+                    bulk_jobs.list_page(txn, 100, request.cursor)[0]
                     if request.id is None
                     else [bulk_jobs.find(txn, request.id)]
                 )
                 return m.JobsReply(rid, self.machine.index, found, None)
             case m.DryRun():
-                wanted, now_ms = Filter.of_map(request.filter), queries.log_time_ms(txn)
-                pages = dry_run(txn, JOB_VERBS.index(request.verb), wanted, now_ms)
-                first = [show(txn, task, 0) for page in pages for task in page][: request.limit]
+                wanted, now_ms = Filter.from_map(request.filter), queries.log_time_ms(txn)
+                pages = dry_run(txn, JOB_OPERATIONS.index(request.verb), wanted, now_ms)
+                first = [task_view(txn, task, 0) for page in pages for task in page][: request.limit]
                 return m.DryRunReply(rid, self.machine.index, len(first), True, first, now_ms)
             case m.Checkpoint():
                 return m.CheckpointReply(rid, self.machine.index, self.apply(c.Checkpoint(request.items)))
@@ -117,7 +117,7 @@ class MachineBroker:
                 return m.QueuesReply(rid, self.machine.index, rows)
         raise AssertionError(request)
 
-    def _bulk(self, request: m.RetryTasks | m.PurgeTasks) -> m.Message:
+    def _retry_or_purge(self, request: m.RetryTasks | m.PurgeTasks) -> m.Message:
         is_retry = isinstance(request, m.RetryTasks)
         reply = m.RetryReply if is_retry else m.PurgeReply
         delay_ms = request.delay_ms if isinstance(request, m.RetryTasks) else 0

@@ -17,8 +17,8 @@ from typing import Any
 
 import tq
 
-HERE = os.path.dirname(tq.__file__)
-SAMPLE = int(os.environ.get("TQ_POSITIONS", "150"))
+PACKAGE_DIR = os.path.dirname(tq.__file__)
+SAMPLE_SIZE = int(os.environ.get("TQ_POSITIONS", "150"))
 """Positions of a call that are tried, where it has more."""
 
 
@@ -26,7 +26,7 @@ class Interrupted(BaseException):
     """As Ctrl-C: no error that tq could know."""
 
 
-def at(position: int, do: Callable[[], object], call: Callable[[], object]) -> int:
+def inject_at(position: int, do: Callable[[], object], call: Callable[[], object]) -> int:
     """Call ``do`` at an instruction of ``call``; how many there were until then, or all."""
     seen = 0
 
@@ -34,7 +34,9 @@ def at(position: int, do: Callable[[], object], call: Callable[[], object]) -> i
         nonlocal seen
         if event == "call":
             code = frame.f_code
-            if not code.co_filename.startswith(HERE) or code.co_name == "__del__":  # what that one raises goes nowhere
+            if (
+                not code.co_filename.startswith(PACKAGE_DIR) or code.co_name == "__del__"
+            ):  # what that one raises goes nowhere
                 return None
             frame.f_trace_opcodes = True
             frame.f_trace_lines = False
@@ -54,7 +56,7 @@ def at(position: int, do: Callable[[], object], call: Callable[[], object]) -> i
     return seen
 
 
-def apart(test: Callable[..., None]) -> Callable[..., None]:
+def in_own_thread(test: Callable[..., None]) -> Callable[..., None]:
     """On a thread of its own: an exception at an instruction where the interpreter itself never raises one may leave
     the thread with an error "being handled" for good."""
 
@@ -70,9 +72,11 @@ def interrupt() -> None:
     raise Interrupted
 
 
-def some_of(call: Callable[[], object], seed: int) -> Iterator[int]:
+def sample_positions(call: Callable[[], object], seed: int) -> Iterator[int]:
     """The positions of a call; if they are many, some of them by chance."""
-    count = max(at(0, interrupt, call) for _ in range(3))  # Python 3.12 and later show not all of them the first time
+    count = max(
+        inject_at(0, interrupt, call) for _ in range(3)
+    )  # Python 3.12 and later show not all of them the first time
     assert count > 100
     every = range(1, count + 1)
-    return iter(every if count <= SAMPLE else sorted(random.Random(seed).sample(every, SAMPLE)))
+    return iter(every if count <= SAMPLE_SIZE else sorted(random.Random(seed).sample(every, SAMPLE_SIZE)))

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from tq.client.core import Call, ClientCore, Close, Connect, State, Wait
-from tq.client.effects import Ask, Await, Begin, Pause
+from tq.client.effects import AwaitReply, Pause, SendRequest, StartRequest
 from tq.errors import TqError, to_wire
 from tq.protocol import messages as m
-from tq.protocol.addresses import Addresses, parse
+from tq.protocol.addresses import AddressRotation, parse
 from tq.protocol.connection import NEED_DATA, BrokerConnection, ConnectionClosed
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
@@ -16,13 +16,13 @@ from tq.sim.random import SeededRandom
 CLUSTER = b"C" * 16
 
 
-class Rig:
+class CoreRig:
     """``peer`` is the broker's end of the present connection; ``tried`` all addresses that were to be connected."""
 
     def __init__(self, brokers: str = "a:1", reach_ms: int | None = None) -> None:
         self.clock = VirtualClock()
         self.random = SeededRandom(7)
-        self.core = ClientCore(Addresses(parse(brokers)), self.clock, self.random, "test", reach_ms)
+        self.core = ClientCore(AddressRotation(parse(brokers)), self.clock, self.random, "test", reach_ms)
         self.peer = BrokerConnection()
         self.tried: list[str] = []
         self.closes = 0
@@ -44,15 +44,15 @@ class Rig:
         step = self.step()
         assert isinstance(step, Connect), step
         self.peer = BrokerConnection()
-        self.core.connected()
+        self.core.on_connected()
         (hello,) = self.read()
         assert isinstance(hello, m.Hello)
-        self.answer(m.HelloReply(hello.rid, 1, [], {}, 1_000, cluster_id, "n1", None, "tq/test", 0))
+        self.reply(m.HelloReply(hello.rid, 1, [], {}, 1_000, cluster_id, "n1", None, "tq/test", 0))
         assert self.core.state is State.READY
 
     def refuse(self) -> None:
         assert isinstance(self.step(), Connect)
-        self.core.connect_failed("Connection refused")
+        self.core.on_connect_failed("Connection refused")
 
     def wait_ms(self) -> int | None:
         """How long the core wants to be left alone."""
@@ -73,11 +73,11 @@ class Rig:
             found.append(event)
         return found
 
-    def answer(self, *messages: m.Message) -> None:
-        self.core.received(b"".join(self.peer.send(message) for message in messages))
+    def reply(self, *messages: m.Message) -> None:
+        self.core.on_data(b"".join(self.peer.send(message) for message in messages))
 
-    def answer_error(self, rid: int | None, error: TqError) -> None:
-        self.answer(m.ErrorReply(rid, to_wire(error)))
+    def reply_error(self, rid: int | None, error: TqError) -> None:
+        self.reply(m.ErrorReply(rid, to_wire(error)))
 
     # ---- callers -----------------------------------------------------------------------------------
 
@@ -86,47 +86,47 @@ class Rig:
         return self.core.start(m.Ping, deadline_ms)
 
 
-class Talk:
+class ScriptedRunner:
     """Runs a verb against scripted answers: each request it makes is given to ``reply``."""
 
     def __init__(self, verb: Any, reply: Any, clock: VirtualClock) -> None:
         self.requests: list[Any] = []
         self.pauses: list[int] = []
-        self._verb = verb
+        self._operation = verb
         self._reply = reply
         self._clock = clock
         self._number = 0
 
     def run(self) -> Any:
         try:
-            step = next(self._verb)
+            step = next(self._operation)
             while True:
                 try:
-                    step = self._verb.send(self._do(step))
+                    step = self._operation.send(self._perform(step))
                 except TqError as error:
                     if error is not self._error:
                         raise
-                    step = self._verb.throw(error)
+                    step = self._operation.throw(error)
         except StopIteration as stop:
             return stop.value
 
     _error: TqError | None = None
 
-    def _do(self, step: Any) -> Any:
+    def _perform(self, step: Any) -> Any:
         match step:
-            case Ask(make, deadline_ms):
-                return self._answer(make, deadline_ms)
-            case Begin(make, deadline_ms):
+            case SendRequest(make, deadline_ms):
+                return self._respond(make, deadline_ms)
+            case StartRequest(make, deadline_ms):
                 return make, deadline_ms
-            case Await((make, deadline_ms)):
-                return self._answer(make, deadline_ms)
+            case AwaitReply((make, deadline_ms)):
+                return self._respond(make, deadline_ms)
             case Pause(wait_ms):
                 self.pauses.append(wait_ms)
                 self._clock.advance_ms(wait_ms)
                 return None
         raise AssertionError(step)
 
-    def _answer(self, make: Any, deadline_ms: int | None) -> Any:
+    def _respond(self, make: Any, deadline_ms: int | None) -> Any:
         self._number += 1
         request = make(self._number)
         self.requests.append(request)

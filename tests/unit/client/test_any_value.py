@@ -21,8 +21,8 @@ from tests.unit.client.machine_broker import MachineBroker
 from tests.unit.client.test_sync_client import TASK
 from tq import AsyncClient, Client, GroupSpec, Retry, Session, TaskSpec, Unique
 from tq.client.filters import Filters
-from tq.client.operations.session import SessionVerbs
-from tq.client.operations.tasks import Verbs
+from tq.client.operations.session import SessionOperations
+from tq.client.operations.tasks import Operations
 from tq.client.specs import TaskFields, encode
 from tq.errors import InvalidRequest, ProtocolError, TqError
 from tq.protocol import messages as m
@@ -38,7 +38,7 @@ class Broker(MachineBroker):
 
     job_slice = 1_000
 
-    def _answer(self, request: Any) -> m.Message:
+    def _respond(self, request: Any) -> m.Message:
         match request:
             case m.ChangeCluster():
                 return m.ChangeClusterReply(request.rid, {"to": "n2"})
@@ -105,7 +105,7 @@ class Broker(MachineBroker):
                 return m.RunAgainReply(request.rid, 1, 2)
             case m.Ping():
                 return m.PingReply(request.rid, 1)
-        return super()._answer(request)
+        return super()._respond(request)
 
 
 KEY = {"id": "0123456789ab", "name": "ci", "permissions": ["read"], "queues": [], "ended_ms": None}
@@ -144,7 +144,7 @@ def arguments(cls: type, verbs: type) -> Iterator[tuple[str, str]]:
 
 
 OF_CLIENT = [
-    *arguments(Client, Verbs),
+    *arguments(Client, Operations),
     ("events", "id"),
     ("events", "after"),
     ("events", "timeout"),
@@ -152,7 +152,7 @@ OF_CLIENT = [
     ("events", "kind"),
 ]
 OF_CLIENT += [("register_worker", name) for name in ("types", "queues", "name", "info", "timeout")]
-OF_SESSION = list(arguments(Session, SessionVerbs))
+OF_SESSION = list(arguments(Session, SessionOperations))
 
 
 def needed(verbs: type, verb: str) -> dict[str, Any]:
@@ -226,7 +226,7 @@ def cases(arguments: list[tuple[str, str]], verbs: type, every: int) -> Iterator
 def in_threads(broker: FakeBroker) -> None:
     with Client(broker.address, timeout=10) as client:
         session = client.register_worker(["echo"])
-        for of, arguments, verbs in ((client, OF_CLIENT, Verbs), (session, OF_SESSION, SessionVerbs)):
+        for of, arguments, verbs in ((client, OF_CLIENT, Operations), (session, OF_SESSION, SessionOperations)):
             for verb, values, where in cases(arguments, verbs, 2):
                 try:
                     found = getattr(of, verb)(**values)
@@ -240,7 +240,7 @@ def in_threads(broker: FakeBroker) -> None:
 async def in_tasks(broker: FakeBroker) -> None:
     async with AsyncClient(broker.address, timeout=10) as client:
         session = await client.register_worker(["echo"])
-        for of, arguments, verbs in ((client, OF_CLIENT, Verbs), (session, OF_SESSION, SessionVerbs)):
+        for of, arguments, verbs in ((client, OF_CLIENT, Operations), (session, OF_SESSION, SessionOperations)):
             for verb, values, where in cases(arguments, verbs, 7):
                 try:
                     found = await getattr(of, verb)(**values)

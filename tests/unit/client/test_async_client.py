@@ -18,7 +18,7 @@ import anyio
 import pytest
 import trio
 
-from tests.unit.client.fake_broker import CLOSE, FakeBroker, created
+from tests.unit.client.fake_broker import CLOSE, FakeBroker, reply_created
 from tests.unit.client.loop_broker import LoopBroker, LoopClient
 from tq import Client, Session, TaskSpec
 from tq.client import core as c
@@ -33,7 +33,7 @@ from tq.errors import (
     to_wire,
 )
 from tq.protocol import messages as m
-from tq.protocol.peer import DEAD_QUIETS, PAUSE_MS, QUIET_MS
+from tq.protocol.peer import LONG_IDLE_MS, PING_AFTER_MS, PING_TIMEOUT_FACTOR
 
 ID = bytes(range(16))
 TASK: dict[str, Any] = {"id": ID, "type": "echo", "queue": "default", "priority": 150, "state": "pending"}
@@ -124,7 +124,7 @@ def test_many_tasks_share_one_connection(run: Run) -> None:
                 group.start_soon(submit)
         assert len(ids) == 1_000
 
-    with FakeBroker(created) as broker:
+    with FakeBroker(reply_created) as broker:
         run(main)
         assert broker.connections == 1
 
@@ -161,7 +161,7 @@ def test_a_lost_connection_is_made_good(run: Run) -> None:
         if not lost:
             lost.append(request)
             return CLOSE
-        return created(request)
+        return reply_created(request)
 
     async def main() -> None:
         async with AsyncClient(broker.address) as client:
@@ -189,14 +189,14 @@ def test_the_next_address_is_tried(run: Run) -> None:
             with pytest.raises(BrokerUnavailable, match="refused"):
                 await client.submit("echo")
 
-    with FakeBroker(created) as broker:
+    with FakeBroker(reply_created) as broker:
         run(main)
 
 
 def test_large_frames_both_ways(run: Run) -> None:
     def answer(request: Any) -> Any:
         large = {**TASK, "payload": bytes(9 << 20)}
-        return m.GetReply(request.rid, 1, large) if isinstance(request, m.GetTask) else created(request)
+        return m.GetReply(request.rid, 1, large) if isinstance(request, m.GetTask) else reply_created(request)
 
     async def main() -> None:
         async with AsyncClient(broker.address) as client:
@@ -231,7 +231,7 @@ def test_cancelled_calls_leave_nothing_behind(run: Run) -> None:
             assert client.last_index == 77
         assert sum(isinstance(request, m.GetTask) for request in broker.requests) == c.IN_FLIGHT_MAX
 
-    with FakeBroker(lambda request: created(request) if isinstance(request, m.SubmitTask) else None) as broker:
+    with FakeBroker(lambda request: reply_created(request) if isinstance(request, m.SubmitTask) else None) as broker:
         run(main)
         assert broker.connections == 1
 
@@ -247,7 +247,7 @@ def test_a_cancelled_batch_is_not_sent_again(run: Run) -> None:
             assert (await client.submit("echo")).outcome == "created"
         assert [len(request.specs) for request in broker.requests] == [1_000] * 4 + [1]
 
-    with FakeBroker(lambda request: created(request) if len(request.specs) == 1 else None) as broker:
+    with FakeBroker(lambda request: reply_created(request) if len(request.specs) == 1 else None) as broker:
         run(main)
 
 
@@ -259,7 +259,7 @@ def test_a_large_request_that_is_cancelled_does_not_break_the_connection(run: Ru
         if isinstance(request, m.GetTask):
             goes_on.wait(20)
             return m.GetReply(request.rid, 1, TASK)
-        return created(request)
+        return reply_created(request)
 
     async def main() -> None:
         async with AsyncClient(broker.address) as client, anyio.create_task_group() as group:
@@ -289,7 +289,7 @@ def test_a_cancelled_subscription_is_ended(run: Run) -> None:
             await client.submit("echo")
         assert [type(request) for request in broker.requests] == [m.Subscribe, m.Unsubscribe, m.SubmitTask]
 
-    with FakeBroker(lambda request: created(request) if isinstance(request, m.SubmitTask) else None) as broker:
+    with FakeBroker(lambda request: reply_created(request) if isinstance(request, m.SubmitTask) else None) as broker:
         run(main)
 
 
@@ -348,7 +348,7 @@ def test_the_error_of_the_block_comes_out_as_it_is(run: Run) -> None:
         with pytest.raises(KeyError, match="mine"):
             await block()
 
-    with FakeBroker(created) as broker:
+    with FakeBroker(reply_created) as broker:
         run(main)
 
 
@@ -381,7 +381,7 @@ def test_a_client_belongs_to_its_event_loop(run: Run) -> None:
             await anyio.to_thread.run_sync(elsewhere)
             await client.submit("echo")
 
-    with FakeBroker(created) as broker:
+    with FakeBroker(reply_created) as broker:
         run(main)
 
 
@@ -427,7 +427,7 @@ class Feed:
         if isinstance(request, m.Subscribe):
             self.subscriptions.append(request)
             return [m.SubscribeReply(request.rid, 8, True), m.Event(request.rid, [row(len(self.subscriptions))])]
-        return m.UnsubscribeReply(request.rid) if isinstance(request, m.Unsubscribe) else created(request)
+        return m.UnsubscribeReply(request.rid) if isinstance(request, m.Unsubscribe) else reply_created(request)
 
 
 def test_events_come_as_they_happen_and_over_connections(run: Run) -> None:
@@ -563,10 +563,12 @@ async def test_the_time_out_holds_to_the_millisecond(autojump_clock: trio.testin
 
 async def test_a_silent_broker_is_asked_and_left(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
-        broker = LoopBroker(nursery, lambda request: created(request) if broker.connections > 1 else None, pongs=False)
+        broker = LoopBroker(
+            nursery, lambda request: reply_created(request) if broker.connections > 1 else None, pongs=False
+        )
         async with LoopClient(broker) as client:
             assert (await client.submit("echo")).outcome == "created"
-            seconds = QUIET_MS * (1 + DEAD_QUIETS) / 1000
+            seconds = PING_AFTER_MS * (1 + PING_TIMEOUT_FACTOR) / 1000
             assert seconds <= trio.current_time() < seconds + 0.1
             assert broker.connections == 2
 
@@ -575,13 +577,13 @@ async def test_a_connection_that_was_forgotten_on_the_way_costs_the_first_call_l
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     def answer(request: Any) -> Any:
-        return created(request) if broker.connections > 1 or len(broker.requests) == 1 else None
+        return reply_created(request) if broker.connections > 1 or len(broker.requests) == 1 else None
 
     async with trio.open_nursery() as nursery:
         broker = LoopBroker(nursery, answer, pongs=False)
         async with LoopClient(broker) as client:
             await client.submit("echo")
-            await trio.sleep(PAUSE_MS / 1000)
+            await trio.sleep(LONG_IDLE_MS / 1000)
             began = trio.current_time()
             await client.submit("echo")
             assert trio.current_time() - began < 2
@@ -592,7 +594,7 @@ async def test_not_now_is_asked_again_soon(autojump_clock: trio.testing.MockCloc
     def answer(request: Any) -> Any:
         if len(broker.requests) < 4:
             return m.ErrorReply(request.rid, to_wire(NotLeader("an election is under way", retry_after=0.2)))
-        return created(request)
+        return reply_created(request)
 
     async with trio.open_nursery() as nursery:
         broker = LoopBroker(nursery, answer)
@@ -643,17 +645,17 @@ async def test_callers_that_are_answered_together_ask_again_at_once(autojump_clo
 
 async def test_a_connection_that_does_not_come_about_is_given_up(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
-        broker = LoopBroker(nursery, created)
-        broker.hangs = ["a"]
+        broker = LoopBroker(nursery, reply_created)
+        broker.hanging_hosts = ["a"]
         async with LoopClient(broker, "a,b") as client:
             await client.submit("echo")
-            assert c.REACH_OTHERS_MS / 1000 <= trio.current_time() < c.REACH_OTHERS_MS / 1000 + 0.1
+            assert c.MULTI_BROKER_CONNECT_MS / 1000 <= trio.current_time() < c.MULTI_BROKER_CONNECT_MS / 1000 + 0.1
 
 
 async def test_who_connects_is_closed_at_once(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
-        broker = LoopBroker(nursery, created)
-        broker.hangs = ["a"]
+        broker = LoopBroker(nursery, reply_created)
+        broker.hanging_hosts = ["a"]
         async with LoopClient(broker, "a") as client:
             with trio.move_on_after(1):
                 await client.submit("echo")
@@ -662,13 +664,13 @@ async def test_who_connects_is_closed_at_once(autojump_clock: trio.testing.MockC
 
 async def test_it_tries_less_often_the_longer_nobody_answers(autojump_clock: trio.testing.MockClock) -> None:
     async with trio.open_nursery() as nursery:
-        broker = LoopBroker(nursery, created)
-        broker.refuses = ["a"]
+        broker = LoopBroker(nursery, reply_created)
+        broker.refusing_hosts = ["a"]
         async with LoopClient(broker, "a", reach=60) as client:
             with pytest.raises(BrokerUnavailable, match="cannot reach a"):
                 await client.submit("echo", request_timeout=100)
             assert 60 <= trio.current_time() < 60.01
-            assert 30 < broker.tried < 80
+            assert 30 < broker.connect_attempts < 80
 
 
 async def test_wait_asks_again_until_the_end(autojump_clock: trio.testing.MockClock) -> None:

@@ -10,7 +10,7 @@ import pytest
 from tests.unit.client.fake_broker import FakeBroker
 from tests.unit.client.test_sync_client import ID, TASK
 from tq import Client, InvalidState, WaitTimeout
-from tq.client.blocking_warning import handler_begins, handler_ends
+from tq.client.blocking_warning import enter_async_handler, exit_async_handler
 from tq.protocol import messages as m
 
 
@@ -51,13 +51,13 @@ def test_a_handler_is_refused() -> None:
         client.events().close()  # there is a connection now: what follows has little time
 
         async def handler() -> None:
-            handler_begins()
+            enter_async_handler()
             with pytest.raises(InvalidState, match="blocks the event loop"):
                 client.wait(ID)
             with pytest.raises(InvalidState, match="blocks the event loop"):
                 next(client.events())
             with pytest.raises(WaitTimeout):
                 await anyio.to_thread.run_sync(client.wait, ID, 0.01)
-            handler_ends()
+            exit_async_handler()
 
         anyio.run(handler)

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from tests.unit.client.fake_broker import FakeBroker
 from tq import Client, limits
 from tq.client import celery_tasks
-from tq.client.args_preview import CHARS_MAX, arguments_of
-from tq.contrib.celery_transport.messages import message_of
+from tq.client.args_preview import CHARS_MAX, preview_arguments
+from tq.contrib.celery_transport.messages import decode_message
 from tq.errors import PermissionDenied, Unsupported, to_wire
 from tq.protocol import messages as m
 
@@ -42,21 +42,21 @@ def payload(args: Any = (), kwargs: Any = None, **options: Any) -> bytes:
 )
 def test_arguments_are_as_one_would_write_the_call(args: Any, kwargs: Any, written: str) -> None:
     data = payload(args, kwargs)
-    task = celery_tasks.read(data, "of tq")
+    task = celery_tasks.parse_task(data, "of tq")
     assert task is not None
-    assert (task.id, task.arguments, arguments_of(data)) == (ID, written, written)
+    assert (task.id, task.arguments, preview_arguments(data)) == (ID, written, written)
 
 
 def test_what_is_hidden_from_events_is_hidden_here() -> None:
     data = payload(("secret",), {"pin": 1234}, argsrepr="('***',)", kwargsrepr="{'pin': '***'}")
-    assert arguments_of(data) == "'***', pin='***'"
+    assert preview_arguments(data) == "'***', pin='***'"
 
 
 def test_where_it_stands() -> None:
     after = chain(CELERY.signature("b", (1,)).set(task_id="of b"), CELERY.signature("c").set(task_id="of c"))
     body = CELERY.signature("total").set(task_id="of total")
     data = payload(group_id="g", parent_id="p", root_id="r", retries=2, chain=list(after.tasks)[::-1], chord=body)
-    task = celery_tasks.read(data, "of tq")
+    task = celery_tasks.parse_task(data, "of tq")
     assert task is not None
     assert (task.retries, task.parent, task.root, task.group) == (2, "p", "r", "g")
     assert (task.chord, task.chain) == (("total", "of total"), (("b", "of b"), ("c", "of c")))
@@ -64,12 +64,12 @@ def test_where_it_stands() -> None:
 
 def test_of_a_long_or_pickled_one_its_headers_are_read() -> None:
     long = payload(("x" * celery_tasks.READ_BYTES_MAX,), retries=1, chord=CELERY.signature("total"))
-    task = celery_tasks.read(long, "of tq")
+    task = celery_tasks.parse_task(long, "of tq")
     assert task is not None
     assert (task.retries, task.chord) == (1, None)
-    assert arguments_of(long[: limits.LIST_PAYLOAD_BYTES_MAX]).startswith("'xxx")
+    assert preview_arguments(long[: limits.LIST_PAYLOAD_BYTES_MAX]).startswith("'xxx")
     message = json.loads(payload((1, 2))) | {"body": pickle.dumps(Trap()).decode("latin-1")}
-    task = celery_tasks.read(json.dumps(message).encode(), "of tq")
+    task = celery_tasks.parse_task(json.dumps(message).encode(), "of tq")
     assert task is not None
     assert task.arguments == "1, 2"
 
@@ -96,35 +96,35 @@ def test_odd_messages_are_taken_as_they_are(headers: dict[str, Any], then: Any, 
     for written in (message, {"body": json.dumps(then), **message}, {"headers": then}):
         data = json.dumps(written).encode()
         for part in (data, data[:-cut]):
-            arguments_of(part).encode()
-            celery_tasks.editable(part)
-            task = celery_tasks.read(part, ID)
+            preview_arguments(part).encode()
+            celery_tasks.extract_arguments(part)
+            task = celery_tasks.parse_task(part, ID)
             if task is not None:
                 repr(celery_tasks.with_state(task, json.dumps({"status": then, "result": note}).encode())).encode()
     assert celery_tasks.with_state(celery_tasks.CeleryTask(ID), b'{"status": "SUCCESS", ')[0].state == "SUCCESS"
 
 
 def test_arguments_of_other_tasks() -> None:
-    assert arguments_of(b'{"to": "ana", "urgent": true, "n": null}') == "to='ana', urgent=True, n=None"
-    assert arguments_of(b'["a",\n 1]') == '["a", 1]'
-    assert arguments_of(b"as it\nis") == "as it is"
-    assert arguments_of(b"\xff\0") == arguments_of(b"") == arguments_of(b"{}") == ""
-    long = arguments_of(json.dumps({"to": "ä" * 5_000}).encode())
+    assert preview_arguments(b'{"to": "ana", "urgent": true, "n": null}') == "to='ana', urgent=True, n=None"
+    assert preview_arguments(b'["a",\n 1]') == '["a", 1]'
+    assert preview_arguments(b"as it\nis") == "as it is"
+    assert preview_arguments(b"\xff\0") == preview_arguments(b"") == preview_arguments(b"{}") == ""
+    long = preview_arguments(json.dumps({"to": "ä" * 5_000}).encode())
     assert (len(long), long[-1]) == (CHARS_MAX, "…")
     key = "tq_0123456789ab_" + "x" * 43
-    assert "xxx" not in arguments_of(json.dumps({"key": key}).encode())
+    assert "xxx" not in preview_arguments(json.dumps({"key": key}).encode())
 
 
 def test_it_runs_anew_by_itself() -> None:
     data = payload((1, 2), group_id="g", parent_id="p", retries=2, chord=CELERY.signature("total"))
-    assert json.loads(celery_tasks.editable(data) or b"") == {"args": [1, 2], "kwargs": {}}
-    anew = celery_tasks.sent_anew(data, b'{"args": [5], "kwargs": {"y": 6}}')
-    task = celery_tasks.read(anew, "another")
+    assert json.loads(celery_tasks.extract_arguments(data) or b"") == {"args": [1, 2], "kwargs": {}}
+    anew = celery_tasks.build_resubmission(data, b'{"args": [5], "kwargs": {"y": 6}}')
+    task = celery_tasks.parse_task(anew, "another")
     assert task == celery_tasks.CeleryTask("another", "5, y=6")
-    assert message_of(anew, "another")["headers"]["id"] == "another"
+    assert decode_message(anew, "another")["headers"]["id"] == "another"
     for wrong in (b"", b"[]", b'{"args": []}', b'{"args": {}, "kwargs": []}', b'{"args": 1, "kwargs": {}}'):
         with pytest.raises(ValueError):
-            celery_tasks.sent_anew(data, wrong)
+            celery_tasks.build_resubmission(data, wrong)
 
 
 # ---- asked of a broker --------------------------------------------------------------------------------------

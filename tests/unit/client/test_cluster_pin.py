@@ -9,14 +9,14 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.client.rig import Rig
+from tests.unit.client.rig import CoreRig
 from tq import App
 from tq.client.core import Call, ClientCore, Connect, State, Subscription
 from tq.contrib import celery_clients
 from tq.errors import BrokerUnavailable
-from tq.net.options import Access
+from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
-from tq.protocol.addresses import Addresses, parse, show
+from tq.protocol.addresses import AddressRotation, format_address, parse
 from tq.protocol.cluster_pin import NO_CLUSTER, REPLACEMENT_WAIT_MS, ClusterPin, WrongBroker
 from tq.protocol.connection import BrokerConnection
 from tq.protocol.peer import REMOVED, RESTORED
@@ -40,21 +40,21 @@ def cluster(cluster_id: bytes, members: Sequence[str]) -> dict[str, Node]:
     return dict.fromkeys(members, Node(cluster_id, members))
 
 
-class Network(Rig):
+class Network(CoreRig):
     """A client core and the brokers that answer at each address."""
 
     def __init__(self, brokers: str, nodes: dict[str, Node], reach_ms: int | None = None) -> None:
         super().__init__()
         self.switches: list[bytes] = []
         pin = ClusterPin(lambda _old, new, _address: self.switches.append(new))
-        self.core = ClientCore(Addresses(parse(brokers), pin), self.clock, self.random, "test", reach_ms)
+        self.core = ClientCore(AddressRotation(parse(brokers), pin), self.clock, self.random, "test", reach_ms)
         self.nodes = nodes
         self.served_by: Node | None = None
         self.call()
 
     def change(self, nodes: dict[str, Node]) -> None:
         self.nodes = nodes
-        self.core.lost("reset")
+        self.core.on_connection_lost("reset")
 
     def call(self, timeout_ms: int = 30_000) -> Call:
         """Run one request until it is answered or fails."""
@@ -67,9 +67,9 @@ class Network(Rig):
             elif self.core.state is State.READY:
                 self.served_by = self.nodes[str(self.core.address)]
                 self.requests = self.read()
-                self.answer(m.PingReply(self.requests[-1].rid, 70))
+                self.reply(m.PingReply(self.requests[-1].rid, 70))
             elif isinstance(step := self.step(), Connect):
-                self._greet(self.nodes.get(show(step.address)))
+                self._greet(self.nodes.get(format_address(step.address)))
             elif not call.done:
                 self.clock.advance_ms(10)
         self.step()
@@ -77,12 +77,12 @@ class Network(Rig):
 
     def _greet(self, node: Node | None) -> None:
         if node is None:
-            self.core.connect_failed("Connection refused")
+            self.core.on_connect_failed("Connection refused")
             return
         self.peer = BrokerConnection()
-        self.core.connected()
+        self.core.on_connected()
         self.read()
-        self.answer(node.hello(), *([m.Nodes(list(node.members), True)] if node.members else []))
+        self.reply(node.hello(), *([m.Nodes(list(node.members), True)] if node.members else []))
 
     def reaches(self, timeout_ms: int = 30_000) -> bytes | None:
         self.call(timeout_ms)
@@ -102,7 +102,7 @@ def test_one_reachable_member_keeps_the_client(brokers: str, features: list[str]
 
 def test_the_address_of_a_former_member_is_not_followed_during_an_outage() -> None:
     network = Network("a:1,b:1,c:1", cluster(OURS, THREE))
-    network.answer(m.Nodes(["b:1", "c:1", "d:1"], True))
+    network.reply(m.Nodes(["b:1", "c:1", "d:1"], True))
     network.change({"a:1": Node(OTHER)})
     error = network.call().error
     assert isinstance(error, BrokerUnavailable)
@@ -156,10 +156,10 @@ def test_a_restored_cluster_is_followed_at_any_given_address_despite_a_removed_n
 def test_a_new_program_leaves_a_leaderless_node_only_for_a_restored_cluster(
     leader: str | None, features: list[str], is_followed: bool
 ) -> None:
-    addresses = Addresses(parse("a:1,b:1,c:1"))
-    addresses.admit(Node(OURS, leader=leader).hello(), addresses.take(), 0)
+    addresses = AddressRotation(parse("a:1,b:1,c:1"))
+    addresses.admit(Node(OURS, leader=leader).hello(), addresses.next_address(), 0)
     with suppress(WrongBroker):
-        addresses.admit(Node(OTHER, features=features, leader="b:1").hello(), addresses.take(), 0)
+        addresses.admit(Node(OTHER, features=features, leader="b:1").hello(), addresses.next_address(), 0)
     assert addresses.pin.cluster_id == (OTHER if is_followed else OURS)
 
 
@@ -188,19 +188,19 @@ def test_an_event_stream_continues_in_a_replacement_with_a_shorter_log() -> None
     received: list[Any] = []
     subscription = Subscription(None, None, received.append)
     network.core.subscribe(subscription, None)
-    network.answer(m.SubscribeReply(network.read()[0].rid, 70, True))
+    network.reply(m.SubscribeReply(network.read()[0].rid, 70, True))
     network.change({"a:1": Node(OTHER)})
     network.call()
     rid, event = network.requests[0].rid, [3, 0, 0, b"i" * 16, 5, "default", "echo", 0, None]
-    network.answer(m.SubscribeReply(rid, 2, True), m.Event(rid, [event]))
+    network.reply(m.SubscribeReply(rid, 2, True), m.Event(rid, [event]))
     assert received == [[event]]
     assert not subscription.complete
 
 
 def test_a_switch_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    addresses = Addresses([("a", 1)], Access("a:1").pin)
+    addresses = AddressRotation([("a", 1)], ConnectionOptions("a:1").pin)
     for cluster_id in (OURS, OTHER):
-        addresses.admit(Node(cluster_id).hello(), addresses.take(), 0)
+        addresses.admit(Node(cluster_id).hello(), addresses.next_address(), 0)
     (record,) = caplog.records
     assert record.levelname == "WARNING"
     assert OURS.hex() in record.getMessage()
@@ -209,7 +209,7 @@ def test_a_switch_is_logged(caplog: pytest.LogCaptureFixture) -> None:
 
 def test_later_clients_of_an_app_or_of_celery_share_the_pin() -> None:
     app, url = App("pinned.test:1,pinned.test:2"), "tq://pinned.test:3,pinned.test:4"
-    for new_client in (app._connect, lambda: celery_clients.new_client(url, {})):
+    for new_client in (app._connect, lambda: celery_clients.create_client(url, {})):
         with new_client() as first, new_client() as second:
             one, two = first._access.addresses
             first._access.pin.check(Node(OURS).hello(), one)

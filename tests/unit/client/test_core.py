@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.client.rig import Rig
+from tests.unit.client.rig import CoreRig
 from tq.client import core as c
 from tq.client.core import Close, Connect, State, Subscription, Wait
 from tq.errors import (
@@ -23,13 +23,20 @@ from tq.errors import (
     Unsupported,
 )
 from tq.protocol import messages as m
-from tq.protocol.addresses import STRANGE_MS
+from tq.protocol.addresses import DISCOVERED_TIMEOUT_MS
 from tq.protocol.connection import BrokerConnection
-from tq.protocol.event_filter import Only
-from tq.protocol.peer import CONNECT_MS, DEAD_QUIETS, PAUSE_MS, QUIET_IDLE_MS, QUIET_MS, QUIET_PAUSED_MS
+from tq.protocol.event_filter import EventFilter
+from tq.protocol.peer import (
+    CONNECT_TIMEOUT_MS,
+    IDLE_PING_AFTER_MS,
+    LONG_IDLE_MS,
+    PING_AFTER_MS,
+    PING_TIMEOUT_FACTOR,
+    RESUMED_PING_AFTER_MS,
+)
 
 
-def submit(rig: Rig, spec: bytes = b"spec") -> c.Call:
+def submit(rig: CoreRig, spec: bytes = b"spec") -> c.Call:
     return rig.core.start(lambda rid: m.SubmitTask(rid, [spec]), rig.clock.monotonic_ms() + 30_000)
 
 
@@ -37,25 +44,25 @@ def submit(rig: Rig, spec: bytes = b"spec") -> c.Call:
 
 
 def test_does_nothing_until_it_is_wanted() -> None:
-    rig = Rig()
+    rig = CoreRig()
     assert rig.core.step() == Wait(None)
     rig.ping()
     assert rig.core.step() == Connect(("a", 1))
 
 
 def test_replies_reach_their_calls_in_any_order() -> None:
-    rig = Rig()
+    rig = CoreRig()
     first, second = rig.ping(), rig.ping()
     rig.connect()
     one, two = rig.read()
-    rig.answer(m.PingReply(two.rid, 9), m.PingReply(one.rid, 8))
+    rig.reply(m.PingReply(two.rid, 9), m.PingReply(one.rid, 8))
     assert rig.core.finished == [second, first]
     assert (first.reply.index, second.reply.index) == (8, 9)
     assert rig.core.last_index == 9
 
 
 def test_a_request_leaves_at_once_on_a_ready_connection() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.ping()
     rig.connect()
     rig.read()
@@ -65,28 +72,28 @@ def test_a_request_leaves_at_once_on_a_ready_connection() -> None:
 
 
 def test_no_more_in_flight_than_the_bound() -> None:
-    rig = Rig()
+    rig = CoreRig()
     calls = [rig.ping() for _ in range(c.IN_FLIGHT_MAX + 5)]
     rig.connect()
     requests = rig.read()
     assert len(requests) == c.IN_FLIGHT_MAX
-    rig.answer(*[m.PingReply(request.rid, 1) for request in requests[:3]])
+    rig.reply(*[m.PingReply(request.rid, 1) for request in requests[:3]])
     assert len(rig.read()) == 3
     assert sum(call.sent for call in calls) == c.IN_FLIGHT_MAX + 3
 
 
 def test_errors_reach_their_caller() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig)
     rig.connect()
     (request,) = rig.read()
-    rig.answer_error(request.rid, Backpressure("full", retry_after=0.5))
+    rig.reply_error(request.rid, Backpressure("full", retry_after=0.5))
     assert isinstance(call.error, Backpressure)
     assert call.error.retry_after == 0.5
 
 
 def test_a_request_above_the_frame_bound_fails_alone() -> None:
-    rig = Rig()
+    rig = CoreRig()
     good = rig.ping()
     rig.connect()
     rig.read()
@@ -100,11 +107,11 @@ def test_a_request_above_the_frame_bound_fails_alone() -> None:
 
 
 def test_lost_before_the_reply_sends_the_same_again() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig, b"one")
     rig.connect()
     (first,) = rig.read()
-    rig.core.lost("reset")
+    rig.core.on_connection_lost("reset")
     assert not call.done
     rig.connect()
     (again,) = rig.read()
@@ -112,35 +119,35 @@ def test_lost_before_the_reply_sends_the_same_again() -> None:
 
 
 def test_lost_after_the_reply_sends_nothing_again() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig)
     rig.connect()
     (request,) = rig.read()
-    rig.answer(m.SubmitReply(request.rid, 3, [0]))
-    rig.core.lost("reset")
+    rig.reply(m.SubmitReply(request.rid, 3, [0]))
+    rig.core.on_connection_lost("reset")
     assert call.reply.index == 3
     assert rig.step() == Wait(None)  # nothing is wanted any more
 
 
 def test_calls_are_sent_again_in_the_order_they_were_started() -> None:
-    rig = Rig()
+    rig = CoreRig()
     calls = [submit(rig, bytes([number])) for number in range(3)]
     rig.connect()
     requests = rig.read()
-    rig.answer(m.SubmitReply(requests[1].rid, 1, [0]))
+    rig.reply(m.SubmitReply(requests[1].rid, 1, [0]))
     calls.append(submit(rig, b"\x03"))
-    rig.core.lost("reset")
+    rig.core.on_connection_lost("reset")
     calls.append(submit(rig, b"\x04"))
     rig.connect()
     assert [request.specs[0] for request in rig.read()] == [b"\x00", b"\x02", b"\x03", b"\x04"]
 
 
 def test_given_up_between_connections_is_not_sent_again() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call, other = submit(rig, b"one"), submit(rig, b"two")
     rig.connect()
     rig.read()
-    rig.core.lost("reset")
+    rig.core.on_connection_lost("reset")
     rig.core.give_up(call)
     rig.connect()
     assert [request.specs for request in rig.read()] == [[b"two"]]
@@ -148,18 +155,18 @@ def test_given_up_between_connections_is_not_sent_again() -> None:
 
 
 def test_end_of_stream_is_a_lost_connection() -> None:
-    rig = Rig()
+    rig = CoreRig()
     submit(rig)
     rig.connect()
     rig.read()
-    rig.core.received(b"")
+    rig.core.on_data(b"")
     assert isinstance(rig.core.step(), Close)
     rig.connect()
     assert len(rig.read()) == 1
 
 
 def test_a_late_reply_of_a_call_given_up_is_dropped() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig)
     rig.connect()
     (request,) = rig.read()
@@ -168,7 +175,7 @@ def test_a_late_reply_of_a_call_given_up_is_dropped() -> None:
     assert isinstance(call.error, BrokerUnavailable)
     assert call.error.detail["sent"]
     assert "unknown" in call.error.message
-    rig.answer(m.SubmitReply(request.rid, 3, [0]))
+    rig.reply(m.SubmitReply(request.rid, 3, [0]))
     assert rig.core.finished == []
     assert call.reply is None
     assert rig.core.last_index == 3  # it was seen all the same
@@ -180,7 +187,7 @@ CLAIM = lambda rid: m.ClaimTask(rid, b"s" * 16, 5, [], 1, 20_000)  # noqa: E731
 
 @pytest.mark.parametrize(("make", "claim"), [(WAIT, None), (CLAIM, [b"s" * 16, 5])])
 def test_the_broker_is_told_what_nobody_waits_for(make, claim) -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = rig.core.start(make, 60_000)
     rig.connect()
     (request,) = rig.read()
@@ -188,18 +195,18 @@ def test_the_broker_is_told_what_nobody_waits_for(make, claim) -> None:
     rig.core.give_up(call)
     (told,) = rig.read()
     assert (type(told), told.request, told.claim) == (m.GiveUp, request.rid, claim)
-    rig.answer_error(request.rid, BrokerUnavailable("given up"))
-    rig.answer_error(told.rid, Unsupported("an older broker"))
+    rig.reply_error(request.rid, BrokerUnavailable("given up"))
+    rig.reply_error(told.rid, Unsupported("an older broker"))
     assert rig.core.finished == []
-    assert not rig.core.is_wanted
+    assert not rig.core.has_pending_work
 
 
 def test_a_claim_that_was_granted_to_nobody_is_told_of_too() -> None:
-    rig = Rig()
+    rig = CoreRig()
     claims = [rig.core.start(CLAIM, 60_000) for _ in range(2)]
     rig.connect()
     with_grant, without = rig.read()
-    rig.answer(m.ClaimReply(with_grant.rid, 1, [[b"spec", 1, 0, 9, 1, None, None]]), m.ClaimReply(without.rid, 1, []))
+    rig.reply(m.ClaimReply(with_grant.rid, 1, [[b"spec", 1, 0, 9, 1, None, None]]), m.ClaimReply(without.rid, 1, []))
     for call in claims:
         rig.core.abandon(call)
     (told,) = rig.read()
@@ -207,7 +214,7 @@ def test_a_claim_that_was_granted_to_nobody_is_told_of_too() -> None:
 
 
 def test_nothing_is_told_of_what_is_answered_soon_or_was_not_sent() -> None:
-    rig = Rig()
+    rig = CoreRig()
     unsent = rig.core.start(WAIT, 60_000)
     rig.core.give_up(unsent)
     ping = rig.ping()
@@ -219,7 +226,7 @@ def test_nothing_is_told_of_what_is_answered_soon_or_was_not_sent() -> None:
 
 
 def test_given_up_before_it_was_sent_is_known_not_to_be_done() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig)
     rig.refuse()
     rig.core.give_up(call)
@@ -228,15 +235,15 @@ def test_given_up_before_it_was_sent_is_known_not_to_be_done() -> None:
     assert "cannot reach a:1" in call.error.message
     assert "Connection refused" in call.error.message
     assert "unknown" not in call.error.message
-    assert not rig.core.is_wanted
+    assert not rig.core.has_pending_work
 
 
 def test_garbage_ends_the_calls_in_flight_and_the_connection() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig)
     rig.connect()
     rig.read()
-    rig.core.received(b"\x00\x00\x00\x02\xff\xff")
+    rig.core.on_data(b"\x00\x00\x00\x02\xff\xff")
     assert isinstance(call.error, ProtocolError)
     assert rig.core.state is State.IDLE
 
@@ -245,7 +252,7 @@ def test_garbage_ends_the_calls_in_flight_and_the_connection() -> None:
 
 
 def test_all_addresses_are_tried_before_it_waits() -> None:
-    rig = Rig("a:1,b:2,c:3")
+    rig = CoreRig("a:1,b:2,c:3")
     submit(rig)
     rig.refuse()
     rig.refuse()
@@ -255,7 +262,7 @@ def test_all_addresses_are_tried_before_it_waits() -> None:
 
 
 def test_backoff_grows_with_each_round_to_its_cap() -> None:
-    rig = Rig()
+    rig = CoreRig()
     submit(rig)
     waits = []
     for _ in range(10):
@@ -271,23 +278,23 @@ def test_backoff_grows_with_each_round_to_its_cap() -> None:
 
 
 def test_a_good_connection_ends_the_backoff() -> None:
-    rig = Rig()
+    rig = CoreRig()
     submit(rig)
     for _ in range(5):
         rig.refuse()
         rig.clock.advance_ms(rig.wait_ms() or 0)
     rig.connect()
-    rig.core.lost("reset")
+    rig.core.on_connection_lost("reset")
     assert isinstance(rig.step(), Connect)  # at once
 
 
 def test_a_request_that_ends_each_connection_is_sent_more_and_more_seldom() -> None:
-    rig = Rig()
+    rig = CoreRig()
     submit(rig)
     waits = []
     for _ in range(6):
         rig.connect()
-        rig.core.lost("reset")
+        rig.core.on_connection_lost("reset")
         waits.append(rig.core.state is State.BACKOFF and rig.wait_ms())
         rig.clock.advance_ms(waits[-1] or 0)
     assert waits[0] is False
@@ -295,25 +302,25 @@ def test_a_request_that_ends_each_connection_is_sent_more_and_more_seldom() -> N
 
 
 def test_hello_that_is_not_answered_is_a_failed_connection() -> None:
-    rig = Rig("a:1,b:2")
+    rig = CoreRig("a:1,b:2")
     submit(rig)
     assert isinstance(rig.step(), Connect)
-    rig.core.connected()
-    assert rig.wait_ms() == c.REACH_OTHERS_MS
-    rig.clock.advance_ms(c.REACH_OTHERS_MS)
+    rig.core.on_connected()
+    assert rig.wait_ms() == c.MULTI_BROKER_CONNECT_MS
+    rig.clock.advance_ms(c.MULTI_BROKER_CONNECT_MS)
     step = rig.step()
     assert isinstance(step, Connect)
     assert step.address == ("b", 2)
     assert rig.closes == 1
-    rig.core.connect_failed("no connection in time")
+    rig.core.on_connect_failed("no connection in time")
     rig.clock.advance_ms(rig.wait_ms() or 0)
     step = rig.step()
     assert isinstance(step, Connect)
-    assert step.within_ms == CONNECT_MS  # all were tried: now each gets its time
+    assert step.within_ms == CONNECT_TIMEOUT_MS  # all were tried: now each gets its time
 
 
 def test_a_peer_that_was_cut_off_costs_about_a_second() -> None:
-    rig = Rig("a:1,b:2")
+    rig = CoreRig("a:1,b:2")
     submit(rig)
     rig.connect()
     rig.read()
@@ -325,17 +332,17 @@ def test_a_peer_that_was_cut_off_costs_about_a_second() -> None:
     assert rig.clock.monotonic_ms() - begun_ms <= 1_200
 
 
-def hello_is_refused(rig: Rig, error: TqError) -> None:
+def hello_is_refused(rig: CoreRig, error: TqError) -> None:
     assert isinstance(rig.step(), Connect)
     rig.peer = BrokerConnection()
-    rig.core.connected(["key", "k"])
+    rig.core.on_connected(["key", "k"])
     (hello,) = rig.read()
     assert hello.auth == ["key", "k"]
-    rig.answer_error(hello.rid, error)
+    rig.reply_error(hello.rid, error)
 
 
 def test_a_key_is_refused_when_every_address_has_said_no() -> None:
-    rig = Rig("a:1,b:2,c:3")
+    rig = CoreRig("a:1,b:2,c:3")
     call = submit(rig)
     hello_is_refused(rig, Unauthenticated("who are you?"))
     rig.refuse()
@@ -347,7 +354,7 @@ def test_a_key_is_refused_when_every_address_has_said_no() -> None:
 
 
 def test_one_that_knows_the_key_is_enough() -> None:
-    rig = Rig("a:1,b:2")
+    rig = CoreRig("a:1,b:2")
     call = submit(rig)
     hello_is_refused(rig, Unauthenticated("who are you?"))
     rig.connect()
@@ -357,47 +364,47 @@ def test_one_that_knows_the_key_is_enough() -> None:
 
 def test_a_key_that_ends_is_not_the_end_of_a_call() -> None:
     """Its file may have another one by now."""
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig)
     rig.connect()
     rig.read()
-    rig.answer_error(None, Unauthenticated("the key has expired"))
+    rig.reply_error(None, Unauthenticated("the key has expired"))
     rig.connect()
     (request,) = rig.read()
-    rig.answer(m.SubmitReply(request.rid, 1, [0]))
+    rig.reply(m.SubmitReply(request.rid, 1, [0]))
     assert call.reply is not None
 
 
 def test_events_end_with_the_key() -> None:
     """Nobody waits for the call that goes on with them, but somebody reads them."""
-    rig = Rig()
+    rig = CoreRig()
     said: list[Any] = []
     rig.core.subscribe(Subscription(None, None, said.append), None, "a waiter")
     rig.connect()
     (request,) = rig.read()
-    rig.answer(m.SubscribeReply(request.rid, 5, True))
-    rig.answer_error(None, Unauthenticated("the key was revoked"))
+    rig.reply(m.SubscribeReply(request.rid, 5, True))
+    rig.reply_error(None, Unauthenticated("the key was revoked"))
     hello_is_refused(rig, Unauthenticated("the key was revoked"))
     assert [type(error) for error in said] == [Unauthenticated]
 
 
 def test_who_is_too_fast_waits_as_long_as_he_has_time() -> None:
-    rig = Rig()
+    rig = CoreRig()
     patient, hasty = submit(rig), rig.ping(rig.clock.monotonic_ms() + 1_000)
     rig.connect()
     for request in rig.read():
-        rig.answer_error(request.rid, RateLimited("500 a second", retry_after=2))
+        rig.reply_error(request.rid, RateLimited("500 a second", retry_after=2))
     assert isinstance(hasty.error, RateLimited)
     assert rig.wait_ms() == 2_000
     rig.clock.advance_ms(2_000)
     rig.step()
     (request,) = rig.read()
-    rig.answer(m.SubmitReply(request.rid, 1, [0]))
+    rig.reply(m.SubmitReply(request.rid, 1, [0]))
     assert patient.reply is not None
 
 
 def test_an_address_that_only_a_broker_named_gets_a_second_and_is_left_alone_then() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig)
     rig.connect()
 
@@ -407,35 +414,35 @@ def test_an_address_that_only_a_broker_named_gets_a_second_and_is_left_alone_the
             rig.step()
         return found[0].rid  # type: ignore[no-any-return]
 
-    rig.answer_error(asked(), NotLeader("not I", leader="inside:9"))
+    rig.reply_error(asked(), NotLeader("not I", leader="inside:9"))
     step = rig.step()
     assert isinstance(step, Connect)
-    assert (step.address, step.within_ms) == (("inside", 9), STRANGE_MS)
-    rig.core.connect_failed("no route")
+    assert (step.address, step.within_ms) == (("inside", 9), DISCOVERED_TIMEOUT_MS)
+    rig.core.on_connect_failed("no route")
     rig.connect()
-    rig.answer_error(asked(), NotLeader("not I", leader="inside:9"))
-    rig.answer(m.SubmitReply(asked(), 1, [0]))
+    rig.reply_error(asked(), NotLeader("not I", leader="inside:9"))
+    rig.reply(m.SubmitReply(asked(), 1, [0]))
     assert call.done
     assert rig.tried == ["a:1", "inside:9", "a:1"]
 
 
 def test_who_was_let_in_once_waits_for_a_broker_with_a_wrong_certificate_to_be_mended() -> None:
-    rig = Rig()
+    rig = CoreRig()
     said: list[Any] = []
     rig.core.subscribe(Subscription(None, None, said.append), None, "a waiter")
     rig.connect()
     (request,) = rig.read()
-    rig.answer(m.SubscribeReply(request.rid, 5, True))
-    rig.core.lost("Connection reset by peer")
+    rig.reply(m.SubscribeReply(request.rid, 5, True))
+    rig.core.on_connection_lost("Connection reset by peer")
     call = submit(rig)
     for _ in range(3):
         while not isinstance(step := rig.step(), Connect):
             assert isinstance(step, Wait)
             rig.clock.advance_ms((step.until_ms or 0) - rig.clock.monotonic_ms())
-        rig.core.refused(ConfigError("the certificate of a:1 has expired"))
+        rig.core.on_rejected(ConfigError("the certificate of a:1 has expired"))
     assert not call.done
     assert not said
-    assert str(rig.core.unavailable(call)).endswith("(a:1: the certificate of a:1 has expired)"), (
+    assert str(rig.core.timeout_error(call)).endswith("(a:1: the certificate of a:1 has expired)"), (
         "and no guess beside it"
     )
     rig.clock.advance_ms(rig.wait_ms() or 0)
@@ -444,22 +451,22 @@ def test_who_was_let_in_once_waits_for_a_broker_with_a_wrong_certificate_to_be_m
 
 
 def test_refused_for_good_at_hello_tells_every_caller() -> None:
-    rig = Rig()
+    rig = CoreRig()
     calls = [submit(rig), submit(rig)]
     assert isinstance(rig.step(), Connect)
-    rig.core.connected()
+    rig.core.on_connected()
     (hello,) = rig.read()
-    rig.answer_error(hello.rid, Unauthenticated("who are you?"))
+    rig.reply_error(hello.rid, Unauthenticated("who are you?"))
     assert all(isinstance(call.error, Unauthenticated) for call in calls)
 
 
 def test_refused_for_now_at_hello_tries_on() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig)
     assert isinstance(rig.step(), Connect)
-    rig.core.connected()
+    rig.core.on_connected()
     (hello,) = rig.read()
-    rig.answer_error(hello.rid, Backpressure("too many connections"))
+    rig.reply_error(hello.rid, Backpressure("too many connections"))
     assert not call.done
     rig.clock.advance_ms(rig.wait_ms() or 0)
     rig.connect()
@@ -467,12 +474,12 @@ def test_refused_for_now_at_hello_tries_on() -> None:
 
 
 def test_calls_fail_early_when_no_broker_is_reached() -> None:
-    rig = Rig(reach_ms=1_000)
+    rig = CoreRig(reach_ms=1_000)
     call = submit(rig)
     while not call.done:
         step = rig.step()
         if isinstance(step, Connect):
-            rig.core.connect_failed("Connection refused")
+            rig.core.on_connect_failed("Connection refused")
         elif step.until_ms is not None:
             rig.clock.advance_ms(step.until_ms - rig.clock.monotonic_ms())
     assert isinstance(call.error, BrokerUnavailable)
@@ -484,11 +491,11 @@ def test_calls_fail_early_when_no_broker_is_reached() -> None:
 
 
 def test_not_leader_goes_to_the_leader_and_asks_again() -> None:
-    rig = Rig("a:1,b:2")
+    rig = CoreRig("a:1,b:2")
     call = submit(rig)
     rig.connect()
     (request,) = rig.read()
-    rig.answer_error(request.rid, NotLeader("not me", leader="c:3", retry_after=0.1))
+    rig.reply_error(request.rid, NotLeader("not me", leader="c:3", retry_after=0.1))
     assert not call.done
     rig.clock.advance_ms(100)
     rig.connect()
@@ -498,11 +505,11 @@ def test_not_leader_goes_to_the_leader_and_asks_again() -> None:
 
 
 def test_not_leader_without_a_hint_waits_and_asks_the_same_node() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig)
     rig.connect()
     (request,) = rig.read()
-    rig.answer_error(request.rid, NotLeader("an election is on", retry_after=0.4))
+    rig.reply_error(request.rid, NotLeader("an election is on", retry_after=0.4))
     wait_ms = rig.wait_ms()
     assert wait_ms is not None
     assert 200 <= wait_ms <= 400
@@ -513,12 +520,12 @@ def test_not_leader_without_a_hint_waits_and_asks_the_same_node() -> None:
     assert not call.done
 
 
-def refuse_until(rig: Rig, end_ms: int) -> list[Any]:
+def refuse_until(rig: CoreRig, end_ms: int) -> list[Any]:
     """Answer each request "no leader" until so much time is over; what was sent last."""
     sent = rig.read()
     while rig.clock.monotonic_ms() < end_ms:
         for request in sent:
-            rig.answer_error(request.rid, NotLeader("no leader is known"))
+            rig.reply_error(request.rid, NotLeader("no leader is known"))
         rig.clock.advance_ms(rig.wait_ms() or 0)
         rig.step()
         sent = rig.read()
@@ -527,57 +534,57 @@ def refuse_until(rig: Rig, end_ms: int) -> list[Any]:
 
 def test_a_broker_that_finds_no_leader_is_left_for_another_address() -> None:
     """It may be cut off from the others, which go on."""
-    rig = Rig("a:1,b:2")
+    rig = CoreRig("a:1,b:2")
     call = submit(rig)
     rig.connect()
     begun_ms = rig.clock.monotonic_ms()
-    (request,) = refuse_until(rig, begun_ms + c.ELSEWHERE_MS)
+    (request,) = refuse_until(rig, begun_ms + c.LEADERLESS_SWITCH_MS)
     assert rig.tried == ["a:1"]
-    rig.answer_error(request.rid, NotLeader("no leader is known"))
+    rig.reply_error(request.rid, NotLeader("no leader is known"))
     rig.connect()
     assert rig.tried == ["a:1", "b:2"]
     rig.clock.advance_ms(200)
     rig.step()
     (request,) = rig.read()
-    rig.answer_error(request.rid, NotLeader("no leader is known"))  # the time begins anew
+    rig.reply_error(request.rid, NotLeader("no leader is known"))  # the time begins anew
     rig.step()
     assert rig.tried == ["a:1", "b:2"]
     rig.clock.advance_ms(200)
     rig.step()
     (request,) = rig.read()
-    rig.answer(m.SubmitReply(request.rid, 1, [0]))
+    rig.reply(m.SubmitReply(request.rid, 1, [0]))
     assert call.done
 
 
 def test_the_only_broker_is_asked_until_it_finds_a_leader() -> None:
-    rig = Rig("a:1")
+    rig = CoreRig("a:1")
     submit(rig)
     rig.connect()
-    refuse_until(rig, rig.clock.monotonic_ms() + 10 * c.ELSEWHERE_MS)
+    refuse_until(rig, rig.clock.monotonic_ms() + 10 * c.LEADERLESS_SWITCH_MS)
     assert rig.tried == ["a:1"]
 
 
 def test_the_last_refusal_is_told_when_the_deadline_is_over() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig)
     rig.connect()
     (request,) = rig.read()
-    rig.answer_error(request.rid, NotLeader("an election is on"))
+    rig.reply_error(request.rid, NotLeader("an election is on"))
     rig.core.give_up(call)
     assert isinstance(call.error, BrokerUnavailable)
     assert "an election is on" in call.error.message
-    assert not rig.core.is_wanted
+    assert not rig.core.has_pending_work
 
 
 def test_goaway_lets_what_is_in_flight_be_answered() -> None:
-    rig = Rig("a:1,b:2")
+    rig = CoreRig("a:1,b:2")
     first = submit(rig, b"first")
     rig.connect()
     (request,) = rig.read()
-    rig.answer(m.GoAway("stopping"))
+    rig.reply(m.GoAway("stopping"))
     second = submit(rig, b"second")
     assert rig.read() == []  # nothing new on this connection
-    rig.answer(m.SubmitReply(request.rid, 1, [0]))
+    rig.reply(m.SubmitReply(request.rid, 1, [0]))
     assert first.done
     assert not second.done
     rig.connect()
@@ -586,11 +593,11 @@ def test_goaway_lets_what_is_in_flight_be_answered() -> None:
 
 
 def test_goaway_does_not_wait_for_ever() -> None:
-    rig = Rig("a:1,b:2")
+    rig = CoreRig("a:1,b:2")
     submit(rig)
     rig.connect()
     rig.read()
-    rig.answer(m.GoAway("stopping", "d:4"))
+    rig.reply(m.GoAway("stopping", "d:4"))
     assert rig.wait_ms() == c.DRAIN_MS
     rig.clock.advance_ms(c.DRAIN_MS)
     rig.connect()
@@ -599,13 +606,13 @@ def test_goaway_does_not_wait_for_ever() -> None:
 
 
 def test_goaway_of_an_idle_connection_only_closes_it() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = rig.ping()
     rig.connect()
     (request,) = rig.read()
-    rig.answer(m.PingReply(request.rid, 1))
+    rig.reply(m.PingReply(request.rid, 1))
     assert call.done
-    rig.answer(m.GoAway("stopping"))
+    rig.reply(m.GoAway("stopping"))
     assert rig.step() == Wait(None)
     assert rig.closes == 1
 
@@ -614,44 +621,44 @@ def test_goaway_of_an_idle_connection_only_closes_it() -> None:
 
 
 def test_a_silent_peer_that_owes_an_answer_is_asked_and_then_left() -> None:
-    rig = Rig()
+    rig = CoreRig()
     submit(rig)
     rig.connect()
     rig.read()
     rig.clock.advance_ms(rig.wait_ms() or 0)
     rig.step()
     assert [type(message) for message in rig.read()] == [m.Ping]
-    assert rig.wait_ms() == DEAD_QUIETS * QUIET_MS
-    rig.clock.advance_ms(DEAD_QUIETS * QUIET_MS)
+    assert rig.wait_ms() == PING_TIMEOUT_FACTOR * PING_AFTER_MS
+    rig.clock.advance_ms(PING_TIMEOUT_FACTOR * PING_AFTER_MS)
     rig.connect()
     assert rig.tried == ["a:1", "a:1"]
     assert [type(message) for message in rig.read()] == [m.SubmitTask]
 
 
 def test_with_another_address_a_silent_peer_is_left_sooner() -> None:
-    rig = Rig("a:1,b:2")
+    rig = CoreRig("a:1,b:2")
     submit(rig)
     rig.connect()
     rig.read()
-    assert rig.wait_ms() == c.QUIET_OTHERS_MS
-    rig.clock.advance_ms(c.QUIET_OTHERS_MS)
+    assert rig.wait_ms() == c.MULTI_BROKER_SILENCE_MS
+    rig.clock.advance_ms(c.MULTI_BROKER_SILENCE_MS)
     rig.step()
     assert [type(message) for message in rig.read()] == [m.Ping]
-    rig.clock.advance_ms(DEAD_QUIETS * c.QUIET_OTHERS_MS)
+    rig.clock.advance_ms(PING_TIMEOUT_FACTOR * c.MULTI_BROKER_SILENCE_MS)
     rig.connect()
     assert rig.tried == ["a:1", "b:2"]
     assert [type(message) for message in rig.read()] == [m.SubmitTask]
 
 
-def behind_a_pause() -> Rig:
+def behind_a_pause() -> CoreRig:
     """One call was answered, and after a long time there is another one."""
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig)
     rig.connect()
     (request,) = rig.read()
-    rig.answer(m.SubmitReply(request.rid, 1, [0]))
+    rig.reply(m.SubmitReply(request.rid, 1, [0]))
     assert call.done
-    rig.clock.advance_ms(PAUSE_MS)
+    rig.clock.advance_ms(LONG_IDLE_MS)
     submit(rig)
     return rig
 
@@ -660,47 +667,47 @@ def test_behind_a_pause_a_silent_peer_is_left_soon() -> None:
     """NATs and balancers forget a quiet connection, and tell nobody."""
     rig = behind_a_pause()
     rig.read()
-    assert rig.wait_ms() == QUIET_PAUSED_MS
-    rig.clock.advance_ms(QUIET_PAUSED_MS)
+    assert rig.wait_ms() == RESUMED_PING_AFTER_MS
+    rig.clock.advance_ms(RESUMED_PING_AFTER_MS)
     rig.step()
     assert [type(message) for message in rig.read()] == [m.Ping]
-    rig.clock.advance_ms(DEAD_QUIETS * QUIET_PAUSED_MS)
+    rig.clock.advance_ms(PING_TIMEOUT_FACTOR * RESUMED_PING_AFTER_MS)
     rig.connect()
     assert [type(message) for message in rig.read()] == [m.SubmitTask]
-    assert rig.wait_ms() == QUIET_MS, "the new one gets its time"
+    assert rig.wait_ms() == PING_AFTER_MS, "the new one gets its time"
 
 
 def test_behind_a_pause_too_who_was_held_himself_is_patient() -> None:
     """On a busy machine the answer waits in the socket."""
     rig = behind_a_pause()
-    rig.clock.advance_ms(QUIET_PAUSED_MS * (1 + DEAD_QUIETS) + 1_000)
+    rig.clock.advance_ms(RESUMED_PING_AFTER_MS * (1 + PING_TIMEOUT_FACTOR) + 1_000)
     rig.step()
     assert rig.tried == ["a:1"]
     assert rig.wait_ms() is not None
 
 
 def test_a_peer_that_answers_ping_is_kept() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig)
     rig.connect()
     (request,) = rig.read()
     for _ in range(5):
-        rig.clock.advance_ms(QUIET_MS)
+        rig.clock.advance_ms(PING_AFTER_MS)
         rig.step()
         (ping,) = rig.read()
-        rig.answer(m.PingReply(ping.rid, 0))
-    rig.answer(m.SubmitReply(request.rid, 1, [0]))
+        rig.reply(m.PingReply(ping.rid, 0))
+    rig.reply(m.SubmitReply(request.rid, 1, [0]))
     assert call.done
     assert rig.tried == ["a:1"]
 
 
 def test_an_idle_connection_is_kept_alive() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.ping()
     rig.connect()
     (request,) = rig.read()
-    rig.answer(m.PingReply(request.rid, 0))
-    rig.clock.advance_ms(QUIET_IDLE_MS - 1)
+    rig.reply(m.PingReply(request.rid, 0))
+    rig.clock.advance_ms(IDLE_PING_AFTER_MS - 1)
     rig.step()
     assert rig.read() == []
     rig.clock.advance_ms(1)
@@ -712,16 +719,16 @@ def test_an_idle_connection_is_kept_alive() -> None:
 
 
 def test_another_cluster_begins_its_index_again() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.ping()
     rig.connect()
     (request,) = rig.read()
-    rig.answer(m.PingReply(request.rid, 70))
-    rig.core.lost("reset")
+    rig.reply(m.PingReply(request.rid, 70))
+    rig.core.on_connection_lost("reset")
     rig.ping()
     rig.connect()
     assert rig.core.last_index == 70
-    rig.core.lost("reset")
+    rig.core.on_connection_lost("reset")
     rig.connect(cluster_id=b"D" * 16)
     assert rig.core.last_index == 0
 
@@ -733,54 +740,54 @@ def row(index: int, ordinal: int) -> list[object]:
     return [index, ordinal, 0, b"i" * 16, 5, "default", "echo", 0, None]
 
 
-def subscribed(rig: Rig) -> tuple[Subscription, list[object], m.Subscribe]:
+def subscribed(rig: CoreRig) -> tuple[Subscription, list[object], m.Subscribe]:
     got: list[object] = []
     subscription = Subscription(None, None, got.append)
     rig.core.subscribe(subscription, None)
     rig.connect()
     (request,) = rig.read()
-    rig.answer(m.SubscribeReply(request.rid, 4, True))
+    rig.reply(m.SubscribeReply(request.rid, 4, True))
     return subscription, got, request
 
 
 def test_events_reach_their_subscription_once() -> None:
-    rig = Rig()
+    rig = CoreRig()
     _subscription, got, request = subscribed(rig)
-    rig.answer(m.Event(request.rid, [row(5, 0), row(5, 1)]), m.Event(request.rid, [row(5, 1), row(6, 0)]))
+    rig.reply(m.Event(request.rid, [row(5, 0), row(5, 1)]), m.Event(request.rid, [row(5, 1), row(6, 0)]))
     assert got == [[row(5, 0), row(5, 1)], [row(6, 0)]]
 
 
 def test_a_broker_of_the_first_release_sends_all_events() -> None:
-    rig = Rig()
+    rig = CoreRig()
     got: list[object] = []
-    call = rig.core.subscribe(Subscription(None, None, got.append, only=Only("mail")), None)
+    call = rig.core.subscribe(Subscription(None, None, got.append, only=EventFilter("mail")), None)
     rig.connect()
     (request,) = rig.read()
     assert request.only == ["mail", None, []]
-    rig.answer_error(request.rid, Unsupported("SUBSCRIBE has 4 fields: this broker knows 3 of them"))
+    rig.reply_error(request.rid, Unsupported("SUBSCRIBE has 4 fields: this broker knows 3 of them"))
     (again,) = rig.read()
     assert (again.rid, again.only) == (request.rid, None)
-    rig.answer(m.SubscribeReply(again.rid, 4, True), m.Event(again.rid, [row(5, 0)]))
+    rig.reply(m.SubscribeReply(again.rid, 4, True), m.Event(again.rid, [row(5, 0)]))
     assert (call.done, call.error, got) == (True, None, [[row(5, 0)]])
 
 
 def test_a_subscription_goes_on_behind_its_last_event() -> None:
-    rig = Rig()
+    rig = CoreRig()
     subscription, got, request = subscribed(rig)
-    rig.answer(m.Event(request.rid, [row(5, 2)]))
-    rig.core.lost("reset")
+    rig.reply(m.Event(request.rid, [row(5, 2)]))
+    rig.core.on_connection_lost("reset")
     rig.connect()
     (again,) = rig.read()
     assert again.after == [5, 2]
-    rig.answer(m.SubscribeReply(again.rid, 9, False), m.Event(again.rid, [row(9, 0)]))
+    rig.reply(m.SubscribeReply(again.rid, 9, False), m.Event(again.rid, [row(9, 0)]))
     assert got[-1] == [row(9, 0)]
     assert not subscription.complete
 
 
 def test_a_subscription_without_events_goes_on_behind_its_beginning() -> None:
-    rig = Rig()
+    rig = CoreRig()
     subscribed(rig)
-    rig.core.lost("reset")
+    rig.core.on_connection_lost("reset")
     rig.connect()
     (again,) = rig.read()
     assert again.after == [4, c.ORDINAL_LAST]
@@ -788,13 +795,13 @@ def test_a_subscription_without_events_goes_on_behind_its_beginning() -> None:
 
 def test_a_subscription_outlives_that_no_broker_is_reached_for_long() -> None:
     """Who waits for a call is told early; a stream that was there goes on whenever a broker is back."""
-    rig = Rig(reach_ms=1_000)
+    rig = CoreRig(reach_ms=1_000)
     subscribed(rig)
-    rig.core.lost("reset")
+    rig.core.on_connection_lost("reset")
     while rig.clock.monotonic_ms() < 60_000:
         step = rig.step()
         if isinstance(step, Connect):
-            rig.core.connect_failed("Connection refused")
+            rig.core.on_connect_failed("Connection refused")
         elif isinstance(step, Wait):
             assert step.until_ms is not None, "nobody looks for a broker any more"
             rig.clock.advance_ms(max(0, step.until_ms - rig.clock.monotonic_ms()))
@@ -804,32 +811,32 @@ def test_a_subscription_outlives_that_no_broker_is_reached_for_long() -> None:
 
 
 def test_cut_off_for_being_slow_goes_on_too() -> None:
-    rig = Rig()
+    rig = CoreRig()
     _subscription, _got, request = subscribed(rig)
-    rig.answer(m.Event(request.rid, [row(5, 0)]), m.Event(request.rid, [], last=True))
+    rig.reply(m.Event(request.rid, [row(5, 0)]), m.Event(request.rid, [], last=True))
     (again,) = rig.read()
     assert again.after == [5, 0]
     assert again.rid != request.rid
 
 
 def test_an_ended_subscription_hears_nothing() -> None:
-    rig = Rig()
+    rig = CoreRig()
     subscription, got, request = subscribed(rig)
     rig.core.unsubscribe(subscription)
     assert [type(message) for message in rig.read()] == [m.Unsubscribe]
-    rig.answer(m.Event(request.rid, [row(5, 0)]))
+    rig.reply(m.Event(request.rid, [row(5, 0)]))
     assert got == []
-    rig.core.lost("reset")
+    rig.core.on_connection_lost("reset")
     assert rig.step() == Wait(None)
 
 
 def test_cancel_running_reaches_its_session() -> None:
-    rig = Rig()
+    rig = CoreRig()
     told: list[object] = []
     rig.core.on_cancel[b"s" * 16] = told.append
     rig.ping()
     rig.connect()
-    rig.answer(m.CancelRunning(b"s" * 16, [[b"i" * 16, 7, 100]]), m.CancelRunning(b"t" * 16, [[b"i" * 16, 8, 100]]))
+    rig.reply(m.CancelRunning(b"s" * 16, [[b"i" * 16, 7, 100]]), m.CancelRunning(b"t" * 16, [[b"i" * 16, 8, 100]]))
     assert told == [[[b"i" * 16, 7, 100]]]
 
 
@@ -837,7 +844,7 @@ def test_cancel_running_reaches_its_session() -> None:
 
 
 def test_close_ends_all_calls() -> None:
-    rig = Rig()
+    rig = CoreRig()
     flying = submit(rig)
     rig.connect()
     rig.read()
@@ -851,22 +858,22 @@ def test_close_ends_all_calls() -> None:
 
 
 def test_a_fatal_error_of_the_connection_is_not_repeated() -> None:
-    rig = Rig()
+    rig = CoreRig()
     call = submit(rig)
     rig.connect()
     rig.read()
-    rig.answer_error(None, InvalidRequest("no"))
+    rig.reply_error(None, InvalidRequest("no"))
     assert isinstance(call.error, InvalidRequest)
     assert rig.core.state is State.IDLE
 
 
 @pytest.mark.parametrize("chunk", [1, 3, 7])
 def test_replies_may_come_in_pieces(chunk: int) -> None:
-    rig = Rig()
+    rig = CoreRig()
     calls = [rig.ping() for _ in range(3)]
     rig.connect()
     data = b"".join(rig.peer.send(m.PingReply(request.rid, 1)) for request in rig.read())
     for at in range(0, len(data), chunk):
-        rig.core.received(data[at : at + chunk])
+        rig.core.on_data(data[at : at + chunk])
     assert all(call.done for call in calls)
     assert isinstance(rig.peer, BrokerConnection)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tq.client.filters import filter_of
+from tq.client.filters import encode_filters
 from tq.errors import InvalidRequest
 from tq.sim.clock import VirtualClock
 
@@ -44,7 +44,7 @@ class OutOfStock(Exception):
     ],
 )
 def test_words_become_a_map(given: Any, wanted: dict[str, Any]) -> None:
-    assert filter_of(VirtualClock(wall_ms=1_000_000), given) == wanted
+    assert encode_filters(VirtualClock(wall_ms=1_000_000), given) == wanted
 
 
 @pytest.mark.parametrize(
@@ -58,5 +58,5 @@ def test_words_become_a_map(given: Any, wanted: dict[str, Any]) -> None:
 )
 def test_what_is_no_filter_is_named(given: Any, field: str) -> None:
     with pytest.raises(InvalidRequest) as error:
-        filter_of(VirtualClock(wall_ms=1_000_000), given)
+        encode_filters(VirtualClock(wall_ms=1_000_000), given)
     assert error.value.detail["field"] == field

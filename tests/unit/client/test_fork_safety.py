@@ -7,8 +7,8 @@ import weakref
 
 import pytest
 
-from tq.client.fork_safety import told_of_forks
-from tq.client.ids import IdMaker
+from tq.client.fork_safety import register_for_fork
+from tq.client.ids import IdGenerator
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
 from tq.system import RealRandom
@@ -17,7 +17,7 @@ from tq.system import RealRandom
 class Told:
     def __init__(self) -> None:
         self.times = 0
-        told_of_forks(self)
+        register_for_fork(self)
 
     def begin_anew(self) -> None:
         self.times += 1
@@ -50,7 +50,7 @@ def test_who_is_gone_is_not_kept() -> None:
 
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_the_child_makes_other_ids_than_its_parent() -> None:
-    ids = IdMaker(VirtualClock(), RealRandom())
+    ids = IdGenerator(VirtualClock(), RealRandom())
     ids.take(1)
     told, tell = os.pipe()
     assert in_child(lambda: 0 if os.write(tell, ids.take(1)[0].to_bytes(16, "big")) == 16 else 1) == 0
@@ -60,7 +60,7 @@ def test_the_child_makes_other_ids_than_its_parent() -> None:
 
 
 def test_ids_rise_over_a_new_beginning() -> None:
-    ids = IdMaker(VirtualClock(), SeededRandom(1))
+    ids = IdGenerator(VirtualClock(), SeededRandom(1))
     first = ids.take(1)[0]
     ids.begin_anew()
     assert ids.take(1)[0] > first

@@ -7,20 +7,20 @@ import uuid
 
 import pytest
 
-from tq.client.ids import IdMaker, KeyedIds, to_bytes, to_text
+from tq.client.ids import IdGenerator, KeyedIdGenerator, to_bytes, to_text
 from tq.errors import InvalidRequest
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
 from tq.system import RealClock, RealRandom
 
 
-def made(maker: IdMaker, count: int) -> list[bytes]:
+def made(maker: IdGenerator, count: int) -> list[bytes]:
     return [number.to_bytes(16, "big") for number in maker.take(count)]
 
 
 def test_they_are_uuids_of_version_7_with_the_time_in_front() -> None:
     clock = VirtualClock()
-    maker = IdMaker(clock, SeededRandom(1))
+    maker = IdGenerator(clock, SeededRandom(1))
     for _ in range(50):
         clock.advance_ms(1)
         (raw,) = made(maker, 1)
@@ -31,7 +31,7 @@ def test_they_are_uuids_of_version_7_with_the_time_in_front() -> None:
 
 def test_they_rise_over_batches_milliseconds_and_a_clock_that_steps_back() -> None:
     clock = VirtualClock()
-    maker = IdMaker(clock, SeededRandom(2))
+    maker = IdGenerator(clock, SeededRandom(2))
     ids: list[bytes] = []
     for by_ms in (0, 0, 1, -5_000, 0, 3, 10_000):
         clock.jump_wall_ms(by_ms)
@@ -40,9 +40,9 @@ def test_they_rise_over_batches_milliseconds_and_a_clock_that_steps_back() -> No
 
 
 def test_a_key_gives_the_same_ids_again() -> None:
-    ids = KeyedIds("a").take(3)
-    assert [*ids[:2], ids[2]] == [*(maker := KeyedIds("a")).take(2), *maker.take(1)]
-    assert len({*ids, *KeyedIds("b").take(3)}) == 6
+    ids = KeyedIdGenerator("a").take(3)
+    assert [*ids[:2], ids[2]] == [*(maker := KeyedIdGenerator("a")).take(2), *maker.take(1)]
+    assert len({*ids, *KeyedIdGenerator("b").take(3)}) == 6
     assert uuid.UUID(int=ids[0]).variant == uuid.RFC_4122
 
 
@@ -57,7 +57,7 @@ def test_whoever_asks_in_the_middle_of_another_gets_ids_of_his_own() -> None:
                 nested.extend(made(maker, 2))
             return super().bytes(count)
 
-    maker = IdMaker(VirtualClock(), Interrupted(0))
+    maker = IdGenerator(VirtualClock(), Interrupted(0))
     ids = made(maker, 9) + made(maker, 9)
     assert ids == sorted(set(ids))
     inner = [id for id in nested if id]
@@ -85,14 +85,14 @@ def test_ids_rise_for_a_caller_that_is_delayed_while_others_advance(seed):
             return super().__hash__()
 
     clock = DelayingClock()
-    maker = IdMaker(clock, SeededRandom(seed))
+    maker = IdGenerator(clock, SeededRandom(seed))
     first = made(maker, 1)
     clock.delays = True
     assert made(maker, 1) > first
 
 
 def test_threads_get_rising_ids_that_nobody_else_has() -> None:
-    maker = IdMaker(RealClock(), RealRandom())
+    maker = IdGenerator(RealClock(), RealRandom())
     taken: list[list[bytes]] = [[] for _ in range(4)]
 
     def take(ids: list[bytes]) -> None:
@@ -110,7 +110,7 @@ def test_threads_get_rising_ids_that_nobody_else_has() -> None:
 
 def test_two_makers_do_not_meet() -> None:
     clock = VirtualClock()
-    one, two = IdMaker(clock, SeededRandom(1)), IdMaker(clock, SeededRandom(2))
+    one, two = IdGenerator(clock, SeededRandom(1)), IdGenerator(clock, SeededRandom(2))
     assert not set(made(one, 1_000)) & set(made(two, 1_000))
 
 

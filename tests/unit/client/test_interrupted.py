@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.client.fake_broker import FakeBroker, created
-from tests.unit.client.positions import Interrupted, apart, at, interrupt, some_of
+from tests.unit.client.fake_broker import FakeBroker, reply_created
+from tests.unit.client.positions import Interrupted, in_own_thread, inject_at, interrupt, sample_positions
 from tests.unit.client.test_sync_client import ID, TASK, assert_no_client_thread, grant
 from tq import Client, TaskSpec
 from tq.client.core import ClientCore
@@ -33,8 +33,8 @@ SEED = 20
 @pytest.fixture(autouse=True, params=["alone", "by the thread"])
 def way(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """How each call goes that can: its caller writes and reads, or the client's thread does."""
-    monkeypatch.setattr(sync_driver, "REST_MS", 0)
-    monkeypatch.setattr(sync_driver, "LEND_MS", 300)
+    monkeypatch.setattr(sync_driver, "LOAN_COOLDOWN_MS", 0)
+    monkeypatch.setattr(sync_driver, "LOAN_IDLE_MS", 300)
     if request.param != "alone":
         monkeypatch.setattr(ClientCore, "is_idle", False)
     return str(request.param)
@@ -44,7 +44,7 @@ def answer(request: Any) -> Any:
     """All but GET, which is never answered."""
     match request:
         case m.SubmitTask():
-            return created(request)
+            return reply_created(request)
         case m.RegisterWorker():
             return m.RegisterReply(request.rid, 1, 30_000, 15_000, 30_000)
         case m.ClaimTask():
@@ -77,21 +77,21 @@ CALLS: dict[str, Callable[[Client], object]] = {
 def check(client: Client, where: str) -> None:
     """Another call works at once, and the core knows of none that nobody waits for."""
     assert client.submit("echo", request_timeout=10).outcome == "created", where
-    assert not client._core.is_wanted, where
+    assert not client._core.has_pending_work, where
 
 
 @pytest.mark.parametrize("name", CALLS)
-@apart
+@in_own_thread
 def test_an_interrupted_call_leaves_nothing(name: str, way: str) -> None:
     call = CALLS[name]
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         call(client)
-        for position in some_of(lambda: call(client), SEED):
-            while way == "alone" and name not in ("events", "no_answer") and client._shell._loan is None:
+        for position in sample_positions(lambda: call(client), SEED):
+            while way == "alone" and name not in ("events", "no_answer") and client._driver._loan is None:
                 client.submit("echo")
             where = f"interrupted at instruction {position} of {name}"
             try:
-                assert at(position, interrupt, lambda: call(client)) < position, f"{where}: swallowed"
+                assert inject_at(position, interrupt, lambda: call(client)) < position, f"{where}: swallowed"
             except Interrupted:
                 pass
             check(client, where)
@@ -99,7 +99,7 @@ def test_an_interrupted_call_leaves_nothing(name: str, way: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["submit", "claim", "no_answer"])
-@apart
+@in_own_thread
 def test_a_new_client_is_not_broken_by_an_interrupted_first_call(name: str) -> None:
     """Its thread may have begun, or not."""
     call = CALLS[name]
@@ -109,10 +109,10 @@ def test_a_new_client_is_not_broken_by_an_interrupted_first_call(name: str) -> N
             call(client)
 
     with FakeBroker(answer) as broker:
-        for position in islice(some_of(first, SEED), 0, None, 3):
+        for position in islice(sample_positions(first, SEED), 0, None, 3):
             with Client(broker.address) as client:
                 try:
-                    at(position, interrupt, lambda client=client: call(client))
+                    inject_at(position, interrupt, lambda client=client: call(client))
                 except Interrupted:
                     pass
                 check(client, f"interrupted at instruction {position} of the first call, {name}")
@@ -128,13 +128,13 @@ def test_a_thread_that_dies_as_it_is_born_is_replaced(monkeypatch: pytest.Monkey
         starts.append(function)
         return start(function, args) if len(starts) > 2 else start(sys.exit, ())
 
-    monkeypatch.setattr(sync_driver, "LOOK_MS", 10)
+    monkeypatch.setattr(sync_driver, "CALLER_POLL_MS", 10)
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         monkeypatch.setattr(_thread, "start_new_thread", stillborn)
         check(client, "after two of them")
 
 
-@apart
+@in_own_thread
 def test_the_first_call_may_be_made_while_its_thread_starts_another_one() -> None:
     """As a signal handler does it."""
     starting = threading._active_limbo_lock  # type: ignore[attr-defined]
@@ -142,7 +142,7 @@ def test_the_first_call_may_be_made_while_its_thread_starts_another_one() -> Non
         client.get(ID, timeout=5)
 
 
-@apart
+@in_own_thread
 def test_an_interrupted_call_on_a_lost_connection_leaves_nothing() -> None:
     with FakeBroker(answer) as broker, Client(broker.address) as client:
 
@@ -151,15 +151,15 @@ def test_an_interrupted_call_on_a_lost_connection_leaves_nothing() -> None:
             client.submit("echo")
 
         client.submit("echo")
-        for position in some_of(call, SEED):
+        for position in sample_positions(call, SEED):
             try:
-                at(position, interrupt, call)
+                inject_at(position, interrupt, call)
             except Interrupted:
                 pass
             check(client, f"interrupted at instruction {position}")
 
 
-@apart
+@in_own_thread
 def test_an_interrupted_close_may_be_said_again() -> None:
     def use() -> Client:
         client = Client(broker.address)
@@ -167,10 +167,10 @@ def test_an_interrupted_close_may_be_said_again() -> None:
         return client
 
     with FakeBroker(answer) as broker:
-        for position in some_of(lambda: use().close(), SEED):
+        for position in sample_positions(lambda: use().close(), SEED):
             client = use()
             try:
-                at(position, interrupt, client.close)
+                inject_at(position, interrupt, client.close)
             except Interrupted:
                 client.close()
         assert_no_client_thread()
@@ -180,15 +180,15 @@ def test_an_interrupted_close_may_be_said_again() -> None:
 
 
 @pytest.mark.parametrize("name", CALLS)
-@apart
+@in_own_thread
 def test_a_call_may_be_made_in_the_middle_of_another_one(name: str) -> None:
     """As a signal handler or a ``__del__`` does it: on the same thread, between any two instructions."""
     call = CALLS[name]
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         call(client)
-        for position in some_of(lambda: call(client), SEED):
+        for position in sample_positions(lambda: call(client), SEED):
             done: list[str] = []
-            at(
+            inject_at(
                 position,
                 lambda done=done: done.append(client.submit("nested", request_timeout=10).outcome),
                 lambda: call(client),
@@ -206,7 +206,7 @@ def test_a_signal_handler_calls_while_its_thread_waits() -> None:
             waits.append(request)
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
             return None
-        return [created(request), m.WaitReply(waits[0].rid, 1, True, {**TASK, "state": "dead"})]
+        return [reply_created(request), m.WaitReply(waits[0].rid, 1, True, {**TASK, "state": "dead"})]
 
     waits: list[Any] = []
     with FakeBroker(answer_late) as broker, Client(broker.address) as client:
@@ -281,7 +281,7 @@ def test_a_call_that_wakes_up_in_the_child_of_a_fork_ends() -> None:
             waits.append(request)
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
             return None
-        return [created(request), m.WaitReply(waits[0].rid, 1, True, {**TASK, "state": "dead"})]
+        return [reply_created(request), m.WaitReply(waits[0].rid, 1, True, {**TASK, "state": "dead"})]
 
     def fork(*_: object) -> None:
         children.append(os.fork())

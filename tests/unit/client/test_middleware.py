@@ -11,11 +11,11 @@ import anyio
 import attrs
 import pytest
 
-from tests.unit.client.fake_broker import FakeBroker, created
+from tests.unit.client.fake_broker import FakeBroker, reply_created
 from tq import Client, ClientMiddleware, Submitted, TaskSpec
 from tq.client.async_client import AsyncClient
-from tq.client.effects import T, Verb
-from tq.client.middleware import Chain
+from tq.client.effects import Operation, T
+from tq.client.middleware import MiddlewareChain
 from tq.errors import Backpressure, BatchRefused, Conflict, InvalidRequest, TqError, to_wire
 from tq.model.task_spec import parse
 from tq.protocol import messages as m
@@ -54,7 +54,7 @@ def both(request: pytest.FixtureRequest) -> Callable[..., Any]:
     """Gives a broker with these answers, and the client at it."""
 
     @contextmanager
-    def made(answer: Callable[[Any], Any] = created) -> Iterator[tuple[FakeBroker, Both]]:
+    def made(answer: Callable[[Any], Any] = reply_created) -> Iterator[tuple[FakeBroker, Both]]:
         with FakeBroker(answer) as broker:
             yield broker, Both(broker.address, request.param)
 
@@ -88,7 +88,7 @@ class Times(ClientMiddleware):
     def __init__(self) -> None:
         self.heard: list[Any] = []
 
-    def around(self, verb: str, steps: Verb[T]) -> Verb[T]:
+    def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
         self.heard.append(verb)
         try:
             result = yield from steps
@@ -154,7 +154,7 @@ def test_an_exception_reaches_the_caller_and_nothing_is_sent(both: Any) -> None:
 def test_around_sees_each_request_and_its_error(both: Any) -> None:
     def answer(request: Any) -> Any:
         return (
-            created(request)
+            reply_created(request)
             if isinstance(request, m.SubmitTask)
             else m.ErrorReply(request.rid, to_wire(Backpressure("no")))
         )
@@ -176,7 +176,7 @@ def test_the_first_around_is_outermost(both: Any) -> None:
         def __init__(self, name: str) -> None:
             self._name = name
 
-        def around(self, verb: str, steps: Verb[T]) -> Verb[T]:
+        def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
             heard.append(f"{self._name} begins")
             result = yield from steps
             heard.append(f"{self._name} ends")
@@ -194,14 +194,14 @@ def test_what_was_begun_is_given_up_with_its_verb(both: Any) -> None:
 
     def answer(request: Any) -> Any:
         if len(request.specs) == 1:
-            return created(request)
+            return reply_created(request)
         batches.append(request)
         if len(batches) == 3:
             are_there.set()
         return None
 
     class BreaksOff(ClientMiddleware):
-        def around(self, verb: str, steps: Verb[T]) -> Verb[T]:
+        def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
             if verb == "submit":
                 if are_there.is_set():
                     broker.drop()
@@ -224,7 +224,7 @@ def test_what_was_begun_is_given_up_with_its_verb(both: Any) -> None:
 
 def test_a_cached_answer_may_take_the_place_of_a_request(both: Any) -> None:
     class Answered(ClientMiddleware):
-        def around(self, verb: str, steps: Verb[T]) -> Verb[T]:
+        def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
             steps.close()
             return "from a cache"  # type: ignore[return-value]
             yield
@@ -238,7 +238,7 @@ def test_a_call_that_is_cancelled_ends_what_is_around_it() -> None:
     heard: list[str] = []
 
     class Ends(ClientMiddleware):
-        def around(self, verb: str, steps: Verb[T]) -> Verb[T]:
+        def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
             try:
                 return (yield from steps)
             finally:
@@ -270,9 +270,9 @@ def test_what_is_no_middleware_is_refused() -> None:
 
 
 def test_only_what_is_overridden_is_asked() -> None:
-    assert not Chain([]).sees_submits
-    assert not Chain([ClientMiddleware()]).sees_submits
-    assert not Chain([Times()]).sees_submits
-    assert Chain([Header("a", "b")]).sees_submits
-    assert not Chain([Header("a", "b")]).sees_requests
-    assert Chain([Times()]).sees_requests
+    assert not MiddlewareChain([]).has_submit_hooks
+    assert not MiddlewareChain([ClientMiddleware()]).has_submit_hooks
+    assert not MiddlewareChain([Times()]).has_submit_hooks
+    assert MiddlewareChain([Header("a", "b")]).has_submit_hooks
+    assert not MiddlewareChain([Header("a", "b")]).has_request_hooks
+    assert MiddlewareChain([Times()]).has_request_hooks

@@ -8,15 +8,15 @@ from tq.client import decode, models
 from tq.client.models import Submitted
 from tq.client.specs import TaskSpec, encode
 from tq.errors import Conflict, NotFound, to_wire
-from tq.model.enums import KEY_HEADER, State
-from tq.model.task_options import NOTES
+from tq.model.enums import PROMISE_KEY_HEADER, State
+from tq.model.task_options import DISPLAYED_FIELDS
 from tq.statemachine.attempts.history import COMPLETED
 from tq.statemachine.views.task_view import HISTORY_FIELDS, TASK_FIELDS
 
 ID = bytes(range(16))
 TEXT = "00010203-0405-0607-0809-0a0b0c0d0e0f"
 TASK = {
-    **dict.fromkeys(NOTES, "n"),
+    **dict.fromkeys(DISPLAYED_FIELDS, "n"),
     "id": ID, "type": "echo", "queue": "default", "priority": 150, "state": "completed", "attempt": 1, "attempts_max": 5,
     "crashes": 0, "snoozes": 0, "stale": 0, "fence": 2048, "created_ms": 1500, "due_ms": None, "started_ms": 2000,
     "ended_ms": 3000, "expires_ms": None, "deadline_ms": 9000, "timeout_ms": 250, "reason": None, "replaced_by": None, "cancelling": False,
@@ -34,7 +34,7 @@ def test_every_field_of_a_task_has_its_place() -> None:
     assert set(TASK["history"][0]) == set(HISTORY_FIELDS)  # type: ignore[index]
     info = decode.task_info(TASK, 77)
     assert info.more == {}
-    assert all(getattr(info, name) == "n" for name in NOTES)
+    assert all(getattr(info, name) == "n" for name in DISPLAYED_FIELDS)
     assert info.history[0].more == {}
     assert (info.id, info.index, info.fence, info.ended) == (TEXT, 77, 2048, True)
     assert (info.created_at, info.started_at, info.ended_at, info.deadline_at) == (1.5, 2.0, 3.0, 9.0)
@@ -47,7 +47,7 @@ def test_every_field_of_a_task_has_its_place() -> None:
 
 
 def test_a_promise_shows_its_key() -> None:
-    promise = {**TASK, "headers": {KEY_HEADER: "order-17"}}
+    promise = {**TASK, "headers": {PROMISE_KEY_HEADER: "order-17"}}
     assert decode.task_info({**promise, "payload": b"{}"}, 1).arguments == "key='order-17'"
     assert decode.task_info({**promise, "payload": b'{"question": "?"}'}, 1).arguments == "key='order-17', question='?'"
 

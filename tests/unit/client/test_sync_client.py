@@ -14,11 +14,11 @@ from typing import Any
 
 import pytest
 
-from tests.unit.client.fake_broker import CLOSE, FakeBroker, created
+from tests.unit.client.fake_broker import CLOSE, FakeBroker, reply_created
 from tq import Client, TaskSpec
 from tq.client import sync_client
-from tq.client.blocking_warning import CallerGone, call_for
-from tq.client.io.sync_driver import Shell
+from tq.client.blocking_warning import CallerGone, call_for_coroutine
+from tq.client.io.sync_driver import SyncDriver
 from tq.errors import (
     Backpressure,
     BatchRefused,
@@ -46,7 +46,9 @@ def error(request: Any, what: Exception) -> m.ErrorReply:
 def assert_no_client_thread() -> None:
     """One that has said that it ends has a few instructions left."""
     end_s = time.monotonic() + 10
-    while [frame for frame in sys._current_frames().values() if _bottom(frame).f_code is Shell._loop.__code__]:
+    while [
+        frame for frame in sys._current_frames().values() if _bottom(frame).f_code is SyncDriver._run_io_thread.__code__
+    ]:
         assert time.monotonic() < end_s
         time.sleep(0.001)
 
@@ -76,14 +78,14 @@ def test_a_client_that_cannot_be_made_says_what_is_wrong(values: dict[str, Any])
 
 
 def test_who_gives_a_task_for_its_id_is_helped() -> None:
-    with FakeBroker(created) as broker, Client(broker.address) as client:
+    with FakeBroker(reply_created) as broker, Client(broker.address) as client:
         task: Any = client.submit("echo")
         with pytest.raises(InvalidRequest, match=r"`\.id`"):
             client.get(task)
 
 
 def test_submit_gives_an_id_and_the_broker_the_task() -> None:
-    with FakeBroker(created) as broker, Client(broker.address) as client:
+    with FakeBroker(reply_created) as broker, Client(broker.address) as client:
         done = client.submit("echo", b"hello", priority=7)
         (request,) = broker.requests
         from tq.model.task_spec import parse
@@ -110,7 +112,7 @@ def test_refusals_are_raised_with_their_class() -> None:
 
 
 def test_many_threads_share_one_connection() -> None:
-    with FakeBroker(created) as broker, Client(broker.address) as client:
+    with FakeBroker(reply_created) as broker, Client(broker.address) as client:
         ids: set[str] = set()
 
         def submit() -> None:
@@ -155,7 +157,7 @@ def test_a_lost_connection_is_made_good() -> None:
         if not lost:
             lost.append(request)
             return CLOSE
-        return created(request)
+        return reply_created(request)
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         client.submit("echo", b"once")
@@ -165,7 +167,7 @@ def test_a_lost_connection_is_made_good() -> None:
 
 
 def test_lost_between_calls_too() -> None:
-    with FakeBroker(created) as broker, Client(broker.address) as client:
+    with FakeBroker(reply_created) as broker, Client(broker.address) as client:
         client.submit("echo")
         broker.drop()
         client.submit("echo")
@@ -192,7 +194,7 @@ def test_the_time_out_holds_while_another_thread_reads() -> None:
     held: list[Any] = []
 
     def answer(request: Any) -> Any:
-        return held.append(request) if isinstance(request, m.WaitTask) else None if held else created(request)
+        return held.append(request) if isinstance(request, m.WaitTask) else None if held else reply_created(request)
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         client.submit("echo")
@@ -214,7 +216,7 @@ def test_a_time_out_may_be_as_long_as_one_likes(timeout: float) -> None:
             return m.WaitReply(request.rid, 1, True, {**TASK, "state": "dead"})
         if isinstance(request, m.Subscribe):
             return m.SubscribeReply(request.rid, 1, True)
-        return created(request) if isinstance(request, m.SubmitTask) else m.UnsubscribeReply(request.rid)
+        return reply_created(request) if isinstance(request, m.SubmitTask) else m.UnsubscribeReply(request.rid)
 
     with FakeBroker(answer) as broker, Client(broker.address, timeout=timeout) as client:
         for _ in range(3):
@@ -248,7 +250,7 @@ def test_close_tells_whether_a_request_was_sent() -> None:
 def test_the_next_address_is_tried() -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         dead = f"127.0.0.1:{free.getsockname()[1]}"
-    with FakeBroker(created) as broker, Client([dead, broker.address]) as client:
+    with FakeBroker(reply_created) as broker, Client([dead, broker.address]) as client:
         assert client.submit("echo").outcome == "created"
 
 
@@ -257,7 +259,7 @@ def test_large_frames_both_ways() -> None:
         return (
             m.GetReply(request.rid, 1, {**TASK, "payload": bytes(9 << 20)})
             if isinstance(request, m.GetTask)
-            else created(request)
+            else reply_created(request)
         )
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
@@ -308,7 +310,7 @@ def test_close_of_a_client_that_was_never_used() -> None:
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_is_refused_and_the_parent_goes_on() -> None:
-    with FakeBroker(created) as broker, Client(broker.address) as client:
+    with FakeBroker(reply_created) as broker, Client(broker.address) as client:
         client.submit("echo")
 
         def child(pipe: Any) -> None:
@@ -334,7 +336,7 @@ def test_a_forked_child_is_refused_and_the_parent_goes_on() -> None:
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_client_that_was_not_used_yet_works_on_both_sides_of_a_fork() -> None:
     """As where a server imports the application and then forks its workers."""
-    with FakeBroker(created) as broker, Client(broker.address, timeout=10) as client:
+    with FakeBroker(reply_created) as broker, Client(broker.address, timeout=10) as client:
         child = os.fork()
         if child == 0:
             code = 99
@@ -368,13 +370,13 @@ def test_a_large_batch_is_cut_and_answered_in_order() -> None:
 
 
 def test_a_batch_is_cut_by_bytes() -> None:
-    with FakeBroker(created) as broker, Client(broker.address) as client:
+    with FakeBroker(reply_created) as broker, Client(broker.address) as client:
         client.submit_many([TaskSpec("echo", bytes(5 << 20))] * 5)
         assert [len(request.specs) for request in broker.requests] == [2, 2, 1]
 
 
 def test_items_that_cannot_be_sent_are_told_in_their_place() -> None:
-    with FakeBroker(created) as broker, Client(broker.address) as client:
+    with FakeBroker(reply_created) as broker, Client(broker.address) as client:
         tasks = [
             TaskSpec("echo"),
             TaskSpec("echo", "text"),
@@ -390,7 +392,7 @@ def test_items_that_cannot_be_sent_are_told_in_their_place() -> None:
 def test_failed_parts_of_a_large_batch_are_told_by_item() -> None:
     def answer(request: Any) -> Any:
         if len(request.specs) == 1_000:
-            return created(request)
+            return reply_created(request)
         return error(request, Backpressure("full"))
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
@@ -405,7 +407,7 @@ def test_atomic_batches() -> None:
     def answer(request: Any) -> Any:
         assert request.atomic
         if len(request.specs) == 3:
-            return created(request)
+            return reply_created(request)
         refused = to_wire(Conflict("taken"))
         return m.SubmitReply(request.rid, 1, [[6, None, None, to_wire(Conflict("other"))], [2, 3, ID, refused]])
 
@@ -435,7 +437,7 @@ def test_all_duplicates_are_no_refusal() -> None:
 
 def test_reads_ask_for_what_was_seen() -> None:
     def answer(request: Any) -> Any:
-        return m.GetReply(request.rid, 44, TASK) if isinstance(request, m.GetTask) else created(request)
+        return m.GetReply(request.rid, 44, TASK) if isinstance(request, m.GetTask) else reply_created(request)
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         client.submit("echo")
@@ -587,7 +589,7 @@ def test_events_end_when_nothing_comes_or_the_client_is_closed() -> None:
 
 
 def test_events_end_for_a_coroutine_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sync_client, "LOOK_S", 0.01)
+    monkeypatch.setattr(sync_client, "CANCEL_POLL_S", 0.01)
     gone = threading.Event()
 
     def answer(request: Any) -> Any:
@@ -595,10 +597,10 @@ def test_events_end_for_a_coroutine_that_is_gone(monkeypatch: pytest.MonkeyPatch
         return m.UnsubscribeReply(request.rid) if is_end else m.SubscribeReply(request.rid, 9, False)
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
-        assert call_for(gone, lambda: list(client.events(timeout=0.05))) == []
+        assert call_for_coroutine(gone, lambda: list(client.events(timeout=0.05))) == []
         gone.set()
         with pytest.raises(CallerGone):
-            call_for(gone, lambda: next(client.events()))
+            call_for_coroutine(gone, lambda: next(client.events()))
 
 
 def test_a_subscription_that_is_not_answered_is_ended() -> None:
@@ -607,7 +609,7 @@ def test_a_subscription_that_is_not_answered_is_ended() -> None:
     def answer(request: Any) -> Any:
         if isinstance(request, m.Unsubscribe):
             ended.set()
-        return created(request) if isinstance(request, m.SubmitTask) else None
+        return reply_created(request) if isinstance(request, m.SubmitTask) else None
 
     with FakeBroker(answer) as broker, Client(broker.address, timeout=0.2) as client:
         with pytest.raises(BrokerUnavailable):
@@ -732,7 +734,7 @@ def test_a_callback_that_fails_ends_nothing(capsys: pytest.CaptureFixture[str]) 
     worker = Worker()
 
     def answer(request: Any) -> Any:
-        return created(request) if isinstance(request, m.SubmitTask) else worker(request)
+        return reply_created(request) if isinstance(request, m.SubmitTask) else worker(request)
 
     with FakeBroker(answer) as broker, Client(broker.address) as client:
         client.register_worker(["echo"], on_cancel=lambda cancels: cancels.nothing)
@@ -743,7 +745,7 @@ def test_a_callback_that_fails_ends_nothing(capsys: pytest.CaptureFixture[str]) 
 
 def test_a_session_that_was_not_opened_hears_of_no_cancels() -> None:
     def answer(request: Any) -> Any:
-        return created(request) if isinstance(request, m.SubmitTask) else error(request, Backpressure("full"))
+        return reply_created(request) if isinstance(request, m.SubmitTask) else error(request, Backpressure("full"))
 
     told: list[Any] = []
     with FakeBroker(answer) as broker, Client(broker.address) as client:

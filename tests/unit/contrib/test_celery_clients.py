@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tq.auth import api_keys
-from tq.contrib.celery_clients import hidden
+from tq.contrib.celery_clients import redact_url
 from tq.sim.random import SeededRandom
 
 
@@ -13,6 +13,6 @@ from tq.sim.random import SeededRandom
 def test_a_key_is_not_shown_wherever_it_was_typed(url: str) -> None:
     key = api_keys.new(SeededRandom(7)).text
     secret = key.rpartition("_")[2]
-    shown = hidden(url.format(key, key))
+    shown = redact_url(url.format(key, key))
     assert secret not in shown
     assert shown.startswith("tq://")

@@ -8,7 +8,7 @@ import pytest
 from syrupy.assertion import SnapshotAssertion
 
 from tq.contrib.celery import Celery, chord, group
-from tq.contrib.celery_clients import parse
+from tq.contrib.celery_clients import parse_url
 from tq.errors import TqError
 
 
@@ -42,5 +42,5 @@ def test_celery_api_messages(snapshot: SnapshotAssertion) -> None:
 
 
 def test_broker_url_messages(snapshot: SnapshotAssertion) -> None:
-    assert capture_error(lambda: parse("redis://:secret@host:6379")) == snapshot
-    assert capture_error(lambda: parse("tq://host:7379/1")) == snapshot
+    assert capture_error(lambda: parse_url("redis://:secret@host:6379")) == snapshot
+    assert capture_error(lambda: parse_url("tq://host:7379/1")) == snapshot

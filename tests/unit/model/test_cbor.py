@@ -203,7 +203,7 @@ def test_round_trip_and_tail(value: Any, tail: bytes) -> None:
 @given(st.lists(st.binary(max_size=12), max_size=4))
 def test_what_is_joined_is_read_as_one_array(datas: list[bytes]) -> None:
     try:
-        expected = cbor.loads_shaped(cbor.head_of_array(len(datas)) + b"".join(datas))
+        expected = cbor.loads_shaped(cbor.array_header(len(datas)) + b"".join(datas))
     except ValueError:
         with pytest.raises(ValueError, match="CBOR"):
             cbor.loads_joined(datas)
@@ -222,9 +222,9 @@ def test_what_is_written_by_hand_is_as_the_library_writes_it() -> None:
         assert cbor.dumps_bytes(data) == cbor.dumps(data)
     for bits in range(64):
         for number in ((1 << bits) - 1, 1 << bits, (1 << bits) + 1):
-            assert cbor.dumps_whole(number) == cbor.dumps(number)
+            assert cbor.dumps_uint(number) == cbor.dumps(number)
     for count in [*range(300), 65_535]:
-        assert cbor.head_of_array(count) + b"\xf6" * count == cbor.dumps([None] * count)
+        assert cbor.array_header(count) + b"\xf6" * count == cbor.dumps([None] * count)
 
 
 @pytest.mark.parametrize(
@@ -235,9 +235,9 @@ def test_what_is_written_by_hand_is_as_the_library_writes_it() -> None:
 def test_values_are_counted_by_their_heads(value: Any) -> None:
     count = values_in(value)
     raw = cbor.dumps(value)
-    cbor.check_values([raw, raw], 2 * count)
+    cbor.check_value_count([raw, raw], 2 * count)
     with pytest.raises(ValueError, match="more than"):
-        cbor.check_values([raw, raw], 2 * count - 1)
+        cbor.check_value_count([raw, raw], 2 * count - 1)
 
 
 def values_in(value: Any) -> int:

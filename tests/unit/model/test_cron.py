@@ -10,7 +10,7 @@ import pytest
 
 from tq.errors import InvalidRequest
 from tq.limits import DAY_MS, HOUR_MS, MINUTE_MS, TIME_MS_MAX
-from tq.model.cron import fault_of, show, times
+from tq.model.cron import describe_mistake, format_local_time, get_timetable
 
 
 def ms(*moment: int) -> int:
@@ -20,11 +20,11 @@ def ms(*moment: int) -> int:
 def shown(expression: str, zone: str, after_ms: int, count: int) -> list[str]:
     found = []
     for _ in range(count):
-        next_ms = times(expression, zone).after(after_ms)
+        next_ms = get_timetable(expression, zone).next_after(after_ms)
         assert next_ms is not None
         assert next_ms > after_ms
         after_ms = next_ms
-        found.append(show(after_ms, zone))
+        found.append(format_local_time(after_ms, zone))
     return found
 
 
@@ -48,7 +48,7 @@ def test_elapsed_time_counts_where_there_is_a_star() -> None:
     start_ms = ms(2024, 10, 26, 23, 59)
     found = shown("*/15 * * * *", "Europe/Berlin", start_ms, 16)
     assert found[3:12:4] == ["2024-10-27 02:45 CEST", "2024-10-27 02:45 CET", "2024-10-27 03:45 CET"]
-    assert times("@every 90s", "Europe/Berlin").after(ms(2024, 3, 31, 1)) == ms(2024, 3, 31, 1, 1, 30)
+    assert get_timetable("@every 90s", "Europe/Berlin").next_after(ms(2024, 3, 31, 1)) == ms(2024, 3, 31, 1, 1, 30)
 
 
 CHANGES = {
@@ -84,7 +84,7 @@ def test_the_rules_hold_wherever_clocks_are_changed(zone: str) -> None:
                 if is_due:
                     wanted.append(minute)
             found, after_ms = [], round(begin.timestamp() * 1000)
-            while (next_ms := times(expression, zone).after(after_ms)) is not None and next_ms <= minutes[
+            while (next_ms := get_timetable(expression, zone).next_after(after_ms)) is not None and next_ms <= minutes[
                 -1
             ].timestamp() * 1000:
                 after_ms = next_ms
@@ -100,10 +100,14 @@ def test_rare_days_are_found() -> None:
 
 def test_start_and_end_bound_the_times() -> None:
     start_ms, end_ms = ms(2026, 5, 1), ms(2026, 5, 2)
-    daily = times("@daily", "UTC", start_ms, end_ms)
-    assert [daily.after(ms(2026, 1, 1)), daily.after(start_ms), daily.after(end_ms)] == [start_ms, end_ms, None]
-    every = times("@every 1h", "UTC", start_ms + 5 * MINUTE_MS, None)
-    assert every.after(start_ms + HOUR_MS) == start_ms + HOUR_MS + 5 * MINUTE_MS
+    daily = get_timetable("@daily", "UTC", start_ms, end_ms)
+    assert [daily.next_after(ms(2026, 1, 1)), daily.next_after(start_ms), daily.next_after(end_ms)] == [
+        start_ms,
+        end_ms,
+        None,
+    ]
+    every = get_timetable("@every 1h", "UTC", start_ms + 5 * MINUTE_MS, None)
+    assert every.next_after(start_ms + HOUR_MS) == start_ms + HOUR_MS + 5 * MINUTE_MS
 
 
 @pytest.mark.parametrize(
@@ -122,7 +126,7 @@ def test_start_and_end_bound_the_times() -> None:
 )
 def test_what_makes_no_sense_is_refused(expression: str, zone: str, said: str) -> None:
     with pytest.raises(InvalidRequest, match=said):
-        times(expression, zone)
+        get_timetable(expression, zone)
 
 
 @pytest.mark.parametrize("expression", ["0 3 * * *", "* * * * *", "@every 1h", "59 23 31 12 *"])
@@ -130,9 +134,9 @@ def test_what_makes_no_sense_is_refused(expression: str, zone: str, said: str) -
 def test_there_are_no_times_where_the_calendar_ends(expression: str, zone: str) -> None:
     last_ms = ms(9999, 1, 1)
     for moment_ms in (*range(last_ms - 3 * DAY_MS, last_ms + 3 * DAY_MS, HOUR_MS), ms(9999, 12, 31, 23), TIME_MS_MAX):
-        found_ms = times(expression, zone).after(moment_ms)
-        assert found_ms is None or (moment_ms < found_ms <= last_ms and show(found_ms, zone))
-    assert times(expression, zone, TIME_MS_MAX).after(0) is None
+        found_ms = get_timetable(expression, zone).next_after(moment_ms)
+        assert found_ms is None or (moment_ms < found_ms <= last_ms and format_local_time(found_ms, zone))
+    assert get_timetable(expression, zone, TIME_MS_MAX).next_after(0) is None
 
 
 @pytest.mark.parametrize(
@@ -149,24 +153,24 @@ def test_there_are_no_times_where_the_calendar_ends(expression: str, zone: str) 
     ],
 )
 def test_a_step_that_is_longer_than_its_field_is_a_fault_and_runs_as_it_did(expression: str, said: str) -> None:
-    assert re.search(said, fault_of(expression, "UTC") or "")
-    assert times(expression, "UTC").after(0) is not None
+    assert re.search(said, describe_mistake(expression, "UTC") or "")
+    assert get_timetable(expression, "UTC").next_after(0) is not None
 
 
 @pytest.mark.parametrize(
     "expression", ["*/60 * * * *", "0 */24 * * *", "*/45 9-17 * * MON-FRI", "0 0 */31 * *", "@daily", "@every 90m"]
 )
 def test_what_does_what_it_says(expression: str) -> None:
-    assert fault_of(expression, "UTC", 0, ms(2030, 1, 1)) is None
+    assert describe_mistake(expression, "UTC", 0, ms(2030, 1, 1)) is None
 
 
 def test_a_window_that_no_run_falls_into() -> None:
     noon, evening = ms(2026, 5, 1, 12), ms(2026, 5, 1, 18)
-    assert "before it starts" in (fault_of("@hourly", "UTC", evening, noon) or "")
+    assert "before it starts" in (describe_mistake("@hourly", "UTC", evening, noon) or "")
     for expression in ("0 3 * * *", "@yearly"):
-        assert "no run" in (fault_of(expression, "UTC", noon, evening) or "")
-    assert fault_of("@every 5h", "UTC", noon, evening) is None
-    assert fault_of("@daily", "UTC", None, ms(1970, 1, 2)) is None, "it is over, and was right"
+        assert "no run" in (describe_mistake(expression, "UTC", noon, evening) or "")
+    assert describe_mistake("@every 5h", "UTC", noon, evening) is None
+    assert describe_mistake("@daily", "UTC", None, ms(1970, 1, 2)) is None, "it is over, and was right"
 
 
 @pytest.mark.parametrize(
@@ -182,5 +186,5 @@ def test_a_window_that_no_run_falls_into() -> None:
 )
 def test_a_zone_is_suggested_only_for_a_misspelling(typed: str, meant: str | None) -> None:
     with pytest.raises(InvalidRequest) as raised:
-        times("@daily", typed)
+        get_timetable("@daily", typed)
     assert raised.value.message.partition("Did you mean ")[2] == (f"{meant!r}?" if meant else "")

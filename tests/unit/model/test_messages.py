@@ -35,9 +35,14 @@ def test_task_option_errors(snapshot: SnapshotAssertion) -> None:
 
 
 def test_cron_errors(snapshot: SnapshotAssertion) -> None:
-    messages = [message_of(cron.times, text, "UTC") for text in ("61 * * * *", "0 3 * *", "@every 20ms", "0 0 30 2 *")]
-    messages += [message_of(cron.times, "@daily", zone) for zone in ("Berlin", "PST")]
-    messages += [str(cron.fault_of("*/90 * * * *", "UTC")), str(cron.fault_of("@yearly", "UTC", 1_000, 2_000))]
+    messages = [
+        message_of(cron.get_timetable, text, "UTC") for text in ("61 * * * *", "0 3 * *", "@every 20ms", "0 0 30 2 *")
+    ]
+    messages += [message_of(cron.get_timetable, "@daily", zone) for zone in ("Berlin", "PST")]
+    messages += [
+        str(cron.describe_mistake("*/90 * * * *", "UTC")),
+        str(cron.describe_mistake("@yearly", "UTC", 1_000, 2_000)),
+    ]
     assert "\n".join(messages) == snapshot
 
 

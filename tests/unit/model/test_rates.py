@@ -58,14 +58,14 @@ def test_no_span_of_time_has_more_than_the_rate_and_the_burst(rate: Rate, asked:
     now, moment, starts = 1_700_000_000_000, 0, []
     for wait, wanted in asked:
         now += wait
-        count = min(wanted, rate.free(moment, now))
+        count = min(wanted, rate.available(moment, now))
         if count:
-            moment = rate.taken(moment, now, count)
+            moment = rate.consume(moment, now, count)
             starts.append((now, count))
-        if not rate.free(moment, now):
-            opens = rate.opens_ms(moment)
-            assert not rate.free(moment, opens - 1)
-            assert rate.free(moment, opens)
+        if not rate.available(moment, now):
+            opens = rate.next_start_ms(moment)
+            assert not rate.available(moment, opens - 1)
+            assert rate.available(moment, opens)
     for first, (began, _) in enumerate(starts):
         total = 0
         for at, count in starts[first:]:
@@ -75,7 +75,7 @@ def test_no_span_of_time_has_more_than_the_rate_and_the_burst(rate: Rate, asked:
 
 def test_what_is_given_back_may_start_again() -> None:
     rate = Rate(10, 1_000, 2)
-    moment = rate.taken(0, 1_000, 2)
-    assert rate.free(moment, 1_000) == 0
-    assert rate.free(rate.taken(moment, 1_000, -1), 1_000) == 1
-    assert rate.free(rate.taken(0, 1_000, -5), 1_000) == 2, "never more than the burst"
+    moment = rate.consume(0, 1_000, 2)
+    assert rate.available(moment, 1_000) == 0
+    assert rate.available(rate.consume(moment, 1_000, -1), 1_000) == 1
+    assert rate.available(rate.consume(0, 1_000, -5), 1_000) == 2, "never more than the burst"

@@ -264,7 +264,7 @@ def test_the_short_way_reads_what_the_long_one_does(task: Spec, changes: list[tu
         raw[at % len(raw)] = byte
     short = task_spec._read_short(bytes(raw[: len(raw) - cut]))
     if short is not None:
-        assert short == task_spec._read_by_hand(bytes(raw[: len(raw) - cut]))
+        assert short == task_spec._read_general(bytes(raw[: len(raw) - cut]))
     elif not changes and not cut:
         assert raw[:1] != b"\x86"
 

@@ -7,17 +7,17 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.unit.client.fake_broker import FakeBroker, created
+from tests.unit.client.fake_broker import FakeBroker, reply_created
 from tq.auth import api_keys
 from tq.errors import ConfigError
-from tq.net.connect import APART_MS, Place, Way, dialing, wait_here
-from tq.net.options import Access
+from tq.net.connect import ATTEMPT_DELAY_MS, AddressInfo, ConnectedSocket, connect_steps, run_blocking
+from tq.net.options import ConnectionOptions
 from tq.sim.random import SeededRandom
 
 ADDRESS = ("broker.test", 7)
 
 
-def place(sock: socket.socket, family: int = socket.AF_INET) -> Place:
+def place(sock: socket.socket, family: int = socket.AF_INET) -> AddressInfo:
     return (family, socket.SOCK_STREAM, 6, "", sock.getsockname())
 
 
@@ -38,15 +38,15 @@ def deaf() -> Iterator[socket.socket]:
 
 
 def test_the_next_one_is_tried_a_quarter_of_a_second_later(deaf: socket.socket, listener: socket.socket) -> None:
-    steps = dialing(Access("here"), ADDRESS, [place(deaf), place(listener)])
+    steps = connect_steps(ConnectionOptions("here"), ADDRESS, [place(deaf), place(listener)])
     wait = next(steps)
-    assert (len(wait.writing), wait.ms) == (1, APART_MS)
+    assert (len(wait.writing), wait.timeout_ms) == (1, ATTEMPT_DELAY_MS)
     wait = steps.send([])  # the time is over
-    assert (len(wait.writing), wait.ms) == (2, None), "the first one goes on"
+    assert (len(wait.writing), wait.timeout_ms) == (2, None), "the first one goes on"
     taken = wait.writing[1]
     with pytest.raises(StopIteration) as done:
         steps.send([taken])
-    assert done.value.value == Way(taken, None)
+    assert done.value.value == ConnectedSocket(taken, None)
     assert wait.writing[0].fileno() == -1, "the other one is closed"
     taken.close()
 
@@ -54,18 +54,22 @@ def test_the_next_one_is_tried_a_quarter_of_a_second_later(deaf: socket.socket, 
 def test_one_that_refuses_costs_no_time(listener: socket.socket) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))  # and does not listen
-        sock, _auth = wait_here(dialing(Access("here"), ADDRESS, [place(closed), place(listener)]), APART_MS // 2)
+        sock, _auth = run_blocking(
+            connect_steps(ConnectionOptions("here"), ADDRESS, [place(closed), place(listener)]), ATTEMPT_DELAY_MS // 2
+        )
         assert sock.getpeername() == listener.getsockname()
         sock.close()
         with pytest.raises(ConnectionRefusedError):
-            wait_here(dialing(Access("here"), ADDRESS, [place(closed)]), 5_000)
+            run_blocking(connect_steps(ConnectionOptions("here"), ADDRESS, [place(closed)]), 5_000)
 
 
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
 def test_families_take_turns(deaf: socket.socket) -> None:
     """A network without the one must not cost a wait for each of its addresses."""
     with socket.create_server(("::1", 0), family=socket.AF_INET6) as other:
-        steps = dialing(Access("here"), ADDRESS, [place(deaf), place(deaf), place(other, socket.AF_INET6)])
+        steps = connect_steps(
+            ConnectionOptions("here"), ADDRESS, [place(deaf), place(deaf), place(other, socket.AF_INET6)]
+        )
         next(steps)
         assert [sock.family for sock in steps.send([]).writing] == [socket.AF_INET, socket.AF_INET6]
         steps.close()
@@ -75,7 +79,9 @@ def test_who_closes_meanwhile_does_not_wait(deaf: socket.socket) -> None:
     ours, theirs = socket.socketpair()
     theirs.send(b"x")
     with ours, theirs, pytest.raises(TimeoutError, match="cancelled"):
-        wait_here(dialing(Access("here"), ADDRESS, [place(deaf)]), 60_000, (ours.fileno(), lambda: True))
+        run_blocking(
+            connect_steps(ConnectionOptions("here"), ADDRESS, [place(deaf)]), 60_000, (ours.fileno(), lambda: True)
+        )
 
 
 def test_a_key_goes_to_no_other_machine_in_plain_text(listener: socket.socket, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,15 +92,15 @@ def test_a_key_goes_to_no_other_machine_in_plain_text(listener: socket.socket, m
     monkeypatch.setattr(socket, "socket", Elsewhere)
     key = api_keys.new(SeededRandom(1)).text
     with pytest.raises(ConfigError, match=r"plain text.*tqs://broker\.test:7"):
-        wait_here(dialing(Access("here", api_key=key), ADDRESS, [place(listener)]), 5_000)
-    for access in (Access("here", api_key=key, insecure=True), Access("here")):
-        wait_here(dialing(access, ADDRESS, [place(listener)]), 5_000).socket.close()
+        run_blocking(connect_steps(ConnectionOptions("here", api_key=key), ADDRESS, [place(listener)]), 5_000)
+    for access in (ConnectionOptions("here", api_key=key, insecure=True), ConnectionOptions("here")):
+        run_blocking(connect_steps(access, ADDRESS, [place(listener)]), 5_000).socket.close()
 
 
 def test_on_this_machine_it_may() -> None:
     key = api_keys.new(SeededRandom(1)).text
-    with FakeBroker(created) as broker:
+    with FakeBroker(reply_created) as broker:
         host, port = broker.address.split(":")
         with socket.socket() as sock:
             sock.connect((host, int(port)))
-            Access("here", api_key=key).check_plain(sock, (host, int(port)))
+            ConnectionOptions("here", api_key=key).check_plaintext_allowed(sock, (host, int(port)))

@@ -11,7 +11,7 @@ import pytest
 from tests.support.certificates import Signer
 from tq.auth import api_keys
 from tq.errors import ConfigError, InvalidRequest
-from tq.net.options import Access
+from tq.net.options import ConnectionOptions
 from tq.sim.random import SeededRandom
 
 KEY, OTHER = (api_keys.new(SeededRandom(seed)).text for seed in (1, 2))
@@ -24,13 +24,13 @@ def nothing_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_who_says_nothing_shows_nothing() -> None:
-    access = Access("a:1")
-    assert (access.auth(), access.tls) == (None, None)
+    access = ConnectionOptions("a:1")
+    assert (access.read_auth(), access.tls) == (None, None)
 
 
 @pytest.mark.parametrize("brokers", ["tqs://a:1,b:2", "a:1,tqs://b:2", ["tqs://a:1", "b:2"]])
 def test_one_address_with_tls_speaks_for_all(brokers: Any) -> None:
-    access = Access(brokers)
+    access = ConnectionOptions(brokers)
     assert access.tls is not None
     assert access.addresses == [("a", 1), ("b", 2)]
 
@@ -48,10 +48,10 @@ def test_one_address_with_tls_speaks_for_all(brokers: Any) -> None:
 def test_an_address_may_have_the_key(brokers: Any, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """As in Celery's configuration. It goes before the environment, which is of all programs."""
     monkeypatch.setenv("TQ_API_KEY", OTHER)
-    access = Access(brokers)
+    access = ConnectionOptions(brokers)
     assert access.addresses == [("a", 1), ("b", 2)]
-    assert access.auth() == ["key", key]
-    assert Access(brokers, api_key=OTHER).auth() == ["key", OTHER]
+    assert access.read_auth() == ["key", key]
+    assert ConnectionOptions(brokers, api_key=OTHER).read_auth() == ["key", OTHER]
 
 
 @pytest.mark.parametrize(
@@ -59,17 +59,17 @@ def test_an_address_may_have_the_key(brokers: Any, key: str, monkeypatch: pytest
 )
 def test_a_wrong_address_does_not_repeat_the_key(brokers: str) -> None:
     with pytest.raises(InvalidRequest) as refusal:
-        Access(brokers)
+        ConnectionOptions(brokers)
     assert KEY[-20:] not in f"{refusal.value} {refusal.value.detail}"
 
 
 def test_whoever_names_a_signer_wants_tls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ca_file = Signer(tmp_path).ca_file
-    assert Access("a:1", ca_file=ca_file).tls is not None
+    assert ConnectionOptions("a:1", ca_file=ca_file).tls is not None
     monkeypatch.setenv("TQ_CA_FILE", ca_file)
-    assert Access("a:1").tls is not None
-    assert Access("a:1", tls=False).tls is None
-    assert Access("tq://a:1").tls is None
+    assert ConnectionOptions("a:1").tls is not None
+    assert ConnectionOptions("a:1", tls=False).tls is None
+    assert ConnectionOptions("tq://a:1").tls is None
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_whoever_names_a_signer_wants_tls(tmp_path: Path, monkeypatch: pytest.Mo
 )  # fmt: skip
 def test_what_does_not_fit_together_is_refused(brokers: str, more: dict[str, Any]) -> None:
     with pytest.raises(InvalidRequest):
-        Access(brokers, **more)
+        ConnectionOptions(brokers, **more)
 
 
 def test_a_file_is_read_again_for_each_connection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,37 +86,37 @@ def test_a_file_is_read_again_for_each_connection(tmp_path: Path, monkeypatch: p
     file.touch(0o600)
     file.write_text(f"{KEY}\n")
     monkeypatch.setenv("TQ_API_KEY_FILE", str(file))
-    access = Access("a:1")
-    assert access.auth() == ["key", KEY]
+    access = ConnectionOptions("a:1")
+    assert access.read_auth() == ["key", KEY]
     file.write_text(f"{OTHER}\n{KEY}\n")
-    assert access.auth() == ["key", OTHER]
-    assert Access("a:1", api_key=KEY).auth() == ["key", KEY]
+    assert access.read_auth() == ["key", OTHER]
+    assert ConnectionOptions("a:1", api_key=KEY).read_auth() == ["key", KEY]
     monkeypatch.setenv("TQ_API_KEY", KEY)
-    assert Access("a:1").auth() == ["key", KEY]
+    assert ConnectionOptions("a:1").read_auth() == ["key", KEY]
 
 
 def test_a_secret_that_somebody_chose_is_shown_as_it_is(tmp_path: Path) -> None:
     file = tmp_path / "ana.key"
     file.touch(0o600)
     file.write_text("ana:richtig großes Pferd\n", encoding="utf-8")
-    assert Access("a:1", api_key=file).auth() == ["key", "ana:richtig großes Pferd"]
-    assert Access("a:1", api_key="ana:correct horse").auth() == ["key", "ana:correct horse"]
+    assert ConnectionOptions("a:1", api_key=file).read_auth() == ["key", "ana:richtig großes Pferd"]
+    assert ConnectionOptions("a:1", api_key="ana:correct horse").read_auth() == ["key", "ana:correct horse"]
 
 
 def test_what_is_wrong_is_told_at_once(tmp_path: Path) -> None:
     with pytest.raises(InvalidRequest, match="wrong or missing character") as told:
-        Access("a:1", api_key=KEY[:-1] + "x")
+        ConnectionOptions("a:1", api_key=KEY[:-1] + "x")
     assert KEY[16:-1] not in str(told.value)
     file = tmp_path / "key"
     with pytest.raises(ConfigError, match=r"cannot read.*No such file"):
-        Access("a:1", api_key=file)
+        ConnectionOptions("a:1", api_key=file)
     file.write_text("secret")
     with pytest.raises(InvalidRequest, match=r"/key: .* malformed"):
-        Access("a:1", api_key=file)
+        ConnectionOptions("a:1", api_key=file)
     with pytest.raises(ConfigError, match="no PEM certificate"):
-        Access("a:1", ca_file=file)
+        ConnectionOptions("a:1", ca_file=file)
     with pytest.raises(ConfigError, match="cannot read the CA"):
-        Access("a:1", ca_file=tmp_path / "gone")
+        ConnectionOptions("a:1", ca_file=tmp_path / "gone")
 
 
 def test_a_file_that_everybody_can_read_is_taken_with_a_warning(tmp_path: Path) -> None:
@@ -124,10 +124,10 @@ def test_a_file_that_everybody_can_read_is_taken_with_a_warning(tmp_path: Path) 
     file.write_text(KEY)
     file.chmod(0o644)
     with pytest.warns(UserWarning, match="`chmod 600`"):
-        access = Access("a:1", api_key=file)
-    assert access.auth() == ["key", KEY]
+        access = ConnectionOptions("a:1", api_key=file)
+    assert access.read_auth() == ["key", KEY]
     file.chmod(0o640)
-    assert Access("a:1", api_key=file).auth() == ["key", KEY]
+    assert ConnectionOptions("a:1", api_key=file).read_auth() == ["key", KEY]
 
 
 def test_a_key_as_somebody_has_saved_it(tmp_path: Path) -> None:
@@ -135,8 +135,10 @@ def test_a_key_as_somebody_has_saved_it(tmp_path: Path) -> None:
     file.touch(0o600)
     for data in (f"{KEY}\n".encode(), f'"{KEY}"\r\n'.encode("utf-8-sig"), f"{KEY}\r\n".encode("utf-16")):
         file.write_bytes(data)
-        assert Access("a:1", api_key=file).auth() == ["key", KEY]
-    assert Access("a:1", api_key=f"'{KEY}'").auth() == ["key", KEY], "as docker takes it from its file of variables"
+        assert ConnectionOptions("a:1", api_key=file).read_auth() == ["key", KEY]
+    assert ConnectionOptions("a:1", api_key=f"'{KEY}'").read_auth() == ["key", KEY], (
+        "as docker takes it from its file of variables"
+    )
 
 
 def test_a_key_that_can_be_read_only_once() -> None:
@@ -145,7 +147,7 @@ def test_a_key_that_can_be_read_only_once() -> None:
     os.write(writer, f"{KEY}\n".encode())
     os.close(writer)
     try:
-        access = Access("a:1", api_key=Path(f"/dev/fd/{reader}"))
-        assert access.auth() == access.auth() == ["key", KEY]
+        access = ConnectionOptions("a:1", api_key=Path(f"/dev/fd/{reader}"))
+        assert access.read_auth() == access.read_auth() == ["key", KEY]
     finally:
         os.close(reader)

@@ -17,19 +17,19 @@ import anyio
 import pytest
 
 from tests.support.certificates import Signer
-from tests.unit.client.fake_broker import FakeBroker, created
+from tests.unit.client.fake_broker import FakeBroker, reply_created
 from tq import AsyncClient, Client
 from tq.auth import api_keys
 from tq.errors import ConfigError, TqError
-from tq.net.options import Access
-from tq.net.tls import Tls
+from tq.net.options import ConnectionOptions
+from tq.net.tls import ClientTls
 from tq.protocol import messages as m
 from tq.protocol.addresses import parse_one
-from tq.protocol.peer import Lost
+from tq.protocol.peer import ConnectionLost
 from tq.sim.random import SeededRandom
-from tq.worker.session.connection import dial
-from tq.worker.session.dns import Names
-from tq.worker.session.heartbeats import Wire
+from tq.worker.session.connection import connect
+from tq.worker.session.dns import CachingResolver
+from tq.worker.session.heartbeats import BlockingConnection
 
 KEY = api_keys.new(SeededRandom(1)).text
 PAYLOAD = bytes(range(256)) * 40_000  # more than a socket takes at once
@@ -42,7 +42,7 @@ def signer(tmp_path_factory: pytest.TempPathFactory) -> Signer:
 
 def answer(request: Any) -> Any:
     """Also what comes in many records."""
-    return m.StatsReply(request.rid, 1, {"x": PAYLOAD}) if isinstance(request, m.Stats) else created(request)
+    return m.StatsReply(request.rid, 1, {"x": PAYLOAD}) if isinstance(request, m.Stats) else reply_created(request)
 
 
 def certified(signer: Signer, *hosts: str, **more: Any) -> ssl.SSLContext:
@@ -71,12 +71,12 @@ def on(backend: str) -> Callable[..., None]:
 
 def worker(brokers: str, **more: Any) -> None:
     """Both of its connections."""
-    access, address = Access(brokers, **more), parse_one(brokers.removeprefix("tqs://"))
+    access, address = ConnectionOptions(brokers, **more), parse_one(brokers.removeprefix("tqs://"))
 
     async def talk() -> None:
-        connection = await dial(address, access, Names())
+        connection = await connect(address, access, CachingResolver())
         try:
-            await connection.greet("w")
+            await connection.handshake("w")
             connection.send([m.SubmitTask(1, [PAYLOAD])])
             async with anyio.create_task_group() as group:
                 group.start_soon(connection.drain_output)
@@ -86,8 +86,8 @@ def worker(brokers: str, **more: Any) -> None:
             connection.close()
 
     anyio.run(talk, backend="trio")
-    wire = Wire(address, access, "w", 20.0, Names())
-    assert wire.ask(20.0, m.SubmitTask(1, [PAYLOAD])) == m.SubmitReply(1, 10, [0])
+    wire = BlockingConnection(address, access, "w", 20.0, CachingResolver())
+    assert wire.request(20.0, m.SubmitTask(1, [PAYLOAD])) == m.SubmitReply(1, 10, [0])
     wire.close()
 
 
@@ -154,21 +154,30 @@ def test_a_signer_that_is_replaced_is_known_from_the_next_connection_on(signer: 
     """Also where somebody is just writing the file."""
     ca_file = tmp_path / "ca.pem"
     ca_file.write_text(Path(Signer(tmp_path).ca_file).read_text())
-    access = Access("tqs://127.0.0.1:1", ca_file=ca_file)
+    access = ConnectionOptions("tqs://127.0.0.1:1", ca_file=ca_file)
     with FakeBroker(answer, tls=certified(signer)) as broker:
         for text, is_known in (("", False), (Path(signer.ca_file).read_text(), True), ("half", True)):
             ca_file.write_text(text)
             try:
-                Wire(parse_one(broker.address), access, "w", 20.0, Names()).close()
-            except Lost:
+                BlockingConnection(parse_one(broker.address), access, "w", 20.0, CachingResolver()).close()
+            except ConnectionLost:
                 assert not is_known
             else:
                 assert is_known
 
 
 def test_heartbeats_say_the_same(signer: Signer, tmp_path: Path) -> None:
-    with FakeBroker(answer, tls=certified(signer)) as broker, pytest.raises(Lost, match="not signed by a trusted CA"):
-        Wire(parse_one(broker.address), Access("x", ca_file=Signer(tmp_path).ca_file), "w", 20.0, Names())
+    with (
+        FakeBroker(answer, tls=certified(signer)) as broker,
+        pytest.raises(ConnectionLost, match="not signed by a trusted CA"),
+    ):
+        BlockingConnection(
+            parse_one(broker.address),
+            ConnectionOptions("x", ca_file=Signer(tmp_path).ca_file),
+            "w",
+            20.0,
+            CachingResolver(),
+        )
 
 
 def test_the_port_of_the_nodes_is_told_from_that_of_clients(signer: Signer) -> None:
@@ -179,7 +188,7 @@ def test_the_port_of_the_nodes_is_told_from_that_of_clients(signer: Signer) -> N
     for end in ends:
         end.setblocking(False)
     server = tls.wrap_socket(ends[0], server_side=True, do_handshake_on_connect=False)
-    client = Tls(signer.ca_file).wrap(ends[1], ("127.0.0.1", 7380))
+    client = ClientTls(signer.ca_file).wrap(ends[1], ("127.0.0.1", 7380))
     with server, client:
         for end in (client, server):
             with pytest.raises(ssl.SSLWantReadError):

@@ -9,7 +9,7 @@ import attrs
 import pytest
 
 from tq.client.models import FailureGroup, History, QueueInfo, QueuePause, QueueSettings, WorkerInfo
-from tq.observability.diagnostics import problems_of
+from tq.observability.diagnostics import list_problems
 
 NODE = {"id": "n1", "role": "leader", "reachable": True, "lag": 0, "version": "2.0"}
 WELL: dict[str, Any] = {"cluster": {"leader": "n1"}, "may_lose": 0, "nodes": [NODE]}
@@ -19,7 +19,7 @@ DEAD = FailureGroup("mail", "send", "smtplib.Away", "shop/mail.py:send", 412, 3,
 
 
 def codes(status: Any = WELL, queues: Any = (), workers: Any = (WORKER,), failures: Any = ()) -> list[str]:
-    return [problem.code for problem in problems_of(status, queues, workers, failures)]
+    return [problem.code for problem in list_problems(status, queues, workers, failures)]
 
 
 def test_work_is_no_problem() -> None:
@@ -68,26 +68,26 @@ def test_a_slow_disk_is_no_problem_of_elections_where_there_are_none() -> None:
 
 
 def test_what_died_is_told_by_kind_with_the_command_that_runs_it_again() -> None:
-    (problem,) = problems_of(WELL, [attrs.evolve(MAIL, dead=412)], (WORKER,), [DEAD])
+    (problem,) = list_problems(WELL, [attrs.evolve(MAIL, dead=412)], (WORKER,), [DEAD])
     assert str(problem) == "412 dead tasks: Away in shop/mail.py:send"
     assert (
         problem.command
         == "tq retry --state dead --queue mail --type send --error smtplib.Away --place shop/mail.py:send"
     )
-    (problem,) = problems_of(WELL, [attrs.evolve(MAIL, dead=1)], (WORKER,), None)
+    (problem,) = list_problems(WELL, [attrs.evolve(MAIL, dead=1)], (WORKER,), None)
     assert str(problem) == "1 dead task in queue mail"
 
 
 @pytest.mark.parametrize("change", [{}, {"dead": 1, "pending": {}}, {"settings": QueueSettings(max_length=1)}])
 def test_a_command_with_a_hostile_name_does_nothing_else(change: dict[str, Any]) -> None:
     queue = attrs.evolve(MAIL, name="mail; reboot", **change)
-    for problem in problems_of(WELL, [queue], [attrs.evolve(WORKER, queues=())], None):
+    for problem in list_problems(WELL, [queue], [attrs.evolve(WORKER, queues=())], None):
         assert shlex.split(problem.command).count("mail; reboot") == 1, problem.command
 
 
 @pytest.mark.parametrize(("compensated", "can_retry"), [(1, True), (412, False)])
 def test_a_retry_is_not_recommended_for_compensated_tasks(compensated: int, can_retry: bool) -> None:
-    (problem,) = problems_of(WELL, [MAIL], (WORKER,), [attrs.evolve(DEAD, compensated=compensated)])
+    (problem,) = list_problems(WELL, [MAIL], (WORKER,), [attrs.evolve(DEAD, compensated=compensated)])
     assert "tq run-again" in problem.text
     assert problem.command.startswith("tq retry") is bool(problem.tasks) is can_retry
 
@@ -122,7 +122,7 @@ def lately(**rates: tuple[float, float, float]) -> History:
     ],
 )  # fmt: skip
 def test_the_worst_is_what_hurts_most(queues: Any, failures: Any, pay: Any, worst: list[str]) -> None:
-    found = problems_of(WELL, queues, (WORKER,), failures, lately(**({} if pay is None else {"pay": pay})))
+    found = list_problems(WELL, queues, (WORKER,), failures, lately(**({} if pay is None else {"pay": pay})))
     assert [f"{problem.urgency} {problem.code} {problem.about}" for problem in found] == worst
 
 
@@ -140,6 +140,6 @@ def test_that_there_are_no_workers_is_told_once() -> None:
         attrs.evolve(MAIL, name="print", oldest_ready_at=50.0),
         attrs.evolve(MAIL, name="idle", pending={}),
     ]
-    (problem,) = problems_of(WELL, waiting, ())
+    (problem,) = list_problems(WELL, waiting, ())
     assert str(problem) == "No worker is connected, and 14 tasks are pending in 2 queues"
     assert problem.since == 50.0

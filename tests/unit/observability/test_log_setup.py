@@ -208,7 +208,7 @@ class Stream:
 @pytest.mark.parametrize("format_", log_setup.FORMATS)
 def test_what_could_not_be_written_is_told_once_it_can(takes: int | OSError, format_: str) -> None:
     stream = Stream()
-    lines = log_setup.Lines(stream, format_)
+    lines = log_setup.LineWriter(stream, format_)
     lines.write("one\n")
     stream.takes = takes
     lines.write("two\n")

@@ -10,17 +10,17 @@ import pytest
 from prometheus_client.metrics_core import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.unit.broker.cost import steps
-from tests.unit.broker.rig import counted
-from tests.unit.raft.rig import node_on
+from tests.unit.broker.cost import count_bytecodes
+from tests.unit.broker.rig import event_counts
+from tests.unit.raft.rig import open_node
 from tests.unit.statemachine.driver import id_of
-from tq.auth.permissions import ALL_QUEUES, Queues
+from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.broker.broker import Broker
-from tq.broker.stats.prometheus import scrape
+from tq.broker.stats.prometheus import render_metrics
 from tq.config import Config
 from tq.model.enums import COMPLETE
 from tq.model.task_spec import Spec, encode
-from tq.raft.driver import Passes
+from tq.raft.driver import PassRunner
 from tq.sim.clock import VirtualClock
 from tq.sim.disk import SimDisk
 from tq.sim.random import SeededRandom
@@ -39,9 +39,9 @@ class Rig:
     def __init__(self) -> None:
         self.clock = VirtualClock()
         disk = SimDisk()
-        self.node = node_on(disk, clock=self.clock, segment_bytes=1 << 20)
+        self.node = open_node(disk, clock=self.clock, segment_bytes=1 << 20)
         self.broker = Broker(Config(), MemoryStore(), self.node, disk, self.clock, SeededRandom(3), bytes(16))
-        self._passes = Passes(
+        self._passes = PassRunner(
             self.node, self.broker.before_turn, self.broker.on_committed, self.broker.on_role, self.broker.on_reads
         )
         self.run()
@@ -68,9 +68,9 @@ class Rig:
     def collect(self) -> list[Metric]:
         return list(text_string_to_metric_families(self.text()))
 
-    def text(self, seen: Queues = ALL_QUEUES) -> str:
+    def text(self, seen: QueueScope = ALL_QUEUES) -> str:
         broker = self.broker
-        making = scrape(broker.statistics, broker.status, broker.leadership, seen)
+        making = render_metrics(broker.statistics, broker.status, broker.leadership, seen)
         while True:
             try:
                 next(making)
@@ -96,7 +96,12 @@ def rig() -> Rig:
 def test_a_new_broker_has_all_its_metrics(rig: Rig) -> None:
     assert rig.value("tq_raft_is_leader") == 1
     assert rig.value("tq_raft_term") == rig.node.term
-    assert rig.value("tq_raft_commit_index") == rig.value("tq_raft_applied_index") == rig.node.committed.index > 0
+    assert (
+        rig.value("tq_raft_commit_index")
+        == rig.value("tq_raft_applied_index")
+        == rig.node.commit_queue.commit_index
+        > 0
+    )
     assert rig.value("tq_raft_checkpointed_index") == 0
     assert rig.value("tq_workers") == rig.value("tq_connections") == rig.value("tq_claims_parked") == 0
     assert rig.value("tq_leases_expired_total") == rig.value("tq_stale_results_total") == 0
@@ -141,7 +146,7 @@ def test_settings_of_queues(rig: Rig) -> None:
     assert [rig.value("tq_queue_paused", queue=queue) for queue in ("default", "mail")] == [0, 1]
     assert rig.value("tq_queue_max_length", queue="mail") == 7
     assert 'tq_queue_max_length{queue="default"}' not in rig.text()
-    assert "queue_paused" not in [event for _, event, _ in counted(rig.broker)], "no task was changed"
+    assert "queue_paused" not in [event for _, event, _ in event_counts(rig.broker)], "no task was changed"
 
 
 def test_events_leases_and_stale_outcomes_are_counted(rig: Rig) -> None:
@@ -183,10 +188,10 @@ def test_log_and_checkpoints(rig: Rig) -> None:
 
 
 def test_durations_are_in_seconds(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    stats = rig.broker.status.numbers()
+    stats = rig.broker.status.node_stats()
     stats["raft"]["sync_p99_ms"] = 4.0
     stats["applier"]["checkpoint_last_ms"] = 30.0
-    monkeypatch.setattr(rig.broker.status, "numbers", lambda: stats)
+    monkeypatch.setattr(rig.broker.status, "node_stats", lambda: stats)
     assert rig.value("tq_raft_fsync_seconds") == 0.004
     assert rig.value("tq_checkpoint_seconds") == 0.03
 
@@ -210,7 +215,7 @@ def test_many_queues_are_shown_in_pieces_that_cost_the_same(rig: Rig) -> None:
         specs = [encode(Spec(id_of(n), "echo", b"", queue=f"queue-{n:04}")) for n in range(start, start + 500)]
         rig.do(c.Submit(specs, False))
     broker = rig.broker
-    making = scrape(broker.statistics, broker.status, broker.leadership)
+    making = render_metrics(broker.statistics, broker.status, broker.leadership)
     costs = []
     text: list[bytes] = []
 
@@ -221,7 +226,7 @@ def test_many_queues_are_shown_in_pieces_that_cost_the_same(rig: Rig) -> None:
             text.append(end.value)
 
     while not text:
-        costs.append(steps(piece))
+        costs.append(count_bytecodes(piece))
     assert len(costs) > 20
     assert max(costs) < sum(costs) / 10
     families = {family.name: family for family in text_string_to_metric_families(text[0].decode())}
@@ -233,13 +238,13 @@ def test_many_queues_are_shown_in_pieces_that_cost_the_same(rig: Rig) -> None:
 
 def test_who_sees_some_queues_gets_numbers_of_these_alone(rig: Rig) -> None:
     rig.submit(1, queue="shop")
-    before = rig.text(Queues(("shop*",)))
+    before = rig.text(QueueScope(("shop*",)))
     assert 'tq_tasks_pending{queue="shop",band="normal"} 1.0' in before
     assert 'tq_problems{code="no_worker"} 1.0' in before
     for number in (2, 3):
         rig.submit(number, queue=f"salaries-{number}")
     rig.do(c.QueueSet(b"pause".ljust(16), "salaries-2", "me", [["paused", True]]))
-    assert rig.text(Queues(("shop*",))) == before
+    assert rig.text(QueueScope(("shop*",))) == before
 
 
 def test_a_queue_that_is_gone_is_forgotten(rig: Rig) -> None:
@@ -250,7 +255,7 @@ def test_a_queue_that_is_gone_is_forgotten(rig: Rig) -> None:
     assert rig.value("tq_tasks_total", queue="order-1", event="cancelled") == 1
     rig.do(c.Purge(b"purge-----------", [id_of(1)]))
     assert "order-1" not in rig.text()
-    assert [queue for queue, _event, _count in counted(rig.broker)] == ["default"] * 2
+    assert [queue for queue, _event, _count in event_counts(rig.broker)] == ["default"] * 2
     rig.do(c.QueueSet(b"operation------1", "order-2", "ana", [["max_length", 7]]))
     rig.submit(3, queue="order-2")
     rig.do(c.Cancel([id_of(3)], 0))
@@ -262,11 +267,13 @@ def test_a_queue_that_is_gone_is_forgotten(rig: Rig) -> None:
 
 def test_a_follower_does_not_count_what_its_leader_counts(rig: Rig) -> None:
     rig.submit(1)
-    rig.broker.routing.is_serving = False
+    rig.broker.router.is_serving = False
     broker = rig.broker
-    broker.statistics.applied(broker.replica.applier.machine.apply(10_000, encode_entry(5, [c.Cancel([id_of(1)], 0)])))
-    broker.routing.is_serving = True
-    assert [event for _queue, event, _count in counted(broker)] == ["created"]
+    broker.statistics.on_applied(
+        broker.replica.applier.machine.apply(10_000, encode_entry(5, [c.Cancel([id_of(1)], 0)]))
+    )
+    broker.router.is_serving = True
+    assert [event for _queue, event, _count in event_counts(broker)] == ["created"]
 
 
 def test_names_of_queues_cannot_break_the_text(rig: Rig) -> None:
@@ -288,7 +295,7 @@ def test_each_metric_has_help_and_a_unit_that_prometheus_knows(rig: Rig) -> None
 
 def test_the_page_lists_each_metric_and_no_other(rig: Rig) -> None:
     rig.broker.status.peer_statistics = lambda: {"n2": WAY}
-    rig.broker.status.door_statistics = lambda: {"certificate_ends_s": {"cert_file": 7}}
+    rig.broker.status.listener_status = lambda: {"certificate_ends_s": {"cert_file": 7}}
     rig.do(c.QueueSet(b"operation-------", "default", "ana", [["max_length", 7]]))  # so that labels are there
     rig.submit(1)
     shown = re.findall(r"^\| `(tq_\w+)` \| (.*?) \| (.+) \|$", PAGE, re.MULTILINE)

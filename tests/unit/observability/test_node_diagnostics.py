@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tq.observability.node_diagnostics import headline, problems, standing
+from tq.observability.node_diagnostics import describe_membership, find_node_problems, format_headline
 
 GIB = 1 << 30
 EMPTY_IN_0_3_0 = "n3 has another data directory [...]. If that is lost, run tq cluster add n3; or stop the node"
@@ -50,7 +50,7 @@ def cluster(*standings: str, **more: dict[str, Any]) -> dict[str, Any]:
     ],
 )
 def test_what_a_node_is(node: dict[str, Any], said: str) -> None:
-    assert standing(node) == said
+    assert describe_membership(node) == said
 
 
 THREE = ("votes", "votes", "votes")
@@ -72,56 +72,56 @@ THREE = ("votes", "votes", "votes")
     ],
 )
 def test_the_line_to_type(status: dict[str, Any], code: str, command: str) -> None:
-    (problem,) = problems(status)
+    (problem,) = find_node_problems(status)
     assert (problem.code, problem.command) == (code, command)
 
 
 def test_a_cluster_with_a_spare_or_a_change_under_way_is_well() -> None:
-    assert list(problems(cluster(*THREE, "spare"))) == []
-    assert list(problems(cluster("votes", "leaves", "votes", "votes"))) == []
+    assert list(find_node_problems(cluster(*THREE, "spare"))) == []
+    assert list(find_node_problems(cluster("votes", "leaves", "votes", "votes"))) == []
 
 
 def test_who_waits_is_added_by_one_line() -> None:
     new = {"reachable": True, "reason": None, "peer": "n4:7380", "address": "n4:7379", "version": "0.3.0"}
     lost = new | {"id": "n6", "reachable": False, "reason": "silence"}
     known = {"newcomers": [{"id": "n4", **new}, {"id": "n5", **new}, lost]}
-    ready, away, down = problems(cluster(*THREE, n1=known, n3=DOWN))
+    ready, away, down = find_node_problems(cluster(*THREE, n1=known, n3=DOWN))
     assert (str(ready), ready.command) == ("n4 and n5 are waiting to be added to the cluster", "tq cluster add n4 n5")
     assert str(away).startswith("n6 is waiting to be added, but cannot be reached at its announced address n4:7380")
     assert down.command == "tq cluster add n4 n5"
 
 
 def test_a_new_node_waits_for_a_voter_that_is_away() -> None:
-    _, joins, _ = problems(cluster(*THREE, "joins", "joins", n3=DOWN))
+    _, joins, _ = find_node_problems(cluster(*THREE, "joins", "joins", n3=DOWN))
     assert joins.text.endswith("when n3 can be reached again or has been removed")
 
 
 def test_who_is_sent_a_copy_is_not_down() -> None:
     """Its answers wait behind that."""
-    assert list(problems(cluster(*THREE, "spare", n4=DOWN | {"copy": copy()}))) == []
+    assert list(find_node_problems(cluster(*THREE, "spare", n4=DOWN | {"copy": copy()}))) == []
 
 
 def test_how_fast_who_does_not_keep_up_is() -> None:
     slow = copy(speed=GIB // 1024, log=3 * GIB // 1024)
-    (problem,) = problems(cluster(*THREE, "joins", "joins", n4={"copy": slow}, n5={"standing": "spare"}))
+    (problem,) = find_node_problems(cluster(*THREE, "joins", "joins", n4={"copy": slow}, n5={"standing": "spare"}))
     assert problem.text == "cannot catch up: it receives 1.0 MiB/s, and the log grows by 3.0 MiB/s"
 
 
 def test_all_files_that_differ_are_told_once() -> None:
     old = {"listed": ["n1", "n2"]}
-    (problem,) = problems(cluster(*THREE, n1=old, n2=old, n3={"listed": ["n1", "n2", "n3"]}))
+    (problem,) = find_node_problems(cluster(*THREE, n1=old, n2=old, n3={"listed": ["n1", "n2", "n3"]}))
     assert "on n1 and n2" in problem.text
     assert problem.action == "list n1, n2 and n3 in cluster.peers"
     waits = {"id": "n9", "reachable": True, "reason": None}
-    told = problems(cluster(*THREE, n1={"listed": ["n1", "n2", "n3", "n9"], "newcomers": [waits]}))
+    told = find_node_problems(cluster(*THREE, n1={"listed": ["n1", "n2", "n3", "n9"], "newcomers": [waits]}))
     assert [problem.code for problem in told] == ["waiting"]
 
 
 def test_only_those_that_vote_are_a_majority() -> None:
     """n3 is down and so are two that follow: the rest accepts work."""
-    assert "Leader: n1 (term 3)" in headline(cluster(*THREE, "joins", "joins", n3=DOWN, n4=DOWN, n5=DOWN))
-    assert "no quorum: n1 can reach only 1 of 3" in headline(cluster(*THREE, "joins", "joins", n2=DOWN, n3=DOWN))
-    assert "no longer includes n1" in headline(cluster("removed", *THREE))
+    assert "Leader: n1 (term 3)" in format_headline(cluster(*THREE, "joins", "joins", n3=DOWN, n4=DOWN, n5=DOWN))
+    assert "no quorum: n1 can reach only 1 of 3" in format_headline(cluster(*THREE, "joins", "joins", n2=DOWN, n3=DOWN))
+    assert "no longer includes n1" in format_headline(cluster("removed", *THREE))
 
 
 @pytest.mark.parametrize(
@@ -138,16 +138,16 @@ def test_only_those_that_vote_are_a_majority() -> None:
     ],
 )
 def test_the_headline_starts_with_the_verdict(status: dict[str, Any], verdict: str) -> None:
-    assert headline(status).startswith(f"{verdict}. ")
+    assert format_headline(status).startswith(f"{verdict}. ")
 
 
 def test_without_a_majority_nobody_is_told_to_add_a_node() -> None:
-    found = problems(cluster(*THREE, n2=DOWN, n3=DOWN))
+    found = find_node_problems(cluster(*THREE, n2=DOWN, n3=DOWN))
     assert {problem.command for problem in found if problem.code == "node_down"} == {"tq restore --help"}
 
 
 def test_a_list_that_is_ahead_of_the_cluster_is_not_to_be_reverted() -> None:
-    (problem,) = problems(cluster("votes", n1={"listed": ["n1", "n2", "n3"]}))
+    (problem,) = find_node_problems(cluster("votes", n1={"listed": ["n1", "n2", "n3"]}))
     assert "n2 and n3" in problem.text
     assert problem.action != "list n1 in cluster.peers"
 
@@ -162,16 +162,16 @@ def test_a_list_that_is_ahead_of_the_cluster_is_not_to_be_reverted() -> None:
 )
 def test_the_kind_of_a_rejection_decides_the_advice(kind: str, reason: str, command: str) -> None:
     way = {"peers": {"n3": {"refused": reason, "refused_kind": kind}}}
-    (problem,) = problems(cluster(*THREE, n1=way, n3={**DOWN, "reason": reason}))
+    (problem,) = find_node_problems(cluster(*THREE, n1=way, n3={**DOWN, "reason": reason}))
     assert problem.command == command
 
 
 def test_a_node_that_another_member_reaches_is_not_offered_for_removal() -> None:
-    (problem,) = problems(cluster(*THREE, "spare", n2={"peers": {"n3": {"reachable": True}}}, n3=DOWN))
+    (problem,) = find_node_problems(cluster(*THREE, "spare", n2={"peers": {"n3": {"reachable": True}}}, n3=DOWN))
     assert (problem.code, problem.command) == ("node_down", "tq cluster-status")
 
 
 @pytest.mark.parametrize("partner", [DOWN, {"copy": copy()}])
 def test_a_new_node_names_the_partner_that_it_waits_for(partner: dict[str, Any]) -> None:
-    joining, _ = problems(cluster(*THREE, "joins", "joins", n5=partner))
+    joining, _ = find_node_problems(cluster(*THREE, "joins", "joins", n5=partner))
     assert (joining.about, "n5" in joining.text) == ("n4", True)

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from tq.errors import InvalidRequest
-from tq.protocol.addresses import BACKOFF_MS_MAX, BACKOFF_MS_MIN, Addresses, backoff_ms, parse, show
+from tq.protocol.addresses import BACKOFF_MS_MAX, BACKOFF_MS_MIN, AddressRotation, backoff_ms, format_address, parse
 from tq.protocol.messages import Nodes
 
 
@@ -29,30 +29,30 @@ def test_refused(text: str) -> None:
 
 
 def test_a_hint_is_tried_once_and_first() -> None:
-    addresses = Addresses(parse("a:1,b:2"))
-    assert addresses.take() == ("a", 1)
+    addresses = AddressRotation(parse("a:1,b:2"))
+    assert addresses.next_address() == ("a", 1)
     addresses.prefer("c:3", 0)
-    assert [addresses.take() for _ in range(3)] == [("c", 3), ("b", 2), ("a", 1)]
+    assert [addresses.next_address() for _ in range(3)] == [("c", 3), ("b", 2), ("a", 1)]
     addresses.prefer(None, 0)
     addresses.prefer("not an address:", 0)
-    assert addresses.take() == ("b", 2)
+    assert addresses.next_address() == ("b", 2)
 
 
 def test_where_the_cluster_is_now_is_tried_when_all_that_were_given_have_failed() -> None:
-    addresses = Addresses(parse("a:1,b:2"))
-    assert addresses.take() == ("a", 1)
+    addresses = AddressRotation(parse("a:1,b:2"))
+    assert addresses.next_address() == ("a", 1)
     addresses.learn(Nodes(["b:2", "c:3", "d:4"]), bytes(16))
-    assert [addresses.take() for _ in range(5)] == [("b", 2), ("a", 1), ("c", 3), ("d", 4), ("b", 2)]
+    assert [addresses.next_address() for _ in range(5)] == [("b", 2), ("a", 1), ("c", 3), ("d", 4), ("b", 2)]
     addresses.learn(Nodes(["e:5"]), bytes(16))  # one was good
     addresses.learn(Nodes(["not an address:"]), bytes(16))
-    assert [addresses.take() for _ in range(4)] == [("a", 1), ("b", 2), ("e", 5), ("a", 1)]
+    assert [addresses.next_address() for _ in range(4)] == [("a", 1), ("b", 2), ("e", 5), ("a", 1)]
 
 
 @pytest.mark.parametrize(("given", "learned"), [("127.0.0.1:1", 1), ("localhost:1", 1), ("unix:/run/tq", 0)])
 def test_who_was_given_addresses_of_this_machine_learns_no_others(given: str, learned: int) -> None:
-    addresses = Addresses(parse(given))
+    addresses = AddressRotation(parse(given))
     addresses.learn(Nodes(["broker4:7379", "127.0.0.1:2"]), bytes(16))
-    assert [addresses.take() for _ in range(2 + learned)] == [
+    assert [addresses.next_address() for _ in range(2 + learned)] == [
         *parse(given),
         *[("127.0.0.1", 2)] * learned,
         *parse(given),
@@ -62,7 +62,7 @@ def test_who_was_given_addresses_of_this_machine_learns_no_others(given: str, le
 def test_shown_as_it_is_read() -> None:
     for text in ("127.0.0.1:1", "[::1]:2"):
         (address,) = parse(text)
-        assert show(address) == text
+        assert format_address(address) == text
 
 
 def test_the_wait_before_the_next_try_doubles_to_a_bound_and_half_of_it_is_chance() -> None:

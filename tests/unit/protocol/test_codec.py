@@ -17,7 +17,7 @@ from tq.model import cbor
 from tq.protocol import codec
 from tq.protocol import fields as f
 from tq.protocol import messages as m
-from tq.protocol.codec import MESSAGES, REPLY_BIT, REQUEST_TYPE_MAX, decode, encode, name_of
+from tq.protocol.codec import MESSAGES, REPLY_BIT, REQUEST_TYPE_MAX, decode, encode, message_name
 from tq.protocol.frames import FrameReader
 from tq.protocol.messages import Message
 
@@ -56,7 +56,7 @@ def test_read(message: Message, frame: str, how: str) -> None:
         while (found := reader.next_frame()) is not None:
             got.append(decode(*found))
     assert got == [message]
-    assert reader.is_at_border == (how != "with a tail")
+    assert reader.is_at_boundary == (how != "with a tail")
 
 
 @pytest.mark.parametrize(("message", "frame"), CASES, ids=NAMES)
@@ -68,7 +68,7 @@ def test_defaults_may_be_left_off(message: Message, frame: str) -> None:
         cut = decode(message.TYPE, cbor.dumps(fields))
         assert cut == type(message)(*fields)
     fields.pop()
-    with pytest.raises(ProtocolError, match=name_of(type(message))):
+    with pytest.raises(ProtocolError, match=message_name(type(message))):
         decode(message.TYPE, cbor.dumps(fields))
 
 
@@ -357,7 +357,7 @@ def test_grants_are_judged_as_field_by_field(at: int, value: Any, length: int) -
     if at < length:
         grant[at] = value
     outcomes: list[Any] = []
-    for check in (f.grants("grants"), f.many(f.grant, limits.CLAIM_TASKS_MAX)("grants")):
+    for check in (f.grants("grants"), f.array(f.grant, limits.CLAIM_TASKS_MAX)("grants")):
         try:
             check([[b"", 1, 0, 1, 1, None, None], grant])
             outcomes.append(None)

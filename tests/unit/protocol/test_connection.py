@@ -17,7 +17,7 @@ from tq.protocol.connection import (
     ClientConnection,
     ConnectionClosed,
     NeedData,
-    Refused,
+    RejectedRequest,
     State,
     Trigger,
 )
@@ -29,7 +29,7 @@ HELLO_REPLY = m.HelloReply(0, 1, [], {}, 1, ID, "n1", None, "tq", 1)
 GOAWAY = m.GoAway("stopping")
 FATAL = m.ErrorReply(None, to_wire(ProtocolError("no")))
 
-Event = m.Message | Refused | NeedData | ConnectionClosed
+Event = m.Message | RejectedRequest | NeedData | ConnectionClosed
 
 
 def error(rid: int | None, cause: TqError) -> m.ErrorReply:
@@ -139,7 +139,7 @@ def test_nothing_before_hello_is_answered() -> None:
 def test_no_common_version(least: int, most: int) -> None:
     pair = Pair(greeted=False)
     refused = pair.ask(m.Hello(9, least, most, "future"))
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, RejectedRequest)
     assert refused.rid == 9
     assert isinstance(refused.error, Unsupported)
     assert refused.error.detail["version_max"] == m.PROTOCOL_VERSION
@@ -153,7 +153,7 @@ def test_no_common_version(least: int, most: int) -> None:
 def test_hello_out_of_bounds_closes_when_it_is_answered() -> None:
     pair = Pair(greeted=False)
     refused = pair.ask(m.Hello(9, 1, 1, "c" * 300))
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, RejectedRequest)
     assert isinstance(refused.error, InvalidRequest)
     pair.tell(error(9, refused.error))
     assert pair.states == (State.CLOSED, State.CLOSED)
@@ -212,7 +212,7 @@ def test_too_many_in_flight_are_refused_and_the_connection_lives() -> None:
     for rid in range(most):
         assert pair.ask(m.Ping(rid)) == m.Ping(rid)
     refused = pair.ask(m.Ping(most))
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, RejectedRequest)
     assert refused.rid == most
     assert refused.error.code == "BACKPRESSURE"
     assert refused.error.retryable
@@ -273,7 +273,7 @@ def test_one_bad_request_does_not_end_the_others() -> None:
     ):
         pair.broker.receive_data(raw)
         refused = pair.broker.next_event()
-        assert isinstance(refused, Refused)
+        assert isinstance(refused, RejectedRequest)
         assert refused.rid == 2
         assert type(refused.error) is kind
         assert "rid" not in refused.error.detail
@@ -287,7 +287,7 @@ def test_unknown_request_without_an_id_closes() -> None:
     pair = Pair()
     pair.broker.receive_data(encode_frame(0x3E, cbor.dumps({})))
     refused = pair.broker.next_event()
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, RejectedRequest)
     assert refused.rid is None
     assert pair.tell(error(None, refused.error)) == error(None, refused.error)
     assert pair.states == (State.CLOSED, State.CLOSED)
@@ -323,7 +323,7 @@ def test_behind_goaway() -> None:
     pair.tell(GOAWAY)
     pair.broker.receive_data(late)
     refused = pair.broker.next_event()
-    assert isinstance(refused, Refused)
+    assert isinstance(refused, RejectedRequest)
     assert refused.rid == 1
     assert refused.error.retryable
     assert isinstance(pair.tell(error(1, refused.error)), m.ErrorReply)

@@ -13,7 +13,7 @@ import pytest
 from tests.unit.protocol.test_connection import Pair
 from tq.errors import ProtocolError
 from tq.protocol import messages as m
-from tq.protocol.connection import NEED_DATA, BrokerConnection, ClientConnection, ConnectionClosed, Refused
+from tq.protocol.connection import NEED_DATA, BrokerConnection, ClientConnection, ConnectionClosed, RejectedRequest
 
 FILES = sorted((Path(__file__).parent / "corpus").glob("*.txt"))
 
@@ -27,7 +27,7 @@ def outcome(end: BrokerConnection | ClientConnection, pieces: list[bytes]) -> st
                 event = end.next_event()
             except ProtocolError as error:
                 return error.code
-            if isinstance(event, Refused):
+            if isinstance(event, RejectedRequest):
                 return f"{event.error.code} {'null' if event.rid is None else event.rid}"
             if event is NEED_DATA or isinstance(event, ConnectionClosed):
                 break

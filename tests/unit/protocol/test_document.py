@@ -10,18 +10,18 @@ import attrs
 import pytest
 
 from tests.tools.docs import protocol_vectors
-from tests.unit.broker.rig import World
+from tests.unit.broker.rig import BrokerRig
 from tq import errors, limits
 from tq.errors import ERRORS
 from tq.model import task_spec
 from tq.model.enums import EventKind, State, SubmitOutcome
-from tq.model.task_options import NOTES
+from tq.model.task_options import DISPLAYED_FIELDS
 from tq.protocol import messages as m
-from tq.protocol.codec import MESSAGES, decode, name_of
+from tq.protocol.codec import MESSAGES, decode, message_name
 from tq.protocol.connection import BrokerConnection, ClientConnection
 from tq.protocol.connection import State as ConnectionState
 from tq.protocol.messages import Message
-from tq.statemachine.queues.queue_settings import CHECKS, LATER, QueueSettings
+from tq.statemachine.queues.queue_settings import CHECKS, FORMAT_3_SETTINGS, QueueSettings
 from tq.statemachine.views.task_view import HISTORY_FIELDS, TASK_FIELDS
 
 DOCUMENT = (Path(__file__).parents[3] / "docs" / "protocol.md").read_text()
@@ -44,8 +44,8 @@ def test_the_conversation_can_be_held() -> None:
         hearer.receive_data(raw)
         message = hearer.next_event()
         assert isinstance(message, Message)
-        assert re.match(rf"{name_of(type(message))}\b", remark), remark
-        assert "reply" not in name_of(type(message)) or "reply" in remark
+        assert re.match(rf"{message_name(type(message))}\b", remark), remark
+        assert "reply" not in message_name(type(message)) or "reply" in remark
         assert ends[side].send(message) == raw
         count += 1
     assert count == text.count("# ") == 21
@@ -72,7 +72,7 @@ def test_frames_by_themselves() -> None:
     for remark, side, frame in re.findall(r"^# (.*)\n([CB]) ((?:.*\n)(?:  .*\n)*)", text, re.MULTILINE):
         raw = bytes.fromhex("".join(frame.split()))
         message = decode(raw[4], raw[5:])
-        assert re.match(rf"{name_of(type(message))}\b", remark), remark
+        assert re.match(rf"{message_name(type(message))}\b", remark), remark
         assert ("reply" in remark) == (side == "B")
         assert ends[side].send(message) == raw
         hearer = ends["B" if side == "C" else "C"]
@@ -80,18 +80,18 @@ def test_frames_by_themselves() -> None:
         assert hearer.next_event() == message
         found.append(message)
     assert [type(message) for message in found] == [m.SetQueue, m.SetQueueReply] * 2
-    assert found[1].settings.keys() == QueueSettings().shown().keys()
+    assert found[1].settings.keys() == QueueSettings().to_view().keys()
 
 
 def test_settings_of_a_queue() -> None:
     section = FLAT[FLAT.index("### Queue settings") : FLAT.index("### Workers")]
-    for name in QueueSettings().shown():
+    for name in QueueSettings().to_view():
         assert f"`{name}`" in section
     assert f"1 … {limits.QUEUE_REASON_CHARS_MAX} characters" in section
     assert f"1 … {limits.KEY_CHARS_MAX} characters" in section
     assert limits.QUEUE_LENGTH_MAX == 10**12
     assert "0 … 10¹²" in section
-    for name in set(LATER) & CHECKS.keys():
+    for name in set(FORMAT_3_SETTINGS) & CHECKS.keys():
         assert f"`{name}`" in section
 
 
@@ -102,7 +102,7 @@ def test_no_other_hexadecimal() -> None:
 @pytest.mark.parametrize("cls", MESSAGES.values(), ids=lambda cls: cls.__name__)
 def test_layouts(cls: type[Message]) -> None:
     fields = [field.name + ("" if field.default is attrs.NOTHING else "?") for field in attrs.fields(cls)]
-    assert f"`{cls.TYPE:#04x}` {name_of(cls)} `[{', '.join(fields)}]`" in DOCUMENT
+    assert f"`{cls.TYPE:#04x}` {message_name(cls)} `[{', '.join(fields)}]`" in DOCUMENT
 
 
 def test_nothing_is_described_that_is_not_there() -> None:
@@ -143,12 +143,12 @@ def test_states_outcomes_and_kinds() -> None:
     assert ", ".join(f"{kind.value} {kind.name.lower()}" for kind in EventKind) in FLAT
     for outcome in SubmitOutcome:
         assert f"| {outcome.value} {outcome.name.lower()} |" in DOCUMENT
-    for names in ([name for name in TASK_FIELDS if name not in NOTES], HISTORY_FIELDS):
+    for names in ([name for name in TASK_FIELDS if name not in DISPLAYED_FIELDS], HISTORY_FIELDS):
         assert ", ".join(f"`{name}`" for name in names) in FLAT
 
 
 def test_what_is_shown_of_a_worker() -> None:
-    peer = World().connect()
+    peer = BrokerRig().connect()
     peer.register()
     (worker,) = peer.call(m.Workers).workers
     assert ", ".join(f"`{name}`" for name in worker) in FLAT

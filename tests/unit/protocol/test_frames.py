@@ -53,11 +53,11 @@ def test_tail_waits() -> None:
         reader.receive(whole + encode_frame(4, b"world!!")[:end])
         assert reader.next_frame() == (3, b"hello")
         assert reader.next_frame() is None
-        assert not reader.is_at_border
+        assert not reader.is_at_boundary
         reader.receive(encode_frame(4, b"world!!")[end:])
         assert reader.next_frame() == (4, b"world!!")
         assert reader.next_frame() is None
-        assert reader.is_at_border
+        assert reader.is_at_boundary
 
 
 def test_data_may_come_before_all_frames_were_taken() -> None:
@@ -119,7 +119,7 @@ def test_no_more_memory_than_bytes_that_came() -> None:
     reader = FrameReader(limits.FRAME_BYTES_MAX)
     reader.receive((limits.FRAME_BYTES_MAX).to_bytes(4, "big") + b"\x01" + bytes(100))
     assert reader.next_frame() is None
-    assert reader.unfinished == (100, limits.FRAME_BYTES_MAX - 1)
+    assert reader.partial_frame_bytes == (100, limits.FRAME_BYTES_MAX - 1)
 
 
 def test_what_a_peer_would_refuse_is_not_written() -> None:

@@ -18,13 +18,15 @@ from tq.sim.random import SeededRandom
 SEGMENT_BYTES = 600
 
 
-def journal_on(disk: SimDisk, *, floor: int = 0, segment_bytes: int = SEGMENT_BYTES, tail_bytes: int = 1000) -> Journal:
+def open_test_journal(
+    disk: SimDisk, *, floor: int = 0, segment_bytes: int = SEGMENT_BYTES, tail_bytes: int = 1000
+) -> Journal:
     return open_journal(
-        disk, SeededRandom(5), floor_index=floor, segment_bytes=segment_bytes, tail_bytes_max=tail_bytes
+        disk, SeededRandom(5), applied_index=floor, segment_bytes=segment_bytes, tail_bytes_max=tail_bytes
     )
 
 
-def node_on(
+def open_node(
     disk: SimDisk, *, applied: int = 0, sync: SyncStrategy | None = None, segment_bytes: int = SEGMENT_BYTES,
     tail_bytes: int = 1000, clock: VirtualClock | None = None, peers: list[str] | None = None,
 ) -> Node:  # fmt: skip
@@ -36,9 +38,9 @@ def node_on(
     )  # fmt: skip
 
 
-def leader_on(disk: SimDisk, **options: Any) -> Node:
+def open_leader(disk: SimDisk, **options: Any) -> Node:
     """A node that leads, with all that is committed taken."""
-    node = node_on(disk, **options)
+    node = open_node(disk, **options)
     node.turn()
     assert node.is_leader
     take_all(node)
@@ -47,7 +49,7 @@ def leader_on(disk: SimDisk, **options: Any) -> Node:
 
 def take_all(node: Node) -> list[Entry]:
     entries: list[Entry] = []
-    while some := node.committed.take(100):
+    while some := node.commit_queue.take(100):
         entries += some
     return entries
 
@@ -63,7 +65,7 @@ def commit(node: Node, *datas: bytes) -> list[Entry]:
 def depose(node: Node, term: int) -> None:
     """What a message of a higher term does to SyncObj: a vote request that cannot be granted."""
     request = {"type": "request_vote", "term": term, "last_log_term": -1, "last_log_index": 0}
-    node._core._feed(Member("n2"), request, 0.0)
+    node._syncobj._feed(Member("n2"), request, 0.0)
 
 
 def fill(journal: Journal, count: int, *, term: int = 1, size: int = 50, synced: bool = True) -> None:

@@ -18,7 +18,7 @@ ELECTION_MS = (600, 1_200)
 HEARTBEAT_S = 0.15
 
 
-class HandClock(VirtualClock):
+class ManualClock(VirtualClock):
     """To the fraction of a millisecond."""
 
     now_s = 10.0
@@ -27,7 +27,7 @@ class HandClock(VirtualClock):
         return self.now_s
 
 
-class Desk:
+class ScriptedPeers:
     """n1, with n2 and n3 (and more) played by the test. Time stands still until ``wait``."""
 
     def __init__(
@@ -35,10 +35,10 @@ class Desk:
         **options: Any,
     ) -> None:  # fmt: skip
         self.disk = disk or SimDisk()
-        self.others = [f"n{number}" for number in range(2, size + 1)]
-        self.clock = clock = HandClock()
+        self.peers = [f"n{number}" for number in range(2, size + 1)]
+        self.clock = clock = ManualClock()
         self.node = Node(
-            node_id="n1", peers=self.others, disk=self.disk, clock=clock, random=SeededRandom(seed), sync=InlineSync(clock),
+            node_id="n1", peers=self.peers, disk=self.disk, clock=clock, random=SeededRandom(seed), sync=InlineSync(clock),
             applied_index=floor, election_ms=ELECTION_MS, heartbeat_ms=150, segment_bytes=segment_bytes,
             tail_bytes_max=1 << 20, **options,
         )  # fmt: skip
@@ -54,13 +54,13 @@ class Desk:
 
     # ---- in ----------------------------------------------------------------------------------------
 
-    def say(self, peer: str, *said: Message) -> None:
+    def receive(self, peer: str, *said: Message) -> None:
         for message in said:
             self.node.receive(peer, messages.encode(message))
 
     def sync(self) -> None:
         self.journal.sync()
-        self.node.synced()
+        self.node.on_synced()
 
     def tick(self) -> None:
         self.node.tick()
@@ -74,10 +74,10 @@ class Desk:
     def sent(self) -> list[tuple[str, Message]]:
         return [(peer, messages.decode(data)) for peer, data in self.node.take_messages()]
 
-    def sent_of(self, kind: type[M]) -> list[tuple[str, M]]:
+    def sent_of_type(self, kind: type[M]) -> list[tuple[str, M]]:
         return [(peer, message) for peer, message in self.sent() if isinstance(message, kind)]
 
-    def answer(self, kind: type[M]) -> M:
+    def only_sent(self, kind: type[M]) -> M:
         """The only message that was sent."""
         [(_, message)] = self.sent()
         assert isinstance(message, kind), message
@@ -85,48 +85,48 @@ class Desk:
 
     # ---- stories -----------------------------------------------------------------------------------
 
-    def follow(self, *terms: int, leader: str = "n2", term: int = 1, commit: int = 1) -> None:
+    def replicate(self, *terms: int, leader: str = "n2", term: int = 1, commit: int = 1) -> None:
         """Have ``leader`` send entries of ``terms`` behind what is there."""
         entries = tuple((entry_term, payload(self.journal.last_index + 1 + at)) for at, entry_term in enumerate(terms))
-        self.say(leader, append(term, self.journal.last_index, self.journal.last_term, entries, commit=commit))
+        self.receive(leader, append(term, self.journal.last_index, self.journal.last_term, entries, commit=commit))
 
-    def ask_prevotes(self) -> PreVote:
+    def start_prevote(self) -> PreVote:
         """Let the timer run out."""
         self.wait(ELECTION_MS[1] / 1000 + 0.001)
-        questions = self.sent_of(PreVote)
-        assert [peer for peer, _ in questions] == self.others
+        questions = self.sent_of_type(PreVote)
+        assert [peer for peer, _ in questions] == self.peers
         return questions[0][1]
 
     def campaign(self) -> RequestVote:
         """Up to vote requests that left, with the own vote synced."""
-        question = self.ask_prevotes()
-        for peer in self.others[: len(self.others) // 2]:
-            self.say(peer, PreVoteReply(question.term, question.round, True))
-        assert self.raw_role == Role.CANDIDATE
+        question = self.start_prevote()
+        for peer in self.peers[: len(self.peers) // 2]:
+            self.receive(peer, PreVoteReply(question.term, question.round, True))
+        assert self.syncobj_role == Role.CANDIDATE
         assert self.sent() == []
         self.sync()
-        requests = self.sent_of(RequestVote)
-        assert [peer for peer, _ in requests] == self.others
+        requests = self.sent_of_type(RequestVote)
+        assert [peer for peer, _ in requests] == self.peers
         return requests[0][1]
 
-    def win(self) -> int:
+    def win_election(self) -> int:
         """Elected, with the first entry in the log, not synced. Returns the term."""
         term = self.campaign().term
-        for peer in self.others[: len(self.others) // 2]:
-            self.say(peer, Vote(term))
-        assert self.raw_role == Role.LEADER
+        for peer in self.peers[: len(self.peers) // 2]:
+            self.receive(peer, Vote(term))
+        assert self.syncobj_role == Role.LEADER
         return term
 
-    def lead(self) -> int:
+    def become_leader(self) -> int:
         """A leader that says so: the first entry of its term is committed. What was sent is read."""
-        term = self.win()
+        term = self.win_election()
         self.sync()
-        for peer in self.others:
-            self.say(peer, ack(term, self.journal.last_index))
+        for peer in self.peers:
+            self.receive(peer, ack(term, self.journal.last_index))
         self.tick()
         assert self.node.role is Role.LEADER
         self.sent()
-        self.node.take_changes()
+        self.node.take_role_changes()
         return term
 
     def propose(self, *datas: bytes) -> None:
@@ -136,8 +136,8 @@ class Desk:
         self.tick()
 
     @property
-    def raw_role(self) -> Role:
-        return self.node._core.role
+    def syncobj_role(self) -> Role:
+        return self.node._syncobj.role
 
     @property
     def log(self) -> list[int]:
@@ -149,7 +149,7 @@ def payload(index: int) -> bytes:
     return b"\x01entry %d" % index
 
 
-def entries_of(first: int, *terms: int) -> tuple[tuple[int, bytes], ...]:
+def make_entries(first: int, *terms: int) -> tuple[tuple[int, bytes], ...]:
     return tuple((term, payload(first + at)) for at, term in enumerate(terms))
 
 

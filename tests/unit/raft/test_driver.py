@@ -7,14 +7,14 @@ import pytest
 import trio
 import trio.testing
 
-from tests.unit.raft.rig import depose, node_on
+from tests.unit.raft.rig import depose, open_node
 from tq import limits
 from tq.errors import InternalError, StorageFailed
 from tq.raft import driver
 from tq.raft.commit_queue import Entry
 from tq.raft.log.sync import ThreadSync
 from tq.raft.node import Node
-from tq.raft.read_index import ReadEnd
+from tq.raft.read_index import ReadResult
 from tq.sim.clock import VirtualClock
 from tq.sim.disk import SimDisk
 
@@ -56,7 +56,7 @@ class Broker:
         self.log.append(leads)
         self.ring_for_more()
 
-    def on_reads(self, ends: list[ReadEnd]) -> None:
+    def on_reads(self, ends: list[ReadResult]) -> None:
         self.log.extend(ends)
 
 
@@ -66,7 +66,7 @@ async def settle() -> None:
 
 @pytest.fixture
 def broker() -> Broker:
-    return Broker(node_on(SimDisk()))
+    return Broker(open_node(SimDisk()))
 
 
 def start(nursery: trio.Nursery, broker: Broker) -> None:
@@ -90,7 +90,7 @@ async def test_idle_it_wakes_twice_a_second(broker, autojump_clock, nursery):
     await settle()
     turns = broker.turns
     await trio.sleep(60)
-    assert 100 <= broker.turns - turns <= 60_000 / limits.RAFT_ALONE_WAKE_MS + 1
+    assert 100 <= broker.turns - turns <= 60_000 / limits.RAFT_SINGLE_NODE_WAKE_MS + 1
 
 
 async def test_a_wake_is_taken_at_once(broker, autojump_clock, nursery):
@@ -113,7 +113,7 @@ async def test_a_pass_can_run_now(broker, autojump_clock, nursery):
     assert broker.log[-1] == b"x"
     turns = broker.turns
     await trio.sleep(10)
-    assert 10 <= broker.turns - turns <= 10_000 / limits.RAFT_ALONE_WAKE_MS + 2
+    assert 10 <= broker.turns - turns <= 10_000 / limits.RAFT_SINGLE_NODE_WAKE_MS + 2
 
 
 async def test_a_pass_that_fails_now_ends_it_whoever_swallows_that(broker, autojump_clock):
@@ -137,11 +137,11 @@ async def test_a_read_ends_behind_what_was_committed_before_it(broker, autojump_
     start(nursery, broker)
     await settle()
     broker.submit(b"x")
-    ticket = broker.node.read_index()
+    ticket = broker.node.start_read()
     assert broker.node.wake is not None
     broker.node.wake()
     await settle()
-    assert broker.log[-2:] == [b"x", ReadEnd(ticket, 2)] or broker.log[-2:] == [ReadEnd(ticket, 2), b"x"]
+    assert broker.log[-2:] == [b"x", ReadResult(ticket, 2)] or broker.log[-2:] == [ReadResult(ticket, 2), b"x"]
 
 
 async def test_others_run_between_passes(broker, autojump_clock, nursery):
@@ -168,7 +168,7 @@ async def test_lost_leadership_is_told_before_it_is_won_again(broker, autojump_c
 
 async def test_a_failing_disk_ends_it(autojump_clock):
     disk = SimDisk()
-    broker = Broker(node_on(disk))
+    broker = Broker(open_node(disk))
     disk.fail_sync()
     with pytest.raises(StorageFailed):
         await driver.run(broker.node, broker.before_turn, broker.on_committed, broker.on_role, broker.on_reads)
@@ -194,7 +194,7 @@ async def test_an_exception_of_apply_ends_it_and_is_not_repeated(broker):
 
 async def test_the_sync_thread_wakes_it():
     clock = VirtualClock()
-    broker = Broker(node_on(SimDisk(), sync=ThreadSync(clock), clock=clock))
+    broker = Broker(open_node(SimDisk(), sync=ThreadSync(clock), clock=clock))
     broker.waiting = [b"a", b"b"]
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
@@ -206,20 +206,20 @@ async def test_the_sync_thread_wakes_it():
 
 
 async def test_a_bell_can_be_rung_from_any_thread_and_keeps_one_ring():
-    bell = driver.Bell()
-    bell.ring()
-    bell.ring()
+    bell = driver.Wakeup()
+    bell.notify()
+    bell.notify()
     with trio.fail_after(30):
         await bell.wait(1000)
-        threading.Thread(target=bell.ring).start()
+        threading.Thread(target=bell.notify).start()
         await bell.wait(1000)
     bell.close()
 
 
 async def test_a_wait_ends_at_its_time_and_not_at_that_of_an_earlier_one(autojump_clock):
-    bell = driver.Bell()
+    bell = driver.Wakeup()
     began = trio.current_time()
-    bell.ring()
+    bell.notify()
     await bell.wait(1)
     for timeout, passed in [(5, 5), (0.5, 5.5), (2, 7.5), (100, 107.5)]:
         await bell.wait(timeout)
@@ -227,24 +227,24 @@ async def test_a_wait_ends_at_its_time_and_not_at_that_of_an_earlier_one(autojum
     async with trio.open_nursery() as nursery:
         nursery.start_soon(bell.wait, 50)
         await settle()
-        bell.ring()
+        bell.notify()
     assert trio.current_time() - began == pytest.approx(107.5)
     await bell.wait(60)  # the alarm of the wait that was rung does not end this one
     assert trio.current_time() - began == pytest.approx(167.5)
     with trio.move_on_after(3):
         await bell.wait(10)
     assert trio.current_time() - began == pytest.approx(170.5)
-    bell.ring()
+    bell.notify()
     await bell.wait(1)
     assert trio.current_time() - began == pytest.approx(170.5)
     bell.close()
 
 
 def test_a_ring_after_the_loop_has_ended_is_no_error():
-    async def make() -> driver.Bell:
-        return driver.Bell()
+    async def make() -> driver.Wakeup:
+        return driver.Wakeup()
 
     bell = trio.run(make)
-    thread = threading.Thread(target=bell.ring)
+    thread = threading.Thread(target=bell.notify)
     thread.start()
     thread.join()

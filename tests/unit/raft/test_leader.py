@@ -5,25 +5,25 @@ from __future__ import annotations
 import pytest
 from pysyncobj import SyncObj
 
-from tests.unit.raft.scripted_peers import Desk, ack, reject
+from tests.unit.raft.scripted_peers import ScriptedPeers, ack, reject
 from tq import limits
 from tq.errors import InternalError, NotLeader
-from tq.raft.leader import Progress
+from tq.raft.leader import PeerProgress
 from tq.raft.messages import Ack, Append, Lost, Stale, Vote
 from tq.raft.pysyncobj_adapter import Role
-from tq.raft.read_index import ReadEnd
+from tq.raft.read_index import ReadResult
 
 
 @pytest.fixture
-def desk() -> Desk:
-    return Desk()
+def desk() -> ScriptedPeers:
+    return ScriptedPeers()
 
 
-def appends(desk: Desk, peer: str = "n2") -> list[Append]:
-    return [message for to, message in desk.sent_of(Append) if to == peer]
+def appends(desk: ScriptedPeers, peer: str = "n2") -> list[Append]:
+    return [message for to, message in desk.sent_of_type(Append) if to == peer]
 
 
-def carrying(desk: Desk, peer: str = "n2") -> list[Append]:
+def carrying(desk: ScriptedPeers, peer: str = "n2") -> list[Append]:
     return [message for message in appends(desk, peer) if message.entries]
 
 
@@ -31,7 +31,7 @@ def carrying(desk: Desk, peer: str = "n2") -> list[Append]:
 
 
 def test_entries_leave_in_the_tick_that_appends_them_and_before_they_are_synced(desk):
-    desk.lead()
+    desk.become_leader()
     desk.propose(b"a")
     assert desk.journal.needs_sync
     [message] = carrying(desk)
@@ -40,114 +40,114 @@ def test_entries_leave_in_the_tick_that_appends_them_and_before_they_are_synced(
 
 def test_a_leader_does_not_count_what_it_has_not_synced(desk):
     """H5: of three, one follower has it and the leader only in memory: one disk is no majority."""
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
-    desk.say("n2", ack(term, 3))
+    desk.receive("n2", ack(term, 3))
     desk.tick()
-    assert (desk.node._core.commit_index, desk.node.committed.index) == (2, 2)
+    assert (desk.node._syncobj.commit_index, desk.node.commit_queue.commit_index) == (2, 2)
     job = desk.journal.begin_sync()
     job.run()
-    desk.say("n2", ack(term, 3))
+    desk.receive("n2", ack(term, 3))
     desk.tick()
-    assert desk.node._core.commit_index == 2
+    assert desk.node._syncobj.commit_index == 2
     desk.journal.end_sync(job, None)
-    desk.node.synced()
+    desk.node.on_synced()
     desk.tick()
-    assert desk.node.committed.index == 3
+    assert desk.node.commit_queue.commit_index == 3
 
 
 def test_nor_in_larger_groups():
-    desk = Desk(size=5)
-    term = desk.lead()
+    desk = ScriptedPeers(size=5)
+    term = desk.become_leader()
     desk.propose(b"a")
     for peer in ("n2", "n3", "n4"):
-        desk.say(peer, ack(term, 3))
+        desk.receive(peer, ack(term, 3))
     desk.tick()
-    assert desk.node._core.commit_index == 2
+    assert desk.node._syncobj.commit_index == 2
 
 
 @pytest.mark.parametrize("size", [3, 5, 7])
 def test_a_majority_of_disks_commits(size):
-    desk = Desk(size=size)
-    term = desk.lead()
+    desk = ScriptedPeers(size=size)
+    term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
-    for peer in desk.others[: size // 2 - 1]:
-        desk.say(peer, *[ack(term, 3)] * 4)
+    for peer in desk.peers[: size // 2 - 1]:
+        desk.receive(peer, *[ack(term, 3)] * 4)
     desk.tick()
-    assert desk.node.committed.index == 2
-    desk.say(desk.others[-1], ack(term, 3))
+    assert desk.node.commit_queue.commit_index == 2
+    desk.receive(desk.peers[-1], ack(term, 3))
     desk.tick()
-    assert desk.node.committed.index == 3
+    assert desk.node.commit_queue.commit_index == 3
 
 
 def test_an_acknowledgement_of_an_earlier_leadership_does_not_count():
     """H3: two of five hold it, and a late message makes it three."""
-    desk = Desk(size=5)
-    first = desk.lead()
+    desk = ScriptedPeers(size=5)
+    first = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
     late = ack(first, 3)
-    desk.say("n4", Stale(first + 1))
-    second = desk.lead()
+    desk.receive("n4", Stale(first + 1))
+    second = desk.become_leader()
     assert second > first
     desk.propose(b"b")
     desk.sync()
     index = desk.journal.last_index
-    before = desk.node.committed.index
-    desk.say("n2", ack(second, index))
-    desk.say("n3", late, ack(first, index))
+    before = desk.node.commit_queue.commit_index
+    desk.receive("n2", ack(second, index))
+    desk.receive("n3", late, ack(first, index))
     desk.tick()
-    assert desk.node.committed.index == before
+    assert desk.node.commit_queue.commit_index == before
 
 
 def test_a_rejection_of_an_earlier_leadership_resets_nothing(desk):
-    first = desk.lead()
-    desk.say("n3", Stale(first + 1))
-    second = desk.lead()
+    first = desk.become_leader()
+    desk.receive("n3", Stale(first + 1))
+    second = desk.become_leader()
     desk.propose(b"a")
     desk.sent()
     for term in (first, second - 1):
-        desk.say("n2", reject(term, 1, sequence=99, prev=99))
+        desk.receive("n2", reject(term, 1, sequence=99, prev=99))
         desk.tick()
         assert carrying(desk) == []
 
 
 def test_entries_of_earlier_terms_are_committed_only_with_one_of_its_own():
     """Raft 5.4.2."""
-    desk = Desk()
-    desk.follow(1, 1)
+    desk = ScriptedPeers()
+    desk.replicate(1, 1)
     desk.sync()
     desk.sent()
-    term = desk.win()
+    term = desk.win_election()
     desk.sync()
-    desk.say("n2", ack(term, 3))
+    desk.receive("n2", ack(term, 3))
     desk.tick()
-    assert (desk.node.committed.index, desk.node.role) == (1, Role.CANDIDATE)
-    desk.say("n2", ack(term, 4))
+    assert (desk.node.commit_queue.commit_index, desk.node.role) == (1, Role.CANDIDATE)
+    desk.receive("n2", ack(term, 4))
     desk.tick()
-    assert (desk.node.committed.index, desk.node.role) == (4, Role.LEADER)
+    assert (desk.node.commit_queue.commit_index, desk.node.role) == (4, Role.LEADER)
 
 
 def test_it_is_no_leader_for_others_until_its_first_entry_is_committed(desk):
-    desk.win()
+    desk.win_election()
     with pytest.raises(NotLeader):
         desk.node.propose(b"x")
     with pytest.raises(NotLeader):
-        desk.node.read_index()
+        desk.node.start_read()
 
 
 def test_who_acknowledges_more_than_there_is_stops_the_leader(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     with pytest.raises(InternalError, match="n2 acknowledged entry 9"):
-        desk.say("n2", ack(term, 9))
+        desk.receive("n2", ack(term, 9))
 
 
 def test_what_waits_when_leadership_goes_is_never_appended(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"in the log")
     desk.node.propose(b"waiting")
-    desk.say("n3", Stale(term + 4))
+    desk.receive("n3", Stale(term + 4))
     desk.sync()
     desk.tick()
     assert desk.journal.last_index == 3
@@ -158,13 +158,13 @@ def test_what_waits_when_leadership_goes_is_never_appended(desk):
 
 def test_what_is_under_way_is_not_sent_again_when_something_before_it_is_acknowledged(desk):
     """SyncObj pulls its cursor back with each success (line 1082)."""
-    term = desk.lead()
+    term = desk.become_leader()
     for data in (b"a", b"b", b"c", b"d"):
         desk.propose(data)
     desk.sync()
     assert [len(message.entries) for message in carrying(desk)] == [1, 1, 1, 1]
     for matched in (3, 4, 5):
-        desk.say("n2", ack(term, matched))
+        desk.receive("n2", ack(term, matched))
         desk.tick()
         assert carrying(desk) == []
     desk.propose(b"e")
@@ -172,11 +172,11 @@ def test_what_is_under_way_is_not_sent_again_when_something_before_it_is_acknowl
 
 
 def test_nor_when_our_sync_comes_later(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
     desk.propose(b"b")
     carrying(desk)
-    desk.say("n2", ack(term, 3))
+    desk.receive("n2", ack(term, 3))
     desk.sync()
     desk.tick()
     assert carrying(desk) == []
@@ -184,30 +184,30 @@ def test_nor_when_our_sync_comes_later(desk):
 
 def test_a_rejection_resets_the_cursor_once(desk):
     """H14: each append under way is rejected too; those answers change nothing."""
-    term = desk.lead()
+    term = desk.become_leader()
     for data in (b"a", b"b", b"c", b"d"):
         desk.propose(data)
     desk.sync()
     sequences = [message.sequence for message in carrying(desk)]
     for at, sequence in enumerate(sequences[1:]):
-        desk.say("n2", reject(term, 2, sequence=sequence, prev=3 + at))
+        desk.receive("n2", reject(term, 2, sequence=sequence, prev=3 + at))
         desk.tick()
     [again] = carrying(desk)
     assert (again.prev_index, len(again.entries)) == (2, 4)
-    desk.say("n2", *[reject(term, 2, sequence=sequences[-1], prev=5)] * 3)
+    desk.receive("n2", *[reject(term, 2, sequence=sequences[-1], prev=5)] * 3)
     desk.tick()
     assert carrying(desk) == []
 
 
 def test_a_rejection_of_what_was_sent_after_a_reset_counts(desk):
     """One reset a round trip, and each that is due."""
-    desk.follow(1, 1, 1)
-    term = desk.win()
+    desk.replicate(1, 1, 1)
+    term = desk.win_election()
     desk.sync()
     [message] = carrying(desk)
     assert message.prev_index == 4
     for matched in (3, 2, 1):
-        desk.say("n2", reject(term, matched, sequence=message.sequence, prev=message.prev_index))
+        desk.receive("n2", reject(term, matched, sequence=message.sequence, prev=message.prev_index))
         desk.tick()
         [message] = carrying(desk)
         assert (message.prev_index, len(message.entries)) == (matched, 5 - matched)
@@ -215,41 +215,41 @@ def test_a_rejection_of_what_was_sent_after_a_reset_counts(desk):
 
 def test_a_member_that_does_not_answer_is_not_flooded(desk):
     """H15."""
-    desk.lead()
+    desk.become_leader()
     data = bytes(100_000)
     for _ in range(300):
         desk.node.propose(data)
         desk.tick()
         desk.sync()
-        desk.say("n3", ack(desk.node.term, desk.journal.last_index))
-        desk.wait(limits.COMMIT_TELL_MS / 1000)
+        desk.receive("n3", ack(desk.node.term, desk.journal.last_index))
+        desk.wait(limits.COMMIT_NOTIFY_MS / 1000)
     sent = appends(desk)
     size = sum(len(payload) for message in sent for _, payload in message.entries)
     assert size <= limits.PEER_INFLIGHT_BYTES_MAX + limits.PEER_BATCH_BYTES
     assert len([message for message in sent if message.entries]) <= limits.PEER_INFLIGHT_MESSAGES_MAX
-    assert desk.node.committed.index == desk.journal.last_index
-    desk.say("n2", ack(desk.node.term, sent[0].prev_index))
+    assert desk.node.commit_queue.commit_index == desk.journal.last_index
+    desk.receive("n2", ack(desk.node.term, sent[0].prev_index))
     desk.tick()
     assert carrying(desk) == []
     for _ in range(5):
         desk.wait(0.151)
         [probe] = appends(desk)
         assert (probe.entries, probe.prev_index) == ((), sent[-1].prev_index)
-        desk.say("n3", ack(desk.node.term, desk.journal.last_index))
-    desk.say("n2", reject(desk.node.term, 2, sequence=probe.sequence, prev=probe.prev_index))
+        desk.receive("n3", ack(desk.node.term, desk.journal.last_index))
+    desk.receive("n2", reject(desk.node.term, 2, sequence=probe.sequence, prev=probe.prev_index))
     desk.tick()
     again = carrying(desk)
     assert again[0].prev_index == 2
     assert sum(len(payload) for message in again for _, payload in message.entries) <= 9 * limits.MIB
     matched = again[-1].prev_index + len(again[-1].entries)
-    desk.say("n2", ack(desk.node.term, matched))
+    desk.receive("n2", ack(desk.node.term, matched))
     desk.tick()
     assert carrying(desk)[0].prev_index == matched
 
 
 def test_messages_are_bounded_in_bytes_but_hold_an_entry_of_any_size(desk):
     """H12: stock breaks at 128 KiB."""
-    desk.lead()
+    desk.become_leader()
     sizes = [300_000] * 6 + [5_000_000, 10, 10]
     for size in sizes:
         desk.node.propose(bytes(size))
@@ -260,35 +260,35 @@ def test_messages_are_bounded_in_bytes_but_hold_an_entry_of_any_size(desk):
 
 
 def test_old_entries_are_sent_from_the_disk(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     for number in range(20):
         desk.propose(b"%d " % number + bytes(80_000))
         desk.sync()
-        desk.say("n3", ack(term, desk.journal.last_index))
+        desk.receive("n3", ack(term, desk.journal.last_index))
         desk.tick()
-    assert desk.journal.in_memory(4) is None
+    assert desk.journal.get_cached(4) is None
     [last, *_] = reversed(appends(desk))
-    desk.say("n2", reject(term, 2, sequence=last.sequence, prev=last.prev_index))
+    desk.receive("n2", reject(term, 2, sequence=last.sequence, prev=last.prev_index))
     desk.tick()
     payloads: list[bytes] = []
     while len(payloads) < 20:
         sent = carrying(desk)
-        if desk.journal.in_memory(sent[0].prev_index + 1) is None:
+        if desk.journal.get_cached(sent[0].prev_index + 1) is None:
             assert len(sent) == 1  # what must be read goes a message at a time
         payloads += [payload for message in sent for _, payload in message.entries]
-        desk.say("n2", ack(term, sent[-1].prev_index + len(sent[-1].entries)))
+        desk.receive("n2", ack(term, sent[-1].prev_index + len(sent[-1].entries)))
         desk.tick()
     assert payloads == [b"\x01%d " % number + bytes(80_000) for number in range(20)]
 
 
 def test_heartbeats_go_out_when_nothing_else_did(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     desk.wait(0.151)
-    beats = desk.sent_of(Append)
+    beats = desk.sent_of_type(Append)
     assert [(peer, message.prev_index, message.entries) for peer, message in beats] == [("n2", 2, ()), ("n3", 2, ())]
     desk.wait(0.1)
     assert desk.sent() == []
-    assert desk.node.wakes_at_s == pytest.approx(desk.now_s + 0.05)
+    assert desk.node.next_deadline_s == pytest.approx(desk.now_s + 0.05)
     desk.propose(b"a")
     desk.sent()
     desk.wait(0.06)
@@ -297,64 +297,69 @@ def test_heartbeats_go_out_when_nothing_else_did(desk):
 
 
 def test_followers_are_told_soon_that_the_commit_index_moved(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
     desk.sent()
-    desk.say("n2", ack(term, 3))
+    desk.receive("n2", ack(term, 3))
     desk.tick()
     assert desk.sent() == []
-    assert desk.node.wakes_at_s == pytest.approx(desk.now_s + limits.COMMIT_TELL_MS / 1000)
-    desk.wait(limits.COMMIT_TELL_MS / 1000)
-    assert [message.commit_index for _, message in desk.sent_of(Append)] == [3, 3]
-    desk.wait(limits.COMMIT_TELL_MS / 1000)
+    assert desk.node.next_deadline_s == pytest.approx(desk.now_s + limits.COMMIT_NOTIFY_MS / 1000)
+    desk.wait(limits.COMMIT_NOTIFY_MS / 1000)
+    assert [message.commit_index for _, message in desk.sent_of_type(Append)] == [3, 3]
+    desk.wait(limits.COMMIT_NOTIFY_MS / 1000)
     assert desk.sent() == []
 
 
 def test_a_lone_entry_takes_one_tick_of_the_library(desk, monkeypatch):
     """Appended, sent to both, and what was acknowledged before it committed."""
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
-    desk.say("n2", ack(term, 3))
+    desk.receive("n2", ack(term, 3))
     desk.sent()
     ticks = []
     tick = SyncObj.doTick
     monkeypatch.setattr(SyncObj, "doTick", lambda self, wait_s: ticks.append(tick(self, wait_s)))
     desk.propose(b"b")
-    sent = [(message.commit_index, message.prev_index, len(message.entries)) for _, message in desk.sent_of(Append)]
+    sent = [
+        (message.commit_index, message.prev_index, len(message.entries)) for _, message in desk.sent_of_type(Append)
+    ]
     assert sent == [(3, 3, 1)] * 2
     assert len(ticks) == 1
 
 
 def test_or_with_the_next_entry(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
     desk.sent()
-    desk.say("n2", ack(term, 3))
+    desk.receive("n2", ack(term, 3))
     desk.tick()
     desk.propose(b"b")
-    assert [(message.commit_index, len(message.entries)) for _, message in desk.sent_of(Append)] == [(3, 1), (3, 1)]
-    desk.wait(limits.COMMIT_TELL_MS / 1000)
+    assert [(message.commit_index, len(message.entries)) for _, message in desk.sent_of_type(Append)] == [
+        (3, 1),
+        (3, 1),
+    ]
+    desk.wait(limits.COMMIT_NOTIFY_MS / 1000)
     assert desk.sent() == []
 
 
 def test_an_acknowledgement_of_what_is_committed_wants_no_turn(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
     desk.sent()
-    desk.say("n2", ack(term, 3))
-    assert not desk.node.is_quiet
+    desk.receive("n2", ack(term, 3))
+    assert not desk.node.is_idle_leader
     desk.tick()
-    assert desk.node.is_quiet
-    desk.say("n3", ack(term, 3))
-    assert desk.node.is_quiet
+    assert desk.node.is_idle_leader
+    desk.receive("n3", ack(term, 3))
+    assert desk.node.is_idle_leader
 
 
 def test_a_lost_append_is_found_by_the_next_heartbeat(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
     desk.sent()  # lost
@@ -364,25 +369,25 @@ def test_a_lost_append_is_found_by_the_next_heartbeat(desk):
 
 
 def test_a_member_that_needs_what_is_compacted_is_left_alone(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     for _ in range(40):
         desk.propose(bytes(100_000))
         desk.sync()
-        desk.say("n3", ack(term, desk.journal.last_index))
+        desk.receive("n3", ack(term, desk.journal.last_index))
         desk.tick()
     desk.sent()
     assert desk.journal.compact(desk.journal.last_index)
-    desk.node._leading.compacted()
+    desk.node._leader.on_compacted()
     desk.wait(0.151)
     [probe] = appends(desk)
-    desk.say("n2", reject(term, 2, sequence=probe.sequence, prev=probe.prev_index))
-    desk.say("n3", ack(term, desk.journal.last_index))
+    desk.receive("n2", reject(term, 2, sequence=probe.sequence, prev=probe.prev_index))
+    desk.receive("n3", ack(term, desk.journal.last_index))
     for _ in range(3):
         desk.wait(0.151)
         [probe] = appends(desk)
         assert probe.entries == ()
-        desk.say("n3", ack(term, desk.journal.last_index))
-    assert desk.raw_role == Role.LEADER
+        desk.receive("n3", ack(term, desk.journal.last_index))
+    assert desk.syncobj_role == Role.LEADER
 
 
 # ---- a member that lost data ------------------------------------------------------------------------------
@@ -390,14 +395,14 @@ def test_a_member_that_needs_what_is_compacted_is_left_alone(desk):
 
 def test_who_rejects_what_it_had_acknowledged_is_told(desk):
     """A disk that lies, or an old copy of a data directory."""
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
-    desk.say("n2", ack(term, 3))
+    desk.receive("n2", ack(term, 3))
     desk.sent()
     desk.wait(0.151)
     [probe] = appends(desk)
-    desk.say("n2", reject(term, 1, sequence=probe.sequence, prev=3))
+    desk.receive("n2", reject(term, 1, sequence=probe.sequence, prev=3))
     assert desk.sent() == [("n2", Lost(term, 3))]
     desk.tick()
     assert carrying(desk) == []
@@ -405,14 +410,14 @@ def test_who_rejects_what_it_had_acknowledged_is_told(desk):
 
 def test_a_rejection_that_was_overtaken_by_an_acknowledgement_accuses_nobody(desk):
     """The follower rejected the second of two, then got the first: the answers arrive the other way round."""
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
     desk.propose(b"b")
     desk.sync()
     first, second = carrying(desk)
-    desk.say("n2", ack(term, 3, sequence=first.sequence))
-    desk.say("n2", reject(term, 2, sequence=second.sequence, prev=3))
-    assert desk.sent_of(Lost) == []
+    desk.receive("n2", ack(term, 3, sequence=first.sequence))
+    desk.receive("n2", reject(term, 2, sequence=second.sequence, prev=3))
+    assert desk.sent_of_type(Lost) == []
     desk.tick()
     [again] = carrying(desk)
     assert (again.prev_index, len(again.entries)) == (3, 1)
@@ -423,90 +428,90 @@ def test_a_rejection_that_was_overtaken_by_an_acknowledgement_accuses_nobody(des
 
 def test_a_read_is_answered_when_a_majority_has_answered_a_round_that_began_after_it(desk):
     """H9."""
-    term = desk.lead()
-    ticket = desk.node.read_index()
-    desk.say("n2", ack(term, 2))
+    term = desk.become_leader()
+    ticket = desk.node.start_read()
+    desk.receive("n2", ack(term, 2))
     assert desk.node.reads.take() == []
-    assert desk.node._wants_tick
+    assert desk.node._needs_tick
     desk.tick()
     [message] = appends(desk)
-    desk.say("n3", ack(term, 2, round_=message.round - 1))
+    desk.receive("n3", ack(term, 2, round_=message.round - 1))
     assert desk.node.reads.take() == []
-    desk.say("n3", ack(term, 2, round_=message.round))
-    assert desk.node.reads.take() == [ReadEnd(ticket, 2)]
+    desk.receive("n3", ack(term, 2, round_=message.round))
+    assert desk.node.reads.take() == [ReadResult(ticket, 2)]
     assert desk.node.reads.take() == []
 
 
 def test_a_read_does_not_count_on_a_round_under_way(desk):
-    term = desk.lead()
-    first = desk.node.read_index()
+    term = desk.become_leader()
+    first = desk.node.start_read()
     desk.tick()
     round_ = appends(desk)[-1].round
-    second = desk.node.read_index()
-    desk.say("n2", ack(term, 2, round_=round_))
-    assert desk.node.reads.take() == [ReadEnd(first, 2)]
+    second = desk.node.start_read()
+    desk.receive("n2", ack(term, 2, round_=round_))
+    assert desk.node.reads.take() == [ReadResult(first, 2)]
     desk.tick()
-    desk.say("n2", ack(term, 2, round_=appends(desk)[-1].round))
-    assert desk.node.reads.take() == [ReadEnd(second, 2)]
+    desk.receive("n2", ack(term, 2, round_=appends(desk)[-1].round))
+    assert desk.node.reads.take() == [ReadResult(second, 2)]
 
 
 @pytest.mark.parametrize("size", [5, 7])
 def test_a_read_needs_a_majority(size):
-    desk = Desk(size=size)
-    term = desk.lead()
-    ticket = desk.node.read_index()
+    desk = ScriptedPeers(size=size)
+    term = desk.become_leader()
+    ticket = desk.node.start_read()
     desk.tick()
     round_ = appends(desk)[-1].round
-    for peer in desk.others[: size // 2 - 1]:
-        desk.say(peer, *[ack(term, 2, round_=round_)] * 5)
-    desk.say(desk.others[-1], ack(term - 1, 2, round_=round_))
-    desk.say("n99", ack(term, 2, round_=round_))
+    for peer in desk.peers[: size // 2 - 1]:
+        desk.receive(peer, *[ack(term, 2, round_=round_)] * 5)
+    desk.receive(desk.peers[-1], ack(term - 1, 2, round_=round_))
+    desk.receive("n99", ack(term, 2, round_=round_))
     assert desk.node.reads.take() == []
-    desk.say(desk.others[-2], ack(term, 2, round_=round_))
-    assert desk.node.reads.take() == [ReadEnd(ticket, 2)]
+    desk.receive(desk.peers[-2], ack(term, 2, round_=round_))
+    assert desk.node.reads.take() == [ReadResult(ticket, 2)]
 
 
 def test_reads_end_when_leadership_goes(desk):
-    term = desk.lead()
-    ticket = desk.node.read_index()
+    term = desk.become_leader()
+    ticket = desk.node.start_read()
     desk.tick()
-    desk.say("n3", Stale(term + 1))
-    assert desk.node.reads.take() == [ReadEnd(ticket, None)]
+    desk.receive("n3", Stale(term + 1))
+    assert desk.node.reads.take() == [ReadResult(ticket, None)]
 
 
 def test_rounds_of_an_earlier_leadership_confirm_nothing(desk):
-    first = desk.lead()
-    desk.node.read_index()
+    first = desk.become_leader()
+    desk.node.start_read()
     desk.tick()
     old_round = appends(desk)[-1].round
-    desk.say("n3", Stale(first + 1))
+    desk.receive("n3", Stale(first + 1))
     desk.node.reads.take()
-    desk.lead()
-    desk.node.read_index()
+    desk.become_leader()
+    desk.node.start_read()
     desk.tick()
-    desk.say("n2", ack(first, 2, round_=old_round))
+    desk.receive("n2", ack(first, 2, round_=old_round))
     assert desk.node.reads.take() == []
 
 
 def test_a_group_of_one_answers_reads_at_once():
-    desk = Desk(size=1)
+    desk = ScriptedPeers(size=1)
     desk.tick()
     desk.sync()
     desk.tick()
-    ticket = desk.node.read_index()
-    assert desk.node.reads.take() == [ReadEnd(ticket, 2)]
+    ticket = desk.node.start_read()
+    assert desk.node.reads.take() == [ReadResult(ticket, 2)]
 
 
 def test_the_clocks_of_members_are_measured(desk):
-    term = desk.lead()
-    desk.say("n2", Ack(term, 1, 0, 9_000_000, 2))
-    assert desk.node._clocks_ms["n2"] == 9_000_000 - round(desk.now_s * 1000)
+    term = desk.become_leader()
+    desk.receive("n2", Ack(term, 1, 0, 9_000_000, 2))
+    assert desk.node._peer_clocks_ms["n2"] == 9_000_000 - round(desk.now_s * 1000)
 
 
 def test_a_vote_that_arrives_twice_makes_no_second_leadership(desk):
-    term = desk.lead()
-    desk.say("n2", Vote(term))
-    desk.say("n3", Vote(term))
+    term = desk.become_leader()
+    desk.receive("n2", Vote(term))
+    desk.receive("n3", Vote(term))
     assert desk.journal.last_index == 2
 
 
@@ -514,15 +519,15 @@ def test_a_vote_that_arrives_twice_makes_no_second_leadership(desk):
 
 
 def test_who_has_the_end_of_the_log_as_it_was_a_moment_ago_keeps_up():
-    progress = Progress(11, 0.0, votes=False)
+    progress = PeerProgress(11, 0.0, is_voter=False)
     progress.match_index = 9
-    progress.look(10, 0.5)
+    progress.update_caught_up(10, 0.5)
     assert progress.caught_up_s is None
     progress.match_index = 10
-    progress.look(20, 0.6)
-    progress.look(30, 1.5)
+    progress.update_caught_up(20, 0.6)
+    progress.update_caught_up(30, 1.5)
     progress.match_index = 20
-    progress.look(40, 1.6)
+    progress.update_caught_up(40, 1.6)
     assert progress.caught_up_s == 0.6
-    progress.look(90, 2.7)
+    progress.update_caught_up(90, 2.7)
     assert progress.caught_up_s is None

@@ -5,91 +5,91 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cluster.group import SimGroup
-from tests.unit.raft.scripted_peers import Desk, ack
+from tests.unit.raft.scripted_peers import ScriptedPeers, ack
 from tq.errors import Backpressure, InvalidRequest, NotLeader
 from tq.raft.messages import Stale, TimeoutNow
 from tq.raft.pysyncobj_adapter import Role
 
 
 @pytest.fixture
-def desk() -> Desk:
-    return Desk()
+def desk() -> ScriptedPeers:
+    return ScriptedPeers()
 
 
 def test_the_next_leader_is_told_once_it_has_everything_and_proposals_pause_until_then(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
-    assert desk.node.transfer("n2") == "n2"
+    assert desk.node.transfer_leadership("n2") == "n2"
     with pytest.raises(Backpressure, match="transferred to n2"):
         desk.node.propose(b"b")
     desk.sync()
-    desk.say("n3", ack(term, 3))
+    desk.receive("n3", ack(term, 3))
     desk.tick()
-    assert desk.sent_of(TimeoutNow) == []
-    desk.say("n2", ack(term, 3))
+    assert desk.sent_of_type(TimeoutNow) == []
+    desk.receive("n2", ack(term, 3))
     desk.tick()
-    assert desk.sent_of(TimeoutNow) == [("n2", TimeoutNow(term))]
+    assert desk.sent_of_type(TimeoutNow) == [("n2", TimeoutNow(term))]
     desk.tick()
-    assert desk.sent_of(TimeoutNow) == []
-    desk.say("n2", Stale(term + 1))
-    assert (desk.raw_role, desk.node.transfer_target) == (Role.FOLLOWER, None)
+    assert desk.sent_of_type(TimeoutNow) == []
+    desk.receive("n2", Stale(term + 1))
+    assert (desk.syncobj_role, desk.node.transfer_target) == (Role.FOLLOWER, None)
 
 
 def test_what_is_not_synced_here_is_not_had_by_syncobj_and_waits_too(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
-    desk.node.transfer("n2")
-    desk.say("n2", ack(term, 3))
+    desk.node.transfer_leadership("n2")
+    desk.receive("n2", ack(term, 3))
     desk.tick()
-    assert desk.sent_of(TimeoutNow) == []
+    assert desk.sent_of_type(TimeoutNow) == []
     desk.sync()
     desk.tick()
-    assert desk.sent_of(TimeoutNow) == [("n2", TimeoutNow(term))]
+    assert desk.sent_of_type(TimeoutNow) == [("n2", TimeoutNow(term))]
 
 
 def test_after_the_deadline_the_old_leader_goes_on(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
-    desk.node.transfer("n2")
+    desk.node.transfer_leadership("n2")
     for _ in range(13):
-        desk.say("n3", ack(term, 3))
+        desk.receive("n3", ack(term, 3))
         desk.wait(0.1)
     assert desk.node.transfer_target is None
     desk.propose(b"b")
-    desk.say("n2", ack(term, 4))
+    desk.receive("n2", ack(term, 4))
     desk.tick()
-    assert desk.sent_of(TimeoutNow) == []
+    assert desk.sent_of_type(TimeoutNow) == []
 
 
 def test_without_a_target_the_member_that_has_most_is_taken(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
-    desk.say("n3", ack(term, 3))
-    assert desk.node.transfer(None) == "n3"
+    desk.receive("n3", ack(term, 3))
+    assert desk.node.transfer_leadership(None) == "n3"
 
 
 def test_among_some_it_is_the_one_of_them_that_has_most(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     desk.propose(b"a")
-    desk.say("n3", ack(term, 3))
-    assert desk.node.transfer(None, ["n2"]) == "n2"
-    assert desk.node.transfer(None, ["n2", "n3"]) == "n3"
+    desk.receive("n3", ack(term, 3))
+    assert desk.node.transfer_leadership(None, ["n2"]) == "n2"
+    assert desk.node.transfer_leadership(None, ["n2", "n3"]) == "n3"
 
 
 def test_who_cannot_hand_over_says_so(desk):
     with pytest.raises(NotLeader):
-        desk.node.transfer("n2")
-    desk.lead()
+        desk.node.transfer_leadership("n2")
+    desk.become_leader()
     for target in ("n1", "n9", ""):
         with pytest.raises(InvalidRequest, match=r"other voters.*n2, n3"):
-            desk.node.transfer(target)
-    alone = Desk(size=1)
+            desk.node.transfer_leadership(target)
+    alone = ScriptedPeers(size=1)
     alone.tick()
     alone.sync()
     alone.tick()
     with pytest.raises(InvalidRequest):
-        alone.node.transfer(None)
+        alone.node.transfer_leadership(None)
 
 
 @pytest.mark.parametrize("size", [3, 5, 7])
@@ -99,7 +99,7 @@ def test_a_group_under_load_hands_over_and_loses_nothing(size):
     old = group.elect()
     for number in range(20):
         group.propose(old, b"%d" % number)
-    target = group.node(old).transfer()
+    target = group.node(old).transfer_leadership()
     group.members[old].wake_ms = group.now_ms
     took_ms = group.run_until(lambda: group.leader() == target, 2_000, "the new leader")
     assert took_ms < 60  # no time-out was waited for

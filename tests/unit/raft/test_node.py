@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cluster.group import SimGroup
-from tests.unit.raft.rig import commit, leader_on, node_on, take_all
+from tests.unit.raft.rig import commit, open_leader, open_node, take_all
 from tq import limits
 from tq.errors import DataDamaged, InternalError, NotLeader, StorageFailed, Unsupported
 from tq.raft.commit_queue import Entry
@@ -18,42 +18,42 @@ from tq.system import RealClock, RealDisk, RealRandom
 
 
 def test_one_turn_makes_a_leader_and_one_commits_an_entry():
-    node = node_on(SimDisk())
+    node = open_node(SimDisk())
     assert (node.role, node.is_leader, node.leader_id, node.wait_ms()) == (Role.FOLLOWER, False, None, 0)
     with pytest.raises(NotLeader):
         node.propose(b"x")
     node.turn()
     assert (node.role, node.is_leader, node.leader_id, node.term) == (Role.LEADER, True, "n1", 1)
-    assert node.wait_ms() == limits.RAFT_ALONE_WAKE_MS
+    assert node.wait_ms() == limits.RAFT_SINGLE_NODE_WAKE_MS
     assert take_all(node) == [Entry(1, 0, b""), Entry(2, 1, b"")]
     assert node.propose(b"a") == (1, 3)
     assert node.propose(b"b") == (1, 4)
     assert node.wait_ms() == 0
     node.turn()
     assert take_all(node) == [Entry(3, 1, b"a"), Entry(4, 1, b"b")]
-    assert (node.last_index, node.journal.durable_index, node.committed.index) == (4, 4, 4)
+    assert (node.last_index, node.journal.durable_index, node.commit_queue.commit_index) == (4, 4, 4)
     assert take_all(node) == []
 
 
 def test_entries_are_handed_out_within_the_bytes_asked_for_but_at_least_one():
-    node = leader_on(SimDisk())
+    node = open_leader(SimDisk())
     for size in (10, 10, 10, 500, 10):
         node.propose(bytes(size))
     node.turn()
     taken = []
-    while some := node.committed.take(25):
+    while some := node.commit_queue.take(25):
         taken.append([len(entry.data) for entry in some])
     assert taken == [[10, 10], [10], [500], [10]]
 
 
 def test_a_restart_begins_behind_what_the_store_has_applied():
     disk = SimDisk()
-    commit(leader_on(disk), b"a", b"b", b"c")
+    commit(open_leader(disk), b"a", b"b", b"c")
     disk.crash()
-    node = leader_on(disk, applied=5)
+    node = open_leader(disk, applied=5)
     assert (node.term, node.last_index) == (2, 6)
     disk.crash()
-    node = node_on(disk, applied=3)
+    node = open_node(disk, applied=3)
     node.turn()
     assert take_all(node) == [Entry(4, 1, b"b"), Entry(5, 1, b"c"), Entry(6, 2, b""), Entry(7, 3, b"")]
 
@@ -61,10 +61,10 @@ def test_a_restart_begins_behind_what_the_store_has_applied():
 def test_a_leader_has_handed_out_all_before_it_is_one():
     """What was synced and not known to be committed is committed before LEADER is told."""
     disk = SimDisk()
-    commit(leader_on(disk), b"a", b"b")
+    commit(open_leader(disk), b"a", b"b")
     disk.crash()
-    node = node_on(disk)
-    assert node.committed.index < 4
+    node = open_node(disk)
+    assert node.commit_queue.commit_index < 4
     node.turn()
     assert node.is_leader
     assert [entry.data for entry in take_all(node)] == [b"", b"", b"a", b"b", b""]
@@ -72,33 +72,33 @@ def test_a_leader_has_handed_out_all_before_it_is_one():
 
 def test_each_entry_is_handed_out_once_even_if_its_taker_fails():
     """H8: the entry whose apply raised does not come again, nor does the one before."""
-    node = leader_on(SimDisk())
+    node = open_leader(SimDisk())
     node.propose(b"a")
     node.propose(b"b")
     node.turn()
-    first = node.committed.take(1)
+    first = node.commit_queue.take(1)
     node.turn()
     assert [entry.data for entry in first + take_all(node)] == [b"a", b"b"]
 
 
 def test_committed_entries_can_be_read_again():
-    node = leader_on(SimDisk(), tail_bytes=0)
+    node = open_leader(SimDisk(), tail_bytes=0)
     commit(node, b"a", b"b", b"c")
-    assert [entry.data for entry in node.committed.read(3, 5)] == [b"a", b"b"]
+    assert [entry.data for entry in node.commit_queue.read(3, 5)] == [b"a", b"b"]
     node.propose(b"d")
     with pytest.raises(InternalError, match="not committed"):
-        node.committed.read(3, 7)
+        node.commit_queue.read(3, 7)
 
 
 def test_with_a_thread_nothing_is_committed_before_the_sync_and_the_turn_does_not_wait():
     late = LateSync()
-    node = node_on(SimDisk(), sync=late)
+    node = open_node(SimDisk(), sync=late)
     rings = []
     node.wake = lambda: rings.append(1)
     node.turn()
     assert late.in_flight
     assert node.role is Role.CANDIDATE
-    assert (node.committed.index, node.journal.durable_index, node.last_index) == (1, 1, 2)
+    assert (node.commit_queue.commit_index, node.journal.durable_index, node.last_index) == (1, 1, 2)
     node.turn()  # nothing to do, and no harm
     assert node.wait_ms() > 0
     late.run()
@@ -118,7 +118,7 @@ def test_with_a_thread_nothing_is_committed_before_the_sync_and_the_turn_does_no
     late.run()
     node.turn()
     assert [entry.data for entry in take_all(node)] == [b"b"]
-    assert node.wait_ms() == limits.RAFT_ALONE_WAKE_MS
+    assert node.wait_ms() == limits.RAFT_SINGLE_NODE_WAKE_MS
 
 
 @pytest.mark.parametrize("late", [False, True])
@@ -126,7 +126,7 @@ def test_with_a_thread_nothing_is_committed_before_the_sync_and_the_turn_does_no
 def test_a_failing_disk_stops_the_node_before_it_commits(late, fault):
     disk = SimDisk()
     sync = LateSync() if late else None
-    node = node_on(disk, sync=sync)
+    node = open_node(disk, sync=sync)
     node.turn()
     if sync is not None:
         sync.run()
@@ -143,9 +143,9 @@ def test_a_failing_disk_stops_the_node_before_it_commits(late, fault):
     with pytest.raises(StorageFailed):
         node.turn()
     disk.fill_after(1 << 30)
-    assert node.committed.index == 2
+    assert node.commit_queue.commit_index == 2
     steps = disk.steps
-    for attempt in (node.turn, lambda: node.propose(b"b"), lambda: node.committed.take(1), lambda: node.compact(1)):
+    for attempt in (node.turn, lambda: node.propose(b"b"), lambda: node.commit_queue.take(1), lambda: node.compact(1)):
         with pytest.raises(StorageFailed):
             attempt()
     assert disk.steps == steps
@@ -153,8 +153,8 @@ def test_a_failing_disk_stops_the_node_before_it_commits(late, fault):
 
 
 def test_a_bug_stops_the_node():
-    node = leader_on(SimDisk())
-    node.committed.index = 99
+    node = open_leader(SimDisk())
+    node.commit_queue.commit_index = 99
     with pytest.raises(InternalError):
         node.turn()
     with pytest.raises(InternalError, match="failed earlier"):
@@ -165,7 +165,7 @@ def test_a_bug_stops_the_node():
 
 def test_compaction_and_restart_behind_it():
     disk = SimDisk()
-    node = leader_on(disk)
+    node = open_leader(disk)
     for number in range(60):
         commit(node, b"%d" % number * 20)
     before = node.statistics()
@@ -175,17 +175,17 @@ def test_compaction_and_restart_behind_it():
     assert 1 < after.base_index <= 50
     commit(node, b"later")
     disk.crash()
-    node = node_on(disk, applied=50)
+    node = open_node(disk, applied=50)
     node.turn()
     assert node.is_leader
     assert [entry.index for entry in take_all(node)] == list(range(51, 65))
     disk.crash()
     with pytest.raises(DataDamaged):
-        node_on(disk, applied=0)
+        open_node(disk, applied=0)
 
 
 def test_what_was_not_handed_out_is_not_compacted():
-    node = leader_on(SimDisk())
+    node = open_leader(SimDisk())
     node.propose(b"a")
     node.turn()
     with pytest.raises(InternalError, match="not been applied"):
@@ -194,24 +194,24 @@ def test_what_was_not_handed_out_is_not_compacted():
 
 def test_a_store_ahead_of_the_log_is_damage():
     disk = SimDisk()
-    commit(leader_on(disk), b"a")
+    commit(open_leader(disk), b"a")
     disk.crash()
     with pytest.raises(DataDamaged, match=r"ends at entry 3.*applied entry 9"):
-        node_on(disk, applied=9)
+        open_node(disk, applied=9)
 
 
 def test_terms_rise_with_each_life_even_if_the_power_goes():
     disk = SimDisk()
     terms = []
     for seed in range(10):
-        terms.append(leader_on(disk).term)
+        terms.append(open_leader(disk).term)
         disk.power_loss(SeededRandom(seed))
     assert terms == list(range(1, 11))
 
 
 def test_an_idle_node_does_nothing_to_the_disk():
     disk, clock = SimDisk(), VirtualClock()
-    node = leader_on(disk, clock=clock)
+    node = open_leader(disk, clock=clock)
     steps = disk.steps
     for _ in range(100):
         clock.advance_ms(500)
@@ -222,12 +222,12 @@ def test_an_idle_node_does_nothing_to_the_disk():
 
 def test_too_many_peers_are_refused_and_the_files_closed():
     with pytest.raises(Unsupported):
-        node_on(SimDisk(), peers=[f"n{number}" for number in range(2, 9)])
+        open_node(SimDisk(), peers=[f"n{number}" for number in range(2, 9)])
 
 
 def test_statistics():
     clock = VirtualClock()
-    node = leader_on(SimDisk(), clock=clock)
+    node = open_leader(SimDisk(), clock=clock)
     commit(node, b"a")
     facts = node.statistics()
     assert (facts.role, facts.term, facts.leader_id) == (Role.LEADER, 1, "n1")
@@ -274,7 +274,7 @@ def test_close_waits_for_the_thread_and_is_final():
 
 def leader_on_thread():
     clock = VirtualClock()
-    node = node_on(SimDisk(), sync=ThreadSync(clock), clock=clock)
+    node = open_node(SimDisk(), sync=ThreadSync(clock), clock=clock)
     node.turn()
     return node
 
@@ -293,5 +293,5 @@ def test_a_group_does_not_wait_for_a_sync_to_confirm_a_read():
     group.run(5)
     assert group.members[leader].late is not None
     assert group.members[leader].late.in_flight
-    node.read_index()
+    node.start_read()
     assert node.wait_ms() == 0

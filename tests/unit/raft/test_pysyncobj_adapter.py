@@ -12,17 +12,17 @@ import pytest
 from pysyncobj import SyncObj
 from pysyncobj.node import Node as Member
 
-from tests.unit.raft.rig import content, fill, journal_on, leader_on
+from tests.unit.raft.rig import content, fill, open_leader, open_test_journal
 from tq.errors import InternalError, StorageFailed
 from tq.raft import pysyncobj_adapter
-from tq.raft.pysyncobj_adapter import NO_OP, Core, Role, StoredEntry, SyncObjLog
+from tq.raft.pysyncobj_adapter import NO_OP, Role, StoredEntry, SyncObjAdapter, SyncObjLog
 from tq.sim.disk import SimDisk
 
 SYNCOBJ_SHA256 = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"
 
 
-def core_on(journal, now_s: float = 0.0) -> Core:
-    return Core("n1", [], journal, applied_index=journal.commit_index, now_s=now_s, fallback_s=1.2)
+def core_on(journal, now_s: float = 0.0) -> SyncObjAdapter:
+    return SyncObjAdapter("n1", [], journal, applied_index=journal.commit_index, now_s=now_s, fallback_s=1.2)
 
 
 def test_the_library_is_the_version_that_was_checked():
@@ -38,10 +38,10 @@ def test_the_object_in_use_is_a_plain_syncobj_with_its_own_methods():
     """No subclass, no method replaced on the class or the object, no name of the module left changed."""
     names = dict(vars(pysyncobj.syncobj))
     methods = dict(vars(SyncObj))
-    node = leader_on(SimDisk())
+    node = open_leader(SimDisk())
     node.propose(b"x")
     node.turn()
-    syncobj = node._core._syncobj
+    syncobj = node._syncobj._syncobj
     assert type(syncobj) is SyncObj
     assert {name for name, value in vars(syncobj).items() if callable(value)} <= {"_SyncObj__nodeClass"}
     assert dict(vars(SyncObj)) == methods
@@ -66,7 +66,7 @@ def test_a_missing_name_is_refused(monkeypatch, name):
 
 def test_the_clock_is_ours_during_a_call_and_only_then():
     theirs = pysyncobj.syncobj.monotonicTime
-    journal = journal_on(SimDisk())
+    journal = open_test_journal(SimDisk())
     core = core_on(journal, now_s=0.0)
     core.campaign(0.0)
     assert core.role == Role.LEADER
@@ -75,7 +75,7 @@ def test_the_clock_is_ours_during_a_call_and_only_then():
     journal._segments[-1].file.close()
     core.tick(5.0)
     assert core._clock() == 6.0
-    core.queue(NO_OP + b"x")
+    core.enqueue(NO_OP + b"x")
     journal.close()
     with pytest.raises(StorageFailed):
         core.tick(6.0)
@@ -83,7 +83,7 @@ def test_the_clock_is_ours_during_a_call_and_only_then():
 
 
 def test_its_own_timers_never_fire():
-    journal = journal_on(SimDisk())
+    journal = open_test_journal(SimDisk())
     core = core_on(journal)
     for now_s in range(0, 10_000_000, 1_000_000):
         core.tick(float(now_s))
@@ -93,10 +93,10 @@ def test_its_own_timers_never_fire():
 
 def test_it_counts_itself_before_anything_is_synced():
     """The reason for the guard: SyncObj alone commits what is in memory only (hazard of lines 658-660)."""
-    journal = journal_on(SimDisk())
+    journal = open_test_journal(SimDisk())
     core = core_on(journal)
     core.campaign(0.0)
-    core.queue(NO_OP + b"x")
+    core.enqueue(NO_OP + b"x")
     core.tick(0.1)
     core.tick(0.2)
     assert core.commit_index == 3
@@ -104,18 +104,18 @@ def test_it_counts_itself_before_anything_is_synced():
 
 
 def test_a_leader_does_not_campaign():
-    core = core_on(journal_on(SimDisk()))
+    core = core_on(open_test_journal(SimDisk()))
     core.campaign(0.0)
     with pytest.raises(InternalError, match="already the leader"):
         core.campaign(0.1)
 
 
 def test_all_that_is_queued_is_appended_in_one_tick():
-    journal = journal_on(SimDisk(), segment_bytes=1 << 30)
+    journal = open_test_journal(SimDisk(), segment_bytes=1 << 30)
     core = core_on(journal)
     core.campaign(0.0)
     for _ in range(3000):
-        core.queue(NO_OP + b"x" * 100)
+        core.enqueue(NO_OP + b"x" * 100)
     core.tick(0.1)
     assert journal.last_index == 3002
 
@@ -127,16 +127,16 @@ def test_a_tick_that_may_not_send_appends_and_the_next_one_sends():
         sent.append((peer, prev_index + count))
         return True
 
-    journal = journal_on(SimDisk())
-    core = Core(
+    journal = open_test_journal(SimDisk())
+    core = SyncObjAdapter(
         "n1", ["n2"], journal, applied_index=journal.commit_index, now_s=0.0, fallback_s=1.2, on_append=on_append
     )
     core.campaign(0.0)
     core.feed_vote("n2", 0.1)
     sent.clear()
     for number in range(3):
-        core.queue(NO_OP + b"x")
-        core.tick(0.2 + number, sends=False)
+        core.enqueue(NO_OP + b"x")
+        core.tick(0.2 + number, should_send=False)
         assert (journal.last_index, sent) == (3 + number, [])
         core.tick(0.2 + number)
         assert sent == [("n2", 3 + number)]
@@ -146,11 +146,11 @@ def test_a_tick_that_may_not_send_appends_and_the_next_one_sends():
 
 def test_a_member_is_the_same_however_often_it_is_made():
     """SyncObj pickles one that is added."""
-    member = pysyncobj_adapter.Member("n2")
+    member = pysyncobj_adapter.SyncObjNode("n2")
     again = pickle.loads(pickle.dumps(member))
     assert again is not member
     assert {member} == {again} == {Member("n2")}
-    assert pysyncobj_adapter.Member("n3") not in {member}
+    assert pysyncobj_adapter.SyncObjNode("n3") not in {member}
 
 
 # ---- the log as SyncObj sees it --------------------------------------------------------------------------
@@ -158,7 +158,7 @@ def test_a_member_is_the_same_however_often_it_is_made():
 
 @pytest.fixture
 def journal():
-    journal = journal_on(SimDisk(), tail_bytes=120)
+    journal = open_test_journal(SimDisk(), tail_bytes=120)
     fill(journal, 30, term=3)
     journal.compact(20)
     return journal

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.raft.rig import depose, node_on
+from tests.unit.raft.rig import depose, open_node
 from tq import limits
 from tq.errors import Backpressure, InternalError, InvalidRequest, NotLeader, Unsupported
 from tq.raft.node import Node, RoleChange
@@ -12,7 +12,7 @@ from tq.sim.disk import SimDisk
 
 @pytest.fixture
 def node() -> Node:
-    return node_on(SimDisk())
+    return open_node(SimDisk())
 
 
 @pytest.fixture
@@ -21,48 +21,48 @@ def leader(node) -> Node:
     sync(node)
     node.tick()
     assert node.role is Role.LEADER
-    node.take_changes()
+    node.take_role_changes()
     return node
 
 
 def sync(node: Node) -> None:
     node.journal.sync()
-    node.synced()
+    node.on_synced()
 
 
 def test_alone_it_leads_at_once_but_says_so_only_when_its_first_entry_is_synced(node):
-    assert node._wants_tick
+    assert node._needs_tick
     node.tick()
-    assert (node.role, node.term, node.committed.index) == (Role.CANDIDATE, 1, 1)
+    assert (node.role, node.term, node.commit_queue.commit_index) == (Role.CANDIDATE, 1, 1)
     assert node.journal.needs_sync
     with pytest.raises(NotLeader):
         node.propose(b"x")
-    assert node._core.commit_index == 2  # SyncObj counts itself; the node does not
+    assert node._syncobj.commit_index == 2  # SyncObj counts itself; the node does not
     sync(node)
-    assert (node.role, node.leader_id, node.committed.index) == (Role.LEADER, "n1", 2)
-    assert node.take_changes() == [RoleChange(Role.CANDIDATE, 1, None), RoleChange(Role.LEADER, 1, "n1")]
-    assert node.take_changes() == []
-    assert not node._wants_tick
+    assert (node.role, node.leader_id, node.commit_queue.commit_index) == (Role.LEADER, "n1", 2)
+    assert node.take_role_changes() == [RoleChange(Role.CANDIDATE, 1, None), RoleChange(Role.LEADER, 1, "n1")]
+    assert node.take_role_changes() == []
+    assert not node._needs_tick
 
 
 def test_it_never_ticks_over_what_is_not_synced(leader):
     """SyncObj would count the entry as committed (H5; line 660)."""
     leader.propose(b"x")
     leader.tick()
-    assert (leader.journal.last_index, leader.committed.index) == (3, 2)
-    assert not leader.may_tick
+    assert (leader.journal.last_index, leader.commit_queue.commit_index) == (3, 2)
+    assert not leader.can_tick
     with pytest.raises(InternalError, match="must not tick before its log is synced"):
         leader.tick()
     job = leader.journal.begin_sync()
-    assert not leader.may_tick
+    assert not leader.can_tick
     job.run()
-    leader.synced()
-    assert leader.committed.index == 2
+    leader.on_synced()
+    assert leader.commit_queue.commit_index == 2
     leader.journal.end_sync(job, None)
-    leader.synced()
-    assert leader.may_tick
+    leader.on_synced()
+    assert leader.can_tick
     leader.tick()
-    assert leader.committed.index == 3
+    assert leader.commit_queue.commit_index == 3
 
 
 def test_it_does_not_campaign_over_what_is_not_synced(node):
@@ -78,11 +78,11 @@ def test_proposals_get_the_term_and_index_they_are_committed_at(leader):
     assert leader.propose(b"d") == (1, 6)
     sync(leader)
     leader.tick()
-    assert leader.committed.index == 5
-    assert [leader.journal.payload(index) for index in (3, 4, 5)] == [b"\x01a", b"\x01b", b"\x01c"]
+    assert leader.commit_queue.commit_index == 5
+    assert [leader.journal.read_payload(index) for index in (3, 4, 5)] == [b"\x01a", b"\x01b", b"\x01c"]
     sync(leader)
     leader.tick()
-    assert leader.committed.index == 6
+    assert leader.commit_queue.commit_index == 6
 
 
 def test_what_waits_when_leadership_goes_is_not_taken_up_by_the_next(leader):
@@ -97,8 +97,8 @@ def test_what_waits_when_leadership_goes_is_not_taken_up_by_the_next(leader):
     leader.tick()
     sync(leader)
     leader.tick()
-    assert (leader.role, leader.term, leader.committed.index) == (Role.LEADER, 8, 4)
-    assert [change.term for change in leader.take_changes()] == [7, 8, 8]
+    assert (leader.role, leader.term, leader.commit_queue.commit_index) == (Role.LEADER, 8, 4)
+    assert [change.term for change in leader.take_role_changes()] == [7, 8, 8]
     assert leader.propose(b"y") == (8, 5)
 
 
@@ -130,17 +130,17 @@ def test_messages_of_strangers_are_dropped(leader):
     for message in (b"", b"\x80", b'{"type": "response_vote"}'):
         leader.receive("n9", message)
     leader.tick()
-    assert (leader.strangers, leader.role, leader.term) == (3, Role.LEADER, 1)
+    assert (leader.ignored_messages, leader.role, leader.term) == (3, Role.LEADER, 1)
     assert leader.take_messages() == []
 
 
 def test_a_group_has_a_bound():
     with pytest.raises(Unsupported, match="at most 7"):
-        node_on(SimDisk(), peers=[f"n{number}" for number in range(2, 9)])
-    node_on(SimDisk(), peers=["n1"])
+        open_node(SimDisk(), peers=[f"n{number}" for number in range(2, 9)])
+    open_node(SimDisk(), peers=["n1"])
 
 
 def test_a_commit_index_that_goes_back_stops_the_node(leader):
-    leader.committed.index += 1
+    leader.commit_queue.commit_index += 1
     with pytest.raises(InternalError, match="commit index decreased"):
-        leader.synced()
+        leader.on_synced()

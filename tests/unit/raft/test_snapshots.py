@@ -8,15 +8,23 @@ import re
 import attrs
 import pytest
 
-from tests.unit.raft.rig import node_on
-from tests.unit.raft.scripted_peers import Desk, ack, append, reject
+from tests.unit.raft.rig import open_node
+from tests.unit.raft.scripted_peers import ScriptedPeers, ack, append, reject
 from tq import limits
 from tq.errors import DataDamaged, InternalError
 from tq.raft.log.recovery import open_journal
-from tq.raft.log.voter_lists import Voters, pack
+from tq.raft.log.voter_lists import MembershipList, pack
 from tq.raft.messages import Append, Reject, SnapshotAck, SnapshotPart, Stale, encode
 from tq.raft.pysyncobj_adapter import Role
-from tq.raft.snapshots import DIRECTORY, FileSource, Incoming, SnapshotId, digest_of, new_digest, pending_snapshot
+from tq.raft.snapshots import (
+    DIRECTORY,
+    FileSource,
+    IncomingSnapshot,
+    SnapshotId,
+    compute_digest,
+    new_digest,
+    open_pending_snapshot,
+)
 from tq.sim.delayed_sync import LateSync
 from tq.sim.disk import PowerLoss, SimDisk, SimFile
 from tq.sim.random import SeededRandom
@@ -53,20 +61,20 @@ def disk() -> SimDisk:
 
 
 def test_a_name_tells_all_of_it():
-    assert SnapshotId.of_name(id_of().name) == id_of()
+    assert SnapshotId.from_name(id_of().name) == id_of()
 
 
 def test_parts_are_taken_in_order_and_once(disk):
-    incoming = Incoming(disk)
-    assert incoming.take(id_of(), 0, b"") == 0
-    assert incoming.take(id_of(), 0, DATA[:100]) == 100
-    assert incoming.take(id_of(), 0, DATA[:100]) == 100
-    assert incoming.take(id_of(), 300, DATA[300:400]) == 100
-    assert incoming.take(id_of(), 100, DATA[100:] + b"more") == 100
-    assert incoming.take(id_of(), 100, DATA[100:]) == len(DATA)
+    incoming = IncomingSnapshot(disk)
+    assert incoming.write_part(id_of(), 0, b"") == 0
+    assert incoming.write_part(id_of(), 0, DATA[:100]) == 100
+    assert incoming.write_part(id_of(), 0, DATA[:100]) == 100
+    assert incoming.write_part(id_of(), 300, DATA[300:400]) == 100
+    assert incoming.write_part(id_of(), 100, DATA[100:] + b"more") == 100
+    assert incoming.write_part(id_of(), 100, DATA[100:]) == len(DATA)
     assert incoming.finish()
-    assert incoming.whole == id_of()
-    source = pending_snapshot(disk)
+    assert incoming.complete_id == id_of()
+    source = open_pending_snapshot(disk)
     assert source is not None
     assert source.read(0, 1 << 20) == DATA
 
@@ -79,14 +87,14 @@ def small_parts(monkeypatch):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_it_goes_on_behind_what_was_synced_after_a_power_failure(disk, small_parts, seed):
-    incoming = Incoming(disk)
+    incoming = IncomingSnapshot(disk)
     for offset in range(0, 2000, 100):
-        assert incoming.take(id_of(), offset, DATA[offset : offset + 100]) == offset + 100
+        assert incoming.write_part(id_of(), offset, DATA[offset : offset + 100]) == offset + 100
     disk.power_loss(SeededRandom(seed))
-    incoming = Incoming(disk)
-    offset = incoming.take(id_of(), 0, b"")
+    incoming = IncomingSnapshot(disk)
+    offset = incoming.write_part(id_of(), 0, b"")
     assert 1400 <= offset <= 1800
-    incoming.take(id_of(), offset, DATA[offset:])
+    incoming.write_part(id_of(), offset, DATA[offset:])
     assert incoming.finish()
 
 
@@ -95,120 +103,120 @@ def test_parts_share_a_sync(disk, small_parts, monkeypatch):
     syncs = []
     sync = SimFile.sync
     monkeypatch.setattr(SimFile, "sync", lambda file: (syncs.append(file.size()), sync(file)))
-    incoming = Incoming(disk)
+    incoming = IncomingSnapshot(disk)
     for offset in range(0, len(DATA), 100):
-        incoming.take(id_of(), offset, DATA[offset : offset + 100])
+        incoming.write_part(id_of(), offset, DATA[offset : offset + 100])
     assert syncs == [*range(300, len(DATA), 300), len(DATA)]
 
 
 def test_one_without_room_is_refused_and_taken_when_there_is_room(disk):
     """Twice its size: the store that is made of it needs as much."""
-    incoming = Incoming(disk)
-    assert incoming.take(id_of(), 0, DATA[:1000]) == 1000
-    assert (incoming.refusal, incoming.arriving) == (None, (1000, len(DATA)))
+    incoming = IncomingSnapshot(disk)
+    assert incoming.write_part(id_of(), 0, DATA[:1000]) == 1000
+    assert (incoming.rejection, incoming.progress) == (None, (1000, len(DATA)))
     disk.fill_after(2 * len(DATA) - 1001)
     written = disk.steps
-    assert incoming.take(id_of(), 1000, DATA[1000:2000]) == 1000
+    assert incoming.write_part(id_of(), 1000, DATA[1000:2000]) == 1000
     assert disk.steps == written
-    assert re.findall(r"\d+", str(incoming.refusal)) == ["5120", "9240", "9239"]
+    assert re.findall(r"\d+", str(incoming.rejection)) == ["5120", "9240", "9239"]
     disk.fill_after(2 * len(DATA) - 1000)
-    assert incoming.take(id_of(), 1000, DATA[1000:]) == len(DATA)
-    assert incoming.refusal is None
+    assert incoming.write_part(id_of(), 1000, DATA[1000:]) == len(DATA)
+    assert incoming.rejection is None
     assert incoming.finish()
 
 
 @pytest.mark.parametrize("call", ["write", "sync"])
 def test_a_disk_that_is_full_all_the_same_takes_the_whole_file_with_it(disk, monkeypatch, call):
     """After a sync that failed nobody knows what the file holds."""
-    incoming = Incoming(disk)
-    incoming.take(id_of(), 0, DATA[:1000])
+    incoming = IncomingSnapshot(disk)
+    incoming.write_part(id_of(), 0, DATA[:1000])
     with monkeypatch.context() as patch:
         if call == "write":
             patch.setattr(disk, "take_bytes", lambda count: count // 2)
         else:
             full = OSError(errno.ENOSPC, "no space left on device")
             patch.setattr(SimFile, "sync", lambda _self: (_ for _ in ()).throw(full))
-        assert incoming.take(id_of(), 1000, DATA[1000:]) == 0
-    assert "disk filled up" in str(incoming.refusal)
-    assert (disk.list(DIRECTORY), incoming.arriving) == ([], None)
-    assert incoming.take(id_of(), 0, DATA) == len(DATA)
+        assert incoming.write_part(id_of(), 1000, DATA[1000:]) == 0
+    assert "disk filled up" in str(incoming.rejection)
+    assert (disk.list(DIRECTORY), incoming.progress) == ([], None)
+    assert incoming.write_part(id_of(), 0, DATA) == len(DATA)
     assert incoming.finish()
 
 
 def test_a_disk_that_fails_otherwise_stops_the_node(disk):
-    incoming = Incoming(disk)
-    incoming.take(id_of(), 0, DATA[:1000])
+    incoming = IncomingSnapshot(disk)
+    incoming.write_part(id_of(), 0, DATA[:1000])
     disk.fail_sync()
     with pytest.raises(OSError, match="input/output"):
-        incoming.take(id_of(), 1000, DATA[1000:])
+        incoming.write_part(id_of(), 1000, DATA[1000:])
 
 
 def test_another_one_takes_its_place(disk):
-    incoming = Incoming(disk)
-    incoming.take(id_of(), 0, DATA[:1000])
-    assert incoming.take(id_of(b"x" * 50, 60), 0, b"") == 0
+    incoming = IncomingSnapshot(disk)
+    incoming.write_part(id_of(), 0, DATA[:1000])
+    assert incoming.write_part(id_of(b"x" * 50, 60), 0, b"") == 0
     assert len(disk.list(DIRECTORY)) == 1
 
 
 def test_a_damaged_one_is_removed_and_nothing_is_pending(disk, small_parts):
     """H10."""
-    incoming = Incoming(disk)
-    incoming.take(id_of(), 0, DATA[:1000])
-    incoming.drop()
+    incoming = IncomingSnapshot(disk)
+    incoming.write_part(id_of(), 0, DATA[:1000])
+    incoming.close()
     disk.rot(f"{DIRECTORY}/{disk.list(DIRECTORY)[0]}", 17)
-    assert incoming.take(id_of(), 0, b"") == 600
-    incoming.take(id_of(), 600, DATA[600:])
+    assert incoming.write_part(id_of(), 0, b"") == 600
+    incoming.write_part(id_of(), 600, DATA[600:])
     assert not incoming.finish()
-    assert (incoming.whole, disk.list(DIRECTORY), pending_snapshot(disk)) == (None, [], None)
-    assert incoming.take(id_of(), 0, DATA) == len(DATA)
+    assert (incoming.complete_id, disk.list(DIRECTORY), open_pending_snapshot(disk)) == (None, [], None)
+    assert incoming.write_part(id_of(), 0, DATA) == len(DATA)
     assert incoming.finish()
 
 
 def test_one_that_rotted_after_it_was_whole_stops_the_node(disk):
     """H10: stock ignores a bad dump and leads empty."""
-    incoming = Incoming(disk)
-    incoming.take(id_of(), 0, DATA)
+    incoming = IncomingSnapshot(disk)
+    incoming.write_part(id_of(), 0, DATA)
     incoming.finish()
     disk.rot(incoming.path, 99)
     with pytest.raises(DataDamaged, match="digest"):
-        pending_snapshot(disk)
+        open_pending_snapshot(disk)
 
 
 def test_a_later_one_may_arrive_while_the_store_takes_one(disk):
-    incoming = Incoming(disk)
-    incoming.take(id_of(), 0, DATA)
+    incoming = IncomingSnapshot(disk)
+    incoming.write_part(id_of(), 0, DATA)
     incoming.finish()
     later = id_of(DATA[1:], index=90)
-    incoming.take(later, 0, DATA[1:100])
-    incoming.installed()
-    incoming.take(later, 99, DATA[100:])
+    incoming.write_part(later, 0, DATA[1:100])
+    incoming.on_installed()
+    incoming.write_part(later, 99, DATA[100:])
     assert incoming.finish()
-    assert incoming.whole == later
-    incoming.take(id_of(DATA[2:], index=95), 0, DATA[2:])
+    assert incoming.complete_id == later
+    incoming.write_part(id_of(DATA[2:], index=95), 0, DATA[2:])
     assert incoming.finish()
-    incoming.installed()
-    assert (disk.list(DIRECTORY), pending_snapshot(disk)) == ([], None)
+    incoming.on_installed()
+    assert (disk.list(DIRECTORY), open_pending_snapshot(disk)) == ([], None)
 
 
 def test_the_power_may_go_at_any_step(disk):
     for step in range(60):
         disk = SimDisk()
         chance = SeededRandom(step)
-        incoming = Incoming(disk)
+        incoming = IncomingSnapshot(disk)
         disk.stop_at(disk.steps + 1 + step)
         told: list[str] = []
         try:
-            incoming.take(id_of(), 0, DATA[:3000])
-            incoming.take(id_of(), 3000, DATA[3000:])
+            incoming.write_part(id_of(), 0, DATA[:3000])
+            incoming.write_part(id_of(), 3000, DATA[3000:])
             incoming.finish()
             told.append("whole")
-            incoming.installed()
+            incoming.on_installed()
             told.append("installed")
         except PowerLoss:
             pass
         disk.stop_at(None)
         disk.power_loss(chance)
-        source = pending_snapshot(disk)
+        source = open_pending_snapshot(disk)
         if told == ["whole"] and source is None:
             assert disk.list(DIRECTORY) == [], "the mark went by installed() alone"
         if told == ["whole", "installed"]:
@@ -216,25 +224,25 @@ def test_the_power_may_go_at_any_step(disk):
         if source is not None:
             assert source.read(0, 1 << 20) == DATA
         elif told != ["whole", "installed"]:
-            incoming = Incoming(disk)
-            offset = incoming.take(id_of(), 0, b"")
-            incoming.take(id_of(), offset, DATA[offset:])
+            incoming = IncomingSnapshot(disk)
+            offset = incoming.write_part(id_of(), 0, b"")
+            incoming.write_part(id_of(), offset, DATA[offset:])
             if not incoming.finish():
-                incoming.take(id_of(), 0, DATA)
+                incoming.write_part(id_of(), 0, DATA)
                 assert incoming.finish()
 
 
 def test_digests_need_no_more_memory_than_a_part(disk):
     file = disk.open("x", create=True)
     file.append(DATA * 300)
-    assert digest_of(file, len(DATA) * 300) == id_of(DATA * 300).digest
+    assert compute_digest(file, len(DATA) * 300) == id_of(DATA * 300).digest
 
 
 # ---- the log behind it ------------------------------------------------------------------------------------
 
 
 def with_log(disk: SimDisk, count: int, term: int = 2):
-    journal = open_journal(disk, SeededRandom(1), floor_index=0, segment_bytes=300)
+    journal = open_journal(disk, SeededRandom(1), applied_index=0, segment_bytes=300)
     journal.set_term(term, "n2")
     for index in range(2, count + 2):
         journal.append(b"\x01" + b"x" * 50, index, term)
@@ -256,7 +264,7 @@ def test_the_log_begins_anew_behind_a_snapshot_whatever_step_is_the_last(count):
             done = False
         disk.stop_at(None)
         disk.power_loss(SeededRandom(step))
-        again = open_journal(disk, SeededRandom(2), floor_index=50, snapshot=(50, 3))
+        again = open_journal(disk, SeededRandom(2), applied_index=50, snapshot=(50, 3))
         assert (again.base_index, again.base_term, again.last_index, again.commit_index) == (50, 3, 50, 50)
         assert again.term >= 3
         if done:
@@ -274,8 +282,8 @@ def test_a_log_that_begins_behind_the_snapshot_already_is_kept():
     journal.append(b"\x01new", 51, 5)
     journal.sync()
     disk.crash()
-    again = open_journal(disk, SeededRandom(2), floor_index=50, snapshot=(50, 3))
-    assert (again.base_index, again.last_index, again.payload(51)) == (50, 51, b"\x01new")
+    again = open_journal(disk, SeededRandom(2), applied_index=50, snapshot=(50, 3))
+    assert (again.base_index, again.last_index, again.read_payload(51)) == (50, 51, b"\x01new")
 
 
 @pytest.mark.parametrize("index", [25, 5])
@@ -287,7 +295,7 @@ def test_an_old_snapshot_takes_nothing_away_from_a_newer_log(index: int) -> None
     journal.compact(20)
     assert 5 < journal.base_index < 25
     disk.crash()
-    again = open_journal(disk, SeededRandom(2), floor_index=25, snapshot=(index, 2))
+    again = open_journal(disk, SeededRandom(2), applied_index=25, snapshot=(index, 2))
     assert (again.base_index, again.last_index) == (journal.base_index, 41)
 
 
@@ -301,139 +309,139 @@ def test_a_log_cannot_begin_anew_below_what_is_committed():
 # ---- a follower -------------------------------------------------------------------------------------------
 
 
-def follower(disk: SimDisk | None = None) -> tuple[Desk, Incoming]:
-    desk = Desk(disk=disk)
-    return desk, desk.node.incoming
+def follower(disk: SimDisk | None = None) -> tuple[ScriptedPeers, IncomingSnapshot]:
+    desk = ScriptedPeers(disk=disk)
+    return desk, desk.node.incoming_snapshot
 
 
 def test_it_is_asked_for_part_by_part_and_acknowledged_when_all_is_durable():
     """H10."""
     desk, incoming = follower()
     snapshot = id_of()
-    desk.say("n2", part(0, b"", snapshot))
-    assert desk.answer(SnapshotAck).offset == 0
-    desk.say("n2", part(0, DATA[:2000], snapshot))
-    assert (desk.answer(SnapshotAck).offset, desk.node.committed.index) == (2000, 1)
-    desk.say("n2", part(2000, DATA[2000:], snapshot))
-    answer = desk.answer(SnapshotAck)
-    assert (answer.done, incoming.whole) == (True, snapshot)
-    assert (desk.journal.base_index, desk.journal.last_index, desk.node.committed.index) == (50, 50, 50)
+    desk.receive("n2", part(0, b"", snapshot))
+    assert desk.only_sent(SnapshotAck).offset == 0
+    desk.receive("n2", part(0, DATA[:2000], snapshot))
+    assert (desk.only_sent(SnapshotAck).offset, desk.node.commit_queue.commit_index) == (2000, 1)
+    desk.receive("n2", part(2000, DATA[2000:], snapshot))
+    answer = desk.only_sent(SnapshotAck)
+    assert (answer.done, incoming.complete_id) == (True, snapshot)
+    assert (desk.journal.base_index, desk.journal.last_index, desk.node.commit_queue.commit_index) == (50, 50, 50)
     assert desk.node.leader_id == "n2"
-    desk.say("n2", append(5, 50, 3, ((5, b"\x01x"),), commit=51))
+    desk.receive("n2", append(5, 50, 3, ((5, b"\x01x"),), commit=51))
     desk.sync()
-    assert desk.node.committed.index == 51
+    assert desk.node.commit_queue.commit_index == 51
 
 
 def test_one_with_a_wrong_digest_is_fetched_again():
     desk, incoming = follower()
     snapshot = id_of()
-    desk.say("n2", part(0, b"x" * len(DATA), snapshot))
-    answer = desk.answer(SnapshotAck)
-    assert (answer.done, answer.offset, incoming.whole, desk.journal.base_index) == (False, 0, None, 1)
-    desk.say("n2", part(0, DATA, snapshot))
-    assert desk.answer(SnapshotAck).done
+    desk.receive("n2", part(0, b"x" * len(DATA), snapshot))
+    answer = desk.only_sent(SnapshotAck)
+    assert (answer.done, answer.offset, incoming.complete_id, desk.journal.base_index) == (False, 0, None, 1)
+    desk.receive("n2", part(0, DATA, snapshot))
+    assert desk.only_sent(SnapshotAck).done
 
 
 def test_it_commits_nothing_of_a_tail_that_was_not_compared():
     """H1: 60 entries of an older leader stand here; the snapshot ends at 50, in another term."""
     desk, _ = follower()
-    desk.follow(*[1] * 60)
+    desk.replicate(*[1] * 60)
     desk.sync()
     desk.sent()
-    desk.say("n3", part(0, DATA, id_of()))
-    assert (desk.journal.last_index, desk.node.committed.index, desk.journal.last_term) == (50, 50, 3)
+    desk.receive("n3", part(0, DATA, id_of()))
+    assert (desk.journal.last_index, desk.node.commit_queue.commit_index, desk.journal.last_term) == (50, 50, 3)
 
 
 def test_what_is_here_already_is_not_installed_again():
     """Nothing of what was acknowledged is dropped."""
     desk, incoming = follower()
-    desk.follow(*[3] * 60, term=5)
+    desk.replicate(*[3] * 60, term=5)
     desk.sync()
     desk.sent()
-    desk.say("n2", part(0, DATA, id_of()))
-    assert desk.answer(SnapshotAck).done
-    assert (desk.journal.last_index, desk.journal.base_index, incoming.whole) == (61, 1, None)
-    desk.say("n3", part(0, DATA, id_of(), term=6))  # a leader that nothing was matched with yet
+    desk.receive("n2", part(0, DATA, id_of()))
+    assert desk.only_sent(SnapshotAck).done
+    assert (desk.journal.last_index, desk.journal.base_index, incoming.complete_id) == (61, 1, None)
+    desk.receive("n3", part(0, DATA, id_of(), term=6))  # a leader that nothing was matched with yet
     desk.sync()
-    assert (desk.journal.last_index, desk.journal.base_index, incoming.whole) == (61, 1, None)
+    assert (desk.journal.last_index, desk.journal.base_index, incoming.complete_id) == (61, 1, None)
 
 
 def test_what_is_here_but_not_synced_is_not_acknowledged():
     desk, _ = follower()
-    desk.follow(*[3] * 60, term=5)
+    desk.replicate(*[3] * 60, term=5)
     desk.sent()
-    desk.say("n2", part(0, DATA, id_of()))
-    assert desk.sent_of(SnapshotAck) == []
+    desk.receive("n2", part(0, DATA, id_of()))
+    assert desk.sent_of_type(SnapshotAck) == []
     desk.sync()
-    desk.say("n2", part(0, DATA, id_of()))
-    assert desk.sent_of(SnapshotAck)[-1][1].done
+    desk.receive("n2", part(0, DATA, id_of()))
+    assert desk.sent_of_type(SnapshotAck)[-1][1].done
 
 
 def test_it_keeps_the_election_timer_quiet():
     desk, _ = follower()
     snapshot = id_of()
     for at in range(20):
-        desk.say("n2", part(at * 100, DATA[at * 100 : at * 100 + 100], snapshot))
+        desk.receive("n2", part(at * 100, DATA[at * 100 : at * 100 + 100], snapshot))
         desk.wait(0.5)
     assert {type(message) for _, message in desk.sent()} == {SnapshotAck}
 
 
 def test_the_installation_waits_for_a_sync_that_runs():
     desk, incoming = follower()
-    desk.follow(1, 1)
+    desk.replicate(1, 1)
     job = desk.journal.begin_sync()
-    desk.say("n2", part(0, DATA, id_of()))
-    assert incoming.whole is not None
-    desk.say("n2", append(5, 3, 1, ((5, b"\x01late"),)))
-    assert (desk.journal.base_index, desk.journal.last_index, desk.sent_of(SnapshotAck)) == (1, 3, [])
+    desk.receive("n2", part(0, DATA, id_of()))
+    assert incoming.complete_id is not None
+    desk.receive("n2", append(5, 3, 1, ((5, b"\x01late"),)))
+    assert (desk.journal.base_index, desk.journal.last_index, desk.sent_of_type(SnapshotAck)) == (1, 3, [])
     job.run()
     desk.journal.end_sync(job, None)
-    desk.node.synced()
+    desk.node.on_synced()
     assert (desk.journal.base_index, desk.journal.last_index) == (50, 50)
-    desk.say("n2", part(0, b"", id_of()))
-    assert desk.sent_of(SnapshotAck)[-1][1].done
+    desk.receive("n2", part(0, b"", id_of()))
+    assert desk.sent_of_type(SnapshotAck)[-1][1].done
 
 
 def test_who_votes_comes_with_it_and_stays_over_a_restart():
     desk, incoming = follower()
     snapshot = id_of()
     message = part(0, DATA, snapshot)
-    desk.say(
+    desk.receive(
         "n2",
         SnapshotPart(
-            *[getattr(message, name) for name in PART_FIELDS[:6]], pack(Voters(30, ("n1", "n2", "n7"))), 0, DATA
+            *[getattr(message, name) for name in PART_FIELDS[:6]], pack(MembershipList(30, ("n1", "n2", "n7"))), 0, DATA
         ),
     )
-    assert desk.node.voting.voters == ("n1", "n2", "n7")
-    assert desk.journal.members.current == Voters(30, ("n1", "n2", "n7"))
-    incoming.installed()
+    assert desk.node.membership.voters == ("n1", "n2", "n7")
+    assert desk.journal.membership.current == MembershipList(30, ("n1", "n2", "n7"))
+    incoming.on_installed()
     desk.disk.power_loss(SeededRandom(1))
-    assert Desk(disk=desk.disk, floor=50).node.voting.voters == ("n1", "n2", "n7")
+    assert ScriptedPeers(disk=desk.disk, floor=50).node.membership.voters == ("n1", "n2", "n7")
 
 
 def test_parts_of_a_lower_term_are_dropped():
     desk, incoming = follower()
-    desk.say("n2", append(9, 1, 0))
-    desk.say("n3", part(0, DATA, id_of(), term=8))
-    assert (desk.node.leader_id, incoming.whole) == ("n2", None)
+    desk.receive("n2", append(9, 1, 0))
+    desk.receive("n3", part(0, DATA, id_of(), term=8))
+    assert (desk.node.leader_id, incoming.complete_id) == ("n2", None)
 
 
 # ---- a leader ---------------------------------------------------------------------------------------------
 
 
-def leader_of_a_compacted_log() -> tuple[Desk, int]:
+def leader_of_a_compacted_log() -> tuple[ScriptedPeers, int]:
     """n2 needs what is gone; n3 has all."""
-    desk = Desk(segment_bytes=100_000)
-    term = desk.lead()
+    desk = ScriptedPeers(segment_bytes=100_000)
+    term = desk.become_leader()
     for _ in range(8):
         desk.propose(bytes(50_000))
         desk.sync()
-        desk.say("n3", ack(term, desk.journal.last_index))
+        desk.receive("n3", ack(term, desk.journal.last_index))
         desk.tick()
-    [last, *_] = [message for peer, message in reversed(desk.sent_of(Append)) if peer == "n2"]
+    [last, *_] = [message for peer, message in reversed(desk.sent_of_type(Append)) if peer == "n2"]
     desk.journal.compact(desk.journal.last_index)
-    desk.node._leading.compacted()
-    desk.say("n2", reject(term, 2, sequence=last.sequence, prev=last.prev_index))
+    desk.node._leader.on_compacted()
+    desk.receive("n2", reject(term, 2, sequence=last.sequence, prev=last.prev_index))
     desk.tick()
     assert desk.journal.base_index > 2
     return desk, term
@@ -444,8 +452,8 @@ def answer_of(source: Bytes, term: int, offset: int, *, done: bool = False) -> S
     return SnapshotAck(term, 0, snapshot.index, snapshot.term, snapshot.size, snapshot.digest, offset, done)
 
 
-def parts(desk: Desk) -> list[SnapshotPart]:
-    return [message for _, message in desk.sent_of(SnapshotPart)]
+def parts(desk: ScriptedPeers) -> list[SnapshotPart]:
+    return [message for _, message in desk.sent_of_type(SnapshotPart)]
 
 
 def test_a_leader_says_that_a_snapshot_is_wanted_and_sends_it_part_by_part():
@@ -461,14 +469,14 @@ def test_a_leader_says_that_a_snapshot_is_wanted_and_sends_it_part_by_part():
     assert [(question.offset, question.data) for question in parts(desk)] == [(0, b"")]
     for at, ahead in enumerate(([0, 1, 2, 3], [4], [5], [], [], [])):
         for _ in range(3):
-            desk.say("n2", answer_of(source, term, at << 20))
+            desk.receive("n2", answer_of(source, term, at << 20))
             desk.tick()
         sent = parts(desk)
         assert [message.offset >> 20 for message in sent] == ahead
         assert all(message.data == source.read(message.offset, 1 << 20) for message in sent)
-    desk.say("n2", answer_of(source, term, source.id.size, done=True))
+    desk.receive("n2", answer_of(source, term, source.id.size, done=True))
     desk.propose(b"next")
-    [message] = [message for peer, message in desk.sent_of(Append) if message.entries and peer == "n2"]
+    [message] = [message for peer, message in desk.sent_of_type(Append) if message.entries and peer == "n2"]
     assert message.prev_index == source.id.index
 
 
@@ -478,14 +486,14 @@ def test_a_leader_knows_how_much_a_member_lacks():
     source = Bytes(bytes(6 << 20), desk.journal.last_index, term)
     desk.node.offer_snapshot(source)
     desk.tick()
-    desk.say("n2", answer_of(source, term, 1 << 20))
+    desk.receive("n2", answer_of(source, term, 1 << 20))
     assert desk.node.missing_bytes() == {"n2": 5 << 20}
     desk.propose(bytes(1_000))
     desk.sync()
-    behind = desk.journal.bytes_behind(source.id.index)
+    behind = desk.journal.bytes_after(source.id.index)
     assert 1_000 < behind < 1_100
     assert desk.node.missing_bytes() == {"n2": (5 << 20) + behind}
-    desk.say("n2", answer_of(source, term, source.id.size, done=True))
+    desk.receive("n2", answer_of(source, term, source.id.size, done=True))
     assert desk.node.missing_bytes() == {}, "it has what there was a moment before"
 
 
@@ -494,21 +502,21 @@ def test_parts_that_got_lost_are_sent_again_and_those_that_are_late_are_not():
     source = Bytes(bytes(6 << 20), desk.journal.last_index, term)
     desk.node.offer_snapshot(source)
     desk.tick()
-    desk.say("n2", answer_of(source, term, 0))
+    desk.receive("n2", answer_of(source, term, 0))
     desk.tick()
     desk.sent()
     desk.wait(0.151)
     assert [message.data for message in parts(desk)] == [b""], "it is asked, and may have all"
-    desk.say("n2", answer_of(source, term, 1 << 20))
+    desk.receive("n2", answer_of(source, term, 1 << 20))
     desk.tick()
     assert [message.offset >> 20 for message in parts(desk)] == [4]
     desk.wait(0.151)
     assert [message.data for message in parts(desk)] == [b""]
     for _ in range(2):
-        desk.say("n2", answer_of(source, term, 1 << 20))
+        desk.receive("n2", answer_of(source, term, 1 << 20))
         desk.tick()
     assert [message.offset >> 20 for message in parts(desk)] == [1], "alone, until it is taken"
-    desk.say("n2", answer_of(source, term, 2 << 20))
+    desk.receive("n2", answer_of(source, term, 2 << 20))
     desk.tick()
     assert [message.offset >> 20 for message in parts(desk)] == [2, 3, 4, 5]
 
@@ -522,26 +530,26 @@ def test_a_question_that_got_lost_is_put_again_after_a_heartbeat():
     for _ in range(4):
         desk.wait(0.151)
         assert len(parts(desk)) == 1
-        desk.say("n2", reject(term, 2, sequence=1 << 40, prev=1 << 40))
-        desk.say("n3", ack(term, desk.journal.last_index))
+        desk.receive("n2", reject(term, 2, sequence=1 << 40, prev=1 << 40))
+        desk.receive("n3", ack(term, desk.journal.last_index))
         desk.tick()
         assert parts(desk) == []
 
 
 def test_an_answer_of_an_earlier_leadership_commits_nothing():
     """H3."""
-    desk = Desk(size=5)
-    first = desk.lead()
-    desk.say("n4", Stale(first + 1))
-    second = desk.lead()
+    desk = ScriptedPeers(size=5)
+    first = desk.become_leader()
+    desk.receive("n4", Stale(first + 1))
+    second = desk.become_leader()
     desk.propose(b"a")
     desk.sync()
     source = Bytes(b"x", desk.journal.last_index, second)
-    before = desk.node.committed.index
-    desk.say("n2", ack(second, desk.journal.last_index))
-    desk.say("n3", answer_of(source, first, 1, done=True))
+    before = desk.node.commit_queue.commit_index
+    desk.receive("n2", ack(second, desk.journal.last_index))
+    desk.receive("n3", answer_of(source, first, 1, done=True))
     desk.tick()
-    assert desk.node.committed.index == before
+    assert desk.node.commit_queue.commit_index == before
 
 
 def test_one_that_always_arrives_damaged_is_given_up():
@@ -549,9 +557,9 @@ def test_one_that_always_arrives_damaged_is_given_up():
     source = Bytes(bytes(5_000), desk.journal.last_index, term)
     desk.node.offer_snapshot(source)
     for _ in range(4):
-        desk.say("n2", answer_of(source, term, 4_000), answer_of(source, term, 0))
+        desk.receive("n2", answer_of(source, term, 4_000), answer_of(source, term, 0))
         desk.tick()
-        desk.say("n2", answer_of(source, term, 0))
+        desk.receive("n2", answer_of(source, term, 0))
         desk.tick()
     assert desk.node.wants_snapshot
 
@@ -566,12 +574,12 @@ def test_a_snapshot_below_the_log_is_not_sent():
 
 def test_the_log_is_held_while_one_is_sent_but_not_for_ever():
     desk, term = leader_of_a_compacted_log()
-    assert desk.node._leading.hold_index(desk.now_s) is None
+    assert desk.node._leader.get_compaction_limit(desk.now_s) is None
     source = Bytes(bytes(5_000), desk.journal.last_index, term)
     desk.node.offer_snapshot(source)
     desk.tick()
-    assert desk.node._leading.hold_index(desk.now_s) == source.id.index
-    assert desk.node._leading.hold_index(desk.now_s + 601) is None
+    assert desk.node._leader.get_compaction_limit(desk.now_s) == source.id.index
+    assert desk.node._leader.get_compaction_limit(desk.now_s + 601) is None
 
 
 def test_the_log_is_held_until_who_got_one_was_sent_the_rest():
@@ -581,12 +589,12 @@ def test_the_log_is_held_until_who_got_one_was_sent_the_rest():
     desk.tick()
     desk.propose(b"meanwhile")
     desk.sync()
-    desk.say("n2", answer_of(source, term, 5_000, done=True))
-    assert desk.node._leading.hold_index(desk.now_s) == source.id.index
-    assert desk.node._leading.hold_index(desk.now_s + 601) is None
+    desk.receive("n2", answer_of(source, term, 5_000, done=True))
+    assert desk.node._leader.get_compaction_limit(desk.now_s) == source.id.index
+    assert desk.node._leader.get_compaction_limit(desk.now_s + 601) is None
     desk.tick()
-    assert "n2" in [peer for peer, message in desk.sent_of(Append) if message.entries]
-    assert desk.node._leading.hold_index(desk.now_s) is None
+    assert "n2" in [peer for peer, message in desk.sent_of_type(Append) if message.entries]
+    assert desk.node._leader.get_compaction_limit(desk.now_s) is None
 
 
 def test_the_log_is_held_for_hours_while_a_slow_member_gets_more():
@@ -595,11 +603,11 @@ def test_the_log_is_held_for_hours_while_a_slow_member_gets_more():
     desk.node.offer_snapshot(source)
     desk.tick()
     for offset in (0, 1_000, 2_000, 3_000):
-        desk.say("n2", answer_of(source, term, offset))
+        desk.receive("n2", answer_of(source, term, offset))
         desk.now_s += 500
-        assert desk.node._leading.hold_index(desk.now_s) == source.id.index
+        assert desk.node._leader.get_compaction_limit(desk.now_s) == source.id.index
     desk.now_s += 101
-    assert desk.node._leading.hold_index(desk.now_s) is None
+    assert desk.node._leader.get_compaction_limit(desk.now_s) is None
 
 
 @pytest.mark.parametrize("has_copy", [False, True])
@@ -610,22 +618,22 @@ def test_the_log_is_held_while_the_link_of_who_gets_one_is_cut_for_a_moment(has_
     desk.tick()
     desk.propose(*[bytes(500_000)] * 20)  # more than is sent at once
     desk.sync()
-    desk.say("n2", answer_of(source, term, 5_000 if has_copy else 1_000, done=has_copy))
+    desk.receive("n2", answer_of(source, term, 5_000 if has_copy else 1_000, done=has_copy))
     for held_index in (source.id.index, None):
         desk.now_s += 20
-        desk.say("n3", ack(term, desk.journal.last_index))
+        desk.receive("n3", ack(term, desk.journal.last_index))
         desk.tick()
-        assert desk.node._leading.hold_index(desk.now_s) == held_index
+        assert desk.node._leader.get_compaction_limit(desk.now_s) == held_index
 
 
 def test_nothing_is_made_or_held_for_a_member_that_is_away():
     desk, term = leader_of_a_compacted_log()
     for _ in range(20):
         desk.wait(0.151)
-        desk.say("n3", ack(term, desk.journal.last_index))
+        desk.receive("n3", ack(term, desk.journal.last_index))
     assert not desk.node.wants_snapshot
     assert desk.node.role is Role.LEADER
-    desk.say("n2", reject(term, 2, sequence=1 << 40, prev=1 << 40))
+    desk.receive("n2", reject(term, 2, sequence=1 << 40, prev=1 << 40))
     assert desk.node.wants_snapshot
 
 
@@ -639,8 +647,8 @@ def test_a_file_can_be_sent(disk):
 
 def test_a_probe_below_the_log_is_answered(disk):
     desk, _ = follower()
-    desk.say("n2", append(5, 40, 3))
-    assert desk.answer(Reject).matched_index == 1
+    desk.receive("n2", append(5, 40, 3))
+    assert desk.only_sent(Reject).matched_index == 1
 
 
 # ---- a node with one to install ---------------------------------------------------------------------------
@@ -649,7 +657,7 @@ def test_a_probe_below_the_log_is_answered(disk):
 def test_a_second_one_may_be_whole_while_a_sync_holds_up_its_log():
     """Between the two the log begins behind the first, whose state the store does not have: nothing is handed out."""
     disk, sync = SimDisk(), LateSync()
-    node = node_on(disk, sync=sync, peers=["n1", "n2", "n3"])
+    node = open_node(disk, sync=sync, peers=["n1", "n2", "n3"])
 
     def say(message: Append | SnapshotPart) -> None:
         node.receive("n2", encode(message))
@@ -659,20 +667,20 @@ def test_a_second_one_may_be_whole_while_a_sync_holds_up_its_log():
     sync.run()
     node.turn()
     say(part(0, DATA, id_of()))
-    first = node.committed.installation
+    first = node.commit_queue.pending_snapshot
     assert first is not None
     say(append(5, 50, 3, ((5, b"\x01a"),), commit=51))
     node.turn()
     assert sync.in_flight
     say(part(0, DATA[:99], id_of(DATA[:99], 80, 5)))
-    assert (node.committed.installation, node.journal.base_index) == (None, 50)
-    assert node.committed.take(1 << 20) == []
+    assert (node.commit_queue.pending_snapshot, node.journal.base_index) == (None, 50)
+    assert node.commit_queue.take(1 << 20) == []
     sync.run()
     node.turn()
-    second = node.committed.installation
+    second = node.commit_queue.pending_snapshot
     assert second is not None
     assert (second.index, node.journal.base_index) == (80, 80)
-    assert node.committed.take(1 << 20) == []
-    node.committed.installed()
+    assert node.commit_queue.take(1 << 20) == []
+    node.commit_queue.on_snapshot_installed()
     assert disk.list(DIRECTORY) == []
     node.close()

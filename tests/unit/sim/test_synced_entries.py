@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.raft.rig import content, journal_on
+from tests.unit.raft.rig import content, open_test_journal
 from tq.raft.commit_queue import Entry
 from tq.raft.log.journal import Journal
 from tq.sim.disk import SimDisk
@@ -24,7 +24,7 @@ def held(platter: Platter, journal: Journal) -> list[tuple[int, int]]:
 
 
 def test_what_is_written_is_not_synced():
-    journal, platter = journal_on(SimDisk()), Platter()
+    journal, platter = open_test_journal(SimDisk()), Platter()
     journal.set_term(1, None)
     write(journal, 3)
     platter.note(journal)
@@ -35,7 +35,7 @@ def test_what_is_written_is_not_synced():
 
 
 def test_what_is_cut_is_gone_and_what_takes_its_place_has_its_term():
-    journal, platter = journal_on(SimDisk()), Platter()
+    journal, platter = open_test_journal(SimDisk()), Platter()
     journal.set_term(1, None)
     write(journal, 4)
     journal.sync()
@@ -53,7 +53,7 @@ def test_what_is_cut_is_gone_and_what_takes_its_place_has_its_term():
 
 
 def test_a_cut_that_nobody_saw_in_between_is_seen_after_it():
-    journal, platter = journal_on(SimDisk()), Platter()
+    journal, platter = open_test_journal(SimDisk()), Platter()
     journal.set_term(1, None)
     write(journal, 4)
     journal.sync()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.rig import Peer, World
+from tests.unit.broker.rig import BrokerRig, Peer
 from tq.errors import BrokerUnavailable, to_wire
 from tq.protocol import messages as m
 from tq.sim.random import SeededRandom
@@ -14,7 +14,7 @@ from tq.sim.workload.shared import Stage
 
 class OneBroker:
     def __init__(self) -> None:
-        self.world = World()
+        self.world = BrokerRig()
         self.opened: list[Peer] = []
 
     @property

@@ -7,8 +7,8 @@ from typing import Any
 from tq.model.enums import Outcome
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
-from tq.statemachine.apply import Machine, encode_entry
-from tq.statemachine.results import Applied
+from tq.statemachine.apply import StateMachine, encode_entry
+from tq.statemachine.results import ApplyResult
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries
 from tq.store.digest import state_digest
@@ -30,42 +30,42 @@ class Driver:
         self.format = format_
         self.store = MemoryStore()
         self.txn = self.store.txn
-        self.machine = Machine(self.txn, settings)
+        self.machine = StateMachine(self.txn, settings)
         self.index = 0
         self.now_ms = START_MS
-        self.operations = 0
+        self.operation_count = 0
         self.apply()  # so that the log time is there and a digest tells of commands alone
 
-    def apply(self, *commands: c.Command) -> Applied:
+    def apply(self, *commands: c.Command) -> ApplyResult:
         self.index += 1
         return self.machine.apply(self.index, encode_entry(self.now_ms, commands, self.format))
 
-    def do(self, command: c.Command) -> Any:
-        return self.apply(command).answers[0]
+    def execute(self, command: c.Command) -> Any:
+        return self.apply(command).responses[0]
 
     def digest(self) -> bytes:
         return state_digest(self.txn)
 
     def restart(self) -> None:
-        self.machine = Machine(self.txn, self.settings)
+        self.machine = StateMachine(self.txn, self.settings)
 
-    def open(
+    def open_session(
         self, session: bytes = SESSION, types: tuple[str, ...] = ("echo",), queues: tuple[str, ...] = ("default",)
     ) -> None:
-        assert self.do(c.SessionOpen(session, "worker", list(types), list(queues))) is None
+        assert self.execute(c.SessionOpen(session, "worker", list(types), list(queues))) is None
 
     def submit(self, *ns: int, atomic: bool = False, **fields: Any) -> Any:
         fields = {"type": "echo", "payload": b"", **fields}
-        return self.do(c.Submit([encode(Spec(id=id_of(n), **fields)) for n in ns], atomic))
+        return self.execute(c.Submit([encode(Spec(id=id_of(n), **fields)) for n in ns], atomic))
 
     def claim(self, max_n: int = 1, queues: tuple[str, ...] = (), session: bytes = SESSION) -> list[tuple[bytes, int]]:
         """``(id, fence)`` of each grant."""
         applied = self.apply(c.Claim(session, self.index, list(queues), max_n))
-        assert isinstance(applied.answers[0], list), applied.answers
+        assert isinstance(applied.responses[0], list), applied.responses
         return [(id, fence) for id, fence, _ in applied.granted]
 
     def report(self, id: bytes, fence: int, outcome: Outcome, body: Any = None, draw: int = 7) -> Any:
-        return self.do(c.Report(SESSION, [[id, fence, int(outcome), body]], draw))[0]
+        return self.execute(c.Report(SESSION, [[id, fence, int(outcome), body]], draw))[0]
 
     def complete(self, id: bytes, fence: int, result: bytes = b"r") -> Any:
         return self.report(id, fence, Outcome.COMPLETE, ["text/plain", result])
@@ -73,45 +73,45 @@ class Driver:
     def fail(self, id: bytes, fence: int, *, permanent: bool = False, error: Any = None) -> Any:
         return self.report(id, fence, Outcome.FAIL, [error or ["E", "m", "t"], permanent, None])
 
-    def operation(self) -> bytes:
-        self.operations += 1
-        return b"op" + self.operations.to_bytes(14, "big")
+    def new_operation_id(self) -> bytes:
+        self.operation_count += 1
+        return b"op" + self.operation_count.to_bytes(14, "big")
 
     def advance(self, kind: c.Timer, limit: int = 500) -> Any:
-        return self.do(c.Advance(int(kind), limit, 7))
+        return self.execute(c.Advance(int(kind), limit, 7))
 
     def queues(self) -> list[dict[str, Any]]:
         """By name."""
         pages = queries.queue_pages(self.txn, self.now_ms)
         return sorted((row for page in pages for _number, row in page), key=lambda row: str(row["name"]))
 
-    def show(self, n: int, parts: int = 7) -> dict[str, Any]:
+    def view(self, n: int, parts: int = 7) -> dict[str, Any]:
         return queries.get_task(self.txn, id_of(n), parts)
 
     def state(self, n: int) -> str:
-        return self.show(n, 0)["state"]
+        return self.view(n, 0)["state"]
 
-    def dead(self, *ns: int, **fields: Any) -> None:
+    def make_dead(self, *ns: int, **fields: Any) -> None:
         """Submit, claim and fail for good."""
         self.submit(*ns, **fields)
         for id, fence in self.claim(len(ns)):
             self.fail(id, fence, permanent=True)
 
 
-class Counting:
+class CountingTxn:
     """A transaction that counts what is read."""
 
     def __init__(self, txn: Any) -> None:
         self._txn = txn
-        self.looks = 0
+        self.reads = 0
 
     def get(self, *key: Any) -> Any:
-        self.looks += 1
+        self.reads += 1
         return self._txn.get(*key)
 
     def scan(self, *range_: Any) -> Any:
         found = self._txn.scan(*range_)
-        self.looks += 1 + len(found)
+        self.reads += 1 + len(found)
         return found
 
     def __getattr__(self, name: str) -> Any:

@@ -8,7 +8,7 @@ from tests.unit.statemachine.driver import SESSION, START_MS, Driver, id_of
 from tq.errors import InvalidRequest
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
-from tq.statemachine.apply import Machine, encode_entry
+from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.settings import Settings
 from tq.statemachine.views import queries
 from tq.store.tables import Table
@@ -40,7 +40,7 @@ def test_commands_of_one_entry_see_each_other() -> None:
         c.Claim(SESSION, 1, [], 1),
         c.Cancel([id_of(1)], 5),
     )
-    assert applied.answers[1:] == [[0], [[spec, 1, 0, applied.granted[0][1], 30_000, None, None]], [[3, None]]]
+    assert applied.responses[1:] == [[0], [[spec, 1, 0, applied.granted[0][1], 30_000, None, None]], [[3, None]]]
     assert applied.cancels == [(id_of(1), applied.granted[0][1], SESSION, 5)]
     assert applied.ready == {(0, 0): 1}
     assert applied.sessions_opened == [SESSION]
@@ -48,27 +48,31 @@ def test_commands_of_one_entry_see_each_other() -> None:
 
 def test_a_new_machine_knows_what_the_old_one_knew() -> None:
     d = Driver()
-    d.open(types=("x", "y"))
+    d.open_session(types=("x", "y"))
     for n in range(8):
         d.submit(n, type="xy"[n % 2], queue=["default", "other"][n // 4])
     d.claim(3)
     old = d.machine
     d.restart()
     new = d.machine
-    assert new.ready == old.ready == {(0, 1): 1, (1, 0): 2, (1, 1): 2}
-    assert new._ready.types_by_queue == old._ready.types_by_queue
+    assert new.ready_counts == old.ready_counts == {(0, 1): 1, (1, 0): 2, (1, 1): 2}
+    assert new._ready_index.types_by_queue == old._ready_index.types_by_queue
     assert new._counts._values == old._counts._values
-    assert [(s.id, s.name, s.types, s.queues, s.held, s.seq, s.first, s.n, s.tail) for s in new._sessions.values()] == [
-        (s.id, s.name, s.types, s.queues, s.held, s.seq, s.first, s.n, s.tail) for s in old._sessions.values()
+    assert [
+        (s.id, s.name, s.types, s.queues, s.held_count, s.seq, s.first_fence, s.grant_count, s.header_suffix)
+        for s in new._sessions.values()
+    ] == [
+        (s.id, s.name, s.types, s.queues, s.held_count, s.seq, s.first_fence, s.grant_count, s.header_suffix)
+        for s in old._sessions.values()
     ]
-    assert (new._queues.numbers, new._types.texts) == (old._queues.numbers, old._types.texts)
+    assert (new._queues.numbers, new._types.names) == (old._queues.numbers, old._types.names)
     assert [new.queue_name(1), new.type_name(0)] == ["other", "x"]
-    assert [new.number_of_queue("other"), new.number_of_line("none")] == [1, None]
+    assert [new.queue_number("other"), new.lane_number("none")] == [1, None]
 
 
 def test_a_rollback_and_a_replay_give_the_same_state() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, 2, 3)
     d.store.checkpoint(d.index)
     saved = d.index
@@ -86,10 +90,10 @@ def test_a_rollback_and_a_replay_give_the_same_state() -> None:
 
 def test_the_first_cluster_id_wins() -> None:
     d = Driver()
-    assert d.do(c.ClusterForm(id_of(1), "a")) == id_of(1)
-    assert d.do(c.ClusterForm(id_of(2), "b")) == id_of(1)
+    assert d.execute(c.ClusterForm(id_of(1), "a")) == id_of(1)
+    assert d.execute(c.ClusterForm(id_of(2), "b")) == id_of(1)
     d.restart()
-    assert d.do(c.ClusterForm(id_of(3), "c")) == id_of(1)
+    assert d.execute(c.ClusterForm(id_of(3), "c")) == id_of(1)
 
 
 def test_settings_in_the_log_count_from_where_they_stand() -> None:
@@ -101,7 +105,7 @@ def test_settings_in_the_log_count_from_where_they_stand() -> None:
     own, keep = d.machine.settings, (1_000, 10, 2_000, 3_000)
     (first,), _, (second,) = d.apply(
         c.Claim(id_of(90), 1, [], 1), c.SettingsSet(777, 9, *keep), c.Claim(id_of(90), 2, [], 1)
-    ).answers
+    ).responses
     assert (first[4], second[4]) == (own.lease_ms, 777)
     assert d.machine.settings == Settings(777, 9, *keep)
     d.restart()
@@ -112,7 +116,7 @@ def test_settings_that_cannot_be_are_refused_by_all_alike() -> None:
     d = Driver()
     before = d.machine.settings
     for crashes_max in (0, 1 << 16):
-        assert isinstance(d.do(c.SettingsSet(1, crashes_max, 1, 1, 1, 1)), InvalidRequest)
+        assert isinstance(d.execute(c.SettingsSet(1, crashes_max, 1, 1, 1, 1)), InvalidRequest)
     assert d.machine.settings == before
 
 
@@ -129,4 +133,4 @@ def test_counters_are_written_once_an_entry(monkeypatch: pytest.MonkeyPatch) -> 
 def test_settings_are_what_a_header_can_hold() -> None:
     with pytest.raises(AssertionError):
         Settings(crashes_max=0)
-    assert Machine(Driver().txn).settings == Settings()
+    assert StateMachine(Driver().txn).settings == Settings()

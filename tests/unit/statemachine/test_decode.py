@@ -148,13 +148,13 @@ def bent(draw: st.DrawFn) -> Any:
 @given(st.lists(bent(), min_size=1, max_size=6))
 def test_apply_never_raises(arrays: list[Any]) -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, timeout_ms=5)
     d.claim()
     for array in arrays:
         before = d.digest()
         d.index += 1
-        answer = d.machine.apply(d.index, cbor.dumps([FORMAT, d.now_ms, [array]])).answers[0]
+        answer = d.machine.apply(d.index, cbor.dumps([FORMAT, d.now_ms, [array]])).responses[0]
         is_audited = isinstance(array, list) and array[:1] == [int(Op.AUDITED)]  # that it was refused is written down
         if isinstance(answer, TqError) and not is_audited:
             assert d.digest() == before
@@ -165,16 +165,16 @@ def test_what_a_message_may_nest_an_entry_can_hold() -> None:
     for _ in range(limits.CBOR_DEPTH_MAX):
         deep = [deep]
     d = Driver()
-    assert isinstance(d.do(c.Report(SESSION, [[id_of(1), 5, 0, deep]], 1)), InvalidRequest)
+    assert isinstance(d.execute(c.Report(SESSION, [[id_of(1), 5, 0, deep]], 1)), InvalidRequest)
 
 
 @pytest.mark.parametrize("fence", [-1, 1 << 63, -(1 << 64), True])
 def test_a_fence_is_a_number_that_the_history_can_hold(fence: int) -> None:
     d = Driver()
     d.submit(1)
-    assert isinstance(d.do(c.Report(SESSION, [[id_of(1), fence, 2, None]], 1)), InvalidRequest)
-    assert isinstance(d.do(c.LeasesExpire([[id_of(1), fence]])), InvalidRequest)
-    d.show(1)
+    assert isinstance(d.execute(c.Report(SESSION, [[id_of(1), fence, 2, None]], 1)), InvalidRequest)
+    assert isinstance(d.execute(c.LeasesExpire([[id_of(1), fence]])), InvalidRequest)
+    d.view(1)
 
 
 def test_another_format_stops_the_node() -> None:

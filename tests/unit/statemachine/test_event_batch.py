@@ -1,14 +1,14 @@
 from __future__ import annotations
 
-from tq.statemachine.event_batch import EventRuns
+from tq.statemachine.event_batch import EventBatch
 
 A, B, C = b"a" * 16, b"b" * 16, b"c" * 16
 
 
 def test_rows_come_in_order_whatever_they_were_put_in_as() -> None:
-    events = EventRuns()
+    events = EventBatch()
     events.add_many(1, [A, B], 5, 6)
-    ids, fences = events.begin(2, 5, 6)
+    ids, fences = events.start_run(2, 5, 6)
     for id, fence in ((A, 100), (B, 101)):
         ids.append(id)
         fences.append(fence)
@@ -21,7 +21,7 @@ def test_rows_come_in_order_whatever_they_were_put_in_as() -> None:
         (3, C, 7, 8, 102, "why"),
     ]
     assert len(events) == 5
-    singly = EventRuns()
+    singly = EventBatch()
     for kind, id, queue, type_, fence, extra in events:
         singly.add(kind, id, queue, type_, fence, extra)
     assert singly == events
@@ -30,15 +30,15 @@ def test_rows_come_in_order_whatever_they_were_put_in_as() -> None:
 
 
 def test_they_are_counted_by_kind_and_queue() -> None:
-    events = EventRuns()
+    events = EventBatch()
     events.add_many(1, [A, B], 5, 6)
     events.add(1, C, 5, 9, 0)
     events.add(1, C, 6, 9, 0)
-    assert events.counts() == {(1, 5): 3, (1, 6): 1}
+    assert events.count_by_kind_and_queue() == {(1, 5): 3, (1, 6): 1}
 
 
 def test_nothing_happened() -> None:
-    events = EventRuns()
+    events = EventBatch()
     assert not events
     assert list(events) == []
-    assert events.counts() == {}
+    assert events.count_by_kind_and_queue() == {}

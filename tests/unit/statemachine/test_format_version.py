@@ -12,7 +12,7 @@ from tq.model import cbor, task_spec
 from tq.model.enums import Outcome
 from tq.statemachine import commands as c
 from tq.statemachine import format_version
-from tq.statemachine.apply import Machine, encode_entry
+from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.commands import FORMAT
 from tq.statemachine.decode import encode
 from tq.statemachine.views.filters import Filter
@@ -36,7 +36,7 @@ def test_an_entry_needs_no_more_than_its_commands() -> None:
 
 def test_a_format_is_there_for_a_command_an_option_or_better_rules() -> None:
     assert (c.QueueSet.SINCE, c.Checkpoint.SINCE, c.NamesForget.SINCE) == (2, 2, 3)
-    assert max([*(cls.SINCE for cls in c.Command.__subclasses__()), *task_spec.WANTS.values()]) == FORMAT
+    assert max([*(cls.SINCE for cls in c.Command.__subclasses__()), *task_spec.PREFERRED_FORMAT.values()]) == FORMAT
 
 
 def test_what_makes_workflows_wants_the_rules_made_for_them() -> None:
@@ -51,11 +51,14 @@ def test_what_makes_workflows_wants_the_rules_made_for_them() -> None:
         for more in ([], [True])
     )
     for command, least, wanted in (
-        (plain, 1, 1), (keyed, 3, 3), (chained, 3, c.WORKFLOW_RULES), (left, 3, c.WORKFLOW_RULES),
+        (plain, 1, 1), (keyed, 3, 3), (chained, 3, c.WORKFLOW_RULES_FORMAT), (left, 3, c.WORKFLOW_RULES_FORMAT),
         (failed, 1, 1), (unmet, 4, 4),
-        (c.SubmitGroups([], []), 3, c.WORKFLOW_RULES), (c.Retry(id_of(1), []), 1, 1),
+        (c.SubmitGroups([], []), 3, c.WORKFLOW_RULES_FORMAT), (c.Retry(id_of(1), []), 1, 1),
     ):  # fmt: skip
-        assert (format_version.format_of([command]), format_version.wanted_by([command])) == (least, wanted)
+        assert (format_version.required_format([command]), format_version.preferred_format([command])) == (
+            least,
+            wanted,
+        )
 
 
 def test_in_an_old_entry_new_commands_do_not_exist() -> None:
@@ -63,20 +66,20 @@ def test_in_an_old_entry_new_commands_do_not_exist() -> None:
     d = Driver(format_=None)
     before = d.digest()
     d.index += 1
-    (answer,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [cbor.loads(encode(QUEUE_SET))]])).answers
+    (answer,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [cbor.loads(encode(QUEUE_SET))]])).responses
     assert isinstance(answer, Unsupported)
     assert d.digest() == before
 
 
 def test_in_an_old_entry_filters_are_short() -> None:
     d = Driver(format_=None)
-    long = c.JobStart(b"operation-------", 1, Filter(worker="w").command())
+    long = c.JobStart(b"operation-------", 1, Filter(worker="w").to_command())
     d.index += 1
     assert format_in(encode_entry(1, [long])) == 2
-    (answer,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [encode(long)]])).answers
+    (answer,) = d.machine.apply(d.index, cbor.dumps([1, d.now_ms, [encode(long)]])).responses
     assert isinstance(answer, InvalidRequest)
     assert d.txn.count(Table.JOBS) == 0
-    assert isinstance(d.do(long), list)
+    assert isinstance(d.execute(long), list)
 
 
 @pytest.mark.parametrize("number", [0, FORMAT + 1, True, "1", None])
@@ -89,20 +92,20 @@ def test_the_highest_format_stands_in_the_state() -> None:
     d = Driver(format_=None)
     d.submit(1)
     assert d.txn.get(Table.META, keys.FORMAT) is None, "a log without new commands leaves what it always left"
-    d.do(QUEUE_SET)
-    assert format_version.stored(d.txn) == 2
+    d.execute(QUEUE_SET)
+    assert format_version.load(d.txn) == 2
     d.submit(2)
     d.restart()
     d.submit(3)
-    assert format_version.stored(d.txn) == 2
+    assert format_version.load(d.txn) == 2
 
 
 def test_a_state_of_a_later_format_is_not_worked_on() -> None:
     """A copy of the state, or a store, that a newer version made."""
     d = Driver(format_=None)
-    format_version.store(d.txn, FORMAT + 1)
+    format_version.save(d.txn, FORMAT + 1)
     with pytest.raises(AssertionError, match=f"format {FORMAT + 1}.*Upgrade"):
-        Machine(d.txn)
+        StateMachine(d.txn)
 
 
 def test_a_log_of_format_1_gives_the_state_it_gave() -> None:
@@ -119,7 +122,7 @@ def test_a_log_of_format_1_gives_the_state_it_gave() -> None:
 
 def test_an_option_has_its_format_however_its_number_is_written() -> None:
     fields = cbor.dumps([id_of(1), "t", b"", "default", 150, {}])[:-1]
-    for number, format_ in task_spec.SINCE.items():
+    for number, format_ in task_spec.FIRST_FORMAT.items():
         head = bytes((number,)) if number < 24 else bytes((0x18, number))
         for written in (head, bytes((0x18, number)), bytes((0x19, 0, number)), bytes((0x1A, 0, 0, 0, number))):
             assert task_spec.format_of([fields + b"\xa1" + written + b"\x01"]) == format_, (number, written)

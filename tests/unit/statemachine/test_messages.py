@@ -63,7 +63,7 @@ def test_timeout_error_shows_the_timeout_in_every_view_but_is_stored_unchanged()
     assert task["history"][0]["error"][1] == message
     assert event[5] == ["TimedOut", message]
     assert queries.explain(driver.txn, id_of(1), driver.now_ms, None)[0].endswith(message)
-    search = failures.Search()
+    search = failures.FailureSearch()
     list(search.run(driver.txn))
     assert [group.message for group in search.found.values()] == [message]
     assert stored_text.TIMED_OUT.encode() in stored_bytes(driver, Table.HISTORY)
@@ -121,7 +121,7 @@ def test_explanations(snapshot: Any) -> None:
     driver.do(c.SubmitGroups([], [[id_of(29), "open", 60_000, [], []]]))
     driver.now_ms += 2_000
     driver.advance(Timer.EXPIRES)
-    workers = queries.worked(driver.txn)
+    workers = queries.worker_coverage(driver.txn)
     assert [queries.explain(driver.txn, id_of(n), driver.now_ms, workers)[0] for n in range(1, 30)] == snapshot
 
 

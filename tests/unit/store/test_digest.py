@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from tq.store.digest import is_state, state_digest
+from tq.store.digest import is_replicated_row, state_digest
 from tq.store.memory import MemoryStore
 from tq.store.store import APPLIED_INDEX, STORE_FORMAT_KEY
 from tq.store.tables import Table
 
 
 def test_what_is_local_to_a_node_is_no_state() -> None:
-    assert not is_state(Table.META, APPLIED_INDEX)
-    assert not is_state(Table.META, STORE_FORMAT_KEY)
-    assert not is_state(Table.META, b"local.name")
-    assert is_state(Table.META, b"machine.cluster")
-    assert is_state(Table.TASKS, APPLIED_INDEX)
+    assert not is_replicated_row(Table.META, APPLIED_INDEX)
+    assert not is_replicated_row(Table.META, STORE_FORMAT_KEY)
+    assert not is_replicated_row(Table.META, b"local.name")
+    assert is_replicated_row(Table.META, b"machine.cluster")
+    assert is_replicated_row(Table.TASKS, APPLIED_INDEX)
 
 
 def test_a_row_of_another_table_is_another_state() -> None:

@@ -21,7 +21,7 @@ def test_ready_tasks_stand_by_queue_type_priority_and_age(places: list[tuple[int
     by_bytes = sorted(places, key=lambda place: k.pack_ready(*place))
     assert by_bytes == sorted(places)
     queue, type_, *place = places[0]
-    assert k.pack_ready(*places[0]) == k.READY_PAIR.pack(queue, type_) + k.READY_PLACE.pack(*place)
+    assert k.pack_ready(*places[0]) == k.READY_PAIR.pack(queue, type_) + k.READY_POSITION.pack(*place)
 
 
 @given(st.lists(st.tuples(U8, U64, ID), min_size=2, max_size=2))
@@ -39,7 +39,7 @@ def test_due_are_the_timers_up_to_now(kind: int, now_ms: int, time_ms: int, othe
 
 @given(st.binary(max_size=5), st.binary(max_size=5))
 def test_after_is_the_end_of_a_prefix(prefix: bytes, rest: bytes) -> None:
-    end = k.after(prefix)
+    end = k.prefix_end(prefix)
     assert end is None or prefix + rest < end
     if end is None:
         assert prefix.strip(b"\xff") == b""
@@ -50,33 +50,33 @@ def test_after_is_the_end_of_a_prefix(prefix: bytes, rest: bytes) -> None:
 
 
 def test_after_by_example() -> None:
-    assert k.after(b"a") == b"b"
-    assert k.after(b"a\xff") == b"b"
-    assert k.after(b"\x00") == b"\x01"
-    assert k.after(b"\xff\xff") is None
-    assert k.after(b"") is None
+    assert k.prefix_end(b"a") == b"b"
+    assert k.prefix_end(b"a\xff") == b"b"
+    assert k.prefix_end(b"\x00") == b"\x01"
+    assert k.prefix_end(b"\xff\xff") is None
+    assert k.prefix_end(b"") is None
 
 
 @given(st.text(max_size=600))
 def test_keys_of_users_have_a_fixed_length(text: str) -> None:
-    assert len(k.hashed(text)) == k.HASH_BYTES
-    assert k.idempotency(text) == b"i" + k.hashed(text)
-    assert k.unique(k.hashed(text), bytes(16)).startswith(k.unique_prefix(k.hashed(text)))
-    assert k.idempotency(text)[:1] != k.unique_prefix(k.hashed(text))[:1]
-    assert len(k.number_of_name(k.KIND_QUEUE, text)) <= KEY_BYTES_MAX
+    assert len(k.hash_key(text)) == k.HASH_BYTES
+    assert k.idempotency(text) == b"i" + k.hash_key(text)
+    assert k.unique(k.hash_key(text), bytes(16)).startswith(k.unique_prefix(k.hash_key(text)))
+    assert k.idempotency(text)[:1] != k.unique_prefix(k.hash_key(text))[:1]
+    assert len(k.number_by_name(k.KIND_QUEUE, text)) <= KEY_BYTES_MAX
 
 
 @given(st.text(max_size=300), st.text(max_size=300))
 def test_names_have_keys_of_their_own(one: str, other: str) -> None:
-    keys = {k.number_of_name(kind, name) for kind in (k.KIND_QUEUE, k.KIND_TYPE) for name in (one, other)}
+    keys = {k.number_by_name(kind, name) for kind in (k.KIND_QUEUE, k.KIND_TYPE) for name in (one, other)}
     assert len(keys) == (2 if one == other else 4)
-    assert not keys & {k.name_of_number(kind, number) for kind in (b"q", b"t") for number in range(50)}
+    assert not keys & {k.name_by_number(kind, number) for kind in (b"q", b"t") for number in range(50)}
 
 
 def test_a_long_name_is_hashed_and_cannot_be_taken_for_a_short_one() -> None:
     longest = "n" * k.NAME_PLAIN_BYTES_MAX
-    assert k.number_of_name(b"q", longest) == b"Q" + longest.encode()
-    hashed = k.number_of_name(b"q", longest + "n")
+    assert k.number_by_name(b"q", longest) == b"Q" + longest.encode()
+    hashed = k.number_by_name(b"q", longest + "n")
     assert len(hashed) == 2 + k.HASH_BYTES
     assert hashed[1:2] == b"\xff"  # no UTF-8 text begins so
 

@@ -18,7 +18,7 @@ from tq.errors import DataDamaged, Unsupported
 from tq.sim.clock import VirtualClock
 from tq.store.digest import state_digest
 from tq.store.lmdb_store import LmdbStore
-from tq.store.store import CopyFailed, ReaderEnded
+from tq.store.store import CopyAborted, CopyFailed
 from tq.store.tables import Table
 from tq.system import RealDisk
 
@@ -76,7 +76,7 @@ def test_it_ends_while_nobody_reads_on(store: LmdbStore) -> None:
     copy = store.copy(60_000)
     assert copy.read() != b""
     copy.close()
-    with pytest.raises(ReaderEnded):
+    with pytest.raises(CopyAborted):
         copy.read()
     before = len(os.listdir("/proc/self/fd"))
     store.copy(60_000).close()
@@ -100,7 +100,7 @@ def test_a_closed_store_ends_it(store: LmdbStore) -> None:
     copy = store.copy(60_000)
     copy.read()
     store.close()
-    with pytest.raises(ReaderEnded):
+    with pytest.raises(CopyAborted):
         copy.read()
     copy.close()
 
@@ -136,7 +136,7 @@ def test_a_rollback_does_not_wait_for_who_reads_a_copy(store: LmdbStore) -> None
 
     def read_on_late() -> None:
         ended.wait(5)
-        with suppress(ReaderEnded):
+        with suppress(CopyAborted):
             while copy.read():
                 pass
 
@@ -150,7 +150,7 @@ def test_a_rollback_does_not_wait_for_who_reads_a_copy(store: LmdbStore) -> None
     reader.join()
     assert took_s < 2
     assert store.txn.get(TASKS, b"new") is None
-    with pytest.raises(ReaderEnded):
+    with pytest.raises(CopyAborted):
         copy.read()
 
 
@@ -197,5 +197,5 @@ def test_a_build_of_lmdb_that_cannot_copy_sends_nothing(
         copy.read()
     copy.close()
     with pytest.raises(Unsupported, match="LMDB_FORCE_SYSTEM"):
-        LmdbStore.open(disk, "of several", VirtualClock(), is_copied=True)
+        LmdbStore.open(disk, "of several", VirtualClock(), needs_copy_support=True)
     LmdbStore.open(disk, "alone", VirtualClock()).close()

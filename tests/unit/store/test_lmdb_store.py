@@ -19,7 +19,7 @@ from tq.errors import DataDamaged, StorageFailed, Unsupported
 from tq.sim.clock import VirtualClock
 from tq.store.digest import state_digest
 from tq.store.lmdb_store import LmdbStore
-from tq.store.store import STORE_FORMAT_KEY, ReaderEnded, StoreFull
+from tq.store.store import STORE_FORMAT_KEY, CopyAborted, StoreFull
 from tq.store.tables import Table
 from tq.system import RealDisk, RealFile
 
@@ -326,7 +326,7 @@ def test_a_copy_puts_growth_off_until_it_must_be(small: LmdbStore, monkeypatch: 
     fill_up(small)
     small.rollback()
     small.grow()
-    with pytest.raises(ReaderEnded):
+    with pytest.raises(CopyAborted):
         copy.read()
     small.txn.put(TASKS, b"newer", b"1")
     small.checkpoint(3)

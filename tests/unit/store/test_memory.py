@@ -8,7 +8,7 @@ import pytest
 
 from tq.errors import StorageFailed
 from tq.store.memory import MemoryStore
-from tq.store.store import ReaderEnded, StoreFull
+from tq.store.store import CopyAborted, StoreFull
 from tq.store.tables import Table
 
 TASKS = Table.TASKS
@@ -23,7 +23,7 @@ def test_power_loss_leaves_the_last_checkpoint() -> None:
     assert store.txn.delete(TASKS, b"deleted")
     copy = store.copy(1_000)
     store.power_loss()
-    with pytest.raises(ReaderEnded):
+    with pytest.raises(CopyAborted):
         copy.read()
     assert store.txn.scan(TASKS, b"", None, 9) == [(b"changed", b"1"), (b"deleted", b"1"), (b"kept", b"1")]
     assert store.checkpointed_index == 7

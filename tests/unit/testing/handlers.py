@@ -11,25 +11,25 @@ from tq.worker.context import Context
 from tq.worker.handlers import Handlers
 
 
-class Book:
+class CallLog:
     """What has happened, in order."""
 
     def __init__(self) -> None:
-        self.lines: list[Any] = []
+        self.entries: list[Any] = []
 
 
-def handlers(book: Book) -> Handlers:
+def create_handlers(book: CallLog) -> Handlers:
     """Types: echo, fail, fatal, snooze, nap (trio), doze (asyncio); the payload of the last two is how long."""
     found = Handlers()
 
     @found.handler("echo")
     def echo(payload: bytes, ctx: Context) -> bytes:
-        book.lines.append(("echo", payload, ctx.attempt, ctx.crashes))
+        book.entries.append(("echo", payload, ctx.attempt, ctx.crashes))
         return payload
 
     @found.handler("fail")
     def fail(payload: bytes, ctx: Context) -> None:
-        book.lines.append(("fail", ctx.attempt))
+        book.entries.append(("fail", ctx.attempt))
         raise ValueError(payload.decode())
 
     @found.handler("fatal")
@@ -38,33 +38,33 @@ def handlers(book: Book) -> Handlers:
 
     @found.handler("snooze")
     def snooze(payload: bytes, ctx: Context) -> bytes:
-        book.lines.append("snooze")
-        if len(book.lines) < 4:
+        book.entries.append("snooze")
+        if len(book.entries) < 4:
             raise Snooze(60)
         return b"awake"
 
     @found.handler("nap")
     async def nap(payload: bytes, ctx: Context) -> bytes:
-        book.lines.append(("nap", payload))
+        book.entries.append(("nap", payload))
         try:
             await trio.sleep(float(payload))
         except trio.Cancelled:
-            book.lines.append(("cancelled", payload))
+            book.entries.append(("cancelled", payload))
             raise
-        book.lines.append(("woke", payload))
+        book.entries.append(("woke", payload))
         return payload
 
     @found.handler("doze", executor="asyncio")
     async def doze(payload: bytes, ctx: Context) -> bytes:
         import asyncio
 
-        book.lines.append(("doze", payload))
+        book.entries.append(("doze", payload))
         try:
             await asyncio.sleep(float(payload))
         except asyncio.CancelledError:
-            book.lines.append(("cancelled", payload))
+            book.entries.append(("cancelled", payload))
             raise
-        book.lines.append(("woke", payload))
+        book.entries.append(("woke", payload))
         return payload
 
     return found

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import anyio
 import pytest
 
-from tests.unit.testing.handlers import Book, handlers
+from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import App, AsyncClient, BrokerUnavailable, Conflict, NotFound, WaitTimeout
 from tq.testing import cluster, inline, memory_broker
 
@@ -53,7 +53,7 @@ def test_others_run_before_time_passes(play: Play) -> None:
 
     async def scenario() -> None:
         with memory_broker() as broker:
-            broker.worker(handlers(Book()))
+            broker.worker(create_handlers(CallLog()))
             began = broker.now
             ended: list[str] = []
 
@@ -102,7 +102,7 @@ def test_each_wait_ends_at_its_own_time(play: Play) -> None:
 def test_events_come_in_virtual_time(play: Play) -> None:
     async def scenario() -> None:
         with memory_broker() as broker:
-            broker.worker(handlers(Book()))
+            broker.worker(create_handlers(CallLog()))
             task = await broker.async_client.submit("echo", delay=120)
             async with broker.async_client.events(task.id) as events:
                 assert [event.kind async for event in events] == ["ready", "started", "completed"]

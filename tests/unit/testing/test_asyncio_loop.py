@@ -7,16 +7,16 @@ import threading
 
 import pytest
 
-from tests.unit.testing.handlers import Book, handlers
+from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import Context
 from tq.testing import cluster, loop_handoff, memory_broker
 from tq.worker.handlers import Handlers
 
 
 def test_sleep_costs_no_time() -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker() as broker:
-        broker.worker(handlers(book))
+        broker.worker(create_handlers(book))
         began = broker.now
         submitted = broker.client.submit("doze", b"5000.5")
         assert broker.client.wait(submitted.id).result == b"5000.5"
@@ -24,13 +24,13 @@ def test_sleep_costs_no_time() -> None:
 
 
 def test_many_sleep_at_once_and_wake_in_order() -> None:
-    book = Book()
+    book = CallLog()
     with cluster(1) as nodes:
-        nodes.worker(handlers(book), concurrency=10)
+        nodes.worker(create_handlers(book), concurrency=10)
         for seconds in (3, 1, 2, 0.5, 0):
             nodes.client.submit("doze", str(seconds).encode())
         nodes.run_until_idle()
-    assert [line[1] for line in book.lines if line[0] == "woke"] == [b"0", b"0.5", b"1", b"2", b"3"]
+    assert [line[1] for line in book.entries if line[0] == "woke"] == [b"0", b"0.5", b"1", b"2", b"3"]
 
 
 def test_timeouts_of_asyncio_are_virtual() -> None:
@@ -69,7 +69,7 @@ def test_real_work_is_waited_for() -> None:
 
 def test_the_threads_of_a_loop_end_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """However few turns it has: what ends them is real work, too."""
-    monkeypatch.setattr(loop_handoff, "ENDINGS_MAX", 2)
+    monkeypatch.setattr(loop_handoff, "CLOSE_TURNS_MAX", 2)
     found = Handlers()
 
     @found.handler("works", executor="asyncio")
@@ -107,10 +107,10 @@ def test_a_real_socket_is_waited_for() -> None:
 
 
 def test_the_end_of_the_world_cancels() -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker() as broker:
-        broker.worker(handlers(book))
+        broker.worker(create_handlers(book))
         broker.client.submit("doze", b"1000")
         broker.advance(1)
-    assert book.lines == [("doze", b"1000"), ("cancelled", b"1000")]
+    assert book.entries == [("doze", b"1000"), ("cancelled", b"1000")]
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("tq-testing")]

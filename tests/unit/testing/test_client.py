@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 import trio
 
-from tests.unit.testing.handlers import Book, handlers
+from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import BrokerUnavailable, ClientMiddleware, Conflict, NotFound, Retry, StaleFence, TaskSpec, WaitTimeout
-from tq.client.effects import T, Verb
+from tq.client.effects import Operation, T
 from tq.testing import MemoryBroker, cluster, memory_broker
-from tq.testing.history import History
+from tq.testing.history import HistoryRecorder
 
 DAY = 86_400
 
@@ -17,7 +17,7 @@ DAY = 86_400
 def test_each_verb_is_there() -> None:
     with memory_broker() as broker:
         client = broker.client
-        broker.worker(handlers(Book()))
+        broker.worker(create_handlers(CallLog()))
         one = client.submit("echo", b"1", idempotency_key="k")
         assert client.submit("echo", b"1", idempotency_key="k").id == one.id
         with pytest.raises(Conflict):
@@ -63,17 +63,17 @@ def test_a_wait_without_end_ends_where_nothing_can_happen() -> None:
 @pytest.mark.parametrize("delay", [100, 10_000])
 def test_a_wait_without_end_waits_for_what_is_due_later(delay: int) -> None:
     with memory_broker() as broker:
-        broker.worker(handlers(Book()))
+        broker.worker(create_handlers(CallLog()))
         submitted = broker.client.submit("echo", b"x", delay=delay)
         assert broker.client.wait(submitted.id).result == b"x"
 
 
 def test_weeks_pass_without_a_request_for_each_minute(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = []
-    called = History.called
-    monkeypatch.setattr(History, "called", lambda self, make: asked.append(make) or called(self, make))
+    called = HistoryRecorder.begin_request
+    monkeypatch.setattr(HistoryRecorder, "begin_request", lambda self, make: asked.append(make) or called(self, make))
     with memory_broker() as broker:
-        broker.worker(handlers(Book()))
+        broker.worker(create_handlers(CallLog()))
         client, began = broker.client, broker.now
         submitted = client.submit("echo", b"x", delay=14 * DAY)
         with pytest.raises(WaitTimeout, match="still scheduled"):
@@ -95,7 +95,7 @@ def test_weeks_pass_without_a_request_for_each_minute(monkeypatch: pytest.Monkey
 
 def test_events_are_heard() -> None:
     with memory_broker() as broker:
-        broker.worker(handlers(Book()))
+        broker.worker(create_handlers(CallLog()))
         with broker.client.events(timeout=5) as events:
             submitted = broker.client.submit("nap", b"60")
             seen = [event.kind for event in events]
@@ -158,7 +158,7 @@ def test_another_client_with_middleware() -> None:
             verbs.append("before")
             return spec
 
-        def around(self, verb: str, steps: Verb[T]) -> Verb[T]:
+        def around(self, verb: str, steps: Operation[T]) -> Operation[T]:
             verbs.append(verb)
             return (yield from steps)
 
@@ -182,7 +182,7 @@ def test_a_closed_client_is_closed() -> None:
 
 def test_large_payloads_pass() -> None:
     with memory_broker() as broker:
-        broker.worker(handlers(Book()))
+        broker.worker(create_handlers(CallLog()))
         payload = b"x" * 900_000
         submitted = [broker.client.submit("echo", payload) for _ in range(3)]
         assert [broker.client.wait(one.id, 10).result for one in submitted] == [payload] * 3
@@ -196,7 +196,7 @@ def test_connections_end_with_their_owners() -> None:
     with memory_broker() as broker:
         client = broker.new_client()
         client.stats()
-        worker = broker.worker(handlers(Book()))
+        worker = broker.worker(create_handlers(CallLog()))
         broker.advance(1)
         before = jobs_of(broker)
         client.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.testing.handlers import Book, handlers
+from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import BrokerUnavailable, InvalidRequest, InvalidState, Retry
 from tq.sim.checkers.violation import Breach
 from tq.store.tables import Table
@@ -29,14 +29,14 @@ def test_odd_sizes_alone(size: int) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_killed_leader_costs_nothing(seed: int) -> None:
-    book = Book()
+    book = CallLog()
     with cluster(3, seed=seed) as nodes:
-        nodes.worker(handlers(book))
+        nodes.worker(create_handlers(book))
         ids = [nodes.client.submit("echo", str(number).encode()).id for number in range(5)]
         killed = nodes.kill("leader")
         ids += [nodes.client.submit("echo", str(number).encode()).id for number in range(5, 10)]
         assert [nodes.client.wait(id, 60).result for id in ids] == [str(number).encode() for number in range(10)]
-        assert sorted(line[1] for line in book.lines) == sorted(str(number).encode() for number in range(10))
+        assert sorted(line[1] for line in book.entries) == sorted(str(number).encode() for number in range(10))
         assert nodes.leader != killed
         nodes.restart(killed)
         nodes.advance(5)
@@ -45,7 +45,7 @@ def test_a_killed_leader_costs_nothing(seed: int) -> None:
 
 def test_a_majority_that_is_gone_is_told_and_comes_back() -> None:
     with cluster(3) as nodes:
-        nodes.worker(handlers(Book()))
+        nodes.worker(create_handlers(CallLog()))
         for name in nodes.nodes[:2]:
             nodes.kill(name)
         with pytest.raises(BrokerUnavailable):
@@ -62,7 +62,7 @@ def test_a_majority_that_is_gone_is_told_and_comes_back() -> None:
 
 def test_power_and_stop() -> None:
     with cluster(3) as nodes:
-        nodes.worker(handlers(Book()))
+        nodes.worker(create_handlers(CallLog()))
         first = nodes.client.submit("echo", b"1")
         lost = nodes.lose_power("leader")
         assert nodes.client.wait(first.id, 60).result == b"1"
@@ -91,13 +91,13 @@ def test_a_leader_that_is_cut_off_is_replaced() -> None:
 
 
 def test_a_worker_that_is_cut_off_loses_its_task_and_is_refused() -> None:
-    book = Book()
+    book = CallLog()
     with cluster(3, lease=5) as nodes:
-        slow = nodes.worker(handlers(book), name="slow")
+        slow = nodes.worker(create_handlers(book), name="slow")
         submitted = nodes.client.submit("nap", b"8", retry=Retry(max_attempts=2))
         nodes.advance(1)
         nodes.partition([slow], nodes.nodes)
-        nodes.worker(handlers(book), name="quick")
+        nodes.worker(create_handlers(book), name="quick")
         info = nodes.client.wait(submitted.id, 60)
         assert (info.state, info.crashes) == ("completed", 1)
         nodes.heal()
@@ -112,7 +112,7 @@ def test_names_are_checked() -> None:
             nodes.kill("n9")
         with pytest.raises(InvalidRequest, match="two groups"):
             nodes.partition(["n1"], ["n1", "n2"])
-        worker = nodes.worker(handlers(Book()))
+        worker = nodes.worker(create_handlers(CallLog()))
         assert nodes.kill(worker) == worker.name
         assert not worker.is_up
 
@@ -131,7 +131,7 @@ def test_a_node_with_another_state_is_seen() -> None:
     with pytest.raises(Breach, match="another state") as caught, cluster(3, seed=5) as nodes:  # noqa: PT012
         submitted = nodes.client.submit("echo")
         nodes.advance(1)
-        store = nodes._world.hosts["n2"].store
+        store = nodes._runtime.hosts["n2"].store
         raw = store.txn.get(Table.TASKS, bytes.fromhex(submitted.id.replace("-", "")))
         assert raw is not None
         store.txn.put(Table.TASKS, b"\0" * 16, raw)
@@ -141,12 +141,12 @@ def test_a_node_with_another_state_is_seen() -> None:
 def test_a_task_that_is_lost_is_seen() -> None:
     with pytest.raises(Breach, match=r"bug in tq:\nlost"), cluster(1) as nodes:  # noqa: PT012
         submitted = nodes.client.submit("echo")
-        store = nodes._world.hosts["n1"].store
+        store = nodes._runtime.hosts["n1"].store
         store.txn.delete(Table.TASKS, bytes.fromhex(submitted.id.replace("-", "")))
-        nodes._world.effects.digests.clear()
+        nodes._runtime.effects.digests.clear()
         nodes._history.records.reads.clear()
 
 
 def test_the_verdict_can_be_left_out() -> None:
     with cluster(3, check=False) as nodes:
-        nodes._world.hosts["n2"].store.txn.put(Table.TASKS, b"\0" * 16, b"nonsense")
+        nodes._runtime.hosts["n2"].store.txn.put(Table.TASKS, b"\0" * 16, b"nonsense")

@@ -129,7 +129,7 @@ def test_new_code_that_does_not_come_further_counts_as_an_attempt() -> None:
 
 
 def test_a_question_that_stays_open_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(crashes, "PATIENCE_S", 2 * 86_400.0)
+    monkeypatch.setattr(crashes, "RUN_TIMEOUT_S", 2 * 86_400.0)
     crash_at_each_step(waits_in_vain, "o")
 
 

@@ -7,23 +7,23 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.testing.handlers import Book, handlers
+from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import BrokerUnavailable, Retry
 from tq.sim.checkers.violation import Breach
 from tq.testing import MemoryBroker, cluster, memory_broker
-from tq.testing.history import History
+from tq.testing.history import HistoryRecorder
 
 
-def history_of(simulation: Any) -> History:
+def history_of(simulation: Any) -> HistoryRecorder:
     found = simulation._history
-    assert isinstance(found, History)
+    assert isinstance(found, HistoryRecorder)
     return found
 
 
 def busy(broker: MemoryBroker) -> None:
     """A little of all."""
     client = broker.client
-    broker.worker(handlers(Book()))
+    broker.worker(create_handlers(CallLog()))
     ids = [client.submit("echo", str(number).encode(), priority=50 + number).id for number in range(5)]
     client.submit("fail", b"no", retry=Retry(max_attempts=2))
     gone = client.submit("echo", delay=500)
@@ -87,7 +87,7 @@ def test_a_request_without_an_answer_may_have_been_done() -> None:
 
 def test_what_its_retention_has_ended_is_not_lost() -> None:
     with memory_broker() as broker:
-        broker.worker(handlers(Book()))
+        broker.worker(create_handlers(CallLog()))
         submitted = broker.client.submit("echo", result_ttl=60)
         broker.advance(3_600)
         assert broker.client.get(submitted.id).result is None

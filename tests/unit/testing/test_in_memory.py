@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.unit.testing.handlers import Book, handlers
+from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import (
     App,
     Fatal,
@@ -147,9 +147,9 @@ def lit(lamp: str = resource("lamp")) -> str:
 
 
 def test_a_whole_broker() -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker() as broker:
-        broker.worker(handlers(book))
+        broker.worker(create_handlers(book))
         submitted = broker.client.submit("echo", b"hello", priority=200, tags=["a"])
         info = broker.client.wait(submitted.id, 5)
         assert (info.state, info.result, info.priority, list(info.tags)) == ("completed", b"hello", 200, ["a"])

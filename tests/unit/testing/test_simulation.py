@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.unit.testing.handlers import Book, handlers
+from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import Client, InvalidRequest, InvalidState, Retry, WaitTimeout
 from tq.errors import ConfigError
 from tq.testing import cluster, memory_broker
@@ -33,7 +33,7 @@ def test_the_beginning_can_be_said() -> None:
     with memory_broker(start=moment) as broker:
         assert abs(broker.now - moment) < timedelta(seconds=10)
         submitted = broker.client.submit("echo", not_before=moment + timedelta(hours=1))
-        broker.worker(handlers(Book()))
+        broker.worker(create_handlers(CallLog()))
         broker.advance(HOUR - 60)
         assert broker.client.get(submitted.id).state == "scheduled"
         broker.advance(70)
@@ -53,9 +53,9 @@ def test_seconds_are_checked() -> None:
 
 
 def test_idle_is_when_nothing_can_run_now() -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker() as broker:
-        broker.worker(handlers(book))
+        broker.worker(create_handlers(book))
         ready = [broker.client.submit("echo") for _ in range(10)]
         naps = [broker.client.submit("nap", b"100") for _ in range(2)]
         later = broker.client.submit("echo", delay=HOUR)
@@ -71,7 +71,7 @@ def test_idle_is_when_nothing_can_run_now() -> None:
 
 def test_done_is_when_all_have_ended() -> None:
     with memory_broker() as broker:
-        broker.worker(handlers(Book()))
+        broker.worker(create_handlers(CallLog()))
         later = broker.client.submit("echo", delay=HOUR)
         failing = broker.client.submit("fail", b"no", retry=Retry(max_attempts=3, backoff_base=600))
         broker.run_until_done()
@@ -88,7 +88,7 @@ def test_what_is_not_done_is_told() -> None:
 
 def test_errors_are_the_objects_that_were_raised() -> None:
     with memory_broker() as broker:
-        broker.worker(handlers(Book()))
+        broker.worker(create_handlers(CallLog()))
         submitted = broker.client.submit("fail", b"a reason", retry=Retry(max_attempts=1))
         broker.run_until_idle()
         [(id, error)] = broker.errors
@@ -102,11 +102,11 @@ def test_errors_are_the_objects_that_were_raised() -> None:
 
 def story(seed: int, size: int) -> tuple[list[object], list[object]]:
     """What handlers did, and what events were seen."""
-    book = Book()
+    book = CallLog()
     with cluster(size, seed=seed) as nodes:
         events = nodes.client.events()
         for number in range(2):
-            nodes.worker(handlers(book), concurrency=3, name=f"w{number}")
+            nodes.worker(create_handlers(book), concurrency=3, name=f"w{number}")
         for number in range(8):
             nodes.client.submit(("echo", "nap", "doze", "fail")[number % 4], b"1", retry=Retry(max_attempts=3))
         nodes.advance(0.5)
@@ -116,7 +116,7 @@ def story(seed: int, size: int) -> tuple[list[object], list[object]]:
         seen: list[object] = []
         while len(seen) < 20:
             seen.append(next(events))
-        return [*book.lines, nodes.now], seen
+        return [*book.entries, nodes.now], seen
 
 
 @pytest.mark.parametrize("size", [1, 3])
@@ -143,7 +143,7 @@ def test_another_thread_may_drive_while_this_one_waits() -> None:
         results.append(client.wait(client.submit("echo", b"x").id, 5).result)
 
     with memory_broker() as broker:
-        broker.worker(handlers(Book()))
+        broker.worker(create_handlers(CallLog()))
         threads = [threading.Thread(target=elsewhere, args=(broker.client,)) for _ in range(5)]
         for thread in threads:
             thread.start()
@@ -165,10 +165,10 @@ def test_it_is_for_one_block() -> None:
 
 def test_two_workers_of_one_name_are_refused() -> None:
     with memory_broker() as broker:
-        broker.worker(handlers(Book()), name="w")
+        broker.worker(create_handlers(CallLog()), name="w")
         for name in ("w", "n1", "client"):
             with pytest.raises(ConfigError, match="another name"):
-                broker.worker(handlers(Book()), name=name)
+                broker.worker(create_handlers(CallLog()), name=name)
 
 
 def test_what_is_no_app_is_refused() -> None:
@@ -176,23 +176,23 @@ def test_what_is_no_app_is_refused() -> None:
         with pytest.raises(ConfigError, match="Handlers` instance, got <object"):
             broker.worker(object())
         with pytest.raises(ConfigError, match="no tasks yet"):
-            broker.worker(type(handlers(Book()))())
+            broker.worker(type(create_handlers(CallLog()))())
         with pytest.raises(ConfigError, match="App` instance, got <module 'pytest'"):
             broker.run(pytest)  # the module that has it, perhaps
 
 
 def test_idle_hours_cost_little() -> None:
     with memory_broker() as broker:
-        broker.worker(handlers(Book()))
+        broker.worker(create_handlers(CallLog()))
         broker.advance(1)
         steps = 0
-        settle = broker._world._settle
+        settle = broker._runtime._settle
 
         def counted() -> None:
             nonlocal steps
             steps += 1
             settle()
 
-        broker._world._settle = counted  # type: ignore[method-assign]
+        broker._runtime._settle = counted  # type: ignore[method-assign]
         broker.advance(10 * HOUR)
         assert 5 < steps < 100, "each step costs a tenth of a millisecond or so"

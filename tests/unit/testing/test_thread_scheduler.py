@@ -98,7 +98,7 @@ def test_a_handler_waits_for_its_threads(make: Any, parent: Any, child: str) -> 
 
 
 def test_a_coroutine_that_blocks_its_loop_gets_what_it_waits_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(thread_scheduler, "IDLE_S", 0.05)
+    monkeypatch.setattr(thread_scheduler, "IDLE_TAKEOVER_S", 0.05)
 
     @app.task(retry=Retry(max_attempts=1))
     async def blocks(child: str) -> int:

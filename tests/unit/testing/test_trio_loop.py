@@ -9,18 +9,18 @@ from typing import Any
 import pytest
 import trio
 
-from tests.unit.testing.handlers import Book, handlers
+from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import Context, Retry
 from tq.errors import InternalError
 from tq.testing import cluster, memory_broker
-from tq.testing.loop_handoff import ms_behind
+from tq.testing.loop_handoff import ceil_ms
 from tq.worker.handlers import Handlers
 
 
 def test_sleep_costs_no_time() -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker() as broker:
-        broker.worker(handlers(book))
+        broker.worker(create_handlers(book))
         began = broker.now
         submitted = broker.client.submit("nap", b"5000.5")
         assert broker.client.wait(submitted.id).result == b"5000.5"
@@ -33,18 +33,18 @@ def test_a_deadline_has_come_at_the_millisecond_that_is_waited_for() -> None:
         moment_s = (
             draw.randrange(10**7) / 1000 + draw.choice([0, 0.0004, 8, 0.1, 1e-9]) + draw.random() * draw.choice([0, 1])
         )
-        at_ms = ms_behind(moment_s)
+        at_ms = ceil_ms(moment_s)
         assert (at_ms - 1) / 1000 < moment_s <= at_ms / 1000, "or the loop would be woken again and again"
 
 
 def test_many_sleep_at_once_and_wake_in_order() -> None:
-    book = Book()
+    book = CallLog()
     with cluster(1) as nodes:
-        nodes.worker(handlers(book), concurrency=10)
+        nodes.worker(create_handlers(book), concurrency=10)
         for seconds in (3, 1, 2, 0.5, 0):
             nodes.client.submit("nap", str(seconds).encode())
         nodes.run_until_idle()
-    assert [line[1] for line in book.lines if line[0] == "woke"] == [b"0", b"0.5", b"1", b"2", b"3"]
+    assert [line[1] for line in book.entries if line[0] == "woke"] == [b"0", b"0.5", b"1", b"2", b"3"]
 
 
 def together(seed: int) -> list[Any]:
@@ -136,12 +136,12 @@ def test_what_does_not_let_itself_be_cancelled_is_left() -> None:
 
 
 def test_the_end_of_the_world_cancels() -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker() as broker:
-        broker.worker(handlers(book))
+        broker.worker(create_handlers(book))
         broker.client.submit("nap", b"1000")
         broker.advance(1)
-    assert book.lines == [("nap", b"1000"), ("cancelled", b"1000")]
+    assert book.entries == [("nap", b"1000"), ("cancelled", b"1000")]
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("tq-testing")]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 from trio._core import _run
 
-from tq.testing.trio_order import repeatable
+from tq.testing.trio_order import deterministic_scheduling
 
 
 def order(seed: int) -> list[int]:
@@ -19,7 +19,7 @@ def order(seed: int) -> list[int]:
             for number in range(20):
                 nursery.start_soon(one, number)
 
-    with repeatable(seed):
+    with deterministic_scheduling(seed):
         trio.run(all_of_them)
     return found
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.testing.handlers import Book, handlers
+from tests.unit.testing.handlers import CallLog, create_handlers
 from tq import Context, Middleware, Retry, Stopped
 from tq.errors import ConfigError, ResourceFailed
 from tq.testing import cluster, memory_broker
@@ -16,33 +16,33 @@ from tq.worker.resource_marker import resource
 
 
 def test_a_killed_worker_loses_its_lease_and_another_gets_the_task() -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker(lease=10) as broker:
-        first = broker.worker(handlers(book), name="first")
+        first = broker.worker(create_handlers(book), name="first")
         submitted = broker.client.submit("nap", b"3")
         broker.advance(1)
         assert first.running == [submitted.id]
         first.kill()
         assert not first.is_up
-        broker.worker(handlers(book), name="second")
+        broker.worker(create_handlers(book), name="second")
         broker.advance(5)
         assert broker.client.get(submitted.id).state == "running", "its lease is not over"
         info = broker.client.wait(submitted.id, 60)
         assert (info.state, info.crashes, info.attempt) == ("completed", 1, 1)
-        assert [line[0] for line in book.lines] == ["nap", "cancelled", "nap", "woke"]
+        assert [line[0] for line in book.entries] == ["nap", "cancelled", "nap", "woke"]
 
 
 def test_killed_when_handled_runs_twice() -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker(lease=10) as broker:
-        broker.worker(handlers(book)).kill("handled")
+        broker.worker(create_handlers(book)).kill("handled")
         submitted = broker.client.submit("echo", b"x")
         broker.run_until_idle()
-        assert book.lines == [("echo", b"x", 1, 0)]
+        assert book.entries == [("echo", b"x", 1, 0)]
         assert broker.client.get(submitted.id).state == "running"
-        broker.worker(handlers(book))
+        broker.worker(create_handlers(book))
         assert broker.client.wait(submitted.id, 60).result == b"x"
-        assert book.lines == [("echo", b"x", 1, 0), ("echo", b"x", 1, 1)]
+        assert book.entries == [("echo", b"x", 1, 0), ("echo", b"x", 1, 1)]
 
 
 def test_killed_from_within_leaves_the_handler_there() -> None:
@@ -88,7 +88,7 @@ def test_what_dies_again_and_again_is_poison() -> None:
 def test_heartbeats_keep_the_lease_of_a_long_handler() -> None:
     for make in (memory_broker, cluster):
         with make(lease=4) as simulation:
-            worker = simulation.worker(handlers(Book()))
+            worker = simulation.worker(create_handlers(CallLog()))
             submitted = simulation.client.submit("nap", b"60")
             info = simulation.client.wait(submitted.id, 100)
             assert (info.state, info.crashes) == ("completed", 0)
@@ -97,13 +97,13 @@ def test_heartbeats_keep_the_lease_of_a_long_handler() -> None:
 
 
 def test_a_frozen_worker_is_overtaken_and_its_outcome_refused() -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker(lease=5) as broker:
-        slow = broker.worker(handlers(book), name="slow")
+        slow = broker.worker(create_handlers(book), name="slow")
         submitted = broker.client.submit("nap", b"2")
         broker.advance(1)
         slow.freeze()
-        broker.worker(handlers(book), name="quick")
+        broker.worker(create_handlers(book), name="quick")
         info = broker.client.wait(submitted.id, 60)
         assert info.crashes == 1
         slow.thaw()
@@ -115,21 +115,21 @@ def test_a_frozen_worker_is_overtaken_and_its_outcome_refused() -> None:
 
 
 def test_a_frozen_worker_begins_nothing() -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker() as broker:
-        worker = broker.worker(handlers(book))
+        worker = broker.worker(create_handlers(book))
         worker.freeze()
         submitted = broker.client.submit("echo", b"x")
         broker.advance(5)
-        assert book.lines == []
+        assert book.entries == []
         worker.thaw()
         assert broker.client.wait(submitted.id, 5).result == b"x"
 
 
 def test_stop_drains() -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker() as broker:
-        worker = broker.worker(handlers(book))
+        worker = broker.worker(create_handlers(book))
         running = broker.client.submit("nap", b"10")
         broker.advance(1)
         worker.stop()
@@ -142,43 +142,43 @@ def test_stop_drains() -> None:
 
 
 def test_what_does_not_end_in_time_is_given_back() -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker() as broker:
-        worker = broker.worker(handlers(book))
+        worker = broker.worker(create_handlers(book))
         running = broker.client.submit("nap", b"1000")
         broker.advance(1)
         worker.stop()
         info = broker.client.get(running.id)
         assert (info.state, info.crashes) == ("pending", 0)
-        assert ("cancelled", b"1000") in book.lines
+        assert ("cancelled", b"1000") in book.entries
 
 
 @pytest.mark.parametrize("type", ["nap", "doze"])
 def test_a_cancel_reaches_a_coroutine(type: str) -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker() as broker:
-        broker.worker(handlers(book))
+        broker.worker(create_handlers(book))
         submitted = broker.client.submit(type, b"1000")
         broker.advance(1)
         assert broker.client.cancel(submitted.id, wait=30) == "cancelled"
-        assert book.lines == [(type, b"1000"), ("cancelled", b"1000")]
+        assert book.entries == [(type, b"1000"), ("cancelled", b"1000")]
 
 
 @pytest.mark.parametrize("type", ["nap", "doze"])
 def test_a_timeout_ends_a_coroutine(type: str) -> None:
-    book = Book()
+    book = CallLog()
     with memory_broker() as broker:
-        broker.worker(handlers(book))
+        broker.worker(create_handlers(book))
         submitted = broker.client.submit(type, b"1000", timeout=5, retry=Retry(max_attempts=1))
         info = broker.client.wait(submitted.id, 60)
         assert (info.state, [row.outcome for row in info.history]) == ("dead", ["timed_out"])
         broker.advance(1)
-        assert book.lines == [(type, b"1000"), ("cancelled", b"1000")]
+        assert book.entries == [(type, b"1000"), ("cancelled", b"1000")]
 
 
 def test_concurrency_is_a_bound() -> None:
     with memory_broker() as broker:
-        worker = broker.worker(handlers(Book()), concurrency=2)
+        worker = broker.worker(create_handlers(CallLog()), concurrency=2)
         for _ in range(5):
             broker.client.submit("nap", b"10")
         broker.advance(1)
@@ -248,7 +248,7 @@ def test_a_middleware_that_does_not_fit_is_told() -> None:
         def around(self, ctx: Context, call_next: Any) -> Any:
             return call_next()
 
-    found = handlers(Book())
+    found = create_handlers(CallLog())
     found.worker_middleware.append(Half())
     with memory_broker() as broker, pytest.raises(ConfigError, match="around_async"):
         broker.worker(found)
@@ -256,7 +256,7 @@ def test_a_middleware_that_does_not_fit_is_told() -> None:
 
 def test_its_notes_are_what_a_worker_logs() -> None:
     with memory_broker() as broker:
-        worker = broker.worker(handlers(Book()))
+        worker = broker.worker(create_handlers(CallLog()))
         broker.client.submit("fail", b"so sad", retry=Retry(max_attempts=1))
         broker.run_until_idle()
         assert [event for event, _ in worker.notes] == ["session opened", "attempt failed"]

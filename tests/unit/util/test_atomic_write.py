@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tq.util.atomic_write import replace, replacing
+from tq.util.atomic_write import open_replacement, replace
 
 
 def rights(file: Path) -> tuple[int, int, int]:
@@ -71,7 +71,7 @@ def test_where_no_other_file_can_take_its_place_it_is_written(
 def test_a_write_that_fails_leaves_the_old_one(tmp_path: Path) -> None:
     file = tmp_path / "tq.backup"
     file.write_bytes(b"old")
-    with pytest.raises(TypeError), replacing(file) as out:
+    with pytest.raises(TypeError), open_replacement(file) as out:
         out.writelines([b"half", None])  # type: ignore[list-item]
     assert (file.read_bytes(), os.listdir(tmp_path)) == (b"old", ["tq.backup"])
 
@@ -79,7 +79,7 @@ def test_a_write_that_fails_leaves_the_old_one(tmp_path: Path) -> None:
 def test_two_who_write_at_once_do_not_mix(tmp_path: Path) -> None:
     file, draft = tmp_path / "tq.backup", tmp_path / "tq.backup.new"
     draft.write_bytes(b"of one that was killed, and longer")
-    with replacing(file) as out:
+    with open_replacement(file) as out:
         out.write(b"first")
         with pytest.raises(BlockingIOError):
             replace(file, b"second")

@@ -16,7 +16,7 @@ from tq.broker.server import listen
 from tq.protocol import messages as m
 from tq.util import receive_budget
 
-Uploads = partial(receive_budget.Uploads, trio.Event, trio.current_time)
+Uploads = partial(receive_budget.ReceiveBudget, trio.Event, trio.current_time)
 READ = limits.SOCKET_READ_BYTES
 WHOLE = 10 * READ
 
@@ -25,7 +25,7 @@ WHOLE = 10 * READ
 class Client:
     """Uploads a message as fast as it may."""
 
-    room: receive_budget.Uploads
+    room: receive_budget.ReceiveBudget
     whole: int = WHOLE
     came: int = 0
     stops_at: int = 1 << 40
@@ -37,17 +37,17 @@ class Client:
                 if self.came >= self.stops_at:
                     await trio.sleep_forever()
                 await trio.lowlevel.checkpoint()
-                self.came += self.room.read_bytes(self)
+                self.came += self.room.next_read_size(self)
                 if self.came < self.whole:
-                    turn = self.room.brought(self, self.came, self.whole, scope.cancel)
+                    turn = self.room.record_progress(self, self.came, self.whole, scope.cancel)
                     if turn is not None:
                         await turn.wait()
         self.is_over = True
-        self.room.end(self)
+        self.room.release(self)
 
 
 async def test_the_sum_is_bounded_and_all_come_to_their_end(autojump_clock):
-    room = Uploads(20 * READ, kept=0)
+    room = Uploads(20 * READ, reserved=0)
     clients = [Client(room) for _ in range(30)]
     most = 0
     async with trio.open_nursery() as nursery:
@@ -63,7 +63,7 @@ async def test_the_sum_is_bounded_and_all_come_to_their_end(autojump_clock):
 
 
 async def test_half_sent_ones_give_way_to_who_goes_on(autojump_clock):
-    room = Uploads(20 * READ, kept=0)
+    room = Uploads(20 * READ, reserved=0)
     stalled = [Client(room, stops_at=9 * READ) for _ in range(8)]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(room.watch, trio.sleep)
@@ -78,7 +78,7 @@ async def test_half_sent_ones_give_way_to_who_goes_on(autojump_clock):
 
 
 async def test_who_stops_while_nobody_waits_may_stay(autojump_clock):
-    room = Uploads(20 * READ, kept=0)
+    room = Uploads(20 * READ, reserved=0)
     client = Client(room, stops_at=9 * READ)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(room.watch, trio.sleep)
@@ -90,7 +90,7 @@ async def test_who_stops_while_nobody_waits_may_stay(autojump_clock):
 
 async def test_middling_ones_pass_large_ones(autojump_clock, monkeypatch):
     monkeypatch.setattr(receive_budget, "LARGE_BYTES", 4 * READ)
-    room = Uploads(40 * READ, kept=10 * READ)
+    room = Uploads(40 * READ, reserved=10 * READ)
     async with trio.open_nursery() as nursery:
         for _ in range(10):
             nursery.start_soon(Client(room, stops_at=9 * READ).run)
@@ -102,14 +102,14 @@ async def test_middling_ones_pass_large_ones(autojump_clock, monkeypatch):
 
 
 async def test_who_leaves_while_it_waits_is_forgotten(autojump_clock):
-    room = Uploads(READ, kept=0)
+    room = Uploads(READ, reserved=0)
     first, second = Client(room, stops_at=READ), Client(room)
     async with trio.open_nursery() as nursery:
         for client in (first, second):
             nursery.start_soon(client.run)
             await trio.testing.wait_all_tasks_blocked()
         assert second.came
-        room.end(second)
+        room.release(second)
         assert second not in room
         nursery.cancel_scope.cancel()
 
@@ -117,7 +117,9 @@ async def test_who_leaves_while_it_waits_is_forgotten(autojump_clock):
 @pytest.mark.parametrize("size", [2 * limits.MIB, 100 * limits.KIB])
 async def test_over_sockets(monkeypatch, size):
     """More half-sent tasks than there is room for: all are accepted in the end, small ones at once."""
-    monkeypatch.setattr(listen, "Uploads", partial(receive_budget.Uploads, most=4 * limits.MIB, kept=limits.MIB))
+    monkeypatch.setattr(
+        listen, "ReceiveBudget", partial(receive_budget.ReceiveBudget, limit=4 * limits.MIB, reserved=limits.MIB)
+    )
     async with running() as run:
         clients = [await run.connect() for _ in range(8)]
         frames = [

@@ -7,7 +7,7 @@ import pytest
 from tq.auth import api_keys, logins
 from tq.errors import InvalidRequest
 from tq.sim.random import SeededRandom
-from tq.util.redact import id_of, key_in, masked
+from tq.util.redact import find_key_id, mask_secrets, parse_key_reference
 
 KEY = api_keys.new(SeededRandom(5))
 LOGIN = logins.new(b"c" * 16, KEY.id, 1_700_000_000_000, b"secret", KEY.hash)
@@ -16,28 +16,28 @@ LOGIN = logins.new(b"c" * 16, KEY.id, 1_700_000_000_000, b"secret", KEY.hash)
 @pytest.mark.parametrize("secret", [KEY.text, KEY.text[:-9], LOGIN.text])
 def test_a_secret_is_masked_and_says_whose_it_is(secret: str) -> None:
     text = f"queue={secret!r}, and {secret}"
-    assert secret[-30:] not in masked(text)
-    assert KEY.id in masked(text)
-    assert key_in(text) == id_of(f" {secret}\n") == KEY.id
-    assert key_in(masked(text)) is None
+    assert secret[-30:] not in mask_secrets(text)
+    assert KEY.id in mask_secrets(text)
+    assert find_key_id(text) == parse_key_reference(f" {secret}\n") == KEY.id
+    assert find_key_id(mask_secrets(text)) is None
 
 
 def test_addresses_lose_their_secrets_alone() -> None:
     asked = "tqs://:some%20thing@one:7379,tq://ci:what i chose@two, redis://:x@three"
-    assert masked("tqs://:some%20thing@one:7379,two") == "tqs://…@one:7379,two"
-    assert "redis://:x@three" in masked(asked)
+    assert mask_secrets("tqs://:some%20thing@one:7379,two") == "tqs://…@one:7379,two"
+    assert "redis://:x@three" in mask_secrets(asked)
 
 
 @pytest.mark.parametrize(
     "name", ["", "mail", "tq_notification_processor", "tq_metrics", "tq_0123456789ab_short", "tq://host", "tql_x"]
 )
 def test_names_are_none(name: str) -> None:
-    assert masked(name) == id_of(name) == name
-    assert key_in(name) is None
+    assert mask_secrets(name) == parse_key_reference(name) == name
+    assert find_key_id(name) is None
 
 
 def test_a_masked_key_still_says_which_it_is() -> None:
-    assert id_of(masked(KEY.text)) == id_of(f"tq_{KEY.id}_...") == KEY.id
+    assert parse_key_reference(mask_secrets(KEY.text)) == parse_key_reference(f"tq_{KEY.id}_...") == KEY.id
 
 
 def test_no_error_repeats_a_secret() -> None:

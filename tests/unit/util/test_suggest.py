@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tq.client.models import WorkerInfo
-from tq.util.suggest import near_work
+from tq.util.suggest import describe_similar_work
 
 
 def worker(types: tuple[str, ...], queues: tuple[str, ...]) -> WorkerInfo:
@@ -24,6 +24,6 @@ def worker(types: tuple[str, ...], queues: tuple[str, ...]) -> WorkerInfo:
 )
 def test_of_a_task_that_no_worker_takes_it_is_said_what_they_take(type: str, said: str) -> None:
     workers = [worker(("tasks.count", "tasks.fetch"), ("mail",)), worker(("tasks.count",), ("default",))]
-    hint = near_work(workers, type)
+    hint = describe_similar_work(workers, type)
     assert hint.endswith(said)
     assert bool(hint) == bool(said)

@@ -29,12 +29,12 @@ def test_certificates_and_keys_however_they_were_saved(tmp_path: Path, save: Cal
     for file in (signer.ca_file, *signer.pair("localhost")):
         files.append(tmp_path / f"saved-{Path(file).name}")
         files[-1].write_bytes(save(Path(file).read_text()))
-    context = ssl.create_default_context(cadata=user_files.certificates(user_files.read(files[0])))
+    context = ssl.create_default_context(cadata=user_files.to_cadata(user_files.read(files[0])))
     assert len(context.get_ca_certs()) == 1
-    with user_files.as_pem(str(files[1])) as cert, user_files.as_pem(str(files[2])) as key:
+    with user_files.open_pem_path(str(files[1])) as cert, user_files.open_pem_path(str(files[2])) as key:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(cert, key)
 
 
 def test_a_certificate_as_windows_exports_it(tmp_path: Path) -> None:
     der = ssl.PEM_cert_to_DER_cert(Path(Signer(tmp_path).ca_file).read_text())
-    assert len(ssl.create_default_context(cadata=user_files.certificates(der)).get_ca_certs()) == 1
+    assert len(ssl.create_default_context(cadata=user_files.to_cadata(der)).get_ca_certs()) == 1

@@ -73,7 +73,10 @@ class Server:
     def __init__(self) -> None:
         self.loop = Loop()
         config = uvicorn.Config(
-            _answer, log_config=None, http=connection_limits.new_protocol(), timeout_keep_alive=connection_limits.KEPT_S
+            _answer,
+            log_config=None,
+            http=connection_limits.create_protocol_factory(),
+            timeout_keep_alive=connection_limits.KEEP_ALIVE_S,
         )
         config.load()
         self._new: Any = config.http_protocol_class
@@ -102,7 +105,7 @@ def test_who_asks_for_nothing_is_cut_off(server: Server, said: bytes) -> None:
     visitor, way = server.connect()
     if said:
         visitor.data_received(said)
-    server.loop.pass_(connection_limits.REQUEST_S - 1)
+    server.loop.pass_(connection_limits.REQUEST_TIMEOUT_S - 1)
     assert not way.is_cut
     server.loop.pass_(1)
     assert way.is_cut
@@ -112,7 +115,7 @@ def test_who_waits_for_an_answer_stays(server: Server) -> None:
     visitor, way = server.connect()
     visitor.data_received(REQUEST)
     for _ in range(5):
-        server.loop.pass_(connection_limits.REQUEST_S)
+        server.loop.pass_(connection_limits.REQUEST_TIMEOUT_S)
     assert not way.is_cut
 
 
@@ -121,14 +124,14 @@ def test_the_rest_of_a_later_request_is_not_waited_for(server: Server) -> None:
     visitor.data_received(REQUEST)
     server.loop.run()
     visitor.data_received(REQUEST[:-2])
-    server.loop.pass_(connection_limits.REQUEST_S)
+    server.loop.pass_(connection_limits.REQUEST_TIMEOUT_S)
     assert not way.is_cut
-    server.loop.pass_(connection_limits.REQUEST_S)
+    server.loop.pass_(connection_limits.REQUEST_TIMEOUT_S)
     assert way.is_cut
 
 
 def test_the_oldest_that_has_never_asked_gives_way(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "KNOCKS_MAX", 2)
+    monkeypatch.setattr(limits, "HANDSHAKES_MAX", 2)
     (asks, first), (_, second), (gone, third) = (server.connect() for _ in range(3))
     assert [way.is_cut for way in (first, second, third)] == [True, False, False]
     gone.connection_lost(None)
@@ -143,16 +146,16 @@ def test_who_was_answered_may_ask_again_for_longer_than_balancers_wait(server: S
     visitor.data_received(REQUEST)
     server.loop.run()
     for _ in range(61):
-        server.loop.pass_(connection_limits.REQUEST_S)
+        server.loop.pass_(connection_limits.REQUEST_TIMEOUT_S)
     assert not way.is_cut
     visitor.data_received(REQUEST)
     server.loop.run()
-    server.loop.pass_(connection_limits.KEPT_S)
+    server.loop.pass_(connection_limits.KEEP_ALIVE_S)
     assert way.is_cut
 
 
 def test_the_one_that_was_answered_first_gives_way(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "KNOCKS_MAX", 2)
+    monkeypatch.setattr(limits, "HANDSHAKES_MAX", 2)
     contexts = []
 
     def ask(visitor: Any) -> None:

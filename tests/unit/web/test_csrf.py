@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tq.errors import PermissionDenied, WrongHost
-from tq.web.csrf import Guard
+from tq.web.csrf import CsrfGuard
 
-GUARD = Guard(["tasks.example", "xn--mnchen-3ya.example"], ["https://dash.example"], 8080)
+GUARD = CsrfGuard(["tasks.example", "xn--mnchen-3ya.example"], ["https://dash.example"], 8080)
 AT_PORT = "http://tasks.example:8000"
 
 
@@ -58,7 +58,7 @@ def test_a_page_of_others_may_not(origin: str, host: str, others: dict[str, str]
 def test_listed_sites_may_use_the_api_alone() -> None:
     theirs = {"host": "tasks.example", "origin": "https://dash.example", "sec-fetch-site": "cross-site"}
     GUARD.check("POST", theirs)
-    assert not GUARD.is_own(theirs), "so a login is not theirs"
+    assert not GUARD.is_same_origin(theirs), "so a login is not theirs"
 
 
 def test_names_of_others_may_stand_for_our_address() -> None:
@@ -66,5 +66,5 @@ def test_names_of_others_may_stand_for_our_address() -> None:
         with pytest.raises(WrongHost):
             GUARD.check("GET", {"host": host})
     with pytest.raises(WrongHost):
-        Guard([]).check("GET", {"host": "tq_servers"})
+        CsrfGuard([]).check("GET", {"host": "tq_servers"})
     GUARD.check("GET", {})

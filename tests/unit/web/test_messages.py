@@ -9,9 +9,9 @@ import pytest
 from syrupy.assertion import SnapshotAssertion
 
 from tq.errors import TqError
-from tq.web.api.routes import BY_NAME
-from tq.web.csrf import Guard
-from tq.web.ui.suggestions import advice
+from tq.web.api.routes import OPERATIONS_BY_NAME
+from tq.web.csrf import CsrfGuard
+from tq.web.ui.suggestions import suggest_actions
 
 TASK_ID = "01a29d3e7d6b7d9884a28a4896e2ea61"
 INVALID_REQUESTS: list[tuple[str, dict[str, str], dict[str, list[str]], Any]] = [
@@ -38,12 +38,12 @@ def capture_error(action: Callable[..., object], *arguments: Any) -> str:
 
 
 def test_invalid_request_messages(snapshot: SnapshotAssertion) -> None:
-    assert [capture_error(BY_NAME[name].read, *request) for name, *request in INVALID_REQUESTS] == snapshot
+    assert [capture_error(OPERATIONS_BY_NAME[name].read, *request) for name, *request in INVALID_REQUESTS] == snapshot
 
 
 def test_cross_site_request_messages(snapshot: SnapshotAssertion) -> None:
     requests = [{"host": "other.example"}, {"host": "localhost", "origin": "http://other.example"}]
-    assert [capture_error(Guard(()).check, "POST", headers) for headers in requests] == snapshot
+    assert [capture_error(CsrfGuard(()).check, "POST", headers) for headers in requests] == snapshot
 
 
 def test_task_suggestions(snapshot: SnapshotAssertion) -> None:
@@ -54,5 +54,5 @@ def test_task_suggestions(snapshot: SnapshotAssertion) -> None:
         {"state": "dead", "is_undone": True, "refused_undos": [["id", "refund", "full"]]},
         *({"state": "dead", "reason": reason} for reason in ("poison", "deadline", "permanent", "unmet")),
     ]
-    suggestions = [item for facts in cases for item in advice({"type": "pdf", "queue": "print", **facts}, ())]
+    suggestions = [item for facts in cases for item in suggest_actions({"type": "pdf", "queue": "print", **facts}, ())]
     assert [item.text for item in suggestions] == snapshot

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tq.web.proxies import Proxies
+from tq.web.proxies import TrustedProxies
 
 
 @pytest.mark.parametrize(
@@ -24,11 +24,15 @@ from tq.web.proxies import Proxies
     ],
 )
 def test_who_asks(peer: str, said: str, asker: str) -> None:
-    assert Proxies(["10.0.0.0/8"]).asker(peer, said) == asker
+    assert TrustedProxies(["10.0.0.0/8"]).resolve_client_address(peer, said) == asker
 
 
 def test_the_variable_of_uvicorn_goes_on_working() -> None:
-    assert Proxies([], "*").asker("198.51.100.9", "198.51.100.7") == "198.51.100.7"
-    assert Proxies([], "10.0.0.1, proxy").asker("10.0.0.1", "198.51.100.7") == "198.51.100.7"
-    assert Proxies([], "10.0.0.1").asker("127.0.0.1", "198.51.100.7") == "127.0.0.1", "it takes the place of loopback"
-    assert Proxies(["127.0.0.1"], "10.0.0.1").asker("127.0.0.1", "198.51.100.7") == "198.51.100.7"
+    assert TrustedProxies([], "*").resolve_client_address("198.51.100.9", "198.51.100.7") == "198.51.100.7"
+    assert TrustedProxies([], "10.0.0.1, proxy").resolve_client_address("10.0.0.1", "198.51.100.7") == "198.51.100.7"
+    assert TrustedProxies([], "10.0.0.1").resolve_client_address("127.0.0.1", "198.51.100.7") == "127.0.0.1", (
+        "it takes the place of loopback"
+    )
+    assert (
+        TrustedProxies(["127.0.0.1"], "10.0.0.1").resolve_client_address("127.0.0.1", "198.51.100.7") == "198.51.100.7"
+    )

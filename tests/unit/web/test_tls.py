@@ -11,8 +11,8 @@ import pytest
 
 from tests.support.certificates import Signer
 from tq.errors import ConfigError
-from tq.web.api.grpc_server import _credentials
-from tq.web.certificates import tls
+from tq.web.api.grpc_server import _load_credentials
+from tq.web.certificates import create_reloading_context
 
 
 def shown(server: ssl.SSLContext, signer: Signer) -> str:
@@ -38,7 +38,7 @@ def shown(server: ssl.SSLContext, signer: Signer) -> str:
 def test_who_connects_after_a_renewal_sees_it(tmp_path: Path) -> None:
     signer = Signer(tmp_path)
     cert, key = signer.pair("old")
-    server = tls(cert, key)
+    server = create_reloading_context(cert, key)
     assert shown(server, signer) == "old"
     for file, new in zip((cert, key), signer.pair("new"), strict=True):
         os.replace(new, file)
@@ -53,21 +53,21 @@ def test_a_pair_as_windows_saves_it(tmp_path: Path) -> None:
     pair = signer.pair("n1")
     for file in pair:
         Path(file).write_bytes(Path(file).read_text().encode("utf-16"))
-    assert shown(tls(*pair), signer) == "n1"
+    assert shown(create_reloading_context(*pair), signer) == "n1"
 
 
 def test_what_cannot_be_used_is_told(tmp_path: Path) -> None:
     cert, key = Signer(tmp_path).pair("n1")
     with pytest.raises(ConfigError, match="cannot be used for HTTPS"):
-        tls(cert, str(tmp_path / "missing.key"))
+        create_reloading_context(cert, str(tmp_path / "missing.key"))
     with pytest.raises(ConfigError, match="cannot be used for HTTPS"):
-        tls(key, cert)
+        create_reloading_context(key, cert)
 
 
 def test_the_previous_certificate_is_served_until_both_files_are_renewed(tmp_path: Path) -> None:
     signer = Signer(tmp_path)
     (cert, key), (new_cert, new_key) = signer.pair("old"), signer.pair("new")
-    server = tls(cert, key)
+    server = create_reloading_context(cert, key)
     os.replace(new_cert, cert)
     assert [shown(server, signer) for _ in range(3)] == ["old"] * 3
     os.replace(new_key, key)
@@ -79,7 +79,7 @@ def test_a_renewal_with_the_same_modification_time_is_noticed(tmp_path: Path) ->
     old, new = signer.pair("old"), signer.pair("new")
     for file in (*old, *new):
         os.utime(file, ns=(0, 0))
-    server = tls(*old)
+    server = create_reloading_context(*old)
     for source, target in zip(new, old, strict=True):
         os.replace(source, target)
     assert shown(server, signer) == "new"
@@ -89,4 +89,4 @@ def test_grpc_rejects_the_key_of_another_certificate(tmp_path: Path) -> None:
     signer = Signer(tmp_path)
     (cert, _), (_, key) = signer.pair("one"), signer.pair("other")
     with pytest.raises(ConfigError, match=re.escape(key)):
-        _credentials(cert, key)
+        _load_credentials(cert, key)

@@ -5,40 +5,40 @@ from __future__ import annotations
 import threading
 from typing import Any
 
-from tq.protocol.outcomes import Said
-from tq.worker.attempts.attempt import Job, Why
+from tq.protocol.outcomes import AttemptOutcome
+from tq.worker.attempts.attempt import RunningAttempt, StopReason
 from tq.worker.context import Context
 from tq.worker.handlers import Handler, Handlers
 
 
-def a_context(number: int = 1, type: str = "t", headers: dict[str, str] | None = None) -> Context:
+def create_context(number: int = 1, type: str = "t", headers: dict[str, str] | None = None) -> Context:
     return Context(number.to_bytes(16, "big"), type, "default", 2, 1, 1_000 + number, None, headers or {})
 
 
-def a_job(handlers: Handlers, type: str, payload: bytes = b"", number: int = 1) -> Job:
+def create_attempt(handlers: Handlers, type: str, payload: bytes = b"", number: int = 1) -> RunningAttempt:
     handler = handlers.get(type)
     assert isinstance(handler, Handler)
-    return Job(number.to_bytes(16, "big"), 1_000 + number, payload, handler, a_context(number, type))
+    return RunningAttempt(number.to_bytes(16, "big"), 1_000 + number, payload, handler, create_context(number, type))
 
 
-def tell(job: Job, why: Why = Why.CANCEL) -> None:
+def request_stop(job: RunningAttempt, why: StopReason = StopReason.CANCEL) -> None:
     """What the core does before it hands a job to ``Executor.stop``."""
-    job.context.cancel(lost=why is Why.LOST)
-    job.why = why
+    job.context.cancel(lost=why is StopReason.LOST)
+    job.stop_reason = why
 
 
-class Ends:
+class OutcomeRecorder:
     """``done`` for an executor: what was said, by number of the task. ``wait`` for as many."""
 
     def __init__(self) -> None:
-        self.said: list[tuple[int, Said]] = []
+        self.outcomes: list[tuple[int, AttemptOutcome]] = []
         self._changed = threading.Condition()
 
-    def __call__(self, job: Job, said: Said) -> None:
+    def __call__(self, job: RunningAttempt, said: AttemptOutcome) -> None:
         with self._changed:
-            self.said.append((job.fence - 1_000, said))
+            self.outcomes.append((job.fence - 1_000, said))
             self._changed.notify_all()
 
-    def of(self, number: int) -> Any:
-        (said,) = [said for n, said in self.said if n == number]
+    def outcome_of(self, number: int) -> Any:
+        (said,) = [said for n, said in self.outcomes if n == number]
         return said

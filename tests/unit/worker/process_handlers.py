@@ -19,7 +19,7 @@ from typing import Any
 
 from tq import limits, step
 from tq.errors import StaleFence
-from tq.protocol.outcomes import failed
+from tq.protocol.outcomes import build_failure
 from tq.verdicts import Stopped
 from tq.worker.context import Context, current
 from tq.worker.handlers import Handlers
@@ -236,5 +236,5 @@ def surroundings(payload: bytes, ctx: Context) -> bytes:
 def abandon(payload: bytes, ctx: Context) -> None:
     """Never ends, and is given up by another thread."""
     child: Any = ctx.channel
-    threading.Timer(0.05, child.end_with, (ctx, failed("Slow", "too slow", "", permanent=True))).start()
+    threading.Timer(0.05, child.exit_with_outcome, (ctx, build_failure("Slow", "too slow", "", permanent=True))).start()
     threading.Event().wait()

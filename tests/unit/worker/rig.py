@@ -10,37 +10,37 @@ from tq.model.task_spec import Spec, encode
 from tq.protocol import messages as m
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
-from tq.worker.attempts.attempt import Job
+from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.context import Context
-from tq.worker.core import Settings, WorkerCore
+from tq.worker.core import WorkerCore, WorkerSettings
 from tq.worker.handlers import Handlers
 
 LEASE_MS = 30_000
 T = TypeVar("T", bound=m.Message)
 
 
-def _plain(payload: bytes, ctx: Context) -> bytes:
+def _sync_handler(payload: bytes, ctx: Context) -> bytes:
     raise AssertionError("the core runs nothing")
 
 
-async def _coroutine(payload: bytes, ctx: Context) -> bytes:
+async def _async_handler(payload: bytes, ctx: Context) -> bytes:
     raise AssertionError("the core runs nothing")
 
 
-def some_handlers() -> Handlers:
+def create_handlers() -> Handlers:
     """Types ``t``, ``p`` and ``c``, for thread, process and coroutine."""
     handlers = Handlers()
-    handlers.register("t", _plain)
-    handlers.register("p", _plain, executor="process")
-    handlers.register("c", _coroutine)
+    handlers.register("t", _sync_handler)
+    handlers.register("p", _sync_handler, executor="process")
+    handlers.register("c", _async_handler)
     return handlers
 
 
-def id_of(number: int) -> bytes:
+def task_id(number: int) -> bytes:
     return number.to_bytes(16, "big")
 
 
-class Rig:
+class CoreRig:
     def __init__(
         self,
         concurrency: int = 4,
@@ -52,12 +52,12 @@ class Rig:
     ) -> None:
         self.features = features or []  # of the broker
         self.clock = VirtualClock()
-        settings = Settings("w", ["default"], concurrency, drain_ms, {"pid": 1}, has_others, **more)
-        self.core = WorkerCore(settings, handlers or some_handlers(), self.clock, SeededRandom(7))
-        self.notes: list[tuple[str, dict[str, Any]]] = []
-        self.started: list[Job] = []
-        self.stopped: list[Job] = []
-        self.killed: list[Job] = []
+        settings = WorkerSettings("w", ["default"], concurrency, drain_ms, {"pid": 1}, has_others, **more)
+        self.core = WorkerCore(settings, handlers or create_handlers(), self.clock, SeededRandom(7))
+        self.log_events: list[tuple[str, dict[str, Any]]] = []
+        self.started: list[RunningAttempt] = []
+        self.stopped: list[RunningAttempt] = []
+        self.killed: list[RunningAttempt] = []
 
     # ---- the broker --------------------------------------------------------------------------------
 
@@ -65,33 +65,33 @@ class Rig:
         """ahead_ms: of the cluster's clock, before ours."""
         time_ms = self.clock.wall_ms() + ahead_ms
         hello = m.HelloReply(0, 1, self.features, {}, 1_000, b"C" * 16, "n1", None, "tq/test", time_ms)
-        self.core.connected(hello)
+        self.core.on_connected(hello)
 
     def open(self) -> m.ClaimTask:
         """Connect and register; the first claim."""
         self.connect()
         self.register()
-        return self.sent(m.ClaimTask)
+        return self.expect_message(m.ClaimTask)
 
     def register(self) -> m.RegisterWorker:
-        request = self.sent(m.RegisterWorker)
-        self.core.received(m.RegisterReply(request.rid, 1, LEASE_MS, 15_000, 30_000))
+        request = self.expect_message(m.RegisterWorker)
+        self.core.on_message(m.RegisterReply(request.rid, 1, LEASE_MS, 15_000, 30_000))
         return request
 
-    def granted(self, claim: m.ClaimTask, *grants: list[Any]) -> list[Job]:
+    def reply_with_grants(self, claim: m.ClaimTask, *grants: list[Any]) -> list[RunningAttempt]:
         """Answer a claim; the jobs that begin for it."""
         before = len(self.started)
-        self.core.received(m.ClaimReply(claim.rid, 5, list(grants)))
-        self.answer = self.step()
+        self.core.on_message(m.ClaimReply(claim.rid, 5, list(grants)))
+        self.last_output = self.step()
         return self.started[before:]
 
-    def answered(self, report: m.TaskResult, *items: Any) -> list[m.Message]:
+    def acknowledge(self, report: m.TaskResult, *items: Any) -> list[m.Message]:
         """Answer outcomes, with 0 (applied) each unless said; what comes next."""
-        self.core.received(m.ResultReply(report.rid, 9, list(items) or [0] * len(report.items)))
+        self.core.on_message(m.ResultReply(report.rid, 9, list(items) or [0] * len(report.items)))
         return self.step()
 
-    def refused(self, rid: int | None, error: TqError) -> list[m.Message]:
-        self.core.received(m.ErrorReply(rid, to_wire(error)))
+    def reject(self, rid: int | None, error: TqError) -> list[m.Message]:
+        self.core.on_message(m.ErrorReply(rid, to_wire(error)))
         return self.step()
 
     # ---- the shell ---------------------------------------------------------------------------------
@@ -100,16 +100,16 @@ class Rig:
         core = self.core
         out = core.step()
         for mine, theirs in (
-            (self.started, core.jobs.to_start),
-            (self.stopped, core.jobs.to_stop),
-            (self.killed, core.jobs.to_kill),
-            (self.notes, core.notes),
+            (self.started, core.attempts.to_start),
+            (self.stopped, core.attempts.to_stop),
+            (self.killed, core.attempts.to_kill),
+            (self.log_events, core.log_events),
         ):
             mine.extend(theirs)  # type: ignore[arg-type]
             theirs.clear()
         return out
 
-    def after(self, ms: int) -> list[m.Message]:
+    def advance(self, ms: int) -> list[m.Message]:
         """Let time pass as the shell does: a step whenever the core asked for one."""
         end_ms = self.clock.monotonic_ms() + ms
         out = []
@@ -122,17 +122,17 @@ class Rig:
             out += self.step()
         raise AssertionError("the core wants to be woken without end")
 
-    def sent(self, kind: type[T]) -> T:
+    def expect_message(self, kind: type[T]) -> T:
         """The only message of a step, which is of this kind."""
         (message,) = self.step()
         assert isinstance(message, kind), message
         return message
 
     def events(self) -> list[str]:
-        return [event for event, _values in self.notes]
+        return [event for event, _values in self.log_events]
 
 
-def grant(
+def create_grant(
     number: int,
     type: str = "t",
     payload: bytes = b"",
@@ -146,11 +146,11 @@ def grant(
     priority: int = limits.PRIORITY_DEFAULT,
 ) -> list[Any]:
     options = tuple(headers.items()) if headers else ()
-    spec = encode(Spec(id_of(number), type, payload, priority=priority, headers=options))
+    spec = encode(Spec(task_id(number), type, payload, priority=priority, headers=options))
     return [spec, attempt, crashes, number if fence is None else fence, LEASE_MS, timeout_ms, deadline_ms]
 
 
-def only(messages: list[m.Message], kind: type[T]) -> T:
+def only_message(messages: list[m.Message], kind: type[T]) -> T:
     """The one message of this kind among others."""
     (found,) = [message for message in messages if isinstance(message, kind)]
     return found

@@ -8,22 +8,22 @@ from fractions import Fraction
 import pytest
 
 import tq
-from tests.unit.worker.jobs import a_context
+from tests.unit.worker.jobs import create_context
 from tq import limits
 from tq.errors import InvalidRequest, NotInHandler
 from tq.worker.context import Context, current
-from tq.worker.executors.invoke import call
+from tq.worker.executors.invoke import invoke
 from tq.worker.handlers import Handler
 
 
 def test_it_shows_the_id_as_text() -> None:
-    context = a_context(7)
+    context = create_context(7)
     assert context.id == "00000000-0000-0000-0000-000000000007"
     assert repr(context) == "<Context t 00000000-0000-0000-0000-000000000007 attempt 2 fence 1007>"
 
 
 def test_waiting_ends_with_the_cancel() -> None:
-    context = a_context()
+    context = create_context()
     waited = []
     thread = threading.Thread(target=lambda: waited.append(context.wait_cancelled(60)))
     thread.start()
@@ -36,21 +36,21 @@ def test_waiting_ends_with_the_cancel() -> None:
 
 
 def test_waiting_after_the_cancel_does_not_wait() -> None:
-    context = a_context()
+    context = create_context()
     context.cancel(lost=True)
     assert context.lost
     assert context.wait_cancelled(60)
 
 
 def test_waiting_ends_with_its_time() -> None:
-    context = a_context()
+    context = create_context()
     assert not context.wait_cancelled(0.001)
     assert not context.cancelled
 
 
 @pytest.mark.parametrize("wrong", [-1, 1 << 54, float("nan"), float("inf"), "half", None])
 def test_progress_is_a_number(wrong: object) -> None:
-    context = a_context()
+    context = create_context()
     with pytest.raises(InvalidRequest, match="done"):
         context.progress(wrong)  # type: ignore[arg-type]
     if wrong is not None:
@@ -60,7 +60,7 @@ def test_progress_is_a_number(wrong: object) -> None:
 
 
 def test_progress_is_what_was_said_last() -> None:
-    context = a_context()
+    context = create_context()
     context.progress(1, 2, "x" * 300)
     assert context.word == (1, 2, "x" * limits.PROGRESS_NOTE_CHARS_MAX)
     context.progress(Fraction(3, 2))  # type: ignore[arg-type]
@@ -68,7 +68,7 @@ def test_progress_is_what_was_said_last() -> None:
 
 
 def test_a_note_is_text_that_can_be_sent() -> None:
-    context = a_context()
+    context = create_context()
     context.progress(1, 2, "reading caf\udce9.txt")
     assert context.word == (1, 2, "reading caf?.txt")
     with pytest.raises(InvalidRequest, match="done"):
@@ -94,7 +94,7 @@ def test_a_bare_thread_begins_without() -> None:
         thread.start()
         thread.join(20)
 
-    call(Handler("t", handler, "thread", ""), b"", a_context())
+    invoke(Handler("t", handler, "thread", ""), b"", create_context())
     assert found == ["NOT_IN_HANDLER"]
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.worker.rig import LEASE_MS, Rig, grant, id_of, only, some_handlers
+from tests.unit.worker.rig import LEASE_MS, CoreRig, create_grant, create_handlers, only_message, task_id
 from tq import limits
 from tq.errors import (
     Backpressure,
@@ -25,19 +25,19 @@ from tq.errors import (
 from tq.model import cbor
 from tq.model.enums import CANCELLED, COMPLETE, FAIL, RELEASE, UNSTARTED, Feature
 from tq.protocol import messages as m
-from tq.protocol.outcomes import failed
-from tq.protocol.peer import DEAD_QUIETS, QUIET_MS
-from tq.worker.attempts.attempt import Why
-from tq.worker.attempts.outcomes import SAID_STOPPED, crashed
+from tq.protocol.outcomes import build_failure
+from tq.protocol.peer import PING_AFTER_MS, PING_TIMEOUT_FACTOR
+from tq.worker.attempts.attempt import StopReason
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_crash
 from tq.worker.attempts.tracker import STOP_GRACE_MS
 from tq.worker.core import (
-    CLOSE_MS,
-    NOT_TAKEN,
-    NOTHING_SAID,
-    QUIET_OTHERS_MS,
-    REFUSED,
-    REFUSED_MS,
-    State,
+    CLOSE_TIMEOUT_MS,
+    MULTI_BROKER_SILENCE_MS,
+    REJECTED_BACKOFF_MS,
+    UNREPORTABLE_EVENT,
+    UPDATE_RETRY_EVENT,
+    WORKER_REJECTED_EVENT,
+    WorkerState,
 )
 from tq.worker.session.retransmit import IN_FLIGHT_MAX
 
@@ -58,13 +58,13 @@ def reports(messages: list[m.Message]) -> list[list[Any]]:
 
 
 def test_it_says_nothing_without_a_connection() -> None:
-    rig = Rig()
+    rig = CoreRig()
     assert rig.step() == []
     assert rig.core.wake_ms() is None
 
 
 def test_it_registers_its_types_and_claims_for_all_slots() -> None:
-    rig = Rig(concurrency=3)
+    rig = CoreRig(concurrency=3)
     rig.connect()
     request = rig.register()
     assert (request.types, request.queues, request.name, request.info) == (
@@ -73,61 +73,61 @@ def test_it_registers_its_types_and_claims_for_all_slots() -> None:
         "w",
         {"pid": 1},
     )
-    claim = rig.sent(m.ClaimTask)
+    claim = rig.expect_message(m.ClaimTask)
     assert (claim.session, claim.seq, claim.queues, claim.max_n) == (request.session, 1, [], 3)
     assert claim.wait_ms == limits.CLAIM_WAIT_MS_MAX
     assert rig.step() == [], "one claim at a time"
 
 
 def test_as_many_types_as_a_session_has_leave_no_room_for_features() -> None:
-    handlers = some_handlers()
+    handlers = create_handlers()
     for number in range(limits.SESSION_TYPES_MAX - len(handlers)):
         handlers.register(f"t{number}", lambda payload, context: None)
-    rig = Rig(handlers=handlers)
+    rig = CoreRig(handlers=handlers)
     rig.connect()
     assert rig.register().types == handlers.types
 
 
 def test_a_grant_becomes_a_job_that_knows_its_attempt() -> None:
-    rig = Rig()
-    raw = grant(7, "t", b"in", fence=900, attempt=2, crashes=1, deadline_ms=rig.clock.wall_ms() + 5_000)
-    (job,) = rig.granted(rig.open(), raw)
+    rig = CoreRig()
+    raw = create_grant(7, "t", b"in", fence=900, attempt=2, crashes=1, deadline_ms=rig.clock.wall_ms() + 5_000)
+    (job,) = rig.reply_with_grants(rig.open(), raw)
     c = job.context
     assert (job.payload, c.type, c.queue, c.attempt, c.crashes, c.fence) == (b"in", "t", "default", 2, 1, 900)
     assert c.id == "00000000-0000-0000-0000-000000000007"
     assert c.deadline == pytest.approx(rig.clock.wall_ms() / 1000 + 5)
-    assert list(rig.core.jobs.held) == [900]
+    assert list(rig.core.attempts.leased) == [900]
 
 
 def test_it_claims_only_for_free_slots_and_never_holds_more_than_them() -> None:
-    rig = Rig(concurrency=3)
-    first, _second = rig.granted(rig.open(), grant(1), grant(2))
-    claim = only(rig.answer, m.ClaimTask)
+    rig = CoreRig(concurrency=3)
+    first, _second = rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2))
+    claim = only_message(rig.last_output, m.ClaimTask)
     assert (claim.seq, claim.max_n) == (2, 1)
-    (third,) = rig.granted(claim, grant(3))
-    assert rig.answer == [], "all slots are taken"
-    rig.core.finished(first, DONE)
+    (third,) = rig.reply_with_grants(claim, create_grant(3))
+    assert rig.last_output == [], "all slots are taken"
+    rig.core.on_finished(first, DONE)
     out = rig.step()
-    assert only(out, m.ClaimTask).max_n == 1
+    assert only_message(out, m.ClaimTask).max_n == 1
     assert isinstance(out[0], m.TaskResult), "the outcome leaves before the claim, so that one entry has both"
-    rig.core.finished(third, DONE)
+    rig.core.on_finished(third, DONE)
     assert not [message for message in rig.step() if isinstance(message, m.ClaimTask)]
 
 
 def test_a_claim_that_comes_back_after_its_wait_is_asked_again_at_once() -> None:
-    rig = Rig()
+    rig = CoreRig()
     claim = rig.open()
     rig.clock.advance_ms(limits.CLAIM_WAIT_MS_MAX)
-    rig.core.received(m.ClaimReply(claim.rid, 5, []))
-    assert only(rig.step(), m.ClaimTask).seq == 2
+    rig.core.on_message(m.ClaimReply(claim.rid, 5, []))
+    assert only_message(rig.step(), m.ClaimTask).seq == 2
 
 
 def test_claims_that_come_back_empty_at_once_pause_longer_and_longer() -> None:
-    rig = Rig()
+    rig = CoreRig()
     claim = rig.open()
     waits = []
     for _ in range(12):
-        rig.core.received(m.ClaimReply(claim.rid, 5, []))
+        rig.core.on_message(m.ClaimReply(claim.rid, 5, []))
         out: list[m.Message] = rig.step()
         begun = rig.clock.monotonic_ms()
         while not out:
@@ -136,94 +136,96 @@ def test_claims_that_come_back_empty_at_once_pause_longer_and_longer() -> None:
             rig.clock.advance_ms(max(1, wake_ms - rig.clock.monotonic_ms()))
             out = rig.step()
         waits.append(rig.clock.monotonic_ms() - begun)
-        claim = only(out, m.ClaimTask)
+        claim = only_message(out, m.ClaimTask)
     assert waits[0] == 0
     assert 50 <= waits[-1] <= 150
     assert sum(waits) > 200
 
 
 def test_a_lost_connection_repeats_the_claim_under_its_number() -> None:
-    rig = Rig()
+    rig = CoreRig()
     claim = rig.open()
-    rig.core.disconnected()
+    rig.core.on_disconnected()
     assert rig.step() == []
     rig.connect()
-    again = rig.sent(m.ClaimTask)
+    again = rig.expect_message(m.ClaimTask)
     assert (again.session, again.seq, again.max_n) == (claim.session, claim.seq, claim.max_n)
     assert again.rid != claim.rid
-    (job,) = rig.granted(again, grant(1))
+    (job,) = rig.reply_with_grants(again, create_grant(1))
     assert job.fence == 1
-    assert only(rig.answer, m.ClaimTask).seq == 2
+    assert only_message(rig.last_output, m.ClaimTask).seq == 2
 
 
 def test_a_lost_connection_repeats_the_registration() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.connect()
-    first = rig.sent(m.RegisterWorker)
-    rig.core.disconnected()
+    first = rig.expect_message(m.RegisterWorker)
+    rig.core.on_disconnected()
     rig.connect()
-    assert rig.sent(m.RegisterWorker).session == first.session
+    assert rig.expect_message(m.RegisterWorker).session == first.session
 
 
 @pytest.mark.parametrize(("features", "outcome"), [(["slots"], UNSTARTED), ([], RELEASE)])
 def test_what_could_not_begin_keeps_its_place_where_the_broker_knows_that(features: list[str], outcome: int) -> None:
-    rig = Rig(features=features)
-    [job] = rig.granted(rig.open(), grant(1, "p"))
-    rig.core.finished(job, (UNSTARTED, None))
+    rig = CoreRig(features=features)
+    [job] = rig.reply_with_grants(rig.open(), create_grant(1, "p"))
+    rig.core.on_finished(job, (UNSTARTED, None))
     assert reports(rig.step()) == [[1, outcome]]
 
 
 def test_a_grant_of_a_type_that_was_not_registered_goes_back() -> None:
-    rig = Rig()
-    assert rig.granted(rig.open(), grant(1, "unknown")) == []
-    assert reports(rig.answer) == [[1, RELEASE]]
+    rig = CoreRig()
+    assert rig.reply_with_grants(rig.open(), create_grant(1, "unknown")) == []
+    assert reports(rig.last_output) == [[1, RELEASE]]
     assert "task of an unregistered type released" in rig.events()
-    assert not rig.core.jobs.held
+    assert not rig.core.attempts.leased
 
 
 def test_headers_of_the_task_are_in_its_context() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1, headers={"trace": "abc"}))
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1, headers={"trace": "abc"}))
     assert job.context.headers == {"trace": "abc"}
 
 
 def test_a_task_of_a_later_version_is_left_to_others() -> None:
-    rig = Rig()
+    rig = CoreRig()
     claim = rig.open()
-    later = cbor.dumps([id_of(1), "t", b"", "default", 150, {999: 1}])
-    (job,) = rig.granted(claim, [later, 1, 0, 5, LEASE_MS, None, None], grant(6))
-    assert (job.fence, list(rig.core.jobs.held)) == (6, [6])
-    assert reports(rig.answer) == []
+    later = cbor.dumps([task_id(1), "t", b"", "default", 150, {999: 1}])
+    (job,) = rig.reply_with_grants(claim, [later, 1, 0, 5, LEASE_MS, None, None], create_grant(6))
+    assert (job.fence, list(rig.core.attempts.leased)) == (6, [6])
+    assert reports(rig.last_output) == []
     assert "task needs a newer version of tq" in rig.events()
     rig.core.drain()
-    rig.core.received(m.ClaimReply(only(rig.answer, m.ClaimTask).rid, 5, [[later, 1, 0, 7, LEASE_MS, None, None]]))
+    rig.core.on_message(
+        m.ClaimReply(only_message(rig.last_output, m.ClaimTask).rid, 5, [[later, 1, 0, 7, LEASE_MS, None, None]])
+    )
     assert reports(rig.step()) == []
 
 
 def test_the_session_that_the_claim_finds_lost_is_opened_anew_and_its_jobs_are_told() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    claim = only(rig.answer, m.ClaimTask)
-    out = rig.refused(claim.rid, SessionLost("ended"))
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    claim = only_message(rig.last_output, m.ClaimTask)
+    out = rig.reject(claim.rid, SessionLost("ended"))
     assert job.context.lost
     assert job.context.cancelled
     assert rig.stopped == [job]
-    assert not rig.core.jobs.held
-    request = only(out, m.RegisterWorker)
+    assert not rig.core.attempts.leased
+    request = only_message(out, m.RegisterWorker)
     assert request.session != claim.session
-    rig.core.received(m.RegisterReply(request.rid, 1, 1, 1, 1))
-    renewed = rig.sent(m.ClaimTask)
+    rig.core.on_message(m.RegisterReply(request.rid, 1, 1, 1, 1))
+    renewed = rig.expect_message(m.ClaimTask)
     assert (renewed.session, renewed.seq) == (request.session, 1)
     assert renewed.max_n == 3, "the lost job has its slot until it ends"
-    rig.core.finished(job, DONE)
+    rig.core.on_finished(job, DONE)
     assert reports(rig.step()) == [], "its outcome would be refused"
 
 
 def test_a_claim_of_a_lost_session_that_was_granted_all_the_same_goes_back() -> None:
-    rig = Rig()
+    rig = CoreRig()
     claim = rig.open()
-    rig.core.session_lost(claim.session)
-    rig.core.received(m.ClaimReply(claim.rid, 5, [grant(1)]))
+    rig.core.on_session_lost(claim.session)
+    rig.core.on_message(m.ClaimReply(claim.rid, 5, [create_grant(1)]))
     assert reports(rig.step()) == [[1, RELEASE]]
     assert rig.started == []
 
@@ -232,63 +234,63 @@ def test_a_claim_of_a_lost_session_that_was_granted_all_the_same_goes_back() -> 
 
 
 def test_outcomes_of_a_burst_leave_in_one_message() -> None:
-    rig = Rig(concurrency=50)
-    jobs = rig.granted(rig.open(), *[grant(n) for n in range(1, 51)])
+    rig = CoreRig(concurrency=50)
+    jobs = rig.reply_with_grants(rig.open(), *[create_grant(n) for n in range(1, 51)])
     for job in jobs:
-        rig.core.finished(job, DONE)
+        rig.core.on_finished(job, DONE)
     out = rig.step()
     assert reports(out) == [[n, COMPLETE] for n in range(1, 51)]
     assert len(out) == 2
-    assert len(rig.core.jobs.held) == 50, "the leases are ours until the broker answered"
-    rig.answered(only(out, m.TaskResult))
-    assert not rig.core.jobs.held
+    assert len(rig.core.attempts.leased) == 50, "the leases are ours until the broker answered"
+    rig.acknowledge(only_message(out, m.TaskResult))
+    assert not rig.core.attempts.leased
     assert rig.core.stats().completed == 50
 
 
 def test_outcomes_gather_while_enough_reports_are_under_way() -> None:
-    rig = Rig(concurrency=10)
-    jobs = rig.granted(rig.open(), *[grant(n) for n in range(1, 11)])
+    rig = CoreRig(concurrency=10)
+    jobs = rig.reply_with_grants(rig.open(), *[create_grant(n) for n in range(1, 11)])
     sent = []
     for job in jobs:
-        rig.core.finished(job, DONE)
+        rig.core.on_finished(job, DONE)
         sent += [message for message in rig.step() if isinstance(message, m.TaskResult)]
     assert [len(message.items) for message in sent] == [1] * IN_FLIGHT_MAX
-    out = rig.answered(sent[0])
-    assert len(only(out, m.TaskResult).items) == 10 - IN_FLIGHT_MAX
+    out = rig.acknowledge(sent[0])
+    assert len(only_message(out, m.TaskResult).items) == 10 - IN_FLIGHT_MAX
 
 
 def test_unanswered_outcomes_are_sent_again_on_the_next_connection_in_order() -> None:
-    rig = Rig()
-    first, second = rig.granted(rig.open(), grant(1), grant(2))
-    rig.core.finished(first, DONE)
+    rig = CoreRig()
+    first, second = rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2))
+    rig.core.on_finished(first, DONE)
     assert reports(rig.step()) == [[1, COMPLETE]]
-    rig.core.disconnected()
-    rig.core.finished(second, DONE)
+    rig.core.on_disconnected()
+    rig.core.on_finished(second, DONE)
     assert rig.step() == []
-    assert set(rig.core.jobs.held) == {1, 2}
+    assert set(rig.core.attempts.leased) == {1, 2}
     rig.connect()
-    report = only(rig.step(), m.TaskResult)
+    report = only_message(rig.step(), m.TaskResult)
     assert [item[1] for item in report.items] == [1, 2]
-    rig.answered(report, 1, 0)  # the first had arrived: ALREADY
-    assert not rig.core.jobs.held
+    rig.acknowledge(report, 1, 0)  # the first had arrived: ALREADY
+    assert not rig.core.attempts.leased
     assert rig.core.statistics.stale == 0
 
 
 def test_a_stale_outcome_is_counted_and_told() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.finished(job, DONE)
-    rig.answered(only(rig.step(), m.TaskResult), [2, 4])
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(job, DONE)
+    rig.acknowledge(only_message(rig.step(), m.TaskResult), [2, 4])
     assert rig.core.stats().stale == 1
     assert "outcome discarded because the lease was lost" in rig.events()
 
 
 def test_large_results_are_spread_over_messages() -> None:
-    rig = Rig()
-    jobs = rig.granted(rig.open(), grant(1), grant(2), grant(3))
+    rig = CoreRig()
+    jobs = rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2), create_grant(3))
     big = b"x" * (5 * limits.MIB)
     for job in jobs:
-        rig.core.finished(job, (COMPLETE, ["", big]))
+        rig.core.on_finished(job, (COMPLETE, ["", big]))
     sizes = [
         sum(len(item[3][1]) for item in message.items) for message in rig.step() if isinstance(message, m.TaskResult)
     ]
@@ -297,46 +299,48 @@ def test_large_results_are_spread_over_messages() -> None:
 
 
 def test_a_refused_batch_is_sent_one_by_one_to_find_the_item_that_is_refused() -> None:
-    rig = Rig()
-    jobs = rig.granted(rig.open(), grant(1), grant(2), grant(3))
+    rig = CoreRig()
+    jobs = rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2), create_grant(3))
     for job in jobs:
-        rig.core.finished(job, DONE)
-    out = rig.refused(only(rig.step(), m.TaskResult).rid, InvalidRequest("no"))
+        rig.core.on_finished(job, DONE)
+    out = rig.reject(only_message(rig.step(), m.TaskResult).rid, InvalidRequest("no"))
     singles = [message for message in out if isinstance(message, m.TaskResult)]
     assert [len(message.items) for message in singles] == [1, 1, 1]
-    rig.answered(singles[0])
-    rig.answered(singles[2])
-    instead = only(rig.refused(singles[1].rid, PayloadTooLarge("no room")), m.TaskResult)
+    rig.acknowledge(singles[0])
+    rig.acknowledge(singles[2])
+    instead = only_message(rig.reject(singles[1].rid, PayloadTooLarge("no room")), m.TaskResult)
     ((id, _fence, outcome, (error, permanent, _after)),) = instead.items
-    assert (id, outcome, error[0], permanent) == (id_of(2), FAIL, "OutcomeRefused", True)
+    assert (id, outcome, error[0], permanent) == (task_id(2), FAIL, "OutcomeRefused", True)
     assert "no room" in error[1]
-    assert [values["id"] for event, values in rig.notes if event == "broker rejected an outcome"] == [id_of(2).hex()]
-    assert list(rig.core.jobs.held) == [2]
-    assert reports(rig.refused(instead.rid, InvalidRequest("not even that"))) == []
-    assert not rig.core.jobs.held, "its lease runs out"
+    assert [values["id"] for event, values in rig.log_events if event == "broker rejected an outcome"] == [
+        task_id(2).hex()
+    ]
+    assert list(rig.core.attempts.leased) == [2]
+    assert reports(rig.reject(instead.rid, InvalidRequest("not even that"))) == []
+    assert not rig.core.attempts.leased, "its lease runs out"
 
 
 def test_a_failure_that_is_refused_keeps_its_chance_of_another_attempt() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.finished(job, failed("E", "text", ""))
-    out = rig.refused(only(rig.step(), m.TaskResult).rid, InvalidRequest("no"))
-    assert only(out, m.TaskResult).items[0][3][1] is False
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(job, build_failure("E", "text", ""))
+    out = rig.reject(only_message(rig.step(), m.TaskResult).rid, InvalidRequest("no"))
+    assert only_message(out, m.TaskResult).items[0][3][1] is False
 
 
 def test_a_broker_without_room_gets_the_outcomes_later() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.finished(job, DONE)
-    assert rig.refused(only(rig.step(), m.TaskResult).rid, Backpressure("full", retry_after=0.5)) == []
-    assert rig.after(200) == []
-    assert reports(rig.after(800)) == [[1, COMPLETE]]
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(job, DONE)
+    assert rig.reject(only_message(rig.step(), m.TaskResult).rid, Backpressure("full", retry_after=0.5)) == []
+    assert rig.advance(200) == []
+    assert reports(rig.advance(800)) == [[1, COMPLETE]]
 
 
 class Refusing:
     """A broker that answers each outcome of task 1 with the same error, and all else as it should."""
 
-    def __init__(self, rig: Rig, error: TqError) -> None:
+    def __init__(self, rig: CoreRig, error: TqError) -> None:
         self.rig = rig
         self.error = error
         self.taken: list[list[Any]] = []
@@ -347,49 +351,49 @@ class Refusing:
         others: list[m.Message] = []
         end_ms = self.rig.clock.monotonic_ms() + ms
         while messages or self.rig.clock.monotonic_ms() < end_ms:
-            messages = messages or self.rig.after(min(1_000, end_ms - self.rig.clock.monotonic_ms()))
+            messages = messages or self.rig.advance(min(1_000, end_ms - self.rig.clock.monotonic_ms()))
             if not messages:
                 continue
             message, *messages = messages
             if isinstance(message, m.Ping):
-                self.rig.core.received(m.PingReply(message.rid, 1))
+                self.rig.core.on_message(m.PingReply(message.rid, 1))
             elif not isinstance(message, m.TaskResult):
                 others.append(message)
-            elif self.is_refusing and any(item[0] == id_of(1) and item[2] != RELEASE for item in message.items):
-                messages += self.rig.refused(message.rid, self.error)
+            elif self.is_refusing and any(item[0] == task_id(1) and item[2] != RELEASE for item in message.items):
+                messages += self.rig.reject(message.rid, self.error)
             else:
                 self.taken += message.items
-                messages += self.rig.answered(message)
+                messages += self.rig.acknowledge(message)
         return others
 
     def taken_of(self, number: int) -> list[list[Any]]:
-        return [item for item in self.taken if item[0] == id_of(number)]
+        return [item for item in self.taken if item[0] == task_id(number)]
 
 
 def test_an_outcome_at_which_the_broker_always_fails_holds_up_nobody_and_becomes_a_failed_attempt() -> None:
-    rig = Rig()
+    rig = CoreRig()
     broker = Refusing(rig, InternalError("a bug"))
-    for job in rig.granted(rig.open(), grant(1), grant(2), grant(3)):
-        rig.core.finished(job, DONE)
+    for job in rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2), create_grant(3)):
+        rig.core.on_finished(job, DONE)
     broker.serve(rig.step())
     assert [item[1] for item in broker.taken] == [2, 3], "at once"
-    assert list(rig.core.jobs.held) == [1]
+    assert list(rig.core.attempts.leased) == [1]
     for _ in range(60):
         broker.serve([], 1_000)
-    assert not rig.core.jobs.held, "not even a failure is taken"
-    assert 0 < rig.events().count(NOT_TAKEN) < 20
+    assert not rig.core.attempts.leased, "not even a failure is taken"
+    assert 0 < rig.events().count(UPDATE_RETRY_EVENT) < 20
     assert "OutcomeRefused" not in str(broker.taken)
-    assert NOTHING_SAID in rig.events()
+    assert UNREPORTABLE_EVENT in rig.events()
 
 
 def test_what_the_broker_failed_at_is_said_to_have_failed_and_may_be_tried_again() -> None:
-    rig = Rig()
+    rig = CoreRig()
     broker = Refusing(rig, InternalError("a bug"))
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.finished(job, DONE)
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(job, DONE)
     broker.serve(rig.step())
     while "broker rejected an outcome" not in rig.events():
-        assert rig.core.jobs.held == {1: job}
+        assert rig.core.attempts.leased == {1: job}
         broker.serve([], 100)
     broker.is_refusing = False
     broker.serve([], 60_000)
@@ -399,48 +403,50 @@ def test_what_the_broker_failed_at_is_said_to_have_failed_and_may_be_tried_again
 
 
 def test_a_result_without_room_waits_with_its_lease_while_others_go_on() -> None:
-    rig = Rig(concurrency=1)
+    rig = CoreRig(concurrency=1)
     broker = Refusing(rig, DiskFull("no room", retry_after=2))
     claim = rig.open()
     for number in range(1, 30):
-        (job,) = rig.granted(claim, grant(number))
-        rig.core.finished(job, (COMPLETE, ["", bytes(1_000)]))
-        claim = only(broker.serve(rig.step()), m.ClaimTask)
+        (job,) = rig.reply_with_grants(claim, create_grant(number))
+        rig.core.on_finished(job, (COMPLETE, ["", bytes(1_000)]))
+        claim = only_message(broker.serve(rig.step()), m.ClaimTask)
         assert [item[1] for item in broker.taken] == list(range(2, number + 1))
-        assert list(rig.core.jobs.held) == [1]
+        assert list(rig.core.attempts.leased) == [1]
     broker.serve([], 600_000)
-    assert list(rig.core.jobs.held) == [1], "however long it takes"
+    assert list(rig.core.attempts.leased) == [1], "however long it takes"
     broker.is_refusing = False
     broker.serve([], 200_000)
     assert [item[2] for item in broker.taken_of(1)] == [COMPLETE]
-    assert not rig.core.jobs.held
+    assert not rig.core.attempts.leased
 
 
 def test_results_without_room_do_not_fill_the_memory() -> None:
-    rig = Rig(concurrency=1)
+    rig = CoreRig(concurrency=1)
     claims = [rig.open()]
     count = 0
     while claims:
         count += 1
-        (job,) = rig.granted(claims[0], grant(count))
-        rig.core.finished(job, (COMPLETE, ["", bytes(limits.RESULT_BYTES_MAX)]))
+        (job,) = rig.reply_with_grants(claims[0], create_grant(count))
+        rig.core.on_finished(job, (COMPLETE, ["", bytes(limits.RESULT_BYTES_MAX)]))
         out = rig.step()
-        out += rig.refused(only(out, m.TaskResult).rid, DiskFull("no", retry_after=600))
+        out += rig.reject(only_message(out, m.TaskResult).rid, DiskFull("no", retry_after=600))
         claims = [message for message in out if isinstance(message, m.ClaimTask)]
     assert 2 < count < 10
-    fences = list(rig.core.jobs.held)
+    fences = list(rig.core.attempts.leased)
     assert rig.core.session is not None
-    rig.core.heard(rig.core.session, m.HeartbeatReply(1, [], [[id_of(fence), fence] for fence in fences], False))
-    assert only(rig.step(), m.ClaimTask), "whose lease is lost need not be kept"
-    assert not rig.core.jobs.held
+    rig.core.on_heartbeat_reply(
+        rig.core.session, m.HeartbeatReply(1, [], [[task_id(fence), fence] for fence in fences], False)
+    )
+    assert only_message(rig.step(), m.ClaimTask), "whose lease is lost need not be kept"
+    assert not rig.core.attempts.leased
     assert rig.core.stats().stale == count
 
 
 def test_a_result_that_has_no_room_to_the_end_goes_back_with_the_session() -> None:
-    rig = Rig(drain_ms=5_000)
+    rig = CoreRig(drain_ms=5_000)
     broker = Refusing(rig, DiskFull("no room", retry_after=2))
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.finished(job, DONE)
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(job, DONE)
     broker.serve(rig.step())
     rig.core.drain()
     assert broker.serve([], 4_000) == []
@@ -449,13 +455,13 @@ def test_a_result_that_has_no_room_to_the_end_goes_back_with_the_session() -> No
 
 
 def test_a_crashed_child_costs_the_lease_of_its_attempt_alone() -> None:
-    rig = Rig()
-    first, second = rig.granted(rig.open(), grant(1, "p"), grant(2, "p"))
-    rig.core.finished(first, crashed("WorkerCrashed", "the child process was killed by SIGSEGV"))
+    rig = CoreRig()
+    first, second = rig.reply_with_grants(rig.open(), create_grant(1, "p"), create_grant(2, "p"))
+    rig.core.on_finished(first, outcome_of_crash("WorkerCrashed", "the child process was killed by SIGSEGV"))
     out = rig.step()
-    assert first.fence not in rig.core.jobs.held
+    assert first.fence not in rig.core.attempts.leased
     assert reports(out) == []
-    assert second.fence in rig.core.jobs.held
+    assert second.fence in rig.core.attempts.leased
     assert not second.context.cancelled
     assert "task process crashed" in rig.events()
 
@@ -463,170 +469,170 @@ def test_a_crashed_child_costs_the_lease_of_its_attempt_alone() -> None:
 # ---- stopping ------------------------------------------------------------------------------------------
 
 
-def cancel_pushed(rig: Rig, number: int, grace_ms: int = 10_000) -> None:
+def cancel_pushed(rig: CoreRig, number: int, grace_ms: int = 10_000) -> None:
     session = rig.core.session
     assert session is not None
-    rig.core.received(m.CancelRunning(session, [[id_of(number), number, grace_ms]]))
+    rig.core.on_message(m.CancelRunning(session, [[task_id(number), number, grace_ms]]))
 
 
 def test_a_cancel_is_told_once_and_answered() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
     cancel_pushed(rig, 1)
     cancel_pushed(rig, 1)
-    rig.core.heard(rig.core.session or b"", m.HeartbeatReply(1, [[id_of(1), 1, 10_000]], [], False))
+    rig.core.on_heartbeat_reply(rig.core.session or b"", m.HeartbeatReply(1, [[task_id(1), 1, 10_000]], [], False))
     rig.step()
     assert rig.stopped == [job]
     assert job.context.cancelled
     assert not job.context.lost
-    rig.core.finished(job, SAID_STOPPED)
+    rig.core.on_finished(job, STOPPED_OUTCOME)
     assert reports(rig.step()) == [[1, CANCELLED]]
 
 
 def test_a_handler_that_completes_in_spite_of_its_cancel_counts_as_completed() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
     cancel_pushed(rig, 1)
     rig.step()
-    rig.core.finished(job, DONE)
+    rig.core.on_finished(job, DONE)
     assert reports(rig.step()) == [[1, COMPLETE]]
 
 
 def test_a_cancel_of_another_session_or_attempt_is_none_of_ours() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.received(m.CancelRunning(b"X" * 16, [[id_of(1), 1, 0]]))
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_message(m.CancelRunning(b"X" * 16, [[task_id(1), 1, 0]]))
     cancel_pushed(rig, 2)
     rig.step()
     assert not job.context.cancelled
 
 
 def test_a_cancelled_process_is_killed_after_the_grace() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1, "p"))
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1, "p"))
     cancel_pushed(rig, 1, grace_ms=3_000)
     rig.step()
-    rig.after(2_999)
+    rig.advance(2_999)
     assert rig.killed == []
-    rig.after(1)
+    rig.advance(1)
     assert rig.killed == [job]
 
 
 @pytest.mark.parametrize("type_", ["t", "c"])
 def test_what_cannot_be_killed_keeps_its_slot_and_loses_its_lease(type_: str) -> None:
-    rig = Rig(concurrency=2)
-    (job,) = rig.granted(rig.open(), grant(1, type_))
-    claim = only(rig.answer, m.ClaimTask)
+    rig = CoreRig(concurrency=2)
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1, type_))
+    claim = only_message(rig.last_output, m.ClaimTask)
     cancel_pushed(rig, 1, grace_ms=3_000)
     rig.step()
-    rig.after(3_000)
+    rig.advance(3_000)
     assert rig.killed == [job], "told once more: a coroutine may have caught the first"
-    assert not rig.core.jobs.held
+    assert not rig.core.attempts.leased
     assert rig.core.stats().stuck == 1
-    rig.granted(claim, grant(2))
-    assert not [message for message in rig.answer if isinstance(message, m.ClaimTask)], "both slots are taken"
-    rig.core.finished(job, DONE)
+    rig.reply_with_grants(claim, create_grant(2))
+    assert not [message for message in rig.last_output if isinstance(message, m.ClaimTask)], "both slots are taken"
+    rig.core.on_finished(job, DONE)
     out = rig.step()
     assert reports(out) == []
-    assert only(out, m.ClaimTask).max_n == 1
+    assert only_message(out, m.ClaimTask).max_n == 1
 
 
-@pytest.mark.parametrize(("why", "limit"), [(Why.TIMEOUT, "timeout_ms"), (Why.DEADLINE, "deadline_ms")])
-def test_a_time_out_stops_the_handler_and_leaves_the_word_to_the_broker(why: Why, limit: str) -> None:
-    rig = Rig()
+@pytest.mark.parametrize(("why", "limit"), [(StopReason.TIMEOUT, "timeout_ms"), (StopReason.DEADLINE, "deadline_ms")])
+def test_a_time_out_stops_the_handler_and_leaves_the_word_to_the_broker(why: StopReason, limit: str) -> None:
+    rig = CoreRig()
     end_ms = 2_000 if limit == "timeout_ms" else rig.clock.wall_ms() + 2_000
-    (job,) = rig.granted(rig.open(), grant(1, **{limit: end_ms}))  # type: ignore[arg-type]
-    rig.after(1_999)
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1, **{limit: end_ms}))  # type: ignore[arg-type]
+    rig.advance(1_999)
     assert not job.context.cancelled
-    rig.after(1)
-    assert job.why is why
+    rig.advance(1)
+    assert job.stop_reason is why
     assert rig.stopped == [job]
-    rig.core.finished(job, SAID_STOPPED)
+    rig.core.on_finished(job, STOPPED_OUTCOME)
     assert reports(rig.step()) == []
-    assert not rig.core.jobs.held
+    assert not rig.core.attempts.leased
 
 
 def test_a_result_that_beats_its_time_out_is_sent() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1, timeout_ms=2_000))
-    rig.after(2_000)
-    rig.core.finished(job, DONE)
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1, timeout_ms=2_000))
+    rig.advance(2_000)
+    rig.core.on_finished(job, DONE)
     assert reports(rig.step()) == [[1, COMPLETE]], "log order decides, not we"
 
 
 def test_a_process_that_timed_out_is_killed_after_a_short_grace() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1, "p", timeout_ms=2_000))
-    rig.after(2_000 + STOP_GRACE_MS)
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1, "p", timeout_ms=2_000))
+    rig.advance(2_000 + STOP_GRACE_MS)
     assert rig.killed == [job]
 
 
 def test_a_deadline_is_counted_on_the_clock_of_the_cluster() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.connect(ahead_ms=3_600_000)  # our clock is wrong by an hour
     rig.register()
     deadline_ms = rig.clock.wall_ms() + 3_600_000 + 2_000
-    (job,) = rig.granted(rig.sent(m.ClaimTask), grant(1, deadline_ms=deadline_ms))
+    (job,) = rig.reply_with_grants(rig.expect_message(m.ClaimTask), create_grant(1, deadline_ms=deadline_ms))
     assert job.context.deadline == pytest.approx(rig.clock.wall_ms() / 1000 + 2), "on the clock that the handler reads"
-    rig.after(1_999)
+    rig.advance(1_999)
     assert not job.context.cancelled
-    rig.after(1)
-    assert job.why is Why.DEADLINE
+    rig.advance(1)
+    assert job.stop_reason is StopReason.DEADLINE
 
 
 def test_timers_of_tasks_that_ended_do_not_pile_up() -> None:
-    rig = Rig(concurrency=1)
+    rig = CoreRig(concurrency=1)
     claim = rig.open()
     for number in range(1, 3_000):
-        (job,) = rig.granted(claim, grant(number, timeout_ms=3_600_000))
-        rig.core.finished(job, DONE)
+        (job,) = rig.reply_with_grants(claim, create_grant(number, timeout_ms=3_600_000))
+        rig.core.on_finished(job, DONE)
         out = rig.step()
-        claim = only(out, m.ClaimTask)
-        rig.answered(only(out, m.TaskResult))
-    assert len(rig.core.jobs._timers) < 1_100
+        claim = only_message(out, m.ClaimTask)
+        rig.acknowledge(only_message(out, m.TaskResult))
+    assert len(rig.core.attempts._timers) < 1_100
 
 
 def test_a_lost_lease_is_told_to_the_handler_whose_outcome_is_then_dropped() -> None:
-    rig = Rig()
-    first, second = rig.granted(rig.open(), grant(1), grant(2))
+    rig = CoreRig()
+    first, second = rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2))
     session = rig.core.session
     assert session is not None
-    rig.core.heard(session, m.HeartbeatReply(1, [], [[id_of(1), 1]], False))
+    rig.core.on_heartbeat_reply(session, m.HeartbeatReply(1, [], [[task_id(1), 1]], False))
     rig.step()
     assert first.context.lost
-    assert first.why is Why.LOST
+    assert first.stop_reason is StopReason.LOST
     assert not second.context.cancelled
-    rig.core.finished(first, SAID_STOPPED)
+    rig.core.on_finished(first, STOPPED_OUTCOME)
     assert reports(rig.step()) == []
 
 
 def test_a_lease_that_is_lost_behind_its_outcome_stops_nobody() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.finished(job, DONE)
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(job, DONE)
     session = rig.core.session
     assert session is not None
-    report = only(rig.step(), m.TaskResult)
-    rig.core.heard(session, m.HeartbeatReply(1, [], [[id_of(1), 1]], False))
-    rig.answered(report)
+    report = only_message(rig.step(), m.TaskResult)
+    rig.core.on_heartbeat_reply(session, m.HeartbeatReply(1, [], [[task_id(1), 1]], False))
+    rig.acknowledge(report)
     assert rig.stopped == []
 
 
 def test_words_for_an_older_session_are_passed_over() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.heard(b"X" * 16, m.HeartbeatReply(1, [], [[id_of(1), 1]], True))
-    rig.core.session_lost(b"X" * 16)
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_heartbeat_reply(b"X" * 16, m.HeartbeatReply(1, [], [[task_id(1), 1]], True))
+    rig.core.on_session_lost(b"X" * 16)
     rig.step()
     assert not job.context.cancelled
-    assert rig.core.state is State.RUNNING
+    assert rig.core.state is WorkerState.RUNNING
 
 
 def test_a_handler_that_stops_itself_has_failed() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.finished(job, SAID_STOPPED)
-    (item,) = only(rig.step(), m.TaskResult).items
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(job, STOPPED_OUTCOME)
+    (item,) = only_message(rig.step(), m.TaskResult).items
     assert item[2] == FAIL
 
 
@@ -634,268 +640,270 @@ def test_a_handler_that_stops_itself_has_failed() -> None:
 
 
 def test_a_drain_claims_no_more_lets_handlers_end_and_takes_leave() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    claim = only(rig.answer, m.ClaimTask)
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    claim = only_message(rig.last_output, m.ClaimTask)
     rig.core.drain()
     assert rig.step() == []
-    rig.core.received(m.ClaimReply(claim.rid, 5, [grant(2)]))
+    rig.core.on_message(m.ClaimReply(claim.rid, 5, [create_grant(2)]))
     out = rig.step()
     assert reports(out) == [[2, RELEASE]], "what the parked claim still brought"
     assert rig.started == [job]
-    rig.answered(only(out, m.TaskResult))
-    rig.core.finished(job, DONE)
+    rig.acknowledge(only_message(out, m.TaskResult))
+    rig.core.on_finished(job, DONE)
     out = rig.step()
     assert reports(out) == [[1, COMPLETE]]
-    assert rig.core.state is State.DRAINING
-    bye = only(rig.answered(only(out, m.TaskResult)) + rig.step(), m.DeregisterWorker)
+    assert rig.core.state is WorkerState.DRAINING
+    bye = only_message(rig.acknowledge(only_message(out, m.TaskResult)) + rig.step(), m.DeregisterWorker)
     assert bye.session == claim.session
-    rig.core.received(m.DeregisterReply(bye.rid, 9))
-    assert rig.core.state is State.OVER
+    rig.core.on_message(m.DeregisterReply(bye.rid, 9))
+    assert rig.core.state is WorkerState.STOPPED
 
 
 def test_the_good_bye_may_be_answered_through_the_parked_claim() -> None:
-    rig = Rig()
+    rig = CoreRig()
     claim = rig.open()
     rig.core.drain()
-    only(rig.step() + rig.step(), m.DeregisterWorker)
-    rig.refused(claim.rid, SessionLost("closed"))
-    assert rig.core.state is State.OVER
+    only_message(rig.step() + rig.step(), m.DeregisterWorker)
+    rig.reject(claim.rid, SessionLost("closed"))
+    assert rig.core.state is WorkerState.STOPPED
     assert "session lost" not in rig.events()
 
 
 def test_when_the_time_to_drain_is_over_handlers_are_stopped_and_the_session_is_closed() -> None:
-    rig = Rig(drain_ms=5_000)
-    thread, process, coroutine = rig.granted(rig.open(), grant(1), grant(2, "p"), grant(3, "c"))
+    rig = CoreRig(drain_ms=5_000)
+    thread, process, coroutine = rig.reply_with_grants(
+        rig.open(), create_grant(1), create_grant(2, "p"), create_grant(3, "c")
+    )
     rig.core.drain()
-    rig.after(4_999)
+    rig.advance(4_999)
     assert rig.stopped == []
-    out = rig.after(1)
+    out = rig.advance(1)
     assert rig.stopped == [thread, process, coroutine]
     assert process in rig.killed
     out += rig.step()
-    bye = only(out, m.DeregisterWorker)
-    rig.core.received(m.DeregisterReply(bye.rid, 9))
-    assert rig.core.state is State.OVER
+    bye = only_message(out, m.DeregisterWorker)
+    rig.core.on_message(m.DeregisterReply(bye.rid, 9))
+    assert rig.core.state is WorkerState.STOPPED
 
 
 def test_a_good_bye_that_nobody_hears_has_an_end() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.open()
-    rig.core.disconnected()
+    rig.core.on_disconnected()
     rig.core.drain()
     rig.step()
-    assert rig.core.state is State.CLOSING
-    rig.after(CLOSE_MS)
-    assert rig.core.state is State.OVER
+    assert rig.core.state is WorkerState.CLOSING
+    rig.advance(CLOSE_TIMEOUT_MS)
+    assert rig.core.state is WorkerState.STOPPED
     assert "could not close the session" in rig.events()
 
 
 def test_the_good_bye_waits_for_outcomes_that_are_under_way() -> None:
     """Behind it they would be stale."""
-    rig = Rig(drain_ms=1_000)
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.finished(job, DONE)
-    report = only(rig.step(), m.TaskResult)
+    rig = CoreRig(drain_ms=1_000)
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(job, DONE)
+    report = only_message(rig.step(), m.TaskResult)
     rig.core.drain()
-    assert rig.after(1_000) == []
-    assert rig.core.state is State.CLOSING
-    only(rig.answered(report), m.DeregisterWorker)
+    assert rig.advance(1_000) == []
+    assert rig.core.state is WorkerState.CLOSING
+    only_message(rig.acknowledge(report), m.DeregisterWorker)
 
 
 def test_a_drain_before_there_is_a_session_ends_at_once() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.core.drain()
     rig.step()
-    assert rig.core.state is State.OVER
+    assert rig.core.state is WorkerState.STOPPED
 
 
 def test_a_drain_waits_for_outcomes_that_are_not_answered() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.finished(job, DONE)
-    report = only(rig.step(), m.TaskResult)
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(job, DONE)
+    report = only_message(rig.step(), m.TaskResult)
     rig.core.drain()
-    rig.after(1_000)
-    assert rig.core.state is State.DRAINING
-    rig.core.disconnected()
-    rig.after(1_000)
-    assert rig.core.state is State.DRAINING
+    rig.advance(1_000)
+    assert rig.core.state is WorkerState.DRAINING
+    rig.core.on_disconnected()
+    rig.advance(1_000)
+    assert rig.core.state is WorkerState.DRAINING
     rig.connect()
-    again = only(rig.step(), m.TaskResult)
+    again = only_message(rig.step(), m.TaskResult)
     assert again.items == report.items
-    rig.answered(again)
-    assert rig.core.state is State.CLOSING
+    rig.acknowledge(again)
+    assert rig.core.state is WorkerState.CLOSING
 
 
 def test_the_broker_may_ask_for_a_drain() -> None:
-    rig = Rig()
+    rig = CoreRig()
     claim = rig.open()
-    rig.core.heard(claim.session, m.HeartbeatReply(1, [], [], True))
-    assert rig.core.state is State.DRAINING
+    rig.core.on_heartbeat_reply(claim.session, m.HeartbeatReply(1, [], [], True))
+    assert rig.core.state is WorkerState.DRAINING
 
 
 def test_who_quits_sends_what_is_known_and_gives_the_rest_back() -> None:
-    rig = Rig()
-    first, _second = rig.granted(rig.open(), grant(1), grant(2))
-    rig.core.finished(first, DONE)
-    out = rig.core.farewell()
+    rig = CoreRig()
+    first, _second = rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2))
+    rig.core.on_finished(first, DONE)
+    out = rig.core.final_messages()
     assert reports(out) == [[1, COMPLETE]]
     assert isinstance(out[-1], m.DeregisterWorker)
-    assert rig.core.state is State.OVER
+    assert rig.core.state is WorkerState.STOPPED
 
 
 def test_who_quits_without_a_connection_just_ends() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.open()
-    rig.core.disconnected()
-    assert rig.core.farewell() == []
-    assert rig.core.state is State.OVER
+    rig.core.on_disconnected()
+    assert rig.core.final_messages() == []
+    assert rig.core.state is WorkerState.STOPPED
 
 
 # ---- brokers that refuse, stop, or are silent ----------------------------------------------------------
 
 
 def test_an_error_of_a_later_version_is_worth_what_it_says_of_itself() -> None:
-    rig = Rig()
+    rig = CoreRig()
     claim = rig.open()
-    rig.core.received(m.ErrorReply(claim.rid, ["LATER", "not yet", True, 100, None, "broker", {}]))
-    assert only(rig.after(500), m.ClaimTask).seq == claim.seq
+    rig.core.on_message(m.ErrorReply(claim.rid, ["LATER", "not yet", True, 100, None, "broker", {}]))
+    assert only_message(rig.advance(500), m.ClaimTask).seq == claim.seq
 
 
 def test_a_follower_names_the_leader_and_the_connection_is_given_up() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.connect()
-    request = rig.sent(m.RegisterWorker)
-    rig.refused(request.rid, NotLeader("no", leader="b:1"))
-    assert rig.core.wants_reconnect
-    assert rig.core.leader == "b:1"
-    rig.core.disconnected()
+    request = rig.expect_message(m.RegisterWorker)
+    rig.reject(request.rid, NotLeader("no", leader="b:1"))
+    assert rig.core.should_reconnect
+    assert rig.core.leader_hint == "b:1"
+    rig.core.on_disconnected()
     rig.connect()
-    assert rig.sent(m.RegisterWorker).session == request.session
+    assert rig.expect_message(m.RegisterWorker).session == request.session
 
 
 def test_a_refusal_that_will_not_pass_ends_the_worker() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.connect()
-    rig.refused(rig.sent(m.RegisterWorker).rid, InvalidRequest("queues is ..."))
-    assert rig.core.state is State.OVER
+    rig.reject(rig.expect_message(m.RegisterWorker).rid, InvalidRequest("queues is ..."))
+    assert rig.core.state is WorkerState.STOPPED
     assert isinstance(rig.core.failure, InvalidRequest)
 
 
 def test_who_had_a_session_goes_on_trying_and_keeps_what_it_runs() -> None:
     """A key, a certificate, a node are wrong until somebody mends them, which is no reason to end handlers."""
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    claim = only(rig.answer, m.ClaimTask)
-    rig.core.turned_away(ConfigError("the certificate of b:1 has expired"))
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    claim = only_message(rig.last_output, m.ClaimTask)
+    rig.core.on_worker_rejected(ConfigError("the certificate of b:1 has expired"))
     for _ in range(2):
-        assert rig.refused(claim.rid, PermissionDenied("needs the permission work")) == []
-        claim = only(rig.after(2 * REFUSED_MS), m.ClaimTask)
-    rig.core.finished(job, DONE)
-    report = only(rig.step(), m.TaskResult)
-    assert rig.refused(report.rid, Unauthenticated("this key was revoked")) == [], "the result is not given up"
-    assert only(rig.after(2 * REFUSED_MS), m.TaskResult).items == report.items
-    assert rig.core.state is State.RUNNING
-    assert [values["error"] for event, values in rig.notes if event == REFUSED] == [
+        assert rig.reject(claim.rid, PermissionDenied("needs the permission work")) == []
+        claim = only_message(rig.advance(2 * REJECTED_BACKOFF_MS), m.ClaimTask)
+    rig.core.on_finished(job, DONE)
+    report = only_message(rig.step(), m.TaskResult)
+    assert rig.reject(report.rid, Unauthenticated("this key was revoked")) == [], "the result is not given up"
+    assert only_message(rig.advance(2 * REJECTED_BACKOFF_MS), m.TaskResult).items == report.items
+    assert rig.core.state is WorkerState.RUNNING
+    assert [values["error"] for event, values in rig.log_events if event == WORKER_REJECTED_EVENT] == [
         "the certificate of b:1 has expired", "needs the permission work", "this key was revoked",
     ], "each is told once"  # fmt: skip
 
 
 def test_so_does_who_had_one_in_an_earlier_life() -> None:
-    rig = Rig(was_let_in=True)
-    rig.core.turned_away(ConfigError("the certificate of b:1 has expired"))
-    assert rig.core.state is State.RUNNING
+    rig = CoreRig(has_registered_before=True)
+    rig.core.on_worker_rejected(ConfigError("the certificate of b:1 has expired"))
+    assert rig.core.state is WorkerState.RUNNING
 
 
 def test_a_claim_refused_for_now_is_repeated_under_its_number() -> None:
-    rig = Rig()
+    rig = CoreRig()
     claim = rig.open()
-    assert rig.refused(claim.rid, BrokerUnavailable("busy", retry_after=0.2)) == []
-    again = only(rig.after(500), m.ClaimTask)
+    assert rig.reject(claim.rid, BrokerUnavailable("busy", retry_after=0.2)) == []
+    again = only_message(rig.advance(500), m.ClaimTask)
     assert again.seq == claim.seq
 
 
 def test_a_long_wait_is_slept_through() -> None:
     """The rig refuses a core that asks to be woken at once, again and again."""
-    rig = Rig()
+    rig = CoreRig()
     claim = rig.open()
-    rig.refused(claim.rid, Backpressure("full", retry_after=8))
-    assert only(rig.after(QUIET_MS + 7_000), m.ClaimTask).seq == claim.seq
+    rig.reject(claim.rid, Backpressure("full", retry_after=8))
+    assert only_message(rig.advance(PING_AFTER_MS + 7_000), m.ClaimTask).seq == claim.seq
 
 
 def test_goaway_waits_a_little_for_outcomes_and_not_for_the_claim() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.finished(job, DONE)
-    report = only(rig.step(), m.TaskResult)
-    rig.core.received(m.GoAway("stopping", "b:1"))
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(job, DONE)
+    report = only_message(rig.step(), m.TaskResult)
+    rig.core.on_message(m.GoAway("stopping", "b:1"))
     assert rig.step() == []
-    assert not rig.core.wants_reconnect
-    rig.answered(report)
-    assert rig.core.wants_reconnect
-    assert rig.core.leader == "b:1"
+    assert not rig.core.should_reconnect
+    rig.acknowledge(report)
+    assert rig.core.should_reconnect
+    assert rig.core.leader_hint == "b:1"
 
 
 def test_goaway_does_not_wait_for_ever() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.finished(job, DONE)
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(job, DONE)
     rig.step()
-    rig.core.received(m.GoAway("stopping"))
-    rig.after(2_000)
-    assert rig.core.wants_reconnect
+    rig.core.on_message(m.GoAway("stopping"))
+    rig.advance(2_000)
+    assert rig.core.should_reconnect
 
 
 def test_a_silent_broker_is_asked_and_then_given_up() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.open()
-    (ping,) = rig.after(QUIET_MS)
+    (ping,) = rig.advance(PING_AFTER_MS)
     assert isinstance(ping, m.Ping)
-    rig.core.received(m.PingReply(ping.rid, 1))
-    assert only(rig.after(QUIET_MS), m.Ping).rid != ping.rid
-    rig.after(DEAD_QUIETS * QUIET_MS - 1)
-    assert not rig.core.wants_reconnect
-    rig.after(1)
-    assert rig.core.wants_reconnect
+    rig.core.on_message(m.PingReply(ping.rid, 1))
+    assert only_message(rig.advance(PING_AFTER_MS), m.Ping).rid != ping.rid
+    rig.advance(PING_TIMEOUT_FACTOR * PING_AFTER_MS - 1)
+    assert not rig.core.should_reconnect
+    rig.advance(1)
+    assert rig.core.should_reconnect
     assert "broker is not responding" in rig.events()
 
 
 def test_a_silent_broker_is_given_up_sooner_when_there_are_others() -> None:
-    rig = Rig(has_others=True)
+    rig = CoreRig(has_others=True)
     rig.open()
-    (ping,) = rig.after(QUIET_OTHERS_MS)
+    (ping,) = rig.advance(MULTI_BROKER_SILENCE_MS)
     assert isinstance(ping, m.Ping)
-    rig.after(DEAD_QUIETS * QUIET_OTHERS_MS - 1)
-    assert not rig.core.wants_reconnect
-    rig.after(1)
-    assert rig.core.wants_reconnect
+    rig.advance(PING_TIMEOUT_FACTOR * MULTI_BROKER_SILENCE_MS - 1)
+    assert not rig.core.should_reconnect
+    rig.advance(1)
+    assert rig.core.should_reconnect
 
 
 def test_a_worker_that_did_not_listen_does_not_call_the_broker_silent() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.open()
-    rig.after(QUIET_MS)
+    rig.advance(PING_AFTER_MS)
     assert rig.core.wake_ms() is not None
     rig.clock.advance_ms(60_000)  # a handler held the loop; the answer waits in the socket
     rig.step()
-    assert not rig.core.wants_reconnect
+    assert not rig.core.should_reconnect
 
 
 def test_an_error_of_the_whole_connection_drops_it() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.open()
-    rig.refused(None, Backpressure("too slow"))
-    assert rig.core.wants_reconnect
+    rig.reject(None, Backpressure("too slow"))
+    assert rig.core.should_reconnect
 
 
 def test_a_failed_attempt_is_reported_with_its_error() -> None:
-    rig = Rig()
-    (job,) = rig.granted(rig.open(), grant(1))
-    rig.core.finished(job, failed("ValueError", "no", "trace", retry_after_ms=5))
-    (item,) = only(rig.step(), m.TaskResult).items
-    assert item == [id_of(1), 1, FAIL, [["ValueError", "no", "trace"], False, 5]]
+    rig = CoreRig()
+    (job,) = rig.reply_with_grants(rig.open(), create_grant(1))
+    rig.core.on_finished(job, build_failure("ValueError", "no", "trace", retry_after_ms=5))
+    (item,) = only_message(rig.step(), m.TaskResult).items
+    assert item == [task_id(1), 1, FAIL, [["ValueError", "no", "trace"], False, 5]]
     assert rig.core.stats().failed == 1
-    ((event, values),) = [note for note in rig.notes if "attempt" in note[0]]
+    ((event, values),) = [note for note in rig.log_events if "attempt" in note[0]]
     assert (event, values["type"], values["error"]) == ("attempt failed", "t", "ValueError: no")
     assert values["exception"] == "trace"

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from tests.unit.worker.rig import Rig, grant, id_of
+from tests.unit.worker.rig import CoreRig, create_grant, task_id
 from tq.errors import Backpressure, BrokerUnavailable, DiskFull, InternalError, NotLeader, SessionLost, to_wire
 from tq.model.enums import CANCELLED, COMPLETE, FAIL, RELEASE, UNSTARTED
 from tq.protocol import messages as m
-from tq.protocol.outcomes import failed
-from tq.worker.attempts.outcomes import SAID_STOPPED, crashed
-from tq.worker.core import State
+from tq.protocol.outcomes import build_failure
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_crash
+from tq.worker.core import WorkerState
 
 ERRORS = [
     BrokerUnavailable("no"), NotLeader("no"), Backpressure("no", retry_after=1), DiskFull("no", retry_after=1), InternalError("no"),
@@ -90,13 +90,13 @@ class Broker:
 
     def a_grant(self, fence: int) -> list[Any]:
         type_ = "tpc"[fence % 3]
-        return grant(fence, type_, timeout_ms=5_000 if fence % 7 == 0 else None)
+        return create_grant(fence, type_, timeout_ms=5_000 if fence % 7 == 0 else None)
 
 
 class Run:
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
-        self.rig = Rig(concurrency=SLOTS, drain_ms=20_000, features=["slots"] if self.chance.random() < 0.7 else [])
+        self.rig = CoreRig(concurrency=SLOTS, drain_ms=20_000, features=["slots"] if self.chance.random() < 0.7 else [])
         self.broker = Broker(self.chance)
         self.requests: list[m.Message] = []  # on their way
         self.answers: list[m.Message] = []
@@ -104,22 +104,22 @@ class Run:
         self.said: set[int] = set()  # fences whose handlers said something that the broker must hear
 
     def turn(self, ms: int) -> None:
-        self.requests += self.rig.after(ms)
+        self.requests += self.rig.advance(ms)
         core = self.rig.core
-        assert len(core.jobs.running) <= SLOTS
-        assert {*core.jobs.running, *self.at_hand} >= {
-            fence for fence, job in core.jobs.held.items() if not job.is_ended
+        assert len(core.attempts.running) <= SLOTS
+        assert {*core.attempts.running, *self.at_hand} >= {
+            fence for fence, job in core.attempts.leased.items() if not job.is_finished
         }
         fences = [job.fence for job in self.rig.started]
         assert len(fences) == len(set(fences)), "a grant was begun twice"
-        if core.wants_reconnect:
+        if core.should_reconnect:
             self.lose()
 
     @property
     def at_hand(self) -> set[int]:
         """Fences of what has no slot yet."""
-        jobs = self.rig.core.jobs
-        return {fence for fence, job in jobs.held.items() if fence not in jobs.running and not job.is_ended}
+        jobs = self.rig.core.attempts
+        return {fence for fence, job in jobs.leased.items() if fence not in jobs.running and not job.is_finished}
 
     def lose(self) -> None:
         if self.is_connected:
@@ -128,7 +128,7 @@ class Run:
                 self.broker.answer(request)  # it arrived; its answer will not
             self.requests.clear()
             self.answers.clear()
-            self.rig.core.disconnected()
+            self.rig.core.on_disconnected()
 
     def trouble(self) -> None:
         core, chance, broker = self.rig.core, self.chance, self.broker
@@ -141,30 +141,30 @@ class Run:
                 for session in list(broker.sessions):
                     broker.end(session)
                     if chance.random() < 0.5:
-                        core.session_lost(session)
+                        core.on_session_lost(session)
             case 3 if core.session and broker.leases:
                 fence = chance.choice(list(broker.leases))
-                core.heard(
-                    core.session, m.HeartbeatReply(1, [[id_of(fence), fence, chance.choice([0, 3_000])]], [], False)
+                core.on_heartbeat_reply(
+                    core.session, m.HeartbeatReply(1, [[task_id(fence), fence, chance.choice([0, 3_000])]], [], False)
                 )
-            case 4 if core.session and core.jobs.held:
-                fence = chance.choice(list(core.jobs.held))
+            case 4 if core.session and core.attempts.leased:
+                fence = chance.choice(list(core.attempts.leased))
                 broker.leases.pop(fence, None)
-                core.heard(core.session, m.HeartbeatReply(1, [], [[id_of(fence), fence]], False))
+                core.on_heartbeat_reply(core.session, m.HeartbeatReply(1, [], [[task_id(fence), fence]], False))
             case _:
                 self.finish()
 
     def finish(self) -> None:
         core, chance = self.rig.core, self.chance
-        for job in list(core.jobs.running.values()):
+        for job in list(core.attempts.running.values()):
             if chance.random() < 0.5:
-                if job.why is not None and chance.random() < 0.8:
-                    core.finished(job, SAID_STOPPED)
+                if job.stop_reason is not None and chance.random() < 0.8:
+                    core.on_finished(job, STOPPED_OUTCOME)
                 else:
-                    said = chance.choice([(COMPLETE, ["", b""]), failed("E", "", ""), crashed("C", "")])
-                    if not job.is_given_up and said[0] in (COMPLETE, FAIL):
+                    said = chance.choice([(COMPLETE, ["", b""]), build_failure("E", "", ""), outcome_of_crash("C", "")])
+                    if not job.is_abandoned and said[0] in (COMPLETE, FAIL):
                         self.said.add(job.fence)
-                    core.finished(job, said)
+                    core.on_finished(job, said)
 
     def deliver(self) -> None:
         chance = self.chance
@@ -178,7 +178,7 @@ class Run:
             if answer is not None:
                 self.answers.append(answer)
         while self.answers and chance.random() < 0.8:
-            self.rig.core.received(self.answers.pop(0))
+            self.rig.core.on_message(self.answers.pop(0))
             self.turn(0)
             if not self.is_connected:
                 return
@@ -204,17 +204,17 @@ def test_whatever_happens_nothing_is_begun_twice_and_all_that_ended_is_told(numb
     )
     core.drain()
     for _ in range(2_000):
-        if core.state is State.OVER:
+        if core.state is WorkerState.STOPPED:
             break
         run.deliver()
         run.finish()
         run.turn(run.chance.choice([0, 50, 500]))
-    assert core.state is State.OVER
+    assert core.state is WorkerState.STOPPED
     assert core.failure is None
     if "could not close the session" not in run.rig.events():
         too_late = {
             values["fence"]
-            for event, values in run.rig.notes
+            for event, values in run.rig.log_events
             if event == "outcome discarded because the lease was lost"
         }
         assert run.said <= broker.applied.keys() | broker.stale | too_late, "an outcome was lost"
@@ -223,7 +223,7 @@ def test_whatever_happens_nothing_is_begun_twice_and_all_that_ended_is_told(numb
     by_others = {fence for fence, outcome in broker.applied.items() if fence not in begun}
     unbegun = {RELEASE, UNSTARTED, CANCELLED}
     assert {broker.applied[fence] for fence in by_others} <= unbegun, "an outcome of a task that was never begun"
-    cancelled = {job.fence for job in run.rig.started if job.why is not None}
+    cancelled = {job.fence for job in run.rig.started if job.stop_reason is not None}
     assert all(
         fence in cancelled for fence, outcome in broker.applied.items() if outcome == CANCELLED and fence in begun
     )

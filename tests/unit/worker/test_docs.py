@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.worker.jobs import a_context
+from tests.unit.worker.jobs import create_context
 from tq.model.enums import COMPLETE
 from tq.testing import inline, memory_broker
-from tq.worker.executors.invoke import call
-from tq.worker.handlers import Loaded, load
-from tq.worker.middleware import check
-from tq.worker.resources import make, plan
+from tq.worker.executors.invoke import invoke
+from tq.worker.handlers import LoadedApp, load
+from tq.worker.middleware import validate_middleware
+from tq.worker.resources import create_resources, plan_resources
 
 DOCS = Path(__file__).parents[3] / "docs"
 PAGES = "".join((DOCS / name).read_text(encoding="utf-8") for name in ("workers.md", "worker-reference.md"))
@@ -32,11 +32,11 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def loaded(folder: Path, name: str) -> Loaded:
+def loaded(folder: Path, name: str) -> LoadedApp:
     (folder / f"{name}.py").write_text(MODULES[name])
     found = load(name)
-    check(found.middleware, found.handlers)
-    plan(found.handlers, found.resources)
+    validate_middleware(found.middleware, found.handlers)
+    plan_resources(found.handlers, found.resources)
     return found
 
 
@@ -63,7 +63,7 @@ def test_basic_tasks_return_their_results(folder: Path) -> None:
 def test_raw_handler_returns_bytes(folder: Path) -> None:
     handler = loaded(folder, "raw").handlers.get("upper")
     assert handler is not None
-    assert call(handler, b"in", a_context()) == (COMPLETE, [handler.content_type, b"IN"])
+    assert invoke(handler, b"in", create_context()) == (COMPLETE, [handler.content_type, b"IN"])
 
 
 def test_import_resumes_from_its_checkpoint(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,7 +91,7 @@ def test_database_is_injected_and_closed(folder: Path) -> None:
     with inline(shop.app):
         assert shop.count_orders.submit().result() == 0
     with ExitStack() as stack:
-        values = make(["db"], found.resources, stack)
+        values = create_resources(["db"], found.resources, stack)
     with pytest.raises(sqlite3.ProgrammingError, match="closed"):
         values["db"].execute("select 1")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import structlog
 
-from tq.worker.log import get_log, kept
+from tq.worker.log import get_log, pinned_logger
 
 
 def test_it_stays_as_it_was_configured_whatever_users_modules_configure() -> None:
@@ -20,7 +20,7 @@ def test_it_stays_as_it_was_configured_whatever_users_modules_configure() -> Non
     former = structlog.get_config()
     try:
         structlog.configure(processors=[write])
-        with kept():
+        with pinned_logger():
             structlog.configure(processors=[fails])
             get_log().info("starts", slots=4)
     finally:

@@ -18,10 +18,10 @@ from tq.model.enums import COMPLETE
 from tq.verdicts import Snooze
 from tq.worker import resources
 from tq.worker.attempts import outcomes
-from tq.worker.core import Settings
+from tq.worker.core import WorkerSettings
 from tq.worker.handlers import Handlers, load
-from tq.worker.middleware import check
-from tq.worker.session.registration import fitting
+from tq.worker.middleware import validate_middleware
+from tq.worker.session.registration import validate_settings
 
 
 def sync_handler(payload: bytes, ctx: Any, **injected: Any) -> None: ...
@@ -91,13 +91,13 @@ def test_module_loading_errors(snapshot: SnapshotAssertion, tmp_path: Path, monk
 
 
 def test_settings_errors(snapshot: SnapshotAssertion) -> None:
-    settings = Settings("w", ["default"], 4, 1_000, {})
+    settings = WorkerSettings("w", ["default"], 4, 1_000, {})
     text = messages(
-        lambda: fitting(attrs.evolve(settings, name=""), []),
-        lambda: fitting(attrs.evolve(settings, name="\udce9"), []),
-        lambda: fitting(attrs.evolve(settings, concurrency=0), []),
-        lambda: fitting(attrs.evolve(settings, queues=[f"q{number}" for number in range(101)]), []),
-        lambda: fitting(settings, [f"t{number}" for number in range(1_001)]),
+        lambda: validate_settings(attrs.evolve(settings, name=""), []),
+        lambda: validate_settings(attrs.evolve(settings, name="\udce9"), []),
+        lambda: validate_settings(attrs.evolve(settings, concurrency=0), []),
+        lambda: validate_settings(attrs.evolve(settings, queues=[f"q{number}" for number in range(101)]), []),
+        lambda: validate_settings(settings, [f"t{number}" for number in range(1_001)]),
     )
     assert text == snapshot
 
@@ -105,14 +105,14 @@ def test_settings_errors(snapshot: SnapshotAssertion) -> None:
 def test_resource_and_middleware_errors(snapshot: SnapshotAssertion) -> None:
     not_callable: Any = "text"
     text = messages(
-        lambda: resources.plan(registry("thread"), {"cache": dict}),
-        lambda: resources.plan(registry("thread"), {"db": not_callable}),
-        lambda: resources.plan(registry("thread"), {"db": async_factory}),
-        lambda: resources.plan(registry("async", "asyncio"), {"db": async_factory}),
-        lambda: resources.make(["db"], {"db": failing_factory}, ExitStack()),
+        lambda: resources.plan_resources(registry("thread"), {"cache": dict}),
+        lambda: resources.plan_resources(registry("thread"), {"db": not_callable}),
+        lambda: resources.plan_resources(registry("thread"), {"db": async_factory}),
+        lambda: resources.plan_resources(registry("async", "asyncio"), {"db": async_factory}),
+        lambda: resources.create_resources(["db"], {"db": failing_factory}, ExitStack()),
         lambda: resource("db").execute,
-        lambda: check(["text"], registry("thread")),
-        lambda: check([SyncOnly()], registry("asyncio")),
+        lambda: validate_middleware(["text"], registry("thread")),
+        lambda: validate_middleware([SyncOnly()], registry("asyncio")),
         current,
     )
     assert text == snapshot
@@ -120,10 +120,10 @@ def test_resource_and_middleware_errors(snapshot: SnapshotAssertion) -> None:
 
 def test_attempt_failures(snapshot: SnapshotAssertion) -> None:
     failures: list[Any] = [
-        outcomes.completed("", {"a": 1}),
-        outcomes.completed("", outcomes.Result("\ud800", b"")),
-        outcomes.raised(Snooze(1.8e9)),
-        outcomes.raised(ValueError("bad input"), lambda error: bool(1 / 0)),
-        outcomes.instead(COMPLETE, None, InvalidRequest("the broker's reason")),
+        outcomes.outcome_of_result("", {"a": 1}),
+        outcomes.outcome_of_result("", outcomes.Result("\ud800", b"")),
+        outcomes.outcome_of_error(Snooze(1.8e9)),
+        outcomes.outcome_of_error(ValueError("bad input"), lambda error: bool(1 / 0)),
+        outcomes.replace_rejected_outcome(COMPLETE, None, InvalidRequest("the broker's reason")),
     ]
     assert "\n".join(f"{body[0][0]}: {body[0][1]}" for _outcome, body in failures) == snapshot

@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 import trio
 
-from tests.unit.worker.jobs import a_context
+from tests.unit.worker.jobs import create_context
 from tq.errors import ConfigError
 from tq.model.enums import COMPLETE, FAIL, SNOOZE
-from tq.protocol.outcomes import Said
+from tq.protocol.outcomes import AttemptOutcome
 from tq.verdicts import Fatal, Snooze, Stopped
-from tq.worker.attempts.outcomes import SAID_STOPPED
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context
-from tq.worker.executors.invoke import acall, call
+from tq.worker.executors.invoke import ainvoke, invoke
 from tq.worker.handlers import Handler, Handlers
-from tq.worker.middleware import Middleware, Outcome, check, dressed, wrapped
+from tq.worker.middleware import Middleware, Outcome, apply_middleware, prepare_handlers, validate_middleware
 from tq.worker.resource_marker import resource
 
 Raises = dict[str, Exception]
@@ -62,9 +62,9 @@ class Rig:
         self.is_async = is_async
         self.log: list[str] = []
         self.raises: BaseException | None = None
-        self.context = a_context()
+        self.context = create_context()
 
-    async def run(self, *layers: Middleware) -> Said:
+    async def run(self, *layers: Middleware) -> AttemptOutcome:
         def handler(payload: bytes, ctx: Context) -> bytes:
             self.log.append("handler")
             if self.raises is not None:
@@ -75,10 +75,10 @@ class Rig:
             await trio.lowlevel.checkpoint()
             return handler(payload, ctx)
 
-        function = wrapped(coroutine if self.is_async else handler, layers, is_async=self.is_async)
+        function = apply_middleware(coroutine if self.is_async else handler, layers, is_async=self.is_async)
         if self.is_async:
-            return await acall(Handler("t", function, "async", ""), b"in", self.context, trio.Cancelled)
-        return call(Handler("t", function, "thread", ""), b"in", self.context)
+            return await ainvoke(Handler("t", function, "async", ""), b"in", self.context, trio.Cancelled)
+        return invoke(Handler("t", function, "thread", ""), b"in", self.context)
 
 
 @pytest.fixture(params=[False, True], ids=["def", "async def"])
@@ -132,7 +132,7 @@ async def test_a_stop_goes_through_as_itself(rig: Rig) -> None:
     rig.raises = Stopped()
     said = await rig.run(Layer("a", rig.log))
     if not rig.is_async:  # coroutines are cancelled by their loop
-        assert said == SAID_STOPPED
+        assert said == STOPPED_OUTCOME
     assert rig.log[-1] == "a.after Stopped"
 
 
@@ -161,10 +161,10 @@ async def test_a_cancel_of_the_loop_is_seen_and_not_caught() -> None:
     async def handler(payload: bytes, ctx: Context) -> None:
         await trio.sleep_forever()
 
-    function = wrapped(handler, [Layer("a", log)], is_async=True)
+    function = apply_middleware(handler, [Layer("a", log)], is_async=True)
     with trio.CancelScope() as scope:
         scope.cancel()
-        await acall(Handler("t", function, "async", ""), b"", a_context(), trio.Cancelled)
+        await ainvoke(Handler("t", function, "async", ""), b"", create_context(), trio.Cancelled)
     assert scope.cancelled_caught
     assert log == ["a.before", "a.in", "a.after Cancelled"]
 
@@ -172,8 +172,8 @@ async def test_a_cancel_of_the_loop_is_seen_and_not_caught() -> None:
 def test_nothing_is_put_round_a_handler_without_layers_or_methods() -> None:
     def handler(payload: bytes, ctx: Context) -> None: ...
 
-    assert wrapped(handler, [], is_async=False) is handler
-    assert wrapped(handler, [Middleware()], is_async=False) is handler
+    assert apply_middleware(handler, [], is_async=False) is handler
+    assert apply_middleware(handler, [Middleware()], is_async=False) is handler
 
 
 def handlers_of(*executors: Any) -> Handlers:
@@ -214,13 +214,13 @@ class Async(Middleware):
 )
 def test_a_middleware_that_would_be_left_out_is_refused(layer: Any, executors: Any, match: str) -> None:
     with pytest.raises(ConfigError, match=match):
-        check([layer], handlers_of(*executors))
+        validate_middleware([layer], handlers_of(*executors))
 
 
 def test_what_fits_is_let_pass() -> None:
-    check([Plain()], handlers_of("thread", "process"))
-    check([Async()], handlers_of("async", "asyncio"))
-    check([Middleware(), Layer("a", [])], handlers_of("thread", "async"))
+    validate_middleware([Plain()], handlers_of("thread", "process"))
+    validate_middleware([Async()], handlers_of("async", "asyncio"))
+    validate_middleware([Middleware(), Layer("a", [])], handlers_of("thread", "async"))
 
 
 def test_handlers_get_what_they_ask_for_in_the_process_they_run_in() -> None:
@@ -232,12 +232,12 @@ def test_handlers_get_what_they_ask_for_in_the_process_they_run_in() -> None:
     handlers.register("thread", handler)
     handlers.register("process", handler, executor="process")
     for child, mine, other in ((False, "thread", "process"), (True, "process", "thread")):
-        found = dressed(handlers, [Layer("a", log)], {"db": b" and db"}, child=child)
+        found = prepare_handlers(handlers, [Layer("a", log)], {"db": b" and db"}, child=child)
         runs = found.get(mine)
         left = found.get(other)
         assert runs is not None
         assert left is not None
-        assert call(runs, b"in", a_context()) == (COMPLETE, [runs.content_type, b"in and db"])
+        assert invoke(runs, b"in", create_context()) == (COMPLETE, [runs.content_type, b"in and db"])
         assert log == ["a.before", "a.in", "a.out", "a.after b'in and db'"]
         assert left.function is handler
         log.clear()

@@ -10,7 +10,7 @@ import pytest
 
 import tq
 from tq.errors import NotInHandler
-from tq.worker.resource_marker import asked, resource
+from tq.worker.resource_marker import requested_resources, resource
 
 
 class Pool:
@@ -20,7 +20,7 @@ class Pool:
 def test_a_parameter_asks_by_its_default_for_its_own_name_or_another() -> None:
     def handler(to: str, body: str = "", *, db: Pool = resource(), cache: Pool = resource("redis")) -> None: ...
 
-    assert asked(handler) == {"db": "db", "cache": "redis"}
+    assert requested_resources(handler) == {"db": "db", "cache": "redis"}
 
 
 def test_one_that_wraps_another_asks_for_the_same() -> None:
@@ -29,12 +29,12 @@ def test_one_that_wraps_another_asks_for_the_same() -> None:
     @functools.wraps(handler)
     def wrapper(*args: Any, **kwargs: Any) -> None: ...
 
-    assert asked(wrapper) == {"db": "db"}
+    assert requested_resources(wrapper) == {"db": "db"}
 
 
 @pytest.mark.parametrize("function", [dict, print, lambda payload, ctx: None])
 def test_others_ask_for_nothing(function: Callable[..., Any]) -> None:
-    assert asked(function) == {}
+    assert requested_resources(function) == {}
 
 
 def test_who_calls_the_function_himself_is_told_to_pass_it() -> None:

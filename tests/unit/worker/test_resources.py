@@ -11,7 +11,7 @@ import structlog.testing
 
 from tq.errors import ConfigError, ResourceFailed
 from tq.worker.handlers import Handlers
-from tq.worker.resources import Plan, make, make_async, plan
+from tq.worker.resources import ResourcePlan, create_async_resources, create_resources, plan_resources
 
 # ---- where ---------------------------------------------------------------------------------------------
 
@@ -40,27 +40,29 @@ async def pool_context() -> AsyncIterator[int]:
     yield 1
 
 
-PLANS: list[tuple[dict[str, str], dict[str, Any], Plan]] = [
-    ({"thread": "db"}, {"db": dict}, Plan(process=("db",))),
-    ({"async_": "db", "thread": "db", "asyncio": "db"}, {"db": dict}, Plan(process=("db",))),
-    ({"process": "db", "thread": ""}, {"db": dict}, Plan(child=("db",))),
-    ({"process": "db", "thread": "db"}, {"db": dict}, Plan(process=("db",), child=("db",))),
-    ({"thread": ""}, {"db": dict, "cache": dict}, Plan(process=("db", "cache"))),
-    ({"async_": "db"}, {"db": pool}, Plan(trio=("db",))),
-    ({"asyncio": "db", "async_": ""}, {"db": pool_context}, Plan(asyncio=("db",))),
-    ({"asyncio": ""}, {"db": pool}, Plan(asyncio=("db",))),
-    ({"thread": ""}, {"db": pool}, Plan(trio=("db",))),
+PLANS: list[tuple[dict[str, str], dict[str, Any], ResourcePlan]] = [
+    ({"thread": "db"}, {"db": dict}, ResourcePlan(process=("db",))),
+    ({"async_": "db", "thread": "db", "asyncio": "db"}, {"db": dict}, ResourcePlan(process=("db",))),
+    ({"process": "db", "thread": ""}, {"db": dict}, ResourcePlan(child=("db",))),
+    ({"process": "db", "thread": "db"}, {"db": dict}, ResourcePlan(process=("db",), child=("db",))),
+    ({"thread": ""}, {"db": dict, "cache": dict}, ResourcePlan(process=("db", "cache"))),
+    ({"async_": "db"}, {"db": pool}, ResourcePlan(trio=("db",))),
+    ({"asyncio": "db", "async_": ""}, {"db": pool_context}, ResourcePlan(asyncio=("db",))),
+    ({"asyncio": ""}, {"db": pool}, ResourcePlan(asyncio=("db",))),
+    ({"thread": ""}, {"db": pool}, ResourcePlan(trio=("db",))),
     (
         {"thread": "a", "asyncio": "b", "async_": "c", "process": "d"},
         {"d": list, "c": pool, "b": pool_context, "a": dict},
-        Plan(("a",), ("d",), ("c",), ("b",)),
+        ResourcePlan(("a",), ("d",), ("c",), ("b",)),
     ),
 ]
 
 
 @pytest.mark.parametrize(("asks", "factories", "expected"), PLANS)
-def test_each_is_made_where_it_is_asked_for(asks: dict[str, str], factories: dict[str, Any], expected: Plan) -> None:
-    assert plan(handlers_that_ask(**asks), factories) == expected
+def test_each_is_made_where_it_is_asked_for(
+    asks: dict[str, str], factories: dict[str, Any], expected: ResourcePlan
+) -> None:
+    assert plan_resources(handlers_that_ask(**asks), factories) == expected
 
 
 @pytest.mark.parametrize(
@@ -77,7 +79,7 @@ def test_each_is_made_where_it_is_asked_for(asks: dict[str, str], factories: dic
 )
 def test_what_cannot_be_given_is_refused(asks: dict[str, str], factories: dict[str, Any], match: str) -> None:
     with pytest.raises(ConfigError, match=match):
-        plan(handlers_that_ask(**asks), factories)
+        plan_resources(handlers_that_ask(**asks), factories)
 
 
 # ---- made and closed -------------------------------------------------------------------------------------
@@ -154,7 +156,7 @@ CLOSED = [*NAMES, "context closed", "generator closed"]
 def test_they_are_made_in_order_and_closed_in_reverse() -> None:
     log = Log()
     with ExitStack() as stack:
-        assert make(NAMES, {name: getattr(log, name) for name in NAMES}, stack) == {
+        assert create_resources(NAMES, {name: getattr(log, name) for name in NAMES}, stack) == {
             "plain": "p", "generator": "g", "context": "c",
         }  # fmt: skip
         assert log == NAMES
@@ -164,7 +166,7 @@ def test_they_are_made_in_order_and_closed_in_reverse() -> None:
 async def test_so_are_those_of_async_def() -> None:
     log = Log()
     async with AsyncExitStack() as stack:
-        made = await make_async(NAMES, {name: getattr(log, f"a{name}") for name in NAMES}, stack)
+        made = await create_async_resources(NAMES, {name: getattr(log, f"a{name}") for name in NAMES}, stack)
         assert made == {"plain": "p", "generator": "g", "context": "c"}
         assert log == NAMES
     assert log == CLOSED
@@ -175,19 +177,21 @@ async def test_what_is_returned_is_not_entered_by_itself() -> None:
         return Transaction()
 
     async with AsyncExitStack() as stack:
-        assert isinstance(make(["db"], {"db": Transaction}, stack.enter_context(ExitStack()))["db"], Transaction)
-        assert isinstance((await make_async(["db"], {"db": factory}, stack))["db"], Transaction)
+        assert isinstance(
+            create_resources(["db"], {"db": Transaction}, stack.enter_context(ExitStack()))["db"], Transaction
+        )
+        assert isinstance((await create_async_resources(["db"], {"db": factory}, stack))["db"], Transaction)
 
 
 async def test_one_that_cannot_be_made_is_named_and_those_before_it_are_closed() -> None:
     log = Log()
     told = "'db': OSError: connection refused"
     with pytest.raises(ResourceFailed, match=told) as caught, ExitStack() as stack:
-        make(["first", "db"], {"first": log.generator, "db": log.failing}, stack)
+        create_resources(["first", "db"], {"first": log.generator, "db": log.failing}, stack)
     assert isinstance(caught.value.__cause__, OSError)
     with pytest.raises(ResourceFailed, match=told):
         async with AsyncExitStack() as astack:
-            await make_async(["first", "db"], {"first": log.agenerator, "db": log.afailing}, astack)
+            await create_async_resources(["first", "db"], {"first": log.agenerator, "db": log.afailing}, astack)
     assert log == ["generator", "generator closed"] * 2
 
 
@@ -195,9 +199,9 @@ async def test_one_that_cannot_be_closed_is_logged_and_the_others_are() -> None:
     log = Log()
     with structlog.testing.capture_logs() as logs:
         with ExitStack() as stack:
-            make(["a", "b"], {"a": log.generator, "b": log.fails_to_close}, stack)
+            create_resources(["a", "b"], {"a": log.generator, "b": log.fails_to_close}, stack)
         async with AsyncExitStack() as astack:
-            await make_async(["a", "b"], {"a": log.agenerator, "b": log.afails_to_close}, astack)
+            await create_async_resources(["a", "b"], {"a": log.agenerator, "b": log.afails_to_close}, astack)
     assert [(entry["event"], entry["resource"]) for entry in logs] == [("could not close a resource", "b")] * 2
     assert log == ["generator", "generator closed"] * 2
 
@@ -211,7 +215,7 @@ def test_a_resource_that_calls_sys_exit_fails_like_any_other() -> None:
         raise SystemExit("no DATABASE_URL")
 
     with structlog.testing.capture_logs() as logs, ExitStack() as stack:
-        make(["db"], {"db": exits}, stack)
+        create_resources(["db"], {"db": exits}, stack)
     assert [entry["event"] for entry in logs] == ["could not close a resource"]
     with pytest.raises(ResourceFailed, match="SystemExit: no DATABASE_URL"):
-        make(["db"], {"db": fails}, ExitStack())
+        create_resources(["db"], {"db": fails}, ExitStack())

@@ -12,11 +12,11 @@ from tq.auth import api_keys
 from tq.protocol.addresses import parse
 from tq.sim.random import SeededRandom
 from tq.worker import run
-from tq.worker.handlers import Handlers, Loaded
+from tq.worker.handlers import Handlers, LoadedApp
 
 
 def test_names_are_of_host_process_and_chance() -> None:
-    name = run.new_name("c0ffee00")
+    name = run.generate_name("c0ffee00")
     assert name.endswith(f"-{os.getpid()}-c0ffee00")
     assert len(name) <= 128
 
@@ -38,35 +38,38 @@ def test_a_worker_and_what_its_handlers_submit_go_to_the_same_brokers(
 ) -> None:
     """Those of the command line go before those of the app, and those before the environment's."""
     app = AnApp(of_app)
-    options = run.Options("m", "told:1", 1, ["q"], None, 1.0, "info", "text", are_brokers_said=are_said)
-    assert run.access_of(options, Loaded(Handlers(), app=app)).addresses == parse(there)
+    options = run.WorkerOptions("m", "told:1", 1, ["q"], None, 1.0, "info", "text", has_explicit_brokers=are_said)
+    assert run.resolve_connection_options(options, LoadedApp(Handlers(), app=app)).addresses == parse(there)
     assert app.brokers == there
-    assert run.access_of(options, Loaded(Handlers())).addresses == parse("told:1")
+    assert run.resolve_connection_options(options, LoadedApp(Handlers())).addresses == parse("told:1")
 
 
 def test_a_key_of_the_command_line_goes_before_that_of_the_app() -> None:
     app = App("app:1", api_key=KEYS[0])
-    options = run.Options("m", "told:1", 1, ["q"], None, 1.0, "info", "text", are_brokers_said=False)
-    loaded = Loaded(Handlers(), app=app)
-    assert run.access_of(options, loaded).auth() == ["key", KEYS[0]]
-    assert run.access_of(attrs.evolve(options, access={"api_key": KEYS[1]}), loaded).auth() == ["key", KEYS[1]]
+    options = run.WorkerOptions("m", "told:1", 1, ["q"], None, 1.0, "info", "text", has_explicit_brokers=False)
+    loaded = LoadedApp(Handlers(), app=app)
+    assert run.resolve_connection_options(options, loaded).read_auth() == ["key", KEYS[0]]
+    assert run.resolve_connection_options(attrs.evolve(options, access={"api_key": KEYS[1]}), loaded).read_auth() == [
+        "key",
+        KEYS[1],
+    ]
     assert app.access["api_key"] == KEYS[1], "what its handlers submit, too"
 
 
 def test_a_handler_does_not_close_the_app_of_the_others() -> None:
     app = App("app:1")
-    run.keep_open(app)
+    run.keep_app_open(app)
     client = app.client
     with app:
         pass
     assert app.client is client
-    run.keep_open(None)
+    run.keep_app_open(None)
 
 
 def test_without_a_word_a_worker_takes_the_queues_of_its_app() -> None:
     class Shop:
         queues = ("mail", "payments")
 
-    assert run.queues_of(Shop()) == ["mail", "payments"]
-    assert run.queues_of(AnApp(None)) == ["default"]
-    assert run.queues_of(None) == ["default"]
+    assert run.default_queues(Shop()) == ["mail", "payments"]
+    assert run.default_queues(AnApp(None)) == ["default"]
+    assert run.default_queues(None) == ["default"]

@@ -17,16 +17,16 @@ from tests.unit.client.machine_broker import MachineBroker
 from tq.client.specs import Retry
 from tq.client.sync_client import Client
 from tq.errors import InvalidRequest, ResourceFailed, SessionLost, Unsupported, to_wire
-from tq.net.options import Access
+from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
 from tq.worker import worker
 from tq.worker.attempts import tracker
 from tq.worker.context import Context
-from tq.worker.core import Settings
-from tq.worker.executors.recycling import NEVER, Recycling
-from tq.worker.handlers import Handlers, Loaded
+from tq.worker.core import WorkerSettings
+from tq.worker.executors.recycling import NO_RECYCLING, RecyclingLimits
+from tq.worker.handlers import Handlers, LoadedApp
 from tq.worker.lifecycle import stuck_slots
-from tq.worker.lifecycle.signals import LastResort
+from tq.worker.lifecycle.signals import ExitTimer
 
 
 class Broker:
@@ -57,18 +57,18 @@ class Worker:
         *,
         slots: int = 4,
         drain_ms: int = 20_000,
-        recycling: Recycling = NEVER,
+        recycling: RecyclingLimits = NO_RECYCLING,
         hangs: Callable[[int], None] | None = None,
     ) -> None:
         """hangs: told the exit code if something does not end."""
         self._failures: list[BaseException] = []
         self.worker = worker.Worker(
-            Settings("w-1", ["default"], slots, drain_ms, {"pid": os.getpid()}),
-            Loaded(handlers, handlers.worker_middleware, handlers.resources),
+            WorkerSettings("w-1", ["default"], slots, drain_ms, {"pid": os.getpid()}),
+            LoadedApp(handlers, handlers.worker_middleware, handlers.resources),
             "tests.unit.worker.process_handlers",
-            Access(broker.address),
+            ConnectionOptions(broker.address),
             recycling=recycling,
-            last_resort=lambda wait_s: LastResort(
+            exit_timer=lambda wait_s: ExitTimer(
                 60 if hangs is None else 0.01,
                 hangs or (lambda code: self._failures.append(AssertionError("no end"))),
             ),
@@ -281,7 +281,7 @@ def test_a_broker_of_another_time_ends_the_worker_with_the_reason() -> None:
     handlers.register("t", lambda payload, ctx: None)
 
     class Old(FakeBroker):
-        def _answer_all(self, sock: Any, connection: Any) -> bool:
+        def _respond_to_all(self, sock: Any, connection: Any) -> bool:
             hello = connection.next_event()
             if isinstance(hello, m.Hello):
                 sock.sendall(connection.send(m.ErrorReply(hello.rid, to_wire(Unsupported("speaks version 9")))))
@@ -300,7 +300,10 @@ def test_a_worker_that_has_lived_long_enough_drains_and_asks_to_begin_anew(insid
     with FakeBroker(inside) as broker, Client(broker.address) as client:
         ids = [submit(client, "t", b"%d" % number) for number in range(30)]
         for _ in range(3):
-            assert Worker(broker, handlers, slots=2, recycling=Recycling(tasks_max=5)).run(lambda: None) == worker.ANEW
+            assert (
+                Worker(broker, handlers, slots=2, recycling=RecyclingLimits(tasks_max=5)).run(lambda: None)
+                == worker.RESTART
+            )
             assert m.DeregisterWorker in map(type, broker.requests), "it took leave"
         infos = [client.get(id) for id in ids]
         done = [number for number, info in enumerate(infos) if info.state == "completed"]
@@ -328,24 +331,26 @@ def test_a_signal_goes_before_a_new_life(inside: Broker) -> None:
             stop()
             go_on.set()
 
-        assert Worker(broker, handlers, recycling=Recycling(tasks_max=1)).run(beside) == 0
+        assert Worker(broker, handlers, recycling=RecyclingLimits(tasks_max=1)).run(beside) == 0
         assert client.get(id).state == "completed"
 
 
 def test_a_worker_above_its_memory_begins_anew(inside: Broker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "LOOK_S", 0.01)
+    monkeypatch.setattr(worker, "MEMORY_POLL_S", 0.01)
     handlers = Handlers()
     handlers.register("t", lambda payload, ctx: None)
     with FakeBroker(inside) as broker, Client(broker.address) as client:
         ids = [submit(client, "t") for _ in range(3)]
-        assert Worker(broker, handlers, recycling=Recycling(memory_bytes_max=1)).run(lambda: None) == worker.ANEW
+        assert (
+            Worker(broker, handlers, recycling=RecyclingLimits(memory_bytes_max=1)).run(lambda: None) == worker.RESTART
+        )
         assert "completed" in {client.get(id).state for id in ids}, "one task in each life at least"
 
 
 def test_a_worker_whose_slots_are_all_held_for_ever_begins_anew(
     inside: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(stuck_slots, "HOPELESS_MS", 0)
+    monkeypatch.setattr(stuck_slots, "STUCK_RESTART_MS", 0)
     monkeypatch.setattr(tracker, "STOP_GRACE_MS", 0)
     is_over = threading.Event()
     handlers = Handlers()
@@ -353,7 +358,7 @@ def test_a_worker_whose_slots_are_all_held_for_ever_begins_anew(
     with FakeBroker(inside) as broker, Client(broker.address) as client:
         for _ in range(50):  # on a busy machine the time of some is over before they begin
             client.submit("hangs", timeout=0.1, retry=Retry(max_attempts=1))
-        assert Worker(broker, handlers, slots=2, drain_ms=0).run(lambda: None) == worker.ANEW
+        assert Worker(broker, handlers, slots=2, drain_ms=0).run(lambda: None) == worker.RESTART
         is_over.set()
 
 
@@ -383,10 +388,10 @@ def test_what_hangs_at_the_end_does_not_keep_a_worker_from_a_new_life(inside: Br
     with FakeBroker(inside) as broker, Client(broker.address) as client:
         submit(client, "hangs")
         submit(client, "quick")
-        assert Worker(broker, handlers, drain_ms=0, recycling=Recycling(tasks_max=1), hangs=end).run(lambda: None) == (
-            worker.ANEW
-        )
-    assert codes[:1] == [worker.ANEW]
+        assert Worker(broker, handlers, drain_ms=0, recycling=RecyclingLimits(tasks_max=1), hangs=end).run(
+            lambda: None
+        ) == (worker.RESTART)
+    assert codes[:1] == [worker.RESTART]
 
 
 def test_resources_that_cannot_be_made_end_it_before_it_connects(inside: Broker) -> None:

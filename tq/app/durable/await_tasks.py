@@ -13,15 +13,23 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Union, get_args, get_origin
 
-from tq.app.durable.context import LOOK_MS, context_here, goes_on, has_timeout, passing, timeout_ms, waiting_context
-from tq.app.durable.effects import Act, Acts, arun, asking, napping, run, settling
-from tq.app.durable.step_call import Operation, StepFailed
+from tq.app.durable.context import (
+    SUSPEND_POLL_MS,
+    context_for_wait,
+    context_outside_step,
+    has_loop_timeout,
+    record_seen_errors,
+    replay_outcome,
+    to_timeout_ms,
+)
+from tq.app.durable.effects import Effect, Effects, arun_effects, client_call, flush_step_log, pause, run_effects
+from tq.app.durable.step_call import DurableOperation, StepFailed
 from tq.app.durable.step_keys import digest
-from tq.app.durable.submits import handle_of, own_ids, remember_undos, submitting, task_keys
-from tq.app.serialization.list_types import Results, distinct
+from tq.app.durable.submits import owned_ids, record_undos, restore_handle, submit_and_record, task_keys
+from tq.app.serialization.list_types import GroupResults, distinct
 from tq.app.workflows.handles import GroupHandle
 from tq.client.ids import to_bytes
-from tq.client.operations.outbox import outbox_here
+from tq.client.operations.outbox import current_outbox
 from tq.errors import (
     InvalidState,
     NotFound,
@@ -33,134 +41,140 @@ from tq.errors import (
     WaitTimeout,
 )
 from tq.model import step_record
-from tq.model.enums import BELIEVED
+from tq.model.enums import IMMEDIATE_UNDO_REASONS
 from tq.model.step_record import Kind
-from tq.util.event_loop import loop_here
+from tq.util.event_loop import current_loop_library
 from tq.worker.attempts.outcomes import is_futile
 from tq.worker.context import Context
-from tq.worker.durable.suspension import Awaited, Failure
+from tq.worker.durable.suspension import ActiveWait, WaitFailure
 
 if TYPE_CHECKING:
     from tq.app.handle import TaskHandle
     from tq.app.workflows.workflow import Workflow
 
-HISTORY: Final = 4  # of the parts of a task
-LOOKS_MAX: Final = 10  # waits that ask a broker at the same time; each may take a thread
-_BELIEVED: Final = frozenset(reason.name.lower() for reason in BELIEVED)
+PARTS_HISTORY: Final = 4  # of the parts of a task
+CONCURRENT_POLLS_MAX: Final = 10  # waits that ask a broker at the same time; each may take a thread
+_DEFINITIVE_REASONS: Final = frozenset(reason.name.lower() for reason in IMMEDIATE_UNDO_REASONS)
 
 
 # ---- submitted here ----------------------------------------------------------------------------------------
 
 
-def result(flow: Workflow[Any], timeout: float | None) -> Any:
+def submit_and_wait(flow: Workflow[Any], timeout: float | None) -> Any:
     """Submit it and wait for its result."""
-    if waiting_context("wait for a task") is not None and loop_here():
+    if context_for_wait("wait for a task") is not None and current_loop_library():
         raise InvalidState(
             "cannot call `result()` in an `async def` task, because it would block the event loop. Await the "
             "workflow, or use `await workflow.aresult(timeout=...)`."
         )
-    return run(_result_of_flow(flow, timeout))
+    return run_effects(_submit_and_wait(flow, timeout))
 
 
-async def aresult(flow: Workflow[Any], timeout: float | None) -> Any:
-    return await arun(_result_of_flow(flow, timeout))
+async def asubmit_and_wait(flow: Workflow[Any], timeout: float | None) -> Any:
+    return await arun_effects(_submit_and_wait(flow, timeout))
 
 
-def _result_of_flow(flow: Workflow[Any], timeout: float | None) -> Acts[Any]:
-    if outbox_here() is not None:
+def _submit_and_wait(flow: Workflow[Any], timeout: float | None) -> Effects[Any]:
+    if current_outbox() is not None:
         raise InvalidState(
             f"cannot submit {flow.name} and wait for it inside a transaction with an outbox, because it starts only "
             "after the commit. Call submit() here, and wait for the handle after the relay has delivered the task."
         )
-    context = waiting_context("wait for a task")
+    context = context_for_wait("wait for a task")
     if context is None:
-        handle = yield Act(flow.submit, flow.asubmit)
-        return (yield Act(partial(handle.result, timeout), partial(handle.aresult, timeout)))
-    hint = _returns(flow.nodes[flow.last].returns)
-    one = Operation(context, flow.name, digest(b"result\0", *task_keys(flow)), hint)
-    yield from goes_on(one)
-    is_known = one.is_known()
-    remember_undos(one, flow, is_known=is_known)
-    if one.has_ended:
-        return (yield from passing(one))
-    own = own_ids(one, flow)
-    with one, one.memory.waits.owning(*own):
+        handle = yield Effect(flow.submit, flow.asubmit)
+        return (yield Effect(partial(handle.result, timeout), partial(handle.aresult, timeout)))
+    hint = _runtime_result_hint(flow.nodes[flow.last].result_hint)
+    one = DurableOperation(context, flow.name, digest(b"result\0", *task_keys(flow)), hint)
+    yield from record_seen_errors(one)
+    is_known = one.find_record()
+    record_undos(one, flow, is_known=is_known)
+    if one.has_outcome:
+        return (yield from replay_outcome(one))
+    own = owned_ids(one, flow)
+    with one, one.step_log.waits.owning(*own):
         if is_known:
-            handle = handle_of(one, flow)
+            handle = restore_handle(one, flow)
         else:
-            handle = yield from submitting(one, flow, for_ms=timeout_ms(timeout), is_awaited=True)
-        value = yield from _awaiting(one, handle, timeout, is_own=to_bytes("id", handle.id) in own)
-        return _ended(one, handle, value)
+            handle = yield from submit_and_record(one, flow, for_ms=to_timeout_ms(timeout), is_awaited=True)
+        value = yield from _wait_durably(one, handle, timeout, is_own=to_bytes("id", handle.id) in own)
+        return _record_result(one, handle, value)
 
 
 # ---- submitted before --------------------------------------------------------------------------------------
 
 
-def gives_way() -> Context | None:
+def current_durable_context() -> Context | None:
     """Of the function that runs here, if it remembers: only such a one may run again because it waits."""
-    context = context_here()
+    context = context_outside_step()
     return None if context is None or context.channel is None or context.memory is None else context
 
 
-def result_of(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Any:
-    return run(_result_of_handle(context, handle, timeout))
+def wait_for_handle(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Any:
+    return run_effects(_wait_for_handle(context, handle, timeout))
 
 
-async def aresult_of(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Any:
-    return await arun(_result_of_handle(context, handle, timeout))
+async def await_handle(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Any:
+    return await arun_effects(_wait_for_handle(context, handle, timeout))
 
 
-def _result_of_handle(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Acts[Any]:
-    name, *hint = _declared(handle)
-    one = Operation(context, name, digest(b"handle\0", to_bytes("id", handle.id)), *hint)
-    yield from goes_on(one)
-    is_known = one.is_known()
-    if one.has_ended:
-        return (yield from passing(one))
+def _wait_for_handle(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Effects[Any]:
+    name, *hint = _name_and_result_hint(handle)
+    one = DurableOperation(context, name, digest(b"handle\0", to_bytes("id", handle.id)), *hint)
+    yield from record_seen_errors(one)
+    is_known = one.find_record()
+    if one.has_outcome:
+        return (yield from replay_outcome(one))
     with one:
         if not is_known:
             ids = [to_bytes("id", handle.id)]
-            one.memory.write(step_record.tasks(one.key, one.name, ids, timeout_ms(timeout), is_open=True))
-        value = yield from _awaiting(one, handle, timeout, is_own=False)
-        return _ended(one, handle, value, is_typed=bool(hint))
+            one.step_log.append(step_record.encode_tasks(one.key, one.name, ids, to_timeout_ms(timeout), is_open=True))
+        value = yield from _wait_durably(one, handle, timeout, is_own=False)
+        return _record_result(one, handle, value, is_typed=bool(hint))
 
 
-def _declared(handle: TaskHandle[Any]) -> list[Any]:
+def _name_and_result_hint(handle: TaskHandle[Any]) -> list[Any]:
     """Its name, and the type of its result if that is known here."""
     if isinstance(handle, GroupHandle):
-        return ["group", *([] if handle.returns is None else [_returns(handle.returns)])]
+        return ["group", *([] if handle.returns is None else [_runtime_result_hint(handle.returns)])]
     return ["task"] if handle.definition is None else [handle.definition.name, handle.definition.result_hint]
 
 
 # ---- both --------------------------------------------------------------------------------------------------
 
 
-def _awaiting(one: Operation, handle: TaskHandle[Any], timeout: float | None, *, is_own: bool) -> Acts[Any]:
+def _wait_durably(
+    one: DurableOperation, handle: TaskHandle[Any], timeout: float | None, *, is_own: bool
+) -> Effects[Any]:
     """Its result. The time-out counts from when the wait was remembered; anew if what had failed it is retried."""
-    memory, id, for_ms = one.memory, to_bytes("id", handle.id), timeout_ms(timeout)
-    is_anew = one.has_failed and (yield from _retrying(one, handle))
+    memory, id, for_ms = one.step_log, to_bytes("id", handle.id), to_timeout_ms(timeout)
+    is_anew = one.has_failed and (yield from _retry_awaited_task(one, handle))
     if is_anew:
-        memory.write(step_record.tasks(one.key, one.name, [id], for_ms, is_open=True))
+        memory.append(step_record.encode_tasks(one.key, one.name, [id], for_ms, is_open=True))
     if one.kind is Kind.TASKS and not is_anew:
         ends_ms = one.ends_ms
     else:
-        yield settling(memory)
+        yield flush_step_log(memory)
         ends_ms = None if for_ms is None else memory.stored_ms + for_ms
-    with memory.waits.awaiting(Awaited({id: is_own}, ends_ms, has_timeout())):
+    with memory.waits.awaiting(ActiveWait({id: is_own}, ends_ms, has_loop_timeout())):
         while True:
-            left_ms = LOOK_MS if ends_ms is None else max(0, ends_ms - memory.log_ms)
-            look_ms = min(LOOK_MS, left_ms, LOOK_MS if memory.waits.patience_ms is None else memory.waits.patience_ms)
-            if memory.waits.looks >= LOOKS_MAX and look_ms:
-                yield napping(memory, look_ms / 1000)
-                memory.waits.check_patience()
+            left_ms = SUSPEND_POLL_MS if ends_ms is None else max(0, ends_ms - memory.log_ms)
+            look_ms = min(
+                SUSPEND_POLL_MS,
+                left_ms,
+                SUSPEND_POLL_MS if memory.waits.suspend_in_ms is None else memory.waits.suspend_in_ms,
+            )
+            if memory.waits.active_polls >= CONCURRENT_POLLS_MAX and look_ms:
+                yield pause(memory, look_ms / 1000)
+                memory.waits.suspend_if_idle()
                 continue
-            memory.waits.looks += 1
+            memory.waits.active_polls += 1
             try:
                 seconds = look_ms / 1000
-                return (yield Act(partial(handle.result_here, seconds), partial(handle.aresult_here, seconds)))
+                return (yield Effect(partial(handle.result_here, seconds), partial(handle.aresult_here, seconds)))
             except (TaskFailed, TaskCancelled, TaskExpired, TaskSkipped) as error:
-                row = step_record.tasks(one.key, one.name, [id], None, ends_ms, has_failed=True, is_open=True)
-                memory.waits.failures.append(Failure(error, row, _is_over(error)))
+                row = step_record.encode_tasks(one.key, one.name, [id], None, ends_ms, has_failed=True, is_open=True)
+                memory.waits.failures.append(WaitFailure(error, row, _is_definitive(error)))
                 raise
             except WaitTimeout:
                 if not left_ms:
@@ -170,47 +184,47 @@ def _awaiting(one: Operation, handle: TaskHandle[Any], timeout: float | None, *,
                         detail={"id": handle.id},
                     ) from None
             finally:
-                memory.waits.looks -= 1
-            memory.waits.check_patience()
+                memory.waits.active_polls -= 1
+            memory.waits.suspend_if_idle()
 
 
-def _ended(one: Operation, handle: TaskHandle[Any], value: Any, *, is_typed: bool = True) -> Any:
+def _record_result(one: DurableOperation, handle: TaskHandle[Any], value: Any, *, is_typed: bool = True) -> Any:
     """Its result is remembered. If it cannot be, as errors of a group whose types nobody has declared, that it has
     ended is: each run asks for it again."""
     if is_typed:
         try:
-            return one.returned(value)
+            return one.record_result(value)
         except StepFailed:
             pass
     if one.is_open:
-        one.memory.write(step_record.tasks(one.key, one.name, [to_bytes("id", handle.id)]))
+        one.step_log.append(step_record.encode_tasks(one.key, one.name, [to_bytes("id", handle.id)]))
     return value
 
 
-def _is_over(error: TqError) -> bool:
+def _is_definitive(error: TqError) -> bool:
     """Somebody has said so of what was waited for."""
     if isinstance(error, TaskCancelled):
         return True
-    return error.detail.get("reason") in _BELIEVED and not is_futile(str(error.detail.get("error_type")))
+    return error.detail.get("reason") in _DEFINITIVE_REASONS and not is_futile(str(error.detail.get("error_type")))
 
 
-def _retrying(one: Operation, handle: TaskHandle[Any]) -> Acts[bool]:
+def _retry_awaited_task(one: DurableOperation, handle: TaskHandle[Any]) -> Effects[bool]:
     """It had failed the function. Whether that was retried since, and so is this now: not if its worker died before it
     could say so."""
-    task = yield asking(handle.app, "get", one.memory.context.id, parts=HISTORY, linearizable=True)
+    task = yield client_call(handle.app, "get", one.step_log.context.id, parts=PARTS_HISTORY, linearizable=True)
     ends = [attempt.ended_at or 0 for attempt in task.history if attempt.outcome == "failed"]
-    if all(round(end * 1000) < one.known_ms for end in ends):
+    if all(round(end * 1000) < one.recorded_ms for end in ends):
         return False
     try:
-        yield Act(handle.retry, handle.aretry)
+        yield Effect(handle.retry, handle.aretry)
     except (InvalidState, NotFound):  # somebody did it already, or it is gone
         pass
     return True
 
 
-def _returns(hint: Any) -> Any:
+def _runtime_result_hint(hint: Any) -> Any:
     """As results come: those of a group as a list."""
-    if get_origin(hint) is not Results:
+    if get_origin(hint) is not GroupResults:
         return hint
-    types = distinct(_returns(part) for part in get_args(hint) if part is not Ellipsis)
+    types = distinct(_runtime_result_hint(part) for part in get_args(hint) if part is not Ellipsis)
     return list[Union[tuple(types)]] if types else list  # type: ignore[misc]  # noqa: UP007 - of any objects

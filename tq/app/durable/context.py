@@ -7,73 +7,73 @@ import sys
 from typing import Any, Final
 
 from tq import limits
-from tq.app.durable.effects import FOREVER, TURN, Acts
-from tq.app.durable.step_call import Operation
+from tq.app.durable.effects import WAIT_FOREVER, YIELD_TO_LOOP, Effects
+from tq.app.durable.step_call import DurableOperation
 from tq.client.validation import to_ms
 from tq.errors import InvalidState
-from tq.util.event_loop import loop_here
+from tq.util.event_loop import current_loop_library
 from tq.worker.context import CURRENT, Context
-from tq.worker.durable.branches import STEP
+from tq.worker.durable.branches import CURRENT_STEP
 
-LOOK_MS: Final = 1_000  # between two looks at whether the function may be put aside
+SUSPEND_POLL_MS: Final = 1_000  # between two looks at whether the function may be put aside
 
 
-def context_here() -> Context | None:
+def context_outside_step() -> Context | None:
     """Of the function that runs here, if it is not in a step, which does all again or nothing."""
-    return None if STEP.get() is not None else CURRENT.get(None)
+    return None if CURRENT_STEP.get() is not None else CURRENT.get(None)
 
 
-def waiting_context(what: str) -> Context | None:
+def context_for_wait(what: str) -> Context | None:
     """None: no handler runs here. Raises InvalidState."""
     context = CURRENT.get(None)
-    if STEP.get() is not None and context is not None and context.channel is not None:
+    if CURRENT_STEP.get() is not None and context is not None and context.channel is not None:
         raise InvalidState(
             f"cannot {what} inside a step, because a step cannot be suspended. Move the wait into the task function."
         )
     return None if context is None or context.channel is None else context
 
 
-def goes_on(one: Operation) -> Acts[None]:
+def record_seen_errors(one: DurableOperation) -> Effects[None]:
     """To this operation. What it has seen of those before is remembered, unless that is about to end it."""
-    if one.has_seen():
-        yield TURN
-        one.remember_seen()
+    if one.has_seen_errors():
+        yield YIELD_TO_LOOP
+        one.record_seen_errors()
 
 
-def passing(one: Operation) -> Acts[Any]:
+def replay_outcome(one: DurableOperation) -> Effects[Any]:
     """What has ended in an earlier run ends so again."""
-    if one.was_cut:
-        yield FOREVER
-    for _ in one.turns():
-        yield TURN
-    return one.again()
+    if one.was_interrupted:
+        yield WAIT_FOREVER
+    for _ in one.catch_up_turns():
+        yield YIELD_TO_LOOP
+    return one.replay()
 
 
-def timeout_ms(timeout: float | None) -> int | None:
+def to_timeout_ms(timeout: float | None) -> int | None:
     """Raises InvalidRequest."""
     return None if timeout is None else min(to_ms("timeout", timeout), limits.DURATION_MS_MAX)
 
 
-def has_timeout() -> bool:
+def has_loop_timeout() -> bool:
     """Something of the event loop cuts this wait off at a time, which would begin anew with each run."""
-    loop = loop_here()
+    loop = current_loop_library()
     if loop is None:
         return False
     scopes: Any = sys.modules.get("trio" if loop == "trio" else "anyio")
     if scopes is not None and scopes.current_effective_deadline() < math.inf:
         return True
-    return loop == "asyncio" and _has_timeout_of_asyncio()
+    return loop == "asyncio" and _has_asyncio_timeout()
 
 
-def _has_timeout_of_asyncio() -> bool:
+def _has_asyncio_timeout() -> bool:
     asyncio: Any = sys.modules["asyncio"]
     timers = getattr(asyncio.get_running_loop(), "_scheduled", ())
-    return any(_cuts_off(asyncio, timer) for timer in timers if not timer.cancelled())
+    return any(_is_own_timeout(asyncio, timer) for timer in timers if not timer.cancelled())
 
 
-def _cuts_off(asyncio: Any, timer: Any) -> bool:
+def _is_own_timeout(asyncio: Any, timer: Any) -> bool:
     """It is a time-out, and of this function, which shares the loop with others; not of a step, which keeps its own."""
     call, variables = getattr(timer, "_callback", None), getattr(timer, "_context", {})
     is_of_wait = getattr(call, "__name__", "") == "_release_waiter"  # of asyncio.wait, and wait_for of Python 3.11
     is_timeout = is_of_wait or isinstance(getattr(call, "__self__", None), asyncio.Timeout)
-    return is_timeout and variables.get(CURRENT) is CURRENT.get() and variables.get(STEP) is None
+    return is_timeout and variables.get(CURRENT) is CURRENT.get() and variables.get(CURRENT_STEP) is None

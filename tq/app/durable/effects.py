@@ -9,10 +9,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
 from tq.app.effects import adrive, drive
-from tq.util.event_loop import loop_here
-from tq.worker.attempts.checkpoints import event_here
-from tq.worker.durable.flush import asettle, settle
-from tq.worker.durable.step_log import Memory
+from tq.util.event_loop import current_loop_library
+from tq.worker.attempts.checkpoints import create_loop_event
+from tq.worker.durable.flush import aflush, flush
+from tq.worker.durable.step_log import StepLog
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -20,59 +20,59 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Act(NamedTuple):
+class Effect(NamedTuple):
     """``do`` blocks its thread, ``ado`` is awaited."""
 
-    do: Callable[[], Any]
-    ado: Callable[[], Awaitable[Any]]
+    run: Callable[[], Any]
+    arun: Callable[[], Awaitable[Any]]
 
 
-Acts = Generator[Act, Any, T]
+Effects = Generator[Effect, Any, T]
 
 
-def run(acts: Acts[T]) -> T:
-    return drive(acts, lambda act: act.do())
+def run_effects(acts: Effects[T]) -> T:
+    return drive(acts, lambda act: act.run())
 
 
-async def arun(acts: Acts[T]) -> T:
-    return await adrive(acts, lambda act: act.ado())
+async def arun_effects(acts: Effects[T]) -> T:
+    return await adrive(acts, lambda act: act.arun())
 
 
-def asking(app: App, verb: str, *args: Any, **kwargs: Any) -> Act:
+def client_call(app: App, verb: str, *args: Any, **kwargs: Any) -> Effect:
     """A verb of the client."""
-    return Act(lambda: getattr(app.client, verb)(*args, **kwargs), partial(app.ask, verb, *args, **kwargs))
+    return Effect(lambda: getattr(app.client, verb)(*args, **kwargs), partial(app.ask, verb, *args, **kwargs))
 
 
-def settling(memory: Memory) -> Act:
+def flush_step_log(memory: StepLog) -> Effect:
     """Until all is stored."""
-    return Act(partial(settle, memory), partial(asettle, memory))
+    return Effect(partial(flush, memory), partial(aflush, memory))
 
 
-def napping(memory: Memory, seconds: float) -> Act:
-    return Act(partial(memory.context.wait_cancelled, seconds), partial(nap, seconds))
+def pause(memory: StepLog, seconds: float) -> Effect:
+    return Effect(partial(memory.context.wait_cancelled, seconds), partial(async_sleep, seconds))
 
 
 # ---- on event loops -----------------------------------------------------------------------------------------
 
 
-async def nap(seconds: float) -> None:
-    module: Any = sys.modules[loop_here() or "asyncio"]
+async def async_sleep(seconds: float) -> None:
+    module: Any = sys.modules[current_loop_library() or "asyncio"]
     await module.sleep(seconds)
 
 
-async def turn() -> None:
+async def yield_to_loop() -> None:
     """Let the event loop cut this off, if it is about to."""
-    if loop_here() == "trio":
+    if current_loop_library() == "trio":
         await sys.modules["trio"].lowlevel.checkpoint()
     else:
         await sys.modules["asyncio"].sleep(0)
 
 
-async def forever() -> None:
+async def wait_forever() -> None:
     """Until what cut it off does so again."""
-    event, _post = event_here()
+    event, _post = create_loop_event()
     await event.wait()
 
 
-TURN: Final = Act(lambda: None, turn)
-FOREVER: Final = Act(lambda: None, forever)
+YIELD_TO_LOOP: Final = Effect(lambda: None, yield_to_loop)
+WAIT_FOREVER: Final = Effect(lambda: None, wait_forever)

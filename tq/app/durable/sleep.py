@@ -6,16 +6,22 @@ from collections.abc import Awaitable, Generator
 from datetime import datetime, timedelta
 from typing import Any
 
-from tq.app.durable.context import LOOK_MS, goes_on, has_timeout, passing, waiting_context
-from tq.app.durable.effects import Acts, arun, nap, napping, run, settling
-from tq.app.durable.step_call import Operation
+from tq.app.durable.context import (
+    SUSPEND_POLL_MS,
+    context_for_wait,
+    has_loop_timeout,
+    record_seen_errors,
+    replay_outcome,
+)
+from tq.app.durable.effects import Effects, arun_effects, async_sleep, flush_step_log, pause, run_effects
+from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
 from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.system import RealClock
-from tq.util.event_loop import loop_here
+from tq.util.event_loop import current_loop_library
 from tq.worker.context import Context
-from tq.worker.durable.suspension import Awaited
+from tq.worker.durable.suspension import ActiveWait
 
 
 def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
@@ -42,45 +48,45 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
             await send_mail.task(to, "How is it going?")
         ```
     """
-    for_ms, until_ms = _time(until)
-    context = waiting_context("call `sleep()`")
+    for_ms, until_ms = _parse_until(until)
+    context = context_for_wait("call `sleep()`")
     if context is None:
         seconds = ((for_ms or 0) if until_ms is None else max(0, until_ms - RealClock().wall_ms())) / 1000
-        if loop_here():
-            return nap(seconds)
+        if current_loop_library():
+            return async_sleep(seconds)
         Context(bytes(16), "sleep", "", 1, 0, 0, None, {}).wait_cancelled(seconds)
-        return _Done()
-    if loop_here():
-        return _asleep(context, for_ms, until_ms)
-    one = Operation(context, "sleep", _sleep_key(for_ms, until_ms))
-    run(_sleeping(one, for_ms, until_ms))
-    return _Done()
+        return _CompletedAwaitable()
+    if current_loop_library():
+        return _asleep_durably(context, for_ms, until_ms)
+    one = DurableOperation(context, "sleep", _sleep_key(for_ms, until_ms))
+    run_effects(_sleep_durably(one, for_ms, until_ms))
+    return _CompletedAwaitable()
 
 
-async def _asleep(context: Context, for_ms: int | None, until_ms: int | None) -> None:
-    one = Operation(context, "sleep", _sleep_key(for_ms, until_ms))
-    await arun(_sleeping(one, for_ms, until_ms))
+async def _asleep_durably(context: Context, for_ms: int | None, until_ms: int | None) -> None:
+    one = DurableOperation(context, "sleep", _sleep_key(for_ms, until_ms))
+    await arun_effects(_sleep_durably(one, for_ms, until_ms))
 
 
-def _sleeping(one: Operation, for_ms: int | None, until_ms: int | None) -> Acts[None]:
-    memory = one.memory
-    yield from goes_on(one)
-    is_known = one.is_known()
-    if one.has_ended:  # only a time-out ends it before its time
-        yield from passing(one)
+def _sleep_durably(one: DurableOperation, for_ms: int | None, until_ms: int | None) -> Effects[None]:
+    memory = one.step_log
+    yield from record_seen_errors(one)
+    is_known = one.find_record()
+    if one.has_outcome:  # only a time-out ends it before its time
+        yield from replay_outcome(one)
     if is_known:
         ends_ms = one.ends_ms or 0
     else:
-        memory.write(step_record.sleep(one.key, for_ms, until_ms))
-        yield settling(memory)
+        memory.append(step_record.encode_sleep(one.key, for_ms, until_ms))
+        yield flush_step_log(memory)
         ends_ms = memory.stored_ms + (for_ms or 0) if until_ms is None else until_ms
-    with one, memory.waits.awaiting(Awaited({}, ends_ms, has_timeout())):
+    with one, memory.waits.awaiting(ActiveWait({}, ends_ms, has_loop_timeout())):
         while (left_ms := ends_ms - memory.log_ms) > 0:
-            memory.waits.check_patience()
-            yield napping(memory, min(left_ms, LOOK_MS) / 1000)
+            memory.waits.suspend_if_idle()
+            yield pause(memory, min(left_ms, SUSPEND_POLL_MS) / 1000)
 
 
-def _time(until: float | timedelta | datetime) -> tuple[int | None, int | None]:
+def _parse_until(until: float | timedelta | datetime) -> tuple[int | None, int | None]:
     """(so long, until when) in ms. Raises InvalidRequest."""
     if isinstance(until, datetime):
         if until.tzinfo is None:
@@ -95,10 +101,10 @@ def _time(until: float | timedelta | datetime) -> tuple[int | None, int | None]:
 
 def _sleep_key(for_ms: int | None, until_ms: int | None) -> bytes:
     """Also by the step before it. Not by a time, which may be reckoned from now."""
-    return digest(b"sleep\0", str(for_ms).encode(), b"\0", Operation.before())
+    return digest(b"sleep\0", str(for_ms).encode(), b"\0", DurableOperation.previous_key())
 
 
-class _Done:
+class _CompletedAwaitable:
     def __await__(self) -> Generator[Any, None, None]:
         return
         yield

@@ -13,40 +13,42 @@ from contextvars import Context as Variables
 from contextvars import copy_context
 from typing import Any, Generic, ParamSpec, Protocol, TypeVar, overload
 
-from tq.app.durable.effects import forever, turn
+from tq.app.durable.effects import wait_forever, yield_to_loop
 from tq.app.durable.serialization import decode
-from tq.app.durable.step_call import Call
-from tq.app.durable.step_identity import PLAIN, Identity, Key
-from tq.app.durable.undo import finding, is_undo
-from tq.app.effects import run
+from tq.app.durable.step_call import StepCall
+from tq.app.durable.step_identity import JSON_CODEC, StepIdentity, StepKey
+from tq.app.durable.undo import find_compensated_step, is_undo
+from tq.app.effects import run_requests
 from tq.app.task import BoundTask
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.system import RealRandom
-from tq.util.event_loop import loop_here
+from tq.util.event_loop import current_loop_library
 from tq.worker.context import CURRENT, Context, current, is_worker
-from tq.worker.durable.branches import STEP, Branch, branch_here, enter_thread
-from tq.worker.durable.flush import asettle, settle
-from tq.worker.handlers import returns_coroutine
+from tq.worker.durable.branches import CURRENT_STEP, Branch, current_branch, enter_thread
+from tq.worker.durable.flush import aflush, flush
+from tq.worker.handlers import is_async_callable
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class _Step(Generic[P, R]):
+class _BaseStep(Generic[P, R]):
     """What both kinds have in common."""
 
-    def __init__(self, function: Callable[..., Any], key: Key | None, undo: BoundTask[..., Any] | None = None) -> None:
+    def __init__(
+        self, function: Callable[..., Any], key: StepKey | None, undo: BoundTask[..., Any] | None = None
+    ) -> None:
         wrapper: Any = self
         functools.update_wrapper(wrapper, function)
         self.function = function
         self.key = key
         self.undo = undo
-        self.identity = Identity(function, _name_of(function, key), key)
-        self._maker: Branch | None = None
-        self._made_in: Variables | None = None
+        self.identity = StepIdentity(function, _step_name(function, key), key)
+        self._creator_branch: Branch | None = None
+        self._creator_variables: Variables | None = None
         if CURRENT.get(None) is not None:
-            self._maker = branch_here()
-            self._made_in = copy_context()
+            self._creator_branch = current_branch()
+            self._creator_variables = copy_context()
 
     def __repr__(self) -> str:
         return f"<step {self.identity.name}>"
@@ -55,7 +57,7 @@ class _Step(Generic[P, R]):
         """As a method."""
         return self if instance is None else type(self)(self.function.__get__(instance, owner), self.key, self.undo)
 
-    def _context(self) -> Context | None:
+    def _recording_context(self) -> Context | None:
         """Of the task whose step this is. None: of none, or it is a plain call within another step."""
         context = CURRENT.get(None)
         if context is None and is_worker():
@@ -64,7 +66,7 @@ class _Step(Generic[P, R]):
                 "step in your own thread, wrap the function with `step()` inside the task, as in `pool.map(step(f), "
                 "files)`."
             )
-        if STEP.get() is None:
+        if CURRENT_STEP.get() is None:
             return context
         if self.undo is not None and context is not None and context.channel is not None:
             raise InvalidState(
@@ -90,78 +92,78 @@ class _Step(Generic[P, R]):
                 "`undo` task"
             )
         if context.undone is None:
-            context.undone = run(self.undo.app, finding(context))
+            context.undone = run_requests(self.undo.app, find_compensated_step(context))
         for one in context.undone:
             hint = self.identity.definition.result_hint
-            found: R = decode(context.codec or PLAIN, one.result_content_type or "", one.result or b"", hint)
+            found: R = decode(context.codec or JSON_CODEC, one.result_content_type or "", one.result or b"", hint)
             return found
         return None
 
 
-class Step(_Step[P, R]):
+class Step(_BaseStep[P, R]):
     """A step that wraps a ``def`` function. Call it with the function's arguments."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        if self._made_in is not None and CURRENT.get(None) is None:  # in a thread of the handler's own
-            return self._made_in.copy().run(self._sent, *args, **kwargs)
-        context = self._context()
+        if self._creator_variables is not None and CURRENT.get(None) is None:  # in a thread of the handler's own
+            return self._creator_variables.copy().run(self._call_from_thread, *args, **kwargs)
+        context = self._recording_context()
         if context is None:
-            with alone(self.identity.name):
+            with standalone_context(self.identity.name):
                 return self.function(*args, **kwargs)  # type: ignore[no-any-return]
-        if loop_here():
+        if current_loop_library():
             raise InvalidState(
                 f"cannot call step {self.identity.name} in an `async def` task: it is a `def` function and would "
                 "block the event loop. Run it in a thread with `asyncio.to_thread(step(f), ...)`, or with "
                 "`to_thread.run_sync` from trio or anyio."
             )
         _check_transaction(self.identity.name)
-        call = Call(self.identity, context, args, kwargs, self._maker)
-        if call.has_seen():
-            call.remember_seen()
-        if call.is_known():
-            return call.again()  # type: ignore[no-any-return]
+        call = StepCall(self.identity, context, args, kwargs, self._creator_branch)
+        if call.has_seen_errors():
+            call.record_seen_errors()
+        if call.find_record():
+            return call.replay()  # type: ignore[no-any-return]
         if self.undo is not None:
-            call.remember_undo(self.undo, args, kwargs)
-        settle(call.memory)
+            call.record_undo(self.undo, args, kwargs)
+        flush(call.step_log)
         with call:
-            return call.returned(self.function(*args, **kwargs))  # type: ignore[no-any-return]
+            return call.record_result(self.function(*args, **kwargs))  # type: ignore[no-any-return]
 
-    def _sent(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        enter_thread(self._maker)
+    def _call_from_thread(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        enter_thread(self._creator_branch)
         return self(*args, **kwargs)
 
 
-class AsyncStep(_Step[P, R]):
+class AsyncStep(_BaseStep[P, R]):
     """A step that wraps an ``async def`` function. Call it with the function's arguments, and await the result."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         if CURRENT.get(None) is not None:
-            branch_here()  # so that a task which is made of this call knows who has started it
+            current_branch()  # so that a task which is made of this call knows who has started it
         return self._run(*args, **kwargs)
 
     async def _run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        context = self._context()
+        context = self._recording_context()
         if context is None:
-            with alone(self.identity.name):
+            with standalone_context(self.identity.name):
                 return await self.function(*args, **kwargs)  # type: ignore[no-any-return]
-        call = Call(self.identity, context, args, kwargs)
-        if call.has_seen():
-            await turn()  # a nursery may be about to hand them on, and to end this
-            call.remember_seen()
-        if call.is_known():
-            if call.was_cut:
-                await forever()
-            for _ in call.turns():
-                await turn()
-            return call.again()  # type: ignore[no-any-return]
+        call = StepCall(self.identity, context, args, kwargs)
+        if call.has_seen_errors():
+            await yield_to_loop()  # a nursery may be about to hand them on, and to end this
+            call.record_seen_errors()
+        if call.find_record():
+            if call.was_interrupted:
+                await wait_forever()
+            for _ in call.catch_up_turns():
+                await yield_to_loop()
+            return call.replay()  # type: ignore[no-any-return]
         if self.undo is not None:
-            call.remember_undo(self.undo, args, kwargs)
-        await asettle(call.memory)
+            call.record_undo(self.undo, args, kwargs)
+        await aflush(call.step_log)
         with call:
-            return call.returned(await self.function(*args, **kwargs))  # type: ignore[no-any-return]
+            return call.record_result(await self.function(*args, **kwargs))  # type: ignore[no-any-return]
 
 
-class Declare(Protocol):
+class StepDecorator(Protocol):
     """The decorator that ``step(key=...)`` returns."""
 
     @overload
@@ -171,7 +173,7 @@ class Declare(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Step[P, R]: ...
 
 
-class DeclareUndone(Protocol[P]):
+class UndoStepDecorator(Protocol[P]):
     """The decorator that ``step(undo=...)`` returns. The function must have the same parameters as the compensation."""
 
     @overload
@@ -190,18 +192,18 @@ def step(function: Callable[P, R], /) -> Step[P, R]: ...
 
 
 @overload
-def step(*, undo: BoundTask[P, Any], key: Key | None = None) -> DeclareUndone[P]: ...
+def step(*, undo: BoundTask[P, Any], key: StepKey | None = None) -> UndoStepDecorator[P]: ...
 
 
 @overload
-def step(*, key: Key | None = None) -> Declare: ...
+def step(*, key: StepKey | None = None) -> StepDecorator: ...
 
 
 def step(
     function: Callable[..., Any] | None = None,
     /,
     *,
-    key: Key | None = None,
+    key: StepKey | None = None,
     undo: BoundTask[..., Any] | None = None,
 ) -> Any:
     """Make a function a step of a durable task, as ``@step`` or ``step(function)(...)``.
@@ -243,24 +245,24 @@ def step(
         ```
     """
 
-    def declare(function: Callable[..., Any]) -> _Step[..., Any]:
-        return (AsyncStep if returns_coroutine(function) else Step)(function, key, undo)
+    def declare(function: Callable[..., Any]) -> _BaseStep[..., Any]:
+        return (AsyncStep if is_async_callable(function) else Step)(function, key, undo)
 
     return declare if function is None else declare(function)
 
 
 @contextmanager
-def alone(name: str) -> Iterator[None]:
+def standalone_context(name: str) -> Iterator[None]:
     """Round a step outside of a worker, where ``current()`` works and leads nowhere."""
     if CURRENT.get(None) is not None:
         yield
         return
     id = RealRandom().bytes(16)
-    context, step = CURRENT.set(Context(id, name, "", 1, 0, 0, None, {})), STEP.set(lambda: id)
+    context, step = CURRENT.set(Context(id, name, "", 1, 0, 0, None, {})), CURRENT_STEP.set(lambda: id)
     try:
         yield
     finally:
-        STEP.reset(step)
+        CURRENT_STEP.reset(step)
         CURRENT.reset(context)
 
 
@@ -277,7 +279,7 @@ def _check_transaction(name: str) -> None:
             )
 
 
-def _name_of(function: Any, key: Key | None) -> str:
+def _step_name(function: Any, key: StepKey | None) -> str:
     """Without its module, so that it may move. Raises InvalidRequest."""
     name = getattr(function, "__qualname__", None) or getattr(function, "__name__", None)
     if key is None and (name is None or "<" in name):

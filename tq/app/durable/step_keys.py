@@ -14,7 +14,7 @@ def digest(*parts: bytes) -> bytes:
     return blake2b(b"".join(parts), digest_size=KEY_BYTES).digest()
 
 
-def counted(key: bytes, count: int) -> bytes:
+def occurrence_key(key: bytes, count: int) -> bytes:
     """Of an equal call, behind so many others."""
     return digest(key, count.to_bytes(4)) if count else key
 
@@ -22,7 +22,7 @@ def counted(key: bytes, count: int) -> bytes:
 def task_key(type: str, payload: bytes, after: str = "") -> bytes:
     """Of a call of a task; dicts in any order. after: what it waits for in its workflow."""
     try:
-        payload = dumps(json.loads(payload))
+        payload = dump_canonical_json(json.loads(payload))
     except ValueError:  # of another codec
         pass
     return digest(*[len(part).to_bytes(4) + part for part in (type.encode(), payload, after.encode())])
@@ -32,7 +32,7 @@ def group_key(name: str) -> bytes:
     return digest(name.encode())
 
 
-def many_key(type: str, payloads: Iterable[bytes]) -> bytes:
+def batch_key(type: str, payloads: Iterable[bytes]) -> bytes:
     """Of calls of one task, which may be many: as they are."""
     made = blake2b(b"many\0" + type.encode() + b"\0", digest_size=KEY_BYTES)
     for payload in payloads:
@@ -45,6 +45,6 @@ def submit_key(tasks: Iterable[bytes]) -> bytes:
     return digest(b"submit\0", *tasks)
 
 
-def dumps(plain: Any) -> bytes:
+def dump_canonical_json(plain: Any) -> bytes:
     """JSON in one order."""
     return json.dumps(plain, sort_keys=True, ensure_ascii=False, separators=(",", ":")).encode()

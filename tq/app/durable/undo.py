@@ -5,7 +5,7 @@ from __future__ import annotations
 from tq.app.effects import Request, Requests
 from tq.client.operations.steps import StepInfo
 from tq.errors import NotFound
-from tq.model.enums import AGAIN_HEADER, STEP_HEADER
+from tq.model.enums import RUN_AGAIN_HEADER, STEP_HEADER
 from tq.worker.context import Context
 
 
@@ -13,11 +13,11 @@ def is_undo(context: Context) -> bool:
     return context.inputs is not None and STEP_HEADER in context.headers
 
 
-def finding(context: Context) -> Requests[list[StepInfo]]:
+def find_compensated_step(context: Context) -> Requests[list[StepInfo]]:
     """The step, if it has returned. context: of its undo."""
     assert context.inputs is not None
     id, cursor, key = context.inputs.rows[0][1], None, None
-    undos = yield from _runs(context)
+    undos = yield from _find_undo_ids(context)
     while True:
         page = yield Request("steps", id, cursor=cursor)
         for step in page.steps:
@@ -30,14 +30,14 @@ def finding(context: Context) -> Requests[list[StepInfo]]:
         cursor = page.cursor
 
 
-def _runs(context: Context) -> Requests[set[str]]:
+def _find_undo_ids(context: Context) -> Requests[set[str]]:
     """Ids of this undo, and of those that it runs again: the first one is the step's."""
-    ids, before = {context.id}, context.headers.get(AGAIN_HEADER)
+    ids, before = {context.id}, context.headers.get(RUN_AGAIN_HEADER)
     while before is not None and before not in ids:
         ids.add(before)
         try:
             task = yield Request("get", before)
         except NotFound:
             break
-        before = task.headers.get(AGAIN_HEADER)
+        before = task.headers.get(RUN_AGAIN_HEADER)
     return ids

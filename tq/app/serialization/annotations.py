@@ -30,7 +30,7 @@ def annotations_of(kind: type) -> dict[str, Any]:
     return inspect.get_annotations(kind)
 
 
-class Signed:
+class SignatureProxy:
     """Plays a function for those who ask for its signature alone."""
 
     def __init__(self, function: Callable[..., Any]) -> None:

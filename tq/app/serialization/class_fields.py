@@ -11,55 +11,58 @@ from types import ModuleType
 from typing import Any, Final, get_args, get_origin
 
 from tq.app.serialization.annotations import annotations_of
-from tq.app.serialization.json_values import Unfit
+from tq.app.serialization.json_values import ConversionError
 
-Variables = dict[Any, Any]
+TypeVariables = dict[Any, Any]
 """TypeVar -> what stands for it."""
 
 
-class Unknown(Unfit):
+class UnresolvedTypeError(ConversionError):
     """A hint names what is not there, or not yet."""
 
 
-class Names:
+class Namespace:
     """Stands in ``Annotated``, beside a type that names itself
     (``Json = list["Json"] | str``): where its names are found."""
 
     def __init__(self, found: dict[str, Any]) -> None:
-        self.found = found
+        self.names = found
 
 
-def evaluated(annotation: Any, names: dict[str, Any]) -> Any:
+def evaluate_annotation(annotation: Any, names: dict[str, Any]) -> Any:
     """As a type, with all that is quoted. Raises NameError, and what else evaluating it does."""
     holder = type("Holder", (), {"__annotations__": {"hint": annotation}})
-    return _with_names(typing.get_type_hints(holder, names, names, include_extras=True)["hint"], names)
+    return _attach_namespace(typing.get_type_hints(holder, names, names, include_extras=True)["hint"], names)
 
 
-def _with_names(hint: Any, names: dict[str, Any]) -> Any:
+def _attach_namespace(hint: Any, names: dict[str, Any]) -> Any:
     """``get_type_hints`` leaves a name quoted where it stands in itself."""
-    return typing.Annotated[hint, Names(names)] if "ForwardRef(" in repr(hint) else hint
+    return typing.Annotated[hint, Namespace(names)] if "ForwardRef(" in repr(hint) else hint
 
 
-def types_of(hint: Any) -> dict[str, Any]:
+def field_types(hint: Any) -> dict[str, Any]:
     """Field -> type, of a dataclass, attrs class, TypedDict or NamedTuple. Raises Unknown."""
     kind = get_origin(hint) or hint
     try:
-        found = _hints(kind)
+        found = _get_class_hints(kind)
     except NameError as error:
         why = f"{kind.__name__} has a field whose type cannot be found ({error}). Import the type at run time, not only under `TYPE_CHECKING`"
         home = sys.modules.get(kind.__module__)
-        is_lost = home is not None and error.name is not None and is_for_checkers(home, error.name)
-        raise (Unfit if is_lost else Unknown)(why) from error
+        is_lost = home is not None and error.name is not None and is_type_checking_only(home, error.name)
+        raise (ConversionError if is_lost else UnresolvedTypeError)(why) from error
     module = vars(sys.modules.get(kind.__module__, typing))
-    found = {name: _with_names(type_, module) for name, type_ in found.items()}
-    bound = _bound(hint, {})
+    found = {name: _attach_namespace(type_, module) for name, type_ in found.items()}
+    bound = _bind_type_variables(hint, {})
     if not any(bound.values()):
         return found
     of_all = {variable: type_ for variables in reversed(bound.values()) for variable, type_ in variables.items()}
-    return {name: with_variables(type_, {**of_all, **bound[_owner(kind, name)]}) for name, type_ in found.items()}
+    return {
+        name: substitute_variables(type_, {**of_all, **bound[_declaring_class(kind, name)]})
+        for name, type_ in found.items()
+    }
 
 
-def _hints(kind: type) -> dict[str, Any]:
+def _get_class_hints(kind: type) -> dict[str, Any]:
     try:
         return typing.get_type_hints(kind, include_extras=True)
     except NameError:  # a class within a function: it may name itself, and what stands in it
@@ -67,23 +70,23 @@ def _hints(kind: type) -> dict[str, Any]:
         return typing.get_type_hints(kind, localns=names, include_extras=True)
 
 
-def _bound(hint: Any, found: dict[Any, Variables]) -> dict[Any, Variables]:
+def _bind_type_variables(hint: Any, found: dict[Any, TypeVariables]) -> dict[Any, TypeVariables]:
     """Of a generic class and each that it inherits from, what its variables stand for."""
     kind = get_origin(hint) or hint
     own = dict(zip(getattr(kind, "__parameters__", ()), get_args(hint), strict=False))
     found[kind] = own
     for base in vars(kind).get("__orig_bases__", getattr(kind, "__bases__", ())):
         if isinstance(get_origin(base) or base, type) and get_origin(base) is not typing.Generic:
-            _bound(with_variables(base, own), found)
+            _bind_type_variables(substitute_variables(base, own), found)
     return found
 
 
-def _owner(kind: type, name: str) -> Any:
+def _declaring_class(kind: type, name: str) -> Any:
     """Which class declares the field. A TypedDict keeps no bases: it declares all."""
     return next((one for one in kind.__mro__ if name in annotations_of(one)), kind)
 
 
-def with_variables(hint: Any, variables: Variables) -> Any:
+def substitute_variables(hint: Any, variables: TypeVariables) -> Any:
     if isinstance(hint, typing.TypeVar):
         return variables.get(hint, hint)
     names = getattr(hint, "__parameters__", ())
@@ -92,10 +95,10 @@ def with_variables(hint: Any, variables: Variables) -> Any:
     return hint[tuple(variables.get(name, name) for name in names)]
 
 
-_FOR_CHECKERS: Final = re.compile(r"^if (?:\w+\.)?TYPE_CHECKING:.*\n(?:[ \t].*\n|[ \t]*\n)+", re.MULTILINE)
+_TYPE_CHECKING_BLOCK: Final = re.compile(r"^if (?:\w+\.)?TYPE_CHECKING:.*\n(?:[ \t].*\n|[ \t]*\n)+", re.MULTILINE)
 
 
-def is_for_checkers(module: ModuleType, name: str) -> bool:
+def is_type_checking_only(module: ModuleType, name: str) -> bool:
     """It stands under ``if TYPE_CHECKING`` and nowhere else, so it will never be there."""
     try:
         source = inspect.getsource(module) + "\n"
@@ -103,5 +106,5 @@ def is_for_checkers(module: ModuleType, name: str) -> bool:
         return False
     word = re.escape(name)
     bound = rf"^\s*(?:class {word}\b|{word}\s*(?:[=:,]|$)|.*\bimport\b.*\b{word}\b)"
-    is_in_block = any(re.search(rf"\b{word}\b", block) for block in _FOR_CHECKERS.findall(source))
-    return is_in_block and not re.search(bound, _FOR_CHECKERS.sub("", source), re.MULTILINE)
+    is_in_block = any(re.search(rf"\b{word}\b", block) for block in _TYPE_CHECKING_BLOCK.findall(source))
+    return is_in_block and not re.search(bound, _TYPE_CHECKING_BLOCK.sub("", source), re.MULTILINE)

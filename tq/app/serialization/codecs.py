@@ -11,17 +11,17 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple, Protocol
 
-from tq.app.serialization.class_fields import Unknown
-from tq.app.serialization.converters import Carrier
-from tq.app.serialization.error_text import place_of
-from tq.app.serialization.json_values import Fault, Unfit
-from tq.app.serialization.typed_json import carrier_of
+from tq.app.serialization.class_fields import UnresolvedTypeError
+from tq.app.serialization.converters import Converter
+from tq.app.serialization.error_text import format_location
+from tq.app.serialization.json_values import ConversionError, Problem
+from tq.app.serialization.typed_json import build_converter
 from tq.errors import InvalidRequest
 
 JSON: Final = "application/json"
 BYTES: Final = "application/octet-stream"
 RESULT: Final = "the result"  # The name of a return value in messages and in `detail["field"]`.
-PLACE_CHARS_MAX: Final = 100  # of where a value stands, in a message
+LOCATION_CHARS_MAX: Final = 100  # of where a value stands, in a message
 
 
 class Codec(Protocol):
@@ -65,12 +65,12 @@ class Hints(dict[str, Any]):
     """Types by parameter, of a call. The same object each time, so that a codec may keep by it what it found out."""
 
 
-class _Call(NamedTuple):
+class _CallPlan(NamedTuple):
     """What is known of the calls of one function. hints: kept alive, and so is their id."""
 
     hints: Hints
-    is_bytes: bool
-    carriers: dict[str, Carrier]  # by parameter, of those that were carried already
+    is_raw_bytes: bool
+    converters: dict[str, Converter]  # by parameter, of those that were carried already
 
 
 class JsonCodec:
@@ -83,8 +83,8 @@ class JsonCodec:
     """
 
     def __init__(self) -> None:
-        self._calls: dict[int, _Call] = {}
-        self._results: dict[int, tuple[Any, Carrier]] = {}
+        self._call_plans: dict[int, _CallPlan] = {}
+        self._result_converters: dict[int, tuple[Any, Converter]] = {}
 
     # ---- a call ------------------------------------------------------------------------------------
 
@@ -102,10 +102,12 @@ class JsonCodec:
         if isinstance(value, (bytearray, memoryview)):
             return BYTES, bytes(value)
         try:
-            carrier = self._of_result(hint)
-            return JSON, _written(value if value.__class__ in carrier.classes else carrier.to_plain(value))
-        except Unfit as error:
-            raise _refused(RESULT, error.fault) from error
+            carrier = self._result_converter(hint)
+            return JSON, _dumps_checked(
+                value if value.__class__ in carrier.passthrough_types else carrier.to_json(value)
+            )
+        except ConversionError as error:
+            raise _to_invalid_request(RESULT, error.problem) from error
 
     def decode(self, data: bytes, content_type: str, hint: Any) -> Any:
         """Deserialize a call's arguments or a result to the declared types. See ``Codec.decode``.
@@ -120,12 +122,12 @@ class JsonCodec:
             return bytearray(data) if hint is bytearray else data
         if not data:
             return None  # what a function returns that returns nothing
-        _check(content_type, "result")
+        _check_content_type(content_type, "result")
         plain = _loads(data, RESULT)
         try:
-            return self._of_result(hint).from_plain(plain)
-        except Unfit as error:
-            raise _refused(RESULT, error.fault) from error
+            return self._result_converter(hint).from_json(plain)
+        except ConversionError as error:
+            raise _to_invalid_request(RESULT, error.problem) from error
 
     def check(self, hint: Any, what: str, *, may_be_unknown: bool = False) -> None:
         """Raise ``InvalidRequest`` if no value of this type can be serialized.
@@ -133,48 +135,48 @@ class JsonCodec:
         With ``may_be_unknown``, the hint may refer to names that are not defined yet.
         """
         try:
-            carrier_of(hint)
-        except Unknown as error:
+            build_converter(hint)
+        except UnresolvedTypeError as error:
             if not may_be_unknown:
-                raise _refused(what, error.fault) from error
-        except Unfit as error:
-            raise _refused(what, error.fault) from error
+                raise _to_invalid_request(what, error.problem) from error
+        except ConversionError as error:
+            raise _to_invalid_request(what, error.problem) from error
 
     def _encode_call(self, arguments: Mapping[str, Any], hints: Hints) -> tuple[str, bytes]:
-        call = self._calls.get(id(hints)) or self._of_call(hints)
-        if call.is_bytes:
-            return BYTES, _bytes_of(arguments, hints)
-        carriers = call.carriers
+        call = self._call_plans.get(id(hints)) or self._create_call_plan(hints)
+        if call.is_raw_bytes:
+            return BYTES, _extract_bytes(arguments, hints)
+        carriers = call.converters
         plain = {}
         name = ""
         try:
             for name, value in arguments.items():
                 carrier = carriers.get(name)
                 if carrier is None:
-                    carrier = carriers[name] = carrier_of(hints.get(name, Any))
-                plain[name] = value if value.__class__ in carrier.classes else carrier.to_plain(value)
+                    carrier = carriers[name] = build_converter(hints.get(name, Any))
+                plain[name] = value if value.__class__ in carrier.passthrough_types else carrier.to_json(value)
             return JSON, _dumps(plain)
-        except Unfit as error:
-            raise _refused(f"argument {name!r}", error.fault) from error
+        except ConversionError as error:
+            raise _to_invalid_request(f"argument {name!r}", error.problem) from error
         except (ValueError, RecursionError) as error:  # of what writes JSON
             for name, value in plain.items():
-                _check_written(f"argument {name!r}", value)
+                _check_writable(f"argument {name!r}", value)
             raise InvalidRequest(f"the arguments cannot be serialized as JSON: {error}") from error
 
     def _decode_call(self, data: bytes, content_type: str, hints: Hints) -> dict[str, Any]:
-        call = self._calls.get(id(hints)) or self._of_call(hints)
-        if call.is_bytes:
+        call = self._call_plans.get(id(hints)) or self._create_call_plan(hints)
+        if call.is_raw_bytes:
             return {next(iter(hints)): data}
         if not data:
             return {}
         if content_type != JSON:
-            _check(content_type, "payload")
+            _check_content_type(content_type, "payload")
         plain = _loads(data, "the payload")
         if plain.__class__ is not dict:
             raise InvalidRequest(
                 'the payload must be a JSON object that maps parameter names to values, such as {"a": 1}'
             )
-        carriers = call.carriers
+        carriers = call.converters
         name = ""
         try:
             for name, value in plain.items():
@@ -182,34 +184,34 @@ class JsonCodec:
                 if carrier is None:
                     if name not in hints:
                         continue
-                    carrier = carriers[name] = carrier_of(hints[name])
-                if value.__class__ not in carrier.classes:
-                    plain[name] = carrier.from_plain(value)
+                    carrier = carriers[name] = build_converter(hints[name])
+                if value.__class__ not in carrier.passthrough_types:
+                    plain[name] = carrier.from_json(value)
             return plain
-        except Unfit as error:
-            raise _refused(f"argument {name!r}", error.fault) from error
+        except ConversionError as error:
+            raise _to_invalid_request(f"argument {name!r}", error.problem) from error
 
     # ---- what is kept ------------------------------------------------------------------------------
 
-    def _of_call(self, hints: Hints) -> _Call:
-        call = self._calls[id(hints)] = _Call(hints, _is_bytes(hints), {})
+    def _create_call_plan(self, hints: Hints) -> _CallPlan:
+        call = self._call_plans[id(hints)] = _CallPlan(hints, _is_raw_bytes(hints), {})
         return call
 
-    def _of_result(self, hint: Any) -> Carrier:
-        found = self._results.get(id(hint))
+    def _result_converter(self, hint: Any) -> Converter:
+        found = self._result_converters.get(id(hint))
         if found is None:
-            found = self._results[id(hint)] = (hint, carrier_of(hint))
+            found = self._result_converters[id(hint)] = (hint, build_converter(hint))
         return found[1]
 
 
 # ---- JSON ------------------------------------------------------------------------------------------------
 
 
-def _no_constant(name: str) -> None:
+def _reject_constant(name: str) -> None:
     raise ValueError(f"{name} is not valid JSON")
 
 
-def _encode_of(encoder: json.JSONEncoder) -> Callable[[Any], str]:
+def _make_fast_encode(encoder: json.JSONEncoder) -> Callable[[Any], str]:
     """Its ``encode``, which would build the same machine of C for each value: that takes longer than most values do."""
     make = getattr(json.encoder, "c_make_encoder", None)
     if make is None:  # an interpreter without it
@@ -221,25 +223,25 @@ def _encode_of(encoder: json.JSONEncoder) -> Callable[[Any], str]:
 
 
 _encoder = json.JSONEncoder(ensure_ascii=False, allow_nan=False, check_circular=False, separators=(",", ":"))
-_decoder = json.JSONDecoder(parse_constant=_no_constant)
-_encode = _encode_of(_encoder)
+_decoder = json.JSONDecoder(parse_constant=_reject_constant)
+_encode = _make_fast_encode(_encoder)
 _decode = _decoder.decode
-_decode_bare = _decoder.raw_decode
+_raw_decode = _decoder.raw_decode
 
 
 def _dumps(plain: Any) -> bytes:
     return _encode(plain).encode()
 
 
-_BEGINS: Final = frozenset('{["-0123456789tfn')
+_JSON_FIRST_CHARS: Final = frozenset('{["-0123456789tfn')
 """What JSON may begin with, but for white space."""
 
 
 def _loads(data: bytes, what: str) -> Any:
     try:
         text = data.decode()
-        if text[:1] in _BEGINS:  # no white space to look for in front, in half the time
-            value, end = _decode_bare(text)
+        if text[:1] in _JSON_FIRST_CHARS:  # no white space to look for in front, in half the time
+            value, end = _raw_decode(text)
             if end == len(text):
                 return value
         return _decode(text)
@@ -247,39 +249,39 @@ def _loads(data: bytes, what: str) -> Any:
         raise InvalidRequest(f"{what} is not valid JSON: {error}") from error
 
 
-def _written(plain: Any) -> bytes:
+def _dumps_checked(plain: Any) -> bytes:
     """Raises Unfit."""
     try:
         return _dumps(plain)
     except (ValueError, RecursionError) as error:
-        raise _unwritable(plain, error) from error
+        raise _locate_write_error(plain, error) from error
 
 
-def _check_written(what: str, plain: Any) -> None:
+def _check_writable(what: str, plain: Any) -> None:
     try:
-        _written(plain)
-    except Unfit as error:
-        raise _refused(what, error.fault) from error
+        _dumps_checked(plain)
+    except ConversionError as error:
+        raise _to_invalid_request(what, error.problem) from error
 
 
-def _unwritable(plain: Any, error: Exception) -> Unfit:
+def _locate_write_error(plain: Any, error: Exception) -> ConversionError:
     """What JSON is not written of though its class is right, with the place of the innermost part that is wrong."""
     parts: Any = plain.items() if plain.__class__ is dict else enumerate(plain) if plain.__class__ is list else ()
     for key, part in () if isinstance(error, RecursionError) else parts:
         try:
             _dumps(part)
         except ValueError as inner:
-            return _unwritable(part, inner).within(place_of(key))
+            return _locate_write_error(part, inner).prepend_location(format_location(key))
     match error:
         case UnicodeEncodeError():
-            return Unfit(
+            return ConversionError(
                 "the string contains an unpaired surrogate, which is not valid Unicode. Send it as bytes, for "
                 "example with `os.fsencode()`"
             )
         case RecursionError():
-            return Unfit("the value is nested too deeply")
+            return ConversionError("the value is nested too deeply")
         case _:
-            return Unfit(
+            return ConversionError(
                 f"the number has too many digits for JSON ({error.args[0].partition(' for ')[0]}). Send it as a "
                 "string, for example with `hex()`"
             )
@@ -288,12 +290,12 @@ def _unwritable(plain: Any, error: Exception) -> Unfit:
 # ---- small things ----------------------------------------------------------------------------------------
 
 
-def _is_bytes(hints: Hints) -> bool:
+def _is_raw_bytes(hints: Hints) -> bool:
     """The one parameter is declared as bytes."""
     return len(hints) == 1 and next(iter(hints.values())) is bytes
 
 
-def _bytes_of(arguments: Mapping[str, Any], hints: Hints) -> bytes:
+def _extract_bytes(arguments: Mapping[str, Any], hints: Hints) -> bytes:
     name = next(iter(hints))
     value = arguments.get(name)
     if isinstance(value, (bytes, bytearray, memoryview)):
@@ -307,7 +309,7 @@ def _bytes_of(arguments: Mapping[str, Any], hints: Hints) -> bytes:
     raise InvalidRequest.of(f"argument {name!r}", value, "must be bytes")
 
 
-def _check(content_type: str, what: str) -> None:
+def _check_content_type(content_type: str, what: str) -> None:
     """``""`` and plain bytes are taken for JSON: who submits from a shell or another language says no more."""
     if content_type not in ("", BYTES, JSON) and content_type.partition(";")[0].strip() != JSON:
         raise InvalidRequest(
@@ -326,6 +328,6 @@ def invalid_result_message(function: str, error: InvalidRequest) -> str:
     return f"{function} returned an invalid result{location and f' at result{location}'}: {error.detail['why']}"
 
 
-def _refused(what: str, fault: Fault) -> InvalidRequest:
-    place = fault.place if len(fault.place) <= PLACE_CHARS_MAX else fault.place[:PLACE_CHARS_MAX] + "..."
-    return InvalidRequest(f"{what}{place}: {fault.why}", detail={"field": what + place, "why": fault.why})
+def _to_invalid_request(what: str, fault: Problem) -> InvalidRequest:
+    place = fault.location if len(fault.location) <= LOCATION_CHARS_MAX else fault.location[:LOCATION_CHARS_MAX] + "..."
+    return InvalidRequest(f"{what}{place}: {fault.reason}", detail={"field": what + place, "why": fault.reason})

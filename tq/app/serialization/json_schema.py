@@ -11,16 +11,16 @@ import enum
 import typing
 from typing import Any, Final, get_args, get_origin
 
-from tq.app.serialization.class_fields import types_of
+from tq.app.serialization.class_fields import field_types
 from tq.app.serialization.converters import NONE
-from tq.app.serialization.json_values import fault_of
-from tq.app.serialization.typed_json import bare, is_record, rows_of
-from tq.app.serialization.unions import is_union, members
+from tq.app.serialization.json_values import find_problem
+from tq.app.serialization.typed_json import is_record, record_fields, unwrap_hint
+from tq.app.serialization.unions import is_union, union_members
 
 Schema = dict[str, Any]
 DEPTH_MAX: Final = 5
 
-_SIMPLE: Final[dict[Any, Schema]] = {
+_SIMPLE_SCHEMAS: Final[dict[Any, Schema]] = {
     bool: {"type": "boolean"},
     int: {"type": "integer"},
     float: {"type": "number"},
@@ -32,40 +32,40 @@ _SIMPLE: Final[dict[Any, Schema]] = {
 }
 
 
-def schema_of(hint: Any, depth: int = DEPTH_MAX) -> Schema:
+def build_schema(hint: Any, depth: int = DEPTH_MAX) -> Schema:
     """depth: of types in types; one that holds itself ends there."""
-    hint = bare(hint)
+    hint = unwrap_hint(hint)
     kind, parts = get_origin(hint) or hint, get_args(hint)
     if not depth:
         return {}
-    if kind in _SIMPLE:
-        return _SIMPLE[kind]
+    if kind in _SIMPLE_SCHEMAS:
+        return _SIMPLE_SCHEMAS[kind]
     if is_union(hint):
-        return {"anyOf": [schema_of(part, depth - 1) for part in members(hint)]}
+        return {"anyOf": [build_schema(part, depth - 1) for part in union_members(hint)]}
     if kind is typing.Literal:
-        return _enum(parts)
+        return _enum_schema(parts)
     if not isinstance(kind, type):
         return {}
     if issubclass(kind, enum.Enum):
-        return _enum([member.name if fault_of(member.value) else member.value for member in kind])
+        return _enum_schema([member.name if find_problem(member.value) else member.value for member in kind])
     if is_record(kind):
-        rows = [(name, is_required) for name, argument, is_required in rows_of(kind) if argument is not None]
-        return _object(hint, rows, depth)
+        rows = [(name, is_required) for name, argument, is_required in record_fields(kind) if argument is not None]
+        return _object_schema(hint, rows, depth)
     if issubclass(kind, (list, set, frozenset, abc.Sequence)) and len(parts) == 1:
-        return {"type": "array", "items": schema_of(parts[0], depth - 1)}
+        return {"type": "array", "items": build_schema(parts[0], depth - 1)}
     return {"type": "object"} if issubclass(kind, abc.Mapping) else {}
 
 
-def _enum(values: abc.Iterable[Any]) -> Schema:
+def _enum_schema(values: abc.Iterable[Any]) -> Schema:
     """Of texts and numbers; else nothing is known."""
     found = list(values)
     return {"enum": found} if all(isinstance(value, (str, int, float)) for value in found) else {}
 
 
-def _object(hint: Any, rows: list[tuple[str, bool]], depth: int) -> Schema:
-    types = types_of(hint)
+def _object_schema(hint: Any, rows: list[tuple[str, bool]], depth: int) -> Schema:
+    types = field_types(hint)
     return {
         "type": "object",
-        "properties": {name: schema_of(types.get(name, Any), depth - 1) for name, _ in rows},
+        "properties": {name: build_schema(types.get(name, Any), depth - 1) for name, _ in rows},
         "required": [name for name, is_required in rows if is_required],
     }

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, Self
 
-from tq.app.serialization.error_text import place_of, shown
+from tq.app.serialization.error_text import format_location, short_repr
 from tq.errors import RemoteError
 
 DEPTH_MAX: Final = 100
@@ -20,87 +20,87 @@ SCALARS: Final[frozenset[type]] = frozenset({str, int, bool, type(None)})
 """Carried without a look at the value; a float may be NaN."""
 
 
-class Fault(NamedTuple):
+class Problem(NamedTuple):
     """What cannot be carried. place: behind the value's own name, ``[3].x``."""
 
-    place: str
-    why: str
+    location: str
+    reason: str
 
 
-class Unfit(Exception):
+class ConversionError(Exception):
     """A value is not what is declared, or cannot be carried."""
 
     def __init__(self, why: str, place: str = "") -> None:
         super().__init__(why)
-        self.fault = Fault(place, why)
+        self.problem = Problem(place, why)
 
     def __str__(self) -> str:
-        return f"{self.fault.place}: {self.fault.why}" if self.fault.place else self.fault.why
+        return f"{self.problem.location}: {self.problem.reason}" if self.problem.location else self.problem.reason
 
-    def within(self, place: str) -> Self:
+    def prepend_location(self, place: str) -> Self:
         """The same, seen from what holds the value."""
-        self.fault = Fault(place + self.fault.place, self.fault.why)
+        self.problem = Problem(place + self.problem.location, self.problem.reason)
         return self
 
 
-def guarded(way: Callable[[Any], Any], value: Any) -> Any:
+def call_converter(way: Callable[[Any], Any], value: Any) -> Any:
     """``way(value)``, which may run classes of the user: whatever they raise is an Unfit."""
     try:
         return way(value)
-    except (Unfit, RecursionError):
+    except (ConversionError, RecursionError):
         raise
     except Exception as error:
-        raise Unfit(f"{type(error).__name__}: {error}") from error
+        raise ConversionError(f"{type(error).__name__}: {error}") from error
 
 
-def fault_of(value: Any, depth: int = 0) -> Fault | None:
+def find_problem(value: Any, depth: int = 0) -> Problem | None:
     """The first part of ``value`` that JSON does not carry as it is, or None."""
     kind = value.__class__
     if kind in SCALARS:
         return None
     if kind is float:
-        return None if math.isfinite(value) else Fault("", f"JSON cannot represent {value!r}. Use None or a string")
+        return None if math.isfinite(value) else Problem("", f"JSON cannot represent {value!r}. Use None or a string")
     if depth > DEPTH_MAX:
-        return Fault("", f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself")
+        return Problem("", f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself")
     if isinstance(value, list):  # or of a subclass, as what follows: it comes back equal, as its base class
-        return _of_items(value, depth)
+        return _find_problem_in_list(value, depth)
     if isinstance(value, dict):
-        return _of_entries(value, depth)
+        return _find_problem_in_dict(value, depth)
     if isinstance(value, (str, int)) and not isinstance(value, enum.Enum):
         return None
     if isinstance(value, float):
-        return fault_of(float(value))
-    return Fault("", f"a value of type {kind.__name__} cannot be serialized as JSON. {_advice(value)}")
+        return find_problem(float(value))
+    return Problem("", f"a value of type {kind.__name__} cannot be serialized as JSON. {_advice_for_value(value)}")
 
 
-def _of_items(items: list[Any], depth: int) -> Fault | None:
+def _find_problem_in_list(items: list[Any], depth: int) -> Problem | None:
     if set(map(type, items)) <= SCALARS:
         return None
     for number, item in enumerate(items):
-        fault = fault_of(item, depth + 1)
+        fault = find_problem(item, depth + 1)
         if fault is not None:
-            return Fault(f"[{number}]{fault.place}", fault.why)
+            return Problem(f"[{number}]{fault.location}", fault.reason)
     return None
 
 
-def _of_entries(entries: dict[Any, Any], depth: int) -> Fault | None:
+def _find_problem_in_dict(entries: dict[Any, Any], depth: int) -> Problem | None:
     for key in entries:
         if key.__class__ is not str:
-            return Fault(
+            return Problem(
                 "",
-                f"the dict key {shown(key)} is not a string. Declare the key type in the type hint, as in "
+                f"the dict key {short_repr(key)} is not a string. Declare the key type in the type hint, as in "
                 f"`dict[{key.__class__.__name__}, ...]`",
             )
     if set(map(type, entries.values())) <= SCALARS:
         return None
     for key, item in entries.items():
-        fault = fault_of(item, depth + 1)
+        fault = find_problem(item, depth + 1)
         if fault is not None:
-            return Fault(f"{place_of(key)}{fault.place}", fault.why)
+            return Problem(f"{format_location(key)}{fault.location}", fault.reason)
     return None
 
 
-def _advice(value: object) -> str:
+def _advice_for_value(value: object) -> str:
     match value:
         case set() | frozenset():
             return "Add a `set` type hint, or convert it to a list"

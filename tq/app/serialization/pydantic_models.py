@@ -7,9 +7,9 @@ import json
 import sys
 from typing import Any, Final
 
-from tq.app.serialization.json_values import Unfit
+from tq.app.serialization.json_values import ConversionError
 
-_DUMPS: Final = [
+_DUMP_OPTIONS: Final = [
     {"by_alias": by_alias, "exclude_unset": exclude_unset}
     for exclude_unset in (True, False)
     for by_alias in (True, False)
@@ -31,7 +31,7 @@ def is_model(kind: Any) -> bool:
     )
 
 
-def root_of(kind: Any) -> Any:
+def root_model_type(kind: Any) -> Any:
     """The type that a ``RootModel`` stands for; None: it is none."""
     return (
         kind.model_fields["root"].annotation
@@ -40,18 +40,18 @@ def root_of(kind: Any) -> Any:
     )
 
 
-def dumps_of(model: Any) -> Any:
+def iter_dumps(model: Any) -> Any:
     """Plain values that may stand for it, the best first. Raises Unfit."""
-    for options in _DUMPS:
+    for options in _DUMP_OPTIONS:
         try:
             plain = model.model_dump(mode="json", round_trip=True, warnings=False, **options)
         except ValueError as error:
             why = f"Pydantic cannot serialize the model as JSON ({error}). For bytes fields, set `ser_json_bytes` and `val_json_bytes` to 'base64' in its `model_config`"
-            raise Unfit(why) from error
+            raise ConversionError(why) from error
         yield plain
 
 
-def model_from(kind: Any, plain: Any) -> Any:
+def load_model(kind: Any, plain: Any) -> Any:
     """Raises ValidationError, a ValueError."""
     text = json.dumps(plain)
     if "by_name" in kind.model_validate_json.__kwdefaults__:  # since 2.11
@@ -59,7 +59,7 @@ def model_from(kind: Any, plain: Any) -> Any:
     return kind.model_validate_json(text)
 
 
-def parts_of_model(model: Any) -> dict[str, Any]:
+def model_contents(model: Any) -> dict[str, Any]:
     """All that it holds, by name."""
     names = [*type(model).model_fields, "model_extra", "__pydantic_private__"]
     return {name: getattr(model, name, None) for name in names}

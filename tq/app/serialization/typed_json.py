@@ -30,131 +30,139 @@ from typing import Any, Final, get_args, get_origin
 
 import attrs
 
-from tq.app.serialization.class_fields import Names, Unknown, evaluated, types_of, with_variables
+from tq.app.serialization.class_fields import (
+    Namespace,
+    UnresolvedTypeError,
+    evaluate_annotation,
+    field_types,
+    substitute_variables,
+)
 from tq.app.serialization.converters import (
     NONE,
     SCALAR_TYPES,
-    Carrier,
-    Choice,
-    Entries,
-    Enumerated,
-    Field,
-    Items,
-    Keyed,
-    Later,
-    Model,
-    Places,
-    Record,
-    Scalar,
-    SetItems,
-    Subclass,
-    Undeclared,
+    Converter,
+    EnumConverter,
+    ForwardConverter,
+    LiteralConverter,
+    MappingConverter,
+    PydanticConverter,
+    RecordConverter,
+    RecordField,
+    ScalarConverter,
+    ScalarSubclassConverter,
+    SequenceConverter,
+    SetConverter,
+    TupleConverter,
+    TypedDictConverter,
+    UntypedConverter,
 )
-from tq.app.serialization.error_text import name_of
-from tq.app.serialization.json_values import DEPTH_MAX, Unfit, fault_of, guarded
+from tq.app.serialization.error_text import type_name
+from tq.app.serialization.json_values import DEPTH_MAX, ConversionError, call_converter, find_problem
 from tq.app.serialization.pydantic_models import is_model
-from tq.app.serialization.roundtrip import difference
-from tq.app.serialization.scalars import LEAVES
-from tq.app.serialization.unions import Maybe, OneOf, is_union, members, remembering
+from tq.app.serialization.roundtrip import find_difference
+from tq.app.serialization.scalars import LEAF_CONVERTERS
+from tq.app.serialization.unions import OptionalConverter, UnionConverter, is_union, memoize_conversions, union_members
 
 
 @attrs.frozen
-class Unresolved:
+class UnresolvedHint:
     """Stands for a hint that names what cannot be found. may_come: it may be defined later."""
 
     text: str
-    why: str
-    may_come: bool = True
+    reason: str
+    may_resolve_later: bool = True
 
 
-class Exact(Carrier):
+class RoundTripConverter(Converter):
     """What is to be sent is read back, and compared."""
 
-    def __init__(self, carrier: Carrier, *, holds_itself: bool) -> None:
-        self._carrier = carrier
-        self._holds_itself = holds_itself
+    def __init__(self, carrier: Converter, *, is_recursive: bool) -> None:
+        self._inner = carrier
+        self._is_recursive = is_recursive
 
-    def to_plain(self, value: Any) -> Any:
-        return self._do(self._sent, value)
+    def to_json(self, value: Any) -> Any:
+        return self._convert(self._to_verified_json, value)
 
-    def from_plain(self, plain: Any) -> Any:
-        return self._do(self._carrier.from_plain, plain)
+    def from_json(self, plain: Any) -> Any:
+        return self._convert(self._inner.from_json, plain)
 
-    def _do(self, way: abc.Callable[[Any], Any], value: Any) -> Any:
+    def _convert(self, way: abc.Callable[[Any], Any], value: Any) -> Any:
         try:
-            if not self._holds_itself:
-                return guarded(way, value)
-            with remembering():
-                return guarded(way, value)
+            if not self._is_recursive:
+                return call_converter(way, value)
+            with memoize_conversions():
+                return call_converter(way, value)
         except RecursionError as error:
-            raise Unfit(f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself") from error
+            raise ConversionError(f"the value is nested deeper than {DEPTH_MAX} levels, or contains itself") from error
 
-    def _sent(self, value: Any) -> Any:
-        plain = self._carrier.to_plain(value)
-        fault = None if self._carrier.reads_back else difference(value, self._carrier.from_plain(plain))
-        if fault is None and self._holds_itself:
-            fault = fault_of(plain)
+    def _to_verified_json(self, value: Any) -> Any:
+        plain = self._inner.to_json(value)
+        fault = None if self._inner.verifies_round_trip else find_difference(value, self._inner.from_json(plain))
+        if fault is None and self._is_recursive:
+            fault = find_problem(plain)
         if fault is not None:
-            raise Unfit(fault.why, fault.place)
+            raise ConversionError(fault.reason, fault.location)
         return plain
 
 
-class Flat(Carrier):
+class FlatContainerConverter(Converter):
     """A list of scalars, or a dict of them by text: if that is what it is, it is
     carried as it is. All else is for ``other``."""
 
-    def __init__(self, kind: type, scalar: Scalar, other: Carrier) -> None:
-        self._kind = kind
-        self._classes = scalar.classes
+    def __init__(self, kind: type, scalar: ScalarConverter, other: Converter) -> None:
+        self._cls = kind
+        self._item_types = scalar.passthrough_types
         self._has_floats = scalar.has_floats
-        self._other = other
+        self._fallback = other
 
     def _is_flat(self, value: Any) -> bool:
-        if value.__class__ is not self._kind:
+        if value.__class__ is not self._cls:
             return False
         items: Any = value
-        if self._kind is dict:
-            if not set(map(type, items)) <= _TEXT:
+        if self._cls is dict:
+            if not set(map(type, items)) <= _ONLY_STR:
                 return False
             items = items.values()
         kinds = set(map(type, items))
         if float in kinds and self._has_floats:
             kinds.remove(float)
-            return kinds <= self._classes and all(map(math.isfinite, items))
-        return kinds <= self._classes
+            return kinds <= self._item_types and all(map(math.isfinite, items))
+        return kinds <= self._item_types
 
-    def to_plain(self, value: Any) -> Any:
-        return value if self._is_flat(value) else self._other.to_plain(value)
+    def to_json(self, value: Any) -> Any:
+        return value if self._is_flat(value) else self._fallback.to_json(value)
 
-    def from_plain(self, plain: Any) -> Any:
-        return plain if self._is_flat(plain) else self._other.from_plain(plain)
+    def from_json(self, plain: Any) -> Any:
+        return plain if self._is_flat(plain) else self._fallback.from_json(plain)
 
 
-def carrier_of(hint: Any) -> Carrier:
+def build_converter(hint: Any) -> Converter:
     """Raises Unfit for a hint whose values cannot be carried, and Unknown if it names what cannot be found."""
-    maker = _Maker()
-    carrier = maker.of(hint)
-    if isinstance(carrier, (Undeclared, Scalar)):
+    maker = _ConverterBuilder()
+    carrier = maker.build(hint)
+    if isinstance(carrier, (UntypedConverter, ScalarConverter)):
         return carrier
-    exact = Exact(carrier, holds_itself=maker.found_circle)
-    hint = bare(hint)
-    parts = [bare(part) for part in get_args(hint)]
-    kind = _FLAT.get((get_origin(hint), len(parts)))
+    exact = RoundTripConverter(carrier, is_recursive=maker.is_recursive)
+    hint = unwrap_hint(hint)
+    parts = [unwrap_hint(part) for part in get_args(hint)]
+    kind = _FLAT_CONTAINERS.get((get_origin(hint), len(parts)))
     if kind is not None and parts[-1] in SCALAR_TYPES and parts[:-1] in ([], [str]):
-        return Flat(kind, Scalar(parts[-1:]), exact)
+        return FlatContainerConverter(kind, ScalarConverter(parts[-1:]), exact)
     return exact
 
 
-def bare(hint: Any) -> Any:
+def unwrap_hint(hint: Any) -> Any:
     """Without what says nothing of the value: Annotated, Final, Required ..."""
     while True:
         origin = get_origin(hint)
-        if origin is typing.Annotated or origin in _SAY_NOTHING or getattr(origin, "__name__", "") == "ReadOnly":
+        if origin is typing.Annotated or origin in _QUALIFIERS or getattr(origin, "__name__", "") == "ReadOnly":
             hint = get_args(hint)[0]
         elif isinstance(hint, typing.NewType):
             hint = hint.__supertype__
         elif _is_alias(hint):
-            hint = with_variables(hint.__value__, dict(zip(_parameters(hint), get_args(hint), strict=False)))
+            hint = substitute_variables(
+                hint.__value__, dict(zip(_alias_parameters(hint), get_args(hint), strict=False))
+            )
         elif hint in (typing.NoReturn, typing.Never, None):
             return NONE
         elif hint is typing.LiteralString:
@@ -163,25 +171,30 @@ def bare(hint: Any) -> Any:
             return hint
 
 
-def promise_of(hint: Any) -> type | None:
+def abstract_iterable_type(hint: Any) -> type | None:
     """What a value has to be of which no more is declared than that one can go through it: any class will do, a
     generator or a range too."""
-    hint = bare(hint)
+    hint = unwrap_hint(hint)
     if is_union(hint):  # with None, which it may be, too
-        parts = [part for part in members(hint) if part is not NONE]
-        return promise_of(parts[0]) if len(parts) == 1 else None
+        parts = [part for part in union_members(hint) if part is not NONE]
+        return abstract_iterable_type(parts[0]) if len(parts) == 1 else None
     kind = get_origin(hint) or hint
     return kind if kind in (abc.Iterable, abc.Collection, abc.Sequence) else None
 
 
-def listed(value: Any, promise: Any) -> Any:
+def materialize(value: Any, promise: Any) -> Any:
     """As the list that is carried. Texts, maps and sets are no lists, though one can go through them."""
-    if promise is None or value.__class__ is list or isinstance(value, _NO_LISTS) or not isinstance(value, promise):
+    if (
+        promise is None
+        or value.__class__ is list
+        or isinstance(value, _NOT_MATERIALIZED)
+        or not isinstance(value, promise)
+    ):
         return value
     return list(value)
 
 
-_NO_LISTS: Final = (tuple, str, bytes, bytearray, memoryview, set, frozenset, abc.Mapping)
+_NOT_MATERIALIZED: Final = (tuple, str, bytes, bytearray, memoryview, set, frozenset, abc.Mapping)
 
 
 def _is_alias(hint: Any) -> bool:
@@ -189,141 +202,141 @@ def _is_alias(hint: Any) -> bool:
     return type(get_origin(hint) or hint).__name__ == "TypeAliasType"
 
 
-def _parameters(alias: Any) -> tuple[Any, ...]:
+def _alias_parameters(alias: Any) -> tuple[Any, ...]:
     parameters: tuple[Any, ...] = getattr(get_origin(alias) or alias, "__type_params__", ())
     return parameters
 
 
-class _Maker:
+class _ConverterBuilder:
     """Makes the carriers of one hint and all that it holds. found_circle: it holds itself."""
 
     def __init__(self) -> None:
-        self.found_circle = False
-        self._self: Any = None  # what ``Self`` is here
-        self._names: dict[str, Any] = {}
-        self._named: dict[tuple[int, str], Carrier] = {}  # what may hold itself: by its class, or alias
+        self.is_recursive = False
+        self._self_type: Any = None  # what ``Self`` is here
+        self._namespace: dict[str, Any] = {}
+        self._built: dict[tuple[int, str], Converter] = {}  # what may hold itself: by its class, or alias
 
-    def of(self, hint: Any) -> Carrier:
+    def build(self, hint: Any) -> Converter:
         """Raises Unfit."""
         if _is_alias(hint):
-            self._learn(Names(vars(sys.modules.get(hint.__module__, typing))))
-            return self._once(hint, lambda: self._of(bare(hint)))
+            self._add_namespace(Namespace(vars(sys.modules.get(hint.__module__, typing))))
+            return self._build_once(hint, lambda: self._build_unwrapped(unwrap_hint(hint)))
         if get_origin(hint) is typing.Annotated:
             for extra in hint.__metadata__:
-                self._learn(extra)
-        return self._of(bare(hint))
+                self._add_namespace(extra)
+        return self._build_unwrapped(unwrap_hint(hint))
 
-    def _learn(self, names: Any) -> None:
-        if isinstance(names, Names):
-            self._names.update(names.found)
+    def _add_namespace(self, names: Any) -> None:
+        if isinstance(names, Namespace):
+            self._namespace.update(names.names)
 
-    def _quoted(self, text: str) -> Carrier:
+    def _build_forward_ref(self, text: str) -> Converter:
         try:
-            hint = evaluated(text, self._names)
+            hint = evaluate_annotation(text, self._namespace)
         except NameError as error:
-            raise Unknown(f"the type {text} cannot be found ({error})") from error
-        return self.of(hint)
+            raise UnresolvedTypeError(f"the type {text} cannot be found ({error})") from error
+        return self.build(hint)
 
-    def _of(self, hint: Any) -> Carrier:
-        if isinstance(hint, Unresolved):
-            why = f"the type {hint.text} cannot be found ({hint.why}). Define it at the top level of a module, and import it at run time, not only under `TYPE_CHECKING`"
-            raise (Unknown if hint.may_come else Unfit)(why)
+    def _build_unwrapped(self, hint: Any) -> Converter:
+        if isinstance(hint, UnresolvedHint):
+            why = f"the type {hint.text} cannot be found ({hint.reason}). Define it at the top level of a module, and import it at run time, not only under `TYPE_CHECKING`"
+            raise (UnresolvedTypeError if hint.may_resolve_later else ConversionError)(why)
         if isinstance(hint, (str, typing.ForwardRef)):
             text = hint if isinstance(hint, str) else hint.__forward_arg__
-            return self._once(text, lambda: self._quoted(text))
+            return self._build_once(text, lambda: self._build_forward_ref(text))
         if hint is Any or hint is object or isinstance(hint, typing.TypeVar):
-            return Undeclared()
-        if hint is typing.Self and self._self is not None:
-            return self.of(self._self)
+            return UntypedConverter()
+        if hint is typing.Self and self._self_type is not None:
+            return self.build(self._self_type)
         if is_union(hint):
-            return self._union(hint)
+            return self._build_union(hint)
         if get_origin(hint) is typing.Literal:
             values = get_args(hint)
-            return Choice(values, [self._of(type(value)).to_plain(value) for value in values])
+            return LiteralConverter(values, [self._build_unwrapped(type(value)).to_json(value) for value in values])
         kind = get_origin(hint) or hint
         if isinstance(kind, type):
             if kind in SCALAR_TYPES:
-                return Scalar({kind})
-            if kind in LEAVES:
-                return LEAVES[kind]
-            make = next((make for is_of, make in _MAKERS if is_of(kind)), None)
+                return ScalarConverter({kind})
+            if kind in LEAF_CONVERTERS:
+                return LEAF_CONVERTERS[kind]
+            make = next((make for is_of, make in _BUILDERS if is_of(kind)), None)
             if make is not None:
-                return self._once(hint, partial(make, self, hint, kind))
-        raise Unfit(f"the type {name_of(hint)} cannot be serialized as JSON. {_advice(kind)}")
+                return self._build_once(hint, partial(make, self, hint, kind))
+        raise ConversionError(f"the type {type_name(hint)} cannot be serialized as JSON. {_advice_for_type(kind)}")
 
-    def _once(self, hint: Any, make: abc.Callable[[], Carrier]) -> Carrier:
+    def _build_once(self, hint: Any, make: abc.Callable[[], Converter]) -> Converter:
         key = 0 if isinstance(hint, str) else id(get_origin(hint) or hint), repr(hint)
-        known = self._named.get(key)
+        known = self._built.get(key)
         if known is not None:
-            self.found_circle |= isinstance(known, Later)
+            self.is_recursive |= isinstance(known, ForwardConverter)
             return known
-        later = self._named[key] = Later()
-        later.carrier = self._named[key] = make()
-        return later.carrier
+        later = self._built[key] = ForwardConverter()
+        later.target = self._built[key] = make()
+        return later.target
 
-    def _union(self, hint: Any) -> Carrier:
-        parts = members(hint)
-        bares = {bare(part) for part in parts}
+    def _build_union(self, hint: Any) -> Converter:
+        parts = union_members(hint)
+        bares = {unwrap_hint(part) for part in parts}
         if bares <= _SCALARS_SET:
-            return Scalar(bares)
-        if len(parts) == 2 and NONE in bares and not any(map(_has_none, bares)):
-            return Maybe(self.of(next(part for part in parts if bare(part) is not NONE)))
-        return OneOf(hint, [self.of(part) for part in parts])
+            return ScalarConverter(bares)
+        if len(parts) == 2 and NONE in bares and not any(map(_has_null_member, bares)):
+            return OptionalConverter(self.build(next(part for part in parts if unwrap_hint(part) is not NONE)))
+        return UnionConverter(hint, [self.build(part) for part in parts])
 
     # ---- by kind of class ----------------------------------------------------------------------------
 
-    def of_items(self, hint: Any, kind: type) -> Carrier:
-        made = MADE.get(kind, kind)
+    def build_sequence(self, hint: Any, kind: type) -> Converter:
+        made = CONCRETE_TYPES.get(kind, kind)
         taken = (list, tuple) if made is list else (abc.Set,) if issubclass(made, abc.Set) else (kind,)
-        item = self.of(*(get_args(hint) or [Any]))
-        return (SetItems if issubclass(made, abc.Set) else Items)(name_of(hint), taken, made, item)
+        item = self.build(*(get_args(hint) or [Any]))
+        return (SetConverter if issubclass(made, abc.Set) else SequenceConverter)(type_name(hint), taken, made, item)
 
-    def of_tuple(self, hint: Any, kind: type) -> Carrier:
+    def build_tuple(self, hint: Any, kind: type) -> Converter:
         parts = get_args(hint)
         if hint is tuple or parts[-1:] == (Ellipsis,):
-            return Items(name_of(hint), (list, tuple), tuple, self.of(parts[0] if parts else Any))
-        return Places(name_of(hint), (list, tuple), tuple, [self.of(part) for part in parts])
+            return SequenceConverter(type_name(hint), (list, tuple), tuple, self.build(parts[0] if parts else Any))
+        return TupleConverter(type_name(hint), (list, tuple), tuple, [self.build(part) for part in parts])
 
-    def of_mapping(self, hint: Any, kind: type) -> Carrier:
+    def build_mapping(self, hint: Any, kind: type) -> Converter:
         parts = get_args(hint)
         if issubclass(kind, collections.Counter):
             parts = (parts[0] if parts else Any, Any)
         made = kind if issubclass(kind, dict) and kind is not dict else None
         key, item = parts or (Any, Any)
-        return Entries(name_of(hint), made, self.of(key), self.of(item))
+        return MappingConverter(type_name(hint), made, self.build(key), self.build(item))
 
-    def _fields(self, hint: Any, names: abc.Collection[str]) -> dict[str, Carrier]:
+    def _build_fields(self, hint: Any, names: abc.Collection[str]) -> dict[str, Converter]:
         """Of these, if their types are declared."""
         found = {}
-        outer, self._self = self._self, hint
-        for name, type_ in types_of(hint).items():
+        outer, self._self_type = self._self_type, hint
+        for name, type_ in field_types(hint).items():
             if name in names:
                 try:
-                    found[name] = self.of(type_)
-                except Unfit as error:
-                    raise error.within(f".{name}") from error.__cause__
-        self._self = outer
+                    found[name] = self.build(type_)
+                except ConversionError as error:
+                    raise error.prepend_location(f".{name}") from error.__cause__
+        self._self_type = outer
         return found
 
-    def of_named_tuple(self, hint: Any, kind: type) -> Carrier:
+    def build_named_tuple(self, hint: Any, kind: type) -> Converter:
         names: tuple[str, ...] = kind._fields  # type: ignore[attr-defined]
-        carriers = self._fields(hint, names)
-        parts = [carriers.get(name) or Undeclared() for name in names]
-        return Places(kind.__name__, (kind,), lambda items: kind(*items), parts)
+        carriers = self._build_fields(hint, names)
+        parts = [carriers.get(name) or UntypedConverter() for name in names]
+        return TupleConverter(kind.__name__, (kind,), lambda items: kind(*items), parts)
 
-    def of_typed_dict(self, hint: Any, kind: type) -> Carrier:
+    def build_typed_dict(self, hint: Any, kind: type) -> Converter:
         required = set(kind.__required_keys__)  # type: ignore[attr-defined]
-        for name, type_ in types_of(hint).items():  # Python does not see what stands in quoted annotations
+        for name, type_ in field_types(hint).items():  # Python does not see what stands in quoted annotations
             if get_origin(type_) in (typing.Required, typing.NotRequired):
                 (required.add if get_origin(type_) is typing.Required else required.discard)(name)
-        return Keyed(kind, self._fields(hint, kind.__annotations__), required)
+        return TypedDictConverter(kind, self._build_fields(hint, kind.__annotations__), required)
 
-    def of_record(self, hint: Any, kind: type) -> Carrier:
+    def build_record(self, hint: Any, kind: type) -> Converter:
         if not attrs.has(kind):
             _check_init_vars(kind)
-        rows = rows_of(kind)
-        carriers = self._fields(hint, [name for name, _, _ in rows])
-        return Record(kind, [Field(*row, carriers.get(row[0]) or Undeclared()) for row in rows])
+        rows = record_fields(kind)
+        carriers = self._build_fields(hint, [name for name, _, _ in rows])
+        return RecordConverter(kind, [RecordField(*row, carriers.get(row[0]) or UntypedConverter()) for row in rows])
 
 
 def is_record(kind: Any) -> bool:
@@ -331,7 +344,7 @@ def is_record(kind: Any) -> bool:
     return isinstance(kind, type) and (attrs.has(kind) or dataclasses.is_dataclass(kind))
 
 
-def rows_of(kind: Any) -> list[tuple[str, str | None, bool]]:
+def record_fields(kind: Any) -> list[tuple[str, str | None, bool]]:
     """Of a record: the name of each field, of the argument that makes it, if there is one, and whether it must be
     given."""
     if attrs.has(kind):
@@ -339,7 +352,7 @@ def rows_of(kind: Any) -> list[tuple[str, str | None, bool]]:
     return [(one.name, one.name if one.init else None, _is_required(one)) for one in dataclasses.fields(kind)]
 
 
-def _has_none(kind: Any) -> bool:
+def _has_null_member(kind: Any) -> bool:
     """It is an enumeration with a member that is carried as null."""
     return isinstance(kind, type) and issubclass(kind, enum.Enum) and None in [member.value for member in kind]
 
@@ -353,52 +366,52 @@ def _check_init_vars(kind: Any) -> None:
     kept = {field.name for field in dataclasses.fields(kind)}
     for name, field in kind.__dataclass_fields__.items():
         if name not in kept and isinstance(field.type, dataclasses.InitVar) and _is_required(field):
-            raise Unfit(
+            raise ConversionError(
                 f"{kind.__name__} does not store its InitVar {name!r}, so it cannot be deserialized. Give the InitVar "
                 "a default"
             )
 
 
-MADE: Final[dict[Any, type]] = {
+CONCRETE_TYPES: Final[dict[Any, type]] = {
     list: list, abc.MutableSequence: list, abc.Sequence: list, abc.Collection: list, abc.Iterable: list,
     abc.MutableSet: set, abc.Set: frozenset,
 }  # fmt: skip
 """What a value is made of that is declared as this."""
-_MAKERS: Final[tuple[tuple[abc.Callable[[Any], bool], abc.Callable[[Any, Any, Any], Carrier]], ...]] = (
-    (is_model, lambda _maker, _hint, kind: Model(kind)),
-    (lambda kind: issubclass(kind, enum.Enum) and len(kind) > 0, lambda _maker, _hint, kind: Enumerated(kind)),
-    (typing.is_typeddict, _Maker.of_typed_dict),
-    (lambda kind: issubclass(kind, tuple) and hasattr(kind, "_fields"), _Maker.of_named_tuple),
-    (lambda kind: is_record(kind) and not inspect.isabstract(kind), _Maker.of_record),
-    (lambda kind: kind is tuple, _Maker.of_tuple),
-    (lambda kind: kind in MADE or issubclass(kind, (collections.deque, set, frozenset)), _Maker.of_items),
-    (lambda kind: issubclass(kind, abc.Mapping) and not issubclass(kind, collections.defaultdict), _Maker.of_mapping),
-    (lambda kind: issubclass(kind, (str, int, float)) and not issubclass(kind, enum.Enum), lambda _maker, _hint, kind: Subclass(kind)),
+_BUILDERS: Final[tuple[tuple[abc.Callable[[Any], bool], abc.Callable[[Any, Any, Any], Converter]], ...]] = (
+    (is_model, lambda _maker, _hint, kind: PydanticConverter(kind)),
+    (lambda kind: issubclass(kind, enum.Enum) and len(kind) > 0, lambda _maker, _hint, kind: EnumConverter(kind)),
+    (typing.is_typeddict, _ConverterBuilder.build_typed_dict),
+    (lambda kind: issubclass(kind, tuple) and hasattr(kind, "_fields"), _ConverterBuilder.build_named_tuple),
+    (lambda kind: is_record(kind) and not inspect.isabstract(kind), _ConverterBuilder.build_record),
+    (lambda kind: kind is tuple, _ConverterBuilder.build_tuple),
+    (lambda kind: kind in CONCRETE_TYPES or issubclass(kind, (collections.deque, set, frozenset)), _ConverterBuilder.build_sequence),
+    (lambda kind: issubclass(kind, abc.Mapping) and not issubclass(kind, collections.defaultdict), _ConverterBuilder.build_mapping),
+    (lambda kind: issubclass(kind, (str, int, float)) and not issubclass(kind, enum.Enum), lambda _maker, _hint, kind: ScalarSubclassConverter(kind)),
 )  # fmt: skip
 """(which classes, what makes their carrier), the first that fits."""
 
-_SAY_NOTHING: Final = (typing.Final, typing.Required, typing.NotRequired, typing.ClassVar)
+_QUALIFIERS: Final = (typing.Final, typing.Required, typing.NotRequired, typing.ClassVar)
 _SCALARS_SET: Final = frozenset(SCALAR_TYPES)
-_TEXT: Final = frozenset({str})
-_FLAT: Final[dict[tuple[Any, int], type]] = {
+_ONLY_STR: Final = frozenset({str})
+_FLAT_CONTAINERS: Final[dict[tuple[Any, int], type]] = {
     (list, 1): list, (abc.Sequence, 1): list, (abc.Iterable, 1): list, (abc.Collection, 1): list,
     (dict, 2): dict, (abc.Mapping, 2): dict,
 }  # fmt: skip
 """(what is declared, number of its arguments) -> what is carried as it is."""
 
 
-def _advice(kind: Any) -> str:
+def _advice_for_type(kind: Any) -> str:
     if isinstance(kind, type):
-        for known, instead in _INSTEAD:
+        for known, instead in _ADVICE_BY_CLASS:
             if issubclass(kind, known):
                 return instead
         if issubclass(kind, enum.Enum) or inspect.isabstract(kind) or hasattr(kind, "model_dump"):
             return "It is a base class. Declare the possible concrete classes instead, as in `A | B`"
-    return _ADVICE
+    return _DEFAULT_ADVICE
 
 
-_ADVICE: Final = "Use a dataclass or a built-in type, or send an ID and load the object inside the task"
-_INSTEAD: Final[tuple[tuple[Any, str], ...]] = (
+_DEFAULT_ADVICE: Final = "Use a dataclass or a built-in type, or send an ID and load the object inside the task"
+_ADVICE_BY_CLASS: Final[tuple[tuple[Any, str], ...]] = (
     (datetime.tzinfo, "Send the time zone's name as a `str` instead"),
     (collections.defaultdict, "Declare it as `dict` instead"),
     (abc.Iterator, "Declare it as `list` instead"),

@@ -21,130 +21,132 @@ from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from typing import Any, Final, get_args, get_origin
 
-from tq.app.serialization.converters import MARK, Carrier
-from tq.app.serialization.error_text import name_of, shown
-from tq.app.serialization.json_values import Unfit, guarded
-from tq.app.serialization.roundtrip import difference
+from tq.app.serialization.converters import TAG_PREFIX, Converter
+from tq.app.serialization.error_text import short_repr, type_name
+from tq.app.serialization.json_values import ConversionError, call_converter
+from tq.app.serialization.roundtrip import find_difference
 
-WHYS_CHARS_MAX: Final = 400
+REASONS_CHARS_MAX: Final = 400
 
 
 def is_union(hint: Any) -> bool:
     return get_origin(hint) in (typing.Union, types.UnionType)
 
 
-def members(union: Any) -> tuple[Any, ...]:
+def union_members(union: Any) -> tuple[Any, ...]:
     return get_args(union)
 
 
-class Maybe(Carrier):
+class OptionalConverter(Converter):
     """One type, or None."""
 
-    def __init__(self, carrier: Carrier) -> None:
-        self._carrier = carrier
-        self.classes = carrier.classes | {type(None)}
+    def __init__(self, carrier: Converter) -> None:
+        self._inner = carrier
+        self.passthrough_types = carrier.passthrough_types | {type(None)}
 
-    def to_plain(self, value: Any) -> Any:
-        return None if value is None else self._carrier.to_plain(value)
+    def to_json(self, value: Any) -> Any:
+        return None if value is None else self._inner.to_json(value)
 
-    def from_plain(self, plain: Any) -> Any:
-        return None if plain is None else self._carrier.from_plain(plain)
+    def from_json(self, plain: Any) -> Any:
+        return None if plain is None else self._inner.from_json(plain)
 
 
-class OneOf(Carrier):
+class UnionConverter(Converter):
     """Of any other union."""
 
-    reads_back = True
+    verifies_round_trip = True
 
-    def __init__(self, union: Any, carriers: Sequence[Carrier]) -> None:
-        self._union = name_of(union)
-        self._rows: dict[str, Carrier] = {}
-        for part, carrier in zip(members(union), carriers, strict=True):
-            name = name_of(part)
-            alike = sum(other.partition("#")[0] == name for other in self._rows)
-            self._rows[f"{name}#{alike + 1}" if alike else name] = carrier
+    def __init__(self, union: Any, carriers: Sequence[Converter]) -> None:
+        self._union_name = type_name(union)
+        self._members: dict[str, Converter] = {}
+        for part, carrier in zip(union_members(union), carriers, strict=True):
+            name = type_name(part)
+            alike = sum(other.partition("#")[0] == name for other in self._members)
+            self._members[f"{name}#{alike + 1}" if alike else name] = carrier
 
-    def to_plain(self, value: Any) -> Any:
-        return self._once(self._write, value)
+    def to_json(self, value: Any) -> Any:
+        return self._convert_memoized(self._write, value)
 
     def _write(self, value: Any) -> Any:
         alike = changed = None
         whys = []
-        for name, carrier in self._rows.items():
+        for name, carrier in self._members.items():
             try:
-                plain = guarded(carrier.to_plain, value)
-                back = guarded(carrier.from_plain, plain)
-            except Unfit as error:
-                whys.append(error.fault)
+                plain = call_converter(carrier.to_json, value)
+                back = call_converter(carrier.from_json, plain)
+            except ConversionError as error:
+                whys.append(error.problem)
                 continue
-            fault = difference(value, back)
+            fault = find_difference(value, back)
             if fault is not None:
                 changed = changed or fault
             elif back.__class__ is value.__class__:
-                return self._named(name, plain, back)
+                return self._tag_if_ambiguous(name, plain, back)
             elif alike is None:  # a tuple for a list: unless another member has tuples
-                alike = self._named(name, plain, back)
+                alike = self._tag_if_ambiguous(name, plain, back)
         if alike is not None:
             return alike
-        fault = changed or max(whys, key=lambda why: len(why.place))
-        if changed is None and not fault.place:
-            raise Unfit(f"{shown(value)} does not match {self._union}")
-        raise Unfit(fault.why, fault.place)
+        fault = changed or max(whys, key=lambda why: len(why.location))
+        if changed is None and not fault.location:
+            raise ConversionError(f"{short_repr(value)} does not match {self._union_name}")
+        raise ConversionError(fault.reason, fault.location)
 
-    def _named(self, name: str, plain: Any, back: Any) -> Any:
+    def _tag_if_ambiguous(self, name: str, plain: Any, back: Any) -> Any:
         """As it is if the reader will have ``back`` of it, else with the member's name."""
         try:
-            return plain if _passes(back, self.from_plain(plain)) else {MARK + name: plain}
-        except Unfit:
-            return {MARK + name: plain}
+            return plain if _is_equivalent(back, self.from_json(plain)) else {TAG_PREFIX + name: plain}
+        except ConversionError:
+            return {TAG_PREFIX + name: plain}
 
-    def from_plain(self, plain: Any) -> Any:
-        return self._once(self._read, plain)
+    def from_json(self, plain: Any) -> Any:
+        return self._convert_memoized(self._read, plain)
 
-    def _once(self, way: Callable[[Any], Any], thing: Any) -> Any:
-        known = getattr(_known, "rows", None)
+    def _convert_memoized(self, way: Callable[[Any], Any], thing: Any) -> Any:
+        known = getattr(_memo, "rows", None)
         if known is None:
             return way(thing)
         key = way.__name__, id(self), id(thing)
         if key not in known:
             try:
                 known[key] = way(thing), None, thing  # which keeps its id by that
-            except Unfit as error:
-                known[key] = None, error.fault, thing
+            except ConversionError as error:
+                known[key] = None, error.problem, thing
         found, fault, _ = known[key]
         if fault is not None:
-            raise Unfit(fault.why, fault.place)
+            raise ConversionError(fault.reason, fault.location)
         return found
 
     def _read(self, plain: Any) -> Any:
         if plain.__class__ is dict and len(plain) == 1:
             [(key, inner)] = plain.items()
-            carrier = self._rows.get(key[len(MARK) :]) if key.startswith(MARK) else None
+            carrier = self._members.get(key[len(TAG_PREFIX) :]) if key.startswith(TAG_PREFIX) else None
             if carrier is not None:
-                return carrier.from_plain(inner)
+                return carrier.from_json(inner)
         whys = []
-        for carrier in self._rows.values():
+        for carrier in self._members.values():
             try:
-                return guarded(carrier.from_plain, plain)
-            except Unfit as error:
+                return call_converter(carrier.from_json, plain)
+            except ConversionError as error:
                 whys.append(str(error))
-        raise Unfit(f"{shown(plain)} does not match {self._union}: {'; '.join(whys)[:WHYS_CHARS_MAX]}")
+        raise ConversionError(
+            f"{short_repr(plain)} does not match {self._union_name}: {'; '.join(whys)[:REASONS_CHARS_MAX]}"
+        )
 
 
-_known = threading.local()
+_memo = threading.local()
 
 
 @contextmanager
-def remembering() -> Iterator[None]:
+def memoize_conversions() -> Iterator[None]:
     """While one value is carried, of a type that holds itself."""
-    _known.rows = {}
+    _memo.rows = {}
     try:
         yield
     finally:
-        _known.rows = None
+        _memo.rows = None
 
 
-def _passes(value: Any, read: Any) -> bool:
+def _is_equivalent(value: Any, read: Any) -> bool:
     """``read`` may stand for it. Texts and sets are told apart by class, too."""
     is_strict = isinstance(value, Set) or (isinstance(value, str) and isinstance(read, enum.Enum))
-    return difference(value, read) is None and (read.__class__ is value.__class__ or not is_strict)
+    return find_difference(value, read) is None and (read.__class__ is value.__class__ or not is_strict)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, get_args, overload
 
-from tq.app.effects import Request, Requests, arun, run
-from tq.app.handle import Decode, TaskHandle, outcome_error, remote_error
+from tq.app.effects import Request, Requests, arun_requests, run_requests
+from tq.app.handle import ResultDecoder, TaskHandle, outcome_error, remote_error
 from tq.client.models import Page, Submitted, TaskInfo
 from tq.client.operations.groups import GroupInfo
 from tq.errors import (
@@ -19,17 +19,17 @@ from tq.errors import (
     WaitTimeout,
 )
 from tq.model.enums import NO_FAILURE, PURGED, Reason
-from tq.worker.context import waiting
+from tq.worker.context import waiting_for_tasks
 
 if TYPE_CHECKING:
     from tq.app.app import App
 
 R = TypeVar("R")
 T = TypeVar("T")
-Failed = Literal["stop", "skip", "keep"]
-PAGE: Final = 1_000
+FailurePolicy = Literal["stop", "skip", "keep"]
+PAGE_SIZE: Final = 1_000
 UNNEEDED: Final = Reason.UNNEEDED.name.lower()
-_NO_FAILURE: Final = tuple(reason.name.lower() for reason in NO_FAILURE)
+_NON_FAILURE_REASONS: Final = tuple(reason.name.lower() for reason in NO_FAILURE)
 
 
 class WorkflowHandle(TaskHandle[R]):
@@ -42,23 +42,23 @@ class WorkflowHandle(TaskHandle[R]):
         steps: A handle for each task or group in the chain, in order. ``on_failure`` tasks are not included.
     """
 
-    __slots__ = ("_rescues", "steps")
+    __slots__ = ("_error_handlers", "steps")
 
     def __init__(
         self,
         app: App,
         submitted: Submitted,
-        decode: Decode,
+        decode: ResultDecoder,
         steps: list[TaskHandle[Any]],
         rescues: list[TaskHandle[Any]],
     ) -> None:
         super().__init__(app, submitted, decode)
         self.steps = steps
-        self._rescues = rescues
+        self._error_handlers = rescues
 
     def __reduce__(self) -> Any:
         _of_task, (owner, submitted) = super().__reduce__()
-        return _handle_of, (type(self), owner, submitted, self.steps, self._rescues)
+        return _handle_of, (type(self), owner, submitted, self.steps, self._error_handlers)
 
     def cancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
         """Cancel all of the workflow's unfinished tasks, including its ``on_failure`` tasks.
@@ -76,17 +76,17 @@ class WorkflowHandle(TaskHandle[R]):
             NotFound: The last task is unknown or no longer retained.
             WaitTimeout: The last task did not finish within ``wait`` seconds.
         """
-        self.app.client.cancel_many(self._to_cancel(), grace=grace)
+        self.app.client.cancel_many(self._ids_to_cancel(), grace=grace)
         return super().cancel(wait=wait, grace=grace)
 
     async def acancel(self, *, wait: float | None = None, grace: float | None = None) -> str:
         """Cancel all of the workflow's unfinished tasks from a coroutine. See ``cancel``."""
-        await self.app.ask("cancel_many", self._to_cancel(), grace=grace)
+        await self.app.ask("cancel_many", self._ids_to_cancel(), grace=grace)
         return await super().acancel(wait=wait, grace=grace)
 
-    def _to_cancel(self) -> list[str]:
+    def _ids_to_cancel(self) -> list[str]:
         """The last ones first: none is skipped, or begins, because of another."""
-        return [handle.id for handle in (*self._rescues, *reversed(self.steps))]
+        return [handle.id for handle in (*self._error_handlers, *reversed(self.steps))]
 
     def retry(self, *, delay: float = 0) -> str:
         """Resume the workflow from the task that failed or was cancelled. Completed tasks do not run again.
@@ -101,15 +101,15 @@ class WorkflowHandle(TaskHandle[R]):
             InvalidState: The workflow has no task that can be retried.
             NotFound: The workflow is no longer retained.
         """
-        return run(self.app, self._retrying(delay))
+        return run_requests(self.app, self._retry_steps(delay))
 
     async def aretry(self, *, delay: float = 0) -> str:
         """Resume a failed or cancelled workflow from a coroutine. See ``retry``."""
-        return await arun(self.app, self._retrying(delay))
+        return await arun_requests(self.app, self._retry_steps(delay))
 
-    def _retrying(self, delay: float) -> Requests[str]:
+    def _retry_steps(self, delay: float) -> Requests[str]:
         """One after the other: a step can go on when the one before it does."""
-        self._raise_refusal()
+        self._raise_if_rejected()
         refusal: TqError | None = None
         is_retried = False
         for step in self.steps or [self]:
@@ -137,21 +137,21 @@ class WorkflowHandle(TaskHandle[R]):
         return super().result(timeout)
 
     def result_here(self, timeout: float | None) -> R:
-        with waiting():
-            return run(self.app, self._finding(timeout))
+        with waiting_for_tasks():
+            return run_requests(self.app, self._fetch_result(timeout))
 
     async def aresult_here(self, timeout: float | None) -> R:
-        with waiting():
-            return await arun(self.app, self._finding(timeout))
+        with waiting_for_tasks():
+            return await arun_requests(self.app, self._fetch_result(timeout))
 
-    def _finding(self, timeout: float | None) -> Requests[R]:
-        self._raise_refusal()
+    def _fetch_result(self, timeout: float | None) -> Requests[R]:
+        self._raise_if_rejected()
         info = yield Request("wait", self.id, timeout)
         if info.state == "skipped":
-            yield from self._blaming()
-        return self._result_of(info)
+            yield from self._raise_first_failure()
+        return self._extract_result(info)
 
-    def _blaming(self) -> Requests[None]:
+    def _raise_first_failure(self) -> Requests[None]:
         """Raises the error of the first step that has failed."""
         for step in self.steps:
             try:
@@ -161,7 +161,7 @@ class WorkflowHandle(TaskHandle[R]):
             if isinstance(step, GroupHandle):
                 yield from step.blaming_member()
             elif info.ended and info.state != "skipped":
-                _raise(info)
+                _raise_outcome_error(info)
 
 
 class GroupHandle(WorkflowHandle[list[T]]):
@@ -180,7 +180,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
         self,
         app: App,
         submitted: Submitted,
-        decode: Decode,
+        decode: ResultDecoder,
         steps: list[TaskHandle[Any]],
         rescues: list[TaskHandle[Any]],
         failed: str = "stop",
@@ -222,7 +222,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
             WaitTimeout: Some members did not finish within ``timeout``. They are not cancelled.
             NotFound: The group or a member's result is no longer retained.
         """
-        return self._judging(failed).result(timeout)
+        return self._with_failure_policy(failed).result(timeout)
 
     @overload
     async def aresults(
@@ -234,13 +234,13 @@ class GroupHandle(WorkflowHandle[list[T]]):
 
     async def aresults(self, timeout: float | None = None, *, failed: str | None = None) -> Any:
         """Wait for the members' results from a coroutine. See ``results``."""
-        return await self._judging(failed).aresult(timeout)
+        return await self._with_failure_policy(failed).aresult(timeout)
 
-    def _judging(self, failed: str | None) -> GroupHandle[T]:
+    def _with_failure_policy(self, failed: str | None) -> GroupHandle[T]:
         if failed is None:
             return self
-        check_failed(failed)
-        return GroupHandle(self.app, self._submitted, self._decode, self.steps, self._rescues, failed)
+        check_failure_policy(failed)
+        return GroupHandle(self.app, self._submitted, self._decode, self.steps, self._error_handlers, failed)
 
     def progress(self) -> GroupInfo:
         """Fetch a ``GroupInfo`` with the number of members in each state."""
@@ -271,42 +271,42 @@ class GroupHandle(WorkflowHandle[list[T]]):
         """Retry the members that did not complete, from a coroutine. See ``retry_failed``."""
         return await self.aretry(delay=delay)
 
-    def _finding(self, timeout: float | None) -> Requests[list[T]]:
-        self._raise_refusal()
+    def _fetch_result(self, timeout: float | None) -> Requests[list[T]]:
+        self._raise_if_rejected()
         info = yield Request("wait", self.id, timeout)
         if not info.ended:
             raise WaitTimeout(f"group {self.id} has not finished yet")
         if info.state != "completed" and self._failed == "stop":
-            yield from self._blaming()
+            yield from self._raise_first_failure()
             yield from self.blaming_member()
             raise (TaskCancelled if info.state == "cancelled" else TaskFailed)(
                 f"group {self.id} did not complete (state: {info.state}, reason: {info.reason}). Run `tq explain "
                 f"{self.id}` for details."
             )
-        return (yield from self._gathering(self.id, timeout))
+        return (yield from self._collect_results(self.id, timeout))
 
-    def _gathering(self, group: str, timeout: float | None) -> Requests[list[Any]]:
+    def _collect_results(self, group: str, timeout: float | None) -> Requests[list[Any]]:
         """One for each call, in their order; calls that are one task have one result."""
         values: list[Any] = []
         cursor = None
         while True:
-            page: Page = yield Request("group_members", group, limit=PAGE, cursor=cursor)
+            page: Page = yield Request("group_members", group, limit=PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
                 if info.step or info.reason == UNNEEDED:
                     continue
                 if info.members is not None:
-                    values.append((yield from self._gathering(info.id, timeout)))
+                    values.append((yield from self._collect_results(info.id, timeout)))
                     continue
                 if info.replaced_by is not None:  # by one of another group, which may still run
                     info = yield Request("wait", info.replaced_by, timeout)
                 if info.state == "completed":
-                    values.append(self._result_of(info))
+                    values.append(self._extract_result(info))
                 elif self._failed == "keep":
                     values.append(remote_error(info))
                 elif info.state == PURGED:
                     raise NotFound(f"cannot return the results of group {group}: its member {info.id} was purged")
                 elif self._failed == "stop":  # it took the place of one of this group, and failed
-                    _raise(info)
+                    _raise_outcome_error(info)
             cursor = page.cursor
             if cursor is None:
                 return values
@@ -315,25 +315,25 @@ class GroupHandle(WorkflowHandle[list[T]]):
         """Raise the error of the first failed member of this group, or of the nested group with the ID ``group``."""
         cursor = None
         while True:
-            page: Page = yield Request("group_members", group or self.id, limit=PAGE, cursor=cursor)
+            page: Page = yield Request("group_members", group or self.id, limit=PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
-                if not info.ended or info.state in ("completed", "skipped") or info.reason in _NO_FAILURE:
+                if not info.ended or info.state in ("completed", "skipped") or info.reason in _NON_FAILURE_REASONS:
                     continue
                 if info.members is None:
-                    _raise(info)
+                    _raise_outcome_error(info)
                 yield from self.blaming_member(info.id)
             cursor = page.cursor
             if cursor is None:
                 return
 
 
-def check_failed(failed: object) -> None:
+def check_failure_policy(failed: object) -> None:
     """Raises InvalidRequest."""
-    if failed not in get_args(Failed):
+    if failed not in get_args(FailurePolicy):
         raise InvalidRequest.of("failed", failed, 'must be "stop", "skip" or "keep"')
 
 
-def _raise(info: TaskInfo) -> None:
+def _raise_outcome_error(info: TaskInfo) -> None:
     error = outcome_error(info)
     if error is not None:
         raise error from error.remote

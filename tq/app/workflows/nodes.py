@@ -16,24 +16,24 @@ from tq.client.specs import After, TaskSpec
 if TYPE_CHECKING:
     from tq.app.task import BoundTask
 
-LEFT_OUT: Final = "*"
-KEPT: Final = "+"
-FOLLOWED: Final = "="
+SKIP_FAILED_MARKER: Final = "*"
+KEEP_FAILED_MARKER: Final = "+"
+DELEGATED_MARKER: Final = "="
 """In place of a parameter: the task has been left to the one whose result this is; with
 LEFT_OUT or KEPT behind it, to a group."""
-LISTS: Final = LEFT_OUT + KEPT
+GROUP_MARKERS: Final = SKIP_FAILED_MARKER + KEEP_FAILED_MARKER
 """Before the name of a parameter: it gets a list, of a group; failed members are left out
 of it, or stand in it as their errors."""
 
 
 class Role(enum.Enum):
     STEP = "step"
-    RESCUE = "rescue"  # is there for a failure
+    ERROR_HANDLER = "rescue"  # is there for a failure
     MEMBER = "member"  # of a group, or a step on the way to one
 
 
 @attrs.frozen
-class Node:
+class TaskNode:
     """One task. after: number of the node that it waits for, and on what. takes: the parameter that gets its result;
     empty: none, but ``current().parents`` has it; None: nothing."""
 
@@ -41,7 +41,7 @@ class Node:
     args: tuple[Any, ...]
     kwargs: Mapping[str, Any]
     after: tuple[int, str] | None = None
-    takes: str | None = None
+    result_to: str | None = None
     role: Role = Role.STEP
 
     @property
@@ -49,7 +49,7 @@ class Node:
         return self.task.name
 
     @property
-    def returns(self) -> Any:
+    def result_hint(self) -> Any:
         """Its type hint."""
         return self.task.definition.result_hint
 
@@ -58,12 +58,12 @@ class Node:
         key = self.task.chosen.get("order_key")
         if not callable(key):
             return key
-        if self.takes:  # with a result among its arguments it is refused
+        if self.result_to:  # with a result among its arguments it is refused
             return None
-        made: str | None = self.task.definition.parameters.give(key, self.args, self.kwargs)
+        made: str | None = self.task.definition.parameters.call_with_arguments(key, self.args, self.kwargs)
         return made
 
-    def moved(self, by: int, after: tuple[int, str] | None, since: int = 0) -> Node:
+    def shift(self, by: int, after: tuple[int, str] | None, since: int = 0) -> TaskNode:
         """Where the numbers from ``since`` on have risen. after: what it waits for, if it has waited for nothing."""
         if self.after is not None:
             number, on = self.after
@@ -71,29 +71,29 @@ class Node:
         return attrs.evolve(self, after=after)
 
     def spec(self, ids: Sequence[str], id: str) -> TaskSpec:
-        spec = self.task.call(self.args, self.kwargs, (self.takes or "").lstrip(LISTS) or None)
+        spec = self.task.call(self.args, self.kwargs, (self.result_to or "").lstrip(GROUP_MARKERS) or None)
         edges = [*spec.depends_on]
         if self.after is not None:
             number, on = self.after
-            edges.append(After(ids[number], on, self.takes))  # type: ignore[arg-type]
+            edges.append(After(ids[number], on, self.result_to))  # type: ignore[arg-type]
         return attrs.evolve(spec, id=id, depends_on=tuple(edges))
 
 
 @attrs.frozen
-class Gathered:
+class GroupNode:
     """A group. members, steps: numbers of nodes, see ``GroupSpec``. failed: what
     becomes of failed members, see ``group``."""
 
     name: str
     members: tuple[int, ...]
     steps: tuple[int, ...]
-    returns: Any
+    result_hint: Any
     failed: str
     role: Role = Role.STEP
 
-    def moved(self, by: int, _after: tuple[int, str] | None, since: int = 0) -> Gathered:
+    def shift(self, by: int, _after: tuple[int, str] | None, since: int = 0) -> GroupNode:
         members, steps = (tuple([number + by for number in numbers]) for numbers in (self.members, self.steps))
         return attrs.evolve(self, members=members, steps=steps)
 
 
-Nodes = tuple[Node | Gathered, ...]
+Nodes = tuple[TaskNode | GroupNode, ...]

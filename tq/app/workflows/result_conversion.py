@@ -11,65 +11,69 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from tq.app.serialization.codecs import Codec
-from tq.app.serialization.list_types import Listing, is_open, listings
-from tq.app.serialization.typed_json import bare
-from tq.app.serialization.unions import is_union, members
+from tq.app.serialization.list_types import ListShape, find_list_shapes, is_untyped
+from tq.app.serialization.typed_json import unwrap_hint
+from tq.app.serialization.unions import is_union, union_members
 from tq.errors import InvalidRequest, RemoteError
-from tq.worker.attempts.inputs import Inputs, Lists, Parent, Rows
+from tq.worker.attempts.inputs import GroupAssembler, Inputs, Parent, Rows
 
-Found = Parent | list[Any]
+MemberResult = Parent | list[Any]
 """Of one call: a list of the same, if that was a group."""
 
 
-def found_in(inputs: Inputs, pages: Iterable[Rows]) -> Iterator[Found]:
+def iter_member_results(inputs: Inputs, pages: Iterable[Rows]) -> Iterator[MemberResult]:
     """Of the rows of a group, one for each of its calls."""
-    lists = Lists(lambda row, _depth: inputs.parent(row))
+    lists = GroupAssembler(lambda row, _depth: inputs.parse_parent(row))
     for rows in pages:
         yield from lists.add(rows)
-    yield from lists.end()
+    yield from lists.finish()
 
 
-class Gathering:
+class ResultConverter:
     """For one codec. Raises InvalidRequest for what does not fit, without the name of who gets it."""
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
-        self._listings: dict[int, tuple[Any, list[Listing]]] = {}  # codecs keep things by a type's id, so it stays
+        self._list_shapes: dict[int, tuple[Any, list[ListShape]]] = {}  # codecs keep things by a type's id, so it stays
 
-    def value(self, found: Found, hint: Any) -> Any:
+    def convert(self, found: MemberResult, hint: Any) -> Any:
         """Of one task, or of a group."""
         if isinstance(found, Parent):
-            if found.error is None or not _has_room(hint):
-                return self._result(found, hint)
+            if found.error is None or not _accepts_error(hint):
+                return self._decode_result(found, hint)
             return found.error
         refusal = InvalidRequest("receives the results of a group, but is not declared as a list")
-        for one in self.listings(hint):
+        for one in self.list_shapes(hint):
             try:
-                return self._list(found, one)
+                return self._convert_list(found, one)
             except InvalidRequest as error:
                 refusal = error
         raise refusal
 
-    def item(self, found: Found, hint: Any) -> Any:
+    def convert_member(self, found: MemberResult, hint: Any) -> Any:
         """Of a group: an error stands whatever is declared, as ``failed="keep"`` says."""
-        return found.error if isinstance(found, Parent) and found.error is not None else self.value(found, hint)
+        return found.error if isinstance(found, Parent) and found.error is not None else self.convert(found, hint)
 
-    def listings(self, hint: Any) -> list[Listing]:
-        known = self._listings.get(id(hint))
+    def list_shapes(self, hint: Any) -> list[ListShape]:
+        known = self._list_shapes.get(id(hint))
         if known is None:
-            known = self._listings[id(hint)] = hint, listings(hint)
+            known = self._list_shapes[id(hint)] = hint, find_list_shapes(hint)
         return known[1]
 
-    def _list(self, found: list[Found], listing: Listing) -> Any:
-        if listing.has_places and len(found) != len(listing.parts):
-            raise InvalidRequest(f"is declared with {len(listing.parts)} items, but the group has {len(found)} results")
-        values = [self.item(one, hint) for one, hint in zip(found, listing.types(len(found)), strict=True)]
+    def _convert_list(self, found: list[MemberResult], listing: ListShape) -> Any:
+        if listing.is_fixed_length and len(found) != len(listing.item_types):
+            raise InvalidRequest(
+                f"is declared with {len(listing.item_types)} items, but the group has {len(found)} results"
+            )
+        values = [
+            self.convert_member(one, hint) for one, hint in zip(found, listing.types_for(len(found)), strict=True)
+        ]
         try:
-            return listing.made(values)
+            return listing.factory(values)
         except (TypeError, ValueError) as error:  # what cannot be in a set; what a model of the user's says
             raise InvalidRequest(f"cannot be built from the group's results: {error}") from error
 
-    def _result(self, parent: Parent, hint: Any) -> Any:
+    def _decode_result(self, parent: Parent, hint: Any) -> Any:
         name = f"needs the result of task {parent.id}"
         if parent.result is None:
             why = "is no longer retained" if parent.error is None else f"is {parent.state}: {parent.error}"
@@ -82,7 +86,7 @@ class Gathering:
             raise InvalidRequest(f"{name}, which cannot be deserialized: {error.message}") from error
 
 
-def _has_room(hint: Any) -> bool:
+def _accepts_error(hint: Any) -> bool:
     """For an error."""
-    hint = bare(hint)
-    return is_open(hint) or hint is RemoteError or (is_union(hint) and any(map(_has_room, members(hint))))
+    hint = unwrap_hint(hint)
+    return is_untyped(hint) or hint is RemoteError or (is_union(hint) and any(map(_accepts_error, union_members(hint))))

@@ -13,33 +13,33 @@ from typing import Final
 from tq import limits
 from tq.app.durable.step_keys import group_key, task_key
 from tq.app.effects import Request, Requests
-from tq.app.workflows.nodes import Gathered, Node, Nodes, Role
+from tq.app.workflows.nodes import GroupNode, Nodes, Role, TaskNode
 from tq.client.ids import to_bytes, to_text
 from tq.client.models import Submitted
 from tq.client.operations.groups import GroupSpec
-from tq.client.operations.outbox import outbox_here
-from tq.client.operations.submits import to_blame
+from tq.client.operations.outbox import current_outbox
+from tq.client.operations.submits import find_rejection_cause
 from tq.client.specs import TaskSpec
 from tq.errors import BatchRefused, Conflict, TqError
 from tq.verdicts import Stopped
-from tq.worker.attempts.own_group import Running
+from tq.worker.attempts.own_group import AttemptRef
 
-OPEN_S: Final = 3_600
+GROUP_OPEN_S: Final = 3_600
 """A group that is sent in parts is given up if the next one does not come for so long."""
-PART_BYTES_MAX: Final = 8 * limits.MIB
-Homes = dict[int, tuple[int, bool]]
+BATCH_BYTES_MAX: Final = 8 * limits.MIB
+Memberships = dict[int, tuple[int, bool]]
 """Of members: the group, and whether they are steps of it."""
-IsIn = Callable[[Conflict, list[str]], Requests[bool]]
+DuplicateCheck = Callable[[Conflict, list[str]], Requests[bool]]
 """Gets also the groups that the part would make."""
 
 
-def submitting(
+def submit_nodes(
     nodes: Nodes,
     ids: Sequence[str],
-    by: Running | None = None,
+    by: AttemptRef | None = None,
     *,
     keys: list[bytes] | None = None,
-    is_in: IsIn | None = None,
+    is_duplicate: DuplicateCheck | None = None,
 ) -> Requests[list[Submitted]]:
     """Answers what became of each. by: all of it joins the group that this task is in. keys: gets what each node is
     known by. is_in: for who submits it under the same ids until all is in: whether a part that is refused is there
@@ -47,7 +47,7 @@ def submitting(
     homes = {
         member: (number, is_step)
         for number, node in enumerate(nodes)
-        if isinstance(node, Gathered)
+        if isinstance(node, GroupNode)
         for members, is_step in ((node.members, False), (node.steps, True))
         for member in members
     }
@@ -60,34 +60,36 @@ def submitting(
         made.add(own)
     done: list[Submitted] = []
     while len(done) < own:
-        part = _Part(nodes, ids, homes, made, keys)
-        while len(done) + len(part) < own and part.take(len(done) + len(part)):
+        part = _Batch(nodes, ids, homes, made, keys)
+        while len(done) + len(part) < own and part.try_add(len(done) + len(part)):
             pass
         try:
-            found = yield from part.submitting(by if own in part.groups else None)
+            found = yield from part.submit(by if own in part.groups else None)
         except (TqError, Stopped) as error:
-            if is_in is None:
+            if is_duplicate is None:
                 # In an outbox, ``all_or_nothing`` discards the earlier parts.
-                if (done or isinstance(error, Stopped)) and outbox_here() is None:
-                    yield from _take_back(nodes, ids, {*range(len(done) + len(part)), *made, *part.groups} - {own})
+                if (done or isinstance(error, Stopped)) and current_outbox() is None:
+                    yield from _cancel_partial_submission(
+                        nodes, ids, {*range(len(done) + len(part)), *made, *part.groups} - {own}
+                    )
                 raise
             new = [ids[number] for number in part.groups if number not in made]
-            if not isinstance(error, Conflict) or not (yield from is_in(error, new)):
+            if not isinstance(error, Conflict) or not (yield from is_duplicate(error, new)):
                 raise
-            found = {number: Submitted(to_bytes("id", ids[number]), "duplicate", None) for number in part.nodes}
-        done += [found[number] for number in part.nodes]
+            found = {number: Submitted(to_bytes("id", ids[number]), "duplicate", None) for number in part.node_indexes}
+        done += [found[number] for number in part.node_indexes]
         made.update(part.groups)
     return done
 
 
-def _take_back(nodes: Nodes, ids: Sequence[str], numbers: set[int]) -> Requests[None]:
+def _cancel_partial_submission(nodes: Nodes, ids: Sequence[str], numbers: set[int]) -> Requests[None]:
     """Cancel what is in, or may be: who is told of an error submits all of it again. The last ones first, so that none
     begins because of another; members go with their group. An id that the user gave may be of an older task."""
     mine = [
         ids[number]
         for number in sorted(numbers, reverse=True)
         if nodes[number].role is not Role.MEMBER
-        and not (isinstance(node := nodes[number], Node) and node.task.chosen.get("id"))
+        and not (isinstance(node := nodes[number], TaskNode) and node.task.chosen.get("id"))
     ]
     try:
         yield Request("cancel_many", mine)
@@ -95,85 +97,87 @@ def _take_back(nodes: Nodes, ids: Sequence[str], numbers: set[int]) -> Requests[
         return
 
 
-class _Part:
+class _Batch:
     """Some nodes in a row. made: groups that are there."""
 
     def __init__(
-        self, nodes: Nodes, ids: Sequence[str], homes: Homes, made: set[int], keys: list[bytes] | None
+        self, nodes: Nodes, ids: Sequence[str], homes: Memberships, made: set[int], keys: list[bytes] | None
     ) -> None:
-        self._all = nodes
+        self._all_nodes = nodes
         self._ids = ids
-        self._homes = homes
-        self._made = made
+        self._memberships = homes
+        self._created_groups = made
         self._keys = keys
-        self._grown: int | None = None  # the one that was there and gets members
-        self._bytes = 0
-        self.nodes: list[int] = []
+        self._extended_group: int | None = None  # the one that was there and gets members
+        self._payload_bytes = 0
+        self.node_indexes: list[int] = []
         self.specs: dict[int, TaskSpec] = {}
         self.groups: dict[int, tuple[list[str], list[str]]] = {}  # members and steps
 
     def __len__(self) -> int:
-        return len(self.nodes)
+        return len(self.node_indexes)
 
-    def take(self, number: int) -> bool:
+    def try_add(self, number: int) -> bool:
         """False: it has to go into the next one."""
-        if len(self.specs) >= limits.BATCH_TASKS_MAX or self._bytes >= PART_BYTES_MAX:
+        if len(self.specs) >= limits.BATCH_TASKS_MAX or self._payload_bytes >= BATCH_BYTES_MAX:
             return False
-        node = self._all[number]
-        joins = [] if number in self._made or number in self.groups else self._joins(number)
-        if joins and joins[-1] in self._made:
-            if self._grown not in (None, joins[-1]):
+        node = self._all_nodes[number]
+        joins = [] if number in self._created_groups or number in self.groups else self._groups_to_join(number)
+        if joins and joins[-1] in self._created_groups:
+            if self._extended_group not in (None, joins[-1]):
                 return False
-            self._grown = joins[-1]
+            self._extended_group = joins[-1]
         member = number
         for home in joins:
-            self.groups.setdefault(home, ([], []))[self._homes[member][1]].append(self._ids[member])
+            self.groups.setdefault(home, ([], []))[self._memberships[member][1]].append(self._ids[member])
             member = home
-        if isinstance(node, Node):
+        if isinstance(node, TaskNode):
             spec = self.specs[number] = node.spec(self._ids, self._ids[number])
-            self._bytes += len(spec.payload)
+            self._payload_bytes += len(spec.payload)
             if self._keys is not None:
                 self._keys.append(task_key(spec.type, spec.payload, str(node.after or "")))
         else:
             self.groups.setdefault(number, ([], []))
             if self._keys is not None:
                 self._keys.append(group_key(node.name))
-        self.nodes.append(number)
+        self.node_indexes.append(number)
         return True
 
-    def _joins(self, number: int) -> list[int]:
+    def _groups_to_join(self, number: int) -> list[int]:
         """The group that it joins, those that are made for that, and the one that they join."""
         joins: list[int] = []
-        while number in self._homes:
-            number = self._homes[number][0]
+        while number in self._memberships:
+            number = self._memberships[number][0]
             joins.append(number)
-            if number in self._made or number in self.groups:
+            if number in self._created_groups or number in self.groups:
                 break
         return joins
 
-    def submitting(self, by: Running | None) -> Requests[dict[int, Submitted]]:
+    def submit(self, by: AttemptRef | None) -> Requests[dict[int, Submitted]]:
         specs = list(self.specs.values())
         try:
             if not self.groups:
                 return dict(zip(self.specs, (yield Request("submit_many", specs, atomic=True)), strict=True))
-            answer = yield Request("submit_groups", specs, [self._group(number) for number in self.groups], by=by)
+            answer = yield Request("submit_groups", specs, [self._group_spec(number) for number in self.groups], by=by)
         except BatchRefused as error:
-            raise self._refusal(error) from error
+            raise self._rejection_cause(error) from error
         return dict(zip([*self.specs, *self.groups], [*answer.tasks, *answer.groups], strict=True))
 
-    def _group(self, number: int) -> GroupSpec:
+    def _group_spec(self, number: int) -> GroupSpec:
         members, steps = self.groups[number]
-        is_own = number == len(self._all)
-        name = None if is_own or number in self._made else self._all[number].name
-        is_whole = is_own or number in self.nodes
-        return GroupSpec(self._ids[number], members, name, steps, None if is_whole else OPEN_S)
+        is_own = number == len(self._all_nodes)
+        name = None if is_own or number in self._created_groups else self._all_nodes[number].name
+        is_whole = is_own or number in self.node_indexes
+        return GroupSpec(self._ids[number], members, name, steps, None if is_whole else GROUP_OPEN_S)
 
-    def _refusal(self, refused: BatchRefused) -> TqError:
+    def _rejection_cause(self, refused: BatchRefused) -> TqError:
         """Of the one that is to blame."""
-        place = to_blame(refused.items)
+        place = find_rejection_cause(refused.items)
         number = [*self.specs, *self.groups][place]
         error: TqError = refused.items[place].error
-        if number < len(self._all):
-            error.message = f"cannot submit the workflow because {self._all[number].name} was rejected: {error.message}"
+        if number < len(self._all_nodes):
+            error.message = (
+                f"cannot submit the workflow because {self._all_nodes[number].name} was rejected: {error.message}"
+            )
             error.args = (error.message,)
         return error

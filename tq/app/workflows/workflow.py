@@ -30,19 +30,19 @@ from typing import (
 
 import attrs
 
-from tq.app.effects import arun, run
+from tq.app.effects import arun_requests, run_requests
 from tq.app.options import Options
-from tq.app.serialization.compatibility import misfit
-from tq.app.serialization.list_types import results_of
-from tq.app.serialization.unions import is_union, members
-from tq.app.workflows.handles import Failed, GroupHandle, WorkflowHandle, check_failed
-from tq.app.workflows.nodes import KEPT, LEFT_OUT, Gathered, Node, Nodes, Role
-from tq.app.workflows.submit import IsIn, submitting
+from tq.app.serialization.compatibility import find_mismatch
+from tq.app.serialization.list_types import group_result_type
+from tq.app.serialization.unions import is_union, union_members
+from tq.app.workflows.handles import FailurePolicy, GroupHandle, WorkflowHandle, check_failure_policy
+from tq.app.workflows.nodes import KEEP_FAILED_MARKER, SKIP_FAILED_MARKER, GroupNode, Nodes, Role, TaskNode
+from tq.app.workflows.submit import DuplicateCheck, submit_nodes
 from tq.client.ids import to_bytes
 from tq.client.models import Submitted
 from tq.client.name_hints import WORKFLOW_HINTS, AttributeHints
 from tq.errors import InvalidRequest, RemoteError
-from tq.worker.attempts.own_group import Running
+from tq.worker.attempts.own_group import AttemptRef
 
 if TYPE_CHECKING:
     from tq.app.app import App
@@ -57,10 +57,10 @@ T = TypeVar("T")
 SUCCESS: Final = "success"
 FAILURE: Final = "failure"
 DONE: Final = "done"
-EMPTY: Final = "cannot chain an empty group after another task, because later tasks would not wait for that task. Add at least one call to the group, or leave the group out."
+EMPTY_GROUP_MESSAGE: Final = "cannot chain an empty group after another task, because later tasks would not wait for that task. Add at least one call to the group, or leave the group out."
 
 
-class Step(Protocol[R_contra, P, R_co]):
+class ChainableTask(Protocol[R_contra, P, R_co]):
     """A task whose first parameter accepts the previous task's result."""
 
     def task(self, result: R_contra, /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R_co]: ...
@@ -100,7 +100,7 @@ class Workflow(AttributeHints, Generic[R_co]):
     def then(self, step: Workflow[S], /) -> Workflow[S]: ...
 
     @overload
-    def then(self, step: Step[R_co, P, S], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[S]: ...
+    def then(self, step: ChainableTask[R_co, P, S], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[S]: ...
 
     @overload
     def then(self, step: BoundTask[..., S], /, *args: Any, result_to: str, **kwargs: Any) -> Workflow[S]: ...
@@ -134,25 +134,25 @@ class Workflow(AttributeHints, Generic[R_co]):
                     "then() cannot add arguments to a call that is already prepared. Pass either `then(task, ...)` "
                     "or `then(task.task(...))`."
                 )
-            if any(isinstance(node, Gathered) and not node.members for node in step.nodes):
-                raise InvalidRequest(EMPTY)
+            if any(isinstance(node, GroupNode) and not node.members for node in step.nodes):
+                raise InvalidRequest(EMPTY_GROUP_MESSAGE)
             by, after = len(self.nodes), (self.last, SUCCESS)
-            return type(step)((*self.nodes, *[node.moved(by, after) for node in step.nodes]))
-        task = _task_of(step, "then()")
-        to = task.definition.parameters.free(args, kwargs, result_to)
+            return type(step)((*self.nodes, *[node.shift(by, after) for node in step.nodes]))
+        task = _require_task(step, "then()")
+        to = task.definition.parameters.find_result_parameter(args, kwargs, result_to)
         before = self.nodes[self.last]
-        why = misfit(before.returns, task.definition.hints.get(to, Any))
+        why = find_mismatch(before.result_hint, task.definition.hints.get(to, Any))
         if why is not None:
             raise InvalidRequest(
                 f"{before.name}() returns {why[0]}, but argument {to!r} of {task.name}() is {why[1]}",
                 detail={"field": to},
             )
-        task.definition.encode_step(args, kwargs, to)
+        task.definition.encode_partial_call(args, kwargs, to)
         on = SUCCESS
-        if isinstance(before, Gathered):
+        if isinstance(before, GroupNode):
             on = SUCCESS if before.failed == "stop" else DONE
-            to = (KEPT if before.failed == "keep" else LEFT_OUT) + to
-        return Workflow((*self.nodes, Node(task, args, kwargs, (self.last, on), to)))
+            to = (KEEP_FAILED_MARKER if before.failed == "keep" else SKIP_FAILED_MARKER) + to
+        return Workflow((*self.nodes, TaskNode(task, args, kwargs, (self.last, on), to)))
 
     def on_failure(self, step: BoundTask[P, Any], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[R_co]:
         """Return a workflow that runs an error handler if any of the tasks added so far fails.
@@ -168,9 +168,9 @@ class Workflow(AttributeHints, Generic[R_co]):
         Raises:
             InvalidRequest: ``step`` is not a task, or the arguments do not match its signature.
         """
-        task = _task_of(step, "on_failure()")
+        task = _require_task(step, "on_failure()")
         task.definition.encode_call(args, kwargs)
-        rescue = Node(task, args, kwargs, (self.last, FAILURE), "", Role.RESCUE)
+        rescue = TaskNode(task, args, kwargs, (self.last, FAILURE), "", Role.ERROR_HANDLER)
         return type(self)((*self.nodes, rescue))
 
     def options(self, **changes: Unpack[Options]) -> Workflow[R_co]:
@@ -185,7 +185,7 @@ class Workflow(AttributeHints, Generic[R_co]):
         """
         at = self.last
         last = self.nodes[at]
-        if isinstance(last, Gathered):
+        if isinstance(last, GroupNode):
             raise InvalidRequest(
                 "cannot set options on a group. Set them on its members with `task.options(...).task(...)`."
             )
@@ -217,9 +217,9 @@ class Workflow(AttributeHints, Generic[R_co]):
             WaitTimeout: The workflow did not finish within ``timeout``. It is not cancelled.
             InvalidState: The method was called inside a ``@step`` function.
         """
-        from tq.app.durable.await_tasks import aresult
+        from tq.app.durable.await_tasks import asubmit_and_wait
 
-        result: R_co = await aresult(self, timeout)
+        result: R_co = await asubmit_and_wait(self, timeout)
         return result
 
     def result(self, timeout: float | None = None) -> R_co:
@@ -227,9 +227,9 @@ class Workflow(AttributeHints, Generic[R_co]):
 
         This is the form of ``aresult`` for ``def`` functions, with the same result and exceptions.
         """
-        from tq.app.durable.await_tasks import result
+        from tq.app.durable.await_tasks import submit_and_wait
 
-        found: R_co = result(self, timeout)
+        found: R_co = submit_and_wait(self, timeout)
         return found
 
     def submit(self) -> WorkflowHandle[R_co]:
@@ -262,33 +262,45 @@ class Workflow(AttributeHints, Generic[R_co]):
         handle: WorkflowHandle[R_co] = await asubmit(self)
         return handle
 
-    def submit_by(self, task: Running) -> WorkflowHandle[R_co]:
+    def submit_by(self, task: AttemptRef) -> WorkflowHandle[R_co]:
         """Submit the workflow into a running task's group. This implements ``current().group.submit``."""
         from tq.app.durable.submits import submit
 
         handle: WorkflowHandle[R_co] = submit(self, task)
         return handle
 
-    async def asubmit_by(self, task: Running) -> WorkflowHandle[R_co]:
+    async def asubmit_by(self, task: AttemptRef) -> WorkflowHandle[R_co]:
         from tq.app.durable.submits import asubmit
 
         handle: WorkflowHandle[R_co] = await asubmit(self, task)
         return handle
 
     def submit_as(
-        self, ids: list[str], by: Running | None, keys: list[bytes] | None = None, is_in: IsIn | None = None
+        self,
+        ids: list[str],
+        by: AttemptRef | None,
+        keys: list[bytes] | None = None,
+        is_in: DuplicateCheck | None = None,
     ) -> WorkflowHandle[R_co]:
         """Submit the workflow with the given task IDs. See ``submitting`` for the other arguments."""
-        return self._handle(run(self.app, submitting(self.nodes, ids, by, keys=keys, is_in=is_in)))
+        return self._make_handle(
+            run_requests(self.app, submit_nodes(self.nodes, ids, by, keys=keys, is_duplicate=is_in))
+        )
 
     async def asubmit_as(
-        self, ids: list[str], by: Running | None, keys: list[bytes] | None = None, is_in: IsIn | None = None
+        self,
+        ids: list[str],
+        by: AttemptRef | None,
+        keys: list[bytes] | None = None,
+        is_in: DuplicateCheck | None = None,
     ) -> WorkflowHandle[R_co]:
-        return self._handle(await arun(self.app, submitting(self.nodes, ids, by, keys=keys, is_in=is_in)))
+        return self._make_handle(
+            await arun_requests(self.app, submit_nodes(self.nodes, ids, by, keys=keys, is_duplicate=is_in))
+        )
 
     def known_as(self, ids: list[str]) -> WorkflowHandle[R_co]:
         """Return a handle for this workflow, which was already submitted with the given task IDs."""
-        return self._handle([Submitted(to_bytes("id", id), "", None) for id in ids])
+        return self._make_handle([Submitted(to_bytes("id", id), "", None) for id in ids])
 
     @property
     def name(self) -> str:
@@ -299,18 +311,18 @@ class Workflow(AttributeHints, Generic[R_co]):
     def has_own_id(self) -> bool:
         """Whether the last task has an explicit ``id`` option, in which case other callers may share that task."""
         last = self.nodes[self.last]
-        return isinstance(last, Node) and last.task.chosen.get("id") is not None
+        return isinstance(last, TaskNode) and last.task.chosen.get("id") is not None
 
     @property
     def is_empty(self) -> bool:
         """Whether the workflow contains no tasks, as with an empty group that has no ``then``."""
-        return not any(isinstance(node, Node) for node in self.nodes)
+        return not any(isinstance(node, TaskNode) for node in self.nodes)
 
     @property
     def app(self) -> App:
         """The app through which the workflow is submitted."""
         for node in self.nodes:
-            if isinstance(node, Node):
+            if isinstance(node, TaskNode):
                 return node.task.app
         raise InvalidRequest(
             "cannot submit an empty group. Add at least one call to it, or add a task after it with `.then(...)`."
@@ -319,24 +331,24 @@ class Workflow(AttributeHints, Generic[R_co]):
     # ---- inside --------------------------------------------------------------------------------------
 
     def new_ids(self) -> list[str]:
-        own = [node.task.chosen.get("id") if isinstance(node, Node) else None for node in self.nodes]
+        own = [node.task.chosen.get("id") if isinstance(node, TaskNode) else None for node in self.nodes]
         return [given or new for given, new in zip(own, self.app.client.new_ids(len(own)), strict=True)]
 
-    def _handle(self, submitted: list[Submitted]) -> WorkflowHandle[R_co]:
+    def _make_handle(self, submitted: list[Submitted]) -> WorkflowHandle[R_co]:
         app = self.app
         found: dict[Role, list[Any]] = {role: [] for role in Role}
         for node, one in zip(self.nodes, submitted, strict=True):
             if node.role is Role.MEMBER:
                 continue
-            if isinstance(node, Gathered):
-                found[node.role].append(GroupHandle(app, one, app.decode, [], [], node.failed, node.returns))
+            if isinstance(node, GroupNode):
+                found[node.role].append(GroupHandle(app, one, app.decode, [], [], node.failed, node.result_hint))
             else:
                 found[node.role].append(node.task.handle(one.id).submitted_as(one))
-        steps, rescues = found[Role.STEP], found[Role.RESCUE]
+        steps, rescues = found[Role.STEP], found[Role.ERROR_HANDLER]
         last = self.nodes[self.last]
-        if isinstance(last, Gathered):
+        if isinstance(last, GroupNode):
             return GroupHandle(  # type: ignore[return-value]
-                app, submitted[self.last], app.decode, steps, rescues, last.failed, last.returns
+                app, submitted[self.last], app.decode, steps, rescues, last.failed, last.result_hint
             )
         return WorkflowHandle(app, submitted[self.last], last.task.decode, steps, rescues)
 
@@ -354,19 +366,21 @@ class Group(Workflow[list[T]]):
     def then(self, step: Workflow[S], /) -> Workflow[S]: ...
 
     @overload
-    def then(self, step: Step[list[T], P, S], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[S]: ...
+    def then(self, step: ChainableTask[list[T], P, S], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[S]: ...
 
     @overload
-    def then(self, step: Step[set[T], P, S], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[S]: ...
+    def then(self, step: ChainableTask[set[T], P, S], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[S]: ...
 
     @overload
-    def then(self, step: Step[frozenset[T], P, S], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[S]: ...
+    def then(self, step: ChainableTask[frozenset[T], P, S], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[S]: ...
 
     @overload
-    def then(self, step: Step[tuple[Any, ...], P, S], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[S]: ...
+    def then(self, step: ChainableTask[tuple[Any, ...], P, S], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[S]: ...
 
     @overload
-    def then(self, step: Step[AsyncIterable[T], P, S], /, *args: P.args, **kwargs: P.kwargs) -> Workflow[S]: ...
+    def then(
+        self, step: ChainableTask[AsyncIterable[T], P, S], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Workflow[S]: ...
 
     @overload
     def then(self, step: BoundTask[..., S], /, *args: Any, result_to: str, **kwargs: Any) -> Workflow[S]: ...
@@ -390,10 +404,10 @@ class Group(Workflow[list[T]]):
         """Submit the group from a trio or asyncio coroutine, and return a ``GroupHandle``."""
         return await super().asubmit()  # type: ignore[return-value]
 
-    def submit_by(self, task: Running) -> GroupHandle[T]:
+    def submit_by(self, task: AttemptRef) -> GroupHandle[T]:
         return super().submit_by(task)  # type: ignore[return-value]
 
-    async def asubmit_by(self, task: Running) -> GroupHandle[T]:
+    async def asubmit_by(self, task: AttemptRef) -> GroupHandle[T]:
         return await super().asubmit_by(task)  # type: ignore[return-value]
 
 
@@ -407,7 +421,7 @@ def group(
 def group(calls: Iterable[Workflow[T]], *, name: str = "group", failed: Literal["keep"]) -> Group[T | RemoteError]: ...
 
 
-def group(calls: Iterable[Workflow[Any]], *, name: str = "group", failed: Failed = "stop") -> Group[Any]:
+def group(calls: Iterable[Workflow[Any]], *, name: str = "group", failed: FailurePolicy = "stop") -> Group[Any]:
     """Combine task calls into a group that runs them concurrently and collects their results.
 
     Args:
@@ -429,11 +443,11 @@ def group(calls: Iterable[Workflow[Any]], *, name: str = "group", failed: Failed
         assert handle.results(timeout=60) == [0, 2, 4]
         ```
     """
-    check_failed(failed)
-    return spread((), calls, name, failed)
+    check_failure_policy(failed)
+    return build_group((), calls, name, failed)
 
 
-def spread(before: Nodes, calls: Iterable[Workflow[T]], name: str, failed: Failed) -> Group[T]:
+def build_group(before: Nodes, calls: Iterable[Workflow[T]], name: str, failed: FailurePolicy) -> Group[T]:
     """A group of calls that all begin with the nodes of ``before``, which are there once."""
     since = len(before)
     nodes = list(before)
@@ -449,18 +463,18 @@ def spread(before: Nodes, calls: Iterable[Workflow[T]], name: str, failed: Faile
                 members.append(by + number)
             elif node.role is not Role.MEMBER:
                 steps.append(by + number)
-            nodes.append(attrs.evolve(node.moved(by, None, since), role=Role.MEMBER))
-        types.append(call.nodes[last].returns)
+            nodes.append(attrs.evolve(node.shift(by, None, since), role=Role.MEMBER))
+        types.append(call.nodes[last].result_hint)
     if before and not members:
-        raise InvalidRequest(EMPTY)
-    returns = results_of(types, failed)
-    return Group((*nodes, Gathered(name, tuple(members), tuple(steps), returns, failed)))
+        raise InvalidRequest(EMPTY_GROUP_MESSAGE)
+    returns = group_result_type(types, failed)
+    return Group((*nodes, GroupNode(name, tuple(members), tuple(steps), returns, failed)))
 
 
-def value_hint(hint: Any) -> Any:
+def final_result_hint(hint: Any) -> Any:
     """The type of the result in the end, where ``Workflow[int]`` or ``int | Workflow[int]`` is declared."""
     if is_union(hint):
-        return reduce(or_, map(value_hint, members(hint)))
+        return reduce(or_, map(final_result_hint, union_members(hint)))
     kind, parts = get_origin(hint) or hint, get_args(hint)
     if kind is Workflow:
         return parts[0] if parts else Any
@@ -469,7 +483,7 @@ def value_hint(hint: Any) -> Any:
     return hint
 
 
-def _task_of(step: Any, where: str) -> BoundTask[..., Any]:
+def _require_task(step: Any, where: str) -> BoundTask[..., Any]:
     from tq.app.task import BoundTask
 
     if not isinstance(step, BoundTask):

@@ -8,10 +8,10 @@ from tq.auth import logins
 from tq.auth.logins import Login
 from tq.system import Clock, Random
 
-OWN_BYTES = 32
+RANDOM_SECRET_BYTES = 32
 
 
-class Signer:
+class LoginSigner:
     def __init__(self, cluster_id: bytes, secrets: Sequence[bytes], clock: Clock, random: Random) -> None:
         """secrets: of the nodes, the first to sign with; none: it makes one, and its logins end with it."""
         self._cluster_id = cluster_id
@@ -21,12 +21,12 @@ class Signer:
 
     def sign(self, id: str, hash_: bytes) -> Login:
         """For who has shown the key with this id and hash."""
-        self._secrets = self._secrets or (self._random.bytes(OWN_BYTES),)
+        self._secrets = self._secrets or (self._random.bytes(RANDOM_SECRET_BYTES),)
         ends_ms = self._clock.wall_ms() + logins.LOGIN_MS
         return logins.new(self._cluster_id, id, ends_ms, self._secrets[0], hash_)
 
-    def is_good(self, login: Login, hash_: bytes) -> bool:
-        return not self.has_ended(login) and True in [login.has(secret, hash_) for secret in self._secrets]
+    def is_valid(self, login: Login, hash_: bytes) -> bool:
+        return not self.has_expired(login) and True in [login.is_signed_with(secret, hash_) for secret in self._secrets]
 
-    def has_ended(self, login: Login) -> bool:
-        return login.ends_ms <= self._clock.wall_ms()
+    def has_expired(self, login: Login) -> bool:
+        return login.expires_ms <= self._clock.wall_ms()

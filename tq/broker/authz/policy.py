@@ -19,20 +19,20 @@ from tq.model import task_spec
 from tq.protocol import messages as m
 
 SUBMIT, READ, WORK, OPERATE, ADMIN = Permission
-ALL_OF_THEM: Final = "all queues"
+ALL_QUEUES_LABEL: Final = "all queues"
 """What a filter without a queue means, in the words of a refusal."""
 
 
-def _none(_message: Any) -> Sequence[str]:
+def _no_queues(_message: Any) -> Sequence[str]:
     return ()
 
 
-def _of_filter(message: Any) -> Sequence[str]:
+def _filter_queues(message: Any) -> Sequence[str]:
     """Of a job, which may mean tasks that nobody has named."""
-    return () if message.filter is None else (message.filter.get("queue") or ALL_OF_THEM,)
+    return () if message.filter is None else (message.filter.get("queue") or ALL_QUEUES_LABEL,)
 
 
-def _of_promise(message: Any) -> Sequence[str]:
+def _promise_queues(message: Any) -> Sequence[str]:
     """Of one that is named by its id see ``handlers/promises.py``."""
     try:
         return () if len(message.promise) == limits.ID_BYTES else (task_spec.parse(message.promise).queue,)
@@ -41,7 +41,7 @@ def _of_promise(message: Any) -> Sequence[str]:
 
 
 @attrs.frozen
-class Right:
+class AccessRule:
     """
     Attributes:
         needs: who has one of these permissions may ask it; NONE: everybody.
@@ -49,66 +49,66 @@ class Right:
         queues: those that a request names.
     """
 
-    needs: Permission
+    permissions: Permission
     action: str = ""
-    queues: Callable[[Any], Sequence[str]] = _none
+    queues: Callable[[Any], Sequence[str]] = _no_queues
 
 
-_WORKING: Final = "running a worker"
+_WORKER_ACTION: Final = "running a worker"
 
-RIGHTS: Final[dict[type[m.Message], Right]] = {
-    m.Hello: Right(NONE),
-    m.Ping: Right(NONE),
-    m.WhoAmI: Right(NONE),
-    m.LogIn: Right(NONE),
-    m.Unsubscribe: Right(NONE),
-    m.GiveUp: Right(NONE, _WORKING),  # with a claim it gives tasks back: see ``Authorization.judge``
-    m.SubmitTask: Right(SUBMIT, "submitting tasks"),
-    m.Settle: Right(SUBMIT, "completing a promise", _of_promise),
-    m.RunAgain: Right(SUBMIT, "running a task again"),
-    m.CancelTask: Right(SUBMIT, "cancelling tasks"),
-    m.GetTask: Right(SUBMIT | READ, "reading a task"),
-    m.GetSteps: Right(SUBMIT | READ | WORK, "reading the steps of a task"),
-    m.GetStates: Right(SUBMIT | READ, "reading tasks"),
-    m.WaitTask: Right(SUBMIT | READ, "waiting for a task"),
-    m.ExplainTask: Right(SUBMIT | READ, "explaining a task"),
-    m.GroupMembers: Right(SUBMIT | READ, "reading a group"),
-    m.Tell: Right(SUBMIT | WORK, "publishing messages", lambda message: [topic or key for topic, key, _ in message.words]),
-    m.Hear: Right(SUBMIT | READ | WORK, "subscribing to messages", lambda message: [topic or key or "" for topic, key in message.topics]),
-    m.ChangeNotes: Right(SUBMIT | WORK, "writing to the key-value store", lambda message: [item[1] for item in message.items]),
-    m.ReadNotes: Right(SUBMIT | READ | WORK, "reading from the key-value store", lambda message: message.keys),
-    m.ListTasks: Right(READ, "listing tasks"),
-    m.Subscribe: Right(READ, "subscribing to events"),
-    m.Queues: Right(READ | WORK | OPERATE, "listing queues"),
-    m.Workers: Right(READ | OPERATE, "listing workers"),
-    m.Crons: Right(READ | OPERATE, "listing schedules"),
-    m.Jobs: Right(READ | OPERATE, "listing bulk operations"),
-    m.Stats: Right(READ, "reading statistics"),
-    m.History: Right(READ, "reading statistics", lambda message: () if message.queue is None else (message.queue,)),
-    m.Failures: Right(READ, "listing failures"),
-    m.ClusterStatus: Right(READ, "reading the cluster status"),
-    m.DryRun: Right(READ | OPERATE, "counting tasks", _of_filter),
-    m.RetryTasks: Right(OPERATE, "retrying tasks", _of_filter),
-    m.PurgeTasks: Right(OPERATE, "purging tasks", _of_filter),
-    m.BeginJob: Right(OPERATE, "starting a bulk operation", _of_filter),
-    m.StopJob: Right(OPERATE, "stopping a bulk operation"),
-    m.SetQueue: Right(OPERATE, "changing a queue", lambda message: (message.queue,)),
-    m.SetCron: Right(OPERATE, "changing a schedule"),
-    m.DrainWorker: Right(OPERATE, "draining a worker"),
-    m.RegisterWorker: Right(WORK, _WORKING, lambda message: message.queues),
-    m.DeregisterWorker: Right(WORK, _WORKING),
-    m.Heartbeat: Right(WORK, _WORKING),
-    m.ClaimTask: Right(WORK, _WORKING, lambda message: message.queues),
-    m.TaskResult: Right(WORK, _WORKING),
-    m.Progress: Right(WORK, _WORKING),
-    m.Checkpoint: Right(WORK, _WORKING),
-    m.GetInputs: Right(WORK, _WORKING),
-    m.Remember: Right(WORK, _WORKING),
-    m.DeclareCrons: Right(WORK, _WORKING),
-    m.ChangeCluster: Right(ADMIN, "changing the cluster"),
-    m.Keys: Right(ADMIN, "managing keys"),
-    m.Audit: Right(ADMIN, "reading the audit log"),
-    m.Backup: Right(ADMIN, "creating a backup"),
+ACCESS_RULES: Final[dict[type[m.Message], AccessRule]] = {
+    m.Hello: AccessRule(NONE),
+    m.Ping: AccessRule(NONE),
+    m.WhoAmI: AccessRule(NONE),
+    m.LogIn: AccessRule(NONE),
+    m.Unsubscribe: AccessRule(NONE),
+    m.GiveUp: AccessRule(NONE, _WORKER_ACTION),  # with a claim it gives tasks back: see ``Authorization.judge``
+    m.SubmitTask: AccessRule(SUBMIT, "submitting tasks"),
+    m.Settle: AccessRule(SUBMIT, "completing a promise", _promise_queues),
+    m.RunAgain: AccessRule(SUBMIT, "running a task again"),
+    m.CancelTask: AccessRule(SUBMIT, "cancelling tasks"),
+    m.GetTask: AccessRule(SUBMIT | READ, "reading a task"),
+    m.GetSteps: AccessRule(SUBMIT | READ | WORK, "reading the steps of a task"),
+    m.GetStates: AccessRule(SUBMIT | READ, "reading tasks"),
+    m.WaitTask: AccessRule(SUBMIT | READ, "waiting for a task"),
+    m.ExplainTask: AccessRule(SUBMIT | READ, "explaining a task"),
+    m.GroupMembers: AccessRule(SUBMIT | READ, "reading a group"),
+    m.Tell: AccessRule(SUBMIT | WORK, "publishing messages", lambda message: [topic or key for topic, key, _ in message.words]),
+    m.Hear: AccessRule(SUBMIT | READ | WORK, "subscribing to messages", lambda message: [topic or key or "" for topic, key in message.topics]),
+    m.ChangeNotes: AccessRule(SUBMIT | WORK, "writing to the key-value store", lambda message: [item[1] for item in message.items]),
+    m.ReadNotes: AccessRule(SUBMIT | READ | WORK, "reading from the key-value store", lambda message: message.keys),
+    m.ListTasks: AccessRule(READ, "listing tasks"),
+    m.Subscribe: AccessRule(READ, "subscribing to events"),
+    m.Queues: AccessRule(READ | WORK | OPERATE, "listing queues"),
+    m.Workers: AccessRule(READ | OPERATE, "listing workers"),
+    m.Crons: AccessRule(READ | OPERATE, "listing schedules"),
+    m.Jobs: AccessRule(READ | OPERATE, "listing bulk operations"),
+    m.Stats: AccessRule(READ, "reading statistics"),
+    m.History: AccessRule(READ, "reading statistics", lambda message: () if message.queue is None else (message.queue,)),
+    m.Failures: AccessRule(READ, "listing failures"),
+    m.ClusterStatus: AccessRule(READ, "reading the cluster status"),
+    m.DryRun: AccessRule(READ | OPERATE, "counting tasks", _filter_queues),
+    m.RetryTasks: AccessRule(OPERATE, "retrying tasks", _filter_queues),
+    m.PurgeTasks: AccessRule(OPERATE, "purging tasks", _filter_queues),
+    m.BeginJob: AccessRule(OPERATE, "starting a bulk operation", _filter_queues),
+    m.StopJob: AccessRule(OPERATE, "stopping a bulk operation"),
+    m.SetQueue: AccessRule(OPERATE, "changing a queue", lambda message: (message.queue,)),
+    m.SetCron: AccessRule(OPERATE, "changing a schedule"),
+    m.DrainWorker: AccessRule(OPERATE, "draining a worker"),
+    m.RegisterWorker: AccessRule(WORK, _WORKER_ACTION, lambda message: message.queues),
+    m.DeregisterWorker: AccessRule(WORK, _WORKER_ACTION),
+    m.Heartbeat: AccessRule(WORK, _WORKER_ACTION),
+    m.ClaimTask: AccessRule(WORK, _WORKER_ACTION, lambda message: message.queues),
+    m.TaskResult: AccessRule(WORK, _WORKER_ACTION),
+    m.Progress: AccessRule(WORK, _WORKER_ACTION),
+    m.Checkpoint: AccessRule(WORK, _WORKER_ACTION),
+    m.GetInputs: AccessRule(WORK, _WORKER_ACTION),
+    m.Remember: AccessRule(WORK, _WORKER_ACTION),
+    m.DeclareCrons: AccessRule(WORK, _WORKER_ACTION),
+    m.ChangeCluster: AccessRule(ADMIN, "changing the cluster"),
+    m.Keys: AccessRule(ADMIN, "managing keys"),
+    m.Audit: AccessRule(ADMIN, "reading the audit log"),
+    m.Backup: AccessRule(ADMIN, "creating a backup"),
 }  # fmt: skip
 """``operate`` sees the lists of what it changes: who is refused has changed nothing, so nobody may learn only
 afterwards that he cannot look at what he has done."""

@@ -17,9 +17,9 @@ from tq.errors import TqError, check_leak
 from tq.model import task_spec
 from tq.protocol import messages as m
 from tq.protocol.codec import MESSAGES, REQUEST_TYPE_MAX
-from tq.util.redact import masked
+from tq.util.redact import mask_secrets
 
-ELSEWHERE: Final = frozenset(
+EXEMPT_MESSAGES: Final = frozenset(
     {
         m.Hello,
         m.Keys,
@@ -34,16 +34,16 @@ ELSEWHERE: Final = frozenset(
     }
 )
 """They have a secret where it belongs, are judged by item, or are masked."""
-INFO: Final = "info"
+WORKER_INFO_FIELD: Final = "info"
 """What a worker says of itself."""
-NEVER_TEXT: Final = frozenset({int, bool, bytes, type(None)})
-_MARKS: Final = (b"tq_", b"tql_")
-_LONG: Final = re.compile(rb"tql?_[0-9A-Za-z_]{30,}")
+NON_TEXT_TYPES: Final = frozenset({int, bool, bytes, type(None)})
+_SECRET_PREFIXES: Final = (b"tq_", b"tql_")
+_SECRET_CANDIDATE: Final = re.compile(rb"tql?_[0-9A-Za-z_]{30,}")
 
 
-def check(message: m.Message) -> None:
+def check_message(message: m.Message) -> None:
     """Raises InvalidRequest: something in it is named by a secret."""
-    for name in _TEXTS.get(type(message), ()):
+    for name in _TEXT_FIELDS.get(type(message), ()):
         check_text(getattr(message, name))
 
 
@@ -52,13 +52,13 @@ def check_specs(specs: Sequence[bytes]) -> dict[int, TqError]:
     return {
         place: error
         for place, raw in enumerate(specs)
-        if (_MARKS[0] in raw or _MARKS[1] in raw) and (error := _of_spec(raw)) is not None
+        if (_SECRET_PREFIXES[0] in raw or _SECRET_PREFIXES[1] in raw) and (error := _scan_spec(raw)) is not None
     }
 
 
-def without(info: Mapping[str, Any]) -> dict[str, Any]:
+def mask_values(info: Mapping[str, Any]) -> dict[str, Any]:
     """Of a worker, what it says of itself."""
-    return {name: masked(value) if isinstance(value, str) else value for name, value in info.items()}
+    return {name: mask_secrets(value) if isinstance(value, str) else value for name, value in info.items()}
 
 
 def check_text(value: Any) -> None:
@@ -74,33 +74,37 @@ def check_text(value: Any) -> None:
             check_text(item)
 
 
-def _of_spec(raw: bytes) -> TqError | None:
-    if not _LONG.search(raw):
+def _scan_spec(raw: bytes) -> TqError | None:
+    if not _SECRET_CANDIDATE.search(raw):
         return None
     try:
         payload = task_spec.parse(raw).payload
-        for found in _LONG.findall(b" ".join(raw.split(payload, 1)) if _LONG.search(payload) else raw):
+        for found in _SECRET_CANDIDATE.findall(
+            b" ".join(raw.split(payload, 1)) if _SECRET_CANDIDATE.search(payload) else raw
+        ):
             check_leak(found.decode())
     except TqError as error:
         return error
     return None
 
 
-def _texts_of(kind: type[m.Message]) -> tuple[str, ...]:
+def _text_fields(kind: type[m.Message]) -> tuple[str, ...]:
     hints = get_type_hints(kind)
     names = [field.name for field in attrs.fields(kind)]
-    return tuple([name for name in names if name != INFO and _has_text(hints[name])])
+    return tuple([name for name in names if name != WORKER_INFO_FIELD and _can_contain_text(hints[name])])
 
 
-def _has_text(hint: Any) -> bool:
+def _can_contain_text(hint: Any) -> bool:
     """``str``, ``dict``, a list of such, or of what is not said."""
-    if hint in NEVER_TEXT:
+    if hint in NON_TEXT_TYPES:
         return False
     inner = get_args(hint)
-    return any(map(_has_text, inner)) if inner else True
+    return any(map(_can_contain_text, inner)) if inner else True
 
 
-_TEXTS: Final = {
-    kind: _texts_of(kind) for type_, kind in MESSAGES.items() if type_ <= REQUEST_TYPE_MAX and kind not in ELSEWHERE
+_TEXT_FIELDS: Final = {
+    kind: _text_fields(kind)
+    for type_, kind in MESSAGES.items()
+    if type_ <= REQUEST_TYPE_MAX and kind not in EXEMPT_MESSAGES
 }
 """The fields of each request that can have texts."""

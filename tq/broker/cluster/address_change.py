@@ -26,69 +26,77 @@ from tq.raft.log import checksummed_file
 from tq.raft.transport.frames import CHANNEL_STATUS
 
 FILE_NAME: Final = "address"
-UNKNOWN: Final = b""
-SAY_MS: Final = 3_000
+UNKNOWN_ADDRESS: Final = b""
+ANNOUNCE_INTERVAL_MS: Final = 3_000
 """It is said again: who was about to start may have missed it."""
 
 
-class Moving:
+class AddressAnnouncer:
     """refusal: why the log may not say yet what older versions of tq cannot read, or None.
 
     Raises StorageFailed: of its file."""
 
     def __init__(self, context: NodeContext, refusal: Callable[[], TqError | None]) -> None:
         self._context = context
-        self._roster = context.routing.roster
-        self._refusal = refusal
-        self._say_ms = 0
-        own = self._roster.own
-        self._own = b"" if own is None else cbor.dumps([own.peer, own.client])
-        self._noted = UNKNOWN if own is None else self._note()
+        self._address_book = context.router.address_book
+        self._check_format = refusal
+        self._next_announce_ms = 0
+        own = self._address_book.own_entry
+        self._own_address = b"" if own is None else cbor.dumps([own.peer, own.client])
+        self._saved_address = UNKNOWN_ADDRESS if own is None else self._load_saved_address()
 
-    def greet(self, peer: str) -> None:
+    def announce_to(self, peer: str) -> None:
         """It can be reached now."""
-        if self._is_news or self._logged:
-            message = notices.encode(Notice.LISTENS, {"listens": cbor.loads(self._own)})
+        if self._has_unlogged_change or self._is_in_log:
+            message = notices.encode(Notice.ADDRESS, {"listens": cbor.loads(self._own_address)})
             self._context.send(peer, CHANNEL_STATUS, message)
 
-    def received(self, peer: str, message: bytes) -> None:
+    def on_notice(self, peer: str, message: bytes) -> None:
         """Raises ProtocolError."""
-        entry = entry_of(peer, message)
-        if self._roster.hear(entry):
+        entry = parse_address_notice(peer, message)
+        if self._address_book.update_address(entry):
             self._context.log.warning("peer address changed", peer=peer, address=entry.peer)
 
     def run_once(self) -> None:
         """Now and then."""
         context = self._context
-        if context.clock.monotonic_ms() >= self._say_ms:
-            self._say_ms = context.clock.monotonic_ms() + SAY_MS
-            for peer in sorted(context.routing.reachable):
-                self.greet(peer)
-        is_due = self._roster.has_moved or (self._is_news and self._noted != UNKNOWN)
-        if context.node.is_leader and is_due and (self._roster.is_logged or self._refusal() is None):
+        if context.clock.monotonic_ms() >= self._next_announce_ms:
+            self._next_announce_ms = context.clock.monotonic_ms() + ANNOUNCE_INTERVAL_MS
+            for peer in sorted(context.router.reachable):
+                self.announce_to(peer)
+        is_due = self._address_book.has_unlogged_change or (
+            self._has_unlogged_change and self._saved_address != UNKNOWN_ADDRESS
+        )
+        if (
+            context.node.is_leader
+            and is_due
+            and (self._address_book.has_logged_addresses or self._check_format() is None)
+        ):
             with suppress(TqError):  # another change is under way
-                where = {entry.id: (entry.peer, entry.client) for entry in self._roster.nodes}
-                _, index = context.node.move_members(where)
+                where = {entry.id: (entry.peer, entry.client) for entry in self._address_book.nodes}
+                _, index = context.node.update_addresses(where)
                 context.log.warning("recording node addresses in the Raft log", index=index)
                 context.wake()
 
     @property
-    def _logged(self) -> bool:
+    def _is_in_log(self) -> bool:
         """The log says where this node listens, or did."""
-        return self._roster.own is not None and bool(self._roster.logged(self._roster.own.id))
+        return self._address_book.own_entry is not None and bool(
+            self._address_book.logged_addresses(self._address_book.own_entry.id)
+        )
 
     @property
-    def _is_news(self) -> bool:
+    def _has_unlogged_change(self) -> bool:
         """This node has moved, and the log says nothing of it."""
-        return self._own != self._noted and not self._logged
+        return self._own_address != self._saved_address and not self._is_in_log
 
-    def _note(self) -> bytes:
+    def _load_saved_address(self) -> bytes:
         """What the file has. If there is none, this node was there before there were such files, or is new."""
-        disk, is_new = self._context.disk, not self._context.node.voting.voters
+        disk, is_new = self._context.disk, not self._context.node.membership.voters
         try:
             noted = checksummed_file.read(disk, FILE_NAME)
             if noted is None:
-                noted = UNKNOWN if is_new else self._own
+                noted = UNKNOWN_ADDRESS if is_new else self._own_address
                 checksummed_file.replace(disk, FILE_NAME, noted)
         except OSError as error:
             raise StorageFailed(
@@ -97,7 +105,7 @@ class Moving:
         return noted
 
 
-def entry_of(peer: str, message: bytes) -> PeerEntry:
+def parse_address_notice(peer: str, message: bytes) -> PeerEntry:
     """Where it says that it listens. Raises ProtocolError."""
     try:
         match notices.decode(message):

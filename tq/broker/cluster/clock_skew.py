@@ -18,11 +18,11 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from tq import limits
-from tq.broker.cluster.status_fanout import Ask
+from tq.broker.cluster.status_fanout import RequestStatus
 from tq.system import Clock
 
-LOOK_MS: Final = 5_000
-LATE_MS: Final = 1_000  # an answer that took longer says little about now
+POLL_INTERVAL_MS: Final = 5_000
+RESPONSE_AGE_MS_MAX: Final = 1_000  # an answer that took longer says little about now
 CLOCKS_MIN: Final = 3  # to say which of them is wrong
 
 
@@ -32,7 +32,7 @@ class ClockState(enum.Enum):
     FAR = "far"
 
 
-class ClockWatch:
+class ClockSkewMonitor:
     """
     Args:
         others, voters: all, and those whose clocks count.
@@ -41,41 +41,41 @@ class ClockWatch:
     """
 
     def __init__(
-        self, clock: Clock, others: Sequence[str], voters: Sequence[str], ask: Ask, changed: Callable[[ClockState], None],
+        self, clock: Clock, others: Sequence[str], voters: Sequence[str], ask: RequestStatus, changed: Callable[[ClockState], None],
     ) -> None:  # fmt: skip
         self._clock = clock
-        self._others = others
+        self._peer_ids = others
         self._voters = voters
-        self._ask = ask
-        self._changed = changed
-        self._asked_ms = self._next_ms = clock.monotonic_ms()
-        self._wall_less_monotonic_ms: dict[str, int] = {}
+        self._request_status = ask
+        self._on_change = changed
+        self._requested_ms = self._next_poll_ms = clock.monotonic_ms()
+        self._peer_epochs_ms: dict[str, int] = {}
         self.offset_ms = 0  # ours less the median; positive: ours is ahead
         self.state = ClockState.OK
 
     def run_once(self) -> None:
         now_ms = self._clock.monotonic_ms()
-        if self._others and now_ms >= self._next_ms:
-            self._asked_ms, self._next_ms = now_ms, now_ms + LOOK_MS
-            self._ask(lambda _answers: self.judge())
+        if self._peer_ids and now_ms >= self._next_poll_ms:
+            self._requested_ms, self._next_poll_ms = now_ms, now_ms + POLL_INTERVAL_MS
+            self._request_status(lambda _answers: self.evaluate())
 
-    def reported(self, peer: str, wall_ms: int) -> None:
+    def on_report(self, peer: str, wall_ms: int) -> None:
         now_ms = self._clock.monotonic_ms()
-        if peer in self._others and now_ms - self._asked_ms <= LATE_MS:
-            self._wall_less_monotonic_ms[peer] = wall_ms - now_ms
+        if peer in self._peer_ids and now_ms - self._requested_ms <= RESPONSE_AGE_MS_MAX:
+            self._peer_epochs_ms[peer] = wall_ms - now_ms
 
-    def judge(self) -> None:
+    def evaluate(self) -> None:
         """Compare all clocks that are known."""
         offsets_ms = self._offsets_ms()
         self.offset_ms = -self._median_ms(offsets_ms)
         distance_ms = abs(self.offset_ms)
         if len(offsets_ms) + 1 < CLOCKS_MIN:
             distance_ms = max((abs(offset_ms) for offset_ms in offsets_ms.values()), default=0)
-        before, self.state = self.state, self._state(distance_ms, is_known=len(offsets_ms) + 1 >= CLOCKS_MIN)
+        before, self.state = self.state, self._classify(distance_ms, is_known=len(offsets_ms) + 1 >= CLOCKS_MIN)
         if self.state is not before:
-            self._changed(before)
+            self._on_change(before)
 
-    def is_far(self, peer: str) -> bool:
+    def is_too_skewed(self, peer: str) -> bool:
         """Whether the peer should not lead either."""
         offsets_ms = self._offsets_ms()
         if peer not in offsets_ms or len(offsets_ms) + 1 < CLOCKS_MIN:
@@ -87,13 +87,13 @@ class ClockWatch:
     def _offsets_ms(self) -> dict[str, int]:
         """The other clocks less ours."""
         ours_ms = self._clock.wall_ms() - self._clock.monotonic_ms()
-        heard_ms = self._wall_less_monotonic_ms
+        heard_ms = self._peer_epochs_ms
         return {peer: heard_ms[peer] - ours_ms for peer in self._voters if peer in heard_ms}
 
     def _median_ms(self, offsets_ms: dict[str, int]) -> int:
         return statistics.median_low([0, *offsets_ms.values()])
 
-    def _state(self, distance_ms: int, *, is_known: bool) -> ClockState:
+    def _classify(self, distance_ms: int, *, is_known: bool) -> ClockState:
         if is_known and distance_ms > limits.CLOCK_OFFSET_LEAD_MS_MAX:
             return ClockState.FAR
         return ClockState.WARN if distance_ms > limits.CLOCK_OFFSET_WARN_MS else ClockState.OK

@@ -22,38 +22,40 @@ import attrs
 
 from tq import limits
 from tq.broker.cluster import notices
-from tq.broker.cluster.address_change import entry_of
+from tq.broker.cluster.address_change import parse_address_notice
 from tq.broker.cluster.notices import Notice
 from tq.config import Config, PeerEntry
 from tq.errors import ProtocolError
 from tq.raft.log import voter_lists
-from tq.raft.log.voter_lists import Voters
+from tq.raft.log.voter_lists import MembershipList
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.transport.frames import CHANNEL_STATUS
 from tq.raft.transport.peer_table import PeerTable
 from tq.version import VERSION
 
-KNOCK_MS: Final = 1_000
+JOIN_INTERVAL_MS: Final = 1_000
 """How often a node says that it waits."""
-CALLERS_MAX: Final = 8
+UNLISTED_PEERS_MAX: Final = 8
 """How many members that ``cluster.peers`` does not list a waiting node connects to. The oldest is dropped first."""
 
 
 @attrs.frozen
-class Newcomer:
+class JoinRequest:
     """Who waits to be added. is_eager: by itself (``cluster.join``), without an operator."""
 
     entry: PeerEntry
     incarnation: bytes
     version: str
-    is_eager: bool
+    is_automatic: bool
 
     def encode(self) -> bytes:
         where = [self.entry.id, self.entry.peer, self.entry.client]
-        return notices.encode(Notice.WAITS, {"newcomer": [*where, self.incarnation, self.version, self.is_eager]})
+        return notices.encode(
+            Notice.JOIN_REQUEST, {"newcomer": [*where, self.incarnation, self.version, self.is_automatic]}
+        )
 
     @classmethod
-    def of(cls, message: bytes) -> Self:
+    def decode(cls, message: bytes) -> Self:
         """Raises ProtocolError."""
         match notices.decode(message):
             case {"newcomer": [str(id), str(peer), str(client), bytes(incarnation), str(version), bool(is_eager), *_]} if (
@@ -67,21 +69,21 @@ class Newcomer:
 
 
 @attrs.frozen
-class Place:
+class JoinResponse:
     """What it is told: of which cluster, and once it is added the entry that admits it, and the members by then.
     leader: where clients find who leads."""
 
     cluster_id: bytes
-    voters: Voters | None = None
+    voters: MembershipList | None = None
     index: int = 0
     leader: str | None = None
 
     def encode(self) -> bytes:
         added = None if self.voters is None else [self.index, voter_lists.pack(self.voters)]
-        return notices.encode(Notice.PLACE, {"cluster": self.cluster_id, "added": added, "leader": self.leader})
+        return notices.encode(Notice.JOIN_RESPONSE, {"cluster": self.cluster_id, "added": added, "leader": self.leader})
 
     @classmethod
-    def of(cls, message: bytes) -> Self:
+    def decode(cls, message: bytes) -> Self:
         """Raises ProtocolError."""
         match notices.decode(message):
             case {"cluster": bytes(cluster_id), "added": None, "leader": (str() | None) as leader} if (
@@ -100,7 +102,7 @@ class Place:
         raise ProtocolError("the leader's response to a join request has no valid cluster ID")
 
 
-class Applicant:
+class JoinClient:
     """A node that is in no cluster yet, for those that are.
 
     Args:
@@ -117,39 +119,39 @@ class Applicant:
         self._identity = identity
         self._table = table
         self._connect = connect
-        self._callers: dict[str, PeerEntry] = {}
-        self.leader: str | None = None
+        self._unlisted_peers: dict[str, PeerEntry] = {}
+        self.leader_address: str | None = None
 
-    def knock(self) -> None:
+    def send_join_request(self) -> None:
         """Say that it waits."""
-        ident = self._identity.ident()
+        ident = self._identity.build_ident()
         assert ident.incarnation is not None
-        is_eager = self._config.cluster.join == "true" and not self._identity.began_anew
-        message = Newcomer(self._config.entry, ident.incarnation, VERSION, is_eager).encode()
+        is_eager = self._config.cluster.join == "true" and not self._identity.has_set_aside_files
+        message = JoinRequest(self._config.peer_entry, ident.incarnation, VERSION, is_eager).encode()
         for peer in self._table.reachable:
             self._table.send(peer, CHANNEL_STATUS, message)
 
-    def received(self, peer: str, channel: int, message: bytes) -> None:
+    def on_message(self, peer: str, channel: int, message: bytes) -> None:
         """Handle the notices that concern a waiting node, and ignore all other messages. Raises ProtocolError."""
         if channel != CHANNEL_STATUS:
             return
-        if notices.is_a(Notice.PLACE, message):
-            self._placed(Place.of(message))
-        elif notices.is_a(Notice.LISTENS, message) and not self._identity.is_formed:
-            self._call_back(entry_of(peer, message))
+        if notices.is_notice(Notice.JOIN_RESPONSE, message):
+            self._on_join_response(JoinResponse.decode(message))
+        elif notices.is_notice(Notice.ADDRESS, message) and not self._identity.is_formed:
+            self._connect_back(parse_address_notice(peer, message))
 
-    def _call_back(self, caller: PeerEntry) -> None:
+    def _connect_back(self, caller: PeerEntry) -> None:
         configured = {entry.id: entry for entry in self._config.cluster.peers if entry.id != self._config.node.id}
         if caller.id in configured:
             return
-        self._callers[caller.id] = caller
-        if len(self._callers) > CALLERS_MAX:
-            del self._callers[next(iter(self._callers))]
-        self._connect([*configured.values(), *self._callers.values()])
+        self._unlisted_peers[caller.id] = caller
+        if len(self._unlisted_peers) > UNLISTED_PEERS_MAX:
+            del self._unlisted_peers[next(iter(self._unlisted_peers))]
+        self._connect([*configured.values(), *self._unlisted_peers.values()])
 
-    def _placed(self, place: Place) -> None:
+    def _on_join_response(self, place: JoinResponse) -> None:
         if place.voters is None:
-            self.leader = place.leader
-            self._identity.wait_for(place.cluster_id)
+            self.leader_address = place.leader
+            self._identity.wait_for_cluster(place.cluster_id)
         else:
-            self._identity.take_place(place.cluster_id, place.voters, place.index)
+            self._identity.join_cluster(place.cluster_id, place.voters, place.index)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 from typing import Any, Final
 
-from tq.broker.cluster.status_fanout import ANSWER
+from tq.broker.cluster.status_fanout import STATUS_RESPONSE
 from tq.errors import ProtocolError
 from tq.model import cbor
 
@@ -16,21 +16,21 @@ from tq.model import cbor
 class Notice(enum.IntEnum):
     """Numbers of questions that nobody gets to."""
 
-    WAITS = 1 << 62  # of a new node, see ``tq/broker/cluster/join.py``
-    PLACE = WAITS + 1  # to one
-    LISTENS = WAITS + 2  # see ``address_change.py``
-    REACHES = WAITS + 3  # a new node, or not; see ``tq/broker/leader/join_requests.py``
+    JOIN_REQUEST = 1 << 62  # of a new node, see ``tq/broker/cluster/join.py``
+    JOIN_RESPONSE = JOIN_REQUEST + 1  # to one
+    ADDRESS = JOIN_REQUEST + 2  # see ``address_change.py``
+    REACHABILITY = JOIN_REQUEST + 3  # a new node, or not; see ``tq/broker/leader/join_requests.py``
 
 
-_HEADS: Final = {kind: cbor.dumps([ANSWER, kind.value, None])[:-1] for kind in Notice}
+_PREFIXES: Final = {kind: cbor.dumps([STATUS_RESPONSE, kind.value, None])[:-1] for kind in Notice}
 
 
 def encode(kind: Notice, fields: dict[str, Any]) -> bytes:
-    return cbor.dumps([ANSWER, kind.value, fields])
+    return cbor.dumps([STATUS_RESPONSE, kind.value, fields])
 
 
-def is_a(kind: Notice, message: bytes) -> bool:
-    return message.startswith(_HEADS[kind])
+def is_notice(kind: Notice, message: bytes) -> bool:
+    return message.startswith(_PREFIXES[kind])
 
 
 def decode(message: bytes) -> Any:

@@ -27,10 +27,10 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
-from tq.broker.authn.authentication import Who, who_is
+from tq.broker.authn.authentication import PrincipalId, principal_id
 from tq.broker.core.connection import Connection
-from tq.broker.core.principal import ANYBODY, FILE_ADMIN
-from tq.broker.core.requester import Asker
+from tq.broker.core.principal import FILE_ADMIN, UNRESTRICTED
+from tq.broker.core.requester import Requester
 from tq.errors import BrokerUnavailable, InternalError, NotLeader
 from tq.model import cbor
 from tq.protocol import messages as m
@@ -51,28 +51,28 @@ Send = Callable[[str, bytes], bool]
 
 
 @attrs.define(eq=False)
-class Outgoing:
+class OutgoingRelay:
     """A client of ours, at the leader."""
 
     id: bytes
     leader: str
-    asker: Asker
+    requester: Requester
     reader: FrameReader
-    is_named: bool = False  # the leader has its address
+    is_identified: bool = False  # the leader has its address
     in_flight: set[int] = attrs.field(factory=set)
-    parked: set[int] = attrs.field(
+    long_polls: set[int] = attrs.field(
         factory=set
     )  # of those: who waits for tasks or for others, and is owed no more than an end
 
 
-class WayBack:
+class RelaySink:
     """What a ``Connection`` at the leader writes to (``connection.Way``)."""
 
     def __init__(self, send: Send, peer: str, id: bytes, closed: Callable[[], None]) -> None:
         self._send = send
         self._peer = peer
         self._id = id
-        self._closed = closed
+        self._on_close = closed
         self.is_open = True
 
     def send(self, data: bytes | memoryview) -> int:
@@ -84,7 +84,7 @@ class WayBack:
     def close(self) -> None:
         if self.is_open:
             self.is_open = False
-            self._closed()
+            self._on_close()
 
 
 class Relay:
@@ -102,81 +102,81 @@ class Relay:
         self,
         random: Random,
         send: Send,
-        open_connection: Callable[[WayBack, str, Who | None], Connection],
-        can_name: Callable[[str], bool | None] = lambda _peer: False,
+        open_connection: Callable[[RelaySink, str, PrincipalId | None], Connection],
+        supports_principals: Callable[[str], bool | None] = lambda _peer: False,
     ) -> None:
         self._epoch = random.bytes(EPOCH_BYTES)
         self._count = 0
         self._send = send
         self._open_connection = open_connection
-        self._can_name = can_name
-        self._outgoing: dict[bytes, Outgoing] = {}
-        self._by_asker: dict[Asker, Outgoing] = {}
+        self._supports_principals = supports_principals
+        self._outgoing: dict[bytes, OutgoingRelay] = {}
+        self._by_requester: dict[Requester, OutgoingRelay] = {}
         self._incoming: dict[tuple[str, bytes], Connection] = {}
-        self._owed = 0  # requests of our clients in flight, less parked claims
-        self._unsent: dict[tuple[str, int, bytes], None] = {}  # (peer, CLOSED or DROPPED, id), in order
+        self._in_flight_count = 0  # requests of our clients in flight, less parked claims
+        self._unsent_closes: dict[tuple[str, int, bytes], None] = {}  # (peer, CLOSED or DROPPED, id), in order
 
     # ---- our clients ------------------------------------------------------------------------------
 
-    def forward(self, leader: str, asker: Asker, message: m.Message) -> None:
+    def forward(self, leader: str, asker: Requester, message: m.Message) -> None:
         """Have ``leader`` answer it. Raises NotLeader and others: it cannot be reached now, nothing was done."""
-        out = self._by_asker.get(asker)
+        out = self._by_requester.get(asker)
         if out is not None and out.leader != leader:
-            self._lose(out, "the leader changed during the request")
+            self._fail_in_flight(out, "the leader changed during the request")
             out = None
         if out is None:
             out = self._open(leader, asker)
         rid: int = message.rid  # type: ignore[attr-defined]  # every request has one
-        who = [] if out.is_named and asker.principal is ANYBODY else self._who(leader, asker)
+        who = [] if out.is_identified and asker.principal is UNRESTRICTED else self._identity_fields(leader, asker)
         if not self._send(leader, cbor.dumps([REQUEST, out.id, encode(message), *who])):
             raise NotLeader("this node cannot reach the leader. Nothing was changed. Try again", retry_after=0.1)
-        out.is_named = True
+        out.is_identified = True
         out.in_flight.add(rid)
         if isinstance(message, m.ClaimTask | m.Hear) and message.wait_ms:
-            out.parked.add(rid)
+            out.long_polls.add(rid)
         else:
-            self._owed += 1
+            self._in_flight_count += 1
 
-    def leader_is(self, leader: str | None) -> None:
+    def on_leader_changed(self, leader: str | None) -> None:
         """What is in flight at any other node is answered: that one may never do it. None: nobody is heard to lead."""
         for out in [out for out in self._outgoing.values() if out.leader != leader]:
             why = "the leader changed" if leader is not None else "the leader was lost"
-            self._lose(out, f"{why} during the request")
+            self._fail_in_flight(out, f"{why} during the request")
 
-    def send_again(self) -> None:
+    def resend_closes(self) -> None:
         """Tell the ends that could not be told. Call it now and then, and when a peer can be reached again."""
-        if self._unsent:
-            unsent, self._unsent = self._unsent, {}
+        if self._unsent_closes:
+            unsent, self._unsent_closes = self._unsent_closes, {}
             for peer, kind, id in unsent:
-                self._send_end(peer, kind, id)
+                self._send_close(peer, kind, id)
 
-    def peer_lost(self, peer: str) -> None:
+    def on_peer_lost(self, peer: str) -> None:
         """Nothing can be sent to the peer now; what comes from it may still come, and finds nobody."""
         for out in [out for out in self._outgoing.values() if out.leader == peer]:
-            self._lose(out, "the connection to the leader was lost during the request")
+            self._fail_in_flight(out, "the connection to the leader was lost during the request")
         for (node, _id), connection in list(self._incoming.items()):
             if node == peer:
                 connection.close()
 
-    def received(self, peer: str, data: bytes) -> Connection | None:
+    def on_message(self, peer: str, data: bytes) -> Connection | None:
         """A message of a peer. Returns the connection whose requests it brought: they wait to be read and answered.
         What it cannot be is a bug of ours at the other end, and stops the node."""
         match cbor.loads(data):
             case [int(kind), bytes(id), bytes(body)] if kind == REQUEST:
-                return self._requested(peer, id, body, f"a client of {peer}", None)
+                return self._on_request(peer, id, body, f"a client of {peer}", None)
             case [int(kind), bytes(id), bytes(body), [str(who), str(address)]] if kind == REQUEST:
-                return self._requested(peer, id, body, f"{address} at {peer}", who)
+                return self._on_request(peer, id, body, f"{address} at {peer}", who)
             case [int(kind), bytes(id), bytes(body)] if kind == REPLY:
-                self._replied(peer, id, body)
+                self._on_reply(peer, id, body)
             case [int(kind), bytes(id)] if kind == CLOSED:
                 connection = self._incoming.get((peer, id))
                 if connection is not None:
                     connection.close()
-                self._unsent.pop((peer, DROPPED, id), None)  # it knows
+                self._unsent_closes.pop((peer, DROPPED, id), None)  # it knows
             case [int(kind), bytes(id)] if kind == DROPPED:
                 out = self._outgoing.get(id)
                 if out is not None and out.leader == peer:
-                    self._lose(out, "the leader closed the connection during the request")
+                    self._fail_in_flight(out, "the leader closed the connection during the request")
             case other:
                 raise InternalError(f"node {peer} sent an unrecognized relay message: {str(other)[:80]!r}")
         return None
@@ -184,7 +184,7 @@ class Relay:
     @property
     def is_idle(self) -> bool:
         """No client of ours waits for something that the leader may be doing."""
-        return not self._owed
+        return not self._in_flight_count
 
     def statistics(self) -> dict[str, int]:
         """Clients of ours at the leader, and of other nodes here."""
@@ -192,22 +192,22 @@ class Relay:
 
     # ---- inside -----------------------------------------------------------------------------------
 
-    def _open(self, leader: str, asker: Asker) -> Outgoing:
+    def _open(self, leader: str, asker: Requester) -> OutgoingRelay:
         self._count += 1
         id = self._epoch + self._count.to_bytes(COUNTER_BYTES)
-        out = Outgoing(id, leader, asker, FrameReader(limits.FRAME_BYTES_MAX))
+        out = OutgoingRelay(id, leader, asker, FrameReader(limits.FRAME_BYTES_MAX))
         self._outgoing[id] = out
-        self._by_asker[asker] = out
-        asker.on_close[out] = lambda: self._client_left(out)
+        self._by_requester[asker] = out
+        asker.on_close[out] = lambda: self._on_client_closed(out)
         return out
 
-    def _who(self, leader: str, asker: Asker) -> list[object]:
+    def _identity_fields(self, leader: str, asker: Requester) -> list[object]:
         """Who has shown a key is named with each request: the leader may have parted with him, and would take the next
         one for that of somebody new. An older leader judges nobody, and stops at a message that it does not know."""
-        can_name = self._can_name(leader)
+        can_name = self._supports_principals(leader)
         if can_name:
-            return [[who_is(asker.principal), asker.peer]]
-        if asker.principal is ANYBODY or (can_name is False and asker.principal is FILE_ADMIN):
+            return [[principal_id(asker.principal), asker.peer]]
+        if asker.principal is UNRESTRICTED or (can_name is False and asker.principal is FILE_ADMIN):
             return []
         raise BrokerUnavailable(
             f"cannot forward the request: the leader, {leader}, has not confirmed yet that its tq version supports "
@@ -215,31 +215,31 @@ class Relay:
             retry_after=0.1,
         )
 
-    def _client_left(self, out: Outgoing) -> None:
-        self._forget(out)
-        self._send_end(out.leader, CLOSED, out.id)
+    def _on_client_closed(self, out: OutgoingRelay) -> None:
+        self._remove(out)
+        self._send_close(out.leader, CLOSED, out.id)
 
-    def _send_end(self, peer: str, kind: int, id: bytes) -> None:
+    def _send_close(self, peer: str, kind: int, id: bytes) -> None:
         if not self._send(peer, cbor.dumps([kind, id])):
-            self._unsent[peer, kind, id] = None
+            self._unsent_closes[peer, kind, id] = None
 
-    def _forget(self, out: Outgoing) -> None:
-        self._owed -= len(out.in_flight) - len(out.parked)
+    def _remove(self, out: OutgoingRelay) -> None:
+        self._in_flight_count -= len(out.in_flight) - len(out.long_polls)
         del self._outgoing[out.id]
-        del self._by_asker[out.asker]
-        out.asker.on_close.pop(out, None)
+        del self._by_requester[out.requester]
+        out.requester.on_close.pop(out, None)
 
-    def _lose(self, out: Outgoing, why: str) -> None:
-        self._forget(out)
-        self._send_end(out.leader, CLOSED, out.id)
+    def _fail_in_flight(self, out: OutgoingRelay, why: str) -> None:
+        self._remove(out)
+        self._send_close(out.leader, CLOSED, out.id)
         error = BrokerUnavailable(
             f"the outcome of the request is unknown: {why}. It is safe to send it again with the same IDs",
             retry_after=0,
         )
         for rid in sorted(out.in_flight):
-            out.asker.send_error(rid, error)
+            out.requester.send_error(rid, error)
 
-    def _replied(self, peer: str, id: bytes, body: bytes) -> None:
+    def _on_reply(self, peer: str, id: bytes, body: bytes) -> None:
         out = self._outgoing.get(id)
         if out is None or out.leader != peer:
             return  # the client has left, or was answered otherwise
@@ -250,20 +250,20 @@ class Relay:
                 continue  # the leader stops, not this node: its other answers and DROPPED say the rest
             if message.TYPE & REPLY_BIT and message.rid in out.in_flight:
                 out.in_flight.discard(message.rid)
-                self._owed -= message.rid not in out.parked
-                out.parked.discard(message.rid)
-            out.asker.send(message)
+                self._in_flight_count -= message.rid not in out.long_polls
+                out.long_polls.discard(message.rid)
+            out.requester.send(message)
 
-    def _requested(self, peer: str, id: bytes, body: bytes, address: str, who: Who | None) -> Connection:
+    def _on_request(self, peer: str, id: bytes, body: bytes, address: str, who: PrincipalId | None) -> Connection:
         connection = self._incoming.get((peer, id))
         if connection is None:
             key = (peer, id)
-            way = WayBack(self._send, peer, id, lambda: self._ended(key))
+            way = RelaySink(self._send, peer, id, lambda: self._on_incoming_closed(key))
             connection = self._incoming[key] = self._open_connection(way, address, who)
         connection.protocol.receive_data(body)
         return connection
 
-    def _ended(self, key: tuple[str, bytes]) -> None:
+    def _on_incoming_closed(self, key: tuple[str, bytes]) -> None:
         self._incoming.pop(key, None)
         peer, id = key
-        self._send_end(peer, DROPPED, id)
+        self._send_close(peer, DROPPED, id)

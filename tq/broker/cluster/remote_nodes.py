@@ -6,59 +6,59 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tq.broker.authn.authentication import Who
-from tq.broker.cluster.address_change import Moving
-from tq.broker.cluster.clock_skew import ClockState, ClockWatch
-from tq.broker.cluster.format_gate import Formats
-from tq.broker.cluster.relay import Relay, WayBack
-from tq.broker.cluster.status_fanout import Gather, Status
+from tq.broker.authn.authentication import PrincipalId
+from tq.broker.cluster.address_change import AddressAnnouncer
+from tq.broker.cluster.clock_skew import ClockSkewMonitor, ClockState
+from tq.broker.cluster.format_gate import FormatGate
+from tq.broker.cluster.relay import Relay, RelaySink
+from tq.broker.cluster.status_fanout import PeerReport, StatusFanout
 from tq.broker.core.connection import Connection
 from tq.broker.core.context import NodeContext
 from tq.raft.transport.frames import CHANNEL_FORWARD, CHANNEL_STATUS
 from tq.statemachine.commands import FORMAT, KeyCreate
-from tq.statemachine.format_version import stored
+from tq.statemachine.format_version import load
 
 
-class OtherNodes:
+class RemoteNodes:
     def __init__(
         self,
         context: NodeContext,
-        open_connection: Callable[[WayBack, str, Who | None], Connection],
-        own_status: Callable[[], Status],
-        on_status: Callable[[str, Status], None],
-        own_history: Callable[[Any], Status],
+        open_connection: Callable[[RelaySink, str, PrincipalId | None], Connection],
+        own_status: Callable[[], PeerReport],
+        on_status: Callable[[str, PeerReport], None],
+        own_history: Callable[[Any], PeerReport],
     ) -> None:
         """open_connection: see ``Relay``. The others: see ``Gather``."""
-        node, send, others = context.node, context.send, context.others
-        self._others = others
+        node, send, others = context.node, context.send, context.peer_ids
+        self._peer_ids = others
         self._log = context.log
         self.relay = Relay(
             context.random,
             lambda peer, message: send(peer, CHANNEL_FORWARD, message),
             open_connection,
-            self._knows_keys,
+            self._supports_api_keys,
         )
-        self.gather = Gather(
+        self.status_fanout = StatusFanout(
             others, lambda peer, message: send(peer, CHANNEL_STATUS, message), own_status, context.deadlines, on_status,
             own_history,
         )  # fmt: skip
-        self.clock_watch = ClockWatch(
-            context.clock, others, context.voters, self.gather.ask, self._clock_changed
+        self.clock_skew = ClockSkewMonitor(
+            context.clock, others, context.peer_voter_ids, self.status_fanout.request_status, self._log_clock_change
         )  # fmt: skip
-        self.formats = Formats(
-            context.id, lambda: node.voting.members, lambda: stored(context.store.txn), self.gather.ask
+        self.format_gate = FormatGate(
+            context.id, lambda: node.membership.members, lambda: load(context.store.txn), self.status_fanout.request_status
         )  # fmt: skip
-        self.moving = Moving(context, lambda: self.formats.refusal(FORMAT))
+        self.address_announcer = AddressAnnouncer(context, lambda: self.format_gate.format_error(FORMAT))
 
-    def with_history(self) -> list[str]:
+    def peers_with_history(self) -> list[str]:
         """Those that know such questions."""
-        return [peer for peer in self._others if self._knows_keys(peer)]
+        return [peer for peer in self._peer_ids if self._supports_api_keys(peer)]
 
-    def _knows_keys(self, peer: str) -> bool | None:
-        return self.formats.knows(peer, KeyCreate.SINCE)
+    def _supports_api_keys(self, peer: str) -> bool | None:
+        return self.format_gate.supports(peer, KeyCreate.SINCE)
 
-    def _clock_changed(self, before: ClockState) -> None:
-        watch = self.clock_watch
+    def _log_clock_change(self, before: ClockState) -> None:
+        watch = self.clock_skew
         if watch.state is ClockState.OK:
             self._log.info("clock is back in sync with the other nodes", offset_ms=watch.offset_ms)
         else:

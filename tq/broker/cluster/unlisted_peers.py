@@ -11,14 +11,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from tq.broker.cluster.address_change import SAY_MS
+from tq.broker.cluster.address_change import ANNOUNCE_INTERVAL_MS
 from tq.broker.core.deadlines import Deadlines
 from tq.config import Config, PeerEntry
 
-QUIET_MS: Final = 3 * SAY_MS
+SILENCE_TIMEOUT_MS: Final = 3 * ANNOUNCE_INTERVAL_MS
 
 
-class Callers:
+class UnlistedPeers:
     """
     Attributes:
         entries: where they listen: as they say, else as the configuration has it.
@@ -29,25 +29,25 @@ class Callers:
         self._configured = {entry.id: entry for entry in config.cluster.peers}
         self._deadlines = deadlines
         self._on_change = on_change
-        self._heard: set[str] = set()  # since the last look
+        self._active: set[str] = set()  # since the last look
 
-    def hear(self, id: str, said: PeerEntry | None) -> None:
+    def record_activity(self, id: str, said: PeerEntry | None) -> None:
         """It has been let in, and has sent something. said: where it listens, if that was it."""
         known = self.entries.get(id)
         entry = said or known or self._configured.get(id)
         if entry is None:
             return
-        self._heard.add(id)
+        self._active.add(id)
         if known is None:
-            self._deadlines.after(QUIET_MS, partial(self._look, id))
+            self._deadlines.call_later(SILENCE_TIMEOUT_MS, partial(self._expire_if_silent, id))
         if entry != known:
             self.entries[id] = entry
             self._on_change()
 
-    def _look(self, id: str) -> None:
-        if id in self._heard:
-            self._heard.remove(id)
-            self._deadlines.after(QUIET_MS, partial(self._look, id))
+    def _expire_if_silent(self, id: str) -> None:
+        if id in self._active:
+            self._active.remove(id)
+            self._deadlines.call_later(SILENCE_TIMEOUT_MS, partial(self._expire_if_silent, id))
         else:
             del self.entries[id]
             self._on_change()

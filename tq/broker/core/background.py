@@ -9,12 +9,12 @@ from typing import Protocol
 Job = Callable[[], None]
 
 
-class LongWork(Protocol):
+class BackgroundRunner(Protocol):
     def start(self, job: Job) -> None:
         """Not while another is in flight."""
         ...
 
-    def take(self) -> bool:
+    def poll(self) -> bool:
         """Whether the job has ended; told once. Raises what the job raised."""
         ...
 
@@ -23,7 +23,7 @@ class LongWork(Protocol):
         ...
 
 
-class ThreadWork:
+class ThreadRunner:
     """In a thread, which is started with the first job."""
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class ThreadWork:
             self._pool = ThreadPoolExecutor(1, "tq-long-work")
         self._future = self._pool.submit(job)
 
-    def take(self) -> bool:
+    def poll(self) -> bool:
         if self._future is None or not self._future.done():
             return False
         future, self._future = self._future, None
@@ -49,7 +49,7 @@ class ThreadWork:
             self._pool = None
 
 
-class InlineWork:
+class InlineRunner:
     """When it is asked for: for simulated worlds."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class InlineWork:
         assert self._job is None, "another background job is still running"
         self._job = job
 
-    def take(self) -> bool:
+    def poll(self) -> bool:
         if self._job is None:
             return False
         job, self._job = self._job, None

@@ -15,112 +15,114 @@ from tq import limits
 from tq.broker.core.context import NodeContext
 from tq.broker.core.deadlines import Deadline
 from tq.broker.core.framing import READ_PAUSE_BYTES
-from tq.broker.core.requester import Asker
+from tq.broker.core.requester import Requester
 from tq.errors import Backpressure, TqError
 from tq.protocol.messages import Message
 from tq.system import Clock
 
-AT_ONCE: Final = 3
-SHORT_MAX: Final = 20
+IMMEDIATE_CHUNKS: Final = 3
+SHORT_REPLIES_PER_TURN: Final = 20
 """That are made in a turn, if none of them takes a whole piece."""
-BEGUN_MAX: Final = 10 * SHORT_MAX
+IMMEDIATE_BUDGET: Final = 10 * SHORT_REPLIES_PER_TURN
 """That are begun at once between two turns; each piece counts as SHORT_MAX."""
-ANSWERS_MAX: Final = 64
+REPLIES_MAX: Final = 64
 """Under way at once: each holds what it has made."""
-ASKER_ANSWERS_MAX: Final = 16
+REPLIES_PER_REQUESTER_MAX: Final = 16
 """Of these, for one asker: no one takes the places of all others."""
-READ_MS: Final = 50
+BLOCKED_POLL_MS: Final = 50
 """Until it is looked whether anybody has read what he had."""
 LARGE_BYTES: Final = limits.MIB
-IDLE_MS: Final = 5_000
+STALLED_READER_MS: Final = 5_000
 
 
-class SlicedAnswers:
+class ChunkedReplies:
     def __init__(self, context: NodeContext) -> None:
         self._wake = context.wake
         self._deadlines = context.deadlines
-        self._unread = Unread(context.clock)
-        self._look: Deadline | None = None  # while all have much to read
-        self._begun = 0  # since the last turn
-        self._works: deque[tuple[Asker | None, Iterator[object]]] = deque()  # and whom it answers, if it ends with him
+        self._unread = UnreadReplies(context.clock)
+        self._poll_deadline: Deadline | None = None  # while all have much to read
+        self._budget_used = 0  # since the last turn
+        self._jobs: deque[tuple[Requester | None, Iterator[object]]] = (
+            deque()
+        )  # and whom it answers, if it ends with him
 
-    def answer(self, asker: Asker, rid: int, pieces: Iterator[object], *, is_owed: bool = False) -> None:
+    def reply(self, asker: Requester, rid: int, pieces: Iterator[object], *, is_admitted: bool = False) -> None:
         """Have the request answered by ``pieces``, which sends the reply at its end. A long one is refused where too
         many are under way, unless ``is_owed``: the request was taken before, and is bounded by who holds it."""
-        if not self._begin(asker, _answering(asker, rid, pieces)) or is_owed:
+        if not self._start(asker, _until_closed(asker, rid, pieces)) or is_admitted:
             return
-        askers = [other for other, _pieces in self._works if other is not None]
-        if len(askers) > ANSWERS_MAX or askers.count(asker) > ASKER_ANSWERS_MAX:
-            self._works.pop()
+        askers = [other for other, _pieces in self._jobs if other is not None]
+        if len(askers) > REPLIES_MAX or askers.count(asker) > REPLIES_PER_REQUESTER_MAX:
+            self._jobs.pop()
             asker.send_error(
                 rid,
                 Backpressure("this node is already computing too many large responses. Try again later", retry_after=1),
             )
 
-    def send(self, asker: Asker, rid: int, make: Callable[[], tuple[Message, int]]) -> None:
+    def send(self, asker: Requester, rid: int, make: Callable[[], tuple[Message, int]]) -> None:
         """Answer with a message that may be large. make: returns its size, too, and may be called again."""
         made = None
-        if self._begun < BEGUN_MAX and not _has_much_to_read(asker):
+        if self._budget_used < IMMEDIATE_BUDGET and not _is_backlogged(asker):
             try:
                 made = make()
             except TqError as error:
                 asker.send_error(rid, error)
                 return
             if made[1] <= LARGE_BYTES:  # as almost every one
-                self._begun += 1
+                self._budget_used += 1
                 asker.send(made[0])
                 return
-        self.answer(asker, rid, self._sending(asker, make, made), is_owed=True)
+        self.reply(asker, rid, self._send_when_possible(asker, make, made), is_admitted=True)
 
-    def work(self, pieces: Iterator[object]) -> None:
+    def run_job(self, pieces: Iterator[object]) -> None:
         """Have it done, whoever leaves meanwhile. The caller bounds how much there can be."""
-        self._begin(None, pieces)
+        self._start(None, pieces)
 
     def run_once(self) -> None:
         """At each turn: a piece of what has waited longest."""
-        self._begun = 0
-        if self._look is not None:
-            self._look.cancel()
-            self._look = None
+        self._budget_used = 0
+        if self._poll_deadline is not None:
+            self._poll_deadline.cancel()
+            self._poll_deadline = None
         short = 0
-        for _ in range(len(self._works)):
-            asker, pieces = self._works.popleft()
-            if _has_much_to_read(asker):
-                self._works.append((asker, pieces))
+        for _ in range(len(self._jobs)):
+            asker, pieces = self._jobs.popleft()
+            if _is_backlogged(asker):
+                self._jobs.append((asker, pieces))
                 continue
-            piece = next(pieces, _END)
-            is_long = piece is not _END
+            piece = next(pieces, _FINISHED)
+            is_long = piece is not _FINISHED
             if is_long:
-                self._works.append((asker, pieces))
-            if piece is _NO_ROOM:
+                self._jobs.append((asker, pieces))
+            if piece is _BLOCKED:
                 continue
             short += 1
-            if is_long or short == SHORT_MAX:
+            if is_long or short == SHORT_REPLIES_PER_TURN:
                 self._wake()
                 return
-        if self._works:
-            self._look = self._deadlines.after(READ_MS, self._look_again)
+        if self._jobs:
+            self._poll_deadline = self._deadlines.call_later(BLOCKED_POLL_MS, self._on_poll_deadline)
 
     @property
-    def goes_on(self) -> bool:
+    def has_runnable_work(self) -> bool:
         """Whether there is more to do now."""
-        return bool(self._works) and self._look is None
+        return bool(self._jobs) and self._poll_deadline is None
 
-    def _look_again(self) -> None:
-        self._look = None
+    def _on_poll_deadline(self) -> None:
+        self._poll_deadline = None
         self._wake()
 
     def __len__(self) -> int:
-        return len(self._works)
+        return len(self._jobs)
 
-    def _sending(
-        self, asker: Asker, make: Callable[[], tuple[Message, int]], made: tuple[Message, int] | None
+    def _send_when_possible(
+        self, asker: Requester, make: Callable[[], tuple[Message, int]], made: tuple[Message, int] | None
     ) -> Iterator[object]:
         made = made or make()
-        if made[1] > LARGE_BYTES and not self._unread.has_room():
+        if made[1] > LARGE_BYTES and not self._unread.has_capacity():
             made = None  # else all who wait would hold one
-            while not self._unread.has_room():
-                yield _NO_ROOM
+            while not self._unread.has_capacity():
+                yield _BLOCKED
             made = make()
         message, size = made
         del made
@@ -130,45 +132,45 @@ class SlicedAnswers:
             self._unread.add(asker)
             yield from range(size // LARGE_BYTES)  # it took as long as so many pieces
 
-    def _begin(self, asker: Asker | None, pieces: Iterator[object]) -> bool:
+    def _start(self, asker: Requester | None, pieces: Iterator[object]) -> bool:
         """Whether there is more to do: then it stands last."""
-        if self._begun < BEGUN_MAX and not _has_much_to_read(asker):
-            for _ in range(AT_ONCE):
-                if not _goes_on(pieces):
-                    self._begun += 1
+        if self._budget_used < IMMEDIATE_BUDGET and not _is_backlogged(asker):
+            for _ in range(IMMEDIATE_CHUNKS):
+                if not _advance(pieces):
+                    self._budget_used += 1
                     return False
-                self._begun += SHORT_MAX
-        self._works.append((asker, pieces))
+                self._budget_used += SHORT_REPLIES_PER_TURN
+        self._jobs.append((asker, pieces))
         self._wake()
         return True
 
 
-class Unread:
+class UnreadReplies:
     """Large answers that clients have not read yet: so many bytes of them are held, for all together. Then the next one
     waits, and who reads nothing meanwhile has to go."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._readers: dict[Asker, tuple[int, int]] = {}  # what was left to read, and since when it is so much
+        self._readers: dict[Requester, tuple[int, int]] = {}  # what was left to read, and since when it is so much
 
-    def add(self, asker: Asker) -> None:
+    def add(self, asker: Requester) -> None:
         """It was sent a large answer."""
-        self._readers[asker] = asker.out_bytes, self._clock.monotonic_ms()
+        self._readers[asker] = asker.unsent_bytes, self._clock.monotonic_ms()
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """For another one. Asked again and again by who waits for it."""
         total, now_ms = 0, self._clock.monotonic_ms()
         for asker, (left, _since_ms) in list(self._readers.items()):
-            total += asker.out_bytes
-            if asker.out_bytes <= LARGE_BYTES:
+            total += asker.unsent_bytes
+            if asker.unsent_bytes <= LARGE_BYTES:
                 del self._readers[asker]
-            elif asker.out_bytes != left:
-                self._readers[asker] = asker.out_bytes, now_ms
+            elif asker.unsent_bytes != left:
+                self._readers[asker] = asker.unsent_bytes, now_ms
         if total < limits.UNREAD_BYTES_MAX:
             return True
         for asker, (_left, since_ms) in list(self._readers.items()):
-            if now_ms - since_ms >= IDLE_MS:
-                asker.end(
+            if now_ms - since_ms >= STALLED_READER_MS:
+                asker.close_with_error(
                     Backpressure(
                         "the broker closed this connection because the client stopped reading a large response while "
                         "other clients were waiting",
@@ -178,19 +180,19 @@ class Unread:
         return False
 
 
-def _has_much_to_read(asker: Asker | None) -> bool:
-    return asker is not None and asker.out_bytes > READ_PAUSE_BYTES
+def _is_backlogged(asker: Requester | None) -> bool:
+    return asker is not None and asker.unsent_bytes > READ_PAUSE_BYTES
 
 
-def _goes_on(pieces: Iterator[object]) -> bool:
-    return next(pieces, _END) is not _END
+def _advance(pieces: Iterator[object]) -> bool:
+    return next(pieces, _FINISHED) is not _FINISHED
 
 
-_END: Final = object()
-_NO_ROOM: Final = object()
+_FINISHED: Final = object()
+_BLOCKED: Final = object()
 
 
-def _answering(asker: Asker, rid: int, pieces: Iterator[object]) -> Iterator[object]:
+def _until_closed(asker: Requester, rid: int, pieces: Iterator[object]) -> Iterator[object]:
     """Until its asker has left. An error is the answer."""
     try:
         for piece in pieces:

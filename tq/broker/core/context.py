@@ -7,9 +7,9 @@ from typing import Any
 
 import attrs
 
-from tq.broker.core.background import LongWork
+from tq.broker.core.background import BackgroundRunner
 from tq.broker.core.deadlines import Deadlines
-from tq.broker.core.routing import Routing
+from tq.broker.core.routing import Router
 from tq.config import Config
 from tq.raft.node import Node
 from tq.store.store import Store
@@ -36,25 +36,25 @@ class NodeContext:
     random: Random
     cluster_id: bytes
     send: Send
-    new_work: Callable[[], LongWork]
+    new_background: Callable[[], BackgroundRunner]
     deadlines: Deadlines
-    routing: Routing
+    router: Router
     log: Any
     id: str = attrs.field(init=False)
-    others: Sequence[str] = attrs.field(init=False)
-    voters: Sequence[str] = attrs.field(init=False)
+    peer_ids: Sequence[str] = attrs.field(init=False)
+    peer_voter_ids: Sequence[str] = attrs.field(init=False)
 
     @id.default
-    def _own_id(self) -> str:
+    def _default_id(self) -> str:
         return self.config.node.id
 
-    @others.default
-    def _other_ids(self) -> Sequence[str]:
-        return self.routing.roster.others
+    @peer_ids.default
+    def _default_peer_ids(self) -> Sequence[str]:
+        return self.router.address_book.peer_ids
 
-    @voters.default
-    def _other_voters(self) -> Sequence[str]:
-        return self.routing.roster.voters
+    @peer_voter_ids.default
+    def _default_peer_voter_ids(self) -> Sequence[str]:
+        return self.router.address_book.peer_voter_ids
 
     def wake(self) -> None:
         """Ask the shell for a turn."""

@@ -11,45 +11,45 @@ from tq.system import Clock
 class Deadline:
     """A pending call; ``cancel`` makes it moot."""
 
-    __slots__ = ("at_ms", "call")
+    __slots__ = ("at_ms", "callback")
 
     def __init__(self, at_ms: int, call: Callable[[], None]) -> None:
         self.at_ms = at_ms
-        self.call: Callable[[], None] | None = call
+        self.callback: Callable[[], None] | None = call
 
     def cancel(self) -> None:
-        self.call = None
+        self.callback = None
 
 
 class Deadlines:
     def __init__(self, clock: Clock, changed: Callable[[], None] = lambda: None) -> None:
         """changed: called when the next deadline has become an earlier one."""
         self._clock = clock
-        self._changed = changed
+        self._on_earlier_deadline = changed
         self._heap: list[tuple[int, int, Deadline]] = []
-        self._number = 0
+        self._sequence = 0
 
-    def after(self, wait_ms: int, call: Callable[[], None]) -> Deadline:
+    def call_later(self, wait_ms: int, call: Callable[[], None]) -> Deadline:
         deadline = Deadline(self._clock.monotonic_ms() + wait_ms, call)
-        self._number += 1
-        heapq.heappush(self._heap, (deadline.at_ms, self._number, deadline))
+        self._sequence += 1
+        heapq.heappush(self._heap, (deadline.at_ms, self._sequence, deadline))
         if self._heap[0][2] is deadline:
-            self._changed()
-        elif self._number % 4096 == 0:
-            self._sweep()
+            self._on_earlier_deadline()
+        elif self._sequence % 4096 == 0:
+            self._drop_cancelled()
         return deadline
 
-    def run(self) -> None:
+    def run_due(self) -> None:
         """Call what is due."""
         now_ms = self._clock.monotonic_ms()
-        while self._heap and (self._heap[0][2].call is None or self._heap[0][0] <= now_ms):
-            call = heapq.heappop(self._heap)[2].call
+        while self._heap and (self._heap[0][2].callback is None or self._heap[0][0] <= now_ms):
+            call = heapq.heappop(self._heap)[2].callback
             if call is not None:
                 call()
 
     def wait_ms(self) -> int | None:
         """Until the next deadline; None if there is none."""
-        while self._heap and self._heap[0][2].call is None:
+        while self._heap and self._heap[0][2].callback is None:
             heapq.heappop(self._heap)
         if not self._heap:
             return None
@@ -58,7 +58,7 @@ class Deadlines:
     def __len__(self) -> int:
         return len(self._heap)
 
-    def _sweep(self) -> None:
+    def _drop_cancelled(self) -> None:
         # Cancelled ones far in the future would pile up: claims are parked for 30 s and fed within milliseconds.
-        self._heap = [item for item in self._heap if item[2].call is not None]
+        self._heap = [item for item in self._heap if item[2].callback is not None]
         heapq.heapify(self._heap)

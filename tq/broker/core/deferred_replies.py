@@ -8,22 +8,22 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from tq.broker.core.requester import Asker
+from tq.broker.core.requester import Requester
 from tq.errors import TqError
 from tq.protocol.messages import Message
 
-Reply = Callable[[Any, int], Message]
+ReplyBuilder = Callable[[Any, int], Message]
 """Makes the reply out of what was decided, and the index of its entry."""
 
 
-class Decided(Protocol):
+class ResultCallback(Protocol):
     """Call once: with what was decided, or the TqError because of which nothing
     was; and the index, if the log did it."""
 
     def __call__(self, answer: object, index: int = 0) -> None: ...
 
 
-def replying(asker: Asker, rid: int, reply: Reply) -> Decided:
+def make_responder(asker: Requester, rid: int, reply: ReplyBuilder) -> ResultCallback:
     def decided(answer: object, index: int = 0) -> None:
         if isinstance(answer, TqError):
             asker.send_error(rid, answer)
@@ -33,7 +33,7 @@ def replying(asker: Asker, rid: int, reply: Reply) -> Decided:
     return decided
 
 
-def attempt(asker: Asker, rid: int, go_on: Callable[[], object]) -> None:
+def run_or_send_error(asker: Requester, rid: int, go_on: Callable[[], object]) -> None:
     """``go_on`` answers; if it cannot, its error is the answer."""
     try:
         go_on()

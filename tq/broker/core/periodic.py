@@ -10,11 +10,11 @@ from typing import Protocol
 
 from tq.statemachine.commands import Command
 
-PERIOD_MS = 50
+TICK_MS = 50
 """How often the services look. Timers are late by up to this."""
-REST_MS = 250
+IDLE_TICK_MS = 250
 """The same while nothing happens and no timer is due before."""
-LIMITS_MS = 5
+RATE_LIMIT_TICK_MS = 5
 """The same of those that tell when the rate of a queue or key lets tasks start, while one holds some up."""
 
 

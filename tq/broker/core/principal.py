@@ -6,7 +6,7 @@ from typing import Final
 
 import attrs
 
-from tq.auth.permissions import ALL, ALL_QUEUES, NONE, Permission, Queues
+from tq.auth.permissions import ALL, ALL_QUEUES, NONE, Permission, QueueScope
 
 
 @attrs.frozen
@@ -23,15 +23,15 @@ class Principal:
     name: str
     key: str | None
     permissions: Permission
-    queues: Queues = ALL_QUEUES
+    queues: QueueScope = ALL_QUEUES
     rate: int | None = None
-    secret: bytes = attrs.field(default=b"", repr=False)
+    secret_hash: bytes = attrs.field(default=b"", repr=False)
 
 
-ANYBODY: Final = Principal("", None, ALL)
+UNRESTRICTED: Final = Principal("", None, ALL)
 """Without a key, where none is asked for: nothing is judged."""
 
-NOBODY: Final = Principal("", None, NONE)
+UNAUTHENTICATED: Final = Principal("", None, NONE)
 """Without a key, where one is asked for."""
 
 LOCAL: Final = Principal("", None, ALL)

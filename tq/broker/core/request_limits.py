@@ -8,23 +8,23 @@ from typing import Final
 
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge
-from tq.model.cbor import check_values
+from tq.model.cbor import check_value_count as check_values
 
 ITEM_BYTES: Final = 40
 """Of an item in a command, beside its texts and data; roughly."""
 
 VALUES_MAX: Final = 200_000
-VALUES_BYTES: Final = 256 * limits.KIB
+VALUES_CHECK_MIN_BYTES: Final = 256 * limits.KIB
 """In less than that there cannot be too many."""
 
 
-def bounded(field: str, value: int, low: int, high: int) -> None:
+def check_range(field: str, value: int, low: int, high: int) -> None:
     """Raises InvalidRequest."""
     if not low <= value <= high:
         raise InvalidRequest.of(field, value, f"must be between {low} and {high}")
 
 
-def bounded_bytes(field: str, size: int, what: str) -> None:
+def check_batch_bytes(field: str, size: int, what: str) -> None:
     """``what`` all together may weigh in one request. Raises PayloadTooLarge."""
     if size > limits.BATCH_BYTES_MAX:
         raise PayloadTooLarge(
@@ -34,9 +34,9 @@ def bounded_bytes(field: str, size: int, what: str) -> None:
         )
 
 
-def bounded_values(field: str, specs: Sequence[bytes], size: int) -> None:
+def check_value_count(field: str, specs: Sequence[bytes], size: int) -> None:
     """Tasks of one request, with ``size`` bytes. Each node has to read them. Raises PayloadTooLarge."""
-    if size > VALUES_BYTES:
+    if size > VALUES_CHECK_MIN_BYTES:
         try:
             check_values(specs, VALUES_MAX)
         except ValueError as error:

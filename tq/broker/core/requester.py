@@ -13,7 +13,7 @@ from tq.errors import TqError
 from tq.protocol.messages import HelloReply, Message
 
 
-class Asker(Protocol):
+class Requester(Protocol):
     """
     Attributes:
         peer: where it is, for people.
@@ -35,7 +35,7 @@ class Asker(Protocol):
         ...
 
     @property
-    def out_bytes(self) -> int:
+    def unsent_bytes(self) -> int:
         """Of answers that it has not taken yet."""
         ...
 
@@ -44,13 +44,13 @@ class Asker(Protocol):
         is closed, and gets nothing any more."""
         ...
 
-    def welcome(self, reply: HelloReply) -> None:
+    def accept_hello(self, reply: HelloReply) -> None:
         """It may stay. Raises Backpressure: there is no room for it."""
         ...
 
     def send_error(self, rid: int | None, error: TqError) -> None: ...
 
-    def end(self, error: TqError) -> None:
+    def close_with_error(self, error: TqError) -> None:
         """Part with it, and say why."""
         ...
 

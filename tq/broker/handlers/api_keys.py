@@ -8,75 +8,75 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
-from tq.broker.authz.auditing import Auditing
-from tq.broker.authz.secret_scan import check_text, without
-from tq.broker.core.deferred_replies import replying
+from tq.broker.authz.auditing import Auditor
+from tq.broker.authz.secret_scan import check_text, mask_values
+from tq.broker.core.deferred_replies import make_responder
 from tq.broker.core.request_limits import text_bytes
-from tq.broker.core.requester import Asker
-from tq.broker.replica.leader_check import Confirm
+from tq.broker.core.requester import Requester
+from tq.broker.replica.leader_check import ConfirmLeader
 from tq.broker.replica.replica import Replica
 from tq.errors import InvalidRequest, Unsupported
 from tq.protocol import messages as m
 from tq.statemachine import commands
 from tq.statemachine.access import audit
-from tq.util.redact import id_of
+from tq.util.redact import parse_key_reference
 
 COMMAND_BYTES: Final = 512
 
 
 @attrs.frozen(eq=False)
-class KeyRequests:
+class ApiKeyHandlers:
     _replica: Replica
-    _auditing: Auditing
-    _confirm: Confirm
-    _ending: set[str]  # of ``Authorization``
-    _used: Callable[[], dict[str, int]]
+    _auditor: Auditor
+    _confirm_leader: ConfirmLeader
+    _revoking_keys: set[str]  # of ``Authorization``
+    _last_used: Callable[[], dict[str, int]]
 
-    def keys(self, asker: Asker, message: m.Keys) -> None:
+    def manage_keys(self, asker: Requester, message: m.Keys) -> None:
         change = message.change
         if change in ("list", "index"):
-            self._list(asker, message.rid, is_empty=change == "index")
+            self._list_keys(asker, message.rid, is_empty=change == "index")
             return
         if change not in _COMMANDS:
             raise Unsupported(f'this broker does not support the API key operation "{change[:80]}"')
         given = dict(message.arguments)
         if isinstance(given.get("key"), str):
-            given["key"] = self._meant(given["key"])
+            given["key"] = self._strip_secret(given["key"])
         check_text(given)
-        command = _command(change, given, asker.principal.name or asker.peer)
+        command = _build_command(change, given, asker.principal.name or asker.peer)
         size = COMMAND_BYTES + text_bytes([str(value) for value in given.values()])
-        done = replying(asker, message.rid, lambda key, index: m.KeysReply(message.rid, index, [key]))
+        done = make_responder(asker, message.rid, lambda key, index: m.KeysReply(message.rid, index, [key]))
         known = self._replica.machine.keyring.find(str(given.get("key")))
         if change != "revoke" or known is None:
-            self._auditing.propose(asker, command, 1, size, done)
+            self._auditor.propose(asker, command, 1, size, done)
             return
 
         def decided(answer: object, index: int) -> None:
-            self._ending.discard(known.id)
+            self._revoking_keys.discard(known.id)
             done(answer, index)
 
-        self._auditing.propose(asker, command, 1, size, decided)
-        self._ending.add(known.id)
+        self._auditor.propose(asker, command, 1, size, decided)
+        self._revoking_keys.add(known.id)
 
-    def _meant(self, text: str) -> str:
+    def _strip_secret(self, text: str) -> str:
         """Who has found a leaked key pastes that: its text, or ``NAME:SECRET``. It is written nowhere."""
-        key = id_of(text)
+        key = parse_key_reference(text)
         name, colon, _secret = key.partition(":")
         return name if colon and self._replica.machine.keyring.find(key) is None else key
 
-    def _list(self, asker: Asker, rid: int, *, is_empty: bool) -> None:
+    def _list_keys(self, asker: Requester, rid: int, *, is_empty: bool) -> None:
         """Of a leader that is sure to be one: no key is missing, and none that was revoked is shown as good."""
 
         def confirmed(index: int) -> None:
-            used_ms = self._used()
+            used_ms = self._last_used()
             known = [] if is_empty else self._replica.machine.keyring.keys.values()
-            keys = [{**key.shown(), "used_ms": used_ms.get(key.id)} for key in known]
+            keys = [{**key.to_view(), "used_ms": used_ms.get(key.id)} for key in known]
             keys.sort(key=lambda key: (key["created_ms"], key["id"]))
             asker.send(m.KeysReply(rid, max(index, self._replica.applied_index), keys))
 
-        self._confirm(asker, rid, confirmed)
+        self._confirm_leader(asker, rid, confirmed)
 
-    def audit(self, asker: Asker, message: m.Audit) -> None:
+    def read_audit_log(self, asker: Requester, message: m.Audit) -> None:
         given = message.filter
         if not given.keys() <= {"by", "what", "since_ms"}:
             raise InvalidRequest.of("filter", sorted(given), "must contain only by, what and since_ms")
@@ -86,13 +86,13 @@ class KeyRequests:
                 "filter", given, "by and what must be strings, and since_ms must be a time in milliseconds"
             )
         replica, now_ms = self._replica, self._replica.log_time.now_ms()
-        rows, before = audit.rows(replica.txn, now_ms, message.before, audit.Wanted(by, what, since_ms))
+        rows, before = audit.read_page(replica.txn, now_ms, message.before, audit.AuditFilter(by, what, since_ms))
         for row in rows:  # an older node may have written down what somebody had pasted
-            row["facts"] = without(row["facts"])
+            row["facts"] = mask_values(row["facts"])
         asker.send(m.AuditReply(message.rid, replica.applied_index, rows, before))
 
 
-def _command(change: str, arguments: dict[str, Any], by: str) -> commands.Command:
+def _build_command(change: str, arguments: dict[str, Any], by: str) -> commands.Command:
     """Whoever applies it judges the values."""
     cls, defaults = _COMMANDS[change]
     if not arguments.keys() <= defaults.keys():

@@ -13,13 +13,13 @@ from typing import Any, Final
 
 from tq import limits
 from tq.errors import InvalidRequest
-from tq.model.enums import ANSWER_HEADER
+from tq.model.enums import PROMISE_SCHEMA_HEADER
 from tq.model.task_spec import JSON, parse
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-LOOKED_AT_BYTES_MAX: Final = 64 * limits.KIB
-KINDS: Final[Mapping[str, tuple[tuple[type, ...], str]]] = {
+VALIDATED_BYTES_MAX: Final = 64 * limits.KIB
+JSON_TYPES: Final[Mapping[str, tuple[tuple[type, ...], str]]] = {
     "boolean": ((bool,), "true or false"),
     "integer": ((int, bool), "an integer"),
     "number": ((int, float, bool), "a number"),
@@ -29,29 +29,29 @@ KINDS: Final[Mapping[str, tuple[tuple[type, ...], str]]] = {
 }
 
 
-def check_answer(txn: ReadTxn, id: bytes, content_type: str, data: bytes) -> None:
+def check_promise_value(txn: ReadTxn, id: bytes, content_type: str, data: bytes) -> None:
     """Raises InvalidRequest."""
     raw = txn.get(Table.SPECS, id)
-    if raw is None or content_type != JSON or len(data) > LOOKED_AT_BYTES_MAX:
+    if raw is None or content_type != JSON or len(data) > VALIDATED_BYTES_MAX:
         return
-    schema = dict(parse(raw).headers).get(ANSWER_HEADER)
+    schema = dict(parse(raw).headers).get(PROMISE_SCHEMA_HEADER)
     if schema is None:
         return
     try:
         value = json.loads(data)
-        bound = bound_of(json.loads(schema), value)
+        bound = find_violation(json.loads(schema), value)
     except (ValueError, RecursionError):
         return
     if bound is not None:
         raise InvalidRequest.of("the answer", value, f"must be {bound}")
 
 
-def bound_of(schema: Any, value: Any) -> str | None:
+def find_violation(schema: Any, value: Any) -> str | None:
     """What it must be and is not. schema: somebody has submitted it, so it may be anything."""
     kind = schema.get("type") if isinstance(schema, dict) else None
-    if not isinstance(kind, str) or kind not in KINDS:
+    if not isinstance(kind, str) or kind not in JSON_TYPES:
         return None
-    types, words = KINDS[kind]
+    types, words = JSON_TYPES[kind]
     if type(value) not in types:
         return words
     needed = schema.get("required") if kind == "object" else None

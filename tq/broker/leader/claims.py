@@ -37,11 +37,11 @@ from tq.broker.core.context import NodeContext
 from tq.broker.core.histogram import Histogram
 from tq.broker.core.periodic import Propose
 from tq.broker.core.request_limits import text_bytes
-from tq.broker.core.requester import Asker
-from tq.broker.leader.lease_holders import Holders
-from tq.broker.leader.long_poll import Pair, Parked, ParkedClaim
+from tq.broker.core.requester import Requester
+from tq.broker.leader.lease_holders import LeaseHolders
+from tq.broker.leader.long_poll import ParkedClaim, ParkedClaims, QueueAndType
 from tq.broker.replica.applier import Applier
-from tq.broker.replica.leader_check import Confirm
+from tq.broker.replica.leader_check import ConfirmLeader
 from tq.errors import InvalidRequest, TqError
 from tq.model.enums import FEATURES
 from tq.statemachine.commands import Claim, ClaimAhead
@@ -49,33 +49,37 @@ from tq.statemachine.views import queries
 
 CLAIM_BYTES: Final = 64
 """Of one in an entry, besides the names of its queues; roughly."""
-USED_WAIT_MS: Final = 250
+REUSED_SEQ_WAIT_MS: Final = 250
 """So long a claim is held whose number brings nothing any more: who never raises it must not ask without a pause, and
 who had bad luck with a connection goes on soon."""
 
 
-class Claims:
+class ClaimManager:
     def __init__(
-        self, context: NodeContext, applier: Applier, propose: Propose, confirm: Confirm, holders: Holders
+        self, context: NodeContext, applier: Applier, propose: Propose, confirm: ConfirmLeader, holders: LeaseHolders
     ) -> None:
         """confirm: asks whether this node still leads."""
         self._clock = context.clock
         self._deadlines = context.deadlines
         self._applier = applier
         self._propose = propose
-        self._confirm = confirm
-        self._holders = holders
-        self.waited = Histogram()  # of claims that were granted something
+        self._confirm_leader = confirm
+        self._lease_holders = holders
+        self.wait_times = Histogram()  # of claims that were granted something
         self._parked: dict[bytes, ParkedClaim] = {}  # by session
-        self._lines = Parked()
-        self._proposed: dict[bytes, dict[ParkedClaim, Pair | None]] = {}  # by session, and what it was woken for
-        self._on_way: dict[Pair, int] = {}  # how many tasks those take that were woken for it
-        self._expected: dict[Pair, int] = {}  # tasks that wait to be proposed
-        self._owed: dict[Pair, None] = {}  # a claim that was woken for it is back, and may have left some
+        self._parked_index = ParkedClaims()
+        self._proposed: dict[
+            bytes, dict[ParkedClaim, QueueAndType | None]
+        ] = {}  # by session, and what it was woken for
+        self._tasks_being_claimed: dict[QueueAndType, int] = {}  # how many tasks those take that were woken for it
+        self._expected: dict[QueueAndType, int] = {}  # tasks that wait to be proposed
+        self._pairs_to_recheck: dict[
+            QueueAndType, None
+        ] = {}  # a claim that was woken for it is back, and may have left some
         self._is_stopped = False
 
     def claim(
-        self, asker: Asker, rid: int, claim: Claim, queues: tuple[str, ...], types: Iterable[str], wait_ms: int
+        self, asker: Requester, rid: int, claim: Claim, queues: tuple[str, ...], types: Iterable[str], wait_ms: int
     ) -> None:
         """Answer a claim now, or park it for ``wait_ms``. Raises InvalidRequest: its number is an old one."""
         last_seq = self._last_seq(claim.session)
@@ -83,12 +87,12 @@ class Claims:
             raise InvalidRequest.of(
                 "seq", claim.seq, f"must be at least {last_seq}, the sequence number of the session's last grant"
             )
-        is_repeated = claim.seq == last_seq and bool(self._held_of(claim.session, last_seq))
+        is_repeated = claim.seq == last_seq and bool(self._tasks_held_from(claim.session, last_seq))
         if claim.seq == last_seq and not is_repeated:
-            queues, wait_ms = (), min(wait_ms, USED_WAIT_MS)
+            queues, wait_ms = (), min(wait_ms, REUSED_SEQ_WAIT_MS)
         is_vain = False
         if isinstance(claim, ClaimAhead) and not claim.slots:
-            wait_ms, is_vain = 0, not self._is_ahead_open
+            wait_ms, is_vain = 0, not self._can_prefetch
         queues = tuple(dict.fromkeys(queues))
         now_ms = self._clock.monotonic_ms()
         known = frozenset(types)
@@ -98,54 +102,54 @@ class Claims:
         former = self._parked.get(claim.session)
         if former is not None:
             self._unpark(former)
-            self._answer(former, [], self._applier.applied_index)
+            self._reply(former, [], self._applier.applied_index)
         if is_repeated or (self._applier.machine.has_ready(queues, waiting.types, waiting.features) and not is_vain):
-            self._feed(waiting)
+            self._propose_claim(waiting)
         elif wait_ms <= 0:
-            self._answer_nothing(waiting)
+            self._confirm_and_reply_empty(waiting)
         else:
             self._park(waiting, wait_ms)
 
-    def expect(self, queue: str, type_: str, count: int) -> None:
+    def expect_tasks(self, queue: str, type_: str, count: int) -> None:
         """Tasks that are in the proposer's queue, and ready once they are accepted."""
         pair = (queue, type_)
-        if self._lines.first(pair) is not None:
+        if self._parked_index.first(pair) is not None:
             self._expected[pair] = self._expected.get(pair, 0) + count
 
-    def feed_expected(self, *, has_room: bool) -> None:
+    def wake_for_expected(self, *, has_capacity: bool) -> None:
         """The next entry is about to be made: wake claims for what it brings. has_room: the proposer takes them; if
         not, they sleep until the tasks are ready."""
         if not self._expected:
             return
         expected, self._expected = self._expected, {}
-        if not has_room:
+        if not has_capacity:
             return
         machine = self._applier.machine
         for pair, count in expected.items():
-            number = machine.number_of_queue(pair[0])
-            self._wake(pair, count if number is None else min(count, machine.free(number)))
+            number = machine.queue_number(pair[0])
+            self._wake(pair, count if number is None else min(count, machine.queue_capacity(number)))
 
-    def became_ready(self, ready: Mapping[tuple[int, int], int]) -> None:
+    def on_tasks_ready(self, ready: Mapping[tuple[int, int], int]) -> None:
         """``{(queue, type): tasks}`` that could not be claimed before the last
         entry; those that it granted do not count."""
         machine = self._applier.machine
         for (queue, type_), count in ready.items():
-            left = machine.ready.get((queue, type_), 0)
+            left = machine.ready_counts.get((queue, type_), 0)
             if left:
-                self._wake((machine.queue_name(queue), machine.line_name(type_)), min(count, left))
+                self._wake((machine.queue_name(queue), machine.lane_name(type_)), min(count, left))
 
-    def feed_rest(self) -> None:
+    def wake_for_remaining(self) -> None:
         """After each entry: wake claims for what those that came back did not take,
         less what others are on the way for."""
-        if not self._owed:
+        if not self._pairs_to_recheck:
             return
-        owed, self._owed = self._owed, {}
+        owed, self._pairs_to_recheck = self._pairs_to_recheck, {}
         machine = self._applier.machine
         for pair in owed:
-            queue, type_ = machine.number_of_queue(pair[0]), machine.number_of_line(pair[1])
+            queue, type_ = machine.queue_number(pair[0]), machine.lane_number(pair[1])
             if queue is not None and type_ is not None:
-                left = min(machine.ready.get((queue, type_), 0), machine.free(queue))
-                self._wake(pair, left - self._on_way.get(pair, 0))
+                left = min(machine.ready_counts.get((queue, type_), 0), machine.queue_capacity(queue))
+                self._wake(pair, left - self._tasks_being_claimed.get(pair, 0))
 
     def stop(self) -> None:
         """Answer all parked claims with nothing granted, and park none from now on."""
@@ -158,26 +162,26 @@ class Claims:
         for waiting in list(self._parked.values()):
             self._unpark(waiting)
             if error is None:
-                self._answer(waiting, [], self._applier.applied_index)
+                self._reply(waiting, [], self._applier.applied_index)
             else:
-                waiting.asker.send_error(waiting.rid, error)
+                waiting.requester.send_error(waiting.rid, error)
 
-    def give_up(self, asker: Asker, rid: int, session: bytes, seq: int) -> None:
+    def give_up(self, asker: Requester, rid: int, session: bytes, seq: int) -> None:
         """Nobody waits for its answer any more. If it was answered before, what was granted goes back."""
         parked = self._parked.get(session)
         for waiting in (parked, *self._proposed.get(session, ())):
-            if waiting is not None and waiting.rid == rid and waiting.asker is asker:
-                waiting.is_given_up = True
+            if waiting is not None and waiting.rid == rid and waiting.requester is asker:
+                waiting.is_abandoned = True
                 self._unpark(waiting)
-                self._answer(waiting, [], self._applier.applied_index)
+                self._reply(waiting, [], self._applier.applied_index)
                 return
-        self._holders.release(session, self._held_of(session, seq))
+        self._lease_holders.release(session, self._tasks_held_from(session, seq))
 
-    def session_ended(self, session: bytes, error: TqError) -> None:
+    def on_session_ended(self, session: bytes, error: TqError) -> None:
         waiting = self._parked.get(session)
         if waiting is not None:
             self._unpark(waiting)
-            waiting.asker.send_error(waiting.rid, error)
+            waiting.requester.send_error(waiting.rid, error)
 
     def release_undelivered(self, session: bytes, grants: list[Any]) -> None:
         """Give back grants that never left this node.
@@ -185,11 +189,11 @@ class Claims:
         Not if the worker is back already and has asked for them again: it would be told of a grant that is gone."""
         seq = self._last_seq(session)
         is_asked_again = any(
-            waiting.claim.seq == seq and not waiting.is_given_up and not waiting.asker.is_closed
+            waiting.claim.seq == seq and not waiting.is_abandoned and not waiting.requester.is_closed
             for waiting in self._proposed.get(session, ())
         )
         if not is_asked_again:
-            self._holders.release(session, [(queries.id_of_spec(grant[0]), grant[3]) for grant in grants])
+            self._lease_holders.release(session, [(queries.id_of_spec(grant[0]), grant[3]) for grant in grants])
 
     def __len__(self) -> int:
         return len(self._parked)
@@ -199,40 +203,44 @@ class Claims:
     def _last_seq(self, session: bytes) -> int:
         return queries.last_seq(self._applier.txn, session)
 
-    def _held_of(self, session: bytes, seq: int) -> list[tuple[bytes, int]]:
-        return queries.held_of_claim(self._applier.txn, session, seq)
+    def _tasks_held_from(self, session: bytes, seq: int) -> list[tuple[bytes, int]]:
+        return queries.leases_of_claim(self._applier.txn, session, seq)
 
     # ---- one claim ---------------------------------------------------------------------------------
 
-    def _wake(self, pair: Pair, count: int) -> None:
+    def _wake(self, pair: QueueAndType, count: int) -> None:
         """Feed the first parked claims for ``count`` tasks."""
-        while count > 0 and (waiting := self._lines.first(pair)) is not None:
+        while count > 0 and (waiting := self._parked_index.first(pair)) is not None:
             self._unpark(waiting)
-            has_others = self._lines.first(pair) is not None
-            count -= self._feed(waiting, pair, has_others=has_others)
+            has_others = self._parked_index.first(pair) is not None
+            count -= self._propose_claim(waiting, pair, has_others=has_others)
 
     @property
-    def _is_ahead_open(self) -> bool:
+    def _can_prefetch(self) -> bool:
         return self._applier.machine.format >= ClaimAhead.SINCE
 
-    def _feed(self, waiting: ParkedClaim, pair: Pair | None = None, *, has_others: bool = False) -> int:
+    def _propose_claim(
+        self, waiting: ParkedClaim, pair: QueueAndType | None = None, *, has_others: bool = False
+    ) -> int:
         """pair: what it was woken for. has_others: who wait for the same. How many tasks it may take."""
         claim = waiting.claim
-        if isinstance(claim, ClaimAhead) and claim.slots and (has_others or not self._is_ahead_open):
+        if isinstance(claim, ClaimAhead) and claim.slots and (has_others or not self._can_prefetch):
             claim = Claim(claim.session, claim.seq, claim.queues, claim.slots)
-        waiting.takes = claim.max_n
+        waiting.proposed_count = claim.max_n
         self._proposed.setdefault(claim.session, {})[waiting] = pair
         if pair is not None:
-            self._on_way[pair] = self._on_way.get(pair, 0) + claim.max_n
+            self._tasks_being_claimed[pair] = self._tasks_being_claimed.get(pair, 0) + claim.max_n
         size = CLAIM_BYTES + text_bytes(claim.queues)
         try:
-            self._propose(claim, claim.max_n, size, lambda answer, index: self._fed(waiting, answer, index))
+            self._propose(
+                claim, claim.max_n, size, lambda answer, index: self._on_claim_applied(waiting, answer, index)
+            )
         except TqError as error:  # as many commands as the broker holds: the caller may be the log itself
-            self._is_back(waiting)
-            waiting.asker.send_error(waiting.rid, error)
+            self._untrack_proposal(waiting)
+            waiting.requester.send_error(waiting.rid, error)
         return claim.max_n
 
-    def _is_back(self, waiting: ParkedClaim) -> None:
+    def _untrack_proposal(self, waiting: ParkedClaim) -> None:
         session = waiting.claim.session
         of_session = self._proposed[session]
         pair = of_session.pop(waiting)
@@ -240,65 +248,67 @@ class Claims:
             del self._proposed[session]
         if pair is None:
             return
-        self._owed[pair] = None
-        self._on_way[pair] -= waiting.takes
-        if not self._on_way[pair]:
-            del self._on_way[pair]
+        self._pairs_to_recheck[pair] = None
+        self._tasks_being_claimed[pair] -= waiting.proposed_count
+        if not self._tasks_being_claimed[pair]:
+            del self._tasks_being_claimed[pair]
 
-    def _fed(self, waiting: ParkedClaim, answer: object, index: int) -> None:
-        self._is_back(waiting)
-        if waiting.is_given_up:  # and answered
+    def _on_claim_applied(self, waiting: ParkedClaim, answer: object, index: int) -> None:
+        self._untrack_proposal(waiting)
+        if waiting.is_abandoned:  # and answered
             if isinstance(answer, list) and answer:
                 self.release_undelivered(waiting.claim.session, answer)
             return
         if isinstance(answer, TqError):
-            waiting.asker.send_error(waiting.rid, answer)
+            waiting.requester.send_error(waiting.rid, answer)
             return
         assert isinstance(answer, list)
-        left_ms = waiting.until_ms - self._clock.monotonic_ms()
+        left_ms = waiting.deadline_ms - self._clock.monotonic_ms()
         if (
             answer
             or self._is_stopped
             or left_ms <= 0
-            or waiting.asker.is_closed
+            or waiting.requester.is_closed
             or waiting.claim.session in self._parked
             or waiting.claim.seq <= self._last_seq(waiting.claim.session)  # it will never get any
             # Ready tasks, and yet nothing: the session holds all it may. To ask again would
             # change nothing; here the worker decides.
             or self._applier.machine.has_ready(waiting.queues, waiting.types, waiting.features)
         ):
-            self._answer(waiting, answer, index)
+            self._reply(waiting, answer, index)
         else:
             self._park(waiting, left_ms)
 
     def _park(self, waiting: ParkedClaim, left_ms: int) -> None:
         self._parked[waiting.claim.session] = waiting
-        self._lines.add(waiting)
-        waiting.deadline = self._deadlines.after(left_ms, lambda: self._timed_out(waiting))
-        waiting.asker.on_close[waiting] = lambda: self._unpark(waiting)
+        self._parked_index.add(waiting)
+        waiting.deadline = self._deadlines.call_later(left_ms, lambda: self._on_timeout(waiting))
+        waiting.requester.on_close[waiting] = lambda: self._unpark(waiting)
 
     def _unpark(self, waiting: ParkedClaim) -> None:
         session = waiting.claim.session
         if self._parked.get(session) is not waiting:
             return
         del self._parked[session]
-        self._lines.remove(waiting)
-        waiting.asker.on_close.pop(waiting, None)
+        self._parked_index.remove(waiting)
+        waiting.requester.on_close.pop(waiting, None)
         if waiting.deadline is not None:
             waiting.deadline.cancel()
 
-    def _timed_out(self, waiting: ParkedClaim) -> None:
+    def _on_timeout(self, waiting: ParkedClaim) -> None:
         self._unpark(waiting)
-        self._answer_nothing(waiting)
+        self._confirm_and_reply_empty(waiting)
 
-    def _answer_nothing(self, waiting: ParkedClaim) -> None:
-        self._confirm(waiting.asker, waiting.rid, lambda _index: self._answer(waiting, [], self._applier.applied_index))
+    def _confirm_and_reply_empty(self, waiting: ParkedClaim) -> None:
+        self._confirm_leader(
+            waiting.requester, waiting.rid, lambda _index: self._reply(waiting, [], self._applier.applied_index)
+        )
 
-    def _answer(self, waiting: ParkedClaim, grants: list[Any], index: int) -> None:
+    def _reply(self, waiting: ParkedClaim, grants: list[Any], index: int) -> None:
         if grants:
-            grants = queries.hand_out(self._applier.txn, grants)
-            self.waited.observe((self._clock.monotonic_ms() - waiting.began_ms) / 1000)
-        waiting.asker.send_grants(waiting.rid, index, waiting.claim.session, grants)
+            grants = queries.attach_inputs(self._applier.txn, grants)
+            self.wait_times.observe((self._clock.monotonic_ms() - waiting.started_ms) / 1000)
+        waiting.requester.send_grants(waiting.rid, index, waiting.claim.session, grants)
 
 
 assert limits.SESSION_CLAIMS_PARKED_MAX == 1  # what `_parked` is keyed by

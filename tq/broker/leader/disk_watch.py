@@ -28,36 +28,36 @@ from tq.broker.core.context import NodeContext
 from tq.broker.core.periodic import Propose
 from tq.broker.leader.proposer import Proposer
 from tq.errors import DiskFull
-from tq.raft.log.journal import SPARING_SEGMENT_BYTES
+from tq.raft.log.journal import LOW_DISK_SEGMENT_BYTES
 from tq.statemachine.commands import Checkpoint, Command, Remember, Report, Settle, Submit
 from tq.system import Clock, Disk, RealDisk
 
-LOOK_MS = 1_000
+CHECK_INTERVAL_MS = 1_000
 COPIES = 2  # what is taken stands in the log, and then in the store
 RESERVE_BYTES_MAX = 64 * limits.MIB
 TIGHT_BYTES = 64 * limits.MIB  # above the watermark: the log is cut before anything is refused
-CARRIERS = (Submit, Report, Checkpoint, Remember, Settle)  # of what users want to keep
-SHORT_BYTES = 1 * limits.KIB  # what a task is that is no burden
-NOTE_MS: Final = 600_000
-NOTES_MAX: Final = 144
-NOTES_MIN: Final = 18
+DATA_COMMANDS = (Submit, Report, Checkpoint, Remember, Settle)  # of what users want to keep
+SMALL_ITEM_BYTES = 1 * limits.KIB  # what a task is that is no burden
+SAMPLE_INTERVAL_MS: Final = 600_000
+SAMPLES_MAX: Final = 144
+SAMPLES_MIN: Final = 18
 """Three hours: a cluster that was just started fills its disk, and then does not."""
-SOON_MS: Final = 90 * 86_400_000
+FORECAST_HORIZON_MS: Final = 90 * 86_400_000
 
 
-class DiskUse:
+class DiskUsage:
     """What of the disk is taken only for the moment, and what is about to be taken."""
 
     def __init__(self, context: NodeContext, proposer: Proposer) -> None:
         self._store = context.store
         self._journal = context.node.journal
         self._proposer = proposer
-        self._open_bytes = 0  # taken since all was done last
+        self._accepted_since_idle_bytes = 0  # taken since all was done last
 
     @property
-    def log_bytes(self) -> int:
+    def compactable_log_bytes(self) -> int:
         """Of the log, that go when it is cut."""
-        return max(0, self._journal.statistics().bytes - SPARING_SEGMENT_BYTES)
+        return max(0, self._journal.statistics().bytes - LOW_DISK_SEGMENT_BYTES)
 
     @property
     def reusable_bytes(self) -> int:
@@ -70,12 +70,12 @@ class DiskUse:
         """That the store will write."""
         return self._store.dirty_bytes
 
-    def coming_bytes(self, taken_bytes: int) -> int:
+    def pending_bytes(self, taken_bytes: int) -> int:
         """What the log will write, and then the store; ``taken_bytes`` were taken since this was asked last."""
         proposer = self._proposer
-        self._open_bytes = 0 if proposer.is_idle else self._open_bytes + taken_bytes
+        self._accepted_since_idle_bytes = 0 if proposer.is_idle else self._accepted_since_idle_bytes + taken_bytes
         queued_bytes = proposer.statistics().queued_bytes
-        return queued_bytes + min(max(0, self._open_bytes - queued_bytes), limits.BATCH_BYTES_MAX)
+        return queued_bytes + min(max(0, self._accepted_since_idle_bytes - queued_bytes), limits.BATCH_BYTES_MAX)
 
 
 class DiskWatch:
@@ -86,17 +86,17 @@ class DiskWatch:
         log_bytes_max: what the log may keep for members that are behind; None: as much as was configured.
     """
 
-    def __init__(self, disk: Disk, clock: Clock, free_bytes_min: int, use: DiskUse) -> None:
+    def __init__(self, disk: Disk, clock: Clock, free_bytes_min: int, use: DiskUsage) -> None:
         self._disk = disk
         self._clock = clock
-        self._use = use
+        self._usage = use
         self._free_bytes_min = free_bytes_min
         self._reserve_bytes = min(free_bytes_min // 2, RESERVE_BYTES_MAX)
-        self._next_look_ms = 0
-        self._taken_bytes = 0  # since the last look
+        self._next_check_ms = 0
+        self._accepted_bytes = 0  # since the last look
         self._slack_bytes = 0  # may be taken before the next one
         self._disk_bytes: float = inf  # free on the disk itself; without end while that is far from the mark
-        self._room_bytes: float = inf  # with what can be used again, less the reserve; likewise
+        self._available_bytes: float = inf  # with what can be used again, less the reserve; likewise
         self._low_peers: dict[str, int] = {}  # their free bytes
         self._is_low = False
         self.free_bytes = 0
@@ -104,23 +104,23 @@ class DiskWatch:
         self.log_bytes_max: int | None = None
         self._reserve: DiskReserve | None = None
         self._trend = DiskTrend()
-        self._look()
+        self._measure()
 
-    def hold_back(self, disk_reserve: DiskReserve) -> None:
+    def set_reserve(self, disk_reserve: DiskReserve) -> None:
         """Room for a disk that others fill. Call it before anything is written."""
         self._reserve = disk_reserve
-        self._look()
+        self._measure()
 
     def run_once(self) -> None:
-        if self._clock.monotonic_ms() >= self._next_look_ms:
-            self._look()
+        if self._clock.monotonic_ms() >= self._next_check_ms:
+            self._measure()
 
     @property
     def is_low(self) -> bool:
         """From the look that found too little until one finds a twentieth more than the watermark. While it is low each
         question is a look: others remember the answer for longer."""
-        if self._is_low or self._taken_bytes > self._slack_bytes:
-            self._look()
+        if self._is_low or self._accepted_bytes > self._slack_bytes:
+            self._measure()
         return self._is_low
 
     @property
@@ -128,37 +128,37 @@ class DiskWatch:
         """When submissions will be refused, if it goes on so; None: not soon."""
         return self._trend.full_in_ms(self._clock.monotonic_ms())
 
-    def _look(self) -> None:
-        self._next_look_ms = self._clock.monotonic_ms() + LOOK_MS
-        taken_bytes, self._taken_bytes = self._taken_bytes, 0
+    def _measure(self) -> None:
+        self._next_check_ms = self._clock.monotonic_ms() + CHECK_INTERVAL_MS
+        taken_bytes, self._accepted_bytes = self._accepted_bytes, 0
         mark = self._free_bytes_min
         bound = mark * 21 // 20 if self._is_low else mark
         self.free_bytes = self._disk.free_bytes()
-        if self._reserve is not None and self._reserve.look(
+        if self._reserve is not None and self._reserve.adjust(
             self.free_bytes, self._reserve_bytes, is_tight=self.free_bytes < 2 * mark + TIGHT_BYTES
         ):
             self.free_bytes = self._disk.free_bytes()
-        self._trend.note(self._clock.monotonic_ms(), self.free_bytes - mark)
-        coming_bytes = self._use.coming_bytes(taken_bytes)
-        log_bytes, store_bytes = self.free_bytes - coming_bytes, self._use.dirty_bytes + coming_bytes
+        self._trend.add_sample(self._clock.monotonic_ms(), self.free_bytes - mark)
+        coming_bytes = self._usage.pending_bytes(taken_bytes)
+        log_bytes, store_bytes = self.free_bytes - coming_bytes, self._usage.dirty_bytes + coming_bytes
         left_bytes = log_bytes - store_bytes - mark
         self.is_tight = left_bytes < TIGHT_BYTES
         self.log_bytes_max = max(0, left_bytes) if self.is_tight else None
         self._is_low = False
-        self._disk_bytes = self._room_bytes = inf
+        self._disk_bytes = self._available_bytes = inf
         if mark and self.is_tight:
-            reusable_bytes = self._use.reusable_bytes
+            reusable_bytes = self._usage.reusable_bytes
             self._disk_bytes = log_bytes - max(0, store_bytes - reusable_bytes)
-            room_bytes = log_bytes - store_bytes + reusable_bytes + self._use.log_bytes
+            room_bytes = log_bytes - store_bytes + reusable_bytes + self._usage.compactable_log_bytes
             self._is_low = room_bytes < bound or self._disk_bytes < self._reserve_bytes // 2
             if self._is_low:
-                self._room_bytes = room_bytes - self._reserve_bytes
+                self._available_bytes = room_bytes - self._reserve_bytes
             left_bytes = min(room_bytes - mark, self._disk_bytes)
         self._slack_bytes = max(0, left_bytes) // (2 * COPIES)
 
     # ---- the others -------------------------------------------------------------------------------------
 
-    def reported(self, peer: str, is_low: bool, free_bytes: int = 0) -> None:
+    def on_peer_report(self, peer: str, is_low: bool, free_bytes: int = 0) -> None:
         """What another node said of its own disk."""
         if is_low:
             self._low_peers[peer] = free_bytes
@@ -182,21 +182,21 @@ class DiskWatch:
         """``propose``, but what has no room raises DiskFull."""
 
         def guarded(command: Command, operations: int, size: int, done: Callable[[object, int], None]) -> None:
-            self._taken_bytes += size
-            if size > operations * SHORT_BYTES and isinstance(command, CARRIERS):
+            self._accepted_bytes += size
+            if size > operations * SMALL_ITEM_BYTES and isinstance(command, DATA_COMMANDS):
                 is_low = self.is_low
                 room_bytes = self._disk_bytes
                 if not isinstance(command, Submit) and (is_low or self._low_peers):
                     others_bytes = self._followers_bytes(followers, reachable) - self._reserve_bytes
-                    room_bytes = min(room_bytes, self._room_bytes, others_bytes)
+                    room_bytes = min(room_bytes, self._available_bytes, others_bytes)
                 if COPIES * size > room_bytes:
-                    raise _no_room(size, max(0, int(room_bytes) // COPIES))
+                    raise _disk_full_error(size, max(0, int(room_bytes) // COPIES))
             propose(command, operations, size, done)
 
         return guarded
 
 
-def _no_room(size: int, bound: int) -> DiskFull:
+def _disk_full_error(size: int, bound: int) -> DiskFull:
     return DiskFull(
         f"a disk in the cluster is nearly full: this request has {size:,} bytes, but only requests of up to {bound:,} "
         "bytes are accepted now. Free some disk space. You can still cancel and purge tasks",
@@ -209,22 +209,22 @@ class DiskTrend:
     """When the disk will be full, if it goes on filling up as in the last day."""
 
     def __init__(self) -> None:
-        self._notes: deque[tuple[int, int]] = deque(maxlen=NOTES_MAX)
+        self._samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES_MAX)
 
-    def note(self, now_ms: int, left_bytes: int) -> None:
+    def add_sample(self, now_ms: int, left_bytes: int) -> None:
         """So much may still be taken. Call it as often as you like."""
-        if not self._notes or now_ms - self._notes[-1][0] >= NOTE_MS:
-            self._notes.append((now_ms, left_bytes))
+        if not self._samples or now_ms - self._samples[-1][0] >= SAMPLE_INTERVAL_MS:
+            self._samples.append((now_ms, left_bytes))
 
     def full_in_ms(self, now_ms: int) -> int | None:
         """None: not within SOON_MS, or nobody can tell yet."""
-        if len(self._notes) < NOTES_MIN:
+        if len(self._samples) < SAMPLES_MIN:
             return None
-        slope, start = linear_regression(*zip(*self._notes, strict=True))
+        slope, start = linear_regression(*zip(*self._samples, strict=True))
         if slope >= 0:
             return None
         left_ms = max(0, round(-start / slope) - now_ms)
-        return left_ms if left_ms <= SOON_MS else None
+        return left_ms if left_ms <= FORECAST_HORIZON_MS else None
 
 
 class DiskReserve:
@@ -237,19 +237,19 @@ class DiskReserve:
 
     def __init__(self, disk: RealDisk) -> None:
         self._disk = disk
-        self._is_possible = True
+        self._is_supported = True
 
-    def look(self, free_bytes: int, size: int, *, is_tight: bool) -> bool:
+    def adjust(self, free_bytes: int, size: int, *, is_tight: bool) -> bool:
         """Hold ``size`` bytes back, or give them up. Whether what is free has changed. Raises OSError."""
-        if self._disk.held_bytes:
+        if self._disk.reserved_bytes:
             if free_bytes >= size:
                 return False
-            self._disk.hold_back(0)
-        elif is_tight or not size or not self._is_possible:
+            self._disk.reserve(0)
+        elif is_tight or not size or not self._is_supported:
             return False
         else:
             try:
-                self._disk.hold_back(size)
+                self._disk.reserve(size)
             except OSError:  # it is a wish: there are file systems that cannot
-                self._is_possible = False
+                self._is_supported = False
         return True

@@ -9,38 +9,38 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tq.broker.core.connection import Connection
-from tq.broker.core.framing import Answers, take_requests
+from tq.broker.core.framing import RequestHandler, receive_data
 from tq.raft.node import Node
 
 
-class SingleCaller:
+class FastPath:
     def __init__(self, node: Node, wake: Callable[[], None]) -> None:
         """wake: asks the shell for a turn."""
         self._node = node
         self._wake = wake
         self._is_reading = False
         self._wants_turn = False
-        self._last: Connection | None = None  # whose requests were the last that wanted a turn
+        self._last_connection: Connection | None = None  # whose requests were the last that wanted a turn
 
-    def wants_turn(self) -> None:
+    def request_turn(self) -> None:
         """There is something to propose."""
         if self._is_reading:
             self._wants_turn = True
         else:
             self._wake()
 
-    def read(self, broker: Answers, connection: Connection, data: bytes) -> bool:
+    def receive_data(self, broker: RequestHandler, connection: Connection, data: bytes) -> bool:
         """``take_requests``, and perhaps a turn."""
         self._is_reading = True
         is_lone = False
         try:
-            goes_on = take_requests(broker, connection, data)
-            is_lone = connection is self._last
+            goes_on = receive_data(broker, connection, data)
+            is_lone = connection is self._last_connection
         finally:
             self._is_reading = False
             if self._wants_turn and not is_lone:
                 self._wants_turn = False
-                self._last = connection
+                self._last_connection = connection
                 self._wake()
         if self._wants_turn:
             self._wants_turn = False

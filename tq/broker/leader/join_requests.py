@@ -16,7 +16,7 @@ from typing import Any, Final
 import attrs
 
 from tq.broker.cluster import notices
-from tq.broker.cluster.join import KNOCK_MS, Newcomer, Place
+from tq.broker.cluster.join import JOIN_INTERVAL_MS, JoinRequest, JoinResponse
 from tq.broker.cluster.notices import Notice
 from tq.broker.core.context import NodeContext
 from tq.config import PeerEntry
@@ -24,18 +24,18 @@ from tq.errors import ProtocolError
 from tq.model.enums import NOT_TRIED
 from tq.raft.transport.frames import CHANNEL_STATUS
 
-ROOM_MAX: Final = 16
-PATIENCE_MS: Final = 5 * KNOCK_MS
-ANSWER_MS: Final = 3 * KNOCK_MS
+JOIN_REQUESTS_MAX: Final = 16
+JOIN_TIMEOUT_MS: Final = 5 * JOIN_INTERVAL_MS
+REACHABILITY_TIMEOUT_MS: Final = 3 * JOIN_INTERVAL_MS
 """Who has not said by then whether it reaches a new node is not asked for it."""
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Until somebody has connections."""
 
 
 @attrs.define
-class Waiting:
+class PendingJoin:
     """
     Attributes:
         since_ms, heard_ms, passed_on_ms: when it came, was heard last, and was told to the other members last, by the
@@ -44,15 +44,15 @@ class Waiting:
         ways: why other members do not reach it, as they said last; None: they do.
     """
 
-    newcomer: Newcomer
-    since_ms: int
-    heard_ms: int
-    passed_on_ms: int
-    asked: frozenset[str]
-    ways: dict[str, str | None] = attrs.field(factory=dict)
+    request: JoinRequest
+    first_seen_ms: int
+    last_seen_ms: int
+    forwarded_ms: int
+    initial_members: frozenset[str]
+    unreachable_reasons: dict[str, str | None] = attrs.field(factory=dict)
 
 
-class WaitingRoom:
+class JoinRequests:
     """
     Attributes:
         on_change: called when there are others to be connected with.
@@ -60,70 +60,70 @@ class WaitingRoom:
     """
 
     def __init__(self, context: NodeContext) -> None:
-        self.on_change: Callable[[], None] = _nothing
-        self.ways: Callable[[], Mapping[str, Mapping[str, Any]]] = dict
+        self.on_change: Callable[[], None] = _noop
+        self.peer_states: Callable[[], Mapping[str, Mapping[str, Any]]] = dict
         self._context = context
         self._node = context.node
-        self._waiting: dict[str, Waiting] = {}
+        self._pending: dict[str, PendingJoin] = {}
 
     @property
-    def newcomers(self) -> list[Newcomer]:
-        return [waiting.newcomer for waiting in self._waiting.values()]
+    def requests(self) -> list[JoinRequest]:
+        return [waiting.request for waiting in self._pending.values()]
 
     @property
     def entries(self) -> list[PeerEntry]:
         """Whom to dial, to see whether the others can."""
-        return [newcomer.entry for newcomer in self.newcomers]
+        return [newcomer.entry for newcomer in self.requests]
 
-    def find(self, name: str) -> Newcomer | None:
-        found = self._waiting.get(name)
-        return None if found is None else found.newcomer
+    def find(self, name: str) -> JoinRequest | None:
+        found = self._pending.get(name)
+        return None if found is None else found.request
 
-    def obstacle(self, name: str) -> tuple[str, str] | None:
+    def find_unreachable_from(self, name: str) -> tuple[str, str] | None:
         """A member that is there and cannot reach it, and why; None: as far as they say, all can."""
-        why = self._why_not(name)
+        why = self._unreachable_reason(name)
         if why is not None:
             return self._context.id, why
-        waiting = self._waiting.get(name)
+        waiting = self._pending.get(name)
         if waiting is None:
             return None
-        is_new = self._context.clock.monotonic_ms() < waiting.since_ms + ANSWER_MS
-        for member in self._context.others:
-            if member in self._context.routing.reachable:
-                why = waiting.ways.get(member, NOT_TRIED if is_new else None)
-                if why is not None and (member in waiting.asked or why != NOT_TRIED):
+        is_new = self._context.clock.monotonic_ms() < waiting.first_seen_ms + REACHABILITY_TIMEOUT_MS
+        for member in self._context.peer_ids:
+            if member in self._context.router.reachable:
+                why = waiting.unreachable_reasons.get(member, NOT_TRIED if is_new else None)
+                if why is not None and (member in waiting.initial_members or why != NOT_TRIED):
                     return member, why
         return None
 
-    def received(self, message: bytes, member: str | None = None) -> None:
+    def on_join_request(self, message: bytes, member: str | None = None) -> None:
         """A node says that it waits. member: who has passed it on. Raises ProtocolError."""
-        newcomer = Newcomer.of(message)
+        newcomer = JoinRequest.decode(message)
         leader = self._node.leader_id
         if self._node.is_leader:
-            self._take(newcomer)
+            self._handle_as_leader(newcomer)
         elif member is not None:
-            self._try(newcomer, member)
+            self._report_reachability(newcomer, member)
         elif leader is not None:
             self._context.send(leader, CHANNEL_STATUS, message)
 
-    def answered(self, member: str, message: bytes) -> None:
+    def on_reachability(self, member: str, message: bytes) -> None:
         """Whether it reaches a new node. Raises ProtocolError."""
         match notices.decode(message):
             case {"reaches": [str(name), (str() | None) as why, *_]}:
-                if name in self._waiting:
-                    self._waiting[name].ways[member] = why
+                if name in self._pending:
+                    self._pending[name].unreachable_reasons[member] = why
             case _:
                 raise ProtocolError(f"node {member} sent a malformed report on whether it can reach a joining node")
 
     def run_once(self) -> None:
         """Who went away, or was added, waits no more."""
-        if not self._waiting:
+        if not self._pending:
             return
-        since_ms = self._context.clock.monotonic_ms() - PATIENCE_MS
-        members = self._node.voting.members
-        gone = [name for name, waiting in self._waiting.items() if waiting.heard_ms < since_ms or name in members]
+        since_ms = self._context.clock.monotonic_ms() - JOIN_TIMEOUT_MS
+        members = self._node.membership.members
+        gone = [name for name, waiting in self._pending.items() if waiting.last_seen_ms < since_ms or name in members]
         for name in gone:
-            del self._waiting[name]
+            del self._pending[name]
         if gone:
             self.on_change()
 
@@ -131,12 +131,12 @@ class WaitingRoom:
         """For whoever asks for the cluster; None: another node would know."""
         if not self._node.is_leader:
             return None
-        return [self._status(newcomer) for newcomer in self.newcomers]
+        return [self._describe(newcomer) for newcomer in self.requests]
 
     # ---- inside -----------------------------------------------------------------------------------
 
-    def _status(self, newcomer: Newcomer) -> dict[str, Any]:
-        entry, obstacle, reason = newcomer.entry, self.obstacle(newcomer.entry.id), None
+    def _describe(self, newcomer: JoinRequest) -> dict[str, Any]:
+        entry, obstacle, reason = newcomer.entry, self.find_unreachable_from(newcomer.entry.id), None
         if obstacle is not None:
             member, why = obstacle
             reason = why if member == self._context.id else f"{why} (from {member})"
@@ -149,55 +149,57 @@ class WaitingRoom:
             "reason": reason,
         }
 
-    def _why_not(self, name: str) -> str | None:
+    def _unreachable_reason(self, name: str) -> str | None:
         """This node cannot reach it."""
-        if name in self._context.routing.reachable:
+        if name in self._context.router.reachable:
             return None
-        return str(self.ways().get(name, {}).get("reason") or NOT_TRIED)
+        return str(self.peer_states().get(name, {}).get("reason") or NOT_TRIED)
 
-    def _take(self, newcomer: Newcomer) -> None:
+    def _handle_as_leader(self, newcomer: JoinRequest) -> None:
         name, cluster_id = newcomer.entry.id, self._context.cluster_id
-        if name in self._node.voting.members:
-            listed = self._node.journal.members.at(self._node.committed.index)
-            seat = None if listed is None else listed.admitted.get(name)
+        if name in self._node.membership.members:
+            listed = self._node.journal.membership.at(self._node.commit_queue.commit_index)
+            seat = None if listed is None else listed.records.get(name)
             if seat is not None and seat.incarnation == newcomer.incarnation and seat.index:
-                self._context.routing.roster.hear(newcomer.entry)
-                self._context.send(name, CHANNEL_STATUS, Place(cluster_id, listed, seat.index).encode())
+                self._context.router.address_book.update_address(newcomer.entry)
+                self._context.send(name, CHANNEL_STATUS, JoinResponse(cluster_id, listed, seat.index).encode())
             return
-        if self._keep(newcomer):
+        if self._track(newcomer):
             self._context.log.info("new node is waiting to be added", peer=name, address=newcomer.entry.peer)
-        if name not in self._waiting:
+        if name not in self._pending:
             return
-        self._pass_on(self._waiting[name])
-        place = Place(cluster_id, leader=self._context.routing.leader_address)
+        self._forward_to_members(self._pending[name])
+        place = JoinResponse(cluster_id, leader=self._context.router.leader_address)
         self._context.send(name, CHANNEL_STATUS, place.encode())
 
-    def _keep(self, newcomer: Newcomer) -> bool:
+    def _track(self, newcomer: JoinRequest) -> bool:
         """Whether it is new, or listens elsewhere than before."""
         name, now_ms = newcomer.entry.id, self._context.clock.monotonic_ms()
-        known = self._waiting.get(name)
-        if known is not None and known.newcomer.entry == newcomer.entry:
-            known.newcomer, known.heard_ms = newcomer, now_ms
+        known = self._pending.get(name)
+        if known is not None and known.request.entry == newcomer.entry:
+            known.request, known.last_seen_ms = newcomer, now_ms
             return False
-        if known is None and len(self._waiting) >= ROOM_MAX:
+        if known is None and len(self._pending) >= JOIN_REQUESTS_MAX:
             return False
-        self._waiting[name] = Waiting(newcomer, now_ms, now_ms, now_ms - KNOCK_MS, frozenset(self._context.others))
+        self._pending[name] = PendingJoin(
+            newcomer, now_ms, now_ms, now_ms - JOIN_INTERVAL_MS, frozenset(self._context.peer_ids)
+        )
         self.on_change()
         return True
 
-    def _pass_on(self, waiting: Waiting) -> None:
+    def _forward_to_members(self, waiting: PendingJoin) -> None:
         """It says the same to all members that it reaches: once a round is enough."""
-        if waiting.heard_ms - waiting.passed_on_ms >= KNOCK_MS // 2:
-            waiting.passed_on_ms = waiting.heard_ms
-            message = waiting.newcomer.encode()
-            for member in self._context.others:
+        if waiting.last_seen_ms - waiting.forwarded_ms >= JOIN_INTERVAL_MS // 2:
+            waiting.forwarded_ms = waiting.last_seen_ms
+            message = waiting.request.encode()
+            for member in self._context.peer_ids:
                 self._context.send(member, CHANNEL_STATUS, message)
 
-    def _try(self, newcomer: Newcomer, leader: str) -> None:
+    def _report_reachability(self, newcomer: JoinRequest, leader: str) -> None:
         """Dial it, and say what came of it so far."""
         name = newcomer.entry.id
-        if name in self._node.voting.members:
+        if name in self._node.membership.members:
             return
-        self._keep(newcomer)
-        answer = notices.encode(Notice.REACHES, {"reaches": [name, self._why_not(name)]})
+        self._track(newcomer)
+        answer = notices.encode(Notice.REACHABILITY, {"reaches": [name, self._unreachable_reason(name)]})
         self._context.send(leader, CHANNEL_STATUS, answer)

@@ -14,16 +14,16 @@ from typing import Any, Final
 import attrs
 
 from tq.broker.core.deadlines import Deadline
-from tq.broker.core.requester import Asker
+from tq.broker.core.requester import Requester
 from tq.model.enums import Feature
-from tq.statemachine.attempts.feature_queues import needs, of_name
+from tq.statemachine.attempts.feature_queues import parse_name, required_features
 from tq.statemachine.commands import Claim
 
 PAIRS_MAX: Final = 16
 """Lines that a claim stands in for queues and types; with more of them, it stands in one a queue."""
-ALIKE_MAX: Final = 1_000
+INTERNED_TYPE_SETS_MAX: Final = 1_000
 
-Pair = tuple[str, str]
+QueueAndType = tuple[str, str]
 """Queue, and type as ``Machine.line_name`` writes it: behind the features that the claim's session must know."""
 
 
@@ -32,91 +32,93 @@ class ParkedClaim:
     """One claim that is not answered yet. ``place``: in the order of those that are parked. ``takes``: how many tasks
     at most, when it was last proposed."""
 
-    asker: Asker
+    requester: Requester
     rid: int
     claim: Claim
     queues: tuple[str, ...]
     types: frozenset[str]
     features: frozenset[str]
-    until_ms: int
-    began_ms: int
-    place: int | None = None
-    takes: int = 0
-    is_given_up: bool = False
+    deadline_ms: int
+    started_ms: int
+    position: int | None = None
+    proposed_count: int = 0
+    is_abandoned: bool = False
     deadline: Deadline | None = None
 
 
-Line = OrderedDict[ParkedClaim, None]
+WaitList = OrderedDict[ParkedClaim, None]
 
 
-class Parked:
+class ParkedClaims:
     def __init__(self) -> None:
-        self._by_pair: dict[Pair, Line] = {}
-        self._by_types: dict[str, dict[frozenset[str], Line]] = {}  # by queue
-        self._alike: dict[frozenset[str], frozenset[str]] = {}  # one for all that are equal: to compare them takes long
-        self._first = self._last = 0
+        self._by_pair: dict[QueueAndType, WaitList] = {}
+        self._by_types: dict[str, dict[frozenset[str], WaitList]] = {}  # by queue
+        self._interned_types: dict[
+            frozenset[str], frozenset[str]
+        ] = {}  # one for all that are equal: to compare them takes long
+        self._first_position = self._last_position = 0
 
     def add(self, waiting: ParkedClaim) -> None:
         """Behind the others; before them, if it was parked before."""
-        is_back = waiting.place is not None
+        is_back = waiting.position is not None
         if is_back:
-            self._first -= 1
-            waiting.place = self._first
+            self._first_position -= 1
+            waiting.position = self._first_position
         else:
-            self._last += 1
-            waiting.place = self._last
-        if _is_narrow(waiting):
+            self._last_position += 1
+            waiting.position = self._last_position
+        if _has_few_pairs(waiting):
             for queue in waiting.queues:
                 for type_ in waiting.types:
-                    _enter(self._by_pair, (queue, type_), waiting, is_back)
+                    _add_to_list(self._by_pair, (queue, type_), waiting, is_back)
         else:
-            if not self._by_types or len(self._alike) > ALIKE_MAX:
-                self._alike.clear()
-            waiting.types = self._alike.setdefault(waiting.types, waiting.types)
+            if not self._by_types or len(self._interned_types) > INTERNED_TYPE_SETS_MAX:
+                self._interned_types.clear()
+            waiting.types = self._interned_types.setdefault(waiting.types, waiting.types)
             for queue in waiting.queues:
-                _enter(self._by_types.setdefault(queue, {}), waiting.types, waiting, is_back)
+                _add_to_list(self._by_types.setdefault(queue, {}), waiting.types, waiting, is_back)
 
     def remove(self, waiting: ParkedClaim) -> None:
-        if _is_narrow(waiting):
+        if _has_few_pairs(waiting):
             for queue in waiting.queues:
                 for type_ in waiting.types:
-                    _leave(self._by_pair, (queue, type_), waiting)
+                    _remove_from_list(self._by_pair, (queue, type_), waiting)
         else:
             for queue in waiting.queues:
                 lines = self._by_types[queue]
-                _leave(lines, waiting.types, waiting)
+                _remove_from_list(lines, waiting.types, waiting)
                 if not lines:
                     del self._by_types[queue]
 
-    def first(self, pair: Pair) -> ParkedClaim | None:
+    def first(self, pair: QueueAndType) -> ParkedClaim | None:
         """Of those that could take such a task."""
         queue, name = pair
-        type_, bits = of_name(name)
-        features = needs(bits)
-        first = _first(self._by_pair.get((queue, type_), _NOBODY), features)
-        for types, line in self._by_types.get(queue, _NO_LINES).items():
+        type_, bits = parse_name(name)
+        features = required_features(bits)
+        first = _first_with_features(self._by_pair.get((queue, type_), _EMPTY_WAIT_LIST), features)
+        for types, line in self._by_types.get(queue, _NO_WAIT_LISTS).items():
             if type_ in types:
-                head = _first(line, features)
-                if first is None or (head is not None and _place(head) < _place(first)):
+                head = _first_with_features(line, features)
+                if first is None or (head is not None and _position(head) < _position(first)):
                     first = head
         return first
 
 
-_NO_LINES: Final[dict[frozenset[str], Line]] = {}
-_NOBODY: Final[Line] = OrderedDict()
+_NO_WAIT_LISTS: Final[dict[frozenset[str], WaitList]] = {}
+_EMPTY_WAIT_LIST: Final[WaitList] = OrderedDict()
 
 
-def _first(line: Line, features: list[Feature]) -> ParkedClaim | None:
+def _first_with_features(line: WaitList, features: list[Feature]) -> ParkedClaim | None:
     if not features:
         return next(iter(line), None)
     return next((waiting for waiting in line if waiting.features.issuperset(features)), None)
 
 
-def _is_narrow(waiting: ParkedClaim) -> bool:
+def _has_few_pairs(waiting: ParkedClaim) -> bool:
     return len(waiting.queues) * len(waiting.types) <= PAIRS_MAX
 
 
-def _enter(lines: dict[Any, Line], key: object, waiting: ParkedClaim, is_back: bool) -> None:
+def _add_to_list(lines: dict[Any, WaitList], key: object, waiting: ParkedClaim, is_back: bool) -> None:
     line = lines.get(key)
     if line is None:
         line = lines[key] = OrderedDict()
@@ -125,13 +127,13 @@ def _enter(lines: dict[Any, Line], key: object, waiting: ParkedClaim, is_back: b
         line.move_to_end(waiting, last=False)
 
 
-def _leave(lines: dict[Any, Line], key: object, waiting: ParkedClaim) -> None:
+def _remove_from_list(lines: dict[Any, WaitList], key: object, waiting: ParkedClaim) -> None:
     line = lines[key]
     del line[waiting]
     if not line:
         del lines[key]
 
 
-def _place(waiting: ParkedClaim) -> int:
-    assert waiting.place is not None, "the claim is not parked"
-    return waiting.place
+def _position(waiting: ParkedClaim) -> int:
+    assert waiting.position is not None, "the claim is not parked"
+    return waiting.position

@@ -23,8 +23,8 @@ from typing import Final
 import attrs
 
 from tq import limits
-from tq.broker.cluster.format_gate import Formats
-from tq.broker.leader.submit_batching import Done, merge
+from tq.broker.cluster.format_gate import FormatGate
+from tq.broker.leader.submit_batching import Done, merge_submissions
 from tq.broker.replica.log_time import LogTime
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, PayloadTooLarge, TqError
 from tq.raft.node import Node
@@ -32,12 +32,12 @@ from tq.statemachine import format_version
 from tq.statemachine.apply import encode_entry
 from tq.statemachine.commands import Command, SubmitGroups
 
-FORMAT_AT: Final = 1
+FORMAT_OFFSET: Final = 1
 """An entry is an array of three, and its format one byte: it begins with 0x83, format."""
 
-WITH_WORKFLOWS: Final = SubmitGroups.SINCE
+WORKFLOWS_FORMAT: Final = SubmitGroups.SINCE
 
-Item = tuple[Command, int, int, Done]
+Proposal = tuple[Command, int, int, Done]
 """Command, tasks it touches at most, its bytes roughly, whom to answer.
 
 Done is called once with (answer, index); the answer is a TqError where the command was refused or lost.
@@ -56,17 +56,17 @@ class ProposerStatistics:
 class Proposer:
     """Collects commands on the leader. ``wake`` is called when there is something to propose."""
 
-    def __init__(self, node: Node, log_time: LogTime, formats: Formats, wake: Callable[[], None]) -> None:
+    def __init__(self, node: Node, log_time: LogTime, formats: FormatGate, wake: Callable[[], None]) -> None:
         self._node = node
-        self._formats = formats
+        self._format_gate = formats
         self._log_time = log_time
         self._wake = wake
-        self._queue: deque[Item] = deque()
+        self._queue: deque[Proposal] = deque()
         self._queued_bytes = 0
-        self._flight: tuple[int, int, list[Done]] | None = None  # term, index, one per command
-        self._entries = 0
-        self._commands = 0
-        self._refused = 0
+        self._in_flight: tuple[int, int, list[Done]] | None = None  # term, index, one per command
+        self._entry_count = 0
+        self._command_count = 0
+        self._rejected_count = 0
 
     def propose(self, command: Command, operations: int, size: int, done: Done) -> None:
         """Queue a command.
@@ -85,14 +85,14 @@ class Proposer:
             len(self._queue) >= limits.PROPOSER_QUEUE_COMMANDS_MAX
             or self._queued_bytes + size > limits.PROPOSER_QUEUE_BYTES_MAX
         ):
-            self._refused += 1
+            self._rejected_count += 1
             raise Backpressure(
                 "the broker is overloaded: it has reached its limit of pending requests. Send fewer requests at a time",
                 retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
             )
         self._queue.append((command, operations, size, done))
         self._queued_bytes += size
-        if self._flight is None:
+        if self._in_flight is None:
             self._wake()
 
     def before_turn(self) -> bool:
@@ -101,64 +101,64 @@ class Proposer:
 
         Returns whether somebody was refused, and has an answer that can leave.
         """
-        if self._flight is not None or not self._queue or not self._node.is_leader:
+        if self._in_flight is not None or not self._queue or not self._node.is_leader:
             return False
         if self._node.transfer_target is not None:
             return False
-        taken = self._take()
-        merged, data = self._entry(taken)
+        taken = self._take_batch()
+        merged, data = self._encode_entry(taken)
         has_refused = False
-        if data[FORMAT_AT] > self._formats.open:
-            known = self._let_in(taken)
+        if data[FORMAT_OFFSET] > self._format_gate.allowed_format:
+            known = self._reject_unsupported(taken)
             has_refused, taken = len(known) < len(taken), known
             if not taken:
                 if self._queue:
                     self._wake()
                 return True
-            merged, data = self._entry(taken)
+            merged, data = self._encode_entry(taken)
         while len(data) > limits.ENTRY_BYTES_MAX:
             # Sizes are estimates of who proposes. One that was far too low must cost this entry, not the node.
             half = len(taken) // 2
             if half == 0:
-                taken[0][3](_too_large(len(data)), 0)
+                taken[0][3](_entry_too_large_error(len(data)), 0)
                 if self._queue:
                     self._wake()
                 return True
-            self._put_back(taken[half:])
+            self._requeue(taken[half:])
             del taken[half:]
-            merged, data = self._entry(taken)
-        self._entries += 1
-        self._commands += len(taken)
+            merged, data = self._encode_entry(taken)
+        self._entry_count += 1
+        self._command_count += len(taken)
         term, index = self._node.propose(data)
-        self._flight = (term, index, [done for _command, done in merged])
+        self._in_flight = (term, index, [done for _command, done in merged])
         return has_refused
 
-    def _entry(self, taken: list[Item]) -> tuple[list[tuple[Command, Done]], bytes]:
-        merged = merge([(item[0], item[3]) for item in taken])
+    def _encode_entry(self, taken: list[Proposal]) -> tuple[list[tuple[Command, Done]], bytes]:
+        merged = merge_submissions([(item[0], item[3]) for item in taken])
         commands = [command for command, _done in merged]
         return merged, encode_entry(self._log_time.next_ms(), commands, self._format_for(commands))
 
     def _format_for(self, commands: list[Command]) -> int:
-        least = format_version.format_of(commands)
-        if least < WITH_WORKFLOWS or self._formats.open >= format_version.FORMATS[-1]:
+        least = format_version.required_format(commands)
+        if least < WORKFLOWS_FORMAT or self._format_gate.allowed_format >= format_version.FORMATS[-1]:
             return least  # there is nothing to be wanted, or the state has it
-        wanted = format_version.wanted_by(commands)
-        return wanted if wanted > least and self._formats.refusal(wanted) is None else least
+        wanted = format_version.preferred_format(commands)
+        return wanted if wanted > least and self._format_gate.format_error(wanted) is None else least
 
-    def _let_in(self, taken: list[Item]) -> list[Item]:
+    def _reject_unsupported(self, taken: list[Proposal]) -> list[Proposal]:
         """Those that all voters know. The others are answered."""
-        known: list[Item] = []
+        known: list[Proposal] = []
         for item in taken:
-            refusal = self._formats.refusal(item[0].format)
+            refusal = self._format_gate.format_error(item[0].format)
             if refusal is None:
                 known.append(item)
             else:
                 item[3](refusal, 0)
         return known
 
-    def _take(self) -> list[Item]:
+    def _take_batch(self) -> list[Proposal]:
         """What goes into the next entry: one command, and those behind it that fit."""
-        taken: list[Item] = []
+        taken: list[Proposal] = []
         operations = entry_bytes = 0
         while self._queue:
             item = self._queue[0]
@@ -173,33 +173,33 @@ class Proposer:
         self._queued_bytes -= entry_bytes
         return taken
 
-    def _put_back(self, items: list[Item]) -> None:
+    def _requeue(self, items: list[Proposal]) -> None:
         self._queue.extendleft(reversed(items))
         self._queued_bytes += sum(item[2] for item in items)
 
-    def applied(self, term: int, index: int, answers: list[object]) -> None:
+    def on_applied(self, term: int, index: int, answers: list[object]) -> None:
         """This node applied the entry at ``index``: answer whoever proposed it, or tell them that it was lost."""
-        if self._flight is None or self._flight[1] > index:
+        if self._in_flight is None or self._in_flight[1] > index:
             return
-        flight_term, flight_index, dones = self._flight
-        self._flight = None
+        flight_term, flight_index, dones = self._in_flight
+        self._in_flight = None
         if self._queue:
             self._wake()
         if (flight_term, flight_index) != (term, index):
-            raise_for = _lost("a new leader overwrote its log entry")
+            raise_for = _outcome_unknown_error("a new leader overwrote its log entry")
             for done in dones:
                 done(raise_for, index)
             return
         for done, answer in zip(dones, answers, strict=True):
             done(answer, index)
 
-    def leadership_lost(self, leader: str | None) -> None:
+    def on_leadership_lost(self, leader: str | None) -> None:
         """Answer all that waits: what is in flight is unknown, what was only queued was not done."""
-        if self._flight is not None:
-            dones = self._flight[2]
-            self._flight = None
+        if self._in_flight is not None:
+            dones = self._in_flight[2]
+            self._in_flight = None
             for done in dones:
-                done(_lost("the leader changed during the request"), 0)
+                done(_outcome_unknown_error("the leader changed during the request"), 0)
         waiting = list(self._queue)
         self._queue.clear()
         self._queued_bytes = 0
@@ -208,30 +208,30 @@ class Proposer:
 
     @property
     def is_idle(self) -> bool:
-        return self._flight is None and not self._queue
+        return self._in_flight is None and not self._queue
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """It is far from refusing anything."""
         return len(self._queue) < limits.PROPOSER_QUEUE_COMMANDS_MAX // 2
 
     @property
     def has_work(self) -> bool:
-        return self._flight is None and bool(self._queue)
+        return self._in_flight is None and bool(self._queue)
 
     def statistics(self) -> ProposerStatistics:
         return ProposerStatistics(
-            len(self._queue), self._queued_bytes, self._entries, self._commands, self._refused
+            len(self._queue), self._queued_bytes, self._entry_count, self._command_count, self._rejected_count
         )  # fmt: skip
 
 
-def _lost(why: str) -> TqError:
+def _outcome_unknown_error(why: str) -> TqError:
     return BrokerUnavailable(
         f"the outcome of the request is unknown: {why}. It is safe to send it again with the same IDs", retry_after=0
     )
 
 
-def _too_large(size: int) -> TqError:
+def _entry_too_large_error(size: int) -> TqError:
     bound = limits.ENTRY_BYTES_MAX
     return PayloadTooLarge(
         f"this request needs a Raft log entry of {size:,} bytes, but the limit is {bound:,} bytes. Split it into "

@@ -9,18 +9,18 @@ from tq import limits
 from tq.broker.core.periodic import Propose
 from tq.errors import Backpressure, NotLeader
 from tq.statemachine import key_values
-from tq.statemachine.commands import Note, NotesChange
+from tq.statemachine.commands import NoteAction, NotesChange
 from tq.statemachine.views import last_log_lines
 from tq.store.txn import ReadTxn
 
 ITEM_BYTES: Final = limits.KEY_CHARS_MAX + 16
 
 
-def remove(txn: ReadTxn, ids: list[bytes], propose: Propose) -> None:
-    if not ids or key_values.next_end_ms(txn) is None:
+def remove_purged_lines(txn: ReadTxn, ids: list[bytes], propose: Propose) -> None:
+    if not ids or key_values.next_expiry_ms(txn) is None:
         return
     items: list[Any] = [
-        [int(Note.REMOVE), key, None, 0] for id in ids for key in last_log_lines.keys_of_purged(txn, id)
+        [int(NoteAction.REMOVE), key, None, 0] for id in ids for key in last_log_lines.keys_of_purged(txn, id)
     ]
     for start in range(0, len(items), limits.BATCH_TASKS_MAX):
         batch = items[start : start + limits.BATCH_TASKS_MAX]

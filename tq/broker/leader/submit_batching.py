@@ -28,7 +28,7 @@ Done = Callable[[object, int], None]
 SMALL_TASKS_MAX: Final = 16
 
 
-def merge(commands: Iterable[tuple[Command, Done]]) -> list[tuple[Command, Done]]:
+def merge_submissions(commands: Iterable[tuple[Command, Done]]) -> list[tuple[Command, Done]]:
     """The same work in fewer commands."""
     merged: list[tuple[Command, Done]] = []
     specs: list[bytes] = []  # of the submissions being joined
@@ -38,10 +38,10 @@ def merge(commands: Iterable[tuple[Command, Done]]) -> list[tuple[Command, Done]
         if len(parts) == 1:
             merged.append((Submit(specs), parts[0][1]))
         elif parts:
-            merged.append((Submit(specs), _Cut(parts)))
+            merged.append((Submit(specs), _ResultSplitter(parts)))
 
     for command, done in commands:
-        if command.__class__ is Submit and _is_small(command):
+        if command.__class__ is Submit and _can_merge(command):
             more: list[bytes] = command.specs
             if len(specs) + len(more) > limits.BATCH_TASKS_MAX:
                 close()
@@ -56,11 +56,11 @@ def merge(commands: Iterable[tuple[Command, Done]]) -> list[tuple[Command, Done]
     return merged
 
 
-def _is_small(command: Submit) -> bool:
+def _can_merge(command: Submit) -> bool:
     return not command.atomic and len(command.specs) <= SMALL_TASKS_MAX and command.format == 1
 
 
-class _Cut:
+class _ResultSplitter:
     """Gives everybody the answers to its own tasks; an error is everybody's."""
 
     __slots__ = ("_parts",)

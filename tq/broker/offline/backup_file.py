@@ -23,8 +23,8 @@ from tq.raft.snapshots import new_digest
 
 MAGIC: Final = b"tqbackup"
 FORMAT: Final = 1
-HEAD_BYTES_MAX: Final = 64 * limits.KIB
-_START: Final = struct.Struct(">8sIII")
+HEADER_BYTES_MAX: Final = 64 * limits.KIB
+_PREFIX: Final = struct.Struct(">8sIII")
 
 
 class Stream(Protocol):
@@ -32,7 +32,7 @@ class Stream(Protocol):
 
 
 @attrs.frozen
-class Head:
+class BackupHeader:
     """
     Attributes:
         index: of the last entry that is in the state.
@@ -55,35 +55,35 @@ class Head:
     def encode(self) -> bytes:
         """All before the state."""
         body = cbor.dumps(attrs.asdict(self))
-        return _START.pack(MAGIC, FORMAT, len(body), crc32c(body)) + body
+        return _PREFIX.pack(MAGIC, FORMAT, len(body), crc32c(body)) + body
 
 
-def read_head(stream: Stream) -> Head:
+def read_header(stream: Stream) -> BackupHeader:
     """Raises DataDamaged, Unsupported, OSError."""
-    start = stream.read(_START.size)
+    start = stream.read(_PREFIX.size)
     if start[: len(MAGIC)] != MAGIC:
         raise DataDamaged("this file is not a tq backup")
-    if len(start) < _START.size:
+    if len(start) < _PREFIX.size:
         raise DataDamaged("the backup is incomplete: the file ends inside its header. Use another backup")
-    _, number, size, check = _START.unpack(start)
+    _, number, size, check = _PREFIX.unpack(start)
     if number != FORMAT:
         raise Unsupported(
             f"the backup has format {number}, but this tq version reads only format {FORMAT}. Restore it with the "
             "version that created it"
         )
-    body = stream.read(min(size, HEAD_BYTES_MAX))
+    body = stream.read(min(size, HEADER_BYTES_MAX))
     if len(body) != size or crc32c(body) != check:
         raise DataDamaged("the backup's header is corrupt. Use another backup")
-    known = {field.name for field in attrs.fields(Head)}
-    return Head(**{name: value for name, value in cbor.loads(body).items() if name in known})
+    known = {field.name for field in attrs.fields(BackupHeader)}
+    return BackupHeader(**{name: value for name, value in cbor.loads(body).items() if name in known})
 
 
-def read_state(stream: Stream, head: Head) -> Iterator[bytes]:
+def read_state(stream: Stream, head: BackupHeader) -> Iterator[bytes]:
     """What is behind the head. Raises DataDamaged at its end, if it is not whole; OSError."""
-    return whole(iter(lambda: stream.read(limits.MIB), b""), head)
+    return verify_chunks(iter(lambda: stream.read(limits.MIB), b""), head)
 
 
-def whole(parts: Iterable[bytes], head: Head) -> Iterator[bytes]:
+def verify_chunks(parts: Iterable[bytes], head: BackupHeader) -> Iterator[bytes]:
     """The same parts. Raises DataDamaged behind the last, if they are not the state that ``head`` speaks of."""
     digest, size = new_digest(), 0
     for data in parts:

@@ -15,8 +15,8 @@ from typing import Any
 from tq import limits
 from tq.errors import ConfigError, DataDamaged, StorageFailed
 from tq.raft.log.journal import FIRST_BASE_INDEX
-from tq.raft.offline_reader import StoredLog
-from tq.statemachine.apply import Machine, Settings
+from tq.raft.offline_reader import OfflineLogReader
+from tq.statemachine.apply import Settings, StateMachine
 from tq.statemachine.views import queries
 from tq.store.lmdb_store import LmdbStore
 from tq.store.store import StoreFull
@@ -27,7 +27,7 @@ STORE_DIRECTORY = "store"
 
 
 @contextmanager
-def locked(root: str) -> Iterator[RealDisk]:
+def lock_data_dir(root: str) -> Iterator[RealDisk]:
     """The data directory ``root``, and no broker starts on it meanwhile. Raises ConfigError: there is none, or one
     runs; StorageFailed."""
     if not os.path.isdir(os.path.join(root, STORE_DIRECTORY)):
@@ -48,22 +48,22 @@ def locked(root: str) -> Iterator[RealDisk]:
 
 
 @contextmanager
-def opened(root: str) -> Iterator[ReadTxn]:
+def open_state(root: str) -> Iterator[ReadTxn]:
     """The state that ``root`` holds, for ``tq.statemachine.views.queries``.
 
     Raises:
         ConfigError: there is no data directory, or a broker runs on it.
         DataDamaged: what came after its store is missing. Of its store, too, as StorageFailed and Unsupported.
     """
-    with locked(root) as disk, closing(LmdbStore.open(disk, STORE_DIRECTORY, RealClock())) as store:
-        log = StoredLog(disk)
-        if gap := gap_text(root, store.checkpointed_index, log):
+    with lock_data_dir(root) as disk, closing(LmdbStore.open(disk, STORE_DIRECTORY, RealClock())) as store:
+        log = OfflineLogReader(disk)
+        if gap := describe_gap(root, store.checkpointed_index, log):
             raise DataDamaged(gap)
         apply_log(log, store)
         yield store.txn
 
 
-def gap_text(root: str, state_index: int, log: StoredLog) -> str | None:
+def describe_gap(root: str, state_index: int, log: OfflineLogReader) -> str | None:
     """What is missing between its state and its log; None: nothing."""
     if log.base_index <= max(state_index, FIRST_BASE_INDEX):
         return None
@@ -73,7 +73,7 @@ def gap_text(root: str, state_index: int, log: StoredLog) -> str | None:
     )
 
 
-def tasks(txn: ReadTxn, filter: dict[str, Any], parts: int = 0) -> Iterator[dict[str, Any]]:
+def iter_tasks(txn: ReadTxn, filter: dict[str, Any], parts: int = 0) -> Iterator[dict[str, Any]]:
     """All that match, as GET_TASK shows them; filter and parts as on the wire. Raises InvalidRequest."""
     cursor: bytes | None = None
     while True:
@@ -84,24 +84,24 @@ def tasks(txn: ReadTxn, filter: dict[str, Any], parts: int = 0) -> Iterator[dict
             return
 
 
-def apply_log(log: StoredLog, store: LmdbStore, *, is_kept: bool = False) -> None:
+def apply_log(log: OfflineLogReader, store: LmdbStore, *, persist: bool = False) -> None:
     """What came after the store's checkpoint. is_kept: make it durable."""
-    while not _applied(log, store, is_kept=is_kept):
+    while not _try_apply_log(log, store, persist=persist):
         store.rollback()
         store.grow()
 
 
-def _applied(log: StoredLog, store: LmdbStore, *, is_kept: bool) -> bool:
+def _try_apply_log(log: OfflineLogReader, store: LmdbStore, *, persist: bool) -> bool:
     """False: the map of the store is too small."""
-    machine, last = Machine(store.txn, Settings()), store.checkpointed_index
+    machine, last = StateMachine(store.txn, Settings()), store.checkpointed_index
     try:
-        for index, data in log.entries(last):
+        for index, data in log.read_entries(last):
             if data:
                 machine.apply(index, data)
             last = index
-            if is_kept and store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:
+            if persist and store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:
                 store.checkpoint(last)
-        if is_kept:
+        if persist:
             store.checkpoint(last)
     except StoreFull:
         return False

@@ -21,43 +21,43 @@ from tq.raft.log import checksummed_file
 from tq.raft.log.recovery import has_journal
 from tq.raft.log.segments import DIRECTORY as JOURNAL_DIRECTORY
 from tq.raft.membership import bootstrap, rollback_detection
-from tq.raft.membership.bootstrap import ASIDE
+from tq.raft.membership.bootstrap import SET_ASIDE_PATTERN
 from tq.system import LOCK_NAME, Disk, Random
 
-DATA: Final = (JOURNAL_DIRECTORY, "store")
+DATA_DIRECTORIES: Final = (JOURNAL_DIRECTORY, "store")
 LOST_AND_FOUND: Final = "lost+found"
 """Exists at the root of a file system and belongs to root, so the broker's user cannot move it."""
 
 
-def is_done(disk: Disk, node_id: str) -> bool:
+def is_rebuilt(disk: Disk, node_id: str) -> bool:
     """Whether the directory is rebuilt, and no broker has been started on it since.
 
     Raises:
         ConfigError: it is another node's. OSError.
     """
-    record = bootstrap.peek(disk)
+    record = bootstrap.read_identity(disk)
     if record is not None and record.node_id != node_id:
         raise ConfigError(
             f'node.id = "{node_id}", but the data directory belongs to "{record.node_id}". Use that node\'s '
             "configuration file"
         )
-    return record is not None and record.joins and record.is_formed and not (record.has_log or has_journal(disk))
+    return record is not None and record.is_joiner and record.is_formed and not (record.has_log or has_journal(disk))
 
 
 def begin(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None) -> tuple[bytes, str | None]:
     """Put aside what is there. Returns the new incarnation, and the directory below the data directory that has the old
     files, if there were any. cluster_id: a broker may start, and waits to be added there. Raises OSError."""
-    record = bootstrap.peek(disk)
-    is_begun = record is not None and record.joins and not record.is_formed
-    numbers = [int(found[1]) for name in disk.list() if (found := ASIDE.fullmatch(name))]
+    record = bootstrap.read_identity(disk)
+    is_begun = record is not None and record.is_joiner and not record.is_formed
+    numbers = [int(found[1]) for name in disk.list() if (found := SET_ASIDE_PATTERN.fullmatch(name))]
     number = max(numbers, default=0) + (0 if is_begun and numbers else 1)
     aside = f"lost-{number}"
-    to_move = _to_move(disk, is_begun=is_begun)
+    to_move = _files_to_move(disk, is_resuming=is_begun)
     if to_move or (not is_begun and disk.exists(bootstrap.FILE_NAME)):
         disk.make_directory(aside)
         disk.sync_directory()
         if not is_begun:
-            _copy(disk, bootstrap.FILE_NAME, f"{aside}/{bootstrap.FILE_NAME}")
+            _copy_file(disk, bootstrap.FILE_NAME, f"{aside}/{bootstrap.FILE_NAME}")
             disk.sync_directory(aside)
     incarnation = bootstrap.begin_joining(disk, random, node_id, cluster_id)
     for name in to_move:
@@ -74,8 +74,8 @@ def begin(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = N
 def resume(disk: Disk, random: Random) -> None:
     """Who waits to be added has no data: what a stop has left there follows the rest. Raises StorageFailed."""
     try:
-        record = bootstrap.peek(disk)
-        if record is not None and record.waits and any(map(disk.exists, DATA)):
+        record = bootstrap.read_identity(disk)
+        if record is not None and record.is_waiting and any(map(disk.exists, DATA_DIRECTORIES)):
             begin(disk, random, record.node_id, record.cluster_id)
     except OSError as error:
         raise StorageFailed(
@@ -88,16 +88,16 @@ def finish(disk: Disk, cluster_id: bytes, members: dict[str, bytes], admitted_in
     bootstrap.finish_joining(disk, cluster_id=cluster_id, members=members, admitted_index=admitted_index)
 
 
-def _to_move(disk: Disk, *, is_begun: bool) -> list[str]:
+def _files_to_move(disk: Disk, *, is_resuming: bool) -> list[str]:
     """is_begun: it has its new identity. The others may have heard the marks of that: without them they would take it
     for an older copy."""
     stays = {LOCK_NAME, LOST_AND_FOUND, bootstrap.FILE_NAME, bootstrap.TEMPORARY_NAME}
-    if is_begun:
+    if is_resuming:
         stays.add(rollback_detection.FILE_NAME)
-    return [name for name in disk.list() if name not in stays and not ASIDE.fullmatch(name)]
+    return [name for name in disk.list() if name not in stays and not SET_ASIDE_PATTERN.fullmatch(name)]
 
 
-def _copy(disk: Disk, old: str, new: str) -> None:
+def _copy_file(disk: Disk, old: str, new: str) -> None:
     data = checksummed_file.read(disk, old)
     if data is None:
         return

@@ -20,15 +20,15 @@ import attrs
 
 from tq import limits
 from tq.broker.offline import rebuild
-from tq.broker.offline.backup_file import Head, Stream, read_head, read_state
-from tq.broker.offline.stopped_node import Last, stopped
+from tq.broker.offline.backup_file import BackupHeader, Stream, read_header, read_state
+from tq.broker.offline.stopped_node import LogPosition, open_stopped_node
 from tq.errors import ConfigError
 from tq.raft.log import checksummed_file
-from tq.raft.log.recovery import begin_journal
+from tq.raft.log.recovery import create_restored_journal
 from tq.raft.membership import bootstrap, rollback_detection
-from tq.raft.membership.bootstrap import ASIDE
+from tq.raft.membership.bootstrap import SET_ASIDE_PATTERN
 from tq.statemachine.access.keyring import Keyring
-from tq.statemachine.apply import Machine, encode_entry
+from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.attempts.session_state import load_sessions
 from tq.statemachine.commands import SessionClose
 from tq.store import keys
@@ -42,15 +42,15 @@ DIRECTORIES = ("raft", "store", "store.new", "store.next")
 
 
 @attrs.frozen
-class Restored:
+class RestoreResult:
     """tasks: by state. keys: names of those that are good. Of a stopped node, missing: what it lacks, for people; last:
     up to which entry it has all."""
 
-    head: Head
+    header: BackupHeader
     tasks: dict[str, int]
     keys: list[str]
-    missing: str | None = None
-    last: Last | None = None
+    data_loss: str | None = None
+    last_entry: LogPosition | None = None
 
 
 def begin(disk: Disk, random: Random, node_id: str) -> None:
@@ -60,11 +60,11 @@ def begin(disk: Disk, random: Random, node_id: str) -> None:
         ConfigError: the directory holds data.
         OSError: the disk failed.
     """
-    record = bootstrap.peek(disk)
-    is_unadmitted = record is not None and record.joins and not record.is_formed
+    record = bootstrap.read_identity(disk)
+    is_unadmitted = record is not None and record.is_joiner and not record.is_formed
     if _is_interrupted(record):
         _clear(disk)
-    elif (names := _names(disk)) and not (
+    elif (names := _data_files(disk)) and not (
         is_unadmitted and set(names) <= {bootstrap.FILE_NAME, rollback_detection.FILE_NAME}
     ):
         check_not_restored(disk)
@@ -77,7 +77,7 @@ def begin(disk: Disk, random: Random, node_id: str) -> None:
 
 def check_not_restored(disk: Disk) -> None:
     """Raise ConfigError if the directory holds a completed restore whose cluster has not formed yet."""
-    record = bootstrap.peek(disk)
+    record = bootstrap.read_identity(disk)
     if record is not None and record.is_restored and record.admitted_index:
         raise ConfigError(
             "the data directory was already restored, and a restore never overwrites data. Nothing was changed. "
@@ -85,11 +85,11 @@ def check_not_restored(disk: Disk) -> None:
         )
 
 
-def renew(store: Store, wall_ms: int, *, with_keys: bool = True) -> int:
+def prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool = True) -> int:
     """Make the state that of a new cluster, durably. Returns the index behind which its log begins."""
     while True:
         try:
-            return _renew(store, wall_ms, with_keys=with_keys)
+            return _try_prepare_new_cluster(store, wall_ms, with_keys=with_keys)
         except StoreFull:
             store.rollback()
             store.grow()
@@ -97,15 +97,15 @@ def renew(store: Store, wall_ms: int, *, with_keys: bool = True) -> int:
 
 def restore(
     disk: RealDisk, clock: Clock, random: Random, node_id: str, stream: Stream, *, with_keys: bool = True
-) -> Restored:
+) -> RestoreResult:
     """All of it, from a backup to a directory that a broker may be started on. If
     anything fails the directory is as it was.
 
     Raises ConfigError, DataDamaged, StorageFailed, Unsupported, OSError.
     """
-    head = read_head(stream)
+    head = read_header(stream)
 
-    def fill(store: LmdbStore) -> Head:
+    def fill(store: LmdbStore) -> BackupHeader:
         intake = store.intake()
         for data in read_state(stream, head):
             intake.write(data)
@@ -118,15 +118,15 @@ def restore(
 
 def restore_node(
     disk: RealDisk, clock: Clock, random: Random, node_id: str, root: str, *, with_keys: bool = True
-) -> Restored:
+) -> RestoreResult:
     """As ``restore``, from the data directory ``root`` of a node that does not run."""
-    with stopped(root, clock) as node:
-        done = _restore(disk, clock, random, node_id, node.head, node.fill, with_keys=with_keys)
-        return attrs.evolve(done, missing=node.missing, last=node.last)
+    with open_stopped_node(root, clock) as node:
+        done = _restore(disk, clock, random, node_id, node.header, node.copy_into, with_keys=with_keys)
+        return attrs.evolve(done, data_loss=node.data_loss, last_entry=node.last_entry)
 
 
 @contextmanager
-def put_aside(disk: Disk, random: Random, node_id: str) -> Iterator[str]:
+def move_aside(disk: Disk, random: Random, node_id: str) -> Iterator[str]:
     """Move the node's own data into a ``lost-N`` subdirectory to restore from there, and yield its name.
 
     If the block fails, the data is moved back. If the process is killed, no broker starts on the directory, and the
@@ -136,12 +136,12 @@ def put_aside(disk: Disk, random: Random, node_id: str) -> Iterator[str]:
         ConfigError: the directory holds nothing to restore.
         OSError: the disk failed.
     """
-    record, names = bootstrap.peek(disk), disk.list()
+    record, names = bootstrap.read_identity(disk), disk.list()
     with ExitStack() as undo:
         if _is_interrupted(record):
-            place = max(filter(ASIDE.fullmatch, names), key=lambda name: (len(name), name), default=None)
+            place = max(filter(SET_ASIDE_PATTERN.fullmatch, names), key=lambda name: (len(name), name), default=None)
         elif record is not None or STORE_DIRECTORY in names:
-            undo.callback(_take_back, disk, names, checksummed_file.read(disk, bootstrap.FILE_NAME))
+            undo.callback(_move_back, disk, names, checksummed_file.read(disk, bootstrap.FILE_NAME))
             _, place = rebuild.begin(disk, random, node_id)
         else:
             place = None
@@ -151,11 +151,11 @@ def put_aside(disk: Disk, random: Random, node_id: str) -> Iterator[str]:
         undo.pop_all()
 
 
-def _take_back(disk: Disk, names: Collection[str], old_identity: bytes | None) -> None:
+def _move_back(disk: Disk, names: Collection[str], old_identity: bytes | None) -> None:
     """Undo ``rebuild.begin`` in a directory that held ``names``. The identity comes last, so no broker starts early."""
-    if _is_interrupted(bootstrap.peek(disk)):
+    if _is_interrupted(bootstrap.read_identity(disk)):
         return  # The partial restore could not be removed, and the next one would delete whatever is moved back.
-    created = [name for name in disk.list() if ASIDE.fullmatch(name) and name not in names]
+    created = [name for name in disk.list() if SET_ASIDE_PATTERN.fullmatch(name) and name not in names]
     for aside in created:
         for name in disk.list(aside):
             if name != bootstrap.FILE_NAME:
@@ -169,13 +169,13 @@ def _take_back(disk: Disk, names: Collection[str], old_identity: bytes | None) -
         disk.remove(aside)
 
 
-def _is_interrupted(record: bootstrap.Record | None) -> bool:
+def _is_interrupted(record: bootstrap.IdentityRecord | None) -> bool:
     return record is not None and record.is_restored and not record.admitted_index
 
 
 def _clear(disk: Disk) -> None:
     """Remove what an unfinished restore has written, except for its mark."""
-    for name in _names(disk):
+    for name in _data_files(disk):
         if name in DIRECTORIES:
             for part in disk.list(name):
                 disk.remove(f"{name}/{part}")
@@ -199,8 +199,8 @@ def _reset_identity(disk: Disk, data: bytes | None) -> None:
 
 
 def _restore(
-    disk: RealDisk, clock: Clock, random: Random, node_id: str, head: Head, fill: Callable[[LmdbStore], Head], *, with_keys: bool
-) -> Restored:  # fmt: skip
+    disk: RealDisk, clock: Clock, random: Random, node_id: str, head: BackupHeader, fill: Callable[[LmdbStore], BackupHeader], *, with_keys: bool
+) -> RestoreResult:  # fmt: skip
     if clock.wall_ms() < head.time_ms - limits.CLOCK_OFFSET_LEAD_MS_MAX:
         raise ConfigError(
             "cannot restore: this machine's clock is earlier than the time when the backup was created. Correct the "
@@ -212,31 +212,31 @@ def _restore(
         undo.callback(_abandon, disk, before)
         with closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
             head = fill(store)
-            index = renew(store, clock.wall_ms(), with_keys=with_keys)
-            tasks, names = Machine(store.txn).tasks, sorted(Keyring(store.txn).living)
+            index = prepare_new_cluster(store, clock.wall_ms(), with_keys=with_keys)
+            tasks, names = StateMachine(store.txn).task_counts, sorted(Keyring(store.txn).active)
         finish(disk, random, index)
         undo.pop_all()
-    return Restored(head, tasks, names)
+    return RestoreResult(head, tasks, names)
 
 
 def finish(disk: Disk, random: Random, index: int) -> None:
     """The store is in its place: a broker may start. Raises OSError."""
-    begin_journal(disk, random, index)
+    create_restored_journal(disk, random, index)
     bootstrap.finish_restoring(disk, index)
 
 
-def _names(disk: Disk) -> list[str]:
+def _data_files(disk: Disk) -> list[str]:
     stays = (LOCK_NAME, rebuild.LOST_AND_FOUND)
-    return [name for name in disk.list() if name not in stays and not ASIDE.fullmatch(name)]
+    return [name for name in disk.list() if name not in stays and not SET_ASIDE_PATTERN.fullmatch(name)]
 
 
-def _renew(store: Store, wall_ms: int, *, with_keys: bool) -> int:
+def _try_prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool) -> int:
     txn = store.txn
     if not with_keys:
-        Keyring(txn).forget_all(txn)
+        Keyring(txn).delete_all(txn)
     sessions = sorted(load_sessions(txn))
     last = max(store.checkpointed_index + len(sessions) + 1, wall_ms * 1000)
-    machine = Machine(txn)
+    machine = StateMachine(txn)
     for index, session in enumerate(sessions, last - len(sessions)):
         machine.apply(index, encode_entry(wall_ms, [SessionClose(session)]))
         if store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:

@@ -17,15 +17,15 @@ from contextlib import closing, contextmanager
 import attrs
 
 from tq import limits
-from tq.broker.offline.backup_file import Head
-from tq.broker.offline.read_tasks import STORE_DIRECTORY, apply_log, gap_text, locked
-from tq.broker.replica.snapshot_install import Filling
+from tq.broker.offline.backup_file import BackupHeader
+from tq.broker.offline.read_tasks import STORE_DIRECTORY, apply_log, describe_gap, lock_data_dir
+from tq.broker.replica.snapshot_install import SnapshotLoader
 from tq.errors import ConfigError
 from tq.model import cbor
-from tq.raft.log.voter_lists import Voters
+from tq.raft.log.voter_lists import MembershipList
 from tq.raft.membership import bootstrap
-from tq.raft.offline_reader import StoredLog
-from tq.raft.snapshots import pending_id, pending_snapshot
+from tq.raft.offline_reader import OfflineLogReader
+from tq.raft.snapshots import find_pending_id, open_pending_snapshot
 from tq.statemachine.views import queries
 from tq.store import keys
 from tq.store.lmdb_store import LmdbStore
@@ -37,7 +37,7 @@ from tq.version import VERSION
 
 
 @attrs.frozen(order=True)
-class Last:
+class LogPosition:
     """An entry of the log; the highest one is the newest. term: 0 if nobody knows it."""
 
     term: int
@@ -57,29 +57,29 @@ class StoppedNode:
         missing: what was synced and is not whole any more, for people; None: nothing.
     """
 
-    head: Head
-    last: Last
+    header: BackupHeader
+    last_entry: LogPosition
     cluster_id: bytes | None
-    missing: str | None
+    data_loss: str | None
     _disk: RealDisk
     _store: LmdbStore
-    _log: StoredLog
+    _log: OfflineLogReader
 
-    def fill(self, store: LmdbStore) -> Head:
+    def copy_into(self, store: LmdbStore) -> BackupHeader:
         """``store`` has all of it, durably. Returns ``head`` as of then: the log may know a later time, and the name of
         the cluster. Raises ConfigError, DataDamaged, StorageFailed, Unsupported, OSError."""
         self._copy_state(store)
-        apply_log(self._log, store, is_kept=True)
-        cluster, name = _cluster(store.txn)
-        return attrs.evolve(self.head, time_ms=queries.log_time_ms(store.txn), cluster=cluster, name=name)
+        apply_log(self._log, store, persist=True)
+        cluster, name = _read_cluster(store.txn)
+        return attrs.evolve(self.header, time_ms=queries.log_time_ms(store.txn), cluster=cluster, name=name)
 
     def _copy_state(self, store: LmdbStore) -> None:
         intake = store.intake()
-        pending = pending_snapshot(self._disk)
+        pending = open_pending_snapshot(self._disk)
         if pending is not None:
             with closing(pending):
                 if pending.id.index > self._store.checkpointed_index:
-                    Filling(pending, intake).run()
+                    SnapshotLoader(pending, intake).run()
                     store.adopt(intake)
                     return
         try:
@@ -93,42 +93,42 @@ class StoppedNode:
 
 
 @contextmanager
-def stopped(root: str, clock: Clock) -> Iterator[StoppedNode]:
+def open_stopped_node(root: str, clock: Clock) -> Iterator[StoppedNode]:
     """The node whose data directory is ``root``.
 
     Raises:
         ConfigError: there is no data directory, or a broker runs on it.
         DataDamaged, StorageFailed, Unsupported: of its store. OSError.
     """
-    with locked(root) as disk, closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
-        pending = pending_id(disk)
-        log = StoredLog(disk, pending)
-        cluster, name = _cluster(store.txn)
+    with lock_data_dir(root) as disk, closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
+        pending = find_pending_id(disk)
+        log = OfflineLogReader(disk, pending)
+        cluster, name = _read_cluster(store.txn)
         index = max(log.last_index, store.checkpointed_index)
-        members = _members(disk, log.members())
-        head = Head(index, 0, b"", queries.log_time_ms(store.txn), cluster, name, VERSION, members)
-        state = Last(0, store.checkpointed_index)
+        members = _read_members(disk, log.read_membership())
+        head = BackupHeader(index, 0, b"", queries.log_time_ms(store.txn), cluster, name, VERSION, members)
+        state = LogPosition(0, store.checkpointed_index)
         if pending is not None and pending.index > state.index:
-            state = Last(pending.term, pending.index)
-        last = max(state, Last(log.last_term, max(log.last_index, store.checkpointed_index)))
-        missing = gap_text(root, state.index, log)
+            state = LogPosition(pending.term, pending.index)
+        last = max(state, LogPosition(log.last_term, max(log.last_index, store.checkpointed_index)))
+        missing = describe_gap(root, state.index, log)
         if missing is not None:
             last = state
-        elif not log.is_whole or log.last_index < store.checkpointed_index:
+        elif not log.is_intact or log.last_index < store.checkpointed_index:
             missing = (
                 f"the Raft log in {root} is corrupt after entry {log.last_index}, so all later changes are missing"
             )
-        record = bootstrap.peek(disk)
+        record = bootstrap.read_identity(disk)
         yield StoppedNode(head, last, None if record is None else record.cluster_id, missing, disk, store, log)
 
 
-def newest(roots: Sequence[str], clock: Clock) -> dict[str, Last]:
+def rank_by_last_entry(roots: Sequence[str], clock: Clock) -> dict[str, LogPosition]:
     """How far each has all, the newest first. Raises as ``stopped``; ConfigError: they are of different clusters."""
-    found: dict[str, Last] = {}
+    found: dict[str, LogPosition] = {}
     clusters: dict[bytes, str] = {}
     for root in roots:
-        with stopped(root, clock) as node:
-            found[root] = node.last
+        with open_stopped_node(root, clock) as node:
+            found[root] = node.last_entry
             if node.cluster_id is not None:
                 clusters[node.cluster_id] = root
     if len(clusters) > 1:
@@ -139,15 +139,15 @@ def newest(roots: Sequence[str], clock: Clock) -> dict[str, Last]:
     return dict(sorted(found.items(), key=lambda item: item[1], reverse=True))
 
 
-def _cluster(txn: ReadTxn) -> tuple[str, str]:
+def _read_cluster(txn: ReadTxn) -> tuple[str, str]:
     """Its id and name."""
     id, name = cbor.loads(txn.get(Table.META, keys.CLUSTER) or cbor.dumps([b"", "?"]))
     return id.hex(), name
 
 
-def _members(disk: RealDisk, voters: Voters | None) -> list[list[str]]:
+def _read_members(disk: RealDisk, voters: MembershipList | None) -> list[list[str]]:
     """As ``Head`` has them; without addresses where the log has none."""
-    if voters is not None and voters.admitted:
-        return [[id, *(seat.addresses or ("", ""))] for id, seat in sorted(voters.admitted.items())]
-    record = bootstrap.peek(disk)
+    if voters is not None and voters.records:
+        return [[id, *(seat.addresses or ("", ""))] for id, seat in sorted(voters.records.items())]
+    record = bootstrap.read_identity(disk)
     return [[id, "", ""] for id in sorted((record and record.members) or {})]

@@ -18,8 +18,8 @@ from typing import Protocol
 import attrs
 
 from tq import limits
-from tq.statemachine.apply import Machine
-from tq.statemachine.results import Applied
+from tq.statemachine.apply import StateMachine
+from tq.statemachine.results import ApplyResult
 from tq.store.store import Store, StoreFull
 from tq.store.txn import ReadTxn
 
@@ -48,10 +48,10 @@ class Applier:
     def __init__(
         self,
         store: Store,
-        new_machine: Callable[[], Machine],
+        new_machine: Callable[[], StateMachine],
         read_log: Callable[[int, int], Iterable[LogEntry]],
         monotonic_s: Callable[[], float],
-        on_applied: Callable[[LogEntry, Applied | None], None],
+        on_applied: Callable[[LogEntry, ApplyResult | None], None],
     ) -> None:
         """
         Args:
@@ -66,11 +66,11 @@ class Applier:
         self._read_log = read_log
         self._monotonic_s = monotonic_s
         self._on_applied = on_applied
-        self._entries = 0
-        self._checkpoints = 0
+        self._entry_count = 0
+        self._checkpoint_count = 0
         self._checkpoint_last_ms = 0.0
         self._checkpoint_max_ms = 0.0
-        self._replays = 0
+        self._replay_count = 0
 
     @property
     def txn(self) -> ReadTxn:
@@ -87,7 +87,7 @@ class Applier:
             )
             applied = self._apply(entry)
             self.applied_index = index
-            self._entries += 1
+            self._entry_count += 1
             self._on_applied(entry, applied)
             if self.store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:
                 self.checkpoint()
@@ -100,15 +100,15 @@ class Applier:
         try:
             self.store.checkpoint(self.applied_index)
         except StoreFull:  # a commit needs pages of its own
-            self._replay()
+            self._grow_and_replay()
             self.store.checkpoint(self.applied_index)
         took_ms = (self._monotonic_s() - began_s) * 1000
-        self._checkpoints += 1
+        self._checkpoint_count += 1
         self._checkpoint_last_ms = took_ms
         self._checkpoint_max_ms = max(self._checkpoint_max_ms, took_ms)
         return True
 
-    def begin_anew(self) -> None:
+    def on_state_replaced(self) -> None:
         """The store holds another state, which is of a later index than was applied here."""
         assert self.store.checkpointed_index >= self.applied_index, "the snapshot is older than the applied state"
         self.machine = self._new_machine()
@@ -118,25 +118,25 @@ class Applier:
         return ApplierStatistics(
             self.applied_index,
             self.store.checkpointed_index,
-            self._entries,
-            self._checkpoints,
+            self._entry_count,
+            self._checkpoint_count,
             self._checkpoint_last_ms,
             self._checkpoint_max_ms,
-            self._replays,
+            self._replay_count,
         )
 
-    def _apply(self, entry: LogEntry) -> Applied | None:
+    def _apply(self, entry: LogEntry) -> ApplyResult | None:
         if not entry.data:
             return None
         try:
             return self.machine.apply(entry.index, entry.data)
         except StoreFull:
-            self._replay()
+            self._grow_and_replay()
             return self.machine.apply(entry.index, entry.data)
 
-    def _replay(self) -> None:
+    def _grow_and_replay(self) -> None:
         """Back to the checkpoint, a larger map, and forward again to where we were."""
-        self._replays += 1
+        self._replay_count += 1
         self.store.rollback()
         self.store.grow()
         self.machine = self._new_machine()

@@ -11,53 +11,53 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from tq.broker.core.principal import FILE_ADMIN
-from tq.broker.core.requester import Asker
+from tq.broker.core.requester import Requester
 from tq.broker.replica.applier import Applier
-from tq.broker.replica.result_waiters import Waits
+from tq.broker.replica.result_waiters import WaitRegistry
 from tq.errors import BrokerUnavailable, TqError, Unsupported, from_wire
 from tq.protocol import messages as m
 
-WAIT_MS: Final = 3_000
+CATCH_UP_TIMEOUT_MS: Final = 3_000
 """To apply what the leader has. Less than a client waits for the answer to HELLO."""
 
-Done = Callable[[TqError | None], None]
+CatchUpCallback = Callable[[TqError | None], None]
 """Called once; with the reason, if it could not be found out."""
 
 
-class CatchingUp:
+class FollowerRead:
     """An ``Asker``."""
 
-    def __init__(self, applier: Applier, waits: Waits, ask: Callable[[Asker, m.Message], None]) -> None:
+    def __init__(self, applier: Applier, waits: WaitRegistry, ask: Callable[[Requester, m.Message], None]) -> None:
         self.peer = "this node"
         self.principal = FILE_ADMIN
         self.is_local = False
         self.is_relayed = False
         self.is_closed = False
-        self.out_bytes = 0
+        self.unsent_bytes = 0
         self.on_close: dict[object, Callable[[], object]] = {}
         self._applier = applier
         self._waits = waits
-        self._ask = ask
+        self._handle_request = ask
         self._rid = 0
-        self._asked: list[Done] = []
-        self._waiting: list[Done] = []  # for the next question
+        self._in_flight: list[CatchUpCallback] = []
+        self._queued: list[CatchUpCallback] = []  # for the next question
 
-    def ask(self, done: Done) -> None:
-        self._waiting.append(done)
-        if not self._asked:
-            self._ask_next()
+    def catch_up(self, done: CatchUpCallback) -> None:
+        self._queued.append(done)
+        if not self._in_flight:
+            self._send_next()
 
-    def _ask_next(self) -> None:
-        self._asked, self._waiting = self._waiting, []
-        if self._asked:
+    def _send_next(self) -> None:
+        self._in_flight, self._queued = self._queued, []
+        if self._in_flight:
             self._rid += 1
-            self._ask(self, m.Keys(self._rid, "index"))
+            self._handle_request(self, m.Keys(self._rid, "index"))
 
-    def _end(self, error: TqError | None) -> None:
-        asked, self._asked = self._asked, []
+    def _finish(self, error: TqError | None) -> None:
+        asked, self._in_flight = self._in_flight, []
         for done in asked:
             done(error)
-        self._ask_next()
+        self._send_next()
 
     # ---- the answer -------------------------------------------------------------------------------------
 
@@ -65,24 +65,24 @@ class CatchingUp:
         if isinstance(message, m.ErrorReply):
             error = from_wire(message.error)
             # An older leader has no keys, so there is nothing to catch up with.
-            self._end(None if isinstance(error, Unsupported) else error)
+            self._finish(None if isinstance(error, Unsupported) else error)
         elif isinstance(message, m.KeysReply) and message.index <= self._applier.applied_index:
-            self._end(None)
+            self._finish(None)
         elif isinstance(message, m.KeysReply):
-            self._waits.for_index(message.index, WAIT_MS, self._waited)
+            self._waits.wait_for_index(message.index, CATCH_UP_TIMEOUT_MS, self._on_wait_finished)
         return True
 
-    def _waited(self, in_time: bool) -> None:
+    def _on_wait_finished(self, in_time: bool) -> None:
         late = BrokerUnavailable("this node did not catch up with the leader in time", retry_after=0.1)
-        self._end(None if in_time else late)
+        self._finish(None if in_time else late)
 
     def send_error(self, rid: int | None, error: TqError) -> None:
-        self._end(error)
+        self._finish(error)
 
-    def welcome(self, reply: m.HelloReply) -> None:
+    def accept_hello(self, reply: m.HelloReply) -> None:
         raise AssertionError("the internal requester never sends HELLO")
 
-    def end(self, error: TqError) -> None:
+    def close_with_error(self, error: TqError) -> None:
         raise AssertionError("the internal requester is never disconnected")
 
     def send_events(self, subscription: int, events: bytes) -> None:

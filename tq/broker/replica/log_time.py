@@ -27,21 +27,21 @@ class LogTime:
         """Log time of this moment; at least that of every entry known so far. To look changes
         nothing: a node whose clock was wrong while it followed, or had heard of no other clock yet,
         must not carry that into its time as leader."""
-        return int(max(self._wall_ms(), self._slow_ms()))
+        return int(max(self._median_wall_ms(), self._half_speed_ms()))
 
     def next_ms(self) -> int:
         """The time of an entry that this node proposes now."""
-        self._last_ms = max(float(self._wall_ms()), self._slow_ms())
+        self._last_ms = max(float(self._median_wall_ms()), self._half_speed_ms())
         self._last_monotonic_ms = self._clock.monotonic_ms()
         return int(self._last_ms)
 
-    def cut_ms(self) -> int:
+    def next_cutoff_ms(self) -> int:
         """A time between what was decided and what this node will decide: all that has a later time."""
         time_ms = self.next_ms()
-        self.seen(time_ms + 1)
+        self.observe(time_ms + 1)
         return time_ms
 
-    def seen(self, time_ms: int) -> None:
+    def observe(self, time_ms: int) -> None:
         """An entry with this time was applied; ours is never behind it."""
         if time_ms > self._last_ms:
             self._last_ms = float(time_ms)
@@ -49,16 +49,16 @@ class LogTime:
 
     def offset_ms(self) -> int:
         """How far this node's wall clock is from the median of all; positive: ours is ahead."""
-        return self._clock.wall_ms() - self._wall_ms()
+        return self._clock.wall_ms() - self._median_wall_ms()
 
     def ahead_ms(self) -> int:
         """How far log time is ahead of the wall clock that it follows, because that was set back; 0 else."""
-        return max(0, self.now_ms() - self._wall_ms())
+        return max(0, self.now_ms() - self._median_wall_ms())
 
-    def _slow_ms(self) -> float:
+    def _half_speed_ms(self) -> float:
         """What it is at least: half pace since the last entry."""
         return self._last_ms + (self._clock.monotonic_ms() - self._last_monotonic_ms) / 2
 
-    def _wall_ms(self) -> int:
+    def _median_wall_ms(self) -> int:
         offset_ms = statistics.median_low([0, *self._offsets_ms()])
         return self._clock.wall_ms() + offset_ms

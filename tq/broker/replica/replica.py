@@ -7,20 +7,20 @@ from collections.abc import Callable
 import attrs
 
 from tq import limits
-from tq.broker.core.chunked_replies import SlicedAnswers
+from tq.broker.core.chunked_replies import ChunkedReplies
 from tq.broker.core.context import NodeContext
-from tq.broker.core.deferred_replies import attempt
-from tq.broker.core.requester import Asker
+from tq.broker.core.deferred_replies import run_or_send_error
+from tq.broker.core.requester import Requester
 from tq.broker.replica.applier import Applier, LogEntry
-from tq.broker.replica.backups import Backups
-from tq.broker.replica.events import Events
+from tq.broker.replica.backups import BackupManager
+from tq.broker.replica.events import EventStream
 from tq.broker.replica.log_time import LogTime
-from tq.broker.replica.result_waiters import Waits
-from tq.broker.replica.snapshots import Snapshots
+from tq.broker.replica.result_waiters import WaitRegistry
+from tq.broker.replica.snapshots import SnapshotManager
 from tq.config import Config
 from tq.errors import BrokerUnavailable
-from tq.statemachine.apply import Machine, Settings
-from tq.statemachine.results import Applied
+from tq.statemachine.apply import Settings, StateMachine
+from tq.statemachine.results import ApplyResult
 from tq.statemachine.views import queries
 from tq.store.txn import ReadTxn
 
@@ -29,25 +29,25 @@ class Replica:
     def __init__(
         self,
         context: NodeContext,
-        on_applied: Callable[[LogEntry, Applied | None], None],
+        on_applied: Callable[[LogEntry, ApplyResult | None], None],
         on_replaced: Callable[[], None],
     ) -> None:
         """on_applied: see ``Applier``. on_replaced: the store has the state of another node now."""
         config, store, node, clock = context.config, context.store, context.node, context.clock
         self._context = context
-        self.own_settings = settings = _settings(config)
+        self.own_settings = settings = _settings_from_config(config)
         self._settings_seen: Settings | None = None
         self._checkpoint_due_ms = clock.monotonic_ms() + config.storage.checkpoint_ms
         self.applier = applier = Applier(
-            store, lambda: Machine(store.txn, settings), node.committed.read, clock.monotonic_s, on_applied
+            store, lambda: StateMachine(store.txn, settings), node.commit_queue.read, clock.monotonic_s, on_applied
         )
         self.log_time = LogTime(clock, queries.log_time_ms(store.txn), lambda: node.clock_offsets_ms.values())
-        self.sliced_answers = SlicedAnswers(context)
-        self.events = Events(applier, self.sliced_answers.work)
+        self.chunked_replies = ChunkedReplies(context)
+        self.events = EventStream(applier, self.chunked_replies.run_job)
         self.events.start(applier.applied_index)
-        self.waits = Waits(context.deadlines)
-        self.snapshots = Snapshots(context, on_replaced)
-        self.backups = Backups(context, lambda: applier.applied_index)
+        self.waits = WaitRegistry(context.deadlines)
+        self.snapshots = SnapshotManager(context, on_replaced)
+        self.backups = BackupManager(context, lambda: applier.applied_index)
 
     @property
     def txn(self) -> ReadTxn:
@@ -59,7 +59,7 @@ class Replica:
         return self.applier.applied_index
 
     @property
-    def machine(self) -> Machine:
+    def machine(self) -> StateMachine:
         return self.applier.machine
 
     def run_once(self) -> None:
@@ -68,20 +68,20 @@ class Replica:
         if now_ms >= self._checkpoint_due_ms:
             self._checkpoint_due_ms = now_ms + self._context.config.storage.checkpoint_ms
             self.checkpoint()
-        self.snapshots.look()
-        self.backups.look()
+        self.snapshots.tick()
+        self.backups.tick()
 
     def checkpoint(self) -> None:
         if self.applier.checkpoint():
-            self._context.node.compact(self.snapshots.compactable(self._context.store.checkpointed_index))
+            self._context.node.compact(self.snapshots.compactable_index(self._context.store.checkpointed_index))
 
     @property
-    def is_at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """All of it is durable, and nobody gets a copy."""
         is_durable = self.applier.applied_index == self._context.store.checkpointed_index
         return is_durable and not self.snapshots.is_busy and not self.backups.is_busy
 
-    def once_applied(self, asker: Asker, rid: int, min_index: int, go_on: Callable[[], object]) -> None:
+    def when_applied(self, asker: Requester, rid: int, min_index: int, go_on: Callable[[], object]) -> None:
         """Go on now, or once ``min_index`` is applied here. The wait dies with its connection."""
         if min_index <= self.applied_index:
             go_on()
@@ -90,7 +90,7 @@ class Replica:
         def reached(in_time: bool) -> None:
             asker.on_close.pop(rid, None)
             if in_time:
-                attempt(asker, rid, go_on)
+                run_or_send_error(asker, rid, go_on)
             else:
                 late = BrokerUnavailable(
                     f"this node is lagging and did not apply log entry {min_index} in time. Try again, or use another "
@@ -99,18 +99,18 @@ class Replica:
                 )
                 asker.send_error(rid, late)
 
-        asker.on_close[rid] = self.waits.for_index(min_index, limits.CLAIM_WAIT_MS_MAX, reached)
+        asker.on_close[rid] = self.waits.wait_for_index(min_index, limits.CLAIM_WAIT_MS_MAX, reached)
 
-    def begin_anew(self) -> None:
+    def on_state_replaced(self) -> None:
         """The store has the state of another node now. What was read from the old one is read anew, who waits for what
         lies in between is answered, and who listens is told that there is a gap."""
-        self.applier.begin_anew()
+        self.applier.on_state_replaced()
         index = self.applier.applied_index
-        self.log_time.seen(queries.log_time_ms(self.applier.txn))
-        self.events.begin_anew(index)
-        self.waits.begin_anew(index)
+        self.log_time.observe(queries.log_time_ms(self.applier.txn))
+        self.events.on_state_replaced(index)
+        self.waits.on_state_replaced(index)
 
-    def compare_settings(self) -> None:
+    def warn_if_settings_differ(self) -> None:
         """Once for each that the log brings."""
         settings = self.applier.machine.settings
         if settings is self._settings_seen:
@@ -124,7 +124,7 @@ class Replica:
             )
 
 
-def _settings(config: Config) -> Settings:
+def _settings_from_config(config: Config) -> Settings:
     return Settings(
         lease_ms=config.leases.lease_ms,
         crashes_max=config.leases.crashes_max,

@@ -17,16 +17,16 @@ from collections.abc import Callable
 from tq import limits
 from tq.broker.core.context import NodeContext
 from tq.errors import DataDamaged, StorageFailed
-from tq.raft.commit_queue import Installation
-from tq.raft.snapshots import FileSource, SnapshotId, new_digest, pending_snapshot
-from tq.store.store import ReaderEnded, Store, StoreIntake
+from tq.raft.commit_queue import PendingSnapshot
+from tq.raft.snapshots import FileSource, SnapshotId, new_digest, open_pending_snapshot
+from tq.store.store import CopyAborted, Store, StoreIntake
 from tq.system import Disk
 
 READ_BYTES = 1 * limits.MIB
-WHOLE_SUFFIX = ".whole"
+COMPLETE_SUFFIX = ".whole"
 
 
-class Filling:
+class SnapshotLoader:
     """A state on its way from its file to its place beside the store. ``run`` is what may run elsewhere."""
 
     def __init__(self, source: FileSource, intake: StoreIntake) -> None:
@@ -48,7 +48,7 @@ class Filling:
         at = 0
         while at < source.id.size:
             if self.is_cancelled:
-                raise ReaderEnded
+                raise CopyAborted
             data = source.read(at, READ_BYTES)
             if not data:
                 break
@@ -61,7 +61,7 @@ class Filling:
                 "rebuild`"
             )
 
-    def drop(self) -> None:
+    def discard(self) -> None:
         self.source.close()
         try:
             self.intake.drop()
@@ -71,7 +71,7 @@ class Filling:
             ) from error
 
 
-def unfinished(pending: FileSource | None, store: Store) -> Filling | None:
+def find_unfinished_load(pending: FileSource | None, store: Store) -> SnapshotLoader | None:
     """What a crash left to be done before the node is made: ``run`` it, then have the store ``adopt`` its intake.
 
     Args:
@@ -79,13 +79,13 @@ def unfinished(pending: FileSource | None, store: Store) -> Filling | None:
     """
     if pending is None or store.checkpointed_index >= pending.id.index:
         return None
-    return Filling(pending, store.intake())
+    return SnapshotLoader(pending, store.intake())
 
 
 def finish_installation(disk: Disk, store: Store) -> None:
     """Do what a crash left, at once: for simulated worlds. Raises DataDamaged, StorageFailed, Unsupported."""
-    pending = pending_snapshot(disk)
-    filling = unfinished(pending, store)
+    pending = open_pending_snapshot(disk)
+    filling = find_unfinished_load(pending, store)
     if filling is not None:
         filling.run()
         store.adopt(filling.intake)
@@ -93,7 +93,7 @@ def finish_installation(disk: Disk, store: Store) -> None:
         pending.close()
 
 
-class SnapshotInstalling:
+class SnapshotInstaller:
     """
     Args:
         on_installed: the store has another state now: what was made of the old one must be made anew. Called before the
@@ -102,57 +102,57 @@ class SnapshotInstalling:
 
     def __init__(self, context: NodeContext, on_installed: Callable[[], None]) -> None:
         self._node, self._store, self._disk = context.node, context.store, context.disk
-        self._work = context.new_work()
+        self._background = context.new_background()
         self._on_installed = on_installed
         self._wake = context.wake
         self._log = context.log
-        self._filling: Filling | None = None
-        self._installation: Installation | None = None
-        self.installed = 0
+        self._loader: SnapshotLoader | None = None
+        self._installation: PendingSnapshot | None = None
+        self.installed_count = 0
 
     @property
     def is_installing(self) -> bool:
-        return self._filling is not None
+        return self._loader is not None
 
-    def look(self) -> None:
+    def tick(self) -> None:
         """Raises DataDamaged, StorageFailed, Unsupported: the node must stop; the next start goes on."""
-        if self._filling is None:
-            if (installation := self._node.committed.installation) is not None:
-                self._begin(installation)
+        if self._loader is None:
+            if (installation := self._node.commit_queue.pending_snapshot) is not None:
+                self._start_load(installation)
             return
-        if not self._work.take():
+        if not self._background.poll():
             return
-        filling, self._filling = self._filling, None
-        if self._node.committed.installation != self._installation:
-            filling.drop()  # a later one has arrived meanwhile
+        filling, self._loader = self._loader, None
+        if self._node.commit_queue.pending_snapshot != self._installation:
+            filling.discard()  # a later one has arrived meanwhile
             return
         self._install(filling)
 
     def close(self) -> None:
         """The process ends. The next one begins again."""
-        if self._filling is not None:
-            self._filling.is_cancelled = True
-        self._work.close()
-        if self._filling is not None:
-            self._filling.source.close()
-            self._filling = None
+        if self._loader is not None:
+            self._loader.is_cancelled = True
+        self._background.close()
+        if self._loader is not None:
+            self._loader.source.close()
+            self._loader = None
 
-    def _begin(self, installation: Installation) -> None:
-        name = installation.path.rpartition("/")[2].removesuffix(WHOLE_SUFFIX)
+    def _start_load(self, installation: PendingSnapshot) -> None:
+        name = installation.path.rpartition("/")[2].removesuffix(COMPLETE_SUFFIX)
         try:
-            source = FileSource(self._disk, installation.path, SnapshotId.of_name(name))
+            source = FileSource(self._disk, installation.path, SnapshotId.from_name(name))
         except OSError as error:
             raise StorageFailed(f"cannot open snapshot {installation.path}: {error.strerror or error}") from error
         self._installation = installation
-        self._filling = Filling(source, self._store.intake())
+        self._loader = SnapshotLoader(source, self._store.intake())
         self._log.info("installing snapshot", index=installation.index, bytes=source.id.size)
-        self._work.start(self._filling.run)
+        self._background.start(self._loader.run)
 
-    def _install(self, filling: Filling) -> None:
+    def _install(self, filling: SnapshotLoader) -> None:
         filling.source.close()
         self._store.adopt(filling.intake)
         self._on_installed()
-        self._node.committed.installed()
-        self.installed += 1
+        self._node.commit_queue.on_snapshot_installed()
+        self.installed_count += 1
         self._log.info("snapshot installed", index=filling.source.id.index)
         self._wake()

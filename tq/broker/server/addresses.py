@@ -20,17 +20,17 @@ import attrs
 
 from tq import limits
 from tq.broker.authn import admin_key_file
-from tq.broker.server.config_warnings import doubts
-from tq.broker.server.tls import ClientTls, Warn, contexts, exposed_keys
-from tq.config import EVERY_ADDRESS, HTTP_AUTO, Config, parse_address
+from tq.broker.server.config_warnings import config_warnings
+from tq.broker.server.tls import ClientTls, Warn, exposed_key_warnings, peer_contexts
+from tq.config import HTTP_AUTO, WILDCARD_HOSTS, Config, parse_address
 from tq.errors import ConfigError
 
-NEAR_NAME: Final = "page.sock"
-OVERHEARD: Final = (
+UNIX_SOCKET_NAME: Final = "page.sock"
+PLAINTEXT_WARNING: Final = (
     "this broker accepts unencrypted client connections from other machines, so tasks and API keys can be "
     "intercepted. Enable TLS with tls.clients"
 )
-Place = tuple[int, int, int, str, Any]
+AddressInfo = tuple[int, int, int, str, Any]
 """As ``socket.getaddrinfo`` has it."""
 
 
@@ -42,7 +42,7 @@ def open_listeners(field: str, address: str) -> list[socket.socket]:
     """
     found: list[socket.socket] = []
     absent: OSError | None = None  # /etc/hosts has ::1 for localhost also where there is no IPv6
-    for family, kind, proto, _name, where in places(field, address):
+    for family, kind, proto, _name, where in resolve(field, address):
         try:
             listener = socket.socket(family, kind, proto)
         except OSError as error:
@@ -70,10 +70,10 @@ def open_listeners(field: str, address: str) -> list[socket.socket]:
     return found
 
 
-def open_near(data_dir: str) -> socket.socket | None:
+def open_unix_listener(data_dir: str) -> socket.socket | None:
     """For the page of this node, which runs beside it: in its directory, which belongs to this process and is open to
     its owner alone. None: the path is too long for a socket, or has a comma, which stands between addresses."""
-    path = os.path.join(os.path.abspath(data_dir), NEAR_NAME)
+    path = os.path.join(os.path.abspath(data_dir), UNIX_SOCKET_NAME)
     if "," in path:
         return None
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -89,7 +89,7 @@ def open_near(data_dir: str) -> socket.socket | None:
     return listener
 
 
-def close_near(listener: socket.socket) -> None:
+def close_unix_listener(listener: socket.socket) -> None:
     path = listener.getsockname()
     listener.close()
     with suppress(FileNotFoundError):
@@ -97,7 +97,7 @@ def close_near(listener: socket.socket) -> None:
 
 
 @cache
-def places(field: str, address: str) -> Sequence[Place]:
+def resolve(field: str, address: str) -> Sequence[AddressInfo]:
     """What the name stands for, IPv4 first: clients that are given nothing dial 127.0.0.1. Raises ConfigError.
 
     Found out once, so that what was judged is what is opened.
@@ -114,7 +114,7 @@ def places(field: str, address: str) -> Sequence[Place]:
 
 def is_exposed(field: str, address: str) -> bool:
     """Other machines may reach it. Raises ConfigError: no such host."""
-    return not all(ip_address(str(place[4][0]).partition("%")[0]).is_loopback for place in places(field, address))
+    return not all(ip_address(str(place[4][0]).partition("%")[0]).is_loopback for place in resolve(field, address))
 
 
 def _check_ports(config: Config) -> None:
@@ -127,11 +127,11 @@ def _check_ports(config: Config) -> None:
     asked["grpc.listen"] = config.grpc.listen
     places = [(field, text, *parse_address(field, text)) for field, text in asked.items() if text]
     for (first, _text, host, port), (second, text, other, same) in combinations(places, 2):
-        if port == same and (host == other or {host, other} & {*EVERY_ADDRESS}):
+        if port == same and (host == other or {host, other} & {*WILDCARD_HOSTS}):
             raise ConfigError(f'{second} = "{text}" uses the same port as {first}. Choose another port')
 
 
-def settled(config: Config) -> Config:
+def resolve_auto_settings(config: Config) -> Config:
     """With what ``auto`` means here and now. Raises ConfigError: no such host; two of its addresses are one; clients
     need TLS, and there is no certificate."""
     _check_ports(config)
@@ -150,7 +150,7 @@ def settled(config: Config) -> Config:
         raise ConfigError(str(error)) from error
 
 
-def check(config: Config, warn: Warn) -> None:
+def check_config(config: Config, warn: Warn) -> None:
     """Whether a broker could listen as it shall, now that perhaps one does, and let in its admin. warn: hears
     what would be logged. Raises ConfigError."""
     is_alone = len(config.cluster.peers) <= 1
@@ -164,28 +164,28 @@ def check(config: Config, warn: Warn) -> None:
             if getattr(error.__cause__, "errno", None) != errno.EADDRINUSE:  # by the broker that is to be restarted
                 raise
     if not is_alone:
-        check_peers(config)
-        if config.tls.is_on:
-            contexts(config.tls, warn)
-    client_tls(settled(config), warn)
-    for warning in exposed_keys(config.tls):
+        check_peer_tls(config)
+        if config.tls.is_enabled:
+            peer_contexts(config.tls, warn)
+    load_client_tls(resolve_auto_settings(config), warn)
+    for warning in exposed_key_warnings(config.tls):
         warn(warning)
-    admin_key_file.read(config.auth.admin_key_file)
-    for doubt in doubts(config):
+    admin_key_file.read_admin_keys(config.auth.admin_key_file)
+    for doubt in config_warnings(config):
         warn(doubt)
 
 
-def client_tls(config: Config, warn: Warn | None = None) -> ClientTls | None:
+def load_client_tls(config: Config, warn: Warn | None = None) -> ClientTls | None:
     """Of a configuration that is settled. None: clients come in plain text. warn: see ``ClientTls``. Raises
     ConfigError: the certificate cannot be used."""
     if config.tls.clients == "false":
         return None
-    return ClientTls(config, takes_plain=config.tls.clients == "both", warn=warn)
+    return ClientTls(config, allows_plaintext=config.tls.clients == "both", warn=warn)
 
 
-def check_peers(config: Config) -> None:
+def check_peer_tls(config: Config) -> None:
     """Raises ConfigError: other machines reach the port of the nodes, and anybody there could read what they say."""
-    if not config.tls.is_on and is_exposed("node.peer_listen", config.node.peer_listen):
+    if not config.tls.is_enabled and is_exposed("node.peer_listen", config.node.peer_listen):
         raise ConfigError(
             f'node.peer_listen = "{config.node.peer_listen}" is reachable from other machines, so connections between '
             "nodes require TLS. Create certificates with `tq certs issue`, and set ca_file, cert_file and key_file "

@@ -8,10 +8,17 @@ import shutil
 from collections.abc import Iterator
 
 from tq import limits
-from tq.config import EVERY_ADDRESS, Config, host_fault, origin_fault, parse_address, split
+from tq.config import (
+    WILDCARD_HOSTS,
+    Config,
+    describe_invalid_host,
+    describe_invalid_origin,
+    parse_address,
+    split_commas,
+)
 
 
-def doubts(config: Config) -> Iterator[str]:
+def config_warnings(config: Config) -> Iterator[str]:
     """Each with what to write instead."""
     node, cluster, leases = config.node, config.cluster, config.leases
     dialed = {"node.advertise": node.advertise}
@@ -21,7 +28,7 @@ def doubts(config: Config) -> Iterator[str]:
             f"cluster.peers: peer of {entry.id}": entry.peer,
         }
     for field, address in dialed.items():
-        if address and parse_address(field, address)[0] in EVERY_ADDRESS:
+        if address and parse_address(field, address)[0] in WILDCARD_HOSTS:
             yield (
                 f'{field} = "{address}" is a wildcard address that other machines cannot connect to. Use the '
                 "machine's host name or IP address"
@@ -33,16 +40,16 @@ def doubts(config: Config) -> Iterator[str]:
             f"leases.lease_ms = {leases.lease_ms} is longer than leases.session_ms = {leases.session_ms}, but a "
             "worker loses all its leases when its session expires. Raise leases.session_ms too"
         )
-    if config.asks_for_keys and not config.auth.admin_key_file and not os.path.exists(node.data_dir):
+    if config.requires_api_keys and not config.auth.admin_key_file and not os.path.exists(node.data_dir):
         yield (
             "this node requires API keys, but auth.admin_key_file is not set, so you cannot create the first key. "
             "Run `tq keys new admin.key`, and set auth.admin_key_file to that file"
         )
-    for name in split(config.http.hosts):
-        if fault := host_fault(name):
+    for name in split_commas(config.http.hosts):
+        if fault := describe_invalid_host(name):
             yield f"http.hosts: {fault}"
-    for origin in split(config.http.origins):
-        if fault := origin_fault(origin):
+    for origin in split_commas(config.http.origins):
+        if fault := describe_invalid_origin(origin):
             yield f"http.origins: {fault}"
     folder = node.data_dir
     while folder and not os.path.isdir(folder):

@@ -21,8 +21,8 @@ import h11
 import trio
 
 from tq import limits
-from tq.auth.api_keys import bearer
-from tq.auth.permissions import ALL_QUEUES, Queues
+from tq.auth.api_keys import parse_bearer
+from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.broker.server.tls import ClientTls
 from tq.broker.server.transport import SocketTransport
 from tq.errors import Unsupported, to_wire
@@ -30,15 +30,15 @@ from tq.protocol.codec import encode
 from tq.protocol.messages import ErrorReply
 from tq.raft.transport.accept_loop import accept
 
-STEP_S = 5
+IO_TIMEOUT_S = 5
 SEND_BYTES = 64 * limits.KIB
 CONNECTIONS_MAX = 32
-HEALTH = "/health/"
+HEALTH_PREFIX = "/health/"
 UNAUTHORIZED = 401
 READ_BYTES = 16 * limits.KIB
-FRAME_BEGINS = b"\0"
+TQ_FRAME_PREFIX = b"\0"
 """As each HELLO does, and no request of HTTP."""
-FOR_CLIENTS = encode(
+WRONG_PORT_REPLY = encode(
     ErrorReply(
         None,
         to_wire(
@@ -47,14 +47,14 @@ FOR_CLIENTS = encode(
     )
 )
 
-Answer = tuple[int, str, bytes]
+HttpResponse = tuple[int, str, bytes]
 """Status, content type, body."""
-Routes = dict[str, Callable[[Queues], Answer | Generator[None, None, Answer]]]
+Routes = dict[str, Callable[[QueueScope], HttpResponse | Generator[None, None, HttpResponse]]]
 """Path to what answers it, to somebody who sees these queues: at once, or in pieces between which others are served."""
 
 
 @attrs.define
-class Pages:
+class HealthEndpoints:
     """
     Attributes:
         tls: None: there is no certificate.
@@ -63,71 +63,75 @@ class Pages:
 
     routes: Routes
     tls: ClientTls | None = None
-    sees: Callable[[str | None], Queues | None] = lambda _key: ALL_QUEUES
+    visible_queues: Callable[[str | None], QueueScope | None] = lambda _key: ALL_QUEUES
 
 
-async def serve_health(listener: socket.socket, pages: Pages, visitors: Visitors) -> None:
+async def serve_health(listener: socket.socket, pages: HealthEndpoints, visitors: HealthConnections) -> None:
     """Answer GET and HEAD requests until cancelled; one request a connection."""
     async with trio.open_nursery() as nursery:
         while True:
             for sock, _address in await accept(listener):
-                if not await visitors.has_room():
+                if not await visitors.make_room():
                     sock.close()
                     continue
-                scope = trio.CancelScope(deadline=trio.current_time() + STEP_S)
-                visitors.come(scope)
-                nursery.start_soon(_serve_one, SocketTransport(sock), pages, visitors, scope)
+                scope = trio.CancelScope(deadline=trio.current_time() + IO_TIMEOUT_S)
+                visitors.add(scope)
+                nursery.start_soon(_serve_connection, SocketTransport(sock), pages, visitors, scope)
 
 
-class Visitors:
+class HealthConnections:
     """Who is connected, each by the scope of its task. At the bound, who has asked for nothing yet has to go."""
 
-    def __init__(self, most: int = CONNECTIONS_MAX) -> None:
-        self._most = most
-        self._silent: dict[trio.CancelScope, None] = {}  # the oldest first
-        self._answered: set[trio.CancelScope] = set()
+    def __init__(self, limit: int = CONNECTIONS_MAX) -> None:
+        self._limit = limit
+        self._idle: dict[trio.CancelScope, None] = {}  # the oldest first
+        self._active: set[trio.CancelScope] = set()
 
-    async def has_room(self) -> bool:
-        if len(self._silent) + len(self._answered) < self._most:
+    async def make_room(self) -> bool:
+        if len(self._idle) + len(self._active) < self._limit:
             return True
-        if not self._silent:
+        if not self._idle:
             return False
-        next(iter(self._silent)).cancel()
-        while len(self._silent) + len(self._answered) >= self._most:
+        next(iter(self._idle)).cancel()
+        while len(self._idle) + len(self._active) >= self._limit:
             await trio.lowlevel.checkpoint()  # until it has closed its socket
         return True
 
-    def come(self, scope: trio.CancelScope) -> None:
-        self._silent[scope] = None
+    def add(self, scope: trio.CancelScope) -> None:
+        self._idle[scope] = None
 
-    def ask(self, scope: trio.CancelScope) -> None:
-        del self._silent[scope]
-        self._answered.add(scope)
+    def mark_active(self, scope: trio.CancelScope) -> None:
+        del self._idle[scope]
+        self._active.add(scope)
 
-    def leave(self, scope: trio.CancelScope) -> None:
-        self._silent.pop(scope, None)
-        self._answered.discard(scope)
+    def remove(self, scope: trio.CancelScope) -> None:
+        self._idle.pop(scope, None)
+        self._active.discard(scope)
 
 
-async def _serve_one(way: SocketTransport, pages: Pages, visitors: Visitors, scope: trio.CancelScope) -> None:
+async def _serve_connection(
+    way: SocketTransport, pages: HealthEndpoints, visitors: HealthConnections, scope: trio.CancelScope
+) -> None:
     try:
         with scope:
-            await _exchange(way, pages, visitors, scope)
+            await _handle_request(way, pages, visitors, scope)
     except (OSError, h11.RemoteProtocolError):
         pass  # a peer that went away or does not speak HTTP is owed nothing
     finally:
         way.close()
-        visitors.leave(scope)
+        visitors.remove(scope)
 
 
-async def _exchange(way: SocketTransport, pages: Pages, visitors: Visitors, scope: trio.CancelScope) -> None:
+async def _handle_request(
+    way: SocketTransport, pages: HealthEndpoints, visitors: HealthConnections, scope: trio.CancelScope
+) -> None:
     """It has STEP_S for its request, and for each part of the answer that it takes."""
     http = h11.Connection(h11.SERVER, max_incomplete_event_size=READ_BYTES)
     await trio.lowlevel.wait_readable(way.socket)
     context = None if pages.tls is None else pages.tls.context
-    begun = await way.begin(context, READ_BYTES) or await way.receive(READ_BYTES)
-    if begun.startswith(FRAME_BEGINS):
-        await way.send_all(FOR_CLIENTS)
+    begun = await way.negotiate(context, READ_BYTES) or await way.receive(READ_BYTES)
+    if begun.startswith(TQ_FRAME_PREFIX):
+        await way.send_all(WRONG_PORT_REPLY)
         return
     http.receive_data(begun)
     while True:
@@ -138,10 +142,10 @@ async def _exchange(way: SocketTransport, pages: Pages, visitors: Visitors, scop
             break
         else:
             return
-    visitors.ask(scope)
+    visitors.mark_active(scope)
     scope.deadline = math.inf
-    making = _answer(event, pages)
-    status, content_type, body = making if isinstance(making, tuple) else await _made(making)
+    making = _route_request(event, pages)
+    status, content_type, body = making if isinstance(making, tuple) else await _run_chunks(making)
     headers = [
         ("content-type", content_type),
         ("content-length", str(len(body))),
@@ -156,35 +160,35 @@ async def _exchange(way: SocketTransport, pages: Pages, visitors: Visitors, scop
     parts.append(http.send(h11.EndOfMessage()))
     data = memoryview(b"".join(part for part in parts if part))
     for start in range(0, len(data), SEND_BYTES):
-        scope.deadline = trio.current_time() + STEP_S
+        scope.deadline = trio.current_time() + IO_TIMEOUT_S
         await way.send_all(data[start : start + SEND_BYTES])
-    way.end()
+    way.shutdown_write()
 
 
-async def _made(pieces: Generator[None, None, Answer]) -> Answer:
+async def _run_chunks(pieces: Generator[None, None, HttpResponse]) -> HttpResponse:
     while True:
         try:
             next(pieces)
         except StopIteration as end:
-            return cast("Answer", end.value)
+            return cast("HttpResponse", end.value)
         await trio.lowlevel.checkpoint()
 
 
-def _answer(request: h11.Request, pages: Pages) -> Answer | Generator[None, None, Answer]:
+def _route_request(request: h11.Request, pages: HealthEndpoints) -> HttpResponse | Generator[None, None, HttpResponse]:
     if request.method not in (b"GET", b"HEAD"):
-        return json_answer(405, {"error": "method not allowed. Use GET or HEAD"})
+        return json_response(405, {"error": "method not allowed. Use GET or HEAD"})
     path = request.target.decode("latin-1").partition("?")[0]
     route = pages.routes.get(path)
     if route is None:
-        return json_answer(404, {"error": f"path not found. Available paths: {', '.join(sorted(pages.routes))}"})
-    seen = pages.sees(_key(request))
+        return json_response(404, {"error": f"path not found. Available paths: {', '.join(sorted(pages.routes))}"})
+    seen = pages.visible_queues(_bearer_key(request))
     if seen is not None:
         return route(seen)
-    if path.startswith(HEALTH):
+    if path.startswith(HEALTH_PREFIX):
         answer = route(ALL_QUEUES)
         assert isinstance(answer, tuple), "health routes must respond immediately"
-        return json_answer(answer[0], {path.removeprefix(HEALTH): answer[0] == 200})
-    return json_answer(
+        return json_response(answer[0], {path.removeprefix(HEALTH_PREFIX): answer[0] == 200})
+    return json_response(
         UNAUTHORIZED,
         {
             "error": (
@@ -195,12 +199,12 @@ def _answer(request: h11.Request, pages: Pages) -> Answer | Generator[None, None
     )
 
 
-def _key(request: h11.Request) -> str | None:
+def _bearer_key(request: h11.Request) -> str | None:
     for name, value in request.headers:
-        if name == b"authorization" and (key := bearer(bytes(value))) is not None:
+        if name == b"authorization" and (key := parse_bearer(bytes(value))) is not None:
             return key
     return None
 
 
-def json_answer(status: int, value: Any) -> Answer:
+def json_response(status: int, value: Any) -> HttpResponse:
     return status, "application/json", json.dumps(value).encode() + b"\n"

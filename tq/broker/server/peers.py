@@ -14,61 +14,61 @@ import structlog
 import trio
 
 from tq.broker.broker import Broker
-from tq.broker.cluster.join import KNOCK_MS, Applicant
+from tq.broker.cluster.join import JOIN_INTERVAL_MS, JoinClient
 from tq.broker.cluster_member import Member
 from tq.broker.server import tls
 from tq.config import Config, PeerEntry, parse_address
 from tq.errors import DataDamaged, ProtocolError
 from tq.model.enums import NOT_TRIED
-from tq.raft.log.damage_messages import alone_text
+from tq.raft.log.damage_messages import describe_rejected_single_voter
 from tq.raft.membership.bootstrap import Identity
 from tq.raft.node import Node
 from tq.raft.transport.frames import OUTDATED, REMOVED
-from tq.raft.transport.handshake import secrets_of
+from tq.raft.transport.handshake import split_secrets
 from tq.raft.transport.peer_connection import Ident, Rejection
 from tq.raft.transport.stream import Address
 from tq.raft.transport.tcp import PeerTransport
 from tq.system import Clock, Random
 
-MARK_S = 600
+TOKEN_ROTATION_S = 600
 """So much of its life, at most, can be missing from a copy of the data directory that is taken for the latest one."""
-ASK_S = 2.0
+STARTUP_CONTACT_S = 2.0
 """So long the others have to answer before a node leads alone, or takes itself for a member."""
 
 
-class Peers:
+class PeerNetwork:
     def __init__(self, config: Config, identity: Identity, secret: bytes, clock: Clock, random: Random) -> None:
         """Raises ConfigError: the files of [tls] cannot be used."""
         self._log = structlog.get_logger("tq.peers").bind(node=config.node.id)
         self._identity = identity
         self._member: Member | None = None
         self._configured = [entry for entry in config.cluster.peers if entry.id != config.node.id]
-        self._progress = trio.Event()
-        server_tls, client_tls = tls.contexts(config.tls) if config.tls.is_on else (None, None)
-        self.secrets = secrets_of(secret)
+        self._identity_event = trio.Event()
+        server_tls, client_tls = tls.peer_contexts(config.tls) if config.tls.is_enabled else (None, None)
+        self.secrets = split_secrets(secret)
         self._transport = PeerTransport(
-            me=identity.ident,
+            get_ident=identity.build_ident,
             peers=_addresses(self._configured),
             secret=secret,
-            judge=self._judge,
+            validate_peer=self._check_peer,
             on_message=self._on_message,
             on_read=self._on_read,
             on_change=self._on_change,
-            on_gone=self._on_gone,
+            on_peer_exit=self._on_gone,
             clock=clock,
             random=random,
             server_tls=server_tls,
             client_tls=client_tls,
         )
         self.table = self._transport.table
-        self.table.on_rejected = identity.rejected_by
-        self._applicant = Applicant(config, identity, self.table, self._connect)
-        identity.on_change = self._identity_changed
+        self.table.on_rejected = identity.on_rejected_by
+        self._join_client = JoinClient(config, identity, self.table, self._connect)
+        identity.on_change = self._on_identity_changed
 
     @property
-    def leader(self) -> str | None:
+    def leader_address(self) -> str | None:
         """See ``Applicant``."""
-        return self._applicant.leader
+        return self._join_client.leader_address
 
     def use_tls(self, server: SSLContext, client: SSLContext) -> None:
         """For connections from now on."""
@@ -77,57 +77,57 @@ class Peers:
     async def run(self, *listeners: socket) -> None:
         """Until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._draw_marks)
-            nursery.start_soon(self._knock)
+            nursery.start_soon(self._rotate_rollback_tokens)
+            nursery.start_soon(self._send_join_requests)
             await self._transport.run(*listeners)
 
-    async def _knock(self) -> None:
+    async def _send_join_requests(self) -> None:
         """As long as it belongs to no cluster."""
         while not self._identity.is_formed:
-            self._applicant.knock()
-            await trio.sleep(KNOCK_MS / 1000)
+            self._join_client.send_join_request()
+            await trio.sleep(JOIN_INTERVAL_MS / 1000)
 
-    async def _draw_marks(self) -> None:
+    async def _rotate_rollback_tokens(self) -> None:
         """While the log moves. What does not change can be copied and put back."""
         last_index = 0
         while True:
-            await trio.sleep(MARK_S)
+            await trio.sleep(TOKEN_ROTATION_S)
             if self._member is not None and self._member.node.last_index != last_index:
                 last_index = self._member.node.last_index
-                self._member.draw_mark()
+                self._member.rotate_rollback_token()
 
-    async def formed(self) -> None:
+    async def wait_until_formed(self) -> None:
         """Until all nodes have found each other once, or this one is added to those. Later starts do not wait."""
-        if self._identity.waits_to_be_added:
+        if self._identity.is_waiting_to_join:
             self._log.info("waiting to be added to a cluster")
         elif not self._identity.is_formed:
-            self._log.info("waiting for the other nodes to form the cluster", waits_for=self._identity.waits_for)
+            self._log.info("waiting for the other nodes to form the cluster", waits_for=self._identity.missing_founders)
         while not self._identity.is_formed:
-            await self._progress.wait()
+            await self._identity_event.wait()
 
     async def was_removed(self, logged: Iterable[PeerEntry]) -> bool:
         """Whether another node says so. Whoever lets this one in, or cannot be reached, is not waited for. logged: the
         others by the log; those in the configuration may all be gone."""
         self._connect([*self._configured, *logged])
-        with trio.move_on_after(ASK_S):
+        with trio.move_on_after(STARTUP_CONTACT_S):
             while not self.table.reachable and any(
                 way["reason"] == NOT_TRIED for way in self.table.statistics().values()
             ):
-                await trio.sleep(ASK_S / 200)
-        return bool(self.table.farewells(REMOVED))
+                await trio.sleep(STARTUP_CONTACT_S / 200)
+        return bool(self.table.get_bye_reasons(REMOVED))
 
     async def check_alone(self) -> None:
         """Whoever is the only voter by its log, but has others in its configuration, may be an older copy, from before
         the cluster grew: it would lead beside them. So they are asked first. Raises DataDamaged: it is."""
-        await self.tried_all()
-        for reason in self.table.farewells(OUTDATED):
-            raise DataDamaged(alone_text(reason))
+        await self.wait_for_first_attempts()
+        for reason in self.table.get_bye_reasons(OUTDATED):
+            raise DataDamaged(describe_rejected_single_voter(reason))
 
-    async def tried_all(self) -> None:
+    async def wait_for_first_attempts(self) -> None:
         """Wait until the first connection attempt to every peer has a result, for at most ``ASK_S``."""
-        with trio.move_on_after(ASK_S):
+        with trio.move_on_after(STARTUP_CONTACT_S):
             while any(way["reason"] == NOT_TRIED for way in self.table.statistics().values()):
-                await trio.sleep(ASK_S / 20)
+                await trio.sleep(STARTUP_CONTACT_S / 20)
 
     def attach(self, node: Node, broker: Broker) -> None:
         """From now on they get what is for them."""
@@ -135,7 +135,7 @@ class Peers:
 
     def detach(self) -> None:
         self._member = None
-        self._identity.refusal = self._identity.belongs = self._identity.is_gone = None
+        self._identity.check_incarnation = self._identity.is_member = self._identity.is_peer_removed = None
 
     def statistics(self) -> dict[str, dict[str, Any]]:
         """Return the state of each connection; see ``PeerTable.report``."""
@@ -148,34 +148,34 @@ class Peers:
 
     def _connect_member(self, node: Node, others: list[PeerEntry]) -> None:
         """Also connect to configured peers that may turn out to belong to another cluster."""
-        unchecked = self._identity.peers_to_check(node.voting.members)
+        unchecked = self._identity.find_peers_to_check(node.membership.members)
         self._connect([*(entry for entry in self._configured if entry.id in unchecked), *others])
 
-    def _judge(self, ident: Ident) -> Rejection | None:
+    def _check_peer(self, ident: Ident) -> Rejection | None:
         """A rejected node reconnects every second, so only a new rejection or a new reason is logged."""
-        rejection = self._identity.judge(ident)
-        if rejection is not None and self.table.refusals.is_new(ident.node_id, rejection.message):
+        rejection = self._identity.validate_peer(ident)
+        if rejection is not None and self.table.rejections.is_new(ident.node_id, rejection.message):
             self._log.warning("peer rejected", peer=ident.node_id, reason=rejection.message)
         return rejection
 
-    def _identity_changed(self) -> None:
+    def _on_identity_changed(self) -> None:
         identity = self._identity
-        waits = "waiting to be added to a cluster" if identity.waits_to_be_added else "agreed to form the cluster"
+        waits = "waiting to be added to a cluster" if identity.is_waiting_to_join else "agreed to form the cluster"
         self._log.info(
             "joined the cluster" if identity.is_formed else waits,
             cluster=(identity.cluster_id or b"").hex(),
-            waits_for=identity.waits_for,
+            waits_for=identity.missing_founders,
         )
-        self.table.introduce_again()
-        self._progress.set()
-        self._progress = trio.Event()
+        self.table.reconnect_outbound()
+        self._identity_event.set()
+        self._identity_event = trio.Event()
 
     def _on_message(self, ident: Ident, channel: int, message: bytes) -> None:
         if self._member is None:
-            self._applicant.received(ident.node_id, channel, message)
+            self._join_client.on_message(ident.node_id, channel, message)
         else:
             try:
-                self._member.received(ident, channel, message)
+                self._member.on_message(ident, channel, message)
             except ProtocolError:
                 self._on_read()  # of what came before it
                 raise
@@ -191,11 +191,11 @@ class Peers:
         if self._member is not None:
             self._member.broker.on_peer(peer, is_reachable)
         elif is_reachable and not self._identity.is_formed:
-            self._applicant.knock()
+            self._join_client.send_join_request()
 
     def _on_gone(self, peer: str) -> None:
         if self._member is not None:
-            self._member.peer_gone(peer)
+            self._member.on_peer_gone(peer)
 
 
 def _addresses(others: Iterable[PeerEntry]) -> dict[str, Address]:

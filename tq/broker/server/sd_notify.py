@@ -18,15 +18,17 @@ import trio
 
 from tq.raft.node import Node
 
-LOOKS = 4  # within the time that systemd waits: a disk that is slow once costs one sign of life, not the node
+CHECKS_PER_PERIOD = (
+    4  # within the time that systemd waits: a disk that is slow once costs one sign of life, not the node
+)
 
 
-class Supervisor:
+class SystemdNotifier:
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
         self._address = environ.get("NOTIFY_SOCKET", "")
         is_ours = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
         usec = environ.get("WATCHDOG_USEC", "") if self._address and is_ours else ""
-        self._look_s = int(usec) / 1_000_000 / LOOKS if usec.isdecimal() else 0.0
+        self._check_interval_s = int(usec) / 1_000_000 / CHECKS_PER_PERIOD if usec.isdecimal() else 0.0
         self._node: Node | None = None  # before the group is formed, nobody takes turns
         self._turns = self._turns_seen = 0
         self._sync_seen: int | None = None  # how many were done before the one that was going on
@@ -35,14 +37,14 @@ class Supervisor:
         """To be started when the listeners are open."""
         if self._address:
             self._notify("READY=1")
-        while self._look_s:
-            await trio.sleep(self._look_s)
-            if self._has_moved():
+        while self._check_interval_s:
+            await trio.sleep(self._check_interval_s)
+            if self._has_progressed():
                 self._notify("WATCHDOG=1")
 
     def watch(self, node: Node, before_turn: Callable[[], None]) -> Callable[[], None]:
         """From now on signs of life are this node's. Returns what to call before each of its turns."""
-        if not self._look_s:
+        if not self._check_interval_s:
             return before_turn
 
         def counted() -> None:
@@ -56,11 +58,14 @@ class Supervisor:
         """Stop watching the node. The process stays healthy while it waits without one."""
         self._node = None
 
-    def _has_moved(self) -> bool:
+    def _has_progressed(self) -> bool:
         if self._node is None:
             return True
         turns, self._turns_seen = self._turns_seen, self._turns
-        sync, self._sync_seen = self._sync_seen, self._node.statistics().syncs if self._node.journal.syncing else None
+        sync, self._sync_seen = (
+            self._sync_seen,
+            self._node.statistics().syncs if self._node.journal.is_syncing else None,
+        )
         return turns != self._turns and (sync is None or sync != self._sync_seen)
 
     def _notify(self, state: str) -> None:

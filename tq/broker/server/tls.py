@@ -19,13 +19,13 @@ from typing import Any, Final, NoReturn
 import attrs
 import structlog
 
-from tq.config import Config, TlsSection, parse_address, why_exposed
+from tq.config import Config, TlsSection, describe_exposure, parse_address
 from tq.errors import ConfigError, Unsupported
 from tq.util import user_files
 
 Warn = Callable[[str], object]
 
-WRONG: Final = {
+OPENSSL_ERRORS: Final = {
     "certificate has expired": "the certificate has expired. Issue a new one",
     "certificate is not yet valid": "the certificate is not valid yet. Check its dates and this machine's clock",
     "unable to get local issuer certificate": "the certificate in {cert} is not signed by a CA in ca_file",
@@ -38,8 +38,8 @@ WRONG: Final = {
     "PEM lib": "{key} contains no PEM private key",
 }
 """What OpenSSL says, and what to do."""
-PURPOSE: Final = "unsuitable certificate purpose"
-ALERTS: Final = {
+WRONG_PURPOSE: Final = "unsuitable certificate purpose"
+CLIENT_ALERTS: Final = {
     "UNKNOWN_CA": (
         "the client does not trust the CA that signed this broker's certificate. Set `ca_file=` or TQ_CA_FILE in the "
         "client to the CA certificate"
@@ -73,21 +73,21 @@ FLIGHTS_MAX: Final = 4
 
 
 @attrs.frozen
-class Files:
+class CertificateFiles:
     """Of one certificate, with the names of their keys in ``[tls]``."""
 
     ca: str
     cert: str
     key: str
-    cert_key: str = "cert_file"
-    key_key: str = "key_file"
+    cert_setting: str = "cert_file"
+    key_setting: str = "key_file"
 
     @classmethod
-    def for_nodes(cls, tls: TlsSection) -> Files:
+    def for_nodes(cls, tls: TlsSection) -> CertificateFiles:
         return cls(tls.ca_file, tls.cert_file, tls.key_file)
 
     @classmethod
-    def for_clients(cls, tls: TlsSection) -> Files:
+    def for_clients(cls, tls: TlsSection) -> CertificateFiles:
         if not tls.client_cert_file:
             return cls.for_nodes(tls)
         return cls("", tls.client_cert_file, tls.client_key_file, "client_cert_file", "client_key_file")
@@ -96,7 +96,7 @@ class Files:
 # ---- nodes ---------------------------------------------------------------------------------------------
 
 
-def contexts(tls: TlsSection, warn: Warn | None = None) -> tuple[ssl.SSLContext, ssl.SSLContext]:
+def peer_contexts(tls: TlsSection, warn: Warn | None = None) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     """Of a node, for accepted and for dialed connections.
 
     Args:
@@ -106,22 +106,24 @@ def contexts(tls: TlsSection, warn: Warn | None = None) -> tuple[ssl.SSLContext,
     Raises:
         ConfigError: a file cannot be read, or does not hold what it should.
     """
-    files = Files.for_nodes(tls)
+    files = CertificateFiles.for_nodes(tls)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     for context in (server, client):
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.verify_mode = ssl.CERT_REQUIRED
-        _load(context, files)
+        _load_files(context, files)
     try:
-        _shake_hands(server, client)
+        _handshake_in_memory(server, client)
     except ssl.SSLError as error:
         purpose = (
             "the certificate must allow both server and client authentication, because nodes connect to each other. "
             "Issue one for both purposes, or without an Extended Key Usage"
         )
-        (warn or _log)(f"other nodes may reject this node's certificate: {_why(files, error, purpose)}")
+        (warn or _log_warning)(
+            f"other nodes may reject this node's certificate: {_describe_error(files, error, purpose)}"
+        )
     return server, client
 
 
@@ -135,16 +137,16 @@ class ClientTls:
         context: for those that come from now on.
     """
 
-    def __init__(self, config: Config, *, takes_plain: bool, warn: Warn | None = None) -> None:
+    def __init__(self, config: Config, *, allows_plaintext: bool, warn: Warn | None = None) -> None:
         """Raises ConfigError: the files cannot be used. warn: hears why clients may
         refuse this node; None: it is logged."""
         self._config = config
-        self._takes_plain = takes_plain
+        self._allows_plaintext = allows_plaintext
         self.context = client_context(config, warn)
 
-    def judge(self, *, is_secure: bool) -> None:
+    def check_transport(self, *, is_secure: bool) -> None:
         """Raises Unsupported: this client has to come over TLS."""
-        if not is_secure and not self._takes_plain:
+        if not is_secure and not self._allows_plaintext:
             raise Unsupported(
                 "this broker accepts only TLS connections. Use an address of the form tqs://HOST:PORT, and set "
                 "`ca_file=` or TQ_CA_FILE to the cluster's CA certificate",
@@ -153,64 +155,66 @@ class ClientTls:
 
 
 def client_context(
-    config: Config, warn: Warn | None = None, *, is_quick: bool = ssl.OPENSSL_VERSION_INFO < HYBRIDS_SINCE
+    config: Config, warn: Warn | None = None, *, prefer_fast_curve: bool = ssl.OPENSSL_VERSION_INFO < HYBRIDS_SINCE
 ) -> ssl.SSLContext:
     """For accepted connections of clients. is_quick: with CURVE, if this machine allows it. Raises ConfigError."""
     tls = config.tls
-    files = Files.for_clients(tls)
+    files = CertificateFiles.for_clients(tls)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0  # who leaves without having read them would reset the connection
-    if is_quick:
+    if prefer_fast_curve:
         context.set_ecdh_curve(CURVE)
-    _load(context, files)
-    dialed = config.dialed_address
-    client = _as_client(files)
+    _load_files(context, files)
+    dialed = config.connectable_address
+    client = _test_client_context(files)
     client.check_hostname = dialed is not None
     try:
-        _shake_hands(context, client, None if dialed is None else parse_address("address", dialed)[0])
+        _handshake_in_memory(context, client, None if dialed is None else parse_address("address", dialed)[0])
     except ssl.SSLError as error:
-        if is_quick and error.reason == "NO_SUITABLE_KEY_SHARE":
-            return client_context(config, warn, is_quick=False)
+        if prefer_fast_curve and error.reason == "NO_SUITABLE_KEY_SHARE":
+            return client_context(config, warn, prefer_fast_curve=False)
         purpose = "the certificate does not allow server authentication. Issue one that does"
-        why: str | None = _why(files, error, purpose)
+        why: str | None = _describe_error(files, error, purpose)
     else:
-        why = _missing_link(context, tls) or _too_old(context, files)
+        why = _check_chain(context, tls) or _check_strict(context, files)
     if why is not None:
-        (warn or _log)(f"clients may reject this node's certificate: {why}")
+        (warn or _log_warning)(f"clients may reject this node's certificate: {why}")
     return context
 
 
-def why_refused(error: ssl.SSLError) -> str:
+def describe_handshake_error(error: ssl.SSLError) -> str:
     """Why a client did not come in, for people."""
-    return next((text for sign, text in ALERTS.items() if sign in (error.reason or "")), error.reason or str(error))
+    return next(
+        (text for sign, text in CLIENT_ALERTS.items() if sign in (error.reason or "")), error.reason or str(error)
+    )
 
 
-def _as_client(files: Files) -> ssl.SSLContext:
+def _test_client_context(files: CertificateFiles) -> ssl.SSLContext:
     """That knows the signer. Who signs for clients only is known to them alone:
     then the certificate speaks for itself."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if not files.ca:
         context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN
-    _know(context, files.ca or files.cert)
+    _trust_ca(context, files.ca or files.cert)
     return context
 
 
-def _know(context: ssl.SSLContext, file: str) -> None:
+def _trust_ca(context: ssl.SSLContext, file: str) -> None:
     """Who signs. Raises SSLError, OSError."""
-    context.load_verify_locations(cadata=user_files.certificates(user_files.read(file)) or " ")
+    context.load_verify_locations(cadata=user_files.to_cadata(user_files.read(file)) or " ")
 
 
-def _missing_link(server: ssl.SSLContext, tls: TlsSection) -> str | None:
+def _check_chain(server: ssl.SSLContext, tls: TlsSection) -> str | None:
     """Who signed the certificate must be known to clients, or stand behind it in its file: no client knows the
     intermediate ones that many CAs have."""
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     client.load_default_certs()
     if tls.ca_file:
-        _know(client, tls.ca_file)
+        _trust_ca(client, tls.ca_file)
     try:
-        _shake_hands(server, client)
+        _handshake_in_memory(server, client)
     except ssl.SSLCertVerificationError as error:
         if error.verify_code in NO_ISSUER:
             return (
@@ -221,13 +225,13 @@ def _missing_link(server: ssl.SSLContext, tls: TlsSection) -> str | None:
     return None
 
 
-def _too_old(server: ssl.SSLContext, files: Files) -> str | None:
+def _check_strict(server: ssl.SSLContext, files: CertificateFiles) -> str | None:
     """What Python 3.13 and later demand of a certificate and its CA (RFC 5280), and earlier ones do not."""
-    client = _as_client(files)
+    client = _test_client_context(files)
     client.check_hostname = False
     client.verify_flags |= ssl.VerifyFlags.VERIFY_X509_STRICT
     try:
-        _shake_hands(server, client)
+        _handshake_in_memory(server, client)
     except ssl.SSLCertVerificationError as error:
         return (
             f"it fails the strict checks of Python 3.13 and later ({error.verify_message}, in "
@@ -237,61 +241,61 @@ def _too_old(server: ssl.SSLContext, files: Files) -> str | None:
     return None
 
 
-def exposed_keys(tls: TlsSection) -> list[str]:
+def exposed_key_warnings(tls: TlsSection) -> list[str]:
     """Which private key is none, and what to do."""
     found = []
     for name in ("key_file", "client_key_file"):
         if file := getattr(tls, name):
             with suppress(OSError):  # whoever reads it says so
-                found.append(why_exposed(f"tls.{name}", file))
+                found.append(describe_exposure(f"tls.{name}", file))
     return [warning for warning in found if warning]
 
 
 # ---- until when ----------------------------------------------------------------------------------------
 
 
-def ends_s(files: Files) -> float | None:
+def certificate_expiry_s(files: CertificateFiles) -> float | None:
     """When a certificate is good no more, in seconds since 1970; None: it is of no use to a server anyway. Raises
     ConfigError."""
     files = attrs.evolve(files, ca="")
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    _load(server, files)
-    client = _as_client(files)
+    _load_files(server, files)
+    client = _test_client_context(files)
     client.check_hostname = False
     client.verify_flags |= ssl.VerifyFlags(NO_CHECK_TIME)
     try:
-        shown = _shake_hands(server, client)
+        shown = _handshake_in_memory(server, client)
     except ssl.SSLError:
         return None
-    return _date(shown)
+    return _not_after_s(shown)
 
 
-def signer_ends_s(ca_file: str) -> float | None:
+def ca_expiry_s(ca_file: str) -> float | None:
     """Of the last of those that the file names: it may have older ones beside it. Raises SSLError, OSError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    _know(context, ca_file)
-    return max(map(_date, context.get_ca_certs()), default=None)
+    _trust_ca(context, ca_file)
+    return max(map(_not_after_s, context.get_ca_certs()), default=None)
 
 
-def _date(certificate: dict[str, Any]) -> float:
+def _not_after_s(certificate: dict[str, Any]) -> float:
     return ssl.cert_time_to_seconds(certificate["notAfter"])
 
 
 # ---- both ----------------------------------------------------------------------------------------------
 
 
-def _log(text: str) -> None:
+def _log_warning(text: str) -> None:
     structlog.get_logger("tq.tls").warning(text)
 
 
-def _load(context: ssl.SSLContext, files: Files) -> None:
+def _load_files(context: ssl.SSLContext, files: CertificateFiles) -> None:
     def no_phrase() -> NoReturn:  # else OpenSSL asks at the terminal, and waits
         raise ConfigError(
-            f'tls.{files.key_key} = "{files.key}" is protected by a passphrase, which is not supported. Remove the '
+            f'tls.{files.key_setting} = "{files.key}" is protected by a passphrase, which is not supported. Remove the '
             "passphrase, and make the file readable only by its owner"
         )
 
-    for key, path in (("ca_file", files.ca), (files.cert_key, files.cert), (files.key_key, files.key)):
+    for key, path in (("ca_file", files.ca), (files.cert_setting, files.cert), (files.key_setting, files.key)):
         try:
             if path:
                 user_files.read(path)
@@ -299,24 +303,26 @@ def _load(context: ssl.SSLContext, files: Files) -> None:
             raise ConfigError(f'cannot read tls.{key} = "{path}": {error.strerror}') from error
     try:
         if files.ca:
-            _know(context, files.ca)
-        _show(context, files.cert, files.key, no_phrase)
+            _trust_ca(context, files.ca)
+        _load_cert_chain(context, files.cert, files.key, no_phrase)
     except ssl.SSLError as error:
-        raise ConfigError(f"cannot use the files in the [tls] section: {_why(files, error)}") from error
+        raise ConfigError(f"cannot use the files in the [tls] section: {_describe_error(files, error)}") from error
 
 
-def _show(context: ssl.SSLContext, cert: str, key: str, password: Callable[[], NoReturn] | None = None) -> None:
+def _load_cert_chain(
+    context: ssl.SSLContext, cert: str, key: str, password: Callable[[], NoReturn] | None = None
+) -> None:
     """Raises SSLError, OSError."""
-    with user_files.as_pem(cert) as cert, user_files.as_pem(key) as key:
+    with user_files.open_pem_path(cert) as cert, user_files.open_pem_path(key) as key:
         context.load_cert_chain(cert, key, password)
 
 
 def _has_certificate(file: str) -> bool:
     """In PEM, as a server needs it."""
-    return b" CERTIFICATE-----" in user_files.pem(user_files.read(file))
+    return b" CERTIFICATE-----" in user_files.normalize_pem(user_files.read(file))
 
 
-def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext, host: str | None = None) -> dict[str, Any]:
+def _handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext, host: str | None = None) -> dict[str, Any]:
     """One with the other. Returns the certificate that the client has seen. Raises SSLError."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = [
@@ -329,15 +335,16 @@ def _shake_hands(server: ssl.SSLContext, client: ssl.SSLContext, host: str | Non
     return dict(ends[0].getpeercert() or {})
 
 
-def _why(files: Files, error: ssl.SSLError, purpose: str = "") -> str:
+def _describe_error(files: CertificateFiles, error: ssl.SSLError, purpose: str = "") -> str:
     message = f"{getattr(error, 'verify_message', '')} {error.reason or ''} {error}"
     why = next(
-        (text for sign, text in {**WRONG, PURPOSE: purpose}.items() if sign in message), error.reason or str(error)
+        (text for sign, text in {**OPENSSL_ERRORS, WRONG_PURPOSE: purpose}.items() if sign in message),
+        error.reason or str(error),
     )
     if "Hostname mismatch" in message or "IP address mismatch" in message:
         why = f"{getattr(error, 'verify_message', '')} Issue it for the address that clients connect to"
     if "PEM lib" in message and not _has_certificate(files.cert):  # OpenSSL says the same of both
         why = "{cert} contains no PEM certificate"
-    why = why.replace("{cert}", files.cert_key).replace("{key}", files.key_key)
-    named = {"ca_file": files.ca, files.cert_key: files.cert, files.key_key: files.key}
+    why = why.replace("{cert}", files.cert_setting).replace("{key}", files.key_setting)
+    named = {"ca_file": files.ca, files.cert_setting: files.cert, files.key_setting: files.key}
     return f"{why} ({', '.join(f'{key} {path}' for key, path in named.items() if path)})"

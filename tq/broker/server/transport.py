@@ -13,7 +13,7 @@ import trio
 
 from tq.raft.transport.tls_socket import TlsSocket
 
-HANDSHAKE: Final = b"\x16"
+TLS_HANDSHAKE_BYTE: Final = b"\x16"
 """How each connection over TLS begins, and none of ours."""
 
 
@@ -27,15 +27,15 @@ class SocketTransport:
         is_secure: over TLS.
     """
 
-    def __init__(self, sock: socket.socket, *, is_open: bool = True) -> None:
+    def __init__(self, sock: socket.socket, *, is_plaintext: bool = True) -> None:
         self.socket = sock
         self.is_secure = False
-        self.send: Callable[[bytes | memoryview], int] = sock.send if is_open else _too_early
+        self.send: Callable[[bytes | memoryview], int] = sock.send if is_plaintext else _reject_early_send
         self.recv: Callable[[int], bytes] = sock.recv
-        self.end: Callable[[], None] = partial(sock.shutdown, socket.SHUT_WR)
+        self.shutdown_write: Callable[[], None] = partial(sock.shutdown, socket.SHUT_WR)
         """Nothing more is sent. Raises OSError."""
 
-    async def begin(
+    async def negotiate(
         self, context: ssl.SSLContext | None, size: int, spend: Callable[[float], object] = lambda _seconds: None
     ) -> bytes:
         """What the client says first, which has arrived: at most ``size`` of its text, or what came with the end of
@@ -47,16 +47,16 @@ class SocketTransport:
             ssl.SSLError: the handshake failed, and the client was told so.
             OSError: the client is gone.
         """
-        first = HANDSHAKE if context is None else self.socket.recv(1, socket.MSG_PEEK)
+        first = TLS_HANDSHAKE_BYTE if context is None else self.socket.recv(1, socket.MSG_PEEK)
         if not first:
             raise ConnectionAbortedError("the client disconnected before sending any data")
-        if context is None or first != HANDSHAKE:
+        if context is None or first != TLS_HANDSHAKE_BYTE:
             self.send = self.socket.send
             return self.socket.recv(size)
         tls = TlsSocket(self.socket, context)
-        early = await tls.shake_hands(spend)
+        early = await tls.handshake(spend)
         self.is_secure = True
-        self.send, self.recv, self.end = tls.send, tls.recv, tls.end
+        self.send, self.recv, self.shutdown_write = tls.send, tls.recv, tls.shutdown
         return early
 
     def close(self) -> None:
@@ -82,5 +82,5 @@ class SocketTransport:
                 await trio.lowlevel.wait_writable(self.socket)
 
 
-def _too_early(_data: bytes | memoryview) -> int:
+def _reject_early_send(_data: bytes | memoryview) -> int:
     raise ConnectionAbortedError("cannot send before the TLS handshake has finished")

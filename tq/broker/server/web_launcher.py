@@ -23,16 +23,16 @@ import trio
 
 from tq.auth.logins import CLUSTER_DIGITS
 from tq.broker.server import addresses
-from tq.config import HTTP_AUTO, Config, is_loopback, parse_address, split
+from tq.config import HTTP_AUTO, Config, is_loopback, parse_address, split_commas
 from tq.errors import ConfigError
 
-IDLE_S: Final = 600
-AGAIN_S: Final = 10.0
+IDLE_TIMEOUT_S: Final = 600
+RESTART_DELAY_S: Final = 10.0
 """After a child that failed."""
-STOP_S: Final = 2.0
+STOP_TIMEOUT_S: Final = 2.0
 
 
-class Page:
+class WebLauncher:
     """
     Attributes:
         address: where browsers find it; None: there is none.
@@ -44,9 +44,9 @@ class Page:
         ConfigError: the address that was asked for cannot be used."""
         self.listeners: list[socket] = []
         self.address: str | None = None
-        self.state = "disabled (http.listen is empty)"
+        self.description = "disabled (http.listen is empty)"
         self._config = config
-        self._broker = broker_address(config) if near is None else f"unix:{near}"
+        self._broker_address = broker_address(config) if near is None else f"unix:{near}"
         self._cluster_id = cluster_id
         self._log = log
         if config.grpc.listen:
@@ -59,11 +59,11 @@ class Page:
         except ConfigError:
             if listen != HTTP_AUTO:
                 raise
-            self.state = f"disabled because {config.http.address} is in use (set http.listen)"
+            self.description = f"disabled because {config.http.address} is in use (set http.listen)"
             return
-        has_tls = bool(self._certificate("http.listen", config.http.address))
+        has_tls = bool(self._certificate_for("http.listen", config.http.address))
         self.address = f"http{'s' if has_tls else ''}://{config.http.address}"
-        self.state = self.address
+        self.description = self.address
 
     def close(self) -> None:
         for listener in self.listeners:
@@ -76,23 +76,23 @@ class Page:
             return
         while True:
             if not has_grpc:
-                await self._somebody()
+                await self._wait_for_connection()
             theirs, ours = os.pipe()
             try:
-                why = await self._run(theirs)
+                why = await self._run_child(theirs)
             except OSError as error:  # no memory, no processes: the broker does without its page
                 why = error.strerror
             finally:
                 os.close(ours)
             if why:
                 self._log.warning("web UI process failed", reason=why)
-                await trio.sleep(AGAIN_S)
+                await trio.sleep(RESTART_DELAY_S)
 
-    async def _run(self, pipe: int) -> str | None:
+    async def _run_child(self, pipe: int) -> str | None:
         """One child, to its end. Why it failed. Raises OSError."""
         try:
             process = await trio.lowlevel.open_process(
-                self._command(pipe), stdin=subprocess.DEVNULL, pass_fds=[pipe, *self._numbers()]
+                self._build_command(pipe), stdin=subprocess.DEVNULL, pass_fds=[pipe, *self._listener_fds()]
             )
         finally:
             os.close(pipe)
@@ -100,12 +100,12 @@ class Page:
             code = await process.wait()
         except trio.Cancelled:
             process.terminate()
-            with trio.move_on_after(STOP_S, shield=True):
+            with trio.move_on_after(STOP_TIMEOUT_S, shield=True):
                 await process.wait()
             raise
         return f"exit code {code}" if code else None
 
-    async def _somebody(self) -> None:
+    async def _wait_for_connection(self) -> None:
         """Until there is a connection to accept, which is the child's to do."""
         async with trio.open_nursery() as nursery:
 
@@ -116,39 +116,39 @@ class Page:
             for listener in self.listeners:
                 nursery.start_soon(wait, listener)
 
-    def _numbers(self) -> list[int]:
+    def _listener_fds(self) -> list[int]:
         return [listener.fileno() for listener in self.listeners]
 
-    def _command(self, pipe: int) -> list[str]:
+    def _build_command(self, pipe: int) -> list[str]:
         config = self._config
         command = [
-            sys.executable, "-P", "-m", "tq", "web", "--brokers", self._broker, "--parent", str(pipe), "--listen", "",
+            sys.executable, "-P", "-m", "tq", "web", "--brokers", self._broker_address, "--parent", str(pipe), "--listen", "",
             "--log-level", config.log.level, "--log-format", config.log.format,
         ]  # fmt: skip
-        for number in self._numbers():
+        for number in self._listener_fds():
             command += ["--inherited", str(number)]
         http = config.http
         for option, given in (("--host", http.hosts), ("--origin", http.origins), ("--proxy", http.proxies)):
-            for one in split(given):
+            for one in split_commas(given):
                 command += [option, one]
         for option, text in (("--path-prefix", http.path_prefix), ("--log-url", http.log_url)):
             if text:
                 command += [option, text]
         if id := self._cluster_id():
             command += ["--cluster", id.hex()[:CLUSTER_DIGITS]]
-        if self._broker.startswith("tqs://") and not config.tls.client_cert_file:
+        if self._broker_address.startswith("tqs://") and not config.tls.client_cert_file:
             command += ["--ca-file", config.tls.ca_file]
-        if self.listeners and (pair := self._certificate("http.listen", config.http.address)):
+        if self.listeners and (pair := self._certificate_for("http.listen", config.http.address)):
             command += ["--cert-file", pair[0], "--key-file", pair[1]]
         if not config.grpc.listen:
-            return [*command, "--idle", str(IDLE_S)]
-        if pair := self._certificate("grpc.listen", config.grpc.listen):
+            return [*command, "--idle", str(IDLE_TIMEOUT_S)]
+        if pair := self._certificate_for("grpc.listen", config.grpc.listen):
             command += ["--grpc-cert-file", pair[0], "--grpc-key-file", pair[1]]
         return [*command, "--grpc", config.grpc.listen]
 
-    def _certificate(self, field: str, address: str) -> tuple[str, str] | None:
+    def _certificate_for(self, field: str, address: str) -> tuple[str, str] | None:
         """Where others can come, over TLS, if there is a certificate for clients."""
-        cert, key = self._config.tls.client_pair
+        cert, key = self._config.tls.client_cert_and_key
         return (cert, key) if cert and addresses.is_exposed(field, address) else None
 
 
@@ -166,7 +166,7 @@ def _check_grpc(address: str) -> None:
 def broker_address(config: Config) -> str:
     """At which the child finds this node where it cannot come by the file system. Over TLS it is what clients
     dial: that name is in its certificate."""
-    if config.takes_tls:
-        return f"tqs://{config.dialed_address or config.node.listen}"
+    if config.accepts_client_tls:
+        return f"tqs://{config.connectable_address or config.node.listen}"
     _host, port = parse_address("node.listen", config.node.listen)
     return config.node.listen if is_loopback(config.node.listen) else f"127.0.0.1:{port}"

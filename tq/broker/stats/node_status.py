@@ -8,9 +8,9 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
-from tq.broker.authn.authentication import Authentication
-from tq.broker.authn.key_expiry import KeyWatch
-from tq.broker.cluster.remote_nodes import OtherNodes
+from tq.broker.authn.authentication import Authenticator
+from tq.broker.authn.key_expiry import KeyExpiryMonitor
+from tq.broker.cluster.remote_nodes import RemoteNodes
 from tq.broker.core.connection import Connection
 from tq.broker.core.context import NodeContext
 from tq.broker.leader.leadership import Leadership
@@ -19,21 +19,21 @@ from tq.broker.stats.counters import Counters
 from tq.config import PeerEntry
 from tq.errors import Unsupported
 from tq.model.cron import tzdata_version
-from tq.model.enums import NODE_KEYS, NodeStanding
+from tq.model.enums import NODE_KEYS, MemberState
 from tq.protocol import messages as m
 from tq.protocol.peer import ALONE
 from tq.statemachine.commands import Remember
 from tq.version import VERSION
 
 Report = dict[str, Any]
-SILENT: Final = "it did not respond in time"
-COPIES: Final = "copies"
+NO_RESPONSE: Final = "it did not respond in time"
+REPLICATION_FIELD: Final = "copies"
 """In what a leader reports of itself: of other nodes, so it is shown with them."""
 _SCALARS = frozenset({int, float, str, bytes, bool, type(None)})
 
 
 @attrs.define(eq=False, slots=False)
-class Status:
+class StatusReporter:
     """What one node says of itself.
 
     Attributes:
@@ -44,50 +44,50 @@ class Status:
 
     _context: NodeContext
     _replica: Replica
-    _others: OtherNodes
+    _remote_nodes: RemoteNodes
     _leadership: Leadership
     _counters: Counters
-    _authentication: Authentication
-    _key_watch: KeyWatch
+    _authenticator: Authenticator
+    _key_expiry: KeyExpiryMonitor
     _connections: Collection[Connection]
     _started_ms: int = attrs.field(init=False)  # monotonic
     peer_statistics: Callable[[], dict[str, dict[str, Any]]] = dict
-    door_statistics: Callable[[], dict[str, Any]] = dict
-    reports: dict[str, Report] = attrs.field(factory=dict)
+    listener_status: Callable[[], dict[str, Any]] = dict
+    peer_reports: dict[str, Report] = attrs.field(factory=dict)
 
     @_started_ms.default
     def _now_ms(self) -> int:
         return self._context.clock.monotonic_ms()
 
-    def hello(self, rid: int) -> m.HelloReply:
+    def hello_reply(self, rid: int) -> m.HelloReply:
         context = self._context
-        alone = [ALONE] if context.node.voting.alone else []
+        alone = [ALONE] if context.node.membership.is_only_voter else []
         return m.HelloReply(
             rid,
             m.PROTOCOL_VERSION,
-            ["events", "bulk", "explain", "queues", "slots", "last_lines", *self._later_features(), *alone],
-            BOUNDS,
+            ["events", "bulk", "explain", "queues", "slots", "last_lines", *self._version_gated_features(), *alone],
+            HELLO_LIMITS,
             context.config.retention.tombstone_keep_ms,
             context.cluster_id,
             context.id,
-            context.routing.leader_address,
+            context.router.leader_address,
             f"tq/{VERSION}",
             self._replica.log_time.now_ms(),
         )
 
-    def _later_features(self) -> list[str]:
+    def _version_gated_features(self) -> list[str]:
         """What needs a newer version on all nodes. One that has not said its own yet may well have it."""
-        return [] if isinstance(self._others.formats.refusal(Remember.SINCE), Unsupported) else ["steps"]
+        return [] if isinstance(self._remote_nodes.format_gate.format_error(Remember.SINCE), Unsupported) else ["steps"]
 
-    def numbers(self) -> Report:
+    def node_stats(self) -> Report:
         """For people and for metrics, but for what there is of each queue; all since this node started, or of now."""
         context, replica, leadership, counters = self._context, self._replica, self._leadership, self._counters
         return {
             "node": context.id,
             "version": VERSION,
             "uptime_ms": context.clock.monotonic_ms() - self._started_ms,
-            "tasks": replica.applier.machine.tasks,
-            "names": replica.applier.machine.names,
+            "tasks": replica.applier.machine.task_counts,
+            "names": replica.applier.machine.name_counts,
             "workers": len(leadership.leases.sessions),
             "leases": len(leadership.leases),
             "claims_parked": len(leadership.claims),
@@ -97,28 +97,28 @@ class Status:
             "requests": counters.requests,
             "leases_expired": counters.leases_expired,
             "stale_results": counters.stale_results,
-            "submit_seconds": counters.submits.as_dict(),
-            "claim_wait_seconds": leadership.claims.waited.as_dict(),
+            "submit_seconds": counters.submit_latency.as_dict(),
+            "claim_wait_seconds": leadership.claims.wait_times.as_dict(),
             "disk_free_bytes": leadership.disk_watch.free_bytes,
             "disk_is_low": leadership.disk_watch.is_low,
-            "clock_offset_ms": self._others.clock_watch.offset_ms,
-            "clock": self._others.clock_watch.state.value,
-            "relay": self._others.relay.statistics(),
+            "clock_offset_ms": self._remote_nodes.clock_skew.offset_ms,
+            "clock": self._remote_nodes.clock_skew.state.value,
+            "relay": self._remote_nodes.relay.statistics(),
             "peers": self.peer_statistics(),
-            "doors": self.door_statistics(),
-            "keys": self._key_watch.numbers(),
+            "doors": self.listener_status(),
+            "keys": self._key_expiry.statistics(),
             "proposer": attrs.asdict(leadership.proposer.statistics()),
             "applier": attrs.asdict(replica.applier.statistics()),
             "snapshots": replica.snapshots.statistics(),
-            "raft": _plain(attrs.asdict(context.node.statistics())),
-            "store": _plain(attrs.asdict(context.store.statistics())),
+            "raft": _to_plain(attrs.asdict(context.node.statistics())),
+            "store": _to_plain(attrs.asdict(context.store.statistics())),
         }
 
-    def of_node(self) -> Report:
+    def node_status(self) -> Report:
         """For whoever asks for the cluster."""
         context, replica, disk_watch = self._context, self._replica, self._leadership.disk_watch
-        node, cluster, doors = context.node, context.config.cluster, self.door_statistics()
-        raft = _plain(attrs.asdict(node.statistics()))
+        node, cluster, doors = context.node, context.config.cluster, self.listener_status()
+        raft = _to_plain(attrs.asdict(node.statistics()))
         return {
             "id": context.id,
             "address": context.config.client_address,
@@ -128,64 +128,64 @@ class Status:
             "leader": node.leader_id,
             "last": node.last_index,
             "last_term": node.journal.last_term,
-            "commit": node.committed.index,
+            "commit": node.commit_queue.commit_index,
             "applied": replica.applier.applied_index,
             "checkpointed": context.store.checkpointed_index,
-            "serving": context.routing.is_serving,
+            "serving": context.router.is_serving,
             "disk_free_bytes": disk_watch.free_bytes,
             "disk_is_low": disk_watch.is_low,
             "disk_full_in_ms": disk_watch.full_in_ms,
             "sync_p99_ms": raft["sync_p99_ms"],
             "wall_ms": context.clock.wall_ms(),
-            "clock_offset_ms": self._others.clock_watch.offset_ms,
-            "clock": self._others.clock_watch.state.value,
+            "clock_offset_ms": self._remote_nodes.clock_skew.offset_ms,
+            "clock": self._remote_nodes.clock_skew.state.value,
             "log_time_ahead_ms": replica.log_time.ahead_ms(),
             "uptime_ms": context.clock.monotonic_ms() - self._started_ms,
             "version": VERSION,
             "revision": doors.get("revision"),
             "tzdata": tzdata_version(),
             "page": doors.get("page"),
-            "certificate_ends_ms": _first_end(doors.get("certificate_ends_s", {})),
-            "warnings": [*doors.get("warnings", []), *self._key_watch.warnings()],
-            "clients_without_key": self._authentication.without_key,
-            "without_leader_ms": context.routing.without_leader_ms,
+            "certificate_ends_ms": _earliest_expiry_ms(doors.get("certificate_ends_s", {})),
+            "warnings": [*doors.get("warnings", []), *self._key_expiry.warnings()],
+            "clients_without_key": self._authenticator.keyless_client_count,
+            "without_leader_ms": context.router.without_leader_ms,
             "peers": self.peer_statistics(),
-            "snapshot": replica.snapshots.state(),
-            "snapshot_refused": node.incoming.refusal,
+            "snapshot": replica.snapshots.activity(),
+            "snapshot_refused": node.incoming_snapshot.rejection,
             "raft": raft,
             "listed": sorted(peer.id for peer in cluster.peers) if cluster.join == "false" else [],
-            COPIES: self._leadership.copies.by_node(),
-            "newcomers": self._leadership.adding.waiting_room.status(),
+            REPLICATION_FIELD: self._leadership.replication_progress.by_node(),
+            "newcomers": self._leadership.membership.join_requests.status(),
         }
 
-    def gather(self, done: Callable[[Report], None]) -> None:
+    def collect_cluster_status(self, done: Callable[[Report], None]) -> None:
         """Ask all nodes; ``done`` gets the whole, with those that did not answer shown as such."""
-        self._others.gather.ask(lambda others: done(self.of_cluster(others)))
+        self._remote_nodes.status_fanout.request_status(lambda others: done(self.cluster_status(others)))
 
-    def latest(self) -> Report | None:
+    def cached_cluster_status(self) -> Report | None:
         """The whole, without asking: the others are asked every few seconds for
         their clocks. None: some of them not yet."""
-        reachable = [peer for peer in self._context.others if peer in self._context.routing.reachable]
-        if not self.reports.keys() >= set(reachable):
+        reachable = [peer for peer in self._context.peer_ids if peer in self._context.router.reachable]
+        if not self.peer_reports.keys() >= set(reachable):
             return None
-        return self.of_cluster({peer: dict(self.reports[peer]) for peer in reachable})
+        return self.cluster_status({peer: dict(self.peer_reports[peer]) for peer in reachable})
 
-    def of_cluster(self, others: Mapping[str, Report | None]) -> Report:
+    def cluster_status(self, others: Mapping[str, Report | None]) -> Report:
         """``others``: what they said of themselves."""
         context = self._context
-        me, nodes = context.id, context.routing.roster.nodes
-        reports = {**others, me: self.of_node()}
+        me, nodes = context.id, context.router.address_book.nodes
+        reports = {**others, me: self.node_status()}
         return cluster_view(
-            context.cluster_id, context.config.cluster.name, me, nodes, reports, self.peer_statistics(), context.node.voting.voters,
-            context.node.voting.standings(),
+            context.cluster_id, context.config.cluster.name, me, nodes, reports, self.peer_statistics(), context.node.membership.voters,
+            context.node.membership.get_statuses(),
         )  # fmt: skip
 
 
-def _first_end(ends_s: Mapping[str, float]) -> int | None:
+def _earliest_expiry_ms(ends_s: Mapping[str, float]) -> int | None:
     return round(min(ends_s.values()) * 1000) if ends_s else None
 
 
-BOUNDS = {
+HELLO_LIMITS = {
     "payload_bytes_max": limits.PAYLOAD_BYTES_MAX,
     "result_bytes_max": limits.RESULT_BYTES_MAX,
     "checkpoint_bytes_max": limits.CHECKPOINT_BYTES_MAX,
@@ -206,7 +206,7 @@ def cluster_view(
     me: str,
     peers: Sequence[PeerEntry],
     reports: Mapping[str, Report | None],
-    ways: Mapping[str, Mapping[str, Any]],
+    peer_states: Mapping[str, Mapping[str, Any]],
     voters: Collection[str] = (),
     standings: Mapping[str, str] | None = None,
 ) -> Report:
@@ -223,21 +223,21 @@ def cluster_view(
     leader has committed and this node has not applied. ``copy``: how far one is that does not keep up, as the leader
     has it. ``may_lose``: so many more nodes may stop and the rest still accepts work; 0 without a leader, too.
     """
-    nodes = [reports.get(peer.id) or _silent(peer, ways.get(peer.id, {})) for peer in peers]
+    nodes = [reports.get(peer.id) or _unreachable_node(peer, peer_states.get(peer.id, {})) for peer in peers]
     if me not in [node["id"] for node in nodes]:
         nodes.append(reports[me] or {})
     nodes.sort(key=lambda node: str(node["id"]))
-    leader = _leader(nodes)
+    leader = _find_leader(nodes)
     commit = max((node["commit"] for node in nodes if node["reachable"]), default=0)
-    copies = (leader or {}).get(COPIES) or {}
+    copies = (leader or {}).get(REPLICATION_FIELD) or {}
     following = 0
     for node in nodes:
-        is_lost = not node["reachable"] and node["reason"] != SILENT
+        is_lost = not node["reachable"] and node["reason"] != NO_RESPONSE
         node["copy"] = None if is_lost else copies.get(node["id"])
         if node["copy"] and not node["reachable"]:
             node["reason"] = "its connection is busy while it catches up with the leader"
         if standings:
-            node["standing"] = str(standings.get(node["id"], NodeStanding.REMOVED))
+            node["standing"] = str(standings.get(node["id"], MemberState.REMOVED))
         if voters and node["id"] not in voters:
             node["joining"] = True
         if node["reachable"]:
@@ -262,7 +262,7 @@ def waiting_view(name: str, me: Report, peers: Sequence[PeerEntry], ways: Mappin
     nodes = [
         me
         if peer.id == me["id"]
-        else _silent(peer, ways.get(peer.id, {}), "this node does not belong to a cluster yet")
+        else _unreachable_node(peer, ways.get(peer.id, {}), "this node does not belong to a cluster yet")
         for peer in peers
     ]
     nodes.sort(key=lambda node: str(node["id"]))
@@ -271,7 +271,7 @@ def waiting_view(name: str, me: Report, peers: Sequence[PeerEntry], ways: Mappin
 
 
 def _with_all_keys(node: Report) -> Report:
-    return dict.fromkeys(NODE_KEYS) | {key: value for key, value in node.items() if key != COPIES}
+    return dict.fromkeys(NODE_KEYS) | {key: value for key, value in node.items() if key != REPLICATION_FIELD}
 
 
 def waiting_node(
@@ -298,22 +298,22 @@ def waiting_node(
     }
 
 
-def _leader(nodes: Sequence[Report]) -> Report | None:
+def _find_leader(nodes: Sequence[Report]) -> Report | None:
     """The one that leads the highest term; an older leader that was cut off may not know yet."""
     leaders = [node for node in nodes if node["reachable"] and node["role"] == "leader"]
     return max(leaders, key=lambda node: int(node["term"]), default=None)
 
 
-def _silent(peer: PeerEntry, way: Mapping[str, Any], otherwise: str = SILENT) -> Report:
+def _unreachable_node(peer: PeerEntry, way: Mapping[str, Any], otherwise: str = NO_RESPONSE) -> Report:
     reason = way.get("refused") or way.get("reason") or otherwise
     return {"id": peer.id, "address": peer.client, "reachable": False, "reason": reason}
 
 
-def _plain(values: dict[str, Any]) -> dict[str, Any]:
+def _to_plain(values: dict[str, Any]) -> dict[str, Any]:
     """Enums and odd keys to text, for CBOR and JSON."""
     return {
         str(key): value if isinstance(value, (int, float, str, bytes, type(None))) and type(value) in _SCALARS
-        else _plain(value) if isinstance(value, dict)
+        else _to_plain(value) if isinstance(value, dict)
         else getattr(value, "name", str(value))
         for key, value in values.items()
     }  # fmt: skip

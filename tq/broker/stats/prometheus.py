@@ -7,38 +7,38 @@ from typing import Any, Final
 
 import attrs
 
-from tq.auth.permissions import ALL_QUEUES, Queues
+from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.broker.leader.leadership import Leadership
 from tq.broker.stats.counters import Statistics
-from tq.broker.stats.node_status import Report, Status
-from tq.broker.stats.queue_summary import Look, Row
-from tq.observability.diagnostics import CODES, search
+from tq.broker.stats.node_status import Report, StatusReporter
+from tq.broker.stats.queue_summary import QueueSummary, Row
+from tq.observability.diagnostics import CODES, scan_problems
 from tq.observability.metrics import render
 
-PIECE_QUEUES: Final = 200
+QUEUES_PER_CHUNK: Final = 200
 
 
-def scrape(
-    statistics: Statistics, status: Status, leadership: Leadership, seen: Queues = ALL_QUEUES
+def render_metrics(
+    statistics: Statistics, status: StatusReporter, leadership: Leadership, seen: QueueScope = ALL_QUEUES
 ) -> Generator[None, None, bytes]:
     """Yields after each piece of work. seen: the queues that there are for who asks. Who does not see all of them gets
     nothing of the node: what it has counted is of all."""
-    look = yield from statistics.summary.look()
-    cluster = status.latest()
-    problems = yield from _problems(cluster, leadership, look, seen)
+    look = yield from statistics.queue_summary.get()
+    cluster = status.cached_cluster_status()
+    problems = yield from _count_problems(cluster, leadership, look, seen)
     if problems.get("removed"):  # the queue and task counts of a removed node never change again
         return (yield from render(None, [], [], dict.fromkeys(CODES, 0) | {"removed": 1}, None))
     may_fail = None if cluster is None else cluster["may_lose"]
     events, queues = statistics.counters.pages(), look.pages()
-    if seen.are_all:
-        return (yield from render(status.numbers(), events, queues, problems, may_fail))
+    if seen.is_unrestricted:
+        return (yield from render(status.node_stats(), events, queues, problems, may_fail))
     of_events = ([row for row in page if str(row[0]) in seen] for page in events)
     of_queues = ([row for row in page if row["name"] in seen] for page in queues)
     return (yield from render(None, of_events, of_queues, problems, may_fail))
 
 
-def _problems(
-    cluster: Report | None, leadership: Leadership, look: Look, seen: Queues
+def _count_problems(
+    cluster: Report | None, leadership: Leadership, look: QueueSummary, seen: QueueScope
 ) -> Generator[None, None, Mapping[str, int]]:
     """How many there are, by code; empty: it cannot be told yet. Only the leader knows the workers."""
     if cluster is None:
@@ -49,10 +49,12 @@ def _problems(
     )
     found = dict.fromkeys(CODES, 0)
     looked_at = 0
-    for problem in search(cluster, (_queue(row) for row in look.rows if row["name"] in seen), workers, None):
+    for problem in scan_problems(
+        cluster, (_queue_from_row(row) for row in look.rows if row["name"] in seen), workers, None
+    ):
         if problem is not None:
             found[problem.code] += 1
-        elif (looked_at := looked_at + 1) % PIECE_QUEUES == 0:
+        elif (looked_at := looked_at + 1) % QUEUES_PER_CHUNK == 0:
             yield
     return found
 
@@ -91,7 +93,7 @@ class _Queue:
     settings: _Settings
 
 
-def _queue(row: Row) -> _Queue:
+def _queue_from_row(row: Row) -> _Queue:
     """As clients have it."""
     ready, since_ms, settings = sum(row["pending"].values()), row["oldest_ready_ms"], row["settings"]
     paused = settings["paused"]

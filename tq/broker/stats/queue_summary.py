@@ -17,20 +17,20 @@ from sortedcontainers import SortedDict
 
 from tq.broker.replica.replica import Replica
 from tq.model import cbor
-from tq.statemachine.apply import Machine
+from tq.statemachine.apply import StateMachine
 from tq.statemachine.views import queries
 from tq.system import Clock
 
-KEEP_MS: Final = 1_000
-FEW: Final = 50
-PIECE_ROWS: Final = 500
+CACHE_MS: Final = 1_000
+IMMEDIATE_REFRESH_QUEUES_MAX: Final = 50
+ROWS_PER_CHUNK: Final = 500
 PAGE_ROWS: Final = 100
 
 Row = dict[str, Any]
 
 
 @attrs.frozen
-class Look:
+class QueueSummary:
     """All queues, by name.
 
     Attributes:
@@ -39,12 +39,12 @@ class Look:
         rows: as in ``queries.queue_pages``. data: the same as CBOR.
     """
 
-    number: int
-    since: int
-    at_ms: int
+    generation: int
+    start_index: int
+    created_ms: int
     index: int
     rows: Sequence[Row]
-    data: Sequence[bytes]
+    encoded_rows: Sequence[bytes]
 
     def pages(self) -> Iterator[Sequence[Row]]:
         """The rows, so many at a time that a few dozen lines can be written of each."""
@@ -52,53 +52,56 @@ class Look:
             yield self.rows[start : start + PAGE_ROWS]
 
 
-class Summary:
+class QueueSummaryCache:
     def __init__(self, replica: Replica, clock: Clock) -> None:
         self._applier = replica.applier
         self._log_time = replica.log_time
         self._clock = clock
-        self._machine: Machine | None = None
+        self._machine: StateMachine | None = None
         self._touched = set[int]()
         self._names: dict[int, str] = {}
         self._queues: SortedDict = SortedDict()  # by name: the row, and its CBOR, of age 0
-        self._begun = 0
-        self._look = Look(0, -1, 0, -1, (), ())
-        self._making: Iterator[None] | None = None
+        self._generation = 0
+        self._summary = QueueSummary(0, -1, 0, -1, (), ())
+        self._refresh_job: Iterator[None] | None = None
 
-    def look(self, min_index: int = 0) -> Generator[None, None, Look]:
+    def get(self, min_index: int = 0) -> Generator[None, None, QueueSummary]:
         """Yields after each piece of work. ``min_index``: applied here already."""
-        before = self._begun
-        while self._making is not None or (self._look.number <= before and self._is_old(min_index)):
-            if self._making is None:
-                self._making = self._make()
+        before = self._generation
+        while self._refresh_job is not None or (self._summary.generation <= before and self._is_stale(min_index)):
+            if self._refresh_job is None:
+                self._refresh_job = self._refresh()
             try:
-                next(self._making)
+                next(self._refresh_job)
             except StopIteration:
-                self._making = None
+                self._refresh_job = None
             else:
                 yield
-        return self._look
+        return self._summary
 
-    def _is_old(self, min_index: int) -> bool:
-        look = self._look
-        if look.since < min_index or self._clock.monotonic_ms() - look.at_ms >= KEEP_MS:
+    def _is_stale(self, min_index: int) -> bool:
+        look = self._summary
+        if look.start_index < min_index or self._clock.monotonic_ms() - look.created_ms >= CACHE_MS:
             return True
-        return look.since < self._applier.applied_index and len(self._take_touched()) <= FEW
+        return (
+            look.start_index < self._applier.applied_index
+            and len(self._collect_touched()) <= IMMEDIATE_REFRESH_QUEUES_MAX
+        )
 
-    def _take_touched(self) -> set[int]:
+    def _collect_touched(self) -> set[int]:
         machine = self._applier.machine
         if machine is not self._machine:  # it begins with another state, so all of it was touched
             self._machine = machine
             self._touched.clear()
             self._names.clear()
             self._queues.clear()
-        self._touched |= machine.take_touched()
+        self._touched |= machine.take_changed_queues()
         return self._touched
 
-    def _make(self) -> Iterator[None]:
-        self._begun += 1
-        number, since, at_ms = self._begun, self._applier.applied_index, self._clock.monotonic_ms()
-        touched = sorted(self._take_touched())
+    def _refresh(self) -> Iterator[None]:
+        self._generation += 1
+        number, since, at_ms = self._generation, self._applier.applied_index, self._clock.monotonic_ms()
+        touched = sorted(self._collect_touched())
         self._touched.clear()
         machine = self._machine
         for gone in touched:
@@ -118,9 +121,9 @@ class Summary:
             if since_ms is not None:
                 age_ms = max(0, now_ms - since_ms)
                 row = {**row, "oldest_ready_age_ms": age_ms}
-                encoded = encoded[:-1] + cbor.dumps_whole(age_ms)  # it stands last, and a 0 is one byte
+                encoded = encoded[:-1] + cbor.dumps_uint(age_ms)  # it stands last, and a 0 is one byte
             rows.append(row)
             data.append(encoded)
-            if len(rows) % PIECE_ROWS == 0:
+            if len(rows) % ROWS_PER_CHUNK == 0:
                 yield
-        self._look = Look(number, since, at_ms, index, rows, data)
+        self._summary = QueueSummary(number, since, at_ms, index, rows, data)

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Any, Final
 
 from tq.model.enums import EventKind
-from tq.statemachine.event_batch import Run
+from tq.statemachine.event_batch import EventRun
 from tq.statemachine.tasks import task as t
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -25,62 +25,62 @@ TYPES_MAX: Final = 100
 SAMPLES: Final = 20
 STEP_MS: Final = 300_000
 STEPS: Final = 12
-FINE: Final = 4
+BUCKETS_PER_DOUBLING: Final = 4
 """So many durations are told apart before they double."""
-SLOW: Final = 0.95
+SLOW_QUANTILE: Final = 0.95
 
 _COMPLETED: Final = int(EventKind.COMPLETED)
 
-Kind = tuple[int, int]
+QueueAndType = tuple[int, int]
 """Numbers of queue and type."""
-Steps = dict[int, dict[int, int]]
+StepHistograms = dict[int, dict[int, int]]
 """By step: how many took how long, by ``_place``."""
 
 
 class RunTimes:
     def __init__(self) -> None:
-        self._fresh: dict[Kind, list[bytes]] = {}
-        self._steps: dict[Kind, Steps] = {}
+        self._sampled_ids: dict[QueueAndType, list[bytes]] = {}
+        self._steps: dict[QueueAndType, StepHistograms] = {}
 
-    def applied(self, runs: Sequence[Run]) -> None:
+    def sample(self, runs: Sequence[EventRun]) -> None:
         for kind, queue, type_, _extra, ids, _fences in runs:
             if kind == _COMPLETED:
-                fresh = self._fresh.get((queue, type_))
+                fresh = self._sampled_ids.get((queue, type_))
                 if fresh is None:
-                    if len(self._fresh) == TYPES_MAX:
+                    if len(self._sampled_ids) == TYPES_MAX:
                         continue
-                    fresh = self._fresh[queue, type_] = []
+                    fresh = self._sampled_ids[queue, type_] = []
                 if len(fresh) < SAMPLES:
                     fresh.extend(islice(ids, SAMPLES - len(fresh)))
 
-    def look(self, txn: Callable[[], ReadTxn]) -> Iterator[None]:
+    def measure_samples(self, txn: Callable[[], ReadTxn]) -> Iterator[None]:
         """Look up what was noted. Yields after each type."""
-        while self._fresh:
-            kind, ids = self._fresh.popitem()
+        while self._sampled_ids:
+            kind, ids = self._sampled_ids.popitem()
             for id in ids:
                 raw = txn().get(Table.TASKS, id)
                 task = None if raw is None else t.unpack(id, raw)
-                if task is not None and task.started and task.ended >= task.started:
-                    self._add(kind, task.ended // STEP_MS, task.ended - task.started)
+                if task is not None and task.started_ms and task.ended_ms >= task.started_ms:
+                    self._add(kind, task.ended_ms // STEP_MS, task.ended_ms - task.started_ms)
             yield
 
-    def _add(self, kind: Kind, step: int, took_ms: int) -> None:
+    def _add(self, kind: QueueAndType, step: int, took_ms: int) -> None:
         steps = self._steps.get(kind)
         if steps is None:
             if len(self._steps) == TYPES_MAX:
                 del self._steps[min(self._steps, key=lambda other: max(self._steps[other]))]
             steps = self._steps[kind] = {}
         counts = steps.setdefault(step, {})
-        counts[_place(took_ms)] = counts.get(_place(took_ms), 0) + 1
+        counts[_bucket_of(took_ms)] = counts.get(_bucket_of(took_ms), 0) + 1
         if len(steps) > STEPS:
             del steps[min(steps)]
 
-    def begin_anew(self) -> None:
+    def on_state_replaced(self) -> None:
         """The state was replaced, and numbers may mean others."""
-        self._fresh.clear()
+        self._sampled_ids.clear()
         self._steps.clear()
 
-    def known(self, name: Callable[[Kind], tuple[str, str]]) -> list[list[Any]]:
+    def export(self, name: Callable[[QueueAndType], tuple[str, str]]) -> list[list[Any]]:
         """``[queue, type, [[step, [[place, count], …]], …]]`` each, for other nodes, too: messages have no maps by
         number. name: of queue and type."""
         return [
@@ -89,9 +89,9 @@ class RunTimes:
         ]
 
 
-def joined(nodes: Sequence[Mapping[str, Any]], now_ms: int) -> list[dict[str, Any]]:
+def merge_run_times(nodes: Sequence[Mapping[str, Any]], now_ms: int) -> list[dict[str, Any]]:
     """What several nodes know, by queue and type. Those of older versions know nothing."""
-    found: dict[tuple[str, str], Steps] = {}
+    found: dict[tuple[str, str], StepHistograms] = {}
     last = now_ms // STEP_MS
     for node in nodes:
         for queue, type_, steps in node.get("run_times", ()):
@@ -100,16 +100,16 @@ def joined(nodes: Sequence[Mapping[str, Any]], now_ms: int) -> list[dict[str, An
                 counts = dict(pairs)
                 if last - STEPS < step <= last and sum(counts.values()) > sum(known.get(step, {}).values()):
                     known[step] = counts
-    return [_row(*kind, found[kind], last) for kind in sorted(found) if found[kind]]
+    return [_summarize(*kind, found[kind], last) for kind in sorted(found) if found[kind]]
 
 
-def _row(queue: str, type_: str, steps: Steps, last: int) -> dict[str, Any]:
+def _summarize(queue: str, type_: str, steps: StepHistograms, last: int) -> dict[str, Any]:
     whole: Counter[int] = Counter()
     for counts in steps.values():
         whole.update(counts)
     trend = [_quantile(steps[step], 0.5) if step in steps else None for step in range(last - STEPS + 1, last + 1)]
     return {
-        "queue": queue, "type": type_, "median_ms": _quantile(whole, 0.5), "slow_ms": _quantile(whole, SLOW),
+        "queue": queue, "type": type_, "median_ms": _quantile(whole, 0.5), "slow_ms": _quantile(whole, SLOW_QUANTILE),
         "trend_ms": trend,
     }  # fmt: skip
 
@@ -120,9 +120,9 @@ def _quantile(counts: Mapping[int, int], share: float) -> int:
     for place in sorted(counts):
         left -= counts[place]
         if left <= 0:
-            return round(2 ** ((place - 1) / FINE)) if place else 0
+            return round(2 ** ((place - 1) / BUCKETS_PER_DOUBLING)) if place else 0
     return 0
 
 
-def _place(took_ms: int) -> int:
-    return 0 if took_ms < 1 else 1 + round(math.log2(took_ms) * FINE)
+def _bucket_of(took_ms: int) -> int:
+    return 0 if took_ms < 1 else 1 + round(math.log2(took_ms) * BUCKETS_PER_DOUBLING)

@@ -32,12 +32,12 @@ LEVELS: Final = ((10_000, 360), (60_000, 1_440))
 HOUR, DAY = range(len(LEVELS))
 QUEUES_MAX: Final = 32
 MARKS_MAX: Final = 100
-ALL: Final = -1
+TOTAL: Final = -1
 GAUGE_MAX: Final = (1 << 32) - 1
-LATELY_STEPS: Final = 6
+LAST_MINUTE_STEPS: Final = 6
 """Of the first level, and over: a minute."""
 
-_SERIES_OF: Final = {
+_SERIES_BY_EVENT: Final = {
     int(EventKind.CREATED): 0,
     int(EventKind.COMPLETED): 1,
     int(EventKind.FAILED): 2,
@@ -45,9 +45,9 @@ _SERIES_OF: Final = {
     int(EventKind.CRASHED): 2,
     int(EventKind.DEAD): 3,
 }
-GAUGES: Final = SERIES.index("waiting")
+FIRST_GAUGE: Final = SERIES.index("waiting")
 
-Known = dict[str, Any]
+NodeHistory = dict[str, Any]
 """What one node knows: ``first`` and ``last`` step, ``counts`` of each series between them, ``marks``."""
 
 
@@ -61,26 +61,26 @@ class _Ring:
         self.counts = array("I", bytes(4 * len(SERIES) * steps))
 
 
-class _Level:
+class _Resolution:
     def __init__(self, step_ms: int, steps: int) -> None:
         self.step_ms = step_ms
         self.steps = steps
         self.rings: dict[int, _Ring] = {}
         self.last: int | None = None  # step; None: nothing was applied yet
 
-    def move_to(self, step: int, gauges: array[int]) -> None:
+    def advance_to(self, step: int, gauges: array[int]) -> None:
         """Time is in ``step`` now. Steps in which nothing happened are known to be empty."""
         if self.last is None:
             self.last = step
-            self.rings[ALL] = _Ring(step, self.steps)
-        whole = self.rings[ALL].counts
+            self.rings[TOTAL] = _Ring(step, self.steps)
+        whole = self.rings[TOTAL].counts
         at = self.last % self.steps * len(SERIES)
-        whole[at + GAUGES : at + len(SERIES)] = gauges
+        whole[at + FIRST_GAUGE : at + len(SERIES)] = gauges
         for passed in range(max(self.last + 1, step - self.steps + 1), step + 1):
             at = passed % self.steps * len(SERIES)
             for ring in self.rings.values():
                 ring.counts[at : at + len(SERIES)] = _EMPTY
-            whole[at + GAUGES : at + len(SERIES)] = gauges
+            whole[at + FIRST_GAUGE : at + len(SERIES)] = gauges
         self.last = max(self.last, step)
 
     def add(self, step: int, queue: int, series: int, n: int) -> None:
@@ -88,17 +88,17 @@ class _Level:
         if ring is not None and self.last is not None and step > self.last - self.steps:
             ring.counts[step % self.steps * len(SERIES) + series] += n
 
-    def known_of(self, queue: int) -> Known | None:
+    def history_of(self, queue: int) -> NodeHistory | None:
         ring = self.rings.get(queue)
         return None if ring is None else self._sum(ring.first, [ring])
 
-    def known_of_all(self, queues: Container[int]) -> Known | None:
+    def combined_history(self, queues: Container[int]) -> NodeHistory | None:
         """Of these queues together, as far as they are counted."""
-        whole = self.rings.get(ALL)
-        rings = [ring for queue, ring in self.rings.items() if queue != ALL and queue in queues]
+        whole = self.rings.get(TOTAL)
+        rings = [ring for queue, ring in self.rings.items() if queue != TOTAL and queue in queues]
         return None if whole is None else self._sum(whole.first, rings)
 
-    def _sum(self, first: int, rings: Sequence[_Ring]) -> Known | None:
+    def _sum(self, first: int, rings: Sequence[_Ring]) -> NodeHistory | None:
         if self.last is None:
             return None
         first = max(first, self.last - self.steps + 1)
@@ -112,7 +112,7 @@ class _Level:
         }
 
 
-class Recent:
+class TimeSeries:
     """
     Attributes:
         oldest_ms: for how long the first in line has been ready, as was seen last.
@@ -120,119 +120,119 @@ class Recent:
 
     def __init__(self, waiting: Callable[[], int]) -> None:
         """waiting: how many tasks are pending now."""
-        self._waiting = waiting
+        self._pending_count = waiting
         self.oldest_ms = 0
-        self._levels = [_Level(*level) for level in LEVELS]
-        self._busy: dict[int, int] = {}  # by queue: what it did, half of it forgotten each minute
-        self._fresh: dict[tuple[int, int], int] = {}  # by kind and queue: since ``_since_ms``, and in no ring yet
+        self._levels = [_Resolution(*level) for level in LEVELS]
+        self._activity: dict[int, int] = {}  # by queue: what it did, half of it forgotten each minute
+        self._buffered: dict[tuple[int, int], int] = {}  # by kind and queue: since ``_since_ms``, and in no ring yet
         self._since_ms = self._until_ms = 0  # the step of the first level that goes on
         self._marks: deque[list[Any]] = deque(maxlen=MARKS_MAX)
 
-    def applied(self, time_ms: int, counts: Mapping[tuple[int, int], int]) -> None:
+    def record(self, time_ms: int, counts: Mapping[tuple[int, int], int]) -> None:
         """An entry. ``counts``: of its events, by kind and queue."""
         if time_ms >= self._until_ms:
-            self.passed(time_ms)
-        fresh = self._fresh
+            self.advance_to(time_ms)
+        fresh = self._buffered
         for what, n in counts.items():
-            if what[0] in _SERIES_OF:
+            if what[0] in _SERIES_BY_EVENT:
                 fresh[what] = fresh.get(what, 0) + n
 
-    def passed(self, time_ms: int) -> None:
+    def advance_to(self, time_ms: int) -> None:
         """It is so late now, and all that was decided before is counted."""
         if time_ms < self._until_ms:
             return
-        self._lay_down()
+        self._flush()
         for place, level in enumerate(self._levels):
             step = time_ms // level.step_ms
             if level.last is None or step > level.last:
-                level.move_to(step, self._gauges())
+                level.advance_to(step, self._gauges())
                 if place == DAY:
-                    self._choose_queues(step)
+                    self._replace_least_active(step)
         step_ms = self._levels[HOUR].step_ms
         self._since_ms = time_ms // step_ms * step_ms
         self._until_ms = self._since_ms + step_ms
 
-    def _lay_down(self) -> None:
+    def _flush(self) -> None:
         """Into the rings."""
-        for (kind, queue), n in self._fresh.items():
-            if queue not in self._busy and len(self._levels[HOUR].rings) <= QUEUES_MAX:
-                self._take(queue, 0)
-            self._busy[queue] = self._busy.get(queue, 0) + n
+        for (kind, queue), n in self._buffered.items():
+            if queue not in self._activity and len(self._levels[HOUR].rings) <= QUEUES_MAX:
+                self._track_queue(queue, 0)
+            self._activity[queue] = self._activity.get(queue, 0) + n
             for level in self._levels:
                 step = self._since_ms // level.step_ms
-                level.add(step, ALL, _SERIES_OF[kind], n)
-                level.add(step, queue, _SERIES_OF[kind], n)
-        self._fresh.clear()
+                level.add(step, TOTAL, _SERIES_BY_EVENT[kind], n)
+                level.add(step, queue, _SERIES_BY_EVENT[kind], n)
+        self._buffered.clear()
 
     def _gauges(self) -> array[int]:
-        return array("I", (self._waiting(), min(self.oldest_ms, GAUGE_MAX)))
+        return array("I", (self._pending_count(), min(self.oldest_ms, GAUGE_MAX)))
 
-    def mark(self, time_ms: int, kind: str, **facts: str | int | None) -> None:
+    def add_marker(self, time_ms: int, kind: str, **facts: str | int | None) -> None:
         """Something that explains a bend in the chart."""
         self._marks.append([time_ms, kind, facts])
 
-    def begin_anew(self) -> None:
+    def on_state_replaced(self) -> None:
         """The state was replaced: what led to it is not known here."""
         for level in self._levels:
             level.rings.clear()
             level.last = None
-        self._busy.clear()
-        self._fresh.clear()
+        self._activity.clear()
+        self._buffered.clear()
         self._since_ms = self._until_ms = self.oldest_ms = 0
 
-    def known_of(self, level: int, queue: int) -> Known:
+    def history_of(self, level: int, queue: int) -> NodeHistory:
         """What this node knows."""
-        return self._known(level, lambda known: known.known_of(queue))
+        return self._read(level, lambda known: known.history_of(queue))
 
-    def known_of_all(self, level: int, queues: Container[int]) -> Known:
+    def combined_history(self, level: int, queues: Container[int]) -> NodeHistory:
         """The same of several queues, added up."""
-        return self._known(level, lambda known: known.known_of_all(queues))
+        return self._read(level, lambda known: known.combined_history(queues))
 
-    def _known(self, level: int, of: Callable[[_Level], Known | None]) -> Known:
-        self._lay_down()
+    def _read(self, level: int, of: Callable[[_Resolution], NodeHistory | None]) -> NodeHistory:
+        self._flush()
         if (last := self._levels[level].last) is not None:
-            self._levels[level].move_to(last, self._gauges())
+            self._levels[level].advance_to(last, self._gauges())
         return (of(self._levels[level]) or {}) | {"marks": list(self._marks)}
 
-    def lately(self) -> dict[int, list[int]]:
+    def last_minute_counts(self) -> dict[int, list[int]]:
         """By queue: what came, was completed and failed within the last minute."""
-        self._lay_down()
+        self._flush()
         level = self._levels[HOUR]
         last = level.last
         if last is None:
             return {}
-        steps = [step % level.steps * len(SERIES) for step in range(last - LATELY_STEPS, last)]
+        steps = [step % level.steps * len(SERIES) for step in range(last - LAST_MINUTE_STEPS, last)]
         return {
             queue: [sum(ring.counts[at + series] for at in steps) for series in range(3)]
             for queue, ring in level.rings.items()
-            if queue != ALL
+            if queue != TOTAL
         }
 
-    def _choose_queues(self, step: int) -> None:
+    def _replace_least_active(self, step: int) -> None:
         """Once a minute."""
-        self._busy = {queue: n // 2 for queue, n in self._busy.items() if n > 1}
-        known = self._levels[DAY].rings.keys() - {ALL}
-        others = self._busy.keys() - known
+        self._activity = {queue: n // 2 for queue, n in self._activity.items() if n > 1}
+        known = self._levels[DAY].rings.keys() - {TOTAL}
+        others = self._activity.keys() - known
         if not others:
             return
-        best = max(others, key=lambda queue: (self._busy[queue], -queue))
-        least = min(known, key=lambda queue: (self._busy.get(queue, 0), -queue))
-        if self._busy[best] > self._busy.get(least, 0):
+        best = max(others, key=lambda queue: (self._activity[queue], -queue))
+        least = min(known, key=lambda queue: (self._activity.get(queue, 0), -queue))
+        if self._activity[best] > self._activity.get(least, 0):
             for level in self._levels:
                 del level.rings[least]
-            self._take(best, step)
+            self._track_queue(best, step)
 
-    def _take(self, queue: int, minute: int) -> None:
+    def _track_queue(self, queue: int, minute: int) -> None:
         """Count this queue, too. ``minute``: from the next one on; 0: it is new, so nothing is missing."""
         for level in self._levels:
             first = 0 if minute == 0 else (minute + 1) * LEVELS[DAY][0] // level.step_ms
-            level.rings[queue] = _Ring(max(first, level.rings[ALL].first), level.steps)
+            level.rings[queue] = _Ring(max(first, level.rings[TOTAL].first), level.steps)
 
 
 _EMPTY: Final = array("I", [0] * len(SERIES))
 
 
-def joined(level: int, nodes: Sequence[Known]) -> dict[str, Any]:
+def merge_histories(level: int, nodes: Sequence[NodeHistory]) -> dict[str, Any]:
     """What several nodes know, as one: all count the same entries, so where two know a
     step, the one that is further has more."""
     step_ms, steps = LEVELS[level]
@@ -242,17 +242,17 @@ def joined(level: int, nodes: Sequence[Known]) -> dict[str, Any]:
     series: dict[str, list[int | None]] = {name: [None] * (steps if known else 0) for name in SERIES}
     for one in known:
         for name, counts in zip(SERIES, one["counts"], strict=False):
-            _lay_over(series[name], counts, one["first"] - first)
+            _overlay(series[name], counts, one["first"] - first)
     return {
         "step_ms": step_ms,
         "first_ms": first * step_ms,
         **series,
-        "marks": _marks(nodes, first * step_ms),
-        "lately": _most(nodes),
+        "marks": _merge_marks(nodes, first * step_ms),
+        "lately": _merge_last_minute(nodes),
     }
 
 
-def _most(nodes: Sequence[Known]) -> dict[str, list[int]]:
+def _merge_last_minute(nodes: Sequence[NodeHistory]) -> dict[str, list[int]]:
     """By name of the queue, from those that knew all of the minute."""
     found: dict[str, list[int]] = {}
     for one in nodes:
@@ -261,13 +261,13 @@ def _most(nodes: Sequence[Known]) -> dict[str, list[int]]:
     return found
 
 
-def _lay_over(row: list[int | None], counts: Sequence[int], at: int) -> None:
+def _overlay(row: list[int | None], counts: Sequence[int], at: int) -> None:
     for place, count in enumerate(counts, at):
         if 0 <= place < len(row):
             row[place] = max(row[place] or 0, count)
 
 
-def _marks(nodes: Sequence[Known], since_ms: int) -> list[list[Any]]:
+def _merge_marks(nodes: Sequence[NodeHistory], since_ms: int) -> list[list[Any]]:
     """Each once, though several nodes saw it."""
     seen: dict[str, list[Any]] = {}
     for mark in sorted((mark for one in nodes for mark in one.get("marks", [])), key=lambda mark: mark[0]):

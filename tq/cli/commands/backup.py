@@ -10,20 +10,20 @@ from typing import IO, TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from tq.cli import times
-from tq.cli.base import COMMON, USAGE, Common, Format, connect, fail, reports_errors, world
-from tq.cli.console import close_output, say
+from tq.cli.base import DEFAULT_OPTIONS, EXIT_USAGE, CommonOptions, Format, connect, fail, get_env, reports_errors
+from tq.cli.console import close_output, print_message
 from tq.cli.options import completion
 from tq.cli.output import render
 from tq.errors import BrokerUnavailable, DataDamaged, NotFound, NotLeader, ResourceFailed, Unsupported
-from tq.util.atomic_write import replacing
+from tq.util.atomic_write import open_replacement
 
 if TYPE_CHECKING:
-    from tq.broker.offline.backup_file import Head
+    from tq.broker.offline.backup_file import BackupHeader
 
-STANDARD: Final = Path("-")
-TRIES_MAX: Final = 3
+STANDARD_STREAM: Final = Path("-")
+ATTEMPTS_MAX: Final = 3
 """A broker that stops meanwhile takes its part of the work with it: another one begins anew."""
-LEADER_SECONDS: Final = 5.0
+LEADER_TIMEOUT_S: Final = 5.0
 """How long to wait for a leader to confirm the latest state."""
 
 File = Annotated[
@@ -31,7 +31,7 @@ File = Annotated[
     typer.Argument(
         metavar="FILE",
         help="Path of the backup file. Use - for standard output, or for standard input with --verify.",
-        autocompletion=completion.files,
+        autocompletion=completion.complete_files,
         show_default=False,
     ),
 ]
@@ -51,7 +51,7 @@ def backup(
             "--verify", help="Check that an existing backup is complete and print its details, instead of creating one."
         ),
     ] = False,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Write a consistent backup of all tasks, results and settings to FILE while the cluster keeps running.
 
@@ -61,57 +61,57 @@ def backup(
 
     Example: tq backup tq.backup
     """
-    here = world(context)
+    here = get_env(context)
     if verify:
         head = _verify(file)
-    elif file != STANDARD:
+    elif file != STANDARD_STREAM:
         _check_target(file)
         with connect(context, common) as client:
-            _see_all(client)
-            head = _write(client, here.now, file)
+            _sync_with_leader(client)
+            head = _write_file(client, here.now, file)
     else:
         if here.is_terminal():
-            fail("cannot write a backup to a terminal. Give a file name, or pipe the output into a program", USAGE)
+            fail("cannot write a backup to a terminal. Give a file name, or pipe the output into a program", EXIT_USAGE)
         if common.output is not Format.TABLE:
             fail(
                 "cannot use --output when the backup is written to standard output. Omit --output, or give a file name",
-                USAGE,
+                EXIT_USAGE,
             )
         with connect(context, common) as client:
-            _see_all(client)
-            head = _pipe(client, here.now)
+            _sync_with_leader(client)
+            head = _write_stdout(client, here.now)
     if common.output is Format.TABLE:
-        made = times.moment(head.time_ms / 1000)
-        say(
+        made = times.format_timestamp(head.time_ms / 1000)
+        print_message(
             f"{'verified' if verify else 'wrote'} a backup of cluster {head.name} from {made} (log index "
             f"{head.index}, {head.size:,} bytes)"
         )
     else:
-        render.document(_facts(head), common.output)
+        render.print_document(_header_to_json(head), common.output)
 
 
-def opened(file: Path) -> IO[bytes]:
+def open_backup(file: Path) -> IO[bytes]:
     """To read. Fails with words of its own."""
-    if file == STANDARD:
+    if file == STANDARD_STREAM:
         return sys.stdin.buffer
     try:
         return file.open("rb")
     except OSError as error:
-        fail(f"cannot read {file}: {error.strerror}", USAGE)
+        fail(f"cannot read {file}: {error.strerror}", EXIT_USAGE)
 
 
-def _facts(head: Head) -> dict[str, Any]:
+def _header_to_json(head: BackupHeader) -> dict[str, Any]:
     return {
         "cluster": head.cluster, "name": head.name, "index": head.index, "bytes": head.size, "digest": head.digest.hex(),
         "made_at": head.time_ms / 1000, "version": head.version,
     }  # fmt: skip
 
 
-def _verify(file: Path) -> Head:
-    from tq.broker.offline.backup_file import read_head, read_state
+def _verify(file: Path) -> BackupHeader:
+    from tq.broker.offline.backup_file import read_header, read_state
 
-    with opened(file) as stream:
-        head = read_head(stream)
+    with open_backup(file) as stream:
+        head = read_header(stream)
         for _ in read_state(stream, head):
             pass
     return head
@@ -122,46 +122,47 @@ def _verify(file: Path) -> Head:
 
 def _check_target(file: Path) -> None:
     """Only a backup may be replaced."""
-    from tq.broker.offline.backup_file import read_head
+    from tq.broker.offline.backup_file import read_header
 
     if file.exists():
         if not file.is_file():
-            fail(f"{file} is not a regular file. To write the backup to a pipe, use - as FILE", USAGE)
+            fail(f"{file} is not a regular file. To write the backup to a pipe, use - as FILE", EXIT_USAGE)
         try:
             with file.open("rb") as older:
-                read_head(older)
+                read_header(older)
         except (DataDamaged, OSError):
             fail(
-                f"{file} already exists and is not a backup, so it was not overwritten. Choose another file name", USAGE
+                f"{file} already exists and is not a backup, so it was not overwritten. Choose another file name",
+                EXIT_USAGE,
             )
 
 
-def _write(client: Any, now: Callable[[], float], file: Path) -> Head:
+def _write_file(client: Any, now: Callable[[], float], file: Path) -> BackupHeader:
     """Beside its place, and then there."""
     try:
-        with replacing(file) as target:
-            return _copy_again(client, now, target)
+        with open_replacement(file) as target:
+            return _download_with_retries(client, now, target)
     except OSError as error:
         raise ResourceFailed(f"cannot write {file}: {error.strerror}. No backup was created") from error
 
 
-def _copy_again(client: Any, now: Callable[[], float], target: IO[bytes]) -> Head:
+def _download_with_retries(client: Any, now: Callable[[], float], target: IO[bytes]) -> BackupHeader:
     tries = 1
     while True:
         try:
-            return _copy(client, now, target)
+            return _download(client, now, target)
         except (NotFound, BrokerUnavailable):
-            if tries == TRIES_MAX:
+            if tries == ATTEMPTS_MAX:
                 raise
         tries += 1
         target.seek(0)
         target.truncate()
 
 
-def _pipe(client: Any, now: Callable[[], float]) -> Head:
+def _write_stdout(client: Any, now: Callable[[], float]) -> BackupHeader:
     sys.stdout.flush()
     try:
-        return _copy(client, now, sys.stdout.buffer)
+        return _download(client, now, sys.stdout.buffer)
     except NotFound:
         fail("the connection to the broker was lost, so the backup is incomplete. Run the command again")
     except BrokenPipeError:
@@ -175,9 +176,9 @@ def _pipe(client: Any, now: Callable[[], float]) -> Head:
 # ---- where it comes from -----------------------------------------------------------------------------------
 
 
-def _copy(client: Any, now: Callable[[], float], target: IO[bytes]) -> Head:
+def _download(client: Any, now: Callable[[], float], target: IO[bytes]) -> BackupHeader:
     """Raises BrokerUnavailable, NotFound: what was written is no backup."""
-    from tq.broker.offline.backup_file import Head, whole
+    from tq.broker.offline.backup_file import BackupHeader, verify_chunks
     from tq.version import VERSION
 
     cluster, began = client.cluster_status()["cluster"], now()
@@ -191,15 +192,17 @@ def _copy(client: Any, now: Callable[[], float], target: IO[bytes]) -> Head:
     while part.size is None:
         part = client.read_backup(part.backup)
     made_ms = int(began * 1000)
-    head = Head(part.index, part.size, part.digest, made_ms, cluster["id"], cluster["name"], VERSION, part.members)
+    head = BackupHeader(
+        part.index, part.size, part.digest, made_ms, cluster["id"], cluster["name"], VERSION, part.members
+    )
     target.write(head.encode())
-    for data in whole(_parts(client, part), head):
+    for data in verify_chunks(_iter_chunks(client, part), head):
         target.write(data)
     target.flush()
     return head
 
 
-def _see_all(client: Any) -> None:
+def _sync_with_leader(client: Any) -> None:
     """Get the latest committed index from the leader, so that the backup includes everything up to it.
 
     Without a leader this only warns, because a backup matters most after the cluster has lost its quorum.
@@ -208,14 +211,14 @@ def _see_all(client: Any) -> None:
         BrokerUnavailable: no member of the cluster can be reached.
     """
     try:
-        client.list(limit=1, linearizable=True, timeout=LEADER_SECONDS)
+        client.list(limit=1, linearizable=True, timeout=LEADER_TIMEOUT_S)
     except (BrokerUnavailable, NotLeader) as error:
         if isinstance(error, BrokerUnavailable) and not error.detail.get("sent"):
             raise
-        say(f"no leader responded, so the latest tasks may be missing from this backup ({error.message})")
+        print_message(f"no leader responded, so the latest tasks may be missing from this backup ({error.message})")
 
 
-def _parts(client: Any, part: Any) -> Iterator[bytes]:
+def _iter_chunks(client: Any, part: Any) -> Iterator[bytes]:
     offset = 0
     while part.data:
         yield part.data

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from tq.cli.base import reports_errors
-from tq.cli.console import say
+from tq.cli.console import print_message
 from tq.cli.options import completion
 
 
@@ -25,7 +25,7 @@ def run(
             "--config",
             metavar="FILE",
             help="Broker configuration file (TOML). Without it, settings come from environment variables and defaults.",
-            autocompletion=completion.files,
+            autocompletion=completion.complete_files,
         ),
     ] = None,
     listen: Annotated[
@@ -69,17 +69,17 @@ def run(
 
     Example: tq broker --config n1.toml
     """
-    from tq.config import load, unread
+    from tq.config import describe_ignored_variables, load
     from tq.observability import log_setup
 
     flags = {"node.listen": listen, "node.data_dir": data_dir, "log.level": log_level, "log.format": log_format}
     if "json" in (log_format, os.environ.get("TQ_LOG__FORMAT")):
-        log_setup.only_json()
+        log_setup.redirect_output_to_json()
     loaded = load(config, os.environ, flags)
     if loaded.config.log.format == "json":
-        log_setup.only_json()
-    for text in unread(os.environ):
-        say(text)
+        log_setup.redirect_output_to_json()
+    for text in describe_ignored_variables(os.environ):
+        print_message(text)
     from tq.broker.run import main
 
     raise typer.Exit(main(loaded.config))

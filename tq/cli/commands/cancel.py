@@ -8,13 +8,13 @@ import attrs
 import typer
 
 from tq.cli import times
-from tq.cli.base import COMMON, Common, DryRun, Yes, connect, reports_errors
-from tq.cli.commands.retry_purge import PAST, AsOf, Bulk, tasks
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, DryRun, Yes, connect, reports_errors
+from tq.cli.commands.retry_purge import PAST_TENSE, AsOf, BulkCommand, format_task_count
 from tq.cli.options import filters
-from tq.cli.options.filters import NOTHING_GIVEN, Given, filtered
+from tq.cli.options.filters import NO_FILTER, FilterOptions, with_filter_options
 from tq.cli.output import render
-from tq.cli.output.changes import print_changes
-from tq.model.enums import END_NAMES, ENDS, GROUPS
+from tq.cli.output.changes import print_result_rows
+from tq.model.enums import FINAL_STATE_NAMES, FINAL_STATES, STATE_GROUPS
 
 
 def add(app: typer.Typer) -> None:
@@ -22,11 +22,11 @@ def add(app: typer.Typer) -> None:
 
 
 @reports_errors
-@filtered
+@with_filter_options
 def cancel(
     context: typer.Context,
-    ids: filters.SomeIds = None,
-    given: Given = NOTHING_GIVEN,
+    ids: filters.OptionalIds = None,
+    given: FilterOptions = NO_FILTER,
     limit: filters.Limit = None,
     grace: Annotated[
         str | None,
@@ -45,7 +45,7 @@ def cancel(
     as_of: AsOf = None,
     dry_run: DryRun = False,
     yes: Yes = False,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Cancel tasks, selected by ID or with filter options.
 
@@ -56,7 +56,7 @@ def cancel(
 
     Example: tq cancel --queue mail --state queued --dry-run
     """
-    grace_s, wait_s = times.seconds("--grace", grace), times.seconds("--wait", wait)
+    grace_s, wait_s = times.parse_duration("--grace", grace), times.parse_duration("--wait", wait)
     if wait_s is not None and not ids:
         raise typer.BadParameter(
             "this option requires task IDs. After cancelling with a filter, check progress with `tq list --state "
@@ -64,39 +64,45 @@ def cancel(
             param_hint="--wait",
         )
     with connect(context, common) as client:
-        bulk = _Cancels(context, common.output, client, "cancel", grace=grace_s)
+        bulk = _CancelCommand(context, common.output, client, "cancel", grace=grace_s)
         bulk.wait_s = wait_s
-        bulk.change(ids, given, limit, as_of, dry_run, yes)
+        bulk.run(ids, given, limit, as_of, dry_run, yes)
 
 
-class _Cancels(Bulk):
-    kind = "unfinished"
+class _CancelCommand(BulkCommand):
+    task_adjective = "unfinished"
     wait_s: float | None = None
 
-    def change_where(self, given: Given, limit: int | None, as_of: float | None, dry_run: bool, yes: bool) -> None:
+    def run_for_filter(
+        self, given: FilterOptions, limit: int | None, as_of: float | None, dry_run: bool, yes: bool
+    ) -> None:
         """Ended tasks are left alone, also where they are named beside others."""
-        states = given.fields(self.world).get("state", [])
+        states = given.to_client_arguments(self.env).get("state", [])
         named = [states] if isinstance(states, str) else states
-        live = [name for name in named if name not in END_NAMES and not GROUPS.get(name, GROUPS["live"]) <= ENDS]
+        live = [
+            name
+            for name in named
+            if name not in FINAL_STATE_NAMES and not STATE_GROUPS.get(name, STATE_GROUPS["live"]) <= FINAL_STATES
+        ]
         if live or not named or dry_run:  # a dry run says what is wrong
-            super().change_where(attrs.evolve(given, state=live or given.state), limit, as_of, dry_run, yes)
+            super().run_for_filter(attrs.evolve(given, state=live or given.state), limit, as_of, dry_run, yes)
             return
         from tq.client.models import Job
 
-        self.finished(given, Job("", "cancel", 0, 0, True))
+        self.print_outcome(given, Job("", "cancel", 0, 0, True))
 
-    def work_ids(self, ids: list[str]) -> None:
-        rows = [render.plain(change) for change in self.client.cancel_many(ids, **self.more)]
+    def apply_to_ids(self, ids: list[str]) -> None:
+        rows = [render.to_json(change) for change in self.client.cancel_many(ids, **self.action_options)]
         for row in rows:
             if self.wait_s is not None and row["state"] == "cancelling":
                 row["state"] = self.client.wait(row["id"], self.wait_s).state
-        print_changes(self.world, self.output, rows)
+        print_result_rows(self.env, self.output, rows)
 
-    def summary(self, job: Any) -> str:
+    def format_summary(self, job: Any) -> str:
         """Running tasks are asked to stop, and may still complete."""
-        asked = f", asked {tasks(job.asked)} to stop" if job.asked else ""
-        return f"{PAST[self.verb]} {tasks(job.done - job.asked)}{asked}"
+        asked = f", asked {format_task_count(job.asked)} to stop" if job.asked else ""
+        return f"{PAST_TENSE[self.action]} {format_task_count(job.done - job.asked)}{asked}"
 
-    def document(self, job: Any) -> Any:
+    def job_to_json(self, job: Any) -> Any:
         """With the names of the first release."""
-        return {**render.plain(job), "cancelled": job.done - job.asked, "told": job.asked, "late": 0}
+        return {**render.to_json(job), "cancelled": job.done - job.asked, "told": job.asked, "late": 0}

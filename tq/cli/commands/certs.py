@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from tq.cli import times
-from tq.cli.base import USAGE, Format, Output, fail, reports_errors, world
-from tq.cli.console import say
-from tq.cli.numbers import whole
+from tq.cli.base import EXIT_USAGE, Format, Output, fail, get_env, reports_errors
+from tq.cli.console import print_message
+from tq.cli.numbers import make_integer_parser
 from tq.cli.options import completion
 from tq.cli.output import render
 from tq.errors import ConfigError
 from tq.util import atomic_write, user_files
 
 if TYPE_CHECKING:
-    from tq.cli.provisioning.certificate_authority import Pair
+    from tq.cli.provisioning.certificate_authority import KeyPair
 
-SIGNER_DAYS: Final = 3_650
-NODE_DAYS: Final = 730
+CA_VALID_DAYS: Final = 3_650
+NODE_VALID_DAYS: Final = 730
 DAYS_MAX: Final = 36_500
 HOST_CHARS_MAX: Final = 253
 NAME_CHARS_MAX: Final = 64
@@ -60,9 +60,12 @@ def ca(
     days: Annotated[
         int,
         typer.Option(
-            "--days", metavar="N", parser=whole(1, DAYS_MAX), help="Number of days for which the certificate is valid."
+            "--days",
+            metavar="N",
+            parser=make_integer_parser(1, DAYS_MAX),
+            help="Number of days for which the certificate is valid.",
         ),
-    ] = SIGNER_DAYS,
+    ] = CA_VALID_DAYS,
     replace: Replace = False,
     output: Output = Format.TABLE,
 ) -> None:
@@ -73,11 +76,11 @@ def ca(
 
     Example: tq certs ca
     """
-    signing = load_signing()
+    signing = import_certificate_authority()
     _check_name("--name", name)
-    pair = signing.new_signer(name, world(context).now(), days)
-    _write(folder, "ca", pair, replace)
-    _tell(folder, "ca", pair, output)
+    pair = signing.new_signer(name, get_env(context).now(), days)
+    _write_key_pair(folder, "ca", pair, replace)
+    _print_result(folder, "ca", pair, output)
 
 
 @reports_errors
@@ -98,9 +101,12 @@ def issue(
     days: Annotated[
         int,
         typer.Option(
-            "--days", metavar="N", parser=whole(1, DAYS_MAX), help="Number of days for which the certificate is valid."
+            "--days",
+            metavar="N",
+            parser=make_integer_parser(1, DAYS_MAX),
+            help="Number of days for which the certificate is valid.",
         ),
-    ] = NODE_DAYS,
+    ] = NODE_VALID_DAYS,
     replace: Replace = False,
     output: Output = Format.TABLE,
 ) -> None:
@@ -111,7 +117,7 @@ def issue(
 
     Example: tq certs issue n1 --host broker1.example --host 10.0.0.1
     """
-    signing = load_signing()
+    signing = import_certificate_authority()
     _check_name("NAME", name)
     if name in ("ca", ".", "..") or "/" in name:
         raise typer.BadParameter(
@@ -121,20 +127,20 @@ def issue(
     for one in host:
         check_host(one)
     try:
-        signer, key = (user_files.pem(user_files.read(folder / name)) for name in ("ca.pem", "ca.key"))
+        signer, key = (user_files.normalize_pem(user_files.read(folder / name)) for name in ("ca.pem", "ca.key"))
     except OSError as error:
         raise ConfigError(
             f"cannot read {error.filename}: {error.strerror}. Create a CA first with `tq certs ca`"
         ) from error
     try:
-        pair = signing.issue(signer, key, name, host, world(context).now(), days)
+        pair = signing.issue(signer, key, name, host, get_env(context).now(), days)
     except (ValueError, TypeError) as error:
         raise ConfigError(f"cannot sign a certificate with {folder / 'ca.pem'} and ca.key: {error}") from error
-    _write(folder, name, pair, replace)
-    _tell(folder, name, pair, output)
+    _write_key_pair(folder, name, pair, replace)
+    _print_result(folder, name, pair, output)
 
 
-def load_signing() -> ModuleType:
+def import_certificate_authority() -> ModuleType:
     """Raises ConfigError: what it stands on is not installed."""
     try:
         from tq.cli.provisioning import certificate_authority
@@ -164,12 +170,12 @@ def check_host(host: str) -> None:
         raise typer.BadParameter(f"{host!r} must be a host name or an IP address, without a port", param_hint="--host")
 
 
-def _write(folder: Path, name: str, pair: Pair, replace: bool) -> None:
+def _write_key_pair(folder: Path, name: str, pair: KeyPair, replace: bool) -> None:
     """The key first: a node that looks between the two goes on with what it had."""
     files = {folder / f"{name}.key": (pair.key, 0o600), folder / f"{name}.pem": (pair.certificate, 0o644)}
     there = [str(file) for file in files if file.exists()]
     if there and not replace:
-        fail(f"{there[0]} already exists, so nothing was written. Pass --replace to overwrite it", USAGE)
+        fail(f"{there[0]} already exists, so nothing was written. Pass --replace to overwrite it", EXIT_USAGE)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for file, (data, mode) in files.items():
@@ -178,9 +184,11 @@ def _write(folder: Path, name: str, pair: Pair, replace: bool) -> None:
         raise ConfigError(f"cannot write {error.filename}: {error.strerror}") from error
 
 
-def _tell(folder: Path, name: str, pair: Pair, output: Format) -> None:
+def _print_result(folder: Path, name: str, pair: KeyPair, output: Format) -> None:
     if output is Format.TABLE:
-        say(f"wrote {folder / name}.pem and {name}.key, valid until {times.moment(pair.ends_s)}")
+        print_message(
+            f"wrote {folder / name}.pem and {name}.key, valid until {times.format_timestamp(pair.expires_at)}"
+        )
     else:
         files = {"cert_file": str(folder / f"{name}.pem"), "key_file": str(folder / f"{name}.key")}
-        render.document({**files, "ends": times.moment(pair.ends_s)}, output)
+        render.print_document({**files, "ends": times.format_timestamp(pair.expires_at)}, output)

@@ -10,46 +10,46 @@ import typer
 from tq.cli import times
 from tq.cli import wait_ready as cli_wait_ready
 from tq.cli.base import (
-    COMMON,
-    FAILED,
-    Common,
+    DEFAULT_OPTIONS,
+    EXIT_FAILED,
+    CliEnv,
+    CommonOptions,
     Every,
     Format,
     Watch,
     Wide,
-    World,
     connect,
-    every_seconds,
     fail,
+    get_env,
+    parse_watch_interval,
     reports_errors,
-    world,
 )
 from tq.cli.commands import cluster_members, cluster_rebuild, cluster_roll
-from tq.cli.console import say
-from tq.cli.numbers import whole
+from tq.cli.console import print_message
+from tq.cli.numbers import make_integer_parser
 from tq.cli.options import completion
 from tq.cli.output import render
-from tq.cli.output.watch import look
-from tq.cli.wait_ready import uniform
+from tq.cli.output.watch import fetch_and_print
+from tq.cli.wait_ready import normalize_status
 from tq.errors import TqError
 
 if TYPE_CHECKING:
     from tq.observability.node_diagnostics import Problem
 
-COLUMNS = (
+PIPE_COLUMNS = (
     "id", "role", "reachable", "term", "leader", "last", "commit", "applied", "checkpointed", "lag", "disk_free", "sync_p99",
     "clock_offset", "uptime", "version", "address", "revision", "standing", "copy", "last_term",
 )  # fmt: skip
-SHOWN = ("id", "role", "standing", "address", "lag", "copy", "disk_free", "uptime", "version")
-WIDE = (
-    *SHOWN, "revision", "sync_p99", "clock_offset", "applied", "commit", "last", "last_term", "checkpointed", "term",
+TERMINAL_COLUMNS = ("id", "role", "standing", "address", "lag", "copy", "disk_free", "uptime", "version")
+WIDE_COLUMNS = (
+    *TERMINAL_COLUMNS, "revision", "sync_p99", "clock_offset", "applied", "commit", "last", "last_term", "checkpointed", "term",
     "leader",
 )  # fmt: skip
 MEMBERSHIP_LABELS = {"votes": "voter", "joins": "joining", "spare": "standby", "leaves": "leaving", "waits": "waiting"}
 """Terminal labels for the values of a node's ``standing`` field."""
-LOOK_S = 5.0
+DIAGNOSTICS_TIMEOUT_S = 5.0
 
-Seen = tuple[dict[str, Any], list["Problem"]]
+StatusReport = tuple[dict[str, Any], list["Problem"]]
 
 
 def add(app: typer.Typer) -> None:
@@ -76,7 +76,11 @@ def add(app: typer.Typer) -> None:
 
 @reports_errors
 def status(
-    context: typer.Context, watch: Watch = False, every: Every = None, wide: Wide = False, common: Common = COMMON
+    context: typer.Context,
+    watch: Watch = False,
+    every: Every = None,
+    wide: Wide = False,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Show the health of the cluster: the leader, the state of each node, any problems, and how many node failures the
     cluster can tolerate.
@@ -91,15 +95,22 @@ def status(
 
     Example: tq cluster-status --watch
     """
-    here = world(context)
-    every_s = every_seconds(watch, every)
+    here = get_env(context)
+    every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
 
-        def ask() -> Seen:
-            found = uniform(client.cluster_status())
-            return found, problems(client, found)
+        def ask() -> StatusReport:
+            found = normalize_status(client.cluster_status())
+            return found, fetch_problems(client, found)
 
-        look(here, common.output, every_s, ask, _document, lambda seen, _lines_max: _draw(here, *seen, wide))
+        fetch_and_print(
+            here,
+            common.output,
+            every_s,
+            ask,
+            _report_to_json,
+            lambda seen, _lines_max: _print_status(here, *seen, wide),
+        )
 
 
 @reports_errors
@@ -113,11 +124,11 @@ def wait_ready(
         typer.Option(
             "--nodes",
             metavar="N",
-            parser=whole(1),
+            parser=make_integer_parser(1),
             help="Number of nodes that must be ready. [default: all nodes]",
         ),
     ] = None,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Wait until the cluster has a leader and all nodes are reachable and up to date.
 
@@ -125,22 +136,22 @@ def wait_ready(
 
     Example: tq cluster wait-ready --within 30s
     """
-    here = world(context)
-    patience = times.seconds("--within", within) or 0.0
+    here = get_env(context)
+    patience = times.parse_duration("--within", within) or 0.0
     with connect(context, common) as client:
-        found, missing = cli_wait_ready.wait(
+        found, missing = cli_wait_ready.wait_until_ready(
             here,
             client,
-            lambda found, news: cli_wait_ready.missing(found, nodes, news),
+            lambda found, news: cli_wait_ready.describe_unready(found, nodes, news),
             patience,
             0 if common.verbose else float("inf"),
         )
     if missing:
-        fail(f"the cluster was not ready within {times.span(patience)}: {missing}", FAILED)
+        fail(f"the cluster was not ready within {times.format_duration(patience)}: {missing}", EXIT_FAILED)
     if common.output is Format.TABLE:
-        say(headline(found))
+        print_message(format_headline(found))
     else:
-        render.document(found, common.output)
+        render.print_document(found, common.output)
 
 
 @reports_errors
@@ -151,10 +162,10 @@ def transfer(
         typer.Argument(
             metavar="NODE",
             help="ID of the node that should become the leader. [default: the most up-to-date follower]",
-            autocompletion=completion.completes(completion.nodes),
+            autocompletion=completion.make_completer(completion.list_nodes),
         ),
     ] = None,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Transfer leadership to another node, for example before maintenance on the leader's machine.
 
@@ -165,94 +176,94 @@ def transfer(
     with connect(context, common) as client:
         leader = client.transfer_leadership(node)
     if common.output is not Format.TABLE:
-        render.document({"leader": leader}, common.output)
+        render.print_document({"leader": leader}, common.output)
     elif node in (None, leader):
-        say(f"{leader} is now the leader")
+        print_message(f"{leader} is now the leader")
     else:
         fail(
             f"{leader} became the leader instead of {node}, because an election took place during the transfer. Run "
             "the command again",
-            FAILED,
+            EXIT_FAILED,
         )
 
 
-def _document(seen: Seen) -> dict[str, Any]:
+def _report_to_json(seen: StatusReport) -> dict[str, Any]:
     found, wrong = seen
-    return {**found, "problems": render.plain(wrong)}
+    return {**found, "problems": render.to_json(wrong)}
 
 
-def _draw(here: World, found: dict[str, Any], wrong: list[Problem], wide: bool) -> None:
-    from tq.observability.node_diagnostics import newcomers
+def _print_status(here: CliEnv, found: dict[str, Any], wrong: list[Problem], wide: bool) -> None:
+    from tq.observability.node_diagnostics import list_newcomers
 
     nodes = found.get("nodes", [])
-    say(headline(found))
-    waiting = [{"role": "waiting", "standing": "waits", **node} for node in newcomers(found)]
-    rows = [_row(node) for node in [*nodes, *waiting]]
+    print_message(format_headline(found))
+    waiting = [{"role": "waiting", "standing": "waits", **node} for node in list_newcomers(found)]
+    rows = [_build_row(node) for node in [*nodes, *waiting]]
     if here.is_terminal():
         rows = [{**row, "standing": MEMBERSHIP_LABELS.get(row["standing"], row["standing"])} for row in rows]
-    render.rows(here, Format.TABLE, rows, COLUMNS, WIDE if wide else SHOWN, wide=wide)
+    render.print_rows(here, Format.TABLE, rows, PIPE_COLUMNS, WIDE_COLUMNS if wide else TERMINAL_COLUMNS, wide=wide)
     names = {node["id"] for node in nodes}
     for problem in wrong:
         if problem.about in names:
-            say(f"{problem.about}: {problem.text}{to_type(problem)}")
-        elif problem.code not in IN_HEADLINE:
-            say(f"{problem}{to_type(problem) if problem.code in ADDS else ''}")
+            print_message(f"{problem.about}: {problem.text}{format_fix(problem)}")
+        elif problem.code not in HEADLINE_CODES:
+            print_message(f"{problem}{format_fix(problem) if problem.code in ADD_NODE_CODES else ''}")
 
 
-def to_type(problem: Problem) -> str:
+def format_fix(problem: Problem) -> str:
     """Return the problem's suggested fix as a sentence to append to its text, or an empty string."""
-    from tq.observability.node_diagnostics import LOOK
+    from tq.observability.node_diagnostics import STATUS_COMMAND
 
     if not problem.action:
         return ""
-    command = "" if problem.command in ("", LOOK) else f": `{problem.command}`"
+    command = "" if problem.command in ("", STATUS_COMMAND) else f": `{problem.command}`"
     return f". {problem.action[0].upper()}{problem.action[1:]}{command}"
 
 
-ADDS = ("even", "waiting")
+ADD_NODE_CODES = ("even", "waiting")
 
 
-IN_HEADLINE = ("not_formed", "removed", "no_majority", "no_leader")
+HEADLINE_CODES = ("not_formed", "removed", "no_majority", "no_leader")
 
 
-def _row(node: dict[str, Any]) -> dict[str, Any]:
+def _build_row(node: dict[str, Any]) -> dict[str, Any]:
     """As a table has it: with units."""
-    from tq.observability.node_diagnostics import copied
+    from tq.observability.node_diagnostics import describe_copy_progress
 
-    row = {**node, "copy": copied(node)}
+    row = {**node, "copy": describe_copy_progress(node)}
     if not node.get("reachable"):
         row["role"] = node.get("role") or ("busy" if node.get("copy") else "down")
     if node.get("disk_free_bytes") is not None:
         row["disk_free"] = f"{node['disk_free_bytes'] / 2**30:.1f} GiB"
         if node.get("disk_full_in_ms") is not None:
-            row["disk_free"] += f", full in {times.span(node['disk_full_in_ms'] // 1000)}"
+            row["disk_free"] += f", full in {times.format_duration(node['disk_full_in_ms'] // 1000)}"
     if node.get("sync_p99_ms") is not None:
         row["sync_p99"] = f"{node['sync_p99_ms']:.1f} ms"
     if node.get("clock_offset_ms") is not None:
         row["clock_offset"] = f"{node['clock_offset_ms']:+d} ms"
     if node.get("uptime_ms") is not None:
-        row["uptime"] = times.span(node["uptime_ms"] // 1000)
+        row["uptime"] = times.format_duration(node["uptime_ms"] // 1000)
     return row
 
 
-def problems(client: Any, found: dict[str, Any]) -> list[Problem]:
+def fetch_problems(client: Any, found: dict[str, Any]) -> list[Problem]:
     """What somebody should look after; without a leader, of the nodes alone."""
-    from tq.observability.diagnostics import problems_of
+    from tq.observability.diagnostics import list_problems
 
     def unless(ask: Callable[..., Any]) -> Any:
         """None: nobody can tell now, or the key may not."""
         try:
-            return ask(timeout=LOOK_S)
+            return ask(timeout=DIAGNOSTICS_TIMEOUT_S)
         except TqError:
             return None
 
     if not (found.get("cluster") or {}).get("leader"):
-        return problems_of(found, (), None)
+        return list_problems(found, (), None)
     queues = unless(client.queues) or ()
-    return problems_of(found, queues, unless(client.workers), unless(client.failures), unless(client.history))
+    return list_problems(found, queues, unless(client.workers), unless(client.failures), unless(client.history))
 
 
-def headline(found: dict[str, Any]) -> str:
+def format_headline(found: dict[str, Any]) -> str:
     from tq.observability import node_diagnostics
 
-    return node_diagnostics.headline(found)
+    return node_diagnostics.format_headline(found)

@@ -11,46 +11,46 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from tq.cli.address_check import address_problem
+from tq.cli.address_check import check_announced_address
 from tq.cli.base import (
-    COMMON,
-    INTERRUPTED,
-    Common,
+    DEFAULT_OPTIONS,
+    EXIT_INTERRUPTED,
+    CliEnv,
+    CommonOptions,
     DryRun,
     Format,
-    World,
     Yes,
     confirm,
     connect,
     fail,
+    get_env,
     reports_errors,
-    world,
 )
-from tq.cli.console import echo, say
+from tq.cli.console import echo, print_message
 from tq.cli.options import completion
 from tq.cli.output import render
-from tq.cli.wait_ready import POLL_S, Status, uniform
+from tq.cli.wait_ready import POLL_INTERVAL_S, Status, normalize_status
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
-from tq.model.enums import NOT_TRIED, NodeStanding, listed
+from tq.model.enums import NOT_TRIED, MemberState, join_names
 from tq.observability.node_diagnostics import (
-    copied,
+    describe_copy_progress,
+    describe_tolerance,
+    describe_vote_condition,
+    find_rejection,
+    format_reason,
+    get_removed_responder,
     is_down,
-    may_lose,
-    newcomers,
-    rejection,
-    removed,
-    vote_condition,
-    why,
+    list_newcomers,
 )
 from tq.util.shell_quote import command as typed
 
-ARRIVES_S: Final = 5.0
+NEW_NODE_TIMEOUT_S: Final = 5.0
 """How long a broker that has just started may take to contact the cluster."""
 
-ANSWERS_S: Final = 15.0
+REACHABILITY_TIMEOUT_S: Final = 15.0
 """How long the cluster may take to find that a node is unreachable. An attempt takes 5 s if packets are dropped."""
 
-TELL_S: Final = 5.0
+PROGRESS_INTERVAL_S: Final = 5.0
 """The interval between progress reports."""
 
 Plan = dict[str, Any]
@@ -64,12 +64,12 @@ def add(
         typer.Argument(
             metavar="NODE",
             help="ID of a new node whose broker is running.",
-            autocompletion=completion.completes(completion.newcomers),
+            autocompletion=completion.make_completer(completion.list_new_nodes),
         ),
     ],
     dry_run: DryRun = False,
     yes: Yes = False,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Add nodes to a running cluster.
 
@@ -87,20 +87,20 @@ def add(
     Example: tq cluster add broker4 broker5
     """
     with connect(context, common) as client:
-        change = Change(world(context), client, common, nodes)
-        status = change.await_newcomers()
+        change = MembershipCommand(get_env(context), client, common, nodes)
+        status = change.wait_for_new_nodes()
         _check_rejected(status, change.nodes)
-        plan = change.plan(add=change.nodes)
-        replaced, leaving = plan["replaced"], _leaving(status)
+        plan = change.fetch_plan(add=change.nodes)
+        replaced, leaving = plan["replaced"], _list_leaving(status)
         new = [node for node in change.nodes if node not in plan["members"] or node in leaving]
         _check_running(status, [node for node in change.nodes if node not in (*new, *replaced)])
-        if change.is_settled(plan, dry_run):
+        if change.print_plan(plan, dry_run):
             return
         for node in replaced:
             empty = f"{node} is a member, but is running with an empty data directory"
             confirm(context, yes, f"{empty}. Permanently discard its old data directory?")
         if new:
-            confirm(context, yes, f"Add {listed(new)}?")
+            confirm(context, yes, f"Add {join_names(new)}?")
         # No request is sent for other members: it would replace a directory that became empty after the confirmation.
         change.request(client.add_node, [node for node in change.nodes if node in (*new, *replaced)])
         voters = set(change.nodes) & set(plan["voters"])
@@ -111,12 +111,12 @@ def add(
             is_listed = set(change.nodes) <= set(plan["members"]) and voters <= set(plan["voters"])
             return is_listed and not plan["steps"] and all(_is_usable(plan, status, node) for node in must_run)
 
-        plan, status = change.follow(is_done)
+        plan, status = change.wait_until(is_done)
         for node in change.nodes:
-            if problem := address_problem(context, common, status, node):
-                say(f"warning: {problem}")
-        for line in _added(plan, status, change.nodes):
-            say(line)
+            if problem := check_announced_address(context, common, status, node):
+                print_message(f"warning: {problem}")
+        for line in _describe_added(plan, status, change.nodes):
+            print_message(line)
 
 
 @reports_errors
@@ -125,12 +125,14 @@ def remove(
     nodes: Annotated[
         list[str],
         typer.Argument(
-            metavar="NODE", help="ID of the node to remove.", autocompletion=completion.completes(completion.nodes)
+            metavar="NODE",
+            help="ID of the node to remove.",
+            autocompletion=completion.make_completer(completion.list_nodes),
         ),
     ],
     dry_run: DryRun = False,
     yes: Yes = False,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Remove nodes from the cluster, whether or not they are running.
 
@@ -142,59 +144,59 @@ def remove(
     Example: tq cluster remove broker2
     """
     with connect(context, common) as client:
-        change = Change(world(context), client, common, nodes)
-        plan = change.plan(remove=change.nodes)
-        if change.is_settled(plan, dry_run):
+        change = MembershipCommand(get_env(context), client, common, nodes)
+        plan = change.fetch_plan(remove=change.nodes)
+        if change.print_plan(plan, dry_run):
             return
         if earlier := [node for node in change.nodes if node not in plan["members"]]:
-            say(f"{listed(earlier)} {'was' if len(earlier) == 1 else 'were'} already removed")
+            print_message(f"{join_names(earlier)} {'was' if len(earlier) == 1 else 'were'} already removed")
         if members := [node for node in change.nodes if node not in earlier]:
-            confirm(context, yes, f"Remove {listed(members)}?")
+            confirm(context, yes, f"Remove {join_names(members)}?")
         change.request(client.remove_node, members)
-        plan, status = change.follow(lambda plan, _status: not set(change.nodes) & set(plan["members"]))
+        plan, status = change.wait_until(lambda plan, _status: not set(change.nodes) & set(plan["members"]))
         gone = "is no longer a member. Stop its broker"
         if len(change.nodes) > 1:
             gone = "are no longer members. Stop their brokers"
-        until = _future_voters(plan)
-        soon = f" until {listed(until)} can vote. Wait for that with `tq cluster wait-ready`" if until else ""
-        say(f"{listed(change.nodes)} {gone}{_tolerance(plan, status)}{soon}")
+        until = _list_future_voters(plan)
+        soon = f" until {join_names(until)} can vote. Wait for that with `tq cluster wait-ready`" if until else ""
+        print_message(f"{join_names(change.nodes)} {gone}{_describe_tolerance(plan, status)}{soon}")
 
 
-class Change:
+class MembershipCommand:
     """A membership change that concerns ``nodes``."""
 
-    def __init__(self, here: World, client: Any, common: Common, nodes: list[str]) -> None:
+    def __init__(self, here: CliEnv, client: Any, common: CommonOptions, nodes: list[str]) -> None:
         self.nodes = list(dict.fromkeys(nodes))
-        self._here = here
+        self._env = here
         self._client = client
         self._common = common
 
-    def await_newcomers(self) -> Status:
+    def wait_for_new_nodes(self) -> Status:
         """Wait briefly until the cluster can reach the nodes or has found that it cannot. Return the last status."""
-        begun = self._here.now()
+        begun = self._env.now()
         while True:
-            status = self._status()
-            found = [node for node in [*status["nodes"], *newcomers(status)] if node["id"] in self.nodes]
+            status = self._fetch_status()
+            found = [node for node in [*status["nodes"], *list_newcomers(status)] if node["id"] in self.nodes]
             is_tried = not any(str(node.get("reason")).startswith(NOT_TRIED) for node in found)
-            is_late = self._here.now() >= begun + (ARRIVES_S if is_tried else ANSWERS_S)
+            is_late = self._env.now() >= begun + (NEW_NODE_TIMEOUT_S if is_tried else REACHABILITY_TIMEOUT_S)
             if is_late or {node["id"] for node in found if not is_down(node)} == set(self.nodes):
                 return status
-            self._here.pause(POLL_S)
+            self._env.sleep(POLL_INTERVAL_S)
 
-    def plan(self, **changes: list[str]) -> Plan:
+    def fetch_plan(self, **changes: list[str]) -> Plan:
         try:
             found: Plan = self._retry(partial(self._client.plan_nodes, **changes))
         except Unsupported as error:
             fail(f"{error.message}. Upgrade the nodes first with `tq cluster roll`")
         return found
 
-    def is_settled(self, plan: Plan, dry_run: bool) -> bool:
+    def print_plan(self, plan: Plan, dry_run: bool) -> bool:
         """Show the plan, and return whether the command ends with that."""
         if self._common.output is not Format.TABLE:
-            render.document(plan, self._common.output)
+            render.print_document(plan, self._common.output)
         else:
-            for line in _table(plan, _down(self._status()), dry_run):
-                (echo if dry_run else say)(line)
+            for line in _format_plan(plan, _list_unreachable(self._fetch_status()), dry_run):
+                (echo if dry_run else print_message)(line)
         return dry_run
 
     def request(self, change: Callable[[str], object], nodes: Sequence[str]) -> None:
@@ -204,48 +206,50 @@ class Change:
                 self._retry(partial(change, node))
             except TqError:
                 if at:
-                    say(f"the change for {listed(nodes[:at])} was accepted. Repeat the command for the other nodes")
+                    print_message(
+                        f"the change for {join_names(nodes[:at])} was accepted. Repeat the command for the other nodes"
+                    )
                 raise
 
-    def follow(self, is_done: Callable[[Plan, Status], bool]) -> tuple[Plan, Status]:
+    def wait_until(self, is_done: Callable[[Plan, Status], bool]) -> tuple[Plan, Status]:
         """Report what the change is waiting for until it is done, and return the final plan and status."""
-        tell_at = self._here.now() + 2 * POLL_S
+        tell_at = self._env.now() + 2 * POLL_INTERVAL_S
         try:
             while True:
                 try:
-                    plan, status = self._client.plan_nodes(), self._status()
+                    plan, status = self._client.plan_nodes(), self._fetch_status()
                     if is_done(plan, status):
                         return plan, status
-                    progress = _progress(plan, status)
+                    progress = _describe_progress(plan, status)
                 except (Backpressure, BrokerUnavailable, NotLeader) as error:
                     progress = f"waiting for the cluster: {error.message}"  # The next leader continues the change.
-                if self._here.now() >= tell_at:
-                    say(progress)
-                    tell_at = self._here.now() + TELL_S
-                self._here.pause(POLL_S)
+                if self._env.now() >= tell_at:
+                    print_message(progress)
+                    tell_at = self._env.now() + PROGRESS_INTERVAL_S
+                self._env.sleep(POLL_INTERVAL_S)
         except KeyboardInterrupt:
-            fail("the cluster continues the change. `tq cluster-status` shows its progress", INTERRUPTED)
+            fail("the cluster continues the change. `tq cluster-status` shows its progress", EXIT_INTERRUPTED)
 
-    def _status(self) -> Status:
-        return uniform(self._client.cluster_status())
+    def _fetch_status(self) -> Status:
+        return normalize_status(self._client.cluster_status())
 
     def _retry(self, request: Callable[[], Any]) -> Any:
         """Repeat a request while the previous membership change is not yet committed."""
-        end = self._here.now() + self._common.timeout
+        end = self._env.now() + self._common.timeout
         while True:
             try:
                 return request()
             except Backpressure as error:
-                if self._here.now() >= end:
+                if self._env.now() >= end:
                     raise
-                self._here.pause(error.retry_after or POLL_S)
+                self._env.sleep(error.retry_after or POLL_INTERVAL_S)
 
 
 def _check_rejected(status: Status, names: Sequence[str]) -> None:
     """Fail if a member rejects a new node. The leader does not know of it if the node only contacts followers."""
-    present = {node["id"] for node in [*status["nodes"], *newcomers(status)]}
+    present = {node["id"] for node in [*status["nodes"], *list_newcomers(status)]}
     for name in names:
-        if name not in present and (reason := rejection(status, name)):
+        if name not in present and (reason := find_rejection(status, name)):
             fail(f"cannot add {name}: {reason}")
 
 
@@ -254,7 +258,7 @@ def _check_running(status: Status, members: Collection[str]) -> None:
     for node in status["nodes"]:
         if node["id"] in members and is_down(node):
             fail(
-                f"cannot add {node['id']}: it is already a member, but cannot be reached ({why(node['reason'])}). "
+                f"cannot add {node['id']}: it is already a member, but cannot be reached ({format_reason(node['reason'])}). "
                 "Start "
                 "its broker. If the broker is running, its log shows why it cannot connect. Nothing was changed"
             )
@@ -266,64 +270,64 @@ def _is_usable(plan: Plan, status: Status, name: str) -> bool:
     return node is not None and not (is_down(node) or (node["copy"] and name in plan["voters"]))
 
 
-def _leaving(status: Status) -> list[str]:
-    return [node["id"] for node in status["nodes"] if node["standing"] == NodeStanding.LEAVES]
+def _list_leaving(status: Status) -> list[str]:
+    return [node["id"] for node in status["nodes"] if node["standing"] == MemberState.LEAVES]
 
 
-def _down(status: Status) -> list[str]:
+def _list_unreachable(status: Status) -> list[str]:
     """Return the unreachable members. A removed node of an older version still responds, but cannot tell."""
-    return [] if removed(status) else [node["id"] for node in status["nodes"] if not node["reachable"]]
+    return [] if get_removed_responder(status) else [node["id"] for node in status["nodes"] if not node["reachable"]]
 
 
-def _future_voters(plan: Plan) -> list[str]:
+def _list_future_voters(plan: Plan) -> list[str]:
     return sorted({name for voters in plan["steps"] for name in voters} - set(plan["voters"]))
 
 
-def _progress(plan: Plan, status: Status) -> str:
+def _describe_progress(plan: Plan, status: Status) -> str:
     """Describe what the change is waiting for, as in ``broker4: has 1.2 of 3.4 GiB, about 2 min left``."""
-    nodes = [] if removed(status) else status["nodes"]
-    found = [f"{node['id']}: {copied(node)}" for node in nodes if node["copy"]]
-    found += [f"{node['id']} cannot be reached: {why(node['reason'])}" for node in nodes if is_down(node)]
+    nodes = [] if get_removed_responder(status) else status["nodes"]
+    found = [f"{node['id']}: {describe_copy_progress(node)}" for node in nodes if node["copy"]]
+    found += [f"{node['id']} cannot be reached: {format_reason(node['reason'])}" for node in nodes if is_down(node)]
     if found:
         return "; ".join(found)
     for node in nodes:
-        if node["id"] in _future_voters(plan):
-            return f"waiting for {node['id']}, which becomes a voter when {vote_condition(status, node)}"
+        if node["id"] in _list_future_voters(plan):
+            return f"waiting for {node['id']}, which becomes a voter when {describe_vote_condition(status, node)}"
     return "waiting for the cluster to commit the change"
 
 
-def _added(plan: Plan, status: Status, names: Sequence[str]) -> Iterator[str]:
+def _describe_added(plan: Plan, status: Status, names: Sequence[str]) -> Iterator[str]:
     """Describe the outcome of ``tq cluster add``."""
     voting = [name for name in names if name in plan["voters"]]
     if voting:
-        yield f"{listed(voting)} {_are(voting, 'voter')}{_tolerance(plan, status)}"
+        yield f"{join_names(voting)} {_format_role(voting, 'voter')}{_describe_tolerance(plan, status)}"
     following = [name for name in names if name not in voting]
     if not following:
         return
-    follows = f"{listed(following)} {_are(following, 'non-voting follower')}"
-    away = [name for name in plan["voters"] if name in _down(status)]
+    follows = f"{join_names(following)} {_format_role(following, 'non-voting follower')}"
+    away = [name for name in plan["voters"] if name in _list_unreachable(status)]
     if not away:
         yield f"{follows}, on standby to replace a removed voter"
         return
     command = typed("tq cluster remove" + " {}" * len(away), *away)
     yield (
-        f"{follows}. No voter is added while {listed(away)} cannot be reached. To replace {listed(away)} "
+        f"{follows}. No voter is added while {join_names(away)} cannot be reached. To replace {join_names(away)} "
         f"permanently, run `{command}`"
     )
 
 
-def _tolerance(plan: Plan, status: Status) -> str:
+def _describe_tolerance(plan: Plan, status: Status) -> str:
     """Return a sentence about the cluster's fault tolerance, or nothing if the status came from a removed node."""
-    if removed(status):
+    if get_removed_responder(status):
         return ""
-    return f". The cluster {may_lose(_spare(plan['voters'], _down(status)))}"
+    return f". The cluster {describe_tolerance(_count_tolerated_failures(plan['voters'], _list_unreachable(status)))}"
 
 
-def _table(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
+def _format_plan(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
     """Show the number of voters at each stage, and how many may fail in addition to those that are down."""
     stay_down = [node for node in down if node not in plan["replaced"]]
     *between, last = plan["steps"] or [plan["voters"]]
-    worst = min(between, key=lambda voters: (_spare(voters, down), len(voters)), default=None)
+    worst = min(between, key=lambda voters: (_count_tolerated_failures(voters, down), len(voters)), default=None)
     yield f"  {'stage':10}{'voters':>6}{'failures tolerated':>20}"
     for when, voters, away in (
         ("now", plan["voters"], down),
@@ -331,17 +335,17 @@ def _table(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
         ("after", last, stay_down),
     ):
         if voters is not None:
-            yield f"  {when:10}{len(voters):>6}{_spare(voters, away):>20}"
+            yield f"  {when:10}{len(voters):>6}{_count_tolerated_failures(voters, away):>20}"
     if stay_down:
-        yield f"{listed(stay_down)} cannot be reached"
+        yield f"{join_names(stay_down)} cannot be reached"
     if dry_run and plan["replaced"]:
-        yield f"the old data directory of {listed(plan['replaced'])} would be permanently discarded"
+        yield f"the old data directory of {join_names(plan['replaced'])} would be permanently discarded"
 
 
-def _spare(voters: list[str], down: Collection[str]) -> int:
+def _count_tolerated_failures(voters: list[str], down: Collection[str]) -> int:
     return max(0, sum(1 for voter in voters if voter not in down) - len(voters) // 2 - 1)
 
 
-def _are(names: list[str], noun: str) -> str:
+def _format_role(names: list[str], noun: str) -> str:
     """Return "is a NOUN" or "are NOUNs", to follow a list of ``names``."""
     return f"is a {noun}" if len(names) == 1 else f"are {noun}s"

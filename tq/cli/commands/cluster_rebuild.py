@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tq.cli.base import Brokers, Common, Timeout, Verbose, Yes, confirm, connect, fail, reports_errors, world
-from tq.cli.console import say
+from tq.cli.base import Brokers, CommonOptions, Timeout, Verbose, Yes, confirm, connect, fail, get_env, reports_errors
+from tq.cli.console import print_message
 from tq.cli.options import completion
 from tq.cli.provisioning.file_owner import as_owner
-from tq.cli.provisioning.node_access import reach
+from tq.cli.provisioning.node_access import use_node_credentials
 from tq.errors import StorageFailed
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ def rebuild(
             "--config",
             metavar="FILE",
             help="Configuration file of the node to rebuild.",
-            autocompletion=completion.files,
+            autocompletion=completion.complete_files,
         ),
     ],
     yes: Yes = False,
@@ -61,27 +61,27 @@ def rebuild(
             f"cannot rebuild {node}: it is a single node, so no other node has its data. Restore a backup with `tq "
             "restore`, or start the node with an empty data directory and lose its tasks"
         )
-    with _opened(settings) as disk:
-        if directory.is_done(disk, node):
-            say(f"{node} is already rebuilt. Start its broker, which will copy all data from the other nodes")
+    with _lock_data_dir(settings) as disk:
+        if directory.is_rebuilt(disk, node):
+            print_message(f"{node} is already rebuilt. Start its broker, which will copy all data from the other nodes")
             return
-        brokers = brokers or reach(world(context), settings, [peer.client for peer in others])
-        with connect(context, Common(brokers, verbose=verbose, timeout=timeout)) as client:
+        brokers = brokers or use_node_credentials(get_env(context), settings, [peer.client for peer in others])
+        with connect(context, CommonOptions(brokers, verbose=verbose, timeout=timeout)) as client:
             client.replace_node(node, None)
             confirm(
                 context, yes,
                 f"Discard the data of {node} in {disk.root}? The files are moved aside, and the cluster never accepts "
                 "them again.",
             )  # fmt: skip
-            _take_place(disk, node, lambda incarnation: client.replace_node(node, incarnation))
-    say(
+            _replace_data_dir(disk, node, lambda incarnation: client.replace_node(node, incarnation))
+    print_message(
         f"{node} can now rejoin the cluster with an empty data directory. Start its broker, which will copy all data "
         "from the other nodes"
     )
 
 
 @contextmanager
-def _opened(settings: Config) -> Iterator[RealDisk]:
+def _lock_data_dir(settings: Config) -> Iterator[RealDisk]:
     """The data directory, while no broker runs on it. Raises ConfigError, StorageFailed."""
     from tq.broker.run import open_disk
 
@@ -98,7 +98,7 @@ def _opened(settings: Config) -> Iterator[RealDisk]:
         disk.unlock()
 
 
-def _take_place(disk: RealDisk, node: str, admit: Callable[[bytes], dict[str, Any]]) -> None:
+def _replace_data_dir(disk: RealDisk, node: str, admit: Callable[[bytes], dict[str, Any]]) -> None:
     """What is there is put aside, and ``admit`` asks the cluster for the new directory. Again: it goes on."""
     from tq.broker.offline import rebuild as directory
     from tq.system import RealRandom
@@ -106,7 +106,7 @@ def _take_place(disk: RealDisk, node: str, admit: Callable[[bytes], dict[str, An
     with as_owner(disk.root):  # not around all: the key may be for root alone
         incarnation, aside = directory.begin(disk, RealRandom(), node)
     if aside is not None:
-        say(
+        print_message(
             f"moved the old files to {disk.root}/{aside}. Delete them once this node is up to date and you have "
             "confirmed that the other nodes lost no data"
         )

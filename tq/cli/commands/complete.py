@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from tq.cli.base import COMMON, Common, Format, connect, reports_errors, world
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, get_env, reports_errors
 from tq.cli.options import filters, payload
 from tq.cli.output import render
 
@@ -33,7 +33,7 @@ def complete(
             "--error", metavar="TEXT", help="Fail the promise with this error message instead of completing it."
         ),
     ] = None,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Complete a promise, so that the task that is waiting for it can resume.
 
@@ -46,10 +46,10 @@ def complete(
     """
     data = b"" if error is not None else payload.read_json(answer)
     with connect(context, common) as client:
-        full = filters.full_id(client, id)
+        full = filters.resolve_id(client, id)
         is_new = client.complete(full, data, content_type=payload.JSON) if error is None else client.fail(full, error)
         state = "completed" if error is None else "dead"
         if common.output is Format.TABLE:
-            render.put(world(context), state if is_new else f"already {state}")
+            render.print_styled(get_env(context), state if is_new else f"already {state}")
         else:
-            render.document({"id": full, "state": state, "new": is_new}, common.output)
+            render.print_document({"id": full, "state": state, "new": is_new}, common.output)

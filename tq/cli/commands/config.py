@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated
 import attrs
 import typer
 
-from tq.cli.base import USAGE, Format, Output, Verbose, fail, reports_errors, world
-from tq.cli.console import echo, say
-from tq.cli.numbers import whole
+from tq.cli.base import EXIT_USAGE, Format, Output, Verbose, fail, get_env, reports_errors
+from tq.cli.console import echo, print_message
+from tq.cli.numbers import make_integer_parser
 from tq.cli.options import completion
-from tq.cli.options.payload import MARKS
+from tq.cli.options.payload import BYTE_ORDER_MARKS
 from tq.cli.output import render
 from tq.errors import ConfigError
 from tq.util.shell_quote import command
@@ -29,7 +29,7 @@ File = Annotated[
         "--config",
         metavar="FILE",
         help="Broker configuration file (TOML). Without it, settings come from environment variables and defaults.",
-        autocompletion=completion.files,
+        autocompletion=completion.complete_files,
     ),
 ]
 
@@ -61,7 +61,10 @@ def init(
     nodes: Annotated[
         int,
         typer.Option(
-            "--nodes", metavar="N", parser=whole(), help="Number of nodes to configure on this machine: 1, 3, 5 or 7."
+            "--nodes",
+            metavar="N",
+            parser=make_integer_parser(),
+            help="Number of nodes to configure on this machine: 1, 3, 5 or 7.",
         ),
     ] = 1,
     name: Annotated[str, typer.Option("--name", metavar="NAME", help="Human-readable name of the cluster.")] = "tq",
@@ -89,7 +92,7 @@ def init(
             metavar="FILE",
             help="Configuration file of an existing single node to expand into a cluster. That node becomes the "
             "first --host and keeps its data.",
-            autocompletion=completion.files,
+            autocompletion=completion.complete_files,
         ),
     ] = None,
     more: Annotated[
@@ -144,31 +147,31 @@ def init(
         raise typer.BadParameter(
             "this option requires a --host for each node", param_hint="--add" if more else "--from"
         )
-    group = node_files.nodes(nodes)
+    group = node_files.plan_local_nodes(nodes)
     there = [node.file for node in group if os.path.exists(folder / node.file)]
     if there:
-        fail(f"{folder / there[0]} already exists, so nothing was written. Choose another directory", USAGE)
+        fail(f"{folder / there[0]} already exists, so nothing was written. Choose another directory", EXIT_USAGE)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if nodes > 1:
             node_files.write_secret(folder, RealRandom().bytes(node_files.SECRET_BYTES).hex())
         for node in group:
-            (folder / node.file).write_text(node_files.text(node, group, name), encoding="utf-8")
+            (folder / node.file).write_text(node_files.render_config(node, group, name), encoding="utf-8")
     except OSError as error:
         raise ConfigError(f"cannot access {error.filename}: {error.strerror}") from error
     for node in group:
         load(folder / node.file, {})
         echo(command("tq broker --config {}", folder / node.file))
     addresses = ",".join(node.listen for node in group)
-    say(
+    print_message(
         "wrote the configuration. Start "
         f"{'the broker with the command' if nodes == 1 else 'each broker in its own terminal with the commands'} above"
     )
     if nodes > 1:
-        say(f"then run `export TQ_BROKERS={addresses}` so that clients and workers can find the cluster")
+        print_message(f"then run `export TQ_BROKERS={addresses}` so that clients and workers can find the cluster")
 
 
-def _machine(text: str) -> Machine:
+def _parse_machine(text: str) -> Machine:
     """``HOST`` or ``HOST:PORT``, and ``[::1]:PORT``."""
     from tq.cli.commands import certs
     from tq.cli.commands.config_init import Machine
@@ -196,12 +199,12 @@ def _init_machines(
     from tq.config import CLUSTER_SIZES, load
     from tq.system import RealRandom
 
-    machines = [_machine(host) for host in hosts]
+    machines = [_parse_machine(host) for host in hosts]
     for machine in later:
         certs.check_host(machine)
-    first = None if alone is None else first_node.read(alone)
+    first = None if alone is None else first_node.load_single_node(alone)
     if first is not None:
-        machines[0] = attrs.evolve(machines[0], alone=first)
+        machines[0] = attrs.evolve(machines[0], existing_config=first)
         name = first.config.cluster.name
         if machines[0].port not in (None, machines[0].ports[0]):
             raise typer.BadParameter(
@@ -214,23 +217,23 @@ def _init_machines(
         raise typer.BadParameter(
             f"a cluster needs 1, 3, 5 or 7 different hosts, but got {', '.join(hosts)}", param_hint="--host"
         )
-    signing = certs.load_signing()
-    signer_files = () if name is None else (config_init.SIGNER_KEY, config_init.SIGNER)
+    signing = certs.import_certificate_authority()
+    signer_files = () if name is None else (config_init.CA_KEY_FILE, config_init.CA_CERT_FILE)
     there = [file for file in (*signer_files, *names) if os.path.exists(folder / file)]
     if there:
         advice = (
             "Choose another directory" if name is not None else "Copy it to its machine, or delete it and try again"
         )
-        fail(f"{folder / there[0]} already exists, so nothing was written. {advice}", USAGE)
-    now_s = world(context).now()
+        fail(f"{folder / there[0]} already exists, so nothing was written. {advice}", EXIT_USAGE)
+    now_s = get_env(context).now()
     try:
         if name is None:
-            shared = config_init.read(folder, signing)
+            shared = config_init.read_shared_config(folder, signing)
         else:
             folder.mkdir(parents=True, exist_ok=True)
-            shared = config_init.new(name, signing, RealRandom(), now_s, first)
-            config_init.write_signer(folder, shared.signer)
-        written = config_init.write(folder, machines, shared, signing, now_s, later)
+            shared = config_init.create_shared_config(name, signing, RealRandom(), now_s, first)
+            config_init.write_ca(folder, shared.ca)
+        written = config_init.write_node_dirs(folder, machines, shared, signing, now_s, later)
     except OSError as error:
         raise ConfigError(f"cannot access {error.filename}: {error.strerror}") from error
     for file in written:
@@ -239,52 +242,56 @@ def _init_machines(
     if name is None:
         if len(shared.peers) == 1:
             only = shared.peers[0].id
-            say(
+            print_message(
                 f"{only} needs the same cluster.peers as the new nodes. Copy the list into its configuration and "
                 "restart it before you continue"
             )
-        say(
+        print_message(
             "wrote the configuration. Copy each directory to its machine, start the brokers there, and then run "
-            f"`{_add(names)}`"
+            f"`{_format_add_command(names)}`"
         )
         return
     if first is not None:
-        _tell_first(machines[0], alone, written[0])
-        say(f"next, copy the other directories to their machines, start the brokers there, and run `{_add(names[1:])}`")
-        say(
+        _print_first_node_steps(machines[0], alone, written[0])
+        print_message(
+            f"next, copy the other directories to their machines, start the brokers there, and run `{_format_add_command(names[1:])}`"
+        )
+        print_message(
             "delete old VM snapshots of the first machine. A broker started from one would run as a separate single "
             "node"
         )
         return
-    if all(machine.is_here for machine in machines):
-        brokers = ",".join(f"tqs://{machine.at(machine.ports[0])}" for machine in machines)
+    if all(machine.is_loopback for machine in machines):
+        brokers = ",".join(f"tqs://{machine.format_address(machine.ports[0])}" for machine in machines)
         look = command(
             "tq cluster-status --brokers {} --ca-file {} --api-key-file {}",
-            brokers, folder / config_init.SIGNER, folder / names[0] / config_init.ADMIN_KEY,
+            brokers, folder / config_init.CA_CERT_FILE, folder / names[0] / config_init.ADMIN_KEY_FILE,
         )  # fmt: skip
-        say(
+        print_message(
             "wrote the configuration. Run `tq broker --config FILE` for each file above, and then check the cluster "
             f"with `{look}`"
         )
         return
-    say("wrote the configuration. Copy each directory to its machine, and run `tq broker --config broker.toml` there")
-    say(
-        f"store {folder / config_init.SIGNER_KEY} securely, outside the cluster. Anyone who has it can issue "
+    print_message(
+        "wrote the configuration. Copy each directory to its machine, and run `tq broker --config broker.toml` there"
+    )
+    print_message(
+        f"store {folder / config_init.CA_KEY_FILE} securely, outside the cluster. Anyone who has it can issue "
         "certificates that nodes and clients trust"
     )
 
 
-def _tell_first(machine: Machine, before: Path | None, now: Path) -> None:
-    assert machine.alone is not None
-    node = machine.alone.config.node
-    say(
+def _print_first_node_steps(machine: Machine, before: Path | None, now: Path) -> None:
+    assert machine.existing_config is not None
+    node = machine.existing_config.config.node
+    print_message(
         f"wrote the configuration. {node.id} keeps its data in {node.data_dir}. On {machine.host}, replace {before} "
         f"with the files in {now.parent} and restart the broker. Clients on that machine can connect without TLS or "
         "an API key until you set tls.clients and auth.required to true"
     )
 
 
-def _add(names: list[str]) -> str:
+def _format_add_command(names: list[str]) -> str:
     """To type when they run."""
     return command(f"tq cluster add{' {}' * len(names)}", *names)
 
@@ -298,20 +305,20 @@ def check(config: File = None, output: Output = Format.TABLE) -> None:
 
     Example: tq config check --config n1.toml
     """
-    from tq.config import load, unread
+    from tq.config import describe_ignored_variables, load
 
-    read_as_broker(load(config, os.environ).config)
-    for text in unread(os.environ):
-        say(text)
+    check_broker_files(load(config, os.environ).config)
+    for text in describe_ignored_variables(os.environ):
+        print_message(text)
     if output is Format.TABLE:
         echo("the configuration is valid")
         if config is None:
-            say("only environment variables and defaults were checked. To check a file, pass --config FILE")
+            print_message("only environment variables and defaults were checked. To check a file, pass --config FILE")
     else:
-        render.document({"usable": True}, output)
+        render.print_document({"usable": True}, output)
 
 
-def read_as_broker(found: Config, warn: Callable[[str], object] = say) -> None:
+def check_broker_files(found: Config, warn: Callable[[str], object] = print_message) -> None:
     """The other files that a broker reads at its start. Raises ConfigError, as it does. warn: hears what it would
     log."""
     from tq.config import read_secret
@@ -321,8 +328,8 @@ def read_as_broker(found: Config, warn: Callable[[str], object] = say) -> None:
         raise ConfigError(f'cannot use node.data_dir = "{data}": it is not a directory')
     from tq.broker.server import addresses
 
-    addresses.check(found, warn)
-    if len(found.cluster.peers) > 1 and read_secret(found.cluster.secret_file).startswith(MARKS):
+    addresses.check_config(found, warn)
+    if len(found.cluster.peers) > 1 and read_secret(found.cluster.secret_file).startswith(BYTE_ORDER_MARKS):
         warn(
             f"{found.cluster.secret_file} begins with a byte-order mark, which counts as part of the secret. Make "
             "sure that every node has an identical copy of the file"
@@ -339,7 +346,7 @@ def show_all(
 
     Example: tq config show --config n1.toml
     """
-    from tq.config import as_tree, comment, load
+    from tq.config import as_tree, describe_setting, load
 
     loaded = load(config, os.environ)
     rows = [
@@ -347,9 +354,9 @@ def show_all(
             "key": f"{section}.{name}",
             "value": value,
             "origin": loaded.origins[f"{section}.{name}"],
-            **({"what": comment(section, name)} if verbose else {}),
+            **({"what": describe_setting(section, name)} if verbose else {}),
         }
         for section, values in as_tree(loaded.config).items()
         for name, value in values.items()
     ]
-    render.rows(world(context), output, rows, COLUMNS if verbose else COLUMNS[:-1])
+    render.print_rows(get_env(context), output, rows, COLUMNS if verbose else COLUMNS[:-1])

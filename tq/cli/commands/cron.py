@@ -8,34 +8,34 @@ import typer
 
 from tq.cli import times
 from tq.cli.base import (
-    COMMON,
+    DEFAULT_OPTIONS,
     Brokers,
-    Common,
+    CliEnv,
+    CommonOptions,
     Format,
     Timeout,
     Verbose,
-    World,
     confirm,
     connect,
     fail,
-    is_listing,
-    plain_options,
+    get_env,
+    omit_none,
     reports_errors,
-    world,
+    should_list,
 )
-from tq.cli.console import echo, echo_line, one_line, say
+from tq.cli.console import echo, echo_line, escape_line, print_message
 from tq.cli.options import app_path, completion
 from tq.cli.options import payload as payloads
-from tq.cli.options.from_records import read, with_fields
+from tq.cli.options.from_records import parse_fields, with_fields
 from tq.cli.output import render
 from tq.errors import NotFound
 from tq.model.admin_options import SCHEDULE
 from tq.util.shell_quote import command
 
-COLUMNS = (
+PIPE_COLUMNS = (
     "name", "expression", "tz", "next", "next_utc", "last_state", "last_at", "type", "queue", "paused", "runs", "skipped", "missed", "last_id", "last_error",
 )  # fmt: skip
-SHOWN = ("name", "next", "next_utc", "last", "expression", "tz", "type", "queue", "skipped", "missed")
+TERMINAL_COLUMNS = ("name", "next", "next_utc", "last", "expression", "tz", "type", "queue", "skipped", "missed")
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the schedule.")]
 
@@ -57,7 +57,7 @@ def add(app: typer.Typer) -> None:
 
 
 @reports_errors
-def cron(context: typer.Context, common: Common = COMMON) -> None:
+def cron(context: typer.Context, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """List and manage the schedules of periodic tasks.
 
     Without a subcommand, this lists each schedule with its last run and its next runs, in its own time zone and in UTC.
@@ -66,77 +66,86 @@ def cron(context: typer.Context, common: Common = COMMON) -> None:
 
     Example: tq cron set cleanup "0 3 * * *" --tz Europe/Berlin --type cleanup
     """
-    if is_listing(context):
-        _list(context, common)
+    if should_list(context):
+        _print_schedules(context, common)
 
 
 @reports_errors
-def list_(context: typer.Context, common: Common = COMMON) -> None:
+def list_(context: typer.Context, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """List all schedules.
 
     The output shows each schedule's last run and its next runs, in its own time zone and in UTC.
 
     Example: tq cron list --output json
     """
-    _list(context, common)
+    _print_schedules(context, common)
 
 
-def _list(context: typer.Context, common: Common) -> None:
-    here = world(context)
+def _print_schedules(context: typer.Context, common: CommonOptions) -> None:
+    here = get_env(context)
     with connect(context, common) as client:
         found = client.crons()
     if common.output is not Format.TABLE:
-        render.document([_plain(one) for one in found], common.output)
+        render.print_document([_schedule_to_json(one) for one in found], common.output)
     elif here.is_terminal():
         if found:
-            render.rows(here, common.output, [row for one in found for row in _lines(here, one)], SHOWN, SHOWN)
+            render.print_rows(
+                here,
+                common.output,
+                [row for one in found for row in _build_terminal_rows(here, one)],
+                TERMINAL_COLUMNS,
+                TERMINAL_COLUMNS,
+            )
         for one in found:
             if one.fault:
-                say(f"{one.name}: {one.fault}")
+                print_message(f"{one.name}: {one.fault}")
     else:
-        render.rows(here, common.output, [_flat(one) for one in found], COLUMNS)
+        render.print_rows(here, common.output, [_build_pipe_row(one) for one in found], PIPE_COLUMNS)
     if not found and common.output is Format.TABLE:
-        say("there are no schedules. Create one with `tq cron set`, or with @app.cron in your code")
+        print_message("there are no schedules. Create one with `tq cron set`, or with @app.cron in your code")
 
 
-def _plain(one: Any) -> dict[str, Any]:
+def _schedule_to_json(one: Any) -> dict[str, Any]:
     """As JSON has it. Of the task, what is not its default."""
     spec = one.task
     default = type(spec)(spec.id, spec.type, b"")
     task = {name: value for name, value in spec._asdict().items() if value != getattr(default, name)}
-    return {**render.plain(one), "task": render.plain({"type": spec.type, "payload": spec.payload, **task})}
+    return {**render.to_json(one), "task": render.to_json({"type": spec.type, "payload": spec.payload, **task})}
 
 
-def _local(one: Any, epoch: float) -> str:
-    from tq.model.cron import show as local
+def _format_local_time(one: Any, epoch: float) -> str:
+    from tq.model.cron import format_local_time as local
 
     return local(round(epoch * 1000), one.tz)
 
 
-def _paused(one: Any) -> str:
+def _describe_pause(one: Any) -> str:
     if one.paused is None:
         return ""
     return f"paused by {one.paused.by}" + (f": {one.paused.reason}" if one.paused.reason else "")
 
 
-def _flat(one: Any) -> dict[str, Any]:
-    row = _plain(one)
-    row["next"] = [_local(one, epoch) for epoch in one.next]
-    row["next_utc"] = [times.moment(epoch) for epoch in one.next]
-    return {**row, "paused": _paused(one)}
+def _build_pipe_row(one: Any) -> dict[str, Any]:
+    row = _schedule_to_json(one)
+    row["next"] = [_format_local_time(one, epoch) for epoch in one.next]
+    row["next_utc"] = [times.format_timestamp(epoch) for epoch in one.next]
+    return {**row, "paused": _describe_pause(one)}
 
 
-def _lines(here: World, one: Any) -> list[dict[str, Any]]:
+def _build_terminal_rows(here: CliEnv, one: Any) -> list[dict[str, Any]]:
     """On a terminal each run to come has a line."""
     last = "never"
     if one.last_at is not None:
-        last = f"{one.last_error or one.last_state or 'purged'} {times.ago(one.last_at, here.now())} ago"
+        last = f"{one.last_error or one.last_state or 'purged'} {times.format_age(one.last_at, here.now())} ago"
     first = {
-        "name": one.name, "next": _paused(one) or ("" if one.next else "no more runs"), "last": last, "expression": one.expression, "tz": one.tz,
+        "name": one.name, "next": _describe_pause(one) or ("" if one.next else "no more runs"), "last": last, "expression": one.expression, "tz": one.tz,
         "type": one.type, "queue": one.queue, "skipped": one.skipped, "missed": one.missed,
     }  # fmt: skip
     rows = [
-        {"next": _local(one, epoch), "next_utc": "" if one.tz == "UTC" else times.moment(epoch)[:16] + "Z"}
+        {
+            "next": _format_local_time(one, epoch),
+            "next_utc": "" if one.tz == "UTC" else times.format_timestamp(epoch)[:16] + "Z",
+        }
         for epoch in one.next
     ]
     return [{**first, **(rows[0] if rows else {})}, *rows[1:]]
@@ -165,7 +174,7 @@ def set_(
             "-t",
             metavar="TYPE",
             help="Task type: the name under which workers registered the task.",
-            autocompletion=completion.completes(completion.types),
+            autocompletion=completion.make_completer(completion.list_types),
         ),
     ],
     payload: Annotated[
@@ -188,7 +197,7 @@ def set_(
             "-q",
             metavar="QUEUE",
             help="Queue to submit the tasks to.",
-            autocompletion=completion.completes(completion.queues),
+            autocompletion=completion.make_completer(completion.list_queues),
         ),
     ] = "default",
     said: Any = None,
@@ -199,7 +208,7 @@ def set_(
         str | None,
         typer.Option("--expires-in", metavar="DURATION", help="Expire a run if it has not started within this time."),
     ] = None,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Create or update a schedule for a periodic task.
 
@@ -213,24 +222,26 @@ def set_(
     completion.check_name("NAME", name)
     completion.check_name("--type", type)
     completion.check_name("--queue", queue)
-    now = world(context).now()
-    fields = plain_options(
-        timeout=times.seconds("--attempt-timeout", attempt_timeout),
-        expires_in=times.seconds("--expires-in", expires_in),
+    now = get_env(context).now()
+    fields = omit_none(
+        timeout=times.parse_duration("--attempt-timeout", attempt_timeout),
+        expires_in=times.parse_duration("--expires-in", expires_in),
     )
-    sent = payloads.read(payload, type, None)
+    sent = payloads.read_payload(payload, type, None)
     with connect(context, common) as client:
         done = client.set_cron(
-            name, expression, type, sent.data, tz=tz, queue=queue, **read(SCHEDULE, said, now=now), **fields
+            name, expression, type, sent.data, tz=tz, queue=queue, **parse_fields(SCHEDULE, said, now=now), **fields
         )
-    following = ", ".join(_local(done, epoch) for epoch in done.next)
-    _changed(
+    following = ", ".join(_format_local_time(done, epoch) for epoch in done.next)
+    _print_change(
         common.output,
         done,
         f"schedule {name} runs next at {following}" if following else f"schedule {name} has no more runs",
     )
     if done.paused is not None:
-        say(f"schedule {name} is {_paused(done)}. Resume it with `{command('tq cron resume {}', name)}`")
+        print_message(
+            f"schedule {name} is {_describe_pause(done)}. Resume it with `{command('tq cron resume {}', name)}`"
+        )
 
 
 @reports_errors
@@ -238,7 +249,7 @@ def remove(
     context: typer.Context,
     name: Name,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Remove a schedule.
 
@@ -251,9 +262,9 @@ def remove(
     with connect(context, common) as client:
         before = client.get_cron(name)
         client.remove_cron(name)
-    _changed(common.output, before, f"removed schedule {name}")
+    _print_change(common.output, before, f"removed schedule {name}")
     if before.workers:
-        say(
+        print_message(
             f"schedule {name} is defined in the code of running workers ({before.workers}), so the next worker that "
             "starts creates it again. Use `tq cron pause` to keep it from running"
         )
@@ -266,7 +277,7 @@ def pause(
     reason: Annotated[
         str | None, typer.Option("--reason", "-r", metavar="TEXT", help="Reason for the pause, shown by tq cron.")
     ] = None,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Pause a schedule until you resume it.
 
@@ -276,11 +287,11 @@ def pause(
     """
     with connect(context, common) as client:
         done = client.pause_cron(name, reason)
-    _changed(common.output, done, f"paused schedule {name}. Resume it with `{command('tq cron resume {}', name)}`")
+    _print_change(common.output, done, f"paused schedule {name}. Resume it with `{command('tq cron resume {}', name)}`")
 
 
 @reports_errors
-def resume(context: typer.Context, name: Name, common: Common = COMMON) -> None:
+def resume(context: typer.Context, name: Name, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """Resume a paused schedule.
 
     Runs that were missed while the schedule was paused are skipped.
@@ -289,12 +300,12 @@ def resume(context: typer.Context, name: Name, common: Common = COMMON) -> None:
     """
     with connect(context, common) as client:
         done = client.resume_cron(name)
-    following = f"It runs next at {_local(done, done.next[0])}" if done.next else "It has no more runs"
-    _changed(common.output, done, f"resumed schedule {name}. {following}")
+    following = f"It runs next at {_format_local_time(done, done.next[0])}" if done.next else "It has no more runs"
+    _print_change(common.output, done, f"resumed schedule {name}. {following}")
 
 
 @reports_errors
-def run(context: typer.Context, name: Name, common: Common = COMMON) -> None:
+def run(context: typer.Context, name: Name, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """Submit a schedule's task now and print the task ID.
 
     The time of the next scheduled run does not change.
@@ -306,14 +317,14 @@ def run(context: typer.Context, name: Name, common: Common = COMMON) -> None:
     if common.output is Format.TABLE:
         echo(id)
     else:
-        render.document({"id": id}, common.output)
+        render.print_document({"id": id}, common.output)
 
 
-def _changed(output: Format, done: Any, said: str) -> None:
+def _print_change(output: Format, done: Any, said: str) -> None:
     if output is Format.TABLE:
         echo_line(said)
     else:
-        render.document(_plain(done), output)
+        render.print_document(_schedule_to_json(done), output)
 
 
 # ---- the code of an app --------------------------------------------------------------------------------
@@ -353,12 +364,12 @@ def sync(
     """
     from tq.worker.lifecycle import import_errors
 
-    app = import_errors.load_told(app_path.name(module)).app
+    app = import_errors.load_or_explain(app_path.resolve_app_path(module)).app
     if not hasattr(app, "crons"):
         fail(f"{module} does not define a tq.App, so it has no schedules to register")
     specs = app.crons
     names = {spec.name for spec in specs}
-    with connect(context, Common(brokers, verbose=verbose, timeout=timeout)) as client:
+    with connect(context, CommonOptions(brokers, verbose=verbose, timeout=timeout)) as client:
         if specs and not dry_run:
             with client.register_worker(app.handlers.types, app.queues, name="tq-cron-sync") as session:
                 for spec, error in zip(specs, session.declare_crons(specs), strict=True):
@@ -371,7 +382,7 @@ def sync(
         if dry_run or not left:
             echo_line(f"would remove: {', '.join(left)}" if left else "no schedules to remove")
             return
-        confirm(context, yes, one_line(f"Remove the schedules {', '.join(left)}?"))
+        confirm(context, yes, escape_line(f"Remove the schedules {', '.join(left)}?"))
         for name in left:
             try:
                 client.remove_cron(name)

@@ -12,10 +12,10 @@ import typer
 
 from tq import limits
 from tq.cli import times
-from tq.cli.base import new_client, reports_errors, world
-from tq.cli.commands.events import extra_words
-from tq.cli.console import echo, safe
-from tq.cli.numbers import whole
+from tq.cli.base import get_env, new_client, reports_errors
+from tq.cli.commands.events import describe_extra
+from tq.cli.console import echo, sanitize
+from tq.cli.numbers import make_integer_parser
 from tq.cli.options import app_path, completion
 from tq.cli.output import render
 from tq.errors import ConfigError, TqError
@@ -23,11 +23,11 @@ from tq.errors import ConfigError, TqError
 if TYPE_CHECKING:
     from tq.client.models import TaskEvent
     from tq.client.sync_client import Client
-    from tq.devserver.run import Places
+    from tq.devserver.run import NodeAddresses
 
 COLOURS = {"dev": typer.colors.GREEN, "tasks": typer.colors.YELLOW, "worker": typer.colors.CYAN}
 BROKER_COLOUR = typer.colors.MAGENTA
-SIZES = (1, 3, 5, 7)
+CLUSTER_SIZES = (1, 3, 5, 7)
 
 
 def add(app: typer.Typer) -> None:
@@ -79,7 +79,7 @@ def run(
             "--concurrency",
             "-c",
             metavar="N",
-            parser=whole(1, limits.SESSION_TASKS_MAX),
+            parser=make_integer_parser(1, limits.SESSION_TASKS_MAX),
             help="Maximum number of tasks that the worker runs concurrently.",
         ),
     ] = limits.WORKER_CONCURRENCY_DEFAULT,
@@ -119,7 +119,10 @@ def run(
     nodes: Annotated[
         int,
         typer.Option(
-            "--nodes", metavar="N", parser=whole(), help="Number of brokers to run as a cluster: 1, 3, 5 or 7."
+            "--nodes",
+            metavar="N",
+            parser=make_integer_parser(),
+            help="Number of brokers to run as a cluster: 1, 3, 5 or 7.",
         ),
     ] = 1,
     kill: Annotated[
@@ -152,21 +155,22 @@ def run(
 
     Example: tq dev --kill leader
     """
-    from tq.config import at_home
-    from tq.devserver.run import Helpers, Plan, main, order
+    from tq.config import expand_home
+    from tq.devserver.run import DevOptions, Hooks, control_node, main
     from tq.observability import log_setup
 
     if kill is not None or start is not None:
         if kill is not None and start is not None:
             raise typer.BadParameter("--kill and --start cannot be combined")
         brokers = listen or os.environ.get("TQ_BROKERS") or f"127.0.0.1:{limits.PORT_CLIENT}"
-        echo(order(brokers, "start" if kill is None else "kill", (kill or start or "").strip().lower()))
+        echo(control_node(brokers, "start" if kill is None else "kill", (kill or start or "").strip().lower()))
         return
-    if nodes not in SIZES:
+    if nodes not in CLUSTER_SIZES:
         raise typer.BadParameter(
-            f"{nodes} is not a supported cluster size. Use one of {', '.join(map(str, SIZES))}", param_hint="--nodes"
+            f"{nodes} is not a supported cluster size. Use one of {', '.join(map(str, CLUSTER_SIZES))}",
+            param_hint="--nodes",
         )
-    data = None if data is None else Path(at_home(str(data), Path()))
+    data = None if data is None else Path(expand_home(str(data), Path()))
     if data is not None and nodes == 1 and os.path.exists(data / "n1.toml"):
         raise typer.BadParameter(
             f"{data} contains the data of a multi-node cluster. Pass --nodes with that cluster's size, or choose "
@@ -177,25 +181,27 @@ def run(
     for variable in ("TQ_API_KEY", "TQ_API_KEY_FILE", "TQ_CA_FILE"):
         os.environ.pop(variable, None)  # its brokers know no keys, and speak plain text
     log_format = os.environ["TQ_LOG__FORMAT"] = log_format.lower()
-    plan = Plan(
-        app_path.name(module), listen, data, concurrency, queues, reload, log_level.lower(), nodes, metrics, http, log_format
+    plan = DevOptions(
+        app_path.resolve_app_path(module), listen, data, concurrency, queues, reload, log_level.lower(), nodes, metrics, http, log_format
     )  # fmt: skip
     log_setup.configure("info", log_format)
-    is_coloured = world(context).has_colour()
+    is_coloured = get_env(context).has_colour()
 
     def say(who: str, line: str) -> None:
         if log_format == "json":
-            log_setup.pass_on(who, line)
+            log_setup.forward_child_line(who, line)
             return
         prefix = f"{who:<6} |"
         colour = COLOURS.get(who, BROKER_COLOUR)
-        echo(f"{typer.style(prefix, fg=colour) if is_coloured else prefix} {safe(line)}", err=True, is_drawn=True)
+        echo(f"{typer.style(prefix, fg=colour) if is_coloured else prefix} {sanitize(line)}", err=True, raw=True)
 
-    helpers = Helpers(configure, lambda brokers: follow(brokers, lambda line: say("tasks", line)))
+    helpers = Hooks(
+        write_cluster_config, lambda brokers: start_event_reporter(brokers, lambda line: say("tasks", line))
+    )
     raise typer.Exit(main(plan, os.environ, say, helpers))
 
 
-def configure(folder: Path, places: Sequence[Places]) -> None:
+def write_cluster_config(folder: Path, places: Sequence[NodeAddresses]) -> None:
     """The files of a cluster. Secret and data of an earlier run in this folder stay. Raises ConfigError."""
     from tq.cli.provisioning import node_files
     from tq.system import RealRandom
@@ -209,37 +215,39 @@ def configure(folder: Path, places: Sequence[Places]) -> None:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         node_files.write_secret(folder, RealRandom().bytes(node_files.SECRET_BYTES).hex())
         for node in group:
-            (folder / node.file).write_text(node_files.text(node, group, "dev"), encoding="utf-8")
+            (folder / node.file).write_text(node_files.render_config(node, group, "dev"), encoding="utf-8")
     except OSError as error:
         raise ConfigError(f"cannot write {error.filename}: {error.strerror}") from error
 
 
 # ---- a line for each task that ends ---------------------------------------------------------------------
 
-LINES_A_SECOND = 20
+LINES_PER_SECOND_MAX = 20
 STARTED_MAX = 10_000
-SHOWN = ("completed", "failed", "timed_out", "crashed", "cancelled", "expired", "skipped", "dead")
+REPORTED_KINDS = ("completed", "failed", "timed_out", "crashed", "cancelled", "expired", "skipped", "dead")
 
 
-def follow(brokers: str, tell: Callable[[str], None]) -> Callable[[], None]:
+def start_event_reporter(brokers: str, tell: Callable[[str], None]) -> Callable[[], None]:
     """Tell from now on, on a thread, which tasks end. Returns what stops that."""
-    client = new_client(brokers, REQUEST_S)
-    thread = threading.Thread(target=_follow, args=(client, Ends(tell)), name="tq-dev-tasks", daemon=True)
+    client = new_client(brokers, REQUEST_TIMEOUT_S)
+    thread = threading.Thread(
+        target=_report_events, args=(client, EventReporter(tell)), name="tq-dev-tasks", daemon=True
+    )
     thread.start()
 
     def stop() -> None:
         client.close()
-        thread.join(REQUEST_S)
+        thread.join(REQUEST_TIMEOUT_S)
 
     return stop
 
 
-REQUEST_S = 2.0
+REQUEST_TIMEOUT_S = 2.0
 
 
-def _follow(client: Client, ends: Ends) -> None:
+def _report_events(client: Client, ends: EventReporter) -> None:
     try:
-        with client.events(timeout=REQUEST_S) as happened:
+        with client.events(timeout=REQUEST_TIMEOUT_S) as happened:
             while not happened.closed:
                 for event in happened:
                     ends.add(event)
@@ -248,35 +256,39 @@ def _follow(client: Client, ends: Ends) -> None:
         pass  # it was stopped; all that matters is said by others
 
 
-class Ends:
+class EventReporter:
     """Makes lines of events, and no more than a terminal and its reader bear."""
 
     def __init__(self, tell: Callable[[str], None]) -> None:
-        self._tell = tell
-        self._started: dict[str, float] = {}
+        self._print_line = tell
+        self._started_at: dict[str, float] = {}
         self._second = 0
-        self._lines = 0
+        self._event_count = 0
 
     def add(self, event: TaskEvent) -> None:
         if event.kind == "started":
-            self._started[event.id] = event.time
-            if len(self._started) > STARTED_MAX:
-                del self._started[next(iter(self._started))]
-        if event.kind not in SHOWN:
+            self._started_at[event.id] = event.time
+            if len(self._started_at) > STARTED_MAX:
+                del self._started_at[next(iter(self._started_at))]
+        if event.kind not in REPORTED_KINDS:
             return
-        begun = self._started.pop(event.id, None)
+        begun = self._started_at.pop(event.id, None)
         if int(event.time) != self._second:
             self.flush()
             self._second = int(event.time)
-        self._lines += 1
-        if self._lines <= LINES_A_SECOND:
-            took = "" if begun is None else f" after {times.span(event.time - begun)}"
-            more = extra_words(event, render.cell("extra", event.extra))
+        self._event_count += 1
+        if self._event_count <= LINES_PER_SECOND_MAX:
+            took = "" if begun is None else f" after {times.format_duration(event.time - begun)}"
+            more = describe_extra(event, render.format_cell("extra", event.extra))
             what = event.kind.replace("_", " ")
-            self._tell(safe(f"{event.type} {what}{took}{f': {more}' if more else ''}  {event.id}").replace("\n", " "))
+            self._print_line(
+                sanitize(f"{event.type} {what}{took}{f': {more}' if more else ''}  {event.id}").replace("\n", " ")
+            )
 
     def flush(self) -> None:
         """Say how many had no line."""
-        if self._lines > LINES_A_SECOND:
-            self._tell(f"and {self._lines - LINES_A_SECOND:,} more task events in that second (not shown)")
-        self._lines = 0
+        if self._event_count > LINES_PER_SECOND_MAX:
+            self._print_line(
+                f"and {self._event_count - LINES_PER_SECOND_MAX:,} more task events in that second (not shown)"
+            )
+        self._event_count = 0

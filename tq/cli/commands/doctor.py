@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 import attrs
 import typer
 
-from tq.cli.address_check import address_problem
-from tq.cli.base import COMMON, FAILED, Common, Format, connect, reports_errors, world
-from tq.cli.commands.cluster import IN_HEADLINE, headline, problems, to_type
-from tq.cli.commands.config import read_as_broker
-from tq.cli.console import safe, say
+from tq.cli.address_check import check_announced_address
+from tq.cli.base import DEFAULT_OPTIONS, EXIT_FAILED, CommonOptions, Format, connect, get_env, reports_errors
+from tq.cli.commands.cluster import HEADLINE_CODES, fetch_problems, format_fix, format_headline
+from tq.cli.commands.config import check_broker_files
+from tq.cli.console import print_message, sanitize
 from tq.cli.options import completion
 from tq.cli.output import render
-from tq.cli.provisioning.node_access import reach
-from tq.cli.wait_ready import Status, uniform
+from tq.cli.provisioning.node_access import use_node_credentials
+from tq.cli.wait_ready import Status, normalize_status
 from tq.errors import BrokerUnavailable, ConfigError, TqError
 from tq.util.shell_quote import command as typed
 
@@ -44,7 +44,7 @@ def doctor(
             "--config",
             metavar="FILE",
             help="Configuration file of the node on this machine. Without it, only the cluster checks run.",
-            autocompletion=completion.files,
+            autocompletion=completion.complete_files,
         ),
     ] = None,
     deep: Annotated[
@@ -55,7 +55,7 @@ def doctor(
             "the node's broker first.",
         ),
     ] = False,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Diagnose problems with a node and its cluster, and suggest how to fix them.
 
@@ -67,44 +67,44 @@ def doctor(
 
     Example: tq doctor --config n1.toml
     """
-    here = world(context)
+    here = get_env(context)
     found: list[Row] = []
     me = None
     if config is not None:
-        settings, rows = _of_node(config, deep)
+        settings, rows = _check_node(config, deep)
         me = None if settings is None else settings.node.id
         found += rows
         if settings is not None and common.brokers is None:
             nodes = [peer.client for peer in settings.cluster.peers] or [settings.client_address]
-            common = attrs.evolve(common, brokers=reach(here, settings, nodes))
-    check_address = partial(address_problem, context, common)
+            common = attrs.evolve(common, brokers=use_node_credentials(here, settings, nodes))
+    check_address = partial(check_announced_address, context, common)
     if config is None or common.brokers or here.environ.get("TQ_BROKERS"):  # else nobody knows where it is
         with connect(context, common) as client:
-            found += _of_cluster(client, me, check_address)
+            found += _check_cluster(client, me, check_address)
     if found[-1]["about"] == "forming":  # each node knows only for whom it waits itself
         found.pop()
         for address in (common.brokers or "").split(","):
             with connect(context, attrs.evolve(common, brokers=address or None)) as client:
-                found += _of_cluster(client, me, check_address)
+                found += _check_cluster(client, me, check_address)
     wrong = sum(1 for row in found if row["state"] == "wrong")
     if common.output is Format.TABLE:
         for row in found:
-            mark = render.painted(here, "FAIL", "red", bold=True) if row["state"] == "wrong" else f"{row['state']:<4}"
+            mark = render.colourize(here, "FAIL", "red", bold=True) if row["state"] == "wrong" else f"{row['state']:<4}"
             place = f"{row['node']}: {row['about']}: " if row["node"] else ""
-            render.tell(here, f"{mark} {place}{safe(row['text'])}", len("FAIL "))
-        say(f"{wrong or 'no'} problem{'' if wrong == 1 else 's'} found")
+            render.print_wrapped(here, f"{mark} {place}{sanitize(row['text'])}", len("FAIL "))
+        print_message(f"{wrong or 'no'} problem{'' if wrong == 1 else 's'} found")
     else:
-        render.document({"wrong": wrong, "findings": found}, common.output)
+        render.print_document({"wrong": wrong, "findings": found}, common.output)
     if wrong:
-        raise typer.Exit(FAILED)
+        raise typer.Exit(EXIT_FAILED)
 
 
-def _row(node: str | None, about: str, text: str, *, is_wrong: bool = False, well: str = "ok") -> Row:
+def _build_finding(node: str | None, about: str, text: str, *, is_wrong: bool = False, ok_state: str = "ok") -> Row:
     """well: its state if it is not wrong; ``note`` of what can wait."""
-    return {"node": node, "about": about, "state": "wrong" if is_wrong else well, "text": text}
+    return {"node": node, "about": about, "state": "wrong" if is_wrong else ok_state, "text": text}
 
 
-def _of_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
+def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
     """Its configuration, if it has a usable one, and what is found here."""
     from tq.broker import doctor as broker_doctor
     from tq.config import load
@@ -113,65 +113,67 @@ def _of_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
     warnings: list[str] = []
     try:
         settings = load(file, os.environ).config
-        read_as_broker(settings, warnings.append)
+        check_broker_files(settings, warnings.append)
     except ConfigError as error:
-        return None, [_row(None, "configuration", error.message, is_wrong=True)]
+        return None, [_build_finding(None, "configuration", error.message, is_wrong=True)]
     node = settings.node.id
-    rows = [_row(node, "configuration", "valid")]
-    rows += [_row(node, "configuration", text, is_wrong=True) for text in warnings]
-    for finding in broker_doctor.look(settings, RealClock(), is_deep=is_deep):
+    rows = [_build_finding(node, "configuration", "valid")]
+    rows += [_build_finding(node, "configuration", text, is_wrong=True) for text in warnings]
+    for finding in broker_doctor.check_node(settings, RealClock(), is_deep=is_deep):
         if finding.text in warnings:
             continue
-        rows.append(_row(node, finding.about, finding.text, is_wrong=finding.is_wrong))
+        rows.append(_build_finding(node, finding.subject, finding.text, is_wrong=finding.is_problem))
     return settings, rows
 
 
-def _of_cluster(client: Any, me: str | None, check_address: Callable[[Status, str], str | None]) -> Iterator[Row]:
+def _check_cluster(client: Any, me: str | None, check_address: Callable[[Status, str], str | None]) -> Iterator[Row]:
     """Examine the cluster, and the membership and the announced address of ``me``, the node on this machine."""
-    from tq.observability.node_diagnostics import lacks_redundancy, newcomers, rejection
+    from tq.observability.node_diagnostics import find_rejection, lacks_redundancy, list_newcomers
 
     try:
-        status = uniform(client.cluster_status())
+        status = normalize_status(client.cluster_status())
     except TqError as error:  # such as a key that it asks for; what was found on this machine is told all the same
         text = error.message
         if isinstance(error, BrokerUnavailable):
             text += f"{'' if text.endswith('?') else '.'} Start the broker with `tq broker --config FILE`"
-        yield _row(None, "cluster", text, is_wrong=True)
+        yield _build_finding(None, "cluster", text, is_wrong=True)
         return
     nodes, cluster = status["nodes"], status["cluster"]
     if cluster.get("waits"):
-        yield _row(None, "forming", headline(status), is_wrong=True)
+        yield _build_finding(None, "forming", format_headline(status), is_wrong=True)
         return
-    yield _row(None, "cluster", headline(status), is_wrong=not cluster.get("leader") or lacks_redundancy(status))
-    found = problems(client, status)
+    yield _build_finding(
+        None, "cluster", format_headline(status), is_wrong=not cluster.get("leader") or lacks_redundancy(status)
+    )
+    found = fetch_problems(client, status)
     troubled = {problem.about for problem in found}
     for node in nodes:
         if node["id"] not in troubled:
             lag = f"log entries behind: {node['lag']:,}" if node.get("lag") else "up to date"
-            yield _row(node["id"], "status", f"{node['role']}, {lag}")
+            yield _build_finding(node["id"], "status", f"{node['role']}, {lag}")
     names = {node["id"] for node in nodes}
-    if me not in (None, *names, *(node["id"] for node in newcomers(status))):
-        text = rejection(status, str(me)) or (
+    if me not in (None, *names, *(node["id"] for node in list_newcomers(status))):
+        text = find_rejection(status, str(me)) or (
             "not a member of this cluster, and not waiting to be added. Start its broker and run "
             f"`{typed('tq cluster add {}', me)}`. If the broker is already running, its log shows why it cannot "
             "connect, for example because its cluster secret differs"
         )
-        yield _row(me, "status", text, is_wrong=True)
+        yield _build_finding(me, "status", text, is_wrong=True)
     if me is not None and (wrong_address := check_address(status, me)):
-        yield _row(me, "address", wrong_address, is_wrong=True)
+        yield _build_finding(me, "address", wrong_address, is_wrong=True)
     for problem in found:
-        if problem.code in IN_HEADLINE:
+        if problem.code in HEADLINE_CODES:
             continue
         about_node = problem.about in names
-        text = (problem.text if about_node else str(problem)) + to_type(problem)
-        yield _row(
+        text = (problem.text if about_node else str(problem)) + format_fix(problem)
+        yield _build_finding(
             problem.about if about_node else None, "status" if about_node else problem.code.replace("_", " "), text,
-            is_wrong=about_node or not problem.about or problem.urgency == "now", well="note",
+            is_wrong=about_node or not problem.about or problem.urgency == "now", ok_state="note",
         )  # fmt: skip
-    yield from _of_schedules(client)
+    yield from _check_schedules(client)
 
 
-def _of_schedules(client: Any) -> Iterator[Row]:
+def _check_schedules(client: Any) -> Iterator[Row]:
     """Those that an older version took, though they do not do what they say."""
     try:
         crons = client.crons()
@@ -179,4 +181,6 @@ def _of_schedules(client: Any) -> Iterator[Row]:
         return
     for one in crons:
         if one.fault is not None:
-            yield _row(None, "schedule", f"schedule {one.name} ({one.expression!r}): {one.fault}", well="note")
+            yield _build_finding(
+                None, "schedule", f"schedule {one.name} ({one.expression!r}): {one.fault}", ok_state="note"
+            )

@@ -7,12 +7,12 @@ from typing import Annotated, Any
 import typer
 
 from tq.cli import times
-from tq.cli.base import COMMON, Common, Format, World, connect, reports_errors, world
-from tq.cli.console import echo_fields, one_line, safe, say
-from tq.cli.numbers import whole
+from tq.cli.base import DEFAULT_OPTIONS, CliEnv, CommonOptions, Format, connect, get_env, reports_errors
+from tq.cli.console import echo_fields, escape_line, print_message, sanitize
+from tq.cli.numbers import make_integer_parser
 from tq.cli.options import filters
 from tq.cli.output import render
-from tq.cli.output.watch import QUIET_S, steadily
+from tq.cli.output.watch import IDLE_CHECK_S, follow_events
 from tq.model.enums import EVENT_KINDS
 
 KIND_COLOURS = {
@@ -25,7 +25,7 @@ QUEUE_KINDS = ("queue_paused", "queue_resumed", "queue_set")
 ID_CELLS = 36
 
 
-def _kinds(begun: str) -> list[str]:
+def _complete_kind(begun: str) -> list[str]:
     """For the shell's completion."""
     return [kind for kind in EVENT_KINDS if kind.startswith(begun)]
 
@@ -47,7 +47,7 @@ def events(
             "-k",
             metavar="KIND",
             help="Show only events of this kind, such as failed or completed. Can be repeated.",
-            autocompletion=_kinds,
+            autocompletion=_complete_kind,
         ),
     ] = None,
     type: filters.Type = None,
@@ -62,9 +62,10 @@ def events(
         ),
     ] = None,
     limit: Annotated[
-        int | None, typer.Option("--limit", "-n", metavar="N", parser=whole(1), help="Exit after N events.")
+        int | None,
+        typer.Option("--limit", "-n", metavar="N", parser=make_integer_parser(1), help="Exit after N events."),
     ] = None,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Stream task events as they happen, until you press Ctrl-C.
 
@@ -75,75 +76,75 @@ def events(
 
     Example: tq events --output json --after 8412.0
     """
-    here = world(context)
-    kinds = _checked([name.strip().lower() for text in kind or [] for name in text.split(",")])
-    position = _position(after)
+    here = get_env(context)
+    kinds = _validate_kinds([name.strip().lower() for text in kind or [] for name in text.split(",")])
+    position = _parse_position(after)
     with connect(context, common) as client:
-        full = None if id is None else filters.full_id(client, id)
-        happened = client.events(full, after=position, timeout=QUIET_S, queue=queue, type=type, kind=kinds or None)
-        _show(here, common.output, client, happened, queue, type, limit)
+        full = None if id is None else filters.resolve_id(client, id)
+        happened = client.events(full, after=position, timeout=IDLE_CHECK_S, queue=queue, type=type, kind=kinds or None)
+        _print_events(here, common.output, client, happened, queue, type, limit)
 
 
-def _show(
-    here: World, output: Format, client: Any, events: Any, queue: str | None, type: str | None, left: int | None
+def _print_events(
+    here: CliEnv, output: Format, client: Any, events: Any, queue: str | None, type: str | None, left: int | None
 ) -> None:
     with events as happened:
-        filters.say_doubt(client, queue, type)
-        say("waiting for events. Press Ctrl-C to stop")
+        filters.warn_unknown_names(client, queue, type)
+        print_message("waiting for events. Press Ctrl-C to stop")
         is_complete = True
-        for event in steadily(happened, lambda: client.list(limit=1)):
+        for event in follow_events(happened, lambda: client.list(limit=1)):
             if is_complete and not happened.complete:
                 is_complete = False
-                say(
+                print_message(
                     f"some events before position {event.index}.{event.ordinal} were missed, because the broker keeps "
                     "only a limited number of recent events"
                 )
-            _print(here, output, event)
+            _print_event(here, output, event)
             if left is not None:
                 left -= 1
                 if left == 0:
                     return
 
 
-def _print(here: World, output: Format, event: Any) -> None:
-    row = render.plain(event)
+def _print_event(here: CliEnv, output: Format, event: Any) -> None:
+    row = render.to_json(event)
     if output is not Format.TABLE:
-        render.line(row)
+        render.print_json_line(row)
         return
-    extra = "" if row["extra"] is None else render.cell("extra", row["extra"])
+    extra = "" if row["extra"] is None else render.format_cell("extra", row["extra"])
     where = f"{event.index}.{event.ordinal}"
     if not here.is_terminal():
-        echo_fields(times.moment(event.time), where, event.kind, event.id, event.queue, event.type, extra)
+        echo_fields(times.format_timestamp(event.time), where, event.kind, event.id, event.queue, event.type, extra)
         return
-    from tq.cli.output.table import shortened
+    from tq.cli.output.table import shorten
 
-    clock, kind = times.clock(event.time), f"{event.kind:<10}"
+    clock, kind = times.format_time_of_day(event.time), f"{event.kind:<10}"
     of_task = event.kind not in QUEUE_KINDS
-    subject = event.id if of_task else f"{one_line(f'queue {event.queue}'):<{ID_CELLS}}"
-    name = safe(f"{event.type} @{event.queue}") if of_task else ""
-    more = safe(extra_words(event, extra))
-    width = here.size()[0]
+    subject = event.id if of_task else f"{escape_line(f'queue {event.queue}'):<{ID_CELLS}}"
+    name = sanitize(f"{event.type} @{event.queue}") if of_task else ""
+    more = sanitize(describe_extra(event, extra))
+    width = here.terminal_size()[0]
     room = max(8, width - sum(map(len, (clock, kind, subject))) - 6)
     is_beside = len(name) + len(more) < room
-    painted = render.painted(here, kind, KIND_COLOURS.get(event.kind))
+    painted = render.colourize(here, kind, KIND_COLOURS.get(event.kind))
     rest = " ".join(filter(None, (name, more))) if is_beside else name
-    render.put(here, f"{clock}  {painted}  {subject}  {shortened(rest, room)}".rstrip())
+    render.print_styled(here, f"{clock}  {painted}  {subject}  {shorten(rest, room)}".rstrip())
     if not is_beside and more:
-        render.put(here, f"{'':{len(clock)}}  {shortened(more, max(8, width - len(clock) - 2))}")
+        render.print_styled(here, f"{'':{len(clock)}}  {shorten(more, max(8, width - len(clock) - 2))}")
 
 
-def extra_words(event: Any, plain: str) -> str:
+def describe_extra(event: Any, plain: str) -> str:
     """What an event adds, for people. plain: as a pipe has it."""
     extra = event.extra
     match event.kind, extra:
         case (("failed" | "timed_out"), [_kind, _message]):
-            return render.short_error(extra)
+            return render.format_short_error(extra)
         case "scheduled", int():
-            return f"due at {times.moment(extra / 1000)}"
+            return f"due at {times.format_timestamp(extra / 1000)}"
         case "snoozed", int():
-            return f"for {times.span(extra / 1000)}"
+            return f"for {times.format_duration(extra / 1000)}"
         case "cancelling", int():
-            return f"grace period {times.span(extra / 1000)}"
+            return f"grace period {times.format_duration(extra / 1000)}"
         case "crashed", int():
             return f"crash {extra}"
         case "stale_refused", int():
@@ -155,7 +156,7 @@ def extra_words(event: Any, plain: str) -> str:
     return plain
 
 
-def _checked(kinds: list[str]) -> list[str]:
+def _validate_kinds(kinds: list[str]) -> list[str]:
     for kind in kinds:
         if kind not in EVENT_KINDS:
             raise typer.BadParameter(
@@ -164,7 +165,7 @@ def _checked(kinds: list[str]) -> list[str]:
     return kinds
 
 
-def _position(text: str | None) -> tuple[int, int] | None:
+def _parse_position(text: str | None) -> tuple[int, int] | None:
     if text is None:
         return None
     index, _dot, ordinal = text.partition(".")

@@ -7,14 +7,14 @@ from typing import Any
 import typer
 
 from tq.cli import times
-from tq.cli.base import COMMON, Common, Format, World, connect, dashed, reports_errors, world
-from tq.cli.console import one_line, safe, wrapped
+from tq.cli.base import DEFAULT_OPTIONS, CliEnv, CommonOptions, Format, connect, get_env, hyphenate_ids, reports_errors
+from tq.cli.console import escape_line, sanitize, wrap_text
 from tq.cli.options import filters
 from tq.cli.output import groups, render
 from tq.errors import BrokerUnavailable, NotLeader
-from tq.observability.diagnostics import limit_advice
+from tq.observability.diagnostics import advise_on_limit
 from tq.util.shell_quote import command
-from tq.util.suggest import near_work
+from tq.util.suggest import describe_similar_work
 
 
 def add(app: typer.Typer) -> None:
@@ -22,67 +22,67 @@ def add(app: typer.Typer) -> None:
 
 
 @reports_errors
-def explain(context: typer.Context, id: filters.Id, common: Common = COMMON) -> None:
+def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """Explain why a task is in its current state, show its history, and suggest what to do next.
 
     Example: tq explain 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
     """
-    here = world(context)
+    here = get_env(context)
     with connect(context, common) as client:
-        found = client.explain(filters.full_id(client, id))
-        facts = render.plain(found.facts)
-        nexts = [*near(client, facts), *what_next(facts)]
+        found = client.explain(filters.resolve_id(client, id))
+        facts = render.to_json(found.facts)
+        nexts = [*suggest_similar_work(client, facts), *suggest_next_steps(facts)]
     if common.output is not Format.TABLE:
-        render.document({"why": found.why, "next": nexts, "facts": facts}, common.output)
+        render.print_document({"why": found.why, "next": nexts, "facts": facts}, common.output)
         return
-    state, colon, rest = one_line(dashed(found.why).replace("\n", " ")).partition(":")
+    state, colon, rest = escape_line(hyphenate_ids(found.why).replace("\n", " ")).partition(":")
     colour = render.STATE_COLOURS.get(str(facts.get("state")))
-    said = wrapped(state + colon + rest, here.size()[0], 2) if here.is_terminal() else state + colon + rest
-    render.put(here, render.painted(here, state, colour, bold=True) + said[len(state) :])
+    said = wrap_text(state + colon + rest, here.terminal_size()[0], 2) if here.is_terminal() else state + colon + rest
+    render.print_styled(here, render.colourize(here, state, colour, bold=True) + said[len(state) :])
     if facts.get("arguments") or facts.get("celery"):
-        render.tell(here, f"  {one_line(_call(facts))}", 2)
-    for moment, text in timeline(facts):
-        at = f"  {_at(here, moment)}  "
-        render.tell(here, at + safe(text.replace("\n", " ")), len(at))
+        render.print_wrapped(here, f"  {escape_line(_format_call(facts))}", 2)
+    for moment, text in build_timeline(facts):
+        at = f"  {_format_time(here, moment)}  "
+        render.print_wrapped(here, at + sanitize(text.replace("\n", " ")), len(at))
     if nexts:
-        render.put(here)
+        render.print_styled(here)
     for text in nexts:
-        render.tell(here, f"next: {one_line(text)}", 6)
+        render.print_wrapped(here, f"next: {escape_line(text)}", 6)
     if common.verbose:
-        render.record(here, common.output, {name: value for name, value in facts.items() if name != "history"})
+        render.print_record(here, common.output, {name: value for name, value in facts.items() if name != "history"})
 
 
-def _call(facts: dict[str, Any]) -> str:
+def _format_call(facts: dict[str, Any]) -> str:
     """As one would write it."""
     retries = (facts.get("celery") or {}).get("retries")
     return f"{facts['type']}({facts['arguments']})" + (f", Celery retry {retries}" if retries else "")
 
 
-def near(client: Any, facts: dict[str, Any]) -> list[str]:
+def suggest_similar_work(client: Any, facts: dict[str, Any]) -> list[str]:
     """Of a task that no worker takes: what they would take. Mostly it is a slip in a name."""
     if facts.get("state") != "pending" or facts.get("has_worker") is not False or facts.get("paused"):
         return []
     try:
-        text = near_work(client.workers(), facts["type"])
+        text = describe_similar_work(client.workers(), facts["type"])
     except (BrokerUnavailable, NotLeader):  # the leader alone knows workers, and has gone meanwhile
         return []
     return [text] if text else []
 
 
-def _at(here: World, epoch: float) -> str:
+def _format_time(here: CliEnv, epoch: float) -> str:
     if not here.is_terminal():
-        return times.moment(epoch)
-    return f"{times.moment(epoch)[:19].replace('T', ' ')}Z  {times.ago(epoch, here.now()):>6}"
+        return times.format_timestamp(epoch)
+    return f"{times.format_timestamp(epoch)[:19].replace('T', ' ')}Z  {times.format_age(epoch, here.now()):>6}"
 
 
-def timeline(facts: dict[str, Any]) -> list[tuple[float, str]]:
+def build_timeline(facts: dict[str, Any]) -> list[tuple[float, str]]:
     """What happened when, the oldest first."""
     found = [(facts["created_at"], "submitted")] if facts.get("created_at") is not None else []
     if facts.get("history_dropped"):
         found.append((facts["created_at"], f"… {facts['history_dropped']} older attempts are no longer stored"))
     for row in facts.get("history", []):
         if row["ended_at"] is not None:
-            found.append((row["ended_at"], _attempt(row)))
+            found.append((row["ended_at"], _describe_attempt(row)))
     if facts.get("state") == "running" and facts.get("started_at") is not None:
         found.append((facts["started_at"], f"attempt {facts['attempt']} started on {facts['worker']}"))
     elif facts.get("ended_at") is not None and facts.get("state") != "completed":
@@ -91,12 +91,14 @@ def timeline(facts: dict[str, Any]) -> list[tuple[float, str]]:
     return found
 
 
-def _attempt(row: dict[str, Any]) -> str:
+def _describe_attempt(row: dict[str, Any]) -> str:
     if not row["attempt"] and row["outcome"] in ("completed", "failed"):  # of a promise, which no worker runs
         return f"{row['outcome']} by {row['worker']}" + (f": {row['error'][1]}"[:200] if row["error"] else "")
     said = row["outcome"].replace("_", " ")
     where = f" on {row['worker']}" if row["worker"] else ""
-    took = f" after {times.span(row['ended_at'] - row['started_at'])}" if row["started_at"] is not None else ""
+    took = (
+        f" after {times.format_duration(row['ended_at'] - row['started_at'])}" if row["started_at"] is not None else ""
+    )
     error = f": {row['error'][0]}: {row['error'][1]}" if row["error"] else ""
     if row["outcome"] == "stale":
         count = f" ({row['times']} times)" if row["times"] > 1 else ""
@@ -104,11 +106,11 @@ def _attempt(row: dict[str, Any]) -> str:
     return f"attempt {row['attempt']} {said}{where}{took}{error[:200]}"
 
 
-def what_next(facts: dict[str, Any]) -> list[str]:
+def suggest_next_steps(facts: dict[str, Any]) -> list[str]:
     """What somebody who does not like it can do: commands to type."""
     id, queue, type_ = facts["id"], facts["queue"], facts["type"]
     if facts.get("members"):
-        return groups.what_next(facts)
+        return groups.suggest_next_steps(facts)
     failed = any(row["error"] for row in facts.get("history", []))
     trace = [f"run `tq status {id} -v` to see the traceback"] if failed else []
     match facts["state"]:
@@ -128,7 +130,7 @@ def what_next(facts: dict[str, Any]) -> list[str]:
         case "waiting":
             return [f"the task continues when its dependencies have finished. To cancel it, run `tq cancel {id}`"]
         case "pending":
-            return _of_pending(facts, id, queue, type_)
+            return _suggest_for_pending(facts, id, queue, type_)
         case "running":
             if facts.get("cancelling"):
                 return [
@@ -153,7 +155,11 @@ def what_next(facts: dict[str, Any]) -> list[str]:
             )
             return [*trace, *dict.fromkeys(by_hand), again]
         case "dead":
-            return [*trace, *_of_dead(facts), f"retry the task with `tq retry {id}`, which resets its attempt count"]
+            return [
+                *trace,
+                *_suggest_for_dead(facts),
+                f"retry the task with `tq retry {id}`, which resets its attempt count",
+            ]
         case "skipped" if facts.get("skipped_by") and facts.get("reason") == "unmet":
             return [
                 f"retry the dependency with `tq retry {facts['skipped_by'][0]}`, which also retries the tasks that "
@@ -166,7 +172,7 @@ def what_next(facts: dict[str, Any]) -> list[str]:
     return []
 
 
-def _of_pending(facts: dict[str, Any], id: str, queue: str, type_: str) -> list[str]:
+def _suggest_for_pending(facts: dict[str, Any], id: str, queue: str, type_: str) -> list[str]:
     if facts.get("paused"):
         return [f"resume the queue with `{command('tq queues resume {}', queue)}`"]
     if facts.get("has_worker") is False:
@@ -174,7 +180,7 @@ def _of_pending(facts: dict[str, Any], id: str, queue: str, type_: str) -> list[
             f"start a worker that can run {type_}: `{command('tq worker MODULE --queues {}', queue)}`",
             "run `tq workers` to list the connected workers with their task types and queues",
         ]
-    if limited := limit_advice(facts):
+    if limited := advise_on_limit(facts):
         text, to_run = limited
         return [f"adding workers will not help: {text}" + (f" (`{to_run}`)" if to_run else "")]
     if facts.get("ahead"):
@@ -186,7 +192,7 @@ def _of_pending(facts: dict[str, Any], id: str, queue: str, type_: str) -> list[
     return ["the task starts as soon as a worker has a free slot. Run `tq workers` to see whether all workers are busy"]
 
 
-def _of_dead(facts: dict[str, Any]) -> list[str]:
+def _suggest_for_dead(facts: dict[str, Any]) -> list[str]:
     match facts.get("reason"):
         case "poison":
             return [

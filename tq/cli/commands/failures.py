@@ -6,17 +6,29 @@ from typing import Any
 
 import typer
 
-from tq.cli.base import COMMON, Common, Every, Format, Watch, Wide, World, connect, every_seconds, reports_errors, world
-from tq.cli.console import say
+from tq.cli.base import (
+    DEFAULT_OPTIONS,
+    CliEnv,
+    CommonOptions,
+    Every,
+    Format,
+    Watch,
+    Wide,
+    connect,
+    get_env,
+    parse_watch_interval,
+    reports_errors,
+)
+from tq.cli.console import print_message
 from tq.cli.output import render
-from tq.cli.output.watch import look
+from tq.cli.output.watch import fetch_and_print
 
-COLUMNS = (
+PIPE_COLUMNS = (
     "dead", "retrying", "error", "place", "queue", "type", "first_at", "last_at", "message", "example",
 )  # fmt: skip
-SHOWN = ("dead", "retrying", "error", "place", "message", "type", "last_at")
-WIDE = (*SHOWN, "first_at", "queue", "example")
-UNSHORTENED = ("error", "place")
+TERMINAL_COLUMNS = ("dead", "retrying", "error", "place", "message", "type", "last_at")
+WIDE_COLUMNS = (*TERMINAL_COLUMNS, "first_at", "queue", "example")
+UNSHORTENED_COLUMNS = ("error", "place")
 """The columns that identify a group. Users copy them into --error and --place."""
 
 
@@ -26,7 +38,11 @@ def add(app: typer.Typer) -> None:
 
 @reports_errors
 def failures(
-    context: typer.Context, watch: Watch = False, every: Every = None, wide: Wide = False, common: Common = COMMON
+    context: typer.Context,
+    watch: Watch = False,
+    every: Every = None,
+    wide: Wide = False,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Count dead and retrying tasks, grouped by error and code location.
 
@@ -35,21 +51,28 @@ def failures(
 
     Example: tq failures --watch
     """
-    here = world(context)
-    every_s = every_seconds(watch, every)
+    here = get_env(context)
+    every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
-        look(
-            here, common.output, every_s, client.failures, lambda found: [render.plain(group) for group in found],
-            lambda found, lines_max: _draw(here, [render.plain(group) for group in found], lines_max, wide),
+        fetch_and_print(
+            here, common.output, every_s, client.failures, lambda found: [render.to_json(group) for group in found],
+            lambda found, lines_max: _print_failures(here, [render.to_json(group) for group in found], lines_max, wide),
         )  # fmt: skip
 
 
-def _draw(here: World, found: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
+def _print_failures(here: CliEnv, found: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
     if here.is_terminal():  # --error finds a class without its module, too
         found = [{**group, "error": group["error"].rpartition(".")[2]} for group in found]
     if found or not here.is_terminal():
-        render.rows(
-            here, Format.TABLE, found, COLUMNS, WIDE if wide else SHOWN, lines_max, wide=wide, unshortened=UNSHORTENED
+        render.print_rows(
+            here,
+            Format.TABLE,
+            found,
+            PIPE_COLUMNS,
+            WIDE_COLUMNS if wide else TERMINAL_COLUMNS,
+            lines_max,
+            wide=wide,
+            unshortened=UNSHORTENED_COLUMNS,
         )
     if not found:
-        say("there are no dead or retrying tasks")
+        print_message("there are no dead or retrying tasks")

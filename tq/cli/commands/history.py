@@ -9,25 +9,25 @@ from typing import TYPE_CHECKING
 import typer
 
 from tq.cli import times
-from tq.cli.base import COMMON, Common, Format, World, connect, reports_errors, world
-from tq.cli.console import say
+from tq.cli.base import DEFAULT_OPTIONS, CliEnv, CommonOptions, Format, connect, get_env, reports_errors
+from tq.cli.console import print_message
 from tq.cli.output import render
 
 if TYPE_CHECKING:
     from tq.client.models import History
 
-SERIES = ("submitted", "completed", "failed", "died")
+COUNTERS = ("submitted", "completed", "failed", "died")
 GAUGES = ("waiting", "oldest")
 """Of all queues alone."""
 SERIES_LABELS = {"failed": "failed attempts", "died": "dead", "waiting": "pending", "oldest": "oldest pending"}
 """Terminal labels for the series. Piped output keeps the field names."""
-HEIGHTS = "▁▂▃▄▅▆▇█"
-UNKNOWN = "·"
-CELLS_MAX = 60
-TEXT_CELLS = 30
+BAR_CHARS = "▁▂▃▄▅▆▇█"
+NO_DATA_CHAR = "·"
+CHART_CELLS_MAX = 60
+LABEL_CELLS = 30
 """Of a line, for the name and the total before the chart."""
 MARKS_SHOWN = 10
-STEPS = 12
+RUN_TIME_INTERVALS = 12
 """Of run times: five minutes each."""
 
 
@@ -42,7 +42,7 @@ def history(
     queue: str = typer.Option(
         None, "--queue", "-q", metavar="QUEUE", help="Show only this queue. History is kept for the 32 busiest queues."
     ),
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Chart how many tasks were submitted, completed and failed in the last hour or day.
 
@@ -51,41 +51,43 @@ def history(
 
     Example: tq history --day --queue mail
     """
-    here = world(context)
+    here = get_env(context)
     with connect(context, common) as client:
         found = client.history(day=day, queue=queue)
     if common.output is not Format.TABLE:
-        render.record(here, common.output, render.plain(found))
+        render.print_record(here, common.output, render.to_json(found))
         return
-    names = SERIES if queue is not None else (*SERIES, *GAUGES)
-    cells = min(CELLS_MAX, max(1, here.size()[0] - TEXT_CELLS)) if here.is_terminal() else CELLS_MAX
-    rows = [_row(name, getattr(found, name), cells) for name in names]
+    names = COUNTERS if queue is not None else (*COUNTERS, *GAUGES)
+    cells = (
+        min(CHART_CELLS_MAX, max(1, here.terminal_size()[0] - LABEL_CELLS)) if here.is_terminal() else CHART_CELLS_MAX
+    )
+    rows = [_build_row(name, getattr(found, name), cells) for name in names]
     if here.is_terminal():
         rows = [{**row, "name": SERIES_LABELS.get(name, name)} for name, row in zip(names, rows, strict=True)]
-    render.rows(here, Format.TABLE, rows, ("name", "total", "chart"))
-    _say_marks(here, found)
-    _show_run_times(here, found, min(cells, STEPS))
+    render.print_rows(here, Format.TABLE, rows, ("name", "total", "chart"))
+    _print_marks(here, found)
+    _print_run_times(here, found, min(cells, RUN_TIME_INTERVALS))
     if all(value is None for value in found.submitted):
-        say(
+        print_message(
             "there is no history yet. Brokers record it only while they are running"
             if queue is None
             else f"there is no history for queue {queue}. It is kept only for the busiest queues"
         )
 
 
-def _row(name: str, values: Sequence[float | None], cells: int) -> dict[str, object]:
+def _build_row(name: str, values: Sequence[float | None], cells: int) -> dict[str, object]:
     known = [value for value in values if value is not None]
     if name not in GAUGES:
-        return {"name": name, "total": sum(known), "chart": chart(values, cells)}
+        return {"name": name, "total": sum(known), "chart": draw_sparkline(values, cells)}
     last = known[-1] if known else 0
     return {
         "name": name,
-        "total": times.span(last) if name == "oldest" else last,
-        "chart": chart(values, cells, is_gauge=True),
+        "total": times.format_duration(last) if name == "oldest" else last,
+        "chart": draw_sparkline(values, cells, is_gauge=True),
     }
 
 
-def chart(values: Sequence[float | None], cells: int = CELLS_MAX, *, is_gauge: bool = False) -> str:
+def draw_sparkline(values: Sequence[float | None], cells: int = CHART_CELLS_MAX, *, is_gauge: bool = False) -> str:
     """A cell for several steps each: their sum, or the last one of a gauge; what nobody knows is a dot."""
     size = max(1, -(-len(values) // cells))
     heights: list[float | None] = []
@@ -94,29 +96,29 @@ def chart(values: Sequence[float | None], cells: int = CELLS_MAX, *, is_gauge: b
         heights.append(None if not known else known[-1] if is_gauge else sum(known))
     most = max((height for height in heights if height is not None), default=0)
     return "".join(
-        UNKNOWN if height is None else " " if height == 0 else HEIGHTS[ceil(height * len(HEIGHTS) / most) - 1]
+        NO_DATA_CHAR if height is None else " " if height == 0 else BAR_CHARS[ceil(height * len(BAR_CHARS) / most) - 1]
         for height in heights
     )
 
 
-def _show_run_times(here: World, found: History, cells: int) -> None:
+def _print_run_times(here: CliEnv, found: History, cells: int) -> None:
     rows = [
         {
-            "type": one.type, "queue": one.queue, "median": times.span(one.median),
-            "slow": times.span(one.slow), "last_hour": chart(one.trend, cells, is_gauge=True),
+            "type": one.type, "queue": one.queue, "median": times.format_duration(one.median),
+            "slow": times.format_duration(one.slow), "last_hour": draw_sparkline(one.trend, cells, is_gauge=True),
         }
         for one in found.run_times
     ]  # fmt: skip
     if rows:
-        render.put(here, "")
-        render.rows(here, Format.TABLE, rows, ("type", "queue", "median", "slow", "last_hour"))
+        render.print_styled(here, "")
+        render.print_rows(here, Format.TABLE, rows, ("type", "queue", "median", "slow", "last_hour"))
 
 
-def _say_marks(here: World, found: History) -> None:
+def _print_marks(here: CliEnv, found: History) -> None:
     rows = [
-        {"at": times.moment(mark.at), "what": mark.kind.replace("_", " "), **mark.facts}
+        {"at": times.format_timestamp(mark.at), "what": mark.kind.replace("_", " "), **mark.facts}
         for mark in found.marks[-MARKS_SHOWN:]
     ]
     if rows:
-        render.put(here, "")
-        render.rows(here, Format.TABLE, rows, ("at", "what", "node", "queue", "by", "version", "app_version"))
+        render.print_styled(here, "")
+        render.print_rows(here, Format.TABLE, rows, ("at", "what", "node", "queue", "by", "version", "app_version"))

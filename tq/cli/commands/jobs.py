@@ -8,32 +8,33 @@ import typer
 
 from tq.cli import times
 from tq.cli.base import (
-    COMMON,
-    Common,
+    DEFAULT_OPTIONS,
+    CliEnv,
+    CommonOptions,
     Every,
     Format,
     Watch,
-    World,
     connect,
-    every_seconds,
-    is_listing,
+    get_env,
+    parse_watch_interval,
     reports_errors,
-    world,
+    should_list,
 )
-from tq.cli.console import echo, say
-from tq.cli.numbers import whole
-from tq.cli.options.filters import TIMES, bare_id
+from tq.cli.console import echo, print_message
+from tq.cli.numbers import make_integer_parser
+from tq.cli.options.filters import TIME_FIELDS, strip_id
 from tq.cli.output import render
-from tq.cli.output.watch import look
+from tq.cli.output.watch import fetch_and_print
 from tq.errors import NotFound
 
-COLUMNS = ("operation", "verb", "state", "done", "failed", "looked", "by", "tasks", "started_at", "ended_at")
-SHOWN = ("operation", "verb", "state", "done", "tasks", "by", "started_at", "ended_at", "looked")
-OPTIONS = {name: option.replace("_", "-") for option, name in TIMES.items()}
+PIPE_COLUMNS = ("operation", "verb", "state", "done", "failed", "looked", "by", "tasks", "started_at", "ended_at")
+TERMINAL_COLUMNS = ("operation", "verb", "state", "done", "tasks", "by", "started_at", "ended_at", "looked")
+TIME_OPTION_NAMES = {name: option.replace("_", "-") for option, name in TIME_FIELDS.items()}
 """What moments are called on the command line."""
 Id = Annotated[str, typer.Argument(metavar="JOB", help="Job ID, or a unique prefix of it.")]
 Limit = Annotated[
-    int, typer.Option("--limit", "-n", metavar="N", parser=whole(1), help="Maximum number of jobs to list.")
+    int,
+    typer.Option("--limit", "-n", metavar="N", parser=make_integer_parser(1), help="Maximum number of jobs to list."),
 ]
 
 
@@ -52,7 +53,7 @@ def jobs(
     limit: Limit = 20,
     watch: Watch = False,
     every: Every = None,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """List and manage bulk operations (jobs).
 
@@ -61,31 +62,31 @@ def jobs(
 
     Example: tq jobs --watch
     """
-    if not is_listing(context):
+    if not should_list(context):
         return
-    here = world(context)
-    every_s = every_seconds(watch, every)
+    here = get_env(context)
+    every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
-        look(
-            here, common.output, every_s, lambda: client.jobs(limit=limit), lambda found: [render.plain(job) for job in found],
-            lambda found, lines_max: _draw(here, [render.plain(job) for job in found], lines_max),
+        fetch_and_print(
+            here, common.output, every_s, lambda: client.jobs(limit=limit), lambda found: [render.to_json(job) for job in found],
+            lambda found, lines_max: _print_jobs(here, [render.to_json(job) for job in found], lines_max),
         )  # fmt: skip
 
 
 @reports_errors
-def show_job(context: typer.Context, id: Id, common: Common = COMMON) -> None:
+def show_job(context: typer.Context, id: Id, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """Show the progress or outcome of a bulk operation.
 
     Example: tq jobs show 0192f3c4
     """
     with connect(context, common) as client:
-        job = client.get_job(_full_id(client, id))
-    found = render.plain(job)
-    render.record(world(context), common.output, _row(found) if common.output is Format.TABLE else found)
+        job = client.get_job(_resolve_id(client, id))
+    found = render.to_json(job)
+    render.print_record(get_env(context), common.output, _build_row(found) if common.output is Format.TABLE else found)
 
 
 @reports_errors
-def stop(context: typer.Context, id: Id, common: Common = COMMON) -> None:
+def stop(context: typer.Context, id: Id, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """Stop a bulk operation.
 
     Changes that the job has already made are not undone. The remaining tasks are left unchanged.
@@ -93,38 +94,48 @@ def stop(context: typer.Context, id: Id, common: Common = COMMON) -> None:
     Example: tq jobs stop 0192f3c4
     """
     with connect(context, common) as client:
-        job = client.stop_job(_full_id(client, id))
+        job = client.stop_job(_resolve_id(client, id))
     if common.output is Format.TABLE:
         state = "stopped" if job.end in ("stopped", None) else f"had already finished ({job.end})"
         echo(f"bulk {job.verb} {job.operation} {state}. Tasks changed: {job.done:,}")
     else:
-        render.document(render.plain(job), common.output)
+        render.print_document(render.to_json(job), common.output)
 
 
-def _draw(here: World, found: list[dict[str, Any]], lines_max: int | None) -> None:
+def _print_jobs(here: CliEnv, found: list[dict[str, Any]], lines_max: int | None) -> None:
     if found or not here.is_terminal():
-        render.rows(here, Format.TABLE, [_row(job) for job in found], COLUMNS, SHOWN, lines_max)
+        render.print_rows(
+            here, Format.TABLE, [_build_row(job) for job in found], PIPE_COLUMNS, TERMINAL_COLUMNS, lines_max
+        )
     if not found:
-        say("there are no bulk operations. `tq retry`, `tq purge` and `tq cancel` start one when you pass a filter")
+        print_message(
+            "there are no bulk operations. `tq retry`, `tq purge` and `tq cancel` start one when you pass a filter"
+        )
 
 
-def _row(job: dict[str, Any]) -> dict[str, Any]:
-    return {**job, "state": job["end"] or "running", "tasks": _typed(job["filter"])}
+def _build_row(job: dict[str, Any]) -> dict[str, Any]:
+    return {**job, "state": job["end"] or "running", "tasks": _format_filter(job["filter"])}
 
 
-def _typed(asked: dict[str, Any]) -> str:
+def _format_filter(asked: dict[str, Any]) -> str:
     """A filter as one would type it, without the dashes."""
     parts = []
     for name, value in asked.items():
-        text = times.moment(value) if name in OPTIONS else ",".join(value) if isinstance(value, list) else value
-        parts.append(f"{OPTIONS.get(name, name.removesuffix('_prefix'))} {text}")
+        text = (
+            times.format_timestamp(value)
+            if name in TIME_OPTION_NAMES
+            else ",".join(value)
+            if isinstance(value, list)
+            else value
+        )
+        parts.append(f"{TIME_OPTION_NAMES.get(name, name.removesuffix('_prefix'))} {text}")
     return ", ".join(parts) or "all"
 
 
-def _full_id(client: Any, text: str) -> str:
-    digits = bare_id(text).replace("-", "").lower()
+def _resolve_id(client: Any, text: str) -> str:
+    digits = strip_id(text).replace("-", "").lower()
     if len(digits) == 32:
-        return bare_id(text)
+        return strip_id(text)
     found = [job.operation for job in client.jobs() if digits and job.operation.replace("-", "").startswith(digits)]
     if len(found) != 1:
         raise NotFound(

@@ -9,14 +9,24 @@ import typer
 
 from tq.auth.permissions import ROLES
 from tq.cli import times
-from tq.cli.base import COMMON, Common, Format, confirm, connect, fail, is_listing, reports_errors, world
-from tq.cli.console import echo, echo_line, say
+from tq.cli.base import (
+    DEFAULT_OPTIONS,
+    CommonOptions,
+    Format,
+    confirm,
+    connect,
+    fail,
+    get_env,
+    reports_errors,
+    should_list,
+)
+from tq.cli.console import echo, echo_line, print_message
 from tq.cli.options import completion
-from tq.cli.options.from_records import read, with_fields
+from tq.cli.options.from_records import parse_fields, with_fields
 from tq.cli.output import render
 from tq.model.admin_options import KEY
 from tq.util import atomic_write, user_files
-from tq.util.redact import id_of
+from tq.util.redact import parse_key_reference
 
 if TYPE_CHECKING:
     from tq.auth.api_keys import ApiKey
@@ -59,7 +69,7 @@ def add(app: typer.Typer) -> None:
 def keys(
     context: typer.Context,
     all_: Annotated[bool, typer.Option("--all", "-a", help="Include expired and revoked keys.")] = False,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """List and manage API keys.
 
@@ -69,22 +79,22 @@ def keys(
 
     Example: tq keys create --name ci --queue 'mail.*' --key-file ci.key
     """
-    if not is_listing(context):
+    if not should_list(context):
         return
     with connect(context, common) as client:
         found = [key for key in client.list_keys() if all_ or key.ended_at is None]
     if common.output is not Format.TABLE:
-        render.document([_plain(key) for key in found], common.output)
+        render.print_document([_key_to_json(key) for key in found], common.output)
         return
-    here = world(context)
+    here = get_env(context)
     if found or not here.is_terminal():
-        render.rows(here, common.output, [_plain(key) for key in found], LIST_COLUMNS, LIST_COLUMNS)
+        render.print_rows(here, common.output, [_key_to_json(key) for key in found], LIST_COLUMNS, LIST_COLUMNS)
     if not found:
-        say("there are no API keys. Create one with `tq keys create`")
+        print_message("there are no API keys. Create one with `tq keys create`")
 
 
-def _plain(key: Any) -> dict[str, Any]:
-    row = render.plain(key)
+def _key_to_json(key: Any) -> dict[str, Any]:
+    row = render.to_json(key)
     if row["key"] is None:
         del row["key"]
     ended = None if key.ended_at is None else "revoked" if key.revoked else "expired"
@@ -110,7 +120,7 @@ def create(
     ] = "app",
     said: Any = None,
     key_file: KeyFile = None,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Create an API key.
 
@@ -125,18 +135,18 @@ def create(
     completion.check_name("--name", name)
     if role not in ROLES:
         raise typer.BadParameter(f"{role!r} is not a role. Use one of: {', '.join(ROLES)}", param_hint="--role")
-    limits = read(KEY, said, {"rate": _a_second})
+    limits = parse_fields(KEY, said, {"rate": _parse_rate})
     with connect(context, common) as client:
         text = None
         if key_file is not None:
-            text = _chosen(key_file)
-            written = () if text is not None else _read(key_file)
+            text = _read_password(key_file)
+            written = () if text is not None else _read_keys(key_file)
             if text is None:
                 text = written[0].text if written else api_keys.new(RealRandom()).text
                 if not written:  # before it is registered: nobody could look it up again
-                    _write(key_file, text)
+                    _write_keys(key_file, text)
         made = client.create_key(name, role, key=text, **limits)
-    _made(made, key_file, common.output)
+    _print_new_key(made, key_file, common.output)
 
 
 @reports_errors
@@ -156,7 +166,7 @@ def new(
 
     if file.exists():
         fail(f"{file} already exists and was not overwritten. Choose another file name")
-    _write(file, api_keys.new(RealRandom()).text)
+    _write_keys(file, api_keys.new(RealRandom()).text)
     echo(
         f'wrote {file}. On each node, copy it next to the configuration file and set admin_key_file = "{file.name}" '
         "under [auth]"
@@ -174,7 +184,7 @@ def rotate(
         ),
     ] = "1d",
     key_file: KeyFile = None,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Replace an API key's secret.
 
@@ -182,24 +192,24 @@ def rotate(
 
     Example: tq keys rotate ci --keep 1d --key-file ci.key
     """
-    kept = times.seconds("--keep", keep)
+    kept = times.parse_duration("--keep", keep)
     with connect(context, common) as client:
-        secret = None if key_file is None else _second(client, key, key_file)
+        secret = None if key_file is None else _stage_new_secret(client, key, key_file)
         made = client.rotate_key(key, keep=kept or 0, secret=secret)
         if key_file is not None:
-            _write(key_file, made.key)
-    _made(made, key_file, common.output)
+            _write_keys(key_file, made.key)
+    _print_new_key(made, key_file, common.output)
 
 
-def _second(client: Any, key: str, file: Path) -> str:
+def _stage_new_secret(client: Any, key: str, file: Path) -> str:
     """A new secret, written behind the old one before anybody knows it: clients show the first, and
     nothing is lost if this is interrupted."""
     from tq.auth import api_keys
-    from tq.client.operations.api_keys import living
+    from tq.client.operations.api_keys import find_valid_key
     from tq.system import RealRandom
 
-    id = living(client.list_keys(), key).id
-    old = _read(file)
+    id = find_valid_key(client.list_keys(), key).id
+    old = _read_keys(file)
     if old and old[0].id != id:
         fail(
             f"{file} contains a different API key, so nothing was changed. Pass this key's file or a new file as "
@@ -208,7 +218,7 @@ def _second(client: Any, key: str, file: Path) -> str:
     if len(old) > 1 and old[1].id == id:
         return old[1].text  # of the last time
     new = api_keys.new(RealRandom(), id)
-    _write(file, *[one.text for one in old[:1]], new.text)
+    _write_keys(file, *[one.text for one in old[:1]], new.text)
     return new.text
 
 
@@ -217,7 +227,7 @@ def revoke(
     context: typer.Context,
     key: Key,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Revoke an API key immediately.
 
@@ -225,31 +235,31 @@ def revoke(
 
     Example: tq keys revoke ci
     """
-    key = id_of(key)
+    key = parse_key_reference(key)
     confirm(context, yes, f"Revoke API key {key}? Clients and workers that use it will be disconnected.")
     with connect(context, common) as client:
         ended = client.revoke_key(key)
     if common.output is Format.TABLE:
         echo_line(f"revoked API key {ended.name} ({ended.id})")
     else:
-        render.document(_plain(ended), common.output)
+        render.print_document(_key_to_json(ended), common.output)
 
 
-def _made(made: Any, key_file: Path | None, output: Format) -> None:
+def _print_new_key(made: Any, key_file: Path | None, output: Format) -> None:
     """The key alone on standard output, so that it can be piped; and only if it is written nowhere else."""
-    row = _plain(made)
+    row = _key_to_json(made)
     if key_file is not None:
         del row["key"]
     if output is not Format.TABLE:
-        render.document(row, output)
+        render.print_document(row, output)
     elif key_file is None:
-        say(f"store API key {made.name} (role {made.role}) now, because it cannot be shown again")
+        print_message(f"store API key {made.name} (role {made.role}) now, because it cannot be shown again")
         echo(made.key)
     else:
         echo_line(f"API key {made.name} (role {made.role}) is stored in {key_file}")
 
 
-def _a_second(rate: str | None) -> int | None:
+def _parse_rate(rate: str | None) -> int | None:
     if rate is None:
         return None
     number, _slash, unit = rate.strip().partition("/")
@@ -258,33 +268,33 @@ def _a_second(rate: str | None) -> int | None:
     return int(number)
 
 
-def _chosen(file: Path) -> str | None:
+def _read_password(file: Path) -> str | None:
     """NAME:SECRET, where a person chose the secret in the file; it is only
     registered. None: there is no such thing in it."""
     from tq.auth.passwords import parse
 
-    text = _text(file).strip()
+    text = _read_text(file).strip()
     return text if parse(text) is not None else None
 
 
-def _read(file: Path) -> tuple[ApiKey, ...]:
+def _read_keys(file: Path) -> tuple[ApiKey, ...]:
     """The keys in the file; none: there is no file."""
     from tq.auth.api_keys import parse_file
 
-    return parse_file(_text(file)) if file.exists() else ()
+    return parse_file(_read_text(file)) if file.exists() else ()
 
 
-def _text(file: Path) -> str:
+def _read_text(file: Path) -> str:
     """Empty: there is no file."""
     try:
-        return user_files.text(file)
+        return user_files.read_text(file)
     except FileNotFoundError:
         return ""
     except (OSError, ValueError) as error:
         fail(f"cannot read {file}: {getattr(error, 'strerror', None) or error}")
 
 
-def _write(file: Path, *keys: str) -> None:
+def _write_keys(file: Path, *keys: str) -> None:
     try:
         atomic_write.replace(file, "".join(f"{key}\n" for key in keys).encode())
     except OSError as error:
@@ -319,7 +329,7 @@ def audit(
         ),
     ] = None,
     limit: Annotated[int, typer.Option("--limit", min=1, metavar="N", help="Maximum number of entries to show.")] = 100,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Show the audit log: who made each change, when, and from which address.
 
@@ -327,29 +337,29 @@ def audit(
 
     Example: tq audit --since 2d --what key
     """
-    here = world(context)
-    since_s = times.past("--since", since, here.now())
+    here = get_env(context)
+    since_s = times.parse_past_time("--since", since, here.now())
     with connect(context, common) as client:
         found = client.audit(by=by, what=what, since=since_s, limit=limit)
     if common.output is not Format.TABLE:
-        render.document([render.plain(change) for change in found], common.output)
+        render.print_document([render.to_json(change) for change in found], common.output)
         return
     rows = [
         {
-            **render.plain(change),
-            "facts": _words(change.facts),
+            **render.to_json(change),
+            "facts": _format_details(change.facts),
             "outcome": change.outcome or None,
             "by": change.by or "-",
         }
         for change in found
     ]
     if rows or not here.is_terminal():
-        render.rows(here, common.output, rows, AUDIT_COLUMNS, AUDIT_COLUMNS)
+        render.print_rows(here, common.output, rows, AUDIT_COLUMNS, AUDIT_COLUMNS)
     if not rows:
-        say("no audit log entries match")
+        print_message("no audit log entries match")
 
 
-def _words(facts: dict[str, Any]) -> str:
+def _format_details(facts: dict[str, Any]) -> str:
     return " ".join(
         f"{name}={','.join(map(str, value)) if isinstance(value, list) else value}" for name, value in facts.items()
     )

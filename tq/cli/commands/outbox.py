@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from tq.cli.base import COMMON, Common, Format, Yes, confirm, connect, reports_errors
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, Yes, confirm, connect, reports_errors
 from tq.cli.console import echo
 from tq.cli.options.completion import LOG_FORMATS, LOG_LEVELS
 from tq.cli.output import render
@@ -61,7 +61,7 @@ def outbox(
     log_format: Annotated[
         str, typer.Option("--log-format", metavar="text|json", help="Log format.", autocompletion=LOG_FORMATS)
     ] = "text",
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Relay tasks from a database's transactional outbox table to the brokers.
 
@@ -72,23 +72,23 @@ def outbox(
     Example: tq outbox sqlite:///shop.db --status
     """
     from tq.contrib.outbox import Relay, admin, create_tables
-    from tq.contrib.outbox.tables import open_database, shown
+    from tq.contrib.outbox.tables import open_database, redact_url
 
     if context.args:
         raise ConfigError("too many arguments: DATABASE must be one argument, such as postgresql://USER@HOST/NAME")
-    retry_row, drop_row = admin.row("--retry", retry), admin.row("--drop", drop)
+    retry_row, drop_row = admin.parse_row_option("--retry", retry), admin.parse_row_option("--drop", drop)
     actions = {"--create": create, "--once": once, "--status": status}
     admin.check_options(actions | {"--retry": retry is not None, "--drop": drop is not None}, log_level, log_format)
     found = open_database(database)
     if create:
         create_tables(database)
-        echo(f"the outbox tables are ready in {shown(database)}")
+        echo(f"the outbox tables are ready in {redact_url(database)}")
     elif status:
-        report = admin.report(found)
+        report = admin.read_status(found)
         if common.output is Format.TABLE:
-            echo(report.text())
+            echo(report.format())
         else:
-            render.document(render.plain(report), common.output)
+            render.print_document(render.to_json(report), common.output)
     elif retry_row is not None:
         echo(f"rows queued for sending: {admin.retry(found, retry_row)}")
     elif drop_row is not None:

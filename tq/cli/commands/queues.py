@@ -8,35 +8,37 @@ import typer
 
 from tq.cli import times
 from tq.cli.base import (
-    COMMON,
-    Common,
+    DEFAULT_OPTIONS,
+    CliEnv,
+    CommonOptions,
     Every,
     Format,
     Watch,
-    World,
     connect,
-    every_seconds,
-    is_listing,
+    get_env,
+    parse_watch_interval,
     reports_errors,
-    world,
+    should_list,
 )
-from tq.cli.console import echo_line, say
-from tq.cli.numbers import whole
+from tq.cli.console import echo_line, print_message
+from tq.cli.numbers import make_integer_parser
 from tq.cli.options import completion
-from tq.cli.options.from_records import flag_of, with_fields
+from tq.cli.options.from_records import format_flag, with_fields
 from tq.cli.output import render
-from tq.cli.output.watch import look
+from tq.cli.output.watch import fetch_and_print
 from tq.model.admin_options import QUEUE
 from tq.model.task_options import Duration, Field
 from tq.util.shell_quote import command
 
 NO_QUEUES = "there are no queues yet. A queue is created when you submit its first task"
-DEFAULT_WORD = "default"
+RESET_VALUE = "default"
 """In place of a value: what holds without a setting."""
 
 Name = Annotated[
     str,
-    typer.Argument(metavar="QUEUE", help="Name of the queue.", autocompletion=completion.completes(completion.queues)),
+    typer.Argument(
+        metavar="QUEUE", help="Name of the queue.", autocompletion=completion.make_completer(completion.list_queues)
+    ),
 ]
 
 
@@ -52,20 +54,22 @@ def add(app: typer.Typer) -> None:
 
 # ---- list ----------------------------------------------------------------------------------------------
 
-LIST_COLUMNS = (
+PIPE_COLUMNS = (
     "name", "pending_total", "running", "scheduled", "waiting", "completed", "dead", "paused", "max_length", "timeout",
     "expires_in", "result_ttl", "retry", "finished_keep", "dead_keep", "concurrency", "rate", "key_concurrency", "key_rate", "wait_max",
 )  # fmt: skip
-LIST_SHOWN = (
+TERMINAL_COLUMNS = (
     "name", "pending_total", "running", "scheduled", "dead", "paused", "concurrency", "rate", "max_length", "waiting", "retry", "timeout",
     "expires_in", "key_concurrency", "key_rate", "wait_max", "result_ttl", "finished_keep", "dead_keep", "completed",
 )  # fmt: skip
-DURATIONS = ("timeout", "expires_in", "result_ttl", "finished_keep", "dead_keep", "wait_max")
-PLAIN = ("max_length", "concurrency", "rate", "key_concurrency", "key_rate")
+DURATION_SETTINGS = ("timeout", "expires_in", "result_ttl", "finished_keep", "dead_keep", "wait_max")
+VERBATIM_SETTINGS = ("max_length", "concurrency", "rate", "key_concurrency", "key_rate")
 
 
 @reports_errors
-def queues(context: typer.Context, watch: Watch = False, every: Every = None, common: Common = COMMON) -> None:
+def queues(
+    context: typer.Context, watch: Watch = False, every: Every = None, common: CommonOptions = DEFAULT_OPTIONS
+) -> None:
     """List and manage queues.
 
     Without a subcommand, this lists each queue with its task counts and settings.
@@ -74,43 +78,45 @@ def queues(context: typer.Context, watch: Watch = False, every: Every = None, co
 
     Example: tq queues --watch
     """
-    if not is_listing(context):
+    if not should_list(context):
         return
-    here = world(context)
-    every_s = every_seconds(watch, every)
+    here = get_env(context)
+    every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
-        look(
-            here, common.output, every_s, client.queues, lambda found: [plain(queue) for queue in found],
-            lambda found, lines_max: _draw(here, found, lines_max),
+        fetch_and_print(
+            here, common.output, every_s, client.queues, lambda found: [queue_to_json(queue) for queue in found],
+            lambda found, lines_max: _print_queues(here, found, lines_max),
         )  # fmt: skip
 
 
-def plain(queue: Any) -> dict[str, Any]:
-    return {**render.plain(queue), "pending_total": queue.pending_total}
+def queue_to_json(queue: Any) -> dict[str, Any]:
+    return {**render.to_json(queue), "pending_total": queue.pending_total}
 
 
-def _draw(here: World, found: list[Any], lines_max: int | None) -> None:
-    rows = [{**plain(queue), **_settings(queue.settings)} for queue in found]
+def _print_queues(here: CliEnv, found: list[Any], lines_max: int | None) -> None:
+    rows = [{**queue_to_json(queue), **_format_settings(queue.settings)} for queue in found]
     if rows or not here.is_terminal():
-        render.rows(here, Format.TABLE, rows, LIST_COLUMNS, LIST_SHOWN, lines_max)
+        render.print_rows(here, Format.TABLE, rows, PIPE_COLUMNS, TERMINAL_COLUMNS, lines_max)
     if not rows:
-        say(NO_QUEUES)
+        print_message(NO_QUEUES)
 
 
-def _settings(settings: Any) -> dict[str, str]:
+def _format_settings(settings: Any) -> dict[str, str]:
     """In words; what has its default is left out."""
     found = {}
-    for name in DURATIONS:
+    for name in DURATION_SETTINGS:
         value = getattr(settings, name)
         if value is not None:
-            found[name] = times.span(value)
-    found |= {name: f"{value}" for name in PLAIN if (value := getattr(settings, name)) is not None}
+            found[name] = times.format_duration(value)
+    found |= {name: f"{value}" for name in VERBATIM_SETTINGS if (value := getattr(settings, name)) is not None}
     if settings.paused is not None:
         reason = f": {settings.paused.reason}" if settings.paused.reason else ""
         found["paused"] = f"by {settings.paused.by}{reason}"
     retry = settings.retry
     if retry is not None:
-        waits = f"{times.span(retry.backoff_base)} x{retry.factor:g} up to {times.span(retry.cap)}"
+        waits = (
+            f"{times.format_duration(retry.backoff_base)} x{retry.factor:g} up to {times.format_duration(retry.cap)}"
+        )
         found["retry"] = f"{retry.max_attempts} attempts, {waits}"
     return found
 
@@ -126,7 +132,7 @@ def pause(
         str | None,
         typer.Option("--reason", "-r", metavar="TEXT", help="Reason for the pause, shown by tq queues and tq explain."),
     ] = None,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Pause a queue, so that workers receive no tasks from it.
 
@@ -136,19 +142,19 @@ def pause(
     """
     completion.check_name("QUEUE", queue)
     with connect(context, common) as client:
-        doubt = completion.doubt(client, queue)
+        doubt = completion.check_queue_known(client, queue)
         done = client.pause(queue, reason=reason)
-    _changed(
-        world(context),
+    _print_change(
+        get_env(context),
         common.output,
         done,
         f"paused queue {queue}. Resume it with `{command('tq queues resume {}', queue)}`",
     )
-    _doubted(doubt, "paused it anyway")
+    _warn_unknown_queue(doubt, "paused it anyway")
 
 
 @reports_errors
-def resume(context: typer.Context, queue: Name, common: Common = COMMON) -> None:
+def resume(context: typer.Context, queue: Name, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """Resume a paused queue.
 
     Example: tq queues resume mail
@@ -157,12 +163,15 @@ def resume(context: typer.Context, queue: Name, common: Common = COMMON) -> None
     with connect(context, common) as client:
         before = next((found for found in client.queues() if found.name == queue), None)
         was_paused = before is not None and before.settings.paused is not None
-        doubt = "" if was_paused else completion.doubt(client, queue)
+        doubt = "" if was_paused else completion.check_queue_known(client, queue)
         done = client.resume(queue)
-    _changed(
-        world(context), common.output, done, f"resumed queue {queue}" if was_paused else f"queue {queue} was not paused"
+    _print_change(
+        get_env(context),
+        common.output,
+        done,
+        f"resumed queue {queue}" if was_paused else f"queue {queue} was not paused",
     )
-    _doubted(doubt, "nothing was changed")
+    _warn_unknown_queue(doubt, "nothing was changed")
 
 
 @reports_errors
@@ -171,7 +180,7 @@ def set_queue(
     context: typer.Context,
     queue: Name,
     said: Any = None,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Change a queue's limits and task defaults.
 
@@ -184,48 +193,48 @@ def set_queue(
 
     Example: tq queues set mail --max-length default
     """
-    settings = {field.name: _setting(field, said[field.name]) for field in QUEUE if said[field.name] is not None}
+    settings = {field.name: _parse_setting(field, said[field.name]) for field in QUEUE if said[field.name] is not None}
     if not settings:
         raise typer.BadParameter(
             "pass at least one setting, such as --max-length 10000. Run `tq queues` to see the current settings"
         )
     completion.check_name("QUEUE", queue)
     with connect(context, common) as client:
-        doubt = completion.doubt(client, queue)
+        doubt = completion.check_queue_known(client, queue)
         done = client.set_queue(queue, **settings)
-    words = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in _settings(done).items())
-    _changed(world(context), common.output, done, f"{queue}: {words or 'all settings are at their defaults'}")
-    _doubted(doubt, "saved the settings anyway")
+    words = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in _format_settings(done).items())
+    _print_change(get_env(context), common.output, done, f"{queue}: {words or 'all settings are at their defaults'}")
+    _warn_unknown_queue(doubt, "saved the settings anyway")
     if settings.get("max_length") == 0:
-        say(f"queue {queue} now rejects all new tasks. To remove the limit, use --max-length default")
+        print_message(f"queue {queue} now rejects all new tasks. To remove the limit, use --max-length default")
 
 
-def _setting(field: Field, text: str) -> Any:
+def _parse_setting(field: Field, text: str) -> Any:
     """As the client takes it. Raises BadParameter."""
     from tq.client.specs import Retry
 
-    if text.strip().lower() == DEFAULT_WORD:
+    if text.strip().lower() == RESET_VALUE:
         return None
     if isinstance(field.form, Duration):
-        return times.seconds(flag_of(field), text)
-    if field.value.startswith("RATE"):
+        return times.parse_duration(format_flag(field), text)
+    if field.metavar.startswith("RATE"):
         return text.strip()
     try:
-        count = whole()(text.strip())
+        count = make_integer_parser()(text.strip())
     except typer.BadParameter as error:
-        raise typer.BadParameter(f"{error.message}, or {DEFAULT_WORD!r}", param_hint=flag_of(field)) from None
+        raise typer.BadParameter(f"{error.message}, or {RESET_VALUE!r}", param_hint=format_flag(field)) from None
     return Retry(max_attempts=count) if field.name == "retry" else count
 
 
-def _doubted(doubt: str, what: str) -> None:
+def _warn_unknown_queue(doubt: str, what: str) -> None:
     """A queue that nobody knows may be meant, or a slip."""
     if doubt:
         head, mark, hint = doubt.partition(". Did you mean")
-        say(f"{head} ({what}){mark}{hint}")
+        print_message(f"{head} ({what}){mark}{hint}")
 
 
-def _changed(here: World, output: Format, done: Any, said: str) -> None:
+def _print_change(here: CliEnv, output: Format, done: Any, said: str) -> None:
     if output is Format.TABLE:
         echo_line(said)
     else:
-        render.document(render.plain(done), output)
+        render.print_document(render.to_json(done), output)

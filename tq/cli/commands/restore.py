@@ -11,16 +11,16 @@ from typing import IO, TYPE_CHECKING, Annotated
 import typer
 
 from tq.cli import times
-from tq.cli.base import USAGE, fail, reports_errors
-from tq.cli.commands.backup import opened
-from tq.cli.console import echo, say
+from tq.cli.base import EXIT_USAGE, fail, reports_errors
+from tq.cli.commands.backup import open_backup
+from tq.cli.console import echo, print_message
 from tq.cli.options import completion
 from tq.cli.provisioning.file_owner import as_owner
 from tq.errors import StorageFailed
-from tq.model.enums import listed
+from tq.model.enums import join_names
 
 if TYPE_CHECKING:
-    from tq.broker.offline.restore import Restored
+    from tq.broker.offline.restore import RestoreResult
     from tq.config import Config, PeerEntry
     from tq.system import RealDisk
 
@@ -37,7 +37,7 @@ def restore(
             metavar="FILE",
             help="Backup file, or - for standard input. Alternatively, the data directories of stopped nodes, of "
             "which the most up-to-date is used.",
-            autocompletion=completion.files,
+            autocompletion=completion.complete_files,
             show_default=False,
         ),
     ],
@@ -47,7 +47,7 @@ def restore(
             "--config",
             metavar="FILE",
             help="Configuration file of the node to restore the data to.",
-            autocompletion=completion.files,
+            autocompletion=completion.complete_files,
         ),
     ],
     without_keys: Annotated[
@@ -74,8 +74,10 @@ def restore(
     settings = load(config, os.environ).config
     data_dir = settings.node.data_dir
     if len(files) > 1 and (others := [file for file in files if not file.is_dir()]):
-        fail(f"{others[0]} is not a directory. Pass either one backup file, or one or more data directories", USAGE)
-    with nullcontext() if files[0].is_dir() else opened(files[0]) as stream, as_owner(data_dir):
+        fail(
+            f"{others[0]} is not a directory. Pass either one backup file, or one or more data directories", EXIT_USAGE
+        )
+    with nullcontext() if files[0].is_dir() else open_backup(files[0]) as stream, as_owner(data_dir):
         disk = open_disk(data_dir, may_be_remote=settings.storage.remote_disk == "allow")
         try:
             done = _restore(stream or files, disk, settings.node.id, with_keys=not without_keys)
@@ -85,17 +87,17 @@ def restore(
             ) from error
         finally:
             disk.unlock()
-    _tell(done, settings)
+    _print_summary(done, settings)
 
 
-def _restore(source: IO[bytes] | list[Path], disk: RealDisk, node: str, *, with_keys: bool) -> Restored:
+def _restore(source: IO[bytes] | list[Path], disk: RealDisk, node: str, *, with_keys: bool) -> RestoreResult:
     from tq.broker.offline import restore as offline_restore
     from tq.broker.offline import stopped_node
     from tq.system import RealClock, RealRandom
 
     clock, random = RealClock(), RealRandom()
     if not isinstance(source, list):
-        say(f"restoring the backup into {disk.root}")
+        print_message(f"restoring the backup into {disk.root}")
         return offline_restore.restore(disk, clock, random, node, source, with_keys=with_keys)
     roots = [str(root) for root in source if not root.samefile(disk.root)]
     own = None
@@ -104,43 +106,45 @@ def _restore(source: IO[bytes] | list[Path], disk: RealDisk, node: str, *, with_
             if roots:
                 # A restored log has no term that could be compared with those of the old cluster.
                 offline_restore.check_not_restored(disk)
-                stopped_node.newest(roots, clock)  # Reject a wrong argument before any file is moved.
-            own = f"{disk.root}/{stack.enter_context(offline_restore.put_aside(disk, random, node))}"
+                stopped_node.rank_by_last_entry(roots, clock)  # Reject a wrong argument before any file is moved.
+            own = f"{disk.root}/{stack.enter_context(offline_restore.move_aside(disk, random, node))}"
             roots.append(own)
         if len(roots) > 1:
-            found = stopped_node.newest(roots, clock)
-            say(
+            found = stopped_node.rank_by_last_entry(roots, clock)
+            print_message(
                 "data directories, newest first: "
                 f"{'; '.join(f'{root} is complete up to {last}' for root, last in found.items())}"
             )
             roots = list(found)
-        say(f"restoring {roots[0]} into {disk.root}")
+        print_message(f"restoring {roots[0]} into {disk.root}")
         done = offline_restore.restore_node(disk, clock, random, node, roots[0], with_keys=with_keys)
     if own is not None:
         written = max((path.stat().st_mtime for path in Path(own, "raft").glob("*.seg")), default=None)
-        until = "" if written is None else f" (last written at {times.moment(written)})"
-        say(f"moved the previous contents of {disk.root}{until} to {own}. Delete them once the new cluster works")
+        until = "" if written is None else f" (last written at {times.format_timestamp(written)})"
+        print_message(
+            f"moved the previous contents of {disk.root}{until} to {own}. Delete them once the new cluster works"
+        )
     return done
 
 
-def _tell(done: Restored, settings: Config) -> None:
+def _print_summary(done: RestoreResult, settings: Config) -> None:
     node, peers = settings.node.id, settings.cluster.peers
     counts = ", ".join(f"{count} {state}" for state, count in done.tasks.items() if count)
-    moment = times.moment(done.head.time_ms / 1000)
-    if done.last is not None:
-        moment += f", up to {done.last}"
-    say(f"restored cluster {done.head.name} on {node} as of {moment}, with {counts or 'no'} tasks")
-    if done.missing is not None:
-        say(done.missing)
+    moment = times.format_timestamp(done.header.time_ms / 1000)
+    if done.last_entry is not None:
+        moment += f", up to {done.last_entry}"
+    print_message(f"restored cluster {done.header.name} on {node} as of {moment}, with {counts or 'no'} tasks")
+    if done.data_loss is not None:
+        print_message(done.data_loss)
     if done.keys:
-        say(
+        print_message(
             f"These API keys were restored and are valid: {', '.join(done.keys)}. If you revoked any of them after "
             "that time, revoke them again"
         )
-    _tell_next_steps(node, _old_peers(node, done.head.members, peers), peers)
+    _print_next_steps(node, _list_old_peers(node, done.header.members, peers), peers)
 
 
-def _tell_next_steps(node: str, old: Sequence[PeerEntry], peers: Sequence[PeerEntry]) -> None:
+def _print_next_steps(node: str, old: Sequence[PeerEntry], peers: Sequence[PeerEntry]) -> None:
     """Tell the operator which brokers to start, but only if the configuration is known to list the right nodes."""
     from tq.cli.provisioning import node_files
     from tq.config import CLUSTER_SIZES
@@ -148,30 +152,30 @@ def _tell_next_steps(node: str, old: Sequence[PeerEntry], peers: Sequence[PeerEn
     others = [peer.id for peer in peers if peer.id != node]
     differs = bool(old) and set(old) != set(peers) and (len(old) > 1 or bool(peers))
     if differs:
-        say(
-            f"The configuration lists {listed([node, *others])}, but the old cluster had other nodes or addresses. To "
+        print_message(
+            f"The configuration lists {join_names([node, *others])}, but the old cluster had other nodes or addresses. To "
             "use "
             "the old ones, put this under [cluster] on each node before you start any broker:"
         )
-        echo(node_files.peers(old))
+        echo(node_files.render_peers(old))
     if len(peers) not in CLUSTER_SIZES:
-        say(
+        print_message(
             f"A cluster cannot be created with the {len(peers)} nodes in cluster.peers. List 1, 3, 5 or 7 on each "
             "node, "
             "and add the others later with `tq cluster add`"
         )
     if not others:
-        say(f"Start the broker of {node}")
+        print_message(f"Start the broker of {node}")
         return
     is_settled = not differs and len(peers) in CLUSTER_SIZES
-    say(
-        f"Start the broker of {node}, and start {listed(others) if is_settled else 'the other nodes'} with empty "
+    print_message(
+        f"Start the broker of {node}, and start {join_names(others) if is_settled else 'the other nodes'} with empty "
         "data directories. The cluster forms only when every node in cluster.peers is running. Then run "
         "`tq cluster wait-ready`"
     )
 
 
-def _old_peers(node: str, members: Sequence[Sequence[str]], peers: Sequence[PeerEntry]) -> list[PeerEntry]:
+def _list_old_peers(node: str, members: Sequence[Sequence[str]], peers: Sequence[PeerEntry]) -> list[PeerEntry]:
     """Return the old cluster's nodes, with the configured address where the backup has none.
 
     One node of an even number is left out, because an even number cannot create a cluster.

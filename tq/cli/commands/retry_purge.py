@@ -14,30 +14,30 @@ import typer
 
 from tq.cli import times
 from tq.cli.base import (
-    COMMON,
-    INTERRUPTED,
-    Common,
+    DEFAULT_OPTIONS,
+    EXIT_INTERRUPTED,
+    CliEnv,
+    CommonOptions,
     DryRun,
     Format,
-    World,
     Yes,
     confirm,
     connect,
     fail,
+    get_env,
     reports_errors,
-    world,
 )
-from tq.cli.commands.tasks import LIST_COLUMNS, LIST_SHOWN
-from tq.cli.console import echo, say
+from tq.cli.commands.tasks import LIST_PIPE_COLUMNS, LIST_TERMINAL_COLUMNS
+from tq.cli.console import echo, print_message
 from tq.cli.options import filters
-from tq.cli.options.filters import NOTHING_GIVEN, Given, filtered
+from tq.cli.options.filters import NO_FILTER, FilterOptions, with_filter_options
 from tq.cli.output import render
-from tq.cli.output.changes import changes
+from tq.cli.output.changes import print_results
 from tq.errors import NotFound, PermissionDenied, TqError
 from tq.model.enums import PURGED
 
-PAST = {"retry": "retried", "purge": "purged", "cancel": "cancelled"}
-MEMBERS_PAGE = 1_000
+PAST_TENSE = {"retry": "retried", "purge": "purged", "cancel": "cancelled"}
+MEMBERS_PAGE_SIZE = 1_000
 MEMBERS_COUNTED_MAX = 10_000
 
 
@@ -58,11 +58,11 @@ def add(app: typer.Typer) -> None:
 
 
 @reports_errors
-@filtered
+@with_filter_options
 def retry(
     context: typer.Context,
-    ids: filters.SomeIds = None,
-    given: Given = NOTHING_GIVEN,
+    ids: filters.OptionalIds = None,
+    given: FilterOptions = NO_FILTER,
     limit: filters.Limit = None,
     delay: Annotated[
         str | None,
@@ -81,7 +81,7 @@ def retry(
     as_of: AsOf = None,
     dry_run: DryRun = False,
     yes: Yes = False,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Retry dead, cancelled, expired or skipped tasks.
 
@@ -90,29 +90,29 @@ def retry(
 
     Example: tq retry --state dead --queue mail --ended-since 2h --dry-run
     """
-    delay_s = times.seconds("--delay", delay) or 0.0
+    delay_s = times.parse_duration("--delay", delay) or 0.0
     if alone and not ids:
         raise typer.BadParameter(
             "this option requires task IDs and cannot be used with filter options", param_hint="--alone"
         )
     more = {"alone": True} if alone else {}
     with connect(context, common) as client:
-        Bulk(context, common.output, client, "retry", delay=delay_s, **more).change(
+        BulkCommand(context, common.output, client, "retry", delay=delay_s, **more).run(
             ids, given, limit, as_of, dry_run, yes
         )
 
 
 @reports_errors
-@filtered
+@with_filter_options
 def purge(
     context: typer.Context,
-    ids: filters.SomeIds = None,
-    given: Given = NOTHING_GIVEN,
+    ids: filters.OptionalIds = None,
+    given: FilterOptions = NO_FILTER,
     limit: filters.Limit = None,
     as_of: AsOf = None,
     dry_run: DryRun = False,
     yes: Yes = False,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Permanently delete finished tasks, including their payloads and results.
 
@@ -121,26 +121,32 @@ def purge(
     Example: tq purge --state completed --older-than 1h --dry-run
     """
     with connect(context, common) as client:
-        Bulk(context, common.output, client, "purge").change(ids, given, limit, as_of, dry_run, yes)
+        BulkCommand(context, common.output, client, "purge").run(ids, given, limit, as_of, dry_run, yes)
 
 
-class Bulk:
+class BulkCommand:
     """A change of many tasks, and what is told of it."""
 
-    kind = "finished"
+    task_adjective = "finished"
     """The tasks that it may touch, in a word."""
 
     def __init__(self, context: typer.Context, output: Format, client: Any, verb: str, **more: Any) -> None:
         """verb: "retry" or "purge", as the client has it too. more: what it takes beside the tasks."""
         self.context = context
-        self.world = world(context)
+        self.env = get_env(context)
         self.output = output
         self.client = client
-        self.verb = verb
-        self.more = more
+        self.action = verb
+        self.action_options = more
 
-    def change(
-        self, ids: list[str] | None, given: Given, limit: int | None, as_of: str | None, dry_run: bool, yes: bool
+    def run(
+        self,
+        ids: list[str] | None,
+        given: FilterOptions,
+        limit: int | None,
+        as_of: str | None,
+        dry_run: bool,
+        yes: bool,
     ) -> None:
         """By ids, or all of a filter: whichever was given."""
         if as_of is not None and (ids or dry_run):
@@ -148,19 +154,19 @@ class Bulk:
                 f"this option cannot be combined with {'task IDs' if ids else '--dry-run'}", param_hint="--as-of"
             )
         if ids:
-            filters.only_ids(given, limit)
-            self._change_ids(filters.full_ids(self.client, ids), dry_run, yes)
+            filters.reject_filter(given, limit)
+            self._run_for_ids(filters.resolve_ids(self.client, ids), dry_run, yes)
         else:
-            filters.need_filter(given)
-            self.change_where(given, limit, times.past("--as-of", as_of, self.world.now()), dry_run, yes)
+            filters.require_filter(given)
+            self.run_for_filter(given, limit, times.parse_past_time("--as-of", as_of, self.env.now()), dry_run, yes)
 
-    def _change_ids(self, ids: list[str], dry_run: bool, yes: bool) -> None:
+    def _run_for_ids(self, ids: list[str], dry_run: bool, yes: bool) -> None:
         if dry_run:
-            self.show_ids(ids)
+            self.preview_ids(ids)
             return
-        if self.verb == "purge" and not yes:
+        if self.action == "purge" and not yes:
             confirm(self.context, yes, f"Purge {self._describe(ids)}?")
-        self.work_ids(ids)
+        self.apply_to_ids(ids)
 
     def _describe(self, ids: list[str]) -> str:
         """Describe the tasks that these ids stand for. The id of a group stands for all tasks in it."""
@@ -172,30 +178,32 @@ class Bulk:
             except NotFound:
                 continue  # The change itself reports unknown ids.
             except PermissionDenied:  # The API key may change tasks, but not read them.
-                return f"{tasks(len(ids))} or groups, including all members of each group"
-        others = [tasks(len(ids) - len(groups))] if len(ids) > len(groups) else []
-        return " and ".join([*others, *([_with_members(self.client, groups)] if groups else [])])
+                return f"{format_task_count(len(ids))} or groups, including all members of each group"
+        others = [format_task_count(len(ids) - len(groups))] if len(ids) > len(groups) else []
+        return " and ".join([*others, *([_describe_groups(self.client, groups)] if groups else [])])
 
-    def work_ids(self, ids: list[str]) -> None:
+    def apply_to_ids(self, ids: list[str]) -> None:
         """Do it to each of these, and say what became of them."""
-        verb = getattr(self.client, f"{self.verb}_many")
-        changes(self.world, self.output, verb(ids, **self.more))
+        verb = getattr(self.client, f"{self.action}_many")
+        print_results(self.env, self.output, verb(ids, **self.action_options))
 
-    def change_where(self, given: Given, limit: int | None, as_of: float | None, dry_run: bool, yes: bool) -> None:
-        fields = given.fields(self.world)
+    def run_for_filter(
+        self, given: FilterOptions, limit: int | None, as_of: float | None, dry_run: bool, yes: bool
+    ) -> None:
+        fields = given.to_client_arguments(self.env)
         if dry_run:
-            self._show_what(given, fields, limit)
+            self._preview_filter(given, fields, limit)
             return
-        seen_at = self._ask(given, fields, limit, yes)
+        seen_at = self._confirm(given, fields, limit, yes)
         as_of = seen_at if as_of is None else as_of
         if as_of is not None:
             fields["as_of"] = as_of
-        verb = getattr(self.client, f"{self.verb}_where")
-        with _JobProgress(PAST[self.verb], self.world) as tell:
-            job = verb(limit=limit, progress=tell, **self.more, **fields)
-        self.finished(given, job)
+        verb = getattr(self.client, f"{self.action}_where")
+        with _JobProgress(PAST_TENSE[self.action], self.env) as tell:
+            job = verb(limit=limit, progress=tell, **self.action_options, **fields)
+        self.print_outcome(given, job)
 
-    def show_ids(self, ids: list[str]) -> None:
+    def preview_ids(self, ids: list[str]) -> None:
         """What a change by ids would touch."""
         rows, groups = [], []
         for id in ids:
@@ -204,144 +212,152 @@ class Bulk:
             except TqError as error:
                 rows.append({"id": id, "state": error.message})
                 continue
-            rows.append(render.plain(info))
+            rows.append(render.to_json(info))
             if info.members is not None:
                 groups.append(id)
-        render.rows(self.world, self.output, rows, LIST_COLUMNS, LIST_SHOWN)
+        render.print_rows(self.env, self.output, rows, LIST_PIPE_COLUMNS, LIST_TERMINAL_COLUMNS)
         if groups:
-            say(f"the {self.verb} would apply to {_with_members(self.client, groups)}")
-        say("dry run: nothing was changed")
+            print_message(f"the {self.action} would apply to {_describe_groups(self.client, groups)}")
+        print_message("dry run: nothing was changed")
 
-    def _show_what(self, given: Given, fields: dict[str, Any], limit: int | None) -> None:
+    def _preview_filter(self, given: FilterOptions, fields: dict[str, Any], limit: int | None) -> None:
         """What a change by filter would touch: count it, show the first."""
-        found = self.client.dry_run(self.verb, limit=limit, **fields)
-        shown = [render.plain(info) for info in found.first]
+        found = self.client.dry_run(self.action, limit=limit, **fields)
+        shown = [render.to_json(info) for info in found.first]
         if self.output is not Format.TABLE:
-            told = {"would": self.verb, "count": found.count, "undos": found.undos, "first": shown}
-            render.document({**told, "at_least": found.at_least, "as_of": found.as_of}, self.output)
+            told = {"would": self.action, "count": found.count, "undos": found.undos, "first": shown}
+            render.print_document({**told, "at_least": found.at_least, "as_of": found.as_of}, self.output)
         elif shown:
-            render.rows(self.world, self.output, shown, LIST_COLUMNS, LIST_SHOWN)
+            render.print_rows(self.env, self.output, shown, LIST_PIPE_COLUMNS, LIST_TERMINAL_COLUMNS)
         more = f", of which the first {len(shown)} are shown" if found.count > len(shown) else ""
-        say(f"would {self.verb} {_many(found)}{more}{_undone(found)}. Dry run: nothing was changed")
+        print_message(
+            f"would {self.action} {_describe_matches(found)}{more}{_describe_compensations(found)}. Dry run: nothing was changed"
+        )
         if found.count == 0:
-            filters.say_doubt(self.client, given.queue, given.type)
+            filters.warn_unknown_names(self.client, given.queue, given.type)
         elif found.as_of is not None:
-            say(f"to exclude tasks that are newer than this preview, add --as-of {times.moment(found.as_of)}")
+            print_message(
+                f"to exclude tasks that are newer than this preview, add --as-of {times.format_timestamp(found.as_of)}"
+            )
 
-    def _ask(self, given: Given, fields: dict[str, Any], limit: int | None, yes: bool) -> float | None:
+    def _confirm(self, given: FilterOptions, fields: dict[str, Any], limit: int | None, yes: bool) -> float | None:
         """Whether it may be done; of how many tasks, if somebody is there to read it.
         Returns as of when these were counted."""
-        if yes or not self.world.is_interactive():
-            confirm(self.context, yes, f"{self.verb.capitalize()} all {self.kind} tasks with {given}?")
+        if yes or not self.env.is_interactive():
+            confirm(self.context, yes, f"{self.action.capitalize()} all {self.task_adjective} tasks with {given}?")
             return None
-        found = self.client.dry_run(self.verb, limit=limit, **fields)
+        found = self.client.dry_run(self.action, limit=limit, **fields)
         if found.count == 0:
-            say(f"no task with {given} can be {PAST[self.verb]}")
+            print_message(f"no task with {given} can be {PAST_TENSE[self.action]}")
             self._suggest_run_again()
-            filters.say_doubt(self.client, given.queue, given.type)
+            filters.warn_unknown_names(self.client, given.queue, given.type)
             raise typer.Exit
-        many = f"the first {limit:,} tasks" if found.count == limit else _many(found)
-        confirm(self.context, yes, f"{self.verb.capitalize()} {many} with {given}{_undone(found)}?")
+        many = f"the first {limit:,} tasks" if found.count == limit else _describe_matches(found)
+        confirm(self.context, yes, f"{self.action.capitalize()} {many} with {given}{_describe_compensations(found)}?")
         as_of: float | None = found.as_of
         return as_of
 
-    def finished(self, given: Given, job: Any) -> None:
+    def print_outcome(self, given: FilterOptions, job: Any) -> None:
         if self.output is Format.TABLE:
-            echo(self.summary(job))
+            echo(self.format_summary(job))
         else:
-            render.document(self.document(job), self.output)
+            render.print_document(self.job_to_json(job), self.output)
         if job.failed and job.stopped_by is None:
-            say(f"skipped {tasks(job.failed)} that cannot be {PAST[self.verb]}. Run `tq explain ID` to see why")
+            print_message(
+                f"skipped {format_task_count(job.failed)} that cannot be {PAST_TENSE[self.action]}. Run `tq explain ID` to see why"
+            )
             self._suggest_run_again()
         elif job.done == 0:
-            filters.say_doubt(self.client, given.queue, given.type)
+            filters.warn_unknown_names(self.client, given.queue, given.type)
         if job.stopped_by is not None:
             fail(f"the bulk operation was stopped by {job.stopped_by}. The remaining tasks are unchanged")
 
     def _suggest_run_again(self) -> None:
-        if self.verb == "retry":
-            say("a task whose steps were compensated cannot be retried. Use `tq run-again ID` to run it as a new task")
+        if self.action == "retry":
+            print_message(
+                "a task whose steps were compensated cannot be retried. Use `tq run-again ID` to run it as a new task"
+            )
 
-    def summary(self, job: Any) -> str:
-        return f"{PAST[self.verb]} {tasks(job.done)}"
+    def format_summary(self, job: Any) -> str:
+        return f"{PAST_TENSE[self.action]} {format_task_count(job.done)}"
 
-    def document(self, job: Any) -> Any:
-        return render.plain(job)
+    def job_to_json(self, job: Any) -> Any:
+        return render.to_json(job)
 
 
-def _with_members(client: Any, groups: list[str]) -> str:
+def _describe_groups(client: Any, groups: list[str]) -> str:
     """Describe groups by the number of tasks in them, including the tasks of nested groups."""
-    count = sum(1 for _ in islice(_members(client, groups, set()), MEMBERS_COUNTED_MAX))
+    count = sum(1 for _ in islice(_iter_member_ids(client, groups, set()), MEMBERS_COUNTED_MAX))
     many = f"{'at least ' if count == MEMBERS_COUNTED_MAX else ''}{count:,} member task{'' if count == 1 else 's'}"
     return f"{len(groups):,} group{'' if len(groups) == 1 else 's'} with {many}"
 
 
-def _members(client: Any, groups: list[str], seen: set[str]) -> Iterator[str]:
+def _iter_member_ids(client: Any, groups: list[str], seen: set[str]) -> Iterator[str]:
     for group in groups:
         cursor = None
         while True:
-            page = client.group_members(group, parts=0, limit=MEMBERS_PAGE, cursor=cursor)
+            page = client.group_members(group, parts=0, limit=MEMBERS_PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
                 if info.id not in seen and info.state != PURGED:
                     seen.add(info.id)
-                    yield from [info.id] if info.members is None else _members(client, [info.id], seen)
+                    yield from [info.id] if info.members is None else _iter_member_ids(client, [info.id], seen)
             cursor = page.cursor
             if cursor is None:
                 break
 
 
-def _undone(found: Any) -> str:
-    return f", and submit {tasks(found.undos)} to compensate their steps" if found.undos else ""
+def _describe_compensations(found: Any) -> str:
+    return f", and submit {format_task_count(found.undos)} to compensate their steps" if found.undos else ""
 
 
-def _many(found: Any) -> str:
-    return f"{'at least ' if found.at_least else ''}{tasks(found.count)}"
+def _describe_matches(found: Any) -> str:
+    return f"{'at least ' if found.at_least else ''}{format_task_count(found.count)}"
 
 
 class _JobProgress:
     """Which job it is, and how far it is when there is something new to tell: on standard error, on a terminal always
     on one line. Left by Ctrl-C, the job goes on."""
 
-    def __init__(self, verb: str, world: World) -> None:
-        self._verb = verb
+    def __init__(self, verb: str, world: CliEnv) -> None:
+        self._past_tense = verb
         self._job: Any = None  # nothing was answered yet
-        self._is_live = world.is_interactive() and world.is_terminal()
+        self._can_overwrite = world.is_interactive() and world.is_terminal()
         self._is_drawn = False
 
     def __call__(self, job: Any) -> None:
         known, self._job = self._job, job
         if job.finished:
             return
-        if known is None and is_of_broker(job):
-            say(f"started bulk operation {job.operation}")
+        if known is None and is_tracked_by_broker(job):
+            print_message(f"started bulk operation {job.operation}")
         if job.done == (0 if known is None else known.done):
             return
-        text = f"{self._verb} {job.done:,} so far"
-        if self._is_live:
-            echo(f"\r{text}", nl=False, err=True, is_drawn=True)
+        text = f"{self._past_tense} {job.done:,} so far"
+        if self._can_overwrite:
+            echo(f"\r{text}", nl=False, err=True, raw=True)
             self._is_drawn = True
         else:
-            say(text)
+            print_message(text)
 
     def __enter__(self) -> _JobProgress:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, _error: object, _trace: object) -> None:
         if self._is_drawn:
-            say("")
+            print_message("")
         if kind is KeyboardInterrupt:
-            say(self._left())
-            raise typer.Exit(INTERRUPTED)
+            print_message(self._describe_interruption())
+            raise typer.Exit(EXIT_INTERRUPTED)
 
-    def _left(self) -> str:
+    def _describe_interruption(self) -> str:
         job = self._job
         if job is None:
             return (
                 "interrupted before a broker responded, so the bulk operation may or may not have started. It is safe "
                 "to run the command again"
             )
-        done = f"{job.done:,} {self._verb} so far"
-        if is_of_broker(job):
+        done = f"{job.done:,} {self._past_tense} so far"
+        if is_tracked_by_broker(job):
             return (
                 f"stopped waiting, but the bulk operation continues ({done}). To stop it, run `tq jobs stop "
                 f"{job.operation}`"
@@ -351,10 +367,10 @@ class _JobProgress:
         return f"stopped waiting, but the bulk operation continues ({done})"
 
 
-def is_of_broker(job: Any) -> bool:
+def is_tracked_by_broker(job: Any) -> bool:
     """It is listed there. Older ones do part of the work, or leave it to the client."""
     return job.started_at is not None
 
 
-def tasks(count: int) -> str:
+def format_task_count(count: int) -> str:
     return f"{count:,} task{'' if count == 1 else 's'}"

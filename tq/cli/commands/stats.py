@@ -8,9 +8,20 @@ import typer
 
 from tq import limits
 from tq.cli import times
-from tq.cli.base import COMMON, Common, Every, Format, Watch, World, connect, every_seconds, reports_errors, world
+from tq.cli.base import (
+    DEFAULT_OPTIONS,
+    CliEnv,
+    CommonOptions,
+    Every,
+    Format,
+    Watch,
+    connect,
+    get_env,
+    parse_watch_interval,
+    reports_errors,
+)
 from tq.cli.output import render
-from tq.cli.output.watch import look
+from tq.cli.output.watch import fetch_and_print
 
 
 def add(app: typer.Typer) -> None:
@@ -18,49 +29,52 @@ def add(app: typer.Typer) -> None:
 
 
 @reports_errors
-def stats(context: typer.Context, watch: Watch = False, every: Every = None, common: Common = COMMON) -> None:
+def stats(
+    context: typer.Context, watch: Watch = False, every: Every = None, common: CommonOptions = DEFAULT_OPTIONS
+) -> None:
     """Show the counters and metrics of the node that you connect to.
 
     Counters start at zero when the broker starts. JSON output also includes the histogram buckets for durations.
 
     Example: tq stats --output json
     """
-    here = world(context)
-    every_s = every_seconds(watch, every)
+    here = get_env(context)
+    every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
-        look(
-            here, common.output, every_s, client.stats, render.plain,
-            lambda found, lines_max: _draw(here, flat(render.plain(found)), lines_max),
+        fetch_and_print(
+            here, common.output, every_s, client.stats, render.to_json,
+            lambda found, lines_max: _print_stats(here, flatten(render.to_json(found)), lines_max),
         )  # fmt: skip
 
 
-def _draw(here: World, found: dict[str, Any], lines_max: int | None) -> None:
+def _print_stats(here: CliEnv, found: dict[str, Any], lines_max: int | None) -> None:
     if not here.is_terminal():
-        render.record(here, Format.TABLE, found)
+        render.print_record(here, Format.TABLE, found)
         return
-    from tq.cli.output.stats_help import words
+    from tq.cli.output.stats_help import describe_stat
 
     rows = [
-        {"name": name, "value": _with_unit(name, value), "description": words(name)} for name, value in found.items()
+        {"name": name, "value": _format_value(name, value), "description": describe_stat(name)}
+        for name, value in found.items()
     ]
-    render.rows(here, Format.TABLE, rows, ("name", "value", "description"), lines_max=lines_max)
+    render.print_rows(here, Format.TABLE, rows, ("name", "value", "description"), lines_max=lines_max)
 
 
-def _with_unit(name: str, value: Any) -> str:
+def _format_value(name: str, value: Any) -> str:
     if name.endswith("_bytes") and isinstance(value, int) and value >= limits.MIB:
         return f"{value / limits.MIB:,.0f} MiB"
     if name == "uptime_ms" and isinstance(value, int):
-        return times.span(value / 1000)
-    return render.cell(name, value)
+        return times.format_duration(value / 1000)
+    return render.format_cell(name, value)
 
 
-def flat(value: dict[str, Any], prefix: str = "") -> dict[str, Any]:
+def flatten(value: dict[str, Any], prefix: str = "") -> dict[str, Any]:
     """``{"a": {"b": 1}}`` as ``{"a.b": 1}``; so are the counts of events, ``["a", "b", 1]``.
     Buckets are left out: they are for programs."""
     found: dict[str, Any] = {}
     for name, item in value.items():
         if isinstance(item, dict):
-            found.update(flat(item, f"{prefix}{name}."))
+            found.update(flatten(item, f"{prefix}{name}."))
         elif name == "events":
             found.update({f"events.{queue}.{kind}": count for queue, kind, count in item})
         elif name == "buckets":

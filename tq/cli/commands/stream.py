@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from tq.cli.base import COMMON, Common, Format, connect, reports_errors
-from tq.cli.console import echo, say
+from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, connect, reports_errors
+from tq.cli.console import echo, print_message
 from tq.cli.options import filters, payload
 from tq.cli.output import render
 
@@ -21,7 +21,7 @@ def add(app: typer.Typer) -> None:
 
 
 @reports_errors
-def stream(context: typer.Context, id: filters.Id, common: Common = COMMON) -> None:
+def stream(context: typer.Context, id: filters.Id, common: CommonOptions = DEFAULT_OPTIONS) -> None:
     """Print the partial results that a task sends with current().stream(), from now until the task finishes.
 
     Strings are printed as they arrive, without separators. Other values are printed one per line. With --output json,
@@ -30,21 +30,21 @@ def stream(context: typer.Context, id: filters.Id, common: Common = COMMON) -> N
     Example: tq stream 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
     """
     with connect(context, common) as client:
-        full = filters.full_id(client, id)
+        full = filters.resolve_id(client, id)
         page, last = None, "\n"
         while page is None or page.end is None:
             page = client.streamed(full, page)
             for part in page.parts:
                 if common.output is not Format.TABLE:
-                    render.line(render.plain(part))
-                elif text := _text(part):
+                    render.print_json_line(render.to_json(part))
+                elif text := _format_part(part):
                     echo(last := text, nl=False)
     if not last.endswith("\n"):
         echo()
-    say(f"the task finished: {page.end}")
+    print_message(f"the task finished: {page.end}")
 
 
-def _text(part: Part) -> str:
+def _format_part(part: Part) -> str:
     if part.content_type == payload.JSON:
         try:
             value = json.loads(part.data)
@@ -52,4 +52,4 @@ def _text(part: Part) -> str:
             value = None
         if isinstance(value, str):
             return value
-    return render.cell("data", render.octets(part.data)) + "\n"
+    return render.format_cell("data", render.bytes_to_json(part.data)) + "\n"

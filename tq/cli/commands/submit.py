@@ -10,23 +10,23 @@ import typer
 from tq import limits
 from tq.cli import times
 from tq.cli.base import (
-    COMMON,
-    FAILED,
-    INTERRUPTED,
-    Common,
+    DEFAULT_OPTIONS,
+    EXIT_FAILED,
+    EXIT_INTERRUPTED,
+    CommonOptions,
     Format,
     connect,
-    dashed,
     fail,
-    plain_options,
+    get_env,
+    hyphenate_ids,
+    omit_none,
     reports_errors,
-    world,
 )
-from tq.cli.console import echo, echo_bytes, safe, say
+from tq.cli.console import echo, echo_bytes, print_message, sanitize
 from tq.cli.options import app_lookup, completion
 from tq.cli.options import payload as payloads
-from tq.cli.options.filters import bare_id
-from tq.cli.options.from_records import read, with_fields
+from tq.cli.options.filters import strip_id
+from tq.cli.options.from_records import parse_fields, with_fields
 from tq.cli.output import render
 from tq.errors import WaitTimeout
 from tq.model.task_options import FIELDS
@@ -34,7 +34,7 @@ from tq.model.task_options import FIELDS
 if TYPE_CHECKING:
     from tq.client.specs import After
 
-PATIENCE_S = 3.0
+EXPLAIN_AFTER_S = 3.0
 
 
 def add(app: typer.Typer) -> None:
@@ -52,7 +52,7 @@ def submit(
             "-t",
             metavar="TYPE",
             help="Task type: the name under which workers registered the task.",
-            autocompletion=completion.completes(completion.types),
+            autocompletion=completion.make_completer(completion.list_types),
         ),
     ],
     payload: Annotated[
@@ -73,7 +73,7 @@ def submit(
             metavar="QUEUE",
             help="Queue to submit the task to. [default: a queue from which running workers take this task type, "
             'otherwise "default"]',
-            autocompletion=completion.completes(completion.queues),
+            autocompletion=completion.make_completer(completion.list_queues),
         ),
     ] = None,
     app: Annotated[
@@ -91,7 +91,7 @@ def submit(
             "--priority",
             metavar="N|high|normal|low",
             help="Task priority, from 0 (lowest) to 255 (highest). [default: 150]",
-            autocompletion=completion.choice("high", "normal", "low"),
+            autocompletion=completion.make_choice_completer("high", "normal", "low"),
         ),
     ] = None,
     said: Any = None,
@@ -113,7 +113,7 @@ def submit(
             "out.",
         ),
     ] = None,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Submit a task and print its ID.
 
@@ -123,29 +123,31 @@ def submit(
     """
     if said["delay"] is not None and said["not_before"] is not None:
         raise typer.BadParameter("--delay and --not-before cannot be combined")
-    now = world(context).now()
+    now = get_env(context).now()
     fields = {
         "tags": [],
         "headers": {},
-        **plain_options(priority=_priority(priority)),
-        **read(FIELDS, said, _readers(now)),
+        **omit_none(priority=_parse_priority(priority)),
+        **parse_fields(FIELDS, said, _build_parsers(now)),
     }
     completion.check_name("--type", type)
     if queue is not None:
         completion.check_name("--queue", queue)
-    wait_s = times.seconds("--wait-timeout", wait_timeout)
+    wait_s = times.parse_duration("--wait-timeout", wait_timeout)
     if fields.get("not_before", now) < now:
-        say("--not-before is in the past, so the task can start immediately")
-    sent = payloads.read(payload, type, said["content_type"])
-    declared = None if app is None else app_lookup.check(app, type, sent.data, said["content_type"] or "")
+        print_message("--not-before is in the past, so the task can start immediately")
+    sent = payloads.read_payload(payload, type, said["content_type"])
+    declared = None if app is None else app_lookup.validate_submission(app, type, sent.data, said["content_type"] or "")
     ends_s = min(filter(None, (fields.get("deadline"), fields.get("expires_in"))), default=None)
     if ends_s is not None and ends_s <= fields.get("delay", 0.0):
-        say("the task will never start, because --delay is at least as long as its --deadline or --expires-in")
+        print_message(
+            "the task will never start, because --delay is at least as long as its --deadline or --expires-in"
+        )
     has_key = bool(said["id"] or said["idempotency_key"])
     with connect(context, common) as client:
         try:
             # A repeat must be the same task, whoever works at that moment.
-            place = completion.place(client, type, queue or declared, is_free=not has_key)
+            place = completion.choose_queue(client, type, queue or declared, can_reroute=not has_key)
             done = client.submit(type, sent.data, queue=place.queue, **fields)
         except KeyboardInterrupt:
             key = (
@@ -153,35 +155,39 @@ def submit(
                 if has_key
                 else "Running the command again may create a duplicate. Use --id or --idempotency-key to prevent that"
             )
-            say(f"interrupted before a broker responded, so the task may or may not have been submitted. {key}")
-            raise typer.Exit(INTERRUPTED) from None
+            print_message(
+                f"interrupted before a broker responded, so the task may or may not have been submitted. {key}"
+            )
+            raise typer.Exit(EXIT_INTERRUPTED) from None
         if done.outcome != "created":
-            say(f"{done.outcome}: task {done.id} is {done.state}")
-        elif place.word and not said["promise"]:
-            say(place.word)
-        if sent.doubt and declared is None:
-            say(sent.doubt)
+            print_message(f"{done.outcome}: task {done.id} is {done.state}")
+        elif place.notice and not said["promise"]:
+            print_message(place.notice)
+        if sent.warning and declared is None:
+            print_message(sent.warning)
         if wait or wait_s is not None:
             if common.verbose:
-                say(f"submitted {done.id}. Waiting for it to finish")
+                print_message(f"submitted {done.id}. Waiting for it to finish")
             try:
                 info = _wait(client, done.id, wait_s)
             except KeyboardInterrupt:
-                say(f"stopped waiting. The task was not cancelled. Follow it with `tq status {done.id} --watch`")
-                raise typer.Exit(INTERRUPTED) from None
-            _ended(context, common.output, info)
+                print_message(
+                    f"stopped waiting. The task was not cancelled. Follow it with `tq status {done.id} --watch`"
+                )
+                raise typer.Exit(EXIT_INTERRUPTED) from None
+            _print_outcome(context, common.output, info)
             return
         try:
             if common.output is Format.TABLE:
                 echo(done.id)
             else:
-                render.document(render.plain(done), common.output)
+                render.print_document(render.to_json(done), common.output)
         except OSError:  # whoever runs this again should know
-            say(f"the task was submitted with ID {done.id}")
+            print_message(f"the task was submitted with ID {done.id}")
             raise
 
 
-def _priority(text: str | None) -> int | None:
+def _parse_priority(text: str | None) -> int | None:
     """A number, or the name of a band. Raises BadParameter."""
     from tq.client.specs import Priority
 
@@ -198,21 +204,21 @@ def _priority(text: str | None) -> int | None:
     return int(word)
 
 
-def _readers(now: float) -> dict[str, Callable[[Any], Any]]:
+def _build_parsers(now: float) -> dict[str, Callable[[Any], Any]]:
     """Of fields that are more than one text or duration."""
     from tq.client.specs import Retry
 
     return {
-        "not_before": lambda text: times.future("--not-before", text, now),
+        "not_before": lambda text: times.parse_future_time("--not-before", text, now),
         "retry": lambda attempts: Retry(max_attempts=attempts),
-        "depends_on": _after,
+        "depends_on": _parse_dependencies,
         "tags": lambda texts: list(dict.fromkeys(texts)),
-        "headers": _headers,
-        "id": bare_id,
+        "headers": _parse_headers,
+        "id": strip_id,
     }
 
 
-def _after(texts: list[str]) -> list[After]:
+def _parse_dependencies(texts: list[str]) -> list[After]:
     """Raises BadParameter."""
     from tq.client.specs import After
 
@@ -221,11 +227,11 @@ def _after(texts: list[str]) -> list[After]:
         id, _, on = text.partition(":")
         if on not in ("", "success", "failure", "done"):
             raise typer.BadParameter(f"{text!r} must have the form ID, ID:failure or ID:done", param_hint="--after")
-        found.append(After(bare_id(id), on or "success"))  # type: ignore[arg-type]
+        found.append(After(strip_id(id), on or "success"))  # type: ignore[arg-type]
     return found
 
 
-def _headers(texts: list[str]) -> dict[str, str]:
+def _parse_headers(texts: list[str]) -> dict[str, str]:
     """Raises BadParameter."""
     found: dict[str, str] = {}
     for text in texts:
@@ -245,33 +251,33 @@ def _wait(client: Any, id: str, wait_s: float | None) -> Any:
 
     Raises WaitTimeout.
     """
-    if wait_s is not None and wait_s <= PATIENCE_S:
+    if wait_s is not None and wait_s <= EXPLAIN_AFTER_S:
         return client.wait(id, wait_s)
     try:
-        return client.wait(id, PATIENCE_S)
+        return client.wait(id, EXPLAIN_AFTER_S)
     except WaitTimeout:
         found = client.explain(id)
-        say(dashed(found.why))
+        print_message(hyphenate_ids(found.why))
     if wait_s is None:
         return client.wait(id, None)
     try:
-        return client.wait(id, wait_s - PATIENCE_S)
+        return client.wait(id, wait_s - EXPLAIN_AFTER_S)
     except WaitTimeout as error:
         raise WaitTimeout(
             f"task {id} did not finish within {wait_s:g} s (--wait-timeout). It was not cancelled"
         ) from error
 
 
-def _ended(context: typer.Context, output: Format, info: Any) -> None:
+def _print_outcome(context: typer.Context, output: Format, info: Any) -> None:
     """Print the end of a task that was waited for. The result alone is the answer, so that it can be piped."""
     if output is not Format.TABLE:
-        render.document(render.plain(info), output)
+        render.print_document(render.to_json(info), output)
     elif info.state == "completed" and info.result:
-        if world(context).is_terminal():
-            echo(safe(info.result.decode("utf-8", "backslashreplace")))
+        if get_env(context).is_terminal():
+            echo(sanitize(info.result.decode("utf-8", "backslashreplace")))
         else:
             echo_bytes(info.result + (b"\n" if info.result_content_type == payloads.JSON else b""))
     if info.state != "completed":
         reason = f" ({info.reason})" if info.reason else ""
         message = f": {info.error[0]}: {info.error[1]}" if info.error else ""
-        fail(f"task {info.id} is {info.state}{reason}{message}\nFor details, run `tq explain {info.id}`", FAILED)
+        fail(f"task {info.id} is {info.state}{reason}{message}\nFor details, run `tq explain {info.id}`", EXIT_FAILED)

@@ -8,16 +8,38 @@ from typing import Annotated, Any
 import typer
 
 from tq.cli import times
-from tq.cli.base import COMMON, Common, Every, Format, Watch, World, connect, every_seconds, reports_errors, world
-from tq.cli.console import echo_fields, echo_line, one_line, safe, say
+from tq.cli.base import (
+    DEFAULT_OPTIONS,
+    CliEnv,
+    CommonOptions,
+    Every,
+    Format,
+    Watch,
+    connect,
+    get_env,
+    parse_watch_interval,
+    reports_errors,
+)
+from tq.cli.console import echo_fields, echo_line, escape_line, print_message, sanitize
 from tq.cli.options import filters
 from tq.cli.output import groups, render, steps
-from tq.cli.output.watch import QUIET_S, look, steadily
+from tq.cli.output.watch import IDLE_CHECK_S, fetch_and_print, follow_events
 from tq.errors import BrokerUnavailable, NotFound, NotLeader
-from tq.model.task_options import NOTES
+from tq.model.task_options import DISPLAYED_FIELDS
 
-LIST_COLUMNS = ("id", "type", "queue", "priority", "state", "attempt", "crashes", "created_at", "ended_at", "reason")
-LIST_SHOWN = (
+LIST_PIPE_COLUMNS = (
+    "id",
+    "type",
+    "queue",
+    "priority",
+    "state",
+    "attempt",
+    "crashes",
+    "created_at",
+    "ended_at",
+    "reason",
+)
+LIST_TERMINAL_COLUMNS = (
     "id",
     "state",
     "error",
@@ -35,13 +57,13 @@ LIST_SHOWN = (
 )
 STATUS_FIELDS = (
     "id", "type", "queue", "priority", "state", "cancelling", "reason", "attempt", "attempts_max", "crashes", "fence",
-    "worker", "progress", "created_at", "due_at", "started_at", "ended_at", "expires_at", "deadline_at", "depends_on", "tags", "headers", *NOTES,
+    "worker", "progress", "created_at", "due_at", "started_at", "ended_at", "expires_at", "deadline_at", "depends_on", "tags", "headers", *DISPLAYED_FIELDS,
     "payload", "result", "error",
 )  # fmt: skip
 CELERY_FIELDS = ("arguments", "celery_state", "retries", "eta", "sent_by", "celery_group", "chord", "chain")
 """In place of the message that Celery has sent."""
-LEADER_S = 2.0
-PAST_SHOWN = ("attempt", "outcome", "ended_at", "took", "error", "worker", "fence")
+LEADER_TIMEOUT_S = 2.0
+ATTEMPT_COLUMNS = ("attempt", "outcome", "ended_at", "took", "error", "worker", "fence")
 
 
 def add(app: typer.Typer) -> None:
@@ -59,7 +81,7 @@ def status(
     watch: Annotated[
         bool, typer.Option("--watch", "-w", help="Print each state change until the task finishes.")
     ] = False,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Show a task's state, result, attempts and step history.
 
@@ -70,86 +92,94 @@ def status(
     """
     with connect(context, common) as client:
         if watch:
-            _watch(world(context), client, filters.full_id(client, id), common.output)
+            _watch(get_env(context), client, filters.resolve_id(client, id), common.output)
         else:
-            full = filters.full_id(client, id)
-            _print(world(context), common.output, _get(client, full), steps.steps_of(client, full), common.verbose)
+            full = filters.resolve_id(client, id)
+            _print_task(
+                get_env(context),
+                common.output,
+                _fetch_task(client, full),
+                steps.fetch_steps(client, full),
+                common.verbose,
+            )
 
 
-def _get(client: Any, id: str) -> Any:
+def _fetch_task(client: Any, id: str) -> Any:
     """With its progress, which the leader alone knows; without, if there is none that answers soon."""
     info = client.get(id)
     if info.state == "running" and not info.progress_known:
         try:
-            return client.get(id, linearizable=True, timeout=LEADER_S)
+            return client.get(id, linearizable=True, timeout=LEADER_TIMEOUT_S)
         except (BrokerUnavailable, NotLeader):
             return info
     return info
 
 
-def _watch(here: World, client: Any, id: str, output: Format) -> None:
+def _watch(here: CliEnv, client: Any, id: str, output: Format) -> None:
     """The task as it is, then its events, until it ends."""
-    with client.events(id, timeout=QUIET_S) as happened:
+    with client.events(id, timeout=IDLE_CHECK_S) as happened:
         info = client.get(id)  # behind the subscription, so that no change falls between
-        _watched(here, output, info)
+        _print_state_change(here, output, info)
         if info.ended:
             return
-        for event in steadily(happened, lambda: client.get(id, parts=0)):
+        for event in follow_events(happened, lambda: client.get(id, parts=0)):
             if event.index <= info.index:
                 continue
             info = client.get(id, min_index=event.index)
-            _watched(here, output, info)
+            _print_state_change(here, output, info)
             if info.ended:
                 return
 
 
-def _watched(here: World, output: Format, info: Any) -> None:
-    row = render.plain(info)
+def _print_state_change(here: CliEnv, output: Format, info: Any) -> None:
+    row = render.to_json(info)
     if output is not Format.TABLE:
-        render.line(row)
+        render.print_json_line(row)
         return
     when = info.ended_at or info.started_at or info.created_at
-    at = "" if when is None else times.moment(when)
+    at = "" if when is None else times.format_timestamp(when)
     error = f"{info.error[0]}: {info.error[1]}" if info.error and info.state != "completed" else ""
-    state = render.painted(here, f"{info.state:<9}", render.STATE_COLOURS.get(info.state))
-    far = f"attempt {info.attempt}" if info.members is None else groups.members_words(info.members)
-    told_of = [at, state, far, *map(one_line, (info.reason or "", info.worker or "", error))]
-    render.put(here, "  ".join(part for part in told_of if part))
+    state = render.colourize(here, f"{info.state:<9}", render.STATE_COLOURS.get(info.state))
+    far = f"attempt {info.attempt}" if info.members is None else groups.format_members(info.members)
+    told_of = [at, state, far, *map(escape_line, (info.reason or "", info.worker or "", error))]
+    render.print_styled(here, "  ".join(part for part in told_of if part))
 
 
-def _print(here: World, output: Format, info: Any, remembered: list[Any], verbose: bool) -> None:
-    row = render.plain(info)
+def _print_task(here: CliEnv, output: Format, info: Any, remembered: list[Any], verbose: bool) -> None:
+    row = render.to_json(info)
     if remembered:
-        row["steps"] = render.plain(remembered)
+        row["steps"] = render.to_json(remembered)
     if output is not Format.TABLE:
-        render.document(row, output)
+        render.print_document(row, output)
         return
     if info.members is not None:
-        groups.describe(here, info, row)
+        groups.print_group(here, info, row)
         return
     row["error"] = None if not info.error else ": ".join(part for part in info.error[:2] if part)
     if info.celery is not None:
-        row |= _of_celery(info)
+        row |= _build_celery_fields(info)
     if here.is_terminal():
-        _describe(here, info, row, verbose)
-        steps.describe(here, remembered, info.ended_at)
+        _print_for_terminal(here, info, row, verbose)
+        steps.print_steps(here, remembered, info.ended_at)
         return
-    render.record(here, output, row, _fields(info))
+    render.print_record(here, output, row, _select_fields(info))
     for attempt in row["history"]:
-        parts = [f"{name} {render.cell(name, attempt[name])}" for name in attempt if name != "error" and attempt[name]]
+        parts = [
+            f"{name} {render.format_cell(name, attempt[name])}" for name in attempt if name != "error" and attempt[name]
+        ]
         echo_fields("past", *parts)
-    _errors(info, verbose)
-    steps.describe(here, remembered, info.ended_at)
+    _print_errors(info, verbose)
+    steps.print_steps(here, remembered, info.ended_at)
 
 
-def _fields(info: Any) -> tuple[str, ...]:
+def _select_fields(info: Any) -> tuple[str, ...]:
     if info.celery is None:
         return STATUS_FIELDS
     at = STATUS_FIELDS.index("payload")
     return (*STATUS_FIELDS[:at], *CELERY_FIELDS, *STATUS_FIELDS[at + 1 :])
 
 
-def _of_celery(info: Any) -> dict[str, Any]:
+def _build_celery_fields(info: Any) -> dict[str, Any]:
     """Its words and numbers, where tq has others."""
     celery = info.celery
     return {
@@ -165,17 +195,17 @@ def _of_celery(info: Any) -> dict[str, Any]:
     }
 
 
-def _errors(info: Any, verbose: bool) -> None:
+def _print_errors(info: Any, verbose: bool) -> None:
     """Print each attempt's error for a pipe. No line of it has a tab or can be mistaken for a field."""
     for attempt in info.history:
         if attempt.error:
-            echo_line(f"  {_error(attempt)}")
+            echo_line(f"  {_format_error(attempt)}")
             if verbose and len(attempt.error) > 2:
                 for line in attempt.error[2].splitlines():
                     echo_line(f"  | {line}")
 
 
-def _describe(here: World, info: Any, row: dict[str, Any], verbose: bool) -> None:
+def _print_for_terminal(here: CliEnv, info: Any, row: dict[str, Any], verbose: bool) -> None:
     """For people: what goes together stands together."""
     if info.attempt and info.attempts_max and info.celery is None:
         row["attempt"] = f"{info.attempt} of {info.attempts_max}"
@@ -183,28 +213,31 @@ def _describe(here: World, info: Any, row: dict[str, Any], verbose: bool) -> Non
     if not verbose:
         row["fence"] = None  # for who writes handlers or looks into a log
     if info.progress is not None:
-        row["progress"] = progress_words(info.progress)
-    render.record(here, Format.TABLE, row, _fields(info))
+        row["progress"] = format_progress(info.progress)
+    render.print_record(here, Format.TABLE, row, _select_fields(info))
     if not info.history:
         return
-    render.put(here)
-    past = [{**render.plain(attempt), "took": _took(attempt), "error": _error(attempt)} for attempt in info.history]
-    render.rows(here, Format.TABLE, past, PAST_SHOWN if verbose else PAST_SHOWN[:-1])
+    render.print_styled(here)
+    past = [
+        {**render.to_json(attempt), "took": _format_duration(attempt), "error": _format_error(attempt)}
+        for attempt in info.history
+    ]
+    render.print_rows(here, Format.TABLE, past, ATTEMPT_COLUMNS if verbose else ATTEMPT_COLUMNS[:-1])
     for attempt in info.history:
         if verbose and attempt.error and len(attempt.error) > 2 and attempt.error[2]:
-            render.put(here, f"\nattempt {attempt.attempt}:\n{safe(attempt.error[2].rstrip())}")
+            render.print_styled(here, f"\nattempt {attempt.attempt}:\n{sanitize(attempt.error[2].rstrip())}")
 
 
-def _took(attempt: Any) -> str:
+def _format_duration(attempt: Any) -> str:
     known = attempt.started_at is not None and attempt.ended_at is not None
-    return times.span(attempt.ended_at - attempt.started_at) if known else ""
+    return times.format_duration(attempt.ended_at - attempt.started_at) if known else ""
 
 
-def _error(attempt: Any) -> str:
+def _format_error(attempt: Any) -> str:
     return ": ".join(part for part in (attempt.error or ())[:2] if part)
 
 
-def progress_words(progress: Any) -> str:
+def format_progress(progress: Any) -> str:
     """``3 of 10 (30 %): resizing``"""
     text = f"{progress.done:g}"
     if progress.total:
@@ -216,10 +249,10 @@ def progress_words(progress: Any) -> str:
 
 
 @reports_errors
-@filters.filtered
+@filters.with_filter_options
 def list_tasks(
     context: typer.Context,
-    given: filters.Given = filters.NOTHING_GIVEN,
+    given: filters.FilterOptions = filters.NO_FILTER,
     oldest: Annotated[bool, typer.Option("--oldest", help="List the oldest tasks first.")] = False,
     limit: filters.Limit = 100,
     cursor: Annotated[
@@ -232,7 +265,7 @@ def list_tasks(
     ] = None,
     watch: Watch = False,
     every: Every = None,
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """List tasks, newest first.
 
@@ -244,32 +277,32 @@ def list_tasks(
 
     Example: tq list --payload ana --since 7d
     """
-    here = world(context)
-    every_s = every_seconds(watch, every)
-    place = _place(cursor)
+    here = get_env(context)
+    every_s = parse_watch_interval(watch, every)
+    place = _decode_cursor(cursor)
     count = limit or 100
     more = {"oldest_first": True} if oldest else {}
     if here.is_terminal() or common.output is not Format.TABLE:
         more["arguments"] = True
     with connect(context, common) as client:
 
-        def ask() -> _Found:
-            return _ask(client, given.fields(here) | more, count, place, common.timeout)
+        def ask() -> _TaskList:
+            return _fetch_tasks(client, given.to_client_arguments(here) | more, count, place, common.timeout)
 
-        def draw(found: _Found, lines_max: int | None) -> None:
+        def draw(found: _TaskList, lines_max: int | None) -> None:
             if here.is_terminal():
                 _add_errors(client, found.rows[: lines_max or ERRORS_MAX])
-            _draw(here, given, found, lines_max)
+            _print_list(here, given, found, lines_max)
 
-        found = look(here, common.output, every_s, ask, lambda found: found.rows, draw)
+        found = fetch_and_print(here, common.output, every_s, ask, lambda found: found.rows, draw)
         if not found.rows:
-            filters.say_doubt(client, given.queue, given.type)
+            filters.warn_unknown_names(client, given.queue, given.type)
     if found.cursor is not None:
         cursor = base64.urlsafe_b64encode(found.cursor).decode().rstrip("=")
-        say(f"showing the first {len(found.rows)}. To see more, raise --limit or pass --cursor {cursor}")
+        print_message(f"showing the first {len(found.rows)}. To see more, raise --limit or pass --cursor {cursor}")
 
 
-class _Found:
+class _TaskList:
     """rows: as JSON has them. cursor: there may be more."""
 
     def __init__(self, rows: list[dict[str, Any]], cursor: bytes | None) -> None:
@@ -277,15 +310,15 @@ class _Found:
         self.cursor = cursor
 
 
-def _ask(client: Any, fields: dict[str, Any], limit: int, cursor: bytes | None, timeout: float) -> _Found:
+def _fetch_tasks(client: Any, fields: dict[str, Any], limit: int, cursor: bytes | None, timeout: float) -> _TaskList:
     """Pages may be short, so on until there are enough."""
     rows: list[dict[str, Any]] = []
     while True:
         page = client.list(limit=min(limit - len(rows), PAGE_MAX), cursor=cursor, timeout=timeout, **fields)
-        rows += [render.plain(info) for info in page.tasks]
+        rows += [render.to_json(info) for info in page.tasks]
         cursor = page.cursor
         if cursor is None or len(rows) >= limit:
-            return _Found(rows, cursor)
+            return _TaskList(rows, cursor)
 
 
 PAGE_MAX = 1_000
@@ -303,20 +336,20 @@ def _add_errors(client: Any, rows: list[dict[str, Any]]) -> None:
                 error = client.get(row["id"], parts=PART_RESULT).error
             except NotFound:  # purged meanwhile
                 continue
-            row["error"] = render.short_error(error)
+            row["error"] = render.format_short_error(error)
 
 
-def _draw(here: World, given: filters.Given, found: _Found, lines_max: int | None) -> None:
+def _print_list(here: CliEnv, given: filters.FilterOptions, found: _TaskList, lines_max: int | None) -> None:
     if not found.rows:
         if not here.is_terminal():
-            render.rows(here, Format.TABLE, [], LIST_COLUMNS)
+            render.print_rows(here, Format.TABLE, [], LIST_PIPE_COLUMNS)
         what = f" with {given}" if str(given) else ""
-        say(f"there are no tasks{what}" + ("" if what else ". Submit one with `tq submit --type TYPE`"))
+        print_message(f"there are no tasks{what}" + ("" if what else ". Submit one with `tq submit --type TYPE`"))
         return
-    render.rows(here, Format.TABLE, found.rows, LIST_COLUMNS, LIST_SHOWN, lines_max)
+    render.print_rows(here, Format.TABLE, found.rows, LIST_PIPE_COLUMNS, LIST_TERMINAL_COLUMNS, lines_max)
 
 
-def _place(text: str | None) -> bytes | None:
+def _decode_cursor(text: str | None) -> bytes | None:
     if text is None:
         return None
     try:

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tq.cli import times
-from tq.cli.base import FAILED, INTERRUPTED, USAGE, Format, Output, World, fail, reports_errors, world
-from tq.cli.console import echo, say
-from tq.cli.numbers import whole
+from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CliEnv, Format, Output, fail, get_env, reports_errors
+from tq.cli.console import echo, print_message
+from tq.cli.numbers import make_integer_parser
 from tq.cli.output import render
 
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tq.system import Clock
 
 RUNS_DEFAULT = 20
-NODES = (3, 5, 7)
+CLUSTER_SIZES = (3, 5, 7)
 
 
 def add(app: typer.Typer) -> None:
@@ -34,7 +34,7 @@ def run(
         typer.Option(
             "--seed",
             metavar="N",
-            parser=whole(),
+            parser=make_integer_parser(),
             help="Random seed of the first simulation run. [default: the current time]",
         ),
     ] = None,
@@ -43,7 +43,7 @@ def run(
         typer.Option(
             "--runs",
             metavar="N",
-            parser=whole(1),
+            parser=make_integer_parser(1),
             help=f"Number of simulation runs, with consecutive seeds. [default: {RUNS_DEFAULT}]",
         ),
     ] = None,
@@ -59,7 +59,10 @@ def run(
     nodes: Annotated[
         int,
         typer.Option(
-            "--nodes", metavar="N", parser=whole(), help="Number of nodes in each simulated cluster: 3, 5 or 7."
+            "--nodes",
+            metavar="N",
+            parser=make_integer_parser(),
+            help="Number of nodes in each simulated cluster: 3, 5 or 7.",
         ),
     ] = 3,
     output: Output = Format.TABLE,
@@ -79,11 +82,12 @@ def run(
     if not __debug__:
         fail(
             "`tq verify` relies on Python assertions, which are disabled. Run it without -O and without PYTHONOPTIMIZE",
-            USAGE,
+            EXIT_USAGE,
         )
-    if nodes not in NODES:
+    if nodes not in CLUSTER_SIZES:
         raise typer.BadParameter(
-            f"{nodes} is not a supported cluster size. Use one of {', '.join(map(str, NODES))}", param_hint="--nodes"
+            f"{nodes} is not a supported cluster size. Use one of {', '.join(map(str, CLUSTER_SIZES))}",
+            param_hint="--nodes",
         )
     if runs is not None and minutes is not None:
         raise typer.BadParameter("--runs and --minutes cannot be combined")
@@ -94,22 +98,22 @@ def run(
     log_setup.silence()
     clock = RealClock()
     tally = Tally(clock.wall_ms() if seed is None else seed, nodes)
-    seeds = _seeds(tally.first_seed, runs, minutes, clock)
+    seeds = _iter_seeds(tally.first_seed, runs, minutes, clock)
     code = 0
-    progress = _Progress(world(context))
+    progress = _Progress(get_env(context))
     try:
         verify(seeds, tally, clock, progress)
     except KeyboardInterrupt:
-        code = INTERRUPTED
+        code = EXIT_INTERRUPTED
     progress.end()
     if output is Format.TABLE:
-        _tell(world(context), tally)
+        _print_report(get_env(context), tally)
     else:
-        render.document(tally.as_document(), output)
-    raise typer.Exit(code if tally.failure is None else FAILED)
+        render.print_document(tally.as_document(), output)
+    raise typer.Exit(code if tally.failure is None else EXIT_FAILED)
 
 
-def _seeds(first: int, runs: int | None, minutes: float | None, clock: Clock) -> Iterator[int]:
+def _iter_seeds(first: int, runs: int | None, minutes: float | None, clock: Clock) -> Iterator[int]:
     if minutes is None:
         yield from range(first, first + (runs or RUNS_DEFAULT))
         return
@@ -123,53 +127,55 @@ def _seeds(first: int, runs: int | None, minutes: float | None, clock: Clock) ->
 class _Progress:
     """One line that counts, where somebody looks."""
 
-    def __init__(self, world: World) -> None:
-        self._is_live = world.is_terminal()
+    def __init__(self, world: CliEnv) -> None:
+        self._is_terminal = world.is_terminal()
         self._is_drawn = False
 
     def __call__(self, tally: Tally) -> None:
-        if self._is_live:
+        if self._is_terminal:
             self._is_drawn = True
             echo(
                 f"\r{tally.runs} runs, {tally.tasks:,} tasks, {sum(tally.faults.values()):,} faults",
                 nl=False,
                 err=True,
-                is_drawn=True,
+                raw=True,
             )
 
     def end(self) -> None:
         if self._is_drawn:
-            say("")
+            print_message("")
 
 
-def _tell(here: World, tally: Tally) -> None:
+def _print_report(here: CliEnv, tally: Tally) -> None:
     from tq.sim.verify import CHECKS
 
     last = tally.first_seed + max(0, tally.runs - 1)
     clusters = f"{tally.runs} cluster{'' if tally.runs == 1 else 's'} of {tally.nodes} nodes"
-    took = f"{times.span(tally.wall_ms / 1000)} ({times.span(tally.simulated_ms / 1000)} of simulated time)"
-    _row(here, "runs", f"{clusters}, seeds {tally.first_seed} to {last}, in {took}")
-    _row(
+    took = f"{times.format_duration(tally.wall_ms / 1000)} ({times.format_duration(tally.simulated_ms / 1000)} of simulated time)"
+    _print_row(here, "runs", f"{clusters}, seeds {tally.first_seed} to {last}, in {took}")
+    _print_row(
         here, "work", f"{tally.tasks:,} tasks submitted, {tally.answers:,} responses, {tally.events:,} events received"
     )
     faults = sorted(tally.faults.items(), key=lambda item: -item[1])
-    _row(here, "faults", ", ".join(f"{count} {name}" for name, count in faults) or "none")
-    _row(here, "recovery", f"{tally.leaders:,} leaders elected, {tally.snapshots:,} snapshots installed")
+    _print_row(here, "faults", ", ".join(f"{count} {name}" for name, count in faults) or "none")
+    _print_row(here, "recovery", f"{tally.leaders:,} leaders elected, {tally.snapshots:,} snapshots installed")
     for at, check in enumerate(CHECKS):
-        _row(here, "" if at else "checked", check)
+        _print_row(here, "" if at else "checked", check)
     failure = tally.failure
     if failure is None:
-        _row(here, "verdict", f"{render.painted(here, 'passed', 'green', bold=True)}: no guarantee was violated")
-        _row(here, "repeat", tally.repeat)
+        _print_row(
+            here, "verdict", f"{render.colourize(here, 'passed', 'green', bold=True)}: no guarantee was violated"
+        )
+        _print_row(here, "repeat", tally.repeat)
         return
-    _row(here, "verdict", f"{render.painted(here, 'FAILED', 'red', bold=True)} with seed {failure.seed}:")
+    _print_row(here, "verdict", f"{render.colourize(here, 'FAILED', 'red', bold=True)} with seed {failure.seed}:")
     for line in f"{failure.message}\n{failure.log}".splitlines():
-        _row(here, "", line)
-    _row(here, "repeat", failure.repeat)
+        _print_row(here, "", line)
+    _print_row(here, "repeat", failure.repeat)
 
 
 TITLE_CELLS = 10
 
 
-def _row(here: World, title: str, text: str) -> None:
-    render.tell(here, f"{title:<{TITLE_CELLS}}{text}", TITLE_CELLS)
+def _print_row(here: CliEnv, title: str, text: str) -> None:
+    render.print_wrapped(here, f"{title:<{TITLE_CELLS}}{text}", TITLE_CELLS)

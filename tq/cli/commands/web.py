@@ -9,12 +9,12 @@ from typing import Annotated
 import typer
 
 from tq import limits
-from tq.cli.base import Brokers, reports_errors, world
-from tq.cli.console import say
+from tq.cli.base import Brokers, get_env, reports_errors
+from tq.cli.console import print_message
 from tq.cli.options.completion import LOG_FORMATS, LOG_LEVELS
 from tq.errors import ConfigError
 
-LISTEN = f"127.0.0.1:{limits.PORT_HTTP}"
+DEFAULT_ADDRESS = f"127.0.0.1:{limits.PORT_HTTP}"
 
 
 def add(app: typer.Typer) -> None:
@@ -32,7 +32,7 @@ def web(
             metavar="HOST:PORT",
             help="Address to serve the web UI and the HTTP API on. Pass an empty string to serve only gRPC.",
         ),
-    ] = LISTEN,
+    ] = DEFAULT_ADDRESS,
     host: Annotated[
         list[str] | None,
         typer.Option(
@@ -123,14 +123,14 @@ def web(
 
     Example: tq web --brokers broker1:7379,broker2:7379 --host tq.example
     """
-    from tq.config import HttpSection, split
+    from tq.config import HttpSection, split_commas
     from tq.observability import log_setup
     from tq.web.server import Settings, main
 
     if log_format == "json":
-        log_setup.only_json()
-    cert, key = _pair(cert_file, key_file, "--cert-file and --key-file") or (None, None)
-    grpc_pair = _pair(grpc_cert_file, grpc_key_file, "--grpc-cert-file and --grpc-key-file")
+        log_setup.redirect_output_to_json()
+    cert, key = _check_tls_files(cert_file, key_file, "--cert-file and --key-file") or (None, None)
+    grpc_pair = _check_tls_files(grpc_cert_file, grpc_key_file, "--grpc-cert-file and --grpc-key-file")
     if not (listen or grpc or inherited):
         raise typer.BadParameter(
             "the address is empty and --grpc is not set, so there is nothing to serve", param_hint="--listen"
@@ -143,11 +143,11 @@ def web(
         )  # fmt: skip
     except ValueError as error:
         raise ConfigError(str(error)) from None
-    access = world(context).access
+    access = get_env(context).access
     settings = Settings(
         brokers,
         access.get("ca_file"),
-        http.names,
+        http.host_names,
         access.get("api_key"),
         idle,
         cert,
@@ -158,20 +158,20 @@ def web(
         http.path_prefix,
         http.log_url,
         cluster,
-        split(http.origins),
-        split(http.proxies),
+        split_commas(http.origins),
+        split_commas(http.proxies),
     )
     if inherited:  # by the broker that has started this, whose they stay
         listeners = [socket.socket(fileno=number) for number in inherited]
     elif listen:
-        listeners = [_opened(listen)]
-        say(f"http{'s' if cert_file else ''}://{listen}")
+        listeners = [_open_listener(listen)]
+        print_message(f"http{'s' if cert_file else ''}://{listen}")
     else:
         listeners = []
     raise typer.Exit(main(settings, listeners))
 
 
-def _pair(cert_file: Path | None, key_file: Path | None, options: str) -> tuple[str, str] | None:
+def _check_tls_files(cert_file: Path | None, key_file: Path | None, options: str) -> tuple[str, str] | None:
     if cert_file is None and key_file is None:
         return None
     if cert_file is None or key_file is None:
@@ -179,7 +179,7 @@ def _pair(cert_file: Path | None, key_file: Path | None, options: str) -> tuple[
     return str(cert_file), str(key_file)
 
 
-def _opened(address: str) -> socket.socket:
+def _open_listener(address: str) -> socket.socket:
     """Raises ConfigError: it cannot be used."""
     from tq.config import parse_address
 

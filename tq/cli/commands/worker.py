@@ -10,8 +10,8 @@ import typer
 
 from tq import limits
 from tq.cli import times
-from tq.cli.base import Brokers, is_said, reports_errors, world
-from tq.cli.numbers import whole
+from tq.cli.base import Brokers, get_env, is_on_command_line, reports_errors
+from tq.cli.numbers import make_integer_parser
 from tq.cli.options import app_path, completion
 
 
@@ -37,7 +37,7 @@ def run(
             "--concurrency",
             "-c",
             metavar="N",
-            parser=whole(1, limits.SESSION_TASKS_MAX),
+            parser=make_integer_parser(1, limits.SESSION_TASKS_MAX),
             help="Maximum number of tasks that the worker runs concurrently.",
         ),
     ] = limits.WORKER_CONCURRENCY_DEFAULT,
@@ -46,10 +46,10 @@ def run(
         typer.Option(
             "--ahead",
             metavar="N",
-            parser=whole(0, limits.SESSION_TASKS_MAX),
+            parser=make_integer_parser(0, limits.SESSION_TASKS_MAX),
             help="Maximum number of short tasks to prefetch. Use 0 to disable prefetching.",
         ),
-    ] = limits.WORKER_AHEAD_DEFAULT,
+    ] = limits.WORKER_PREFETCH_DEFAULT,
     queues: Annotated[
         str | None,
         typer.Option(
@@ -58,7 +58,7 @@ def run(
             metavar="A,B",
             help="Comma-separated queues to take tasks from, in order of preference. [default: the queues of the "
             "app's tasks]",
-            autocompletion=completion.completes(completion.queues, is_list=True),
+            autocompletion=completion.make_completer(completion.list_queues, is_list=True),
         ),
     ] = None,
     name: Annotated[
@@ -74,13 +74,13 @@ def run(
             metavar="DURATION",
             help="Graceful shutdown timeout: how long running tasks have to finish after SIGTERM.",
         ),
-    ] = times.span(limits.DRAIN_MS_DEFAULT / 1000),
+    ] = times.format_duration(limits.DRAIN_MS_DEFAULT / 1000),
     max_tasks: Annotated[
         int | None,
         typer.Option(
             "--max-tasks",
             metavar="N",
-            parser=whole(1),
+            parser=make_integer_parser(1),
             help="Restart the worker after it has run N tasks. Useful if your code leaks memory.",
         ),
     ] = None,
@@ -89,7 +89,7 @@ def run(
         typer.Option(
             "--max-memory-mb",
             metavar="N",
-            parser=whole(1),
+            parser=make_integer_parser(1),
             help="Restart the worker when it uses more than N MiB of memory.",
         ),
     ] = None,
@@ -122,41 +122,41 @@ def run(
     from tq.client.sync_client import brokers_default
     from tq.observability import log_setup
     from tq.protocol.addresses import parse
-    from tq.worker.run import Options, main
+    from tq.worker.run import WorkerOptions, main
 
     if log_format.lower() == "json":
-        log_setup.only_json()
+        log_setup.redirect_output_to_json()
     addresses = brokers or brokers_default()
     parse(addresses)  # a slip is told before the module is loaded
-    are_said = is_said(context, "brokers")
+    are_said = is_on_command_line(context, "brokers")
     if are_said:
         os.environ["TQ_BROKERS"] = addresses  # for apps that have none of their own, in child processes too
-    access = world(context).access
-    _pass_on(access)
-    target = app_path.name(module)
+    access = get_env(context).access
+    _export_access_options(access)
+    target = app_path.resolve_app_path(module)
     if celery:
         os.environ["TQ_CELERY_APP"], target = target, "tq.contrib.celery_transport.task_runner"
         os.environ["TQ_CELERY_WORKER_NAME"] = name or ""
-    options = Options(
+    options = WorkerOptions(
         target,
         brokers=addresses,
-        are_brokers_said=are_said,
+        has_explicit_brokers=are_said,
         concurrency=concurrency,
         queues=None if queues is None else list(dict.fromkeys(filter(None, map(str.strip, queues.split(","))))),
         name=name,
-        drain_seconds=times.seconds("--drain", drain) or 0.0,
+        drain_seconds=times.parse_duration("--drain", drain) or 0.0,
         log_level=log_level.lower(),
         log_format=log_format.lower(),
         tasks_max=max_tasks,
         memory_bytes_max=None if max_memory is None else max_memory * limits.MIB,
-        is_reloading=reload,
+        should_reload=reload,
         access=access,
-        ahead=ahead,
+        prefetch_max=ahead,
     )
     raise typer.Exit(main(options))
 
 
-def _pass_on(access: Mapping[str, Any]) -> None:
+def _export_access_options(access: Mapping[str, Any]) -> None:
     """To child processes, whose apps look into the environment."""
     key = access.get("api_key")
     if key is not None:

@@ -7,28 +7,28 @@ from typing import Annotated, Any
 import typer
 
 from tq.cli.base import (
-    COMMON,
-    Common,
+    DEFAULT_OPTIONS,
+    CliEnv,
+    CommonOptions,
     Every,
     Format,
     Watch,
     Wide,
-    World,
     connect,
-    every_seconds,
-    is_listing,
+    get_env,
+    parse_watch_interval,
     reports_errors,
-    world,
+    should_list,
 )
-from tq.cli.console import echo_line, say
+from tq.cli.console import echo_line, print_message
 from tq.cli.output import render
-from tq.cli.output.watch import look
+from tq.cli.output.watch import fetch_and_print
 
-COLUMNS = (
+PIPE_COLUMNS = (
     "name", "running", "slots", "stuck", "types", "queues", "opened_at", "heard_at", "draining", "cpu_percent", "rss_bytes", "version", "revision",
 )  # fmt: skip
-SHOWN = ("name", "busy", "queues", "types", "heard_at", "draining", "stuck", "cpu", "memory")
-WIDE = (*SHOWN, "opened_at", "version", "revision", "app_version")
+TERMINAL_COLUMNS = ("name", "busy", "queues", "types", "heard_at", "draining", "stuck", "cpu", "memory")
+WIDE_COLUMNS = (*TERMINAL_COLUMNS, "opened_at", "version", "revision", "app_version")
 
 
 def add(app: typer.Typer) -> None:
@@ -41,7 +41,11 @@ def add(app: typer.Typer) -> None:
 
 @reports_errors
 def workers(
-    context: typer.Context, watch: Watch = False, every: Every = None, wide: Wide = False, common: Common = COMMON
+    context: typer.Context,
+    watch: Watch = False,
+    every: Every = None,
+    wide: Wide = False,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """List and manage workers.
 
@@ -49,14 +53,14 @@ def workers(
 
     Example: tq workers --watch
     """
-    if not is_listing(context):
+    if not should_list(context):
         return
-    here = world(context)
-    every_s = every_seconds(watch, every)
+    here = get_env(context)
+    every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
-        look(
-            here, common.output, every_s, client.workers, lambda found: [render.plain(worker) for worker in found],
-            lambda found, lines_max: _draw(here, [render.plain(worker) for worker in found], lines_max, wide),
+        fetch_and_print(
+            here, common.output, every_s, client.workers, lambda found: [render.to_json(worker) for worker in found],
+            lambda found, lines_max: _print_workers(here, [render.to_json(worker) for worker in found], lines_max, wide),
         )  # fmt: skip
 
 
@@ -64,7 +68,7 @@ def workers(
 def drain(
     context: typer.Context,
     name: Annotated[str, typer.Argument(metavar="WORKER", help="Name or session ID of the worker.")],
-    common: Common = COMMON,
+    common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Shut down a worker gracefully.
 
@@ -77,18 +81,20 @@ def drain(
     if common.output is Format.TABLE:
         echo_line(f"worker {name} is shutting down. It exits when its running tasks have finished")
     else:
-        render.document({"name": name, "sessions": sessions}, common.output)
+        render.print_document({"name": name, "sessions": sessions}, common.output)
 
 
-def _draw(here: World, found: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
-    rows = [_row(row) for row in found]
+def _print_workers(here: CliEnv, found: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
+    rows = [_build_row(row) for row in found]
     if rows or not here.is_terminal():
-        render.rows(here, Format.TABLE, rows, COLUMNS, WIDE if wide else SHOWN, lines_max, wide=wide)
+        render.print_rows(
+            here, Format.TABLE, rows, PIPE_COLUMNS, WIDE_COLUMNS if wide else TERMINAL_COLUMNS, lines_max, wide=wide
+        )
     if not rows:
-        say("no workers are connected. Start one with `tq worker MODULE`")
+        print_message("no workers are connected. Start one with `tq worker MODULE`")
 
 
-def _row(worker: dict[str, Any]) -> dict[str, Any]:
+def _build_row(worker: dict[str, Any]) -> dict[str, Any]:
     """What it says of itself beside what the broker knows, and both in words."""
     row = {**worker.get("info", {}), **worker.get("stats", {}), **worker}
     slots = row.get("slots")

@@ -6,10 +6,10 @@ import typer
 
 from tq.cli.options import app_path
 from tq.errors import InvalidRequest
-from tq.util.suggest import nearest
+from tq.util.suggest import find_closest
 
 
-def check(app: str, type: str, payload: bytes, content_type: str) -> str:
+def validate_submission(app: str, type: str, payload: bytes, content_type: str) -> str:
     """The queue that the task is declared with.
 
     Raises:
@@ -18,12 +18,12 @@ def check(app: str, type: str, payload: bytes, content_type: str) -> str:
     """
     from tq.worker.lifecycle import import_errors
 
-    found = import_errors.load_told(app_path.name(app)).app
+    found = import_errors.load_or_explain(app_path.resolve_app_path(app)).app
     tasks = getattr(found, "tasks", None)
     if tasks is None:
         raise typer.BadParameter(f"{app} does not define a tq.App", param_hint="--app")
     if type not in tasks:
-        near = [name for name in tasks if name.endswith(f".{type}")] or nearest(type, tasks)
+        near = [name for name in tasks if name.endswith(f".{type}")] or find_closest(type, tasks)
         hint = f"Did you mean {near[0]}?" if near else f"Its tasks are: {', '.join(sorted(tasks))}"
         raise typer.BadParameter(f"{app} has no task {type!r}. {hint}", param_hint="--type")
     task = tasks[type]

@@ -8,7 +8,7 @@ from pathlib import Path
 import typer
 
 
-def name(typed: str) -> str:
+def resolve_app_path(typed: str) -> str:
     """As an import has it: ``tasks.py:app`` is ``tasks:app``. Raises BadParameter: a file that no import here finds."""
     module, colon, app = typed.partition(":")
     if not module.strip():

@@ -13,15 +13,15 @@ import attrs
 import typer
 
 from tq import limits
-from tq.cli.base import World
+from tq.cli.base import CliEnv
 from tq.errors import BrokerUnavailable, TqError
-from tq.util.suggest import near_types, near_work, nearest
+from tq.util.suggest import describe_similar_work, find_closest, find_similar_types
 
-WORKERS_S = 2.0
+LOOKUP_TIMEOUT_S = 2.0
 """So long a submit waits to learn who would take its task."""
-COMPLETION_S = 0.4
+COMPLETION_TIMEOUT_S = 0.4
 """So long a request for the shell's completion may take; it makes two at most, and a person waits for them."""
-TASKS_LOOKED_AT = 200
+RECENT_TASKS_MAX = 200
 """The newest: their types are offered beside those that workers have."""
 DEFAULT_QUEUE = "default"
 
@@ -31,27 +31,27 @@ Names = Iterable[str]
 # ---- who knows what ------------------------------------------------------------------------------------
 
 
-def queues(client: Any) -> Names:
+def list_queues(client: Any) -> Names:
     """Those with tasks or settings, and those that workers serve."""
     yield from (queue.name for queue in client.queues())
     yield from (name for worker in client.workers() for name in worker.queues)
 
 
-def types(client: Any) -> Names:
+def list_types(client: Any) -> Names:
     """Those that workers have handlers for, and those of the newest tasks."""
     yield from (name for worker in client.workers() for name in worker.types)
-    yield from (info.type for info in client.list(limit=TASKS_LOOKED_AT).tasks)
+    yield from (info.type for info in client.list(limit=RECENT_TASKS_MAX).tasks)
 
 
-def workers(client: Any) -> Names:
+def list_workers(client: Any) -> Names:
     return (worker.name for worker in client.workers())
 
 
-def nodes(client: Any) -> Names:
+def list_nodes(client: Any) -> Names:
     return (node["id"] for node in client.cluster_status()["nodes"])
 
 
-def newcomers(client: Any) -> Names:
+def list_new_nodes(client: Any) -> Names:
     """That wait to be added."""
     return (new["id"] for node in client.cluster_status()["nodes"] for new in node.get("newcomers") or ())
 
@@ -59,40 +59,40 @@ def newcomers(client: Any) -> Names:
 # ---- a name that nobody has ----------------------------------------------------------------------------
 
 
-def doubt(client: Any, queue: str) -> str:
+def check_queue_known(client: Any, queue: str) -> str:
     """What to say of a queue without tasks, settings and workers; nothing where somebody knows it."""
     known = {DEFAULT_QUEUE}
-    for name in queues(client):
+    for name in list_queues(client):
         if name == queue:
             return ""
         known.add(name)
     if queue in known:
         return ""
-    near = nearest(queue, known)
+    near = find_closest(queue, known)
     hint = f". Did you mean {near[0]!r}?" if near else ""
     return f"queue {queue!r} has no tasks, settings or workers{hint}"
 
 
-def doubt_type(client: Any, type: str) -> str:
+def check_type_known(client: Any, type: str) -> str:
     """The same for a type."""
-    names = sorted(set(types(client)))
+    names = sorted(set(list_types(client)))
     if type in names:
         return ""
-    near = near_types(type, names)
+    near = find_similar_types(type, names)
     return f"no connected worker or recent task has the task type {type!r}" + (
         f". Did you mean {near[0]!r}?" if near else ""
     )
 
 
 @attrs.frozen
-class Place:
+class QueueChoice:
     """The queue that a task goes to, and what the person should know of it; empty: a worker takes it from there."""
 
     queue: str
-    word: str = ""
+    notice: str = ""
 
 
-def place(client: Any, type: str, queue: str | None, *, is_free: bool) -> Place:
+def choose_queue(client: Any, type: str, queue: str | None, *, can_reroute: bool) -> QueueChoice:
     """Where workers look for this type. queue: the one that was named, if one was.
     is_free: another than ``default`` may be taken.
 
@@ -100,33 +100,33 @@ def place(client: Any, type: str, queue: str | None, *, is_free: bool) -> Place:
     """
     chosen = queue or DEFAULT_QUEUE
     try:
-        found = client.workers(timeout=WORKERS_S)
+        found = client.workers(timeout=LOOKUP_TIMEOUT_S)
     except BrokerUnavailable as error:
         if not error.detail.get("sent"):
             raise
-        return Place(chosen)
+        return QueueChoice(chosen)
     except TqError:
-        return Place(chosen)
+        return QueueChoice(chosen)
     served = list(dict.fromkeys(name for worker in found if type in worker.types for name in worker.queues))
     if chosen in served:
-        return Place(chosen)
-    if queue is None and served and is_free:
-        chosen = served[0] if len(served) == 1 else _last_queue(client, type, served)
-        return Place(
+        return QueueChoice(chosen)
+    if queue is None and served and can_reroute:
+        chosen = served[0] if len(served) == 1 else _find_recent_queue(client, type, served)
+        return QueueChoice(
             chosen, f"submitted to queue {chosen}, because the workers that run {type} take tasks from that queue"
         )
-    hint = near_work(found, type)
-    return Place(
+    hint = describe_similar_work(found, type)
+    return QueueChoice(
         chosen,
         f"the task will stay pending, because no connected worker takes {type} from queue {chosen}"
         + (f". Hint: {hint}" if hint else ""),
     )
 
 
-def _last_queue(client: Any, type: str, served: list[str]) -> str:
+def _find_recent_queue(client: Any, type: str, served: list[str]) -> str:
     """Where the newest task of this type went, if workers look there; else the first that they look at."""
     try:
-        newest = [info.queue for info in client.list(type=type, limit=1, timeout=WORKERS_S).tasks]
+        newest = [info.queue for info in client.list(type=type, limit=1, timeout=LOOKUP_TIMEOUT_S).tasks]
     except TqError:
         newest = []
     return next((name for name in newest if name in served), served[0])
@@ -144,7 +144,9 @@ def check_name(option: str, text: str) -> None:
 # ---- completion ----------------------------------------------------------------------------------------
 
 
-def completes(names: Callable[[Any], Names], *, is_list: bool = False) -> Callable[[typer.Context, str], list[str]]:
+def make_completer(
+    names: Callable[[Any], Names], *, is_list: bool = False
+) -> Callable[[typer.Context, str], list[str]]:
     """For ``autocompletion``: the names that begin so; none, and no word, if no broker answers soon.
 
     is_list: they may follow each other, with commas.
@@ -152,32 +154,34 @@ def completes(names: Callable[[Any], Names], *, is_list: bool = False) -> Callab
 
     def complete(context: typer.Context, incomplete: str) -> list[str]:
         head, comma, begun = incomplete.rpartition(",") if is_list else ("", "", incomplete)
-        here = context.find_root().obj or World()
+        here = context.find_root().obj or CliEnv()
         try:
-            with here.client(_brokers(context), COMPLETION_S) as client:
+            with here.client_factory(_get_brokers(context), COMPLETION_TIMEOUT_S) as client:
                 found = sorted(set(names(client)))
         except TqError:
             return []
         given = set(head.split(","))
         return [
-            head + comma + name for name in found if name.startswith(begun) and name not in given and _is_word(name)
+            head + comma + name
+            for name in found
+            if name.startswith(begun) and name not in given and _is_shell_safe(name)
         ]
 
     return complete
 
 
-def _brokers(context: typer.Context) -> str | None:
+def _get_brokers(context: typer.Context) -> str | None:
     """As they are typed on this line, or of the environment."""
     found = context.params.get("brokers")
     return None if found is None else str(found)
 
 
-def _is_word(name: str) -> bool:
+def _is_shell_safe(name: str) -> bool:
     """A shell would take others apart."""
     return name.isprintable() and not any(mark in name for mark in " \"'`$\\;&|<>()*?!#~")
 
 
-def choice(*names: str) -> Callable[[str], list[str]]:
+def make_choice_completer(*names: str) -> Callable[[str], list[str]]:
     """For ``autocompletion``: of a few words that are known by themselves."""
 
     def complete(incomplete: str) -> list[str]:
@@ -186,10 +190,10 @@ def choice(*names: str) -> Callable[[str], list[str]]:
     return complete
 
 
-LOG_LEVELS = choice("debug", "info", "warning", "error")
-LOG_FORMATS = choice("text", "json")
+LOG_LEVELS = make_choice_completer("debug", "info", "warning", "error")
+LOG_FORMATS = make_choice_completer("text", "json")
 
 
-def files(incomplete: str) -> list[str]:
+def complete_files(incomplete: str) -> list[str]:
     """For ``autocompletion``: nothing of ours, and then shells complete names of files."""
     return []

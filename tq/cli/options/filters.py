@@ -16,12 +16,12 @@ import attrs
 import typer
 
 from tq.cli import times
-from tq.cli.base import World, fail, options_of
-from tq.cli.console import say
-from tq.cli.numbers import whole
+from tq.cli.base import CliEnv, build_parameters, fail
+from tq.cli.console import print_message
+from tq.cli.numbers import make_integer_parser
 from tq.cli.options import completion
 from tq.errors import NotFound
-from tq.model.enums import GROUPS, STATE_NAMES
+from tq.model.enums import STATE_GROUPS, STATE_NAMES
 
 T = TypeVar("T")
 
@@ -29,16 +29,16 @@ ID_DIGITS = 32
 PREFIX_DIGITS_MIN = 4
 PREFIX = re.compile(rf"[0-9a-f]{{{PREFIX_DIGITS_MIN},}}")
 AMBIGUOUS_SHOWN_MAX = 5
-STATES_AND_GROUPS = (*STATE_NAMES, *GROUPS)
+STATES_AND_GROUPS = (*STATE_NAMES, *STATE_GROUPS)
 
 
-def _states(begun: str) -> list[str]:
+def _complete_state(begun: str) -> list[str]:
     """For the shell's completion."""
     return [name for name in STATES_AND_GROUPS if name.startswith(begun)]
 
 
 Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Task IDs, or unique ID prefixes.")]
-SomeIds = Annotated[
+OptionalIds = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="ID", help="Task IDs, or unique ID prefixes. Omit them to select tasks with filter options."
@@ -54,7 +54,7 @@ States = Annotated[
         help="Match tasks in this state, such as pending, running or dead, or in a state group: queued "
         "(unfinished and not running), live (unfinished), ended (finished) or failed (finished but not "
         "completed). Can be repeated.",
-        autocompletion=_states,
+        autocompletion=_complete_state,
     ),
 ]
 Type = Annotated[
@@ -64,7 +64,7 @@ Type = Annotated[
         "-t",
         metavar="TYPE",
         help="Match tasks of this type.",
-        autocompletion=completion.completes(completion.types),
+        autocompletion=completion.make_completer(completion.list_types),
     ),
 ]
 Queue = Annotated[
@@ -74,7 +74,7 @@ Queue = Annotated[
         "-q",
         metavar="QUEUE",
         help="Match tasks in this queue.",
-        autocompletion=completion.completes(completion.queues),
+        autocompletion=completion.make_completer(completion.list_queues),
     ),
 ]
 Tag = Annotated[str | None, typer.Option("--tag", metavar="TAG", help="Match tasks that have this tag.")]
@@ -87,7 +87,7 @@ Worker = Annotated[
         "--worker",
         metavar="NAME",
         help="Match tasks that are running on this worker, or that last ran on it.",
-        autocompletion=completion.completes(completion.workers),
+        autocompletion=completion.make_completer(completion.list_workers),
     ),
 ]
 Error = Annotated[
@@ -137,22 +137,25 @@ OlderThan = Annotated[
     ),
 ]
 Limit = Annotated[
-    int | None, typer.Option("--limit", "-n", metavar="N", parser=whole(1), help="Maximum number of tasks to select.")
+    int | None,
+    typer.Option(
+        "--limit", "-n", metavar="N", parser=make_integer_parser(1), help="Maximum number of tasks to select."
+    ),
 ]
 
 
-TIMES = {
+TIME_FIELDS = {
     "since": "created_since", "until": "created_until", "ended_since": "ended_since", "older_than": "ended_until",
 }  # fmt: skip
 """Options that are moments, and what the client calls them."""
 
 
-def _option(name: str) -> str:
+def _format_flag(name: str) -> str:
     return f"--{name.replace('_', '-')}"
 
 
 @attrs.frozen
-class Given:
+class FilterOptions:
     """The filter as it was typed. An attribute is an option of each command that is ``filtered``."""
 
     state: States = None
@@ -169,7 +172,7 @@ class Given:
     ended_since: EndedSince = None
     older_than: OlderThan = None
 
-    def fields(self, world: World) -> dict[str, Any]:
+    def to_client_arguments(self, world: CliEnv) -> dict[str, Any]:
         """As the client takes it. Raises BadParameter: a time or a state is none."""
         now = world.now()
         states = [name.strip().lower() for text in self.state or [] for name in text.split(",") if name.strip()]
@@ -177,7 +180,7 @@ class Given:
             if name not in STATES_AND_GROUPS:
                 raise typer.BadParameter(
                     f"{name!r} is not a task state. Use a state ({', '.join(STATE_NAMES)}) or a state group "
-                    f"({', '.join(GROUPS)})",
+                    f"({', '.join(STATE_GROUPS)})",
                     param_hint="--state",
                 )
         values = {
@@ -185,75 +188,81 @@ class Given:
             "type": self.type,
             "queue": self.queue,
             "tag": self.tag,
-            "id_prefix": None if self.id is None else bare_id(self.id),
+            "id_prefix": None if self.id is None else strip_id(self.id),
             "worker": self.worker,
             "error": self.error,
             "place": self.place,
             "payload": self.payload,
-            **{field: times.past(_option(name), getattr(self, name), now) for name, field in TIMES.items()},
+            **{
+                field: times.parse_past_time(_format_flag(name), getattr(self, name), now)
+                for name, field in TIME_FIELDS.items()
+            },
         }
         return {name: value for name, value in values.items() if value is not None}
 
-    def zoned(self) -> Given:
+    def with_time_zones(self) -> FilterOptions:
         """With its zone in each moment, so that it is the same one whenever it is looked at. Raises BadParameter."""
-        given = {name: getattr(self, name) for name in TIMES if getattr(self, name) is not None}
-        zoned: dict[str, Any] = {name: times.zoned(_option(name), text) for name, text in given.items()}
+        given = {name: getattr(self, name) for name in TIME_FIELDS if getattr(self, name) is not None}
+        zoned: dict[str, Any] = {name: times.add_time_zone(_format_flag(name), text) for name, text in given.items()}
         return attrs.evolve(self, **zoned)
 
     def __str__(self) -> str:
         """As one would type it, without the dashes."""
         parts = []
-        for field in attrs.fields(Given):
+        for field in attrs.fields(FilterOptions):
             value = getattr(self, field.name)
             if value:
                 parts.append(f"{field.name.replace('_', '-')} {','.join(value) if isinstance(value, list) else value}")
         return ", ".join(parts)
 
 
-NOTHING_GIVEN = Given()
+NO_FILTER = FilterOptions()
 
 
-def filtered(command: Callable[..., T]) -> Callable[..., T]:
+def with_filter_options(command: Callable[..., T]) -> Callable[..., T]:
     """In place of its parameter ``given``, the command gets the options of ``Given``, and hands it what was typed."""
     signature = inspect.signature(command, eval_str=True)
-    options = options_of(Given)
+    options = build_parameters(FilterOptions)
     parameters: list[inspect.Parameter] = []
     for parameter in signature.parameters.values():
         parameters += options if parameter.name == "given" else [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)]
 
     @functools.wraps(command)
     def run(**values: Any) -> T:
-        given = Given(**{option.name: values.pop(option.name) for option in options})
-        return command(given=given.zoned(), **values)
+        given = FilterOptions(**{option.name: values.pop(option.name) for option in options})
+        return command(given=given.with_time_zones(), **values)
 
     run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
     return run
 
 
-def say_doubt(client: Any, queue: str | None, type: str | None = None) -> None:
+def warn_unknown_names(client: Any, queue: str | None, type: str | None = None) -> None:
     """Behind an answer without tasks: that nobody knows this queue or type, if that is so."""
-    for text in (completion.doubt(client, queue) if queue else "", completion.doubt_type(client, type) if type else ""):
+    for text in (
+        completion.check_queue_known(client, queue) if queue else "",
+        completion.check_type_known(client, type) if type else "",
+    ):
         if text:
-            say(text)
+            print_message(text)
 
 
-def full_ids(client: Any, texts: list[str]) -> list[str]:
+def resolve_ids(client: Any, texts: list[str]) -> list[str]:
     """Several may stand in one text, as a list in JSON or a column has them."""
-    parts = [(text, [part for part in re.split(r"[\s,;]+", text) if bare_id(part)]) for text in texts]
-    return [full_id(client, part) for text, found in parts for part in found or [text]]
+    parts = [(text, [part for part in re.split(r"[\s,;]+", text) if strip_id(part)]) for text in texts]
+    return [resolve_id(client, part) for text, found in parts for part in found or [text]]
 
 
-def bare_id(text: str) -> str:
+def strip_id(text: str) -> str:
     """Without what is copied along with an id: blanks, quotes, commas, brackets."""
     return text.strip(" \t\r\n\xa0\"'`,;()[]{}<>“”‘’")
 
 
-def full_id(client: Any, text: str) -> str:
+def resolve_id(client: Any, text: str) -> str:
     """The id that begins so, if there is one alone. Raises NotFound.
 
     A whole id is not looked up. Raises BadParameter: it is no id at all.
     """
-    text = bare_id(text)
+    text = strip_id(text)
     digits = text.replace("-", "").lower()
     if not PREFIX.fullmatch(digits) or len(digits) > ID_DIGITS:
         raise typer.BadParameter(
@@ -271,19 +280,19 @@ def full_id(client: Any, text: str) -> str:
     return str(found[0].id)
 
 
-def only_ids(given: Given, limit: int | None) -> None:
+def reject_filter(given: FilterOptions, limit: int | None) -> None:
     if str(given) or limit is not None:
         raise typer.BadParameter("task IDs cannot be combined with filter options or --limit")
 
 
-def need_filter(given: Given) -> None:
+def require_filter(given: FilterOptions) -> None:
     """Raises BadParameter: there is none, or one that would be met by more than was
     meant, as with a variable that is not set."""
-    for field in attrs.fields(Given):
+    for field in attrs.fields(FilterOptions):
         value = getattr(given, field.name)
         if value is not None and not "".join(value).strip(" ,"):
             raise typer.BadParameter(
-                "the value is empty. To match any value, omit the option", param_hint=_option(field.name)
+                "the value is empty. To match any value, omit the option", param_hint=_format_flag(field.name)
             )
     if not str(given):
         raise typer.BadParameter(

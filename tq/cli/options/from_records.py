@@ -11,24 +11,26 @@ from typing import Annotated, Any
 import typer
 
 from tq.cli import times
-from tq.cli.numbers import whole
-from tq.model.task_options import Choice, Duration, Field, Flag, Moment
+from tq.cli.numbers import make_integer_parser
+from tq.model.task_options import Choice, Duration, Field, Flag, Timestamp
 
 
-def flag_of(field: Field) -> str:
+def format_flag(field: Field) -> str:
     return f"--{field.flag or field.name.replace('_', '-')}"
 
 
-def _option(field: Field) -> inspect.Parameter:
-    name = flag_of(field)[2:].replace("-", "_")
+def _build_parameter(field: Field) -> inspect.Parameter:
+    name = format_flag(field)[2:].replace("-", "_")
     if isinstance(field.form, Flag):
-        annotation = Annotated[bool, typer.Option(flag_of(field), help=field.help)]
+        annotation = Annotated[bool, typer.Option(format_flag(field), help=field.help)]
         return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=False, annotation=annotation)
-    value, default, is_whole = field.value, field.default, field.value == "N"
+    value, default, is_whole = field.metavar, field.default, field.metavar == "N"
     if isinstance(field.form, Choice):
-        value, default = "|".join(field.form.words), field.form.words[0]
-    kind = int if is_whole else list[str] if field.is_many else str
-    option = typer.Option(flag_of(field), metavar=value, help=field.help, parser=whole(1) if is_whole else None)
+        value, default = "|".join(field.form.choices), field.form.choices[0]
+    kind = int if is_whole else list[str] if field.is_repeatable else str
+    option = typer.Option(
+        format_flag(field), metavar=value, help=field.help, parser=make_integer_parser(1) if is_whole else None
+    )
     return inspect.Parameter(
         name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind | None, option]
     )
@@ -37,7 +39,7 @@ def _option(field: Field) -> inspect.Parameter:
 def with_fields(fields: Iterable[Field]) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """In place of its parameter ``said``, a command gets an option for each of ``fields``, and what was typed by the
     name of its field."""
-    options = {field.name: _option(field) for field in fields}
+    options = {field.name: _build_parameter(field) for field in fields}
 
     def wrap(command: Callable[..., None]) -> Callable[..., None]:
         signature = inspect.signature(command, eval_str=True)
@@ -57,7 +59,7 @@ def with_fields(fields: Iterable[Field]) -> Callable[[Callable[..., None]], Call
     return wrap
 
 
-def read(
+def parse_fields(
     fields: Iterable[Field], said: Mapping[str, Any], readers: Mapping[str, Callable[[Any], Any]] = {}, now: float = 0.0
 ) -> dict[str, Any]:
     """What was typed, as the client takes it. readers: of fields that are more than one text or time. Raises
@@ -70,8 +72,8 @@ def read(
         if field.name in readers:
             value = readers[field.name](value)
         elif isinstance(field.form, Duration):
-            value = times.seconds(flag_of(field), value)
-        elif isinstance(field.form, Moment):
-            value = times.future(flag_of(field), value, now)
+            value = times.parse_duration(format_flag(field), value)
+        elif isinstance(field.form, Timestamp):
+            value = times.parse_future_time(format_flag(field), value, now)
         found[field.name] = value
     return found

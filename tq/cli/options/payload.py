@@ -13,11 +13,11 @@ from pathlib import Path
 
 import attrs
 
-from tq.cli.base import USAGE, fail
-from tq.cli.console import say
+from tq.cli.base import EXIT_USAGE, fail
+from tq.cli.console import print_message
 
 JSON = "application/json"
-MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
+BYTE_ORDER_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
 """Byte-order marks: of UTF-8, as Windows writes it, and of UTF-16."""
 
 
@@ -26,21 +26,21 @@ class Payload:
     """data: as it is sent. doubt: why its task may refuse it; empty: nothing is known against it."""
 
     data: bytes
-    doubt: str = ""
+    warning: str = ""
 
 
-def read(text: str, type: str, content_type: str | None) -> Payload:
+def read_payload(text: str, type: str, content_type: str | None) -> Payload:
     """TEXT, @FILE or -, as it was typed: bytes that are no text are sent as they are."""
-    data = _bytes(text)
+    data = _read_bytes(text)
     if text.startswith("@") and not data:
         return Payload(data, f"{text[1:]} is empty, so the task has an empty payload")
     if content_type is not None and content_type.partition(";")[0].strip().lower() != JSON:
         return Payload(data)
-    data = _without_mark(data)
-    wrong = _not_json(data)
+    data = _strip_bom(data)
+    wrong = _describe_json_error(data)
     if not wrong:
         is_object = data.lstrip().startswith(b"{") or not data
-        if is_object or not _is_python(type):
+        if is_object or not _is_python_task(type):
             return Payload(data)
         wrong = "is valid JSON, but not an object of arguments"
     if text[:1] not in ("@", "-") and os.path.isfile(text):
@@ -48,35 +48,35 @@ def read(text: str, type: str, content_type: str | None) -> Payload:
             data,
             f"the payload is the literal string {text!r}. To send the contents of that file, use --payload @{text}",
         )
-    if content_type is None and not _is_python(type) and data.lstrip()[:1] not in (b"{", b"["):
+    if content_type is None and not _is_python_task(type) and data.lstrip()[:1] not in (b"{", b"["):
         return Payload(data)
-    example = """ such as '{"name": "value"}'""" if _is_python(type) else ""
+    example = """ such as '{"name": "value"}'""" if _is_python_task(type) else ""
     return Payload(data, f"the payload {wrong}, so {type} may reject it. Pass JSON{example}, or set --content-type")
 
 
 def read_json(text: str) -> bytes:
     """TEXT, @FILE or -, as it was typed, which must be JSON. The same value gives the same bytes."""
-    data = _without_mark(_bytes(text))
-    wrong = _not_json(data) if data else "is empty"
+    data = _strip_bom(_read_bytes(text))
+    wrong = _describe_json_error(data) if data else "is empty"
     if wrong:
-        fail(f"the promise's value {wrong}. Pass JSON, with strings in double quotes, such as '\"yes\"'", USAGE)
+        fail(f"the promise's value {wrong}. Pass JSON, with strings in double quotes, such as '\"yes\"'", EXIT_USAGE)
     return json.dumps(json.loads(data), ensure_ascii=False, separators=(",", ":")).encode()
 
 
-def _is_python(type: str) -> bool:
+def _is_python_task(type: str) -> bool:
     return "." in type
 
 
-def _bytes(text: str) -> bytes:
+def _read_bytes(text: str) -> bytes:
     if text == "@":
-        fail("a file name must follow @, as in --payload @month.json", USAGE)
+        fail("a file name must follow @, as in --payload @month.json", EXIT_USAGE)
     if text != "-" and not text.startswith("@"):
         try:
             return text.encode()
         except UnicodeEncodeError:  # the shell had bytes that are no text
             return os.fsencode(text)
     if text == "-" and sys.stdin.isatty():
-        say("reading the payload from standard input. Press Ctrl-D on an empty line to finish")
+        print_message("reading the payload from standard input. Press Ctrl-D on an empty line to finish")
     try:
         return sys.stdin.buffer.read() if text == "-" else Path(text[1:]).expanduser().read_bytes()
     except (OSError, ValueError, RuntimeError) as error:  # RuntimeError: ~nobody
@@ -84,36 +84,36 @@ def _bytes(text: str) -> bytes:
         fail(f"cannot read the payload from {source}: {getattr(error, 'strerror', None) or error}")
 
 
-def _without_mark(data: bytes) -> bytes:
+def _strip_bom(data: bytes) -> bytes:
     """JSON that a program of Windows has saved, as readers of JSON want it; all else stays as it is."""
-    if not data.startswith(MARKS):
+    if not data.startswith(BYTE_ORDER_MARKS):
         return data
-    from tq.util.user_files import text_of
+    from tq.util.user_files import decode_text
 
     try:
-        text = text_of(data)
+        text = decode_text(data)
         json.loads(text)
     except ValueError:
         return data
     return text.encode()
 
 
-def _no_constant(name: str) -> None:
+def _reject_constant(name: str) -> None:
     raise ValueError(name)  # NaN and Infinity are Python's own
 
 
-def _not_json(data: bytes) -> str:
+def _describe_json_error(data: bytes) -> str:
     """What is wrong; empty: it is JSON, or nothing."""
     if not data:
         return ""
     try:
-        json.loads(data.decode(), parse_constant=_no_constant)
+        json.loads(data.decode(), parse_constant=_reject_constant)
     except UnicodeDecodeError as error:
         return f"is not valid UTF-8 (at byte {error.start + 1})"
     except json.JSONDecodeError as error:
-        from tq.config import alien
+        from tq.config import find_confusable
 
-        if found := alien(data.decode()[error.pos : error.pos + 1]):
+        if found := find_confusable(data.decode()[error.pos : error.pos + 1]):
             return f"is not valid JSON (it contains {found})"
         return f"is not valid JSON ({error.msg}, line {error.lineno}, column {error.colno})"
     except (ValueError, RecursionError):

@@ -7,27 +7,27 @@ from typing import Any
 
 import typer
 
-from tq.cli.base import FAILED, Format, World, dashed
-from tq.cli.console import say
+from tq.cli.base import EXIT_FAILED, CliEnv, Format, hyphenate_ids
+from tq.cli.console import print_message
 from tq.cli.output import render
 
 
-def changes(world: World, output: Format, changed: Iterable[Any]) -> None:
+def print_results(world: CliEnv, output: Format, changed: Iterable[Any]) -> None:
     """State of each id; exit code 1 if one was refused."""
-    rows = [render.plain(change) for change in changed]
-    print_changes(world, output, rows)
+    rows = [render.to_json(change) for change in changed]
+    print_result_rows(world, output, rows)
 
 
-def print_changes(world: World, output: Format, rows: list[dict[str, Any]]) -> None:
+def print_result_rows(world: CliEnv, output: Format, rows: list[dict[str, Any]]) -> None:
     failed = [row for row in rows if row["error"] is not None]
     done = rows if output is not Format.TABLE else [row for row in rows if row["error"] is None]
     if done or not world.is_terminal():
-        render.rows(world, output, done, ("id", "state"))
+        render.print_rows(world, output, done, ("id", "state"))
     for row in failed:
-        say_refused(row["id"], row["error"]["message"])
+        print_rejection(row["id"], row["error"]["message"])
     if failed:
-        raise typer.Exit(FAILED)
+        raise typer.Exit(EXIT_FAILED)
 
 
-def say_refused(id: str, why: str) -> None:
-    say(f"tq: {id}: {dashed(why)}")
+def print_rejection(id: str, why: str) -> None:
+    print_message(f"tq: {id}: {hyphenate_ids(why)}")

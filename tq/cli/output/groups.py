@@ -4,29 +4,32 @@ from __future__ import annotations
 
 from typing import Any
 
-from tq.cli.base import Format, World
+from tq.cli.base import CliEnv, Format
 from tq.cli.output import render
 from tq.model.enums import STATE_NAMES
 
 FIELDS = (
     "id", "name", "state", "cancelling", "reason", "members", "open", "group", "queues", "created_at", "ended_at"
 )  # fmt: skip
-BESIDE = frozenset({"total", "failed"})
+SUMMARY_COUNTS = frozenset({"total", "failed"})
 
 
-def describe(here: World, info: Any, row: dict[str, Any]) -> None:
-    shown = {**row, **row["more"], "name": info.type, "members": members_words(info.members)}
-    render.record(here, Format.TABLE, shown, FIELDS)
+def print_group(here: CliEnv, info: Any, row: dict[str, Any]) -> None:
+    shown = {**row, **row["more"], "name": info.type, "members": format_members(info.members)}
+    render.print_record(here, Format.TABLE, shown, FIELDS)
 
 
-def members_words(members: dict[str, int]) -> str:
+def format_members(members: dict[str, int]) -> str:
     """``10: 7 completed, 2 pending, 1 dead``"""
-    names = [*reversed(STATE_NAMES), *[name for name in members if name not in STATE_NAMES and name not in BESIDE]]
+    names = [
+        *reversed(STATE_NAMES),
+        *[name for name in members if name not in STATE_NAMES and name not in SUMMARY_COUNTS],
+    ]
     parts = [f"{members[name]:,} {name}" for name in names if members.get(name)]
     return f"{members['total']:,}" + (f": {', '.join(parts)}" if parts else "")
 
 
-def what_next(facts: dict[str, Any]) -> list[str]:
+def suggest_next_steps(facts: dict[str, Any]) -> list[str]:
     id = facts["id"]
     match facts["state"]:
         case "running":

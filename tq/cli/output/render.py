@@ -15,8 +15,8 @@ from typing import Any
 import typer
 
 from tq.cli import times
-from tq.cli.base import Format, World
-from tq.cli.console import echo, echo_fields, has_all, one_line, safe, safe_json, say, wrapped
+from tq.cli.base import CliEnv, Format
+from tq.cli.console import can_encode, echo, echo_fields, escape_line, print_message, sanitize, sanitize_json, wrap_text
 
 Row = dict[str, Any]
 
@@ -24,15 +24,15 @@ STATE_COLOURS = {
     "pending": "yellow", "scheduled": "blue", "waiting": "blue", "running": "cyan", "cancelling": "magenta",
     "completed": "green", "dead": "red", "cancelled": "magenta", "expired": "magenta", "skipped": "magenta",
 }  # fmt: skip
-NOTHING_AT_ZERO = ("attempt", "crashes", "snoozes", "waiting", "completed")
+HIDDEN_WHEN_ZERO = ("attempt", "crashes", "snoozes", "waiting", "completed")
 """Not worth a place on a terminal then."""
-IDS = ("id", "operation")
+ID_COLUMNS = ("id", "operation")
 """First columns that are shortened to their first digits, where others have no room."""
 ID_CELLS = (18, 23)
 """Of a UUID: its time and 12 bits more, 14 bits more."""
-PATHS = ("place", "type", "types")
+PATH_COLUMNS = ("place", "type", "types")
 """They begin with a folder or a module, and end with what tells them apart."""
-WHOLE = ("state", "next", "next_utc")
+UNSHORTENED_COLUMNS = ("state", "next", "next_utc")
 """Texts that are never shortened."""
 TITLES = {
     "dead_keep": "keep dead", "facts": "details", "finished_keep": "keep finished", "first_at": "first seen",
@@ -44,29 +44,29 @@ VALUE_CELLS_MAX = 400
 """More of a payload or result is not shown on a terminal."""
 
 
-def document(value: Any, form: Format) -> None:
+def print_document(value: Any, form: Format) -> None:
     """One document on standard output."""
     if form is Format.YAML:
         from tq.cli.output import yaml_text
 
         text = yaml_text.dump(value)
-        echo((text if has_all(text) else yaml_text.dump(value, ascii=True)).rstrip("\n"))
+        echo((text if can_encode(text) else yaml_text.dump(value, ascii=True)).rstrip("\n"))
     else:
-        echo(_json(value, indent=2))
+        echo(_dump_json(value, indent=2))
 
 
-def line(value: Any) -> None:
+def print_json_line(value: Any) -> None:
     """One JSON document on a line of its own, for streams."""
-    echo(_json(value))
+    echo(_dump_json(value))
 
 
-def _json(value: Any, indent: int | None = None) -> str:
-    text = safe_json(json.dumps(value, ensure_ascii=False, indent=indent))
-    return text if has_all(text) else json.dumps(value, indent=indent)
+def _dump_json(value: Any, indent: int | None = None) -> str:
+    text = sanitize_json(json.dumps(value, ensure_ascii=False, indent=indent))
+    return text if can_encode(text) else json.dumps(value, indent=indent)
 
 
-def rows(
-    world: World,
+def print_rows(
+    world: CliEnv,
     form: Format,
     found: Sequence[Row],
     columns: Sequence[str],
@@ -82,29 +82,32 @@ def rows(
     the order of their weight (``table.py``). lines_max: so many lines of a terminal it may take.
     """
     if form is not Format.TABLE:
-        document(list(found), form)
+        print_document(list(found), form)
     elif world.is_terminal():
-        _table(world, found, shown or columns, lines_max, sys.maxsize if wide else world.size()[0], unshortened)
+        _print_table(
+            world, found, shown or columns, lines_max, sys.maxsize if wide else world.terminal_size()[0], unshortened
+        )
     else:
         echo("\t".join(columns))
         for row in found:
-            cells = [cell(name, row.get(name)) for name in columns]
+            cells = [format_cell(name, row.get(name)) for name in columns]
             echo("\t".join(text.replace("\t", " ").replace("\n", " ") for text in cells))
 
 
-def record(
-    world: World, form: Format, value: Row, names: Sequence[str] | None = None, lines_max: int | None = None
+def print_record(
+    world: CliEnv, form: Format, value: Row, names: Sequence[str] | None = None, lines_max: int | None = None
 ) -> None:
     """One record: a line for each field that says something. lines_max: so many lines of a terminal it may take."""
     if form is not Format.TABLE:
-        document(value, form)
+        print_document(value, form)
         return
     on_terminal = world.is_terminal()
-    fields = [(name, cell(name, value.get(name))) for name in names or list(value)]
+    fields = [(name, format_cell(name, value.get(name))) for name in names or list(value)]
     fields = [
         (name, text)
         for name, text in fields
-        if text != "" and not (on_terminal and (value[name] is False or (name in NOTHING_AT_ZERO and value[name] == 0)))
+        if text != ""
+        and not (on_terminal and (value[name] is False or (name in HIDDEN_WHEN_ZERO and value[name] == 0)))
     ]
     cut = fields if lines_max is None or not on_terminal else fields[: max(1, lines_max)]
     width = max((len(name) for name, _text in fields), default=0)
@@ -113,33 +116,33 @@ def record(
             echo_fields(name, text)
             continue
         item = value[name]
-        since = f"  ({_when(item, world)})" if name.endswith("_at") and isinstance(item, float) else ""
+        since = f"  ({_format_relative_time(item, world)})" if name.endswith("_at") and isinstance(item, float) else ""
         colour = STATE_COLOURS.get(text) if name == "state" else None
-        put(world, f"{name:<{width}}  {painted(world, _short(text), colour)}{since}")
-    say_hidden(len(fields) - len(cut), [])
+        print_styled(world, f"{name:<{width}}  {colourize(world, _truncate_value(text), colour)}{since}")
+    report_hidden(len(fields) - len(cut), [])
 
 
-def _when(epoch: float, world: World) -> str:
-    text = times.ago(epoch, world.now())
+def _format_relative_time(epoch: float, world: CliEnv) -> str:
+    text = times.format_age(epoch, world.now())
     return text if text.startswith("in ") else f"{text} ago"
 
 
-def _short(text: str) -> str:
+def _truncate_value(text: str) -> str:
     """What a terminal bears of it."""
-    cut = one_line(text[: VALUE_CELLS_MAX + 1])
+    cut = escape_line(text[: VALUE_CELLS_MAX + 1])
     if len(text) <= VALUE_CELLS_MAX:
         return cut
     return f"{cut[:VALUE_CELLS_MAX]}… ({len(text):,} characters; use --output json to see all)"
 
 
-def cell(name: str, value: Any) -> str:
+def format_cell(name: str, value: Any) -> str:
     """A value as a table has it; what says nothing is empty."""
     if value is None or value == [] or value == {}:
         return ""
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, float) and name.endswith("_at"):
-        return times.moment(value)
+        return times.format_timestamp(value)
     if isinstance(value, float):
         return f"{value:g}"
     if isinstance(value, dict) and set(value) == {"text"}:
@@ -153,25 +156,25 @@ def cell(name: str, value: Any) -> str:
     return str(value)
 
 
-def put(world: World, text: str = "", *, nl: bool = True) -> None:
+def print_styled(world: CliEnv, text: str = "", *, nl: bool = True) -> None:
     """Write a line that may contain ``painted`` parts. Callers pass users' text through ``one_line`` first."""
-    echo(safe(text, keep_colours=world.is_terminal()), nl=nl, is_drawn=True)
+    echo(sanitize(text, keep_colours=world.is_terminal()), nl=nl, raw=True)
 
 
-def tell(world: World, text: str, indent: int = 0) -> None:
+def print_wrapped(world: CliEnv, text: str, indent: int = 0) -> None:
     """Write a sentence, wrapped on a terminal. Its later lines are indented, so that none looks like a new item."""
     text = text.replace("\t", " ").replace("\n", "\n" + " " * max(2, indent))
-    put(world, wrapped(text, world.size()[0], indent) if world.is_terminal() else text)
+    print_styled(world, wrap_text(text, world.terminal_size()[0], indent) if world.is_terminal() else text)
 
 
-def painted(world: World, text: str, colour: str | None, *, bold: bool = False) -> str:
+def colourize(world: CliEnv, text: str, colour: str | None, *, bold: bool = False) -> str:
     """In colour, where that is wanted."""
     if not world.has_colour() or (colour is None and not bold):
         return text
     return typer.style(text, fg=colour, bold=bold or None)
 
 
-def short_error(error: Sequence[str] | None) -> str:
+def format_short_error(error: Sequence[str] | None) -> str:
     """``Away: no disk is there``, of a class with its module; empty if there is none.
     ``--error`` finds it without the module, too."""
     if not error:
@@ -180,7 +183,7 @@ def short_error(error: Sequence[str] | None) -> str:
     return f"{kind}: {message}" if message else kind
 
 
-def octets(value: bytes | None) -> Any:
+def bytes_to_json(value: bytes | None) -> Any:
     """Bytes for JSON and YAML."""
     if value is None:
         return None
@@ -190,36 +193,36 @@ def octets(value: bytes | None) -> Any:
         return {"base64": base64.b64encode(value).decode()}
 
 
-def plain(value: Any, name: str = "") -> Any:
+def to_json(value: Any, name: str = "") -> Any:
     """A record of the client, or a part of one, as JSON has it."""
-    from tq.client.to_json import plain
+    from tq.client.to_json import to_json_value
 
-    return plain(value, octets, name)
+    return to_json_value(value, bytes_to_json, name)
 
 
 # ---- tables on a terminal ----------------------------------------------------------------------------
 
 
-def _table(
-    world: World,
+def _print_table(
+    world: CliEnv,
     found: Sequence[Row],
     names: Sequence[str],
     lines_max: int | None,
     width: int,
     unshortened: Collection[str],
 ) -> None:
-    from tq.cli.output.table import Cell, Column, draw
+    from tq.cli.output.table import Cell, Column, lay_out
 
     cut = found if lines_max is None else found[: max(1, lines_max - 1)]
-    cells = [[Cell(*_terminal_cell(world, name, row.get(name))) for name in names] for row in cut]
-    columns = [_column(name, [row.get(name) for row in cut], unshortened) for name in names]
-    drawn = draw([Column(*column) for column in columns], cells, width)
-    if drawn.hidden and names[0] in IDS:
-        short = first_digits([row[0].text for row in cells])
+    cells = [[Cell(*_format_terminal_cell(world, name, row.get(name))) for name in names] for row in cut]
+    columns = [_describe_column(name, [row.get(name) for row in cut], unshortened) for name in names]
+    drawn = lay_out([Column(*column) for column in columns], cells, width)
+    if drawn.hidden and names[0] in ID_COLUMNS:
+        short = abbreviate_ids([row[0].text for row in cells])
         cells = [[Cell(id), *row[1:]] for id, row in zip(short, cells, strict=True)]
-        drawn = draw([Column(*column) for column in columns], cells, width)
-    hidden = hidden_words(drawn.hidden)
-    lines_more = wrapped(hidden, width).count("\n")
+        drawn = lay_out([Column(*column) for column in columns], cells, width)
+    hidden = _describe_hidden_columns(drawn.hidden)
+    lines_more = wrap_text(hidden, width).count("\n")
     if lines_max is not None and lines_more and len(found) + 1 + lines_more > lines_max:
         cut = found[: max(1, lines_max - 1 - lines_more)]
         drawn.lines[len(cut) + 1 :] = []
@@ -227,50 +230,52 @@ def _table(
         texts = [piece.text for piece in pieces]
         texts[-1] = texts[-1].rstrip()
         styles = [piece.style for piece in pieces]
-        put(world, "".join(_styled(world, text, style) for text, style in zip(texts, styles, strict=True)))
-    say_hidden(len(found) - len(cut), drawn.hidden)
+        print_styled(
+            world, "".join(_apply_style(world, text, style) for text, style in zip(texts, styles, strict=True))
+        )
+    report_hidden(len(found) - len(cut), drawn.hidden)
 
 
-def first_digits(ids: Sequence[str]) -> list[str]:
+def abbreviate_ids(ids: Sequence[str]) -> list[str]:
     """Enough to tell them apart, and for any command."""
     cells = next((cells for cells in ID_CELLS if len({id[:cells] for id in ids}) == len(ids)), None)
     return [id[:cells] for id in ids]
 
 
-def hidden_words(columns: Sequence[str]) -> str:
+def _describe_hidden_columns(columns: Sequence[str]) -> str:
     return f"hidden columns: {', '.join(columns)}. Widen the terminal or use --output json" if columns else ""
 
 
-def say_hidden(rows: int, columns: Sequence[str]) -> None:
+def report_hidden(rows: int, columns: Sequence[str]) -> None:
     """What the terminal had no room for."""
     if rows:
-        say(f"{rows:,} more not shown: terminal too short")
+        print_message(f"{rows:,} more not shown: terminal too short")
     if columns:
-        say(hidden_words(columns))
+        print_message(_describe_hidden_columns(columns))
 
 
-def _styled(world: World, text: str, style: str | None) -> str:
-    return painted(world, text, None, bold=True) if style == "bold" else painted(world, text, style)
+def _apply_style(world: CliEnv, text: str, style: str | None) -> str:
+    return colourize(world, text, None, bold=True) if style == "bold" else colourize(world, text, style)
 
 
-def _column(name: str, values: Sequence[Any], unshortened: Collection[str]) -> tuple[str, bool, bool, bool]:
+def _describe_column(name: str, values: Sequence[Any], unshortened: Collection[str]) -> tuple[str, bool, bool, bool]:
     """Title, whether it is a text that may be shortened, whether it is of numbers, whether the end matters most."""
     is_number = all(
         isinstance(value, (int, float)) and not isinstance(value, bool) for value in values if value is not None
     )
-    is_text = not is_number and name not in WHOLE and name not in unshortened
+    is_text = not is_number and name not in UNSHORTENED_COLUMNS and name not in unshortened
     return (
         TITLES.get(name) or name.removesuffix("_at").removesuffix("_total").replace("_", " "),
         is_text,
         is_number and not name.endswith("_at"),
-        name in PATHS,
+        name in PATH_COLUMNS,
     )
 
 
-def _terminal_cell(world: World, name: str, value: Any) -> tuple[str, str | None]:
+def _format_terminal_cell(world: CliEnv, name: str, value: Any) -> tuple[str, str | None]:
     if isinstance(value, float) and name.endswith("_at"):
-        return times.ago(value, world.now()), None
-    if value == 0 and name in NOTHING_AT_ZERO:
+        return times.format_age(value, world.now()), None
+    if value == 0 and name in HIDDEN_WHEN_ZERO:
         return "", None
-    text = safe(cell(name, value))
+    text = sanitize(format_cell(name, value))
     return text, STATE_COLOURS.get(text) if name == "state" else None

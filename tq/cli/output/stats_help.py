@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-WORDS = {
+DESCRIPTIONS = {
     "node": "node that responded",
     "version": "tq version of this node",
     "uptime_ms": "time since the broker started",
@@ -95,9 +95,9 @@ WORDS = {
     "store.readers_ended": "read transactions aborted by a store resize",
 }  # fmt: skip
 """The first that fits."""
-_PATTERNS = [(re.compile(re.escape(pattern).replace(r"\*", ".*")), text) for pattern, text in WORDS.items()]
+_PATTERNS = [(re.compile(re.escape(pattern).replace(r"\*", ".*")), text) for pattern, text in DESCRIPTIONS.items()]
 
 
-def words(name: str) -> str:
+def describe_stat(name: str) -> str:
     """Empty for what a newer node has."""
     return next((text for pattern, text in _PATTERNS if pattern.fullmatch(name)), "")

@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import Any, Final
 
 from tq.cli import times
-from tq.cli.base import Format, World
+from tq.cli.base import CliEnv, Format
 from tq.cli.console import echo_fields
 from tq.cli.output import render
 from tq.errors import NotFound, Unsupported
 
-SHOWN: Final = ("step", "result", "took", "started_at", "tasks", "undo")
+STEP_COLUMNS: Final = ("step", "result", "took", "started_at", "tasks", "undo")
 
 
-def steps_of(client: Any, id: str) -> list[Any]:
+def fetch_steps(client: Any, id: str) -> list[Any]:
     """Empty of most tasks, and where the broker is too old to remember any."""
-    from tq.client.operations.steps import joined
+    from tq.client.operations.steps import merge_by_key
 
     found: list[Any] = []
     cursor = None
@@ -23,36 +23,40 @@ def steps_of(client: Any, id: str) -> list[Any]:
         try:
             page = client.steps(id, cursor=cursor)
         except (NotFound, Unsupported):  # of a group; purged meanwhile
-            return joined(found)
+            return merge_by_key(found)
         found += page.steps
         cursor = page.cursor
         if cursor is None:
-            return joined(found)
+            return merge_by_key(found)
 
 
-def describe(here: World, steps: list[Any], ended_at: float | None) -> None:
+def print_steps(here: CliEnv, steps: list[Any], ended_at: float | None) -> None:
     """Those of a task, if there are any. ended_at: of the task."""
     if not steps:
         return
-    rows = [_row(step, ended_at or here.now(), here.is_terminal()) for step in steps]
+    rows = [_build_row(step, ended_at or here.now(), here.is_terminal()) for step in steps]
     if here.is_terminal():
-        render.put(here)
-        render.rows(here, Format.TABLE, rows, [name for name in SHOWN if any(row[name] for row in rows)])
+        render.print_styled(here)
+        render.print_rows(here, Format.TABLE, rows, [name for name in STEP_COLUMNS if any(row[name] for row in rows)])
         return
     for row in rows:
-        told = [f"{name} {render.cell(name, row[name])}" for name in SHOWN[1:] if row[name]]
+        told = [f"{name} {render.format_cell(name, row[name])}" for name in STEP_COLUMNS[1:] if row[name]]
         echo_fields("step", row["step"], *told)
 
 
-def _row(step: Any, now: float, is_terminal: bool) -> dict[str, Any]:
-    result = render.short_error(step.error) if step.error else render.cell("result", render.octets(step.result))
-    took = "" if step.ended_at is None else times.span(max(0.0, min(now, step.ended_at) - step.started_at))
+def _build_row(step: Any, now: float, is_terminal: bool) -> dict[str, Any]:
+    result = (
+        render.format_short_error(step.error)
+        if step.error
+        else render.format_cell("result", render.bytes_to_json(step.result))
+    )
+    took = "" if step.ended_at is None else times.format_duration(max(0.0, min(now, step.ended_at) - step.started_at))
     if step.outcome == "cut_off":
         result = "interrupted by a timeout" if is_terminal else "cut off by a time-out"  # Piped output is stable.
     elif step.has_timed_out(now):
         result = "timed out"
     elif step.outcome is None and step.ended_at is not None and step.ended_at > now:
-        result = f"until {times.moment(step.ended_at)}"
+        result = f"until {times.format_timestamp(step.ended_at)}"
     return {
         "step": step.name,
         "result": result,

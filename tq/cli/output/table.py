@@ -33,41 +33,41 @@ class Column:
     front."""
 
     title: str
-    is_text: bool = False
-    to_right: bool = False
-    ends_matter: bool = False
+    can_shorten: bool = False
+    is_right_aligned: bool = False
+    keeps_end: bool = False
 
 
 @attrs.frozen
-class Drawn:
+class TableLayout:
     """lines: of (text, style) pieces, the header first. hidden: titles of the columns that had no room."""
 
     lines: list[list[Cell]]
     hidden: list[str]
 
 
-def draw(columns: Sequence[Column], rows: Sequence[Sequence[Cell]], width: int) -> Drawn:
+def lay_out(columns: Sequence[Column], rows: Sequence[Sequence[Cell]], width: int) -> TableLayout:
     """As much of the table as ``width`` cells hold. What is empty in each row is left out without a word."""
     used = [at for at in range(len(columns)) if at == 0 or any(row[at].text for row in rows)]
     natural = {at: max([cell_len(columns[at].title), *(cell_len(row[at].text) for row in rows)]) for at in used}
     shown = list(used)
-    widths = _fitted(columns, shown, natural, width)
+    widths = _fit_widths(columns, shown, natural, width)
     while widths is None:
         shown.pop()
-        widths = natural if len(shown) == 1 else _fitted(columns, shown, natural, width)
+        widths = natural if len(shown) == 1 else _fit_widths(columns, shown, natural, width)
     header = [Cell(columns[at].title, "bold") for at in shown]
-    lines = [_line(columns, shown, widths, header)]
-    lines += [_line(columns, shown, widths, [row[at] for at in shown]) for row in rows]
-    return Drawn(lines, [columns[at].title for at in used if at not in shown])
+    lines = [_build_line(columns, shown, widths, header)]
+    lines += [_build_line(columns, shown, widths, [row[at] for at in shown]) for row in rows]
+    return TableLayout(lines, [columns[at].title for at in used if at not in shown])
 
 
-def _fitted(
+def _fit_widths(
     columns: Sequence[Column], shown: Sequence[int], natural: dict[int, int], width: int
 ) -> dict[int, int] | None:
     """Widths that fit; None if even shortened texts do not. The longest text gives first."""
     widths = {at: natural[at] for at in shown}
     excess = sum(widths.values()) + GAP * (len(shown) - 1) - width
-    texts = [at for at in shown[1:] if columns[at].is_text]
+    texts = [at for at in shown[1:] if columns[at].can_shorten]
     while excess > 0:
         longest = max(texts, key=lambda at: widths[at], default=None)
         if longest is None or widths[longest] <= max(TEXT_CELLS_MIN, cell_len(columns[longest].title)):
@@ -77,17 +77,19 @@ def _fitted(
     return widths
 
 
-def _line(columns: Sequence[Column], shown: Sequence[int], widths: dict[int, int], cells: Sequence[Cell]) -> list[Cell]:
+def _build_line(
+    columns: Sequence[Column], shown: Sequence[int], widths: dict[int, int], cells: Sequence[Cell]
+) -> list[Cell]:
     line: list[Cell] = []
     for at, cell in zip(shown, cells, strict=True):
-        text = shortened(cell.text, widths[at], at_front=columns[at].ends_matter)
+        text = shorten(cell.text, widths[at], at_front=columns[at].keeps_end)
         pad = " " * (widths[at] - cell_len(text))
-        padded = pad + text if columns[at].to_right else text + pad
+        padded = pad + text if columns[at].is_right_aligned else text + pad
         line.append(Cell(padded if at == shown[-1] else padded + " " * GAP, cell.style))
     return line
 
 
-def shortened(text: str, cells: int, *, at_front: bool = False) -> str:
+def shorten(text: str, cells: int, *, at_front: bool = False) -> str:
     """At most so many cells wide, on one line."""
     flat = text.replace("\n", " ").replace("\t", " ")
     if cell_len(flat) <= cells:

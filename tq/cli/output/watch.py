@@ -11,21 +11,21 @@ from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 from tq.cli import times
-from tq.cli.base import Format, World
-from tq.cli.console import echo, say
+from tq.cli.base import CliEnv, Format
+from tq.cli.console import echo, print_message
 from tq.cli.output import render
 from tq.errors import BrokerUnavailable, NotLeader
 
 T = TypeVar("T")
-QUIET_S = 5.0
+IDLE_CHECK_S = 5.0
 """After so long without an event it is asked whether there is a broker at all."""
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
 LINES_RESERVED = 4
 """Of the terminal: what is said above and below a table."""
 
 
-def look(
-    world: World,
+def fetch_and_print(
+    world: CliEnv,
     output: Format,
     every: float | None,
     ask: Callable[[], T],
@@ -41,22 +41,22 @@ def look(
         if output is Format.TABLE:
             draw(found, None)
         else:
-            render.document(plain(found), output)
+            render.print_document(plain(found), output)
         return found
     is_first = True
     while True:
         try:
             found = ask()
         except (BrokerUnavailable, NotLeader) as error:
-            say(f"tq: {error.message}")
+            print_message(f"tq: {error.message}")
         else:
-            _again(world, output, every, found, plain, draw, is_first)
+            _print_refresh(world, output, every, found, plain, draw, is_first)
             is_first = False
-        world.pause(every)
+        world.sleep(every)
 
 
-def _again(
-    world: World,
+def _print_refresh(
+    world: CliEnv,
     output: Format,
     every: float,
     found: T,
@@ -65,21 +65,24 @@ def _again(
     is_first: bool,
 ) -> None:
     if output is Format.JSON:
-        render.line(plain(found))
+        render.print_json_line(plain(found))
     elif output is Format.YAML:
         echo("---")
-        render.document(plain(found), output)
-    elif world.is_screen():
-        echo(CLEAR_SCREEN, nl=False, is_drawn=world.is_terminal())
-        render.put(world, f"every {times.span(every)}, at {times.clock(world.now())[:8]} UTC (Ctrl-C to stop)")
-        draw(found, world.size()[1] - LINES_RESERVED)
+        render.print_document(plain(found), output)
+    elif world.can_redraw():
+        echo(CLEAR_SCREEN, nl=False, raw=world.is_terminal())
+        render.print_styled(
+            world,
+            f"every {times.format_duration(every)}, at {times.format_time_of_day(world.now())[:8]} UTC (Ctrl-C to stop)",
+        )
+        draw(found, world.terminal_size()[1] - LINES_RESERVED)
     else:
         if not is_first:
             echo()
         draw(found, None)
 
 
-def steadily(happened: Any, ask: Callable[[], object]) -> Iterator[Any]:
+def follow_events(happened: Any, ask: Callable[[], object]) -> Iterator[Any]:
     """Events, for as long as it takes. They come again by themselves when a broker was lost; here that is said.
 
     happened: events of the client, which end after ``QUIET_S`` without one and may
@@ -96,9 +99,9 @@ def steadily(happened: Any, ask: Callable[[], object]) -> Iterator[Any]:
             ask()
         except (BrokerUnavailable, NotLeader) as error:
             if not is_lost:
-                say(f"tq: {error.message}. Waiting for a broker")
+                print_message(f"tq: {error.message}. Waiting for a broker")
             is_lost = True
         else:
             if is_lost:
-                say("tq: reconnected to a broker")
+                print_message("tq: reconnected to a broker")
             is_lost = False

@@ -10,8 +10,8 @@ from typing import Any
 
 import yaml
 
-from tq.cli.console import safe_json
-from tq.util.shell_quote import UNSEEN
+from tq.cli.console import sanitize_json
+from tq.util.shell_quote import INVISIBLE
 
 _NUMBER = re.compile(r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?|0o[0-7]+|0x[0-9a-fA-F]+")
 
@@ -23,17 +23,17 @@ class _Dumper(yaml.SafeDumper):
 _Dumper.add_implicit_resolver("tag:yaml.org,2002:float", re.compile(f"(?:{_NUMBER.pattern})$"), list("-+.0123456789"))
 
 
-def _text(dumper: _Dumper, text: str) -> yaml.ScalarNode:
+def _represent_string(dumper: _Dumper, text: str) -> yaml.ScalarNode:
     """In quotes where it needs codes, which nothing else has."""
     return dumper.represent_scalar(
-        "tag:yaml.org,2002:str", text, '"' if UNSEEN.search(text.replace("\n", "")) else None
+        "tag:yaml.org,2002:str", text, '"' if INVISIBLE.search(text.replace("\n", "")) else None
     )
 
 
-_Dumper.add_representer(str, _text)
+_Dumper.add_representer(str, _represent_string)
 
 
 def dump(value: Any, *, ascii: bool = False) -> str:
     """One document. ascii: with codes in place of other characters."""
     text: str = yaml.dump(value, Dumper=_Dumper, sort_keys=False, allow_unicode=not ascii)
-    return safe_json(text)
+    return sanitize_json(text)

@@ -14,36 +14,36 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-CLOCKS_DIFFER: Final = datetime.timedelta(hours=1)
+CLOCK_SKEW_ALLOWANCE: Final = datetime.timedelta(hours=1)
 """By so much a certificate is good before it was made."""
-USES: Final = (
+KEY_USAGES: Final = (
     "digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement", "key_cert_sign",
     "crl_sign", "encipher_only", "decipher_only",
 )  # fmt: skip
 
 
 @attrs.frozen
-class Pair:
+class KeyPair:
     """A certificate and its key, PEM."""
 
     certificate: bytes
     key: bytes = attrs.field(repr=False)
-    ends_s: float
+    expires_at: float
 
 
-def new_signer(name: str, now_s: float, days: int) -> Pair:
+def create_ca(name: str, now_s: float, days: int) -> KeyPair:
     """It signs for nodes and clients, and for no other signer."""
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = _named(f"{name} CA")  # never the name of a node: it would look self-signed
+    subject = _build_name(f"{name} CA")  # never the name of a node: it would look self-signed
     builder = (
-        _begun(subject, subject, key.public_key(), now_s, days)
+        _start_certificate(subject, subject, key.public_key(), now_s, days)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage("key_cert_sign", "crl_sign"), critical=True)
+        .add_extension(_build_key_usage("key_cert_sign", "crl_sign"), critical=True)
     )
-    return _signed(builder, key, key)
+    return _sign(builder, key, key)
 
 
-def issue(signer: bytes, signer_key: bytes, name: str, hosts: list[str], now_s: float, days: int) -> Pair:
+def issue(signer: bytes, signer_key: bytes, name: str, hosts: list[str], now_s: float, days: int) -> KeyPair:
     """For a node, which dials and is dialed. Raises ValueError: the files are no signer, or do not fit each other."""
     parent = x509.load_pem_x509_certificate(signer)
     parent_key = load_pem_private_key(signer_key, None)
@@ -53,48 +53,48 @@ def issue(signer: bytes, signer_key: bytes, name: str, hosts: list[str], now_s: 
     both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
     parent_id = parent.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     builder = (
-        _begun(_named(name), parent.subject, key.public_key(), now_s, days)
+        _start_certificate(_build_name(name), parent.subject, key.public_key(), now_s, days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_usage("digital_signature"), critical=True)
+        .add_extension(_build_key_usage("digital_signature"), critical=True)
         .add_extension(x509.ExtendedKeyUsage(both), critical=False)
-        .add_extension(x509.SubjectAlternativeName([_host(host) for host in hosts]), critical=False)
+        .add_extension(x509.SubjectAlternativeName([_build_alt_name(host) for host in hosts]), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(parent_id), critical=False)
     )
-    return _signed(builder, key, parent_key)
+    return _sign(builder, key, parent_key)
 
 
-def _begun(
+def _start_certificate(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, now_s: float, days: int
 ) -> x509.CertificateBuilder:
     now = datetime.datetime.fromtimestamp(now_s, datetime.UTC)
     return (
         x509.CertificateBuilder(issuer, subject, key, x509.random_serial_number())
-        .not_valid_before(now - CLOCKS_DIFFER)
+        .not_valid_before(now - CLOCK_SKEW_ALLOWANCE)
         .not_valid_after(now + datetime.timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
     )
 
 
-def _signed(
+def _sign(
     builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, signer_key: ec.EllipticCurvePrivateKey
-) -> Pair:
+) -> KeyPair:
     certificate = builder.sign(signer_key, hashes.SHA256())
-    return Pair(
+    return KeyPair(
         certificate.public_bytes(Encoding.PEM),
         key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),
         certificate.not_valid_after_utc.timestamp(),
     )
 
 
-def _named(name: str) -> x509.Name:
+def _build_name(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
 
 
-def _usage(*uses: str) -> x509.KeyUsage:
-    return x509.KeyUsage(**{use: use in uses for use in USES})
+def _build_key_usage(*uses: str) -> x509.KeyUsage:
+    return x509.KeyUsage(**{use: use in uses for use in KEY_USAGES})
 
 
-def _host(host: str) -> x509.GeneralName:
+def _build_alt_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:

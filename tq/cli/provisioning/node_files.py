@@ -14,9 +14,9 @@ from tq import limits
 from tq.config import PeerEntry
 
 HOST: Final = "127.0.0.1"
-SECRET: Final = "secret"
+SECRET_FILE: Final = "secret"
 SECRET_BYTES: Final = 32
-PORTS_APART: Final = 10
+PORT_STRIDE: Final = 10
 
 
 @attrs.frozen
@@ -33,20 +33,20 @@ class Node:
         return f"{self.id}.toml"
 
 
-def nodes(count: int) -> list[Node]:
+def plan_local_nodes(count: int) -> list[Node]:
     """On the usual ports: 7379, 7389, 7399 for clients."""
     return [
         Node(
             f"n{at + 1}",
-            f"{HOST}:{limits.PORT_CLIENT + at * PORTS_APART}",
-            f"{HOST}:{limits.PORT_PEER + at * PORTS_APART}",
+            f"{HOST}:{limits.PORT_CLIENT + at * PORT_STRIDE}",
+            f"{HOST}:{limits.PORT_PEER + at * PORT_STRIDE}",
             f"{HOST}:{limits.PORT_METRICS + at}",
         )
         for at in range(count)
     ]
 
 
-def text(node: Node, group: Sequence[Node], name: str = "tq") -> str:
+def render_config(node: Node, group: Sequence[Node], name: str = "tq") -> str:
     """The file of a node. group: all nodes, this one too."""
     file = f"""\
 # To list all settings with their values and descriptions, run `tq config show --config {node.file} -v`.
@@ -64,12 +64,12 @@ metrics_listen = "{node.metrics_listen}"  # Serves /metrics, /health/live and /h
 
 [cluster]
 name = {json.dumps(name, ensure_ascii=False)}
-secret_file = "{SECRET}"  # Must be identical on every node, and readable only by its owner.
-{peers(entries)}
+secret_file = "{SECRET_FILE}"  # Must be identical on every node, and readable only by its owner.
+{render_peers(entries)}
 """
 
 
-def peers(entries: Iterable[PeerEntry]) -> str:
+def render_peers(entries: Iterable[PeerEntry]) -> str:
     """As a key of [cluster]."""
     lines = [f'  {{ id = "{one.id}", peer = "{one.peer}", client = "{one.client}" }},\n' for one in entries]
     return f"peers = [  # Use the same list on every node.\n{''.join(lines)}]"
@@ -78,7 +78,7 @@ def peers(entries: Iterable[PeerEntry]) -> str:
 def write_secret(folder: Path, secret: str) -> None:
     """Unless there is one. Raises OSError."""
     try:
-        file = os.open(folder / SECRET, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
+        file = os.open(folder / SECRET_FILE, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
     except FileExistsError:
         return
     with os.fdopen(file, "w") as opened:

@@ -29,67 +29,67 @@ import anyio
 import anyio.abc
 import anyio.lowlevel
 
-from tq.client.core import Call, ClientCore, Close, Connect, Make, Subscription, Wait
-from tq.client.fork_safety import told_of_forks
+from tq.client.core import Call, ClientCore, Close, Connect, RequestFactory, Subscription, Wait
+from tq.client.fork_safety import register_for_fork
 from tq.client.io.runner import AsyncRunner
-from tq.client.io.stream import READ_BYTES, Wire
+from tq.client.io.stream import READ_BYTES, SocketStream
 from tq.errors import InvalidState, TqError
-from tq.net.connect import EventLoop, Way, dialing, near_places, reason, wait_for
-from tq.net.options import Access
+from tq.net.connect import ConnectedSocket, EventLoop, connect_steps, describe_error, resolve_unix, run_async
+from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import Address
 from tq.system import Clock
 
-GATHER_CALLERS_MIN = 4  # woken at once; for fewer a system call each costs no more
+COALESCE_CALLERS_MIN = 4  # woken at once; for fewer a system call each costs no more
 
-Open = Callable[[Address], Awaitable[Way]]
+Connector = Callable[[Address], Awaitable[ConnectedSocket]]
 """Connects; raises OSError, ConfigError."""
 
 
 ANYIO = EventLoop(anyio.create_task_group, anyio.move_on_after, anyio.wait_readable, anyio.wait_writable)
 
 
-async def open_socket(address: Address, access: Access) -> Way:
+async def open_socket(address: Address, access: ConnectionOptions) -> ConnectedSocket:
     """See ``dialing``."""
     try:
-        found = near_places(address) or await anyio.getaddrinfo(*address, type=socket.SOCK_STREAM)
+        found = resolve_unix(address) or await anyio.getaddrinfo(*address, type=socket.SOCK_STREAM)
     except UnicodeError as error:
         raise OSError(f"{address[0]} is not a valid host name") from error
-    return await wait_for(dialing(access, address, found), ANYIO)
+    return await run_async(connect_steps(access, address, found), ANYIO)
 
 
-class AsyncShell(AsyncRunner):
-    def __init__(self, core: ClientCore, clock: Clock, open_: Open) -> None:
+class AsyncDriver(AsyncRunner):
+    def __init__(self, core: ClientCore, clock: Clock, open_: Connector) -> None:
         self._core = core
         self._clock = clock
-        self._open = open_
-        self._wire = Wire(core)
-        self._is_kept = False
+        self._connector = open_
+        self._stream = SocketStream(core)
+        self._is_started = False
         self._is_closed = False
         self._tasks: anyio.abc.TaskGroup  # the keeper's: one task a connection
-        self._link: anyio.abc.TaskGroup | None = None  # of the present connection
-        self._writing: socket.socket | None = None  # a task waits until it takes more
-        self._gathers = False  # the reader is going to write what callers ask for
-        self._waiting: set[Call] = set()
-        self._wakes_ms: float = math.inf  # the keeper
-        self._news: anyio.Event
+        self._connection_tasks: anyio.abc.TaskGroup | None = None  # of the present connection
+        self._blocked_socket: socket.socket | None = None  # a task waits until it takes more
+        self._is_coalescing = False  # the reader is going to write what callers ask for
+        self._awaited_calls: set[Call] = set()
+        self._next_wakeup_ms: float = math.inf  # the keeper
+        self._wakeup: anyio.Event
         self._closed: anyio.Event
-        self._home = 0  # the thread of the event loop that keeps it
-        told_of_forks(self)
+        self._owner_thread = 0  # the thread of the event loop that keeps it
+        register_for_fork(self)
 
     def begin_anew(self) -> None:
         """In the child of a fork: the connection is the parent's."""
-        self._home = 0
+        self._owner_thread = 0
 
     # ---- callers -----------------------------------------------------------------------------------
 
-    def _begin(self, make: Make, deadline_ms: int | None) -> Call:
-        self._enter()
+    def _start_call(self, make: RequestFactory, deadline_ms: int | None) -> Call:
+        self._check_usable()
         call = self._core.start(make, deadline_ms, anyio.Event())
         self._after_start()
         return call
 
     def subscribe(self, subscription: Subscription, deadline_ms: int) -> Call:
-        self._enter()
+        self._check_usable()
         call = self._core.subscribe(subscription, deadline_ms, anyio.Event())
         self._after_start()
         return call
@@ -104,45 +104,45 @@ class AsyncShell(AsyncRunner):
         self._flush()
 
     def unsubscribe(self, subscription: Subscription) -> None:
-        self._check_home()
+        self._check_owner_thread()
         self._core.unsubscribe(subscription)
         self._flush()
 
-    def _enter(self) -> None:
-        if not self._is_kept and not self._is_closed:
+    def _check_usable(self) -> None:
+        if not self._is_started and not self._is_closed:
             raise InvalidState("this client is not open. Use it inside `async with AsyncClient(...) as client:`.")
-        self._check_home()
+        self._check_owner_thread()
 
-    def _check_home(self) -> None:
+    def _check_owner_thread(self) -> None:
         """An event loop does not hear what is done from elsewhere, and two threads would have the core at once."""
-        if self._is_kept and threading.get_ident() != self._home:
+        if self._is_started and threading.get_ident() != self._owner_thread:
             raise InvalidState(
                 "this client belongs to the event loop that opened it. Open a separate AsyncClient in each process "
                 "and event loop, or share one Client between threads."
             )
 
     def _after_start(self) -> None:
-        if self._core.has_output and not self._gathers:
+        if self._core.has_output and not self._is_coalescing:
             self._flush()
-        if not self._core.is_on_its_way or self._core.silence.is_behind_pause:
-            self._news.set()
+        if not self._core.is_ready or self._core.silence.is_after_long_idle:
+            self._wakeup.set()
         self._wake_callers()
 
-    async def _await(self, call: Call) -> Any:
+    async def _await_reply(self, call: Call) -> Any:
         try:
             if call.done:
                 await anyio.lowlevel.checkpoint()
             else:
-                self._waiting.add(call)
-                if call.deadline_ms is not None and call.deadline_ms < self._wakes_ms:
-                    self._news.set()
+                self._awaited_calls.add(call)
+                if call.deadline_ms is not None and call.deadline_ms < self._next_wakeup_ms:
+                    self._wakeup.set()
                 await call.waiter.wait()
         except BaseException:  # asyncio may cancel when the answer is here already
             self._core.abandon(call)
             self._flush()
             raise
         finally:
-            self._waiting.discard(call)
+            self._awaited_calls.discard(call)
         if call.error is not None:
             raise call.error
         return call.reply
@@ -157,44 +157,44 @@ class AsyncShell(AsyncRunner):
 
     # ---- the keeper --------------------------------------------------------------------------------
 
-    async def keep(self, *, task_status: anyio.abc.TaskStatus[None]) -> None:
+    async def supervise(self, *, task_status: anyio.abc.TaskStatus[None]) -> None:
         """Serve the core until ``close``, whatever is cancelled meanwhile: who is
         cancelled may still have to say good-bye."""
         self._closed = anyio.Event()
-        self._home = threading.get_ident()
+        self._owner_thread = threading.get_ident()
         try:
-            await self._keep(task_status)
+            await self._supervise(task_status)
         finally:
             self.close()  # an event loop ends, and nobody said so
 
-    async def _keep(self, task_status: anyio.abc.TaskStatus[None]) -> None:
+    async def _supervise(self, task_status: anyio.abc.TaskStatus[None]) -> None:
         with anyio.CancelScope(shield=True):
             async with anyio.create_task_group() as self._tasks:
-                self._news = anyio.Event()
-                self._is_kept = True
+                self._wakeup = anyio.Event()
+                self._is_started = True
                 task_status.started()
                 while not self._is_closed:
-                    self._news = anyio.Event()
-                    first_ms = self._end_late()
+                    self._wakeup = anyio.Event()
+                    first_ms = self._expire_calls()
                     step = self._core.step()
                     self._flush()
                     self._wake_callers()
                     match step:
                         case Connect(address, within_ms):
-                            self._let_go()
+                            self._drop_connection()
                             self._tasks.start_soon(self._connect, address, within_ms)
                         case Close():
-                            self._let_go()
+                            self._drop_connection()
                         case Wait(until_ms):
                             # Calls come without waking the keeper, so it looks now and then whether one waits for long.
-                            first_ms = min(first_ms, self._clock.monotonic_ms() + self._core.silence.quiet_ms)
+                            first_ms = min(first_ms, self._clock.monotonic_ms() + self._core.silence.ping_after_ms)
                             await self._wait(first_ms if until_ms is None else min(first_ms, until_ms))
 
-    def _end_late(self) -> float:
+    def _expire_calls(self) -> float:
         """End the calls whose deadline is over; when the first of the others is over."""
         first_ms = math.inf
         now_ms = self._clock.monotonic_ms()
-        for call in self._waiting:
+        for call in self._awaited_calls:
             if call.done or call.deadline_ms is None:
                 continue
             if call.deadline_ms <= now_ms:
@@ -205,51 +205,51 @@ class AsyncShell(AsyncRunner):
         return first_ms
 
     async def _wait(self, until_ms: float) -> None:
-        self._wakes_ms = until_ms
+        self._next_wakeup_ms = until_ms
         if until_ms == math.inf:
-            await self._news.wait()
+            await self._wakeup.wait()
         else:
             with anyio.move_on_after(max(0, until_ms - self._clock.monotonic_ms()) / 1000):
-                await self._news.wait()
-        self._wakes_ms = -math.inf  # it is awake: it will look
+                await self._wakeup.wait()
+        self._next_wakeup_ms = -math.inf  # it is awake: it will look
 
     async def _connect(self, address: Address, within_ms: int) -> None:
         try:
             with anyio.fail_after(within_ms / 1000):
-                way = await self._open(address)
+                way = await self._connector(address)
         except TimeoutError:
-            self._core.connect_failed(f"the connection attempt timed out after {within_ms} ms")
+            self._core.on_connect_failed(f"the connection attempt timed out after {within_ms} ms")
         except OSError as error:
-            self._core.connect_failed(reason(error))
+            self._core.on_connect_failed(describe_error(error))
         except TqError as error:
-            self._core.refused(error)
+            self._core.on_rejected(error)
         else:
-            self._wire.open(way)
-            self._tasks.start_soon(self._serve, way.socket)
+            self._stream.open(way)
+            self._tasks.start_soon(self._run_connection, way.socket)
             self._flush()
         self._wake_callers()
-        self._news.set()
+        self._wakeup.set()
 
-    def _let_go(self) -> None:
+    def _drop_connection(self) -> None:
         """The present connection's task ends, and closes its socket."""
-        self._wire.drop()
-        if self._link is not None:
-            self._link.cancel_scope.cancel()
-            self._link = None
+        self._stream.drop()
+        if self._connection_tasks is not None:
+            self._connection_tasks.cancel_scope.cancel()
+            self._connection_tasks = None
 
     # ---- a connection ------------------------------------------------------------------------------
 
-    async def _serve(self, sock: socket.socket) -> None:
+    async def _run_connection(self, sock: socket.socket) -> None:
         try:
             async with anyio.create_task_group() as link:
-                if self._wire.socket is sock:
-                    self._link = link
+                if self._stream.socket is sock:
+                    self._connection_tasks = link
                     self._flush()
-                    await self._read(sock)
+                    await self._read_loop(sock)
         finally:
             sock.close()
 
-    async def _read(self, sock: socket.socket) -> None:
+    async def _read_loop(self, sock: socket.socket) -> None:
         """Until the connection is over."""
         while True:
             await anyio.wait_readable(sock)
@@ -258,51 +258,56 @@ class AsyncShell(AsyncRunner):
             except BlockingIOError:
                 continue
             except OSError as error:
-                data, why = b"", reason(error)
+                data, why = b"", describe_error(error)
             else:
                 why = "the broker closed the connection"
-            if self._wire.socket is not sock:
+            if self._stream.socket is not sock:
                 return
             if data:
-                self._core.received(data)
+                self._core.on_data(data)
             else:
-                self._core.lost(why)
+                self._core.on_connection_lost(why)
             self._flush()
-            is_burst = len(self._core.finished) >= GATHER_CALLERS_MIN
+            is_burst = len(self._core.finished) >= COALESCE_CALLERS_MIN
             self._wake_callers()
             if not self._core.is_steady:
-                self._news.set()
+                self._wakeup.set()
             if not data:
                 return
             if is_burst:
-                await self._gather()
+                await self._coalesce_writes()
 
-    async def _gather(self) -> None:
+    async def _coalesce_writes(self) -> None:
         """Let the callers that were woken ask again, then write for all of them."""
-        self._gathers = True
+        self._is_coalescing = True
         try:
             for _ in range(2):  # trio may let us run before the others
                 await anyio.lowlevel.checkpoint()
         finally:
-            self._gathers = False
+            self._is_coalescing = False
         self._flush()
 
-    async def _write(self, sock: socket.socket) -> None:
+    async def _write_backlog(self, sock: socket.socket) -> None:
         """What the socket did not take at once."""
-        while self._wire.socket is sock and self._wire.unsent:
+        while self._stream.socket is sock and self._stream.unsent:
             await anyio.wait_writable(sock)
-            if not self._wire.flush():
-                self._news.set()
-        if self._writing is sock:
-            self._writing = None
+            if not self._stream.flush():
+                self._wakeup.set()
+        if self._blocked_socket is sock:
+            self._blocked_socket = None
 
     def _flush(self) -> None:
-        wire = self._wire
+        wire = self._stream
         if not wire.flush():
-            self._news.set()
-        elif wire.unsent and wire.socket is not None and self._link is not None and self._writing is not wire.socket:
-            self._writing = wire.socket
-            self._link.start_soon(self._write, wire.socket)
+            self._wakeup.set()
+        elif (
+            wire.unsent
+            and wire.socket is not None
+            and self._connection_tasks is not None
+            and self._blocked_socket is not wire.socket
+        ):
+            self._blocked_socket = wire.socket
+            self._connection_tasks.start_soon(self._write_backlog, wire.socket)
 
     # ---- the end -----------------------------------------------------------------------------------
 
@@ -310,11 +315,11 @@ class AsyncShell(AsyncRunner):
         """End the calls under way, the connection and the keeper. Safe to call twice."""
         if self._is_closed:
             return
-        self._check_home()
+        self._check_owner_thread()
         self._is_closed = True
         self._core.close()
         self._wake_callers()
-        if self._is_kept:
+        if self._is_started:
             self._closed.set()
-            self._let_go()
+            self._drop_connection()
             self._tasks.cancel_scope.cancel()

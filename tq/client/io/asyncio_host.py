@@ -10,7 +10,7 @@ from typing import Any, Self
 import anyio
 
 
-class OwnTask:
+class AsyncioHost:
     """Plays a task group of anyio that has one task."""
 
     async def __aenter__(self) -> Self:

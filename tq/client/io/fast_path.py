@@ -32,32 +32,32 @@ import attrs
 
 from tq.client.core import Call
 from tq.client.io.stream import READ_BYTES
-from tq.client.requests import answer_in
-from tq.protocol.peer import rid_of
+from tq.client.requests import parse_single_reply
+from tq.protocol.peer import to_request_id
 
 READ_EVENTS = select.POLLIN | select.POLLHUP | select.POLLERR
-LEND_MS = 100  # nobody calls, or no answer comes: the I/O thread listens again
-NOTE_MS_MAX = 200  # more than a thread waits for the interpreter, as a rule; else a connection is lost
+LOAN_IDLE_MS = 100  # nobody calls, or no answer comes: the I/O thread listens again
+RECORD_WAIT_MS_MAX = 200  # more than a thread waits for the interpreter, as a rule; else a connection is lost
 
 
-class Trip:
+class RoundTrip:
     """What has its place in the chain from when it begins."""
 
-    __slots__ = ("call", "frames", "next", "read", "reads", "size", "written")
+    __slots__ = ("call", "read", "read_permit", "size", "successors", "write_permit", "written")
 
     def __init__(self, call: Call) -> None:
         frame = call.frame or b""
         self.call = call
         self.size = len(frame)
-        self.frames = iter((frame,))
+        self.write_permit = iter((frame,))
         self.written: list[int] = []  # bytes that the socket took
-        self.reads = iter((READ_BYTES,))
+        self.read_permit = iter((READ_BYTES,))
         self.read: list[bytes | None] = []  # None: there was nothing
-        self.next: list[Trip | None] = []
+        self.successors: list[RoundTrip | None] = []
 
 
 @attrs.frozen
-class Rest:
+class UnfinishedTrip:
     """What is to be done of a trip: the request is written as far as that; None: nobody knows. data: was read."""
 
     call: Call
@@ -65,89 +65,93 @@ class Rest:
     data: bytes | None = None
 
 
-class Loan:
+class ConnectionLoan:
     def __init__(self, descriptor: int, ended: int, seen: list[int], done: Call) -> None:
         """ended: a descriptor that is readable when a trip is not the caller's any more.
         seen: the core's. done: any call that is."""
         self._descriptors = (descriptor,)
-        self._seen = seen
+        self._index_cell = seen
         self._poll = select.poll()
         self._poll.register(descriptor, READ_EVENTS)
         self._poll.register(ended, select.POLLIN)
-        self.last = Trip(done)  # or one before it
+        self.last_trip = RoundTrip(done)  # or one before it
 
     # ---- callers -----------------------------------------------------------------------------------
 
-    def begin(self, call: Call) -> Trip | None:
+    def begin(self, call: Call) -> RoundTrip | None:
         """None: another one is under way."""
-        last = self.last
+        last = self.last_trip
         if not last.call.done:
             return None
-        trip = Trip(call)
-        last.next.append(trip)
-        if last.next[0] is not trip:
+        trip = RoundTrip(call)
+        last.successors.append(trip)
+        if last.successors[0] is not trip:
             return None
-        self.last = trip
+        self.last_trip = trip
         return trip
 
-    def go(self, trip: Trip, wait_ms: int) -> None:
+    def perform(self, trip: RoundTrip, wait_ms: int) -> None:
         """The call is done behind this, or the I/O thread has to go on with it."""
         call = trip.call
         call.sent = True
         try:
-            trip.written.extend(map(os.write, self._descriptors, trip.frames))
+            trip.written.extend(map(os.write, self._descriptors, trip.write_permit))
         except OSError:
             trip.written.append(0)  # it will see why
             return
         if trip.written != [trip.size] or not self._poll.poll(wait_ms):
             return
         try:
-            trip.read.extend(map(os.read, self._descriptors, trip.reads))
+            trip.read.extend(map(os.read, self._descriptors, trip.read_permit))
         except OSError:
             trip.read.append(None)
             return
-        reply = answer_in(trip.read[0], rid_of(call.number), call.answer) if trip.read and trip.read[0] else None
+        reply = (
+            parse_single_reply(trip.read[0], to_request_id(call.number), call.reply_type)
+            if trip.read and trip.read[0]
+            else None
+        )
         if reply is not None:
-            heappushpop(self._seen, getattr(reply, "index", 0))
+            heappushpop(self._index_cell, getattr(reply, "index", 0))
             call.reply = reply
             call.done = True  # last of all: the next trip may begin
 
     # ---- the I/O thread ----------------------------------------------------------------------------
 
-    def end(self) -> Rest | None:
+    def end(self) -> UnfinishedTrip | None:
         """No trip begins any more, and of the last one no act. None: it is done."""
         trip = self._end_chain()
         if trip.call.done:
             return None
-        if next(trip.frames, None) is not None:
-            return Rest(trip.call, 0)
-        if not _is_noted(trip.written):
-            return Rest(trip.call, None)
-        if next(trip.reads, None) is not None:
-            return Rest(trip.call, trip.written[0])
-        if not _is_noted(trip.read):
-            return Rest(trip.call, None)
-        return Rest(trip.call, trip.written[0], trip.read[0])
+        if next(trip.write_permit, None) is not None:
+            return UnfinishedTrip(trip.call, 0)
+        if not _wait_until_recorded(trip.written):
+            return UnfinishedTrip(trip.call, None)
+        if next(trip.read_permit, None) is not None:
+            return UnfinishedTrip(trip.call, trip.written[0])
+        if not _wait_until_recorded(trip.read):
+            return UnfinishedTrip(trip.call, None)
+        return UnfinishedTrip(trip.call, trip.written[0], trip.read[0])
 
-    def forbid(self) -> None:
+    def revoke(self) -> None:
         """In the child of a fork: the connection is the parent's."""
         trip = self._end_chain()
-        next(trip.frames, None)
-        next(trip.reads, None)
+        next(trip.write_permit, None)
+        next(trip.read_permit, None)
 
-    def _end_chain(self) -> Trip:
-        trip = self.last
+    def _end_chain(self) -> RoundTrip:
+        trip = self.last_trip
         while True:
-            trip.next.append(None)
-            after = trip.next[0]
+            trip.successors.append(None)
+            after = trip.successors[0]
             if after is None:
                 return trip
             trip = after
 
 
-def _is_noted(notes: list[int] | list[bytes | None]) -> bool:
+def _wait_until_recorded(notes: list[int] | list[bytes | None]) -> bool:
     """Wait for it."""
-    for _ in range(NOTE_MS_MAX):
+    for _ in range(RECORD_WAIT_MS_MAX):
         if notes:
             return True
         select.select([], [], [], 0.001)

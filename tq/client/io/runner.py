@@ -9,22 +9,22 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import Any
 
-from tq.client.core import Call, Make, Subscription
-from tq.client.effects import Ask, Await, Begin, Listen, Pause, Step, T, Verb
+from tq.client.core import Call, RequestFactory, Subscription
+from tq.client.effects import AwaitReply, Effect, Operation, Pause, SendRequest, StartRequest, Subscribe, T
 from tq.errors import TqError
 
 
 class Runner(ABC):
     """For callers that are threads."""
 
-    def run(self, verb: Verb[T]) -> T:
+    def run(self, verb: Operation[T]) -> T:
         """Do what a verb asks for until it returns."""
         begun: list[Call] = []
         try:
             step = next(verb)
             while True:
                 try:
-                    value = self._do(step, begun)
+                    value = self._perform(step, begun)
                 except TqError as error:
                     step = verb.throw(error)
                 else:
@@ -38,24 +38,24 @@ class Runner(ABC):
             if begun:
                 self._give_up(begun)
 
-    def _do(self, step: Step, begun: list[Call]) -> Any:
+    def _perform(self, step: Effect, begun: list[Call]) -> Any:
         match step:
-            case Ask(make, deadline_ms):
-                return self._await(self._begin(make, deadline_ms))
-            case Begin(make, deadline_ms):
-                begun.append(self._begin(make, deadline_ms))
+            case SendRequest(make, deadline_ms):
+                return self._await_reply(self._start_call(make, deadline_ms))
+            case StartRequest(make, deadline_ms):
+                begun.append(self._start_call(make, deadline_ms))
                 return begun[-1]
-            case Await(call):
-                return self._await(call)
-            case Listen(subscription, deadline_ms):
-                return self._listen(subscription, deadline_ms)
+            case AwaitReply(call):
+                return self._await_reply(call)
+            case Subscribe(subscription, deadline_ms):
+                return self._open_subscription(subscription, deadline_ms)
             case Pause(wait_ms):
                 return self._pause(wait_ms)
 
-    def _listen(self, subscription: Subscription, deadline_ms: int) -> None:
+    def _open_subscription(self, subscription: Subscription, deadline_ms: int) -> None:
         call = self.subscribe(subscription, deadline_ms)
         try:
-            self._await(call)
+            self._await_reply(call)
         except BaseException:
             self.unsubscribe(subscription)
             raise
@@ -69,9 +69,9 @@ class Runner(ABC):
     @abstractmethod
     def unsubscribe(self, subscription: Subscription) -> None: ...
     @abstractmethod
-    def _begin(self, make: Make, deadline_ms: int | None) -> Call: ...
+    def _start_call(self, make: RequestFactory, deadline_ms: int | None) -> Call: ...
     @abstractmethod
-    def _await(self, call: Call) -> Any:
+    def _await_reply(self, call: Call) -> Any:
         """Its reply. Who goes away before gives it up."""
 
     @abstractmethod
@@ -84,14 +84,14 @@ class Runner(ABC):
 class AsyncRunner(ABC):
     """For callers that are coroutines."""
 
-    async def run(self, verb: Verb[T]) -> T:
+    async def run(self, verb: Operation[T]) -> T:
         """Do what a verb asks for until it returns."""
         begun: list[Call] = []
         try:
             step = next(verb)
             while True:
                 try:
-                    value = await self._do(step, begun)
+                    value = await self._perform(step, begun)
                 except TqError as error:
                     step = verb.throw(error)
                 else:
@@ -104,24 +104,24 @@ class AsyncRunner(ABC):
             if begun:
                 self._give_up(begun)
 
-    async def _do(self, step: Step, begun: list[Call]) -> Any:
+    async def _perform(self, step: Effect, begun: list[Call]) -> Any:
         match step:
-            case Ask(make, deadline_ms):
-                return await self._await(self._begin(make, deadline_ms))
-            case Begin(make, deadline_ms):
-                begun.append(self._begin(make, deadline_ms))
+            case SendRequest(make, deadline_ms):
+                return await self._await_reply(self._start_call(make, deadline_ms))
+            case StartRequest(make, deadline_ms):
+                begun.append(self._start_call(make, deadline_ms))
                 return begun[-1]
-            case Await(call):
-                return await self._await(call)
-            case Listen(subscription, deadline_ms):
-                return await self._listen(subscription, deadline_ms)
+            case AwaitReply(call):
+                return await self._await_reply(call)
+            case Subscribe(subscription, deadline_ms):
+                return await self._open_subscription(subscription, deadline_ms)
             case Pause(wait_ms):
                 return await self._pause(wait_ms)
 
-    async def _listen(self, subscription: Subscription, deadline_ms: int) -> None:
+    async def _open_subscription(self, subscription: Subscription, deadline_ms: int) -> None:
         call = self.subscribe(subscription, deadline_ms)
         try:
-            await self._await(call)
+            await self._await_reply(call)
         except BaseException:
             self.unsubscribe(subscription)
             raise
@@ -131,9 +131,9 @@ class AsyncRunner(ABC):
     @abstractmethod
     def unsubscribe(self, subscription: Subscription) -> None: ...
     @abstractmethod
-    def _begin(self, make: Make, deadline_ms: int | None) -> Call: ...
+    def _start_call(self, make: RequestFactory, deadline_ms: int | None) -> Call: ...
     @abstractmethod
-    async def _await(self, call: Call) -> Any:
+    async def _await_reply(self, call: Call) -> Any:
         """Its reply. Who goes away before gives it up."""
 
     @abstractmethod

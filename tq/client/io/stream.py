@@ -7,24 +7,24 @@ import socket
 
 from tq import limits
 from tq.client.core import Call, ClientCore
-from tq.net.connect import Way, reason
+from tq.net.connect import ConnectedSocket, describe_error
 
 READ_BYTES = limits.SOCKET_READ_BYTES
 
 
-class Wire:
+class SocketStream:
     def __init__(self, core: ClientCore) -> None:
         self.socket: socket.socket | None = None
         self.unsent: bytes | memoryview = b""
         self._core = core
 
-    def open(self, way: Way) -> None:
+    def open(self, way: ConnectedSocket) -> None:
         """It is connected; the core says HELLO."""
         self.socket = way.socket
-        self._core.connected(way.auth)
+        self._core.on_connected(way.auth)
 
     @property
-    def is_plain(self) -> bool:
+    def is_plaintext(self) -> bool:
         """Its bytes are those of the socket's descriptor."""
         return self.socket.__class__ is socket.socket
 
@@ -34,13 +34,13 @@ class Wire:
         self.unsent = b""
         return sock
 
-    def go_on(self, call: Call, written: int) -> None:
+    def resume_write(self, call: Call, written: int) -> None:
         """With a request whose first bytes were written to this socket by its caller."""
         self._core.write(call)
         frame = self._core.take_output()
         self.unsent = memoryview(frame)[written:] if written < len(frame) else b""
 
-    def forsake(self) -> None:
+    def abandon(self) -> None:
         """End the connection, and leave its descriptor open: somebody may still be
         about to write there, by its number."""
         sock = self.drop()
@@ -67,7 +67,7 @@ class Wire:
             return True
         except OSError as error:
             self.unsent = b""
-            self._core.lost(reason(error))
+            self._core.on_connection_lost(describe_error(error))
             return False
         self.unsent = memoryview(self.unsent)[sent:] if sent < len(self.unsent) else b""
         return True

@@ -37,57 +37,69 @@ from collections.abc import Callable
 from typing import Any
 
 from tq.client.blocking_warning import CALLER, CallerGone
-from tq.client.core import Call, ClientCore, Close, Connect, Make, Subscription, Wait, closed, has_grants
-from tq.client.effects import Ask, Begin, Step, T, Verb
-from tq.client.fork_safety import told_of_forks
-from tq.client.io.fast_path import LEND_MS, READ_EVENTS, Loan
+from tq.client.core import (
+    Call,
+    ClientCore,
+    Close,
+    Connect,
+    RequestFactory,
+    Subscription,
+    Wait,
+    client_closed_error,
+    has_grants,
+)
+from tq.client.effects import Effect, Operation, SendRequest, StartRequest, T
+from tq.client.fork_safety import register_for_fork
+from tq.client.io.fast_path import LOAN_IDLE_MS, READ_EVENTS, ConnectionLoan
 from tq.client.io.runner import Runner
-from tq.client.io.stream import READ_BYTES, Wire
+from tq.client.io.stream import READ_BYTES, SocketStream
 from tq.errors import BrokerUnavailable, InvalidState, TqError
-from tq.net.connect import dialing, places, reason, wait_here
-from tq.net.options import Access
+from tq.net.connect import connect_steps, describe_error, resolve, run_blocking
+from tq.net.options import ConnectionOptions
 from tq.protocol.addresses import Address
 from tq.system import Clock
 
-LOOK_MS = 1_000
-REST_MS = 100  # after a call that could not go alone to its end, none does for so long
+CALLER_POLL_MS = 1_000
+LOAN_COOLDOWN_MS = 100  # after a call that could not go alone to its end, none does for so long
 POLL_MS_MAX = 60_000
-CLOSE_S = 5.0  # more than the thread needs, unless it waits for a name server
+CLOSE_TIMEOUT_S = 5.0  # more than the thread needs, unless it waits for a name server
 
 
-class Shell(Runner):
+class SyncDriver(Runner):
     """
     Attributes:
         lends: its connection, to callers; of all shells of a process.
     """
 
-    lends = True
+    is_fast_path_enabled = True
 
-    def __init__(self, core: ClientCore, access: Access, clock: Clock, new_core: Callable[[], ClientCore]) -> None:
+    def __init__(
+        self, core: ClientCore, access: ConnectionOptions, clock: Clock, new_core: Callable[[], ClientCore]
+    ) -> None:
         """new_core: makes another one like ``core``, for a connection of its own."""
         self._core = core
         self._access = access
         self._clock = clock
         self._new_core = new_core
-        self._wire = Wire(core)
-        self._orders: deque[tuple[Callable[[Any], object], Any]] = deque()
-        self._turn = deque([None])  # who takes it is the I/O thread
-        self._has_begun = False  # or is about to, or has died of an exception at its first instruction
-        self._ident = 0  # of that thread, as long as it lives
-        self._closers: list[threading.Lock] = []  # released when it has ended
+        self._stream = SocketStream(core)
+        self._commands: deque[tuple[Callable[[Any], object], Any]] = deque()
+        self._thread_token = deque([None])  # who takes it is the I/O thread
+        self._is_thread_started = False  # or is about to, or has died of an exception at its first instruction
+        self._io_thread_id = 0  # of that thread, as long as it lives
+        self._close_waiters: list[threading.Lock] = []  # released when it has ended
         self._is_asleep = False
         self._is_closing = False
-        self._is_over = False  # nobody will look at the orders any more
+        self._is_stopped = False  # nobody will look at the orders any more
         self._is_forked = False
-        self._aside: Shell | None = None  # for calls from the I/O thread
-        self._open_wake()
-        self._watched: int | None = None  # besides: descriptor of the present socket
-        self._watches_room = False  # to write
-        self._loan: Loan | None = None  # while callers may use the connection
-        self._lends_ms = 0  # not before
-        told_of_forks(self)
+        self._reentrant_driver: SyncDriver | None = None  # for calls from the I/O thread
+        self._open_wakeup_sockets()
+        self._watched_descriptor: int | None = None  # besides: descriptor of the present socket
+        self._is_watching_writable = False  # to write
+        self._loan: ConnectionLoan | None = None  # while callers may use the connection
+        self._next_loan_ms = 0  # not before
+        register_for_fork(self)
 
-    def _open_wake(self) -> None:
+    def _open_wakeup_sockets(self) -> None:
         self._wake_read, self._wake_write = socket.socketpair()
         self._wake_write.setblocking(False)
         self._wake_descriptor = self._wake_read.fileno()
@@ -101,86 +113,88 @@ class Shell(Runner):
 
     def begin_anew(self) -> None:
         """In the child of a fork. Who was not used yet can be used there."""
-        if self._turn and not self._orders:
+        if self._thread_token and not self._commands:
             self.__del__()
-            self._open_wake()
-            self._has_begun = False
+            self._open_wakeup_sockets()
+            self._is_thread_started = False
             return
         self._is_forked = True
         if self._loan is not None:
-            self._loan.forbid()
+            self._loan.revoke()
 
     # ---- callers -----------------------------------------------------------------------------------
 
-    def run(self, verb: Verb[T]) -> T:
-        if threading.get_ident() == self._ident and not self._is_forked:
-            return self._run_aside(verb)
+    def run(self, verb: Operation[T]) -> T:
+        if threading.get_ident() == self._io_thread_id and not self._is_forked:
+            return self._run_reentrant(verb)
         return super().run(verb)
 
-    def _do(self, step: Step, begun: list[Call]) -> Any:
+    def _perform(self, step: Effect, begun: list[Call]) -> Any:
         match step:
-            case Ask(make, deadline_ms):
+            case SendRequest(make, deadline_ms):
                 while begun and begun[0].done:
                     del begun[0]  # the verb has had its answer
-                call = self._core.prepare(make, deadline_ms, _held_lock())
+                call = self._core.prepare(make, deadline_ms, _new_waiter())
                 left_ms = None if deadline_ms is None else deadline_ms - call.started_ms
-                self._enter(call, begun)
+                self._track_call(call, begun)
                 if not call.done:
-                    if self._goes_alone(call, left_ms):
-                        return self._await(call)
-                    self._hand_over(self._core.begin, call)
-                return self._reply(call, left_ms)
-            case Begin(make, deadline_ms):
-                return self._start(self._core.prepare(make, deadline_ms, _held_lock()), begun)
+                    if self._try_fast_path(call, left_ms):
+                        return self._await_reply(call)
+                    self._post_command(self._core.begin, call)
+                return self._block_for_reply(call, left_ms)
+            case StartRequest(make, deadline_ms):
+                return self._submit_call(self._core.prepare(make, deadline_ms, _new_waiter()), begun)
             case _:
-                return super()._do(step, begun)
+                return super()._perform(step, begun)
 
-    def _start(self, call: Call, begun: list[Call]) -> Call:
-        self._enter(call, begun)
+    def _submit_call(self, call: Call, begun: list[Call]) -> Call:
+        self._track_call(call, begun)
         if not call.done:
-            self._hand_over(self._core.begin, call)
+            self._post_command(self._core.begin, call)
         return call
 
-    def _enter(self, call: Call, begun: list[Call]) -> None:
-        self._check()
-        if not self._has_begun:
+    def _track_call(self, call: Call, begun: list[Call]) -> None:
+        self._check_usable()
+        if not self._is_thread_started:
             self._start_thread()
         begun.append(call)
 
-    def _goes_alone(self, call: Call, left_ms: int | None) -> bool:
+    def _try_fast_path(self, call: Call, left_ms: int | None) -> bool:
         """On the connection that is lent, if it is. The I/O thread goes on with what is not done behind this."""
         loan = self._loan
-        trip = None if loan is None or self._orders else loan.begin(call)
+        trip = None if loan is None or self._commands else loan.begin(call)
         if loan is None or trip is None:
             return False
-        loan.go(trip, LEND_MS if left_ms is None else max(0, min(left_ms, LEND_MS)))
+        loan.perform(trip, LOAN_IDLE_MS if left_ms is None else max(0, min(left_ms, LOAN_IDLE_MS)))
         if not call.done:
             self._wake()
         return True
 
-    def _begin(self, make: Make, deadline_ms: int | None) -> Call:
-        return self._start(self._core.prepare(make, deadline_ms, _held_lock()), [])
+    def _start_call(self, make: RequestFactory, deadline_ms: int | None) -> Call:
+        return self._submit_call(self._core.prepare(make, deadline_ms, _new_waiter()), [])
 
-    def _await(self, call: Call) -> Any:
-        return self._reply(call, None if call.deadline_ms is None else call.deadline_ms - self._clock.monotonic_ms())
+    def _await_reply(self, call: Call) -> Any:
+        return self._block_for_reply(
+            call, None if call.deadline_ms is None else call.deadline_ms - self._clock.monotonic_ms()
+        )
 
-    def _reply(self, call: Call, left_ms: int | None) -> Any:
+    def _block_for_reply(self, call: Call, left_ms: int | None) -> Any:
         """Wait for it. Raises BrokerUnavailable when that time is over."""
         while not call.done:
-            look_ms = LOOK_MS if left_ms is None or left_ms > LOOK_MS else max(0, left_ms)
+            look_ms = CALLER_POLL_MS if left_ms is None or left_ms > CALLER_POLL_MS else max(0, left_ms)
             if call.waiter.acquire(timeout=look_ms / 1000) or call.done:
                 break
-            self._check(call)
-            gone = CALLER.gone
+            self._check_usable(call)
+            gone = CALLER.cancelled
             if gone is not None and gone.is_set():
                 raise CallerGone
-            if self._turn:
+            if self._thread_token:
                 self._start_thread()
             if left_ms is not None:
                 left_ms -= look_ms
                 if left_ms <= 0:
-                    error = self._core.unavailable(call)
-                    self._hand_over(self._core.abandon, call)
+                    error = self._core.timeout_error(call)
+                    self._post_command(self._core.abandon, call)
                     raise error
         if call.error is not None:
             raise call.error
@@ -189,34 +203,34 @@ class Shell(Runner):
     def _give_up(self, calls: list[Call]) -> None:
         for call in calls:
             if not call.done or has_grants(call):
-                self._hand_over(self._core.abandon, call)
+                self._post_command(self._core.abandon, call)
 
-    def _listen(self, subscription: Subscription, deadline_ms: int) -> None:
-        call = self._core.prepare_subscription(subscription, deadline_ms, _held_lock())
+    def _open_subscription(self, subscription: Subscription, deadline_ms: int) -> None:
+        call = self._core.prepare_subscription(subscription, deadline_ms, _new_waiter())
         try:
-            self._await(self._start(call, []))
+            self._await_reply(self._submit_call(call, []))
         except BaseException:
             self.unsubscribe(subscription)
             raise
 
     def subscribe(self, subscription: Subscription, deadline_ms: int) -> Call:
-        return self._start(self._core.prepare_subscription(subscription, deadline_ms, _held_lock()), [])
+        return self._submit_call(self._core.prepare_subscription(subscription, deadline_ms, _new_waiter()), [])
 
     def unsubscribe(self, subscription: Subscription) -> None:
-        self._hand_over(self._core.unsubscribe, subscription)
-        if self._aside is not None:
-            self._aside.unsubscribe(subscription)
+        self._post_command(self._core.unsubscribe, subscription)
+        if self._reentrant_driver is not None:
+            self._reentrant_driver.unsubscribe(subscription)
 
     drop = unsubscribe
 
     def _pause(self, wait_ms: int) -> None:
-        _held_lock().acquire(timeout=wait_ms / 1000)
-        self._check()
+        _new_waiter().acquire(timeout=wait_ms / 1000)
+        self._check_usable()
 
-    def _hand_over(self, act: Callable[[Any], object], subject: Any) -> None:
-        if self._is_forked or self._is_over:
+    def _post_command(self, act: Callable[[Any], object], subject: Any) -> None:
+        if self._is_forked or self._is_stopped:
             return
-        self._orders.append((act, subject))
+        self._commands.append((act, subject))
         if self._is_asleep:
             self._wake()
 
@@ -226,7 +240,7 @@ class Shell(Runner):
         except BlockingIOError:
             return  # it has wakes enough
 
-    def _check(self, call: Call | None = None) -> None:
+    def _check_usable(self, call: Call | None = None) -> None:
         """Whether there is, or can be, somebody who answers."""
         if self._is_forked:
             raise InvalidState(
@@ -234,20 +248,20 @@ class Shell(Runner):
                 "Client in the child process."
             )
         if self._is_closing:
-            raise closed(call)
+            raise client_closed_error(call)
         if sys.is_finalizing():
             raise BrokerUnavailable(
                 "the request was not sent because the interpreter is shutting down", detail={"sent": False}
             )
 
-    def _run_aside(self, verb: Verb[T]) -> T:
-        aside = self._aside
+    def _run_reentrant(self, verb: Operation[T]) -> T:
+        aside = self._reentrant_driver
         if aside is None:
-            aside = self._aside = Shell(self._new_core(), self._access, self._clock, self._new_core)
+            aside = self._reentrant_driver = SyncDriver(self._new_core(), self._access, self._clock, self._new_core)
         try:
             return aside.run(verb)
         finally:
-            self._hand_over(self._core.saw, aside.last_index)
+            self._post_command(self._core.observe_index, aside.last_index)
 
     @property
     def last_index(self) -> int:
@@ -264,53 +278,53 @@ class Shell(Runner):
         answer looks whether the turn was taken.
         """
         try:
-            _thread.start_new_thread(self._loop, ())
+            _thread.start_new_thread(self._run_io_thread, ())
         except RuntimeError as error:
             raise BrokerUnavailable(
                 f"the request was not sent because the client cannot start its I/O thread: {error}",
                 detail={"sent": False},
             ) from error
-        self._has_begun = True
+        self._is_thread_started = True
 
-    def _loop(self) -> None:
+    def _run_io_thread(self) -> None:
         try:
-            self._turn.pop()
+            self._thread_token.pop()
         except IndexError:
             return
         try:
-            self._ident = threading.get_ident()
+            self._io_thread_id = threading.get_ident()
             while not self._is_closing:
-                self._take_orders()
+                self._run_commands()
                 step = self._core.step()
-                self._wire.flush()
+                self._stream.flush()
                 match step:
                     case Wait(until_ms):
-                        self._wait(until_ms)
+                        self._wait_for_io(until_ms)
                     case Connect(address, within_ms):
                         self._wake_callers()
                         self._connect(address, within_ms)
                     case Close():
-                        self._hang_up()
+                        self._close_socket()
         finally:
-            self._end()
+            self._shut_down()
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         self._is_closing = True
         if self._loan is not None:
-            self._take_back(self._loan)
+            self._reclaim_connection(self._loan)
         self._core.close()
-        self._hang_up()
-        self._is_over = True  # before the last look at the orders
-        self._take_orders()
+        self._close_socket()
+        self._is_stopped = True  # before the last look at the orders
+        self._run_commands()
         self._wake_callers()
-        if self._aside is not None:
-            self._aside.close()
-        self._ident = 0  # before the last look at who waits for it
-        for closer in self._closers:
+        if self._reentrant_driver is not None:
+            self._reentrant_driver.close()
+        self._io_thread_id = 0  # before the last look at who waits for it
+        for closer in self._close_waiters:
             closer.release()
 
-    def _take_orders(self) -> None:
-        orders = self._orders
+    def _run_commands(self) -> None:
+        orders = self._commands
         while orders:
             act, subject = orders.popleft()
             act(subject)
@@ -323,27 +337,27 @@ class Shell(Runner):
                     call.waiter.release()
             finished.clear()
 
-    def _wait(self, until_ms: int | None) -> None:
+    def _wait_for_io(self, until_ms: int | None) -> None:
         """Until a socket can go on, an order comes, or the time is there."""
         now_ms = self._core.stepped_ms
         wait_ms = POLL_MS_MAX if until_ms is None else max(0, min(until_ms - now_ms, POLL_MS_MAX))
         if (
-            self.lends
+            self.is_fast_path_enabled
             and self._core.finished
-            and now_ms >= self._lends_ms
+            and now_ms >= self._next_loan_ms
             and self._core.is_idle
-            and not self._wire.unsent
-            and self._wire.is_plain
+            and not self._stream.unsent
+            and self._stream.is_plaintext
         ):
-            self._lend()
-        elif self._wire.unsent or self._watches_room or self._watched is None:
+            self._lend_connection()
+        elif self._stream.unsent or self._is_watching_writable or self._watched_descriptor is None:
             self._watch()
         self._is_asleep = True
-        if self._orders or self._is_closing:
+        if self._commands or self._is_closing:
             wait_ms = 0
         if self._core.finished:
             self._wake_callers()  # last of all: they want the interpreter, which we now leave to them
-        ready = self._poll.poll(wait_ms) if self._loan is None else self._leave_alone(self._loan)
+        ready = self._poll.poll(wait_ms) if self._loan is None else self._wait_during_loan(self._loan)
         self._is_asleep = False
         for descriptor, events in ready:
             if descriptor == self._wake_descriptor:
@@ -353,41 +367,43 @@ class Shell(Runner):
 
     # ---- lending it --------------------------------------------------------------------------------
 
-    def _lend(self) -> None:
+    def _lend_connection(self) -> None:
         """To callers, who then do not look at pushes: at most for LEND_MS after the last call."""
         self._unwatch()
         try:
             self._wake_write.recv(4096)
         except BlockingIOError:
             pass  # nobody was told that he goes on alone no more
-        assert self._wire.socket is not None
-        self._loan = Loan(
-            self._wire.socket.fileno(), self._wake_write.fileno(), self._core.seen, self._core.finished[-1]
+        assert self._stream.socket is not None
+        self._loan = ConnectionLoan(
+            self._stream.socket.fileno(), self._wake_write.fileno(), self._core.index_cell, self._core.finished[-1]
         )
 
-    def _leave_alone(self, loan: Loan) -> list[tuple[int, int]]:
+    def _wait_during_loan(self, loan: ConnectionLoan) -> list[tuple[int, int]]:
         """As long as callers come, and none of them needs this thread."""
         ready: list[tuple[int, int]] = []
         last = None
-        while not ready and not self._orders and last is not loan.last:
-            last = loan.last
-            ready = self._poll.poll(LEND_MS)
+        while not ready and not self._commands and last is not loan.last_trip:
+            last = loan.last_trip
+            ready = self._poll.poll(LOAN_IDLE_MS)
         self._is_asleep = False  # before it takes time: who comes now need not wake us
-        self._take_back(loan)
+        self._reclaim_connection(loan)
         return ready
 
-    def _take_back(self, loan: Loan) -> None:
+    def _reclaim_connection(self, loan: ConnectionLoan) -> None:
         self._loan = None
         rest = loan.end()
         if rest is None:
             return
-        self._lends_ms = self._clock.monotonic_ms() + REST_MS  # there are several callers, or answers take long
+        self._next_loan_ms = (
+            self._clock.monotonic_ms() + LOAN_COOLDOWN_MS
+        )  # there are several callers, or answers take long
         if rest.written is None:
             self._core.write(rest.call)
-            self._wire.forsake()
-            self._core.lost("the call was interrupted")
+            self._stream.abandon()
+            self._core.on_connection_lost("the call was interrupted")
         else:
-            self._wire.go_on(rest.call, rest.written)
+            self._stream.resume_write(rest.call, rest.written)
             if rest.data is not None:
                 self._receive(rest.data)
         self._wake_read.send(b"\0")
@@ -396,55 +412,57 @@ class Shell(Runner):
 
     def _connect(self, address: Address, within_ms: int) -> None:
         """Orders wait meanwhile, but not who closes the client."""
-        self._hang_up()
+        self._close_socket()
 
         def heard() -> bool:
             self._wake_read.recv(4096)
             return self._is_closing
 
         try:
-            steps = dialing(self._access, address, places(address))
-            self._wire.open(wait_here(steps, within_ms, (self._wake_descriptor, heard)))
+            steps = connect_steps(self._access, address, resolve(address))
+            self._stream.open(run_blocking(steps, within_ms, (self._wake_descriptor, heard)))
         except OSError as error:
-            self._core.connect_failed(reason(error))
+            self._core.on_connect_failed(describe_error(error))
         except TqError as error:
-            self._core.refused(error)
+            self._core.on_rejected(error)
 
     def _read(self) -> None:
-        sock = self._wire.socket
+        sock = self._stream.socket
         assert sock is not None
         try:
             data = sock.recv(READ_BYTES)
         except BlockingIOError:
             return
         except OSError as error:
-            self._core.lost(reason(error))
+            self._core.on_connection_lost(describe_error(error))
             return
         self._receive(data)
 
     def _receive(self, data: bytes) -> None:
-        self._core.received(data)
+        self._core.on_data(data)
         if not data:
-            self._core.lost("the broker closed the connection")
+            self._core.on_connection_lost("the broker closed the connection")
 
     def _watch(self) -> None:
         """Have ``_poll`` look at the present socket, for what we wait for there."""
         self._unwatch()
-        sock = self._wire.socket
+        sock = self._stream.socket
         if sock is not None:
-            self._watched = sock.fileno()
-            self._watches_room = bool(self._wire.unsent)
-            self._poll.register(self._watched, READ_EVENTS | select.POLLOUT if self._watches_room else READ_EVENTS)
+            self._watched_descriptor = sock.fileno()
+            self._is_watching_writable = bool(self._stream.unsent)
+            self._poll.register(
+                self._watched_descriptor, READ_EVENTS | select.POLLOUT if self._is_watching_writable else READ_EVENTS
+            )
 
     def _unwatch(self) -> None:
         """Before the descriptor is closed, and may be another one's."""
-        if self._watched is not None:
-            self._poll.unregister(self._watched)
-            self._watched = None
+        if self._watched_descriptor is not None:
+            self._poll.unregister(self._watched_descriptor)
+            self._watched_descriptor = None
 
-    def _hang_up(self) -> None:
+    def _close_socket(self) -> None:
         self._unwatch()
-        sock = self._wire.drop()
+        sock = self._stream.drop()
         if sock is not None:
             sock.close()
 
@@ -453,18 +471,18 @@ class Shell(Runner):
     def close(self) -> None:
         """End the calls under way and the thread. Safe to call twice, from anywhere, and in a forked child."""
         if self._is_forked:
-            if self._wire.socket is not None:
-                self._wire.socket.close()  # the child's copy; the parent's connection goes on
+            if self._stream.socket is not None:
+                self._stream.socket.close()  # the child's copy; the parent's connection goes on
             return
         self._is_closing = True
         self._wake()
-        ended = _held_lock()
-        self._closers.append(ended)
-        if self._ident not in (0, threading.get_ident()):
-            ended.acquire(timeout=CLOSE_S)
+        ended = _new_waiter()
+        self._close_waiters.append(ended)
+        if self._io_thread_id not in (0, threading.get_ident()):
+            ended.acquire(timeout=CLOSE_TIMEOUT_S)
 
 
-def _held_lock() -> threading.Lock:
+def _new_waiter() -> threading.Lock:
     """To sleep on until somebody releases it."""
     lock = threading.Lock()
     lock.acquire()

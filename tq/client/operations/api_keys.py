@@ -13,13 +13,13 @@ import attrs
 from tq import limits
 from tq.auth import api_keys, passwords
 from tq.auth.api_keys import ApiKey
-from tq.auth.permissions import ROLES, named, names_of
-from tq.client.effects import Verb
-from tq.client.operations.base import Asking
-from tq.client.validation import absolute_ms, duration_ms, text, texts, whole
+from tq.auth.permissions import ROLES, from_names, names_of
+from tq.client.effects import Operation
+from tq.client.operations.base import BaseOperations
+from tq.client.validation import absolute_ms, check_integer, check_text, check_texts, duration_ms
 from tq.errors import InvalidRequest, InvalidState, NotFound
 from tq.protocol import messages as m
-from tq.util.redact import id_of
+from tq.util.redact import parse_key_reference
 
 KEEP_DEFAULT: Final = 86_400.0
 """Seconds for which the old secret of a rotated key stays good: time to hand out the new one."""
@@ -66,7 +66,7 @@ class KeyInfo:
     @property
     def role(self) -> str:
         """The role that matches the key's permissions, or the comma-separated permissions if no role matches."""
-        permissions = named(name for name in self.permissions if name in names_of(named(["admin"])))
+        permissions = from_names(name for name in self.permissions if name in names_of(from_names(["admin"])))
         return next((role for role, meant in ROLES.items() if meant == permissions), ",".join(self.permissions))
 
 
@@ -108,7 +108,7 @@ class Change:
     outcome: str
 
 
-class KeyVerbs(Asking):
+class ApiKeyOperations(BaseOperations):
     def create_key(
         self,
         name: str,
@@ -119,7 +119,7 @@ class KeyVerbs(Asking):
         rate: int | None = None,
         key: str | None = None,
         timeout: float | None = None,
-    ) -> Verb[KeyInfo]:
+    ) -> Operation[KeyInfo]:
         """Create an API key and register it with the cluster.
 
         Registering the same ``key`` again with the same permissions has no effect.
@@ -151,26 +151,26 @@ class KeyVerbs(Asking):
         made = api_keys.new(self.random) if key is None or chosen is not None else api_keys.parse(key)
         asked = {
             "id": made.id,
-            "name": text("name", name),
-            "secret": _secret(made) if chosen is None else ["bcrypt", passwords.hashed(chosen.secret)],
-            "permissions": _permissions(role),
-            "queues": list(texts("queues", queues)),
+            "name": check_text("name", name),
+            "secret": _encode_secret(made) if chosen is None else ["bcrypt", passwords.hash_password(chosen.secret)],
+            "permissions": _expand_role(role),
+            "queues": list(check_texts("queues", queues)),
             "expires_in_ms": None if expires_in is None else duration_ms("expires_in", expires_in, 1),
-            "rate": None if rate is None else whole("rate", rate, 1, limits.KEY_RATE_MAX),
+            "rate": None if rate is None else check_integer("rate", rate, 1, limits.KEY_RATE_MAX),
         }
         found = yield from self._change_key("create", asked, timeout)
         return attrs.evolve(found, key=made.text if chosen is None else key)
 
-    def who_am_i(self, *, timeout: float | None = None) -> Verb[Visitor]:
+    def who_am_i(self, *, timeout: float | None = None) -> Operation[Visitor]:
         """Return the name, permissions and queue restrictions of this client's API key.
 
         Args:
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
-        reply = yield from self.ask(m.WhoAmI, m.WhoAmIReply, timeout)
+        reply = yield from self.request(m.WhoAmI, m.WhoAmIReply, timeout)
         return Visitor(reply.name, tuple(reply.permissions), tuple(reply.queues))
 
-    def log_in(self, *, timeout: float | None = None) -> Verb[str]:
+    def log_in(self, *, timeout: float | None = None) -> Operation[str]:
         """Return a temporary token that you can use as ``api_key`` instead of this client's API key.
 
         The token is valid for 12 hours, or until the API key expires or is revoked.
@@ -181,7 +181,7 @@ class KeyVerbs(Asking):
         Raises:
             InvalidRequest: This client did not authenticate with an API key.
         """
-        reply = yield from self.ask(m.LogIn, m.LogInReply, timeout)
+        reply = yield from self.request(m.LogIn, m.LogInReply, timeout)
         if reply.login is None:
             raise InvalidRequest(
                 "cannot log in because this client did not authenticate with an API key. Pass `api_key=`, or set "
@@ -189,16 +189,16 @@ class KeyVerbs(Asking):
             )
         return reply.login
 
-    def list_keys(self, *, timeout: float | None = None) -> Verb[list[KeyInfo]]:
+    def list_keys(self, *, timeout: float | None = None) -> Operation[list[KeyInfo]]:
         """Return all API keys, oldest first, including expired and revoked keys that are still on record.
 
         Args:
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
-        reply = yield from self.ask(lambda rid: m.Keys(rid, "list"), m.KeysReply, timeout)
-        return [_key_info(row) for row in reply.keys]
+        reply = yield from self.request(lambda rid: m.Keys(rid, "list"), m.KeysReply, timeout)
+        return [_decode_key_info(row) for row in reply.keys]
 
-    def revoke_key(self, key: str, *, timeout: float | None = None) -> Verb[KeyInfo]:
+    def revoke_key(self, key: str, *, timeout: float | None = None) -> Operation[KeyInfo]:
         """Revoke an API key immediately.
 
         Connections that use the key are closed, and the tasks held by its workers return to their queues.
@@ -213,7 +213,7 @@ class KeyVerbs(Asking):
         Raises:
             NotFound: The key does not exist.
         """
-        id = id_of(text("key", key))
+        id = parse_key_reference(check_text("key", key))
         try:
             return (yield from self._change_key("revoke", {"key": id}, timeout))
         except NotFound as error:
@@ -224,7 +224,7 @@ class KeyVerbs(Asking):
 
     def rotate_key(
         self, key: str, *, keep: float = KEEP_DEFAULT, secret: str | None = None, timeout: float | None = None
-    ) -> Verb[KeyInfo]:
+    ) -> Operation[KeyInfo]:
         """Replace an API key's secret, keeping its name and permissions.
 
         Args:
@@ -241,12 +241,12 @@ class KeyVerbs(Asking):
             NotFound: The key does not exist.
             InvalidState: The key has expired or was revoked.
         """
-        key = id_of(text("key", key))
+        key = parse_key_reference(check_text("key", key))
         if secret is None:
-            made = api_keys.new(self.random, living((yield from self.list_keys(timeout=timeout)), key).id)
+            made = api_keys.new(self.random, find_valid_key((yield from self.list_keys(timeout=timeout)), key).id)
         else:
             made = api_keys.parse(secret)
-        asked = {"key": made.id, "secret": _secret(made), "keep_ms": duration_ms("keep", keep, 0)}
+        asked = {"key": made.id, "secret": _encode_secret(made), "keep_ms": duration_ms("keep", keep, 0)}
         found = yield from self._change_key("rotate", asked, timeout)
         return attrs.evolve(found, key=made.text)
 
@@ -258,7 +258,7 @@ class KeyVerbs(Asking):
         since: float | None = None,
         limit: int = 100,
         timeout: float | None = None,
-    ) -> Verb[list[Change]]:
+    ) -> Operation[list[Change]]:
         """Return entries from the audit log of administrative changes, newest first.
 
         Args:
@@ -269,12 +269,12 @@ class KeyVerbs(Asking):
             limit: The maximum number of entries. Defaults to 100.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
-        whole("limit", limit, 1)
+        check_integer("limit", limit, 1)
         wanted: dict[str, Any] = {}
         if by is not None:
-            wanted["by"] = text("by", by)
+            wanted["by"] = check_text("by", by)
         if what is not None:
-            wanted["what"] = text("what", what)
+            wanted["what"] = check_text("what", what)
         if since is not None:
             wanted["since_ms"] = absolute_ms("since", since)
         found: list[Change] = []
@@ -284,18 +284,18 @@ class KeyVerbs(Asking):
             def make(rid: int, before: int | None = before) -> m.Message:
                 return m.Audit(rid, before, wanted)
 
-            reply = yield from self.ask(make, m.AuditReply, timeout)
-            found += [_change_of(row) for row in reply.rows]
+            reply = yield from self.request(make, m.AuditReply, timeout)
+            found += [_decode_change(row) for row in reply.rows]
             before = reply.before
             if before is None or len(found) >= limit:
                 return found[:limit]
 
-    def _change_key(self, change: str, arguments: dict[str, Any], timeout: float | None) -> Verb[KeyInfo]:
-        reply = yield from self.ask(lambda rid: m.Keys(rid, change, arguments), m.KeysReply, timeout)
-        return _key_info(reply.keys[0])
+    def _change_key(self, change: str, arguments: dict[str, Any], timeout: float | None) -> Operation[KeyInfo]:
+        reply = yield from self.request(lambda rid: m.Keys(rid, change, arguments), m.KeysReply, timeout)
+        return _decode_key_info(reply.keys[0])
 
 
-def living(keys: Iterable[KeyInfo], key: str) -> KeyInfo:
+def find_valid_key(keys: Iterable[KeyInfo], key: str) -> KeyInfo:
     """Return the valid key with this ID or name. The name of an expired or revoked key can be reused.
 
     Raises:
@@ -310,20 +310,20 @@ def living(keys: Iterable[KeyInfo], key: str) -> KeyInfo:
     raise NotFound(f"there is no API key {key[: limits.NAME_CHARS_MAX]!r}. Run `tq keys` to see the keys.")
 
 
-def _secret(key: ApiKey) -> list[object]:
+def _encode_secret(key: ApiKey) -> list[object]:
     return ["sha256", key.hash]
 
 
-def _permissions(role: str | Iterable[str]) -> list[str]:
+def _expand_role(role: str | Iterable[str]) -> list[str]:
     if not isinstance(role, str):
-        return list(texts("role", role))
+        return list(check_texts("role", role))
     if role not in ROLES:
         raise InvalidRequest.of("role", role, f"must be one of {', '.join(ROLES)}, or a list of permissions")
     return names_of(ROLES[role])
 
 
 _FIELDS: Final = {field.name for field in attrs.fields(KeyInfo)}
-_TIMES: Final = {
+_TIME_FIELDS: Final = {
     "created_ms": "created_at",
     "expires_ms": "expires_at",
     "ended_ms": "ended_at",
@@ -332,17 +332,17 @@ _TIMES: Final = {
 }
 
 
-def _key_info(row: dict[str, Any]) -> KeyInfo:
+def _decode_key_info(row: dict[str, Any]) -> KeyInfo:
     values: dict[str, Any] = {}
     for name, value in row.items():
-        is_time = name in _TIMES and value is not None
-        values[_TIMES.get(name, name)] = value / 1000 if is_time else value
+        is_time = name in _TIME_FIELDS and value is not None
+        values[_TIME_FIELDS.get(name, name)] = value / 1000 if is_time else value
     values["permissions"], values["queues"] = tuple(values["permissions"]), tuple(values["queues"])
     more = {name: values.pop(name) for name in list(values) if name not in _FIELDS}
     return KeyInfo(**values, more=more)
 
 
-def _change_of(row: dict[str, Any]) -> Change:
+def _decode_change(row: dict[str, Any]) -> Change:
     return Change(
         row["number"], row["time_ms"] / 1000, row["by"], row["address"], row["what"], row["facts"], row["outcome"]
     )  # fmt: skip

@@ -10,35 +10,35 @@ from typing import Final, Literal, Unpack
 
 from tq import limits
 from tq.client import decode
-from tq.client.core import Make
-from tq.client.effects import Ask, Pause, Verb, bind, expect
-from tq.client.filters import Filters, filter_of
+from tq.client.core import RequestFactory
+from tq.client.effects import Operation, Pause, SendRequest, bind_request, expect_reply
+from tq.client.filters import Filters, encode_filters
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import DryRun, Job
 from tq.client.operations import legacy_jobs
-from tq.client.operations.base import Asking
-from tq.client.validation import Moment, absolute_ms, duration_ms, text, whole
+from tq.client.operations.base import BaseOperations
+from tq.client.validation import Moment, absolute_ms, check_integer, check_text, duration_ms
 from tq.errors import InvalidRequest, NotFound, Unsupported, WaitTimeout
-from tq.model.enums import JOB_VERBS
+from tq.model.enums import JOB_OPERATIONS
 from tq.protocol import messages as m
 
 POLL_MS_MIN: Final = 50
 POLL_MS_MAX: Final = 1_000
-Progress = Callable[[Job], None]
+ProgressCallback = Callable[[Job], None]
 ListOf = list
 
 
-class JobVerbs(Asking):
+class BulkOperations(BaseOperations):
     def retry_where(
         self,
         *,
         limit: int | None = None,
         delay: float = 0,
         as_of: Moment | None = None,
-        progress: Progress | None = None,
+        progress: ProgressCallback | None = None,
         timeout: float | None = None,
         **filter: Unpack[Filters],
-    ) -> Verb[Job]:
+    ) -> Operation[Job]:
         """Retry all dead, cancelled, expired or skipped tasks that match a filter, and wait until that is done.
 
         The broker runs this as a bulk operation in the background. With no filter, it applies to every eligible task.
@@ -71,10 +71,10 @@ class JobVerbs(Asking):
         *,
         limit: int | None = None,
         as_of: Moment | None = None,
-        progress: Progress | None = None,
+        progress: ProgressCallback | None = None,
         timeout: float | None = None,
         **filter: Unpack[Filters],
-    ) -> Verb[Job]:
+    ) -> Operation[Job]:
         """Permanently delete all finished tasks that match a filter, and wait until that is done.
 
         The broker runs this as a bulk operation in the background. With no filter, it applies to every eligible task.
@@ -101,10 +101,10 @@ class JobVerbs(Asking):
         limit: int | None = None,
         grace: float | None = None,
         as_of: Moment | None = None,
-        progress: Progress | None = None,
+        progress: ProgressCallback | None = None,
         timeout: float | None = None,
         **filter: Unpack[Filters],
-    ) -> Verb[Job]:
+    ) -> Operation[Job]:
         """Cancel all unfinished tasks that match a filter, newest first, and wait until all have been processed.
 
         The broker runs this as a bulk operation in the background. With no filter, it applies to every eligible task.
@@ -134,7 +134,7 @@ class JobVerbs(Asking):
         limit: int | None = None,
         timeout: float | None = None,
         **filter: Unpack[Filters],
-    ) -> Verb[DryRun]:
+    ) -> Operation[DryRun]:
         """Preview ``retry_where``, ``purge_where`` or ``cancel_where`` without changing anything.
 
         The broker stops counting after less than a second. ``DryRun.at_least`` is then true.
@@ -148,41 +148,41 @@ class JobVerbs(Asking):
         Returns:
             The number of tasks that would change, a sample of them, and the ``as_of`` time for the real operation.
         """
-        if text("verb", verb) not in JOB_VERBS:
-            raise InvalidRequest.of("verb", verb, f"must be one of {', '.join(JOB_VERBS)}")
-        asked, most = filter_of(self.clock, filter), _most(limit)
+        if check_text("verb", verb) not in JOB_OPERATIONS:
+            raise InvalidRequest.of("verb", verb, f"must be one of {', '.join(JOB_OPERATIONS)}")
+        asked, most = encode_filters(self.clock, filter), _validate_limit(limit)
         for undos in [True, False] if verb == "cancel" else [False]:  # a broker of 0.2.0 knows none
-            make = bind(undos, lambda rid, undos: m.DryRun(rid, verb, asked, most, undos))
+            make = bind_request(undos, lambda rid, undos: m.DryRun(rid, verb, asked, most, undos))
             try:
-                reply = yield from self.ask(make, m.DryRunReply, timeout)
+                reply = yield from self.request(make, m.DryRunReply, timeout)
             except Unsupported:
                 continue
             tasks = tuple([decode.task_info(row, reply.index) for row in reply.tasks])
             return DryRun(verb, reply.count, not reply.is_whole, tasks, reply.as_of_ms / 1000, reply.undos)
-        return (yield from legacy_jobs.count(self, verb, asked, most))
+        return (yield from legacy_jobs.count_matching(self, verb, asked, most))
 
-    def jobs(self, *, limit: int = 100, timeout: float | None = None) -> Verb[ListOf[Job]]:
+    def jobs(self, *, limit: int = 100, timeout: float | None = None) -> Operation[ListOf[Job]]:
         """Return the running bulk operations, followed by the finished ones, newest first.
 
         Args:
             limit: The maximum number of operations. Defaults to 100.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
-        limit = whole("limit", limit, 1)
+        limit = check_integer("limit", limit, 1)
         found: ListOf[Job] = []
         cursor: bytes | None = None
         while True:
 
             def make(rid: int, cursor: bytes | None = cursor) -> m.Message:
-                return m.Jobs(rid, None, cursor, self.seen())
+                return m.Jobs(rid, None, cursor, self.read_index())
 
-            reply = yield from self.ask(make, m.JobsReply, timeout)
+            reply = yield from self.request(make, m.JobsReply, timeout)
             found += [decode.job(row) for row in reply.jobs]
             cursor = reply.cursor
             if cursor is None or len(found) >= limit:
                 return found[:limit]
 
-    def get_job(self, id: TaskId, *, timeout: float | None = None) -> Verb[Job]:
+    def get_job(self, id: TaskId, *, timeout: float | None = None) -> Operation[Job]:
         """Return the progress or outcome of a bulk operation.
 
         Args:
@@ -193,12 +193,12 @@ class JobVerbs(Asking):
             NotFound: The operation does not exist.
         """
         raw = to_bytes("id", id)
-        reply = yield from self.ask(lambda rid: m.Jobs(rid, raw, None, self.seen()), m.JobsReply, timeout)
+        reply = yield from self.request(lambda rid: m.Jobs(rid, raw, None, self.read_index()), m.JobsReply, timeout)
         if not reply.jobs:
             raise NotFound(f"there is no bulk operation {to_text(raw)}. Run `tq jobs` to see the recent ones.")
         return decode.job(reply.jobs[0])
 
-    def stop_job(self, id: TaskId, *, timeout: float | None = None) -> Verb[Job]:
+    def stop_job(self, id: TaskId, *, timeout: float | None = None) -> Operation[Job]:
         """Stop a bulk operation. The changes that it has already made are not rolled back.
 
         Args:
@@ -212,7 +212,7 @@ class JobVerbs(Asking):
             NotFound: The operation does not exist.
         """
         raw = to_bytes("id", id)
-        reply = yield from self.ask(lambda rid: m.StopJob(rid, raw, self.who), m.StopJobReply, timeout)
+        reply = yield from self.request(lambda rid: m.StopJob(rid, raw, self.caller_name), m.StopJobReply, timeout)
         return decode.job(reply.job)
 
     # ---- inside ------------------------------------------------------------------------------------
@@ -223,14 +223,14 @@ class JobVerbs(Asking):
         limit: int | None,
         delay_ms: int,
         as_of: Moment | None,
-        progress: Progress | None,
+        progress: ProgressCallback | None,
         timeout: float | None,
         filter: Filters,
-    ) -> Verb[Job]:
+    ) -> Operation[Job]:
         """Start a bulk operation, and poll until it finishes or ``timeout`` seconds have passed."""
         if progress is not None and not callable(progress):
             raise InvalidRequest.of("progress", progress, "must be a function that takes a Job")
-        asked, most = filter_of(self.clock, filter), _most(limit)
+        asked, most = encode_filters(self.clock, filter), _validate_limit(limit)
         if filter and not asked:  # a variable that was not set must not mean every task
             names = ", ".join(f"{name}=None" for name in filter)
             raise InvalidRequest(
@@ -242,22 +242,26 @@ class JobVerbs(Asking):
         end_ms = None if timeout is None else self.deadline_ms(timeout)
 
         def begin(rid: int) -> m.Message:
-            return m.BeginJob(rid, operation, verb, asked, most, delay_ms, as_of_ms, self.who)
+            return m.BeginJob(rid, operation, verb, asked, most, delay_ms, as_of_ms, self.caller_name)
 
         def show(rid: int) -> m.Message:
-            return m.Jobs(rid, operation, None, self.seen())
+            return m.Jobs(rid, operation, None, self.read_index())
 
-        look: Make = show
+        look: RequestFactory = show
 
         try:
-            job = decode.job(expect((yield Ask(begin, _until_ms(self, end_ms))), m.BeginJobReply).job)
+            job = decode.job(
+                expect_reply((yield SendRequest(begin, _request_deadline_ms(self, end_ms))), m.BeginJobReply).job
+            )
         except Unsupported:
             if as_of_ms is not None:
-                asked = legacy_jobs.until(asked, verb, as_of_ms)
+                asked = legacy_jobs.apply_cutoff(asked, verb, as_of_ms)
             if verb == "cancel":
-                return (yield from legacy_jobs.cancel(self, operation, asked, most, delay_ms, progress, end_ms))
-            look = legacy_jobs.request(operation, verb, asked, most, delay_ms)
-            job = legacy_jobs.job_of((yield Ask(look, _until_ms(self, end_ms))))
+                return (
+                    yield from legacy_jobs.cancel_matching(self, operation, asked, most, delay_ms, progress, end_ms)
+                )
+            look = legacy_jobs.job_request(operation, verb, asked, most, delay_ms)
+            job = legacy_jobs.decode_job((yield SendRequest(look, _request_deadline_ms(self, end_ms))))
         pause_ms = POLL_MS_MIN
         while True:
             if progress is not None:
@@ -272,15 +276,15 @@ class JobVerbs(Asking):
                 )
             yield Pause(pause_ms)
             pause_ms = min(pause_ms * 2, POLL_MS_MAX)
-            reply = yield Ask(look, _until_ms(self, end_ms))
-            job = decode.job(reply.jobs[0]) if isinstance(reply, m.JobsReply) else legacy_jobs.job_of(reply)
+            reply = yield SendRequest(look, _request_deadline_ms(self, end_ms))
+            job = decode.job(reply.jobs[0]) if isinstance(reply, m.JobsReply) else legacy_jobs.decode_job(reply)
 
 
-def _until_ms(verbs: JobVerbs, end_ms: int | None) -> int:
+def _request_deadline_ms(verbs: BulkOperations, end_ms: int | None) -> int:
     """Return the deadline for one request of a bulk operation that must finish by ``end_ms``."""
     deadline_ms = verbs.deadline_ms(None)
     return deadline_ms if end_ms is None else min(deadline_ms, end_ms)
 
 
-def _most(limit: int | None) -> int | None:
-    return None if limit is None else whole("limit", limit, 1)
+def _validate_limit(limit: int | None) -> int | None:
+    return None if limit is None else check_integer("limit", limit, 1)

@@ -12,13 +12,13 @@ import attrs
 
 from tq import limits
 from tq.client import decode
-from tq.client.effects import Ask, Verb, expect
+from tq.client.effects import Operation, SendRequest, expect_reply
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import Page, Submitted, state_name
-from tq.client.operations.session import Held, id_and_fence
-from tq.client.operations.submits import Submits, check_spec, not_done, raise_refused, submitted
+from tq.client.operations.session import HeldTask, id_and_fence
+from tq.client.operations.submits import SubmitOperations, check_spec, decode_submit_reply, not_done, raise_if_rejected
 from tq.client.specs import TaskSpec
-from tq.client.validation import duration_ms, items, text, whole
+from tq.client.validation import check_integer, check_list, check_text, duration_ms
 from tq.errors import InvalidRequest, PayloadTooLarge
 from tq.protocol import messages as m
 
@@ -53,10 +53,10 @@ class GroupSpec:
         """Return the group in the wire format."""
         return [
             to_bytes("groups.id", self.id),
-            None if self.name is None else text("groups.name", self.name),
+            None if self.name is None else check_text("groups.name", self.name),
             None if self.open_for is None else duration_ms("groups.open_for", self.open_for),
-            [to_bytes("groups.members", id) for id in items("groups.members", self.members, "a list of IDs")],
-            [to_bytes("groups.steps", id) for id in items("groups.steps", self.steps, "a list of IDs")],
+            [to_bytes("groups.members", id) for id in check_list("groups.members", self.members, "a list of IDs")],
+            [to_bytes("groups.steps", id) for id in check_list("groups.steps", self.steps, "a list of IDs")],
         ]
 
 
@@ -122,15 +122,15 @@ class GroupInfo:
         )  # fmt: skip
 
 
-class GroupVerbs(Submits):
+class GroupOperations(SubmitOperations):
     def submit_groups(
         self,
         specs: Iterable[TaskSpec],
         groups: Iterable[GroupSpec],
         *,
-        by: Held | None = None,
+        by: HeldTask | None = None,
         timeout: float | None = None,
-    ) -> Verb[GroupsSubmitted]:
+    ) -> Operation[GroupsSubmitted]:
         """Atomically submit tasks together with the groups that contain them.
 
         One call accepts at most 1,000 tasks. To build a larger group, split its members over several calls. Set
@@ -159,10 +159,10 @@ class GroupVerbs(Submits):
             client.submit_groups(pages, [GroupSpec(group_id, ids, name="book")])
             ```
         """
-        tasks = items("specs", specs, "a list of TaskSpec")
+        tasks = check_list("specs", specs, "a list of TaskSpec")
         for task in tasks:
             check_spec("specs", task)
-        wanted = items("groups", groups, "a list of GroupSpec")
+        wanted = check_list("groups", groups, "a list of GroupSpec")
         if not wanted or not all(isinstance(group, GroupSpec) for group in wanted):
             raise InvalidRequest.of("groups", groups, "must be a non-empty list of GroupSpec")
         if len(tasks) > limits.BATCH_TASKS_MAX:
@@ -185,19 +185,19 @@ class GroupVerbs(Submits):
                 [refused.get(place) or not_done(id) for place, id in enumerate(ids)], [not_done(row[0]) for row in rows]
             )
         else:
-            reply = expect(
-                (yield Ask(lambda rid: m.SubmitTask(rid, raws, True, rows, adder), self.deadline_ms(timeout))),
+            reply = expect_reply(
+                (yield SendRequest(lambda rid: m.SubmitTask(rid, raws, True, rows, adder), self.deadline_ms(timeout))),
                 m.SubmitReply,
             )
             groups_done = [Submitted.of(item, row[0]) for item, row in zip(reply.groups or [], rows, strict=True)]
-            done = GroupsSubmitted(submitted(reply, ids), groups_done)
+            done = GroupsSubmitted(decode_submit_reply(reply, ids), groups_done)
         if chain is not None:
             for task, item in zip(tasks, done.tasks, strict=True):
                 chain.after(task, item)
-        raise_refused([*done.tasks, *done.groups])
+        raise_if_rejected([*done.tasks, *done.groups])
         return done
 
-    def group(self, id: TaskId, *, min_index: int = 0, timeout: float | None = None) -> Verb[GroupInfo]:
+    def group(self, id: TaskId, *, min_index: int = 0, timeout: float | None = None) -> Operation[GroupInfo]:
         """Return a group's current state and the number of its members in each state.
 
         Args:
@@ -211,7 +211,9 @@ class GroupVerbs(Submits):
             InvalidRequest: The ID belongs to a task.
         """
         raw = to_bytes("id", id)
-        reply = yield from self.ask(lambda rid: m.GetTask(rid, raw, 0, self.seen(min_index)), m.GetReply, timeout)
+        reply = yield from self.request(
+            lambda rid: m.GetTask(rid, raw, 0, self.read_index(min_index)), m.GetReply, timeout
+        )
         if "members" not in reply.task:
             raise InvalidRequest.of("id", to_text(raw), "must be the ID of a group, but belongs to a task")
         return GroupInfo.of(reply.task, reply.index)
@@ -225,7 +227,7 @@ class GroupVerbs(Submits):
         cursor: bytes | None = None,
         min_index: int = 0,
         timeout: float | None = None,
-    ) -> Verb[Page]:
+    ) -> Operation[Page]:
         """Return one page of a group's members, in submission order.
 
         Each member is a ``TaskInfo``. Its ``step`` attribute is true if the member's result is not part of the group's
@@ -246,10 +248,10 @@ class GroupVerbs(Submits):
             NotFound: The group does not exist or was purged.
         """
         raw = to_bytes("id", id)
-        parts = whole("parts", parts, 0, 7)
-        limit = whole("limit", limit, 1, limits.LIST_TASKS_MAX)
-        reply = yield from self.ask(
-            lambda rid: m.GroupMembers(rid, raw, parts, limit, cursor, self.seen(min_index)),
+        parts = check_integer("parts", parts, 0, 7)
+        limit = check_integer("limit", limit, 1, limits.LIST_TASKS_MAX)
+        reply = yield from self.request(
+            lambda rid: m.GroupMembers(rid, raw, parts, limit, cursor, self.read_index(min_index)),
             m.GroupMembersReply,
             timeout,
         )

@@ -6,22 +6,24 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final, Literal
 
 from tq import limits
-from tq.client.effects import Ask, Verb, bind, expect
+from tq.client.effects import Operation, SendRequest, bind_request, expect_reply
 from tq.client.ids import TaskId, to_bytes
 from tq.client.models import Heard
-from tq.client.operations.base import Asking
-from tq.client.validation import as_bytes, duration_ms, items, text, texts, whole
+from tq.client.operations.base import BaseOperations
+from tq.client.validation import as_bytes, check_integer, check_list, check_text, check_texts, duration_ms
 from tq.errors import InvalidRequest, Unsupported
 from tq.protocol import messages as m
 
 CHANGES: Final = ("set", "remove", "keep", "count")
-WORDS: Final = "a list of (topic, key, data)"
-TOPICS: Final = "a list of (topic, key), where a key of None matches all keys"
-NOTES: Final = 'a list of (operation, key, body, seconds), where operation is "set", "remove", "keep" or "count"'
+MESSAGES_FORMAT: Final = "a list of (topic, key, data)"
+TOPICS_FORMAT: Final = "a list of (topic, key), where a key of None matches all keys"
+CHANGES_FORMAT: Final = (
+    'a list of (operation, key, body, seconds), where operation is "set", "remove", "keep" or "count"'
+)
 
 
-class NoteVerbs(Asking):
-    def tell(self, words: Iterable[tuple[str, str, bytes]], *, timeout: float | None = None) -> Verb[int]:
+class KeyValueOperations(BaseOperations):
+    def tell(self, words: Iterable[tuple[str, str, bytes]], *, timeout: float | None = None) -> Operation[int]:
         """Publish messages to the current subscribers (see ``hear``). Messages are not stored and can be lost.
 
         Args:
@@ -32,10 +34,10 @@ class NoteVerbs(Asking):
             The number of subscribers reached, summed over all messages.
         """
         rows = [
-            [text("topic", topic), text("key", key), as_bytes("data", data)]
-            for topic, key, data in _rows("words", words, 3, WORDS)
+            [check_text("topic", topic), check_text("key", key), as_bytes("data", data)]
+            for topic, key, data in _validate_rows("words", words, 3, MESSAGES_FORMAT)
         ]
-        return (yield from self.ask(lambda rid: m.Tell(rid, rows), m.TellReply, timeout)).reached
+        return (yield from self.request(lambda rid: m.Tell(rid, rows), m.TellReply, timeout)).reached
 
     def hear(
         self,
@@ -45,7 +47,7 @@ class NoteVerbs(Asking):
         wait: float = 0,
         *,
         timeout: float | None = None,
-    ) -> Verb[Heard]:
+    ) -> Operation[Heard]:
         """Subscribe to topics, and return the messages published with ``tell`` since the previous call.
 
         Between calls, the leader buffers up to 8 MiB of messages for one minute. They are lost if the leader changes.
@@ -61,14 +63,16 @@ class NoteVerbs(Asking):
         Returns:
             The messages, and the sequence number to pass as ``after`` in the next call.
         """
-        raw, after = to_bytes("ear", ear), whole("after", after)
+        raw, after = to_bytes("ear", ear), check_integer("after", after)
         rows = [
-            [text("topics", topic), None if key is None else text("topics", key)]
-            for topic, key in _rows("topics", topics, 2, TOPICS)
+            [check_text("topics", topic), None if key is None else check_text("topics", key)]
+            for topic, key in _validate_rows("topics", topics, 2, TOPICS_FORMAT)
         ]
         wait_ms = min(duration_ms("wait", wait), limits.WAIT_MS_MAX)
-        reply = yield Ask(lambda rid: m.Hear(rid, raw, rows, after, wait_ms), self.deadline_ms(timeout) + wait_ms)
-        heard = expect(reply, m.HearReply)
+        reply = yield SendRequest(
+            lambda rid: m.Hear(rid, raw, rows, after, wait_ms), self.deadline_ms(timeout) + wait_ms
+        )
+        heard = expect_reply(reply, m.HearReply)
         return Heard(heard.last, tuple((topic, key, data) for topic, key, data in heard.words))
 
     def change_notes(
@@ -78,7 +82,7 @@ class NoteVerbs(Asking):
         ],
         *,
         timeout: float | None = None,
-    ) -> Verb[list[int]]:
+    ) -> Operation[list[int]]:
         """Write to the broker's replicated key-value store, whose entries (notes) expire.
 
         Each change is a tuple ``(operation, key, body, seconds)``, where ``seconds`` is the time to live:
@@ -105,23 +109,32 @@ class NoteVerbs(Asking):
             ```
         """
         rows, ranks = [], []
-        for what, key, body, seconds, *rank in _rows("changes", changes, 4, NOTES, 5):
-            rows.append([_change(what), text("key", key), _body(what, body), duration_ms("seconds", seconds)])
-            ranks.append(whole("rank", rank[0]) if rank else None)
+        for what, key, body, seconds, *rank in _validate_rows("changes", changes, 4, CHANGES_FORMAT, 5):
+            rows.append(
+                [
+                    _encode_change(what),
+                    check_text("key", key),
+                    _encode_body(what, body),
+                    duration_ms("seconds", seconds),
+                ]
+            )
+            ranks.append(check_integer("rank", rank[0]) if rank else None)
             if rank and what != "set":
                 raise InvalidRequest.of("rank", rank[0], 'is allowed only for the "set" operation')
         if any(rank is not None for rank in ranks):
             try:
-                reply = yield from self.ask(lambda rid: m.ChangeNotes(rid, rows, ranks), m.ChangeNotesReply, timeout)
+                reply = yield from self.request(
+                    lambda rid: m.ChangeNotes(rid, rows, ranks), m.ChangeNotesReply, timeout
+                )
             except Unsupported:
                 pass
             else:
                 return reply.items
-        return (yield from self.ask(lambda rid: m.ChangeNotes(rid, rows), m.ChangeNotesReply, timeout)).items
+        return (yield from self.request(lambda rid: m.ChangeNotes(rid, rows), m.ChangeNotesReply, timeout)).items
 
     def notes(
         self, keys: Sequence[str], *, after: int = 0, wait: float = 0, timeout: float | None = None
-    ) -> Verb[tuple[int, list[bytes | None]]]:
+    ) -> Operation[tuple[int, list[bytes | None]]]:
         """Read values from the broker's key-value store (see ``change_notes``), optionally waiting for a change.
 
         Args:
@@ -133,34 +146,36 @@ class NoteVerbs(Asking):
         Returns:
             The log index of the read, and a list of the values in order, with None for each missing key.
         """
-        wanted, after = texts("keys", keys), whole("after", after)
+        wanted, after = check_texts("keys", keys), check_integer("after", after)
         wait_ms = min(duration_ms("wait", wait), limits.WAIT_MS_MAX)
         values: list[bytes | None] = []
         while True:  # large ones come in several answers
             asked = wanted[len(values) :], wait_ms
-            make = bind(asked, lambda rid, asked: m.ReadNotes(rid, asked[0], after, asked[1], self.seen()))
-            reply = expect((yield Ask(make, self.deadline_ms(timeout) + wait_ms)), m.ReadNotesReply)
+            make = bind_request(
+                asked, lambda rid, asked: m.ReadNotes(rid, asked[0], after, asked[1], self.read_index())
+            )
+            reply = expect_reply((yield SendRequest(make, self.deadline_ms(timeout) + wait_ms)), m.ReadNotesReply)
             values += reply.notes
             wait_ms = 0
             if len(values) >= len(wanted):
                 return reply.index, values
 
 
-def _rows(field: str, value: Any, size: int, what: str, size_max: int = 0) -> list[Any]:
-    found = items(field, value, what)
+def _validate_rows(field: str, value: Any, size: int, what: str, size_max: int = 0) -> list[Any]:
+    found = check_list(field, value, what)
     for row in found:
         if not isinstance(row, (tuple, list)) or not size <= len(row) <= max(size, size_max):
             raise InvalidRequest.of(field, row, f"must be {what}")
     return found
 
 
-def _change(what: Any) -> int:
+def _encode_change(what: Any) -> int:
     if not isinstance(what, str) or what not in CHANGES:
         raise InvalidRequest.of("what", what, f"the operation must be one of {', '.join(CHANGES)}")
     return CHANGES.index(what)
 
 
-def _body(what: str, body: Any) -> bytes | str | None:
+def _encode_body(what: str, body: Any) -> bytes | str | None:
     if what == "set":
         return as_bytes("body", body)
-    return text("body", body) if what == "count" else None
+    return check_text("body", body) if what == "count" else None

@@ -8,55 +8,57 @@ from typing import Any, Final
 
 from tq import limits
 from tq.client import decode
-from tq.client.core import Make
-from tq.client.effects import Verb
+from tq.client.core import RequestFactory
+from tq.client.effects import Operation
 from tq.client.ids import to_text
 from tq.client.models import DryRun, Job, TaskInfo
-from tq.client.operations.base import Asking
+from tq.client.operations.base import BaseOperations
 from tq.errors import ProtocolError, WaitTimeout
-from tq.model.enums import END_NAMES, STATE_NAMES, State
+from tq.model.enums import FINAL_STATE_NAMES, STATE_NAMES, State
 from tq.protocol import messages as m
 
-BATCH: Final = limits.LIST_TASKS_MAX
-Asked = dict[str, Any]
+PAGE_SIZE: Final = limits.LIST_TASKS_MAX
+WireFilter = dict[str, Any]
 """A filter, as on the wire."""
 
 
-def until(asked: Asked, verb: str, as_of_ms: int) -> Asked:
+def apply_cutoff(asked: WireFilter, verb: str, as_of_ms: int) -> WireFilter:
     """And nothing that came later."""
     field = "created_before_ms" if verb == "cancel" else "ended_before_ms"
     return {**asked, field: min(as_of_ms + 1, asked.get(field, as_of_ms + 1))}
 
 
-def request(operation: bytes, verb: str, asked: Asked, most: int | None, delay_ms: int) -> Make:
+def job_request(operation: bytes, verb: str, asked: WireFilter, most: int | None, delay_ms: int) -> RequestFactory:
     """Begins a retry or purge, and sent again tells how far it is."""
     if verb == "retry":
         return lambda rid: m.RetryTasks(rid, operation, None, asked, most, delay_ms)
     return lambda rid: m.PurgeTasks(rid, operation, None, asked, most)
 
 
-def job_of(reply: Any) -> Job:
+def decode_job(reply: Any) -> Job:
     if not isinstance(reply, m.BulkReply) or reply.job is None:
         raise ProtocolError("the broker's response is missing the status of the bulk operation")
     return Job.of(reply.job)
 
 
-def cancel(
-    asking: Asking,
+def cancel_matching(
+    asking: BaseOperations,
     operation: bytes,
-    asked: Asked,
+    asked: WireFilter,
     most: int | None,
     grace_ms: int,
     progress: Callable[[Job], None] | None,
     end_ms: int | None,
-) -> Verb[Job]:
+) -> Operation[Job]:
     """The newest first: what is submitted meanwhile is newer, so there is an end."""
     job = Job(to_text(operation), "cancel", 0, 0, False)
     cursor: bytes | None = None
     while not job.finished:
-        ids, cursor = yield from _page(asking, {"state": "live", **asked}, cursor)
-        wanted = [info.id for info in ids if info.state not in END_NAMES][: None if most is None else most - job.done]
-        states = yield from _cancel(asking, [bytes.fromhex(id.replace("-", "")) for id in wanted], grace_ms)
+        ids, cursor = yield from _fetch_page(asking, {"state": "live", **asked}, cursor)
+        wanted = [info.id for info in ids if info.state not in FINAL_STATE_NAMES][
+            : None if most is None else most - job.done
+        ]
+        states = yield from _cancel_batch(asking, [bytes.fromhex(id.replace("-", "")) for id in wanted], grace_ms)
         asked_to_stop, cancelled = states.count(State.RUNNING), states.count(State.CANCELLED)
         done = job.done + asked_to_stop + cancelled
         job = Job(
@@ -73,33 +75,35 @@ def cancel(
     return job
 
 
-def count(asking: Asking, verb: str, asked: Asked, most: int | None) -> Verb[DryRun]:
+def count_matching(asking: BaseOperations, verb: str, asked: WireFilter, most: int | None) -> Operation[DryRun]:
     end_ms = asking.clock.monotonic_ms() + limits.DRY_RUN_MS
-    states = {name for name in STATE_NAMES if (name in END_NAMES) is (verb != "cancel")}
+    states = {name for name in STATE_NAMES if (name in FINAL_STATE_NAMES) is (verb != "cancel")}
     if verb == "retry":
         states.discard("completed")
     found, first, cursor = 0, list[TaskInfo](), None
     while True:
-        tasks, cursor = yield from _page(asking, asked, cursor)
+        tasks, cursor = yield from _fetch_page(asking, asked, cursor)
         touched = [info for info in tasks if info.state in states]
         found += len(touched)
-        first += touched[: limits.DRY_RUN_SHOWN - len(first)]
+        first += touched[: limits.DRY_RUN_SAMPLE_TASKS - len(first)]
         if most is not None and found >= most:
             return DryRun(verb, most, False, tuple(first[:most]))
         if cursor is None or asking.clock.monotonic_ms() >= end_ms:
             return DryRun(verb, found, cursor is not None, tuple(first))
 
 
-def _page(asking: Asking, asked: Asked, cursor: bytes | None) -> Verb[tuple[list[TaskInfo], bytes | None]]:
-    reply = yield from asking.ask(
-        lambda rid: m.ListTasks(rid, asked, BATCH, cursor, asking.seen()), m.ListReply, None
+def _fetch_page(
+    asking: BaseOperations, asked: WireFilter, cursor: bytes | None
+) -> Operation[tuple[list[TaskInfo], bytes | None]]:
+    reply = yield from asking.request(
+        lambda rid: m.ListTasks(rid, asked, PAGE_SIZE, cursor, asking.read_index()), m.ListReply, None
     )  # fmt: skip
     return [decode.task_info(row, reply.index) for row in reply.tasks], reply.cursor
 
 
-def _cancel(asking: Asking, ids: list[bytes], grace_ms: int) -> Verb[list[Any]]:
+def _cancel_batch(asking: BaseOperations, ids: list[bytes], grace_ms: int) -> Operation[list[Any]]:
     """The state of each after it."""
     if not ids:
         return []
-    reply = yield from asking.ask(lambda rid: m.CancelTask(rid, ids, grace_ms), m.CancelReply, None)
+    reply = yield from asking.request(lambda rid: m.CancelTask(rid, ids, grace_ms), m.CancelReply, None)
     return [state for state, _error in reply.items]

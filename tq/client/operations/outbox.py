@@ -21,28 +21,28 @@ from typing import Any, Final, ParamSpec, Protocol, TypeVar, runtime_checkable
 
 import attrs
 
-from tq.client.effects import Ask, Await, Begin, Verb, expect
+from tq.client.effects import AwaitReply, Operation, SendRequest, StartRequest, expect_reply
 from tq.client.ids import to_text
 from tq.client.models import Submitted
-from tq.client.operations.submits import Submits, submitted
+from tq.client.operations.submits import SubmitOperations, decode_submit_reply
 from tq.errors import InvalidRequest, InvalidState
 from tq.limits import ID_BYTES
 from tq.model.cbor import dumps, loads_shaped
 from tq.model.task_spec import encode, parse
 from tq.protocol import messages as m
-from tq.protocol.addresses import show
+from tq.protocol.addresses import format_address
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-_ID: Final = slice(2, 2 + ID_BYTES)
+_ID_SLICE: Final = slice(2, 2 + ID_BYTES)
 """The position of the ID in an encoded task, after the CBOR heads of the array and of the ID."""
-SUBMITS: Final = frozenset({"submit", "submit_spec", "submit_many", "submit_groups"})
+SUBMIT_METHODS: Final = frozenset({"submit", "submit_spec", "submit_many", "submit_groups"})
 """The client methods that write to an active outbox."""
 
 
 @attrs.frozen
-class Kept:
+class OutboxEntry:
     """A stored submit request. For an atomic batch, ``id``, ``type`` and ``queue`` describe its first task.
 
     Attributes:
@@ -58,7 +58,7 @@ class Kept:
 
 
 class Outbox(Protocol):
-    def write(self, kept: list[Kept]) -> Awaitable[None] | None:
+    def write(self, kept: list[OutboxEntry]) -> Awaitable[None] | None:
         """Add the requests to the current transaction. If an awaitable is returned, the caller must await it."""
         ...
 
@@ -71,7 +71,7 @@ class CommitHooks(Protocol):
 
 
 @attrs.define
-class _Block:
+class _OutboxScope:
     outbox: Outbox | None
     is_open: bool = True
 
@@ -80,45 +80,45 @@ class _Block:
 class _Buffer:
     """An outbox that collects requests in memory."""
 
-    kept: list[Kept] = attrs.field(factory=list)
+    entries: list[OutboxEntry] = attrs.field(factory=list)
 
-    def write(self, kept: list[Kept]) -> None:
-        self.kept.extend(kept)
+    def write(self, kept: list[OutboxEntry]) -> None:
+        self.entries.extend(kept)
 
 
-_BLOCK: Final[ContextVar[_Block | None]] = ContextVar("tq_outbox", default=None)
-_LATER: Final[ContextVar[list[Awaitable[None]] | None]] = ContextVar("tq_outbox_later", default=None)
-ALWAYS: Final[list[Callable[[], Outbox | None]]] = []
+_SCOPE: Final[ContextVar[_OutboxScope | None]] = ContextVar("tq_outbox", default=None)
+_PENDING_WRITES: Final[ContextVar[list[Awaitable[None]] | None]] = ContextVar("tq_outbox_later", default=None)
+OUTBOX_PROVIDERS: Final[list[Callable[[], Outbox | None]]] = []
 """Framework hooks that return the outbox of the caller's transaction. They apply outside ``keeping_in`` blocks."""
 
 
 @contextmanager
-def keeping_in(outbox: Outbox | None) -> Iterator[None]:
+def use_outbox(outbox: Outbox | None) -> Iterator[None]:
     """Write the block's submissions to ``outbox``. With None, send them to the brokers even inside a transaction."""
-    block = _Block(outbox)
-    before = _BLOCK.get()
-    _BLOCK.set(block)
+    block = _OutboxScope(outbox)
+    before = _SCOPE.get()
+    _SCOPE.set(block)
     try:
         yield
     finally:
-        _BLOCK.set(before)
+        _SCOPE.set(before)
         block.outbox, block.is_open = None, False
 
 
-def outbox_here() -> Outbox | None:
+def current_outbox() -> Outbox | None:
     """Return the outbox that receives this context's submissions, or None if they go to the brokers."""
-    block = _BLOCK.get()
+    block = _SCOPE.get()
     if block is not None and block.is_open:
         return block.outbox
-    return next(filter(None, (ask() for ask in ALWAYS)), None)
+    return next(filter(None, (ask() for ask in OUTBOX_PROVIDERS)), None)
 
 
 def can_await() -> bool:
     """Return whether the submission in progress awaits the result of ``Outbox.write``."""
-    return _LATER.get() is not None
+    return _PENDING_WRITES.get() is not None
 
 
-def keeping(steps: Verb[T], outbox: Outbox, verbs: object) -> Verb[T]:
+def write_to_outbox(steps: Operation[T], outbox: Outbox, verbs: object) -> Operation[T]:
     """Run one of the ``SUBMITS`` methods of ``verbs`` against ``outbox`` instead of a broker.
 
     Raises:
@@ -126,20 +126,20 @@ def keeping(steps: Verb[T], outbox: Outbox, verbs: object) -> Verb[T]:
     """
     yield from ()  # Callers drive this function as a generator.
     requests: list[m.SubmitTask] = []
-    result = _answered(steps, requests)
-    destination = tuple(map(show, verbs.destination)) if isinstance(verbs, Submits) else ()
-    _write(outbox, [one for request in requests for one in _kept(request, destination)])
+    result = _capture_requests(steps, requests)
+    destination = tuple(map(format_address, verbs.destination)) if isinstance(verbs, SubmitOperations) else ()
+    _write(outbox, [one for request in requests for one in _to_outbox_entries(request, destination)])
     return result
 
 
-async def awaiting(call: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+async def call_and_await_writes(call: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Await ``call`` and then the outbox writes that it started."""
     later: list[Awaitable[None]] = []
-    before = _LATER.set(later)
+    before = _PENDING_WRITES.set(later)
     try:
         result = await call(*args, **kwargs)
     finally:
-        _LATER.reset(before)
+        _PENDING_WRITES.reset(before)
     for one in later:
         await one
     return result
@@ -152,21 +152,21 @@ def all_or_nothing() -> Iterator[None]:
     A large workflow takes several requests. If a later one is invalid and the caller commits anyway, the earlier ones
     must not remain in the transaction. A coroutine must use this block inside ``awaiting``.
     """
-    outbox = outbox_here()
+    outbox = current_outbox()
     if outbox is None:
         yield
         return
     buffer = _Buffer()
-    with keeping_in(buffer):
+    with use_outbox(buffer):
         yield
-    _write(outbox, buffer.kept)
+    _write(outbox, buffer.entries)
 
 
-def _write(outbox: Outbox, kept: list[Kept]) -> None:
+def _write(outbox: Outbox, kept: list[OutboxEntry]) -> None:
     pending = outbox.write(kept) if kept else None
     if pending is None:
         return
-    later = _LATER.get()
+    later = _PENDING_WRITES.get()
     if later is None:
         if isinstance(pending, Coroutine):
             pending.close()  # This avoids the "never awaited" warning.
@@ -177,18 +177,18 @@ def _write(outbox: Outbox, kept: list[Kept]) -> None:
     later.append(pending)
 
 
-def _answered(steps: Verb[T], requests: list[m.SubmitTask]) -> T:
+def _capture_requests(steps: Operation[T], requests: list[m.SubmitTask]) -> T:
     """Run a submit method as if every task were new, and append its requests to ``requests``."""
     try:
         step = next(steps)
         while True:
-            if isinstance(step, Ask | Begin):
-                request = step.make(0)
+            if isinstance(step, SendRequest | StartRequest):
+                request = step.make_request(0)
                 assert isinstance(request, m.SubmitTask), "submit methods send no other request"
                 requests.append(request)
                 reply: Any = m.SubmitReply(0, 0, [0] * len(request.specs), [0] * len(request.groups or []))
             else:
-                assert isinstance(step, Await)
+                assert isinstance(step, AwaitReply)
                 reply = step.call  # For Begin, the reply above served as the call.
             step = steps.send(reply)
     except StopIteration as done:
@@ -196,7 +196,7 @@ def _answered(steps: Verb[T], requests: list[m.SubmitTask]) -> T:
         return result
 
 
-def _kept(request: m.SubmitTask, destination: tuple[str, ...]) -> Iterator[Kept]:
+def _to_outbox_entries(request: m.SubmitTask, destination: tuple[str, ...]) -> Iterator[OutboxEntry]:
     if request.by is not None:
         raise InvalidRequest(
             "cannot add a task to the running task's group through the outbox, because the group may finish before "
@@ -207,56 +207,58 @@ def _kept(request: m.SubmitTask, destination: tuple[str, ...]) -> Iterator[Kept]
         first = specs[0] if specs else None
         id = first.id if first else (request.groups or [])[0][0]
         data = dumps([request.specs, request.groups or []])
-        yield Kept(to_text(id), first.type if first else "group", first.queue if first else "", data, destination)
+        yield OutboxEntry(
+            to_text(id), first.type if first else "group", first.queue if first else "", data, destination
+        )
         return
     for spec, raw in zip(specs, request.specs, strict=True):
-        yield Kept(to_text(spec.id), spec.type, spec.queue, raw, destination)
+        yield OutboxEntry(to_text(spec.id), spec.type, spec.queue, raw, destination)
 
 
 # ---- delivery -----------------------------------------------------------------------------------------
 
 
-def is_whole(data: bytes) -> bool:
+def is_atomic_batch(data: bytes) -> bool:
     """Return whether ``data`` is an atomic batch. A batch starts with an array, and a single task with its ID."""
     return data[1] & 0xE0 == 0x80
 
 
 def unpack(data: bytes) -> tuple[list[bytes], list[Any]]:
     """Return the encoded tasks and the groups of a stored request."""
-    specs, groups = loads_shaped(data) if is_whole(data) else ([data], [])
+    specs, groups = loads_shaped(data) if is_atomic_batch(data) else ([data], [])
     return specs, groups
 
 
-def send(verbs: Submits, rows: Sequence[tuple[bytes, int]], timeout: float) -> Verb[list[Submitted]]:
+def send(verbs: SubmitOperations, rows: Sequence[tuple[bytes, int]], timeout: float) -> Operation[list[Submitted]]:
     """Submit stored requests: either as many single tasks as fit into one request, or one atomic batch.
 
     Each row is ``Kept.data`` and the milliseconds it has waited. The result lists the tasks and then the groups.
     """
     groups: list[Any] = []
-    whole = is_whole(rows[0][0])
+    whole = is_atomic_batch(rows[0][0])
     if whole:
         ((data, waited_ms),) = rows
         specs, groups = unpack(data)
-        raws = [_aged(raw, waited_ms) for raw in specs]
+        raws = [_subtract_elapsed(raw, waited_ms) for raw in specs]
     else:
-        raws = [_aged(raw, waited_ms) for raw, waited_ms in rows]
-    reply = expect(
-        (yield Ask(lambda rid: m.SubmitTask(rid, raws, whole, groups or None), verbs.deadline_ms(timeout))),
+        raws = [_subtract_elapsed(raw, waited_ms) for raw, waited_ms in rows]
+    reply = expect_reply(
+        (yield SendRequest(lambda rid: m.SubmitTask(rid, raws, whole, groups or None), verbs.deadline_ms(timeout))),
         m.SubmitReply,
     )
-    done = submitted(reply, [raw[_ID] for raw in raws])
+    done = decode_submit_reply(reply, [raw[_ID_SLICE] for raw in raws])
     return done + [Submitted.of(item, row[0]) for item, row in zip(reply.groups or [], groups, strict=True)]
 
 
-def memory_window_ms(verbs: Submits, timeout: float) -> Verb[int]:
+def memory_window_ms(verbs: SubmitOperations, timeout: float) -> Operation[int]:
     """Ask a broker for the minimum time for which it deduplicates task IDs."""
-    yield from verbs.ask(m.WhoAmI, m.WhoAmIReply, timeout)
+    yield from verbs.request(m.WhoAmI, m.WhoAmIReply, timeout)
     hello = verbs.core.hello
     assert hello is not None, "a response implies a completed handshake"
     return hello.memory_window_ms
 
 
-def _aged(raw: bytes, waited_ms: int) -> bytes:
+def _subtract_elapsed(raw: bytes, waited_ms: int) -> bytes:
     if not waited_ms:
         return raw
     spec = parse(raw)

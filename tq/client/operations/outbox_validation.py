@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from tq.client.operations.outbox import is_whole
+from tq.client.operations.outbox import is_atomic_batch
 from tq.errors import TqError, Unsupported
 from tq.model.cbor import dumps, loads_shaped
 from tq.model.task_spec import parse
@@ -20,14 +20,14 @@ def check_data(data: bytes) -> None:
     if len(data) < 2:
         raise ValueError("the data is truncated")
     try:
-        for spec in _specs_of_batch(data) if is_whole(data) else [data]:
+        for spec in _parse_batch(data) if is_atomic_batch(data) else [data]:
             with suppress(Unsupported):  # The broker may be newer than this code and support the option.
                 parse(spec)
     except TqError as error:
         raise ValueError(error.message) from error
 
 
-def _specs_of_batch(data: bytes) -> list[bytes]:
+def _parse_batch(data: bytes) -> list[bytes]:
     match loads_shaped(data):
         case [list(specs), list(groups)] if specs or groups:
             decode(m.SubmitTask.TYPE, dumps([1, specs, True, groups or None]))

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import Any
 
-from tq.client.effects import Verb
+from tq.client.effects import Operation
 from tq.client.ids import TaskId, to_bytes
-from tq.client.operations.base import Asking
-from tq.client.operations.session import result_of, told_of
+from tq.client.operations.base import BaseOperations
+from tq.client.operations.session import describe_error, encode_result
 from tq.client.specs import encode
 from tq.client.task_records import CONTENT_TYPE_DEFAULT, TaskSpec
 from tq.errors import InvalidRequest
 from tq.model.enums import FAIL, SettleOutcome
 from tq.protocol import messages as m
-from tq.protocol.outcomes import error_of
+from tq.protocol.outcomes import build_error
 
 
-class PromiseVerbs(Asking):
+class PromiseOperations(BaseOperations):
     def complete(
         self,
         promise: TaskId | TaskSpec,
@@ -24,7 +24,7 @@ class PromiseVerbs(Asking):
         *,
         content_type: str = CONTENT_TYPE_DEFAULT,
         timeout: float | None = None,
-    ) -> Verb[bool]:
+    ) -> Operation[bool]:
         """Complete a promise with a result, which resumes the tasks that are waiting for it.
 
         A promise is a task submitted with ``promise=True``, such as an approval or callback. No worker runs it.
@@ -44,11 +44,11 @@ class PromiseVerbs(Asking):
             InvalidState: The promise was cancelled or has expired, or the task is not a promise.
             NotFound: The promise does not exist.
         """
-        return self._settle(promise, list(result_of(result, content_type)), timeout)
+        return self._settle(promise, list(encode_result(result, content_type)), timeout)
 
     def fail(
         self, promise: TaskId | TaskSpec, error: str | BaseException, *, timeout: float | None = None
-    ) -> Verb[bool]:
+    ) -> Operation[bool]:
         """Fail a promise, so that the tasks and callers waiting for it receive an error.
 
         Args:
@@ -64,14 +64,14 @@ class PromiseVerbs(Asking):
             InvalidState: The promise was cancelled or has expired, or the task is not a promise.
             NotFound: The promise does not exist.
         """
-        return self._settle(promise, [FAIL, error_of(*told_of(error))], timeout)
+        return self._settle(promise, [FAIL, build_error(*describe_error(error))], timeout)
 
-    def _settle(self, promise: TaskId | TaskSpec, answer: list[Any], timeout: float | None) -> Verb[bool]:
+    def _settle(self, promise: TaskId | TaskSpec, answer: list[Any], timeout: float | None) -> Operation[bool]:
         if not isinstance(promise, TaskSpec):
             named = to_bytes("promise", promise)
         elif promise.id is not None:
             named = encode(promise, to_bytes("promise.id", promise.id))
         else:
             raise InvalidRequest.of("promise.id", None, "must be set, because waiting tasks find the promise by its ID")
-        reply = yield from self.ask(lambda rid: m.Settle(rid, named, answer), m.SettleReply, timeout)
+        reply = yield from self.request(lambda rid: m.Settle(rid, named, answer), m.SettleReply, timeout)
         return bool(reply.outcome == SettleOutcome.APPLIED)

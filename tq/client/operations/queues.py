@@ -6,11 +6,11 @@ import enum
 from typing import Any, Final
 
 from tq.client import decode
-from tq.client.effects import Verb
+from tq.client.effects import Operation
 from tq.client.models import QueueSettings
-from tq.client.operations.base import Asking
-from tq.client.specs import Retry, retry_fields
-from tq.client.validation import for_people, on_wire, text
+from tq.client.operations.base import BaseOperations
+from tq.client.specs import Retry, encode_retry
+from tq.client.validation import check_text, encode_option, sanitize_text
 from tq.model import rates
 from tq.model.admin_options import QUEUE
 from tq.model.task_options import Field
@@ -26,10 +26,10 @@ class Unset(enum.Enum):
 UNSET: Final = Unset.UNSET
 
 
-class QueueVerbs(Asking):
+class QueueOperations(BaseOperations):
     def pause(
         self, queue: str, reason: str | None = None, *, by: str | None = None, timeout: float | None = None
-    ) -> Verb[QueueSettings]:
+    ) -> Operation[QueueSettings]:
         """Pause a queue, so that none of its tasks start until you call ``resume``.
 
         Running tasks continue, and the queue still accepts submissions. Queued tasks can still expire.
@@ -44,10 +44,10 @@ class QueueVerbs(Asking):
             The queue's updated settings.
         """
         return self._set_queue(
-            queue, {"paused": True, "reason": None if reason is None else for_people("reason", reason)}, by, timeout
+            queue, {"paused": True, "reason": None if reason is None else sanitize_text("reason", reason)}, by, timeout
         )
 
-    def resume(self, queue: str, *, by: str | None = None, timeout: float | None = None) -> Verb[QueueSettings]:
+    def resume(self, queue: str, *, by: str | None = None, timeout: float | None = None) -> Operation[QueueSettings]:
         """Resume a paused queue. Idle workers receive its tasks immediately.
 
         Args:
@@ -78,7 +78,7 @@ class QueueVerbs(Asking):
         wait_max: float | Unset | None = UNSET,
         by: str | None = None,
         request_timeout: float | None = None,
-    ) -> Verb[QueueSettings]:
+    ) -> Operation[QueueSettings]:
         """Change a queue's limits, retention periods and task defaults.
 
         Settings that you omit keep their values. Pass None to reset a setting to its default. The task defaults
@@ -125,24 +125,28 @@ class QueueVerbs(Asking):
             "retry": retry, "finished_keep": finished_keep, "dead_keep": dead_keep, "rate": rate,
             "concurrency": concurrency, "key_rate": key_rate, "key_concurrency": key_concurrency, "wait_max": wait_max,
         }  # fmt: skip
-        changes = {field.wire: _coded(field, given[field.name]) for field in QUEUE if given[field.name] is not UNSET}
+        changes = {
+            field.wire_name: _encode_setting(field, given[field.name])
+            for field in QUEUE
+            if given[field.name] is not UNSET
+        }
         return self._set_queue(queue, changes, by, request_timeout)
 
     def _set_queue(
         self, queue: str, changes: dict[str, Any], by: str | None, timeout: float | None
-    ) -> Verb[QueueSettings]:
+    ) -> Operation[QueueSettings]:
         operation = self.new_id()
-        text("queue", queue)
-        who = text("by", by or self.who)
-        reply = yield from self.ask(
+        check_text("queue", queue)
+        who = check_text("by", by or self.caller_name)
+        reply = yield from self.request(
             lambda rid: m.SetQueue(rid, operation, queue, changes, who), m.SetQueueReply, timeout
         )  # fmt: skip
         return decode.queue_settings(reply.settings)
 
 
-def _coded(field: Field, value: Any) -> Any:
+def _encode_setting(field: Field, value: Any) -> Any:
     if value is None:
         return None
     if field.form is not None:
-        return on_wire(field, value)
-    return retry_fields(value) if field.name == "retry" else str(rates.parse(field.name, value))
+        return encode_option(field, value)
+    return encode_retry(value) if field.name == "retry" else str(rates.parse(field.name, value))

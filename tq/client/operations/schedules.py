@@ -12,13 +12,13 @@ from typing import Any, Final, Literal, Unpack
 import attrs
 
 from tq import limits
-from tq.client.effects import Ask, Verb, bind, expect
+from tq.client.effects import Operation, SendRequest, bind_request, expect_reply
 from tq.client.ids import to_text
-from tq.client.models import QueuePause, seconds
-from tq.client.operations.base import Asking
-from tq.client.option_conflicts import never_runs, without_effect
+from tq.client.models import QueuePause, to_seconds
+from tq.client.operations.base import BaseOperations
+from tq.client.option_conflicts import find_blocking_option, find_ineffective_option
 from tq.client.specs import TaskFields, TaskSpec, encode
-from tq.client.validation import Moment, for_people, items, on_wire, text, whole
+from tq.client.validation import Moment, check_integer, check_list, check_text, encode_option, sanitize_text
 from tq.errors import InvalidRequest, NotFound, Unsupported
 from tq.model import cron
 from tq.model.admin_options import SCHEDULE
@@ -27,9 +27,9 @@ from tq.protocol import messages as m
 
 Misfire = Literal["once", "skip", "all"]
 Overlap = Literal["skip", "queue", "cancel", "allow"]
-PAGE: Final = limits.CRONS_PAGE_MAX
+PAGE_SIZE: Final = limits.CRONS_PAGE_MAX
 NO_ID: Final = bytes(limits.ID_BYTES)
-NOT_IN_TASK: Final = ("id", "not_before", "idempotency_key", "depends_on")
+SINGLE_RUN_OPTIONS: Final = ("id", "not_before", "idempotency_key", "depends_on")
 
 
 @attrs.frozen
@@ -138,13 +138,13 @@ class CronInfo:
         Older versions of tq accepted such schedules, and they keep running as they did in those versions.
         """
         start_ms, end_ms = (None if at is None else round(at * 1000) for at in (self.start_at, self.end_at))
-        return cron.fault_of(self.expression, self.tz, start_ms, end_ms)
+        return cron.describe_mistake(self.expression, self.tz, start_ms, end_ms)
 
 
-class CronVerbs(Asking):
+class ScheduleOperations(BaseOperations):
     def crons(
         self, *, limit: int | None = None, after: str = "", min_index: int = 0, timeout: float | None = None
-    ) -> Verb[list[CronInfo]]:
+    ) -> Operation[list[CronInfo]]:
         """Return the schedules, sorted by name.
 
         Args:
@@ -154,22 +154,31 @@ class CronVerbs(Asking):
                 recent as ``last_index``, the highest log index that this client has seen.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
-        after, most, found = text("after", after), None if limit is None else whole("limit", limit, 1), list[CronInfo]()
+        after, most, found = (
+            check_text("after", after),
+            None if limit is None else check_integer("limit", limit, 1),
+            list[CronInfo](),
+        )
         end_ms = self.deadline_ms(timeout)
         place: str | None = after
         while place is not None and (most is None or len(found) < most):
-            page = PAGE if most is None else min(PAGE, most - len(found))
-            make = bind((page, place), lambda rid, asked: m.Crons(rid, None, self.seen(min_index), *asked))
+            page = PAGE_SIZE if most is None else min(PAGE_SIZE, most - len(found))
+            make = bind_request(
+                (page, place), lambda rid, asked: m.Crons(rid, None, self.read_index(min_index), *asked)
+            )
             try:
-                reply = expect((yield Ask(make, end_ms)), m.CronsReply)
+                reply = expect_reply((yield SendRequest(make, end_ms)), m.CronsReply)
             except Unsupported:  # a broker of 0.2.0 knows no pages
-                reply = expect((yield Ask(lambda rid: m.Crons(rid, None, self.seen(min_index)), end_ms)), m.CronsReply)
-                return [one for one in map(cron_info, reply.crons) if one.name > after][:most]
-            found += map(cron_info, reply.crons)
+                reply = expect_reply(
+                    (yield SendRequest(lambda rid: m.Crons(rid, None, self.read_index(min_index)), end_ms)),
+                    m.CronsReply,
+                )
+                return [one for one in map(decode_cron_info, reply.crons) if one.name > after][:most]
+            found += map(decode_cron_info, reply.crons)
             place = reply.next
         return found
 
-    def get_cron(self, name: str, *, min_index: int = 0, timeout: float | None = None) -> Verb[CronInfo]:
+    def get_cron(self, name: str, *, min_index: int = 0, timeout: float | None = None) -> Operation[CronInfo]:
         """Return one schedule, with its last run and upcoming run times.
 
         Args:
@@ -181,11 +190,13 @@ class CronVerbs(Asking):
         Raises:
             NotFound: The schedule does not exist.
         """
-        text("name", name)
-        reply = yield from self.ask(lambda rid: m.Crons(rid, name, self.seen(min_index)), m.CronsReply, timeout)
+        check_text("name", name)
+        reply = yield from self.request(
+            lambda rid: m.Crons(rid, name, self.read_index(min_index)), m.CronsReply, timeout
+        )
         if not reply.crons:
-            raise _missing(name)
-        return cron_info(reply.crons[0])
+            raise _not_found_error(name)
+        return decode_cron_info(reply.crons[0])
 
     def set_cron(
         self,
@@ -204,7 +215,7 @@ class CronVerbs(Asking):
         by: str | None = None,
         request_timeout: float | None = None,
         **fields: Unpack[TaskFields],
-    ) -> Verb[CronInfo]:
+    ) -> Operation[CronInfo]:
         """Create a schedule that submits a task periodically, or update the schedule with this name.
 
         Once you set a schedule manually, a definition with the same name in an app's code no longer changes it.
@@ -245,7 +256,9 @@ class CronVerbs(Asking):
         spec = CronSpec(name, expression, task, tz, start, end, misfire, grace, overlap, jitter)
         return self.set_cron_spec(spec, by=by, timeout=request_timeout)
 
-    def set_cron_spec(self, spec: CronSpec, *, by: str | None = None, timeout: float | None = None) -> Verb[CronInfo]:
+    def set_cron_spec(
+        self, spec: CronSpec, *, by: str | None = None, timeout: float | None = None
+    ) -> Operation[CronInfo]:
         """Create or update a schedule from a ``CronSpec``. The result and exceptions are the same as for ``set_cron``.
 
         Args:
@@ -255,13 +268,13 @@ class CronVerbs(Asking):
         """
         if not isinstance(spec, CronSpec):
             raise InvalidRequest.of("spec", spec, "must be a CronSpec")
-        plan = plan_of(spec)
-        odd = without_sense(spec, plan)
+        plan = encode_schedule(spec)
+        odd = find_schedule_problem(spec, plan)
         if odd is not None:
             raise odd
-        return (yield from self._changed(spec.name, "set", {"plan": plan}, by, timeout))
+        return (yield from self._change_existing(spec.name, "set", {"plan": plan}, by, timeout))
 
-    def remove_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Verb[None]:
+    def remove_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Operation[None]:
         """Delete a schedule. Tasks that it has already submitted are not affected.
 
         If an app's code defines the schedule, the next worker that starts creates it again.
@@ -278,7 +291,7 @@ class CronVerbs(Asking):
 
     def pause_cron(
         self, name: str, reason: str | None = None, *, by: str | None = None, timeout: float | None = None
-    ) -> Verb[CronInfo]:
+    ) -> Operation[CronInfo]:
         """Pause a schedule. Runs that fall due while it is paused are skipped.
 
         Args:
@@ -293,10 +306,10 @@ class CronVerbs(Asking):
         Raises:
             NotFound: The schedule does not exist.
         """
-        said = {} if reason is None else {"reason": for_people("reason", reason)}
-        return self._changed(name, "pause", said, by, timeout)
+        said = {} if reason is None else {"reason": sanitize_text("reason", reason)}
+        return self._change_existing(name, "pause", said, by, timeout)
 
-    def resume_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Verb[CronInfo]:
+    def resume_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Operation[CronInfo]:
         """Resume a paused schedule from its next run time, without catching up on skipped runs.
 
         Args:
@@ -310,9 +323,9 @@ class CronVerbs(Asking):
         Raises:
             NotFound: The schedule does not exist.
         """
-        return self._changed(name, "resume", {}, by, timeout)
+        return self._change_existing(name, "resume", {}, by, timeout)
 
-    def run_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Verb[str]:
+    def run_cron(self, name: str, *, by: str | None = None, timeout: float | None = None) -> Operation[str]:
         """Submit a schedule's task immediately, even if a previous run has not finished.
 
         Args:
@@ -332,68 +345,68 @@ class CronVerbs(Asking):
         yield from self._set_cron(name, "run", {}, by, timeout, id)
         return to_text(id)
 
-    def _changed(
+    def _change_existing(
         self, name: str, change: str, asked: dict[str, Any], by: str | None, timeout: float | None
-    ) -> Verb[CronInfo]:
+    ) -> Operation[CronInfo]:
         row = yield from self._set_cron(name, change, asked, by, timeout)
         if row is None:
-            raise _missing(name)  # it was removed at the same moment
-        return cron_info(row)
+            raise _not_found_error(name)  # it was removed at the same moment
+        return decode_cron_info(row)
 
     def _set_cron(
         self, name: str, change: str, asked: dict[str, Any], by: str | None, timeout: float | None, id: bytes = b""
-    ) -> Verb[dict[str, Any] | None]:
+    ) -> Operation[dict[str, Any] | None]:
         operation = id or self.new_id()
-        text("name", name)
-        arguments = {**asked, "by": text("by", by or self.who)}
-        reply = yield from self.ask(
+        check_text("name", name)
+        arguments = {**asked, "by": check_text("by", by or self.caller_name)}
+        reply = yield from self.request(
             lambda rid: m.SetCron(rid, operation, name, change, arguments), m.SetCronReply, timeout
         )
         return reply.cron
 
 
-def _missing(name: str) -> NotFound:
+def _not_found_error(name: str) -> NotFound:
     return NotFound(f"there is no schedule {name[: limits.NAME_CHARS_MAX]!r}. Run `tq cron list` to see the schedules.")
 
 
 # ---- to and from the wire ------------------------------------------------------------------------------
 
 
-def cron_specs(crons: Any) -> list[CronSpec]:
-    found = items("crons", crons, "a list of CronSpec")
+def validate_cron_specs(crons: Any) -> list[CronSpec]:
+    found = check_list("crons", crons, "a list of CronSpec")
     for one in found:
         if not isinstance(one, CronSpec):
             raise InvalidRequest.of("crons", one, "must be a CronSpec")
     return found
 
 
-def plan_of(spec: CronSpec) -> dict[str, Any]:
+def encode_schedule(spec: CronSpec) -> dict[str, Any]:
     """Convert a schedule, except its name, to the wire format. Raises ``InvalidRequest`` for an invalid field."""
     task = spec.task
     if not isinstance(task, TaskSpec):
         raise InvalidRequest.of("task", task, "must be a TaskSpec")
-    for field in NOT_IN_TASK:
-        if getattr(task, field) is not getattr(_PLAIN, field):
+    for field in SINGLE_RUN_OPTIONS:
+        if getattr(task, field) is not getattr(_DEFAULT_SPEC, field):
             raise InvalidRequest.of(
                 field, getattr(task, field), "cannot be set for a periodic task, because it applies to a single run"
             )
     raw = encode(task, NO_ID)
-    zone = str(spec.tz) if isinstance(spec.tz, datetime.tzinfo) else text("tz", spec.tz)
-    when = {field.wire: on_wire(field, getattr(spec, field.name)) for field in SCHEDULE}
-    cron.times(text("expression", spec.expression), zone, when["start_ms"], when["end_ms"])
+    zone = str(spec.tz) if isinstance(spec.tz, datetime.tzinfo) else check_text("tz", spec.tz)
+    when = {field.wire_name: encode_option(field, getattr(spec, field.name)) for field in SCHEDULE}
+    cron.get_timetable(check_text("expression", spec.expression), zone, when["start_ms"], when["end_ms"])
     return {"expression": spec.expression, "task": raw, "zone": zone, **when}
 
 
-def without_sense(spec: CronSpec, plan: Mapping[str, Any]) -> InvalidRequest | None:
+def find_schedule_problem(spec: CronSpec, plan: Mapping[str, Any]) -> InvalidRequest | None:
     """Return an error if a well-formed schedule would not behave as written.
 
     ``set_cron`` raises this error. Schedules in an app's code only cause a warning, because older versions accepted
     them.
     """
-    never = never_runs(spec.task)
+    never = find_blocking_option(spec.task)
     if never is not None:
         return InvalidRequest.of(never[0], getattr(spec.task, never[0]), never[1])
-    fault = cron.fault_of(spec.expression, plan["zone"], plan["start_ms"], plan["end_ms"])
+    fault = cron.describe_mistake(spec.expression, plan["zone"], plan["start_ms"], plan["end_ms"])
     if fault is not None:
         return InvalidRequest.of("expression", spec.expression, fault)
     if spec.misfire == "skip" and plan["grace_ms"] == 0:
@@ -402,20 +415,20 @@ def without_sense(spec: CronSpec, plan: Mapping[str, Any]) -> InvalidRequest | N
             spec.grace,
             'must be more than 0 when the misfire policy is "skip", or every run would count as missed',
         )
-    odd = without_effect(spec.task)
+    odd = find_ineffective_option(spec.task)
     return None if odd is None else InvalidRequest(f"{odd[0]} {odd[1]}", detail={"field": odd[0]})
 
 
-_PLAIN: Final = TaskSpec("")
-_TIMES: Final = ("created", "changed", "last", "start", "end")
-_KNOWN: Final = {field.name for field in attrs.fields(CronInfo)}
+_DEFAULT_SPEC: Final = TaskSpec("")
+_TIMESTAMP_STEMS: Final = ("created", "changed", "last", "start", "end")
+_CRON_FIELDS: Final = {field.name for field in attrs.fields(CronInfo)}
 
 
-def cron_info(row: Mapping[str, Any]) -> CronInfo:
+def decode_cron_info(row: Mapping[str, Any]) -> CronInfo:
     values = dict(row)
     values.pop("next_ms", None)
-    for name in _TIMES:
-        values[f"{name}_at"] = seconds(values.pop(f"{name}_ms", None))
+    for name in _TIMESTAMP_STEMS:
+        values[f"{name}_at"] = to_seconds(values.pop(f"{name}_ms", None))
     for name in ("grace", "jitter"):
         values[name] = values.pop(f"{name}_ms") / 1000
     values["tz"] = values.pop("zone")
@@ -424,5 +437,5 @@ def cron_info(row: Mapping[str, Any]) -> CronInfo:
     values["task"] = parse(values["task"])
     pause = values["paused"]
     values["paused"] = None if pause is None else QueuePause(pause["by"], pause["since_ms"] / 1000, pause["reason"])
-    more = {name: values.pop(name) for name in list(values) if name not in _KNOWN}
+    more = {name: values.pop(name) for name in list(values) if name not in _CRON_FIELDS}
     return CronInfo(**values, more=more)

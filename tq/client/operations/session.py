@@ -17,39 +17,46 @@ from typing import Any, Final
 
 from tq import limits
 from tq.client import decode
-from tq.client.effects import Ask, Verb, bind, expect
+from tq.client.effects import Operation, SendRequest, bind_request, expect_reply
 from tq.client.ids import to_bytes, to_text
-from tq.client.models import Beat, CancelRequest, Grant, Outcome, error_of, state_name
-from tq.client.operations.base import Asking
-from tq.client.operations.schedules import CronSpec, cron_specs, plan_of
+from tq.client.models import Beat, CancelRequest, Grant, Outcome, decode_error, state_name
+from tq.client.operations.base import BaseOperations
+from tq.client.operations.schedules import CronSpec, encode_schedule, validate_cron_specs
 from tq.client.specs import CONTENT_TYPE_DEFAULT
 from tq.client.validation import (
     as_bytes,
+    check_bool,
+    check_integer,
+    check_list,
+    check_number,
+    check_pairs,
+    check_texts,
     duration_ms,
-    flag,
-    for_people,
-    items,
-    number,
-    pairs,
-    texts,
+    sanitize_text,
     to_ms,
-    whole,
 )
 from tq.errors import InvalidRequest, StaleFence, TqError
 from tq.model.enums import CANCELLED, RELEASE, SNOOZE
 from tq.protocol import messages as m
 from tq.protocol import outcomes
-from tq.protocol.outcomes import CONTENT_TYPE, Item, check_checkpoint, fits_content_type, fitting, size_of
+from tq.protocol.outcomes import (
+    CONTENT_TYPE_RULE,
+    OutcomeItem,
+    check_checkpoint,
+    count_fitting,
+    estimate_size,
+    is_valid_content_type,
+)
 
-TASKS: Final = "a list of tasks returned by `claim()`, or of (id, fence) tuples"
+TASKS_FORMAT: Final = "a list of tasks returned by `claim()`, or of (id, fence) tuples"
 
-Held = Grant | tuple[Any, int]
+HeldTask = Grant | tuple[Any, int]
 """A task to report on: its grant, or (id, fence)."""
-Said = Outcome | StaleFence
+ReportResult = Outcome | StaleFence
 """What became of one outcome: "applied", "already", or the refusal, not raised."""
 
 
-class Shown:
+class CallbackGuard:
     """A context manager that prints an exception from a user's callback with ``sys.excepthook`` and suppresses it."""
 
     def __enter__(self) -> None:
@@ -64,14 +71,14 @@ class Shown:
         return True
 
 
-class SessionVerbs:
+class SessionOperations:
     """The methods that ``Session`` and ``AsyncSession`` expose. After ``SessionLost``, a new session is needed."""
 
-    told: m.RegisterReply  # once it is open
+    registration: m.RegisterReply  # once it is open
 
     def __init__(
         self,
-        asking: Asking,
+        asking: BaseOperations,
         types: Sequence[str],
         queues: Sequence[str],
         name: str,
@@ -83,33 +90,33 @@ class SessionVerbs:
         self.queues = list(queues)
         self.seq = 0  # of the last claim that was answered
         self.held: dict[tuple[bytes, int], None] = {}  # (id, fence); changes by single operations, so needs no lock
-        self._asking = asking
+        self._operations = asking
         self._on_cancel = on_cancel
         self._is_closed = False
-        self._checkpoints = 0  # number of the last one
+        self._last_checkpoint_number = 0  # number of the last one
 
     # ---- life --------------------------------------------------------------------------------------
 
-    def open(self, info: dict[str, Any], timeout: float | None) -> Verb[None]:
+    def open(self, info: dict[str, Any], timeout: float | None) -> Operation[None]:
         try:
             if self._on_cancel is not None:
-                self._asking.core.on_cancel[self.id] = self._cancelled
-            self.told = yield from self._asking.ask(
+                self._operations.core.on_cancel[self.id] = self._on_cancel_pushed
+            self.registration = yield from self._operations.request(
                 lambda rid: m.RegisterWorker(rid, self.id, self.name, self.types, self.queues, info),
                 m.RegisterReply,
                 timeout,
             )
         except BaseException:
-            self._asking.core.on_cancel.pop(self.id, None)
+            self._operations.core.on_cancel.pop(self.id, None)
             raise
 
-    def _cancelled(self, rows: list[list[Any]]) -> None:
+    def _on_cancel_pushed(self, rows: list[list[Any]]) -> None:
         """Pass cancellation requests that the broker pushed to the ``on_cancel`` callback."""
         assert self._on_cancel is not None
-        with Shown():
+        with CallbackGuard():
             self._on_cancel([CancelRequest.of(row) for row in rows])
 
-    def close(self, *, timeout: float | None = None) -> Verb[None]:
+    def close(self, *, timeout: float | None = None) -> Operation[None]:
         """Close the session and return its tasks to their queues immediately, without counting an attempt.
 
         Calling this again has no effect.
@@ -119,18 +126,18 @@ class SessionVerbs:
         """
         if self._is_closed:
             return
-        yield from self._asking.ask(lambda rid: m.DeregisterWorker(rid, self.id), m.DeregisterReply, timeout)
+        yield from self._operations.request(lambda rid: m.DeregisterWorker(rid, self.id), m.DeregisterReply, timeout)
         self._is_closed = True
-        self._asking.core.on_cancel.pop(self.id, None)
+        self._operations.core.on_cancel.pop(self.id, None)
         self.held.clear()
 
     def heartbeat(
         self,
-        tasks: Iterable[Held] | None = None,
+        tasks: Iterable[HeldTask] | None = None,
         *,
         stats: dict[str, Any] | None = None,
         timeout: float | None = None,
-    ) -> Verb[Beat]:
+    ) -> Operation[Beat]:
         """Keep the session alive and renew its leases. Call this every ``heartbeat_every`` seconds.
 
         Args:
@@ -145,9 +152,13 @@ class SessionVerbs:
         Raises:
             SessionLost: The session has ended. Open a new one.
         """
-        named = list(self.held) if tasks is None else [id_and_fence(task) for task in items("tasks", tasks, TASKS)]
+        named = (
+            list(self.held)
+            if tasks is None
+            else [id_and_fence(task) for task in check_list("tasks", tasks, TASKS_FORMAT)]
+        )
         rows = [[key, fence] for key, fence in named]
-        reply = yield from self._asking.ask(
+        reply = yield from self._operations.request(
             lambda rid: m.Heartbeat(rid, self.id, rows, stats or {}), m.HeartbeatReply, timeout
         )
         for key, fence in reply.lost:
@@ -168,7 +179,7 @@ class SessionVerbs:
         queues: Sequence[str] = (),
         seq: int | None = None,
         timeout: float | None = None,
-    ) -> Verb[list[Grant]]:
+    ) -> Operation[list[Grant]]:
         """Lease tasks to run. A session must have only one claim in progress at a time.
 
         Args:
@@ -186,13 +197,13 @@ class SessionVerbs:
         Raises:
             SessionLost: The session has ended. Open a new one.
         """
-        asking = self._asking
+        asking = self._operations
         left_ms = max(0, to_ms("wait", wait))
         end_ms = asking.clock.monotonic_ms() + left_ms
-        named = texts("queues", queues)
-        max_n = whole("max_n", max_n, 1, limits.CLAIM_TASKS_MAX)
+        named = check_texts("queues", queues)
+        max_n = check_integer("max_n", max_n, 1, limits.CLAIM_TASKS_MAX)
         if seq is not None:
-            seq = whole("seq", seq)
+            seq = check_integer("seq", seq)
         while True:
             wait_ms = min(left_ms, limits.CLAIM_WAIT_MS_MAX)
             number = self.seq + 1 if seq is None else seq
@@ -200,7 +211,7 @@ class SessionVerbs:
             def make(rid: int, wait_ms: int = wait_ms, number: int = number) -> m.Message:
                 return m.ClaimTask(rid, self.id, number, named, max_n, wait_ms)
 
-            reply = expect((yield Ask(make, asking.deadline_ms(timeout) + wait_ms)), m.ClaimReply)
+            reply = expect_reply((yield SendRequest(make, asking.deadline_ms(timeout) + wait_ms)), m.ClaimReply)
             self.seq = max(self.seq, number)
             grants = [decode.grant(row) for row in reply.grants]
             left_ms = end_ms - asking.clock.monotonic_ms()
@@ -210,7 +221,9 @@ class SessionVerbs:
 
     # ---- while it runs -----------------------------------------------------------------------------
 
-    def declare_crons(self, crons: Sequence[CronSpec], *, timeout: float | None = None) -> Verb[list[TqError | None]]:
+    def declare_crons(
+        self, crons: Sequence[CronSpec], *, timeout: float | None = None
+    ) -> Operation[list[TqError | None]]:
         """Declare the schedules that this worker's code defines.
 
         Args:
@@ -220,21 +233,21 @@ class SessionVerbs:
         Returns:
             One entry per schedule, in order: None if it was accepted, or the error if it was rejected.
         """
-        said = [[spec.name, plan_of(spec)] for spec in cron_specs(crons)]
-        reply = yield from self._asking.ask(
+        said = [[spec.name, encode_schedule(spec)] for spec in validate_cron_specs(crons)]
+        reply = yield from self._operations.request(
             lambda rid: m.DeclareCrons(rid, self.id, said), m.DeclareCronsReply, timeout
         )
-        return [error_of(item) for item in reply.items]
+        return [decode_error(item) for item in reply.items]
 
     def progress(
         self,
-        task: Held,
+        task: HeldTask,
         done: float,
         total: float | None = None,
         note: str | None = None,
         *,
         timeout: float | None = None,
-    ) -> Verb[None]:
+    ) -> Operation[None]:
         """Report a running task's progress, which appears in ``TaskInfo.progress``.
 
         The leader keeps only the latest report, in memory. It is lost when the attempt ends or the leader changes.
@@ -248,13 +261,13 @@ class SessionVerbs:
         """
         item = [
             *id_and_fence(task),
-            number("done", done, limits.PROGRESS_NUMBER_MAX),
-            None if total is None else number("total", total, limits.PROGRESS_NUMBER_MAX),
-            None if note is None else for_people("note", note)[: limits.PROGRESS_NOTE_CHARS_MAX],
+            check_number("done", done, limits.PROGRESS_NUMBER_MAX),
+            None if total is None else check_number("total", total, limits.PROGRESS_NUMBER_MAX),
+            None if note is None else sanitize_text("note", note)[: limits.PROGRESS_NOTE_CHARS_MAX],
         ]
-        yield from self._asking.ask(lambda rid: m.Progress(rid, self.id, [item]), m.ProgressReply, timeout)
+        yield from self._operations.request(lambda rid: m.Progress(rid, self.id, [item]), m.ProgressReply, timeout)
 
-    def checkpoint(self, task: Held, data: bytes | None, *, timeout: float | None = None) -> Verb[Outcome]:
+    def checkpoint(self, task: HeldTask, data: bytes | None, *, timeout: float | None = None) -> Operation[Outcome]:
         """Durably save data for the task's next attempt, which receives it in ``Grant.checkpoint``.
 
         Do not save several checkpoints for one task concurrently.
@@ -277,8 +290,8 @@ class SessionVerbs:
         return said
 
     def checkpoint_many(
-        self, checkpoints: Iterable[tuple[Held, bytes | None]], *, timeout: float | None = None
-    ) -> Verb[list[Said]]:
+        self, checkpoints: Iterable[tuple[HeldTask, bytes | None]], *, timeout: float | None = None
+    ) -> Operation[list[ReportResult]]:
         """Save checkpoints for several tasks in one request. See ``checkpoint``.
 
         Args:
@@ -291,29 +304,32 @@ class SessionVerbs:
             returned instead of raised.
         """
         # Rises over the sessions of a worker, too, as far as its clock does.
-        self._checkpoints = max(self._checkpoints + 1, self._asking.clock.wall_ms())
-        items: list[Item] = []
-        for task, data in pairs("checkpoints", checkpoints, "a list of (task, data)"):
+        self._last_checkpoint_number = max(self._last_checkpoint_number + 1, self._operations.clock.wall_ms())
+        items: list[OutcomeItem] = []
+        for task, data in check_pairs("checkpoints", checkpoints, "a list of (task, data)"):
             raw = None if data is None else as_bytes("data", data)
             check_checkpoint(raw or b"")
-            items.append([*id_and_fence(task), self._checkpoints, raw])
+            items.append([*id_and_fence(task), self._last_checkpoint_number, raw])
         if not items:
             return []
-        reply = yield from self._asking.ask(lambda rid: m.Checkpoint(rid, self.id, items), m.CheckpointReply, timeout)
+        reply = yield from self._operations.request(
+            lambda rid: m.Checkpoint(rid, self.id, items), m.CheckpointReply, timeout
+        )
         return [
-            "applied" if answer == 0 else _said(item, answer) for item, answer in zip(items, reply.items, strict=True)
+            "applied" if answer == 0 else _decode_report_result(item, answer)
+            for item, answer in zip(items, reply.items, strict=True)
         ]
 
     # ---- outcomes ----------------------------------------------------------------------------------
 
     def complete(
         self,
-        task: Held,
+        task: HeldTask,
         result: bytes = b"",
         *,
         content_type: str = CONTENT_TYPE_DEFAULT,
         timeout: float | None = None,
-    ) -> Verb[Outcome]:
+    ) -> Operation[Outcome]:
         """Report that a task succeeded, and store its result.
 
         Args:
@@ -334,13 +350,13 @@ class SessionVerbs:
 
     def fail(
         self,
-        task: Held,
+        task: HeldTask,
         error: str | BaseException,
         *,
         permanent: bool = False,
         retry_after: float | None = None,
         timeout: float | None = None,
-    ) -> Verb[Outcome]:
+    ) -> Operation[Outcome]:
         """Report that an attempt failed. The task is retried if it has attempts left, and otherwise becomes dead.
 
         Args:
@@ -358,7 +374,7 @@ class SessionVerbs:
         """
         return self._report_one(failed(task, error, permanent, retry_after), timeout)
 
-    def release(self, task: Held, *, timeout: float | None = None) -> Verb[Outcome]:
+    def release(self, task: HeldTask, *, timeout: float | None = None) -> Operation[Outcome]:
         """Return a task to its queue as pending, without counting the attempt.
 
         Args:
@@ -373,7 +389,7 @@ class SessionVerbs:
         """
         return self._report_one(released(task), timeout)
 
-    def snooze(self, task: Held, seconds: float, *, timeout: float | None = None) -> Verb[Outcome]:
+    def snooze(self, task: HeldTask, seconds: float, *, timeout: float | None = None) -> Operation[Outcome]:
         """Postpone a task without counting the attempt.
 
         Args:
@@ -389,7 +405,7 @@ class SessionVerbs:
         """
         return self._report_one(snoozed(task, seconds), timeout)
 
-    def cancelled(self, task: Held, *, timeout: float | None = None) -> Verb[Outcome]:
+    def cancelled(self, task: HeldTask, *, timeout: float | None = None) -> Operation[Outcome]:
         """Report that a task's handler stopped in response to a cancellation request.
 
         If no cancellation was requested, this has the same effect as ``release``.
@@ -408,11 +424,11 @@ class SessionVerbs:
 
     def complete_many(
         self,
-        results: Iterable[tuple[Held, bytes]],
+        results: Iterable[tuple[HeldTask, bytes]],
         *,
         content_type: str = CONTENT_TYPE_DEFAULT,
         timeout: float | None = None,
-    ) -> Verb[list[Said]]:
+    ) -> Operation[list[ReportResult]]:
         """Report that several tasks succeeded. See ``complete``.
 
         Args:
@@ -428,19 +444,19 @@ class SessionVerbs:
         return self.report_many(
             [
                 completed(task, result, content_type)
-                for task, result in pairs("results", results, "a list of (task, result)")
+                for task, result in check_pairs("results", results, "a list of (task, result)")
             ],
             timeout=timeout,
         )
 
     def fail_many(
         self,
-        errors: Iterable[tuple[Held, str | BaseException]],
+        errors: Iterable[tuple[HeldTask, str | BaseException]],
         *,
         permanent: bool = False,
         retry_after: float | None = None,
         timeout: float | None = None,
-    ) -> Verb[list[Said]]:
+    ) -> Operation[list[ReportResult]]:
         """Report that several attempts failed. See ``fail``.
 
         Args:
@@ -457,12 +473,12 @@ class SessionVerbs:
         return self.report_many(
             [
                 failed(task, error, permanent, retry_after)
-                for task, error in pairs("errors", errors, "a list of (task, error)")
+                for task, error in check_pairs("errors", errors, "a list of (task, error)")
             ],
             timeout=timeout,
         )
 
-    def release_many(self, tasks: Iterable[Held], *, timeout: float | None = None) -> Verb[list[Said]]:
+    def release_many(self, tasks: Iterable[HeldTask], *, timeout: float | None = None) -> Operation[list[ReportResult]]:
         """Return several tasks to their queues, without counting the attempts.
 
         Args:
@@ -474,9 +490,11 @@ class SessionVerbs:
             was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
             returned instead of raised.
         """
-        return self.report_many([released(task) for task in items("tasks", tasks, TASKS)], timeout=timeout)
+        return self.report_many([released(task) for task in check_list("tasks", tasks, TASKS_FORMAT)], timeout=timeout)
 
-    def snooze_many(self, tasks: Iterable[tuple[Held, float]], *, timeout: float | None = None) -> Verb[list[Said]]:
+    def snooze_many(
+        self, tasks: Iterable[tuple[HeldTask, float]], *, timeout: float | None = None
+    ) -> Operation[list[ReportResult]]:
         """Postpone several tasks without counting the attempts.
 
         Args:
@@ -489,11 +507,13 @@ class SessionVerbs:
             returned instead of raised.
         """
         return self.report_many(
-            [snoozed(task, seconds) for task, seconds in pairs("tasks", tasks, "a list of (task, seconds)")],
+            [snoozed(task, seconds) for task, seconds in check_pairs("tasks", tasks, "a list of (task, seconds)")],
             timeout=timeout,
         )
 
-    def cancelled_many(self, tasks: Iterable[Held], *, timeout: float | None = None) -> Verb[list[Said]]:
+    def cancelled_many(
+        self, tasks: Iterable[HeldTask], *, timeout: float | None = None
+    ) -> Operation[list[ReportResult]]:
         """Report that several handlers stopped in response to cancellation requests. See ``cancelled``.
 
         Args:
@@ -505,9 +525,11 @@ class SessionVerbs:
             was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
             returned instead of raised.
         """
-        return self.report_many([cancelled(task) for task in items("tasks", tasks, TASKS)], timeout=timeout)
+        return self.report_many([cancelled(task) for task in check_list("tasks", tasks, TASKS_FORMAT)], timeout=timeout)
 
-    def report_many(self, items: Sequence[Item], *, timeout: float | None = None) -> Verb[list[Said]]:
+    def report_many(
+        self, items: Sequence[OutcomeItem], *, timeout: float | None = None
+    ) -> Operation[list[ReportResult]]:
         """Report outcomes of different kinds together, in as many requests as the broker's limits require.
 
         Args:
@@ -520,22 +542,22 @@ class SessionVerbs:
             was reported before. If the session no longer holds the task, the entry is a ``StaleFence`` error, which is
             returned instead of raised.
         """
-        said: list[Said] = []
+        said: list[ReportResult] = []
         at = 0
         while at < len(items):
             part = list(items[at : at + limits.BATCH_TASKS_MAX])
-            part = part[: fitting(map(size_of, part))]
+            part = part[: count_fitting(map(estimate_size, part))]
             at += len(part)
-            reply = yield from self._asking.ask(
-                bind(part, lambda rid, items: m.TaskResult(rid, self.id, items)), m.ResultReply, timeout
+            reply = yield from self._operations.request(
+                bind_request(part, lambda rid, items: m.TaskResult(rid, self.id, items)), m.ResultReply, timeout
             )
             for item, answer in zip(part, reply.items, strict=True):
-                said.append("applied" if answer == 0 else _said(item, answer))
+                said.append("applied" if answer == 0 else _decode_report_result(item, answer))
             for item in part:
                 self.held.pop((item[0], item[1]), None)
         return said
 
-    def _report_one(self, item: Item, timeout: float | None) -> Verb[Outcome]:
+    def _report_one(self, item: OutcomeItem, timeout: float | None) -> Operation[Outcome]:
         said = (yield from self.report_many([item], timeout=timeout))[0]
         if isinstance(said, StaleFence):
             raise said
@@ -545,55 +567,57 @@ class SessionVerbs:
 # ---- items -----------------------------------------------------------------------------------------
 
 
-def completed(task: Held, result: Any, content_type: str) -> Item:
-    return [*id_and_fence(task), *result_of(result, content_type)]
+def completed(task: HeldTask, result: Any, content_type: str) -> OutcomeItem:
+    return [*id_and_fence(task), *encode_result(result, content_type)]
 
 
-def result_of(result: Any, content_type: str) -> outcomes.Said:
+def encode_result(result: Any, content_type: str) -> outcomes.AttemptOutcome:
     """Build a completion outcome. Raises ``InvalidRequest`` or ``PayloadTooLarge`` if the result cannot be stored."""
     body = result if result.__class__ is bytes else as_bytes("result", result)
-    if not fits_content_type(content_type):
-        raise InvalidRequest.of("content_type", content_type, CONTENT_TYPE)
-    return outcomes.completed(str(content_type), body)
+    if not is_valid_content_type(content_type):
+        raise InvalidRequest.of("content_type", content_type, CONTENT_TYPE_RULE)
+    return outcomes.build_completion(str(content_type), body)
 
 
-def failed(task: Held, error: str | BaseException, permanent: bool, retry_after: float | None) -> Item:
+def failed(task: HeldTask, error: str | BaseException, permanent: bool, retry_after: float | None) -> OutcomeItem:
     after_ms = None if retry_after is None else duration_ms("retry_after", retry_after)
     return [
         *id_and_fence(task),
-        *outcomes.failed(*told_of(error), permanent=flag("permanent", permanent), retry_after_ms=after_ms),
+        *outcomes.build_failure(
+            *describe_error(error), permanent=check_bool("permanent", permanent), retry_after_ms=after_ms
+        ),
     ]
 
 
-def told_of(error: str | BaseException) -> tuple[str, str, str]:
+def describe_error(error: str | BaseException) -> tuple[str, str, str]:
     """Return the type, message and traceback of an error."""
     if not isinstance(error, BaseException):
-        return "", for_people("error", error), ""
+        return "", sanitize_text("error", error), ""
     shown = traceback.TracebackException.from_exception(error)  # also of one whose own __str__ fails
     return type(error).__name__, str(shown), "".join(shown.format())
 
 
-def released(task: Held) -> Item:
+def released(task: HeldTask) -> OutcomeItem:
     return [*id_and_fence(task), RELEASE, None]
 
 
-def snoozed(task: Held, seconds: float) -> Item:
+def snoozed(task: HeldTask, seconds: float) -> OutcomeItem:
     return [*id_and_fence(task), SNOOZE, duration_ms("seconds", seconds)]
 
 
-def cancelled(task: Held) -> Item:
+def cancelled(task: HeldTask) -> OutcomeItem:
     return [*id_and_fence(task), CANCELLED, None]
 
 
-def id_and_fence(task: Held) -> tuple[bytes, int]:
+def id_and_fence(task: HeldTask) -> tuple[bytes, int]:
     if isinstance(task, Grant):
         return task.spec.id, task.fence
     if isinstance(task, tuple) and len(task) == 2:
-        return to_bytes("task", task[0]), whole("fence", task[1])
+        return to_bytes("task", task[0]), check_integer("fence", task[1])
     raise InvalidRequest.of("task", task, "must be a task returned by `claim()`, or an (id, fence) tuple")
 
 
-def _said(item: Item, answer: Any) -> Said:
+def _decode_report_result(item: OutcomeItem, answer: Any) -> ReportResult:
     if answer == 1:
         return "already"
     state = state_name(answer[1])

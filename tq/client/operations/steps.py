@@ -7,13 +7,13 @@ from typing import Literal
 
 import attrs
 
-from tq.client.effects import Verb
+from tq.client.effects import Operation
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import Submitted, state_name
-from tq.client.operations.base import Asking
-from tq.client.validation import as_bytes, text
+from tq.client.operations.base import BaseOperations
+from tq.client.validation import as_bytes, check_text
 from tq.errors import InvalidRequest, NotFound
-from tq.model.step_record import Kind, Step, done_before, read
+from tq.model.step_record import Kind, StepRecord, decode, rows_finished_before
 from tq.protocol import messages as m
 
 ListOf = list
@@ -76,10 +76,10 @@ class StepPage:
     index: int = 0
 
 
-class StepVerbs(Asking):
+class StepOperations(BaseOperations):
     def steps(
         self, id: TaskId, *, cursor: bytes | None = None, min_index: int = 0, timeout: float | None = None
-    ) -> Verb[StepPage]:
+    ) -> Operation[StepPage]:
         """Return one page (about 1 MiB) of a durable task's step history.
 
         Args:
@@ -96,11 +96,11 @@ class StepVerbs(Asking):
         place = b"" if cursor is None else as_bytes("cursor", cursor)
         if len(place) > CURSOR_BYTES_MAX:
             raise InvalidRequest.of("cursor", cursor, "must be the `cursor` of the previous page")
-        reply = yield from self._rows(raw, place, min_index, timeout)
-        steps = [step for time_ms, row in reply.rows or () if (step := info_of(time_ms, row)) is not None]
-        return StepPage(joined(steps), reply.cursor, reply.index)
+        reply = yield from self._fetch_rows(raw, place, min_index, timeout)
+        steps = [step for time_ms, row in reply.rows or () if (step := decode_step_info(time_ms, row)) is not None]
+        return StepPage(merge_by_key(steps), reply.cursor, reply.index)
 
-    def run_again(self, id: TaskId, step: str | None = None, *, timeout: float | None = None) -> Verb[Submitted]:
+    def run_again(self, id: TaskId, step: str | None = None, *, timeout: float | None = None) -> Operation[Submitted]:
         """Rerun a finished task as a new task, either from the beginning or from a given step.
 
         The new task reuses the stored results of the steps before ``step``. It also takes over their compensations:
@@ -121,47 +121,47 @@ class StepVerbs(Asking):
             InvalidRequest: The task has no such step.
         """
         raw = to_bytes("id", id)
-        rows = [] if step is None else (yield from self._before(raw, step, timeout))
+        rows = [] if step is None else (yield from self._inherited_row_numbers(raw, step, timeout))
         new = self.new_id()
-        reply = yield from self.ask(lambda rid: m.RunAgain(rid, new, raw, rows), m.RunAgainReply, timeout)
+        reply = yield from self.request(lambda rid: m.RunAgain(rid, new, raw, rows), m.RunAgainReply, timeout)
         return Submitted(new, state=state_name(reply.state))
 
-    def _before(self, id: bytes, step: str, timeout: float | None) -> Verb[ListOf[int]]:
+    def _inherited_row_numbers(self, id: bytes, step: str, timeout: float | None) -> Operation[ListOf[int]]:
         """Return the numbers of the history rows that the new task inherits."""
         try:
-            key = bytes.fromhex(text("step", step))
+            key = bytes.fromhex(check_text("step", step))
         except ValueError:
             key = b""
-        steps: ListOf[Step] = []
+        steps: ListOf[StepRecord] = []
         cursor: bytes | None = b""
         while key and cursor is not None:
-            reply = yield from self._rows(id, cursor, 0, timeout)
-            steps += [_mark(row) for _time_ms, row in reply.rows or ()]
-            found = done_before(steps, key)
+            reply = yield from self._fetch_rows(id, cursor, 0, timeout)
+            steps += [_decode_without_result(row) for _time_ms, row in reply.rows or ()]
+            found = rows_finished_before(steps, key)
             if found is not None:
                 return found
             cursor = reply.cursor
         raise InvalidRequest.of("step", step, f"must be the key of a step of task {to_text(id)}")
 
-    def _rows(self, id: bytes, cursor: bytes, min_index: int, timeout: float | None) -> Verb[m.StepsReply]:
+    def _fetch_rows(self, id: bytes, cursor: bytes, min_index: int, timeout: float | None) -> Operation[m.StepsReply]:
         """Fetch one page of raw history rows. Raises ``NotFound`` if the task does not exist."""
-        reply = yield from self.ask(
-            lambda rid: m.GetSteps(rid, id, cursor, self.seen(min_index)), m.StepsReply, timeout
+        reply = yield from self.request(
+            lambda rid: m.GetSteps(rid, id, cursor, self.read_index(min_index)), m.StepsReply, timeout
         )
         if reply.rows is None:
             raise NotFound(f"there is no task {to_text(id)}")
         return reply
 
 
-def _mark(row: bytes) -> Step:
+def _decode_without_result(row: bytes) -> StepRecord:
     """Decode a history row and drop its result, which can be large."""
     try:
-        return attrs.evolve(read(row), result=None)
+        return attrs.evolve(decode(row), result=None)
     except ValueError:  # of a later version
-        return Step(Kind.PASSED, b"", "")
+        return StepRecord(Kind.PASSED, b"", "")
 
 
-def joined(steps: Iterable[StepInfo]) -> ListOf[StepInfo]:
+def merge_by_key(steps: Iterable[StepInfo]) -> ListOf[StepInfo]:
     """Merge the entries that share a key, such as a step that starts on one page and finishes on the next."""
     found: dict[str, StepInfo] = {}
     for step in steps:
@@ -178,10 +178,10 @@ def joined(steps: Iterable[StepInfo]) -> ListOf[StepInfo]:
     return list(found.values())
 
 
-def info_of(time_ms: int, row: bytes) -> StepInfo | None:
+def decode_step_info(time_ms: int, row: bytes) -> StepInfo | None:
     """Decode a history row that was logged at ``time_ms``. Returns None for internal rows and unknown formats."""
     try:
-        step = read(row)
+        step = decode(row)
     except ValueError:
         return None
     at, key = time_ms / 1000, step.key.hex()

@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Final
 
 import attrs
 
-from tq.client.effects import Verb
+from tq.client.effects import Operation
 from tq.client.ids import TaskId, to_bytes
 from tq.errors import InvalidRequest, WaitTimeout
 
 if TYPE_CHECKING:
-    from tq.client.operations.tasks import Verbs
+    from tq.client.operations.tasks import Operations
 
-HEAR_S: Final = 2.0  # then it looks whether the task has ended without a word
-REPORT_S: Final = 1.0  # from the end of a run to that of its task
+POLL_WAIT_S: Final = 2.0  # then it looks whether the task has ended without a word
+FINISH_WAIT_S: Final = 1.0  # from the end of a run to that of its task
 END: Final = b""  # else a word is the content type of a part, a line feed, and its bytes
 
 
@@ -65,16 +65,16 @@ class StreamPage:
     ear: Ear = attrs.field(repr=False)
 
 
-def to_word(part: Part) -> bytes:
+def encode_part(part: Part) -> bytes:
     return part.content_type.encode() + b"\n" + part.data
 
 
-def from_word(word: bytes) -> Part:
+def decode_part(word: bytes) -> Part:
     content_type, _, data = word.partition(b"\n")
     return Part(data, content_type.decode(errors="replace"))
 
 
-def next_page(verbs: Verbs, id: TaskId, after: StreamPage | None, timeout: float | None) -> Verb[StreamPage]:
+def next_page(verbs: Operations, id: TaskId, after: StreamPage | None, timeout: float | None) -> Operation[StreamPage]:
     """Implement ``Verbs.streamed``."""
     raw, end = to_bytes("id", id), None
     if after is None:
@@ -91,11 +91,11 @@ def next_page(verbs: Verbs, id: TaskId, after: StreamPage | None, timeout: float
             end = (yield from verbs.wait(raw, ear.ends_within)).state
         except WaitTimeout:
             pass  # it runs again, or later
-    wait = HEAR_S if after is not None and end is None else 0
+    wait = POLL_WAIT_S if after is not None and end is None else 0
     heard = yield from verbs.hear(ear.id, [ear.topic], ear.last, wait, timeout=timeout)
     if end is not None:
         yield from verbs.hear(ear.id, [], heard.last, timeout=timeout)
     words = [word for _queue, _id, word in heard.words]
-    ends_within = 0 if not words else REPORT_S if words[-1] == END else None
+    ends_within = 0 if not words else FINISH_WAIT_S if words[-1] == END else None
     ear = attrs.evolve(ear, last=heard.last, ends_within=ends_within)
-    return StreamPage([from_word(word) for word in words if word != END], end, ear)
+    return StreamPage([decode_part(word) for word in words if word != END], end, ear)

@@ -8,36 +8,36 @@ from typing import Any, Unpack
 
 from tq import limits
 from tq.client.core import Call, ClientCore
-from tq.client.effects import Ask, Await, Begin, Verb, bind, expect
+from tq.client.effects import AwaitReply, Operation, SendRequest, StartRequest, bind_request, expect_reply
 from tq.client.ids import to_bytes
-from tq.client.middleware import Chain
+from tq.client.middleware import MiddlewareChain
 from tq.client.models import Submitted
 from tq.client.name_hints import SUBMIT_HINTS, check_names
-from tq.client.operations.base import Asking
+from tq.client.operations.base import BaseOperations
 from tq.client.specs import TaskFields, TaskSpec, encode
-from tq.client.validation import items
+from tq.client.validation import check_list
 from tq.errors import BatchRefused, BrokerUnavailable, InvalidRequest, NotDone, PayloadTooLarge, ProtocolError, TqError
 from tq.protocol import messages as m
 from tq.protocol.addresses import Address
 from tq.system import Clock, Random
 
-BATCHES_BEGUN_MAX = 4  # of one submit_many, not yet answered
-REFUSALS = frozenset({"conflict", "queue_full", "too_large", "invalid", "not_done"})
+BATCHES_IN_FLIGHT_MAX = 4  # of one submit_many, not yet answered
+REJECTED_OUTCOMES = frozenset({"conflict", "queue_full", "too_large", "invalid", "not_done"})
 
 
-class Submits(Asking):
+class SubmitOperations(BaseOperations):
     destination: tuple[Address, ...] = ()
     """The configured broker addresses, which outbox rows record. Empty if the client uses the built-in default."""
 
     def __init__(
-        self, core: ClientCore, clock: Clock, random: Random, timeout_ms: int, chain: Chain | None = None
+        self, core: ClientCore, clock: Clock, random: Random, timeout_ms: int, chain: MiddlewareChain | None = None
     ) -> None:
         super().__init__(core, clock, random, timeout_ms)
-        self._chain = chain if chain is not None and chain.sees_submits else None
+        self._chain = chain if chain is not None and chain.has_submit_hooks else None
 
     def submit(
         self, type: str, payload: bytes = b"", *, request_timeout: float | None = None, **fields: Unpack[TaskFields]
-    ) -> Verb[Submitted]:
+    ) -> Operation[Submitted]:
         """Submit one task and return once the cluster has stored it durably.
 
         This does not wait for the task to run. Pass the returned ``id`` to ``wait`` to get the result.
@@ -76,7 +76,7 @@ class Submits(Asking):
             raise
         return self.submit_spec(spec, timeout=request_timeout)
 
-    def submit_spec(self, spec: TaskSpec, *, timeout: float | None = None) -> Verb[Submitted]:
+    def submit_spec(self, spec: TaskSpec, *, timeout: float | None = None) -> Operation[Submitted]:
         """Submit one task described by a ``TaskSpec``. The result and exceptions are the same as for ``submit``.
 
         Args:
@@ -90,9 +90,9 @@ class Submits(Asking):
         key = self.ids.take(1)[0].to_bytes(16, "big") if spec.id is None else to_bytes("id", spec.id)
         raw = encode(spec, key)
         if len(raw) > limits.SPEC_BYTES_MAX:
-            raise _too_large(spec)
-        reply = yield Ask(lambda rid: m.SubmitTask(rid, [raw]), self.deadline_ms(timeout))
-        item = expect(reply, m.SubmitReply).items[0]
+            raise _too_large_error(spec)
+        reply = yield SendRequest(lambda rid: m.SubmitTask(rid, [raw]), self.deadline_ms(timeout))
+        item = expect_reply(reply, m.SubmitReply).items[0]
         result = Submitted(key) if item == 0 else Submitted.of(item, key)
         if chain is not None:
             chain.after(spec, result)
@@ -102,7 +102,7 @@ class Submits(Asking):
 
     def submit_many(
         self, specs: Iterable[TaskSpec], *, atomic: bool = False, timeout: float | None = None
-    ) -> Verb[list[Submitted]]:
+    ) -> Operation[list[Submitted]]:
         """Submit a batch of tasks.
 
         Unless ``atomic`` is set, a rejected task does not raise an exception, so check the ``error`` of each result.
@@ -132,7 +132,7 @@ class Submits(Asking):
             errors = [result.error for result in results if result.error is not None]
             ```
         """
-        tasks = items("specs", specs, "a list of TaskSpec")
+        tasks = check_list("specs", specs, "a list of TaskSpec")
         for task in tasks:
             check_spec("specs", task)
         if not tasks:
@@ -143,15 +143,15 @@ class Submits(Asking):
         if atomic:
             done = yield from self._submit_atomic(ids, raws, refused, timeout)
         elif not refused and len(raws) <= limits.BATCH_TASKS_MAX and sum(map(len, raws)) <= limits.BATCH_BYTES_MAX:
-            reply = yield Ask(lambda rid: m.SubmitTask(rid, raws), self.deadline_ms(timeout))
-            done = submitted(reply, ids)
+            reply = yield SendRequest(lambda rid: m.SubmitTask(rid, raws), self.deadline_ms(timeout))
+            done = decode_submit_reply(reply, ids)
         else:
             done = yield from self._submit_batches(ids, raws, refused, timeout)
         if self._chain is not None:
             for task, item in zip(tasks, done, strict=True):
                 self._chain.after(task, item)
         if atomic:
-            raise_refused(done)
+            raise_if_rejected(done)
         return done
 
     def _encode_all(self, tasks: list[TaskSpec]) -> tuple[list[bytes], list[bytes], dict[int, Submitted]]:
@@ -167,7 +167,7 @@ class Submits(Asking):
                     key = to_bytes("id", task.id)
                 raw = encode(task, key)
                 if len(raw) > limits.SPEC_BYTES_MAX:
-                    raise _too_large(task)
+                    raise _too_large_error(task)
             except InvalidRequest as error:
                 raw = b""
                 refused[len(ids)] = Submitted(key, "invalid", None, error)
@@ -180,7 +180,7 @@ class Submits(Asking):
 
     def _submit_atomic(
         self, ids: list[bytes], raws: list[bytes], wrong: dict[int, Submitted], timeout: float | None
-    ) -> Verb[list[Submitted]]:
+    ) -> Operation[list[Submitted]]:
         if len(ids) > limits.BATCH_TASKS_MAX:
             raise InvalidRequest.of(
                 "specs", len(ids), f"an atomic batch can hold at most {limits.BATCH_TASKS_MAX} tasks"
@@ -193,31 +193,31 @@ class Submits(Asking):
             )
         if wrong:
             return [wrong.get(position) or not_done(key) for position, key in enumerate(ids)]
-        reply = yield Ask(lambda rid: m.SubmitTask(rid, raws, True), self.deadline_ms(timeout))
-        return submitted(reply, ids)
+        reply = yield SendRequest(lambda rid: m.SubmitTask(rid, raws, True), self.deadline_ms(timeout))
+        return decode_submit_reply(reply, ids)
 
     def _submit_batches(
         self, ids: list[bytes], raws: list[bytes], refused: dict[int, Submitted], timeout: float | None
-    ) -> Verb[list[Submitted]]:
+    ) -> Operation[list[Submitted]]:
         """Send the tasks in several pipelined requests that each fit the broker's limits."""
         results: dict[int, Submitted] = dict(refused)
         begun: deque[tuple[Call, list[int]]] = deque()
-        for positions in _batches(raws):
+        for positions in _split_batches(raws):
             batch = [raws[position] for position in positions]
-            call = yield Begin(bind(batch, m.SubmitTask), self.deadline_ms(timeout))
+            call = yield StartRequest(bind_request(batch, m.SubmitTask), self.deadline_ms(timeout))
             begun.append((call, positions))
-            if len(begun) == BATCHES_BEGUN_MAX:
-                yield from self._answered(*begun.popleft(), ids, results)
+            if len(begun) == BATCHES_IN_FLIGHT_MAX:
+                yield from self._collect_batch(*begun.popleft(), ids, results)
         for call, positions in begun:
-            yield from self._answered(call, positions, ids, results)
+            yield from self._collect_batch(call, positions, ids, results)
         return [results[position] for position in range(len(ids))]
 
-    def _answered(
+    def _collect_batch(
         self, call: Call, positions: list[int], ids: list[bytes], results: dict[int, Submitted]
-    ) -> Verb[None]:
+    ) -> Operation[None]:
         named = [ids[position] for position in positions]
         try:
-            items = submitted((yield Await(call)), named)
+            items = decode_submit_reply((yield AwaitReply(call)), named)
         except TqError as error:
             # Other batches were taken, so each item tells its own fate: the caller needs the ids.
             outcome = "unknown" if isinstance(error, BrokerUnavailable) else "not_done"
@@ -225,8 +225,8 @@ class Submits(Asking):
         results.update(zip(positions, items, strict=True))
 
 
-def submitted(reply: Any, ids: list[bytes]) -> list[Submitted]:
-    items = expect(reply, m.SubmitReply).items
+def decode_submit_reply(reply: Any, ids: list[bytes]) -> list[Submitted]:
+    items = expect_reply(reply, m.SubmitReply).items
     if len(items) != len(ids):
         raise ProtocolError(f"the broker's response has {len(items)} outcomes for {len(ids)} submitted tasks")
     if not any(items):  # all are new and pending: the common case
@@ -234,9 +234,9 @@ def submitted(reply: Any, ids: list[bytes]) -> list[Submitted]:
     return [Submitted.of(item, key) for item, key in zip(items, ids, strict=True)]
 
 
-def raise_refused(items: list[Submitted]) -> None:
-    if any(item.outcome in REFUSALS for item in items):
-        first = items[to_blame(items)]
+def raise_if_rejected(items: list[Submitted]) -> None:
+    if any(item.outcome in REJECTED_OUTCOMES for item in items):
+        first = items[find_rejection_cause(items)]
         why = "" if first.error is None else f": {first.error.message}"
         raise BatchRefused(
             f"the batch was rejected, so none of its tasks was submitted. Item {first.id} has the outcome "
@@ -245,7 +245,7 @@ def raise_refused(items: list[Submitted]) -> None:
         )
 
 
-def to_blame(items: Sequence[Submitted]) -> int:
+def find_rejection_cause(items: Sequence[Submitted]) -> int:
     """Return the position of the item that caused a batch to be rejected.
 
     The other items are ``not_done``, except that older brokers also reject the items that depend on the cause.
@@ -261,7 +261,7 @@ def check_spec(field: str, spec: object) -> None:
         raise InvalidRequest.of(field, spec, 'must be a TaskSpec, for example `TaskSpec("echo", b"hello")`')
 
 
-def _too_large(spec: TaskSpec) -> PayloadTooLarge:
+def _too_large_error(spec: TaskSpec) -> PayloadTooLarge:
     return PayloadTooLarge.of("payload", len(spec.payload), limits.PAYLOAD_BYTES_MAX)
 
 
@@ -271,7 +271,7 @@ def not_done(id: bytes) -> Submitted:
     )
 
 
-def _batches(raws: list[bytes]) -> Generator[list[int], None, None]:
+def _split_batches(raws: list[bytes]) -> Generator[list[int], None, None]:
     """Split the positions into batches that fit the count and size limits, skipping empty items."""
     batch: list[int] = []
     size = 0

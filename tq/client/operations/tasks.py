@@ -14,10 +14,10 @@ import attrs
 
 from tq import limits
 from tq.client import celery_tasks, decode
-from tq.client.blocking_warning import WAIT, tell
+from tq.client.blocking_warning import WAIT_ALTERNATIVES, report_blocking_wait
 from tq.client.core import Subscription
-from tq.client.effects import Ask, Listen, Pause, Verb, bind, expect
-from tq.client.filters import Filters, filter_of
+from tq.client.effects import Operation, Pause, SendRequest, Subscribe, bind_request, expect_reply
+from tq.client.filters import Filters, encode_filters
 from tq.client.ids import TaskId, to_bytes, to_text
 from tq.client.models import (
     BackupPart,
@@ -31,16 +31,16 @@ from tq.client.models import (
     WorkerInfo,
 )
 from tq.client.operations import streams
-from tq.client.operations.api_keys import KeyVerbs
-from tq.client.operations.bulk_jobs import JobVerbs
-from tq.client.operations.groups import GroupVerbs
-from tq.client.operations.key_values import NoteVerbs
-from tq.client.operations.promises import PromiseVerbs
-from tq.client.operations.queues import QueueVerbs
-from tq.client.operations.schedules import CronVerbs
-from tq.client.operations.steps import StepVerbs
+from tq.client.operations.api_keys import ApiKeyOperations
+from tq.client.operations.bulk_jobs import BulkOperations
+from tq.client.operations.groups import GroupOperations
+from tq.client.operations.key_values import KeyValueOperations
+from tq.client.operations.promises import PromiseOperations
+from tq.client.operations.queues import QueueOperations
+from tq.client.operations.schedules import ScheduleOperations
+from tq.client.operations.steps import StepOperations
 from tq.client.operations.streams import StreamPage
-from tq.client.validation import duration_ms, flag, items, text, texts, whole
+from tq.client.validation import check_bool, check_integer, check_list, check_text, check_texts, duration_ms
 from tq.errors import (
     BrokerUnavailable,
     InvalidRequest,
@@ -50,21 +50,30 @@ from tq.errors import (
     Unsupported,
     WaitTimeout,
 )
-from tq.model.enums import END_NAMES
+from tq.model.enums import FINAL_STATE_NAMES
 from tq.model.task_spec import JSON
 from tq.protocol import messages as m
 
 PARTS_ALL = 7
-PARTS_END = 6  # result and history
-RESULT = 2
+PARTS_OUTCOME = 6  # result and history
+PARTS_RESULT = 2
 TRANSFER_POLL_MS = 50
-TRANSFER_MS = 5_000  # some elections
-LIST_SPARE_MS = 5_000  # of the time for a page, left for its last request
+TRANSFER_TIMEOUT_MS = 5_000  # some elections
+LIST_RESERVE_MS = 5_000  # of the time for a page, left for its last request
 ListOf = list
 
 
-class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs, KeyVerbs, NoteVerbs):
-    stops_loop: Callable[[], bool] = staticmethod(lambda: False)
+class Operations(
+    StepOperations,
+    GroupOperations,
+    PromiseOperations,
+    QueueOperations,
+    BulkOperations,
+    ScheduleOperations,
+    ApiKeyOperations,
+    KeyValueOperations,
+):
+    would_block_loop: Callable[[], bool] = staticmethod(lambda: False)
     """Whether an event loop stands still while the caller waits."""
 
     # ---- one task ----------------------------------------------------------------------------------
@@ -77,7 +86,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         min_index: int = 0,
         linearizable: bool = False,
         timeout: float | None = None,
-    ) -> Verb[TaskInfo]:
+    ) -> Operation[TaskInfo]:
         """Return the current state of a task without waiting for it to finish. ``status`` is an alias.
 
         Args:
@@ -93,15 +102,15 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             NotFound: The task does not exist. ``detail["purged"]`` is true if it was recently purged.
         """
         raw = to_bytes("id", id)
-        parts = whole("parts", parts, 0, PARTS_ALL)
-        flag("linearizable", linearizable)
-        reply = yield from self.ask(
-            lambda rid: m.GetTask(rid, raw, parts, self.seen(min_index), linearizable), m.GetReply, timeout
+        parts = check_integer("parts", parts, 0, PARTS_ALL)
+        check_bool("linearizable", linearizable)
+        reply = yield from self.request(
+            lambda rid: m.GetTask(rid, raw, parts, self.read_index(min_index), linearizable), m.GetReply, timeout
         )
         info = decode.task_info(reply.task, reply.index)
-        return (yield from self._with_result_of_celery(info, timeout)) if info.celery and parts & RESULT else info
+        return (yield from self._with_celery_result(info, timeout)) if info.celery and parts & PARTS_RESULT else info
 
-    def _with_result_of_celery(self, info: TaskInfo, timeout: float | None) -> Verb[TaskInfo]:
+    def _with_celery_result(self, info: TaskInfo, timeout: float | None) -> Operation[TaskInfo]:
         """Substitute Celery's stored result for the tq result, which is always empty for a Celery task."""
         assert info.celery is not None
         try:
@@ -111,7 +120,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         celery, result = celery_tasks.with_state(info.celery, note)
         return attrs.evolve(info, celery=celery, result=result, result_content_type=None if result is None else JSON)
 
-    def states(self, ids: Sequence[TaskId], *, timeout: float | None = None) -> Verb[ListOf[str | None]]:
+    def states(self, ids: Sequence[TaskId], *, timeout: float | None = None) -> Operation[ListOf[str | None]]:
         """Return the states of several tasks or groups, using one request per 1,000 IDs.
 
         Args:
@@ -122,10 +131,10 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             One state per ID, in order. The entry is None if the ID does not exist.
         """
         found: ListOf[str | None] = []
-        for part in _parts(_raw_ids(ids)):
-            make = bind(part, lambda rid, part: m.GetStates(rid, part, self.seen()))
+        for part in _split_ids(_raw_ids(ids)):
+            make = bind_request(part, lambda rid, part: m.GetStates(rid, part, self.read_index()))
             try:
-                found += (yield from self.ask(make, m.StatesReply, timeout)).states
+                found += (yield from self.request(make, m.StatesReply, timeout)).states
             except Unsupported:  # the broker knows only the question for one
                 for id in part:
                     try:
@@ -134,7 +143,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
                         found.append(None)
         return found
 
-    def wait(self, id: TaskId, timeout: float | None = None, *, min_index: int = 0) -> Verb[TaskInfo]:
+    def wait(self, id: TaskId, timeout: float | None = None, *, min_index: int = 0) -> Operation[TaskInfo]:
         """Wait for a task to reach a final state, and return it.
 
         A failed task does not raise an exception, so check the returned ``state``. If ``Debounce`` replaced the task,
@@ -161,7 +170,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         """
         raw = to_bytes("id", id)
         end_ms = None if timeout is None else self.deadline_ms(timeout)
-        looks = timeout != 0 and self.stops_loop()  # first, whether there is anything to wait for
+        looks = timeout != 0 and self.would_block_loop()  # first, whether there is anything to wait for
         while True:
             left_ms = limits.WAIT_MS_MAX if end_ms is None else max(0, end_ms - self.clock.monotonic_ms())
             wait_ms = 0 if looks else min(left_ms, limits.WAIT_MS_MAX)
@@ -170,12 +179,12 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
                 deadline_ms = min(deadline_ms, end_ms)
 
             def make(rid: int, wait_ms: int = wait_ms, raw: bytes = raw) -> m.Message:
-                return m.WaitTask(rid, raw, wait_ms, PARTS_END, self.seen(min_index))
+                return m.WaitTask(rid, raw, wait_ms, PARTS_OUTCOME, self.read_index(min_index))
 
             try:
-                reply = expect((yield Ask(make, deadline_ms)), m.WaitReply)
+                reply = expect_reply((yield SendRequest(make, deadline_ms)), m.WaitReply)
             except BrokerUnavailable as error:
-                if end_ms is not None and self.clock.monotonic_ms() >= end_ms and self.core.is_on_its_way:
+                if end_ms is not None and self.clock.monotonic_ms() >= end_ms and self.core.is_ready:
                     raise WaitTimeout(
                         f"timed out after {timeout:.10g} s waiting for task {to_text(raw)}. The task was not cancelled."
                     ) from error
@@ -187,7 +196,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             if reply.ended or info.ended:
                 return info
             if looks:
-                tell(WAIT)
+                report_blocking_wait(WAIT_ALTERNATIVES)
                 looks = False
             if end_ms is not None and self.clock.monotonic_ms() >= end_ms:
                 raise WaitTimeout(
@@ -199,7 +208,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
 
     def cancel(
         self, id: TaskId, *, grace: float | None = None, wait: float | None = None, timeout: float | None = None
-    ) -> Verb[str]:
+    ) -> Operation[str]:
         """Cancel a task or group.
 
         A queued task is cancelled immediately. A running task is asked to stop, and can still complete during the grace
@@ -228,14 +237,14 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
                 "cancel it again after the relay has delivered it",
                 detail=error.detail,
             )
-        state = _one(changes)
-        if wait is None or state in END_NAMES:
+        state = _single_state(changes)
+        if wait is None or state in FINAL_STATE_NAMES:
             return state
         return (yield from self.wait(id, wait)).state
 
     def cancel_many(
         self, ids: Sequence[TaskId], *, grace: float | None = None, timeout: float | None = None
-    ) -> Verb[ListOf[Changed]]:
+    ) -> Operation[ListOf[Changed]]:
         """Cancel several tasks or groups. See ``cancel``.
 
         Args:
@@ -248,9 +257,9 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         """
         grace_ms = limits.CANCEL_GRACE_MS_DEFAULT if grace is None else duration_ms("grace", grace)
         found: ListOf[Changed] = []
-        for part in _parts(_raw_ids(ids)):
-            reply = yield from self.ask(
-                bind(part, lambda rid, ids: m.CancelTask(rid, ids, grace_ms)), m.CancelReply, timeout
+        for part in _split_ids(_raw_ids(ids)):
+            reply = yield from self.request(
+                bind_request(part, lambda rid, ids: m.CancelTask(rid, ids, grace_ms)), m.CancelReply, timeout
             )
             for key, item in zip(part, reply.items, strict=True):
                 changed = Changed.of(key, item)
@@ -258,7 +267,9 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
                 found.append(attrs.evolve(changed, state="cancelling") if changed.state == "running" else changed)
         return found
 
-    def retry(self, id: TaskId, *, delay: float = 0, alone: bool = False, timeout: float | None = None) -> Verb[str]:
+    def retry(
+        self, id: TaskId, *, delay: float = 0, alone: bool = False, timeout: float | None = None
+    ) -> Operation[str]:
         """Requeue a dead, cancelled, expired or skipped task, and reset its attempt count.
 
         Args:
@@ -274,11 +285,11 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             NotFound: The task does not exist.
             InvalidState: The task cannot be retried, for example because it is unfinished or completed.
         """
-        return _one((yield from self.retry_many([id], delay=delay, alone=alone, timeout=timeout)))
+        return _single_state((yield from self.retry_many([id], delay=delay, alone=alone, timeout=timeout)))
 
     def retry_many(
         self, ids: Sequence[TaskId], *, delay: float = 0, alone: bool = False, timeout: float | None = None
-    ) -> Verb[ListOf[Changed]]:
+    ) -> Operation[ListOf[Changed]]:
         """Requeue several dead, cancelled, expired or skipped tasks. See ``retry``.
 
         Args:
@@ -292,14 +303,14 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         """
         delay_ms = duration_ms("delay", delay)
         return (
-            yield from self._change(
+            yield from self._change_by_id(
                 ids,
                 lambda rid, operation, part: m.RetryTasks(rid, operation, part, None, None, delay_ms, alone),
                 timeout,
             )
         )
 
-    def purge(self, id: TaskId, *, timeout: float | None = None) -> Verb[str]:
+    def purge(self, id: TaskId, *, timeout: float | None = None) -> Operation[str]:
         """Permanently delete a finished task. Its ID stays reserved for the deduplication window (one day by default).
 
         Args:
@@ -313,9 +324,9 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             NotFound: The task does not exist.
             InvalidState: The task is unfinished (cancel it first), or another task still needs its result.
         """
-        return _one((yield from self.purge_many([id], timeout=timeout)))
+        return _single_state((yield from self.purge_many([id], timeout=timeout)))
 
-    def purge_many(self, ids: Sequence[TaskId], *, timeout: float | None = None) -> Verb[ListOf[Changed]]:
+    def purge_many(self, ids: Sequence[TaskId], *, timeout: float | None = None) -> Operation[ListOf[Changed]]:
         """Permanently delete several finished tasks. See ``purge``.
 
         Args:
@@ -325,15 +336,17 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         Returns:
             One ``Changed`` record per ID, in order, with the last state or an error, which is not raised.
         """
-        return (yield from self._change(ids, lambda rid, op, part: m.PurgeTasks(rid, op, part), timeout))
+        return (yield from self._change_by_id(ids, lambda rid, op, part: m.PurgeTasks(rid, op, part), timeout))
 
-    def _change(
+    def _change_by_id(
         self, ids: Sequence[TaskId], request: Callable[[int, bytes, ListOf[bytes]], m.Message], timeout: float | None
-    ) -> Verb[ListOf[Changed]]:
+    ) -> Operation[ListOf[Changed]]:
         found: ListOf[Changed] = []
-        for part in _parts(_raw_ids(ids)):
+        for part in _split_ids(_raw_ids(ids)):
             operation = self.new_id()
-            reply = yield Ask(bind((operation, part), lambda rid, args: request(rid, *args)), self.deadline_ms(timeout))
+            reply = yield SendRequest(
+                bind_request((operation, part), lambda rid, args: request(rid, *args)), self.deadline_ms(timeout)
+            )
             items = expect_bulk(reply).items
             if items is None:
                 raise ProtocolError(
@@ -344,7 +357,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
 
     def streamed(
         self, id: TaskId, after: StreamPage | None = None, *, timeout: float | None = None
-    ) -> Verb[StreamPage]:
+    ) -> Operation[StreamPage]:
         """Return the next partial results that a task sends with ``current().stream``.
 
         The first call subscribes and returns immediately. Later calls wait a few seconds for new parts. Parts are not
@@ -372,7 +385,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         """
         return streams.next_page(self, id, after, timeout)
 
-    def explain(self, id: TaskId, *, timeout: float | None = None) -> Verb[Explanation]:
+    def explain(self, id: TaskId, *, timeout: float | None = None) -> Operation[Explanation]:
         """Explain why a task is in its current state, for example why it has not started.
 
         Args:
@@ -386,7 +399,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             NotFound: The task does not exist.
         """
         raw = to_bytes("id", id)
-        reply = yield from self.ask(lambda rid: m.ExplainTask(rid, raw, self.seen()), m.ExplainReply, timeout)
+        reply = yield from self.request(lambda rid: m.ExplainTask(rid, raw, self.read_index()), m.ExplainReply, timeout)
         return decode.explanation(reply.why, reply.facts)
 
     # ---- many tasks --------------------------------------------------------------------------------
@@ -402,7 +415,7 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         linearizable: bool = False,
         timeout: float | None = None,
         **filter: Unpack[Filters],
-    ) -> Verb[Page]:
+    ) -> Operation[Page]:
         """Return one page of the tasks that match a filter, without their payloads.
 
         Use ``list_all`` to iterate over all pages. Tasks are ordered by ID, which is submission order for generated
@@ -432,16 +445,16 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
                 print(info.id, info.error)
             ```
         """
-        asked = filter_of(self.clock, filter)
-        limit = whole("limit", limit, 1, limits.LIST_TASKS_MAX)
+        asked = encode_filters(self.clock, filter)
+        limit = check_integer("limit", limit, 1, limits.LIST_TASKS_MAX)
         end_ms = self.deadline_ms(timeout)
         tasks: list[TaskInfo] = []
-        payload_bytes = limits.LIST_PAYLOAD_BYTES_MAX if flag("arguments", arguments) else 0
+        payload_bytes = limits.LIST_PAYLOAD_BYTES_MAX if check_bool("arguments", arguments) else 0
         while True:  # a broker looks at a bounded number of tasks for one reply
-            page = limit - len(tasks), cursor, self.seen(min_index), linearizable, oldest_first, payload_bytes
-            make = bind(page, lambda rid, page: m.ListTasks(rid, asked, *page))
+            page = limit - len(tasks), cursor, self.read_index(min_index), linearizable, oldest_first, payload_bytes
+            make = bind_request(page, lambda rid, page: m.ListTasks(rid, asked, *page))
             try:
-                reply = expect((yield Ask(make, end_ms)), m.ListReply)
+                reply = expect_reply((yield SendRequest(make, end_ms)), m.ListReply)
             except Unsupported:
                 if not payload_bytes:
                     raise
@@ -449,16 +462,16 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
                 continue
             tasks += [decode.task_info(row, reply.index) for row in reply.tasks]
             cursor = reply.cursor
-            is_late = self.clock.monotonic_ms() + LIST_SPARE_MS >= end_ms
+            is_late = self.clock.monotonic_ms() + LIST_RESERVE_MS >= end_ms
             if cursor is None or len(tasks) >= limit or is_late:
                 return Page(tasks, cursor, reply.index)
 
     # ---- looking -----------------------------------------------------------------------------------
 
-    def listen(self, subscription: Subscription) -> Verb[None]:
-        yield Listen(subscription, self.deadline_ms(None))
+    def listen(self, subscription: Subscription) -> Operation[None]:
+        yield Subscribe(subscription, self.deadline_ms(None))
 
-    def queues(self, *, min_index: int = 0, timeout: float | None = None) -> Verb[ListOf[QueueInfo]]:
+    def queues(self, *, min_index: int = 0, timeout: float | None = None) -> Operation[ListOf[QueueInfo]]:
         """Return the task counts and settings of every queue that has tasks or settings.
 
         Args:
@@ -466,19 +479,19 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
                 recent as ``last_index``, the highest log index that this client has seen.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
-        reply = yield from self.ask(lambda rid: m.Queues(rid, self.seen(min_index)), m.QueuesReply, timeout)
+        reply = yield from self.request(lambda rid: m.Queues(rid, self.read_index(min_index)), m.QueuesReply, timeout)
         return [decode.queue_info(row) for row in reply.queues]
 
-    def workers(self, *, timeout: float | None = None) -> Verb[ListOf[WorkerInfo]]:
+    def workers(self, *, timeout: float | None = None) -> Operation[ListOf[WorkerInfo]]:
         """Return the open worker sessions.
 
         Args:
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
-        reply = yield from self.ask(m.Workers, m.WorkersReply, timeout)
+        reply = yield from self.request(m.Workers, m.WorkersReply, timeout)
         return [decode.worker_info(row) for row in reply.workers]
 
-    def drain_worker(self, worker: str, *, timeout: float | None = None) -> Verb[ListOf[str]]:
+    def drain_worker(self, worker: str, *, timeout: float | None = None) -> Operation[ListOf[str]]:
         """Ask a worker to shut down gracefully: stop claiming tasks, finish the running ones and exit.
 
         The worker receives the request with its next heartbeat. This call does not wait for it to exit.
@@ -493,21 +506,21 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         Raises:
             NotFound: No such worker is connected.
         """
-        name = text("worker", worker)
-        reply = yield from self.ask(lambda rid: m.DrainWorker(rid, name), m.DrainWorkerReply, timeout)
+        name = check_text("worker", worker)
+        reply = yield from self.request(lambda rid: m.DrainWorker(rid, name), m.DrainWorkerReply, timeout)
         if not reply.sessions:
             raise NotFound(f"no worker {name} is connected. Run `tq workers` to see the connected workers.")
         return [to_text(session) for session in reply.sessions]
 
-    def stats(self, *, timeout: float | None = None) -> Verb[dict[str, Any]]:
+    def stats(self, *, timeout: float | None = None) -> Operation[dict[str, Any]]:
         """Return the counters and gauges of the broker node that serves the request.
 
         Args:
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
-        return (yield from self.ask(m.Stats, m.StatsReply, timeout)).stats
+        return (yield from self.request(m.Stats, m.StatsReply, timeout)).stats
 
-    def failures(self, *, timeout: float | None = None) -> Verb[ListOf[FailureGroup]]:
+    def failures(self, *, timeout: float | None = None) -> Operation[ListOf[FailureGroup]]:
         """Return failures grouped by queue, task type, error class and location, with the most dead tasks first.
 
         To retry or purge one group, pass its ``queue``, ``type``, ``error`` and ``place`` to ``retry_where`` or
@@ -517,12 +530,14 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
         try:
-            reply = yield from self.ask(lambda rid: m.Failures(rid, True), m.FailuresReply, timeout)
+            reply = yield from self.request(lambda rid: m.Failures(rid, True), m.FailuresReply, timeout)
         except Unsupported:  # brokers before 0.4.0 do not count compensated tasks
-            reply = yield from self.ask(m.Failures, m.FailuresReply, timeout)
+            reply = yield from self.request(m.Failures, m.FailuresReply, timeout)
         return [decode.failure_group(row) for row in reply.failures]
 
-    def history(self, *, day: bool = False, queue: str | None = None, timeout: float | None = None) -> Verb[History]:
+    def history(
+        self, *, day: bool = False, queue: str | None = None, timeout: float | None = None
+    ) -> Operation[History]:
         """Return time series of submitted, completed and failed tasks for the last hour or day.
 
         Args:
@@ -530,10 +545,10 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             queue: Report one queue instead of the whole cluster. Only the busiest queues have their own history.
             timeout: Request timeout in seconds. Defaults to the client's ``timeout``.
         """
-        reply = yield from self.ask(lambda rid: m.History(rid, day, queue), m.HistoryReply, timeout)
+        reply = yield from self.request(lambda rid: m.History(rid, day, queue), m.HistoryReply, timeout)
         return decode.history(reply.history)
 
-    def cluster_status(self, *, timeout: float | None = None) -> Verb[dict[str, Any]]:
+    def cluster_status(self, *, timeout: float | None = None) -> Operation[dict[str, Any]]:
         """Return the cluster's leader, replication progress and fault tolerance, as seen by the connected node.
 
         Args:
@@ -544,9 +559,9 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
                 membership status in ``standing`` (such as ``votes``, ``joins``, ``spare`` or ``leaves``), and its
                 progress in ``copy`` while it is catching up.
         """
-        return (yield from self.ask(m.ClusterStatus, m.ClusterStatusReply, timeout)).status
+        return (yield from self.request(m.ClusterStatus, m.ClusterStatusReply, timeout)).status
 
-    def transfer_leadership(self, to: str | None = None, *, timeout: float | None = None) -> Verb[str]:
+    def transfer_leadership(self, to: str | None = None, *, timeout: float | None = None) -> Operation[str]:
         """Transfer leadership to another node, and wait up to 5 seconds for it to take over.
 
         Args:
@@ -561,13 +576,13 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             BrokerUnavailable: No other node took over in time.
         """
         if to is not None:
-            text("to", to)
+            check_text("to", to)
         before = (yield from self.cluster_status(timeout=timeout))["cluster"]["leader"]
         arguments = {"from": before, "to": to}
-        reply = yield from self.ask(
+        reply = yield from self.request(
             lambda rid: m.ChangeCluster(rid, "transfer", arguments), m.ChangeClusterReply, timeout
         )
-        end_ms = self.clock.monotonic_ms() + TRANSFER_MS
+        end_ms = self.clock.monotonic_ms() + TRANSFER_TIMEOUT_MS
         while True:
             leader = (yield from self.cluster_status(timeout=timeout))["cluster"]["leader"]
             if leader is not None and (leader != before or leader == to):
@@ -575,14 +590,14 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             if self.clock.monotonic_ms() >= end_ms:
                 named = reply.answer["to"] or "the other node"
                 raise BrokerUnavailable(
-                    f"the leadership transfer failed: {named} did not become the leader within {TRANSFER_MS / 1000:g} "
+                    f"the leadership transfer failed: {named} did not become the leader within {TRANSFER_TIMEOUT_MS / 1000:g} "
                     "s. Run `tq cluster-status` to check the nodes."
                 )
             yield Pause(TRANSFER_POLL_MS)
 
     def replace_node(
         self, node: str, incarnation: bytes | None, *, timeout: float | None = None
-    ) -> Verb[dict[str, Any]]:
+    ) -> Operation[dict[str, Any]]:
         """Admit a new data directory for a node that has lost its data. The node must be stopped.
 
         This is a low-level step of node recovery. See docs/backup.md.
@@ -600,10 +615,10 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         Raises:
             InvalidRequest: The node cannot be replaced now. The message gives the reason.
         """
-        arguments = {"node": text("node", node), "incarnation": incarnation}
+        arguments = {"node": check_text("node", node), "incarnation": incarnation}
         return (yield from self._change_cluster("replace", arguments, timeout))
 
-    def add_node(self, node: str, *, timeout: float | None = None) -> Verb[None]:
+    def add_node(self, node: str, *, timeout: float | None = None) -> Operation[None]:
         """Add a node to the cluster. Its broker must already be running and waiting to join.
 
         The node joins as a non-voting follower. It becomes a voter once it has caught up, provided that the number of
@@ -617,9 +632,9 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             InvalidRequest: The node cannot be added now. The message gives the reason.
             Backpressure: The previous membership change is still in progress. Try again later.
         """
-        yield from self._change_cluster("add", {"node": text("node", node)}, timeout)
+        yield from self._change_cluster("add", {"node": check_text("node", node)}, timeout)
 
-    def remove_node(self, node: str, *, timeout: float | None = None) -> Verb[None]:
+    def remove_node(self, node: str, *, timeout: float | None = None) -> Operation[None]:
         """Start removing a node from the cluster. If the node has a replacement, that one becomes a voter first.
 
         The removal is complete when ``plan_nodes`` no longer lists the node. Stop the node's broker after that.
@@ -632,11 +647,11 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
             InvalidRequest: The node cannot be removed now. The message gives the reason.
             Backpressure: The previous membership change is still in progress. Try again later.
         """
-        yield from self._change_cluster("remove", {"node": text("node", node)}, timeout)
+        yield from self._change_cluster("remove", {"node": check_text("node", node)}, timeout)
 
     def plan_nodes(
         self, *, add: Sequence[str] = (), remove: Sequence[str] = (), timeout: float | None = None
-    ) -> Verb[dict[str, Any]]:
+    ) -> Operation[dict[str, Any]]:
         """Preview the effect of adding and removing nodes, without changing the cluster.
 
         Args:
@@ -650,16 +665,20 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         Raises:
             InvalidRequest: The change is not possible now. The message gives the reason.
         """
-        arguments = {"add": texts("add", add), "remove": texts("remove", remove)}
+        arguments = {"add": check_texts("add", add), "remove": check_texts("remove", remove)}
         return (yield from self._change_cluster("plan", arguments, timeout))
 
-    def _change_cluster(self, change: str, arguments: dict[str, Any], timeout: float | None) -> Verb[dict[str, Any]]:
-        reply = yield from self.ask(lambda rid: m.ChangeCluster(rid, change, arguments), m.ChangeClusterReply, timeout)
+    def _change_cluster(
+        self, change: str, arguments: dict[str, Any], timeout: float | None
+    ) -> Operation[dict[str, Any]]:
+        reply = yield from self.request(
+            lambda rid: m.ChangeCluster(rid, change, arguments), m.ChangeClusterReply, timeout
+        )
         return reply.answer
 
     def read_backup(
         self, backup: bytes | None = None, offset: int = 0, *, min_index: int = 0, timeout: float | None = None
-    ) -> Verb[BackupPart]:
+    ) -> Operation[BackupPart]:
         """Start a backup or read its next chunk. Most users run ``tq backup``, which calls this method.
 
         Args:
@@ -678,42 +697,42 @@ class Verbs(StepVerbs, GroupVerbs, PromiseVerbs, QueueVerbs, JobVerbs, CronVerbs
         """
         id, offset, index = (
             (None if backup is None else to_bytes("backup", backup)),
-            whole("offset", offset),
-            self.seen(min_index),
+            check_integer("offset", offset),
+            self.read_index(min_index),
         )
         try:
-            reply = yield from self.ask(
+            reply = yield from self.request(
                 lambda rid: m.Backup(rid, id, offset, index, id is None), m.BackupReply, timeout
             )  # fmt: skip
         except Unsupported:  # a broker of 0.2.0 does not name them
-            reply = yield from self.ask(lambda rid: m.Backup(rid, id, offset, index), m.BackupReply, timeout)
+            reply = yield from self.request(lambda rid: m.Backup(rid, id, offset, index), m.BackupReply, timeout)
         return BackupPart(reply.backup, reply.index, reply.size, reply.digest, reply.data, reply.members or ())
 
 
-class Pages:
+class TaskPager:
     """The paging state of ``list_all``, which fetches up to ``limit`` matching tasks."""
 
-    def __init__(self, verbs: Verbs, limit: int | None, filter: Filters, *, oldest_first: bool = False) -> None:
-        self._verbs = verbs
+    def __init__(self, verbs: Operations, limit: int | None, filter: Filters, *, oldest_first: bool = False) -> None:
+        self._operations = verbs
         self._is_oldest_first = oldest_first
-        self._left = _limit(limit, 0)
+        self._remaining = _validate_limit(limit, 0)
         self._filter = filter
         self._cursor: bytes | None = None
         self._is_first = True
 
     @property
-    def goes_on(self) -> bool:
-        return (self._is_first or self._cursor is not None) and (self._left is None or self._left > 0)
+    def has_more(self) -> bool:
+        return (self._is_first or self._cursor is not None) and (self._remaining is None or self._remaining > 0)
 
-    def take(self) -> Verb[list[TaskInfo]]:
-        count = limits.LIST_TASKS_MAX if self._left is None else min(self._left, limits.LIST_TASKS_MAX)
-        page = yield from self._verbs.list(
+    def fetch_next(self) -> Operation[list[TaskInfo]]:
+        count = limits.LIST_TASKS_MAX if self._remaining is None else min(self._remaining, limits.LIST_TASKS_MAX)
+        page = yield from self._operations.list(
             limit=count, cursor=self._cursor, oldest_first=self._is_oldest_first, **self._filter
         )
         self._is_first = False
         self._cursor = page.cursor
-        if self._left is not None:
-            self._left -= len(page.tasks)
+        if self._remaining is not None:
+            self._remaining -= len(page.tasks)
         return page.tasks
 
 
@@ -724,7 +743,7 @@ def expect_bulk(reply: Any) -> Any:
     return reply
 
 
-def _one(changes: list[Changed]) -> str:
+def _single_state(changes: list[Changed]) -> str:
     """Return the state from a single-item change, or raise its error."""
     change = changes[0]
     if change.error is not None:
@@ -732,13 +751,13 @@ def _one(changes: list[Changed]) -> str:
     return change.state or "unknown"
 
 
-def _limit(limit: int | None, least: int = 1) -> int | None:
-    return None if limit is None else whole("limit", limit, least)
+def _validate_limit(limit: int | None, least: int = 1) -> int | None:
+    return None if limit is None else check_integer("limit", limit, least)
 
 
 def _raw_ids(ids: Sequence[TaskId]) -> list[bytes]:
-    return [to_bytes("id", key) for key in items("ids", ids, "a list of IDs")]
+    return [to_bytes("id", key) for key in check_list("ids", ids, "a list of IDs")]
 
 
-def _parts(raws: list[bytes]) -> list[list[bytes]]:
+def _split_ids(raws: list[bytes]) -> list[list[bytes]]:
     return [raws[at : at + limits.BATCH_TASKS_MAX] for at in range(0, len(raws), limits.BATCH_TASKS_MAX)]

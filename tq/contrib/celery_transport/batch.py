@@ -23,7 +23,7 @@ class Batch:
         self.channel.basic_publish(message, batch=self, **kwargs)
 
     def add(self, queue: str, message: dict[str, Any]) -> None:
-        self._tasks.append((self.channel.connection.task_of(queue, message), queue, message))
+        self._tasks.append((self.channel.connection.build_task_spec(queue, message), queue, message))
         if len(self._tasks) >= self._size_max:
             self.flush()
 

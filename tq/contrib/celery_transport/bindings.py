@@ -18,12 +18,12 @@ import attrs
 
 from tq import limits
 from tq.client.clock import SteadyClock
-from tq.client.operations.outbox import outbox_here
+from tq.client.operations.outbox import current_outbox
 from tq.client.sync_client import Client
 from tq.errors import BrokerUnavailable, PermissionDenied
 
-FOREVER: Final = limits.DURATION_MS_MAX / 1000
-FRESH: Final = 10.0
+MAX_TTL_S: Final = limits.DURATION_MS_MAX / 1000
+CACHE_TTL_S: Final = 10.0
 """So long others may not know of a new binding, in seconds."""
 
 Binding = tuple[str, str | None, str]
@@ -33,11 +33,11 @@ FANOUT: Final = b"fanout"
 
 
 @attrs.frozen
-class Exchange:
+class ExchangeSnapshot:
     """As it was when it was read. rows: with the number of each."""
 
     read_s: float
-    rows: dict[Binding, int] = attrs.field(factory=dict)
+    bindings: dict[Binding, int] = attrs.field(factory=dict)
     is_fanout: bool = False
 
 
@@ -45,7 +45,7 @@ class Bindings:
     def __init__(self, client: Client) -> None:
         self._client = client
         self._clock = SteadyClock()
-        self._known: dict[str, Exchange] = {}
+        self._cache: dict[str, ExchangeSnapshot] = {}
         self._unsaved: dict[tuple[str, Binding], None] = {}  # Declared in an outbox while no broker was reachable.
 
     def add(self, exchange: str, binding: Binding) -> None:
@@ -53,38 +53,38 @@ class Bindings:
         try:
             self._save(exchange, binding)
         except BrokerUnavailable:
-            if outbox_here() is None or binding[1] is not None:
+            if current_outbox() is None or binding[1] is not None:
                 raise
             self._unsaved[exchange, binding] = None
 
     def _save(self, exchange: str, binding: Binding) -> None:
-        if binding != (exchange, None, exchange) and binding not in self._read(exchange).rows:
+        if binding != (exchange, None, exchange) and binding not in self._read(exchange).bindings:
             text = json.dumps(binding)
             (number,) = self._client.change_notes(
-                [("count", _key(exchange), blake2b(text.encode(), digest_size=16).hexdigest(), FOREVER)]
+                [("count", _build_key(exchange), blake2b(text.encode(), digest_size=16).hexdigest(), MAX_TTL_S)]
             )
-            self._client.change_notes([("set", _key(exchange, number), text.encode(), FOREVER)])
-            del self._known[exchange]
+            self._client.change_notes([("set", _build_key(exchange, number), text.encode(), MAX_TTL_S)])
+            del self._cache[exchange]
 
     def remove(self, exchange: str, binding: Binding) -> None:
         """Remove a binding if it exists."""
         self._unsaved.pop((exchange, binding), None)
-        number = self._read(exchange).rows.get(binding)
+        number = self._read(exchange).bindings.get(binding)
         if number is not None:
-            self._client.change_notes([("remove", _key(exchange, number), None, 0)])
-            del self._known[exchange]
+            self._client.change_notes([("remove", _build_key(exchange, number), None, 0)])
+            del self._cache[exchange]
 
     def add_fanout(self, exchange: str) -> None:
         """It sends to all who listen."""
         if not self._read(exchange).is_fanout:
             with suppress(PermissionDenied):  # then its senders have to declare it
-                self._client.change_notes([("set", _key(exchange, "kind"), FANOUT, FOREVER)])
-            del self._known[exchange]
+                self._client.change_notes([("set", _build_key(exchange, "kind"), FANOUT, MAX_TTL_S)])
+            del self._cache[exchange]
 
     def is_fanout(self, exchange: str) -> bool:
         return self._read(exchange).is_fanout
 
-    def queues(self, exchange: str, routing_key: str) -> list[str]:
+    def find_queues(self, exchange: str, routing_key: str) -> list[str]:
         """Return the queues that receive a message.
 
         A queue named like both its exchange and its routing key is bound implicitly. An outbox must work without a
@@ -94,43 +94,43 @@ class Bindings:
             for unsaved in list(self._unsaved):
                 self._save(*unsaved)
                 del self._unsaved[unsaved]
-            return _matching(self._read(exchange), exchange, routing_key)
+            return _match_queues(self._read(exchange), exchange, routing_key)
         except BrokerUnavailable:
-            last = self._known.get(exchange, Exchange(0))
+            last = self._cache.get(exchange, ExchangeSnapshot(0))
             declared = {binding: 0 for name, binding in self._unsaved if name == exchange}
-            found = _matching(attrs.evolve(last, rows=last.rows | declared), exchange, routing_key)
-            if outbox_here() is None or not found:
+            found = _match_queues(attrs.evolve(last, bindings=last.bindings | declared), exchange, routing_key)
+            if current_outbox() is None or not found:
                 raise
             return found
 
-    def _read(self, exchange: str) -> Exchange:
+    def _read(self, exchange: str) -> ExchangeSnapshot:
         now_s = self._clock.monotonic_s()
-        known = self._known.get(exchange)
-        if known is None or now_s - known.read_s >= FRESH:
+        known = self._cache.get(exchange)
+        if known is None or now_s - known.read_s >= CACHE_TTL_S:
             try:
-                count, kind = self._client.notes([_key(exchange), _key(exchange, "kind")])[1]
+                count, kind = self._client.notes([_build_key(exchange), _build_key(exchange, "kind")])[1]
             except PermissionDenied:  # a key that is bound to queues sees none
                 count = kind = None
-            keys = [_key(exchange, number) for number in range(1, int(count or 0) + 1)]
+            keys = [_build_key(exchange, number) for number in range(1, int(count or 0) + 1)]
             rows = self._client.notes(keys[-limits.BATCH_TASKS_MAX :])[1] if keys else []
-            numbers = {_binding(row): number for number, row in enumerate(rows, 1) if row is not None}
-            known = self._known[exchange] = Exchange(now_s, numbers, kind == FANOUT)
+            numbers = {_decode_binding(row): number for number, row in enumerate(rows, 1) if row is not None}
+            known = self._cache[exchange] = ExchangeSnapshot(now_s, numbers, kind == FANOUT)
         return known
 
 
-def _matching(known: Exchange, exchange: str, routing_key: str) -> list[str]:
+def _match_queues(known: ExchangeSnapshot, exchange: str, routing_key: str) -> list[str]:
     found = [
         queue
-        for key, pattern, queue in known.rows
+        for key, pattern, queue in known.bindings
         if (key == routing_key if pattern is None else re.match(pattern, routing_key))
     ]
     return found or ([exchange] if exchange == routing_key and not known.is_fanout else [])
 
 
-def _key(exchange: str, number: int | str | None = None) -> str:
+def _build_key(exchange: str, number: int | str | None = None) -> str:
     return f"kombu.bindings.{exchange}" if number is None else f"kombu.bindings.{exchange}/{number}"
 
 
-def _binding(row: bytes) -> Binding:
+def _decode_binding(row: bytes) -> Binding:
     key, pattern, queue = json.loads(row)
     return key, pattern, queue

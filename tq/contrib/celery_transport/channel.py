@@ -16,14 +16,14 @@ from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.json import dumps
 
-from tq.client.operations.outbox import CommitHooks, outbox_here
+from tq.client.operations.outbox import CommitHooks, current_outbox
 from tq.contrib.celery_transport.batch import Batch
 from tq.contrib.celery_transport.bindings import ANY_KEY
-from tq.contrib.celery_transport.consumer import Delivery, Intake
-from tq.contrib.celery_transport.messages import message_of, next_tag
-from tq.contrib.celery_transport.queues import DECLARED, PASSING, declared
+from tq.contrib.celery_transport.consumer import Delivery, TaskConsumer
+from tq.contrib.celery_transport.messages import create_delivery_tag, decode_message
+from tq.contrib.celery_transport.queues import DECLARED_QUEUES, TRANSIENT_QUEUE, parse_declaration
 from tq.contrib.celery_transport.revoke import revoke_waiting
-from tq.contrib.celery_transport.worker_hooks import runnable_types, stop_tasks, worker_of
+from tq.contrib.celery_transport.worker_hooks import find_worker, list_runnable_types, stop_tasks
 from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied
 
 if TYPE_CHECKING:
@@ -31,9 +31,9 @@ if TYPE_CHECKING:
 
 TRANSIENT: Final = 1
 CANCEL_PAGE: Final = 1_000
-CONTROL: Final = ".pidbox"
+CONTROL_EXCHANGE_SUFFIX: Final = ".pidbox"
 """Exchanges of remote control end so."""
-PAYLOAD: Final = 1
+PART_PAYLOAD: Final = 1
 """Part of a task."""
 PROPERTIES: Final = {
     "app_id", "body_encoding", "cluster_id", "content_encoding", "content_type", "correlation_id", "delivery_info", "delivery_mode",
@@ -42,7 +42,7 @@ PROPERTIES: Final = {
 """Those of AMQP and kombu's own; others travel nowhere."""
 
 
-class Received(virtual.Message):
+class ReceivedMessage(virtual.Message):
     """
     Attributes:
         delivery: of one that is a task.
@@ -52,14 +52,14 @@ class Received(virtual.Message):
 
 
 @attrs.frozen
-class Consumer:
+class Subscription:
     queue: str
     no_ack: bool
-    callback: Callable[[Received], object]
+    callback: Callable[[ReceivedMessage], object]
 
 
 class Channel(virtual.Channel):
-    Message = Received
+    Message = ReceivedMessage
     supports_fanout = True
     do_restore = False
     from_transport_options = ()
@@ -67,14 +67,14 @@ class Channel(virtual.Channel):
     def __init__(self, connection: Transport, **kwargs: Any) -> None:
         super().__init__(connection, **kwargs)
         self.closed = False
-        self._by_tag: dict[str, Consumer] = {}
+        self._subscriptions: dict[str, Subscription] = {}
         self._deliveries: dict[str, Delivery] = {}
-        self._numbers = count(1)
+        self._delivery_tags = count(1)
         self._worker: Any = None
-        self._intake = Intake(
+        self._task_consumer = TaskConsumer(
             connection.tq,
-            connection.new_client,
-            lambda: runnable_types(self._worker),
+            connection.create_client,
+            lambda: list_runnable_types(self._worker),
             lambda item: connection.inbox.put((self, item)),
             stop_tasks,
         )
@@ -97,11 +97,13 @@ class Channel(virtual.Channel):
             if size is None and not any(self.state.queue_bindings(queue)):
                 raise NoQueue(f"NOT_FOUND - no queue {queue!r}", (50, 10), "Channel.queue_declare", 404)
         else:
-            said = DECLARED.get(queue)
+            said = DECLARED_QUEUES.get(queue)
             if said is None:
-                said = DECLARED[queue] = declared(queue, durable, exclusive, auto_delete, arguments or {})
-            if said.is_passing:
-                self.connection.subscriber(queue).open()
+                said = DECLARED_QUEUES[queue] = parse_declaration(
+                    queue, durable, exclusive, auto_delete, arguments or {}
+                )
+            if said.is_transient:
+                self.connection.get_subscriber(queue).open()
             size = self._size(queue)
         return queue_declare_ok_t(queue, size or 0, 0)
 
@@ -111,17 +113,17 @@ class Channel(virtual.Channel):
     def _queue_bind(self, exchange: str, routing_key: str, pattern: str | None, queue: str) -> None:
         kind, bindings = self.typeof(exchange), self.connection.bindings
         is_fanout = kind.type == "fanout"
-        if is_fanout and not exchange.endswith(CONTROL):  # whose senders declare it
+        if is_fanout and not exchange.endswith(CONTROL_EXCHANGE_SUFFIX):  # whose senders declare it
             bindings.add_fanout(exchange)
         if queue not in self.connection.subscribers and not (
-            is_fanout and DECLARED.get(queue, PASSING).has_one_consumer
+            is_fanout and DECLARED_QUEUES.get(queue, TRANSIENT_QUEUE).has_one_consumer
         ):
             bindings.add(exchange, (routing_key, ANY_KEY if is_fanout else pattern, queue))
             return
-        subscriber = self.connection.subscriber(queue)
+        subscriber = self.connection.get_subscriber(queue)
         subscriber.topics[exchange, routing_key if kind.type == "direct" else None] = None
         if kind.type == "topic":
-            subscriber.fits.setdefault(exchange, []).append(partial(_fits, kind, exchange, pattern))
+            subscriber.matchers.setdefault(exchange, []).append(partial(_matches_pattern, kind, exchange, pattern))
         subscriber.open()
 
     def queue_unbind(
@@ -142,7 +144,7 @@ class Channel(virtual.Channel):
 
     def _size(self, queue: str) -> int | None:
         """How many messages wait there; None: nothing was ever sent there, and nobody has decided anything for it."""
-        if queue in self.connection.subscribers or outbox_here() is not None:  # which needs no broker
+        if queue in self.connection.subscribers or current_outbox() is not None:  # which needs no broker
             return 0
         try:
             return next((info.length for info in self.connection.tq.queues() if info.name == queue), None)
@@ -162,7 +164,7 @@ class Channel(virtual.Channel):
         self, message: dict[str, Any], exchange: str, routing_key: str, batch: Batch | None = None, **kwargs: Any
     ) -> None:
         self._inplace_augment_message(message, exchange, routing_key)
-        kind = self._kind(exchange)
+        kind = self._get_exchange_type(exchange)
         is_task = "task" in message["headers"]
         is_passing = message["properties"].get("delivery_mode") == TRANSIENT and not is_task
         if is_passing and kind != "fanout":
@@ -185,7 +187,7 @@ class Channel(virtual.Channel):
         """Send to the current listeners. A broadcast task cannot be an outbox row, so it waits for the commit."""
         send = partial(self.connection.tq.tell, [(exchange, routing_key, dumps(message).encode())])
         task = message["headers"].get("task")
-        outbox = None if task is None else outbox_here()
+        outbox = None if task is None else current_outbox()
         if outbox is None:
             send()
         elif isinstance(outbox, CommitHooks):
@@ -196,7 +198,7 @@ class Channel(virtual.Channel):
                 "which stores nothing. Send it after the commit, outside the outbox."
             )
 
-    def _kind(self, exchange: str) -> str:
+    def _get_exchange_type(self, exchange: str) -> str:
         if not exchange:
             return "direct"
         if exchange not in self.state.exchanges and self.connection.bindings.is_fanout(exchange):
@@ -208,25 +210,25 @@ class Channel(virtual.Channel):
         is kept when kombu publishes it again."""
         properties = message["properties"]
         properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
-        properties.setdefault("delivery_tag", next_tag(message["headers"]))
+        properties.setdefault("delivery_tag", create_delivery_tag(message["headers"]))
         message["properties"] = properties = {name: properties[name] for name in PROPERTIES & properties.keys()}
         if not isinstance(message["body"], str):
             message["body"], properties["body_encoding"] = self.encode_body(message["body"], self.body_encoding)
 
     def _put(self, queue: str, message: dict[str, Any], **kwargs: Any) -> None:
         """Sent again it is the same task, so it runs once. Another message with its id is a task of its own."""
-        task = self.connection.task_of(queue, message)
+        task = self.connection.build_task_spec(queue, message)
         try:
             self.connection.submit(task)
         except Conflict:
-            if not self._is_sent(task.id, message):
+            if not self._is_duplicate(task.id, message):
                 with suppress(Conflict):  # then this one is
-                    self.connection.submit(self.connection.task_of(queue, message, is_other=True))
+                    self.connection.submit(self.connection.build_task_spec(queue, message, is_id_taken=True))
 
-    def _is_sent(self, id: Any, message: dict[str, Any]) -> bool:
+    def _is_duplicate(self, id: Any, message: dict[str, Any]) -> bool:
         """Whether the task with this id is this message, though it may say something else."""
         try:
-            payload = self.connection.tq.get(id, parts=PAYLOAD).payload
+            payload = self.connection.tq.get(id, parts=PART_PAYLOAD).payload
         except NotFound:  # it was purged
             return False
         return payload is not None and message["properties"]["delivery_tag"].encode() in payload
@@ -238,51 +240,51 @@ class Channel(virtual.Channel):
 
     def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
         super().basic_qos(prefetch_size, prefetch_count, apply_global)
-        self._intake.prefetch(prefetch_count)
+        self._task_consumer.set_prefetch(prefetch_count)
 
     def basic_consume(
-        self, queue: str, no_ack: bool, callback: Callable[[Received], object], consumer_tag: str, **kwargs: Any
+        self, queue: str, no_ack: bool, callback: Callable[[ReceivedMessage], object], consumer_tag: str, **kwargs: Any
     ) -> None:
-        self._by_tag[consumer_tag] = Consumer(queue, no_ack, callback)
-        self._worker = self._worker or worker_of(callback)
+        self._subscriptions[consumer_tag] = Subscription(queue, no_ack, callback)
+        self._worker = self._worker or find_worker(callback)
         subscriber = self.connection.subscribers.get(queue)
         if subscriber is not None:
-            subscriber.listen(partial(self._heard, queue))
-        self._take()
+            subscriber.listen(partial(self._on_transient_message, queue))
+        self._update_claimed_queues()
 
     def basic_cancel(self, consumer_tag: str) -> None:
-        consumer = self._by_tag.pop(consumer_tag, None)
+        consumer = self._subscriptions.pop(consumer_tag, None)
         if consumer is not None:
             self.connection.forget(consumer.queue)
-            self._take()
+            self._update_claimed_queues()
 
-    def _take(self) -> None:
-        queues = [consumer.queue for consumer in self._by_tag.values() if self._has_tasks(consumer.queue)]
-        self._intake.take_from(list(dict.fromkeys(queues)))
+    def _update_claimed_queues(self) -> None:
+        queues = [consumer.queue for consumer in self._subscriptions.values() if self._has_tasks(consumer.queue)]
+        self._task_consumer.set_queues(list(dict.fromkeys(queues)))
 
     def _has_tasks(self, queue: str) -> bool:
         """Those that are sent to a worker's queue by its name last, also if the queue vanishes with the worker."""
         subscriber = self.connection.subscribers.get(queue)
-        return subscriber is None or (self._worker is not None and not subscriber.hears_all)
+        return subscriber is None or (self._worker is not None and not subscriber.is_fanout)
 
-    def _heard(self, queue: str, data: bytes) -> None:
+    def _on_transient_message(self, queue: str, data: bytes) -> None:
         self.connection.inbox.put((self, (queue, data)))
 
     def deliver(self, item: list[Delivery] | tuple[str, bytes]) -> None:
         """To the consumers, in the thread that drains the connection."""
         if isinstance(item, tuple):
             queue, data = item
-            consumer = self._consumer(queue)
+            consumer = self._find_subscription(queue)
             if consumer is not None:
-                consumer.callback(self._message(message_of(data)))
+                consumer.callback(self._build_message(decode_message(data)))
             return
         while item:
             delivery = item.pop(0)
-            consumer = self._consumer(delivery.grant.spec.queue)
+            consumer = self._find_subscription(delivery.grant.spec.queue)
             if consumer is None:
-                self._intake.give_back(delivery)
+                self._task_consumer.requeue(delivery)
                 continue
-            message = self._task(delivery)
+            message = self._wrap_delivery(delivery)
             if consumer.no_ack:
                 self.basic_ack(message.delivery_tag)
             try:
@@ -292,58 +294,58 @@ class Channel(virtual.Channel):
                     self.connection.inbox.put((self, item))
                 raise
 
-    def _consumer(self, queue: str) -> Consumer | None:
-        return next((consumer for consumer in self._by_tag.values() if consumer.queue == queue), None)
+    def _find_subscription(self, queue: str) -> Subscription | None:
+        return next((consumer for consumer in self._subscriptions.values() if consumer.queue == queue), None)
 
-    def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> Received | None:
-        delivery = self._intake.get(queue)
+    def basic_get(self, queue: str, no_ack: bool = False, **kwargs: Any) -> ReceivedMessage | None:
+        delivery = self._task_consumer.get(queue)
         if delivery is None:
             return None
-        message = self._task(delivery)
+        message = self._wrap_delivery(delivery)
         if no_ack:
             self.basic_ack(message.delivery_tag)
         return message
 
-    def _task(self, delivery: Delivery) -> Received:
-        message = self._message(message_of(delivery.grant.payload, delivery.grant.id))
+    def _wrap_delivery(self, delivery: Delivery) -> ReceivedMessage:
+        message = self._build_message(decode_message(delivery.grant.payload, delivery.grant.id))
         grant = delivery.grant
         message.delivery_info["redelivered"] = grant.attempt > 1 or grant.crashes > 0 or grant.checkpoint is not None
         message.delivery = delivery
         self._deliveries[message.delivery_tag] = delivery
         return message
 
-    def _message(self, raw: dict[str, Any]) -> Received:
-        raw["properties"]["delivery_tag"] = str(next(self._numbers))
+    def _build_message(self, raw: dict[str, Any]) -> ReceivedMessage:
+        raw["properties"]["delivery_tag"] = str(next(self._delivery_tags))
         return self.Message(raw, channel=self)
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
-        for delivery in self._settled(delivery_tag, multiple):
-            self._intake.acknowledge(delivery)
+        for delivery in self._pop_deliveries(delivery_tag, multiple):
+            self._task_consumer.acknowledge(delivery)
 
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        for delivery in self._settled(delivery_tag):
+        for delivery in self._pop_deliveries(delivery_tag):
             if requeue:
-                self._intake.give_back(delivery)
+                self._task_consumer.requeue(delivery)
             else:
-                self._intake.bury(delivery)
+                self._task_consumer.reject(delivery)
 
     def basic_recover(self, requeue: bool = False) -> None:
         for tag in list(self._deliveries):
             self.basic_reject(tag, requeue=True)
 
-    def _settled(self, tag: str, multiple: bool = False) -> list[Delivery]:
+    def _pop_deliveries(self, tag: str, multiple: bool = False) -> list[Delivery]:
         tags = [known for known in self._deliveries if int(known) <= int(tag)] if multiple else [tag]
         return [self._deliveries.pop(tag) for tag in tags if tag in self._deliveries]
 
     def close(self) -> None:
         if not self.closed:
             self.closed = True
-            for tag in list(self._by_tag):
+            for tag in list(self._subscriptions):
                 self.basic_cancel(tag)
-            self._intake.close()
+            self._task_consumer.close()
             self.connection.close_channel(self)
 
 
-def _fits(kind: Any, exchange: str, pattern: str | None, key: str) -> bool:
+def _matches_pattern(kind: Any, exchange: str, pattern: str | None, key: str) -> bool:
     """Whether a queue that is bound with this pattern gets what has this key."""
     return bool(kind.lookup([("", pattern, "queue")], exchange, key, None))

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any, Final
 
-from tq.client.operations.outbox import keeping_in
+from tq.client.operations.outbox import use_outbox
 
 _METHODS: Final = ("retry", "replace", "add_to_chord")
 
@@ -27,15 +27,15 @@ def exempt_continuations() -> None:
     for name in _METHODS:
         original = getattr(Task, name)
         if not hasattr(original, "bypasses_tq_outbox"):
-            setattr(Task, name, _bypassing_outbox(original))
+            setattr(Task, name, _wrap_to_bypass_outbox(original))
 
 
-def _bypassing_outbox(original: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_to_bypass_outbox(original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def method(task: Any, /, *args: Any, **kwargs: Any) -> Any:
         if task.request.is_eager:  # The replacement runs inside this call, and its own submissions are transactional.
             return original(task, *args, **kwargs)
-        with keeping_in(None):
+        with use_outbox(None):
             return original(task, *args, **kwargs)
 
     vars(method)["bypasses_tq_outbox"] = True

@@ -14,22 +14,24 @@ class Inbox(Generic[T]):
     def __init__(self) -> None:
         self._items: deque[T] = deque()
         self._changed = threading.Condition()
-        self._bell: tuple[socket.socket, socket.socket] | None = None  # to read, to write; while an event loop watches
+        self._wakeup_sockets: tuple[socket.socket, socket.socket] | None = (
+            None  # to read, to write; while an event loop watches
+        )
 
     @property
     def descriptor(self) -> int:
         """For an event loop. It can be read as long as there is something."""
         with self._changed:
-            if self._bell is None:
-                self._bell = socket.socketpair()
+            if self._wakeup_sockets is None:
+                self._wakeup_sockets = socket.socketpair()
                 if self._items:
-                    self._bell[1].send(b"\0")
-            return self._bell[0].fileno()
+                    self._wakeup_sockets[1].send(b"\0")
+            return self._wakeup_sockets[0].fileno()
 
     def put(self, item: T) -> None:
         with self._changed:
-            if self._bell is not None and not self._items:
-                self._bell[1].send(b"\0")
+            if self._wakeup_sockets is not None and not self._items:
+                self._wakeup_sockets[1].send(b"\0")
             self._items.append(item)
             self._changed.notify()
 
@@ -39,13 +41,13 @@ class Inbox(Generic[T]):
             if not self._changed.wait_for(lambda: self._items, timeout):
                 raise TimeoutError("no message arrived before the timeout")
             item = self._items.popleft()
-            if self._bell is not None and not self._items:
-                self._bell[0].recv(1)
+            if self._wakeup_sockets is not None and not self._items:
+                self._wakeup_sockets[0].recv(1)
             return item
 
     def close(self) -> None:
         """No event loop watches any more."""
         with self._changed:
-            for end in self._bell or ():
+            for end in self._wakeup_sockets or ():
                 end.close()
-            self._bell = None
+            self._wakeup_sockets = None

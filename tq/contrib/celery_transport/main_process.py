@@ -39,23 +39,23 @@ from tq.contrib.celery_transport.ping import PingResponder
 from tq.errors import ConfigError
 from tq.worker.executors import child
 from tq.worker.executors.child import die_with_parent
-from tq.worker.executors.forked_process import CODE, Forked
+from tq.worker.executors.forked_process import EXIT_CODE, ForkedProcess
 from tq.worker.process_state import telemetry
-from tq.worker.process_state.forks import SIGNALS
+from tq.worker.process_state.forks import SHUTDOWN_SIGNALS
 
 START: Final = "start"
 READY: Final = "ready"
-DRAINS: Final = "drains"
+DRAINING: Final = "drains"
 LOST: Final = "lost"
 """Messages from the worker: fork a process, all processes are ready, shutdown has begun, report a lost task. The worker
 closes the socket when it exits."""
 REPORTERS_MAX: Final = 16
 """Limit on processes that report lost tasks concurrently."""
-ANSWER_S: Final = 30.0
+FORK_TIMEOUT_S: Final = 30.0
 """For a process: a receiver of ``worker_ready`` may take its time."""
 
 
-class Life(worker.Worker):
+class WorkerLifecycle(worker.Worker):
     """What receivers of Celery's signals get as the worker: all but its pool and its consumer, which are tq's."""
 
     class Blueprint(bootsteps.Blueprint):
@@ -75,38 +75,38 @@ class Life(worker.Worker):
         of_task = [handler.formatter for handler in logging.getLogger("celery.task").handlers if handler.formatter]
         for handler in logging.getLogger().handlers if of_task else ():
             if isinstance(handler.formatter, ColorFormatter):
-                handler.setFormatter(Formatter(handler.formatter, of_task[0]))
+                handler.setFormatter(TaskAwareFormatter(handler.formatter, of_task[0]))
         return found
 
-    def begin(self) -> None:
+    def signal_setup(self) -> None:
         signals.celeryd_after_setup.send(sender=self.hostname, instance=self, conf=self.app.conf)
 
-    def ready(self) -> None:
+    def signal_ready(self) -> None:
         signals.worker_ready.send(sender=self)
 
-    def drains(self) -> None:
+    def signal_draining(self) -> None:
         signals.worker_shutting_down.send(sender=self.hostname, sig="SIGTERM", how="Warm", exitcode=0)
 
-    def end(self) -> None:
+    def signal_shutdown(self) -> None:
         self.app.loader.shutdown_worker()
         signals.worker_shutdown.send(sender=self)
 
 
-class Formatter(logging.Formatter):
+class TaskAwareFormatter(logging.Formatter):
     def __init__(self, plain: logging.Formatter, of_task: logging.Formatter) -> None:
         super().__init__()
-        self._plain = plain
-        self._of_task = of_task
+        self._default_formatter = plain
+        self._task_formatter = of_task
 
     def format(self, record: logging.LogRecord) -> str:
         is_told = record.name.startswith("celery.") or not current_task  # Celery names it in the text
-        return (self._plain if is_told else self._of_task).format(record)
+        return (self._default_formatter if is_told else self._task_formatter).format(record)
 
 
 class MainProcess:
     """What the worker has of it."""
 
-    def __init__(self, make: Callable[[], Life]) -> None:
+    def __init__(self, make: Callable[[], WorkerLifecycle]) -> None:
         """Forks. make: called there.
 
         Raises:
@@ -119,25 +119,25 @@ class MainProcess:
         self.pid = os.fork()
         if self.pid == 0:
             ours.close()
-            _live(theirs, parent, make)
+            _run_main_process(theirs, parent, make)
         theirs.close()
         self._socket = ours
         self._pings: PingResponder | None = None
         if not ours.recv(1):
             os.waitpid(self.pid, 0)
             raise ConfigError("Celery's main process failed to start. See the traceback above")
-        ours.settimeout(ANSWER_S)
+        ours.settimeout(FORK_TIMEOUT_S)
 
-    def start(self, arguments: Sequence[str], descriptors: Sequence[int]) -> Forked:
+    def start(self, arguments: Sequence[str], descriptors: Sequence[int]) -> ForkedProcess:
         """See ``tq.worker.executors.processes.ForkServer``."""
         ours, theirs = socket.socketpair()
         with theirs:
             socket.send_fds(self._socket, [json.dumps([START, *arguments]).encode()], [theirs.fileno(), *descriptors])
-            said = self._socket.recv(CODE.size)
+            said = self._socket.recv(EXIT_CODE.size)
         if not said:
             ours.close()
             raise BrokenPipeError(errno.EPIPE, "cannot start a task process: Celery's main process has exited")
-        return Forked(CODE.unpack(said)[0], ours)
+        return ForkedProcess(EXIT_CODE.unpack(said)[0], ours)
 
     def respond_to_pings(self, app: Any, node_name: str) -> None:
         """Respond from ``ready`` until ``close``, as long as the main process can start processes for tasks."""
@@ -146,19 +146,19 @@ class MainProcess:
     def _is_alive(self) -> bool:
         return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
 
-    def ready(self) -> None:
-        self._say(READY)
+    def on_worker_ready(self) -> None:
+        self._send(READY)
         if self._pings is not None:
             self._pings.start()
 
     def report_lost(self, text: str, monitor: Mapping[str, Any] | None) -> None:
         """Have a lost task logged as Celery logs it, and its Sentry check-in, if any, closed as failed."""
-        self._say(LOST, text, monitor)
+        self._send(LOST, text, monitor)
 
-    def drains(self) -> None:
-        self._say(DRAINS)
+    def on_drain(self) -> None:
+        self._send(DRAINING)
 
-    def _say(self, word: str, *arguments: object) -> None:
+    def _send(self, word: str, *arguments: object) -> None:
         with suppress(OSError):  # it has ended
             self._socket.send(json.dumps([word, *arguments]).encode())
 
@@ -176,23 +176,23 @@ class MainProcess:
 # ---- in that process -----------------------------------------------------------------------------------
 
 
-def _live(control: socket.socket, parent: int, make: Callable[[], Life]) -> NoReturn:
+def _run_main_process(control: socket.socket, parent: int, make: Callable[[], WorkerLifecycle]) -> NoReturn:
     code = 1
     try:
         die_with_parent(parent)
-        for number in SIGNALS:
-            signal.signal(number, _pass)  # the worker says when it is over
+        for number in SHUTDOWN_SIGNALS:
+            signal.signal(number, _ignore_signal)  # the worker says when it is over
         life = make()
-        life.begin()
+        life.signal_setup()
         control.send(b"\0")
-        Forks(control, life).run()
-        life.end()
+        ForkLoop(control, life).run()
+        life.signal_shutdown()
         code = 0
     finally:
-        _leave(code)
+        _exit_process(code)
 
 
-def _leave(code: int) -> NoReturn:
+def _exit_process(code: int) -> NoReturn:
     """From a ``finally``: nobody above is to hear of what users' code raised."""
     if code:
         traceback.print_exc()
@@ -215,14 +215,14 @@ def _log_lost(text: str, monitor: Mapping[str, Any] | None) -> None:
         scheduled_runs.check_in(monitor, "error")
 
 
-def _pass(_number: int, _frame: object) -> None: ...
+def _ignore_signal(_number: int, _frame: object) -> None: ...
 
 
-class Forks:
-    def __init__(self, control: socket.socket, life: Life) -> None:
+class ForkLoop:
+    def __init__(self, control: socket.socket, life: WorkerLifecycle) -> None:
         self._control = control
-        self._life = life
-        self._count = 0
+        self._lifecycle = life
+        self._fork_count = 0
         self._reporters: list[int] = []
         self._running: dict[int, list[int]] = {}  # by process: where to tell of its end, and what it may need till then
 
@@ -231,7 +231,7 @@ class Forks:
         ended, wake = socket.socketpair()
         for end in (ended, wake):
             end.setblocking(False)
-        signal.signal(signal.SIGCHLD, _pass)
+        signal.signal(signal.SIGCHLD, _ignore_signal)
         signal.set_wakeup_fd(wake.fileno(), warn_on_full_buffer=False)
         poll = select.poll()
         for end in (ended, self._control):
@@ -241,31 +241,31 @@ class Forks:
             if ended.fileno() in ready:
                 ended.recv(4096)
                 self._reap()
-            if self._control.fileno() in ready and not self._hear():
+            if self._control.fileno() in ready and not self._handle_command():
                 break
         for pid in self._reporters:
             os.waitpid(pid, 0)
 
-    def _hear(self) -> bool:
+    def _handle_command(self) -> bool:
         data, descriptors, _flags, _address = socket.recv_fds(self._control, limits.FRAME_BYTES_MAX, 3)
         if not data:
             return False
         word, *arguments = json.loads(data)
         if word == START:
             end, pipe, *spare = descriptors
-            self._count += 1
+            self._fork_count += 1
             main, pid = os.getpid(), os.fork()
             if pid == 0:
-                self._work(f"ForkPoolWorker-{self._count}", main, arguments, pipe, *spare)
+                self._run_child(f"ForkPoolWorker-{self._fork_count}", main, arguments, pipe, *spare)
             os.close(pipe)
             self._running[pid] = [end, *spare]
-            self._control.send(CODE.pack(pid))
+            self._control.send(EXIT_CODE.pack(pid))
         elif word == READY:
-            self._life.ready()
+            self._lifecycle.signal_ready()
         elif word == LOST:
             self._report_lost(*arguments)
         else:
-            self._life.drains()
+            self._lifecycle.signal_draining()
         return True
 
     def _report_lost(self, text: str, monitor: Mapping[str, Any] | None) -> None:
@@ -287,7 +287,7 @@ class Forks:
             _log_lost(text, monitor)
             code = 0
         finally:
-            _leave(code)
+            _exit_process(code)
 
     def _reap(self) -> None:
         self._reporters = [pid for pid in self._reporters if not os.waitpid(pid, os.WNOHANG)[0]]
@@ -296,11 +296,11 @@ class Forks:
             if ended:
                 descriptors = self._running.pop(pid)
                 with suppress(OSError):
-                    os.write(descriptors[0], CODE.pack(os.waitstatus_to_exitcode(status)))
+                    os.write(descriptors[0], EXIT_CODE.pack(os.waitstatus_to_exitcode(status)))
                 for descriptor in descriptors:
                     os.close(descriptor)
 
-    def _work(self, name: str, main: int, arguments: list[str], pipe: int, spare: int = -1) -> NoReturn:
+    def _run_child(self, name: str, main: int, arguments: list[str], pipe: int, spare: int = -1) -> NoReturn:
         """In a new process."""
         code = 1
         try:
@@ -312,11 +312,11 @@ class Forks:
                     os.close(descriptor)
             for module in (billiard, sys.modules["multiprocessing"]):
                 module.current_process().name = name  # it stands in the log
-            process_initializer(self._life.app, self._life.hostname)
+            process_initializer(self._lifecycle.app, self._lifecycle.hostname)
             _set_task_join_will_block(False)  # tq's worker lets tasks wait for others
             target, *logs = arguments
             child.main(target, pipe, main, spare, *logs)
             process_destructor(os.getpid(), 0)
             code = 0
         finally:
-            _leave(code)
+            _exit_process(code)

@@ -32,15 +32,15 @@ class OutboxChords:
         if body is None or _KEY not in body:
             return None
         body[_KEY][:] = [size, body.tq_members]
-        return carried_by(body)
+        return get_state(body)
 
 
-def forget(body: Any) -> None:
+def clear_state(body: Any) -> None:
     """Remove the state of an earlier call from a frozen ``body`` that is now sent directly."""
     body.pop(_KEY, None)
 
 
-def carried_by(body: Any) -> tuple[int, Any] | None:
+def get_state(body: Any) -> tuple[int, Any] | None:
     """Return the chord's size and serialized members if this member's message carries them."""
     state = body.get(_KEY) if body else None
     return (state[0], state[1]) if state else None

@@ -20,14 +20,14 @@ def batch_parent_checks(app: Any) -> None:
 
 def _raise_parent_error(result: Any) -> None:
     reading_ahead = getattr(result.backend, "reading_ahead", None)  # A task may have a backend of its own.
-    with nullcontext() if reading_ahead is None else reading_ahead(list(_unfinished(result._parents()))):
+    with nullcontext() if reading_ahead is None else reading_ahead(list(_iter_unfinished_ids(result._parents()))):
         AsyncResult._maybe_reraise_parent_error(result)
 
 
-def _unfinished(results: Iterable[Any]) -> Iterator[str]:
+def _iter_unfinished_ids(results: Iterable[Any]) -> Iterator[str]:
     """Yield the ids of the results, including those in groups, whose final state Celery has not cached."""
     for result in results:
         if isinstance(result, ResultSet):
-            yield from _unfinished(result.results)
+            yield from _iter_unfinished_ids(result.results)
         elif result._cache is None:
             yield result.id

@@ -15,17 +15,17 @@ from celery import exceptions
 from celery.worker import request
 
 from tq.contrib.celery_transport.consumer import Delivery
-from tq.contrib.celery_transport.worker_hooks import RUNNING
+from tq.contrib.celery_transport.worker_hooks import ACTIVE_REQUESTS
 
-VERDICTS = (exceptions.Retry, exceptions.Ignore, exceptions.Reject)
+CONTROL_EXCEPTIONS = (exceptions.Retry, exceptions.Ignore, exceptions.Reject)
 """What a task raises though it has not failed."""
-LOST = (exceptions.WorkerLostError, SystemExit, KeyboardInterrupt)
+PROCESS_LOST_ERRORS = (exceptions.WorkerLostError, SystemExit, KeyboardInterrupt)
 """The process of a task has ended."""
-NO_FAILURE = ("task-succeeded", "task-retried")
+NON_FAILURE_EVENTS = ("task-succeeded", "task-retried")
 """What Celery may say of a task whose process was lost: it had stored its result before, or it is sent again."""
 
 
-def error_of(info: ExceptionInfo) -> BaseException:
+def unwrap_error(info: ExceptionInfo) -> BaseException:
     """What was raised, also in another process."""
     error: BaseException = info.exception
     if isinstance(error, ExceptionWithTraceback):
@@ -38,38 +38,38 @@ class Request(request.Request):
         super().__init__(message, *args, **kwargs)
         self._delivery: Delivery | None = getattr(message, "delivery", None)
         if self._delivery is not None:
-            RUNNING[self._delivery.grant.id] = self
+            ACTIVE_REQUESTS[self._delivery.grant.id] = self
             # Celery makes a class of this one, with an ``on_success`` of its own that does not call ours.
-            self.on_success = self._then_over(super().__getattribute__("on_success"))
+            self.on_success = self._wrap_on_success(super().__getattribute__("on_success"))
 
-    def _then_over(self, on_success: Callable[..., None]) -> Callable[..., None]:
+    def _wrap_on_success(self, on_success: Callable[..., None]) -> Callable[..., None]:
         def ended(*args: Any, **kwargs: Any) -> None:
             del self.on_success  # which holds this request
             try:
                 on_success(*args, **kwargs)
             finally:
-                self._over()
+                self._finish_delivery()
 
         return ended
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
         if self._delivery is not None:
-            self._delivery.is_early = not self.task.acks_late
+            self._delivery.acks_early = not self.task.acks_late
         super().on_accepted(pid, time_accepted)
 
     def on_failure(self, exc_info: ExceptionInfo, send_failed_event: bool = True, return_ok: bool = False) -> None:
-        error = error_of(exc_info)
-        if self._delivery is not None and not isinstance(error, VERDICTS):
+        error = unwrap_error(exc_info)
+        if self._delivery is not None and not isinstance(error, CONTROL_EXCEPTIONS):
             self._delivery.error = type(error).__name__, str(error), str(exc_info.traceback)
             # Celery may acknowledge a task whose process was lost, and say after that what became of it.
-            self._delivery.is_early |= isinstance(error, LOST)
+            self._delivery.acks_early |= isinstance(error, PROCESS_LOST_ERRORS)
         try:
             super().on_failure(exc_info, send_failed_event, return_ok)
         finally:  # it may not reach the result backend
-            self._over()
+            self._finish_delivery()
 
     def send_event(self, type: str, **fields: Any) -> None:
-        if self._delivery is not None and type in NO_FAILURE:
+        if self._delivery is not None and type in NON_FAILURE_EVENTS:
             self._delivery.error = None
         super().send_event(type, **fields)
 
@@ -85,11 +85,11 @@ class Request(request.Request):
             super().on_timeout(soft, timeout)
         finally:
             if not soft:
-                self._over()
+                self._finish_delivery()
 
-    def _over(self) -> None:
+    def _finish_delivery(self) -> None:
         if self._delivery is not None:
-            self._delivery.over()
+            self._delivery.finish()
 
 
 def create_request_cls(kind: type, *args: Any, **kwargs: Any) -> type:

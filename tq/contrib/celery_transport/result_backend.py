@@ -33,37 +33,37 @@ from kombu.utils.encoding import bytes_to_str
 from tq import limits
 from tq.client.clock import SteadyClock
 from tq.client.models import TaskInfo
-from tq.client.operations.outbox import outbox_here
+from tq.client.operations.outbox import current_outbox
 from tq.client.sync_client import Client
-from tq.contrib.celery_clients import client_of, hidden
+from tq.contrib.celery_clients import get_client, redact_url
 from tq.contrib.celery_transport import outbox_chords
-from tq.contrib.celery_transport.consumer import LOST
-from tq.contrib.celery_transport.messages import CHORD, RUN_BITS, id_of, message_of
+from tq.contrib.celery_transport.consumer import WORKER_LOST_ERROR
+from tq.contrib.celery_transport.messages import CURRENT_CHORD, RUN_BITS, decode_message, derive_task_id
 from tq.contrib.celery_transport.parent_checks import batch_parent_checks
-from tq.contrib.celery_transport.worker_hooks import runs_task
+from tq.contrib.celery_transport.worker_hooks import is_in_task
 from tq.errors import Backpressure, BrokerUnavailable, NotFound, NotLeader, PayloadTooLarge
 
-FOREVER: Final = limits.DURATION_MS_MAX / 1000
-SOON: Final = 0.5
-LOOK: Final = 5.0
+MAX_TTL_S: Final = limits.DURATION_MS_MAX / 1000
+FIRST_CHECK_S: Final = 0.5
+CHECK_INTERVAL_S: Final = 5.0
 """Seconds to the first and between two later looks at a task that may end without a word."""
-ENDS: Final = {
+CELERY_OUTCOMES: Final = {
     "cancelled": (states.REVOKED, TaskRevokedError),
     "expired": (states.REVOKED, TaskRevokedError),
     "dead": (states.FAILURE, WorkerLostError),
 }
 RANKS: Final = {**dict.fromkeys(states.READY_STATES, 1), states.SUCCESS: 2}
 """Which states stay when another one comes late, as ranks of notes. A success is for good, as Celery has it."""
-SIZE: Final = ".size"
-MORE: Final = ".more"
+SIZE_SUFFIX: Final = ".size"
+ADDED_SUFFIX: Final = ".more"
 """Behind the key of a chord: how many parts it has, and how many those have added."""
-KEPT: Final = ".kept"
+HIDDEN_SUFFIX: Final = ".kept"
 """Likewise: how many parts have a result that is for the chord alone, since it is ignored."""
-CALLS: Final = ".calls"
+CALLS_SUFFIX: Final = ".calls"
 """Likewise: how often it was called. One that is frozen has the same ids each time."""
-CALL: Final = "tq_call"
+CALL_KEY: Final = "tq_call"
 """In the body that each part carries: what the second call and later ones add to the id of the group."""
-PARTS: Final = 5
+PAYLOAD_AND_HISTORY: Final = 5
 """Of a task: its payload, and its history with the last error."""
 
 
@@ -81,21 +81,21 @@ class Results(KeyValueStoreBackend):
         failure_expires = app.conf.get("result_failure_expires")  # since Celery 5.7
         self._failure_expires = self.expires if failure_expires is None else self.prepare_expires(failure_expires)
         self._clock = SteadyClock()
-        self._part = Part()
+        self._local = ThreadState()
         batch_parent_checks(app)
 
     @property
     def client(self) -> Client:
         """That of this process. Who asks how things are is told at once if no broker can be reached."""
-        return self._client_that_waits if runs_task() else client_of(self.url, self._options, is_hasty=True)
+        return self._reconnecting_client if is_in_task() else get_client(self.url, self._options, fail_fast=True)
 
     @property
-    def _client_that_waits(self) -> Client:
+    def _reconnecting_client(self) -> Client:
         """For brokers that come back, too."""
-        return client_of(self.url, self._options)
+        return get_client(self.url, self._options)
 
     def as_uri(self, include_password: bool = False) -> str:
-        return str(self.url) if include_password else hidden(self.url)
+        return str(self.url) if include_password else redact_url(self.url)
 
     def __reduce__(self, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url})
@@ -109,16 +109,16 @@ class Results(KeyValueStoreBackend):
         return self.client.notes([key])[1][0]
 
     def mget(self, keys: Sequence[str]) -> list[bytes | None]:
-        return self._notes(self.client, keys)[1]
+        return self._read_keys(self.client, keys)[1]
 
     def set(self, key: str, value: str | bytes) -> None:
-        self.client.change_notes([("set", key, _data(value), self.expires or FOREVER)])
+        self.client.change_notes([("set", key, _to_bytes(value), self.expires or MAX_TTL_S)])
 
     def _set_with_state(self, key: str, value: str | bytes, state: str) -> None:
         """Called for what tasks have become, and for groups."""
         seconds = self._failure_expires if state in states.EXCEPTION_STATES else self.expires
-        changes: list[Any] = [("set", key, _data(value), seconds or FOREVER, RANKS.get(state, 0))]
-        if state == states.STARTED and self._ended(self.get(key)):  # it is run once more
+        changes: list[Any] = [("set", key, _to_bytes(value), seconds or MAX_TTL_S, RANKS.get(state, 0))]
+        if state == states.STARTED and self._decode_if_final(self.get(key)):  # it is run once more
             changes.insert(0, ("remove", key, None, 0))
         self.client.change_notes(changes)
 
@@ -126,7 +126,7 @@ class Results(KeyValueStoreBackend):
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **kwargs: Any
     ) -> Any:
         if state in states.READY_STATES:
-            self._part.stored = task_id
+            self._local.last_stored_id = task_id
         try:
             return super()._store_result(task_id, result, state, traceback, request, **kwargs)
         except EncodeError as error:
@@ -145,11 +145,11 @@ class Results(KeyValueStoreBackend):
 
     def expire(self, key: str, value: float | None) -> None:
         """Asked for after each part of a chord, of notes that were written a moment ago."""
-        if (value or FOREVER) <= (self.expires or FOREVER):
+        if (value or MAX_TTL_S) <= (self.expires or MAX_TTL_S):
             return
-        self.client.change_notes([("keep", key, None, value or FOREVER)])
+        self.client.change_notes([("keep", key, None, value or MAX_TTL_S)])
 
-    def _notes(
+    def _read_keys(
         self, client: Client, keys: Sequence[str], after: int = 0, wait: float = 0
     ) -> tuple[int, list[bytes | None]]:
         """Of any number of keys; waits for one of the first thousand."""
@@ -164,97 +164,101 @@ class Results(KeyValueStoreBackend):
     # ---- chords ------------------------------------------------------------------------------------
 
     @property
-    def _chord_seconds(self) -> float:
+    def _chord_ttl_s(self) -> float:
         """Celery 5.7 has a setting of its own for chords."""
-        return getattr(self, "chord_expires", self.expires) or FOREVER
+        return getattr(self, "chord_expires", self.expires) or MAX_TTL_S
 
     def _apply_chord_incr(self, header_result_args: Sequence[Any], body: Any, **kwargs: Any) -> None:
         """Store the chord's member list. Celery calls this before it sends the first member."""
         group, *rest = header_result_args
-        if outbox_here() is not None:  # Counting the calls would need a broker, so the caller identifies this one.
-            body[CALL] = f".{uuid.uuid5(uuid.NAMESPACE_OID, _caller(group))}"
-            self._part.chords.begin(group, body, self.app.GroupResult(group + body[CALL], *rest).as_tuple())
+        if current_outbox() is not None:  # Counting the calls would need a broker, so the caller identifies this one.
+            body[CALL_KEY] = f".{uuid.uuid5(uuid.NAMESPACE_OID, _identify_call(group))}"
+            self._local.chords.begin(group, body, self.app.GroupResult(group + body[CALL_KEY], *rest).as_tuple())
             return
         if body:  # A frozen body may still have the state of an earlier call.
-            outbox_chords.forget(body)
-            body.pop(CALL, None)
-        key = self.get_key_for_chord(group) + CALLS
-        (call,) = self.client.change_notes([("count", key, _caller(group), self._chord_seconds)])
+            outbox_chords.clear_state(body)
+            body.pop(CALL_KEY, None)
+        key = self.get_key_for_chord(group) + CALLS_SUFFIX
+        (call,) = self.client.change_notes([("count", key, _identify_call(group), self._chord_ttl_s)])
         if call > 1:
-            body[CALL] = f".{call}"
-            group += body[CALL]
+            body[CALL_KEY] = f".{call}"
+            group += body[CALL_KEY]
         super()._apply_chord_incr((group, *rest), body, **kwargs)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **kwargs: Any) -> None:
         if not request.group:
             return
-        if (carried := outbox_chords.carried_by(request.chord)) is not None:
+        if (carried := outbox_chords.get_state(request.chord)) is not None:
             self._store_chord(request.group, *carried)
         part = copy(request)
-        part.group = _group_of(request)
+        part.group = _get_call_group_id(request)
         key = self.get_key_for_chord(part.group)
         member = f"{part.id}:{part.group_index}"
-        (self._part.place,) = self.client.change_notes([("count", key, member, self._chord_seconds)])
-        if self._part.stored != part.id:
-            self._keep(key + KEPT, member, part, state, result)
-        size, more, kept = self.mget([self.get_key_for_chord(request.group) + SIZE, key + MORE, key + KEPT])
+        (self._local.chord_position,) = self.client.change_notes([("count", key, member, self._chord_ttl_s)])
+        if self._local.last_stored_id != part.id:
+            self._store_hidden_result(key + HIDDEN_SUFFIX, member, part, state, result)
+        size, more, kept = self.mget(
+            [self.get_key_for_chord(request.group) + SIZE_SUFFIX, key + ADDED_SUFFIX, key + HIDDEN_SUFFIX]
+        )
         total = int(size or 0) + int(more or 0)
-        if size and self._part.place >= total:  # else others are not sent, or not done, or the body was called
+        if (
+            size and self._local.chord_position >= total
+        ):  # else others are not sent, or not done, or the body was called
             part.chord["chord_size"] = total
             if more:
-                self._join_added(part.group, key + MORE, int(more))
-            self._part.kept = self._taken(key + KEPT, int(kept or 0))
-            before = CHORD.set(part.group)
+                self._join_added(part.group, key + ADDED_SUFFIX, int(more))
+            self._local.hidden_results = self._load_hidden_results(key + HIDDEN_SUFFIX, int(kept or 0))
+            before = CURRENT_CHORD.set(part.group)
             try:
                 super().on_chord_part_return(part, state, result, **kwargs)
             finally:
-                CHORD.reset(before)
-                self._part.kept = {}
-                self._drop(key + KEPT, int(kept or 0))
+                CURRENT_CHORD.reset(before)
+                self._local.hidden_results = {}
+                self._delete_hidden_results(key + HIDDEN_SUFFIX, int(kept or 0))
 
-    def _keep(self, key: str, member: str, part: Any, state: str, result: Any) -> None:
+    def _store_hidden_result(self, key: str, member: str, part: Any, state: str, result: Any) -> None:
         """What nobody else shall see."""
-        (number,) = self.client.change_notes([("count", key, member, self._chord_seconds)])
+        (number,) = self.client.change_notes([("count", key, member, self._chord_ttl_s)])
         meta = self._get_result_meta(self.encode_result(result, state), state, None, None)
-        data = _data(self.encode({**meta, "task_id": part.id}))
-        self.client.change_notes([("set", f"{key}.{number}", data, self._chord_seconds)])
+        data = _to_bytes(self.encode({**meta, "task_id": part.id}))
+        self.client.change_notes([("set", f"{key}.{number}", data, self._chord_ttl_s)])
 
-    def _drop(self, key: str, count: int) -> None:
+    def _delete_hidden_results(self, key: str, count: int) -> None:
         for first in range(1, count + 1, limits.BATCH_TASKS_MAX):
             numbers = range(first, min(first + limits.BATCH_TASKS_MAX, count + 1))
             self.client.change_notes([("remove", f"{key}.{number}", None, 0) for number in numbers])
 
-    def _taken(self, key: str, count: int) -> dict[str, dict[str, Any]]:
+    def _load_hidden_results(self, key: str, count: int) -> dict[str, dict[str, Any]]:
         metas = map(self.decode_result, filter(None, self.mget([f"{key}.{number}" for number in range(1, count + 1)])))
         return {meta["task_id"]: meta for meta in metas}
 
     def set_chord_size(self, group_id: str, chord_size: int) -> None:
         """Store the number of members. Celery calls this before it sends the last one."""
-        carried = self._part.chords.set_size(group_id, chord_size)
+        carried = self._local.chords.set_size(group_id, chord_size)
         if carried is None:
-            key = self.get_key_for_chord(group_id) + SIZE
-            self.client.change_notes([("set", key, b"%d" % chord_size, self._chord_seconds)])
+            key = self.get_key_for_chord(group_id) + SIZE_SUFFIX
+            self.client.change_notes([("set", key, b"%d" % chord_size, self._chord_ttl_s)])
             return
         # Only workers of tq 0.3.0 and older need this, because they ignore what the last member carries.
         with suppress(BrokerUnavailable, NotLeader, Backpressure):
-            self._store_chord(group_id, *carried, timeout=SOON)
+            self._store_chord(group_id, *carried, timeout=FIRST_CHECK_S)
 
     def _store_chord(self, group_id: str, size: int, members: Any, timeout: float | None = None) -> None:
         """Store a chord from an outbox. Rank 0 keeps a member list that ``_join_added`` has extended."""
         (call_id, _parent), _results = members
-        saved = _data(self.encode({"result": members}))
+        saved = _to_bytes(self.encode({"result": members}))
         changes: list[Any] = [
-            ("set", self.get_key_for_group(call_id), saved, max(self._chord_seconds, self.expires or FOREVER), 0),
-            ("set", self.get_key_for_chord(group_id) + SIZE, b"%d" % size, self._chord_seconds),
+            ("set", self.get_key_for_group(call_id), saved, max(self._chord_ttl_s, self.expires or MAX_TTL_S), 0),
+            ("set", self.get_key_for_chord(group_id) + SIZE_SUFFIX, b"%d" % size, self._chord_ttl_s),
         ]
         self.client.change_notes(changes, timeout=timeout)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
         """A part has sent another one. So may others at the same time."""
-        key = self.get_key_for_chord(_group_of(current_task.request)) + MORE
-        (number,) = self.client.change_notes([("count", key, result.id, self._chord_seconds)])
+        key = self.get_key_for_chord(_get_call_group_id(current_task.request)) + ADDED_SUFFIX
+        (number,) = self.client.change_notes([("count", key, result.id, self._chord_ttl_s)])
         self.set(f"{key}.{number}", self.encode(result.as_tuple()))
-        self.expire(f"{key}.{number}", self._chord_seconds)
+        self.expire(f"{key}.{number}", self._chord_ttl_s)
 
     def _join_added(self, group: str, key: str, count: int) -> None:
         """Lets the body have the results of what was added."""
@@ -268,11 +272,11 @@ class Results(KeyValueStoreBackend):
 
     def incr(self, key: str) -> int:
         """Called by ``on_chord_part_return``, for the part that it is about."""
-        return self._part.place
+        return self._local.chord_position
 
     def is_cached(self, task_id: str) -> bool:
         """Asked for by what names the part for which a chord has failed."""
-        return super().is_cached(task_id) or task_id == self._part.failed
+        return super().is_cached(task_id) or task_id == self._local.failed_id
 
     # ---- waiting -----------------------------------------------------------------------------------
 
@@ -285,18 +289,18 @@ class Results(KeyValueStoreBackend):
         on_interval: Callable[[], object] | None = None,
     ) -> dict[str, Any]:
         self._ensure_not_eager()
-        ((_id, meta),) = self.get_many([task_id], timeout, on_message=self._part.on_message, on_interval=on_interval)
+        ((_id, meta),) = self.get_many([task_id], timeout, on_message=self._local.on_message, on_interval=on_interval)
         return meta
 
     def wait_for_pending(
         self, result: Any, *args: Any, on_message: Callable[[dict[str, Any]], object] | None = None, **kwargs: Any
     ) -> Any:
         """Celery's own has no ear for messages; it calls ``wait_for``."""
-        before, self._part.on_message = self._part.on_message, on_message
+        before, self._local.on_message = self._local.on_message, on_message
         try:
             return super().wait_for_pending(result, *args, **kwargs)
         finally:
-            self._part.on_message = before
+            self._local.on_message = before
 
     def get_many(
         self,
@@ -317,33 +321,33 @@ class Results(KeyValueStoreBackend):
         look_s = self._clock.monotonic_s()
         end_s = inf if timeout is None else look_s + timeout
         found: dict[str, dict[str, Any]] = {}
-        after, turns, client = 0, 0, self._client_that_waits
+        after, turns, client = 0, 0, self._reconnecting_client
         while waited:
             now_s = self._clock.monotonic_s()
             is_over, is_look = now_s >= end_s, now_s >= min(look_s, end_s)
             if is_look:
-                look_s = now_s + (LOOK if turns else SOON)
+                look_s = now_s + (CHECK_INTERVAL_S if turns else FIRST_CHECK_S)
             ids = list(waited)[: None if is_look else limits.BATCH_TASKS_MAX]
             has_others = bool(found) and len(waited) >= limits.BATCH_TASKS_MAX  # which may have ended before
             wait = 0.0 if is_look or has_others else min(look_s, end_s) - now_s
-            after, values = self._notes(client, [self.get_key_for_task(id) for id in ids], after, wait)
+            after, values = self._read_keys(client, [self.get_key_for_task(id) for id in ids], after, wait)
             if on_interval is not None and turns:
                 on_interval()  # it may raise the error of a parent, which says more than this one's
             found = {}
             for id, value in zip(ids, values, strict=True):
-                meta = self._part.kept.get(id) or (self.decode_result(value) if value else None)
+                meta = self._local.hidden_results.get(id) or (self.decode_result(value) if value else None)
                 if meta and meta["status"] in states.READY_STATES:
                     found[id] = meta
                 elif on_message is not None and meta and value != waited[id]:
                     waited[id] = value
                     on_message(meta)
             if is_over or (is_look and turns):
-                found |= self._told_by_tq(client, [id for id in ids if id not in found])
+                found |= self._infer_outcomes(client, [id for id in ids if id not in found])
             for id, meta in found.items():
                 del waited[id]
                 self._cache[id] = meta
                 if meta["status"] in states.PROPAGATE_STATES:
-                    self._part.failed = id
+                    self._local.failed_id = id
                 if on_message is not None:
                     on_message(meta)
                 yield id, meta
@@ -356,79 +360,81 @@ class Results(KeyValueStoreBackend):
     # ---- what nobody has written -------------------------------------------------------------------
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> dict[str, Any]:
-        if task_id in self._part.read_ahead:
-            return self._part.read_ahead[task_id]
-        meta: dict[str, Any] = self._part.kept.get(task_id) or super().get_task_meta(task_id, cache)
+        if task_id in self._local.read_ahead:
+            return self._local.read_ahead[task_id]
+        meta: dict[str, Any] = self._local.hidden_results.get(task_id) or super().get_task_meta(task_id, cache)
         return (
             meta
             if meta["status"] in states.READY_STATES
-            else self._told_by_tq(self.client, [task_id]).get(task_id, meta)
+            else self._infer_outcomes(self.client, [task_id]).get(task_id, meta)
         )
 
     @contextmanager
     def reading_ahead(self, task_ids: Sequence[str]) -> Iterator[None]:
         """Read the states of these tasks in batches, and serve ``get_task_meta`` from them inside the block."""
         try:
-            self._part.read_ahead = self._metas(task_ids)
+            self._local.read_ahead = self._fetch_metas(task_ids)
         except (BrokerUnavailable, NotLeader, Backpressure):
             if not self.always_retry:  # Otherwise Celery reads each state itself, with its own retries.
                 raise
         try:
             yield
         finally:
-            self._part.read_ahead = {}
+            self._local.read_ahead = {}
 
-    def _metas(self, task_ids: Sequence[str]) -> dict[str, dict[str, Any]]:
-        ids = [id for id in task_ids if id not in self._part.kept and id not in self._cache]
+    def _fetch_metas(self, task_ids: Sequence[str]) -> dict[str, dict[str, Any]]:
+        ids = [id for id in task_ids if id not in self._local.hidden_results and id not in self._cache]
         values = self.mget([self.get_key_for_task(id) for id in ids])
         metas = {
             id: self.decode_result(value) if value else {"status": states.PENDING, "result": None}
             for id, value in zip(ids, values, strict=True)
         }
         unfinished = [id for id, meta in metas.items() if meta["status"] not in states.READY_STATES]
-        return metas | self._told_by_tq(self.client, unfinished)
+        return metas | self._infer_outcomes(self.client, unfinished)
 
-    def _ended(self, value: bytes | None) -> dict[str, Any] | None:
+    def _decode_if_final(self, value: bytes | None) -> dict[str, Any] | None:
         """What Celery has written of a task, if that is its end."""
         meta: dict[str, Any] | None = self.decode_result(value) if value else None
         return meta if meta and meta["status"] in states.READY_STATES else None
 
-    def _told_by_tq(self, client: Client, task_ids: Iterable[str]) -> dict[str, dict[str, Any]]:
+    def _infer_outcomes(self, client: Client, task_ids: Iterable[str]) -> dict[str, dict[str, Any]]:
         """Of those that ended without a word of Celery's, how."""
         found = {}
         ids = list(task_ids)
         for run in range(1 << RUN_BITS):
-            asked = [(id, own) for id in ids if (own := id_of(id, run)) is not None]
+            asked = [(id, own) for id in ids if (own := derive_task_id(id, run)) is not None]
             if not asked:
                 break
             ids = []
             for (id, own), state in zip(asked, client.states([own for _, own in asked]), strict=True):
                 if state == "completed":  # it may have been sent again
                     ids.append(id)
-                elif state in ENDS and (meta := self._end_of(client, id, own)) is not None:
+                elif state in CELERY_OUTCOMES and (meta := self._infer_outcome(client, id, own)) is not None:
                     found[id] = meta
         return found
 
-    def _end_of(self, client: Client, task_id: str, own: uuid.UUID) -> dict[str, Any] | None:
+    def _infer_outcome(self, client: Client, task_id: str, own: uuid.UUID) -> dict[str, Any] | None:
         """own: its id in tq. None: Celery has said it, or was to be silent."""
         try:
-            task = client.get(own, parts=PARTS)
+            task = client.get(own, parts=PAYLOAD_AND_HISTORY)
         except NotFound:
             return None
         written = client.notes([self.get_key_for_task(task_id)])[1][0]
         if written == b"":
             return None  # forgotten
-        if written is not None and (ended := self._ended(written)) is not None:
+        if written is not None and (ended := self._decode_if_final(written)) is not None:
             return ended  # meanwhile
-        is_said = task.state == "dead" and task.reason != "poison" and tuple(task.error or ())[:2] != LOST[:2]
-        if is_said or task.state not in ENDS or _is_ignored(task):
+        is_said = (
+            task.state == "dead" and task.reason != "poison" and tuple(task.error or ())[:2] != WORKER_LOST_ERROR[:2]
+        )
+        if is_said or task.state not in CELERY_OUTCOMES or _is_ignored(task):
             return None
-        status, error = ENDS[task.state]
+        status, error = CELERY_OUTCOMES[task.state]
         said = task.error[1] if task.error else task.state
         return {"status": status, "result": error(said), "traceback": None, "children": [], "task_id": task_id}
 
 
-class Part(threading.local):
+class ThreadState(threading.local):
     """What belongs to this thread, most of it to the part of a chord that ends here.
 
     Attributes:
@@ -440,13 +446,13 @@ class Part(threading.local):
         on_message: hears what becomes of the task that this thread waits for.
     """
 
-    stored: str | None = None
-    place: int = 0
-    failed: str | None = None
+    last_stored_id: str | None = None
+    chord_position: int = 0
+    failed_id: str | None = None
     on_message: Callable[[dict[str, Any]], object] | None = None
 
     def __init__(self) -> None:
-        self.kept: dict[str, dict[str, Any]] = {}
+        self.hidden_results: dict[str, dict[str, Any]] = {}
         self.chords = outbox_chords.OutboxChords()
         self.read_ahead: dict[str, dict[str, Any]] = {}
 
@@ -454,12 +460,12 @@ class Part(threading.local):
 def _is_ignored(task: TaskInfo) -> bool:
     """Whether nobody was to know what becomes of it."""
     try:
-        return bool(message_of(task.payload or b"", task.id)["headers"].get("ignore_result"))
+        return bool(decode_message(task.payload or b"", task.id)["headers"].get("ignore_result"))
     except (AttributeError, LookupError, TypeError, ValueError):  # it is none of Celery's
         return False
 
 
-def _data(value: str | bytes) -> bytes:
+def _to_bytes(value: str | bytes) -> bytes:
     """Raises EncodeError, which Celery takes for what the task has done."""
     data = value.encode() if isinstance(value, str) else value
     if len(data) > limits.RESULT_BYTES_MAX:
@@ -467,12 +473,12 @@ def _data(value: str | bytes) -> bytes:
     return data
 
 
-def _group_of(part: Any) -> str:
+def _get_call_group_id(part: Any) -> str:
     """The id by which the results of this call of its chord are found."""
-    return f"{part.group}{part.chord.get(CALL, '')}"
+    return f"{part.group}{part.chord.get(CALL_KEY, '')}"
 
 
-def _caller(chord_id: str) -> str:
+def _identify_call(chord_id: str) -> str:
     """Names this call of a chord. A task that runs again, because its worker died, makes the same calls again."""
     task = current_task.request if current_task else None
     if task is None or not task.id:

@@ -10,22 +10,22 @@ from tq.errors import TqError
 
 
 @attrs.define
-class Outage:
+class RetryLog:
     """
     Args:
         what: goes on, as "tasks are claimed".
     """
 
     log: logging.Logger
-    what: str
-    is_on: bool = False
+    activity: str
+    is_failing: bool = False
 
-    def goes_on(self, error: TqError) -> None:
-        if not self.is_on:
-            self.is_on = True
-            self.log.warning("tq: %s failed, retrying: %s", self.what, error)
+    def record_failure(self, error: TqError) -> None:
+        if not self.is_failing:
+            self.is_failing = True
+            self.log.warning("tq: %s failed, retrying: %s", self.activity, error)
 
-    def is_over(self) -> None:
-        if self.is_on:
-            self.is_on = False
-            self.log.warning("tq: resumed %s", self.what)
+    def record_success(self) -> None:
+        if self.is_failing:
+            self.is_failing = False
+            self.log.warning("tq: resumed %s", self.activity)

@@ -15,11 +15,11 @@ from typing import Any, Final
 from kombu.serialization import loads
 
 from tq import limits
-from tq.client.operations.outbox import keeping_in
+from tq.client.operations.outbox import use_outbox
 from tq.client.sync_client import Client
-from tq.contrib.celery_transport.messages import RUN_BITS, id_of, text_of
-from tq.contrib.celery_transport.queues import DECLARED
-from tq.contrib.celery_transport.worker_hooks import ENDLESS
+from tq.contrib.celery_transport.messages import RUN_BITS, decode_body, derive_task_id
+from tq.contrib.celery_transport.queues import DECLARED_QUEUES
+from tq.contrib.celery_transport.worker_hooks import REVOKE_GRACE_S
 from tq.contrib.outbox.conflicts import REVOKED_TYPE
 from tq.errors import Conflict, NotFound, PermissionDenied, QueueFull
 
@@ -35,7 +35,7 @@ def revoke_waiting(client: Client, exchange: str, message: Mapping[str, Any]) ->
     if not exchange.endswith(".pidbox"):
         return
     kind = message["content-type"]  # This process created the message, so its serializer is trusted.
-    body = text_of(message["body"], message["properties"].get("body_encoding"))
+    body = decode_body(message["body"], message["properties"].get("body_encoding"))
     command = loads(body, kind, message["content-encoding"], accept=[kind])
     if command.get("method") == "revoke":
         named = command["arguments"].get("task_id")
@@ -44,31 +44,35 @@ def revoke_waiting(client: Client, exchange: str, message: Mapping[str, Any]) ->
 
 
 def _revoke(client: Client, id: str) -> None:
-    first = id_of(id)
+    first = derive_task_id(id)
     if first is None:
         return
-    runs = client.cancel_many([first, *_later_runs(client, first)], grace=ENDLESS)
+    runs = client.cancel_many([first, *_list_retry_ids(client, first)], grace=REVOKE_GRACE_S)
     if all(isinstance(run.error, NotFound) and not run.error.detail.get("purged") for run in runs):
         _submit_placeholder(client, first)
-        client.cancel_many([first], grace=ENDLESS)
+        client.cancel_many([first], grace=REVOKE_GRACE_S)
 
 
-def _later_runs(client: Client, first: uuid.UUID) -> list[str | uuid.UUID]:
+def _list_retry_ids(client: Client, first: uuid.UUID) -> list[str | uuid.UUID]:
     """Return the IDs of the task's retries that may be unfinished."""
     try:
         return [run.id for run in client.list_all(id_prefix=str(first)[:-_RUN_DIGITS], state="live")]
     except PermissionDenied:  # The API keys of workers and producers cannot list tasks.
-        return [run for number in range(1, limits.BATCH_TASKS_MAX) if (run := id_of(str(first), number)) is not None]
+        return [
+            run
+            for number in range(1, limits.BATCH_TASKS_MAX)
+            if (run := derive_task_id(str(first), number)) is not None
+        ]
 
 
 def _submit_placeholder(client: Client, id: uuid.UUID) -> None:
     """Use the first queue that accepts the placeholder, because an API key may be restricted to some queues."""
     from celery import current_app
 
-    declared = [name for name, queue in list(DECLARED.items()) if not queue.is_passing]
+    declared = [name for name, queue in list(DECLARED_QUEUES.items()) if not queue.is_transient]
     for queue in dict.fromkeys([*declared, current_app.conf.task_default_queue, REVOKED_TYPE]):
         try:
-            with keeping_in(None):
+            with use_outbox(None):
                 client.submit(REVOKED_TYPE, id=id, queue=queue, expires_in=_PLACEHOLDER_S)
         except Conflict:  # The task has just arrived, and the caller cancels it.
             pass

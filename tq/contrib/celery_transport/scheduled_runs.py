@@ -41,7 +41,7 @@ def untraced() -> Iterator[None]:
         yield
 
 
-def prepare(headers: dict[str, Any], entry: Any, own: Collection[str]) -> None:
+def prepare_headers(headers: dict[str, Any], entry: Any, own: Collection[str]) -> None:
     """Make the headers of an entry's message valid for every run. ``own`` lists the headers that the entry defines."""
     fields = {"baggage"}
     if "opentelemetry.propagate" in sys.modules:
@@ -50,14 +50,14 @@ def prepare(headers: dict[str, Any], entry: Any, own: Collection[str]) -> None:
         for name in list(level):
             if name not in own and (name in fields or name.startswith("sentry-")):
                 del level[name]
-    reports = {"monitor": _monitor_of(entry), "is_traced": _is_instrumented()}
+    reports = {"monitor": _build_monitor(entry), "is_traced": _is_instrumented()}
     if any(reports.values()):
         headers[HEADER] = reports
 
 
-def _monitor_of(entry: Any) -> dict[str, Any] | None:
+def _build_monitor(entry: Any) -> dict[str, Any] | None:
     """Return the Sentry monitor that Celery's own scheduler would use for the entry, if any."""
-    integration = _monitoring()
+    integration = _get_sentry_integration()
     if integration is None:
         return None
     from sentry_sdk.integrations.celery.beat import _get_monitor_config
@@ -69,7 +69,7 @@ def _monitor_of(entry: Any) -> dict[str, Any] | None:
     return {SLUG: entry.name, CONFIG: {**config, "timezone": str(config["timezone"])}} if config else None
 
 
-def _monitoring() -> Any:
+def _get_sentry_integration() -> Any:
     """Return Sentry's Celery integration if it is active with ``monitor_beat_tasks=True``."""
     if SENTRY_CELERY not in sys.modules:
         return None
@@ -90,13 +90,13 @@ def _is_instrumented() -> bool:
 def install() -> None:
     """Report the start of scheduled runs in this process and its forks. Repeated calls have no effect."""
     signal = signals.task_prerun
-    signal.connect(_run_starts, weak=False)
+    signal.connect(_on_task_prerun, weak=False)
     # OpenTelemetry's receiver reads the trace context from the request, so it must come after this one.
     with signal.lock:
-        signal.receivers[:] = sorted(signal.receivers, key=lambda pair: pair[1] is not _run_starts)
+        signal.receivers[:] = sorted(signal.receivers, key=lambda pair: pair[1] is not _on_task_prerun)
 
 
-def _run_starts(task: Any, task_id: str, **_arguments: object) -> None:
+def _on_task_prerun(task: Any, task_id: str, **_arguments: object) -> None:
     request = task.request
     reports = getattr(request, HEADER, None)
     if reports is None:
@@ -105,15 +105,15 @@ def _run_starts(task: Any, task_id: str, **_arguments: object) -> None:
     request.headers = {name: value for name, value in (request.headers or {}).items() if name != HEADER}
     submitted_ms = uuid.UUID(task_id).int >> 80  # the cluster gives each run a UUIDv7
     if reports["is_traced"] and "opentelemetry.trace" in sys.modules:
-        request.update(_publish_span(task, task_id, submitted_ms))
-    if reports["monitor"] is not None and _monitoring() is not None:
+        request.update(_record_publish_span(task, task_id, submitted_ms))
+    if reports["monitor"] is not None and _get_sentry_integration() is not None:
         monitor = {**reports["monitor"], CHECK_IN: uuid.UUID(task_id).hex}
         check_in(monitor, "in_progress")
         # Sentry's own receivers close the check-in when they find these headers.
         request.headers |= monitor | {"sentry-monitor-start-timestamp-s": str(submitted_ms / 1000)}
 
 
-def _publish_span(task: Any, task_id: str, submitted_ms: int) -> dict[str, str]:
+def _record_publish_span(task: Any, task_id: str, submitted_ms: int) -> dict[str, str]:
     """Record the span that beat would have recorded when publishing, and return its context as headers."""
     from opentelemetry import context, propagate, trace
 
@@ -129,7 +129,7 @@ def _publish_span(task: Any, task_id: str, submitted_ms: int) -> dict[str, str]:
     return headers
 
 
-def monitor_in(headers: Mapping[str, Any]) -> dict[str, Any] | None:
+def find_monitor(headers: Mapping[str, Any]) -> dict[str, Any] | None:
     """Return the open check-in of a message from either scheduler, or None if its task is not monitored."""
     if monitor := headers.get(HEADER, {}).get("monitor"):
         return {**monitor, CHECK_IN: uuid.UUID(headers["id"]).hex}
@@ -138,7 +138,7 @@ def monitor_in(headers: Mapping[str, Any]) -> dict[str, Any] | None:
 
 def check_in(monitor: Mapping[str, Any], status: str) -> None:
     """Send a check-in if this process monitors beat tasks."""
-    if _monitoring() is not None:
+    if _get_sentry_integration() is not None:
         from sentry_sdk.crons import capture_checkin
 
         capture_checkin(monitor[SLUG], monitor[CHECK_IN], status, monitor_config=monitor[CONFIG])

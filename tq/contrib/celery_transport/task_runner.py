@@ -25,15 +25,16 @@ from celery.worker.request import Request
 from kombu.serialization import prepare_accept_content
 from kombu.transport import virtual
 
-from tq.contrib.celery_clients import PINS, parse
+from tq.contrib.celery_clients import PINS, parse_url
 from tq.contrib.celery_transport import scheduled_runs
 from tq.contrib.celery_transport.continuations import exempt_continuations
-from tq.contrib.celery_transport.main_process import Life, MainProcess
-from tq.contrib.celery_transport.messages import message_of, text_of
-from tq.contrib.celery_transport.request import error_of
+from tq.contrib.celery_transport.main_process import MainProcess, WorkerLifecycle
+from tq.contrib.celery_transport.messages import decode_body as text_of
+from tq.contrib.celery_transport.messages import decode_message
+from tq.contrib.celery_transport.request import unwrap_error
 from tq.contrib.celery_transport.time_limits import TimeLimits
 from tq.errors import ConfigError
-from tq.protocol.outcomes import failed
+from tq.protocol.outcomes import build_failure
 from tq.verdicts import Snooze, Stopped
 from tq.worker.attempts.failure import Failure
 from tq.worker.context import Context
@@ -41,16 +42,16 @@ from tq.worker.handlers import Handlers
 from tq.worker.middleware import Observer
 from tq.worker.process_state import telemetry
 
-APP: Final = "TQ_CELERY_APP"
+APP_VARIABLE: Final = "TQ_CELERY_APP"
 """In the environment: ``MODULE:APP``."""
-WORKER_NAME: Final = "TQ_CELERY_WORKER_NAME"
+WORKER_NAME_VARIABLE: Final = "TQ_CELERY_WORKER_NAME"
 """The environment variable with the value of ``--name``."""
 HARD_LIMIT: Final = "TimeLimitExceeded"
 
 log = logging.getLogger("tq.contrib.under_celery.runner")  # logging configurations use this name
 
 
-class Decoder:
+class DecodingChannel:
     """What kombu's messages ask of their channel."""
 
     no_ack_consumers = None
@@ -58,7 +59,7 @@ class Decoder:
     decode_body = staticmethod(text_of)
 
 
-class Tasks:
+class CeleryWorkerApp:
     """The app as tq's worker asks for it: see ``tq.worker.handlers.load``."""
 
     def __init__(self, app: Any) -> None:
@@ -66,58 +67,60 @@ class Tasks:
         exempt_continuations()
         scheduled_runs.install()
         self._celery = app
-        self.worker_middleware = [LostTasks(self)]
+        self.worker_middleware = [LostTaskReporter(self)]
         self.handlers = Handlers()
         for name in sorted(app.tasks):
-            self.handlers.register(name, partial(run, app, name), executor="process", gives_up=_always, asks={})
+            self.handlers.register(
+                name, partial(run_task, app, name), executor="process", gives_up=_always_give_up, asks={}
+            )
         self.queues = list(app.amqp.queues)
         urls = app.conf.broker_read_url or app.conf.broker_url or ""
         url = urls if isinstance(urls, str) else ";".join(urls)
         self.brokers: str | None
-        self.brokers, key = parse(url) if url.startswith(("tq://", "tqs://")) else (None, None)
+        self.brokers, key = parse_url(url) if url.startswith(("tq://", "tqs://")) else (None, None)
         self.access = {} if key is None else {"api_key": key}
         self.pins = PINS
         self.fork_server: MainProcess | None = None
 
     def __enter__(self) -> None:
         """The worker begins, and has no threads yet."""
-        app, name = self._celery, node_name()
-        self.fork_server = MainProcess(lambda: Life(app, hostname=name, loglevel=logging.getLogger().level))
+        app, name = self._celery, get_node_name()
+        self.fork_server = MainProcess(lambda: WorkerLifecycle(app, hostname=name, loglevel=logging.getLogger().level))
         if self.brokers is not None and app.conf.worker_enable_remote_control:
             self.fork_server.respond_to_pings(app, name)
 
     def __exit__(self, *error: object) -> None: ...
 
 
-class LostTasks(Observer):
+class LostTaskReporter(Observer):
     """Forwards failures that Celery's tracer cannot see, such as a killed process, to Celery's main process.
 
     Celery logs them there, and that may be the only process in which the app has initialized Sentry.
     """
 
-    def __init__(self, tasks: Tasks) -> None:
+    def __init__(self, tasks: CeleryWorkerApp) -> None:
         self._tasks = tasks
 
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
         if self._tasks.fork_server is not None and failure.type != HARD_LIMIT:  # Celery has logged that one
-            headers = message_of(failure.payload, failure.context.id)["headers"]
+            headers = decode_message(failure.payload, failure.context.id)["headers"]
             text = f"{failure.context.type}[{headers.get('id')}]: {failure.message}"
-            self._tasks.fork_server.report_lost(text, scheduled_runs.monitor_in(headers))
+            self._tasks.fork_server.report_lost(text, scheduled_runs.find_monitor(headers))
 
 
-def node_name() -> str:
+def get_node_name() -> str:
     """Return ``celery@HOSTNAME``, unless ``--name`` has the form of a Celery node name."""
-    name = os.environ.get(WORKER_NAME, "")
+    name = os.environ.get(WORKER_NAME_VARIABLE, "")
     return str(host_format(default_nodename(name if "@" in name else None)))
 
 
-def run(app: Any, name: str, payload: bytes, context: Context) -> None:
+def run_task(app: Any, name: str, payload: bytes, context: Context) -> None:
     """Run one Celery task in this process, and raise the error that tq should store for it."""
     task = app.tasks[name]
     try:
         accept = prepare_accept_content(app.conf.accept_content)
-        message = virtual.Message(message_of(payload, context.id), Decoder(), accept=accept)
-        request = Request(message, app=app, task=task, hostname=node_name())
+        message = virtual.Message(decode_message(payload, context.id), DecodingChannel(), accept=accept)
+        request = Request(message, app=app, task=task, hostname=get_node_name())
     except Exception as invalid:
         # Celery's consumer logs this too, which is how it reaches Sentry.
         log.critical("cannot decode the message of task %s[%s]: %r", name, context.id, invalid, exc_info=True)
@@ -129,7 +132,7 @@ def run(app: Any, name: str, payload: bytes, context: Context) -> None:
     soft = soft or task.soft_time_limit or app.conf.task_soft_time_limit
     hard = hard or task.time_limit or app.conf.task_time_limit
     try:
-        with TimeLimits(soft, hard, partial(end, message, task, hard, context)):
+        with TimeLimits(soft, hard, partial(enforce_hard_limit, message, task, hard, context)):
             has_failed, result, _seconds = fast_trace_task(
                 name, request.id, request.request_dict, request.body, request.content_type, request.content_encoding
             )
@@ -142,7 +145,7 @@ def run(app: Any, name: str, payload: bytes, context: Context) -> None:
         request.on_failure(ExceptionInfo())
         raise
     else:
-        error = error_of(result) if has_failed else None
+        error = unwrap_error(result) if has_failed else None
         if isinstance(error, Reject) and not error.requeue:
             request.on_failure(result)  # writes that it has failed
     if isinstance(error, Reject) and error.requeue:
@@ -151,7 +154,7 @@ def run(app: Any, name: str, payload: bytes, context: Context) -> None:
         raise error
 
 
-def end(message: Any, task: Any, seconds: float, context: Any, limits: TimeLimits) -> None:
+def enforce_hard_limit(message: Any, task: Any, seconds: float, context: Any, limits: TimeLimits) -> None:
     """This process, whose task takes too long. Celery marks it as failed, and says whether it shall run again."""
     again: list[bool] = []
     request = Request(message, app=task.app, task=task, on_reject=lambda _log, _errors, requeue: again.append(requeue))
@@ -169,20 +172,20 @@ def end(message: Any, task: Any, seconds: float, context: Any, limits: TimeLimit
             telemetry.flush()
         said = HARD_LIMIT, f"the task exceeded its time_limit of {seconds} s", ""
         retry_after_ms = 0 if any(again) else None
-        context.channel.end_with(
-            context, failed(*said, permanent=retry_after_ms is None, retry_after_ms=retry_after_ms)
+        context.channel.exit_with_outcome(
+            context, build_failure(*said, permanent=retry_after_ms is None, retry_after_ms=retry_after_ms)
         )
 
 
-def _always(_error: BaseException) -> str:
+def _always_give_up(_error: BaseException) -> str:
     return "Celery manages the retries of this task"
 
 
-def _app() -> Any:
-    named = os.environ.get(APP)
+def _load_app() -> Any:
+    named = os.environ.get(APP_VARIABLE)
     if not named:
         raise ConfigError("no Celery app was specified. Run `tq worker --celery MODULE:APP`")
     return find_app(named)
 
 
-app: Final = Tasks(_app())
+app: Final = CeleryWorkerApp(_load_app())

@@ -23,25 +23,25 @@ class TimeLimits:
     """
 
     def __init__(self, soft: float | None, hard: float | None, end: Callable[[TimeLimits], None]) -> None:
-        self._soft = soft
-        self._hard = hard
-        self._end = end
-        self._is_over = threading.Event()
-        self._last_word = threading.Lock()  # either the task has ended, or this process does
+        self._soft_s = soft
+        self._hard_s = hard
+        self._on_hard_limit = end
+        self._finished = threading.Event()
+        self._outcome_lock = threading.Lock()  # either the task has ended, or this process does
         self._pause_s: float | None = None
         self._resumed = threading.Event()
-        self._before: Any = None
+        self._previous_handler: Any = None
 
     def __enter__(self) -> None:
-        if self._soft or self._hard:
-            self._before = signal.signal(signal.SIGUSR1, self._interrupt)  # as in Celery's pool
+        if self._soft_s or self._hard_s:
+            self._previous_handler = signal.signal(signal.SIGUSR1, self._interrupt)  # as in Celery's pool
             threading.Thread(target=self._watch, daemon=True).start()
 
     def __exit__(self, *error: object) -> None:
-        self._is_over.set()
-        self._last_word.acquire()
-        if self._soft or self._hard:
-            signal.signal(signal.SIGUSR1, self._before)
+        self._finished.set()
+        self._outcome_lock.acquire()
+        if self._soft_s or self._hard_s:
+            signal.signal(signal.SIGUSR1, self._previous_handler)
 
     @contextmanager
     def task_paused(self, seconds_max: float) -> Iterator[None]:
@@ -55,16 +55,20 @@ class TimeLimits:
 
     def _watch(self) -> None:
         waited = 0.0
-        if self._soft and not (self._hard and self._hard <= self._soft):
-            if self._is_over.wait(self._soft):
+        if self._soft_s and not (self._hard_s and self._hard_s <= self._soft_s):
+            if self._finished.wait(self._soft_s):
                 return
             signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
-            waited = self._soft
-        if self._hard and not self._is_over.wait(self._hard - waited) and self._last_word.acquire(blocking=False):
-            self._end(self)
+            waited = self._soft_s
+        if (
+            self._hard_s
+            and not self._finished.wait(self._hard_s - waited)
+            and self._outcome_lock.acquire(blocking=False)
+        ):
+            self._on_hard_limit(self)
 
     def _interrupt(self, _number: int, _frame: object) -> None:
         if self._pause_s is not None:
             self._resumed.wait(self._pause_s)
-        elif not self._is_over.is_set():
+        elif not self._finished.is_set():
             interrupt(SoftTimeLimitExceeded())

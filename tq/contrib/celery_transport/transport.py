@@ -28,43 +28,43 @@ from kombu.transport import virtual
 from kombu.utils.url import as_url
 
 from tq.client.clock import SteadyClock
-from tq.client.operations.outbox import outbox_here
+from tq.client.operations.outbox import current_outbox
 from tq.client.specs import TaskSpec
 from tq.client.sync_client import Client
-from tq.contrib.celery_clients import client_of, hidden, new_client
+from tq.contrib.celery_clients import create_client, get_client, redact_url
 from tq.contrib.celery_transport.bindings import Bindings
 from tq.contrib.celery_transport.channel import Channel
 from tq.contrib.celery_transport.consumer import Delivery
 from tq.contrib.celery_transport.continuations import exempt_continuations
 from tq.contrib.celery_transport.delivery_queue import Inbox
-from tq.contrib.celery_transport.messages import message_of, task_of
-from tq.contrib.celery_transport.pubsub import Publisher, Subscriber, Word
-from tq.contrib.celery_transport.queues import DECLARED, LASTING
-from tq.contrib.celery_transport.worker_hooks import enter_worker, runs_task
+from tq.contrib.celery_transport.messages import build_task_spec, decode_message
+from tq.contrib.celery_transport.pubsub import Publisher, Subscriber, TransientMessage
+from tq.contrib.celery_transport.queues import DECLARED_QUEUES, DURABLE_QUEUE
+from tq.contrib.celery_transport.worker_hooks import install_worker_hooks, is_in_task
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError
 from tq.version import VERSION
 
 __all__ = ["Channel", "Transport"]
 
-WAKE: Final = 1.0
+WAKEUP_INTERVAL_S: Final = 1.0
 """So often an event loop wakes at least: one in a thread, as in tests of users, sees only then that it shall end."""
-GONE_MAX: Final = 100
-SHOWN: Final = frozenset(["ca_file", "insecure", "priorities", "timeout"])
+DELETED_QUEUES_MAX: Final = 100
+PUBLIC_OPTIONS: Final = frozenset(["ca_file", "insecure", "priorities", "timeout"])
 """Options of the transport that are no secret."""
 CLOCK: Final = SteadyClock()
-AWAY: Final = 5.0
-AGAIN: Final = 1.0
+OUTAGE_WINDOW_S: Final = 5.0
+OUTAGE_CONNECT_TIMEOUT_S: Final = 1.0
 """So long after brokers did not answer, another try to connect waits no longer than that."""
-_AWAY: Final[WeakKeyDictionary[Client, float]] = WeakKeyDictionary()
+_LAST_OUTAGE_S: Final[WeakKeyDictionary[Client, float]] = WeakKeyDictionary()
 """When that was last."""
 _STATE: Final = virtual.BrokerState()
 """Exchanges and bindings that this process has declared, whatever connection it did so by."""
 
 
-def _nothing() -> None: ...
+def _do_nothing() -> None: ...
 
 
-def _url_of(connection: Any) -> str:
+def _build_url(connection: Any) -> str:
     """With several URLs kombu goes from one to the next when it cannot connect, and takes the
     next one to pieces. Our client wants all."""
     if connection.alt:
@@ -96,67 +96,74 @@ class Transport(virtual.Transport):
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
         options = client.transport_options
-        self._url = _url_of(client)
-        client.info = self._info
+        self._url = _build_url(client)
+        client.info = self._get_redacted_info
         self.priorities = options.get("priorities", "rabbitmq")
         self.state = _STATE
         self.inbox: Inbox[tuple[Channel, list[Delivery] | tuple[str, bytes] | TqError]] = Inbox()
         self.subscribers: dict[str, Subscriber] = {}
-        self.gone: deque[str] = deque(maxlen=GONE_MAX)
+        self.deleted_queues: deque[str] = deque(maxlen=DELETED_QUEUES_MAX)
         self._pid = os.getpid()
-        self._own: tuple[int, Client, Publisher, Bindings] | None = None  # of the process with this id
-        self._wakes: Any = None  # timer of an event loop
-        self._of_process()
-        enter_worker()
+        self._process_state: tuple[int, Client, Publisher, Bindings] | None = None  # of the process with this id
+        self._wakeup_timer: Any = None  # timer of an event loop
+        self._get_process_state()
+        install_worker_hooks()
         exempt_continuations()
 
-    def _of_process(self) -> tuple[int, Client, Publisher, Bindings]:
+    def _get_process_state(self) -> tuple[int, Client, Publisher, Bindings]:
         """A server may load an app, which sends something, and fork then: Celery keeps its connections."""
         pid = os.getpid()
-        if self._own is None or self._own[0] != pid:
-            tq = client_of(self._url, self.client.transport_options, self.client.ssl, is_hasty=True)
+        if self._process_state is None or self._process_state[0] != pid:
+            tq = get_client(self._url, self.client.transport_options, self.client.ssl, fail_fast=True)
             self.subscribers.clear()
-            self._own = pid, tq, Publisher(tq, partial(self._spread, tq, Bindings(tq))), Bindings(tq)
-        return self._own
+            self._process_state = (
+                pid,
+                tq,
+                Publisher(tq, partial(self._copy_to_durable_queues, tq, Bindings(tq))),
+                Bindings(tq),
+            )
+        return self._process_state
 
-    def _spread(self, tq: Client, bindings: Bindings, word: Word) -> None:
+    def _copy_to_durable_queues(self, tq: Client, bindings: Bindings, word: TransientMessage) -> None:
         """Into the queues that last and are bound to its exchange: of somebody who keeps all events."""
         exchange, routing_key, data = word
-        for queue in bindings.queues(exchange, routing_key) if exchange else ():
-            tq.submit_spec(self.task_of(queue, message_of(data)))
+        for queue in bindings.find_queues(exchange, routing_key) if exchange else ():
+            tq.submit_spec(self.build_task_spec(queue, decode_message(data)))
 
     def submit(self, task: TaskSpec) -> None:
         tq = self.tq
         try:
             tq.submit_spec(task)
         except BrokerUnavailable:
-            _AWAY[tq] = CLOCK.monotonic_s()
+            _LAST_OUTAGE_S[tq] = CLOCK.monotonic_s()
             raise
 
-    def task_of(self, queue: str, message: dict[str, Any], *, is_other: bool = False) -> TaskSpec:
-        return DECLARED.get(queue, LASTING).limited(task_of(queue, message, self.priorities, is_other=is_other))
+    def build_task_spec(self, queue: str, message: dict[str, Any], *, is_id_taken: bool = False) -> TaskSpec:
+        return DECLARED_QUEUES.get(queue, DURABLE_QUEUE).apply_ttl(
+            build_task_spec(queue, message, self.priorities, is_id_taken=is_id_taken)
+        )
 
     @property
     def tq(self) -> Client:
-        hasty = self._of_process()[1]
-        return client_of(self._url, self.client.transport_options, self.client.ssl) if runs_task() else hasty
+        hasty = self._get_process_state()[1]
+        return get_client(self._url, self.client.transport_options, self.client.ssl) if is_in_task() else hasty
 
-    def new_client(self) -> Client:
-        return new_client(self._url, self.client.transport_options, self.client.ssl)
+    def create_client(self) -> Client:
+        return create_client(self._url, self.client.transport_options, self.client.ssl)
 
     @property
     def publisher(self) -> Publisher:
-        return self._of_process()[2]
+        return self._get_process_state()[2]
 
     @property
     def bindings(self) -> Bindings:
-        return self._of_process()[3]
+        return self._get_process_state()[3]
 
-    def _info(self) -> dict[str, Any]:
+    def _get_redacted_info(self) -> dict[str, Any]:
         """What a connection says of itself, to all who may ask a worker for its statistics: no secret."""
         told: dict[str, Any] = type(self.client).info(self.client)
-        options = {name: value for name, value in self.client.transport_options.items() if name in SHOWN}
-        told.update(hostname=hidden(self._url), userid=None, password=None, alternates=[], ssl=bool(told["ssl"]))
+        options = {name: value for name, value in self.client.transport_options.items() if name in PUBLIC_OPTIONS}
+        told.update(hostname=redact_url(self._url), userid=None, password=None, alternates=[], ssl=bool(told["ssl"]))
         told["transport_options"] = options
         return told
 
@@ -164,20 +171,20 @@ class Transport(virtual.Transport):
         return VERSION
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
-        return self._url if include_password else hidden(self._url, mask)
+        return self._url if include_password else redact_url(self._url, mask)
 
     def establish_connection(self) -> Transport:
         """Kombu tries several times. What it waits for brokers that do not answer, it waits once; a task has time. What
         goes into an outbox needs nobody there."""
-        if outbox_here() is not None:
+        if current_outbox() is not None:
             return self
-        tq, wait_s = self.tq, None if runs_task() else self.client.connect_timeout or None
-        if wait_s is not None and CLOCK.monotonic_s() - _AWAY.get(tq, -AWAY) < AWAY:
-            wait_s = min(wait_s, AGAIN)
+        tq, wait_s = self.tq, None if is_in_task() else self.client.connect_timeout or None
+        if wait_s is not None and CLOCK.monotonic_s() - _LAST_OUTAGE_S.get(tq, -OUTAGE_WINDOW_S) < OUTAGE_WINDOW_S:
+            wait_s = min(wait_s, OUTAGE_CONNECT_TIMEOUT_S)
         try:
             tq.tell([], timeout=wait_s)  # is anybody there
         except BrokerUnavailable:
-            _AWAY[tq] = CLOCK.monotonic_s()
+            _LAST_OUTAGE_S[tq] = CLOCK.monotonic_s()
             raise
         return self
 
@@ -192,23 +199,23 @@ class Transport(virtual.Transport):
             for channel in list(self.channels):
                 channel.close()
             for name in list(self.subscribers):
-                self.forget(name)
+                self.unsubscribe(name)
             self.publisher.close()
             self.inbox.close()
 
-    def subscriber(self, name: str) -> Subscriber:
+    def get_subscriber(self, name: str) -> Subscriber:
         if name not in self.subscribers:
             self.subscribers[name] = Subscriber(self.tq, name, uuid.uuid4(), {("", name): None})
         return self.subscribers[name]
 
-    def forget(self, name: str) -> bool:
+    def unsubscribe(self, name: str) -> bool:
         """Whether it was one that vanishes."""
         subscriber = self.subscribers.pop(name, None)
         if subscriber is None:
             return False
         subscriber.close()
-        self.gone.append(name)
-        DECLARED.pop(name, None)
+        self.deleted_queues.append(name)
+        DECLARED_QUEUES.pop(name, None)
         self.state.queue_bindings_delete(name)
         for exchange in self.state.exchanges.values():
             exchange["table"][:] = [row for row in exchange["table"] if row[2] != name]
@@ -225,12 +232,12 @@ class Transport(virtual.Transport):
 
     def register_with_event_loop(self, connection: Transport, loop: Any) -> None:
         loop.add_reader(self.inbox.descriptor, self.on_readable, connection, loop)
-        self._wakes = loop.call_repeatedly(WAKE, _nothing)
+        self._wakeup_timer = loop.call_repeatedly(WAKEUP_INTERVAL_S, _do_nothing)
 
     def unregister_from_event_loop(self, connection: Transport, loop: Any) -> None:
         loop.remove_reader(self.inbox.descriptor)
-        if self._wakes is not None:
-            self._wakes.cancel()
+        if self._wakeup_timer is not None:
+            self._wakeup_timer.cancel()
 
     def on_readable(self, connection: Transport, loop: Any) -> None:
         """One at a time: the loop comes back as long as there is more."""

@@ -11,31 +11,31 @@ from weakref import WeakValueDictionary
 
 from tq import limits
 from tq.client.models import CancelRequest
-from tq.contrib.celery_transport.messages import MESSAGE
+from tq.contrib.celery_transport.messages import PLAIN_MESSAGE_TYPE
 
-ENDLESS: Final = limits.DAY_MS / 1000
+REVOKE_GRACE_S: Final = limits.DAY_MS / 1000
 """Grace, the longest one, of a task that shall not begin, but may end if it has begun: as Celery's revoke has it."""
 
-RUNNING: Final[WeakValueDictionary[str, Any]] = WeakValueDictionary()
+ACTIVE_REQUESTS: Final[WeakValueDictionary[str, Any]] = WeakValueDictionary()
 """Requests of Celery's (``request.py``) by the id of their task in tq."""
 
 log = logging.getLogger("tq.contrib.under_celery.worker")  # logging configurations use this name
 
 
-def runnable_types(worker: Any) -> Sequence[str]:
+def list_runnable_types(worker: Any) -> Sequence[str]:
     """What it can run. A task that no worker knows yet, during a deploy, waits for one that
     does; Celery alone would throw it away."""
-    return [MESSAGE] if worker is None else [MESSAGE, *sorted(worker.app.tasks)]
+    return [PLAIN_MESSAGE_TYPE] if worker is None else [PLAIN_MESSAGE_TYPE, *sorted(worker.app.tasks)]
 
 
-def worker_of(callback: Callable[..., object]) -> Any:
+def find_worker(callback: Callable[..., object]) -> Any:
     """The part of Celery's worker that consumes by this callback of kombu's; None: it is somebody else's."""
     consumer = getattr(callback, "__self__", None)
     owner = getattr(getattr(consumer, "on_decode_error", None), "__self__", None)
     return owner if hasattr(owner, "app") else None
 
 
-def runs_task() -> bool:
+def is_in_task() -> bool:
     """Whether a task runs in this thread: it can wait for brokers that come back. A web request cannot."""
     if "celery" not in sys.modules:
         return False
@@ -44,7 +44,7 @@ def runs_task() -> bool:
     return bool(current_task) and not (current_task.request.called_directly or current_task.request.is_eager)
 
 
-def enter_worker() -> None:
+def install_worker_hooks() -> None:
     """Have tasks run by our kind of request; one that a task names is made ours, too."""
     if "celery.worker" in sys.modules:
         from celery.worker import strategy
@@ -60,8 +60,8 @@ def stop_tasks(asked: list[CancelRequest]) -> None:
     """`tq cancel` of what runs here: by Celery's own control, from another thread,
     because that speaks with the broker."""
     for one in asked:
-        request = RUNNING.get(one.id)
-        if request is not None and one.grace < ENDLESS:
+        request = ACTIVE_REQUESTS.get(one.id)
+        if request is not None and one.grace < REVOKE_GRACE_S:
             arguments = {"terminate": True, "destination": [request.hostname]}
             threading.Thread(
                 target=request.app.control.revoke, args=(request.id,), kwargs=arguments, daemon=True

@@ -12,7 +12,7 @@ class TqConfig(AppConfig):  # type: ignore[misc]
 
     def ready(self) -> None:
         from tq.contrib.django.celery_outbox import patch_celery
-        from tq.contrib.django.outbox import switch_on
+        from tq.contrib.django.outbox import install_outbox
 
-        switch_on()
+        install_outbox()
         patch_celery()

@@ -30,7 +30,7 @@ _CONNECTIONS: Final[WeakKeyDictionary[threading.Thread, WeakValueDictionary[str,
 
 
 @attrs.frozen
-class Reachable:
+class ConnectionHandle:
     """A Django connection and the way to use it from the current context.
 
     Attributes:
@@ -71,19 +71,19 @@ def track_connections() -> None:
         _record(connection)
 
 
-def reachable_connections(alias: str) -> list[Reachable]:
+def find_enclosing_connections(alias: str) -> list[ConnectionHandle]:
     """Return the connections to ``alias`` whose transactions enclose the caller, innermost first."""
-    found = [Reachable(connections[alias])]
+    found = [ConnectionHandle(connections[alias])]
     this_thread = threading.current_thread()
-    if _has_event_loop() and (hidden := _connection_of(this_thread, alias)) is not None:
-        found.append(Reachable(hidden, is_hidden=True))
+    if _has_event_loop() and (hidden := _get_connection(this_thread, alias)) is not None:
+        found.append(ConnectionHandle(hidden, is_hidden=True))
     # asgiref has no public way to find the thread that is waiting in async_to_sync. Once that call has returned, the
     # executor is "broken", and a transaction of its thread has nothing to do with a coroutine that is still running.
     executor = getattr(AsyncToSync.executors, "current", None)
     if executor is not None and not executor._broken and executor._work_thread is not this_thread:
-        waiting = _connection_of(executor._work_thread, alias)
+        waiting = _get_connection(executor._work_thread, alias)
         if waiting is not None:
-            found.append(Reachable(waiting, executor))
+            found.append(ConnectionHandle(waiting, executor))
     return found
 
 
@@ -93,7 +93,7 @@ def _record(connection: Any, **_: Any) -> None:
         _CONNECTIONS.setdefault(threading.current_thread(), WeakValueDictionary())[connection.alias] = connection
 
 
-def _connection_of(thread: threading.Thread, alias: str) -> Any:
+def _get_connection(thread: threading.Thread, alias: str) -> Any:
     known = _CONNECTIONS.get(thread)
     return None if known is None else known.get(alias)
 

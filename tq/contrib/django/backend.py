@@ -14,16 +14,16 @@ from tq.app.options import check_names
 from tq.client.specs import TaskSpec
 from tq.contrib.django import task_options
 from tq.contrib.django.framework import backends_base, base, exceptions, signals
-from tq.contrib.django.handlers import Work
-from tq.contrib.django.results import enqueued_at, result_of
-from tq.contrib.django.task_encoding import JSON, headers_of, priority_of, to_json
-from tq.contrib.django.transaction_hooks import after_commit
+from tq.contrib.django.handlers import DjangoApp
+from tq.contrib.django.results import build_task_result, get_enqueue_time
+from tq.contrib.django.task_encoding import JSON, build_headers, to_json, translate_priority
+from tq.contrib.django.transaction_hooks import submit_after_commit
 from tq.errors import InvalidRequest, NotFound, TqError
 
-OF_APP: Final = frozenset({"brokers", "api_key", "tls", "ca_file", "insecure", "timeout", "reach"})
-KNOWN: Final = OF_APP | {"enqueue_on_commit", "task"}
+APP_OPTIONS: Final = frozenset({"brokers", "api_key", "tls", "ca_file", "insecure", "timeout", "reach"})
+BACKEND_OPTIONS: Final = APP_OPTIONS | {"enqueue_on_commit", "task"}
 
-_WORKS: Final[dict[str, tuple[Any, Work]]] = {}
+_APPS: Final[dict[str, tuple[Any, DjangoApp]]] = {}
 """By alias, with the settings that it was made of. Django makes a backend for each
 thread, and they share a connection."""
 
@@ -51,23 +51,23 @@ class TqBackend(Base):  # type: ignore[misc]
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
-        self._waits_for_commit = bool(self.options.get("enqueue_on_commit", False))
-        self.app = self._work()
+        self._enqueue_on_commit = bool(self.options.get("enqueue_on_commit", False))
+        self.app = self._get_app()
 
-    def _work(self) -> Work:
+    def _get_app(self) -> DjangoApp:
         made_of = (self.queues, self.options)
-        known, work = _WORKS.get(self.alias, (None, None))
+        known, work = _APPS.get(self.alias, (None, None))
         if work is None or known != made_of:
             where = f"TASKS[{self.alias!r}]['OPTIONS']"
             for_tasks = self.options.get("task", {})
             try:
-                check_names(where, self.options, KNOWN)
-                task_options.check(f"{where}['task']", for_tasks)
+                check_names(where, self.options, BACKEND_OPTIONS)
+                task_options.validate_options(f"{where}['task']", for_tasks)
             except (TypeError, TqError) as error:
                 raise ImproperlyConfigured(str(error)) from error
-            of_app = {name: value for name, value in self.options.items() if name in OF_APP}
-            work = Work(self.alias, self.queues, for_tasks, **of_app)
-            _WORKS[self.alias] = made_of, work
+            of_app = {name: value for name, value in self.options.items() if name in APP_OPTIONS}
+            work = DjangoApp(self.alias, self.queues, for_tasks, **of_app)
+            _APPS[self.alias] = made_of, work
         return work
 
     def enqueue(self, task: Any, args: Iterable[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -85,7 +85,7 @@ class TqBackend(Base):  # type: ignore[misc]
             task=task,
             id=id,
             status=base.TaskResultStatus.READY,
-            enqueued_at=enqueued_at(id),
+            enqueued_at=get_enqueue_time(id),
             started_at=None,
             finished_at=None,
             last_attempted_at=None,
@@ -99,12 +99,12 @@ class TqBackend(Base):  # type: ignore[misc]
             task.module_path,
             to_json({"args": result.args, "kwargs": result.kwargs}),
             queue=task.queue_name,
-            priority=priority_of(task),
-            not_before=_aware(task.run_after),
-            headers=headers_of(task),
+            priority=translate_priority(task),
+            not_before=_make_aware(task.run_after),
+            headers=build_headers(task),
             content_type=JSON,
             id=id,
-            **task_options.sent_with(self.app.options_of(task), tuple(result.args), result.kwargs),
+            **task_options.build_spec_fields(self.app.get_task_options(task), tuple(result.args), result.kwargs),
         )
 
         def submit() -> Any:
@@ -114,8 +114,8 @@ class TqBackend(Base):  # type: ignore[misc]
             signals.task_enqueued.send(type(self), task_result=result)
             return result
 
-        if self._waits_for_commit:
-            after_commit(submit)
+        if self._enqueue_on_commit:
+            submit_after_commit(submit)
             return result
         return submit()
 
@@ -125,7 +125,7 @@ class TqBackend(Base):  # type: ignore[misc]
             info = self.app.client.get(result_id)
         except (NotFound, InvalidRequest) as error:
             raise exceptions.TaskResultDoesNotExist(result_id) from error
-        return result_of(info, self.alias)
+        return build_task_result(info, self.alias)
 
     def check(self, **kwargs: Any) -> Iterable[checks.CheckMessage]:
         """Run Django's system checks on the backend's settings, without contacting a broker."""
@@ -136,5 +136,5 @@ class TqBackend(Base):  # type: ignore[misc]
             yield checks.Error(f"TASKS[{self.alias!r}]: {error.message}", id="tq.E001")
 
 
-def _aware(moment: datetime | None) -> datetime | None:
+def _make_aware(moment: datetime | None) -> datetime | None:
     return timezone.make_aware(moment) if moment is not None and timezone.is_naive(moment) else moment

@@ -13,10 +13,10 @@ from typing import Any, Final
 
 from django.conf import settings
 
-from tq.client.operations.outbox import keeping_in
-from tq.contrib.django.transaction_hooks import outbox_of
+from tq.client.operations.outbox import use_outbox
+from tq.contrib.django.transaction_hooks import find_outbox
 
-_IMMEDIATE: Final = {"delay_on_commit": "delay", "apply_async_on_commit": "apply_async"}
+_IMMEDIATE_METHODS: Final = {"delay_on_commit": "delay", "apply_async_on_commit": "apply_async"}
 
 
 def patch_celery() -> None:
@@ -27,20 +27,20 @@ def patch_celery() -> None:
         from celery.contrib.django.task import DjangoTask
     except ImportError:  # Celery is not installed, or is older than 5.4 and does not have these methods.
         return
-    for name, immediate in _IMMEDIATE.items():
+    for name, immediate in _IMMEDIATE_METHODS.items():
         original = getattr(DjangoTask, name)
         if not hasattr(original, "uses_tq_outbox"):
-            setattr(DjangoTask, name, _through_outbox(original, immediate))
+            setattr(DjangoTask, name, _wrap_with_outbox(original, immediate))
 
 
-def _through_outbox(original: Callable[..., None], immediate: str) -> Callable[..., None]:
+def _wrap_with_outbox(original: Callable[..., None], immediate: str) -> Callable[..., None]:
     @wraps(original)
     def on_commit(task: Any, /, *args: Any, **kwargs: Any) -> None:
-        outbox = outbox_of(None)
+        outbox = find_outbox(None)
         if outbox is None or not _publishes_to_tq(task, kwargs if immediate == "apply_async" else {}):
             original(task, *args, **kwargs)
             return
-        with keeping_in(outbox):
+        with use_outbox(outbox):
             getattr(task, immediate)(*args, **kwargs)
 
     vars(on_commit)["uses_tq_outbox"] = True

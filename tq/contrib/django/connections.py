@@ -8,7 +8,7 @@ from typing import Any
 from django.db import close_old_connections, reset_queries
 from django.dispatch import Signal
 
-from tq.util.event_loop import loop_here
+from tq.util.event_loop import current_loop_library
 from tq.worker.context import Context
 from tq.worker.middleware import Middleware, Outcome
 
@@ -36,19 +36,19 @@ class Connections(Middleware):
         return call_next()
 
     async def around_async(self, ctx: Context, call_next: Callable[[], Awaitable[Any]]) -> Any:
-        if loop_here() == "trio":
+        if current_loop_library() == "trio":
             return await call_next()
-        await _attempt.asend(type(self))
+        await _cleanup_signal.asend(type(self))
         try:
             return await call_next()
         finally:
-            await _attempt.asend(type(self))
+            await _cleanup_signal.asend(type(self))
 
 
-def _look_after(**_: Any) -> None:
+def _clean_up_connections(**_: Any) -> None:
     reset_queries()
     close_old_connections()
 
 
-_attempt = Signal()  # Django runs who hears of it in the thread of a coroutine's queries
-_attempt.connect(_look_after)
+_cleanup_signal = Signal()  # Django runs who hears of it in the thread of a coroutine's queries
+_cleanup_signal.connect(_clean_up_connections)

@@ -13,7 +13,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 
 
-def _find() -> Any:
+def _import_framework() -> Any:
     has_backport = any(app.partition(".")[0] == "django_tasks" for app in settings.INSTALLED_APPS)
     for name in ("django_tasks",) if has_backport else ("django.tasks", "django_tasks"):
         try:
@@ -27,7 +27,7 @@ def _find() -> Any:
     )
 
 
-framework: Final = _find()
+framework: Final = _import_framework()
 NAME: Final[str] = framework.__name__
 backends_base: Final = import_module(f"{NAME}.backends.base")
 base: Final = import_module(f"{NAME}.base")

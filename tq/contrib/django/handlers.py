@@ -12,24 +12,31 @@ from django.utils import timezone
 
 from tq.app.app import App
 from tq.app.definition import BadArguments
-from tq.app.options import gives_up
+from tq.app.options import make_permanence_check
 from tq.client.specs import Retry
 from tq.contrib.django.connections import Connections
 from tq.contrib.django.framework import base, framework, signals
-from tq.contrib.django.results import enqueued_at
-from tq.contrib.django.task_encoding import JSON, as_submitted, change, imported_tasks, read, to_json
-from tq.contrib.django.task_options import ONCE
+from tq.contrib.django.results import get_enqueue_time
+from tq.contrib.django.task_encoding import (
+    JSON,
+    apply_submit_options,
+    decode_arguments,
+    find_imported_tasks,
+    set_frozen_fields,
+    to_json,
+)
+from tq.contrib.django.task_options import NO_RETRY
 from tq.errors import InvalidRequest
 from tq.verdicts import Fatal, Snooze, deciding
 from tq.worker.attempts.outcomes import Result
 from tq.worker.context import Context
 from tq.worker.handlers import GivesUp, Handlers
 
-WORKER: Final = "TQ_DJANGO_WORKER"
+WORKER_NAME_VARIABLE: Final = "TQ_DJANGO_WORKER"
 """The worker's name, in its environment for its child processes."""
 
 
-class Work(App):
+class DjangoApp(App):
     """The tasks of a project as an app of tq, for the backend ``alias``.
 
     task_options: of tq, for all tasks; those of a function go before them.
@@ -41,23 +48,25 @@ class Work(App):
         self._queues = sorted(queues)
         self._task_options = task_options
 
-    def options_of(self, task: Any) -> dict[str, Any]:
+    def get_task_options(self, task: Any) -> dict[str, Any]:
         return {**self._task_options, **getattr(task.func, "tq_options", {})}
 
     @property
     def handlers(self) -> Handlers:
         """Of the tasks that are imported by now."""
         found = Handlers()
-        for path, task in imported_tasks().items():
-            options = self.options_of(task)
-            is_permanent = gives_up(options.get("retry_on"), options.get("give_up_on")) or (lambda _: False)
-            runner = Runner(task, self._alias, options.get("retry", ONCE) or Retry(), is_permanent)
+        for path, task in find_imported_tasks().items():
+            options = self.get_task_options(task)
+            is_permanent = make_permanence_check(options.get("retry_on"), options.get("give_up_on")) or (
+                lambda _: False
+            )
+            runner = TaskRunner(task, self._alias, options.get("retry", NO_RETRY) or Retry(), is_permanent)
             is_async = iscoroutinefunction(task.func)
             found.register(
                 path,
                 runner.arun if is_async else runner.run,
                 executor="asyncio" if is_async else options.get("executor"),
-                gives_up=runner.gives_up,
+                gives_up=runner.is_permanent_error,
                 asks={},
             )
         return found
@@ -65,10 +74,10 @@ class Work(App):
     @property
     def queues(self) -> list[str]:
         """Those of ``TASKS``; if that allows any, those that tasks name."""
-        return self._queues or sorted({task.queue_name for task in imported_tasks().values()})
+        return self._queues or sorted({task.queue_name for task in find_imported_tasks().values()})
 
 
-class Runner:
+class TaskRunner:
     """Runs attempts of one task, and tells Django's signals."""
 
     def __init__(self, task: Any, alias: str, retry: Retry, is_permanent: GivesUp) -> None:
@@ -78,50 +87,50 @@ class Runner:
         self._is_permanent = is_permanent
 
     def run(self, payload: bytes, context: Context) -> Result:
-        result = self._begin(payload, context)
-        sender = self._sender()
+        result = self._build_running_result(payload, context)
+        sender = self._get_signal_sender()
         signals.task_started.send_robust(sender, task_result=result)
         try:
-            data = self._completed(result, self._task.func(*self._args(result), **result.kwargs))
+            data = self._record_success(result, self._task.func(*self._build_args(result), **result.kwargs))
         except BaseException as error:
-            if self._ends(result, context, error):
+            if self._record_final_failure(result, context, error):
                 signals.task_finished.send_robust(sender, task_result=result)
             raise
         signals.task_finished.send_robust(sender, task_result=result)
         return Result(JSON, data)
 
     async def arun(self, payload: bytes, context: Context) -> Result:
-        result = self._begin(payload, context)
-        sender = self._sender()
+        result = self._build_running_result(payload, context)
+        sender = self._get_signal_sender()
         await signals.task_started.asend_robust(sender, task_result=result)
         try:
-            data = self._completed(result, await self._task.func(*self._args(result), **result.kwargs))
+            data = self._record_success(result, await self._task.func(*self._build_args(result), **result.kwargs))
         except BaseException as error:
-            if self._ends(result, context, error):
+            if self._record_final_failure(result, context, error):
                 await signals.task_finished.asend_robust(sender, task_result=result)
             raise
         await signals.task_finished.asend_robust(sender, task_result=result)
         return Result(JSON, data)
 
-    def gives_up(self, error: BaseException) -> bool | str:
+    def is_permanent_error(self, error: BaseException) -> bool | str:
         return hasattr(error, "is_of_result") or self._is_permanent(error)
 
-    def _sender(self) -> type:
+    def _get_signal_sender(self) -> type:
         return type(framework.task_backends[self._alias])
 
-    def _begin(self, payload: bytes, context: Context) -> Any:
+    def _build_running_result(self, payload: bytes, context: Context) -> Any:
         """What is known here. Of earlier attempts that is their number; ``refresh()`` asks the cluster for the rest."""
         try:
-            args, kwargs = read(payload)
+            args, kwargs = decode_arguments(payload)
         except InvalidRequest as error:
             raise BadArguments(error) from error
         before = context.attempt + context.crashes - 1
         now = timezone.now()
         return base.TaskResult(
-            task=as_submitted(self._task, self._alias, context.queue, context.headers),
+            task=apply_submit_options(self._task, self._alias, context.queue, context.headers),
             id=context.id,
             status=base.TaskResultStatus.RUNNING,
-            enqueued_at=enqueued_at(context.id),
+            enqueued_at=get_enqueue_time(context.id),
             started_at=None if before else now,
             finished_at=None,
             last_attempted_at=now,
@@ -129,30 +138,36 @@ class Runner:
             kwargs=kwargs,
             backend=self._alias,
             errors=[],
-            worker_ids=[""] * before + [os.environ.get(WORKER, "")],
+            worker_ids=[""] * before + [os.environ.get(WORKER_NAME_VARIABLE, "")],
         )
 
-    def _args(self, result: Any) -> list[Any]:
+    def _build_args(self, result: Any) -> list[Any]:
         return [base.TaskContext(task_result=result), *result.args] if self._task.takes_context else result.args
 
-    def _completed(self, result: Any, value: Any) -> bytes:
+    def _record_success(self, result: Any, value: Any) -> bytes:
         try:
             plain = base.normalize_json(value)
             data = to_json(plain)
         except (TypeError, ValueError) as error:  # another attempt would return the same
             error.is_of_result = True  # type: ignore[union-attr]
             raise
-        change(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=plain)
+        set_frozen_fields(
+            result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=plain
+        )
         return data
 
-    def _ends(self, result: Any, context: Context, error: BaseException) -> bool:
+    def _record_final_failure(self, result: Any, context: Context, error: BaseException) -> bool:
         """Whether this was the last attempt."""
         told = deciding(error)
         if context.lost or isinstance(told, Snooze):
             return False
-        if context.attempt < self._retry.max_attempts and not isinstance(told, Fatal) and not self.gives_up(error):
+        if (
+            context.attempt < self._retry.max_attempts
+            and not isinstance(told, Fatal)
+            and not self.is_permanent_error(error)
+        ):
             return False
         path = f"{type(error).__module__}.{type(error).__qualname__}"
         result.errors.append(base.TaskError(exception_class_path=path, traceback="".join(format_exception(error))))
-        change(result, status=base.TaskResultStatus.FAILED, finished_at=timezone.now())
+        set_frozen_fields(result, status=base.TaskResultStatus.FAILED, finished_at=timezone.now())
         return True

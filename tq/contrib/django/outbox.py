@@ -16,14 +16,14 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.utils.connection import ConnectionProxy
 
-from tq.client.operations.outbox import ALWAYS, Kept
-from tq.contrib.django.async_transactions import Reachable, reachable_connections, track_connections
-from tq.contrib.outbox.redact_urls import quoted
-from tq.contrib.outbox.relay import RUNNING
-from tq.contrib.outbox.writer import Rows, insert_with_cursor, rows_of
+from tq.client.operations.outbox import OUTBOX_PROVIDERS, OutboxEntry
+from tq.contrib.django.async_transactions import ConnectionHandle, find_enclosing_connections, track_connections
+from tq.contrib.outbox.redact_urls import quote_safely
+from tq.contrib.outbox.relay import RUNNING_RELAYS
+from tq.contrib.outbox.writer import Rows, build_rows, insert_with_cursor
 
 
-def alias_here() -> str | None:
+def get_outbox_alias() -> str | None:
     """Return the alias of the database that has the outbox, or None if the outbox is off.
 
     Raises:
@@ -33,13 +33,13 @@ def alias_here() -> str | None:
     if alias is None or (isinstance(alias, str) and alias in connections):
         return alias
     raise ImproperlyConfigured(
-        f"TQ_OUTBOX = {quoted(alias)} is not the alias of a database. Set it to one of {list(connections)}, or to None to "
+        f"TQ_OUTBOX = {quote_safely(alias)} is not the alias of a database. Set it to one of {list(connections)}, or to None to "
         "disable the outbox."
     )
 
 
-def wake() -> None:
-    for one in list(RUNNING):
+def wake_relays() -> None:
+    for one in list(RUNNING_RELAYS):
         one.wake()
 
 
@@ -52,11 +52,11 @@ class TransactionOutbox:
     """
 
     alias: str
-    locate: Callable[[], Reachable]
+    locate: Callable[[], ConnectionHandle]
 
-    def write(self, kept: list[Kept]) -> Awaitable[None] | None:
+    def write(self, kept: list[OutboxEntry]) -> Awaitable[None] | None:
         reachable = self.locate()
-        return reachable.run(partial(_insert, reachable.connection, rows_of(kept)))
+        return reachable.run(partial(_insert, reachable.connection, build_rows(kept)))
 
     def on_commit(self, action: Callable[[], object]) -> None:
         """Call ``action`` after the commit. Django logs its errors by function name, which a ``partial`` lacks."""
@@ -64,30 +64,30 @@ class TransactionOutbox:
         reachable.run_blocking(lambda: reachable.connection.on_commit(lambda: action(), robust=True))
 
 
-def outbox_of_transaction() -> TransactionOutbox | None:
+def find_transaction_outbox() -> TransactionOutbox | None:
     """Return the outbox of ``TQ_OUTBOX`` if the caller is inside a transaction of that database."""
-    alias = alias_here()
-    reachable = None if alias is None else _transaction_of(alias)
+    alias = get_outbox_alias()
+    reachable = None if alias is None else _find_transaction(alias)
     return None if alias is None or reachable is None else TransactionOutbox(alias, lambda: reachable)
 
 
-def outbox_of_connection(connection: Any) -> TransactionOutbox:
+def create_connection_outbox(connection: Any) -> TransactionOutbox:
     """Return the outbox for an explicit ``outbox(connection)`` block."""
     track_connections()
     alias = connection.alias
     if isinstance(connection, ConnectionProxy) or (alias in connections and connections[alias] is connection):
-        return TransactionOutbox(alias, lambda: _transaction_of(alias) or Reachable(connections[alias]))
-    return TransactionOutbox(alias, lambda: Reachable(connection))
+        return TransactionOutbox(alias, lambda: _find_transaction(alias) or ConnectionHandle(connections[alias]))
+    return TransactionOutbox(alias, lambda: ConnectionHandle(connection))
 
 
-def switch_on() -> None:
+def install_outbox() -> None:
     track_connections()
-    if outbox_of_transaction not in ALWAYS:
-        ALWAYS.append(outbox_of_transaction)
+    if find_transaction_outbox not in OUTBOX_PROVIDERS:
+        OUTBOX_PROVIDERS.append(find_transaction_outbox)
 
 
-def _transaction_of(alias: str) -> Reachable | None:
-    return next((one for one in reachable_connections(alias) if _is_in_transaction(one.connection)), None)
+def _find_transaction(alias: str) -> ConnectionHandle | None:
+    return next((one for one in find_enclosing_connections(alias) if _is_in_transaction(one.connection)), None)
 
 
 def _is_in_transaction(connection: Any) -> bool:
@@ -102,5 +102,5 @@ def _is_in_transaction(connection: Any) -> bool:
 
 def _insert(connection: Any, rows: Rows) -> None:
     insert_with_cursor(connection, rows)
-    if RUNNING and connection.in_atomic_block:
-        connection.on_commit(wake)
+    if RUNNING_RELAYS and connection.in_atomic_block:
+        connection.on_commit(wake_relays)

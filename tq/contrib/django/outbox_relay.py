@@ -11,12 +11,12 @@ from django.conf import settings
 from django.db import DEFAULT_DB_ALIAS, Error, connections, transaction
 
 from tq.client.sync_client import Client
-from tq.contrib.django.outbox import alias_here
+from tq.contrib.django.outbox import get_outbox_alias
 from tq.contrib.outbox import redact_urls
 from tq.contrib.outbox.database import Database
-from tq.contrib.outbox.postgresql import NoResponse, Watchdog, connect_timeout, execute, isolated_transaction
+from tq.contrib.outbox.postgresql import NoResponse, Watchdog, build_timeout_parameter, execute, isolated_transaction
 from tq.contrib.outbox.relay import Relay
-from tq.contrib.outbox.sqlite import text_or_bytes
+from tq.contrib.outbox.sqlite import decode_text
 from tq.errors import ConfigError
 
 log = logging.getLogger("tq.outbox")
@@ -33,13 +33,13 @@ class DjangoDatabase(Database):
     """
 
     errors = (Error, NoResponse)
-    how_to_create = "manage.py migrate"
+    create_command = "manage.py migrate"
 
     def __init__(self, alias: str | None = None) -> None:
-        self._alias = (alias_here() or DEFAULT_DB_ALIAS) if alias is None else alias
+        self._alias = (get_outbox_alias() or DEFAULT_DB_ALIAS) if alias is None else alias
         if self._alias not in list(connections):
             raise ConfigError(
-                f"unknown database alias {redact_urls.quoted(self._alias)}. The DATABASES setting defines: {', '.join(connections)}"
+                f"unknown database alias {redact_urls.quote_safely(self._alias)}. The DATABASES setting defines: {', '.join(connections)}"
             )
         self._watched: Any = None  # The watchdog's thread cannot look up another thread's connection.
         self._watchdog = Watchdog(lambda: self._watched.connection)
@@ -76,7 +76,7 @@ class DjangoDatabase(Database):
         shared = wrapper.settings_dict  # All threads use this dictionary, so it must not be modified.
         options = shared["OPTIONS"]
         if self.is_postgresql and not options.get("pool"):  # A pool is shared, too, and has its own timeout.
-            options = options | connect_timeout(options)
+            options = options | build_timeout_parameter(options)
         wrapper.settings_dict = shared | {"OPTIONS": options, "AUTOCOMMIT": True}
         try:
             wrapper.ensure_connection()
@@ -94,12 +94,12 @@ class DjangoDatabase(Database):
         with transaction.atomic(using=self._alias):
             yield
 
-    def reading(self) -> AbstractContextManager[None]:
+    def read_only(self) -> AbstractContextManager[None]:
         return self.transaction() if self.is_postgresql else nullcontext()
 
     def redact(self, text: str) -> str:
         found = self._wrapper.settings_dict
-        return redact_urls.redact(text, [str(found["PASSWORD"] or ""), *redact_urls.secrets_of(found["OPTIONS"])])
+        return redact_urls.redact(text, [str(found["PASSWORD"] or ""), *redact_urls.list_secrets(found["OPTIONS"])])
 
     def close(self) -> None:
         self._watchdog.close()
@@ -113,14 +113,14 @@ class DjangoDatabase(Database):
 
 @contextmanager
 def _tolerant_text(connection: Any) -> Iterator[None]:
-    before, connection.text_factory = connection.text_factory, text_or_bytes
+    before, connection.text_factory = connection.text_factory, decode_text
     try:
         yield
     finally:
         connection.text_factory = before
 
 
-def client_of(backend: str) -> Any:
+def get_relay_target(backend: str) -> Any:
     """Return the app of a tq backend in ``TASKS``, or else a client for ``TQ_BROKERS``.
 
     Raises ConfigError for an unknown backend, because its tasks would otherwise go to unintended brokers.
@@ -134,7 +134,7 @@ def client_of(backend: str) -> Any:
             return app
     elif backend != "default":
         raise ConfigError(
-            f"unknown backend {redact_urls.quoted(backend)}. The TASKS setting defines: {', '.join(backends) or 'none'}"
+            f"unknown backend {redact_urls.quote_safely(backend)}. The TASKS setting defines: {', '.join(backends) or 'none'}"
         )
     return Client(None)
 
@@ -148,4 +148,4 @@ def relay(backend: str = "default") -> Relay:
     Raises:
         ConfigError: ``backend`` is not in ``TASKS``, or ``TQ_OUTBOX`` is not in ``DATABASES``.
     """
-    return Relay(DjangoDatabase(), client_of(backend))
+    return Relay(DjangoDatabase(), get_relay_target(backend))

@@ -14,7 +14,7 @@ from django.utils import timezone
 
 from tq.client.models import TaskInfo
 from tq.contrib.django.framework import base, exceptions
-from tq.contrib.django.task_encoding import as_submitted, change, read, task_at
+from tq.contrib.django.task_encoding import apply_submit_options, decode_arguments, find_task, set_frozen_fields
 from tq.errors import InvalidRequest
 
 Status: Final = base.TaskResultStatus
@@ -23,19 +23,19 @@ STATUSES: Final[Mapping[str, Any]] = {
     "completed": Status.SUCCESSFUL,
 }  # fmt: skip
 """Every other state is an end without a result."""
-ENDS: Final = {"cancelled": "tq.TaskCancelled", "expired": "tq.TaskExpired", "skipped": "tq.TaskSkipped"}
+ERRORS_BY_STATE: Final = {"cancelled": "tq.TaskCancelled", "expired": "tq.TaskExpired", "skipped": "tq.TaskSkipped"}
 """What has ended a task that no exception of its own did."""
 
 
-def result_of(info: TaskInfo, alias: str) -> Any:
+def build_task_result(info: TaskInfo, alias: str) -> Any:
     """Raises TaskResultDoesNotExist: it is no task of Django's, or its return value is not kept any more."""
-    task = task_at(info.type)
+    task = find_task(info.type)
     if task is None:
         raise exceptions.TaskResultDoesNotExist(
             f"task {info.id} has the type {info.type}, which is not a Django task in this project"
         )
     try:
-        args, kwargs = read(info.payload or b"")
+        args, kwargs = decode_arguments(info.payload or b"")
     except InvalidRequest as error:
         raise exceptions.TaskResultDoesNotExist(f"cannot read task {info.id}: {error.message}") from error
     status = STATUSES.get(info.state, Status.FAILED)
@@ -50,31 +50,31 @@ def result_of(info: TaskInfo, alias: str) -> Any:
         starts.append(info.started_at)
         workers.append(info.worker or "")
     result = base.TaskResult(
-        task=as_submitted(task, alias, info.queue, info.headers),
+        task=apply_submit_options(task, alias, info.queue, info.headers),
         id=info.id,
         status=status,
-        enqueued_at=enqueued_at(info.id) or moment(info.created_at),
-        started_at=moment(starts[0] if starts else None),
-        finished_at=moment(info.ended_at),
-        last_attempted_at=moment(starts[-1] if starts else None),
+        enqueued_at=get_enqueue_time(info.id) or to_datetime(info.created_at),
+        started_at=to_datetime(starts[0] if starts else None),
+        finished_at=to_datetime(info.ended_at),
+        last_attempted_at=to_datetime(starts[-1] if starts else None),
         args=args,
         kwargs=kwargs,
         backend=alias,
-        errors=_errors(info, status),
+        errors=_build_errors(info, status),
         worker_ids=workers,
     )
-    change(result, _return_value=json.loads(info.result) if info.result else None)
+    set_frozen_fields(result, _return_value=json.loads(info.result) if info.result else None)
     return result
 
 
-def enqueued_at(id: str) -> datetime | None:
+def get_enqueue_time(id: str) -> datetime | None:
     """Ids that clients make begin with the time. So it is the same for who has
     enqueued the task, who runs it and who asks."""
     number = uuid.UUID(id)
-    return moment((number.int >> 80) / 1000) if number.version == 7 else None
+    return to_datetime((number.int >> 80) / 1000) if number.version == 7 else None
 
 
-def moment(epoch: float | None) -> datetime | None:
+def to_datetime(epoch: float | None) -> datetime | None:
     """As ``timezone.now()`` is."""
     if epoch is None:
         return None
@@ -82,15 +82,17 @@ def moment(epoch: float | None) -> datetime | None:
     return when if settings.USE_TZ else timezone.make_naive(when)
 
 
-def _errors(info: TaskInfo, status: Any) -> list[Any]:
-    found = [_error(*attempt.error[:3]) for attempt in info.history if attempt.error]
-    if status == Status.FAILED and (info.state in ENDS or not found):
+def _build_errors(info: TaskInfo, status: Any) -> list[Any]:
+    found = [_build_error(*attempt.error[:3]) for attempt in info.history if attempt.error]
+    if status == Status.FAILED and (info.state in ERRORS_BY_STATE or not found):
         why = f"{info.state}: {info.reason}" if info.reason else info.state
-        found.append(base.TaskError(exception_class_path=ENDS.get(info.state, "tq.TaskFailed"), traceback=why))
+        found.append(
+            base.TaskError(exception_class_path=ERRORS_BY_STATE.get(info.state, "tq.TaskFailed"), traceback=why)
+        )
     return found
 
 
-def _error(type_: str, message: str = "", trace: str = "") -> Any:
+def _build_error(type_: str, message: str = "", trace: str = "") -> Any:
     path = type_
     if "." not in type_:  # one of Python's, or a word of the worker's for what was no exception
         path = f"builtins.{type_}" if hasattr(builtins, type_) else "tq.TaskFailed"

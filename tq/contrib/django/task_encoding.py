@@ -20,8 +20,8 @@ from tq.errors import InvalidRequest
 from tq.limits import PRIORITY_DEFAULT
 
 JSON: Final = "application/json"
-PRIORITY: Final = "django-priority"
-RUN_AFTER: Final = "django-run-after"
+PRIORITY_HEADER: Final = "django-priority"
+RUN_AFTER_HEADER: Final = "django-run-after"
 
 
 def to_json(value: Any) -> bytes:
@@ -29,7 +29,7 @@ def to_json(value: Any) -> bytes:
     return json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
 
 
-def read(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
+def decode_arguments(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
     """Arguments by place and by name. Raises InvalidRequest."""
     try:
         call = json.loads(payload or b"{}")
@@ -41,27 +41,27 @@ def read(payload: bytes) -> tuple[list[Any], dict[str, Any]]:
     return args, kwargs
 
 
-def priority_of(task: Any) -> int:
+def translate_priority(task: Any) -> int:
     """Django's -100 to 100 in the order of tq's 0 to 255, and its 0 at tq's default."""
     return int(PRIORITY_DEFAULT + task.priority)
 
 
-def headers_of(task: Any) -> dict[str, str]:
+def build_headers(task: Any) -> dict[str, str]:
     found = {}
     if task.priority:
-        found[PRIORITY] = str(task.priority)
+        found[PRIORITY_HEADER] = str(task.priority)
     if task.run_after is not None:
-        found[RUN_AFTER] = task.run_after.isoformat()
+        found[RUN_AFTER_HEADER] = task.run_after.isoformat()
     return found
 
 
-def as_submitted(task: Any, alias: str, queue: str, headers: Mapping[str, str]) -> Any:
+def apply_submit_options(task: Any, alias: str, queue: str, headers: Mapping[str, str]) -> Any:
     """The declared task with what its submit said. That is not judged again: settings may have changed since."""
-    run_after = headers.get(RUN_AFTER)
+    run_after = headers.get(RUN_AFTER_HEADER)
     submitted = copy(task)
-    change(
+    set_frozen_fields(
         submitted,
-        priority=int(headers.get(PRIORITY, "0")),
+        priority=int(headers.get(PRIORITY_HEADER, "0")),
         queue_name=queue,
         run_after=None if run_after is None else datetime.fromisoformat(run_after),
         backend=alias,
@@ -69,22 +69,22 @@ def as_submitted(task: Any, alias: str, queue: str, headers: Mapping[str, str]) 
     return submitted
 
 
-def change(record: Any, **fields: Any) -> None:
+def set_frozen_fields(record: Any, **fields: Any) -> None:
     """As the framework itself does it: its records are frozen for users."""
     for name, value in fields.items():
         object.__setattr__(record, name, value)
 
 
-def task_at(path: str) -> Any:
+def find_task(path: str) -> Any:
     """The task whose function has this path, or None."""
     try:
         found = import_string(path)
     except ImportError:
         return None
-    return found if isinstance(found, base.Task) else imported_tasks().get(path)
+    return found if isinstance(found, base.Task) else find_imported_tasks().get(path)
 
 
-def imported_tasks() -> dict[str, Any]:
+def find_imported_tasks() -> dict[str, Any]:
     """All tasks that stand in a module, by the paths of their functions."""
     found: dict[str, Any] = {}
     for module in list(sys.modules.values()):

@@ -8,16 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
-from tq.app.options import DECLARED, KEYS, check_names, fields, gives_up
+from tq.app.options import DECLARATION_OPTIONS, KEY_OPTIONS, check_names, make_permanence_check, static_spec_fields
 from tq.client.specs import Retry, TaskSpec, encode
 from tq.model.task_spec import parse
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-KNOWN: Final = DECLARED - {"queue", "priority", "delay", "headers", "name", "codec", "runtime"}
+SUPPORTED_OPTIONS: Final = DECLARATION_OPTIONS - {"queue", "priority", "delay", "headers", "name", "codec", "runtime"}
 """The others are Django's to say, or are not asked: coroutines run on asyncio, and arguments travel as JSON."""
-RUNS: Final = ("executor", "retry_on", "give_up_on")
-ONCE: Final = Retry(max_attempts=1)
+WORKER_OPTIONS: Final = ("executor", "retry_on", "give_up_on")
+NO_RETRY: Final = Retry(max_attempts=1)
 """As Django's own backends do it."""
 
 
@@ -43,7 +43,7 @@ def options(**given: Any) -> Callable[[F], F]:
         def send_receipt(order_id): ...
         ```
     """
-    check("@options()", given)
+    validate_options("@options()", given)
 
     def keep(function: F) -> F:
         vars(function)["tq_options"] = given
@@ -52,24 +52,30 @@ def options(**given: Any) -> Callable[[F], F]:
     return keep
 
 
-def check(where: str, given: Mapping[str, Any]) -> None:
-    check_names(where, given, KNOWN)
-    gives_up(given.get("retry_on"), given.get("give_up_on"))
-    keys: dict[str, Any] = {name: "key" if callable(given[name]) else given[name] for name in KEYS if name in given}
-    parse(encode(TaskSpec("task", **_sent(given), **keys), bytes(16)))
+def validate_options(where: str, given: Mapping[str, Any]) -> None:
+    check_names(where, given, SUPPORTED_OPTIONS)
+    make_permanence_check(given.get("retry_on"), given.get("give_up_on"))
+    keys: dict[str, Any] = {
+        name: "key" if callable(given[name]) else given[name] for name in KEY_OPTIONS if name in given
+    }
+    parse(encode(TaskSpec("task", **_build_static_fields(given), **keys), bytes(16)))
 
 
-def sent_with(given: Mapping[str, Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+def build_spec_fields(given: Mapping[str, Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Return the ``TaskSpec`` fields for one call."""
     keys = {
-        name: key(*args, **kwargs) if callable(key) else key for name in KEYS if (key := given.get(name)) is not None
+        name: key(*args, **kwargs) if callable(key) else key
+        for name in KEY_OPTIONS
+        if (key := given.get(name)) is not None
     }
-    found = _sent(given) | keys
+    found = _build_static_fields(given) | keys
     for name, limit in (("concurrency_key", "concurrency"), ("rate_key", "rate")):
         if found.get(name) is None:  # this call has no such limit
             found.pop(limit, None)
     return found
 
 
-def _sent(given: Mapping[str, Any]) -> dict[str, Any]:
-    return fields({"retry": ONCE} | {name: value for name, value in given.items() if name not in RUNS})
+def _build_static_fields(given: Mapping[str, Any]) -> dict[str, Any]:
+    return static_spec_fields(
+        {"retry": NO_RETRY} | {name: value for name, value in given.items() if name not in WORKER_OPTIONS}
+    )

@@ -8,8 +8,8 @@ from typing import Any, Generic, ParamSpec
 from django.db import DEFAULT_DB_ALIAS, transaction
 
 from tq.app.task import BoundTask
-from tq.client.operations.outbox import keeping_in, outbox_here
-from tq.contrib.django.outbox import TransactionOutbox, outbox_of_transaction
+from tq.client.operations.outbox import current_outbox, use_outbox
+from tq.contrib.django.outbox import TransactionOutbox, find_transaction_outbox
 
 P = ParamSpec("P")
 
@@ -37,7 +37,7 @@ class OnCommit(Generic[P]):
         spec = self._task.spec(*args, **kwargs)
         app = self._task.app
 
-        after_commit(lambda: app.client.submit_spec(spec), self._using, robust=self._robust)
+        submit_after_commit(lambda: app.client.submit_spec(spec), self._using, robust=self._robust)
 
 
 def on_commit(task: BoundTask[P, Any], using: str | None = None, *, robust: bool = True) -> OnCommit[P]:
@@ -70,24 +70,24 @@ def on_commit(task: BoundTask[P, Any], using: str | None = None, *, robust: bool
     return OnCommit(task, using, robust=robust)
 
 
-def after_commit(submit: Callable[[], Any], using: str | None = None, *, robust: bool = True) -> None:
+def submit_after_commit(submit: Callable[[], Any], using: str | None = None, *, robust: bool = True) -> None:
     """Call ``submit`` so that its task exists only if the transaction of ``using`` commits.
 
     If the transaction has an outbox, ``submit`` runs now and writes a row. Without a transaction it also runs now, and
     its errors are raised because no other commit hook depends on it.
     """
-    outbox = outbox_of(using)
+    outbox = find_outbox(using)
     if outbox is not None:
-        with keeping_in(outbox):
+        with use_outbox(outbox):
             submit()
         return
     has_others = transaction.get_connection(using).in_atomic_block
     transaction.on_commit(submit, using=using, robust=robust and has_others)
 
 
-def outbox_of(using: str | None) -> TransactionOutbox | None:
+def find_outbox(using: str | None) -> TransactionOutbox | None:
     """Return the active outbox in the database ``using``, from an ``outbox()`` block or from ``TQ_OUTBOX``."""
-    for outbox in (outbox_here(), outbox_of_transaction()):
+    for outbox in (current_outbox(), find_transaction_outbox()):
         if isinstance(outbox, TransactionOutbox) and outbox.alias == (using or DEFAULT_DB_ALIAS):
             return outbox
     return None

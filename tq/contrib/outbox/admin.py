@@ -10,11 +10,11 @@ from typing import Final
 
 import attrs
 
-from tq.contrib.outbox.database import Database, Waiting, using, waiting
+from tq.contrib.outbox.database import Backlog, Database, measure_backlog, use_database
 from tq.contrib.outbox.destinations import split_type
-from tq.contrib.outbox.redact_urls import quoted
+from tq.contrib.outbox.redact_urls import quote_safely
 from tq.contrib.outbox.relay import Relay, log
-from tq.contrib.outbox.rows import printable
+from tq.contrib.outbox.rows import escape_unprintable
 from tq.errors import ConfigError, NotFound
 from tq.observability import log_setup
 from tq.system import RealClock
@@ -28,7 +28,7 @@ ALL: Final = 0
 
 
 @attrs.frozen
-class Refused:
+class RejectedRow:
     row: int
     task: str
     type: str
@@ -38,7 +38,7 @@ class Refused:
 
 
 @attrs.frozen
-class Report:
+class OutboxStatus:
     """The status of an outbox.
 
     Attributes:
@@ -50,26 +50,26 @@ class Report:
     waiting: int
     oldest: float
     refused: int
-    rows: list[Refused]
+    rows: list[RejectedRow]
     relay: str | None
 
-    def text(self) -> str:
+    def format(self) -> str:
         by = f". Active relay: {self.relay}" if self.relay else ""
-        lines = [f"{Waiting(self.waiting, self.oldest)}, {self.refused:,} rejected{by}"]
+        lines = [f"{Backlog(self.waiting, self.oldest)}, {self.refused:,} rejected{by}"]
         lines += [f"row {row.row}: {row.type} {row.task}: {row.error}" for row in self.rows]
         if self.rows:
             lines.append("Use `--retry ROW` to send a rejected row again, or `--drop ROW` to delete it.")
         return "\n".join(lines)
 
 
-def row(option: str, text: str | None) -> int | None:
+def parse_row_option(option: str, text: str | None) -> int | None:
     """Parse the value of ``--retry`` or ``--drop``, if it was given. Raises ConfigError if it is invalid."""
     if text is None:
         return None
     if text == "all":
         return ALL
     if not re.fullmatch(r"0*[1-9][0-9]{0,17}", text.strip()):
-        raise ConfigError(f"invalid {option} {quoted(text)}: use a row number from `--status`, or `all`")
+        raise ConfigError(f"invalid {option} {quote_safely(text)}: use a row number from `--status`, or `all`")
     return int(text)
 
 
@@ -83,13 +83,13 @@ def check_options(actions: Mapping[str, bool], log_level: str, log_format: str) 
         ("--log-format", log_format, log_setup.FORMATS),
     ):
         if value not in choices:
-            raise ConfigError(f"invalid {option} {quoted(value)}: use one of {', '.join(choices)}")
+            raise ConfigError(f"invalid {option} {quote_safely(value)}: use one of {', '.join(choices)}")
 
 
-def report(database: Database) -> Report:
+def read_status(database: Database) -> OutboxStatus:
     """Read the status. Raises ConfigError if the database is unavailable or has no outbox tables."""
-    with using(database), database.reading():
-        found = waiting(database)
+    with use_database(database), database.read_only():
+        found = measure_backlog(database)
         ((refused,),) = database.run("SELECT COUNT(*) FROM tq_outbox WHERE error IS NOT NULL")
         rows = database.run(
             "SELECT seq, task, type, queue, created_ms, error FROM tq_outbox WHERE error IS NOT NULL "
@@ -97,38 +97,40 @@ def report(database: Database) -> Report:
         )
         holders = database.run("SELECT holder FROM tq_outbox_relay WHERE until_ms > ?", RealClock().wall_ms())
     listed = [
-        Refused(
+        RejectedRow(
             seq,
-            printable(task),
-            printable(split_type(str(kind))[0]),
-            printable(queue),
-            _seconds(created_ms),
-            printable(error),
+            escape_unprintable(task),
+            escape_unprintable(split_type(str(kind))[0]),
+            escape_unprintable(queue),
+            _to_seconds(created_ms),
+            escape_unprintable(error),
         )
         for seq, task, kind, queue, created_ms, error in rows
     ]
-    return Report(found.count, found.oldest, refused, listed, printable(holders[0][0]) if holders else None)
+    return OutboxStatus(
+        found.count, found.oldest_s, refused, listed, escape_unprintable(holders[0][0]) if holders else None
+    )
 
 
-def _seconds(created_ms: object) -> float:
+def _to_seconds(created_ms: object) -> float:
     return created_ms / 1000 if isinstance(created_ms, int) else 0.0  # The row may be corrupt.
 
 
 def retry(database: Database, row: int) -> int:
     """Queue one rejected row, or ``ALL``, for sending and return the count. Raises NotFound or ConfigError."""
-    return _change(database, "UPDATE tq_outbox SET error = NULL, sent_ms = NULL", row)
+    return _change_rejected_rows(database, "UPDATE tq_outbox SET error = NULL, sent_ms = NULL", row)
 
 
 def drop(database: Database, row: int) -> int:
     """Delete one rejected row, or ``ALL``, and return the count. Raises NotFound or ConfigError."""
-    return _change(database, "DELETE FROM tq_outbox", row)
+    return _change_rejected_rows(database, "DELETE FROM tq_outbox", row)
 
 
-def _change(database: Database, sql: str, row: int) -> int:
+def _change_rejected_rows(database: Database, sql: str, row: int) -> int:
     count = 0
     which = "error IS NOT NULL" + ("" if row == ALL else f" AND seq = {row:d}")
     remaining = which
-    with using(database):
+    with use_database(database):
         while True:
             with database.transaction():
                 found = database.run(f"SELECT seq FROM tq_outbox WHERE {remaining} ORDER BY seq LIMIT {CHANGED_MAX}")

@@ -11,7 +11,7 @@ import attrs
 
 from tq.errors import ConfigError
 from tq.system import RealClock
-from tq.util.time_format import span
+from tq.util.time_format import format_duration
 
 
 class Database(ABC):
@@ -23,7 +23,7 @@ class Database(ABC):
     """
 
     errors: tuple[type[Exception], ...]
-    how_to_create = "tq outbox DATABASE --create"
+    create_command = "tq outbox DATABASE --create"
 
     @abstractmethod
     def run(self, sql: str, *values: Any) -> list[Any]:
@@ -33,7 +33,7 @@ class Database(ABC):
     def transaction(self) -> AbstractContextManager[None]:
         """Open a transaction that commits at the end of the block."""
 
-    def reading(self) -> AbstractContextManager[None]:
+    def read_only(self) -> AbstractContextManager[None]:
         """Open a block for queries, which must not take a write lock."""
         return nullcontext()
 
@@ -52,7 +52,7 @@ class Database(ABC):
         """Describe one of ``errors`` in a single line that contains no password."""
         reason = " ".join(self.redact(str(error)).split())
         if is_missing_table(error):
-            return f"this database has no outbox tables. Run `{self.how_to_create}` to create them ({reason})"
+            return f"this database has no outbox tables. Run `{self.create_command}` to create them ({reason})"
         return f"cannot access the outbox database: {reason}"
 
 
@@ -63,7 +63,7 @@ def is_missing_table(error: Exception) -> bool:
 
 
 @contextmanager
-def using(database: Database) -> Iterator[None]:
+def use_database(database: Database) -> Iterator[None]:
     """Convert database errors to ConfigError, and close the connection at the end of the block."""
     try:
         yield
@@ -74,17 +74,19 @@ def using(database: Database) -> Iterator[None]:
 
 
 @attrs.frozen
-class Waiting:
+class Backlog:
     """The number of rows that wait to be sent, and the age of the oldest in seconds."""
 
     count: int
-    oldest: float
+    oldest_s: float
 
     def __str__(self) -> str:
-        return f"{self.count:,} waiting to be sent" + (f" (oldest: {span(round(self.oldest))})" if self.count else "")
+        return f"{self.count:,} waiting to be sent" + (
+            f" (oldest: {format_duration(round(self.oldest_s))})" if self.count else ""
+        )
 
 
-def waiting(database: Database) -> Waiting:
+def measure_backlog(database: Database) -> Backlog:
     ((count, first_ms),) = database.run("SELECT COUNT(*), MIN(created_ms) FROM tq_outbox WHERE error IS NULL")
     # The minimum is NULL without rows, and can have any type in a corrupt SQLite table.
-    return Waiting(count, max(0, RealClock().wall_ms() - first_ms) / 1000 if isinstance(first_ms, int) else 0.0)
+    return Backlog(count, max(0, RealClock().wall_ms() - first_ms) / 1000 if isinstance(first_ms, int) else 0.0)

@@ -21,7 +21,7 @@ import attrs
 
 from tq.client.cluster_identity import Match, compare, restored_at_ms
 from tq.client.sync_client import Client
-from tq.contrib.outbox.rows import printable
+from tq.contrib.outbox.rows import escape_unprintable
 from tq.system import RealClock
 
 log = logging.getLogger("tq.outbox")
@@ -74,7 +74,7 @@ class Destinations:
         self._clock = RealClock()
         self._checks: dict[str, _Check] = {}
 
-    def objection(self, client: Client, destination: str, created_ms: int) -> str | None:
+    def find_objection(self, client: Client, destination: str, created_ms: int) -> str | None:
         """Return why ``client`` must not deliver a row for ``destination``, or None if it may.
 
         Raises:
@@ -90,11 +90,11 @@ class Destinations:
         elif check.restored_ms is not None and created_ms < check.restored_ms + RECONFIGURE_MS:
             doubt = "no broker responds at those addresses, and this cluster was restored from a backup"
         else:
-            return _explain(check.match, printable(destination))
+            return _explain(check.match, escape_unprintable(destination))
         if not check.is_logged:
             log.warning(
                 "rows submitted for the brokers %s are assumed to be for this relay's cluster: %s",
-                printable(destination), doubt,
+                escape_unprintable(destination), doubt,
             )  # fmt: skip
             check.is_logged = True
         return None

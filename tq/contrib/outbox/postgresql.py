@@ -46,7 +46,7 @@ class NoResponse(Exception):
     """The server did not respond in time, so its connection was shut down."""
 
 
-def connect_timeout(parameters: Mapping[str, Any]) -> dict[str, int]:
+def build_timeout_parameter(parameters: Mapping[str, Any]) -> dict[str, int]:
     """Return the connection parameter that limits the time to connect, unless the user has set a limit."""
     is_set = "connect_timeout" in parameters or "PGCONNECT_TIMEOUT" in os.environ
     return {} if is_set else {"connect_timeout": CONNECT_TIMEOUT_S}
@@ -128,7 +128,7 @@ def isolated_transaction(database: Database) -> Iterator[None]:
         raise
 
 
-def _driver() -> Any:
+def _import_driver() -> Any:
     for name in ("psycopg", "psycopg2"):
         with suppress(ImportError):
             return import_module(name)
@@ -152,7 +152,7 @@ class Postgresql(Database):
     """A PostgreSQL database with a connection of its own. Raises ConfigError for an invalid address."""
 
     def __init__(self, url: str) -> None:
-        self._driver = _driver()
+        self._driver = _import_driver()
         self.errors = (self._driver.Error, NoResponse)
         # With the encoding of an SQL_ASCII database, psycopg would return text as bytes.
         self._parameters = {"client_encoding": "UTF8"} | _parse(self._driver, url)
@@ -167,7 +167,9 @@ class Postgresql(Database):
     def _connect(self) -> Any:
         options = {"prepare_threshold": None} if self._driver.__name__ == "psycopg" else {}
         try:
-            connection = self._driver.connect(**self._parameters, **connect_timeout(self._parameters), **options)
+            connection = self._driver.connect(
+                **self._parameters, **build_timeout_parameter(self._parameters), **options
+            )
         except UnicodeError:  # Python's resolver raises this for a malformed host name.
             raise self._driver.OperationalError("the host name is invalid") from None
         connection.autocommit = True
@@ -182,13 +184,13 @@ class Postgresql(Database):
     def transaction(self) -> AbstractContextManager[None]:
         return isolated_transaction(self)
 
-    def reading(self) -> AbstractContextManager[None]:
+    def read_only(self) -> AbstractContextManager[None]:
         return isolated_transaction(self)
 
     def redact(self, text: str) -> str:
         if self._is_ambiguous:
             return f"the details are hidden, because the address has an @ that may be part of a password. {_ESCAPING}"
-        return redact_urls.redact(text, [*redact_urls.secrets_of(self._parameters), os.environ.get("PGPASSWORD", "")])
+        return redact_urls.redact(text, [*redact_urls.list_secrets(self._parameters), os.environ.get("PGPASSWORD", "")])
 
     def close(self) -> None:
         self._watchdog.close()

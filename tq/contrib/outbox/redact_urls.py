@@ -19,7 +19,7 @@ _IN_TEXT: Final = re.compile(r"(://[^\s:/]*:)\S+(?=@)|(password\s*=\s*)\S+", re.
 _PARAMETER: Final = re.compile(r"(password|pwd)\s*=", re.IGNORECASE)
 
 
-def shown(url: str) -> str:
+def redact_url(url: str) -> str:
     """Return a valid database address without its password and, except for SQLite, without its parameters."""
     if url.lower().startswith("sqlite"):
         return redact(url, ())
@@ -30,7 +30,7 @@ def shown(url: str) -> str:
     return parts["scheme"] + user + parts["location"]
 
 
-def quoted(value: object) -> str:
+def quote_safely(value: object) -> str:
     """Quote an invalid argument, unless it might be a database address that was passed in the wrong place."""
     if isinstance(value, str):
         return repr(value) if re.fullmatch(r"[\w .,+-]{0,40}", value) else "(hidden, because it may contain a password)"
@@ -53,7 +53,7 @@ def is_ambiguous(url: str) -> bool:
     return parts is not None and "@" in parts["location"]
 
 
-def secrets_of(parameters: Mapping[str, Any]) -> list[str]:
+def list_secrets(parameters: Mapping[str, Any]) -> list[str]:
     return [str(parameters[name]) for name in SECRET_PARAMETERS if parameters.get(name)]
 
 

@@ -29,16 +29,16 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from tq.client.models import Submitted
-from tq.client.operations.outbox import is_whole, memory_window_ms, send
-from tq.client.operations.submits import to_blame
-from tq.client.sync_client import Client, verb
+from tq.client.operations.outbox import is_atomic_batch, memory_window_ms, send
+from tq.client.operations.submits import find_rejection_cause
+from tq.client.sync_client import Client, client_method
 from tq.contrib.outbox.conflicts import is_obsolete
-from tq.contrib.outbox.database import Database, is_missing_table, using, waiting
+from tq.contrib.outbox.database import Database, is_missing_table, measure_backlog, use_database
 from tq.contrib.outbox.destinations import RECHECK_MS, Destinations, split_type
 from tq.contrib.outbox.postgresql import DROP_TRIGGER, has_notify_trigger
-from tq.contrib.outbox.redact_urls import quoted
+from tq.contrib.outbox.redact_urls import quote_safely
 from tq.contrib.outbox.relay_lease import LEASE_MS, TURN_MS, Lease
-from tq.contrib.outbox.rows import COLUMNS, Row, printable
+from tq.contrib.outbox.rows import COLUMNS, Row, escape_unprintable
 from tq.contrib.outbox.tables import open_database
 from tq.errors import (
     Backpressure,
@@ -61,7 +61,7 @@ log = logging.getLogger("tq.outbox")
 
 BATCH_BYTES: Final = 4 * MIB
 """The most row data that is in memory at a time, unless a single row is larger."""
-SEND_S: Final = 5.0
+SEND_TIMEOUT_S: Final = 5.0
 """The timeout of one broker request. It is shorter than the lease."""
 POSTGRESQL_POLL_S: Final = 0.25
 """The longest polling interval on PostgreSQL, where programs rely on prompt delivery whatever ``every`` is."""
@@ -71,20 +71,20 @@ RETRY_S: Final = 1.0
 BACKOFF_S_MAX: Final = 5.0
 STOP_S: Final = 8.0
 """How long a shutdown waits for the relay's thread. Docker kills a process 10 s after SIGTERM."""
-PATIENCE_MS: Final = 1_000
-PATIENCE_MS_MAX: Final = 8_000
+FULL_QUEUE_BACKOFF_MS: Final = 1_000
+FULL_QUEUE_BACKOFF_MS_MAX: Final = 8_000
 """How long a full queue is skipped. The time doubles with each rejection."""
-REPEAT_MS: Final = 60_000
+LOG_INTERVAL_MS: Final = 60_000
 """The interval between two log lines about the same problem."""
 
-RUNNING: Final[set[Relay]] = set()
+RUNNING_RELAYS: Final[set[Relay]] = set()
 """The relay threads of this process, which a commit hook can wake."""
 
-REFUSALS: Final = (InvalidRequest, PayloadTooLarge, Unsupported, NotFound)
+TASK_REJECTIONS: Final = (InvalidRequest, PayloadTooLarge, Unsupported, NotFound)
 """The errors that reject a whole request because of one of its tasks. Other errors are unrelated to the tasks."""
 
-_send = verb(send)
-_memory_window_ms = verb(memory_window_ms)
+_send = client_method(send)
+_memory_window_ms = client_method(memory_window_ms)
 
 
 class Relay:
@@ -105,25 +105,29 @@ class Relay:
     def __init__(self, database: str | Database, to: Any, *, every: float = 1.0) -> None:
         self._database = database if isinstance(database, Database) else open_database(database)
         if not isinstance(to, Client) and "client" not in dir(to):  # Reading `App.client` would create the client.
-            raise ConfigError(f"invalid relay target {quoted(to)}: `to` must be a tq.App or a tq.Client")
+            raise ConfigError(f"invalid relay target {quote_safely(to)}: `to` must be a tq.App or a tq.Client")
         if isinstance(every, bool) or not isinstance(every, int | float) or not 0 < every <= threading.TIMEOUT_MAX:
-            raise ConfigError(f"invalid polling interval {quoted(every)}: `every` must be a positive number of seconds")
-        self._to = to
-        self._every = min(every, POSTGRESQL_POLL_S) if self._database.is_postgresql else every
+            raise ConfigError(
+                f"invalid polling interval {quote_safely(every)}: `every` must be a positive number of seconds"
+            )
+        self._target = to
+        self._poll_interval_s = min(every, POSTGRESQL_POLL_S) if self._database.is_postgresql else every
         self._clock = RealClock()
         self._name = f"{socket.gethostname()}-{os.getpid()}-{RealRandom().bytes(4).hex()}"[:255]
         self._woken = threading.Event()
-        self._ended = threading.Event()
+        self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
         self._lease = Lease(self._database, self._name)
         self._is_skipped = False  # whether the holder of the lease leaves rows that this relay might send
-        self._done: list[Row] = []  # rows to delete
-        self._refused: dict[int, str] = {}  # errors to store, by row number
+        self._delivered: list[Row] = []  # rows to delete
+        self._rejected: dict[int, str] = {}  # errors to store, by row number
         self._unsent: list[Row] = []  # rows whose mark must be removed
-        self._full: dict[str, int] = {}  # full queues, and until when they are skipped
-        self._patience_ms: dict[str, int] = {}  # how long each of them is skipped next time
+        self._full_queues: dict[str, int] = {}  # full queues, and until when they are skipped
+        self._queue_backoff_ms: dict[str, int] = {}  # how long each of them is skipped next time
         self._destinations = Destinations()
-        self._foreign: dict[str, int] = {}  # `type` values of rows for other clusters, and until when they are skipped
+        self._foreign_types: dict[
+            str, int
+        ] = {}  # `type` values of rows for other clusters, and until when they are skipped
         self._broker_failures = 0  # consecutive failures
         self._is_failing = False
         self._is_schema_checked = False
@@ -142,21 +146,21 @@ class Relay:
     def _run(self, *, needs_tables: bool = False) -> None:
         log.info("outbox relay started: %s", self._name)
         try:
-            while not self._ended.is_set():
-                pause_s = self._turn(needs_tables=needs_tables)
+            while not self._stopped.is_set():
+                pause_s = self._tick(needs_tables=needs_tables)
                 needs_tables = False
                 if self._is_failing:
-                    self._ended.wait(pause_s)  # New rows must not shorten a backoff.
-                elif pause_s and not self._ended.is_set():
+                    self._stopped.wait(pause_s)  # New rows must not shorten a backoff.
+                elif pause_s and not self._stopped.is_set():
                     self._woken.wait(pause_s)
                     self._woken.clear()
         finally:
-            self._leave()
+            self._shut_down()
 
     def stop(self) -> None:
         """Stop after the current batch. This does not wait, and any thread or signal handler may call it."""
-        RUNNING.discard(self)
-        self._ended.set()
+        RUNNING_RELAYS.discard(self)
+        self._stopped.set()
         self._woken.set()
 
     def wake(self) -> None:
@@ -169,13 +173,13 @@ class Relay:
         The thread waits for the outbox tables if they do not exist yet. Starting a running relay has no effect.
         """
         if self._thread is not None and self._thread.is_alive():
-            if not self._ended.is_set():
+            if not self._stopped.is_set():
                 return self
             self._thread.join()  # Two threads must not share the connection.
-        self._ended.clear()
+        self._stopped.clear()
         self._thread = threading.Thread(target=self._run, name="tq-outbox", daemon=True)
         self._thread.start()
-        RUNNING.add(self)
+        RUNNING_RELAYS.add(self)
         return self
 
     def __enter__(self) -> Self:
@@ -202,25 +206,25 @@ class Relay:
             ConfigError: the database is unavailable or has no outbox tables.
         """
         handled = 0
-        with using(self._database):
+        with use_database(self._database):
             try:
-                while (count := self._batch()) is not None:
+                while (count := self._send_batch()) is not None:
                     handled += count
             except self._database.errors:
                 self._lease.forget()
                 raise
             finally:
-                self._leave()
+                self._shut_down()
         return handled
 
-    def _leave(self) -> None:
+    def _shut_down(self) -> None:
         """Record the last batch and release the lease, so that the next relay need not wait for it to expire."""
         try:
             if self._lease.is_held or self._lease.is_requested:
                 with self._database.transaction():
-                    self._settle()
+                    self._store_outcomes()
                     self._lease.release()
-                self._forget()
+                self._clear_outcomes()
         except self._database.errors as error:
             log.warning("%s. The last batch will be sent again", self._database.describe(error))
         finally:
@@ -229,31 +233,33 @@ class Relay:
 
     # ---- handling failures ---------------------------------------------------------------------------
 
-    def _turn(self, *, needs_tables: bool) -> float:
+    def _tick(self, *, needs_tables: bool) -> float:
         """Send one batch, log any failure, and return the seconds until the next turn."""
         was_failing, self._is_failing = self._is_failing, True
         try:
             if self._broker_failures:
-                _memory_window_ms(self._client, SEND_S)  # No row may be marked until a broker responds.
+                _memory_window_ms(self._client, SEND_TIMEOUT_S)  # No row may be marked until a broker responds.
             self._check_schema()
-            count = self._batch()
-            is_waiting = count is None and self._request_turn()
+            count = self._send_batch()
+            is_waiting = count is None and self._request_lease()
         except TqError as error:
             self._broker_failures += 1
-            if self._is_due(error.code):
-                log.warning("cannot send outbox rows to the brokers: %s. %s. Retrying", error.message, self._backlog())
+            if self._should_log(error.code):
+                log.warning(
+                    "cannot send outbox rows to the brokers: %s. %s. Retrying", error.message, self._describe_backlog()
+                )
             backoff_s: float = 0.1 * 2 ** min(self._broker_failures, 10)
             return min(BACKOFF_S_MAX, backoff_s if error.retry_after is None else error.retry_after)
         except self._database.errors as error:
             self._disconnect()
             if needs_tables and is_missing_table(error):
                 raise ConfigError(self._database.describe(error)) from None
-            if self._is_due(f"{type(error).__name__} {is_missing_table(error)}"):
+            if self._should_log(f"{type(error).__name__} {is_missing_table(error)}"):
                 log.warning("%s. Retrying", self._database.describe(error))
             return RETRY_S
         except Exception as error:  # noqa: BLE001  # Client middleware can raise anything.
             self._disconnect()
-            if self._is_due(type(error).__name__):
+            if self._should_log(type(error).__name__):
                 log.error(
                     "the outbox relay failed unexpectedly. Retrying\n%s", self._database.redact(traceback.format_exc())
                 )
@@ -265,26 +271,26 @@ class Relay:
             self._logged_ms.clear()
         if count is not None:
             return 0
-        return min(self._every, HANDOVER_POLL_S) if is_waiting else self._every
+        return min(self._poll_interval_s, HANDOVER_POLL_S) if is_waiting else self._poll_interval_s
 
     def _disconnect(self) -> None:
         self._lease.forget()  # A shutdown must not wait for the failed database only to release the lease.
-        self._refused = {}  # The row numbers may be reused after a failover. The rows will be rejected again.
+        self._rejected = {}  # The row numbers may be reused after a failover. The rows will be rejected again.
         self._database.close()
 
-    def _is_due(self, problem: str) -> bool:
+    def _should_log(self, problem: str) -> bool:
         """Return whether a problem should be logged now, which is at most once per ``REPEAT_MS``."""
         now_ms = self._clock.monotonic_ms()
-        self._logged_ms = {key: at_ms for key, at_ms in self._logged_ms.items() if now_ms - at_ms < REPEAT_MS}
+        self._logged_ms = {key: at_ms for key, at_ms in self._logged_ms.items() if now_ms - at_ms < LOG_INTERVAL_MS}
         if problem in self._logged_ms:
             return False
         self._logged_ms[problem] = now_ms
         return True
 
-    def _backlog(self) -> str:
+    def _describe_backlog(self) -> str:
         try:
-            with self._database.reading():
-                return f"Outbox: {waiting(self._database)}"
+            with self._database.read_only():
+                return f"Outbox: {measure_backlog(self._database)}"
         except self._database.errors as error:
             self._disconnect()
             return f"Also, {self._database.describe(error)}"
@@ -292,7 +298,7 @@ class Relay:
     def _check_schema(self) -> None:
         if self._is_schema_checked or not self._database.is_postgresql:
             return
-        with self._database.reading():
+        with self._database.read_only():
             if has_notify_trigger(self._database):
                 log.warning(
                     "table tq_outbox has the NOTIFY trigger of tq 0.3.0, which serializes commits that submit tasks "
@@ -304,89 +310,89 @@ class Relay:
 
     # ---- reading and updating rows -------------------------------------------------------------------
 
-    def _batch(self) -> int | None:
+    def _send_batch(self) -> int | None:
         """Return how many rows were sent or rejected, or None if no row can be sent now."""
-        if not (self._done or self._refused or self._unsent or self._has_work()):
+        if not (self._delivered or self._rejected or self._unsent or self._has_work()):
             return None
         with self._database.transaction():
-            self._settle()
+            self._store_outcomes()
             now_ms = self._clock.wall_ms()
             found = self._mark_next(now_ms) if self._lease.acquire() else []
             if self._lease.is_held and not found:
                 self._lease.shorten()
-        self._forget()
+        self._clear_outcomes()
         if not found:
             return None
-        rows = self._without_corrupt(found, now_ms)
+        rows = self._reject_corrupt(found, now_ms)
         self._unsent = [row for row in rows if row.is_new]
         try:
-            rows = self._without_foreign(rows)
-            self._send(self._without_forgotten(rows))
+            rows = self._skip_foreign(rows)
+            self._send(self._resolve_expired(rows))
         except TqError:
             with self._database.transaction():
-                self._settle()
-            self._forget()
+                self._store_outcomes()
+            self._clear_outcomes()
             raise
-        settled = len(self._done) + len(self._refused)
+        settled = len(self._delivered) + len(self._rejected)
         if not settled:  # These rows depend on other rows, so let those go first.
             for row in rows:
-                self._full.setdefault(row.queue, self._clock.wall_ms() + PATIENCE_MS)
+                self._full_queues.setdefault(row.queue, self._clock.wall_ms() + FULL_QUEUE_BACKOFF_MS)
         return settled
 
     def _has_work(self) -> bool:
         """Check, without writing, whether a row can be sent and no other relay holds the lease."""
         now_ms = self._clock.wall_ms()
-        self._full = {queue: until_ms for queue, until_ms in self._full.items() if until_ms > now_ms}
-        self._foreign = {kind: until_ms for kind, until_ms in self._foreign.items() if until_ms > now_ms}
-        query = f"SELECT COALESCE(sent_ms, created_ms) FROM tq_outbox WHERE {self._sendable()} ORDER BY seq LIMIT 1"
-        with self._database.reading():
-            oldest = self._database.run(query, *self._skipped())
+        self._full_queues = {queue: until_ms for queue, until_ms in self._full_queues.items() if until_ms > now_ms}
+        self._foreign_types = {kind: until_ms for kind, until_ms in self._foreign_types.items() if until_ms > now_ms}
+        query = f"SELECT COALESCE(sent_ms, created_ms) FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER BY seq LIMIT 1"
+        with self._database.read_only():
+            oldest = self._database.run(query, *self._list_skipped_values())
             has_work = bool(oldest) and self._lease.is_available()
         # The holder marks the oldest rows first, so it is skipping a row that it has not marked recently.
         self._is_skipped = not has_work and any(isinstance(ms, int) and now_ms - ms >= TURN_MS for (ms,) in oldest)
         return has_work
 
-    def _request_turn(self) -> bool:
+    def _request_lease(self) -> bool:
         """Request the lease if its holder skips rows that this relay might send. Return whether that is the case."""
         if not self._is_skipped:
             return False
-        with self._database.reading():
+        with self._database.read_only():
             has_request = self._lease.has_request()
         if not has_request:
             with self._database.transaction():
                 self._lease.request()
         return True
 
-    def _sendable(self) -> str:
+    def _build_sendable_condition(self) -> str:
         """Return the condition for rows that can be sent now. Its parameters are ``_skipped()``."""
-        skipped = {"queue": self._full, "type": self._foreign}
+        skipped = {"queue": self._full_queues, "type": self._foreign_types}
         return "error IS NULL" + "".join(
             f" AND {column} NOT IN ({', '.join('?' * len(values))})" for column, values in skipped.items() if values
         )
 
-    def _skipped(self) -> list[str]:
-        return [*self._full, *self._foreign]
+    def _list_skipped_values(self) -> list[str]:
+        return [*self._full_queues, *self._foreign_types]
 
-    def _settle(self) -> None:
+    def _store_outcomes(self) -> None:
         """Record the outcome of the last batch."""
         run = self._database.run
-        if self._done:
-            run(f"DELETE FROM tq_outbox WHERE {_matching(self._done)}")
+        if self._delivered:
+            run(f"DELETE FROM tq_outbox WHERE {_build_row_condition(self._delivered)}")
         # If another relay has taken the lease in the meantime, it may have sent these rows.
         if self._unsent and self._lease.is_uninterrupted():
-            run(f"UPDATE tq_outbox SET sent_ms = NULL WHERE {_matching(self._unsent)}")
-        for seq, error in self._refused.items():
+            run(f"UPDATE tq_outbox SET sent_ms = NULL WHERE {_build_row_condition(self._unsent)}")
+        for seq, error in self._rejected.items():
             run("UPDATE tq_outbox SET error = ? WHERE seq = ?", error, seq)
 
-    def _forget(self) -> None:
-        self._done, self._refused, self._unsent = [], {}, []
+    def _clear_outcomes(self) -> None:
+        self._delivered, self._rejected, self._unsent = [], {}, []
 
     def _mark_next(self, now_ms: int) -> list[Any]:
         """Mark the oldest rows that can be sent, and return the values that they had before."""
         run = self._database.run
         sizes = run(
-            f"SELECT seq, LENGTH(data) FROM tq_outbox WHERE {self._sendable()} ORDER BY seq LIMIT {BATCH_TASKS_MAX}",
-            *self._skipped(),
+            f"SELECT seq, LENGTH(data) FROM tq_outbox WHERE {self._build_sendable_condition()} ORDER BY seq LIMIT {BATCH_TASKS_MAX}",
+            *self._list_skipped_values(),
         )
         taken: list[int] = []
         size = 0
@@ -397,25 +403,25 @@ class Relay:
             taken.append(seq)
         if not taken:
             return []
-        found = run(f"SELECT {', '.join(COLUMNS)} FROM tq_outbox WHERE seq IN ({_listed(taken)}) ORDER BY seq")
-        run(f"UPDATE tq_outbox SET sent_ms = ? WHERE seq IN ({_listed(taken)}) AND sent_ms IS NULL", now_ms)
+        found = run(f"SELECT {', '.join(COLUMNS)} FROM tq_outbox WHERE seq IN ({_join_numbers(taken)}) ORDER BY seq")
+        run(f"UPDATE tq_outbox SET sent_ms = ? WHERE seq IN ({_join_numbers(taken)}) AND sent_ms IS NULL", now_ms)
         return found
 
-    def _without_corrupt(self, found: list[Any], now_ms: int) -> list[Row]:
+    def _reject_corrupt(self, found: list[Any], now_ms: int) -> list[Row]:
         rows = []
         for values in found:
             try:
-                rows.append(Row.of(values, now_ms))
+                rows.append(Row.from_values(values, now_ms))
             except ValueError as error:
                 seq, task, kind, *_ = values
-                self._refuse(seq, task, kind, InvalidRequest(f"the row is corrupt: {error}"))
+                self._reject(seq, task, kind, InvalidRequest(f"the row is corrupt: {error}"))
         return rows
 
     # ---- sending -------------------------------------------------------------------------------------
 
     @property
     def _client(self) -> Any:
-        return getattr(self._to, "client", self._to)
+        return getattr(self._target, "client", self._target)
 
     def _send(self, rows: list[Row]) -> None:
         """Send rows in order and note each outcome. Raises TqError if the brokers accept no tasks now."""
@@ -423,94 +429,100 @@ class Relay:
         while rows and self._clock.wall_ms() < until_ms:
             count = (
                 1
-                if is_whole(rows[0].data)
-                else next((n for n, row in enumerate(rows) if is_whole(row.data)), len(rows))
+                if is_atomic_batch(rows[0].data)
+                else next((n for n, row in enumerate(rows) if is_atomic_batch(row.data)), len(rows))
             )
             together, rows = rows[:count], rows[count:]
-            self._send_together([row for row in together if row.queue not in self._full])
+            self._send_request([row for row in together if row.queue not in self._full_queues])
 
-    def _send_together(self, rows: list[Row]) -> None:
+    def _send_request(self, rows: list[Row]) -> None:
         if not rows:
             return
         # From here on the rows may have arrived, so they keep their marks unless the outcome proves otherwise.
         seqs = {row.seq for row in rows}
         unsent, self._unsent = self._unsent, [row for row in self._unsent if row.seq not in seqs]
         try:
-            items = _send(self._client, [(row.data, row.waited_ms) for row in rows], SEND_S)
-        except REFUSALS as error:
+            items = _send(self._client, [(row.data, row.waited_ms) for row in rows], SEND_TIMEOUT_S)
+        except TASK_REJECTIONS as error:
             self._unsent = unsent
             if len(rows) == 1:
-                self._refuse(rows[0].seq, rows[0].task, rows[0].type, error)
+                self._reject(rows[0].seq, rows[0].task, rows[0].type, error)
                 return
-            self._send_together(rows[: len(rows) // 2])
-            self._send_together([row for row in rows[len(rows) // 2 :] if row.queue not in self._full])
+            self._send_request(rows[: len(rows) // 2])
+            self._send_request([row for row in rows[len(rows) // 2 :] if row.queue not in self._full_queues])
             return
         except TqError as error:
             if not _may_have_arrived(error):
                 self._unsent = unsent
             raise
-        for row, own in zip(rows, [items] if is_whole(rows[0].data) else [[item] for item in items], strict=True):
-            self._note_outcome(row, own)
+        for row, own in zip(
+            rows, [items] if is_atomic_batch(rows[0].data) else [[item] for item in items], strict=True
+        ):
+            self._record_outcome(row, own)
 
-    def _note_outcome(self, row: Row, items: Sequence[Submitted]) -> None:
+    def _record_outcome(self, row: Row, items: Sequence[Submitted]) -> None:
         if all(item.error is None for item in items):
-            self._done.append(row)
-            self._patience_ms.pop(row.queue, None)
+            self._delivered.append(row)
+            self._queue_backoff_ms.pop(row.queue, None)
             return
-        error = items[to_blame(items)].error
+        error = items[find_rejection_cause(items)].error
         assert error is not None
-        if isinstance(error, Conflict) and is_obsolete(self._client, row.data, SEND_S):
-            self._done.append(row)
+        if isinstance(error, Conflict) and is_obsolete(self._client, row.data, SEND_TIMEOUT_S):
+            self._delivered.append(row)
             return
         if row.is_new:
             self._unsent.append(row)
         if isinstance(error, Backpressure):
-            if row.queue not in self._full:
-                wait_ms = self._patience_ms.get(row.queue, PATIENCE_MS)
-                self._patience_ms[row.queue] = min(2 * wait_ms, PATIENCE_MS_MAX)
-                self._full[row.queue] = self._clock.wall_ms() + wait_ms
-                if self._is_due(f"queue {row.queue}"):
-                    log.warning("queue %s is full, so its tasks wait in the outbox. Retrying", printable(row.queue))
-        elif not (self._full and error.detail.get("field") == "depends_on"):  # Its parent may be in a full queue.
-            self._refuse(row.seq, row.task, row.type, error)
+            if row.queue not in self._full_queues:
+                wait_ms = self._queue_backoff_ms.get(row.queue, FULL_QUEUE_BACKOFF_MS)
+                self._queue_backoff_ms[row.queue] = min(2 * wait_ms, FULL_QUEUE_BACKOFF_MS_MAX)
+                self._full_queues[row.queue] = self._clock.wall_ms() + wait_ms
+                if self._should_log(f"queue {row.queue}"):
+                    log.warning(
+                        "queue %s is full, so its tasks wait in the outbox. Retrying", escape_unprintable(row.queue)
+                    )
+        elif not (
+            self._full_queues and error.detail.get("field") == "depends_on"
+        ):  # Its parent may be in a full queue.
+            self._reject(row.seq, row.task, row.type, error)
 
-    def _refuse(self, seq: int, task: object, kind: object, error: TqError) -> None:
-        message = printable(error.message)
-        self._refused[seq] = f"{error.code}: {message}"
+    def _reject(self, seq: int, task: object, kind: object, error: TqError) -> None:
+        message = escape_unprintable(error.message)
+        self._rejected[seq] = f"{error.code}: {message}"
         log.error(
             "task %s (%s) was rejected and stays in the outbox as row %d: %s. Send it again with `--retry %d`, or "
             "delete it with `--drop %d`",
-            printable(task), printable(split_type(str(kind))[0]), seq, message, seq, seq,
+            escape_unprintable(task), escape_unprintable(split_type(str(kind))[0]), seq, message, seq, seq,
         )  # fmt: skip
 
-    def _without_foreign(self, rows: list[Row]) -> list[Row]:
+    def _skip_foreign(self, rows: list[Row]) -> list[Row]:
         """Leave the rows for other clusters in the outbox, where the relays of those clusters find them."""
         own = []
         for row in rows:
             destination = split_type(row.type)[1]
-            objection = self._destinations.objection(self._client, destination, row.created_ms)
+            objection = self._destinations.find_objection(self._client, destination, row.created_ms)
             if objection is None:
                 own.append(row)
                 continue
-            self._foreign[row.type] = self._clock.wall_ms() + RECHECK_MS
-            if self._is_due(f"destination {destination}"):
+            self._foreign_types[row.type] = self._clock.wall_ms() + RECHECK_MS
+            if self._should_log(f"destination {destination}"):
                 log.warning("%s", objection)
         return own
 
-    def _without_forgotten(self, rows: list[Row]) -> list[Row]:
+    def _resolve_expired(self, rows: list[Row]) -> list[Row]:
         """Settle the rows that were first sent so long ago that the brokers might not recognize a duplicate."""
         if all(row.is_new for row in rows):
             return rows
-        since_ms = self._clock.wall_ms() - _memory_window_ms(self._client, SEND_S) * 9 // 10
+        since_ms = self._clock.wall_ms() - _memory_window_ms(self._client, SEND_TIMEOUT_S) * 9 // 10
         for row in [row for row in rows if row.sent_ms < since_ms]:
             try:
-                self._client.get(row.task, parts=0, timeout=SEND_S)
+                self._client.get(row.task, parts=0, timeout=SEND_TIMEOUT_S)
             except (NotFound, InvalidRequest, PermissionDenied) as error:
                 if not error.detail.get("purged"):
                     why = f"its row was sent too long ago for the brokers to confirm that it arrived ({error.message})"
-                    self._refuse(row.seq, row.task, row.type, InvalidRequest(f"the task may have run already: {why}"))
+                    self._reject(row.seq, row.task, row.type, InvalidRequest(f"the task may have run already: {why}"))
                     continue
-            self._done.append(row)
+            self._delivered.append(row)
         return [row for row in rows if row.sent_ms >= since_ms]
 
 
@@ -520,11 +532,11 @@ def _may_have_arrived(error: TqError) -> bool:
     return isinstance(error, ProtocolError | InternalError)
 
 
-def _matching(rows: Sequence[Row]) -> str:
+def _build_row_condition(rows: Sequence[Row]) -> str:
     """Return a condition for these rows. After a failover or a restore, their numbers may belong to newer rows."""
     times = sorted({row.created_ms for row in rows})
-    return f"seq IN ({_listed(row.seq for row in rows)}) AND created_ms IN ({_listed(times)})"
+    return f"seq IN ({_join_numbers(row.seq for row in rows)}) AND created_ms IN ({_join_numbers(times)})"
 
 
-def _listed(numbers: Iterable[int]) -> str:
+def _join_numbers(numbers: Iterable[int]) -> str:
     return ", ".join(map(str, numbers))

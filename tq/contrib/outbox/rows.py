@@ -32,7 +32,7 @@ class Row:
     is_new: bool
 
     @classmethod
-    def of(cls, values: Sequence[Any], now_ms: int) -> Row:
+    def from_values(cls, values: Sequence[Any], now_ms: int) -> Row:
         """Build a row from the values of ``COLUMNS``. Raises ValueError if they are corrupt."""
         for name, value, expected in zip(COLUMNS, values, _TYPES, strict=True):
             if not isinstance(value, expected):  # SQLite stores any type in any column.
@@ -50,6 +50,6 @@ class Row:
         return waited_ms if waited_ms >= 1_000 else 0
 
 
-def printable(value: object) -> str:
+def escape_unprintable(value: object) -> str:
     """Return a column's value with control characters escaped, which makes it safe to print and to store as text."""
     return "".join(mark if mark.isprintable() else ascii(mark)[1:-1] for mark in str(value))

@@ -12,7 +12,7 @@ from urllib.parse import quote
 from tq.contrib.outbox.database import Database
 
 
-def text_or_bytes(value: bytes) -> str | bytes:
+def decode_text(value: bytes) -> str | bytes:
     """Decode a text column. SQLite's default raises for invalid UTF-8, so one corrupt row would fail every query."""
     try:
         return value.decode()
@@ -31,7 +31,7 @@ class Sqlite(Database):
         if self._connection is None:
             uri = f"file:{quote(os.fsencode(self.path))}?mode=rw"  # A mistyped path must not create a database.
             self._connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
-            self._connection.text_factory = text_or_bytes
+            self._connection.text_factory = decode_text
         return self._connection.execute(sql, values).fetchall()
 
     @contextmanager

@@ -6,13 +6,13 @@ import re
 import sqlite3
 from typing import Final
 
-from tq.contrib.outbox.database import Database, using
+from tq.contrib.outbox.database import Database, use_database
 from tq.contrib.outbox.postgresql import Postgresql
-from tq.contrib.outbox.redact_urls import quoted, shown
+from tq.contrib.outbox.redact_urls import quote_safely, redact_url
 from tq.contrib.outbox.sqlite import Sqlite
 from tq.errors import ConfigError
 
-__all__ = ["Database", "create_tables", "open_database", "shown", "statements"]
+__all__ = ["Database", "create_tables", "open_database", "redact_url", "statements"]
 
 _TABLES: Final = {
     "tq_outbox": """
@@ -51,7 +51,7 @@ def statements(kind: str) -> list[str]:
     """
     if not isinstance(kind, str) or kind not in _TYPES:
         raise ConfigError(
-            f'invalid kind {quoted(kind)}: statements exist for "postgresql" and "sqlite". In a Django project, run '
+            f'invalid kind {quote_safely(kind)}: statements exist for "postgresql" and "sqlite". In a Django project, run '
             "`manage.py migrate`"
         )
     return [table.format(**_TYPES[kind]).strip() for table in _TABLES.values()]
@@ -69,7 +69,7 @@ def open_database(url: str) -> Database:
     if kind == "sqlite" and rest.startswith("/") and rest not in ("/", "/:memory:"):
         return Sqlite(rest[1:])
     raise ConfigError(
-        f"unsupported database address {f'{kind}://...' if kind else quoted(url)}. Use postgresql://USER@HOST/NAME or "
+        f"unsupported database address {f'{kind}://...' if kind else quote_safely(url)}. Use postgresql://USER@HOST/NAME or "
         "sqlite:///FILE. In a Django project, run `manage.py tq_outbox`"
     )
 
@@ -84,7 +84,7 @@ def create_tables(url: str) -> None:
         ConfigError: the address is invalid, or the database is unavailable or rejects the statements.
     """
     database = open_database(url)
-    with using(database):
+    with use_database(database):
         if isinstance(database, Sqlite):
             sqlite3.connect(database.path).close()
             kind, exists = "sqlite", "SELECT 1 FROM sqlite_master WHERE name = ?"

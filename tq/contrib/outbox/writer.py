@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import attrs
 
-from tq.client.operations.outbox import Kept, Outbox, keeping_in
+from tq.client.operations.outbox import Outbox, OutboxEntry, use_outbox
 from tq.contrib.outbox.destinations import join_type
 from tq.errors import InvalidRequest
 from tq.system import RealClock
@@ -37,7 +37,7 @@ def outbox(connection: Any) -> AbstractContextManager[None]:
         InvalidRequest: ``connection`` is none of these, is closed, or is a session with several databases and no
             default.
     """
-    return keeping_in(_outbox_for(connection))
+    return use_outbox(_create_outbox(connection))
 
 
 @attrs.frozen
@@ -46,52 +46,54 @@ class TableOutbox:
 
     insert_rows: Callable[[Rows], Awaitable[None] | None]
 
-    def write(self, kept: list[Kept]) -> Awaitable[None] | None:
-        return self.insert_rows(rows_of(kept))
+    def write(self, kept: list[OutboxEntry]) -> Awaitable[None] | None:
+        return self.insert_rows(build_rows(kept))
 
 
-def rows_of(kept: list[Kept]) -> Rows:
+def build_rows(kept: list[OutboxEntry]) -> Rows:
     """Return the values of ``COLUMNS`` for each request."""
     now_ms = RealClock().wall_ms()
     return [(one.id, join_type(one.type, one.destination), one.queue, now_ms, one.data) for one in kept]
 
 
-def insert(placeholders: Sequence[str]) -> str:
+def build_insert(placeholders: Sequence[str]) -> str:
     return f"INSERT INTO tq_outbox ({', '.join(COLUMNS)}) VALUES ({', '.join(placeholders)})"
 
 
-_QMARK: Final = insert(["?"] * len(COLUMNS))
-_FORMAT: Final = insert(["%s"] * len(COLUMNS))
-_NUMBERED: Final = insert([f"${number + 1}" for number in range(len(COLUMNS))])
-_NAMED: Final = insert([f":{name}" for name in COLUMNS])
+_QMARK: Final = build_insert(["?"] * len(COLUMNS))
+_FORMAT: Final = build_insert(["%s"] * len(COLUMNS))
+_NUMBERED: Final = build_insert([f"${number + 1}" for number in range(len(COLUMNS))])
+_NAMED: Final = build_insert([f":{name}" for name in COLUMNS])
 
 
-def _outbox_for(connection: Any) -> Outbox:
+def _create_outbox(connection: Any) -> Outbox:
     if isinstance(connection, sqlite3.Connection):
         try:
             _ = connection.total_changes
         except sqlite3.ProgrammingError as error:  # sqlite3 has no attribute that reports a closed connection.
-            raise _invalid(connection, str(error)) from error
+            raise _build_connection_error(connection, str(error)) from error
         return TableOutbox(partial(_insert_with_sqlite3, connection))
     if _is_instance(connection, "psycopg.Connection", "psycopg2.extensions.connection"):
-        return TableOutbox(partial(insert_with_cursor, _open(connection)))
+        return TableOutbox(partial(insert_with_cursor, _require_open(connection)))
     if _is_instance(connection, "psycopg.AsyncConnection"):
-        return TableOutbox(partial(_insert_with_async_cursor, _open(connection)))
+        return TableOutbox(partial(_insert_with_async_cursor, _require_open(connection)))
     if _is_instance(connection, "sqlalchemy.engine.Connection"):
-        return _sqlalchemy_outbox(_open(connection), {})
+        return _create_sqlalchemy_outbox(_require_open(connection), {})
     if _is_instance(connection, "sqlalchemy.ext.asyncio.AsyncConnection"):
-        return _sqlalchemy_outbox(connection, {})
+        return _create_sqlalchemy_outbox(connection, {})
     if _is_instance(connection, "sqlalchemy.orm.Session", "sqlalchemy.ext.asyncio.AsyncSession"):
-        return _sqlalchemy_outbox(connection, _bind_options(connection))
+        return _create_sqlalchemy_outbox(connection, _get_bind_options(connection))
     if _is_instance(connection, "sqlalchemy.orm.scoped_session", "sqlalchemy.ext.asyncio.async_scoped_session"):
-        return _sqlalchemy_outbox(connection(), _bind_options(connection()), _session_finder(connection))
+        return _create_sqlalchemy_outbox(
+            connection(), _get_bind_options(connection()), _build_session_finder(connection)
+        )
     if _is_instance(
         connection, "django.db.backends.base.base.BaseDatabaseWrapper", "django.utils.connection.ConnectionProxy"
     ) and hasattr(connection, "in_atomic_block"):
-        from tq.contrib.django.outbox import outbox_of_connection
+        from tq.contrib.django.outbox import create_connection_outbox
 
-        return outbox_of_connection(connection)
-    raise _invalid(
+        return create_connection_outbox(connection)
+    raise _build_connection_error(
         connection,
         "it must be a connection of sqlite3, psycopg or Django, or a SQLAlchemy session or connection. Pass the object "
         "that holds your transaction, not a URL, engine, pool, session factory or cursor.",
@@ -104,19 +106,19 @@ def _is_instance(value: object, *class_paths: str) -> bool:
     return any(isinstance(value, getattr(sys.modules.get(module), name, ())) for module, _, name in paths)
 
 
-def _open(connection: Any) -> Any:
+def _require_open(connection: Any) -> Any:
     if connection.closed:
-        raise _invalid(connection, "it is closed. Pass the open connection that holds your transaction.")
+        raise _build_connection_error(connection, "it is closed. Pass the open connection that holds your transaction.")
     return connection
 
 
-def _invalid(connection: object, reason: str) -> InvalidRequest:
+def _build_connection_error(connection: object, reason: str) -> InvalidRequest:
     # The message shows only the type, because a URL or the repr of a connection can contain a password.
     given = f"the class {connection.__name__}" if isinstance(connection, type) else f"this {type(connection).__name__}"
     return InvalidRequest(f"cannot use {given} as the connection of outbox(): {reason}", detail={"field": "connection"})
 
 
-def _bind_options(session: Any) -> dict[str, Any]:
+def _get_bind_options(session: Any) -> dict[str, Any]:
     """Return the arguments of ``execute`` that choose the database for a session without a default one."""
     from sqlalchemy import text
     from sqlalchemy.exc import UnboundExecutionError
@@ -128,7 +130,7 @@ def _bind_options(session: Any) -> dict[str, Any]:
         # The mapping is public since SQLAlchemy 2.1.
         binds = set((blocking.binds if hasattr(blocking, "binds") else blocking._Session__binds).values())
         if len(binds) != 1:
-            raise _invalid(
+            raise _build_connection_error(
                 session,
                 f"it is bound to {len(binds)} databases and has no default. Pass the connection of the database that "
                 'has the outbox, such as `session.connection(bind_arguments={"mapper": Order})`.',
@@ -144,19 +146,19 @@ def _insert_with_sqlite3(connection: sqlite3.Connection, rows: Rows) -> None:
 def insert_with_cursor(connection: Any, rows: Rows) -> None:
     """Insert through a psycopg, psycopg2 or Django connection."""
     with connection.cursor() as cursor:
-        cursor.executemany(_statement_for(cursor), rows)
+        cursor.executemany(_choose_statement(cursor), rows)
 
 
 async def _insert_with_async_cursor(connection: Any, rows: Rows) -> None:
     async with connection.cursor() as cursor:
-        await cursor.executemany(_statement_for(cursor), rows)
+        await cursor.executemany(_choose_statement(cursor), rows)
 
 
-def _statement_for(cursor: Any) -> str:
+def _choose_statement(cursor: Any) -> str:
     return _NUMBERED if _is_instance(cursor, "psycopg.RawCursor", "psycopg.AsyncRawCursor") else _FORMAT
 
 
-def _session_finder(scoped: Any) -> Callable[[], Any]:
+def _build_session_finder(scoped: Any) -> Callable[[], Any]:
     """Return a function that finds the session of a scoped session in which a submission belongs.
 
     A coroutine or thread that inherits the block can have a scope without a session. No code would commit a new one
@@ -174,7 +176,9 @@ def _session_finder(scoped: Any) -> Callable[[], Any]:
     return find
 
 
-def _sqlalchemy_outbox(connection: Any, options: dict[str, Any], find: Callable[[], Any] | None = None) -> TableOutbox:
+def _create_sqlalchemy_outbox(
+    connection: Any, options: dict[str, Any], find: Callable[[], Any] | None = None
+) -> TableOutbox:
     """Insert through ``connection``, or through the session of the same kind that ``find`` returns."""
     from sqlalchemy import text
 

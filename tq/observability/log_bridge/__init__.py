@@ -18,7 +18,7 @@ from tq.observability.log_bridge import stdlib_hooks, structlog_hooks
 from tq.observability.log_bridge.hook_base import Keep, Listener
 
 
-def hear(level: str, admit: log_setup.Heard, keep: Keep = lambda _values: None) -> None:
+def install(level: str, admit: log_setup.LineFilter, keep: Keep = lambda _values: None) -> None:
     """Start observing. Call it after ``logs.configure`` and before the application is imported.
 
     Args:

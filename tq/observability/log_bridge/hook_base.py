@@ -15,11 +15,11 @@ Keep = Callable[[Mapping[str, Any]], None]
 class Listener:
     """The callbacks that were passed to ``hear``."""
 
-    admit: log_setup.Heard
+    admit: log_setup.LineFilter
     keep: Keep
 
 
-def is_standard(stream: object) -> bool:
+def is_standard_stream(stream: object) -> bool:
     """Return whether ``stream`` is standard output or standard error, and not a buffer that captures one of them."""
     if stream is None or isinstance(stream, io.StringIO):
         return False

@@ -31,7 +31,7 @@ import attrs
 
 from tq.observability import log_setup
 from tq.observability.log_bridge.failure_guard import guarded
-from tq.observability.log_bridge.hook_base import Listener, is_standard
+from tq.observability.log_bridge.hook_base import Listener, is_standard_stream
 from tq.observability.log_format import (
     FORMATTED,
     RECORD_ATTRIBUTES,
@@ -40,15 +40,15 @@ from tq.observability.log_format import (
     Line,
     Values,
     error_of,
-    escaped_entry,
+    escape_entry,
     has_escape,
-    parsed,
-    renamed,
+    parse_json_line,
+    rename_clashing_keys,
     safe_str,
     values_of,
 )
-from tq.util.redact import masked
-from tq.util.shell_quote import COLOUR, escaped_json
+from tq.util.redact import mask_secrets
+from tq.util.shell_quote import COLOUR, escape_json_controls
 
 DEFAULT_FORMATS: Final = (logging.BASIC_FORMAT, "%(message)s")
 
@@ -99,12 +99,12 @@ def _is_not_being_delivered(record: logging.LogRecord) -> bool:
 @cache
 def _patch() -> None:
     for owner, name, hook in (
-        (logging.Logger, "makeRecord", _renaming),
+        (logging.Logger, "makeRecord", _wrap_make_record),
         (logging.Logger, "handle", guarded),
-        (logging.Logger, "callHandlers", _observed),
-        (logging.handlers.QueueListener, "start", _registering),
-        (logging.config, "dictConfig", _sparing),
-        (logging.config, "fileConfig", _sparing),
+        (logging.Logger, "callHandlers", _wrap_call_handlers),
+        (logging.handlers.QueueListener, "start", _wrap_listener_start),
+        (logging.config, "dictConfig", _wrap_configure),
+        (logging.config, "fileConfig", _wrap_configure),
     ):
         original = getattr(owner, name)
         setattr(owner, name, wraps(original)(hook(original)))
@@ -113,13 +113,13 @@ def _patch() -> None:
         function.__code__ = function.__code__.replace(co_filename=logging.__file__)
 
 
-def _renaming(make_record: Callable[..., logging.LogRecord]) -> Callable[..., Any]:
+def _wrap_make_record(make_record: Callable[..., logging.LogRecord]) -> Callable[..., Any]:
     """Rename keys of ``extra`` such as ``name`` and ``message``, for which ``logging`` raises KeyError."""
 
     def make(*args: Any, **kwargs: Any) -> logging.LogRecord:
         at = 9  # The position of `extra`, counting `self`.
         if len(args) > at and isinstance(args[at], Mapping):
-            args = (*args[:at], renamed(args[at], RECORD_ATTRIBUTES), *args[at + 1 :])
+            args = (*args[:at], rename_clashing_keys(args[at], RECORD_ATTRIBUTES), *args[at + 1 :])
         return make_record(*args, **kwargs)
 
     return make
@@ -128,14 +128,14 @@ def _renaming(make_record: Callable[..., logging.LogRecord]) -> Callable[..., An
 # ---- one record ------------------------------------------------------------------------------------------
 
 
-def _observed(call_handlers: Callable[..., None]) -> Callable[..., Any]:
+def _wrap_call_handlers(call_handlers: Callable[..., None]) -> Callable[..., Any]:
     def call(logger: logging.Logger, record: logging.LogRecord) -> None:
         chain = list(_chain(logger))
         attached = [handler for each in chain for handler in each.handlers]
         handlers = [handler for handler in attached if not isinstance(handler, logging.NullHandler)]
         is_cut_off = not handlers and chain[-1].parent is not None  # It does not propagate to the root logger.
         for handler in handlers:
-            _adopt(handler)
+            _wrap_handler(handler)
         original = copy(record) if handlers else record
         delivery, outer = _Delivery(record, handlers), _thread.delivery
         _thread.delivery = delivery
@@ -162,25 +162,25 @@ def _chain(logger: logging.Logger) -> Iterator[logging.Logger]:
 def _finish(delivery: _Delivery, record: logging.LogRecord, original: logging.LogRecord) -> Values | None:
     """Write the record to the worker's log if no handler is responsible for that. Return the values to keep."""
     redacted = None
-    if delivery.others and (logged := _values(original)) is not None:
+    if delivery.others and (logged := _try_values(original)) is not None:
         versions = [_as_written(accepted) for accepted in delivery.others]
         redacted = next((each for each in reversed(versions) if each is not None and _differs(each, logged)), None)
 
     console = delivery.console
     if console is not None:
-        values = console.shown or _values(console.record)
+        values = console.shown or _try_values(console.record)
         if values is None or (console.shown is None and console.text is None) or _has_own_emit(console.handler):
             return None
-        if redacted is not None and not _differs(_as_written(console) or values, _values(original) or values):
+        if redacted is not None and not _differs(_as_written(console) or values, _try_values(original) or values):
             return redacted
         return console.shown or {**values, FORMATTED: console.text}
     if any(map(_is_console, delivery.handlers)):
         return None
 
     is_keepable = not delivery.handlers or any(_is_observable(each.handler, each.record) for each in delivery.others)
-    if any(_is_hiding(each.handler) for each in delivery.others):
+    if any(_may_redact_later(each.handler) for each in delivery.others):
         is_keepable = False
-    values = redacted or _values(record)
+    values = redacted or _try_values(record)
     if values is not None:  # Attributes that a handler's filter added are meant for that handler's format.
         values = {name: value for name, value in values.items() if name in vars(original) or name not in vars(record)}
     if not any(map(_may_reach_console, delivery.handlers)):
@@ -192,7 +192,7 @@ def _finish(delivery: _Delivery, record: logging.LogRecord, original: logging.Lo
     return values if is_keepable else None
 
 
-def _values(record: logging.LogRecord) -> Values | None:
+def _try_values(record: logging.LogRecord) -> Values | None:
     try:
         return values_of(record)
     except Exception:  # noqa: BLE001 - the message does not fit its arguments, which the handler reports
@@ -201,7 +201,7 @@ def _values(record: logging.LogRecord) -> Values | None:
 
 def _as_written(accepted: _Accepted) -> Values | None:
     """Return the record's values, or only the formatted text if the formatter appears to have redacted something."""
-    values, text = _values(accepted.record), accepted.text
+    values, text = _try_values(accepted.record), accepted.text
     if values is None or text is None or type(accepted.handler.formatter) in (type(None), logging.Formatter):
         return values
     error = error_of(values)
@@ -227,13 +227,13 @@ def _differs(written: Values, logged: Values) -> bool:
 # ---- wrapped handlers ------------------------------------------------------------------------------------
 
 
-def _adopt(handler: logging.Handler) -> None:
+def _wrap_handler(handler: logging.Handler) -> None:
     if getattr(handler.format, "func", None) is not _format:
         handler.emit = partial(_emit, handler, handler.emit)  # type: ignore[method-assign]
         handler.format = partial(_format, handler, handler.format)  # type: ignore[method-assign]
     for target in _targets(handler) or ():
         if _is_console(target):
-            _adopt(target)
+            _wrap_handler(target)
 
 
 def _emit(handler: logging.Handler, emit: Callable[[logging.LogRecord], None], record: logging.LogRecord) -> None:
@@ -251,7 +251,7 @@ def _emit(handler: logging.Handler, emit: Callable[[logging.LogRecord], None], r
             emit(record)
             return
         delivery.console = accepted
-        values = _values(record)
+        values = _try_values(record)
         if values is None or Listener.admit(values):
             emit(record)
         else:
@@ -272,17 +272,17 @@ def _format(handler: logging.Handler, format_: Callable[[logging.LogRecord], str
     may_use_ours = is_direct and isinstance(handler, logging.StreamHandler)
     if not (may_use_ours and _has_default_format(handler)):
         text = accepted.text = format_(record)
-        if parsed(text) is not None:
-            return masked(escaped_json(text))
+        if parse_json_line(text) is not None:
+            return mask_secrets(escape_json_controls(text))
         if not (may_use_ours and log_setup.is_json()):
-            return masked(escaped_entry(text, keep_colours=_has_own_colours(record)))
+            return mask_secrets(escape_entry(text, keep_colours=_has_own_colours(record)))
     accepted.shown = _as_written(accepted) or values_of(record)
-    return masked(log_setup.rendered(accepted.shown))
+    return mask_secrets(log_setup.render_line(accepted.shown))
 
 
 def _has_own_colours(record: logging.LogRecord) -> bool:
     """Return whether all colours in the formatted record come from the application's formatter or renderer."""
-    values = _values(record)
+    values = _try_values(record)
     return isinstance(record.msg, (Coloured, Line)) or (values is not None and not has_escape(values))
 
 
@@ -299,12 +299,12 @@ def _has_default_format(handler: logging.Handler) -> bool:
 
 def _is_console(handler: logging.Handler) -> bool:
     if isinstance(handler, logging.StreamHandler):
-        return is_standard(handler.stream)
+        return is_standard_stream(handler.stream)
     return not log_setup.is_json() and _is_rich(handler)
 
 
 def _is_rich(handler: logging.Handler) -> bool:
-    return is_standard(getattr(getattr(handler, "console", None), "file", None))
+    return is_standard_stream(getattr(getattr(handler, "console", None), "file", None))
 
 
 def _has_own_emit(handler: logging.Handler) -> bool:
@@ -324,7 +324,7 @@ def _targets(handler: logging.Handler) -> list[logging.Handler] | None:
     return None if is_loguru or (log_setup.is_json() and _is_rich(handler)) else []
 
 
-def _is_hiding(handler: logging.Handler) -> bool:
+def _may_redact_later(handler: logging.Handler) -> bool:
     """Return whether a record may be redacted or dropped after ``handler`` has forwarded it, out of our sight."""
     targets = _targets(handler)
     return targets is None or any(
@@ -343,13 +343,13 @@ def _is_observable(handler: logging.Handler, record: logging.LogRecord) -> bool:
 
 def _may_reach_console(handler: logging.Handler) -> bool:
     """Return whether tq must leave the record to the handlers behind ``handler``."""
-    return _is_hiding(handler) or any(map(_is_console, _targets(handler) or ()))
+    return _may_redact_later(handler) or any(map(_is_console, _targets(handler) or ()))
 
 
 # ---- configuration ---------------------------------------------------------------------------------------
 
 
-def _registering(start: Callable[..., None]) -> Callable[..., Any]:
+def _wrap_listener_start(start: Callable[..., None]) -> Callable[..., Any]:
     def run(listener: logging.handlers.QueueListener) -> None:
         _queue_listeners.add(listener)
         start(listener)
@@ -357,7 +357,7 @@ def _registering(start: Callable[..., None]) -> Callable[..., Any]:
     return run
 
 
-def _sparing(configure: Callable[..., None]) -> Callable[..., Any]:
+def _wrap_configure(configure: Callable[..., None]) -> Callable[..., Any]:
     """Keep existing loggers enabled across ``dictConfig`` or ``fileConfig``."""
 
     def run(*args: Any, **kwargs: Any) -> None:

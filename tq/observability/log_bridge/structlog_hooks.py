@@ -16,10 +16,10 @@ import structlog
 
 from tq.observability import log_setup
 from tq.observability.log_bridge.failure_guard import guarded, report_failure
-from tq.observability.log_bridge.hook_base import Listener, is_standard
-from tq.observability.log_format import FORMATTED, Coloured, Line, Values, escaped_entry, has_escape, parsed
-from tq.util.redact import masked
-from tq.util.shell_quote import escaped_json
+from tq.observability.log_bridge.hook_base import Listener, is_standard_stream
+from tq.observability.log_format import FORMATTED, Coloured, Line, Values, escape_entry, has_escape, parse_json_line
+from tq.util.redact import mask_secrets
+from tq.util.shell_quote import escape_json_controls
 
 _PROCESS_EVENT: Final = "_process_event"  # structlog documents it for custom wrapper classes.
 _METHODS: Final = ("debug", "info", "msg", "warn", "warning", "error", "exception", "critical", "fatal", "log")
@@ -28,18 +28,18 @@ _METHODS: Final = ("debug", "info", "msg", "warn", "warning", "error", "exceptio
 @cache
 def install() -> None:
     base = structlog.BoundLoggerBase
-    setattr(base, _PROCESS_EVENT, _observed(getattr(base, _PROCESS_EVENT)))
+    setattr(base, _PROCESS_EVENT, _wrap_process_event(getattr(base, _PROCESS_EVENT)))
     for level in (logging.NOTSET, *log_setup.LEVELS.values(), logging.CRITICAL):
         kind = structlog.make_filtering_bound_logger(level)
         # These methods can fail outside the processors, for example if a message does not fit its arguments.
         for name in _METHODS:
             method = getattr(kind, name)
-            setattr(kind, name, _transparent(guarded(method), method))
+            setattr(kind, name, _hide_frame(guarded(method), method))
             if hasattr(kind, f"a{name}"):
                 setattr(kind, f"a{name}", _guarded_async(getattr(kind, f"a{name}")))
 
 
-def _transparent(hook: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
+def _hide_frame(hook: Callable[..., Any], original: Callable[..., Any]) -> Callable[..., Any]:
     """Keep ``hook`` out of call site information: structlog skips frames whose module name begins with its own."""
     namespace = {**hook.__globals__, "__name__": f"structlog.{__name__}"}
     return update_wrapper(FunctionType(hook.__code__, namespace, closure=hook.__closure__), original)
@@ -53,26 +53,26 @@ def _guarded_async(method: Callable[..., Any]) -> Callable[..., Any]:
             report_failure(error)
             return None
 
-    return _transparent(log, method)
+    return _hide_frame(log, method)
 
 
-def _observed(process: Callable[..., Any]) -> Callable[..., Any]:
+def _wrap_process_event(process: Callable[..., Any]) -> Callable[..., Any]:
     def observe(bound: Any, method: str, event: Any, values: Values) -> Any:
         args, kwargs = process(bound, method, event, values)
         if len(args) != 1 or not isinstance(args[0], (str, bytes)):
             return args, kwargs
         stream = getattr(getattr(bound, "_logger", None), "_file", None)
-        is_console = isinstance(stream, log_setup.Lines) or is_standard(stream)
+        is_console = isinstance(stream, log_setup.LineWriter) or is_standard_stream(stream)
         text = args[0]
         if isinstance(text, bytes):  # from a serializer such as orjson
-            return (_admitted(text.decode(errors="replace"), method).encode() if is_console else text,), kwargs
+            return (_admit(text.decode(errors="replace"), method).encode() if is_console else text,), kwargs
         if "\x1b" in text and not isinstance(text, Line):
             logged = {"exc_info": method == "exception", **structlog.get_context(bound), **values, "event": event}
             if not has_escape(structlog.contextvars.get_contextvars() | logged):
                 text = Coloured(text)
-        return (_admitted(text, method) if is_console else text,), kwargs
+        return (_admit(text, method) if is_console else text,), kwargs
 
-    observe_safely = _transparent(guarded(_transparent(observe, process)), process)
+    observe_safely = _hide_frame(guarded(_hide_frame(observe, process)), process)
 
     def process_event(bound: Any, method: str, event: Any, values: Values) -> Any:
         result = observe_safely(bound, method, event, values)
@@ -80,10 +80,10 @@ def _observed(process: Callable[..., Any]) -> Callable[..., Any]:
             raise structlog.DropEvent
         return result
 
-    return _transparent(process_event, process)
+    return _hide_frame(process_event, process)
 
 
-def _admitted(text: str, method: str) -> str:
+def _admit(text: str, method: str) -> str:
     """Count, keep and escape a line that is on its way to the worker's log. Raises DropEvent at the rate limit."""
     if isinstance(text, Line):
         values = text.values
@@ -95,8 +95,8 @@ def _admitted(text: str, method: str) -> str:
         raise structlog.DropEvent
     if isinstance(text, Line):
         return text
-    if parsed(text) is not None:
-        return masked(escaped_json(text.replace("\n", " ") if log_setup.is_json() else text))
+    if parse_json_line(text) is not None:
+        return mask_secrets(escape_json_controls(text.replace("\n", " ") if log_setup.is_json() else text))
     if log_setup.is_json():
-        return log_setup.rendered({"level": values["level"], "event": text})
-    return masked(escaped_entry(text, keep_colours=isinstance(text, Coloured)))
+        return log_setup.render_line({"level": values["level"], "event": text})
+    return mask_secrets(escape_entry(text, keep_colours=isinstance(text, Coloured)))

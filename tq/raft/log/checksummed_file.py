@@ -9,20 +9,20 @@ from crc32c import crc32c
 from tq import limits
 from tq.system import Disk
 
-HEAD_BYTES: Final = 8
+HEADER_BYTES: Final = 8
 FILE_BYTES_MAX: Final = 64 * limits.KIB
 TEMPORARY_SUFFIX: Final = ".new"
 
 
-def sealed(magic: bytes, body: bytes) -> bytes:
+def add_checksum(magic: bytes, body: bytes) -> bytes:
     return magic + crc32c(body).to_bytes(4) + body
 
 
-def opened(magic: bytes, data: bytes) -> bytes:
+def verify_checksum(magic: bytes, data: bytes) -> bytes:
     """The body. Raises ValueError."""
-    if data[:4] != magic or int.from_bytes(data[4:HEAD_BYTES]) != crc32c(data[HEAD_BYTES:]):
+    if data[:4] != magic or int.from_bytes(data[4:HEADER_BYTES]) != crc32c(data[HEADER_BYTES:]):
         raise ValueError("checksum mismatch")
-    return data[HEAD_BYTES:]
+    return data[HEADER_BYTES:]
 
 
 def read(disk: Disk, name: str) -> bytes | None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-REBUILD: Final = "`tq cluster rebuild`"
+REBUILD_COMMAND: Final = "`tq cluster rebuild`"
 """What gets a node of several back that lost its data."""
 
-KEEP: Final = (
+KEEP_DIRECTORY_ADVICE: Final = (
     "Keep its data directory until you have verified that the other nodes lost no data, because it may hold tasks "
     "that they lack"
 )
@@ -19,45 +19,45 @@ _OTHER_CLUSTER: Final = "belongs to another cluster than"
 _OTHER_DATA: Final = "has data of another cluster"
 
 
-def damage_text(path: str, offset: int, what: str) -> str:
+def describe_corruption(path: str, offset: int, what: str) -> str:
     return (
         f"corrupt data in {path} at offset {offset}: {what}. The node cannot start, because it may have lost writes "
-        f"that it acknowledged. On a single node, restore a backup. In a cluster, run {REBUILD} on this node while "
+        f"that it acknowledged. On a single node, restore a backup. In a cluster, run {REBUILD_COMMAND} on this node while "
         "the other nodes keep running. Never start it from an older copy of its data directory"
     )
 
 
-def others_text(node_id: str, owner: str) -> str:
+def describe_wrong_owner(node_id: str, owner: str) -> str:
     return f'node.id is "{node_id}", but the data directory belongs to node "{owner}". Correct node.id or node.data_dir'
 
 
-def forgotten_text(path: str) -> str:
+def describe_missing_log(path: str) -> str:
     return (
         f"the Raft log in {path}/ is missing or empty, but this node had one before. The node cannot start, because "
         "it may have lost writes that it acknowledged. Put the latest data directory back. If it is lost, run "
-        f"{REBUILD} on a cluster node. On a single node, move the data directory aside, then restore a backup or "
+        f"{REBUILD_COMMAND} on a cluster node. On a single node, move the data directory aside, then restore a backup or "
         "start without data"
     )
 
 
-def lost_text(node_id: str) -> str:
+def describe_replaced_directory(node_id: str) -> str:
     return (
         f"{node_id} cannot rejoin the cluster, because its data directory is not the one that it joined with. Put the "
         f"original directory back, but never an older copy of it. If it is lost or corrupt, stop {node_id} and run "
-        f"{REBUILD} on it"
+        f"{REBUILD_COMMAND} on it"
     )
 
 
-def emptied_text(node_id: str) -> str:
+def describe_empty_directory(node_id: str) -> str:
     # Clients of version 0.3.0 recognize this case by the substring "tq cluster add NODE", so keep that command.
     return (
         f"{node_id} cannot rejoin the cluster, because its data directory is empty. Check that its disk is mounted, "
         "and put the original directory back, but never an older copy of it. If it is lost, run `tq cluster add "
-        f"{node_id}`, or stop {node_id} and run {REBUILD} on it"
+        f"{node_id}`, or stop {node_id} and run {REBUILD_COMMAND} on it"
     )
 
 
-def removed_text(node_id: str) -> str:
+def describe_removed_node(node_id: str) -> str:
     """Said for good only: the node that hears it gives up its data directory."""
     return (
         f"{node_id} was removed from the cluster. To add it again, restart its broker and run `tq cluster add "
@@ -65,11 +65,11 @@ def removed_text(node_id: str) -> str:
     )
 
 
-def other_cluster_text(node_id: str, peer: str) -> str:
+def describe_cluster_mismatch(node_id: str, peer: str) -> str:
     return f"{node_id} {_OTHER_CLUSTER} {peer}. Check cluster.peers on both nodes, and keep both data directories"
 
 
-def other_data_text(node_id: str) -> str:
+def describe_foreign_data(node_id: str) -> str:
     return (
         f"{node_id} {_OTHER_DATA}. Do not delete its data directory: it may hold the only copy of that cluster's tasks. "
         "Run `tq cluster-status` and `tq stats` against each cluster to find out which one you need, and stop the other"
@@ -85,7 +85,7 @@ def is_other_cluster(node_id: str, peer: str, refusal: str) -> bool:
     return f"{refusal}. ".startswith((f"{node_id} {_OTHER_CLUSTER} {peer}. ", f"{node_id} {_OTHER_DATA}"))
 
 
-def conflict_text(node_id: str, peers: Sequence[str]) -> str:
+def describe_peer_conflict(node_id: str, peers: Sequence[str]) -> str:
     return (
         f"{node_id} accepts no tasks because its cluster.peers lists nodes of another cluster: {', '.join(peers)}. Each "
         "cluster may hold the only copy of its tasks, so delete no data directory. To keep both clusters, remove those "
@@ -94,49 +94,49 @@ def conflict_text(node_id: str, peers: Sequence[str]) -> str:
     )
 
 
-def contacted_text(node_id: str, member: str, cluster_id: bytes) -> str:
+def describe_existing_cluster(node_id: str, member: str, cluster_id: bytes) -> str:
     return (
         f"{node_id} has an empty data directory and does not create a new cluster, because {member} of the existing "
         f"cluster {cluster_id.hex()[:8]} has contacted it. Keep the data directory of {member}: it may hold the only copy "
-        f"of your tasks. {_recovery_text(node_id)}"
+        f"of your tasks. {_describe_recovery(node_id)}"
     )
 
 
-def no_bootstrap_text(node_id: str) -> str:
+def describe_bootstrap_disabled(node_id: str) -> str:
     return (
         f"{node_id} has an empty data directory and does not create a new cluster, because cluster.bootstrap is false. "
-        f"{_recovery_text(node_id)}. Set cluster.bootstrap to true only for the first start of a new cluster"
+        f"{_describe_recovery(node_id)}. Set cluster.bootstrap to true only for the first start of a new cluster"
     )
 
 
-def _recovery_text(node_id: str) -> str:
+def _describe_recovery(node_id: str) -> str:
     return (
         f"If the disk of {node_id} is not mounted, mount it and restart the broker. Otherwise, run `tq cluster add "
         f"{node_id}` if the cluster has a leader, or `tq restore` if it has permanently lost its quorum"
     )
 
 
-def restore_blocked_text(node_id: str, member: str) -> str:
+def describe_blocked_restore(node_id: str, member: str) -> str:
     return (
         f"{node_id} does not form the restored cluster, because {member} of an existing cluster has contacted it. Stop "
         f"all brokers of that cluster and keep their data directories, then restart the broker of {node_id}"
     )
 
 
-def needs_peers_text(node_id: str) -> str:
+def describe_missing_peers(node_id: str) -> str:
     return (
         f"{node_id} is waiting to be added to a cluster, but cluster.peers lists no other node. List the nodes of that "
         "cluster, or use a new data directory to run a single node"
     )
 
 
-def alone_text(refusal: str) -> str:
+def describe_rejected_single_voter(refusal: str) -> str:
     return f"this node's log lists it as the only voter, but another node of its cluster rejected it: {refusal}"
 
 
-def older_text(node_id: str) -> str:
+def describe_outdated_copy(node_id: str) -> str:
     return (
         f"{node_id} runs on an older copy of its data directory, which lacks writes that it has acknowledged, so the "
         f"other nodes reject it. Stop {node_id} and put the latest directory back. If that is lost, start all other "
-        f"nodes and run {REBUILD} on {node_id}"
+        f"nodes and run {REBUILD_COMMAND} on {node_id}"
     )

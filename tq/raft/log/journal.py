@@ -31,13 +31,13 @@ import attrs
 
 from tq import limits
 from tq.errors import DataDamaged, InternalError, StorageFailed
-from tq.raft.log.damage_messages import damage_text
+from tq.raft.log.damage_messages import describe_corruption
 from tq.raft.log.records import (
     HEADER_BYTES,
     PAYLOAD_BYTES_MAX,
-    RECORD_BYTES,
+    RECORD_HEADER_BYTES,
     SALT_BYTES,
-    Pending,
+    RawEntry,
     SegmentHeader,
     decode_record,
     encode_records,
@@ -51,27 +51,27 @@ from tq.raft.log.segments import (
     segment_path,
 )
 from tq.raft.log.term_store import TermStore
-from tq.raft.log.voter_lists import Members, is_members
+from tq.raft.log.voter_lists import MembershipHistory, is_membership_entry
 from tq.system import Disk, Random
 
-SPARING_SEGMENT_BYTES = 4 * limits.MIB  # of a journal that is to leave room
+LOW_DISK_SEGMENT_BYTES = 4 * limits.MIB  # of a journal that is to leave room
 FIRST_BASE_INDEX = 1  # what SyncObj takes the first entry of an empty log to be
 
 
 class SyncJob:
     """What one sync makes durable. ``run`` is the only part that may run on another thread."""
 
-    __slots__ = ("_disk", "_terms", "data", "lengths", "segment", "segment_new", "term_vote", "upto")
+    __slots__ = ("_disk", "_terms", "data", "is_new_segment", "last_index", "record_lengths", "segment", "term_vote")
 
     def __init__(self, disk: Disk, terms: TermStore, upto: int) -> None:
         self._disk = disk
         self._terms = terms
-        self.upto = upto
+        self.last_index = upto
         self.term_vote: tuple[int, str | None] | None = None
         self.segment: Segment | None = None
-        self.segment_new = False
+        self.is_new_segment = False
         self.data = b""
-        self.lengths: list[int] = []
+        self.record_lengths: list[int] = []
 
     def run(self) -> None:
         """Write and sync; durable when this returns. Raises OSError, after which nothing may be retried."""
@@ -80,7 +80,7 @@ class SyncJob:
         segment = self.segment
         if segment is None:
             return
-        if self.segment_new:
+        if self.is_new_segment:
             segment.file = create_segment(self._disk, segment.path, segment.header.encode())
         segment.file.append(self.data)
         segment.file.sync()
@@ -117,18 +117,18 @@ class Journal:
         self._random = random
         self._terms = terms
         self._segments = segments
-        self._runs = runs  # (first index, term); the first is the base entry
+        self._term_runs = runs  # (first index, term); the first is the base entry
         self._segment_bytes = segment_bytes
         self._tail_bytes_max = tail_bytes_max
-        self._tail: dict[int, Pending] = {}
-        self._tail_first = segments[-1].last_index + 1
+        self._tail: dict[int, RawEntry] = {}
+        self._tail_first_index = segments[-1].last_index + 1
         self._tail_bytes = 0
-        self._pending: list[Pending] = []
-        self._term_waits = False
+        self._pending: list[RawEntry] = []
+        self._is_term_dirty = False
         self._job: SyncJob | None = None
         self.failure: str | None = None
-        self.members = Members(disk, None, [])
-        self.spares_disk = False
+        self.membership = MembershipHistory(disk, None, [])
+        self.is_disk_low = False
         self.base_index, self.base_term = runs[0]
         self.last_index = self.durable_index = segments[-1].last_index
         self.last_term = runs[-1][1]
@@ -144,36 +144,36 @@ class Journal:
             return self.last_term
         if not self.base_index <= index <= self.last_index:
             raise InternalError(f"entry {index} is not in the log (base {self.base_index}, last {self.last_index})")
-        return self._runs[bisect_right(self._runs, index, key=lambda run: run[0]) - 1][1]
+        return self._term_runs[bisect_right(self._term_runs, index, key=lambda run: run[0]) - 1][1]
 
     @property
-    def last_term_index(self) -> int:
+    def last_term_start_index(self) -> int:
         """The first entry that is here of the last term, or the base entry."""
-        return self._runs[-1][0]
+        return self._term_runs[-1][0]
 
-    def in_memory(self, index: int) -> Pending | None:
+    def get_cached(self, index: int) -> RawEntry | None:
         """The entry, if it needs no read."""
         return self._tail.get(index)
 
-    def payload(self, index: int) -> bytes:
+    def read_payload(self, index: int) -> bytes:
         """Read back if need be. Raises DataDamaged, StorageFailed."""
         entry = self._tail.get(index)
         if entry is not None:
             return entry[0]
         if not self.base_index < index <= self.last_index:
             raise InternalError(f"entry {index} is not in the log (base {self.base_index}, last {self.last_index})")
-        segment = self._segment_of(index)
+        segment = self._find_segment(index)
         start, end = segment.span(index)
         try:
             data = segment.file.read(start, end - start)
         except OSError as error:
             raise self._fail("read", segment.path, error) from error
         record = decode_record(segment.header, memoryview(data))
-        if record is None or record.index != index or RECORD_BYTES + record.length != end - start:
-            raise DataDamaged(damage_text(segment.path, start, f"the record of entry {index} is corrupt"))
-        return data[RECORD_BYTES:]
+        if record is None or record.index != index or RECORD_HEADER_BYTES + record.length != end - start:
+            raise DataDamaged(describe_corruption(segment.path, start, f"the record of entry {index} is corrupt"))
+        return data[RECORD_HEADER_BYTES:]
 
-    def payloads(self, first: int, count: int) -> list[bytes]:
+    def read_payloads(self, first: int, count: int) -> list[bytes]:
         """Several, with one read for those of a segment. Raises DataDamaged, StorageFailed."""
         found: list[bytes] = []
         while len(found) < count:
@@ -181,12 +181,12 @@ class Journal:
             if index in self._tail:
                 found.append(self._tail[index][0])
             else:
-                found += self._read_run(index, first + count)
+                found += self._read_from_segment(index, first + count)
         return found
 
-    def _read_run(self, index: int, end: int) -> list[bytes]:
+    def _read_from_segment(self, index: int, end: int) -> list[bytes]:
         """Payloads from ``index`` on, below ``end``, that stand in one segment and not in memory."""
-        segment = self._segment_of(index)
+        segment = self._find_segment(index)
         last = index
         while last + 1 < end and last + 1 <= segment.last_index and last + 1 not in self._tail:
             last += 1
@@ -199,9 +199,11 @@ class Journal:
         for number in range(index, last + 1):
             at, behind = (place - start for place in segment.span(number))
             record = decode_record(segment.header, data[at:behind])
-            if record is None or record.index != number or RECORD_BYTES + record.length != behind - at:
-                raise DataDamaged(damage_text(segment.path, start + at, f"the record of entry {number} is corrupt"))
-            found.append(bytes(data[at + RECORD_BYTES : behind]))
+            if record is None or record.index != number or RECORD_HEADER_BYTES + record.length != behind - at:
+                raise DataDamaged(
+                    describe_corruption(segment.path, start + at, f"the record of entry {number} is corrupt")
+                )
+            found.append(bytes(data[at + RECORD_HEADER_BYTES : behind]))
         return found
 
     def payload_bytes(self, index: int) -> int:
@@ -211,11 +213,11 @@ class Journal:
             return len(entry[0])
         if not self.base_index < index <= self.last_index:
             raise InternalError(f"entry {index} is not in the log (base {self.base_index}, last {self.last_index})")
-        segment = self._segment_of(index)
+        segment = self._find_segment(index)
         start, end = segment.span(index)
-        return end - start - RECORD_BYTES
+        return end - start - RECORD_HEADER_BYTES
 
-    def bytes_behind(self, index: int) -> int:
+    def bytes_after(self, index: int) -> int:
         """The size of what is durable behind entry ``index``, as far as it is here."""
         found = 0
         for segment in reversed(self._segments):
@@ -224,7 +226,7 @@ class Journal:
             found += segment.end - (segment.span(index + 1)[0] if index > segment.header.base_index else HEADER_BYTES)
         return found
 
-    def _segment_of(self, index: int) -> Segment:
+    def _find_segment(self, index: int) -> Segment:
         for segment in reversed(self._segments):
             if index > segment.header.base_index:
                 return segment
@@ -247,14 +249,14 @@ class Journal:
             )
         if not 1 <= len(payload) <= PAYLOAD_BYTES_MAX:
             raise InternalError(f"entry {index} has {len(payload)} bytes, but must have 1 to {PAYLOAD_BYTES_MAX}")
-        if is_members(payload):
-            self.members.appended(index, payload)
+        if is_membership_entry(payload):
+            self.membership.on_append(index, payload)
         entry = (payload, index, term)
         self._pending.append(entry)
         self._tail[index] = entry
         self._tail_bytes += len(payload)
         if term != self.last_term:
-            self._runs.append((index, term))
+            self._term_runs.append((index, term))
             self.last_term = term
         self.last_index = index
 
@@ -263,7 +265,7 @@ class Journal:
         if term < self.term or (term == self.term and self.vote is not None and vote != self.vote):
             raise InternalError(f"cannot change term {self.term} with vote {self.vote} to term {term} with vote {vote}")
         self.term, self.vote = term, vote
-        self._term_waits = (term, vote) != (self._terms.current.term, self._terms.current.vote)
+        self._is_term_dirty = (term, vote) != (self._terms.current.term, self._terms.current.vote)
 
     def set_commit(self, index: int) -> None:
         self.commit_index = max(self.commit_index, index)
@@ -272,10 +274,10 @@ class Journal:
 
     @property
     def needs_sync(self) -> bool:
-        return bool(self._pending) or self._term_waits
+        return bool(self._pending) or self._is_term_dirty
 
     @property
-    def syncing(self) -> bool:
+    def is_syncing(self) -> bool:
         return self._job is not None
 
     def begin_sync(self) -> SyncJob:
@@ -285,22 +287,22 @@ class Journal:
         if self._job is not None:
             raise InternalError("cannot start a sync while another is in progress")
         job = SyncJob(self._disk, self._terms, self.last_index)
-        if self._term_waits:
+        if self._is_term_dirty:
             job.term_vote = (self.term, self.vote)
         if self._pending:
             segment = self._segments[-1]
-            if segment.end >= self._segment_bytes or (self.spares_disk and segment.end >= SPARING_SEGMENT_BYTES):
-                segment = self._next_segment(segment)
-                job.segment_new = True
+            if segment.end >= self._segment_bytes or (self.is_disk_low and segment.end >= LOW_DISK_SEGMENT_BYTES):
+                segment = self._prepare_segment(segment)
+                job.is_new_segment = True
             job.segment = segment
             commit = min(self.commit_index, self.durable_index)
             job.data = b"".join(encode_records(segment.header, self._pending, self.durable_index, commit))
-            job.lengths = [RECORD_BYTES + len(entry[0]) for entry in self._pending]
+            job.record_lengths = [RECORD_HEADER_BYTES + len(entry[0]) for entry in self._pending]
             self._pending = []
         self._job = job
         return job
 
-    def _next_segment(self, last: Segment) -> Segment:
+    def _prepare_segment(self, last: Segment) -> Segment:
         base_index = last.last_index
         header = SegmentHeader(base_index, self.term_at(base_index), self._random.bytes(SALT_BYTES))
         return Segment(
@@ -317,18 +319,18 @@ class Journal:
             raise self._fail("write or sync", path, error) from error
         segment = job.segment
         if segment is not None:
-            if job.segment_new:
+            if job.is_new_segment:
                 self._segments.append(segment)
             at = segment.end
-            for length in job.lengths:
+            for length in job.record_lengths:
                 segment.offsets.append(at)
                 at += length
             segment.end = at
-        self.durable_index = job.upto
+        self.durable_index = job.last_index
         if job.term_vote is not None:
             self.durable_term, self.durable_vote = job.term_vote
-        self._term_waits = (self.term, self.vote) != (self._terms.current.term, self._terms.current.vote)
-        self._forget_tail()
+        self._is_term_dirty = (self.term, self.vote) != (self._terms.current.term, self._terms.current.vote)
+        self._trim_tail()
 
     def sync(self) -> None:
         """Make all that waits durable now, on this thread."""
@@ -341,12 +343,12 @@ class Journal:
                 failure = error
             self.end_sync(job, failure)
 
-    def _forget_tail(self) -> None:
-        while self._tail_bytes > self._tail_bytes_max and self._tail_first <= self.durable_index:
-            entry = self._tail.pop(self._tail_first, None)
+    def _trim_tail(self) -> None:
+        while self._tail_bytes > self._tail_bytes_max and self._tail_first_index <= self.durable_index:
+            entry = self._tail.pop(self._tail_first_index, None)
             if entry is not None:
                 self._tail_bytes -= len(entry[0])
-            self._tail_first += 1
+            self._tail_first_index += 1
 
     def _fail(self, action: str, path: str, error: OSError) -> StorageFailed:
         self.failure = (
@@ -372,23 +374,23 @@ class Journal:
                 f"last {self.last_index})"
             )
         self._pending = [entry for entry in self._pending if entry[1] < index]
-        for gone in range(max(index, self._tail_first), self.last_index + 1):
+        for gone in range(max(index, self._tail_first_index), self.last_index + 1):
             entry = self._tail.pop(gone, None)
             if entry is not None:
                 self._tail_bytes -= len(entry[0])
-        self._tail_first = min(self._tail_first, index)
+        self._tail_first_index = min(self._tail_first_index, index)
         try:
-            self._cut_files(index)
+            self._truncate_files(index)
         except OSError as error:
             raise self._fail("truncate", self._segments[-1].path, error) from error
-        self.members.cut(index)
+        self.membership.truncate_from(index)
         last_term = self.term_at(index - 1)
-        while self._runs[-1][0] >= index:
-            self._runs.pop()
+        while self._term_runs[-1][0] >= index:
+            self._term_runs.pop()
         self.last_index, self.last_term = index - 1, last_term
         self.durable_index = min(self.durable_index, index - 1)
 
-    def _cut_files(self, index: int) -> None:
+    def _truncate_files(self, index: int) -> None:
         while len(self._segments) > 1 and self._segments[-1].header.base_index >= index:
             segment = self._segments[-1]
             segment.file.close()
@@ -420,7 +422,7 @@ class Journal:
             if size < keep_bytes:
                 break
             try:
-                self.members.keep(self._segments[1].header.base_index)
+                self.membership.persist_up_to(self._segments[1].header.base_index)
                 segment.file.close()
                 self._disk.remove(segment.path)
                 self._disk.sync_directory(DIRECTORY)  # one at a time: a power loss leaves no gap
@@ -431,18 +433,18 @@ class Journal:
         if removed:
             header = self._segments[0].header
             self.base_index, self.base_term = header.base_index, header.base_term
-            self._forget_below_base()
+            self._trim_below_base()
         return removed
 
-    def _forget_below_base(self) -> None:
+    def _trim_below_base(self) -> None:
         base = self.base_index
-        runs = [run for run in self._runs if run[0] > base]
-        self._runs = [(base, self.base_term), *runs]
-        while self._tail_first <= base:
-            entry = self._tail.pop(self._tail_first, None)
+        runs = [run for run in self._term_runs if run[0] > base]
+        self._term_runs = [(base, self.base_term), *runs]
+        while self._tail_first_index <= base:
+            entry = self._tail.pop(self._tail_first_index, None)
             if entry is not None:
                 self._tail_bytes -= len(entry[0])
-            self._tail_first += 1
+            self._tail_first_index += 1
 
     def reset(self, index: int, term: int) -> None:
         """Begin anew behind the entry ``index``, durably: a snapshot that is durable holds all up to it.
@@ -459,17 +461,17 @@ class Journal:
                 f"current term {self.term})"
             )
         try:
-            if self._term_waits:  # the log never knows a term that the term files do not
+            if self._is_term_dirty:  # the log never knows a term that the term files do not
                 self._terms.write(self.term, self.vote)
-                self.durable_term, self.durable_vote, self._term_waits = self.term, self.vote, False
+                self.durable_term, self.durable_vote, self._is_term_dirty = self.term, self.vote, False
             remove_segments(self._disk, self._segments)
             self._segments = [new_segment(self._disk, self._random, index, term)]
         except OSError as error:
             raise self._fail("reset the log in", DIRECTORY, error) from error
-        self.members.begin_anew()
-        self._runs = [(index, term)]
+        self.membership.reset()
+        self._term_runs = [(index, term)]
         self._tail.clear()
-        self._tail_bytes, self._tail_first = 0, index + 1
+        self._tail_bytes, self._tail_first_index = 0, index + 1
         self._pending = []
         self.base_index = self.last_index = self.durable_index = self.commit_index = index
         self.base_term = self.last_term = term

@@ -45,19 +45,19 @@ _HEADER = struct.Struct("<8sQQ8sII")
 _HEADER_CHECKED_BYTES = 32
 _RECORD = struct.Struct("<4sIIQQQQ")
 _BODY = struct.Struct("<IQQQQ")
-_CHECKED_AT = 8  # the checksum covers the record from here
+_CHECKSUM_START = 8  # the checksum covers the record from here
 HEADER_BYTES = _HEADER.size
-RECORD_BYTES = _RECORD.size
+RECORD_HEADER_BYTES = _RECORD.size
 SALT_BYTES = 8
 MARK_BYTES = 4
-MEMBERS_MARK = b"\x01\xff"  # begins an entry that holds a list of voters, see members.py
+MEMBERSHIP_PREFIX = b"\x01\xff"  # begins an entry that holds a list of voters, see members.py
 PAYLOAD_BYTES_MAX = limits.ENTRY_BYTES_MAX + 1  # and the byte that SyncObj looks at
 WINDOW_BYTES = 1 * limits.MIB
 
 assert HEADER_BYTES == 40
-assert RECORD_BYTES == 44
+assert RECORD_HEADER_BYTES == 44
 
-Pending = tuple[bytes, int, int]
+RawEntry = tuple[bytes, int, int]
 """Payload, index, term: the order in which SyncObj has them."""
 
 
@@ -97,7 +97,7 @@ class SegmentHeader:
         return cls(base_index, base_term, salt)
 
 
-def encode_records(header: SegmentHeader, entries: Iterable[Pending], durable: int, commit: int) -> list[bytes]:
+def encode_records(header: SegmentHeader, entries: Iterable[RawEntry], durable: int, commit: int) -> list[bytes]:
     """The parts to write for ``entries``; their bytes are RECORD_BYTES and the payload each."""
     seed, mark = header.seed, header.mark
     parts: list[bytes] = []
@@ -113,24 +113,24 @@ class Record:
     length: int
     index: int
     term: int
-    durable: int
-    commit: int
+    durable_index: int
+    commit_index: int
 
 
 def decode_record(header: SegmentHeader, data: memoryview) -> Record | None:
     """The record at the start of ``data``, or None if no good one is there."""
-    if len(data) < RECORD_BYTES:
+    if len(data) < RECORD_HEADER_BYTES:
         return None
     mark, check, length, index, term, durable, commit = _RECORD.unpack_from(data)
-    if mark != header.mark or not 1 <= length <= PAYLOAD_BYTES_MAX or len(data) < RECORD_BYTES + length:
+    if mark != header.mark or not 1 <= length <= PAYLOAD_BYTES_MAX or len(data) < RECORD_HEADER_BYTES + length:
         return None
-    if check != crc32c(data[_CHECKED_AT : RECORD_BYTES + length], header.seed):
+    if check != crc32c(data[_CHECKSUM_START : RECORD_HEADER_BYTES + length], header.seed):
         return None
     return Record(length, index, term, durable, commit)
 
 
 @attrs.define
-class Scan:
+class SegmentScan:
     """What a reader found in a segment.
 
     Attributes:
@@ -149,9 +149,9 @@ class Scan:
     terms: list[tuple[int, int]]
     end: int
     size: int
-    commit: int
-    durable: int
-    members: list[int] = attrs.field(factory=list)
+    commit_index: int
+    durable_index: int
+    membership_indexes: list[int] = attrs.field(factory=list)
 
     @property
     def last_index(self) -> int:
@@ -163,11 +163,11 @@ class Scan:
         return self.terms[-1][1] if self.terms else self.header.base_term
 
 
-def scan_segment(file: File) -> Scan:
+def scan_segment(file: File) -> SegmentScan:
     """Read and check a segment up to the first record that is not good. Raises BadHeader, OSError."""
     size = file.size()
     header = SegmentHeader.decode(file.read(0, HEADER_BYTES))
-    scan = Scan(header, array("I"), [], HEADER_BYTES, size, 0, header.base_index)
+    scan = SegmentScan(header, array("I"), [], HEADER_BYTES, size, 0, header.base_index)
     index, term = header.base_index, header.base_term
     window = memoryview(b"")
     window_at = 0
@@ -175,30 +175,30 @@ def scan_segment(file: File) -> Scan:
         at = scan.end - window_at
         record = decode_record(header, window[at:])
         if record is None:
-            needed = RECORD_BYTES
-            if len(window) - at >= RECORD_BYTES:
+            needed = RECORD_HEADER_BYTES
+            if len(window) - at >= RECORD_HEADER_BYTES:
                 needed += int.from_bytes(window[at + 8 : at + 12], "little")
-            if len(window) - at >= min(needed, size - scan.end) or needed > RECORD_BYTES + PAYLOAD_BYTES_MAX:
+            if len(window) - at >= min(needed, size - scan.end) or needed > RECORD_HEADER_BYTES + PAYLOAD_BYTES_MAX:
                 return scan
             window_at = scan.end
             window = memoryview(file.read(window_at, max(WINDOW_BYTES, needed)))
             continue
-        if record.index != index + 1 or record.term < term or not record.commit <= record.durable <= index:
+        if record.index != index + 1 or record.term < term or not record.commit_index <= record.durable_index <= index:
             return scan
         index += 1
         if record.term != term:
             term = record.term
             scan.terms.append((index, term))
-        if record.length > 1 and window[at + RECORD_BYTES : at + RECORD_BYTES + 2] == MEMBERS_MARK:
-            scan.members.append(index)
+        if record.length > 1 and window[at + RECORD_HEADER_BYTES : at + RECORD_HEADER_BYTES + 2] == MEMBERSHIP_PREFIX:
+            scan.membership_indexes.append(index)
         scan.offsets.append(scan.end)
-        scan.commit = max(scan.commit, record.commit)
-        scan.durable = max(scan.durable, record.durable)
-        scan.end += RECORD_BYTES + record.length
+        scan.commit_index = max(scan.commit_index, record.commit_index)
+        scan.durable_index = max(scan.durable_index, record.durable_index)
+        scan.end += RECORD_HEADER_BYTES + record.length
     return scan
 
 
-def synced_behind(file: File, scan: Scan) -> int:
+def find_synced_index_after(file: File, scan: SegmentScan) -> int:
     """The highest index that good records behind ``scan.end`` say was synced; 0 if there is no good one."""
     rest = file.read(scan.end, scan.size - scan.end)
     view = memoryview(rest)
@@ -207,6 +207,6 @@ def synced_behind(file: File, scan: Scan) -> int:
     while at >= 0:
         record = decode_record(scan.header, view[at:])
         if record is not None:
-            highest = max(highest, record.durable)
+            highest = max(highest, record.durable_index)
         at = rest.find(scan.header.mark, at + 1)
     return highest

@@ -61,7 +61,7 @@ def remove_segments(disk: Disk, segments: list[Segment]) -> None:
         disk.sync_directory(DIRECTORY)
 
 
-def settle_segment(disk: Disk, segment: Segment, durable_index: int) -> None:
+def resync_segment(disk: Disk, segment: Segment, durable_index: int) -> None:
     """Make all of a segment durable that is good, and cut the rest.
 
     What stands behind ``durable_index`` may be in the page cache alone, for good if its sync

@@ -24,15 +24,15 @@ from tq.system import Clock
 
 SyncMode = Literal["inline", "thread", "auto"]
 Job = Callable[[], None]
-_P99_EVERY = 32  # syncs between two looks at the percentiles
+_MODE_CHECK_INTERVAL = 32  # syncs between two looks at the percentiles
 
 
 @attrs.frozen
-class SyncDone:
+class SyncResult:
     """How a job ended: with the disk's error, or well."""
 
     error: OSError | None
-    took_ms: float
+    duration_ms: float
 
 
 @attrs.frozen
@@ -55,7 +55,7 @@ class SyncStrategy(Protocol):
         """Run the job, now or on a thread. Not while another is in flight."""
         ...
 
-    def take(self) -> SyncDone | None:
+    def take(self) -> SyncResult | None:
         """The end of the job, once."""
         ...
 
@@ -67,51 +67,51 @@ class SyncStrategy(Protocol):
         ...
 
 
-class Durations:
+class SyncDurations:
     """The last SYNC_SAMPLES durations."""
 
     def __init__(self) -> None:
-        self._last: deque[float] = deque(maxlen=limits.SYNC_SAMPLES)
+        self._samples: deque[float] = deque(maxlen=limits.SYNC_SAMPLES)
         self.count = 0
 
     def add(self, took_ms: float) -> None:
-        self._last.append(took_ms)
+        self._samples.append(took_ms)
         self.count += 1
 
     @property
     def last_ms(self) -> float:
-        return self._last[-1] if self._last else 0.0
+        return self._samples[-1] if self._samples else 0.0
 
     def percentile(self, percent: int) -> float:
         """0 without samples."""
-        if not self._last:
+        if not self._samples:
             return 0.0
-        return sorted(self._last)[(len(self._last) - 1) * percent // 100]
+        return sorted(self._samples)[(len(self._samples) - 1) * percent // 100]
 
     def statistics(self, mode: str) -> SyncStatistics:
         return SyncStatistics(mode, self.count, self.last_ms, self.percentile(50), self.percentile(99))
 
 
 class InlineSync:
-    def __init__(self, clock: Clock, durations: Durations | None = None) -> None:
+    def __init__(self, clock: Clock, durations: SyncDurations | None = None) -> None:
         self.wake: Callable[[], None] | None = None
-        self.durations = Durations() if durations is None else durations
+        self.durations = SyncDurations() if durations is None else durations
         self._clock = clock
-        self._done: SyncDone | None = None
+        self._result: SyncResult | None = None
 
     def start(self, job: Job) -> None:
-        if self._done is not None:
+        if self._result is not None:
             raise InternalError("cannot start a sync while another is in progress")
-        self._done = _run(job, self._clock)
-        self.durations.add(self._done.took_ms)
+        self._result = _run_job(job, self._clock)
+        self.durations.add(self._result.duration_ms)
 
-    def take(self) -> SyncDone | None:
-        done, self._done = self._done, None
+    def take(self) -> SyncResult | None:
+        done, self._result = self._result, None
         return done
 
     @property
     def in_flight(self) -> bool:
-        return self._done is not None
+        return self._result is not None
 
     def statistics(self) -> SyncStatistics:
         return self.durations.statistics("inline")
@@ -123,12 +123,12 @@ class InlineSync:
 class ThreadSync:
     """The thread is started with the first job and lives until ``close``."""
 
-    def __init__(self, clock: Clock, durations: Durations | None = None) -> None:
+    def __init__(self, clock: Clock, durations: SyncDurations | None = None) -> None:
         self.wake: Callable[[], None] | None = None
-        self.durations = Durations() if durations is None else durations
+        self.durations = SyncDurations() if durations is None else durations
         self._clock = clock
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
-        self._ends: deque[SyncDone] = deque()  # its append and popleft are atomic
+        self._results: deque[SyncResult] = deque()  # its append and popleft are atomic
         self._thread: Thread | None = None
         self._in_flight = False
 
@@ -136,24 +136,24 @@ class ThreadSync:
         if self._in_flight:
             raise InternalError("cannot start a sync while another is in progress")
         if self._thread is None:
-            self._thread = Thread(target=self._work, name="tq-journal-sync", daemon=True)
+            self._thread = Thread(target=self._run_thread, name="tq-journal-sync", daemon=True)
             self._thread.start()
         self._in_flight = True
         self._jobs.put(job)
 
-    def _work(self) -> None:
+    def _run_thread(self) -> None:
         while (job := self._jobs.get()) is not None:
-            self._ends.append(_run(job, self._clock))
+            self._results.append(_run_job(job, self._clock))
             wake = self.wake
             if wake is not None:
                 wake()
 
-    def take(self) -> SyncDone | None:
-        if not self._ends:
+    def take(self) -> SyncResult | None:
+        if not self._results:
             return None
-        done = self._ends.popleft()
+        done = self._results.popleft()
         self._in_flight = False
-        self.durations.add(done.took_ms)
+        self.durations.add(done.duration_ms)
         return done
 
     @property
@@ -173,11 +173,11 @@ class ThreadSync:
 
 class AutoSync:
     def __init__(self, clock: Clock) -> None:
-        self._durations = Durations()
+        self._durations = SyncDurations()
         self._inline = InlineSync(clock, self._durations)
         self._thread = ThreadSync(clock, self._durations)
         self._current: InlineSync | ThreadSync = self._inline
-        self._looked_at = 0
+        self._last_check_count = 0
 
     @property
     def wake(self) -> Callable[[], None] | None:
@@ -188,20 +188,20 @@ class AutoSync:
         self._thread.wake = wake
 
     def start(self, job: Job) -> None:
-        self._choose()
+        self._choose_mode()
         self._current.start(job)
 
-    def _choose(self) -> None:
-        if self._current.in_flight or self._durations.count < self._looked_at + _P99_EVERY:
+    def _choose_mode(self) -> None:
+        if self._current.in_flight or self._durations.count < self._last_check_count + _MODE_CHECK_INTERVAL:
             return
-        self._looked_at = self._durations.count
+        self._last_check_count = self._durations.count
         p50_ms, p99_ms = self._durations.percentile(50), self._durations.percentile(99)
         if p50_ms > limits.SYNC_MEDIAN_SLOW_MS or p99_ms > limits.SYNC_P99_SLOW_MS:
             self._current = self._thread
         elif p50_ms < limits.SYNC_MEDIAN_SLOW_MS / 2 and p99_ms < limits.SYNC_P99_SLOW_MS / 2:
             self._current = self._inline
 
-    def take(self) -> SyncDone | None:
+    def take(self) -> SyncResult | None:
         return self._current.take()
 
     @property
@@ -226,11 +226,11 @@ def new_sync(mode: SyncMode, clock: Clock) -> SyncStrategy:
             return AutoSync(clock)
 
 
-def _run(job: Job, clock: Clock) -> SyncDone:
+def _run_job(job: Job, clock: Clock) -> SyncResult:
     began_s = clock.monotonic_s()
     failure: OSError | None = None
     try:
         job()
     except OSError as error:
         failure = error
-    return SyncDone(failure, (clock.monotonic_s() - began_s) * 1000)
+    return SyncResult(failure, (clock.monotonic_s() - began_s) * 1000)

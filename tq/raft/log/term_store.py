@@ -25,7 +25,7 @@ from tq.system import Disk, File
 FILE_NAMES = ("term-a", "term-b")
 _MAGIC = b"tqTV"
 _FIXED = struct.Struct("<4sIQQH")
-_CHECKED_AT = 8
+_CHECKSUM_START = 8
 _FILE_BYTES_MAX = 4096
 
 
@@ -46,7 +46,7 @@ class TermVote:
         if len(data) < _FIXED.size:
             return None
         magic, check, sequence, term, vote_bytes = _FIXED.unpack_from(data)
-        if magic != _MAGIC or len(data) != _FIXED.size + vote_bytes or check != crc32c(data[_CHECKED_AT:]):
+        if magic != _MAGIC or len(data) != _FIXED.size + vote_bytes or check != crc32c(data[_CHECKSUM_START:]):
             return None
         return cls(sequence, term, data[_FIXED.size :].decode() or None)
 

@@ -34,114 +34,116 @@ from crc32c import crc32c
 from tq import limits
 from tq.errors import DataDamaged, InternalError
 from tq.model import cbor
-from tq.raft.log.damage_messages import damage_text
-from tq.raft.log.records import MEMBERS_MARK as MARK
+from tq.raft.log.damage_messages import describe_corruption
+from tq.raft.log.records import MEMBERSHIP_PREFIX as MARK
 from tq.raft.log.segments import DIRECTORY, TEMPORARY_SUFFIX
 from tq.system import Disk
 
 PATH = f"{DIRECTORY}/members"
-_CHECK_BYTES = 4
+_CHECKSUM_BYTES = 4
 _FILE_BYTES_MAX = 16 * limits.KIB
 
 
-class Standing(enum.IntEnum):
+class MemberState(enum.IntEnum):
     """What is wanted of a member, whatever it does now. Stored."""
 
-    VOTES = 0
-    FOLLOWS = 1  # until it is up to date and its vote makes the number odd
-    LEAVES = 2
+    VOTER = 0
+    NON_VOTER = 1  # until it is up to date and its vote makes the number odd
+    LEAVING = 2
 
 
 @attrs.frozen
-class Admission:
+class MemberRecord:
     """The data directory that counts under a name. index: of the entry that says so; 0: it helped to form the cluster.
     addresses: where it listens, for members and for clients; empty: as the configuration has it."""
 
     incarnation: bytes
     index: int
-    standing: Standing = Standing.VOTES
+    state: MemberState = MemberState.VOTER
     addresses: tuple[str, ...] = ()
 
-    def row(self, *, is_new: bool = False) -> list[Any]:
+    def to_row(self, *, is_new: bool = False) -> list[Any]:
         """As it is stored. is_new: this very entry admits it."""
         row: list[Any] = [self.incarnation, None if is_new else self.index]
-        if self.standing is Standing.VOTES and not self.addresses:
+        if self.state is MemberState.VOTER and not self.addresses:
             return row
-        return [*row, int(self.standing), list(self.addresses)]
+        return [*row, int(self.state), list(self.addresses)]
 
 
 @attrs.frozen
-class Voters:
+class MembershipList:
     """The list that entry ``index`` holds; 0: none does. admitted: by name; empty: nothing is known of directories."""
 
     index: int
-    ids: tuple[str, ...]
-    admitted: Mapping[str, Admission] = attrs.field(factory=dict)
+    voters: tuple[str, ...]
+    records: Mapping[str, MemberRecord] = attrs.field(factory=dict)
 
     @property
-    def names(self) -> set[str]:
+    def member_ids(self) -> set[str]:
         """All members, whether or not they vote."""
-        return {*self.ids, *self.admitted}
+        return {*self.voters, *self.records}
 
     @property
-    def joining(self) -> list[str]:
+    def rejoining(self) -> list[str]:
         """Whose directory was replaced, and who votes again from the next list on."""
-        return [id for id in self.followers if self.admitted[id].standing is Standing.VOTES]
+        return [id for id in self.non_voters if self.records[id].state is MemberState.VOTER]
 
     @property
-    def followers(self) -> list[str]:
+    def non_voters(self) -> list[str]:
         """Who is admitted and does not vote."""
-        return [id for id in sorted(self.admitted) if id not in self.ids]
+        return [id for id in sorted(self.records) if id not in self.voters]
 
 
-def is_members(payload: bytes) -> bool:
+def is_membership_entry(payload: bytes) -> bool:
     return payload[:2] == MARK
 
 
-def encode(ids: Iterable[str], admitted: Mapping[str, Admission] | None = None, new: str | None = None) -> bytes:
+def encode(ids: Iterable[str], admitted: Mapping[str, MemberRecord] | None = None, new: str | None = None) -> bytes:
     """new: whom this very entry admits, in ``admitted`` under whatever index."""
     body: list[Any] = sorted(ids)
     if admitted:
-        seats = {id: seat.row(is_new=id == new) for id, seat in sorted(admitted.items())}
+        seats = {id: seat.to_row(is_new=id == new) for id, seat in sorted(admitted.items())}
         body = [body, seats]
     return MARK + cbor.dumps(body)
 
 
-def decode(payload: bytes, index: int) -> Voters:
+def decode(payload: bytes, index: int) -> MembershipList:
     """What entry ``index`` says. Raises ValueError."""
-    return _read(cbor.loads(payload[len(MARK) :]), index)
+    return _parse_list(cbor.loads(payload[len(MARK) :]), index)
 
 
-def pack(voters: Voters) -> bytes:
+def pack(voters: MembershipList) -> bytes:
     """For a file, and for members that get a snapshot."""
-    seats = {id: seat.row() for id, seat in sorted(voters.admitted.items())}
-    return cbor.dumps([voters.index, list(voters.ids), seats])
+    seats = {id: seat.to_row() for id, seat in sorted(voters.records.items())}
+    return cbor.dumps([voters.index, list(voters.voters), seats])
 
 
-def unpack(data: bytes) -> Voters:
+def unpack(data: bytes) -> MembershipList:
     """Raises ValueError."""
     match cbor.loads(data):
         case [int(index), list(ids), *rest] if index >= 0:
-            return _read([ids, *rest] if rest else ids, index)
+            return _parse_list([ids, *rest] if rest else ids, index)
     raise ValueError("the value is not a list of voters")
 
 
-def _read(body: object, index: int) -> Voters:
+def _parse_list(body: object, index: int) -> MembershipList:
     match body:
         case [list(ids), dict(seats)]:
-            return Voters(index, _ids(ids), {id: _admission(id, seat, index) for id, seat in seats.items()})
+            return MembershipList(
+                index, _parse_ids(ids), {id: _parse_record(id, seat, index) for id, seat in seats.items()}
+            )
         case list(ids):
-            return Voters(index, _ids(ids))
+            return MembershipList(index, _parse_ids(ids))
     raise ValueError("the value is not a list of voters")
 
 
-def _ids(ids: list[object]) -> tuple[str, ...]:
+def _parse_ids(ids: list[object]) -> tuple[str, ...]:
     if not all(isinstance(id, str) and id for id in ids):
         raise ValueError("the value is not a list of voters")
     return tuple(str(id) for id in ids)
 
 
-def _admission(id: object, seat: object, index: int) -> Admission:
+def _parse_record(id: object, seat: object, index: int) -> MemberRecord:
     match seat:
         case [bytes(incarnation), (int() | None) as at, *more] if (
             isinstance(id, str) and id and len(incarnation) == limits.ID_BYTES and 0 <= (at or 0) <= index
@@ -149,13 +151,13 @@ def _admission(id: object, seat: object, index: int) -> Admission:
             known = index if at is None else at
             match more:
                 case []:
-                    return Admission(incarnation, known)
+                    return MemberRecord(incarnation, known)
                 case [int(standing), list(addresses)] if all(isinstance(address, str) for address in addresses):
-                    return Admission(incarnation, known, Standing(standing), tuple(addresses))
+                    return MemberRecord(incarnation, known, MemberState(standing), tuple(addresses))
     raise ValueError(f"the member record of {id!r} is malformed")
 
 
-class Members:
+class MembershipHistory:
     """
     Args:
         stored: what the file has.
@@ -165,17 +167,17 @@ class Members:
         names: every node in any list that this process has seen, including lists that have since been compacted.
     """
 
-    def __init__(self, disk: Disk, stored: Voters | None, entries: list[Voters]) -> None:
+    def __init__(self, disk: Disk, stored: MembershipList | None, entries: list[MembershipList]) -> None:
         self._disk = disk
         self._stored = stored
         self._entries = entries
-        self.names = {name for voters in [stored, *entries] if voters is not None for name in voters.names}
+        self.known_ids = {name for voters in [stored, *entries] if voters is not None for name in voters.member_ids}
 
     @property
-    def current(self) -> Voters | None:
+    def current(self) -> MembershipList | None:
         return self.at(None)
 
-    def at(self, index: int | None) -> Voters | None:
+    def at(self, index: int | None) -> MembershipList | None:
         """The list in force after entry ``index``; None: at the end of the log."""
         stored = self._stored
         if stored is not None and index is not None and stored.index > index:
@@ -185,31 +187,31 @@ class Members:
                 return voters if stored is None or voters.index > stored.index else stored
         return stored
 
-    def appended(self, index: int, payload: bytes) -> None:
+    def on_append(self, index: int, payload: bytes) -> None:
         """Raises InternalError if it holds no list."""
         try:
             self._entries.append(decode(payload, index))
         except ValueError as error:
             raise InternalError(f"entry {index} has an invalid membership list: {error}") from error
-        self.names |= self._entries[-1].names
+        self.known_ids |= self._entries[-1].member_ids
 
-    def cut(self, index: int) -> None:
+    def truncate_from(self, index: int) -> None:
         """Entries from ``index`` on are gone."""
         while self._entries and self._entries[-1].index >= index:
             self._entries.pop()
 
-    def keep(self, index: int) -> None:
+    def persist_up_to(self, index: int) -> None:
         """Before the log is compacted up to ``index``: what it says there is stored. Raises OSError."""
         voters = self.at(index)
         if voters is not None:
             self.store(voters)
         self._entries = [entry for entry in self._entries if entry.index > index]
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         """The log is empty now: what is stored counts."""
         self._entries = []
 
-    def store(self, voters: Voters) -> None:
+    def store(self, voters: MembershipList) -> None:
         """Durable when this returns. A later one stays: a new member has that before it has the log. Raises OSError."""
         if self._stored is not None and self._stored.index >= voters.index:
             return
@@ -218,16 +220,16 @@ class Members:
         if self._disk.exists(temporary):
             self._disk.remove(temporary)
         file = self._disk.open(temporary, create=True)
-        file.append(crc32c(body).to_bytes(_CHECK_BYTES, "little") + body)
+        file.append(crc32c(body).to_bytes(_CHECKSUM_BYTES, "little") + body)
         file.sync()
         file.close()
         self._disk.rename(temporary, PATH)
         self._disk.sync_directory(DIRECTORY)
         self._stored = voters
-        self.names |= voters.names
+        self.known_ids |= voters.member_ids
 
 
-def load(disk: Disk) -> Voters | None:
+def load(disk: Disk) -> MembershipList | None:
     """What the file has. Raises DataDamaged, OSError."""
     if not disk.exists(PATH):
         return None
@@ -236,10 +238,10 @@ def load(disk: Disk) -> Voters | None:
         data = file.read(0, _FILE_BYTES_MAX)
     finally:
         file.close()
-    body = data[_CHECK_BYTES:]
+    body = data[_CHECKSUM_BYTES:]
     try:
-        if crc32c(body).to_bytes(_CHECK_BYTES, "little") != data[:_CHECK_BYTES]:
+        if crc32c(body).to_bytes(_CHECKSUM_BYTES, "little") != data[:_CHECKSUM_BYTES]:
             raise ValueError("checksum mismatch")
         return unpack(body)
     except ValueError as error:
-        raise DataDamaged(damage_text(PATH, 0, f"the membership list is invalid ({error})")) from error
+        raise DataDamaged(describe_corruption(PATH, 0, f"the membership list is invalid ({error})")) from error

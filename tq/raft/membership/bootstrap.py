@@ -66,40 +66,40 @@ from tq.errors import ConfigError, DataDamaged, InternalError, StorageFailed
 from tq.model import cbor
 from tq.raft.log import checksummed_file, damage_messages
 from tq.raft.log.damage_messages import (
-    KEEP,
-    REBUILD,
-    emptied_text,
-    forgotten_text,
-    lost_text,
-    others_text,
-    removed_text,
+    KEEP_DIRECTORY_ADVICE,
+    REBUILD_COMMAND,
+    describe_empty_directory,
+    describe_missing_log,
+    describe_removed_node,
+    describe_replaced_directory,
+    describe_wrong_owner,
 )
 from tq.raft.log.segments import DIRECTORY as JOURNAL_DIRECTORY
 from tq.raft.log.voter_lists import PATH as MEMBERS_PATH
-from tq.raft.log.voter_lists import Admission, Members, Voters
+from tq.raft.log.voter_lists import MemberRecord, MembershipHistory, MembershipList
 from tq.raft.membership import removal_marker
 from tq.raft.membership.other_clusters import Contact, OtherClusters
-from tq.raft.membership.rollback_detection import MarkBook
+from tq.raft.membership.rollback_detection import RollbackDetector
 from tq.raft.transport.frames import OUTDATED, REMOVED
 from tq.raft.transport.peer_connection import Ident, Rejection
 from tq.system import Disk, Random
 
 FILE_NAME: Final = "identity"
 TEMPORARY_NAME: Final = FILE_NAME + checksummed_file.TEMPORARY_SUFFIX
-ASIDE: Final = re.compile(r"lost-([0-9]+)")
+SET_ASIDE_PATTERN: Final = re.compile(r"lost-([0-9]+)")
 """Folders with what was in the data directory before it began anew."""
 MAGIC: Final = b"tqID"
 FORMAT: Final = 1
-FORMAT_JOINS: Final = 2
+FORMAT_JOINED: Final = 2
 FORMAT_RESTORED: Final = 3  # until the group is formed; then all of its directories join
-JOINS_ONLY: Final = (4, 6, 8, 9, 10)
+JOIN_ONLY_SIZES: Final = (4, 6, 8, 9, 10)
 """With so many nodes in its configuration a node may be added to a cluster, but they form none."""
 FORMED_WITH_LOG: Final = 2
 """In the place of "formed". Released versions take it for true and keep it as it is, so there is a way back to them."""
 
 
 @attrs.frozen
-class Record:
+class IdentityRecord:
     """What the file holds. cluster_id and members (id -> incarnation, this node's too): None before the promise.
 
     joins: the directory was added to a group, takes the place of a lost one, or was empty when the group formed around
@@ -112,7 +112,7 @@ class Record:
     cluster_id: bytes | None = None
     members: dict[str, bytes] | None = None
     is_formed: bool = False
-    joins: bool = False
+    is_joiner: bool = False
     admitted_index: int = 0
     is_restored: bool = False
     has_log: bool = False
@@ -120,26 +120,26 @@ class Record:
     def encode(self) -> bytes:
         formed = FORMED_WITH_LOG if self.has_log else self.is_formed
         fields = [self.node_id, self.incarnation, self.cluster_id, self.members, formed]
-        format_ = FORMAT_RESTORED if self.is_restored else FORMAT_JOINS if self.joins else FORMAT
+        format_ = FORMAT_RESTORED if self.is_restored else FORMAT_JOINED if self.is_joiner else FORMAT
         body = cbor.dumps([format_, *fields] if format_ == FORMAT else [format_, *fields, self.admitted_index])
-        return checksummed_file.sealed(MAGIC, body)
+        return checksummed_file.add_checksum(MAGIC, body)
 
     @property
-    def waits(self) -> bool:
+    def is_waiting(self) -> bool:
         """To be added to a cluster."""
         return self.cluster_id is not None and self.members is None
 
     @staticmethod
-    def decode(data: bytes) -> Record:
+    def decode(data: bytes) -> IdentityRecord:
         """Raises ValueError."""
-        format_, *fields = cbor.loads(checksummed_file.opened(MAGIC, data))
-        if format_ not in (FORMAT, FORMAT_JOINS, FORMAT_RESTORED):
+        format_, *fields = cbor.loads(checksummed_file.verify_checksum(MAGIC, data))
+        if format_ not in (FORMAT, FORMAT_JOINED, FORMAT_RESTORED):
             raise ValueError(
                 f"the file has format {format_}, but this version supports formats {FORMAT} to {FORMAT_RESTORED}"
             )
         node_id, incarnation, cluster_id, members, formed, *admitted = fields
-        return Record(
-            node_id, incarnation, cluster_id, members, bool(formed), joins=format_ == FORMAT_JOINS,
+        return IdentityRecord(
+            node_id, incarnation, cluster_id, members, bool(formed), is_joiner=format_ == FORMAT_JOINED,
             admitted_index=admitted[0] if admitted else 0, is_restored=format_ == FORMAT_RESTORED,
             has_log=formed == FORMED_WITH_LOG,
         )  # fmt: skip
@@ -175,66 +175,70 @@ class Identity:
         may_bootstrap: bool = True, waits_for_contact: bool = False,
     ) -> None:  # fmt: skip
         self._disk = disk
-        self._ids = sorted({node_id, *peers})
+        self._configured_ids = sorted({node_id, *peers})
         self._may_bootstrap = may_bootstrap
-        self._waits_for_contact = waits_for_contact and len(self._ids) > 1
+        self._waits_for_contact = waits_for_contact and len(self._configured_ids) > 1
         self._other_clusters = OtherClusters(disk)
         self._unlisted_member: str | None = None  # of an existing cluster; it made contact since this process started
-        self._seen: dict[str, bytes] = {}  # incarnations, before the promise
-        self._told: dict[str, bytes] = {}  # what others have promised, before we have
-        self._restored: dict[str, int] = {}  # others that were, before the promise, and where their logs begin
-        self._confirmed: set[str] = set()  # promised what we promised
+        self._incarnations: dict[str, bytes] = {}  # incarnations, before the promise
+        self._peer_promises: dict[str, bytes] = {}  # what others have promised, before we have
+        self._restored_indexes: dict[str, int] = {}  # others that were, before the promise, and where their logs begin
+        self._confirmed_peers: set[str] = set()  # promised what we promised
         try:
             record = _read(disk)
             if record is None:
                 if has_journal:
                     raise DataDamaged(
                         f"the data directory has a Raft log, but its file {FILE_NAME} is missing. Restore that file, "
-                        f"or run {REBUILD}"
+                        f"or run {REBUILD_COMMAND}"
                     )
-                if len(self._ids) == 1 and not may_bootstrap:  # leave the directory empty, as `tq restore` needs it
-                    raise ConfigError(damage_messages.no_bootstrap_text(node_id))
-                record = Record(node_id, random.bytes(limits.ID_BYTES))
+                if (
+                    len(self._configured_ids) == 1 and not may_bootstrap
+                ):  # leave the directory empty, as `tq restore` needs it
+                    raise ConfigError(damage_messages.describe_bootstrap_disabled(node_id))
+                record = IdentityRecord(node_id, random.bytes(limits.ID_BYTES))
                 _write(disk, record)
         except OSError as error:
             raise StorageFailed(
                 f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"
             ) from error
         if record.has_log and not has_journal:
-            raise DataDamaged(forgotten_text(JOURNAL_DIRECTORY))
+            raise DataDamaged(describe_missing_log(JOURNAL_DIRECTORY))
         if record.node_id != node_id:
-            raise ConfigError(others_text(node_id, record.node_id))
-        if record.members is not None and not record.is_formed and sorted(record.members) != self._ids:
+            raise ConfigError(describe_wrong_owner(node_id, record.node_id))
+        if record.members is not None and not record.is_formed and sorted(record.members) != self._configured_ids:
             raise ConfigError(
-                f"cluster.peers lists {', '.join(self._ids)}, but {', '.join(sorted(record.members))} are about to form "
+                f"cluster.peers lists {', '.join(self._configured_ids)}, but {', '.join(sorted(record.members))} are about to form "
                 "the cluster. List those nodes, or move their data directories aside to start again"
             )
-        if record.joins and record.cluster_id is None:
+        if record.is_joiner and record.cluster_id is None:
             raise ConfigError(
                 "cannot start: the data directory is being rebuilt, and the cluster has not admitted it yet. Run "
-                f"{REBUILD} again, or `tq restore` if that is the command that was interrupted"
+                f"{REBUILD_COMMAND} again, or `tq restore` if that is the command that was interrupted"
             )
         if record.is_restored and not record.admitted_index:
             raise ConfigError("cannot start: a restore into the data directory was interrupted. Run `tq restore` again")
-        if record.is_restored and len(self._ids) in JOINS_ONLY:
+        if record.is_restored and len(self._configured_ids) in JOIN_ONLY_SIZES:
             raise ConfigError(
-                f"cluster.peers lists {len(self._ids)} nodes, but a restored cluster must start with 1, 3, 5 or 7. "
+                f"cluster.peers lists {len(self._configured_ids)} nodes, but a restored cluster must start with 1, 3, 5 or 7. "
                 "Remove the extra nodes from cluster.peers on every node, and add them later with `tq cluster add`"
             )
-        self.refusal: Callable[[str, bytes, int], str | None] | None = None
-        self.belongs: Callable[[str], bool] | None = None
-        self.is_gone: Callable[[str, int], bool] | None = None
+        self.check_incarnation: Callable[[str, bytes, int], str | None] | None = None
+        self.is_member: Callable[[str], bool] | None = None
+        self.is_peer_removed: Callable[[str, int], bool] | None = None
         self.on_change: Callable[[], None] | None = None
         self.on_conflict_change: Callable[[], None] | None = None
-        self.began_anew = any(map(ASIDE.fullmatch, disk.list()))
+        self.has_set_aside_files = any(map(SET_ASIDE_PATTERN.fullmatch, disk.list()))
         self.was_added = False
         self._record = record
-        self._marks = MarkBook(disk, random) if len({*self._ids, *(record.members or ())}) > 1 else None
-        self._seen[node_id] = record.incarnation
-        self._confirmed.add(node_id)
-        self._advance()
-        if len(self._ids) == 1 and not self.is_formed:
-            raise ConfigError(self.obstacle or damage_messages.needs_peers_text(node_id))
+        self._rollback_detector = (
+            RollbackDetector(disk, random) if len({*self._configured_ids, *(record.members or ())}) > 1 else None
+        )
+        self._incarnations[node_id] = record.incarnation
+        self._confirmed_peers.add(node_id)
+        self._advance_bootstrap()
+        if len(self._configured_ids) == 1 and not self.is_formed:
+            raise ConfigError(self.bootstrap_obstacle or damage_messages.describe_missing_peers(node_id))
 
     @property
     def cluster_id(self) -> bytes | None:
@@ -246,14 +250,14 @@ class Identity:
         return self._record.is_formed
 
     @property
-    def waits_to_be_added(self) -> bool:
+    def is_waiting_to_join(self) -> bool:
         """To a cluster that is there, whether it has met that one yet or not."""
-        return not self.is_formed and (self._record.waits or len(self._ids) in JOINS_ONLY)
+        return not self.is_formed and (self._record.is_waiting or len(self._configured_ids) in JOIN_ONLY_SIZES)
 
     @property
-    def joins(self) -> bool:
+    def is_joiner(self) -> bool:
         """This directory takes the place of a lost one: it votes when the log says so."""
-        return self._record.joins
+        return self._record.is_joiner
 
     @property
     def is_removed(self) -> bool:
@@ -264,73 +268,77 @@ class Identity:
         """Store ``is_removed`` durably. Raises StorageFailed."""
         removal_marker.store(self._disk, self._record.incarnation, is_removed=is_removed)
 
-    def begin_log(self) -> None:
+    def mark_log_created(self) -> None:
         """There is one from now on; before it, this node gives no vote and acknowledges nothing."""
         if not self._record.has_log:
             self._write(attrs.evolve(self._record, has_log=True))
 
     @property
-    def members(self) -> dict[str, bytes]:
+    def initial_members(self) -> dict[str, bytes]:
         """Their incarnations as they were known when the group was formed, or this node was admitted."""
         return dict(self._record.members or {})
 
     @property
-    def waits_for(self) -> list[str]:
+    def missing_founders(self) -> list[str]:
         """Nodes that must be heard of, again or for the first time, before the group is formed."""
-        if self.is_formed or self.waits_to_be_added:
+        if self.is_formed or self.is_waiting_to_join:
             return []
         if self._record.cluster_id is not None:
-            return [id for id in self._ids if id not in self._confirmed]
-        heard = self._told if self._record.is_restored else self._seen
-        return [id for id in self._ids if id not in heard and id != self._record.node_id]
+            return [id for id in self._configured_ids if id not in self._confirmed_peers]
+        heard = self._peer_promises if self._record.is_restored else self._incarnations
+        return [id for id in self._configured_ids if id not in heard and id != self._record.node_id]
 
     @property
-    def obstacle(self) -> str | None:
+    def bootstrap_obstacle(self) -> str | None:
         """Why this node will not form a cluster with its peers, and what to do. None if waiting is enough."""
         record, contact = self._record, self._other_clusters.contact
         if record.cluster_id is not None:
             return None
         if self._is_restoring:
-            listed = (id for id, told in self._told.items() if told != cluster_id_of(self._seen) and not self.waits_for)
+            listed = (
+                id
+                for id, told in self._peer_promises.items()
+                if told != compute_cluster_id(self._incarnations) and not self.missing_founders
+            )
             member = self._unlisted_member or next(listed, None)
-            return None if member is None else damage_messages.restore_blocked_text(record.node_id, member)
+            return None if member is None else damage_messages.describe_blocked_restore(record.node_id, member)
         if contact is not None:
-            is_decided = contact.node_id not in self._ids or not self.waits_for
-            if is_decided and contact.cluster_id != cluster_id_of(self._seen):
-                return damage_messages.contacted_text(record.node_id, contact.node_id, contact.cluster_id)
-        return None if self._may_bootstrap else damage_messages.no_bootstrap_text(record.node_id)
+            is_decided = contact.node_id not in self._configured_ids or not self.missing_founders
+            if is_decided and contact.cluster_id != compute_cluster_id(self._incarnations):
+                return damage_messages.describe_existing_cluster(record.node_id, contact.node_id, contact.cluster_id)
+        return None if self._may_bootstrap else damage_messages.describe_bootstrap_disabled(record.node_id)
 
     def end_contact_wait(self) -> None:
         """Allow the promise: members of an existing cluster have had time to connect. Raises StorageFailed."""
         self._waits_for_contact = False
-        self._advance()
+        self._advance_bootstrap()
 
-    def peers_to_check(self, members: Collection[str]) -> list[str]:
+    def find_peers_to_check(self, members: Collection[str]) -> list[str]:
         """Return the configured peers outside this node's cluster, if there are enough of them for a conflict.
 
         ``members`` are the members according to the log. Former members do not count as outside, because an outdated
         ``cluster.peers`` still lists them after their machines were reused.
         """
-        own = {self._record.node_id, *members, *self.members}
-        outside = [id for id in self._ids if id not in own]
-        return outside if 2 * len(outside) >= len(self._ids) else []
+        own = {self._record.node_id, *members, *self.initial_members}
+        outside = [id for id in self._configured_ids if id not in own]
+        return outside if 2 * len(outside) >= len(self._configured_ids) else []
 
-    def conflicting_peers(self, members: Collection[str]) -> list[str]:
+    def find_conflicting_peers(self, members: Collection[str]) -> list[str]:
         """Return the configured peers of another cluster, if they are at least as many as those of this cluster."""
-        outside = self.peers_to_check(members)
+        outside = self.find_peers_to_check(members)
         foreign = [id for id in outside if id in self._other_clusters.foreign_peers]
-        return foreign if len(foreign) >= len(self._ids) - len(outside) else []
+        return foreign if len(foreign) >= len(self._configured_ids) - len(outside) else []
 
-    def rejected_by(self, peer: str, reason: str) -> None:
+    def on_rejected_by(self, peer: str, reason: str) -> None:
         """Record that ``peer`` rejected this node. A peer of another cluster does so before it introduces itself."""
         if damage_messages.is_other_cluster(self._record.node_id, peer, reason):
-            self._note_peer(peer, is_foreign=True)
+            self._record_peer(peer, is_foreign=True)
 
-    def ident(self) -> Ident:
+    def build_ident(self) -> Ident:
         record = self._record
-        marks = None if self._marks is None else self._marks.own
+        marks = None if self._rollback_detector is None else self._rollback_detector.own_tokens
         return Ident(
-            None if record.waits else record.cluster_id,
+            None if record.is_waiting else record.cluster_id,
             record.node_id,
             record.incarnation,
             "",
@@ -338,41 +346,41 @@ class Identity:
             marks,
         )
 
-    def draw_mark(self) -> None:
+    def generate_token(self) -> None:
         """Now and then: an older copy of the directory is told from it by the marks
         that it lacks. Tell it to the others."""
-        if self._marks is not None:
-            self._marks.draw()
+        if self._rollback_detector is not None:
+            self._rollback_detector.generate_token()
 
-    def judge(self, ident: Ident) -> Rejection | None:
+    def validate_peer(self, ident: Ident) -> Rejection | None:
         """Why the node behind ``ident`` is refused, or None."""
         if ident.node_id == self._record.node_id:
             return Rejection(
                 f"two nodes are configured with the same node.id, {ident.node_id}. Give each node a unique id"
             )
-        self._note_cluster(ident)
-        if not self._is_known(ident) or self._record.waits:
-            return self._judge_stranger(ident)
+        self._record_cluster(ident)
+        if not self._is_known(ident) or self._record.is_waiting:
+            return self._validate_non_member(ident)
         if ident.incarnation is None:
             return Rejection(f"{ident.node_id} sent no incarnation, so its data directory cannot be identified")
         if self._record.cluster_id is None:
-            for heard in (self._seen, self._told, self._restored):
+            for heard in (self._incarnations, self._peer_promises, self._restored_indexes):
                 heard.pop(ident.node_id, None)
-            refusal = self._judge_founder(ident)
+            refusal = self._validate_founder(ident)
             if refusal is not None:
                 return refusal
-            self._seen[ident.node_id] = ident.incarnation
+            self._incarnations[ident.node_id] = ident.incarnation
             if ident.cluster_id is not None:
-                self._told[ident.node_id] = ident.cluster_id
-            self._advance()
+                self._peer_promises[ident.node_id] = ident.cluster_id
+            self._advance_bootstrap()
         if self._record.cluster_id is None:
             return None
-        refusal = self._judge_member(ident)
+        refusal = self._validate_member(ident)
         if refusal is None and ident.cluster_id is not None and not self.is_formed:
-            self._confirmed.add(ident.node_id)
-            self._advance()
-        if refusal is None and ident.marks is not None and self._marks is not None:
-            reason = self._marks.judge(ident.node_id, ident.incarnation, ident.marks)
+            self._confirmed_peers.add(ident.node_id)
+            self._advance_bootstrap()
+        if refusal is None and ident.rollback_tokens is not None and self._rollback_detector is not None:
+            reason = self._rollback_detector.validate_peer(ident.node_id, ident.incarnation, ident.rollback_tokens)
             return None if reason is None else Rejection(reason, OUTDATED)
         return refusal
 
@@ -381,27 +389,27 @@ class Identity:
     @property
     def _is_restoring(self) -> bool:
         """Whether this directory, or that of a listed peer, was restored. Only meaningful before the promise."""
-        return self._record.is_restored or bool(self._restored)
+        return self._record.is_restored or bool(self._restored_indexes)
 
-    def _note_cluster(self, ident: Ident) -> None:
+    def _record_cluster(self, ident: Ident) -> None:
         """Store what an introduction reveals about other clusters."""
-        record, is_listed = self._record, ident.node_id in self._ids
+        record, is_listed = self._record, ident.node_id in self._configured_ids
         if self.is_formed:
-            self._note_peer(ident.node_id, is_foreign=ident.cluster_id not in (None, record.cluster_id))
+            self._record_peer(ident.node_id, is_foreign=ident.cluster_id not in (None, record.cluster_id))
             return
-        if ident.cluster_id is None or ident.cluster_id == record.cluster_id or record.joins:
+        if ident.cluster_id is None or ident.cluster_id == record.cluster_id or record.is_joiner:
             return
         if not is_listed:
             self._unlisted_member = ident.node_id
         # A listed peer may only be ahead of this node in founding. An unlisted one is proof, so it takes precedence.
         known = self._other_clusters.contact
-        is_news = known is None or (known.node_id in self._ids and not is_listed)
+        is_news = known is None or (known.node_id in self._configured_ids and not is_listed)
         if is_news and not record.is_restored:
             self._other_clusters.set_contact(Contact(ident.node_id, ident.cluster_id))
             self._withdraw_promise()
 
-    def _note_peer(self, peer: str, *, is_foreign: bool) -> None:
-        is_candidate = self.is_formed and peer in self._ids and peer not in self.members
+    def _record_peer(self, peer: str, *, is_foreign: bool) -> None:
+        is_candidate = self.is_formed and peer in self._configured_ids and peer not in self.initial_members
         if is_candidate and is_foreign != (peer in self._other_clusters.foreign_peers):
             self._other_clusters.set_foreign(peer, is_foreign=is_foreign)
             if self.on_conflict_change is not None:
@@ -410,29 +418,29 @@ class Identity:
     def _withdraw_promise(self) -> None:
         """Take back a promise to found a cluster if an unlisted node has shown that another cluster exists."""
         record, contact = self._record, self._other_clusters.contact
-        is_founding = record.members is not None and not (record.is_formed or record.joins or record.is_restored)
-        if is_founding and contact is not None and contact.node_id not in self._ids:
-            self._confirmed = {record.node_id}
-            self._store(Record(record.node_id, record.incarnation))
+        is_founding = record.members is not None and not (record.is_formed or record.is_joiner or record.is_restored)
+        if is_founding and contact is not None and contact.node_id not in self._configured_ids:
+            self._confirmed_peers = {record.node_id}
+            self._store(IdentityRecord(record.node_id, record.incarnation))
 
     def _is_known(self, ident: Ident) -> bool:
         """Who has been admitted says so, and may be ahead of our log. A list that is not committed removes nobody."""
         if not self.is_formed:
-            return ident.node_id in self._ids
+            return ident.node_id in self._configured_ids
         is_ours = ident.cluster_id == self._record.cluster_id
         if is_ours and ident.admitted_index:
             return not self._was_removed(ident)
-        if self.belongs is None:
-            return ident.node_id in self.members
-        return self.belongs(ident.node_id) or (is_ours and not self._was_removed(ident))
+        if self.is_member is None:
+            return ident.node_id in self.initial_members
+        return self.is_member(ident.node_id) or (is_ours and not self._was_removed(ident))
 
     def _was_removed(self, ident: Ident) -> bool:
-        return self.is_gone is not None and self.is_gone(ident.node_id, ident.admitted_index)
+        return self.is_peer_removed is not None and self.is_peer_removed(ident.node_id, ident.admitted_index)
 
-    def _judge_stranger(self, ident: Ident) -> Rejection | None:
+    def _validate_non_member(self, ident: Ident) -> Rejection | None:
         """A new node may knock at a cluster, and be called by it. What else they say is for nobody."""
         record, is_new = self._record, ident.cluster_id is None
-        if record.waits:
+        if record.is_waiting:
             if is_new or ident.cluster_id == record.cluster_id:
                 return None
             return Rejection(
@@ -445,13 +453,13 @@ class Identity:
                 return None
             if ident.cluster_id == record.cluster_id:
                 if self._was_removed(ident):
-                    return Rejection(removed_text(ident.node_id), REMOVED)
+                    return Rejection(describe_removed_node(ident.node_id), REMOVED)
                 return Rejection(
                     f"{ident.node_id} was removed from the cluster, according to the membership list on "
                     f"{record.node_id}",
                     OUTDATED,
                 )
-            return Rejection(damage_messages.other_data_text(ident.node_id))
+            return Rejection(damage_messages.describe_foreign_data(ident.node_id))
         if record.cluster_id is None and not is_new:
             return None
         return Rejection(
@@ -459,17 +467,17 @@ class Identity:
             "cluster"
         )
 
-    def _judge_founder(self, ident: Ident) -> Rejection | None:
+    def _validate_founder(self, ident: Ident) -> Rejection | None:
         """Before the promise: one directory may be restored, and the others must know of it."""
         record = self._record
         if ident.cluster_id is None and ident.admitted_index:
-            restored = sorted([record.node_id] if record.is_restored else self._restored)
+            restored = sorted([record.node_id] if record.is_restored else self._restored_indexes)
             if restored:
                 return Rejection(
                     f"{restored[0]} and {ident.node_id} were both restored from a backup, but only one node of a "
                     "cluster may be. Choose one, move the data directory of the other aside, and restart its broker"
                 )
-            self._restored[ident.node_id] = ident.admitted_index
+            self._restored_indexes[ident.node_id] = ident.admitted_index
         elif ident.cluster_id is not None and record.is_restored and ident.admitted_index != record.admitted_index:
             return Rejection(
                 f"{ident.node_id} cannot join the cluster restored on {record.node_id}: it belongs to another "
@@ -478,87 +486,93 @@ class Identity:
             )
         return None
 
-    def _judge_member(self, ident: Ident) -> Rejection | None:
+    def _validate_member(self, ident: Ident) -> Rejection | None:
         record = self._record
         assert record.members is not None
         if ident.cluster_id is not None and ident.cluster_id != record.cluster_id:
-            return Rejection(damage_messages.other_cluster_text(ident.node_id, record.node_id))
+            return Rejection(damage_messages.describe_cluster_mismatch(ident.node_id, record.node_id))
         assert ident.incarnation is not None
         refusal = None
-        if self.refusal is not None:
-            refusal = self.refusal(ident.node_id, ident.incarnation, ident.admitted_index)
+        if self.check_incarnation is not None:
+            refusal = self.check_incarnation(ident.node_id, ident.incarnation, ident.admitted_index)
             if refusal is not None and ident.cluster_id is None:
                 is_restored = ident.admitted_index > 0
-                refusal = lost_text(ident.node_id) if is_restored else emptied_text(ident.node_id)
+                refusal = (
+                    describe_replaced_directory(ident.node_id)
+                    if is_restored
+                    else describe_empty_directory(ident.node_id)
+                )
         elif ident.incarnation != record.members.get(ident.node_id) and ident.admitted_index == 0:
-            refusal = lost_text(ident.node_id)
-        return None if refusal is None else Rejection(f"{refusal}. {KEEP}", OUTDATED)
+            refusal = describe_replaced_directory(ident.node_id)
+        return None if refusal is None else Rejection(f"{refusal}. {KEEP_DIRECTORY_ADVICE}", OUTDATED)
 
-    def is_ruled_out(self, ident: Ident) -> bool:
+    def should_disconnect(self, ident: Ident) -> bool:
         """Whether who was let in once would be refused now."""
         if self._record.cluster_id is None:
             return False
-        return (ident.cluster_id is not None and self._was_removed(ident)) or self._judge_member(ident) is not None
+        return (ident.cluster_id is not None and self._was_removed(ident)) or self._validate_member(ident) is not None
 
-    def _advance(self) -> None:
+    def _advance_bootstrap(self) -> None:
         """Promise, or form, if there is nobody left to hear of."""
-        if self.waits_to_be_added:
+        if self.is_waiting_to_join:
             return
         self._withdraw_promise()  # the process may have stopped right after it stored the contact
-        may_promise = not self._waits_for_contact and self.obstacle is None
-        if self._record.cluster_id is None and not self.waits_for and may_promise:
-            cluster_id = cluster_id_of(self._seen)
-            if all(told == cluster_id for told in self._told.values()):  # else they know us by another disk
-                promise = attrs.evolve(self._record, cluster_id=cluster_id, members=dict(self._seen))
-                for index in self._restored.values():
-                    promise = attrs.evolve(promise, joins=True, admitted_index=index)
+        may_promise = not self._waits_for_contact and self.bootstrap_obstacle is None
+        if self._record.cluster_id is None and not self.missing_founders and may_promise:
+            cluster_id = compute_cluster_id(self._incarnations)
+            if all(told == cluster_id for told in self._peer_promises.values()):  # else they know us by another disk
+                promise = attrs.evolve(self._record, cluster_id=cluster_id, members=dict(self._incarnations))
+                for index in self._restored_indexes.values():
+                    promise = attrs.evolve(promise, is_joiner=True, admitted_index=index)
                 self._store(promise)
-        if self._record.cluster_id is not None and not self.is_formed and not self.waits_for:
+        if self._record.cluster_id is not None and not self.is_formed and not self.missing_founders:
             if self._record.is_restored:
-                self._admit_all()
+                self._store_restored_membership()
             self._store(attrs.evolve(self._record, is_formed=True))
 
-    def wait_for(self, cluster_id: bytes) -> None:
+    def wait_for_cluster(self, cluster_id: bytes) -> None:
         """A cluster that is there has this node wait to be added. Raises StorageFailed."""
         if self._record.cluster_id is None:
-            self._store(attrs.evolve(self._record, cluster_id=cluster_id, joins=True))
+            self._store(attrs.evolve(self._record, cluster_id=cluster_id, is_joiner=True))
 
-    def take_place(self, cluster_id: bytes, voters: Voters, index: int) -> None:
+    def join_cluster(self, cluster_id: bytes, voters: MembershipList, index: int) -> None:
         """Entry ``index`` of that cluster's log adds this directory. voters: the last list that is committed there; the
         log may take its time to come, and the others must be found meanwhile. Raises StorageFailed."""
         record = self._record
-        members = {id: seat.incarnation for id, seat in voters.admitted.items()}
+        members = {id: seat.incarnation for id, seat in voters.records.items()}
         is_free = record.members is None and record.cluster_id in (None, cluster_id)
         if not is_free or members.get(record.node_id) != record.incarnation:
             return  # it is late, or meant for another directory
-        self._keep_members(voters)
+        self._store_membership(voters)
         self.was_added = True
-        record = attrs.evolve(record, cluster_id=cluster_id, members=members, joins=True, admitted_index=index)
+        record = attrs.evolve(record, cluster_id=cluster_id, members=members, is_joiner=True, admitted_index=index)
         self._store(attrs.evolve(record, is_formed=True))
 
-    def _keep_members(self, voters: Voters) -> None:
+    def _store_membership(self, voters: MembershipList) -> None:
         try:
             self._disk.make_directory(JOURNAL_DIRECTORY)
             self._disk.sync_directory()
-            Members(self._disk, None, []).store(voters)
+            MembershipHistory(self._disk, None, []).store(voters)
         except OSError as error:
             raise StorageFailed(
                 f"cannot write the file {MEMBERS_PATH} in the data directory: {error.strerror or error}"
             ) from error
 
-    def _admit_all(self) -> None:
+    def _store_restored_membership(self) -> None:
         """The restored log begins with a list of the voters: the others have no other way to know that they vote."""
         record = self._record
-        seats = {id: Admission(incarnation, record.admitted_index) for id, incarnation in self.members.items()}
-        self._keep_members(Voters(record.admitted_index, tuple(self._ids), seats))
-        self._record = attrs.evolve(record, is_restored=False, joins=True)
+        seats = {
+            id: MemberRecord(incarnation, record.admitted_index) for id, incarnation in self.initial_members.items()
+        }
+        self._store_membership(MembershipList(record.admitted_index, tuple(self._configured_ids), seats))
+        self._record = attrs.evolve(record, is_restored=False, is_joiner=True)
 
-    def _store(self, record: Record) -> None:
+    def _store(self, record: IdentityRecord) -> None:
         self._write(record)
         if self.on_change is not None:
             self.on_change()
 
-    def _write(self, record: Record) -> None:
+    def _write(self, record: IdentityRecord) -> None:
         try:
             _write(self._disk, record)
         except OSError as error:
@@ -570,7 +584,7 @@ class Identity:
             self._other_clusters.set_contact(None)
 
 
-def peek(disk: Disk) -> Record | None:
+def read_identity(disk: Disk) -> IdentityRecord | None:
     """What the file says; None: there is none, or none that can be read. Raises OSError."""
     try:
         return _read(disk)
@@ -581,8 +595,8 @@ def peek(disk: Disk) -> Record | None:
 def begin_joining(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None) -> bytes:
     """From now on the directory has another incarnation, which is returned. It waits to be added to that cluster; None:
     no process starts on it before ``finish_joining``. Again: it stays the same. Raises OSError."""
-    record = peek(disk)
-    new = Record(node_id, random.bytes(limits.ID_BYTES), cluster_id, joins=True)
+    record = read_identity(disk)
+    new = IdentityRecord(node_id, random.bytes(limits.ID_BYTES), cluster_id, is_joiner=True)
     if record is None or attrs.evolve(record, incarnation=new.incarnation) != new:
         record = new
         _write(disk, record)
@@ -591,8 +605,8 @@ def begin_joining(disk: Disk, random: Random, node_id: str, cluster_id: bytes | 
 
 def finish_joining(disk: Disk, *, cluster_id: bytes, members: dict[str, bytes], admitted_index: int) -> None:
     """The log of the cluster admits it. Raises OSError."""
-    record = peek(disk)
-    if record is None or not record.joins or members.get(record.node_id) != record.incarnation:
+    record = read_identity(disk)
+    if record is None or not record.is_joiner or members.get(record.node_id) != record.incarnation:
         raise InternalError("cannot finish joining: the cluster admitted a different data directory")
     _write(
         disk,
@@ -603,34 +617,34 @@ def finish_joining(disk: Disk, *, cluster_id: bytes, members: dict[str, bytes], 
 def begin_restoring(disk: Disk, random: Random, node_id: str) -> None:
     """Store and journal are about to be made from a backup: no process starts on the directory before
     ``finish_restoring``. Raises OSError."""
-    _write(disk, Record(node_id, random.bytes(limits.ID_BYTES), is_restored=True))
+    _write(disk, IdentityRecord(node_id, random.bytes(limits.ID_BYTES), is_restored=True))
 
 
 def finish_restoring(disk: Disk, index: int) -> None:
     """They are there, and begin behind entry ``index``. Raises OSError."""
-    record = peek(disk)
+    record = read_identity(disk)
     if record is None or not record.is_restored:
         raise InternalError("cannot finish restoring: no restore was started in this data directory")
     _write(disk, attrs.evolve(record, admitted_index=index))
 
 
-def cluster_id_of(members: dict[str, bytes]) -> bytes:
+def compute_cluster_id(members: dict[str, bytes]) -> bytes:
     """16 bytes that follow from the names and incarnations alone."""
     return hashlib.sha256(cbor.dumps(sorted(members.items()))).digest()[: limits.ID_BYTES]
 
 
-def _read(disk: Disk) -> Record | None:
+def _read(disk: Disk) -> IdentityRecord | None:
     data = checksummed_file.read(disk, FILE_NAME)
     if data is None:
         return None
     try:
-        return Record.decode(data)
+        return IdentityRecord.decode(data)
     except (ValueError, TypeError, IndexError) as error:
         raise DataDamaged(
             f"cannot read the file {FILE_NAME} in the data directory: {error}. Restore the file from an exact copy, "
-            f"or run {REBUILD}"
+            f"or run {REBUILD_COMMAND}"
         ) from error
 
 
-def _write(disk: Disk, record: Record) -> None:
+def _write(disk: Disk, record: IdentityRecord) -> None:
     checksummed_file.replace(disk, FILE_NAME, record.encode())

@@ -32,22 +32,29 @@ import attrs
 
 from tq import limits
 from tq.errors import Backpressure, InvalidRequest, Unsupported
-from tq.model.enums import NodeStanding, listed
+from tq.model.enums import MemberState as NodeStanding
+from tq.model.enums import join_names
 from tq.raft.log import voter_lists
-from tq.raft.log.damage_messages import lost_text
+from tq.raft.log.damage_messages import describe_replaced_directory
 from tq.raft.log.journal import Journal
-from tq.raft.log.voter_lists import Admission, Standing
-from tq.raft.membership.reconciler import Step, missing, next_step, standings, to_come
+from tq.raft.log.voter_lists import MemberRecord, MemberState
+from tq.raft.membership.reconciler import (
+    MembershipChange,
+    compute_statuses,
+    find_missing_successors,
+    plan_next_change,
+    plan_voter_sets,
+)
 
-Seats = dict[str, Admission]
-_NEVER = 1 << 63  # an index
+MemberRecords = dict[str, MemberRecord]
+_NO_INDEX = 1 << 63  # an index
 
 
-def _nothing() -> None:
+def _do_nothing() -> None:
     """Until somebody wants to know."""
 
 
-class Voting:
+class Membership:
     """
     Args:
         configured: the voters until the log has a list; empty for a joiner.
@@ -80,78 +87,78 @@ class Voting:
         self._node_id = node_id
         self._configured = configured
         self._journal = journal
-        self._founders = {id: Admission(incarnation, 0) for id, incarnation in (founders or {}).items()}
-        self._listed = journal.members.current
-        self.removed = False
-        self.on_removed: Callable[[], None] = _nothing
-        self.on_change: Callable[[], None] = _nothing
-        self._read()
-        self._open_index = self.listed_index  # of a list that is not committed, as far as was noticed
+        self._founders = {id: MemberRecord(incarnation, 0) for id, incarnation in (founders or {}).items()}
+        self._current_list = journal.membership.current
+        self.is_removed = False
+        self.on_removed: Callable[[], None] = _do_nothing
+        self.on_change: Callable[[], None] = _do_nothing
+        self._derive_state()
+        self._uncommitted_index = self.list_index  # of a list that is not committed, as far as was noticed
 
-    def take(self) -> bool:
+    def reload(self) -> bool:
         """Read the log again. Returns whether it has another list."""
-        if self._journal.members.current == self._listed:
+        if self._journal.membership.current == self._current_list:
             return False
-        self._listed = self._journal.members.current
-        self._read()
-        self._open_index = self.listed_index
+        self._current_list = self._journal.membership.current
+        self._derive_state()
+        self._uncommitted_index = self.list_index
         self.on_change()
         return True
 
-    def commit(self, index: int) -> bool:
+    def on_committed(self, index: int) -> bool:
         """All up to ``index`` is committed. Returns whether the list is, which was not before."""
-        if self._open_index > index:
+        if self._uncommitted_index > index:
             return False
-        self._open_index = _NEVER
+        self._uncommitted_index = _NO_INDEX
         self.on_change()
         return True
 
-    def _read(self) -> None:
-        listed = self._listed
-        self.voters = self._configured if listed is None else listed.ids
-        self.admitted = self._founders if listed is None or not listed.admitted else listed.admitted
-        self.joining = [] if listed is None else listed.joining
-        self.followers = [] if listed is None else [id for id in listed.followers if id != self._node_id]
+    def _derive_state(self) -> None:
+        listed = self._current_list
+        self.voters = self._configured if listed is None else listed.voters
+        self.records = self._founders if listed is None or not listed.records else listed.records
+        self.rejoining = [] if listed is None else listed.rejoining
+        self.non_voters = [] if listed is None else [id for id in listed.non_voters if id != self._node_id]
         self.peers = [voter for voter in self.voters if voter != self._node_id]
-        self.alone = self.voters == (self._node_id,)
-        self.is_whole = all(id in self.voters and seat.standing is Standing.VOTES for id, seat in self.admitted.items())
+        self.is_only_voter = self.voters == (self._node_id,)
+        self.is_stable = all(id in self.voters and seat.state is MemberState.VOTER for id, seat in self.records.items())
         if self._node_id in self.voters:
             self.set_removed(is_removed=False)
 
     @property
-    def listed_index(self) -> int:
+    def list_index(self) -> int:
         """Of the entry that has the list; 0: none does."""
-        return 0 if self._listed is None else self._listed.index
+        return 0 if self._current_list is None else self._current_list.index
 
     @property
     def members(self) -> list[str]:
         """All that belong to the group, this node too if it does."""
-        return sorted({*self.voters, *self.admitted})
+        return sorted({*self.voters, *self.records})
 
     @property
     def former_members(self) -> set[str]:
         """The removed nodes that this node still has a record of. A restart forgets those in compacted entries only."""
-        return {*self._founders, *self._journal.members.names} - set(self.members)
+        return {*self._founders, *self._journal.membership.known_ids} - set(self.members)
 
-    def standings(self) -> dict[str, NodeStanding]:
+    def get_statuses(self) -> dict[str, NodeStanding]:
         """What each member is, for people; empty: the log has not come yet."""
-        found = standings(self.voters, self.admitted) if self.voters else {}
-        return found | ({self._node_id: NodeStanding.REMOVED} if self.removed else {})
+        found = compute_statuses(self.voters, self.records) if self.voters else {}
+        return found | ({self._node_id: NodeStanding.REMOVED} if self.is_removed else {})
 
-    def counts(self, peer: str, incarnation: bytes | None, *, votes: bool = True) -> bool:
+    def is_counted(self, peer: str, incarnation: bytes | None, *, must_be_voter: bool = True) -> bool:
         """Whether what ``peer`` answers from that data directory is an answer of the voter. votes: if not, of the
         member, whether it votes or not."""
-        known = self.admitted.get(peer)
-        is_one = peer in self.peers or (not votes and peer in self.followers)
+        known = self.records.get(peer)
+        is_one = peer in self.peers or (not must_be_voter and peer in self.non_voters)
         return is_one and (known is None or known.incarnation == incarnation)
 
-    def refusal(self, peer: str, incarnation: bytes, index: int, committed_index: int) -> str | None:
+    def check_incarnation(self, peer: str, incarnation: bytes, index: int, committed_index: int) -> str | None:
         """Why ``peer`` is not heard at all, or None. index: of the entry that admitted it, as it says."""
-        committed = self._committed(committed_index)
+        committed = self._get_committed_records(committed_index)
         known = committed.get(peer)
         if known is None or known.incarnation == incarnation or index > committed_index:
             return None
-        in_force = self.admitted.get(peer)
+        in_force = self.records.get(peer)
         if in_force is not None and in_force.incarnation == incarnation:
             return None
         if known.index > min(seat.index for seat in committed.values()):  # above 0 for all where it was restored
@@ -159,32 +166,32 @@ class Voting:
                 f"{peer} was rebuilt on another data directory (log entry {known.index}), so its previous directory "
                 f"cannot rejoin the cluster. Start {peer} with the rebuilt directory"
             )
-        return lost_text(peer)
+        return describe_replaced_directory(peer)
 
-    def _committed(self, committed_index: int) -> Mapping[str, Admission]:
-        listed = self._journal.members.at(committed_index)
-        return self._founders if listed is None or not listed.admitted else listed.admitted
+    def _get_committed_records(self, committed_index: int) -> Mapping[str, MemberRecord]:
+        listed = self._journal.membership.at(committed_index)
+        return self._founders if listed is None or not listed.records else listed.records
 
-    def is_gone(self, peer: str, index: int, committed_index: int) -> bool:
+    def is_peer_removed(self, peer: str, index: int, committed_index: int) -> bool:
         """Whether ``peer``, which entry ``index`` admitted, was removed, and nothing can take that back."""
-        committed = self._committed(committed_index)
+        committed = self._get_committed_records(committed_index)
         return bool(committed) and peer not in committed and index <= committed_index
 
     @property
-    def may_campaign(self) -> bool:
-        return self._node_id in self.voters and not self.removed
+    def can_campaign(self) -> bool:
+        return self._node_id in self.voters and not self.is_removed
 
-    def was_removed(self, index: int) -> None:
+    def handle_removed(self, index: int) -> None:
         """A leader says that entry ``index`` takes this node's vote. What the log has of later entries counts more."""
         self.set_removed(is_removed=self._node_id not in self.voters or index > self._journal.last_index)
 
     def set_removed(self, *, is_removed: bool) -> None:
-        if is_removed != self.removed:
-            self.removed = is_removed
+        if is_removed != self.is_removed:
+            self.is_removed = is_removed
             self.on_removed()
 
-    def change(
-        self, voters: list[str], committed_index: int, *, waits: bool, incarnation: bytes | None = None
+    def encode_voter_change(
+        self, voters: list[str], committed_index: int, *, has_queued_change: bool, incarnation: bytes | None = None
     ) -> bytes:
         """The entry that makes ``voters`` vote.
 
@@ -205,25 +212,27 @@ class Voting:
             raise InvalidRequest.of(
                 "voters", wanted, f"{self._node_id} is the leader. Transfer leadership before removing it"
             )
-        self._check_settled(committed_index, waits)
-        admitted = {id: seat for id, seat in self.admitted.items() if id in wanted}
+        self._check_no_pending_change(committed_index, has_queued_change)
+        admitted = {id: seat for id, seat in self.records.items() if id in wanted}
         new = min(set(wanted) - set(self.voters), default=None)
-        if new is not None and self.admitted:
+        if new is not None and self.records:
             if incarnation is None:
                 raise InvalidRequest.of("voters", wanted, f"the incarnation of the data directory of {new} is required")
-            admitted[new] = Admission(incarnation, 0)
+            admitted[new] = MemberRecord(incarnation, 0)
         return voter_lists.encode(wanted, admitted, new)
 
-    def replace(self, name: str, incarnation: bytes, committed_index: int, *, waits: bool) -> bytes:
+    def encode_replacement(
+        self, name: str, incarnation: bytes, committed_index: int, *, has_queued_change: bool
+    ) -> bytes:
         """The entry that takes the vote of ``name`` from the data directory it had, and admits another.
 
         Raises InvalidRequest, Backpressure.
         """
-        if name not in self.admitted:
+        if name not in self.records:
             raise InvalidRequest.of("node", name, f"it must be one of the members {', '.join(self.members)}")
         if name == self._node_id:
             raise InvalidRequest.of("node", name, "it is the running leader, and only a stopped node can be replaced")
-        self._check_settled(committed_index, waits)
+        self._check_no_pending_change(committed_index, has_queued_change)
         if name in self.voters and len(self.voters) < limits.RAFT_VOTERS_SAFE_MIN:
             raise InvalidRequest.of(
                 "node",
@@ -232,12 +241,12 @@ class Voting:
                 f"this one has {len(self.voters)}",
             )
         left = [voter for voter in self.voters if voter != name]
-        seat = attrs.evolve(self.admitted[name], incarnation=incarnation)
-        return voter_lists.encode(left, {**self.admitted, name: seat}, name)
+        seat = attrs.evolve(self.records[name], incarnation=incarnation)
+        return voter_lists.encode(left, {**self.records, name: seat}, name)
 
-    def add(
+    def encode_addition(
         self, name: str, incarnation: bytes, addresses: tuple[str, ...], others: Mapping[str, tuple[str, ...]],
-        committed_index: int, *, waits: bool,
+        committed_index: int, *, has_queued_change: bool,
     ) -> bytes:  # fmt: skip
         """The entry that has ``name`` follow, until growing.py gives it a vote.
 
@@ -245,47 +254,56 @@ class Voting:
 
         Raises InvalidRequest, Backpressure.
         """
-        seats = self._with_new(self._seats(), name, incarnation, addresses)
-        self._check_settled(committed_index, waits)
+        seats = self._with_added(self._copy_records(), name, incarnation, addresses)
+        self._check_no_pending_change(committed_index, has_queued_change)
         for id, seat in seats.items():
             seats[id] = attrs.evolve(seat, addresses=seat.addresses or others.get(id, ()))
         return voter_lists.encode(self.voters, seats, name)
 
-    def let_go(self, name: str, committed_index: int, *, waits: bool) -> bytes:
+    def encode_removal(self, name: str, committed_index: int, *, has_queued_change: bool) -> bytes:
         """The entry that says that ``name`` is to go. Raises InvalidRequest, Backpressure."""
-        seats = self._without(self._seats(), name)
-        self._check_settled(committed_index, waits)
+        seats = self._with_leaving(self._copy_records(), name)
+        self._check_no_pending_change(committed_index, has_queued_change)
         return voter_lists.encode(self.voters, seats)
 
-    def move(self, addresses: Mapping[str, tuple[str, ...]], committed_index: int, *, waits: bool) -> bytes:
+    def encode_address_change(
+        self, addresses: Mapping[str, tuple[str, ...]], committed_index: int, *, has_queued_change: bool
+    ) -> bytes:
         """The entry that says where the members listen. Raises Backpressure, Unsupported."""
-        self._check_settled(committed_index, waits)
+        self._check_no_pending_change(committed_index, has_queued_change)
         seats = {
-            id: attrs.evolve(seat, addresses=addresses.get(id, seat.addresses)) for id, seat in self._seats().items()
+            id: attrs.evolve(seat, addresses=addresses.get(id, seat.addresses))
+            for id, seat in self._copy_records().items()
         }
         return voter_lists.encode(self.voters, seats)
 
-    def keep(self, name: str, committed_index: int, *, waits: bool) -> bytes:
+    def encode_removal_cancellation(self, name: str, committed_index: int, *, has_queued_change: bool) -> bytes:
         """The entry that takes that back. Raises Backpressure."""
-        self._check_settled(committed_index, waits)
-        return voter_lists.encode(self.voters, self._with_kept(self._seats(), name))
+        self._check_no_pending_change(committed_index, has_queued_change)
+        return voter_lists.encode(self.voters, self._with_removal_cancelled(self._copy_records(), name))
 
-    def plan(self, add: Iterable[str], remove: Iterable[str], is_away: Callable[[str], bool]) -> list[tuple[str, ...]]:
+    def plan(
+        self, add: Iterable[str], remove: Iterable[str], is_unavailable: Callable[[str], bool]
+    ) -> list[tuple[str, ...]]:
         """Who votes after each step, if these are added and removed and all goes well. Raises InvalidRequest: it cannot
         be done."""
-        seats = self._seats()
+        seats = self._copy_records()
         for name in add:
-            seats = self._with_kept(seats, name) if name in seats else self._with_new(seats, name, bytes(16))
-        for name in (gone := list(remove)):
-            seats = self._without(seats, name)
-        if gone and (away := missing(self.voters, seats, is_away=is_away)):
-            raise InvalidRequest(
-                f"cannot remove {listed(gone)} now: {listed(away)} would have to vote instead, but cannot be reached. "
-                f"Start {listed(away)}, or add another node first"
+            seats = (
+                self._with_removal_cancelled(seats, name) if name in seats else self._with_added(seats, name, bytes(16))
             )
-        return to_come(self._node_id, self.voters, seats, is_away=is_away)
+        for name in (gone := list(remove)):
+            seats = self._with_leaving(seats, name)
+        if gone and (away := find_missing_successors(self.voters, seats, is_unavailable=is_unavailable)):
+            raise InvalidRequest(
+                f"cannot remove {join_names(gone)} now: {join_names(away)} would have to vote instead, but cannot be reached. "
+                f"Start {join_names(away)}, or add another node first"
+            )
+        return plan_voter_sets(self._node_id, self.voters, seats, is_unavailable=is_unavailable)
 
-    def _with_new(self, seats: Seats, name: str, incarnation: bytes, addresses: tuple[str, ...] = ()) -> Seats:
+    def _with_added(
+        self, seats: MemberRecords, name: str, incarnation: bytes, addresses: tuple[str, ...] = ()
+    ) -> MemberRecords:
         if name in self.members:
             raise InvalidRequest.of("node", name, "it is already a member of the cluster")
         if len(seats) >= limits.RAFT_MEMBERS_MAX:
@@ -293,48 +311,57 @@ class Voting:
                 f"cannot add {name}: the cluster already has the maximum of {len(seats)} members. Remove one first "
                 "with `tq cluster remove NODE`"
             )
-        return {**seats, name: Admission(incarnation, 0, Standing.FOLLOWS, addresses)}
+        return {**seats, name: MemberRecord(incarnation, 0, MemberState.NON_VOTER, addresses)}
 
-    def _with_kept(self, seats: Seats, name: str) -> Seats:
-        if seats[name].standing is not Standing.LEAVES:
+    def _with_removal_cancelled(self, seats: MemberRecords, name: str) -> MemberRecords:
+        if seats[name].state is not MemberState.LEAVING:
             return seats
-        standing = Standing.VOTES if name in self.voters else Standing.FOLLOWS
-        return {**seats, name: attrs.evolve(seats[name], standing=standing)}
+        standing = MemberState.VOTER if name in self.voters else MemberState.NON_VOTER
+        return {**seats, name: attrs.evolve(seats[name], state=standing)}
 
-    def _without(self, seats: Seats, name: str) -> Seats:
+    def _with_leaving(self, seats: MemberRecords, name: str) -> MemberRecords:
         if name not in seats:
-            raise InvalidRequest(f"cannot remove {name}: it is not a member. The members are {listed(self.members)}")
-        staying = [id for id, seat in seats.items() if id != name and seat.standing is not Standing.LEAVES]
+            raise InvalidRequest(
+                f"cannot remove {name}: it is not a member. The members are {join_names(self.members)}"
+            )
+        staying = [id for id, seat in seats.items() if id != name and seat.state is not MemberState.LEAVING]
         if len(staying) < (1 if len(self.voters) == 1 else limits.RAFT_VOTERS_SAFE_MIN):
             why = (
                 f"the cluster needs at least {limits.RAFT_VOTERS_SAFE_MIN} voters" if staying else "it is the only node"
             )
             raise InvalidRequest(f"cannot remove {name}: {why}. Add a replacement first with `tq cluster add NODE`")
-        return {**seats, name: attrs.evolve(seats[name], standing=Standing.LEAVES)}
+        return {**seats, name: attrs.evolve(seats[name], state=MemberState.LEAVING)}
 
-    def _seats(self) -> Seats:
-        if set(self.voters) - set(self.admitted):
+    def _copy_records(self) -> MemberRecords:
+        if set(self.voters) - set(self.records):
             raise Unsupported(
                 "cannot change the membership: the cluster was formed by an older version that did not record its "
                 "members' data directories"
             )
-        return dict(self.admitted)
+        return dict(self.records)
 
-    def next_step(
-        self, committed_index: int, *, waits: bool, is_ready: Callable[[str], bool], is_away: Callable[[str], bool]
-    ) -> Step | None:
+    def plan_next_change(
+        self,
+        committed_index: int,
+        *,
+        has_queued_change: bool,
+        is_ready: Callable[[str], bool],
+        is_unavailable: Callable[[str], bool],
+    ) -> MembershipChange | None:
         """What is to be done next, if that may begin; see growing.py."""
-        if waits or self.listed_index > committed_index or not self.admitted:
+        if has_queued_change or self.list_index > committed_index or not self.records:
             return None
-        return next_step(self._node_id, self.voters, self.admitted, is_ready=is_ready, is_away=is_away)
+        return plan_next_change(
+            self._node_id, self.voters, self.records, is_ready=is_ready, is_unavailable=is_unavailable
+        )
 
-    def step_of(self, payload: bytes, before: Collection[str]) -> tuple[str | None, str | None]:
+    def diff_voters(self, payload: bytes, before: Collection[str]) -> tuple[str | None, str | None]:
         """Whom a list that is about to be appended adds to ``before``, and whom it takes away: one at a time."""
-        wanted, now = set(voter_lists.decode(payload, self._journal.last_index + 1).ids), set(before)
+        wanted, now = set(voter_lists.decode(payload, self._journal.last_index + 1).voters), set(before)
         return min(wanted - now, default=None), min(now - wanted, default=None)
 
-    def _check_settled(self, committed_index: int, waits: bool) -> None:
-        if waits or self.listed_index > committed_index or self.joining:
+    def _check_no_pending_change(self, committed_index: int, waits: bool) -> None:
+        if waits or self.list_index > committed_index or self.rejoining:
             raise Backpressure(
                 "the previous membership change is not committed yet. The request had no effect. Retry shortly",
                 retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,

@@ -47,7 +47,7 @@ class OtherClusters:
         try:
             data = checksummed_file.read(disk, FILE_NAME)
             if data is not None:
-                contact, foreign_peers, *_ = cbor.loads(checksummed_file.opened(MAGIC, data))
+                contact, foreign_peers, *_ = cbor.loads(checksummed_file.verify_checksum(MAGIC, data))
                 self.contact = None if contact is None else Contact(*contact)
                 self.foreign_peers = frozenset(foreign_peers)
         except OSError as error:
@@ -75,7 +75,9 @@ class OtherClusters:
                 self._disk.sync_directory()
             else:
                 fields = [None if contact is None else [contact.node_id, contact.cluster_id], sorted(foreign_peers)]
-                checksummed_file.replace(self._disk, FILE_NAME, checksummed_file.sealed(MAGIC, cbor.dumps(fields)))
+                checksummed_file.replace(
+                    self._disk, FILE_NAME, checksummed_file.add_checksum(MAGIC, cbor.dumps(fields))
+                )
         except OSError as error:
             raise StorageFailed(
                 f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"

@@ -25,88 +25,92 @@ from collections.abc import Callable, Mapping
 import attrs
 
 from tq import limits
-from tq.model.enums import NodeStanding
-from tq.raft.log.voter_lists import Admission, Standing
+from tq.model.enums import MemberState as NodeStanding
+from tq.raft.log.voter_lists import MemberRecord, MemberState
 
 
 @attrs.frozen
-class Step:
+class MembershipChange:
     """The next list. votes_added: who votes in it and did not before; each has an entry of the same list.
     hands_over: nothing can be done while this node leads."""
 
     voters: tuple[str, ...] = ()
-    admitted: Mapping[str, Admission] = attrs.field(factory=dict)
-    votes_added: tuple[str, ...] = ()
-    hands_over: bool = False
+    records: Mapping[str, MemberRecord] = attrs.field(factory=dict)
+    new_voters: tuple[str, ...] = ()
+    needs_transfer: bool = False
 
 
-def next_step(
+def plan_next_change(
     me: str,
     voters: tuple[str, ...],
-    admitted: Mapping[str, Admission],
+    admitted: Mapping[str, MemberRecord],
     *,
     is_ready: Callable[[str], bool],
-    is_away: Callable[[str], bool],
-) -> Step | None:
+    is_unavailable: Callable[[str], bool],
+) -> MembershipChange | None:
     """
     Args:
         me: the leader.
         is_ready: whether a follower has been up to date for long enough.
         is_away: whether a member has not been heard for a while.
     """
-    goes = {id for id, seat in admitted.items() if seat.standing is Standing.LEAVES}
+    goes = {id for id, seat in admitted.items() if seat.state is MemberState.LEAVING}
     waits = [id for id in sorted(admitted) if id not in voters and id not in goes]
-    back = [id for id in waits if admitted[id].standing is Standing.VOTES]
+    back = [id for id in waits if admitted[id].state is MemberState.VOTER]
     if back:  # its directory was replaced: the name votes again at once
-        return Step(_sorted(*voters, back[0]), admitted, (back[0],))
+        return MembershipChange(_sorted(*voters, back[0]), admitted, (back[0],))
     gone = [id for id in sorted(goes) if id not in voters]
     if gone:
-        return Step(voters, _without(admitted, gone[0]))
+        return MembershipChange(voters, _without(admitted, gone[0]))
     leaving = [id for id in voters if id in goes] if len(voters) != 2 else []
     staying = [id for id in voters if id not in goes]
     for id in leaving:
-        if id != me and is_away(id):
-            return Step(_sorted(*(voter for voter in voters if voter != id)), _without(admitted, id))
-    if not any(is_away(id) for id in staying if id != me):
-        ready = _given_votes(staying, [id for id in waits if is_ready(id)])
+        if id != me and is_unavailable(id):
+            return MembershipChange(_sorted(*(voter for voter in voters if voter != id)), _without(admitted, id))
+    if not any(is_unavailable(id) for id in staying if id != me):
+        ready = _select_promotions(staying, [id for id in waits if is_ready(id)])
         if ready:
             added = ready[:2] if len(voters) == 1 else ready[:1]
-            promoted = {id: attrs.evolve(admitted[id], standing=Standing.VOTES) for id in added}
-            return Step(_sorted(*voters, *added), {**admitted, **promoted}, tuple(added))
-    if leaving and _can_spare_one(voters, staying, waits):
+            promoted = {id: attrs.evolve(admitted[id], state=MemberState.VOTER) for id in added}
+            return MembershipChange(_sorted(*voters, *added), {**admitted, **promoted}, tuple(added))
+    if leaving and _can_remove_voter(voters, staying, waits):
         others = [id for id in leaving if id != me]
         if not others:
-            return Step(hands_over=True) if staying else None
-        return Step(_sorted(*(voter for voter in voters if voter != others[0])), _without(admitted, others[0]))
+            return MembershipChange(needs_transfer=True) if staying else None
+        return MembershipChange(
+            _sorted(*(voter for voter in voters if voter != others[0])), _without(admitted, others[0])
+        )
     return None
 
 
-def _can_spare_one(voters: tuple[str, ...], staying: list[str], waits: list[str]) -> bool:
+def _can_remove_voter(voters: tuple[str, ...], staying: list[str], waits: list[str]) -> bool:
     """Whether a voter that is to go, and is there, need not wait for a successor."""
     if len(voters) % 2 == 0:
         return True  # no fewer may fail without it
     are_left = len(staying) > 1 or len(waits) < 2  # else one alone would decide before its successors vote
-    return are_left and len(voters) > len(staying) + len(_given_votes(staying, waits))
+    return are_left and len(voters) > len(staying) + len(_select_promotions(staying, waits))
 
 
-def missing(voters: tuple[str, ...], admitted: Mapping[str, Admission], *, is_away: Callable[[str], bool]) -> list[str]:
+def find_missing_successors(
+    voters: tuple[str, ...], admitted: Mapping[str, MemberRecord], *, is_unavailable: Callable[[str], bool]
+) -> list[str]:
     """Who is away, and would have to vote before a voter may go that is there."""
-    goes = {id for id, seat in admitted.items() if seat.standing is Standing.LEAVES}
+    goes = {id for id, seat in admitted.items() if seat.state is MemberState.LEAVING}
     staying = [id for id in voters if id not in goes]
     waits = [id for id in sorted(admitted) if id not in voters and id not in goes]
-    here = [id for id in waits if not is_away(id)]
-    is_kept = any(id in goes and not is_away(id) for id in voters)
-    is_short = len(_given_votes(staying, here)) < len(_given_votes(staying, waits))
+    here = [id for id in waits if not is_unavailable(id)]
+    is_kept = any(id in goes and not is_unavailable(id) for id in voters)
+    is_short = len(_select_promotions(staying, here)) < len(_select_promotions(staying, waits))
     return [id for id in waits if id not in here] if is_kept and is_short else []
 
 
-def standings(voters: tuple[str, ...], admitted: Mapping[str, Admission]) -> dict[str, NodeStanding]:
+def compute_statuses(voters: tuple[str, ...], admitted: Mapping[str, MemberRecord]) -> dict[str, NodeStanding]:
     """What each member is, and is about to be when all that follow are up to date."""
-    goes = {id for id, seat in admitted.items() if seat.standing is Standing.LEAVES}
-    back = {id for id, seat in admitted.items() if id not in voters and seat.standing is Standing.VOTES}
+    goes = {id for id, seat in admitted.items() if seat.state is MemberState.LEAVING}
+    back = {id for id, seat in admitted.items() if id not in voters and seat.state is MemberState.VOTER}
     staying = [id for id in {*voters, *back} if id not in goes]
     waits = [id for id in sorted(admitted) if id not in staying and id not in goes]
-    joins = back.union(_given_votes(staying, waits))
+    joins = back.union(_select_promotions(staying, waits))
     found = {}
     for id in sorted({*voters, *admitted}):
         follows = NodeStanding.JOINS if id in joins else NodeStanding.SPARE
@@ -114,24 +118,24 @@ def standings(voters: tuple[str, ...], admitted: Mapping[str, Admission]) -> dic
     return found
 
 
-def _given_votes(staying: list[str], ready: list[str]) -> list[str]:
+def _select_promotions(staying: list[str], ready: list[str]) -> list[str]:
     """Of those that are ready, as many as leave an odd number of votes."""
     ready = ready[: limits.RAFT_VOTERS_MAX - len(staying)]
     return ready[:-1] if (len(staying) + len(ready)) % 2 == 0 else ready
 
 
-def to_come(
-    me: str, voters: tuple[str, ...], admitted: Mapping[str, Admission], *, is_away: Callable[[str], bool]
+def plan_voter_sets(
+    me: str, voters: tuple[str, ...], admitted: Mapping[str, MemberRecord], *, is_unavailable: Callable[[str], bool]
 ) -> list[tuple[str, ...]]:
     """Who votes after each step that is left, if all that follow keep up."""
     found = []
-    while step := next_step(me, voters, admitted, is_ready=lambda _id: True, is_away=is_away):
-        if step.hands_over:
-            me = min(id for id in voters if admitted[id].standing is not Standing.LEAVES)
+    while step := plan_next_change(me, voters, admitted, is_ready=lambda _id: True, is_unavailable=is_unavailable):
+        if step.needs_transfer:
+            me = min(id for id in voters if admitted[id].state is not MemberState.LEAVING)
             continue
         if step.voters != voters:
             found.append(step.voters)
-        voters, admitted = step.voters, step.admitted
+        voters, admitted = step.voters, step.records
     return found
 
 
@@ -139,5 +143,5 @@ def _sorted(*ids: str) -> tuple[str, ...]:
     return tuple(sorted(ids))
 
 
-def _without(admitted: Mapping[str, Admission], id: str) -> dict[str, Admission]:
+def _without(admitted: Mapping[str, MemberRecord], id: str) -> dict[str, MemberRecord]:
     return {name: seat for name, seat in admitted.items() if name != id}

@@ -26,8 +26,8 @@ import attrs
 from tq.errors import DataDamaged, StorageFailed
 from tq.model import cbor
 from tq.raft.log import checksummed_file
-from tq.raft.log.damage_messages import REBUILD, older_text
-from tq.raft.transport.rollback_tokens import MARK_BYTES, MARKS_MAX, Marks
+from tq.raft.log.damage_messages import REBUILD_COMMAND, describe_outdated_copy
+from tq.raft.transport.rollback_tokens import TOKEN_BYTES, TOKENS_MAX, RollbackTokens
 from tq.system import Disk, Random
 
 FILE_NAME: Final = "marks"
@@ -36,65 +36,65 @@ FORMAT: Final = 1
 
 
 @attrs.frozen
-class Seen:
+class PeerTokens:
     """Of another node: the marks of the directory that counts, and the newest of a copy that was refused, if there was
     one. Empty: it was a mark of ``marks``, which is held against nobody."""
 
     incarnation: bytes
-    marks: Marks
-    refused_number: int = 0
-    refused_mark: bytes = b""
+    tokens: RollbackTokens
+    rejected_number: int = 0
+    rejected_token: bytes = b""
 
 
-class MarkBook:
+class RollbackDetector:
     """Of one directory, and a mark is drawn for it at once. Raises DataDamaged, StorageFailed."""
 
     def __init__(self, disk: Disk, random: Random) -> None:
         self._disk = disk
         self._random = random
-        self.own, self._seen = _read(disk) or (Marks(0, ()), {})
-        self.draw()
+        self.own_tokens, self._peers = _read(disk) or (RollbackTokens(0, ()), {})
+        self.generate_token()
 
-    def draw(self) -> None:
+    def generate_token(self) -> None:
         """Another mark for this directory; tell it to the others."""
-        mark = self._random.bytes(MARK_BYTES)
-        self.own = Marks(self.own.number + 1, (mark, *self.own.drawn)[:MARKS_MAX])
+        mark = self._random.bytes(TOKEN_BYTES)
+        self.own_tokens = RollbackTokens(self.own_tokens.number + 1, (mark, *self.own_tokens.recent)[:TOKENS_MAX])
         self._write()
 
-    def judge(self, node_id: str, incarnation: bytes, marks: Marks) -> str | None:
+    def validate_peer(self, node_id: str, incarnation: bytes, marks: RollbackTokens) -> str | None:
         """Why that directory is not the latest of its node, or None."""
-        seen = self._seen.get(node_id)
+        seen = self._peers.get(node_id)
         if seen is None or seen.incarnation != incarnation:
-            self._note(node_id, Seen(incarnation, marks))
+            self._record(node_id, PeerTokens(incarnation, marks))
             return None
-        newest, known = marks.drawn[0], seen.marks
-        is_older = marks.number < known.number or marks.at(known.number) not in (None, known.drawn[0])
-        if is_older or (seen.refused_number and marks.at(seen.refused_number) == seen.refused_mark):
+        newest, known = marks.recent[0], seen.tokens
+        is_older = marks.number < known.number or marks.at(known.number) not in (None, known.recent[0])
+        if is_older or (seen.rejected_number and marks.at(seen.rejected_number) == seen.rejected_token):
             if known.at(marks.number) != newest:
-                self._note(node_id, attrs.evolve(seen, refused_number=marks.number, refused_mark=newest))
-            elif not seen.refused_number:
-                self._note(node_id, attrs.evolve(seen, refused_number=marks.number))
-            return older_text(node_id)
-        self._note(node_id, Seen(incarnation, marks))
+                self._record(node_id, attrs.evolve(seen, rejected_number=marks.number, rejected_token=newest))
+            elif not seen.rejected_number:
+                self._record(node_id, attrs.evolve(seen, rejected_number=marks.number))
+            return describe_outdated_copy(node_id)
+        self._record(node_id, PeerTokens(incarnation, marks))
         return None
 
-    def _note(self, node_id: str, seen: Seen) -> None:
-        if self._seen.get(node_id) != seen:
-            self._seen[node_id] = seen
+    def _record(self, node_id: str, seen: PeerTokens) -> None:
+        if self._peers.get(node_id) != seen:
+            self._peers[node_id] = seen
             self._write()
 
     def _write(self) -> None:
-        seen = {node_id: list(attrs.astuple(seen)) for node_id, seen in self._seen.items()}
-        body = cbor.dumps([FORMAT, self.own.number, list(self.own.drawn), seen])
+        seen = {node_id: list(attrs.astuple(seen)) for node_id, seen in self._peers.items()}
+        body = cbor.dumps([FORMAT, self.own_tokens.number, list(self.own_tokens.recent), seen])
         try:
-            checksummed_file.replace(self._disk, FILE_NAME, checksummed_file.sealed(MAGIC, body))
+            checksummed_file.replace(self._disk, FILE_NAME, checksummed_file.add_checksum(MAGIC, body))
         except OSError as error:
             raise StorageFailed(
                 f"cannot access the file {FILE_NAME} in the data directory: {error.strerror or error}"
             ) from error
 
 
-def _read(disk: Disk) -> tuple[Marks, dict[str, Seen]] | None:
+def _read(disk: Disk) -> tuple[RollbackTokens, dict[str, PeerTokens]] | None:
     try:
         data = checksummed_file.read(disk, FILE_NAME)
     except OSError as error:
@@ -104,10 +104,10 @@ def _read(disk: Disk) -> tuple[Marks, dict[str, Seen]] | None:
     if data is None:
         return None
     try:
-        fields: Any = cbor.loads(checksummed_file.opened(MAGIC, data))
+        fields: Any = cbor.loads(checksummed_file.verify_checksum(MAGIC, data))
     except ValueError as error:
         raise DataDamaged(
-            f"cannot read the file {FILE_NAME} in the data directory: {error}. Check the disk and run {REBUILD}"
+            f"cannot read the file {FILE_NAME} in the data directory: {error}. Check the disk and run {REBUILD_COMMAND}"
         ) from error
     if fields[0] != FORMAT:
         raise DataDamaged(
@@ -115,7 +115,7 @@ def _read(disk: Disk) -> tuple[Marks, dict[str, Seen]] | None:
             f"format {FORMAT}. Upgrade tq on this node"
         )
     _format, number, drawn, seen = fields
-    return Marks(number, tuple(drawn)), {
-        node_id: Seen(incarnation, Marks(told, tuple(marks)), *refused)
+    return RollbackTokens(number, tuple(drawn)), {
+        node_id: PeerTokens(incarnation, RollbackTokens(told, tuple(marks)), *refused)
         for node_id, (incarnation, (told, marks), *refused) in seen.items()
     }

@@ -13,9 +13,9 @@ from typing import Final
 
 import trio
 
-NO_DESCRIPTORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
-NO_DESCRIPTORS_PAUSE_S: Final = 0.1
-LOST: Final = frozenset({
+RESOURCE_ERRNOS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+RESOURCE_RETRY_S: Final = 0.1
+CONNECTION_ERRNOS: Final = frozenset({
     errno.ECONNABORTED, errno.ECONNRESET, errno.EHOSTDOWN, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH,
     errno.ENONET, errno.ENOPROTOOPT, errno.ENOSR, errno.EOPNOTSUPP, errno.EPERM, errno.EPROTO, errno.EPROTONOSUPPORT,
     errno.ESOCKTNOSUPPORT, errno.ETIMEDOUT,
@@ -38,12 +38,12 @@ async def accept(listener: socket.socket, count_max: int = 1) -> list[tuple[sock
             except BlockingIOError:
                 break
             except OSError as error:
-                if error.errno in LOST:
+                if error.errno in CONNECTION_ERRNOS:
                     continue
-                if error.errno not in NO_DESCRIPTORS:
+                if error.errno not in RESOURCE_ERRNOS:
                     raise
                 if not found:
-                    await trio.sleep(NO_DESCRIPTORS_PAUSE_S)
+                    await trio.sleep(RESOURCE_RETRY_S)
                 break
             sock.setblocking(False)
             found.append((sock, f"{address[0]}:{address[1]}" if address else ""))

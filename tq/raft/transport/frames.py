@@ -41,17 +41,17 @@ IDENT_BYTES_MAX: Final = 4 * limits.KIB
 PING_BYTES: Final = 8
 
 
-class Inbox:
+class MessageReader:
     """Bytes of one peer in, ``(type, channel, body)`` out; pieces are put together, within a bound."""
 
     def __init__(self, message_bytes_max: int = limits.PEER_MESSAGE_BYTES_MAX) -> None:
         self._reader = FrameReader(IDENT_BYTES_MAX)
         self._message_bytes_max = message_bytes_max
-        self._pieces: list[bytes] = []
-        self._pieces_bytes = 0
-        self._pieces_channel = 0
+        self._chunks: list[bytes] = []
+        self._chunk_bytes = 0
+        self._chunk_channel = 0
 
-    def identified(self) -> None:
+    def allow_large_frames(self) -> None:
         """The peer is known: from here on frames may have their full size."""
         self._reader.frame_bytes_max = FRAME_BYTES_MAX
 
@@ -63,11 +63,11 @@ class Inbox:
         while (frame := self._reader.next_frame()) is not None:
             type_, body = frame
             if type_ == WHOLE:
-                return WHOLE, _channel(body), body[1:]
+                return WHOLE, _parse_channel(body), body[1:]
             if type_ == CHUNK:
-                message = self._gather(body)
+                message = self._add_chunk(body)
                 if message is not None:
-                    return WHOLE, self._pieces_channel, message
+                    return WHOLE, self._chunk_channel, message
             elif type_ in (PING, PONG):
                 if len(body) != PING_BYTES:
                     raise ProtocolError(f"a peer sent a ping of {len(body)} bytes, expected {PING_BYTES}")
@@ -78,26 +78,26 @@ class Inbox:
                 raise ProtocolError(f"a peer sent a frame of unknown type {type_}")
         return None
 
-    def _gather(self, body: bytes) -> bytes | None:
-        channel = _channel(body)
+    def _add_chunk(self, body: bytes) -> bytes | None:
+        channel = _parse_channel(body)
         if len(body) < 2 or body[1] not in (MORE, LAST):
             raise ProtocolError("a peer sent a message chunk without a valid continuation flag")
-        if self._pieces and channel != self._pieces_channel:
+        if self._chunks and channel != self._chunk_channel:
             raise ProtocolError("a peer sent a chunk of another message before the current message was complete")
-        self._pieces_channel = channel
-        self._pieces.append(body[2:])
-        self._pieces_bytes += len(body) - 2
-        if self._pieces_bytes > self._message_bytes_max:
+        self._chunk_channel = channel
+        self._chunks.append(body[2:])
+        self._chunk_bytes += len(body) - 2
+        if self._chunk_bytes > self._message_bytes_max:
             raise ProtocolError(f"a peer sent a message larger than the limit of {self._message_bytes_max:,} bytes")
         if body[1] == MORE:
             return None
-        message = b"".join(self._pieces)
-        self._pieces = []
-        self._pieces_bytes = 0
+        message = b"".join(self._chunks)
+        self._chunks = []
+        self._chunk_bytes = 0
         return message
 
 
-def _channel(body: bytes) -> int:
+def _parse_channel(body: bytes) -> int:
     if not body or body[0] not in CHANNELS:
         raise ProtocolError("a peer sent a message on an unknown channel")
     return body[0]

@@ -31,7 +31,7 @@ from tq.system import Random
 
 MAGIC: Final = b"tq/p"
 VERSION: Final = 1
-TLS_RECORDS: Final = (b"\x15\x03", b"\x16\x03")
+TLS_PREFIXES: Final = (b"\x15\x03", b"\x16\x03")
 """How an alert and a handshake begin."""
 NONCE_BYTES: Final = 32
 PROOF_BYTES: Final = 32
@@ -41,18 +41,18 @@ _HELLO: Final = struct.Struct(f">4sH{NONCE_BYTES}s")
 _LABEL: Final = b"tq peer handshake 1 "
 
 
-_LINE: Final = re.compile(rb"[!-~]{16,}")
+_SECRET_LINE: Final = re.compile(rb"[!-~]{16,}")
 
 
-def secrets_of(secret: bytes) -> tuple[bytes, ...]:
+def split_secrets(secret: bytes) -> tuple[bytes, ...]:
     """What the file of the secret holds: one, or while it is changed two lines of text.
     The first is shown, both are accepted."""
     lines = tuple(secret.split(b"\n"))
-    return lines if len(lines) == 2 and all(map(_LINE.fullmatch, lines)) else (secret,)
+    return lines if len(lines) == 2 and all(map(_SECRET_LINE.fullmatch, lines)) else (secret,)
 
 
 class Side(enum.Enum):
-    DIALER = b"dialer"
+    INITIATOR = b"dialer"
     ACCEPTOR = b"acceptor"
 
 
@@ -65,74 +65,76 @@ class Handshake:
     def __init__(self, side: Side, secret: bytes, random: Random) -> None:
         assert len(secret) >= SECRET_BYTES_MIN, "the caller must validate the secret's length"
         self.is_done = False
-        self.rest = b""
+        self.trailing_data = b""
         self._side = side
-        self._secrets = secrets_of(secret)
-        self._shown = self._secrets[0]
+        self._secrets = split_secrets(secret)
+        self._primary_secret = self._secrets[0]
         self._nonce = random.bytes(NONCE_BYTES)
         self._peer_nonce: bytes | None = None
-        self._in = b""
-        self._out = _HELLO.pack(MAGIC, VERSION, self._nonce) if side is Side.DIALER else b""
+        self._input = b""
+        self._output = _HELLO.pack(MAGIC, VERSION, self._nonce) if side is Side.INITIATOR else b""
 
     @property
-    def is_greeted(self) -> bool:
+    def has_peer_hello(self) -> bool:
         """The peer has begun, with what a node would say."""
         return self._peer_nonce is not None
 
     def data_to_send(self) -> bytes:
-        out, self._out = self._out, b""
+        out, self._output = self._output, b""
         return out
 
     def receive(self, data: bytes) -> None:
         """Raises ProtocolError: the peer is a stranger, speaks another version, or has another secret."""
         assert not self.is_done
-        self._in += data
-        if self._peer_nonce is None and len(self._in) >= _HELLO.size:
-            self._hello()
-        if self._peer_nonce is not None and len(self._in) >= PROOF_BYTES:
-            self._proof()
-        elif self._in[: len(MAGIC)] != MAGIC[: len(self._in)] and self._peer_nonce is None:
-            raise self._stranger()
+        self._input += data
+        if self._peer_nonce is None and len(self._input) >= _HELLO.size:
+            self._read_hello()
+        if self._peer_nonce is not None and len(self._input) >= PROOF_BYTES:
+            self._verify_proof()
+        elif self._input[: len(MAGIC)] != MAGIC[: len(self._input)] and self._peer_nonce is None:
+            raise self._build_protocol_error()
 
     # ---- inside -----------------------------------------------------------------------------------
 
-    def _hello(self) -> None:
-        magic, version, nonce = _HELLO.unpack_from(self._in)
+    def _read_hello(self) -> None:
+        magic, version, nonce = _HELLO.unpack_from(self._input)
         if magic != MAGIC:
-            raise self._stranger()
+            raise self._build_protocol_error()
         if version != VERSION:
             raise ProtocolError(f"the peer uses handshake version {version}, but this node uses version {VERSION}")
         if nonce == self._nonce:
             raise ProtocolError("the peer echoed this node's handshake nonce")
-        self._in = self._in[_HELLO.size :]
+        self._input = self._input[_HELLO.size :]
         self._peer_nonce = nonce
         if self._side is Side.ACCEPTOR:
-            self._out = _HELLO.pack(MAGIC, VERSION, self._nonce) + self._prove(Side.ACCEPTOR, self._shown)
+            self._output = _HELLO.pack(MAGIC, VERSION, self._nonce) + self._compute_proof(
+                Side.ACCEPTOR, self._primary_secret
+            )
 
-    def _stranger(self) -> ProtocolError:
-        if self._in[:2] in TLS_RECORDS:
+    def _build_protocol_error(self) -> ProtocolError:
+        if self._input[:2] in TLS_PREFIXES:
             return ProtocolError("the peer uses TLS, but this node does not. Configure the [tls] section on both nodes")
         return ProtocolError(
             "the peer is not a tq node. This port accepts only connections between the nodes of a cluster"
         )
 
-    def _proof(self) -> None:
-        other = Side.ACCEPTOR if self._side is Side.DIALER else Side.DIALER
-        proof = self._in[:PROOF_BYTES]
-        known = [secret for secret in self._secrets if hmac.compare_digest(proof, self._prove(other, secret))]
+    def _verify_proof(self) -> None:
+        other = Side.ACCEPTOR if self._side is Side.INITIATOR else Side.INITIATOR
+        proof = self._input[:PROOF_BYTES]
+        known = [secret for secret in self._secrets if hmac.compare_digest(proof, self._compute_proof(other, secret))]
         if not known:
             raise ProtocolError(
                 "the peer has a different cluster secret. The contents of cluster.secret_file must be the same on "
                 "all nodes"
             )
-        self.rest = self._in[PROOF_BYTES:]
-        self._in = b""
+        self.trailing_data = self._input[PROOF_BYTES:]
+        self._input = b""
         self.is_done = True
-        if self._side is Side.DIALER:
-            self._out = self._prove(Side.DIALER, known[0])  # which the acceptor knows
+        if self._side is Side.INITIATOR:
+            self._output = self._compute_proof(Side.INITIATOR, known[0])  # which the acceptor knows
 
-    def _prove(self, side: Side, secret: bytes) -> bytes:
+    def _compute_proof(self, side: Side, secret: bytes) -> bytes:
         assert self._peer_nonce is not None
-        ours_first = self._side is Side.DIALER
+        ours_first = self._side is Side.INITIATOR
         dialer, acceptor = (self._nonce, self._peer_nonce) if ours_first else (self._peer_nonce, self._nonce)
         return hmac.digest(secret, _LABEL + side.value + dialer + acceptor, hashlib.sha256)

@@ -20,11 +20,11 @@ from tq import limits
 from tq.errors import ProtocolError
 from tq.model import cbor
 from tq.raft.transport import frames
-from tq.raft.transport.frames import Inbox
+from tq.raft.transport.frames import MessageReader
 from tq.raft.transport.handshake import Handshake, Side
-from tq.raft.transport.rollback_tokens import HEAD as MARKS_HEAD
-from tq.raft.transport.rollback_tokens import Marks
-from tq.raft.transport.send_queue import Outbox
+from tq.raft.transport.rollback_tokens import MESSAGE_PREFIX as MARKS_HEAD
+from tq.raft.transport.rollback_tokens import RollbackTokens
+from tq.raft.transport.send_queue import SendQueue
 from tq.system import Clock, Random
 
 ID_CHARS_MAX = limits.NAME_CHARS_MAX
@@ -44,7 +44,7 @@ class Ident:
     incarnation: bytes | None
     to_id: str
     admitted_index: int = 0
-    marks: Marks | None = attrs.field(default=None, eq=False)
+    rollback_tokens: RollbackTokens | None = attrs.field(default=None, eq=False)
 
     def encode(self) -> bytes:
         fields: list[object] = [self.cluster_id, self.node_id, self.incarnation, self.to_id]
@@ -96,11 +96,11 @@ class Rejection:
         return self.message
 
 
-Judge = Callable[[Ident], Rejection | None]
+PeerValidator = Callable[[Ident], Rejection | None]
 """Why a node that knows the secret is refused all the same, or None."""
 
 
-class Link:
+class PeerConnection:
     """
     Args:
         ident: this node; its ``to_id`` is the peer that was dialed, or "" for one that accepts.
@@ -110,75 +110,79 @@ class Link:
         farewell_code: what ``farewell_heard`` means for this node: REMOVED, OUTDATED, or nothing.
     """
 
-    def __init__(self, side: Side, ident: Ident, secret: bytes, judge: Judge, clock: Clock, random: Random) -> None:
+    def __init__(
+        self, side: Side, ident: Ident, secret: bytes, judge: PeerValidator, clock: Clock, random: Random
+    ) -> None:
         self.peer: Ident | None = None  # once it is known and judged
-        self.outbox = Outbox()
-        self.is_over = False
-        self.farewell_heard: str | None = None
-        self.farewell_code = b""
-        self._code = b""  # behind our own farewell
+        self.send_queue = SendQueue()
+        self.is_closed = False
+        self.bye_reason: str | None = None
+        self.bye_code = b""
+        self._rejection_code = b""  # behind our own farewell
         self._side = side
         self._ident = ident
-        self._judge = judge
+        self._validate_peer = judge
         self._clock = clock
         self._handshake: Handshake | None = Handshake(side, secret, random)
-        self._inbox = Inbox()
-        self._began_ms = self._heard_ms = clock.monotonic_ms()
-        self._pinged_ms: int | None = None
-        self._raw = b""  # of the handshake, to be sent
+        self._reader = MessageReader()
+        self._opened_ms = self._last_received_ms = clock.monotonic_ms()
+        self._ping_sent_ms: int | None = None
+        self._handshake_output = b""  # of the handshake, to be sent
 
     # ---- bytes ------------------------------------------------------------------------------------
 
     def receive(self, data: bytes) -> list[tuple[int, bytes]]:
         """``(channel, message)`` of what became whole. Raises ProtocolError; the connection is then
         over. One that is over gives nothing out."""
-        if self.is_over:
+        if self.is_closed:
             return []
-        self._heard_ms = self._clock.monotonic_ms()
-        self._pinged_ms = None
+        self._last_received_ms = self._clock.monotonic_ms()
+        self._ping_sent_ms = None
         try:
             if self._handshake is not None:
-                data = self._greet(self._handshake, data)
+                data = self._feed_handshake(self._handshake, data)
                 if self._handshake is not None:
                     return []
             return self._read(data)
         except ProtocolError:
-            self.is_over = True
+            self.is_closed = True
             raise
 
     def data_to_send(self) -> bytes:
         if self._handshake is not None:
             return self._handshake.data_to_send()
-        raw, self._raw = self._raw, b""
-        return raw + self.outbox.take()
+        raw, self._handshake_output = self._handshake_output, b""
+        return raw + self.send_queue.take()
 
     @property
-    def is_greeted(self) -> bool:
+    def has_peer_hello(self) -> bool:
         """The peer speaks our protocol; who it is may not be known yet."""
-        return self._handshake is None or self._handshake.is_greeted
+        return self._handshake is None or self._handshake.has_peer_hello
 
     @property
-    def heard_ms(self) -> int:
+    def last_received_ms(self) -> int:
         """The monotonic time at which data last arrived."""
-        return self._heard_ms
+        return self._last_received_ms
 
-    def tell_marks(self, marks: Marks) -> None:
+    def send_tokens(self, marks: RollbackTokens) -> None:
         """On a connection that was dialed from here."""
-        self.outbox.push_frame(frames.WHOLE, bytes((frames.CHANNEL_STATUS,)) + marks.encode())
+        self.send_queue.push_frame(frames.WHOLE, bytes((frames.CHANNEL_STATUS,)) + marks.encode())
 
     @property
     def has_output(self) -> bool:
         """Whether ``data_to_send`` may have something."""
-        return self._handshake is not None or bool(self._raw) or not self.outbox.is_empty
+        return self._handshake is not None or bool(self._handshake_output) or not self.send_queue.is_empty
 
-    def farewell(self, why: str) -> bytes:
+    def build_bye(self, why: str) -> bytes:
         """The last bytes to send. Nothing, to a peer that has not proved itself."""
-        self.is_over = True
+        self.is_closed = True
         if self._handshake is not None:
             return b""
-        self.outbox = Outbox()
-        self.outbox.push_frame(frames.BYE, why.encode()[: limits.KIB] + (b"\0" + self._code if self._code else b""))
-        return self._raw + self.outbox.take()
+        self.send_queue = SendQueue()
+        self.send_queue.push_frame(
+            frames.BYE, why.encode()[: limits.KIB] + (b"\0" + self._rejection_code if self._rejection_code else b"")
+        )
+        return self._handshake_output + self.send_queue.take()
 
     # ---- time -------------------------------------------------------------------------------------
 
@@ -186,78 +190,78 @@ class Link:
         """Ask a silent peer, give up one that does not answer. Sets ``is_over``."""
         now_ms = self._clock.monotonic_ms()
         if self.peer is None:
-            self.is_over = self.is_over or now_ms - self._began_ms >= limits.PEER_HANDSHAKE_MS
+            self.is_closed = self.is_closed or now_ms - self._opened_ms >= limits.PEER_HANDSHAKE_MS
             return
-        silent_ms = now_ms - self._heard_ms
+        silent_ms = now_ms - self._last_received_ms
         if silent_ms >= limits.PEER_SILENCE_MS:
-            self.is_over = True
-        elif silent_ms >= limits.PEER_PING_MS and self._pinged_ms is None:
-            self._pinged_ms = now_ms
-            self.outbox.push_frame(frames.PING, now_ms.to_bytes(frames.PING_BYTES))
+            self.is_closed = True
+        elif silent_ms >= limits.PEER_PING_MS and self._ping_sent_ms is None:
+            self._ping_sent_ms = now_ms
+            self.send_queue.push_frame(frames.PING, now_ms.to_bytes(frames.PING_BYTES))
 
     @property
-    def tick_at_ms(self) -> int:
+    def next_deadline_ms(self) -> int:
         if self.peer is None:
-            return self._began_ms + limits.PEER_HANDSHAKE_MS
-        wait_ms = limits.PEER_PING_MS if self._pinged_ms is None else limits.PEER_SILENCE_MS
-        return self._heard_ms + wait_ms
+            return self._opened_ms + limits.PEER_HANDSHAKE_MS
+        wait_ms = limits.PEER_PING_MS if self._ping_sent_ms is None else limits.PEER_SILENCE_MS
+        return self._last_received_ms + wait_ms
 
     # ---- inside -----------------------------------------------------------------------------------
 
-    def _greet(self, handshake: Handshake, data: bytes) -> bytes:
+    def _feed_handshake(self, handshake: Handshake, data: bytes) -> bytes:
         handshake.receive(data)
         if not handshake.is_done:
             return b""
-        self._raw = handshake.data_to_send()
+        self._handshake_output = handshake.data_to_send()
         self._handshake = None
-        if self._side is Side.DIALER:
-            self.outbox.push_frame(frames.IDENT, self._ident.encode())
-            if self._ident.marks is not None:
-                self.tell_marks(self._ident.marks)
-        return handshake.rest
+        if self._side is Side.INITIATOR:
+            self.send_queue.push_frame(frames.IDENT, self._ident.encode())
+            if self._ident.rollback_tokens is not None:
+                self.send_tokens(self._ident.rollback_tokens)
+        return handshake.trailing_data
 
     def _read(self, data: bytes) -> list[tuple[int, bytes]]:
         messages: list[tuple[int, bytes]] = []
-        self._inbox.receive(data)
-        while (frame := self._inbox.next()) is not None:
+        self._reader.receive(data)
+        while (frame := self._reader.next()) is not None:
             type_, channel, body = frame
             if type_ == frames.BYE:
-                self._heard_farewell(body)
+                self._handle_bye(body)
                 break
             if self.peer is None:
-                self._identify(type_, body)
+                self._handle_ident(type_, body)
             elif type_ == frames.WHOLE:
-                if self._side is Side.DIALER:
+                if self._side is Side.INITIATOR:
                     raise ProtocolError(
                         "a peer sent a message in the wrong direction: only the node that opened a connection may "
                         "send messages on it"
                     )
                 if channel == frames.CHANNEL_STATUS and body.startswith(MARKS_HEAD):
-                    self._heard_marks(self.peer, Marks.decode(body))
+                    self._handle_tokens(self.peer, RollbackTokens.decode(body))
                 else:
                     messages.append((channel, body))
             elif type_ == frames.PING:
-                self.outbox.push_frame(frames.PONG, body)
+                self.send_queue.push_frame(frames.PONG, body)
             elif type_ == frames.IDENT:
                 raise ProtocolError("a peer sent IDENT twice")
         return messages
 
-    def _heard_farewell(self, body: bytes) -> None:
-        text, _, self.farewell_code = body.partition(b"\0")
-        self.farewell_heard = text.decode(errors="replace")
-        self.is_over = True
+    def _handle_bye(self, body: bytes) -> None:
+        text, _, self.bye_code = body.partition(b"\0")
+        self.bye_reason = text.decode(errors="replace")
+        self.is_closed = True
 
-    def _heard_marks(self, peer: Ident, marks: Marks) -> None:
-        self._check(attrs.evolve(peer, marks=marks))
+    def _handle_tokens(self, peer: Ident, marks: RollbackTokens) -> None:
+        self._validate(attrs.evolve(peer, rollback_tokens=marks))
 
-    def _check(self, ident: Ident) -> None:
+    def _validate(self, ident: Ident) -> None:
         """Raises ProtocolError: it is refused."""
-        rejection = self._judge(ident)
+        rejection = self._validate_peer(ident)
         if rejection is not None:
-            self._code = rejection.code
+            self._rejection_code = rejection.code
             raise ProtocolError(rejection.message)
 
-    def _identify(self, type_: int, body: bytes) -> None:
+    def _handle_ident(self, type_: int, body: bytes) -> None:
         if type_ != frames.IDENT:
             raise ProtocolError("a peer did not start with an IDENT frame")
         ident = Ident.decode(body)
@@ -266,14 +270,14 @@ class Link:
                 f"{ident.node_id} tried to connect to {ident.to_id}, but reached {self._ident.node_id}. Check the "
                 "addresses in cluster.peers"
             )
-        if self._side is Side.DIALER and ident.node_id != self._ident.to_id:
+        if self._side is Side.INITIATOR and ident.node_id != self._ident.to_id:
             raise ProtocolError(
                 f"expected {self._ident.to_id} at this address, but reached {ident.node_id}. Check the addresses in "
                 "cluster.peers"
             )
-        self._check(ident)
+        self._validate(ident)
         self.peer = ident
-        self._inbox.identified()
+        self._reader.allow_large_frames()
         if self._side is Side.ACCEPTOR:
             answer = attrs.evolve(self._ident, to_id=ident.node_id)
-            self.outbox.push_frame(frames.IDENT, answer.encode())
+            self.send_queue.push_frame(frames.IDENT, answer.encode())

@@ -21,28 +21,28 @@ import attrs
 from tq import limits
 from tq.model.enums import NOT_TRIED
 from tq.raft.transport.handshake import Side
-from tq.raft.transport.peer_connection import Ident, Judge, Link, Rejection
-from tq.raft.transport.reconnect import Redial
-from tq.raft.transport.rejected_peers import Refusals
+from tq.raft.transport.peer_connection import Ident, PeerConnection, PeerValidator, Rejection
+from tq.raft.transport.reconnect import ReconnectBackoff
+from tq.raft.transport.rejected_peers import RejectedPeers
 from tq.system import Clock, Random
 
-GUESTS_MAX: Final = 32
+UNLISTED_PEERS_MAX: Final = 32
 """Nodes that have dialed this one, and that it has no reason to dial, such as new ones: the oldest has to go."""
 
 OnMessage = Callable[[Ident, int, bytes], None]
 """(who says it, channel, message). A ProtocolError of it ends the connection, anything else the node."""
 OnChange = Callable[[str, bool], None]
 """(peer, whether messages can be sent to it now)."""
-OnGone = Callable[[str], None]
+OnPeerExit = Callable[[str], None]
 """(peer): its process ended. Nobody listens at its address, and all that came from it has been given out."""
 
 
-def _nothing() -> None:
+def _do_nothing() -> None:
     """Until there is something to do."""
 
 
 @attrs.define(eq=False)
-class Connection:
+class ConnectionHandle:
     """
     Attributes:
         stop: makes whoever moves the bytes end it; may be called more than once, and from within ``PeerTable.receive``.
@@ -51,30 +51,30 @@ class Connection:
         known: called once, when the peer is.
     """
 
-    link: Link
+    protocol: PeerConnection
     stop: Callable[[], None]
-    to: str | None = None
-    flush: Callable[[], None] = _nothing
-    known: Callable[[], None] = _nothing
-    is_known: bool = False
+    target: str | None = None
+    flush: Callable[[], None] = _do_nothing
+    on_identified: Callable[[], None] = _do_nothing
+    is_identified: bool = False
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Nothing more is said or heard on it."""
-        self.link.is_over = True
+        self.protocol.is_closed = True
         self.stop()
 
 
 @attrs.define(eq=False)
-class Dialed:
+class OutboundPeer:
     """The way to one peer."""
 
-    redial: Redial
-    connection: Connection | None = None
+    backoff: ReconnectBackoff
+    connection: ConnectionHandle | None = None
     reason: str = NOT_TRIED  # why it cannot be reached
     is_refused: bool = False  # the last try found nobody who listens there
-    is_tried: bool = False  # a try or a connection is under way
+    is_active: bool = False  # a try or a connection is under way
     is_leaving: bool = False  # it is no peer any more when that has ended
-    farewell_code: bytes = b""  # of its last one; see ``Link``
+    bye_code: bytes = b""  # of its last one; see ``Link``
 
 
 class PeerTable:
@@ -93,38 +93,38 @@ class PeerTable:
     """
 
     def __init__(
-        self, *, me: Callable[[], Ident], peers: Iterable[str], secret: bytes, judge: Judge, on_message: OnMessage,
-        on_change: OnChange, on_gone: OnGone, stop: Callable[[str], None], clock: Clock, random: Random,
+        self, *, get_ident: Callable[[], Ident], peers: Iterable[str], secret: bytes, validate_peer: PeerValidator, on_message: OnMessage,
+        on_change: OnChange, on_peer_exit: OnPeerExit, stop: Callable[[str], None], clock: Clock, random: Random,
     ) -> None:  # fmt: skip
-        self.on_farewell: Callable[[bytes, str], None] = lambda _code, _words: None
+        self.on_bye: Callable[[bytes, str], None] = lambda _code, _words: None
         self.on_rejected: Callable[[str, str], None] = lambda _peer, _reason: None
-        self.refusals = Refusals(clock)
-        self._me = me
+        self.rejections = RejectedPeers(clock)
+        self._get_ident = get_ident
         self._secret = secret
-        self._judge = judge
+        self._validate_peer = validate_peer
         self._on_message = on_message
         self._on_change = on_change
-        self._on_gone = on_gone
+        self._on_peer_exit = on_peer_exit
         self._stop = stop
         self._clock = clock
         self._random = random
-        self._dialed = {peer: Dialed(Redial(clock, random)) for peer in peers}
-        self._heard: dict[str, Connection] = {}  # on which each peer talks to us
-        self._strangers: dict[Connection, None] = {}  # the oldest first
+        self._outbound = {peer: OutboundPeer(ReconnectBackoff(clock, random)) for peer in peers}
+        self._inbound: dict[str, ConnectionHandle] = {}  # on which each peer talks to us
+        self._unidentified: dict[ConnectionHandle, None] = {}  # the oldest first
 
     @property
     def peers(self) -> list[str]:
-        return [peer for peer, dialed in self._dialed.items() if not dialed.is_leaving]
+        return [peer for peer, dialed in self._outbound.items() if not dialed.is_leaving]
 
     def set_peers(self, peers: Iterable[str]) -> None:
         """The others are these now."""
         wanted = set(peers)
-        for peer in sorted(wanted - self._dialed.keys()):
-            self._dialed[peer] = Dialed(Redial(self._clock, self._random))
-        for peer, dialed in list(self._dialed.items()):
+        for peer in sorted(wanted - self._outbound.keys()):
+            self._outbound[peer] = OutboundPeer(ReconnectBackoff(self._clock, self._random))
+        for peer, dialed in list(self._outbound.items()):
             dialed.is_leaving = peer not in wanted
-            if dialed.is_leaving and not dialed.is_tried:
-                del self._dialed[peer]
+            if dialed.is_leaving and not dialed.is_active:
+                del self._outbound[peer]
             elif dialed.is_leaving:
                 self._stop(peer)
 
@@ -132,66 +132,66 @@ class PeerTable:
 
     def send(self, peer: str, channel: int, message: bytes, *, urgent: bool = False) -> bool:
         """Queue a message. False: the peer cannot be reached now or reads too slowly, and nothing was taken."""
-        connection = self._usable(peer)
+        connection = self._get_usable(peer)
         if connection is None:
             return False
-        taken = connection.link.outbox.push(channel, message, urgent=urgent)
+        taken = connection.protocol.send_queue.push(channel, message, urgent=urgent)
         connection.flush()
         return taken
 
-    def introduce_again(self) -> None:
+    def reconnect_outbound(self) -> None:
         """What this node says of itself has changed: every dialed connection begins anew with it."""
-        for dialed in self._dialed.values():
-            self._begin_anew(dialed)
+        for dialed in self._outbound.values():
+            self._reconnect(dialed)
 
-    def hear_again(self) -> None:
+    def close_inbound(self) -> None:
         """Whoever has dialed this node does so anew, and says who it is."""
-        for connection in list(self._heard.values()):
-            connection.end()
+        for connection in list(self._inbound.values()):
+            connection.close()
 
-    def tell_marks(self) -> None:
+    def broadcast_tokens(self) -> None:
         """This node has drawn another mark."""
-        marks = self._me().marks
-        for connection in map(self._usable, self._dialed):
+        marks = self._get_ident().rollback_tokens
+        for connection in map(self._get_usable, self._outbound):
             if connection is not None and marks is not None:
-                connection.link.tell_marks(marks)
+                connection.protocol.send_tokens(marks)
                 connection.flush()
 
-    def drop(self, is_refused: Callable[[Ident], bool]) -> None:
+    def disconnect_rejected(self, is_refused: Callable[[Ident], bool]) -> None:
         """End connections with who is refused now; nothing that they sent is given out any more."""
-        for connection in list(self._heard.values()):
-            if connection.link.peer is not None and is_refused(connection.link.peer):
-                connection.end()
-        for dialed in self._dialed.values():
-            peer = None if dialed.connection is None else dialed.connection.link.peer
+        for connection in list(self._inbound.values()):
+            if connection.protocol.peer is not None and is_refused(connection.protocol.peer):
+                connection.close()
+        for dialed in self._outbound.values():
+            peer = None if dialed.connection is None else dialed.connection.protocol.peer
             if peer is not None and is_refused(peer):
-                self._begin_anew(dialed)
+                self._reconnect(dialed)
 
     @property
     def reachable(self) -> list[str]:
-        return [peer for peer in self._dialed if self._usable(peer) is not None]
+        return [peer for peer in self._outbound if self._get_usable(peer) is not None]
 
-    def farewells(self, code: bytes) -> list[str]:
+    def get_bye_reasons(self, code: bytes) -> list[str]:
         """Of those who last said that this node is REMOVED, or OUTDATED: in words."""
-        return [dialed.reason for dialed in self._dialed.values() if dialed.farewell_code == code]
+        return [dialed.reason for dialed in self._outbound.values() if dialed.bye_code == code]
 
     def statistics(self) -> dict[str, dict[str, object]]:
         """By peer: whether it can be reached, why not, bytes that wait, messages dropped for want of room."""
         found: dict[str, dict[str, object]] = {}
-        for peer, dialed in self._dialed.items():
-            connection = self._usable(peer)
+        for peer, dialed in self._outbound.items():
+            connection = self._get_usable(peer)
             found[peer] = {
                 "reachable": connection is not None,
                 "reason": None if connection is not None else dialed.reason,
-                "waiting_bytes": 0 if connection is None else connection.link.outbox.waiting_bytes,
-                "dropped": 0 if connection is None else connection.link.outbox.dropped,
+                "waiting_bytes": 0 if connection is None else connection.protocol.send_queue.queued_bytes,
+                "dropped": 0 if connection is None else connection.protocol.send_queue.dropped,
             }
         return found
 
     def report(self) -> dict[str, dict[str, Any]]:
         """Return ``statistics`` together with the current rejections, including those of nodes that are not peers."""
         found = {peer: {**way, "refused": None, "refused_kind": None} for peer, way in self.statistics().items()}
-        for peer, refusal in self.refusals.current().items():
+        for peer, refusal in self.rejections.current().items():
             found.setdefault(peer, {}).update(refused=refusal.text, refused_kind=refusal.kind.value)
         return found
 
@@ -199,131 +199,131 @@ class PeerTable:
 
     def due_ms(self, peer: str) -> int:
         """When to dial it, by the monotonic clock, while it is not dialed."""
-        return self._dialed[peer].redial.due_ms
+        return self._outbound[peer].backoff.due_ms
 
-    def dials(self, peer: str) -> None:
+    def on_connecting(self, peer: str) -> None:
         """A try begins: ``connected`` or ``ended`` follows."""
-        dialed = self._dialed[peer]
-        dialed.is_refused, dialed.is_tried = False, True
-        dialed.redial.begins()
+        dialed = self._outbound[peer]
+        dialed.is_refused, dialed.is_active = False, True
+        dialed.backoff.on_attempt()
 
-    def connected(self, peer: str) -> Connection:
+    def on_connected(self, peer: str) -> ConnectionHandle:
         """Bytes can be moved; ``ended`` follows."""
-        ident = attrs.evolve(self._me(), to_id=peer)
-        connection = Connection(self._new_link(Side.DIALER, ident), lambda: self._stop(peer), peer)
-        self._dialed[peer].connection = connection
+        ident = attrs.evolve(self._get_ident(), to_id=peer)
+        connection = ConnectionHandle(self._new_protocol(Side.INITIATOR, ident), lambda: self._stop(peer), peer)
+        self._outbound[peer].connection = connection
         return connection
 
-    def ended(self, peer: str, reason: str | None, *, is_refused: bool = False) -> bool:
+    def on_outbound_closed(self, peer: str, reason: str | None, *, is_refused: bool = False) -> bool:
         """The try, or the connection that was dialed, is over. Returns whether that is worth a word.
 
         Args:
             reason: None if it ends from here.
             is_refused: nobody listens there.
         """
-        dialed = self._dialed[peer]
-        code = b"" if dialed.connection is None else dialed.connection.link.farewell_code
+        dialed = self._outbound[peer]
+        code = b"" if dialed.connection is None else dialed.connection.protocol.bye_code
         if dialed.connection is not None:
-            dialed.farewell_code = code
-            if (farewell := dialed.connection.link.farewell_heard) is not None:
+            dialed.bye_code = code
+            if (farewell := dialed.connection.protocol.bye_reason) is not None:
                 self.on_rejected(peer, farewell)
-        was_usable, dialed.connection = self._usable(peer) is not None, None
-        dialed.redial.ended()
-        dialed.is_refused, dialed.is_tried = is_refused, False
+        was_usable, dialed.connection = self._get_usable(peer) is not None, None
+        dialed.backoff.on_closed()
+        dialed.is_refused, dialed.is_active = is_refused, False
         is_news = reason is not None and (was_usable or reason != dialed.reason)
         dialed.reason = reason or dialed.reason
         if was_usable:
             self._on_change(peer, False)
-        self._tell_gone(peer)
+        self._notify_if_exited(peer)
         if dialed.is_leaving:
-            del self._dialed[peer]
+            del self._outbound[peer]
         if code:
-            self.on_farewell(code, dialed.reason)
+            self.on_bye(code, dialed.reason)
         return is_news
 
-    def accepted(self, stop: Callable[[], None]) -> Connection:
+    def on_accepted(self, stop: Callable[[], None]) -> ConnectionHandle:
         """Somebody has dialed us; ``left`` follows."""
-        if len(self._strangers) >= limits.PEER_STRANGERS_MAX:
-            silent = (stranger for stranger in self._strangers if not stranger.link.is_greeted)
-            oldest = next(silent, None) or next(iter(self._strangers))
-            del self._strangers[oldest]
-            oldest.end()
-        connection = Connection(self._new_link(Side.ACCEPTOR, self._me()), stop)
-        self._strangers[connection] = None
+        if len(self._unidentified) >= limits.PEER_UNAUTHENTICATED_MAX:
+            silent = (stranger for stranger in self._unidentified if not stranger.protocol.has_peer_hello)
+            oldest = next(silent, None) or next(iter(self._unidentified))
+            del self._unidentified[oldest]
+            oldest.close()
+        connection = ConnectionHandle(self._new_protocol(Side.ACCEPTOR, self._get_ident()), stop)
+        self._unidentified[connection] = None
         return connection
 
-    def left(self, connection: Connection) -> None:
+    def on_inbound_closed(self, connection: ConnectionHandle) -> None:
         """One that was accepted is over."""
-        self._strangers.pop(connection, None)
-        peer = connection.link.peer
-        if peer is not None and self._heard.get(peer.node_id) is connection:
-            del self._heard[peer.node_id]
-            self._tell_gone(peer.node_id)
+        self._unidentified.pop(connection, None)
+        peer = connection.protocol.peer
+        if peer is not None and self._inbound.get(peer.node_id) is connection:
+            del self._inbound[peer.node_id]
+            self._notify_if_exited(peer.node_id)
 
-    def receive(self, connection: Connection, data: bytes) -> None:
+    def receive(self, connection: ConnectionHandle, data: bytes) -> None:
         """What came on it. Raises what ``on_message`` does, and ProtocolError: it is
         over, and the last word is ``farewell``."""
-        link = connection.link
+        link = connection.protocol
         for channel, message in link.receive(data):
             assert link.peer is not None
-            if not link.is_over:  # by what the message before it brought
+            if not link.is_closed:  # by what the message before it brought
                 self._on_message(link.peer, channel, message)
-        if link.peer is not None and not link.is_over and not connection.is_known:
-            connection.is_known = True
-            if connection.to is None:
-                self._hear(link.peer.node_id, connection)
+        if link.peer is not None and not link.is_closed and not connection.is_identified:
+            connection.is_identified = True
+            if connection.target is None:
+                self._register_inbound(link.peer.node_id, connection)
             else:
-                self._dialed[connection.to].redial.is_usable()
-                self._on_change(connection.to, True)
-            connection.known()
+                self._outbound[connection.target].backoff.on_established()
+                self._on_change(connection.target, True)
+            connection.on_identified()
 
     # ---- inside -----------------------------------------------------------------------------------
 
-    def _new_link(self, side: Side, ident: Ident) -> Link:
-        return Link(side, ident, self._secret, self._check, self._clock, self._random)
+    def _new_protocol(self, side: Side, ident: Ident) -> PeerConnection:
+        return PeerConnection(side, ident, self._secret, self._validate_and_record, self._clock, self._random)
 
-    def _check(self, ident: Ident) -> Rejection | None:
+    def _validate_and_record(self, ident: Ident) -> Rejection | None:
         """Return the verdict of ``judge``, and record it."""
-        rejection = self._judge(ident)
+        rejection = self._validate_peer(ident)
         if rejection is None:
-            self.refusals.accepted(ident)
+            self.rejections.on_accepted(ident)
         else:
-            self.refusals.rejected(ident, rejection.message, self._rival_heard_ms(ident))
+            self.rejections.on_rejected(ident, rejection.message, self._get_duplicate_activity_ms(ident))
         return rejection
 
-    def _rival_heard_ms(self, ident: Ident) -> int | None:
+    def _get_duplicate_activity_ms(self, ident: Ident) -> int | None:
         """Return when data last arrived from another data directory that is connected under the same name."""
-        rival = self._heard.get(ident.node_id)
-        if rival is None or rival.link.peer is None or rival.link.peer.incarnation == ident.incarnation:
+        rival = self._inbound.get(ident.node_id)
+        if rival is None or rival.protocol.peer is None or rival.protocol.peer.incarnation == ident.incarnation:
             return None
-        return rival.link.heard_ms
+        return rival.protocol.last_received_ms
 
-    def _usable(self, peer: str) -> Connection | None:
-        dialed = self._dialed.get(peer)
-        if dialed is None or dialed.connection is None or not dialed.connection.is_known:
+    def _get_usable(self, peer: str) -> ConnectionHandle | None:
+        dialed = self._outbound.get(peer)
+        if dialed is None or dialed.connection is None or not dialed.connection.is_identified:
             return None
         return dialed.connection
 
-    def _hear(self, peer: str, connection: Connection) -> None:
+    def _register_inbound(self, peer: str, connection: ConnectionHandle) -> None:
         """``peer`` has dialed us: it is there."""
-        self._strangers.pop(connection, None)
-        older = self._heard.get(peer)
-        self._heard[peer] = connection
+        self._unidentified.pop(connection, None)
+        older = self._inbound.get(peer)
+        self._inbound[peer] = connection
         if older is not None:
-            older.end()
-        guests = [name for name in self._heard if name not in self._dialed]
-        if len(guests) > GUESTS_MAX:
-            self._heard[guests[0]].end()
-        dialed = self._dialed.get(peer)
-        if dialed is not None and dialed.redial.peer_is_there():
+            older.close()
+        guests = [name for name in self._inbound if name not in self._outbound]
+        if len(guests) > UNLISTED_PEERS_MAX:
+            self._inbound[guests[0]].close()
+        dialed = self._outbound.get(peer)
+        if dialed is not None and dialed.backoff.on_inbound_connection():
             self._stop(peer)
 
-    def _begin_anew(self, dialed: Dialed) -> None:
+    def _reconnect(self, dialed: OutboundPeer) -> None:
         if dialed.connection is not None:
-            dialed.redial.begin_anew()
-            dialed.connection.end()
+            dialed.backoff.reset()
+            dialed.connection.close()
 
-    def _tell_gone(self, peer: str) -> None:
-        dialed = self._dialed.get(peer)
-        if dialed is not None and dialed.is_refused and peer not in self._heard:
-            self._on_gone(peer)
+    def _notify_if_exited(self, peer: str) -> None:
+        dialed = self._outbound.get(peer)
+        if dialed is not None and dialed.is_refused and peer not in self._inbound:
+            self._on_peer_exit(peer)

@@ -17,13 +17,13 @@ from __future__ import annotations
 from tq import limits
 from tq.system import Clock, Random
 
-SERVED_MS = limits.PEER_DIAL_MS_MAX
+STABLE_CONNECTION_MS = limits.PEER_RECONNECT_MS_MAX
 """So long a connection must have been of use to be made anew at once."""
-STUCK_MS = 250
+STALLED_ATTEMPT_MS = 250
 """A try that takes longer is slow, or lost."""
 
 
-class Redial:
+class ReconnectBackoff:
     """
     Attributes:
         due_ms: when to dial, by the monotonic clock, while there is no connection.
@@ -33,39 +33,41 @@ class Redial:
         self.due_ms = clock.monotonic_ms()
         self._clock = clock
         self._random = random
-        self._pause_ms = limits.PEER_DIAL_MS_MIN
-        self._began_ms: int | None = None  # of what is under way
-        self._usable_ms: int | None = None
+        self._backoff_ms = limits.PEER_RECONNECT_MS_MIN
+        self._attempt_started_ms: int | None = None  # of what is under way
+        self._established_ms: int | None = None
 
-    def begins(self) -> None:
+    def on_attempt(self) -> None:
         """The peer is dialed now."""
-        self._began_ms = self._clock.monotonic_ms()
+        self._attempt_started_ms = self._clock.monotonic_ms()
 
-    def is_usable(self) -> None:
+    def on_established(self) -> None:
         """The peer is known: the connection can be used from now on."""
-        self._usable_ms = self._clock.monotonic_ms()
+        self._established_ms = self._clock.monotonic_ms()
 
-    def ended(self) -> None:
+    def on_closed(self) -> None:
         """The connection is over, or there was none to be had."""
         now_ms = self._clock.monotonic_ms()
-        self._began_ms = None
-        served_ms = 0 if self._usable_ms is None else now_ms - self._usable_ms
-        self._usable_ms = None
-        if served_ms >= SERVED_MS:
-            self._pause_ms = limits.PEER_DIAL_MS_MIN
+        self._attempt_started_ms = None
+        served_ms = 0 if self._established_ms is None else now_ms - self._established_ms
+        self._established_ms = None
+        if served_ms >= STABLE_CONNECTION_MS:
+            self._backoff_ms = limits.PEER_RECONNECT_MS_MIN
             self.due_ms = now_ms
             return
-        self.due_ms = now_ms + self._pause_ms // 2 + self._random.below(self._pause_ms)
-        self._pause_ms = min(self._pause_ms * 2, limits.PEER_DIAL_MS_MAX)
+        self.due_ms = now_ms + self._backoff_ms // 2 + self._random.below(self._backoff_ms)
+        self._backoff_ms = min(self._backoff_ms * 2, limits.PEER_RECONNECT_MS_MAX)
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         """It is this node that ends the connection or the try, to make it anew: no pause has grown."""
-        self._pause_ms = limits.PEER_DIAL_MS_MIN
+        self._backoff_ms = limits.PEER_RECONNECT_MS_MIN
 
-    def peer_is_there(self) -> bool:
+    def on_inbound_connection(self) -> bool:
         """It has dialed us, and said who it is. Returns whether the pause is over, or the
         try that is under way to be given up."""
         now_ms = self._clock.monotonic_ms()
-        self._pause_ms = limits.PEER_DIAL_MS_MIN
+        self._backoff_ms = limits.PEER_RECONNECT_MS_MIN
         self.due_ms = min(self.due_ms, now_ms)
-        return self._began_ms is None or (self._usable_ms is None and now_ms - self._began_ms >= STUCK_MS)
+        return self._attempt_started_ms is None or (
+            self._established_ms is None and now_ms - self._attempt_started_ms >= STALLED_ATTEMPT_MS
+        )

@@ -12,18 +12,18 @@ from typing import Final
 import attrs
 
 from tq import limits
-from tq.model.enums import RefusalKind
+from tq.model.enums import RejectionKind
 from tq.raft.transport.peer_connection import Ident
 from tq.system import Clock
 
-EXPIRY_MS: Final = 4 * limits.PEER_DIAL_MS_MAX
+EXPIRY_MS: Final = 4 * limits.PEER_RECONNECT_MS_MAX
 """Longer than two pauses between connection attempts, including jitter."""
 NODES_MAX: Final = 32
 """A broker that has the cluster secret can connect under any name."""
 
 
 @attrs.define
-class Refusal:
+class RejectedPeer:
     """Consecutive rejections of one data directory. The times are monotonic.
 
     Attributes:
@@ -42,15 +42,15 @@ class Refusal:
         return self.ident.cluster_id is None and not self.ident.admitted_index
 
     @property
-    def kind(self) -> RefusalKind:
+    def kind(self) -> RejectionKind:
         if not self.is_empty:
-            return RefusalKind.OTHER
-        return RefusalKind.DUPLICATE if self.is_duplicate else RefusalKind.EMPTY
+            return RejectionKind.OTHER
+        return RejectionKind.DUPLICATE if self.is_duplicate else RejectionKind.EMPTY
 
     @property
     def text(self) -> str:
         """The reason to show. For a duplicate it omits the usual advice to give up the member's directory."""
-        if self.kind is not RefusalKind.DUPLICATE:
+        if self.kind is not RejectionKind.DUPLICATE:
             return self.reason
         name = self.ident.node_id
         return (
@@ -59,19 +59,19 @@ class Refusal:
         )
 
 
-class Refusals:
+class RejectedPeers:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._by_node: dict[str, Refusal] = {}
+        self._by_node: dict[str, RejectedPeer] = {}
         self._last_reasons: dict[str, str] = {}
 
-    def current(self) -> dict[str, Refusal]:
+    def current(self) -> dict[str, RejectedPeer]:
         """Return the rejections that have not expired, by node id."""
         oldest_ms = self._clock.monotonic_ms() - EXPIRY_MS
         self._by_node = {name: found for name, found in self._by_node.items() if found.last_ms > oldest_ms}
         return self._by_node
 
-    def last_reason(self, name: str) -> str | None:
+    def get_last_reason(self, name: str) -> str | None:
         """Return why the node's latest connection was rejected, however long ago. Never base a change on this."""
         return self._last_reasons.get(name)
 
@@ -80,7 +80,7 @@ class Refusals:
         found = self.current().get(name)
         return found is None or found.reason != reason
 
-    def rejected(self, ident: Ident, reason: str, rival_heard_ms: int | None) -> None:
+    def on_rejected(self, ident: Ident, reason: str, rival_heard_ms: int | None) -> None:
         """Record a rejection.
 
         Args:
@@ -94,15 +94,15 @@ class Refusals:
         if found is None and len(refusals) >= NODES_MAX:
             return
         if found is None or found.ident.incarnation != ident.incarnation:
-            found = refusals[ident.node_id] = Refusal(ident, reason, now_ms, now_ms)
+            found = refusals[ident.node_id] = RejectedPeer(ident, reason, now_ms, now_ms)
         found.ident, found.reason, found.last_ms = ident, reason, now_ms
         # An open connection alone proves nothing: it outlives a machine that lost power by several seconds.
         found.is_duplicate |= rival_heard_ms is not None and rival_heard_ms > found.first_ms
 
-    def accepted(self, ident: Ident) -> None:
+    def on_accepted(self, ident: Ident) -> None:
         """Forget the rejection of a node that has been accepted."""
         self._last_reasons.pop(ident.node_id, None)
         found = self._by_node.get(ident.node_id)
         # An older copy of a directory passes the first check, and is rejected again when its marks arrive.
-        if found is not None and (ident.marks is not None or ident.incarnation != found.ident.incarnation):
+        if found is not None and (ident.rollback_tokens is not None or ident.incarnation != found.ident.incarnation):
             del self._by_node[ident.node_id]

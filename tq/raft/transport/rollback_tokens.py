@@ -13,28 +13,28 @@ import attrs
 from tq.errors import ProtocolError
 from tq.model import cbor
 
-MARK_BYTES: Final = 8
-MARKS_MAX: Final = 128
-HEAD: Final = cbor.dumps([1, 0, None])[:3]
+TOKEN_BYTES: Final = 8
+TOKENS_MAX: Final = 128
+MESSAGE_PREFIX: Final = cbor.dumps([1, 0, None])[:3]
 
 
 @attrs.frozen
-class Marks:
+class RollbackTokens:
     """``drawn``: the newest first; ``number`` is that of the first one, counted from 1."""
 
     number: int
-    drawn: tuple[bytes, ...]
+    recent: tuple[bytes, ...]
 
     def at(self, number: int) -> bytes | None:
         """None: it is not known any more, or not drawn yet."""
         place = self.number - number
-        return self.drawn[place] if 0 <= place < len(self.drawn) else None
+        return self.recent[place] if 0 <= place < len(self.recent) else None
 
     def encode(self) -> bytes:
-        return cbor.dumps([1, 0, {"number": self.number, "marks": list(self.drawn)}])
+        return cbor.dumps([1, 0, {"number": self.number, "marks": list(self.recent)}])
 
     @staticmethod
-    def decode(message: bytes) -> Marks:
+    def decode(message: bytes) -> RollbackTokens:
         """What else later versions say there is left out. Raises ProtocolError."""
         try:
             fields: Any = cbor.loads(message)
@@ -42,11 +42,11 @@ class Marks:
             raise ProtocolError(f"a peer sent data directory marks that are not valid CBOR: {error}") from error
         match fields:
             case [1, 0, {"number": int(number), "marks": [_, *_] as drawn}] if (
-                len(drawn) <= MARKS_MAX
+                len(drawn) <= TOKENS_MAX
                 and len(drawn) <= number < 1 << 63
-                and all(isinstance(mark, bytes) and len(mark) == MARK_BYTES for mark in drawn)
+                and all(isinstance(mark, bytes) and len(mark) == TOKEN_BYTES for mark in drawn)
             ):
-                return Marks(number, tuple(drawn))
+                return RollbackTokens(number, tuple(drawn))
         raise ProtocolError(
             "a peer sent malformed data directory marks: expected a sequence number and a list of recent marks"
         )

@@ -22,13 +22,13 @@ TAKE_BYTES: Final = 512 * limits.KIB
 URGENT_FRAMES_MAX: Final = 10_000
 
 
-class Outbox:
+class SendQueue:
     def __init__(self, bytes_max: int = limits.PEER_OUT_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._urgent: deque[tuple[int, bytes]] = deque()  # bytes of the message, frame
         self._bulk: deque[tuple[int, bytes]] = deque()  # channel, message
-        self._at = 0  # of the first in bulk: what is sent already
-        self._waiting_bytes = 0
+        self._bulk_offset = 0  # of the first in bulk: what is sent already
+        self._queued_bytes = 0
         self.dropped = 0
 
     def push(self, channel: int, message: bytes, *, urgent: bool = False) -> bool:
@@ -36,10 +36,10 @@ class Outbox:
         size = len(message)
         # Room for signs of life is kept when the bulk lane is full.
         bytes_max = self._bytes_max if urgent else self._bytes_max - limits.PEER_URGENT_BYTES_MAX
-        if self._waiting_bytes + size > bytes_max or (urgent and len(self._urgent) >= URGENT_FRAMES_MAX):
+        if self._queued_bytes + size > bytes_max or (urgent and len(self._urgent) >= URGENT_FRAMES_MAX):
             self.dropped += 1
             return False
-        self._waiting_bytes += size
+        self._queued_bytes += size
         if urgent:
             assert size <= limits.PEER_CHUNK_BYTES, "an urgent message must fit in one frame"
             self._urgent.append((size, encode_frame(WHOLE, bytes((channel,)) + message)))
@@ -53,9 +53,9 @@ class Outbox:
             self._urgent.append((0, encode_frame(type_, body)))
 
     @property
-    def waiting_bytes(self) -> int:
+    def queued_bytes(self) -> int:
         """Of messages not yet taken."""
-        return self._waiting_bytes
+        return self._queued_bytes
 
     @property
     def is_empty(self) -> bool:
@@ -68,30 +68,30 @@ class Outbox:
         parts: list[bytes] = []
         size = 0
         while size < TAKE_BYTES:
-            frame = self._next()
+            frame = self._next_frame()
             if frame is None:
                 break
             parts.append(frame)
             size += len(frame)
         return b"".join(parts)
 
-    def _next(self) -> bytes | None:
+    def _next_frame(self) -> bytes | None:
         if self._urgent:
             size, frame = self._urgent.popleft()
-            self._waiting_bytes -= size
+            self._queued_bytes -= size
             return frame
         if not self._bulk:
             return None
         channel, message = self._bulk[0]
         if len(message) <= limits.PEER_CHUNK_BYTES:
             self._bulk.popleft()
-            self._waiting_bytes -= len(message)
+            self._queued_bytes -= len(message)
             return encode_frame(WHOLE, bytes((channel,)) + message)
-        piece = message[self._at : self._at + limits.PEER_CHUNK_BYTES]
-        self._at += len(piece)
-        is_last = self._at == len(message)
+        piece = message[self._bulk_offset : self._bulk_offset + limits.PEER_CHUNK_BYTES]
+        self._bulk_offset += len(piece)
+        is_last = self._bulk_offset == len(message)
         if is_last:
             self._bulk.popleft()
-            self._waiting_bytes -= len(message)
-            self._at = 0
+            self._queued_bytes -= len(message)
+            self._bulk_offset = 0
         return encode_frame(CHUNK, bytes((channel, LAST if is_last else MORE)) + piece)

@@ -15,7 +15,7 @@ from typing import Protocol
 import trio
 
 from tq import limits
-from tq.model.enums import without_number
+from tq.model.enums import strip_errno
 from tq.raft.transport.tls_socket import TlsSocket
 
 Address = tuple[str, int]
@@ -54,13 +54,13 @@ class SocketStream:
 
     def __init__(self, sock: socket.socket, tls: TlsSocket | None = None, early: bytes = b"") -> None:
         self._socket = sock
-        self._bytes = tls or sock
-        self._early = early
+        self._channel = tls or sock
+        self._early_data = early
         self._is_sending = False
 
     def send_now(self, data: bytes) -> int:
         try:
-            return self._bytes.send(data)
+            return self._channel.send(data)
         except (BlockingIOError, InterruptedError):
             return 0
 
@@ -77,13 +77,13 @@ class SocketStream:
             self._is_sending = False
 
     async def receive_some(self) -> bytes:
-        if self._early:
-            early, self._early = self._early, b""
+        if self._early_data:
+            early, self._early_data = self._early_data, b""
             return early
         while True:
             await trio.lowlevel.wait_readable(self._socket)
             try:
-                return self._bytes.recv(limits.SOCKET_READ_BYTES)
+                return self._channel.recv(limits.SOCKET_READ_BYTES)
             except (BlockingIOError, InterruptedError):
                 continue
 
@@ -110,10 +110,10 @@ async def connect(address: Address, tls: SSLContext | None) -> PeerStream:
         raise (
             next((one for one in causes if not isinstance(one, ConnectionRefusedError)), causes[0]) or error
         ) from error
-    return await accepted(socket.socket(fileno=stream.socket.detach()), tls, host)
+    return await open_stream(socket.socket(fileno=stream.socket.detach()), tls, host)
 
 
-async def accepted(
+async def open_stream(
     sock: socket.socket,
     tls: SSLContext | None,
     host: str | None = None,
@@ -134,20 +134,22 @@ async def accepted(
             return SocketStream(sock)
         secure = TlsSocket(sock, tls, host)
         try:
-            return SocketStream(sock, secure, await secure.shake_hands(spend))
+            return SocketStream(sock, secure, await secure.handshake(spend))
         except (SSLEOFError, SSLZeroReturnError) as error:  # which of them depends on the version of Python
             # Who speaks no TLS closes at the first words. Anybody else has answered
             # them, unless the link was cut just then.
-            is_plain = host is not None and not secure.has_heard
-            raise ConnectionResetError(f"{CUT}{f'; perhaps {NOT_BOTH}' if is_plain else ''}") from error
+            is_plain = host is not None and not secure.has_received
+            raise ConnectionResetError(
+                f"{HANDSHAKE_CLOSED}{f'; perhaps {TLS_MISMATCH}' if is_plain else ''}"
+            ) from error
     except BaseException:
         sock.close()
         raise
 
 
-CUT = "the connection closed during the TLS handshake"
-NOT_BOTH = "only one of the two nodes uses TLS. Configure the [tls] section on both"
-WHY = {
+HANDSHAKE_CLOSED = "the connection closed during the TLS handshake"
+TLS_MISMATCH = "only one of the two nodes uses TLS. Configure the [tls] section on both"
+TLS_ERROR_MESSAGES = {
     "certificate has expired": "the peer's certificate has expired. Issue a new one",
     "certificate is not yet valid": "the peer's certificate is not valid yet. Check the clocks of both machines",
     "unsuitable certificate purpose": "the peer's certificate does not allow both server and client authentication",
@@ -156,14 +158,14 @@ WHY = {
     "ALERT_CERTIFICATE_EXPIRED": "the peer reports that this node's certificate has expired. Issue a new one",
     "ALERT_UNSUPPORTED_CERTIFICATE": "the peer reports that this node's certificate does not allow both server and client authentication",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the peer presented no certificate",
-    "WRONG_VERSION_NUMBER": NOT_BOTH,
+    "WRONG_VERSION_NUMBER": TLS_MISMATCH,
 }
 """What OpenSSL says, and what that means between nodes."""
 
 
-def told(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Why a connection ended, or never began, for people."""
     text = str(error)
     if isinstance(error, SSLError):
-        return next((why for sign, why in WHY.items() if sign in text), text)
-    return without_number(text) or type(error).__name__
+        return next((why for sign, why in TLS_ERROR_MESSAGES.items() if sign in text), text)
+    return strip_errno(text) or type(error).__name__

@@ -13,15 +13,15 @@ import trio
 from tq import limits
 from tq.errors import Backpressure, ProtocolError
 from tq.raft.transport.accept_loop import accept
-from tq.raft.transport.peer_connection import Ident, Judge, Link
-from tq.raft.transport.peer_table import Connection, OnChange, OnGone, OnMessage, PeerTable
-from tq.raft.transport.preauth_throttle import AWAY_PAUSE_S, Measured, Patience, Strangers, Visit
-from tq.raft.transport.stream import Address, PeerStream, accepted, connect, told
+from tq.raft.transport.peer_connection import Ident, PeerConnection, PeerValidator
+from tq.raft.transport.peer_table import ConnectionHandle, OnChange, OnMessage, OnPeerExit, PeerTable
+from tq.raft.transport.preauth_throttle import REJECT_PAUSE_S, AcceptLimiter, Metered, PreauthBudget, PreauthTicket
+from tq.raft.transport.stream import Address, PeerStream, connect, describe_error, open_stream
 from tq.system import Clock, Random
 
 ACCEPTS_MAX = 16  # before the loop goes on
-FAREWELL_S = 0.5
-TELL_MS = 1_000
+BYE_TIMEOUT_S = 0.5
+LOG_INTERVAL_MS = 1_000
 
 OnRead = Callable[[], None]
 """Called after the messages of one read."""
@@ -31,38 +31,38 @@ class Writer:
     """Sends what a link has to say where that arises, as far as the kernel takes it. Once it does not, ``run`` sends,
     alone and in order, until nothing is left."""
 
-    def __init__(self, link: Link, stream: PeerStream) -> None:
-        self._link = link
+    def __init__(self, link: PeerConnection, stream: PeerStream) -> None:
+        self._protocol = link
         self._stream = stream
         self._unsent = b""
-        self._is_stuck = trio.Event()
-        self._sending = trio.Lock()
+        self._blocked = trio.Event()
+        self._send_lock = trio.Lock()
 
     def flush(self) -> None:
         """Never blocks. A broken connection is for ``run`` to find."""
-        while not self._unsent and not self._link.is_over and (data := self._link.data_to_send()):
+        while not self._unsent and not self._protocol.is_closed and (data := self._protocol.data_to_send()):
             try:
                 sent = self._stream.send_now(data)
             except OSError:
                 sent = 0
             self._unsent = data[sent:]
         if self._unsent:
-            self._is_stuck.set()
+            self._blocked.set()
 
     async def run(self) -> None:
         while True:
-            await self._is_stuck.wait()
-            self._is_stuck = trio.Event()
-            async with self._sending:
+            await self._blocked.wait()
+            self._blocked = trio.Event()
+            async with self._send_lock:
                 while self._unsent:
                     await self._stream.send_all(self._unsent)
-                    self._unsent = b"" if self._link.is_over else self._link.data_to_send()
+                    self._unsent = b"" if self._protocol.is_closed else self._protocol.data_to_send()
 
-    async def farewell(self, why: str) -> None:
-        last = self._link.farewell(why)
+    async def send_bye(self, why: str) -> None:
+        last = self._protocol.build_bye(why)
         if last:
-            with trio.move_on_after(FAREWELL_S):
-                async with self._sending:
+            with trio.move_on_after(BYE_TIMEOUT_S):
+                async with self._send_lock:
                     unsent, self._unsent = self._unsent, b""
                     await self._stream.send_all(unsent + last)
 
@@ -80,27 +80,29 @@ class PeerTransport:
     """
 
     def __init__(
-        self, *, me: Callable[[], Ident], peers: Mapping[str, Address], secret: bytes, judge: Judge, on_message: OnMessage,
-        on_change: OnChange, on_gone: OnGone, on_read: OnRead = lambda: None, clock: Clock, random: Random,
+        self, *, get_ident: Callable[[], Ident], peers: Mapping[str, Address], secret: bytes, validate_peer: PeerValidator, on_message: OnMessage,
+        on_change: OnChange, on_peer_exit: OnPeerExit, on_read: OnRead = lambda: None, clock: Clock, random: Random,
         server_tls: SSLContext | None = None, client_tls: SSLContext | None = None,
     ) -> None:  # fmt: skip
         assert (server_tls is None) == (client_tls is None)
         self.table = PeerTable(
-            me=me, peers=peers, secret=secret, judge=judge, on_message=on_message, on_change=on_change, on_gone=on_gone,
-            stop=lambda peer: self._dialing[peer].cancel(), clock=clock, random=random,
+            get_ident=get_ident, peers=peers, secret=secret, validate_peer=validate_peer, on_message=on_message, on_change=on_change, on_peer_exit=on_peer_exit,
+            stop=lambda peer: self._connect_scopes[peer].cancel(), clock=clock, random=random,
         )  # fmt: skip
         self._peers = dict(peers)
-        self._first = dict(peers)
-        self._misses = dict.fromkeys(peers, 0)  # tries that found nobody; every other one goes to the first address
+        self._initial_addresses = dict(peers)
+        self._failed_attempts = dict.fromkeys(
+            peers, 0
+        )  # tries that found nobody; every other one goes to the first address
         self._on_read = on_read
         self._clock = clock
         self._server_tls = server_tls
         self._client_tls = client_tls
-        self._dialing = {peer: trio.CancelScope() for peer in peers}  # the pause, the try or the connection
+        self._connect_scopes = {peer: trio.CancelScope() for peer in peers}  # the pause, the try or the connection
         self._nursery: trio.Nursery | None = None
-        self._strangers = Strangers()
-        self._next_tell_ms = 0
-        self._untold = 0  # ends of connections since the last that was told
+        self._budget = PreauthBudget()
+        self._next_log_ms = 0
+        self._suppressed_logs = 0  # ends of connections since the last that was told
         self._log = structlog.get_logger("tq.peers")
 
     def set_peers(self, peers: Mapping[str, Address]) -> None:
@@ -108,17 +110,17 @@ class PeerTransport:
         before, self._peers = self._peers, dict(peers)
         self.table.set_peers(peers)
         for peer in before.keys() - peers.keys():
-            self._dialing[peer].cancel()
+            self._connect_scopes[peer].cancel()
         for peer, address in peers.items():
-            if peer in self._dialing:
+            if peer in self._connect_scopes:
                 if before.get(peer) != address:
-                    self._misses[peer] = 0
-                    self._dialing[peer].cancel()
+                    self._failed_attempts[peer] = 0
+                    self._connect_scopes[peer].cancel()
             else:
-                self._misses[peer] = 0
-                self._dialing[peer] = trio.CancelScope()
+                self._failed_attempts[peer] = 0
+                self._connect_scopes[peer] = trio.CancelScope()
                 if self._nursery is not None:
-                    self._nursery.start_soon(self._dial, peer)
+                    self._nursery.start_soon(self._maintain_connection, peer)
 
     def use_tls(self, server: SSLContext, client: SSLContext) -> None:
         """For connections from now on."""
@@ -126,108 +128,108 @@ class PeerTransport:
 
     async def run(self, *listeners: socket.socket) -> None:
         """Until cancelled."""
-        patience = Patience(self._strangers, trio.current_time())
+        patience = AcceptLimiter(self._budget, trio.current_time())
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             for peer in self._peers:
-                nursery.start_soon(self._dial, peer)
+                nursery.start_soon(self._maintain_connection, peer)
             for listener in listeners:
                 nursery.start_soon(self._accept, listener, nursery, patience)
 
-    async def _accept(self, listener: socket.socket, nursery: trio.Nursery, patience: Patience) -> None:
+    async def _accept(self, listener: socket.socket, nursery: trio.Nursery, patience: AcceptLimiter) -> None:
         while True:
             is_away = False
             for sock, address in await accept(listener, ACCEPTS_MAX):
-                visit = patience.visit(address.rpartition(":")[0], trio.current_time())
+                visit = patience.admit(address.rpartition(":")[0], trio.current_time())
                 if visit is None:
                     is_away = True
                     sock.close()
-                    self._tell_end(address, "too many connections are arriving that do not authenticate")
+                    self._log_close(address, "too many connections are arriving that do not authenticate")
                 else:
                     nursery.start_soon(self._serve, sock, address, patience, visit)
             if is_away:
-                await trio.sleep(AWAY_PAUSE_S)
+                await trio.sleep(REJECT_PAUSE_S)
 
-    async def _dial(self, peer: str) -> None:
+    async def _maintain_connection(self, peer: str) -> None:
         """As long as it belongs to the group."""
         while peer in self._peers:
-            with trio.CancelScope() as self._dialing[peer]:
+            with trio.CancelScope() as self._connect_scopes[peer]:
                 await trio.sleep(max(0, self.table.due_ms(peer) - self._clock.monotonic_ms()) / 1000)
-                await self._try(peer)
-        del self._dialing[peer], self._misses[peer]
+                await self._connect_once(peer)
+        del self._connect_scopes[peer], self._failed_attempts[peer]
 
-    async def _try(self, peer: str) -> None:
+    async def _connect_once(self, peer: str) -> None:
         """One connection, to its end, if there is one to be had."""
         reason, is_refused = None, False
-        address, host = self._address(peer), ""
-        self._misses[peer] += 1
+        address, host = self._choose_address(peer), ""
+        self._failed_attempts[peer] += 1
 
         def know() -> None:
-            self._misses[peer] -= 1
-            self._strangers.remember(host)  # from there it will dial
+            self._failed_attempts[peer] -= 1
+            self._budget.add_pass(host)  # from there it will dial
 
-        self.table.dials(peer)
+        self.table.on_connecting(peer)
         try:
             with trio.fail_after(limits.PEER_HANDSHAKE_MS / 1000):
                 stream = await connect(address, self._client_tls)
-            connection = self.table.connected(peer)
-            connection.known, host = know, stream.host
-            reason = await self._talk(connection, stream)
+            connection = self.table.on_connected(peer)
+            connection.on_identified, host = know, stream.host
+            reason = await self._run_connection(connection, stream)
         except trio.TooSlowError:
             reason = f"connection timed out after {limits.PEER_HANDSHAKE_MS} ms"
         except OSError as error:
-            reason = told(error)
+            reason = describe_error(error)
             is_refused = isinstance(error, ConnectionRefusedError) and address == self._peers.get(peer)
         finally:
-            if self.table.ended(peer, reason, is_refused=is_refused):
+            if self.table.on_outbound_closed(peer, reason, is_refused=is_refused):
                 self._log.warning("cannot reach a peer", peer=peer, reason=reason)
 
-    def _address(self, peer: str) -> Address:
+    def _choose_address(self, peer: str) -> Address:
         known = self._peers[peer]
-        return self._first.get(peer, known) if self._misses[peer] % 2 else known
+        return self._initial_addresses.get(peer, known) if self._failed_attempts[peer] % 2 else known
 
-    async def _serve(self, sock: socket.socket, address: str, patience: Patience, visit: Visit) -> None:
+    async def _serve(self, sock: socket.socket, address: str, patience: AcceptLimiter, visit: PreauthTicket) -> None:
         """One accepted connection, to its end."""
 
         def know() -> None:
-            visit.know()
-            patience.know()
+            visit.on_authenticated()
+            patience.on_authenticated()
 
         with sock, trio.CancelScope() as scope:
-            connection = self.table.accepted(scope.cancel)
-            connection.known = know
+            connection = self.table.on_accepted(scope.cancel)
+            connection.on_identified = know
             try:
-                self._tell_end(address, await Measured(visit, self._let_in(connection, sock, visit)))
+                self._log_close(address, await Metered(visit, self._admit(connection, sock, visit)))
             except trio.TooSlowError:
-                self._tell_end(address, f"handshake timed out after {limits.PEER_HANDSHAKE_MS} ms")
+                self._log_close(address, f"handshake timed out after {limits.PEER_HANDSHAKE_MS} ms")
             except Backpressure as error:
-                self._tell_end(address, error.message)
+                self._log_close(address, error.message)
             except OSError as error:
-                self._tell_end(address, told(error))
+                self._log_close(address, describe_error(error))
             finally:
-                visit.leave()
-                self.table.left(connection)
+                visit.close()
+                self.table.on_inbound_closed(connection)
 
-    async def _let_in(self, connection: Connection, sock: socket.socket, visit: Visit) -> str:
+    async def _admit(self, connection: ConnectionHandle, sock: socket.socket, visit: PreauthTicket) -> str:
         with trio.fail_after(limits.PEER_HANDSHAKE_MS / 1000):
             await trio.lowlevel.wait_readable(sock)
-            await visit.turn()
-            stream = await accepted(sock, self._server_tls, spend=visit.spend)
-        return await self._talk(connection, stream)
+            await visit.wait_for_turn()
+            stream = await open_stream(sock, self._server_tls, spend=visit.spend)
+        return await self._run_connection(connection, stream)
 
-    def _tell_end(self, address: str, reason: str) -> None:
+    def _log_close(self, address: str, reason: str) -> None:
         """At most once a second: whoever knocks without end must not fill the disk."""
         now_ms = self._clock.monotonic_ms()
-        if now_ms < self._next_tell_ms:
-            self._untold += 1
+        if now_ms < self._next_log_ms:
+            self._suppressed_logs += 1
             return
-        self._next_tell_ms = now_ms + TELL_MS
-        self._log.info("peer connection closed", address=address, reason=reason, suppressed=self._untold)
-        self._untold = 0
+        self._next_log_ms = now_ms + LOG_INTERVAL_MS
+        self._log.info("peer connection closed", address=address, reason=reason, suppressed=self._suppressed_logs)
+        self._suppressed_logs = 0
 
-    async def _talk(self, connection: Connection, stream: PeerStream) -> str:
+    async def _run_connection(self, connection: ConnectionHandle, stream: PeerStream) -> str:
         """One connection, to its end. Returns why it ended."""
-        writer = Writer(connection.link, stream)
+        writer = Writer(connection.protocol, stream)
         connection.flush = writer.flush
         reason = ""
         try:
@@ -237,48 +239,48 @@ class PeerTransport:
                 reason = await self._read(connection, stream, writer)
                 nursery.cancel_scope.cancel()
         except* (trio.BrokenResourceError, trio.ClosedResourceError, SSLError, OSError) as group:
-            reason = reason or f"the connection failed: {_why(group)}"
+            reason = reason or f"the connection failed: {_describe_cause(group)}"
         return reason
 
-    async def _read(self, connection: Connection, stream: PeerStream, writer: Writer) -> str:
+    async def _read(self, connection: ConnectionHandle, stream: PeerStream, writer: Writer) -> str:
         """Until the connection is over; returns why."""
-        link = connection.link
-        while not link.is_over:
+        link = connection.protocol
+        while not link.is_closed:
             try:
                 await self._receive(connection, stream)
             except ProtocolError as error:
-                await writer.farewell(error.message)
+                await writer.send_bye(error.message)
                 return error.message
             except EOFError:
                 return "the peer closed the connection"
-        if link.farewell_heard is not None:
-            return f"the peer rejected this node: {link.farewell_heard}"
+        if link.bye_reason is not None:
+            return f"the peer rejected this node: {link.bye_reason}"
         return "the peer stopped responding" if link.peer is not None else "the peer did not identify itself in time"
 
-    async def _receive(self, connection: Connection, stream: PeerStream) -> None:
+    async def _receive(self, connection: ConnectionHandle, stream: PeerStream) -> None:
         """Until the link is over, or its time may have come. Raises ProtocolError; EOFError at the end of the stream.
 
         One cancel scope for many reads: mostly, what comes moves that time to later, and to see so a wake a second is
         cheaper than a scope a message. It moves to earlier when the peer is known, and with each answer to a ping.
         """
-        link = connection.link
-        due_ms = link.tick_at_ms
+        link = connection.protocol
+        due_ms = link.next_deadline_ms
         with trio.move_on_after(max(0, due_ms - self._clock.monotonic_ms()) / 1000):
-            while not link.is_over and link.tick_at_ms >= due_ms:
+            while not link.is_closed and link.next_deadline_ms >= due_ms:
                 data = await stream.receive_some()
                 if not data:
                     raise EOFError
                 self.table.receive(connection, data)
                 connection.flush()
-                if connection.to is None:
+                if connection.target is None:
                     self._on_read()
             return
         link.tick()
         connection.flush()
 
 
-def _why(error: BaseException) -> str:
+def _describe_cause(error: BaseException) -> str:
     """What is behind it: trio says that a stream broke, and keeps why as the cause."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
-    return told(error.__cause__ or error)
+    return describe_error(error.__cause__ or error)

@@ -20,18 +20,18 @@ from typing import Final
 import trio
 
 from tq import limits
-from tq.system import processor_s
+from tq.system import thread_cpu_s
 
 RECORD_BYTES: Final = 16 * limits.KIB
 """The most that a record of TLS holds."""
-PIECE_BYTES: Final = 3 * RECORD_BYTES
+CHUNK_BYTES: Final = 3 * RECORD_BYTES
 """Read or encrypted at once. OpenSSL's memory never shrinks, and there may be thousands of connections. And a kernel
 that has 64 KiB of room, as for a new connection, takes it whole."""
-ALERT: Final = b"\x15\x03\x01\x00\x02\x02\x46"
+PROTOCOL_VERSION_ALERT: Final = b"\x15\x03\x01\x00\x02\x02\x46"
 """Fatal: protocol_version."""
-OWED_BYTES_MAX: Final = limits.MIB
+CONTROL_BYTES_MAX: Final = limits.MIB
 """Of records that TLS itself answers with, and the peer does not read."""
-HANDSHAKES: Final = trio.CapacityLimiter(2)
+HANDSHAKE_LIMITER: Final = trio.CapacityLimiter(2)
 """At a time: threads, that leave the processor to the loop."""
 
 
@@ -47,14 +47,14 @@ class TlsSocket:
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, host: str | None = None) -> None:
         self._socket = sock
-        self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._in, self._out, server_side=host is None, server_hostname=host)
-        self.has_heard = False
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=host is None, server_hostname=host)
+        self.has_received = False
         self._unsent = b""  # encrypted
-        self._step_s = 0.0
-        self._owed_bytes = 0  # given to ``send``, and not counted yet: they are in ``_unsent``
+        self._step_cpu_s = 0.0
+        self._unreported_bytes = 0  # given to ``send``, and not counted yet: they are in ``_unsent``
 
-    async def shake_hands(self, spend: Callable[[float], object] = lambda _seconds: None) -> bytes:
+    async def handshake(self, spend: Callable[[float], object] = lambda _seconds: None) -> bytes:
         """Returns what came with its end. spend: is told what each step takes of a processor, in seconds.
 
         Raises:
@@ -64,15 +64,15 @@ class TlsSocket:
         """
         while True:
             try:
-                is_done = await trio.to_thread.run_sync(self._step, limiter=HANDSHAKES)
+                is_done = await trio.to_thread.run_sync(self._handshake_step, limiter=HANDSHAKE_LIMITER)
             finally:
-                spend(self._step_s)
+                spend(self._step_cpu_s)
             if self._socket.fileno() < 0:
                 raise trio.ClosedResourceError("the socket was closed during the TLS handshake")
-            self._unsent += self._out.read()
+            self._unsent += self._outgoing.read()
             while self._unsent:
                 try:
-                    self._push()
+                    self._flush()
                 except BlockingIOError:
                     await trio.lowlevel.wait_writable(self._socket)
             if is_done:
@@ -80,24 +80,24 @@ class TlsSocket:
             await trio.lowlevel.wait_readable(self._socket)
             self._fill(RECORD_BYTES)
 
-    def _step(self) -> bool:
-        begun_s = processor_s()
+    def _handshake_step(self) -> bool:
+        begun_s = thread_cpu_s()
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             return False
         except ssl.SSLError:
-            self._say_why()
+            self._send_alert()
             raise
         finally:
-            self._step_s = processor_s() - begun_s
+            self._step_cpu_s = thread_cpu_s() - begun_s
         return True
 
-    def _say_why(self) -> None:
+    def _send_alert(self) -> None:
         """The alert that TLS has for the peer, if the kernel takes it. OpenSSL has
         none for who speaks no TLS at all."""
         try:
-            self._socket.send(self._out.read() or ALERT)
+            self._socket.send(self._outgoing.read() or PROTOCOL_VERSION_ALERT)
         except OSError:
             pass  # it is gone, and will not ask
 
@@ -107,9 +107,9 @@ class TlsSocket:
         """All that ``size`` bytes of the socket hold. BlockingIOError: not a whole record yet."""
         self._fill(size)
         data, is_over = self._decrypt()
-        if self._out.pending:  # new keys were asked for; the answer goes with what is sent next
-            self._unsent += self._out.read()
-            if len(self._unsent) > self._owed_bytes + OWED_BYTES_MAX:
+        if self._outgoing.pending:  # new keys were asked for; the answer goes with what is sent next
+            self._unsent += self._outgoing.read()
+            if len(self._unsent) > self._unreported_bytes + CONTROL_BYTES_MAX:
                 raise ConnectionAbortedError("the peer keeps requesting TLS key updates without reading the responses")
         if data or is_over:
             return data
@@ -120,13 +120,13 @@ class TlsSocket:
         parts: list[bytes] = []
         is_over = False
         try:
-            while self._in.pending or self._tls.pending():
+            while self._incoming.pending or self._tls.pending():
                 parts.append(self._tls.read(RECORD_BYTES))
                 if not parts[-1]:
                     is_over = True
                     break
             else:
-                is_over = self._in.eof
+                is_over = self._incoming.eof
         except ssl.SSLWantReadError:
             pass
         except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
@@ -140,27 +140,27 @@ class TlsSocket:
         try:
             while True:
                 if self._unsent:
-                    self._push()
-                counted = min(self._owed_bytes, len(data) - taken)
-                self._owed_bytes -= counted
+                    self._flush()
+                counted = min(self._unreported_bytes, len(data) - taken)
+                self._unreported_bytes -= counted
                 taken += counted
                 if taken == len(data):
                     return taken
-                self._encrypt(view[taken : taken + PIECE_BYTES])
+                self._encrypt(view[taken : taken + CHUNK_BYTES])
         except BlockingIOError:
             if taken:
                 return taken
             raise
 
-    def end(self) -> None:
+    def shutdown(self) -> None:
         """Says so inside, too."""
         try:
             self._tls.unwrap()
         except ssl.SSLError:
             pass  # it waits for the peer to say the same
-        self._unsent += self._out.read()
+        self._unsent += self._outgoing.read()
         try:
-            self._push()
+            self._flush()
         except BlockingIOError:
             pass  # who does not read will not miss it
         self._socket.shutdown(socket.SHUT_WR)
@@ -168,21 +168,21 @@ class TlsSocket:
     # ---- inside --------------------------------------------------------------------------------------
 
     def _fill(self, size: int) -> None:
-        data = self._socket.recv(min(size, PIECE_BYTES))
+        data = self._socket.recv(min(size, CHUNK_BYTES))
         if data:
-            self.has_heard = True
-            self._in.write(data)
+            self.has_received = True
+            self._incoming.write(data)
         else:
-            self._in.write_eof()
+            self._incoming.write_eof()
 
     def _encrypt(self, data: memoryview) -> None:
         at = 0
         while at < len(data):
             at += self._tls.write(data[at:])
-        self._owed_bytes = at
-        self._unsent = self._out.read()
+        self._unreported_bytes = at
+        self._unsent = self._outgoing.read()
 
-    def _push(self) -> None:
+    def _flush(self) -> None:
         """Raises BlockingIOError: something is left."""
         sent = self._socket.send(self._unsent)
         if sent < len(self._unsent):

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from tq.broker.broker import Broker
 from tq.sim.checkers.violation import Breach
-from tq.statemachine.results import Applied
+from tq.statemachine.results import ApplyResult
 from tq.store.digest import state_digest
 
 DIGEST_EVERY = 50  # entries; a digest reads the whole store
@@ -27,15 +27,15 @@ class Effects:
 
     def watch(self, life: str, broker: Broker) -> None:
         """Look at all that ``broker`` applies."""
-        apply: Callable[[Applied], None] = broker.replica.events.applied
+        apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
-        def look(applied: Applied) -> None:
+        def look(applied: ApplyResult) -> None:
             self._look(life, broker, applied)
             apply(applied)
 
-        broker.replica.events.applied = look  # type: ignore[method-assign]
+        broker.replica.events.on_applied = look  # type: ignore[method-assign]
 
-    def _look(self, life: str, broker: Broker, applied: Applied) -> None:
+    def _look(self, life: str, broker: Broker, applied: ApplyResult) -> None:
         index = applied.index
         self.last_index = max(self.last_index, index)
         made = hashlib.sha256(repr(applied).encode()).digest()

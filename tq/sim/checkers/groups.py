@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from tq.model.enums import ENDS, NO_FAILURE, State
+from tq.model.enums import FINAL_STATES, NO_FAILURE, State
 from tq.sim.checkers.tasks import Breach
 from tq.statemachine.tasks import task as t
 from tq.statemachine.workflows import group
@@ -19,15 +19,17 @@ MANY = 1_000_000
 def check_groups(txn: ReadTxn) -> Iterator[Breach]:
     """Each is counted once more, member by member. Of those that were purged only the number is known."""
     line = keys.group(b"")
-    for key, raw in txn.scan(Table.KEYS, line, keys.after(line), MANY):
+    for key, raw in txn.scan(Table.KEYS, line, keys.prefix_end(line), MANY):
         found = group.Group.unpack(key[len(line) :], raw)
-        places = [row for row in group.places(txn, found.id, b"", MANY) if not row.is_again]
+        places = [row for row in group.read_members(txn, found.id, b"", MANY) if not row.is_alias]
         counted = Counter(column for row in places if (column := _column(txn, row.id, row.is_step)) is not None)
         purged = sum(found.counts) - counted.total()
         missing = sum([max(0, n - found.counts[column]) for column, n in counted.items()])
-        if missing or purged < 0 or found.rows != counted.total():
+        if missing or purged < 0 or found.member_rows != counted.total():
             yield Breach("group", found.id.hex(), f"counts {found.counts}, its members are {dict(counted)}")
-        is_live = bool(found.open_ms) or any(counted[state] for state in (*group.LIVE, group.STEP_LIVE))
+        is_live = bool(found.open_ms) or any(
+            counted[state] for state in (*group.UNFINISHED_STATES, group.STEP_UNFINISHED)
+        )
         if is_live is not (found.state is State.RUNNING):
             yield Breach("group", found.id.hex(), f"is {found.state.name.lower()}, its members are {dict(counted)}")
 
@@ -39,5 +41,5 @@ def _column(txn: ReadTxn, id: bytes, is_step: bool) -> int | None:
     if item is None:
         return None
     if is_step:
-        return group.STEP_ENDED if item.state in ENDS else group.STEP_LIVE
+        return group.STEP_ENDED if item.state in FINAL_STATES else group.STEP_UNFINISHED
     return group.UNNEEDED if item.reason in NO_FAILURE else int(item.state)

@@ -19,7 +19,7 @@ from tq.model.rates import parse as parse_rate
 from tq.model.task_spec import Spec, parse
 from tq.sim.checkers.violation import Breach
 from tq.statemachine.limits import key_limits
-from tq.statemachine.results import Applied
+from tq.statemachine.results import ApplyResult
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -50,15 +50,15 @@ class LimitPromises:
 
     def watch(self, broker: Broker) -> None:
         """Look at all that ``broker`` applies, each entry once, whoever applies it first."""
-        apply: Callable[[Applied], None] = broker.replica.events.applied
+        apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
-        def look(applied: Applied) -> None:
+        def look(applied: ApplyResult) -> None:
             self.look(applied, lambda id: parse(broker.replica.applier.txn.get(Table.SPECS, id) or b""))
             apply(applied)
 
-        broker.replica.events.applied = look  # type: ignore[method-assign]
+        broker.replica.events.on_applied = look  # type: ignore[method-assign]
 
-    def look(self, applied: Applied, spec_of: Callable[[bytes], Spec]) -> None:
+    def look(self, applied: ApplyResult, spec_of: Callable[[bytes], Spec]) -> None:
         if applied.index <= self._index:
             return
         self._index = applied.index
@@ -112,12 +112,12 @@ def left(txn: ReadTxn) -> list[str]:
     """What stands in a line or has a slot, although all tasks have ended."""
     found = [
         f"key {key!r}"
-        for prefix in keys.LINES_OF_KEYS
-        for key, _ in txn.scan(Table.KEYS, prefix, keys.after(prefix), 10)
+        for prefix in keys.KEY_LIMIT_PREFIXES
+        for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 10)
     ]
     prefix = keys.key_limit(b"")
-    for key, _ in txn.scan(Table.KEYS, prefix, keys.after(prefix), 1_000):
-        limit = key_limits.limit_of(txn, key[len(prefix) :])
+    for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1_000):
+        limit = key_limits.read_limit(txn, key[len(prefix) :])
         if limit.running:
             found.append(f"limit {key!r} counts {limit.running} that run")
     return found

@@ -16,7 +16,7 @@ from tq.broker.broker import Broker
 from tq.model.enums import EventKind
 from tq.sim.checkers.limits import OVER
 from tq.sim.checkers.violation import Breach
-from tq.statemachine.results import Applied
+from tq.statemachine.results import ApplyResult
 
 ENTERS = (EventKind.CREATED, EventKind.READY, EventKind.SCHEDULED, EventKind.WAITING)
 LEAVES = (
@@ -43,15 +43,15 @@ class QueuePromises:
 
     def watch(self, broker: Broker) -> None:
         """Look at all that ``broker`` applies, each entry once, whoever applies it first."""
-        apply: Callable[[Applied], None] = broker.replica.events.applied
+        apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
-        def look(applied: Applied) -> None:
+        def look(applied: ApplyResult) -> None:
             self.look(applied, broker.replica.applier.machine.queue_name)
             apply(applied)
 
-        broker.replica.events.applied = look  # type: ignore[method-assign]
+        broker.replica.events.on_applied = look  # type: ignore[method-assign]
 
-    def look(self, applied: Applied, queue_name: Callable[[int], str]) -> None:
+    def look(self, applied: ApplyResult, queue_name: Callable[[int], str]) -> None:
         if applied.index <= self._index:
             return
         self._index = applied.index

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tq.raft.log.journal import Journal
-from tq.raft.log.voter_lists import is_members
+from tq.raft.log.voter_lists import is_membership_entry
 from tq.sim.checkers.violation import Breach
 
 
@@ -28,7 +28,7 @@ class RaftLogs:
         while index > journal.base_index and terms.get(index) != journal.term_at(index):
             index -= 1
         for news in range(index + 1, journal.last_index + 1):
-            term, payload = journal.term_at(news), journal.payload(news)
+            term, payload = journal.term_at(news), journal.read_payload(news)
             fact = (journal.term_at(news - 1), payload)
             known = self._known.setdefault((news, term), fact)
             if known != fact:
@@ -37,7 +37,7 @@ class RaftLogs:
                 )
             if term < fact[0]:
                 raise Breach(f"{node_id}: entry {news} of term {term} follows one of term {fact[0]}")
-            if is_members(payload):
+            if is_membership_entry(payload):
                 self.lists.add((news, term))
             terms[news] = term
 

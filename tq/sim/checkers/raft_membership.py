@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tq.raft.log.journal import Journal
-from tq.raft.log.voter_lists import Standing, Voters
+from tq.raft.log.voter_lists import MembershipList, MemberState
 from tq.sim.checkers.raft_committed import RaftCommitted
 from tq.sim.checkers.raft_logs import RaftLogs
 from tq.sim.checkers.violation import Breach
@@ -21,7 +21,7 @@ class RaftLists:
 
     def look(self, node_id: str, journal: Journal, *, leads_term: int, committed_index: int) -> None:
         """leads_term: 0: it does not lead."""
-        current = journal.members.current
+        current = journal.membership.current
         index = 0 if current is None else current.index
         seen = (index, journal.base_index, journal.last_index, journal.last_term)
         if self._seen.get(node_id) == seen:
@@ -47,27 +47,27 @@ class RaftLists:
 
     def _judge(self, journal: Journal, index: int, committed_index: int | None) -> None:
         """committed_index: of the leader that wrote it, if it is that one's log."""
-        before, now = journal.members.at(index - 1), journal.members.at(index)
-        if before is None or now is None or (before.ids, before.admitted) == (now.ids, now.admitted):
+        before, now = journal.membership.at(index - 1), journal.membership.at(index)
+        if before is None or now is None or (before.voters, before.records) == (now.voters, now.records):
             return
         if committed_index is not None and before.index > committed_index:
             raise Breach(f"entry {index} has a list of members, and that of entry {before.index} is not committed")
-        grows = len(before.ids) == 1 and len(now.ids) == 3 and before.ids[0] in now.ids
-        if len(set(before.ids) ^ set(now.ids)) > 1 and not grows:
-            raise Breach(f"entry {index} makes {now.ids} vote, and before it did {before.ids}")
-        gone = [before.admitted.get(id) for id in before.ids if id not in now.ids]
-        if len(now.ids) == 1 and any(seat is not None and seat.standing is Standing.LEAVES for seat in gone):
-            raise Breach(f"entry {index} leaves {now.ids[0]} to vote alone, of {before.ids}")
+        grows = len(before.voters) == 1 and len(now.voters) == 3 and before.voters[0] in now.voters
+        if len(set(before.voters) ^ set(now.voters)) > 1 and not grows:
+            raise Breach(f"entry {index} makes {now.voters} vote, and before it did {before.voters}")
+        gone = [before.records.get(id) for id in before.voters if id not in now.voters]
+        if len(now.voters) == 1 and any(seat is not None and seat.state is MemberState.LEAVING for seat in gone):
+            raise Breach(f"entry {index} leaves {now.voters[0]} to vote alone, of {before.voters}")
         moved = _moved(before, now)
         if moved and _roles(before) != _roles(now):
             raise Breach(f"entry {index} says who votes, and that {moved} listen elsewhere than before")
 
 
-def _moved(before: Voters, now: Voters) -> list[str]:
+def _moved(before: MembershipList, now: MembershipList) -> list[str]:
     """Who had addresses, and has others or none."""
-    both = [(id, seat, now.admitted[id]) for id, seat in before.admitted.items() if id in now.admitted]
+    both = [(id, seat, now.records[id]) for id, seat in before.records.items() if id in now.records]
     return [id for id, old, new in both if old.addresses and old.addresses != new.addresses]
 
 
-def _roles(voters: Voters) -> list[tuple[str, bytes, Standing, bool]]:
-    return sorted((id, seat.incarnation, seat.standing, id in voters.ids) for id, seat in voters.admitted.items())
+def _roles(voters: MembershipList) -> list[tuple[str, bytes, MemberState, bool]]:
+    return sorted((id, seat.incarnation, seat.state, id in voters.voters) for id, seat in voters.records.items())

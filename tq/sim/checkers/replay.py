@@ -10,7 +10,7 @@ from tq.errors import NotFound
 from tq.raft.commit_queue import Entry
 from tq.sim.checkers.history_records import Read
 from tq.sim.checkers.tasks import Breach
-from tq.statemachine.apply import Machine, Settings
+from tq.statemachine.apply import Settings, StateMachine
 from tq.statemachine.views import queries
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
@@ -27,7 +27,7 @@ def check_replay(
         if read.state is not None:  # "no such task" names no index
             by_index[read.index].append(read)
     store = MemoryStore()
-    machine = Machine(store.txn, settings)
+    machine = StateMachine(store.txn, settings)
     for entry in entries:
         if entry.data:
             machine.apply(entry.index, entry.data)

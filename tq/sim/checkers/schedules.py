@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from tq.broker.broker import Broker
-from tq.model.enums import AGAIN_HEADER, CRON_HEADER, CRON_TIME_HEADER, EventKind
+from tq.model.enums import CRON_HEADER, CRON_TIME_HEADER, RUN_AGAIN_HEADER, EventKind
 from tq.model.task_spec import parse
 from tq.sim.checkers.violation import Breach
-from tq.statemachine.results import Applied
+from tq.statemachine.results import ApplyResult
 from tq.store.tables import Table
 
 _MARK = CRON_TIME_HEADER.encode()
@@ -34,27 +34,27 @@ class SchedulePromises:
 
     def watch(self, broker: Broker) -> None:
         """Look at all that ``broker`` applies, each entry once, whoever applies it first."""
-        apply: Callable[[Applied], None] = broker.replica.events.applied
+        apply: Callable[[ApplyResult], None] = broker.replica.events.on_applied
 
-        def look(applied: Applied) -> None:
+        def look(applied: ApplyResult) -> None:
             self.look(applied, lambda id: broker.replica.applier.txn.get(Table.SPECS, id) or b"")
             apply(applied)
 
-        broker.replica.events.applied = look  # type: ignore[method-assign]
+        broker.replica.events.on_applied = look  # type: ignore[method-assign]
 
-    def look(self, applied: Applied, raw_of: Callable[[bytes], bytes]) -> None:
+    def look(self, applied: ApplyResult, raw_of: Callable[[bytes], bytes]) -> None:
         if applied.index <= self._index:
             return
         self._index = applied.index
         for kind, id, *_ in applied.events:
             if kind == EventKind.CREATED and _MARK in (raw := raw_of(id)):
                 headers = dict(parse(raw).headers)
-                if AGAIN_HEADER in headers:
+                if RUN_AGAIN_HEADER in headers:
                     continue  # somebody has asked for that
                 self._run(headers[CRON_HEADER], int(headers[CRON_TIME_HEADER]), applied)
                 self._ran(id)
 
-    def _run(self, name: str, time_ms: int, applied: Applied) -> None:
+    def _run(self, name: str, time_ms: int, applied: ApplyResult) -> None:
         last_ms = self.last_ms.get(name)
         where = f"entry {applied.index}: schedule {name!r} runs for {time_ms}"
         if time_ms > applied.time_ms:

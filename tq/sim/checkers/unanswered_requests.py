@@ -25,7 +25,7 @@ def check_answered(clients: Iterable[SimClient], running_ms: int) -> None:
     """``running_ms``: how long the broker has run, pauses left out."""
     for client in clients:
         socket = client.socket
-        if not client.asked or not client.reads or socket.to_broker or socket.to_peer or client.connection.out_bytes:
+        if not client.asked or not client.reads or socket.to_broker or socket.to_peer or client.connection.unsent_bytes:
             continue  # nothing is owed, or it has not come to that
         for rid, message in client.asked.items():
             asked_ms = client.asked_ms.setdefault(rid, running_ms)

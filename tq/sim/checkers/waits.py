@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tq.model.enums import ENDS
+from tq.model.enums import FINAL_STATES
 from tq.sim.checkers.tasks import Breach, Task
 from tq.statemachine.durable import suspension_record
 from tq.statemachine.table_scan import scan
@@ -28,12 +28,12 @@ def check_answers(tasks: dict[str, Task]) -> Iterator[Breach]:
 
 def asleep(txn: ReadTxn) -> list[str]:
     """Of a state whose news has all been told."""
-    if dependency_edges.has_news(txn):
+    if dependency_edges.has_workflow_work(txn):
         return []
     found = []
     for id, raw in scan(txn, Table.TASKS):
-        last = suspension_record.last(txn, id) if suspension_record.is_asleep(t.unpack(id, raw)) else None
+        last = suspension_record.read(txn, id) if suspension_record.is_suspended(t.unpack(id, raw)) else None
         for other in [] if last is None else last.ids:
-            if dependency_edges.fate(txn, other)[0] in (None, *ENDS):
+            if dependency_edges.read_state(txn, other)[0] in (None, *FINAL_STATES):
                 found.append(f"asleep: task {id.hex()} waits, and {other.hex()} has ended")
     return found

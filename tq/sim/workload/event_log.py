@@ -6,7 +6,7 @@ from typing import Any
 
 from tq.broker.broker import Broker
 from tq.sim.list_model import Listed
-from tq.statemachine.results import Applied
+from tq.statemachine.results import ApplyResult
 
 
 class Truth:
@@ -19,9 +19,9 @@ class Truth:
         self.listed = Listed()
 
     def watch(self, broker: Broker) -> None:
-        applied = broker.replica.events.applied
+        applied = broker.replica.events.on_applied
 
-        def see(entry: Applied) -> None:
+        def see(entry: ApplyResult) -> None:
             for ordinal, event in enumerate(entry.events):
                 kind, id, queue, type_ = event[:4]
                 key, row = (entry.index, ordinal), (kind, id)
@@ -36,7 +36,7 @@ class Truth:
                 self._last = key
             applied(entry)
 
-        broker.replica.events.applied = see  # type: ignore[method-assign, assignment]
+        broker.replica.events.on_applied = see  # type: ignore[method-assign, assignment]
 
     def check(self, row: list[Any], after: tuple[int, int] | None) -> None:
         """``row`` was heard, and everything behind ``after`` had been promised (None: nothing was)."""

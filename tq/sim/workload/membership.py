@@ -6,8 +6,8 @@ from typing import Final
 
 from tq.broker.offline import rebuild
 from tq.protocol import messages as m
-from tq.raft.log.damage_messages import removed_text
-from tq.raft.log.voter_lists import Standing
+from tq.raft.log.damage_messages import describe_removed_node
+from tq.raft.log.voter_lists import MemberState
 from tq.sim.cluster import SimCluster
 from tq.sim.disk import PowerLoss
 from tq.sim.host import Host
@@ -44,7 +44,7 @@ class Grower(Actor):
         if leader is None or set(hosts) != set(self.wanted) or any(host.broker is None for host in hosts.values()):
             return False
         node = self._cluster.broker(leader).node
-        is_settled = not (self.in_flight or self._leaving() or node.voting.plan([], [], node.is_away))
+        is_settled = not (self.in_flight or self._leaving() or node.membership.plan([], [], node.is_unavailable))
         return is_settled and self._members() == sorted(self.wanted)
 
     def act(self) -> None:
@@ -73,8 +73,8 @@ class Grower(Actor):
 
     def _leaving(self) -> list[str]:
         leader = self._cluster.leader()
-        seats = {} if leader is None else self._cluster.broker(leader).node.voting.admitted
-        return [name for name, seat in seats.items() if seat.standing is Standing.LEAVES]
+        seats = {} if leader is None else self._cluster.broker(leader).node.membership.records
+        return [name for name, seat in seats.items() if seat.state is MemberState.LEAVING]
 
     def _members(self) -> list[str]:
         """That are committed, as far as whoever leads knows."""
@@ -82,8 +82,8 @@ class Grower(Actor):
         if leader is None:
             return []
         node = self._cluster.broker(leader).node
-        listed = node.journal.members.at(node.committed.index)
-        return node.voting.members if listed is None else sorted({*listed.ids, *listed.admitted})
+        listed = node.journal.membership.at(node.commit_queue.commit_index)
+        return node.membership.members if listed is None else sorted({*listed.voters, *listed.records})
 
     def _start_and_stop(self) -> None:
         """A machine runs as long as it is wanted, or a member."""
@@ -107,9 +107,13 @@ class Grower(Actor):
             listed = {entry.id for entry in host.config.cluster.peers}
             if host.is_up and host.broker is None and not listed.intersection(members) - {name}:  # all of them left
                 self._cluster.kill(name)
-                host.configure(*(hosts[member].config.entry for member in members))
+                host.configure(*(hosts[member].config.peer_entry for member in members))
                 self._cluster.start(name)
-            if host.peers is not None and host.identity is not None and removed_text(name) in host.peers.refusals:
+            if (
+                host.peers is not None
+                and host.identity is not None
+                and describe_removed_node(name) in host.peers.refusals
+            ):
                 cluster_id = host.identity.cluster_id
                 self._cluster.kill(name)
                 try:

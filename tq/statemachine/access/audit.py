@@ -15,16 +15,16 @@ import attrs
 from tq import limits
 from tq.errors import TqError
 from tq.model import cbor
-from tq.model.enums import JOB_VERBS
+from tq.model.enums import JOB_OPERATIONS
 from tq.statemachine import commands as c
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.views.filters import Filter
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-DROPPED_AT_ONCE: Final = 10
-_LOOK_BACK: Final = 1_000  # rows of the previous page that are searched for amendments
+PRUNED_PER_WRITE: Final = 10
+_AMENDMENT_SCAN_ROWS: Final = 1_000  # rows of the previous page that are searched for amendments
 AMENDS: Final = "amends"
 """A fact that marks a row as the result of an earlier one, which it replaces when the log is read.
 
@@ -35,7 +35,7 @@ REJECTED: Final = "rejected"
 Facts = dict[str, Any]
 
 
-def audit_note(entry: Entry, command: c.AuditNote) -> None:
+def write_note(entry: ApplyContext, command: c.AuditNote) -> None:
     write(
         entry,
         command.by,
@@ -46,32 +46,35 @@ def audit_note(entry: Entry, command: c.AuditNote) -> None:
     )
 
 
-def write(entry: Entry, by: str, address: str, what: str, facts: Facts, outcome: str) -> None:
+def write(entry: ApplyContext, by: str, address: str, what: str, facts: Facts, outcome: str) -> None:
     txn = entry.txn
-    last = txn.scan_back(Table.META, keys.AUDIT, _STOP, 1)
-    number = _number(last[0][0]) + 1 if last else 0
+    last = txn.scan_back(Table.META, keys.AUDIT, _KEY_RANGE_END, 1)
+    number = _row_number(last[0][0]) + 1 if last else 0
     size = len(cbor.dumps(facts))
-    if size > limits.AUDIT_FACTS_BYTES_MAX:
+    if size > limits.AUDIT_DETAILS_BYTES_MAX:
         facts = {"bytes": size}
     row = cbor.dumps([entry.time_ms, by, address, what, facts, outcome])
     txn.put(Table.META, keys.AUDIT + keys.pack_u64(number), row)
-    for key, raw in txn.scan(Table.META, keys.AUDIT, _STOP, DROPPED_AT_ONCE):
-        if _number(key) + limits.AUDIT_ROWS_MAX > number and cbor.loads(raw)[0] + limits.AUDIT_KEEP_MS > entry.time_ms:
+    for key, raw in txn.scan(Table.META, keys.AUDIT, _KEY_RANGE_END, PRUNED_PER_WRITE):
+        if (
+            _row_number(key) + limits.AUDIT_ROWS_MAX > number
+            and cbor.loads(raw)[0] + limits.AUDIT_KEEP_MS > entry.time_ms
+        ):
             break
         txn.delete(Table.META, key)
 
 
-def described(command: c.Command) -> tuple[str, Facts]:
+def describe(command: c.Command) -> tuple[str, Facts]:
     """What a command changes: its name, and what of it people want to know."""
-    return _DESCRIBED[command.__class__](command)
+    return _DESCRIBERS[command.__class__](command)
 
 
-def outcome_of(answer: object) -> str:
+def error_code(answer: object) -> str:
     return answer.code if isinstance(answer, TqError) else ""
 
 
 @attrs.frozen
-class Wanted:
+class AuditFilter:
     """Which rows. ``what``: a change, or the beginning of several."""
 
     by: str | None = None
@@ -79,34 +82,38 @@ class Wanted:
     since_ms: int = 0
 
 
-def rows(
-    txn: ReadTxn, now_ms: int, before: int | None = None, wanted: Wanted = Wanted()
+def read_page(
+    txn: ReadTxn, now_ms: int, before: int | None = None, audit_filter: AuditFilter = AuditFilter()
 ) -> tuple[list[Facts], int | None]:
     """A page, the newest first, and where the next one begins; None: that was all. ``before``: from there on."""
-    stop = _STOP if before is None else keys.AUDIT + keys.pack_u64(before)
-    since_ms = max(wanted.since_ms, now_ms - limits.AUDIT_KEEP_MS + 1)
+    stop = _KEY_RANGE_END if before is None else keys.AUDIT + keys.pack_u64(before)
+    since_ms = max(audit_filter.since_ms, now_ms - limits.AUDIT_KEEP_MS + 1)
     found: list[Facts] = []
     pairs = txn.scan_back(Table.META, keys.AUDIT, stop, limits.AUDIT_PAGE_MAX)
     amendments: list[Facts] = []
-    newer = [] if before is None else txn.scan(Table.META, keys.AUDIT + keys.pack_u64(before), _STOP, _LOOK_BACK)
+    newer = (
+        []
+        if before is None
+        else txn.scan(Table.META, keys.AUDIT + keys.pack_u64(before), _KEY_RANGE_END, _AMENDMENT_SCAN_ROWS)
+    )
     for _key, raw in reversed(newer):
-        _is_replaced(_row(raw), amendments)  # a row of the previous page can replace one of this page
+        _is_replaced(_decode_row(raw), amendments)  # a row of the previous page can replace one of this page
     for key, raw in pairs:
-        row = _row(raw)
+        row = _decode_row(raw)
         if row["time_ms"] < since_ms:
             return found, None
         if _is_replaced(row, amendments):
             continue
-        if wanted.by in (None, row["by"]) and row["what"].startswith(wanted.what):
-            found.append({"number": _number(key), **row})
-    return found, _number(pairs[-1][0]) if len(pairs) == limits.AUDIT_PAGE_MAX else None
+        if audit_filter.by in (None, row["by"]) and row["what"].startswith(audit_filter.what):
+            found.append({"number": _row_number(key), **row})
+    return found, _row_number(pairs[-1][0]) if len(pairs) == limits.AUDIT_PAGE_MAX else None
 
 
 _FIELDS: Final = ("time_ms", "by", "address", "what", "facts", "outcome")
-_STOP: Final = keys.after(keys.AUDIT)
+_KEY_RANGE_END: Final = keys.prefix_end(keys.AUDIT)
 
 
-def _row(raw: bytes) -> Facts:
+def _decode_row(raw: bytes) -> Facts:
     return dict(zip(_FIELDS, cbor.loads(raw), strict=True))
 
 
@@ -127,25 +134,25 @@ def _is_replaced(row: Facts, amendments: list[Facts]) -> bool:
     return False
 
 
-def _number(key: bytes) -> int:
+def _row_number(key: bytes) -> int:
     return keys.unpack_u64(key[len(keys.AUDIT) :])
 
 
-def _job(command: c.JobStart) -> tuple[str, Facts]:
-    wanted = attrs.asdict(Filter.of_command(command.filter))
+def _describe_job(command: c.JobStart) -> tuple[str, Facts]:
+    wanted = attrs.asdict(Filter.from_command(command.filter))
     facts: Facts = {name: value for name, value in wanted.items() if value is not None}
     if "states" in facts:
         facts["states"] = [state.name.lower() for state in facts["states"]]
-    return f"tasks.{JOB_VERBS[command.verb]}", facts
+    return f"tasks.{JOB_OPERATIONS[command.verb]}", facts
 
 
-_DESCRIBED: Final[dict[type[c.Command], Callable[[Any], tuple[str, Facts]]]] = {
+_DESCRIBERS: Final[dict[type[c.Command], Callable[[Any], tuple[str, Facts]]]] = {
     c.QueueSet: lambda command: ("queue.set", {"queue": command.queue, **dict(command.changes)}),
     c.Retry: lambda command: ("tasks.retry", {"tasks": len(command.ids)}),
     c.RetryAlone: lambda command: ("tasks.retry", {"tasks": len(command.ids), "alone": True}),
     c.Purge: lambda command: ("tasks.purge", {"tasks": len(command.ids)}),
-    c.JobStart: _job,
-    c.JobBegin: _job,
+    c.JobStart: _describe_job,
+    c.JobBegin: _describe_job,
     c.JobStop: lambda command: ("job.stop", {"job": command.operation.hex()}),
     c.KeyCreate: lambda command: (
         "key.create",
@@ -159,4 +166,4 @@ _DESCRIBED: Final[dict[type[c.Command], Callable[[Any], tuple[str, Facts]]]] = {
     c.KeyRevoke: lambda command: ("key.revoke", {"key": command.key}),
     c.KeyRotate: lambda command: ("key.rotate", {"key": command.key}),
 }
-AUDITED: Final = frozenset(_DESCRIBED)
+AUDITED_COMMANDS: Final = frozenset(_DESCRIBERS)

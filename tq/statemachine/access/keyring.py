@@ -20,7 +20,7 @@ from tq.auth import permissions
 from tq.errors import Backpressure, Conflict, InvalidRequest, InvalidState, NotFound, TqError
 from tq.model import cbor
 from tq.model.task_spec import check_name
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import KeyCreate, KeyRevoke, KeyRotate, Timer
 from tq.statemachine.table_scan import scan
 from tq.store import keys
@@ -32,7 +32,7 @@ Secret = tuple[str, bytes, int | None]
 
 
 @attrs.frozen
-class Key:
+class ApiKey:
     """``secrets``: the present one first. ``queues``: patterns (``tq.auth.permissions.Queues``). Times are log time."""
 
     id: str
@@ -52,14 +52,14 @@ class Key:
         return None if self.expires_in_ms is None else self.created_ms + self.expires_in_ms
 
     @property
-    def due_ms(self) -> int | None:
+    def next_expiry_ms(self) -> int | None:
         """When something of it ends by time."""
         if self.ended_ms is not None:
             return None
         times = [self.expires_ms, *(until_ms for _scheme, _hash, until_ms in self.secrets)]
         return min((at_ms for at_ms in times if at_ms is not None), default=None)
 
-    def shown(self) -> dict[str, Any]:
+    def to_view(self) -> dict[str, Any]:
         """For people and programs: all but the hashes."""
         return {
             "id": self.id,
@@ -80,74 +80,74 @@ class Keyring:
     """All keys, by id; what is in memory follows from the rows. ``living``: those that have not ended, by name."""
 
     def __init__(self, txn: ReadTxn) -> None:
-        self.keys: dict[str, Key] = {}
-        self.living: dict[str, Key] = {}
+        self.keys: dict[str, ApiKey] = {}
+        self.active: dict[str, ApiKey] = {}
         for _, raw in scan(txn, Table.META, keys.API_KEY):
             id, name, secrets, *more = cbor.loads(raw)
             more[0], more[1] = tuple(more[0]), tuple(more[1])
-            self._lay_out(Key(id, name, tuple([tuple(secret) for secret in secrets]), *more))
+            self._index(ApiKey(id, name, tuple([tuple(secret) for secret in secrets]), *more))
 
-    def find(self, key: str) -> Key | None:
+    def find(self, key: str) -> ApiKey | None:
         """By id, or by name: the one that has not ended, else the one that ended last."""
-        found = self.keys.get(key) or self.living.get(key)
+        found = self.keys.get(key) or self.active.get(key)
         if found is not None:
             return found
         ended = [one for one in self.keys.values() if one.name == key]
-        return max(ended, key=_when_ended, default=None)
+        return max(ended, key=_end_order, default=None)
 
-    def put(self, txn: Txn, key: Key) -> None:
+    def put(self, txn: Txn, key: ApiKey) -> None:
         known = self.keys.get(key.id)
-        before_ms = None if known is None else known.due_ms
-        if before_ms != key.due_ms:
+        before_ms = None if known is None else known.next_expiry_ms
+        if before_ms != key.next_expiry_ms:
             if before_ms is not None:
                 txn.delete(Table.TIMERS, keys.timer(Timer.KEY, before_ms, key.id.encode()))
-            if key.due_ms is not None:
-                txn.put(Table.TIMERS, keys.timer(Timer.KEY, key.due_ms, key.id.encode()), b"")
+            if key.next_expiry_ms is not None:
+                txn.put(Table.TIMERS, keys.timer(Timer.KEY, key.next_expiry_ms, key.id.encode()), b"")
         txn.put(Table.META, keys.API_KEY + key.id.encode(), cbor.dumps(list(attrs.astuple(key, recurse=False))))
-        self._lay_out(key)
+        self._index(key)
 
-    def make_room(self, txn: Txn) -> bool:
+    def ensure_capacity(self, txn: Txn) -> bool:
         """For one more. The one that ended first is forgotten for it; False: there is none."""
         if len(self.keys) < limits.KEYS_MAX:
             return True
         ended = [key for key in self.keys.values() if key.ended_ms is not None]
         if not ended:
             return False
-        oldest = min(ended, key=_when_ended)
+        oldest = min(ended, key=_end_order)
         del self.keys[oldest.id]
         txn.delete(Table.META, keys.API_KEY + oldest.id.encode())
         return True
 
-    def forget_all(self, txn: Txn) -> None:
+    def delete_all(self, txn: Txn) -> None:
         """Of a state that another cluster begins with."""
         for key in self.keys.values():
             txn.delete(Table.META, keys.API_KEY + key.id.encode())
-            if key.due_ms is not None:
-                txn.delete(Table.TIMERS, keys.timer(Timer.KEY, key.due_ms, key.id.encode()))
+            if key.next_expiry_ms is not None:
+                txn.delete(Table.TIMERS, keys.timer(Timer.KEY, key.next_expiry_ms, key.id.encode()))
         self.keys.clear()
-        self.living.clear()
+        self.active.clear()
 
-    def _lay_out(self, key: Key) -> None:
+    def _index(self, key: ApiKey) -> None:
         self.keys[key.id] = key
         if key.ended_ms is None:
-            self.living[key.name] = key
-        elif self.living.get(key.name, key).id == key.id:
-            self.living.pop(key.name, None)
+            self.active[key.name] = key
+        elif self.active.get(key.name, key).id == key.id:
+            self.active.pop(key.name, None)
 
 
-def _when_ended(key: Key) -> tuple[int, str]:
+def _end_order(key: ApiKey) -> tuple[int, str]:
     return key.ended_ms or 0, key.id
 
 
 # ---- commands ------------------------------------------------------------------------------------------
 
 
-def key_create(entry: Entry, command: KeyCreate) -> dict[str, Any] | TqError:
-    ring, secret = entry.keyring, _secret(command.secret)
+def create_key(entry: ApplyContext, command: KeyCreate) -> dict[str, Any] | TqError:
+    ring, secret = entry.keyring, _new_secret(command.secret)
     try:
         check_name("name", command.name)
         check_name("by", command.by, limits.KEY_CHARS_MAX)
-        _check_names("permissions", command.permissions, permissions.NAMES)
+        _check_choices("permissions", command.permissions, permissions.NAMES)
         for pattern in command.queues:
             check_name("queues", pattern)
             if "*" in pattern[:-1]:
@@ -158,26 +158,26 @@ def key_create(entry: Entry, command: KeyCreate) -> dict[str, Any] | TqError:
             )
     except InvalidRequest as error:
         return error
-    wanted = Key(
+    wanted = ApiKey(
         command.key, command.name, (secret,), tuple(command.permissions), tuple(command.queues), command.expires_in_ms,
         command.rate, command.by, entry.time_ms,
     )  # fmt: skip
     known = ring.keys.get(command.key)
     if known is not None:
-        return _again(known, wanted)
-    if command.name in ring.living:
+        return _check_repeated_create(known, wanted)
+    if command.name in ring.active:
         return Conflict(
             f"an API key named {command.name!r} already exists. Choose another name, or revoke it first with `tq keys revoke`"
         )
-    if not ring.make_room(entry.txn):
+    if not ring.ensure_capacity(entry.txn):
         return Backpressure(
             f"the cluster has reached its limit of {limits.KEYS_MAX:,} API keys. Revoke unused keys with `tq keys revoke`"
         )
     ring.put(entry.txn, wanted)
-    return wanted.shown()
+    return wanted.to_view()
 
 
-def _again(known: Key, wanted: Key) -> dict[str, Any] | TqError:
+def _check_repeated_create(known: ApiKey, wanted: ApiKey) -> dict[str, Any] | TqError:
     """The same request answers the same, whoever asks."""
     if known.ended_ms is not None:
         how = "was revoked" if known.is_revoked else "has expired"
@@ -189,22 +189,22 @@ def _again(known: Key, wanted: Key) -> dict[str, Any] | TqError:
         return Conflict(
             f"API key {known.id} already exists with different permissions or settings. Revoke it and create a new key"
         )
-    return known.shown()
+    return known.to_view()
 
 
-def key_revoke(entry: Entry, command: KeyRevoke) -> dict[str, Any] | TqError:
+def revoke_key(entry: ApplyContext, command: KeyRevoke) -> dict[str, Any] | TqError:
     key = entry.keyring.find(command.key)
     if key is None:
-        return _missing(command.key)
+        return _key_not_found(command.key)
     if key.ended_ms is None:
-        key = _end(entry, key, is_revoked=True)
-    return key.shown()
+        key = _deactivate(entry, key, is_revoked=True)
+    return key.to_view()
 
 
-def key_rotate(entry: Entry, command: KeyRotate) -> dict[str, Any] | TqError:
-    key, secret = entry.keyring.find(command.key), _secret(command.secret)
+def rotate_key(entry: ApplyContext, command: KeyRotate) -> dict[str, Any] | TqError:
+    key, secret = entry.keyring.find(command.key), _new_secret(command.secret)
     if key is None:
-        return _missing(command.key)
+        return _key_not_found(command.key)
     if key.ended_ms is not None:
         return InvalidState(f"cannot rotate API key {key.id}: it has expired or was revoked. Create a new key instead")
     now = key.secrets[0]
@@ -212,33 +212,33 @@ def key_rotate(entry: Entry, command: KeyRotate) -> dict[str, Any] | TqError:
         old = (now[0], now[1], entry.time_ms + command.keep_ms)
         key = attrs.evolve(key, secrets=(secret, old) if command.keep_ms else (secret,))
         entry.keyring.put(entry.txn, key)
-        entry.keys_changed.append(key.id)
-    return key.shown()
+        entry.api_keys_changed.append(key.id)
+    return key.to_view()
 
 
-def on_timer(entry: Entry, id: bytes) -> None:
+def on_timer(entry: ApplyContext, id: bytes) -> None:
     """Its timer: it has ended, or an old secret of it."""
     key = entry.keyring.keys[id.rstrip(b"\0").decode()]
     if key.expires_ms is not None and key.expires_ms <= entry.time_ms:
-        _end(entry, key, is_revoked=False)
+        _deactivate(entry, key, is_revoked=False)
         return
     secrets = tuple([secret for secret in key.secrets if secret[2] is None or secret[2] > entry.time_ms])
     entry.keyring.put(entry.txn, attrs.evolve(key, secrets=secrets))
-    entry.keys_changed.append(key.id)
+    entry.api_keys_changed.append(key.id)
 
 
-def _end(entry: Entry, key: Key, *, is_revoked: bool) -> Key:
+def _deactivate(entry: ApplyContext, key: ApiKey, *, is_revoked: bool) -> ApiKey:
     key = attrs.evolve(key, ended_ms=entry.time_ms, is_revoked=is_revoked)
     entry.keyring.put(entry.txn, key)
-    entry.keys_changed.append(key.id)
+    entry.api_keys_changed.append(key.id)
     return key
 
 
-def _secret(fields: list[Any]) -> Secret:
+def _new_secret(fields: list[Any]) -> Secret:
     return (fields[0], fields[1], None)
 
 
-def _check_names(field: str, given: list[str], known: Iterable[str]) -> None:
+def _check_choices(field: str, given: list[str], known: Iterable[str]) -> None:
     for name in given:
         if name not in known:
             raise InvalidRequest.of(field, name, f"must be one of {', '.join(known)}")
@@ -246,5 +246,5 @@ def _check_names(field: str, given: list[str], known: Iterable[str]) -> None:
         raise InvalidRequest.of(field, given, "must have at least one item and no duplicates")
 
 
-def _missing(key: str) -> NotFound:
+def _key_not_found(key: str) -> NotFound:
     return NotFound(f"there is no API key with the name or ID {key[: limits.NAME_CHARS_MAX]!r}")

@@ -12,7 +12,7 @@ import struct
 from typing import Any, Final
 
 from tq.model.enums import ReportOutcome, State
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Checkpoint
 from tq.statemachine.durable import step_log
 from tq.statemachine.tasks import task as t
@@ -20,7 +20,7 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
-_HEAD: Final = struct.Struct(">QQ?")
+_HEADER: Final = struct.Struct(">QQ?")
 """fence, number, whether anything is kept; the data stands behind it"""
 
 _APPLIED: Final = int(ReportOutcome.APPLIED)
@@ -28,11 +28,11 @@ _ALREADY: Final = int(ReportOutcome.ALREADY)
 _STALE: Final = int(ReportOutcome.STALE)
 
 
-def checkpoint(entry: Entry, command: Checkpoint) -> list[Any]:
-    return [_one(entry, *item) for item in command.items]  # type: ignore[arg-type]  # checked where it was decoded
+def save_checkpoints(entry: ApplyContext, command: Checkpoint) -> list[Any]:
+    return [_save_checkpoint(entry, *item) for item in command.items]  # type: ignore[arg-type]  # checked where it was decoded
 
 
-def _one(entry: Entry, id: bytes, fence: int, number: int, data: bytes | None) -> Any:
+def _save_checkpoint(entry: ApplyContext, id: bytes, fence: int, number: int, data: bytes | None) -> Any:
     txn = entry.txn
     raw = txn.get(Table.TASKS, id)
     if raw is None:
@@ -43,26 +43,26 @@ def _one(entry: Entry, id: bytes, fence: int, number: int, data: bytes | None) -
     key = keys.checkpoint(id)
     if task.flags & t.HAS_CHECKPOINT:
         known = txn.get(Table.HISTORY, key)
-        if known is not None and _HEAD.unpack_from(known)[:2] >= (fence, number):
+        if known is not None and _HEADER.unpack_from(known)[:2] >= (fence, number):
             return _ALREADY
     else:
         task.flags |= t.HAS_CHECKPOINT
         txn.put(Table.TASKS, id, task.pack())
-    txn.put(Table.HISTORY, key, _HEAD.pack(fence, number, data is not None) + (data or b""))
+    txn.put(Table.HISTORY, key, _HEADER.pack(fence, number, data is not None) + (data or b""))
     return _APPLIED
 
 
-def kept(txn: ReadTxn, task: t.Task) -> bytes | None:
+def load(txn: ReadTxn, task: t.Task) -> bytes | None:
     """What the last checkpoint of the task has."""
     if not task.flags & t.HAS_CHECKPOINT:
         return None
     raw = txn.get(Table.HISTORY, keys.checkpoint(task.id))
-    return raw[_HEAD.size :] if raw is not None and _HEAD.unpack_from(raw)[2] else None
+    return raw[_HEADER.size :] if raw is not None and _HEADER.unpack_from(raw)[2] else None
 
 
-def drop(txn: Txn, task: t.Task) -> None:
+def delete(txn: Txn, task: t.Task) -> None:
     """The task has ended. The caller saves it."""
     if task.flags & t.HAS_CHECKPOINT:
         txn.delete(Table.HISTORY, keys.checkpoint(task.id))
-        if not step_log.count(txn, task):
+        if not step_log.count_records(txn, task):
             task.flags &= ~t.HAS_CHECKPOINT

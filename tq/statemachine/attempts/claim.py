@@ -25,14 +25,14 @@ from typing import Any, Final
 from tq import limits
 from tq.errors import InvalidRequest, SessionLost, TqError
 from tq.model.enums import EventKind, State
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint, priority_aging
-from tq.statemachine.attempts.session_state import Session, held_by
+from tq.statemachine.attempts.session_state import Session, read_leases
 from tq.statemachine.commands import Claim, ClaimAhead
 from tq.statemachine.durable import step_log
 from tq.statemachine.limits import fairness, key_limits, queue_limits
 from tq.statemachine.tasks import task as t
-from tq.statemachine.tasks.task import FRONT_BYTES, KIND, PARTS, RECORD_VERSION, Event, Kind, Task
+from tq.statemachine.tasks.task import FRONT_BYTES, FRONT_PARTS, HEADER_CLASS, RECORD_VERSION, Event, HeaderClass, Task
 from tq.statemachine.tasks.transitions import to_running
 from tq.statemachine.workflows import inputs
 from tq.store import keys
@@ -42,26 +42,26 @@ from tq.store.txn import Pair, ReadTxn
 Grant = list[Any]  # see answers.py
 _Heads = Iterator[tuple[bytes, int]]
 
-_CHUNK: Final = 64
-_FEW: Final = 8
-_BARE: Final = 7  # fields of a grant without a checkpoint
+_CHUNK_ROWS: Final = 64
+_SMALL_BATCH_ROWS: Final = 8
+_BASIC_GRANT_FIELDS: Final = 7  # fields of a grant without a checkpoint
 _STARTED: Final = int(EventKind.STARTED)
 _PENDING: Final = int(State.PENDING)
 _RUNNING: Final = int(State.RUNNING)
-_GENERAL: Final = ~(t.PLAIN | t.OWN_RESULT_TTL | t.LIMITED)  # the result comes later
+_GENERAL_PATH_FLAGS: Final = ~(t.FAST_PATH_FLAGS | t.OWN_RESULT_TTL | t.LIMITED)  # the result comes later
 _PAIR_BYTES: Final = keys.READY_PAIR.size
-_LAST_PLACE: Final = b"\xff" * keys.READY_PLACE.size
+_LAST_POSITION: Final = b"\xff" * keys.READY_POSITION.size
 
 
-def claim(entry: Entry, command: Claim) -> list[Grant] | TqError:
+def claim(entry: ApplyContext, command: Claim) -> list[Grant] | TqError:
     return _claim(entry, command, command.max_n)
 
 
-def claim_ahead(entry: Entry, command: ClaimAhead) -> list[Grant] | TqError:
+def claim_ahead(entry: ApplyContext, command: ClaimAhead) -> list[Grant] | TqError:
     return _claim(entry, command, command.slots)
 
 
-def _claim(entry: Entry, command: Claim, slots: int) -> list[Grant] | TqError:
+def _claim(entry: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqError:
     session = entry.sessions.get(command.session)
     if session is None:
         return SessionLost("cannot claim tasks: the worker session has ended. Open a new session")
@@ -76,83 +76,87 @@ def _claim(entry: Entry, command: Claim, slots: int) -> list[Grant] | TqError:
     if command.seq < session.seq:
         return []
     if command.seq == session.seq:
-        return _granted_before(entry, session)
-    room = min(command.max_n, limits.SESSION_TASKS_MAX - session.held, limits.ENTRY_GRANTS_MAX - entry.grants)
+        return _repeat_last_grants(entry, session)
+    room = min(
+        command.max_n, limits.SESSION_TASKS_MAX - session.held_count, limits.ENTRY_GRANTS_MAX - entry.grant_count
+    )
     if room < 1:
         return []
     numbers = entry.queues.numbers
     names = dict.fromkeys(command.queues or session.queues)
     queues = [numbers[name] for name in names if name in numbers]
-    types = session.type_numbers(entry.types)
-    reply, heads = _Reply(), priority_aging.Heads(types)
+    types = session.claimable_lanes(entry.types)
+    reply, heads = _ClaimResponse(), priority_aging.HeadCache(types)
     looks = room  # rows at a time; few where each may change who is next
-    while (left := room - len(reply.grants)) and _grant_more(
+    while (left := room - len(reply.grants)) and _grant_batch(
         entry, session, command.seq, queues, types, min(left, looks), slots, reply, heads
     ):
-        looks = _FEW
+        looks = _SMALL_BATCH_ROWS
     return reply.grants
 
 
-def _grant_more(
-    entry: Entry,
+def _grant_batch(
+    entry: ApplyContext,
     session: Session,
     seq: int,
     queues: list[int],
     types: set[int],
     room: int,
     slots: int,
-    reply: _Reply,
-    heads: priority_aging.Heads,
+    reply: _ClaimResponse,
+    heads: priority_aging.HeadCache,
 ) -> bool:
     """Up to ``room`` tasks, and no more behind one with a limit of its own. Whether there may be more."""
-    rules, free = entry.rules, {}
+    rules, free = entry.queue_settings, {}
     if rules.paused or rules.limited:
-        free = {number: entry.queue_limits.free(number, entry.time_ms) for number in queues}
+        free = {number: entry.queue_limits.capacity(number, entry.time_ms) for number in queues}
         queues = [number for number in queues if free[number]]
-    ranked = entry.ready.candidates(queues, types)
+    ranked = entry.ready_index.find_candidates(queues, types)
     if not ranked:
         return False
-    turn = priority_aging.Turn(entry, queues, heads) if rules.ageing else None
-    if turn is not None and turn.is_late:
+    turn = priority_aging.AgingDecision(entry, queues, heads) if rules.wait_max_ms else None
+    if turn is not None and turn.has_overdue_task:
         room = 1
-    if turn is not None and turn.row is not None:
-        lines = [turn.row]
+    if turn is not None and turn.aged_row is not None:
+        lines = [turn.aged_row]
     else:
-        lines = _first(entry, ranked, types, room, free)
+        lines = _select_rows(entry, ranked, types, room, free)
     before = len(reply.grants)
     slots = max(0, slots - before)
     if rules.limited:
-        lines = queue_limits.not_ahead(entry, lines, slots)
-    last = lines[-1][0][_PAIR_BYTES:] if len(ranked) == 1 and lines else _LAST_PLACE
-    is_limited = _grant(entry, session, seq, lines, last, slots, reply)
+        lines = queue_limits.limit_prefetch(entry, lines, slots)
+    last = lines[-1][0][_PAIR_BYTES:] if len(ranked) == 1 and lines else _LAST_POSITION
+    is_limited = _grant_rows(entry, session, seq, lines, last, slots, reply)
     granted = len(reply.grants) - before
     if rules.limited:
-        queue_limits.granted(entry, lines[:granted])
+        queue_limits.record_grants(entry, lines[:granted])
     if turn is not None:
         if granted:
-            turn.granted(entry)
-        heads.granted(entry, lines[:granted], is_limited=is_limited)
-    if rules.fair:
-        fairness.granted(entry, lines[:granted])
+            turn.record_grant(entry)
+        heads.record_grants(entry, lines[:granted], is_limited=is_limited)
+    if rules.fair_ordinals:
+        fairness.record_grants(entry, lines[:granted])
     return is_limited or granted == room
 
 
 # ---- which --------------------------------------------------------------------------------------------
 
 
-def _first(entry: Entry, ranked: list[tuple[int, int]], types: set[int], room: int, free: dict[int, int]) -> list[Pair]:
+def _select_rows(
+    entry: ApplyContext, ranked: list[tuple[int, int]], types: set[int], room: int, free: dict[int, int]
+) -> list[Pair]:
     """The first ``room`` rows of READY over these (rank, queue) and types. ``free``: how
     many of a queue, if some has a bound."""
     if len(ranked) == 1:
         queue = ranked[0][1]
-        type_ = entry.ready.only_type(queue, types)
+        type_ = entry.ready_index.find_only_type(queue, types)
         if type_ is not None:
-            return _behind(entry.txn, keys.READY_PAIR.pack(queue, type_), b"", min(room, free.get(queue, room)))
-    return _merged(entry, ranked, types, room, free)
+            return _scan_lane(entry.txn, keys.READY_PAIR.pack(queue, type_), b"", min(room, free.get(queue, room)))
+    return _merge_lanes(entry, ranked, types, room, free)
 
 
-def _merged(
-    entry: Entry, ranked: list[tuple[int, int]], types: set[int], room: int, free: dict[int, int]
+def _merge_lanes(
+    entry: ApplyContext, ranked: list[tuple[int, int]], types: set[int], room: int, free: dict[int, int]
 ) -> list[Pair]:
     """On the heap stand, as (priority, rank, place, line), the next task of each line that was begun, and for each
     queue the first task of its next line, with the heads of the lines behind that."""
@@ -166,7 +170,7 @@ def _merged(
             heapq.heappush(heap, (place[0], rank, place[1:], keys.READY_PAIR.pack(queue, type_), heads))
 
     for rank, queue in ranked:
-        push_next_line(rank, queue, entry.ready.in_order(txn, queue, types))
+        push_next_line(rank, queue, entry.ready_index.heads_in_order(txn, queue, types))
     begun: dict[bytes, list[Pair]] = {}  # rows not taken yet, the first one last
     taken: list[Pair] = []
     while heap and len(taken) < room:
@@ -178,70 +182,72 @@ def _merged(
             free[queue] -= 1
         if heads is not None:
             push_next_line(rank, queue, heads)
-            begun[line] = _behind(txn, line, b"", min(room, _CHUNK))[::-1]
+            begun[line] = _scan_lane(txn, line, b"", min(room, _CHUNK_ROWS))[::-1]
         rows = begun[line]
         row = rows.pop()
         taken.append(row)
         if not rows:
-            rows = begun[line] = _behind(txn, line, row[0], min(room - len(taken), _CHUNK))[::-1]
+            rows = begun[line] = _scan_lane(txn, line, row[0], min(room - len(taken), _CHUNK_ROWS))[::-1]
         if rows:
             place = rows[-1][0][_PAIR_BYTES:]
             heapq.heappush(heap, (place[0], rank, place[1:], line, None))
     return taken
 
 
-def _behind(txn: ReadTxn, line: bytes, key: bytes, limit: int) -> list[Pair]:
+def _scan_lane(txn: ReadTxn, line: bytes, key: bytes, limit: int) -> list[Pair]:
     """Rows of one (queue, type) behind ``key``, all of them where it is empty."""
-    return txn.scan(Table.READY, key + b"\x00" if key else line, keys.after(line), limit)
+    return txn.scan(Table.READY, key + b"\x00" if key else line, keys.prefix_end(line), limit)
 
 
 # ---- what is granted ----------------------------------------------------------------------------------
 
 
-class _Reply:
+class _ClaimResponse:
     """What a claim has granted so far."""
 
-    __slots__ = ("_bytes", "_counted", "grants")
+    __slots__ = ("_bytes", "_counted_grants", "grants")
 
     def __init__(self) -> None:
         self.grants: list[Grant] = []
-        self._counted = 0
+        self._counted_grants = 0
         self._bytes = 0
 
     def count_bytes(self) -> int:
         """At most."""
-        for grant in self.grants[self._counted :]:
-            self._bytes += len(grant[0]) + (limits.CHECKPOINT_BYTES_MAX if len(grant) > _BARE else 0)
-        self._counted = len(self.grants)
+        for grant in self.grants[self._counted_grants :]:
+            self._bytes += len(grant[0]) + (limits.CHECKPOINT_BYTES_MAX if len(grant) > _BASIC_GRANT_FIELDS else 0)
+        self._counted_grants = len(self.grants)
         return self._bytes
 
 
-def _grant(entry: Entry, session: Session, seq: int, lines: list[Pair], last: bytes, slots: int, reply: _Reply) -> bool:
+def _grant_rows(
+    entry: ApplyContext, session: Session, seq: int, lines: list[Pair], last: bytes, slots: int, reply: _ClaimResponse
+) -> bool:
     """Whether one had a limit of its own: others may have taken its place in line. It ends where one comes before
     ``last``, the place up to which ``lines`` has all."""
     txn = entry.txn
-    entry.ready_changed = _LAST_PLACE
-    t.check(State.PENDING, Event.CLAIM, State.RUNNING)
+    entry.first_ready_change = _LAST_POSITION
+    t.check_transition(State.PENDING, Event.CLAIM, State.RUNNING)
     ids = [id for _, id in lines]
     headers = txn.get_many(Table.TASKS, ids)
     if len(ids) > slots:
-        ids = _beginning(ids, headers, slots)
+        ids = _limit_prefetch(ids, headers, slots)
     if not ids:
         return False
-    ids = _within_bytes(ids, headers, reply)
+    ids = _limit_bytes(ids, headers, reply)
     grants = reply.grants
     specs = txn.get_many(Table.SPECS, ids)
-    fence = fence_first = entry.index * limits.FENCE_ORDINALS + entry.grants
-    tail, session_id = session.tail, session.id
+    fence = fence_first = entry.index * limits.FENCE_ORDINALS + entry.grant_count
+    tail, session_id = session.header_suffix, session.id
     lease_ms = entry.settings.lease_ms
-    unpack, pack, u64 = PARTS.unpack_from, PARTS.pack, keys.pack_u64
+    unpack, pack, u64 = FRONT_PARTS.unpack_from, FRONT_PARTS.pack, keys.pack_u64
     started_at, not_ended = u64(entry.time_ms), u64(0)
-    begin_events = entry.events.begin
+    begin_events = entry.events.start_run
     puts: list[tuple[bytes, bytes]] = []
     held: list[tuple[bytes, bytes]] = []
     lines_left: list[bytes] = []
-    known: dict[bytes, Kind | None] = {}  # by the first part of the header; None: not plain
-    here: Kind | None = None  # whose run of events goes on
+    known: dict[bytes, HeaderClass | None] = {}  # by the first part of the header; None: not plain
+    here: HeaderClass | None = None  # whose run of events goes on
     started: list[bytes] = []
     fences: list[int] = []
     is_limited = False
@@ -249,36 +255,36 @@ def _grant(entry: Entry, session: Session, seq: int, lines: list[Pair], last: by
         raw = headers[id]
         first, attempt, crashes, counts, _, _, _, size = unpack(raw)
         if first not in known:
-            known[first] = _kind(first, id)
+            known[first] = _parse_header_class(first, id)
         kind = known[first]
         if kind is None:
             task = t.unpack(id, raw)
             if task.limits is not None:
                 is_limited = True
-                if not key_limits.may_start(entry, id, task.limits, *_split(lines[n][0])):
+                if not key_limits.admit_or_block(entry, id, task.limits, *_split_ready_key(lines[n][0])):
                     ids = ids[:n]
                     break
             to_running(entry, task, session_id, session.name, fence)
-            grants.append(_grant_of(entry, task, specs[id]))
+            grants.append(_build_grant(entry, task, specs[id]))
             here = None
             fence += 1
-            if entry.ready_changed < last:
+            if entry.first_ready_change < last:
                 ids = ids[: n + 1]
                 break
             continue
         if kind.is_limited:
             is_limited = True
-            own = t.limits_of(raw)
-            if own.counted:
-                line = _split(lines[n][0])
-                if not key_limits.may_start(entry, id, own, *line):
+            own = t.unpack_limits(raw)
+            if own.counted_ids:
+                line = _split_ready_key(lines[n][0])
+                if not key_limits.admit_or_block(entry, id, own, *line):
                     ids = ids[:n]
                     break
-                key_limits.pass_on(entry, id, own, *line)
+                key_limits.leave_subqueue(entry, id, own, *line)
         attempt += 1
         lines_left.append(lines[n][0])
-        kind.n += 1
-        front = pack(kind.first, attempt, crashes, counts, fence, started_at, not_ended, size)
+        kind.count += 1
+        front = pack(kind.new_prefix, attempt, crashes, counts, fence, started_at, not_ended, size)
         puts.append((id, front + raw[FRONT_BYTES : kind.header_bytes] + tail))
         held.append((session_id + id, u64(fence)))
         grants.append([specs[id], attempt, crashes, fence, lease_ms, None, None])
@@ -288,51 +294,51 @@ def _grant(entry: Entry, session: Session, seq: int, lines: list[Pair], last: by
         started.append(id)
         fences.append(fence)
         fence += 1
-        if is_limited and entry.ready_changed < last:
+        if is_limited and entry.first_ready_change < last:
             ids = ids[: n + 1]
             break
     if not ids:
         return is_limited
-    entry.granted_runs.append((session_id, fence_first, ids))
+    entry.grant_runs.append((session_id, fence_first, ids))
     txn.delete_many(Table.READY, lines_left)
     txn.put_many(Table.TASKS, puts)
     txn.put_many(Table.HELD, held)
     add = entry.counts.add
     for kind in known.values():
-        if kind is not None and kind.n:  # else the only one has stepped back
-            entry.ready.remove((kind.queue, kind.type), kind.n)
-            add(keys.count_state(kind.queue, _PENDING, kind.band), -kind.n)
-            add(keys.count_state(kind.queue, _RUNNING, kind.band), kind.n)
-    entry.grants += len(ids)
-    session.held += len(ids)
+        if kind is not None and kind.count:  # else the only one has stepped back
+            entry.ready_index.remove((kind.queue, kind.type), kind.count)
+            add(keys.count_state(kind.queue, _PENDING, kind.band), -kind.count)
+            add(keys.count_state(kind.queue, _RUNNING, kind.band), kind.count)
+    entry.grant_count += len(ids)
+    session.held_count += len(ids)
     if session.seq == seq:
-        session.n += len(ids)
+        session.grant_count += len(ids)
     else:
-        session.seq, session.first, session.n = seq, fence_first, len(ids)
-    session.put_claim(txn)
+        session.seq, session.first_fence, session.grant_count = seq, fence_first, len(ids)
+    session.save_last_claim(txn)
     return is_limited
 
 
-def _kind(first: bytes, id: bytes) -> Kind | None:
-    version, state, flags, _, priority, queue, type_ = KIND.unpack(first)
+def _parse_header_class(first: bytes, id: bytes) -> HeaderClass | None:
+    version, state, flags, _, priority, queue, type_ = HEADER_CLASS.unpack(first)
     assert (version, state) == (RECORD_VERSION, _PENDING), f"task {id.hex()} is in the ready index but is not pending"
-    return None if flags & _GENERAL else Kind(_RUNNING, flags, 0, priority, queue, type_)
+    return None if flags & _GENERAL_PATH_FLAGS else HeaderClass(_RUNNING, flags, 0, priority, queue, type_)
 
 
-def _split(key: bytes) -> tuple[bytes, bytes]:
+def _split_ready_key(key: bytes) -> tuple[bytes, bytes]:
     """Pair and place of a row of READY."""
     return key[:_PAIR_BYTES], key[_PAIR_BYTES:]
 
 
-def _beginning(ids: list[bytes], headers: dict[bytes, bytes], slots: int) -> list[bytes]:
+def _limit_prefetch(ids: list[bytes], headers: dict[bytes, bytes], slots: int) -> list[bytes]:
     """Those for the free slots, and the ones right behind them that may wait at the worker."""
     for n, id in enumerate(ids[slots:], slots):
-        if not t.may_be_held(headers[id]):
+        if not t.is_prefetchable(headers[id]):
             return ids[:n]
     return ids
 
 
-def _within_bytes(ids: list[bytes], headers: dict[bytes, bytes], reply: _Reply) -> list[bytes]:
+def _limit_bytes(ids: list[bytes], headers: dict[bytes, bytes], reply: _ClaimResponse) -> list[bytes]:
     """As many as fit into one reply with those that are in it; one at least."""
     total = reply.count_bytes()
     size = keys.U32.unpack_from
@@ -340,31 +346,31 @@ def _within_bytes(ids: list[bytes], headers: dict[bytes, bytes], reply: _Reply) 
     for n, id in enumerate(ids):
         raw = headers[id]
         total += size(raw, at)[0]
-        if raw[t.FLAGS_AT] & t.CHECKPOINT_BIT:
+        if raw[t.FLAGS_OFFSET] & t.CHECKPOINT_BIT:
             total += limits.CHECKPOINT_BYTES_MAX
         if total > limits.GRANT_BYTES_MAX and (n or reply.grants):
             return ids[:n]
     return ids
 
 
-def _grant_of(entry: Entry, task: Task, spec: bytes) -> Grant:
+def _build_grant(entry: ApplyContext, task: Task, spec: bytes) -> Grant:
     grant = [
-        spec, task.attempt, task.crashes, task.fence, entry.settings.lease_ms, task.timeout or None, task.deadline or None
+        spec, task.attempt, task.crashes, task.fence, entry.settings.lease_ms, task.timeout_ms or None, task.deadline_ms or None
     ]  # fmt: skip
-    kept = checkpoint.kept(entry.txn, task)
-    taken = inputs.inputs_of(entry.txn, task)
-    if step_log.count(entry.txn, task):
+    kept = checkpoint.load(entry.txn, task)
+    taken = inputs.next_attempt_inputs(entry.txn, task)
+    if step_log.count_records(entry.txn, task):
         return [*grant, kept, taken or None, entry.time_ms]
     if taken:
         return [*grant, kept, taken]
     return grant if kept is None else [*grant, kept]
 
 
-def _granted_before(entry: Entry, session: Session) -> list[Grant]:
+def _repeat_last_grants(entry: ApplyContext, session: Session) -> list[Grant]:
     """What is still held of the session's last grant, in its order."""
-    txn, last = entry.txn, session.first + session.n
-    held = sorted((fence, id) for id, fence in held_by(txn, session.id) if session.first <= fence < last)
+    txn, last = entry.txn, session.first_fence + session.grant_count
+    held = sorted((fence, id) for id, fence in read_leases(txn, session.id) if session.first_fence <= fence < last)
     ids = [id for _, id in held]
     headers = txn.get_many(Table.TASKS, ids)
     specs = txn.get_many(Table.SPECS, ids)
-    return [_grant_of(entry, t.unpack(id, headers[id]), specs[id]) for id in ids]
+    return [_build_grant(entry, t.unpack(id, headers[id]), specs[id]) for id in ids]

@@ -17,41 +17,41 @@ from typing import Final
 
 from tq import limits
 
-CUT_MARK: Final = " [cut]"
+TRUNCATION_MARK: Final = " [cut]"
 _BYTES_MAX: Final = limits.ERROR_TEXT_BYTES_MAX
 _TYPE_BYTES: Final = limits.KIB
 _MESSAGE_BYTES: Final = _BYTES_MAX // 4
-_MARK: Final = "[the message goes on for {} characters]\n"
-_MARKED: Final = re.compile(re.escape(_MARK).replace(r"\{\}", r"(\d{1,5})"))
-_MARK_BYTES: Final = len(_MARK) + 5
+_OVERFLOW_MARK: Final = "[the message goes on for {} characters]\n"
+_OVERFLOW_PATTERN: Final = re.compile(re.escape(_OVERFLOW_MARK).replace(r"\{\}", r"(\d{1,5})"))
+_OVERFLOW_MARK_BYTES: Final = len(_OVERFLOW_MARK) + 5
 
 
-def cut(error: list[str]) -> list[str]:
+def truncate_error(error: list[str]) -> list[str]:
     """Long messages lose their end, long tracebacks their beginning, because the frames that matter come last."""
     if _is_short(error):
         return error
     kind, message, traceback = error
-    kind, message = _head(kind, _TYPE_BYTES), _head(message, _MESSAGE_BYTES)
-    return [kind, message, _tail(traceback, _BYTES_MAX - len(kind.encode()) - len(message.encode()))]
+    kind, message = _keep_start(kind, _TYPE_BYTES), _keep_start(message, _MESSAGE_BYTES)
+    return [kind, message, _keep_end(traceback, _BYTES_MAX - len(kind.encode()) - len(message.encode()))]
 
 
-def laid(error: list[str]) -> list[str]:
+def pack_error(error: list[str]) -> list[str]:
     """The same as ``cut``, but a message may have what the traceback does not need."""
     kind, message, traceback = error
     if _is_short(error) or len(message.encode()) <= _MESSAGE_BYTES:
         return error
-    kind = _head(kind, _TYPE_BYTES)
-    room = _BYTES_MAX - len(kind.encode()) - _MARK_BYTES
-    message = _head(message, max(_MESSAGE_BYTES, room - len(traceback.encode())))
+    kind = _keep_start(kind, _TYPE_BYTES)
+    room = _BYTES_MAX - len(kind.encode()) - _OVERFLOW_MARK_BYTES
+    message = _keep_start(message, max(_MESSAGE_BYTES, room - len(traceback.encode())))
     share = message.encode()[:_MESSAGE_BYTES].decode(errors="ignore")
     rest = message[len(share) :]
-    return [kind, share, _MARK.format(len(rest)) + rest + traceback if rest else traceback]
+    return [kind, share, _OVERFLOW_MARK.format(len(rest)) + rest + traceback if rest else traceback]
 
 
-def whole(error: list[str]) -> list[str]:
+def unpack_error(error: list[str]) -> list[str]:
     """What ``laid`` was given."""
     kind, message, traceback = error
-    mark = _MARKED.match(traceback)
+    mark = _OVERFLOW_PATTERN.match(traceback)
     if mark is None:
         return error
     end = mark.end() + int(mark[1])
@@ -62,11 +62,15 @@ def _is_short(error: list[str]) -> bool:
     return sum(map(len, error)) * 4 <= _BYTES_MAX
 
 
-def _head(text: str, room: int) -> str:
+def _keep_start(text: str, room: int) -> str:
     raw = text.encode()
-    return text if len(raw) <= room else raw[: room - len(CUT_MARK)].decode(errors="ignore") + CUT_MARK
+    return text if len(raw) <= room else raw[: room - len(TRUNCATION_MARK)].decode(errors="ignore") + TRUNCATION_MARK
 
 
-def _tail(text: str, room: int) -> str:
+def _keep_end(text: str, room: int) -> str:
     raw = text.encode()
-    return text if len(raw) <= room else CUT_MARK + raw[len(raw) - room + len(CUT_MARK) :].decode(errors="ignore")
+    return (
+        text
+        if len(raw) <= room
+        else TRUNCATION_MARK + raw[len(raw) - room + len(TRUNCATION_MARK) :].decode(errors="ignore")
+    )

@@ -12,46 +12,46 @@ from typing import Final
 
 from tq.model.enums import Feature
 
-TAKING: Final = 1 << 31
+NEEDS_INPUTS: Final = 1 << 31
 """It takes results of others (``inputs.py``). Numbers of types are far smaller."""
-REMEMBERING: Final = 1 << 30
+NEEDS_STEPS: Final = 1 << 30
 """It remembers something (``statemachine/durable/step_log.py``)."""
 
-_BITS: Final = ((Feature.INPUTS, TAKING), (Feature.STEPS, REMEMBERING))
-_TYPE: Final = REMEMBERING - 1
-_ALL: Final = (0, TAKING, REMEMBERING, TAKING | REMEMBERING)
+_FEATURE_BITS: Final = ((Feature.INPUTS, NEEDS_INPUTS), (Feature.STEPS, NEEDS_STEPS))
+_TYPE_MASK: Final = NEEDS_STEPS - 1
+_BIT_COMBINATIONS: Final = (0, NEEDS_INPUTS, NEEDS_STEPS, NEEDS_INPUTS | NEEDS_STEPS)
 
 
 def type_of(line: int) -> int:
-    return line & _TYPE
+    return line & _TYPE_MASK
 
 
-def lines_of(type_: int) -> list[int]:
-    return [type_ | bits for bits in _ALL]
+def lanes_of(type_: int) -> list[int]:
+    return [type_ | bits for bits in _BIT_COMBINATIONS]
 
 
-def granted(types: Iterable[int], features: Collection[str]) -> set[int]:
+def claimable_lanes(types: Iterable[int], features: Collection[str]) -> set[int]:
     """From which who runs these types and knows these features is granted."""
     lines = set(types)
-    for feature, bit in _BITS:
+    for feature, bit in _FEATURE_BITS:
         if feature in features:
             lines |= {line | bit for line in lines}
     return lines
 
 
-def needs(line: int) -> list[Feature]:
-    return [feature for feature, bit in _BITS if line & bit]
+def required_features(line: int) -> list[Feature]:
+    return [feature for feature, bit in _FEATURE_BITS if line & bit]
 
 
-def name(line: int, type_: str) -> str:
-    return "".join([f"{feature} " for feature in needs(line)]) + type_ if line > _TYPE else type_
+def format_name(line: int, type_: str) -> str:
+    return "".join([f"{feature} " for feature in required_features(line)]) + type_ if line > _TYPE_MASK else type_
 
 
-def of_name(name: str) -> tuple[str, int]:
+def parse_name(name: str) -> tuple[str, int]:
     """The type, and the bits of what its worker must know."""
     bits = 0
     if name.startswith(" "):
-        for feature, bit in _BITS:
+        for feature, bit in _FEATURE_BITS:
             short = name.removeprefix(f"{feature} ")
             if short != name:
                 name, bits = short, bits | bit

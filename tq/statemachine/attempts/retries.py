@@ -12,20 +12,20 @@ from typing import Final
 from tq.model.enums import EventKind, Reason, State
 from tq.model.task_spec import Retry
 from tq.statemachine import stored_text
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Event, Task
-from tq.statemachine.tasks.transitions import emit, spec_of, to_end, to_scheduled
+from tq.statemachine.tasks.transitions import emit, read_spec, to_final, to_scheduled
 
 EVENT_TEXT_CHARS_MAX: Final = 200  # of an error in an event; the history has it whole
 _FRACTION_BITS: Final = 32
 _MASK64: Final = (1 << 64) - 1
-_DEFAULT: Final = Retry()
+_DEFAULT_RETRY: Final = Retry()
 
 
 def fail(
-    entry: Entry,
+    entry: ApplyContext,
     task: Task,
     what: str,
     outcome: int | None,
@@ -33,46 +33,46 @@ def fail(
     draw: int,
     place: int,
     *,
-    over: Reason = Reason.NONE,
+    final_reason: Reason = Reason.NONE,
     retry_after_ms: int | None = None,
 ) -> None:
     """A running attempt failed: again later, or dead. over: why there is no other attempt, whatever is left.
     ``retry_after_ms`` is taken as it is, without jitter."""
     history.record(entry, task, what, outcome, error)
     kind = EventKind.TIMED_OUT if what == history.TIMED_OUT else EventKind.FAILED
-    error_type, message, _traceback = stored_text.reword_error(error, task.timeout)
+    error_type, message, _traceback = stored_text.reword_error(error, task.timeout_ms)
     emit(entry, kind, task, [error_type[:EVENT_TEXT_CHARS_MAX], message[:EVENT_TEXT_CHARS_MAX]])
     is_timed_out = what == history.TIMED_OUT
     if task.is_cancelling:
-        to_end(entry, task, Event.FAIL, State.CANCELLED, is_timed_out=is_timed_out)
-    elif over:
-        to_end(entry, task, Event.FAIL, State.DEAD, over)
+        to_final(entry, task, Event.FAIL, State.CANCELLED, is_timed_out=is_timed_out)
+    elif final_reason:
+        to_final(entry, task, Event.FAIL, State.DEAD, final_reason)
     elif task.attempt >= task.attempts_max:
-        to_end(entry, task, Event.FAIL, State.DEAD, Reason.ATTEMPTS, is_timed_out=is_timed_out)
+        to_final(entry, task, Event.FAIL, State.DEAD, Reason.ATTEMPTS, is_timed_out=is_timed_out)
     else:
         if retry_after_ms is None:
-            retry = _rules(entry, task)
+            retry = _retry_policy(entry, task)
             retry_after_ms = jittered_ms(backoff_ms(retry, task.attempt), retry.jitter_milli, draw, place)
         to_scheduled(entry, task, Event.FAIL, entry.time_ms + retry_after_ms)
 
 
-def may_wait(entry: Entry, task: Task, attempt: int, wait_ms: int) -> bool:
+def is_possible_backoff(entry: ApplyContext, task: Task, attempt: int, wait_ms: int) -> bool:
     """Whether the task's own rules may have led to this wait after that attempt failed.
 
     What is read for it does not count for what the entry may read: nodes of the first release do not look, and must do
     the same with the commands behind this one.
     """
     read_bytes = entry.read_bytes
-    retry = _rules(entry, task)
+    retry = _retry_policy(entry, task)
     entry.read_bytes = read_bytes
     middle_ms = backoff_ms(retry, attempt)
     return abs(wait_ms - middle_ms) <= middle_ms * retry.jitter_milli // 1000
 
 
-def _rules(entry: Entry, task: Task) -> Retry:
-    if task.given is not None:
-        return task.given.retry
-    return spec_of(entry, task.id).retry if task.flags & t.OWN_RETRY else _DEFAULT
+def _retry_policy(entry: ApplyContext, task: Task) -> Retry:
+    if task.effective_options is not None:
+        return task.effective_options.retry
+    return read_spec(entry, task.id).retry if task.flags & t.OWN_RETRY else _DEFAULT_RETRY
 
 
 def backoff_ms(retry: Retry, attempt: int) -> int:
@@ -95,10 +95,10 @@ def jittered_ms(wait_ms: int, jitter_milli: int, draw: int, place: int) -> int:
     spread = wait_ms * jitter_milli // 1000
     if not spread:
         return wait_ms
-    return wait_ms - spread + mixed(draw, place) % (2 * spread + 1)
+    return wait_ms - spread + mix_bits(draw, place) % (2 * spread + 1)
 
 
-def mixed(draw: int, place: int) -> int:
+def mix_bits(draw: int, place: int) -> int:
     """64 bits that look unlike those of the next place (a multiply-and-shift finaliser)."""
     x = (draw + (place + 1) * 0x9E3779B97F4A7C15) & _MASK64
     x = ((x ^ (x >> 30)) * 0xBF58476D1CE4E5B9) & _MASK64

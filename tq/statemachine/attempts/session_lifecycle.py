@@ -11,28 +11,28 @@ from collections.abc import Callable
 from tq import limits
 from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
 from tq.model.enums import EventKind, Reason, State
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.attempts.report import release
-from tq.statemachine.attempts.session_state import Session, held_by
+from tq.statemachine.attempts.session_state import Session, read_leases
 from tq.statemachine.commands import KeySessionOpen, LeasesExpire, SessionClose, SessionDrain, SessionOpen, SessionsEnd
 from tq.statemachine.schedules import app_declared
 from tq.statemachine.tasks.task import Event, Task
-from tq.statemachine.tasks.transitions import emit, load, must_load, to_end, to_pending
+from tq.statemachine.tasks.transitions import emit, load, must_load, to_final, to_pending
 from tq.store import keys
 from tq.store.tables import Table
 
 
-def key_session_open(entry: Entry, command: KeySessionOpen) -> TqError | None:
+def open_session_with_key(entry: ApplyContext, command: KeySessionOpen) -> TqError | None:
     key = entry.keyring.keys.get(command.key)
     if key is None or key.ended_ms is not None:
         return PermissionDenied(f"cannot open a worker session: API key {command.key} has expired or was revoked")
-    return session_open(entry, command, command.key)
+    return open_session(entry, command, command.key)
 
 
-def session_open(entry: Entry, command: SessionOpen | KeySessionOpen, key: str | None = None) -> TqError | None:
+def open_session(entry: ApplyContext, command: SessionOpen | KeySessionOpen, key: str | None = None) -> TqError | None:
     """A session that ended may be opened again: it is new then."""
-    refused = _refused(command)
+    refused = _validate_open(command)
     if refused is not None:
         return refused
     known = entry.sessions.get(command.session)
@@ -44,70 +44,70 @@ def session_open(entry: Entry, command: SessionOpen | KeySessionOpen, key: str |
         )
     session = Session(command.session, command.name, command.types, command.queues, key)
     entry.sessions[session.id] = session
-    session.put(entry.txn)
+    session.save(entry.txn)
     entry.sessions_opened.append(session.id)
     return None
 
 
-def session_close(entry: Entry, command: SessionClose) -> None:
-    _end(entry, command.session, lambda entry, task: release(entry, task, None))
+def close_session(entry: ApplyContext, command: SessionClose) -> None:
+    _end_session(entry, command.session, lambda entry, task: release(entry, task, None))
 
 
-def session_drain(entry: Entry, command: SessionDrain) -> NotFound | None:
+def drain_session(entry: ApplyContext, command: SessionDrain) -> NotFound | None:
     """In the log, so that a worker is told even if the leader dies before its next heartbeat."""
     session = entry.sessions.get(command.session)
     if session is None:
         return NotFound(f"worker session {command.session.hex()} is not open. `tq workers` lists the connected workers")
-    if not session.is_to_drain:
-        session.is_to_drain = True
+    if not session.should_drain:
+        session.should_drain = True
         entry.txn.put(Table.SESSIONS, session.id + keys.DRAIN_MARK, b"")
     return None
 
 
-def sessions_end(entry: Entry, command: SessionsEnd) -> None:
+def end_sessions(entry: ApplyContext, command: SessionsEnd) -> None:
     for id in command.sessions:
-        _end(entry, id, crash)
+        _end_session(entry, id, record_crash)
 
 
-def leases_expire(entry: Entry, command: LeasesExpire) -> None:
+def expire_leases(entry: ApplyContext, command: LeasesExpire) -> None:
     """Those that are no longer held under that fence are passed over."""
     for id, fence in command.items:
         task = load(entry, id)  # type: ignore[arg-type]  # checked where the command was decoded
         if task is not None and task.state is State.RUNNING and task.fence == fence:
-            crash(entry, task)
+            record_crash(entry, task)
 
 
-def crash(entry: Entry, task: Task) -> None:
+def record_crash(entry: ApplyContext, task: Task) -> None:
     history.record(entry, task, history.CRASHED, None, None)
     task.attempt -= 1
     task.crashes += 1
     emit(entry, EventKind.CRASHED, task, task.crashes)
     if task.is_cancelling:
-        to_end(entry, task, Event.CRASH, State.CANCELLED)
+        to_final(entry, task, Event.CRASH, State.CANCELLED)
     elif task.crashes >= entry.settings.crashes_max:
-        to_end(entry, task, Event.CRASH, State.DEAD, Reason.POISON)
+        to_final(entry, task, Event.CRASH, State.DEAD, Reason.POISON)
     else:
         to_pending(entry, task, Event.CRASH)
 
 
-def _end(entry: Entry, id: bytes, then: Callable[[Entry, Task], None]) -> None:
+def _end_session(entry: ApplyContext, id: bytes, then: Callable[[ApplyContext, Task], None]) -> None:
     session = entry.sessions.get(id)
     if session is None:
         return
     txn = entry.txn
-    for task, _fence in held_by(txn, id):
+    for task, _fence in read_leases(txn, id):
         then(entry, must_load(entry, task))
-    assert session.held == 0, f"session {id.hex()} ended but still holds tasks"
+    assert session.held_count == 0, f"session {id.hex()} ended but still holds tasks"
     del entry.sessions[id]
     txn.delete(Table.SESSIONS, id)
     txn.delete(Table.SESSIONS, id + keys.LAST_CLAIM_MARK)
-    if session.is_to_drain:
+    if session.should_drain:
         txn.delete(Table.SESSIONS, id + keys.DRAIN_MARK)
     entry.sessions_ended.append(id)
-    app_declared.session_over(entry, id)
+    app_declared.on_session_end(entry, id)
 
 
-def _refused(command: SessionOpen | KeySessionOpen) -> InvalidRequest | None:
+def _validate_open(command: SessionOpen | KeySessionOpen) -> InvalidRequest | None:
     chars = limits.NAME_CHARS_MAX
     if not 1 <= len(command.name) <= chars:
         return InvalidRequest.of("name", command.name, f"must have 1 to {chars} characters")

@@ -18,46 +18,46 @@ from tq.errors import Conflict, InvalidRequest, InvalidState, TqError, from_wire
 from tq.model import cbor
 from tq.model.enums import Outcome, Reason, SettleOutcome, State, SubmitOutcome
 from tq.model.task_spec import parse
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
-from tq.statemachine.attempts.error_text import cut
+from tq.statemachine.attempts.error_text import truncate_error
 from tq.statemachine.commands import Settle, Submit
-from tq.statemachine.tasks.cancel import missing
+from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.submit import submit
 from tq.statemachine.tasks.task import Event, Task
-from tq.statemachine.tasks.transitions import keep_for, load, must_load, spec_of, to_completed, to_end
+from tq.statemachine.tasks.transitions import load, must_load, read_spec, retain_for, to_completed, to_final
 from tq.store.tables import Table
 
 _NO_SESSION: Final = bytes(limits.ID_BYTES)
 
 
-def settle(entry: Entry, command: Settle) -> list[int] | TqError:
-    known = _find(entry, command.promise)
+def settle(entry: ApplyContext, command: Settle) -> list[int] | TqError:
+    known = _find_promise(entry, command.promise)
     if isinstance(known, TqError):
         return known
-    task = known or _make(entry, command.promise)
+    task = known or _create_promise(entry, command.promise)
     if isinstance(task, TqError):
         return task
     outcome, body = command.answer
     if task.reason != Reason.UNANSWERED:
-        return _answered(entry, task, outcome, body) or [int(SettleOutcome.ALREADY), int(task.state)]
+        return _check_repeat(entry, task, outcome, body) or [int(SettleOutcome.ALREADY), int(task.state)]
     task.worker = command.by
     if outcome == Outcome.COMPLETE:
         task.session = _NO_SESSION
         to_completed(entry, task, Event.ANSWER, body)
     else:
-        history.record(entry, task, history.FAILED, outcome, cut(body))
+        history.record(entry, task, history.FAILED, outcome, truncate_error(body))
         task.worker = ""
-        to_end(entry, task, Event.ANSWER, State.DEAD, Reason.PERMANENT)
+        to_final(entry, task, Event.ANSWER, State.DEAD, Reason.PERMANENT)
     if known is None:
-        keep_for(entry, task, limits.EARLY_ANSWER_KEEP_MS)
+        retain_for(entry, task, limits.EARLY_PROMISE_KEEP_MS)
     return [int(SettleOutcome.APPLIED), int(task.state)]
 
 
-def _find(entry: Entry, promise: bytes) -> Task | TqError | None:
+def _find_promise(entry: ApplyContext, promise: bytes) -> Task | TqError | None:
     """None: it may be made."""
     if len(promise) == limits.ID_BYTES:
-        return load(entry, promise) or missing(entry.txn, promise)
+        return load(entry, promise) or task_not_found(entry.txn, promise)
     try:
         spec = parse(promise, entry.format)
     except TqError as error:
@@ -66,8 +66,8 @@ def _find(entry: Entry, promise: bytes) -> Task | TqError | None:
         return InvalidRequest.of("promise", spec.type, "the task must have the `promise` option")
     task = load(entry, spec.id)
     if task is None:
-        return missing(entry.txn, spec.id) if entry.txn.get(Table.TOMBSTONES, spec.id) is not None else None
-    known = spec_of(entry, spec.id)
+        return task_not_found(entry.txn, spec.id) if entry.txn.get(Table.TOMBSTONES, spec.id) is not None else None
+    known = read_spec(entry, spec.id)
     if (known.type, known.queue) != (spec.type, spec.queue):
         return Conflict(
             f"cannot complete promise {spec.id.hex()}: its ID belongs to a task with a different type or queue"
@@ -75,7 +75,7 @@ def _find(entry: Entry, promise: bytes) -> Task | TqError | None:
     return task
 
 
-def _make(entry: Entry, spec: bytes) -> Task | TqError:
+def _create_promise(entry: ApplyContext, spec: bytes) -> Task | TqError:
     item: Any = submit(entry, Submit([spec]))[0]
     if item[0] == SubmitOutcome.CREATED:
         return must_load(entry, item[2])
@@ -86,10 +86,10 @@ def _make(entry: Entry, spec: bytes) -> Task | TqError:
     )
 
 
-def _answered(entry: Entry, task: Task, outcome: int, body: Any) -> TqError | None:
+def _check_repeat(entry: ApplyContext, task: Task, outcome: int, body: Any) -> TqError | None:
     """Why an answer is refused, unless the task has this very one."""
     id = task.id.hex()
-    if not spec_of(entry, task.id).promise:
+    if not read_spec(entry, task.id).promise:
         return InvalidState(
             f"cannot complete task {id}: it is not a promise. If it is waiting for one, `tq explain {id}` shows the "
             "promise's ID"
@@ -98,8 +98,8 @@ def _answered(entry: Entry, task: Task, outcome: int, body: Any) -> TqError | No
         result = entry.txn.get(Table.RESULTS, task.id)
         is_same = outcome == Outcome.COMPLETE and result in (None, cbor.dumps(body))
     elif task.state is State.DEAD and task.reason == Reason.PERMANENT:
-        said = [row[7] for row in history.rows(entry.txn, task) if row[0] == history.FAILED]  # it may be retried
-        is_same = outcome == Outcome.FAIL and said[-1:] == [cut(body)]
+        said = [row[7] for row in history.read_rows(entry.txn, task) if row[0] == history.FAILED]  # it may be retried
+        is_same = outcome == Outcome.FAIL and said[-1:] == [truncate_error(body)]
     else:
         return InvalidState(f"cannot complete promise {id}: it is already {task.state.name.lower()}")
     return None if is_same else Conflict(f"promise {id} was already completed with a different result or error")

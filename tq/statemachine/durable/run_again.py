@@ -19,72 +19,72 @@ from typing import Any, Final
 from uuid import UUID
 
 from tq.errors import Backpressure, Conflict, InvalidRequest, InvalidState, TqError, from_wire
-from tq.model.enums import AGAIN_HEADER, ENDS, State, SubmitOutcome
+from tq.model.enums import FINAL_STATES, RUN_AGAIN_HEADER, State, SubmitOutcome
 from tq.model.task_spec import ON_DONE, Spec, encode
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Op, RunAgain, Submit
 from tq.statemachine.durable import step_log, undo
 from tq.statemachine.tasks import retry_purge
-from tq.statemachine.tasks.cancel import missing
+from tq.statemachine.tasks.cancel import task_not_found
 from tq.statemachine.tasks.submit import submit
 from tq.statemachine.tasks.task import Event, Task
-from tq.statemachine.tasks.transitions import load, must_load, save, spec_of, to_pending
+from tq.statemachine.tasks.transitions import load, must_load, read_spec, save, to_pending
 from tq.statemachine.workflows import inputs
-from tq.statemachine.workflows.dependency_edges import fate
+from tq.statemachine.workflows.dependency_edges import read_state
 
-_SOON_MS: Final = 1
+_HOLD_BACK_MS: Final = 1
 """It is not in line until its memory is there: that says in which."""
 
 
-def run_again(entry: Entry, command: RunAgain) -> object:
-    known = retry_purge.remembered(entry, command.id, Op.RUN_AGAIN)
+def run_again(entry: ApplyContext, command: RunAgain) -> object:
+    known = retry_purge.find_response(entry, command.id, Op.RUN_AGAIN)
     if known is not None:
         return known
     task = load(entry, command.task)
     if task is None:
-        return missing(entry.txn, command.task)
-    if entry.has_read_enough:
+        return task_not_found(entry.txn, command.task)
+    if entry.is_read_budget_spent:
         return Backpressure("the broker is busy copying data for other requests. Try again", retry_after=0)
-    spec = spec_of(entry, task.id)
-    refused = _refusal(entry, task, spec, command.rows)
+    spec = read_spec(entry, task.id)
+    refused = _validate(entry, task, spec, command.rows)
     if refused is not None:
         return refused
-    heir = _submit(entry, _anew(entry, task, spec, command.id))
+    heir = _submit_successor(entry, _successor_spec(entry, task, spec, command.id))
     if isinstance(heir, TqError):
         return heir
     if command.rows:
-        step_log.hand_on(entry, task, heir, command.rows)
-        undo.hand_on(entry, task, heir)
+        step_log.copy_records(entry, task, heir, command.rows)
+        undo.transfer(entry, task, heir)
         save(entry, heir)
     if heir.state is State.SCHEDULED:
         to_pending(entry, heir, Event.DUE)
-    retry_purge.remember(entry, heir.id, Op.RUN_AGAIN, int(heir.state))
+    retry_purge.save_response(entry, heir.id, Op.RUN_AGAIN, int(heir.state))
     return int(heir.state)
 
 
-def _refusal(entry: Entry, task: Task, spec: Spec, rows: list[int]) -> TqError | None:
+def _validate(entry: ApplyContext, task: Task, spec: Spec, rows: list[int]) -> TqError | None:
     name = f"task {task.id.hex()}"
     if spec.promise:
         return InvalidState(f"cannot run {name} again: it is a promise, so it has no function to run")
-    if task.state not in ENDS:
+    if task.state not in FINAL_STATES:
         return InvalidState(
             f"cannot run {name} again: it is still {task.state.name.lower()}. Wait for it to finish, or cancel it"
         )
-    if rows != sorted(set(rows)) or (rows and rows[-1] >= step_log.count(entry.txn, task)):
+    if rows != sorted(set(rows)) or (rows and rows[-1] >= step_log.count_records(entry.txn, task)):
         return InvalidRequest.of(
             "rows", rows[-1], f"must be positions in the step history of {name}, in ascending order"
         )
-    return undo.blocks_taking(entry.txn, task, rows)
+    return undo.validate_reuse(entry.txn, task, rows)
 
 
-def _anew(entry: Entry, task: Task, spec: Spec, id: bytes) -> Spec:
-    taken = inputs.taken_by(entry.txn, task.id)
-    last = undo.last(entry.txn, task)
+def _successor_spec(entry: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spec:
+    taken = inputs.read_inputs(entry.txn, task.id)
+    last = undo.find_final_undo(entry.txn, task)
     after = {parent for parent, _to in taken} | ({last} if last is not None else set())
-    headers = dict(spec.headers) | {AGAIN_HEADER: str(UUID(bytes=task.id))}
+    headers = dict(spec.headers) | {RUN_AGAIN_HEADER: str(UUID(bytes=task.id))}
     return spec._replace(
         id=id,
-        delay_ms=0 if any(fate(entry.txn, one)[0] not in ENDS for one in after) else _SOON_MS,
+        delay_ms=0 if any(read_state(entry.txn, one)[0] not in FINAL_STATES for one in after) else _HOLD_BACK_MS,
         not_before_ms=None,
         unique=None if spec.unique_ms is not None else spec.unique,
         unique_ms=None,
@@ -97,7 +97,7 @@ def _anew(entry: Entry, task: Task, spec: Spec, id: bytes) -> Spec:
     )
 
 
-def _submit(entry: Entry, spec: Spec) -> Task | TqError:
+def _submit_successor(entry: ApplyContext, spec: Spec) -> Task | TqError:
     own, entry.format = entry.format, entry.state_format  # whoever said its options has used that
     item: Any = submit(entry, Submit([encode(spec)]))[0]
     entry.format = own

@@ -29,9 +29,9 @@ from tq.errors import TqError
 from tq.model import cbor
 from tq.model.enums import ReportOutcome, State
 from tq.model.task_spec import ON_DONE, encode, parse
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import Remember
-from tq.statemachine.table_scan import between
+from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.store import keys
 from tq.store.tables import Table
@@ -41,48 +41,50 @@ Row = list[Any]
 """``[log time, row]``"""
 
 
-class Head(NamedTuple):
+class Header(NamedTuple):
     """``size``: of rows and undos, in bytes. ``undo_ms``: when the undos begin, in log time; 0: that is not known.
     ``left``: those of rows below this number are not submitted yet. ``heir``: nor will they be, since this task ran
     the one again and has taken them over; then ``is_undone``, too."""
 
-    rows: int = 0
-    size: int = 0
-    undos: int = 0
+    record_count: int = 0
+    size_bytes: int = 0
+    undo_count: int = 0
     undo_ms: int = 0
-    left: int = 0
+    undos_pending_below: int = 0
     is_undone: bool = False
-    heir: bytes = bytes(limits.ID_BYTES)
+    successor: bytes = bytes(limits.ID_BYTES)
 
     @property
-    def is_taken(self) -> bool:
-        return any(self.heir)
+    def has_successor(self) -> bool:
+        return any(self.successor)
 
 
-_HEAD: Final = struct.Struct(">IQHQI?16s")
+_HEADER: Final = struct.Struct(">IQHQI?16s")
 _PAGE_ROWS: Final = 4  # each may be large
-_ROW_COST: Final = 4 * limits.KIB  # of one that is removed, in bytes that an entry may read
+_RECORD_COST_BYTES: Final = 4 * limits.KIB  # of one that is removed, in bytes that an entry may read
 _APPLIED: Final = int(ReportOutcome.APPLIED)
 _ALREADY: Final = int(ReportOutcome.ALREADY)
 _STALE: Final = int(ReportOutcome.STALE)
 _FULL: Final = int(ReportOutcome.FULL)
-_NOTHING: Final = Head()
+_EMPTY_HEADER: Final = Header()
 _TIME_BYTES: Final = 8  # before each row
-_ANY: Final = bytes(limits.ID_BYTES)  # in the place of an undo that is not known yet
+_PLACEHOLDER_ID: Final = bytes(limits.ID_BYTES)  # in the place of an undo that is not known yet
 
 
-def remember(entry: Entry, command: Remember) -> list[Any] | TqError:
+def append_steps(entry: ApplyContext, command: Remember) -> list[Any] | TqError:
     items: list[list[Any]] = command.items
     try:
         for item in items:
             if item[4] is not None:
-                parse(as_undo(item[4], item[0], _ANY))
+                parse(build_undo(item[4], item[0], _PLACEHOLDER_ID))
     except TqError as error:
         return error
-    return [entry.time_ms, [_one(entry, *item) for item in items]]
+    return [entry.time_ms, [_append_step(entry, *item) for item in items]]
 
 
-def _one(entry: Entry, id: bytes, fence: int, number: int, row: bytes, undo: bytes | None, further: bool) -> Any:
+def _append_step(
+    entry: ApplyContext, id: bytes, fence: int, number: int, row: bytes, undo: bytes | None, further: bool
+) -> Any:
     txn = entry.txn
     raw = txn.get(Table.TASKS, id)
     if raw is None:
@@ -90,17 +92,17 @@ def _one(entry: Entry, id: bytes, fence: int, number: int, row: bytes, undo: byt
     task = t.unpack(id, raw)
     if task.state is not State.RUNNING or task.fence != fence:
         return [_STALE, int(task.state)]
-    known = head(txn, task)
-    if number != known.rows:
-        return _ALREADY if number < known.rows else [_STALE, int(task.state)]
-    size = known.size + len(row) + len(undo or b"")
-    undos = known.undos + (undo is not None)
-    if number == limits.MEMORY_ROWS_MAX or size > limits.MEMORY_BYTES_MAX or undos > limits.UNDOS_MAX:
+    known = read_header(txn, task)
+    if number != known.record_count:
+        return _ALREADY if number < known.record_count else [_STALE, int(task.state)]
+    size = known.size_bytes + len(row) + len(undo or b"")
+    undos = known.undo_count + (undo is not None)
+    if number == limits.STEP_LOG_ROWS_MAX or size > limits.STEP_LOG_BYTES_MAX or undos > limits.UNDOS_MAX:
         return [_FULL, None]
-    txn.put(Table.HISTORY, keys.memory(id, number), keys.pack_u64(entry.time_ms) + row)
+    txn.put(Table.HISTORY, keys.step_log_row(id, number), keys.pack_u64(entry.time_ms) + row)
     if undo is not None:
         txn.put(Table.HISTORY, keys.undo(id, number), undo)
-    put_head(txn, id, Head(number + 1, size, undos))
+    write_header(txn, id, Header(number + 1, size, undos))
     if further:
         task.attempt, task.crashes = 1, 0
     if further or not task.flags & t.HAS_CHECKPOINT:
@@ -109,7 +111,9 @@ def _one(entry: Entry, id: bytes, fence: int, number: int, row: bytes, undo: byt
     return _APPLIED
 
 
-def as_undo(raw: bytes, id: bytes, before: bytes | None, is_there: Callable[[bytes], bool] = lambda _id: True) -> bytes:
+def build_undo(
+    raw: bytes, id: bytes, before: bytes | None, is_there: Callable[[bytes], bool] = lambda _id: True
+) -> bytes:
     """The task as it is submitted: it runs after the one that it undoes, which it takes, after the undo before it, and
     after those that it names itself, as far as they are there: what it undoes may be a task that still runs.
     Raises InvalidRequest: it cannot wait for others, or is no task."""
@@ -118,104 +122,110 @@ def as_undo(raw: bytes, id: bytes, before: bytes | None, is_there: Callable[[byt
     return encode(spec._replace(depends_on=tuple([(one, ON_DONE) for one in sorted(after)]), inputs=((id, ""),)))
 
 
-def count(txn: ReadTxn, task: t.Task) -> int:
+def count_records(txn: ReadTxn, task: t.Task) -> int:
     """How many rows a task has."""
-    return head(txn, task).rows
+    return read_header(txn, task).record_count
 
 
-def undos(txn: ReadTxn, tasks: Iterable[t.Task]) -> int:
+def count_undos(txn: ReadTxn, tasks: Iterable[t.Task]) -> int:
     """That would be submitted if these ended now."""
-    return sum([head(txn, task).undos for task in tasks])
+    return sum([read_header(txn, task).undo_count for task in tasks])
 
 
-def head(txn: ReadTxn, task: t.Task) -> Head:
-    raw = txn.get(Table.HISTORY, keys.memory_head(task.id)) if task.flags & t.HAS_CHECKPOINT else None
-    return _NOTHING if raw is None else Head(*_HEAD.unpack(raw))
+def read_header(txn: ReadTxn, task: t.Task) -> Header:
+    raw = txn.get(Table.HISTORY, keys.step_log_head(task.id)) if task.flags & t.HAS_CHECKPOINT else None
+    return _EMPTY_HEADER if raw is None else Header(*_HEADER.unpack(raw))
 
 
-def put_head(txn: Txn, id: bytes, head: Head) -> None:
-    txn.put(Table.HISTORY, keys.memory_head(id), _HEAD.pack(*head))
+def write_header(txn: Txn, id: bytes, head: Header) -> None:
+    txn.put(Table.HISTORY, keys.step_log_head(id), _HEADER.pack(*head))
 
 
 def read(txn: ReadTxn, id: bytes, cursor: bytes) -> tuple[list[Row] | None, bytes | None]:
     """A page for who asks; None: there is no such task."""
     if txn.get(Table.TASKS, id) is None:
         return None, None
-    rows, further, _read_bytes = page(txn, id, cursor, limits.MEMORY_PAGE_BYTES)
+    rows, further, _read_bytes = read_page(txn, id, cursor, limits.STEP_LOG_PAGE_BYTES)
     return rows, further
 
 
-def page(txn: ReadTxn, id: bytes, cursor: bytes, room: int, least: int = 1) -> tuple[list[Row], bytes | None, int]:
+def read_page(
+    txn: ReadTxn, id: bytes, cursor: bytes, room: int, rows_min: int = 1
+) -> tuple[list[Row], bytes | None, int]:
     """The rows from ``cursor`` on, empty: all, as far as there is room; where to go on; and how many bytes were read,
     with a row for which there was none: each may be large, so a claim of many tasks counts them."""
     rows: list[Row] = []
     number, read_bytes = int.from_bytes(cursor, "big"), 0
-    while read_bytes < room or len(rows) < least:
-        is_row = number < limits.MEMORY_ROWS_MAX  # a cursor may say anything
-        value = txn.get(Table.HISTORY, keys.memory(id, number)) if is_row else None
+    while read_bytes < room or len(rows) < rows_min:
+        is_row = number < limits.STEP_LOG_ROWS_MAX  # a cursor may say anything
+        value = txn.get(Table.HISTORY, keys.step_log_row(id, number)) if is_row else None
         if value is None:
             return rows, None, read_bytes
         read_bytes += len(value)
-        if read_bytes > room and len(rows) >= least:
+        if read_bytes > room and len(rows) >= rows_min:
             break
         rows.append([keys.unpack_u64(value[:_TIME_BYTES]), value[_TIME_BYTES:]])
         number += 1
     return rows, keys.U32.pack(number), read_bytes
 
 
-def undos_back(txn: ReadTxn, id: bytes, below: int) -> Iterator[tuple[int, bytes]]:
+def iter_undos_reversed(txn: ReadTxn, id: bytes, below: int) -> Iterator[tuple[int, bytes]]:
     """Number of the row, and the spec; the last one first."""
-    for key, spec in between(txn, Table.HISTORY, keys.undo(id, 0), keys.undo(id, below), _PAGE_ROWS, is_back=True):
-        yield keys.number_of_memory(key), spec
+    for key, spec in scan_range(
+        txn, Table.HISTORY, keys.undo(id, 0), keys.undo(id, below), _PAGE_ROWS, is_reversed=True
+    ):
+        yield keys.unpack_step_number(key), spec
 
 
-def undone_rows(txn: ReadTxn, id: bytes) -> set[int]:
+def records_with_undo(txn: ReadTxn, id: bytes) -> set[int]:
     """Numbers of those that have an undo, or had one that was refused."""
-    stop = limits.MEMORY_ROWS_MAX
+    stop = limits.STEP_LOG_ROWS_MAX
     return {
-        keys.number_of_memory(row)
-        for key in (keys.undo, keys.refused_undo)
-        for row, _ in between(txn, Table.HISTORY, key(id, 0), key(id, stop), _PAGE_ROWS)
+        keys.unpack_step_number(row)
+        for key in (keys.undo, keys.rejected_undo)
+        for row, _ in scan_range(txn, Table.HISTORY, key(id, 0), key(id, stop), _PAGE_ROWS)
     }
 
 
-def refuse_undo(txn: Txn, id: bytes, number: int, why: Row) -> None:
+def reject_undo(txn: Txn, id: bytes, number: int, why: Row) -> None:
     """It can never be submitted. why: its id and type, and what people are told."""
     txn.delete(Table.HISTORY, keys.undo(id, number))
-    txn.put(Table.HISTORY, keys.refused_undo(id, number), cbor.dumps(why))
+    txn.put(Table.HISTORY, keys.rejected_undo(id, number), cbor.dumps(why))
 
 
-def refused_undos(txn: ReadTxn, id: bytes, most: int) -> list[Row]:
+def read_rejected_undos(txn: ReadTxn, id: bytes, most: int) -> list[Row]:
     """The last step's first."""
-    start, stop = keys.refused_undo(id, 0), keys.refused_undo(id, limits.MEMORY_ROWS_MAX)
+    start, stop = keys.rejected_undo(id, 0), keys.rejected_undo(id, limits.STEP_LOG_ROWS_MAX)
     return [cbor.loads(why) for _key, why in txn.scan_back(Table.HISTORY, start, stop, most)]
 
 
-def hand_on(entry: Entry, task: t.Task, heir: t.Task, rows: list[int]) -> None:
+def copy_records(entry: ApplyContext, task: t.Task, heir: t.Task, rows: list[int]) -> None:
     """A new task begins with these rows of an ended one, and with their undos. The caller saves it."""
-    txn, known, size, undos = entry.txn, head(entry.txn, task), 0, 0
+    txn, known, size, undos = entry.txn, read_header(entry.txn, task), 0, 0
     for number, old in enumerate(rows):
-        row = txn.get(Table.HISTORY, keys.memory(task.id, old))
+        row = txn.get(Table.HISTORY, keys.step_log_row(task.id, old))
         assert row is not None, f"step record {old} of task {task.id.hex()} is missing"
-        txn.put(Table.HISTORY, keys.memory(heir.id, number), row)
+        txn.put(Table.HISTORY, keys.step_log_row(heir.id, number), row)
         size += len(row) - _TIME_BYTES
-        undo = txn.get(Table.HISTORY, keys.undo(task.id, old)) if known.undos else None
+        undo = txn.get(Table.HISTORY, keys.undo(task.id, old)) if known.undo_count else None
         if undo is not None:
             txn.put(Table.HISTORY, keys.undo(heir.id, number), undo)
             size += len(undo)
             undos += 1
     heir.flags |= t.HAS_CHECKPOINT
-    put_head(txn, heir.id, Head(len(rows), size, undos))
-    entry.read_bytes += len(rows) * _ROW_COST + size
+    write_header(txn, heir.id, Header(len(rows), size, undos))
+    entry.read_bytes += len(rows) * _RECORD_COST_BYTES + size
 
 
-def forget(entry: Entry, task: t.Task) -> None:
+def delete(entry: ApplyContext, task: t.Task) -> None:
     """The task leaves."""
-    known = head(entry.txn, task)
-    if not known.rows:
+    known = read_header(entry.txn, task)
+    if not known.record_count:
         return
-    entry.read_bytes += known.rows * _ROW_COST + known.size
-    gone = [keys.memory(task.id, number) for number in range(known.rows)]
-    if known.undos:
-        gone += [key(task.id, number) for key in (keys.undo, keys.refused_undo) for number in range(known.rows)]
-    entry.txn.delete_many(Table.HISTORY, [*gone, keys.memory_head(task.id)])
+    entry.read_bytes += known.record_count * _RECORD_COST_BYTES + known.size_bytes
+    gone = [keys.step_log_row(task.id, number) for number in range(known.record_count)]
+    if known.undo_count:
+        gone += [
+            key(task.id, number) for key in (keys.undo, keys.rejected_undo) for number in range(known.record_count)
+        ]
+    entry.txn.delete_many(Table.HISTORY, [*gone, keys.step_log_head(task.id)])

@@ -20,38 +20,38 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 
-class Awaited(NamedTuple):
+class Suspension(NamedTuple):
     """``place``: that of the task's header while it waits. ``items``: id, and whether it is its own. ``until_ms``: log
     time, or None. ``more``: of its own, whose ends do not wake it."""
 
     fence: int
-    place: bytes
+    position: bytes
     items: list[list[Any]]
     until_ms: int | None
-    is_further: bool
-    more: Sequence[bytes] = ()
+    has_progressed: bool
+    other_children: Sequence[bytes] = ()
 
     @property
     def ids(self) -> list[bytes]:
         return [id for id, _is_own in self.items]
 
     @property
-    def own(self) -> list[bytes]:
+    def children(self) -> list[bytes]:
         """What the function has submitted itself."""
-        return [*[id for id, is_own in self.items if is_own], *self.more]
+        return [*[id for id, is_own in self.items if is_own], *self.other_children]
 
 
-def is_asleep(task: Task) -> bool:
+def is_suspended(task: Task) -> bool:
     return task.reason == Reason.ASLEEP
 
 
-def until_ms(txn: ReadTxn, task: Task) -> int | None:
+def wake_time_ms(txn: ReadTxn, task: Task) -> int | None:
     """When a function that waits goes on in any case."""
-    found = last(txn, task.id) if is_asleep(task) else None
+    found = read(txn, task.id) if is_suspended(task) else None
     return None if found is None else found.until_ms
 
 
-def last(txn: ReadTxn, id: bytes) -> Awaited | None:
+def read(txn: ReadTxn, id: bytes) -> Suspension | None:
     """What a task waits for, or has waited for last."""
     raw = txn.get(Table.KEYS, keys.awaited(id))
-    return None if raw is None else Awaited(*cbor.loads(raw))
+    return None if raw is None else Suspension(*cbor.loads(raw))

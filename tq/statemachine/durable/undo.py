@@ -19,10 +19,10 @@ from typing import Final
 
 from tq import limits
 from tq.errors import InvalidState
-from tq.model.enums import BELIEVED, ENDS, State
+from tq.model.enums import FINAL_STATES, IMMEDIATE_UNDO_REASONS, State
 from tq.model.task_spec import parse
 from tq.statemachine import stored_text
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
 from tq.statemachine.commands import Timer
 from tq.statemachine.durable import step_log
@@ -33,95 +33,95 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-AGAIN_MS: Final = (limits.SECOND_MS, limits.MINUTE_MS)
+BACKOFF_RANGE_MS: Final = (limits.SECOND_MS, limits.MINUTE_MS)
 """The shortest and the longest wait for room: a tenth of the time since the end, as many tasks may wait for long."""
-HEIRS_MAX: Final = 1_000
+SUCCESSORS_MAX: Final = 1_000
 """That are looked at."""
 
 
-def plan(entry: Entry, task: Task, *, was_cut_off: bool) -> None:
+def schedule(entry: ApplyContext, task: Task, *, was_interrupted: bool) -> None:
     """A task has ended, and did not complete."""
-    known = step_log.head(entry.txn, task)
-    if not known.undos or known.is_undone:
+    known = step_log.read_header(entry.txn, task)
+    if not known.undo_count or known.is_undone:
         return
-    wait_ms = entry.settings.lease_ms if was_cut_off else 0
-    if not _is_over(task):
-        own_ms = entry.spec(task.id).undo_after_ms
+    wait_ms = entry.settings.lease_ms if was_interrupted else 0
+    if not _is_failure_final(task):
+        own_ms = entry.load_spec(task.id).undo_after_ms
         entry.read_bytes += task.spec_bytes
         wait_ms = max(wait_ms, limits.UNDO_AFTER_MS_DEFAULT if own_ms is None else own_ms)
     if wait_ms:
         _set_timer(entry, task.id, known, entry.time_ms + wait_ms)
     else:
-        _begin(entry, task.id, known)
+        _start(entry, task.id, known)
 
 
-def hasten(entry: Entry, task: Task) -> None:
+def start_early(entry: ApplyContext, task: Task) -> None:
     """Somebody cancels a task that has ended: nobody will retry it. What gives an attempt time to notice stays."""
-    known = step_log.head(entry.txn, task)
-    if not known.undo_ms or known.is_undone or _is_over(task):
+    known = step_log.read_header(entry.txn, task)
+    if not known.undo_ms or known.is_undone or _is_failure_final(task):
         return
-    noticed_ms = task.ended + entry.settings.lease_ms
+    noticed_ms = task.ended_ms + entry.settings.lease_ms
     if noticed_ms > entry.time_ms and _was_timed_out(entry.txn, task):
         _set_timer(entry, task.id, known, noticed_ms)
     else:
-        _begin(entry, task.id, known)
+        _start(entry, task.id, known)
 
 
-def on_timer(entry: Entry, task: Task) -> None:
-    _begin(entry, task.id, step_log.head(entry.txn, task))
+def on_timer(entry: ApplyContext, task: Task) -> None:
+    _start(entry, task.id, step_log.read_header(entry.txn, task))
 
 
-def forget_times(entry: Entry, task: Task) -> None:
+def clear_timer(entry: ApplyContext, task: Task) -> None:
     """It is retried, or leaves."""
-    known = step_log.head(entry.txn, task)
+    known = step_log.read_header(entry.txn, task)
     if known.undo_ms:
         _set_timer(entry, task.id, known, 0)
 
 
-def is_owed(txn: ReadTxn, task: Task) -> bool:
+def is_pending(txn: ReadTxn, task: Task) -> bool:
     """Some of its undos are not submitted yet."""
-    known = step_log.head(txn, task)
-    return bool(known.undo_ms or known.left)
+    known = step_log.read_header(txn, task)
+    return bool(known.undo_ms or known.undos_pending_below)
 
 
-def blocks_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
-    known = step_log.head(txn, task)
+def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
+    known = step_log.read_header(txn, task)
     if not known.is_undone:
         return None
-    if known.is_taken:
-        return InvalidState(stored_text.RETRY_AFTER_RERUN.format(id=known.heir.hex()))
+    if known.has_successor:
+        return InvalidState(stored_text.RETRY_AFTER_RERUN.format(id=known.successor.hex()))
     return InvalidState(stored_text.RETRY_AFTER_UNDO)
 
 
-def blocks_purge(txn: ReadTxn, task: Task) -> InvalidState | None:
-    if not is_owed(txn, task):
+def validate_purge(txn: ReadTxn, task: Task) -> InvalidState | None:
+    if not is_pending(txn, task):
         return None
-    if _is_over(task) or step_log.head(txn, task).is_undone:
+    if _is_failure_final(task) or step_log.read_header(txn, task).is_undone:
         return InvalidState(stored_text.PURGE_DURING_UNDO)
     return InvalidState(stored_text.PURGE_BEFORE_UNDO)
 
 
-def blocks_taking(txn: ReadTxn, task: Task, rows: Collection[int]) -> InvalidState | None:
+def validate_reuse(txn: ReadTxn, task: Task, rows: Collection[int]) -> InvalidState | None:
     """Why a new task cannot take over just these rows of an ended one: what one undoes, no other may build on."""
-    known = step_log.head(txn, task)
-    if not known.undos:
+    known = step_log.read_header(txn, task)
+    if not known.undo_count:
         return None
-    undone = step_log.undone_rows(txn, task.id)
-    if is_owed(txn, task) and (known.is_undone or _is_over(task)):
+    undone = step_log.records_with_undo(txn, task.id)
+    if is_pending(txn, task) and (known.is_undone or _is_failure_final(task)):
         return InvalidState("cannot run the task again while its steps are being compensated. Try again afterwards")
     if known.is_undone and not undone.isdisjoint(rows):
-        why = f"task {known.heir.hex()} took them over" if known.is_taken else "they were compensated"
+        why = f"task {known.successor.hex()} took them over" if known.has_successor else "they were compensated"
         return InvalidState(
             f"cannot reuse the task's steps because {why}. Run it again from the beginning, or from its first step "
             "that has an `undo`"
         )
-    heir = _last_heir(txn, known)
-    if heir is not None and (heir.state not in ENDS or is_owed(txn, heir)):
+    heir = _find_last_successor(txn, known)
+    if heir is not None and (heir.state not in FINAL_STATES or is_pending(txn, heir)):
         return InvalidState(
             f"the task was already run again as task {heir.id.hex()}, which may still compensate its steps. Cancel "
             "that task, and try again when its compensation has finished"
         )
-    if is_owed(txn, task) and not undone.issubset(rows):
+    if is_pending(txn, task) and not undone.issubset(rows):
         return InvalidState(
             "cannot run the task again from this step: the steps that would be repeated have not been compensated. "
             "Cancel the task to start its compensation immediately, then run it again"
@@ -129,62 +129,71 @@ def blocks_taking(txn: ReadTxn, task: Task, rows: Collection[int]) -> InvalidSta
     return None
 
 
-def hand_on(entry: Entry, task: Task, heir: Task) -> None:
+def transfer(entry: ApplyContext, task: Task, heir: Task) -> None:
     """Another task has taken over what it remembers, and undoes that if it does not complete."""
-    known = step_log.head(entry.txn, task)
-    if not known.is_undone and step_log.head(entry.txn, heir).undos:
-        _set_timer(entry, task.id, known._replace(is_undone=True, heir=heir.id), 0)
+    known = step_log.read_header(entry.txn, task)
+    if not known.is_undone and step_log.read_header(entry.txn, heir).undo_count:
+        _set_timer(entry, task.id, known._replace(is_undone=True, successor=heir.id), 0)
 
 
-def last(txn: ReadTxn, task: Task) -> bytes | None:
+def find_final_undo(txn: ReadTxn, task: Task) -> bytes | None:
     """The undo after whose end all that it did is undone."""
-    known = step_log.head(txn, task)
-    row = txn.first(Table.HISTORY, keys.undo(task.id, 0), keys.undo(task.id, known.rows)) if known.undos else None
+    known = step_log.read_header(txn, task)
+    row = (
+        txn.first(Table.HISTORY, keys.undo(task.id, 0), keys.undo(task.id, known.record_count))
+        if known.undo_count
+        else None
+    )
     id = None if row is None else parse(row[1]).id
     return id if id is not None and txn.get(Table.TASKS, id) is not None else None
 
 
-def _last_heir(txn: ReadTxn, known: step_log.Head) -> Task | None:
+def _find_last_successor(txn: ReadTxn, known: step_log.Header) -> Task | None:
     """Who has taken over what a task did, and was not run again itself; None: nobody, or it is gone."""
     heir = None
-    for _ in range(HEIRS_MAX):
-        raw = txn.get(Table.TASKS, known.heir) if known.is_taken else None
+    for _ in range(SUCCESSORS_MAX):
+        raw = txn.get(Table.TASKS, known.successor) if known.has_successor else None
         if raw is None:
             break
-        heir = t.unpack(known.heir, raw)
-        known = step_log.head(txn, heir)
+        heir = t.unpack(known.successor, raw)
+        known = step_log.read_header(txn, heir)
     return heir
 
 
 def _was_timed_out(txn: ReadTxn, task: Task) -> bool:
     """Its last attempt."""
-    for row, _bytes in history.rows_back(txn, task):
+    for row, _bytes in history.read_rows_reversed(txn, task):
         if row[0] != history.STALE:
-            return (row[0], row[4]) == (history.TIMED_OUT, task.ended)
+            return (row[0], row[4]) == (history.TIMED_OUT, task.ended_ms)
     return False
 
 
-def _is_over(task: Task) -> bool:
+def _is_failure_final(task: Task) -> bool:
     """Somebody has said so who is believed."""
-    return task.state is State.CANCELLED or task.reason in BELIEVED
+    return task.state is State.CANCELLED or task.reason in IMMEDIATE_UNDO_REASONS
 
 
-def _begin(entry: Entry, id: bytes, known: step_log.Head) -> None:
-    _set_timer(entry, id, known._replace(left=known.left or known.rows, is_undone=True), 0)
-    group.put_work(entry, [group.UNDO, id, b"", 0, 0])
+def _start(entry: ApplyContext, id: bytes, known: step_log.Header) -> None:
+    _set_timer(
+        entry,
+        id,
+        known._replace(undos_pending_below=known.undos_pending_below or known.record_count, is_undone=True),
+        0,
+    )
+    group.queue_work(entry, [group.UNDO, id, b"", 0, 0])
 
 
-def again(entry: Entry, task: Task, known: step_log.Head) -> None:
+def retry_later(entry: ApplyContext, task: Task, known: step_log.Header) -> None:
     """In a while."""
-    least_ms, most_ms = AGAIN_MS
-    wait_ms = min(max((entry.time_ms - task.ended) // 10, least_ms), most_ms)
+    least_ms, most_ms = BACKOFF_RANGE_MS
+    wait_ms = min(max((entry.time_ms - task.ended_ms) // 10, least_ms), most_ms)
     _set_timer(entry, task.id, known, entry.time_ms + wait_ms)
 
 
-def _set_timer(entry: Entry, id: bytes, known: step_log.Head, at_ms: int) -> None:
+def _set_timer(entry: ApplyContext, id: bytes, known: step_log.Header, at_ms: int) -> None:
     """And write its head; 0: none."""
     if known.undo_ms:
         entry.txn.delete(Table.TIMERS, keys.timer(Timer.UNDO, known.undo_ms, id))
     if at_ms:
         entry.txn.put(Table.TIMERS, keys.timer(Timer.UNDO, at_ms, id), b"")
-    step_log.put_head(entry.txn, id, known._replace(undo_ms=at_ms))
+    step_log.write_header(entry.txn, id, known._replace(undo_ms=at_ms))

@@ -55,21 +55,21 @@ from tq.model.task_spec import Spec
 from tq.statemachine.commands import Timer
 from tq.statemachine.queues.queue_settings import DEFAULT, QueueSettings
 from tq.statemachine.tasks import task as t
-from tq.statemachine.tasks.task import NO_LIMIT, NO_PLACE, Limits, Task
+from tq.statemachine.tasks.task import NO_LIMIT, NO_POSITION, KeyLimitIds, Task
 from tq.statemachine.workflows import inputs
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 if TYPE_CHECKING:
-    from tq.statemachine.apply_context import Entry
+    from tq.statemachine.apply_context import ApplyContext
 
-READY, HEAD, BEHIND, ORDERED = range(4)
+READY, BLOCKED_HEAD, BEHIND_HEAD, ORDER_BLOCKED = range(4)
 """Where a pending task stands: in READY; first of its subqueue; behind that; behind another one with its order key."""
-REACH: Final = 4
+VISIBLE_HEADS_MAX: Final = 4
 ORDER, SLOTS, RATE = b"o", b"c", b"r"
 """Kinds of keys."""
-_SHOWN: Final = b"\1"
+_VISIBLE: Final = b"\1"
 _ROW: Final = struct.Struct(">IIIIQQQ")
 _RATE_BYTE: Final = RATE[0]
 
@@ -83,18 +83,26 @@ class KeyLimit:
 
     id: bytes
     settings: QueueSettings
-    most: int = 0
+    concurrency: int = 0
     running: int = 0
-    heads: int = 0
-    away: int = 0
+    head_count: int = 0
+    away_count: int = 0
     moment_ns: int = 0
     timer_ms: int = 0
     used_ms: int = 0
     rate: str = ""
-    row: bytes = b""
+    stored_row: bytes = b""
 
     def pack(self) -> bytes:
-        numbers = (self.most, self.running, self.heads, self.away, self.moment_ns, self.timer_ms, self.used_ms)
+        numbers = (
+            self.concurrency,
+            self.running,
+            self.head_count,
+            self.away_count,
+            self.moment_ns,
+            self.timer_ms,
+            self.used_ms,
+        )
         return _ROW.pack(*numbers) + self.rate.encode()
 
     @property
@@ -102,24 +110,24 @@ class KeyLimit:
         return self.id[4] == _RATE_BYTE
 
     @property
-    def slots(self) -> int:
+    def effective_concurrency(self) -> int:
         """How many may run at once."""
-        return self.most or self.settings.key_concurrency or 1
+        return self.concurrency or self.settings.key_concurrency or 1
 
     @property
-    def starts(self) -> Rate | None:
+    def effective_rate(self) -> Rate | None:
         """How many may start in a time."""
-        return _read_rate(self.rate) if self.rate else self.settings.key_rate
+        return _parse_rate(self.rate) if self.rate else self.settings.key_rate
 
     def is_open(self, now_ms: int) -> bool:
         if not self.is_rate:
-            return self.running < self.slots
-        rate = self.starts
-        return rate is None or rate.free(self.moment_ns, now_ms) > 0
+            return self.running < self.effective_concurrency
+        rate = self.effective_rate
+        return rate is None or rate.available(self.moment_ns, now_ms) > 0
 
 
 @lru_cache(maxsize=1_024)
-def _read_rate(text: str) -> Rate:
+def _parse_rate(text: str) -> Rate:
     return rates.parse("rate", text)
 
 
@@ -130,116 +138,127 @@ def limit_id(kind: bytes, queue: int, key: str) -> bytes:
     return keys.U32.pack(queue) + kind + blake2b(key.encode(), digest_size=11).digest()
 
 
-def limits_of(queue: int, spec: Spec) -> Limits:
+def limit_ids_for(queue: int, spec: Spec) -> KeyLimitIds:
     """Of a task that has not been in line yet."""
-    return Limits(
+    return KeyLimitIds(
         NO_LIMIT if spec.order_key is None else limit_id(ORDER, queue, spec.order_key),
         NO_LIMIT if spec.concurrency_key is None else limit_id(SLOTS, queue, spec.concurrency_key[0]),
         NO_LIMIT if spec.rate_key is None else limit_id(RATE, queue, spec.rate_key[0]),
-        NO_PLACE,
+        NO_POSITION,
     )
 
 
-def limit_of(txn: ReadTxn, id: bytes, settings: QueueSettings = DEFAULT) -> KeyLimit:
+def read_limit(txn: ReadTxn, id: bytes, settings: QueueSettings = DEFAULT) -> KeyLimit:
     raw = txn.get(Table.KEYS, keys.key_limit(id))
     if raw is None:
         return KeyLimit(id, settings)
     return KeyLimit(id, settings, *_ROW.unpack_from(raw), raw[_ROW.size :].decode(), raw)  # type: ignore[call-arg]
 
 
-def live(txn: ReadTxn, most: int) -> list[bytes]:
+def list_limited_tasks(txn: ReadTxn, most: int) -> list[bytes]:
     """All tasks that a limit of a key holds up, and others that have one."""
     found: list[bytes] = []
-    for prefix in (keys.subqueue(b""), keys.in_order(b"")):
-        found += [id for _, id in txn.scan(Table.KEYS, prefix, keys.after(prefix), most - len(found))]
+    for prefix in (keys.subqueue(b""), keys.limit_order(b"")):
+        found += [id for _, id in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), most - len(found))]
     return found
 
 
-def holders(txn: ReadTxn, slots: bytes, most: int) -> list[bytes]:
+def list_slot_holders(txn: ReadTxn, slots: bytes, most: int) -> list[bytes]:
     """Tasks that run with a concurrency key."""
     prefix = keys.limit_holder(slots)
-    return [key[len(prefix) :] for key, _ in txn.scan(Table.KEYS, prefix, keys.after(prefix), most)]
+    return [key[len(prefix) :] for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), most)]
 
 
-def first_in_order(txn: ReadTxn, order: bytes) -> bytes | None:
+def find_order_holder(txn: ReadTxn, order: bytes) -> bytes | None:
     """Of the tasks with an order key, the one that may run."""
-    prefix = keys.in_order(order)
-    row = txn.first(Table.KEYS, prefix, keys.after(prefix) or b"")
+    prefix = keys.limit_order(order)
+    row = txn.first(Table.KEYS, prefix, keys.prefix_end(prefix) or b"")
     return None if row is None else row[1]
 
 
 # ---- rows of READY. A place is that of keys.READY_PLACE, behind a pair: queue and type ---------------------------
 
 
-def place_of(entry: Entry, task: Task) -> tuple[bytes, bytes]:
+def ready_key_parts(entry: ApplyContext, task: Task) -> tuple[bytes, bytes]:
     """Pair and place of a pending task."""
-    pair = keys.READY_PAIR.pack(*inputs.line_of(entry.txn, task))
-    return pair, keys.READY_PLACE.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
+    pair = keys.READY_PAIR.pack(*inputs.queue_and_lane(entry.txn, task))
+    return pair, keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
 
 
-def show(entry: Entry, id: bytes, pair: bytes, place: bytes) -> None:
+def add_to_ready(entry: ApplyContext, id: bytes, pair: bytes, place: bytes) -> None:
     """It can be claimed."""
     entry.txn.put(Table.READY, pair + place, id)
     line = keys.READY_PAIR.unpack(pair)
-    entry.ready.add(line, 1, place)
-    entry.entered[line] = entry.entered.get(line, 0) + 1
-    if place < entry.ready_changed:
-        entry.ready_changed = place
+    entry.ready_index.add(line, 1, place)
+    entry.newly_ready[line] = entry.newly_ready.get(line, 0) + 1
+    if place < entry.first_ready_change:
+        entry.first_ready_change = place
 
 
-def hide(entry: Entry, pair: bytes, place: bytes) -> None:
+def remove_from_ready(entry: ApplyContext, pair: bytes, place: bytes) -> None:
     found = entry.txn.delete(Table.READY, pair + place)
     assert found, f"the ready index has no row {(pair + place).hex()}"
-    entry.ready.remove(keys.READY_PAIR.unpack(pair), 1)
+    entry.ready_index.remove(keys.READY_PAIR.unpack(pair), 1)
 
 
 # ---- the life of a task with limits. Each is called where every task passes; the caller saves it ------------------
 
 
-def enter(entry: Entry, task: Task) -> None:
+def enqueue(entry: ApplyContext, task: Task) -> None:
     """It is pending, at its place."""
-    own = _own(task)
-    pair, place = place_of(entry, task)
-    if own.place != NO_PLACE:
-        task.grace = line_up(entry, task.id, own, pair, place)
+    own = _task_limits(task)
+    pair, place = ready_key_parts(entry, task)
+    if own.order_position != NO_POSITION:
+        task.state_value = _join_subqueue(entry, task.id, own, pair, place)
         return
-    if task.created < entry.time_ms and own.counted:  # the numbers that it named may be forgotten by now
-        spec = entry.spec(task.id)
-        if spec.concurrency_key is not None and not (limit := _limit(entry, own.slots)).most:
-            _set(entry, limit, most=spec.concurrency_key[1])
-        if spec.rate_key is not None and not (limit := _limit(entry, own.rate)).rate:
-            _set(entry, limit, rate=spec.rate_key[1])
-    task.limits, task.grace = begin(entry, task.id, own, pair, place)
+    if task.created_ms < entry.time_ms and own.counted_ids:  # the numbers that it named may be forgotten by now
+        spec = entry.load_spec(task.id)
+        if spec.concurrency_key is not None and not (limit := _load_limit(entry, own.slots)).concurrency:
+            _configure(entry, limit, concurrency=spec.concurrency_key[1])
+        if spec.rate_key is not None and not (limit := _load_limit(entry, own.rate)).rate:
+            _configure(entry, limit, rate=spec.rate_key[1])
+    task.limits, task.state_value = _enqueue_first_time(entry, task.id, own, pair, place)
 
 
-def begin(entry: Entry, id: bytes, own: Limits, pair: bytes, place: bytes) -> tuple[Limits, int]:
+def _enqueue_first_time(
+    entry: ApplyContext, id: bytes, own: KeyLimitIds, pair: bytes, place: bytes
+) -> tuple[KeyLimitIds, int]:
     """It is in line for the first time since it was submitted or retried. Returns its limits, and where it stands."""
-    own = Limits(own.order, own.slots, own.rate, keys.PLACE.pack(*entry.next_place()))
+    own = KeyLimitIds(own.order, own.slots, own.rate, keys.POSITION.pack(*entry.next_position()))
     if own.order != NO_LIMIT:
-        is_first = first_in_order(entry.txn, own.order) is None
-        entry.txn.put(Table.KEYS, keys.in_order(own.order, own.place), id)
+        is_first = find_order_holder(entry.txn, own.order) is None
+        entry.txn.put(Table.KEYS, keys.limit_order(own.order, own.order_position), id)
         if not is_first:
-            return own, ORDERED
-    return own, line_up(entry, id, own, pair, place)
+            return own, ORDER_BLOCKED
+    return own, _join_subqueue(entry, id, own, pair, place)
 
 
-def leave(entry: Entry, task: Task, *, is_granted: bool) -> None:
+def dequeue(entry: ApplyContext, task: Task, *, is_granted: bool) -> None:
     """It is not pending any more."""
-    where, task.grace = task.grace, 0
-    if where == ORDERED:
+    where, task.state_value = task.state_value, 0
+    if where == ORDER_BLOCKED:
         return
-    pair, place = place_of(entry, task)
+    pair, place = ready_key_parts(entry, task)
     if where == READY:
-        hide(entry, pair, place)
-    if _own(task).counted:
-        pass_on(entry, task.id, _own(task), pair, place, is_head=where != BEHIND, is_granted=is_granted)
+        remove_from_ready(entry, pair, place)
+    if _task_limits(task).counted_ids:
+        leave_subqueue(
+            entry, task.id, _task_limits(task), pair, place, is_head=where != BEHIND_HEAD, is_granted=is_granted
+        )
 
 
-def pass_on(
-    entry: Entry, id: bytes, own: Limits, pair: bytes, place: bytes, *, is_head: bool = True, is_granted: bool = True
+def leave_subqueue(
+    entry: ApplyContext,
+    id: bytes,
+    own: KeyLimitIds,
+    pair: bytes,
+    place: bytes,
+    *,
+    is_head: bool = True,
+    is_granted: bool = True,
 ) -> None:
     """A task with limits leaves its subqueue: the next one is its head now."""
-    txn, key_limits = entry.txn, _limits(entry, own)
+    txn, key_limits = entry.txn, _load_limits(entry, own)
     subqueue = keys.subqueue(own.subqueue, pair)
     found = txn.delete(Table.KEYS, subqueue + place)
     assert found, f"task {id.hex()} is missing from its subqueue"
@@ -248,77 +267,81 @@ def pass_on(
     _remove_head(entry, key_limits, pair, place)
     for limit in key_limits:
         if is_granted:
-            _use(entry, limit, 1)
-        _fill_up(entry, limit, pair)
+            _consume(entry, limit, 1)
+        _refill_heads(entry, limit, pair)
     if is_granted and own.slots != NO_LIMIT:
         txn.put(Table.KEYS, keys.limit_holder(own.slots, id), b"")
-    next_ = txn.first(Table.KEYS, subqueue + place[:1], keys.after(subqueue + place[:1]) or b"")
+    next_ = txn.first(Table.KEYS, subqueue + place[:1], keys.prefix_end(subqueue + place[:1]) or b"")
     if next_ is not None:
         key, head = next_
-        _mark(entry, head, _where(_put_head(entry, head, key_limits, pair, key[len(subqueue) :])))
+        _set_status(entry, head, _head_status(_put_head(entry, head, key_limits, pair, key[len(subqueue) :])))
 
 
-def free_slot(entry: Entry, id: bytes, own: Limits) -> None:
+def free_slot(entry: ApplyContext, id: bytes, own: KeyLimitIds) -> None:
     """Its lease is over."""
     if own.slots != NO_LIMIT:
         entry.txn.delete(Table.KEYS, keys.limit_holder(own.slots, id))
-        _use(entry, _limit(entry, own.slots), -1)
+        _consume(entry, _load_limit(entry, own.slots), -1)
 
 
-def give_back(entry: Entry, task: Task) -> None:
+def refund_rate(entry: ApplyContext, task: Task) -> None:
     """It was released before it did anything."""
-    own = _own(task)
+    own = _task_limits(task)
     if own.rate != NO_LIMIT:
-        _use(entry, _limit(entry, own.rate), -1)
+        _consume(entry, _load_limit(entry, own.rate), -1)
 
 
-def end(entry: Entry, task: Task) -> None:
-    own = _own(task)
-    if own.place != NO_PLACE:  # else it was never pending
-        let_pass(entry, own)
-        task.limits = Limits(own.order, own.slots, own.rate, NO_PLACE)
+def on_task_end(entry: ApplyContext, task: Task) -> None:
+    own = _task_limits(task)
+    if own.order_position != NO_POSITION:  # else it was never pending
+        release_order_key(entry, own)
+        task.limits = KeyLimitIds(own.order, own.slots, own.rate, NO_POSITION)
 
 
-def let_pass(entry: Entry, own: Limits) -> None:
+def release_order_key(entry: ApplyContext, own: KeyLimitIds) -> None:
     """A task has ended: whoever is next with its order key may pass."""
     if own.order == NO_LIMIT:
         return
-    entry.txn.delete(Table.KEYS, keys.in_order(own.order, own.place))
-    next_ = first_in_order(entry.txn, own.order)
+    entry.txn.delete(Table.KEYS, keys.limit_order(own.order, own.order_position))
+    next_ = find_order_holder(entry.txn, own.order)
     if next_ is None:
         return
-    raw = _header(entry, next_)
-    if raw[t.STATE_AT] == State.PENDING and t.grace_of(raw) == ORDERED:  # else that is the first one, and was before
+    raw = _read_header(entry, next_)
+    if (
+        raw[t.STATE_OFFSET] == State.PENDING and t.state_value_of(raw) == ORDER_BLOCKED
+    ):  # else that is the first one, and was before
         follower = t.unpack(next_, raw)
-        _mark(entry, next_, line_up(entry, next_, _own(follower), *place_of(entry, follower)), raw)
+        _set_status(
+            entry, next_, _join_subqueue(entry, next_, _task_limits(follower), *ready_key_parts(entry, follower)), raw
+        )
 
 
-def set_limits(entry: Entry, queue: int, spec: Spec) -> None:
+def set_limits(entry: ApplyContext, queue: int, spec: Spec) -> None:
     """A submission has named numbers for its keys: they hold from now on."""
     if spec.concurrency_key is not None and spec.concurrency_key[1]:
         key, most = spec.concurrency_key
-        _set(entry, _limit(entry, limit_id(SLOTS, queue, key)), most=most)
+        _configure(entry, _load_limit(entry, limit_id(SLOTS, queue, key)), concurrency=most)
     if spec.rate_key is not None and spec.rate_key[1]:
         key, rate = spec.rate_key
-        _set(entry, _limit(entry, limit_id(RATE, queue, key)), rate=rate)
+        _configure(entry, _load_limit(entry, limit_id(RATE, queue, key)), rate=rate)
 
 
-def may_start(entry: Entry, id: bytes, own: Limits, pair: bytes, place: bytes) -> bool:
+def admit_or_block(entry: ApplyContext, id: bytes, own: KeyLimitIds, pair: bytes, place: bytes) -> bool:
     """Whether a task of READY can be granted; else it steps back."""
-    if all(limit.is_open(entry.time_ms) for limit in _limits(entry, own)):
+    if all(limit.is_open(entry.time_ms) for limit in _load_limits(entry, own)):
         return True
-    _move(entry, id, pair, place, was_shown=True)
+    _reevaluate_head(entry, id, pair, place, was_shown=True)
     return False
 
 
-def finish(entry: Entry) -> None:
+def flush(entry: ApplyContext) -> None:
     """The entry is over: the limits that it has touched are written."""
     for id, limit in entry.key_limits.items():
-        if _is_needed(entry, limit):
+        if _retain_limit(entry, limit):
             row = limit.pack()
-            if row != limit.row:
+            if row != limit.stored_row:
                 entry.txn.put(Table.KEYS, keys.key_limit(id), row)
-        elif limit.row:
+        elif limit.stored_row:
             entry.txn.delete(Table.KEYS, keys.key_limit(id))
     entry.key_limits.clear()
 
@@ -326,24 +349,24 @@ def finish(entry: Entry) -> None:
 # ---- timers ---------------------------------------------------------------------------------------------
 
 
-def on_timer(entry: Entry, id: bytes) -> None:
+def on_timer(entry: ApplyContext, id: bytes) -> None:
     """Of one limit, which is looked at again."""
-    limit = _limit(entry, id)
+    limit = _load_limit(entry, id)
     entry.txn.delete(Table.TIMERS, keys.timer(Timer.KEY_LIMIT, limit.timer_ms, id))
     limit.timer_ms = 0
-    _move_heads(entry, limit)
+    _reevaluate_heads(entry, limit)
 
 
-def settings_changed(entry: Entry, last: bytes) -> None:
+def apply_queue_settings(entry: ApplyContext, last: bytes) -> None:
     """Other numbers hold for the keys of a queue: all of their limits are looked at, in slices. ``last``: the one that
     was looked at last; at first the number of the queue."""
-    finish(entry)  # there may be new ones, and others know the former settings
-    start, stop = keys.key_limit(last) + b"\0", keys.after(keys.key_limit(last[:4])) or b""
+    flush(entry)  # there may be new ones, and others know the former settings
+    start, stop = keys.key_limit(last) + b"\0", keys.prefix_end(keys.key_limit(last[:4])) or b""
     found = [key[2:] for key, _ in entry.txn.scan(Table.KEYS, start, stop, limits.KEY_LIMIT_SLICE_TASKS)]
     for id in found:
-        limit = _limit(entry, id)
-        _take_over(entry, limit)
-        _move_heads(entry, limit)
+        limit = _load_limit(entry, id)
+        _adopt_rate(entry, limit)
+        _reevaluate_heads(entry, limit)
     if len(found) == limits.KEY_LIMIT_SLICE_TASKS:
         entry.txn.put(Table.TIMERS, keys.timer(Timer.KEYS_SET, entry.time_ms, found[-1]), b"")
 
@@ -351,185 +374,189 @@ def settings_changed(entry: Entry, last: bytes) -> None:
 # ---- in a subqueue ------------------------------------------------------------------------------------------
 
 
-def line_up(entry: Entry, id: bytes, own: Limits, pair: bytes, place: bytes) -> int:
+def _join_subqueue(entry: ApplyContext, id: bytes, own: KeyLimitIds, pair: bytes, place: bytes) -> int:
     """At its place in its subqueue. It may come before others, who became pending after it. Returns where it stands."""
-    txn, key_limits = entry.txn, _limits(entry, own)
+    txn, key_limits = entry.txn, _load_limits(entry, own)
     if not key_limits:
-        show(entry, id, pair, place)
+        add_to_ready(entry, id, pair, place)
         return READY
     subqueue = keys.subqueue(own.subqueue, pair)
-    first = txn.first(Table.KEYS, subqueue + place[:1], keys.after(subqueue + place[:1]) or b"")
+    first = txn.first(Table.KEYS, subqueue + place[:1], keys.prefix_end(subqueue + place[:1]) or b"")
     txn.put(Table.KEYS, subqueue + place, id)
     if first is not None:
         key, former = first
         if key < subqueue + place:
-            return BEHIND
-        raw = _header(entry, former)
-        if t.grace_of(raw) == READY:
-            hide(entry, pair, key[len(subqueue) :])
+            return BEHIND_HEAD
+        raw = _read_header(entry, former)
+        if t.state_value_of(raw) == READY:
+            remove_from_ready(entry, pair, key[len(subqueue) :])
         _remove_head(entry, key_limits, pair, key[len(subqueue) :])
-        _mark(entry, former, BEHIND, raw)
-    return _where(_put_head(entry, id, key_limits, pair, place))
+        _set_status(entry, former, BEHIND_HEAD, raw)
+    return _head_status(_put_head(entry, id, key_limits, pair, place))
 
 
-def _put_head(entry: Entry, id: bytes, key_limits: list[KeyLimit], pair: bytes, place: bytes) -> KeyLimit | None:
+def _put_head(entry: ApplyContext, id: bytes, key_limits: list[KeyLimit], pair: bytes, place: bytes) -> KeyLimit | None:
     """The head of a subqueue stands at its first closed limit; if none is, in READY, and at each to be
     found when that closes. Returns that limit."""
-    closed = next((limit for limit in key_limits if not _has_room(entry, limit, pair, place)), None)
-    value = id + _SHOWN if closed is None else id
+    closed = next((limit for limit in key_limits if not _admits_head(entry, limit, pair, place)), None)
+    value = id + _VISIBLE if closed is None else id
     for limit in key_limits:
         if closed is None or closed is limit:
             entry.txn.put(Table.KEYS, keys.limit_head(limit.id, pair, place), value)
-            limit.heads += 1
+            limit.head_count += 1
         else:
-            entry.txn.put(Table.KEYS, keys.limit_away(limit.id, pair, place), value)
-            limit.away += 1
+            entry.txn.put(Table.KEYS, keys.limit_parked(limit.id, pair, place), value)
+            limit.away_count += 1
     if closed is None:
-        show(entry, id, pair, place)
+        add_to_ready(entry, id, pair, place)
     return closed
 
 
-def _where(closed: KeyLimit | None) -> int:
-    return READY if closed is None else HEAD
+def _head_status(closed: KeyLimit | None) -> int:
+    return READY if closed is None else BLOCKED_HEAD
 
 
-def _has_room(entry: Entry, limit: KeyLimit, pair: bytes, place: bytes) -> bool:
+def _admits_head(entry: ApplyContext, limit: KeyLimit, pair: bytes, place: bytes) -> bool:
     """The limit is open, and the place among the first there."""
     if not limit.is_open(entry.time_ms):
         return False
-    if limit.heads < REACH:
+    if limit.head_count < VISIBLE_HEADS_MAX:
         return True
-    heads = _heads(entry, limit, pair)
-    return len(heads) < REACH or place < heads[-1][0]
+    heads = _read_heads(entry, limit, pair)
+    return len(heads) < VISIBLE_HEADS_MAX or place < heads[-1][0]
 
 
-def _remove_head(entry: Entry, key_limits: list[KeyLimit], pair: bytes, place: bytes) -> None:
+def _remove_head(entry: ApplyContext, key_limits: list[KeyLimit], pair: bytes, place: bytes) -> None:
     """The head of a subqueue is at its limits no more."""
     for limit in key_limits:
         if entry.txn.delete(Table.KEYS, keys.limit_head(limit.id, pair, place)):
-            limit.heads -= 1
+            limit.head_count -= 1
         else:
-            found = entry.txn.delete(Table.KEYS, keys.limit_away(limit.id, pair, place))
+            found = entry.txn.delete(Table.KEYS, keys.limit_parked(limit.id, pair, place))
             assert found, f"key limit {limit.id.hex()} has no row for the head of a subqueue"
-            limit.away -= 1
+            limit.away_count -= 1
 
 
-def _move(entry: Entry, id: bytes, pair: bytes, place: bytes, *, was_shown: bool) -> KeyLimit | None:
+def _reevaluate_head(entry: ApplyContext, id: bytes, pair: bytes, place: bytes, *, was_shown: bool) -> KeyLimit | None:
     """A limit has opened or closed. Returns the one that holds it up now."""
-    raw = _header(entry, id)
-    key_limits = _limits(entry, t.limits_of(raw))
+    raw = _read_header(entry, id)
+    key_limits = _load_limits(entry, t.unpack_limits(raw))
     _remove_head(entry, key_limits, pair, place)
     if was_shown:
-        hide(entry, pair, place)
-        entry.ready_changed = b""
+        remove_from_ready(entry, pair, place)
+        entry.first_ready_change = b""
     closed = _put_head(entry, id, key_limits, pair, place)
-    _mark(entry, id, _where(closed), raw)
+    _set_status(entry, id, _head_status(closed), raw)
     if was_shown and closed is not None:
         for limit in key_limits:
             if limit is not closed:
-                _fill_up(entry, limit, pair)
+                _refill_heads(entry, limit, pair)
     return closed
 
 
 # ---- limits --------------------------------------------------------------------------------------------------
 
 
-def _limit(entry: Entry, id: bytes) -> KeyLimit:
+def _load_limit(entry: ApplyContext, id: bytes) -> KeyLimit:
     limit = entry.key_limits.get(id)
     if limit is None:
-        limit = entry.key_limits[id] = limit_of(entry.txn, id, entry.rules.of(keys.U32.unpack_from(id)[0]))
+        limit = entry.key_limits[id] = read_limit(entry.txn, id, entry.queue_settings.get(keys.U32.unpack_from(id)[0]))
     return limit
 
 
-def _limits(entry: Entry, own: Limits) -> list[KeyLimit]:
-    return [_limit(entry, id) for id in own.counted]
+def _load_limits(entry: ApplyContext, own: KeyLimitIds) -> list[KeyLimit]:
+    return [_load_limit(entry, id) for id in own.counted_ids]
 
 
-def _use(entry: Entry, limit: KeyLimit, count: int) -> None:
+def _consume(entry: ApplyContext, limit: KeyLimit, count: int) -> None:
     """Slots or starts; less than 0: they are given back."""
     was_open = limit.is_open(entry.time_ms)
     if not limit.is_rate:
         limit.running += count
         assert limit.running >= 0, f"the running count of key limit {limit.id.hex()} fell below zero"
-    elif (rate := limit.starts) is not None:
-        limit.moment_ns = rate.taken(limit.moment_ns, entry.time_ms, count)
-    _changed(entry, limit, was_open=was_open)
+    elif (rate := limit.effective_rate) is not None:
+        limit.moment_ns = rate.consume(limit.moment_ns, entry.time_ms, count)
+    _after_change(entry, limit, was_open=was_open)
 
 
-def _set(entry: Entry, limit: KeyLimit, *, most: int = 0, rate: str = "") -> None:
-    if (limit.most, limit.rate) != (most, rate):
+def _configure(entry: ApplyContext, limit: KeyLimit, *, concurrency: int = 0, rate: str = "") -> None:
+    if (limit.concurrency, limit.rate) != (concurrency, rate):
         was_open = limit.is_open(entry.time_ms)
-        limit.most, limit.rate = most, rate
-        _take_over(entry, limit)
-        _changed(entry, limit, was_open=was_open)
+        limit.concurrency, limit.rate = concurrency, rate
+        _adopt_rate(entry, limit)
+        _after_change(entry, limit, was_open=was_open)
 
 
-def _take_over(entry: Entry, limit: KeyLimit) -> None:
+def _adopt_rate(entry: ApplyContext, limit: KeyLimit) -> None:
     """Another rate may hold."""
-    if limit.is_rate and (rate := limit.starts) is not None:
-        limit.moment_ns = rate.taken_over(limit.moment_ns, entry.time_ms)
+    if limit.is_rate and (rate := limit.effective_rate) is not None:
+        limit.moment_ns = rate.adopt(limit.moment_ns, entry.time_ms)
 
 
-def _changed(entry: Entry, limit: KeyLimit, *, was_open: bool) -> None:
+def _after_change(entry: ApplyContext, limit: KeyLimit, *, was_open: bool) -> None:
     limit.used_ms = entry.time_ms
-    if limit.heads and limit.is_open(entry.time_ms) != was_open:
-        _move_heads(entry, limit)
+    if limit.head_count and limit.is_open(entry.time_ms) != was_open:
+        _reevaluate_heads(entry, limit)
 
 
-def _move_heads(entry: Entry, limit: KeyLimit) -> None:
+def _reevaluate_heads(entry: ApplyContext, limit: KeyLimit) -> None:
     """The first ones at a limit stand in READY if it is open, and none if it is closed."""
-    if not limit.heads:
+    if not limit.head_count:
         return
     is_open = limit.is_open(entry.time_ms)
     room = limits.KEY_LIMIT_SLICE_TASKS
     line = keys.limit_head(limit.id)
-    start, stop = line, keys.after(line) or b""
+    start, stop = line, keys.prefix_end(line) or b""
     while room > 0 and (row := entry.txn.first(Table.KEYS, start, stop)) is not None:
         pair = row[0][len(line) :][: keys.READY_PAIR.size]
-        room = _move_heads_of(entry, limit, pair, room, is_open=is_open)
-        start = keys.after(line + pair) or b""
+        room = _reevaluate_lane_heads(entry, limit, pair, room, is_open=is_open)
+        start = keys.prefix_end(line + pair) or b""
     if room <= 0:
         _set_timer(entry, limit, entry.time_ms)
 
 
-def _move_heads_of(entry: Entry, limit: KeyLimit, pair: bytes, room: int, *, is_open: bool) -> int:
+def _reevaluate_lane_heads(entry: ApplyContext, limit: KeyLimit, pair: bytes, room: int, *, is_open: bool) -> int:
     """Those of one type. Returns how many more may be moved now."""
     while room > 0:
-        wrong = [(place, id) for place, id, is_shown in _heads(entry, limit, pair) if is_shown != is_open]
-        moved = [_move(entry, id, pair, place, was_shown=not is_open) for place, id in wrong]
+        wrong = [(place, id) for place, id, is_shown in _read_heads(entry, limit, pair) if is_shown != is_open]
+        moved = [_reevaluate_head(entry, id, pair, place, was_shown=not is_open) for place, id in wrong]
         room -= len(wrong)
         if all(closed is None or closed is limit for closed in moved):
             break  # else some are held up elsewhere: those behind them are next
     return room
 
 
-def _fill_up(entry: Entry, limit: KeyLimit, pair: bytes) -> None:
+def _refill_heads(entry: ApplyContext, limit: KeyLimit, pair: bytes) -> None:
     """A head has left a limit: if that is open and has many, another one follows."""
-    if limit.heads < REACH or len(_heads(entry, limit, pair)) < REACH or not limit.is_open(entry.time_ms):
+    if (
+        limit.head_count < VISIBLE_HEADS_MAX
+        or len(_read_heads(entry, limit, pair)) < VISIBLE_HEADS_MAX
+        or not limit.is_open(entry.time_ms)
+    ):
         return
-    if _move_heads_of(entry, limit, pair, limits.KEY_LIMIT_SLICE_TASKS, is_open=True) <= 0:
+    if _reevaluate_lane_heads(entry, limit, pair, limits.KEY_LIMIT_SLICE_TASKS, is_open=True) <= 0:
         _set_timer(entry, limit, entry.time_ms)
 
 
-def _heads(entry: Entry, limit: KeyLimit, pair: bytes) -> list[tuple[bytes, bytes, bool]]:
+def _read_heads(entry: ApplyContext, limit: KeyLimit, pair: bytes) -> list[tuple[bytes, bytes, bool]]:
     """The first ones of a type at a limit: place, id, and whether it is in READY."""
     prefix = keys.limit_head(limit.id, pair)
-    rows = entry.txn.scan(Table.KEYS, prefix, keys.after(prefix), REACH)
+    rows = entry.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), VISIBLE_HEADS_MAX)
     return [(key[len(prefix) :], value[:16], len(value) > 16) for key, value in rows]
 
 
-def _is_needed(entry: Entry, limit: KeyLimit) -> bool:
+def _retain_limit(entry: ApplyContext, limit: KeyLimit) -> bool:
     """Else it is forgotten. Sees to it that it is looked at when it opens by itself, or nobody has used it for long."""
-    if limit.heads:
+    if limit.head_count:
         if limit.is_rate and not limit.is_open(entry.time_ms):
-            rate = limit.starts
+            rate = limit.effective_rate
             assert rate is not None, "a rate key blocks tasks but has no rate"
-            _set_timer(entry, limit, rate.opens_ms(limit.moment_ns))
+            _set_timer(entry, limit, rate.next_start_ms(limit.moment_ns))
         return True
-    if limit.running or limit.away:
+    if limit.running or limit.away_count:
         return True
     kept_until_ms = limit.used_ms + entry.settings.tombstone_keep_ms
-    if (limit.most or limit.rate or limit.moment_ns) and kept_until_ms > entry.time_ms:
+    if (limit.concurrency or limit.rate or limit.moment_ns) and kept_until_ms > entry.time_ms:
         _set_timer(entry, limit, kept_until_ms)
         return True
     if limit.timer_ms:
@@ -537,7 +564,7 @@ def _is_needed(entry: Entry, limit: KeyLimit) -> bool:
     return False
 
 
-def _set_timer(entry: Entry, limit: KeyLimit, at_ms: int) -> None:
+def _set_timer(entry: ApplyContext, limit: KeyLimit, at_ms: int) -> None:
     """A timer, unless there is an earlier one."""
     if limit.timer_ms and limit.timer_ms <= at_ms:
         return
@@ -550,20 +577,20 @@ def _set_timer(entry: Entry, limit: KeyLimit, at_ms: int) -> None:
 # ---- headers of tasks that wait ---------------------------------------------------------------------------
 
 
-def _own(task: Task) -> Limits:
+def _task_limits(task: Task) -> KeyLimitIds:
     assert task.limits is not None, f"task {task.id.hex()} has no key limits in its header"
     return task.limits
 
 
-def _header(entry: Entry, id: bytes) -> bytes:
+def _read_header(entry: ApplyContext, id: bytes) -> bytes:
     raw = entry.txn.get(Table.TASKS, id)
     assert raw is not None, f"task {id.hex()} is queued at a key limit but is missing from the store"
     return raw
 
 
-def _mark(entry: Entry, id: bytes, where: int, raw: bytes | None = None) -> None:
+def _set_status(entry: ApplyContext, id: bytes, where: int, raw: bytes | None = None) -> None:
     """Where it stands now."""
     if raw is None:
-        raw = _header(entry, id)
-    if t.grace_of(raw) != where:
-        entry.txn.put(Table.TASKS, id, t.with_grace(raw, where))
+        raw = _read_header(entry, id)
+    if t.state_value_of(raw) != where:
+        entry.txn.put(Table.TASKS, id, t.with_state_value(raw, where))

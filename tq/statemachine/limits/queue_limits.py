@@ -22,39 +22,39 @@ from typing import TYPE_CHECKING, Final
 from tq.model.enums import State
 from tq.model.rates import Rate
 from tq.statemachine.commands import Timer
-from tq.statemachine.queues.counts import Counts
-from tq.statemachine.queues.queue_settings import QueueRules, QueueSettings
+from tq.statemachine.queues.counts import TaskCounts
+from tq.statemachine.queues.queue_settings import QueueSettings, QueueSettingsIndex
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import Pair, ReadTxn
 
 if TYPE_CHECKING:
-    from tq.statemachine.apply_context import Entry
+    from tq.statemachine.apply_context import ApplyContext
 
-ALL: Final = 1 << 62
+UNLIMITED: Final = 1 << 62
 """Nothing holds up its tasks."""
 _ROW: Final = struct.Struct(">QQ")
 
 
 class QueueLimits:
-    def __init__(self, txn: ReadTxn, rules: QueueRules, counts: Counts) -> None:
+    def __init__(self, txn: ReadTxn, rules: QueueSettingsIndex, counts: TaskCounts) -> None:
         self._txn = txn
-        self._rules = rules
+        self._queue_settings = rules
         self._counts = counts
 
-    def free(self, queue: int, now_ms: int) -> int:
+    def capacity(self, queue: int, now_ms: int) -> int:
         """How many tasks of the queue may start."""
-        if queue in self._rules.paused:
+        if queue in self._queue_settings.paused:
             return 0
-        settings = self._rules.limited.get(queue)
+        settings = self._queue_settings.limited.get(queue)
         if settings is None:
-            return ALL
-        free = ALL
+            return UNLIMITED
+        free = UNLIMITED
         if settings.concurrency is not None:
             running = sum([self._counts.value(key) for key in running_keys(queue)])
             free = max(0, settings.concurrency - running)
         if settings.rate is not None:
-            free = min(free, settings.rate.free(moment_ns(self._txn, queue), now_ms))
+            free = min(free, settings.rate.available(read_moment_ns(self._txn, queue), now_ms))
         return free
 
 
@@ -63,87 +63,89 @@ def running_keys(queue: int) -> list[bytes]:
     return [keys.count_state(queue, State.RUNNING, band) for band in range(3)]
 
 
-def moment_ns(txn: ReadTxn, queue: int) -> int:
-    return _row(txn, queue)[0]
+def read_moment_ns(txn: ReadTxn, queue: int) -> int:
+    return _read_rate_state(txn, queue)[0]
 
 
 # ---- as tasks come and go -------------------------------------------------------------------------------
 
 
-def not_ahead(entry: Entry, lines: list[Pair], slots: int) -> list[Pair]:
+def limit_prefetch(entry: ApplyContext, lines: list[Pair], slots: int) -> list[Pair]:
     """Behind the free slots of a worker, what stands before the first task of a queue with
     a limit: that one must not wait there."""
     for place, (key, _) in enumerate(lines[slots:], slots):
-        if keys.U32.unpack_from(key)[0] in entry.rules.limited:
+        if keys.U32.unpack_from(key)[0] in entry.queue_settings.limited:
             return lines[:place]
     return lines
 
 
-def granted(entry: Entry, lines: list[Pair]) -> None:
+def record_grants(entry: ApplyContext, lines: list[Pair]) -> None:
     """These rows of READY were granted."""
     by_queue: dict[int, int] = {}
     for key, _ in lines:
         queue = keys.U32.unpack_from(key)[0]
         by_queue[queue] = by_queue.get(queue, 0) + 1
     for queue, count in by_queue.items():
-        _move(entry, queue, count)
+        _consume_rate(entry, queue, count)
 
 
-def give_back(entry: Entry, queue: int) -> None:
+def refund_rate(entry: ApplyContext, queue: int) -> None:
     """A task was, before it did anything."""
-    _move(entry, queue, -1)
+    _consume_rate(entry, queue, -1)
 
 
-def wake_claims(entry: Entry) -> None:
+def wake_claims(entry: ApplyContext) -> None:
     """At the end of an entry: whoever waits for a queue that may let more start than it did is woken. Looks only at
     queues whose tasks have moved, or whose limits were set. Sorted: the order in memory is that of a node's life."""
-    limited = entry.rules.limited
-    for queue in sorted(entry.limits_set.union(filter(limited.__contains__, entry.counts.moved()))):
-        types = entry.ready.types_by_queue.get(queue)
+    limited = entry.queue_settings.limited
+    for queue in sorted(
+        entry.changed_limit_queues.union(filter(limited.__contains__, entry.counts.queues_changed_in_entry()))
+    ):
+        types = entry.ready_index.types_by_queue.get(queue)
         if not types:
             continue
-        free = entry.queue_limits.free(queue, entry.time_ms)
-        if free and (queue in entry.limits_set or sum(map(entry.counts.change, running_keys(queue))) < 0):
+        free = entry.queue_limits.capacity(queue, entry.time_ms)
+        if free and (queue in entry.changed_limit_queues or sum(map(entry.counts.delta, running_keys(queue))) < 0):
             for type_ in sorted(types):
-                entry.entered[queue, type_] = entry.ready.pairs[queue, type_]
+                entry.newly_ready[queue, type_] = entry.ready_index.counts_by_lane[queue, type_]
         settings = limited.get(queue)
         if not free and settings is not None and settings.rate is not None:
-            _wait(entry, queue, settings)
+            _set_rate_timer(entry, queue, settings)
 
 
-def claimable(entry: Entry) -> dict[tuple[int, int], int]:
+def count_claimable(entry: ApplyContext) -> dict[tuple[int, int], int]:
     """What of the tasks that became ready in the entry can be claimed."""
-    rules = entry.rules
+    rules = entry.queue_settings
     if not rules.paused and not rules.limited:
-        return entry.entered
-    free = {queue: entry.queue_limits.free(queue, entry.time_ms) for queue, _ in entry.entered}
-    return {pair: min(n, free[pair[0]]) for pair, n in entry.entered.items() if free[pair[0]]}
+        return entry.newly_ready
+    free = {queue: entry.queue_limits.capacity(queue, entry.time_ms) for queue, _ in entry.newly_ready}
+    return {pair: min(n, free[pair[0]]) for pair, n in entry.newly_ready.items() if free[pair[0]]}
 
 
-def on_timer(entry: Entry, id: bytes) -> None:
+def on_timer(entry: ApplyContext, id: bytes) -> None:
     """Time has come for a queue; what follows from it is told at the end of the entry."""
     queue = keys.U32.unpack_from(id)[0]
-    entry.limits_set.add(queue)
-    moment, at_ms = _row(entry.txn, queue)
+    entry.changed_limit_queues.add(queue)
+    moment, at_ms = _read_rate_state(entry.txn, queue)
     entry.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, at_ms, id))
     entry.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(moment, 0))
 
 
-def set_rate(entry: Entry, queue: int, rate: Rate | None) -> None:
+def set_rate(entry: ApplyContext, queue: int, rate: Rate | None) -> None:
     """It has another one. The timer is set anew at the end of the entry."""
-    moment, at_ms = _row(entry.txn, queue)
+    moment, at_ms = _read_rate_state(entry.txn, queue)
     if at_ms:
         entry.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, at_ms, _timer_id(queue)))
     if rate is None:
         entry.txn.delete(Table.KEYS, keys.queue_rate(queue))
     elif moment or at_ms:
-        entry.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(rate.taken_over(moment, entry.time_ms), 0))
+        entry.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(rate.adopt(moment, entry.time_ms), 0))
 
 
 # ---- inside ---------------------------------------------------------------------------------------------
 
 
-def _row(txn: ReadTxn, queue: int) -> tuple[int, int]:
+def _read_rate_state(txn: ReadTxn, queue: int) -> tuple[int, int]:
     raw = txn.get(Table.KEYS, keys.queue_rate(queue))
     return (0, 0) if raw is None else _ROW.unpack(raw)
 
@@ -152,21 +154,21 @@ def _timer_id(queue: int) -> bytes:
     return keys.U32.pack(queue).ljust(16, b"\0")
 
 
-def _move(entry: Entry, queue: int, count: int) -> None:
-    settings = entry.rules.limited.get(queue)
+def _consume_rate(entry: ApplyContext, queue: int, count: int) -> None:
+    settings = entry.queue_settings.limited.get(queue)
     if settings is None or settings.rate is None:
         return
-    moment, at_ms = _row(entry.txn, queue)
-    moment = settings.rate.taken(moment, entry.time_ms, count)
+    moment, at_ms = _read_rate_state(entry.txn, queue)
+    moment = settings.rate.consume(moment, entry.time_ms, count)
     entry.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(moment, at_ms))
 
 
-def _wait(entry: Entry, queue: int, settings: QueueSettings) -> None:
+def _set_rate_timer(entry: ApplyContext, queue: int, settings: QueueSettings) -> None:
     """A timer for when the rate lets the next one start, unless there is one, or it
     is not the rate that holds them up."""
     assert settings.rate is not None
-    moment, at_ms = _row(entry.txn, queue)
-    if not at_ms and not settings.rate.free(moment, entry.time_ms):
-        at_ms = settings.rate.opens_ms(moment)
+    moment, at_ms = _read_rate_state(entry.txn, queue)
+    if not at_ms and not settings.rate.available(moment, entry.time_ms):
+        at_ms = settings.rate.next_start_ms(moment)
         entry.txn.put(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, at_ms, _timer_id(queue)), b"")
         entry.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(moment, at_ms))

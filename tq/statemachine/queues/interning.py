@@ -15,11 +15,11 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
-GONE_MAX: Final = 2 * limits.EVENTS_REPLAY_MAX
+RECENTLY_DELETED_MAX: Final = 2 * limits.EVENTS_REPLAY_MAX
 """Names that are told for a while after they were forgotten: events speak of them."""
 
 
-class Names:
+class NameTable:
     """One kind of names: ``keys.KIND_QUEUE`` or ``keys.KIND_TYPE``.
 
     ``sweep``: the number of the one under way, 0: none. ``seen``: numbers that it must keep. ``changes``: rises when a
@@ -28,70 +28,70 @@ class Names:
 
     def __init__(self, txn: ReadTxn, kind: bytes, sweep: int = 0) -> None:
         self._kind: Final = kind
-        rows = txn.scan(Table.NAMES, kind, keys.after(kind), limits.NAMES_MAX)
-        self.texts: dict[int, str] = {keys.number_in_key(key): name.decode() for key, name in rows}
-        self.numbers: dict[str, int] = {name: number for number, name in self.texts.items()}
-        self.changes = len(self.texts)
-        self._last = max(self.texts, default=-1)
-        self._gone: dict[int, str] = {}
+        rows = txn.scan(Table.NAMES, kind, keys.prefix_end(kind), limits.NAMES_MAX)
+        self.names: dict[int, str] = {keys.unpack_name_number(key): name.decode() for key, name in rows}
+        self.numbers: dict[str, int] = {name: number for number, name in self.names.items()}
+        self.version = len(self.names)
+        self._last = max(self.names, default=-1)
+        self._recently_deleted: dict[int, str] = {}
         self.sweep = sweep
-        self.seen: set[int] = set()
+        self.marked: set[int] = set()
         if sweep:
             upper = kind.upper()
-            for _, value in txn.scan(Table.NAMES, upper, keys.after(upper), limits.NAMES_MAX):
+            for _, value in txn.scan(Table.NAMES, upper, keys.prefix_end(upper), limits.NAMES_MAX):
                 number, seen = keys.unpack_number(value)
                 if seen == sweep:
-                    self.seen.add(number)
+                    self.marked.add(number)
 
-    def has_room(self, new: int) -> bool:
-        return len(self.texts) + new <= limits.NAMES_MAX and self._last + new < 1 << 32
+    def has_capacity(self, new: int) -> bool:
+        return len(self.names) + new <= limits.NAMES_MAX and self._last + new < 1 << 32
 
-    def number(self, txn: Txn, name: str) -> int:
+    def intern(self, txn: Txn, name: str) -> int:
         """The number of ``name`` for a new task or for settings, a new one if it has none yet. Whether there is room
         was asked before."""
         known = self.numbers.get(name)
         if known is not None:
             if self.sweep:
-                self.keep(txn, known)
+                self.mark(txn, known)
             return known
-        assert self.has_room(1)
+        assert self.has_capacity(1)
         number = self._last = self._last + 1
-        self.texts[number] = name
+        self.names[number] = name
         self.numbers[name] = number
-        self.changes += 1
-        txn.put(Table.NAMES, keys.name_of_number(self._kind, number), name.encode())
-        txn.put(Table.NAMES, keys.number_of_name(self._kind, name), keys.pack_number(number, self.sweep))
+        self.version += 1
+        txn.put(Table.NAMES, keys.name_by_number(self._kind, number), name.encode())
+        txn.put(Table.NAMES, keys.number_by_name(self._kind, name), keys.pack_number(number, self.sweep))
         if self.sweep:
-            self.seen.add(number)
+            self.marked.add(number)
         return number
 
-    def text(self, number: int) -> str:
+    def name_of(self, number: int) -> str:
         """Also of one that was forgotten a while ago; empty if that is long ago."""
-        return self.texts.get(number) or self._gone.get(number, "")
+        return self.names.get(number) or self._recently_deleted.get(number, "")
 
     # ---- for names_forget.py --------------------------------------------------------------------------
 
-    def keep(self, txn: Txn, number: int) -> None:
+    def mark(self, txn: Txn, number: int) -> None:
         """The sweep under way must not forget it."""
-        if number not in self.seen:
-            self.seen.add(number)
-            key = keys.number_of_name(self._kind, self.texts[number])
+        if number not in self.marked:
+            self.marked.add(number)
+            key = keys.number_by_name(self._kind, self.names[number])
             txn.put(Table.NAMES, key, keys.pack_number(number, self.sweep))
 
-    def forget(self, txn: Txn, number: int) -> None:
+    def delete(self, txn: Txn, number: int) -> None:
         if number == self._last:
             return
-        name = self.texts.pop(number)
+        name = self.names.pop(number)
         del self.numbers[name]
-        self.changes += 1
-        txn.delete(Table.NAMES, keys.name_of_number(self._kind, number))
-        txn.delete(Table.NAMES, keys.number_of_name(self._kind, name))
-        self._gone[number] = name
-        if len(self._gone) > GONE_MAX:
-            del self._gone[next(iter(self._gone))]
+        self.version += 1
+        txn.delete(Table.NAMES, keys.name_by_number(self._kind, number))
+        txn.delete(Table.NAMES, keys.number_by_name(self._kind, name))
+        self._recently_deleted[number] = name
+        if len(self._recently_deleted) > RECENTLY_DELETED_MAX:
+            del self._recently_deleted[next(iter(self._recently_deleted))]
 
 
-def no_room(field: str, name: str) -> InvalidRequest:
+def name_limit_error(field: str, name: str) -> InvalidRequest:
     """field: queue or type."""
     return InvalidRequest.of(
         field,
@@ -103,11 +103,11 @@ def no_room(field: str, name: str) -> InvalidRequest:
 
 def find_number(txn: ReadTxn, kind: bytes, name: str) -> int | None:
     """Without a machine."""
-    raw = txn.get(Table.NAMES, keys.number_of_name(kind, name))
+    raw = txn.get(Table.NAMES, keys.number_by_name(kind, name))
     return None if raw is None else keys.unpack_number(raw)[0]
 
 
 def find_name(txn: ReadTxn, kind: bytes, number: int) -> str:
-    raw = txn.get(Table.NAMES, keys.name_of_number(kind, number))
+    raw = txn.get(Table.NAMES, keys.name_by_number(kind, number))
     assert raw is not None, f"interned name {number} of kind {kind!r} is missing from the store"
     return raw.decode()

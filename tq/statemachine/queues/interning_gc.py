@@ -17,11 +17,11 @@ from __future__ import annotations
 import attrs
 
 from tq.model import cbor
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import NamesForget
 from tq.statemachine.limits import fairness
-from tq.statemachine.queues.interning import Names
-from tq.statemachine.tasks.task import QUEUE_AT, TYPE_AT
+from tq.statemachine.queues.interning import NameTable
+from tq.statemachine.tasks.task import QUEUE_OFFSET, TYPE_OFFSET
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
@@ -32,11 +32,11 @@ _TASKS, _QUEUES, _TYPES, _END = range(4)
 @attrs.define
 class _Sweep:
     number: int
-    range: int = _TASKS
-    last: bytes = b""
+    phase: int = _TASKS
+    last_key: bytes = b""
 
 
-def names_forget(entry: Entry, command: NamesForget) -> bool:
+def collect_names(entry: ApplyContext, command: NamesForget) -> bool:
     """Begin a sweep, or go on with it for ``limit`` rows. Answers whether it is over."""
     txn = entry.txn
     raw = txn.get(Table.META, keys.SWEEP)
@@ -44,49 +44,51 @@ def names_forget(entry: Entry, command: NamesForget) -> bool:
     for names in (entry.queues, entry.types):
         if names.sweep != sweep.number:
             names.sweep = sweep.number
-            names.seen.clear()
-    walk = _keep_of_tasks if sweep.range == _TASKS else _forget_names
+            names.marked.clear()
+    walk = _mark_task_names if sweep.phase == _TASKS else _delete_unmarked
     if walk(entry, sweep, command.limit) < command.limit:
-        sweep.range, sweep.last = sweep.range + 1, b""
-    is_over = sweep.range == _END
+        sweep.phase, sweep.last_key = sweep.phase + 1, b""
+    is_over = sweep.phase == _END
     if is_over:
         txn.delete(Table.META, keys.SWEEP)
         for names in (entry.queues, entry.types):
             names.sweep = 0
-            names.seen.clear()
+            names.marked.clear()
     else:
         txn.put(Table.META, keys.SWEEP, cbor.dumps(list(attrs.astuple(sweep))))
     return is_over
 
 
-def under_way(txn: ReadTxn) -> int:
+def current_sweep(txn: ReadTxn) -> int:
     """The number of the sweep; 0: there is none."""
     raw = txn.get(Table.META, keys.SWEEP)
     return 0 if raw is None else int(cbor.loads(raw)[0])
 
 
-def _keep_of_tasks(entry: Entry, sweep: _Sweep, limit: int) -> int:
-    rows = entry.txn.scan(Table.TASKS, sweep.last + b"\0", None, limit)
-    assert TYPE_AT == QUEUE_AT + 4
-    for pair in sorted({raw[QUEUE_AT : QUEUE_AT + 8] for _, raw in rows}):
+def _mark_task_names(entry: ApplyContext, sweep: _Sweep, limit: int) -> int:
+    rows = entry.txn.scan(Table.TASKS, sweep.last_key + b"\0", None, limit)
+    assert TYPE_OFFSET == QUEUE_OFFSET + 4
+    for pair in sorted({raw[QUEUE_OFFSET : QUEUE_OFFSET + 8] for _, raw in rows}):
         queue, type_ = keys.READY_PAIR.unpack(pair)
-        entry.queues.keep(entry.txn, queue)
-        entry.types.keep(entry.txn, type_)
+        entry.queues.mark(entry.txn, queue)
+        entry.types.mark(entry.txn, type_)
     if rows:
-        sweep.last = rows[-1][0]
+        sweep.last_key = rows[-1][0]
     return len(rows)
 
 
-def _forget_names(entry: Entry, sweep: _Sweep, limit: int) -> int:
-    kind = keys.KIND_QUEUE if sweep.range == _QUEUES else keys.KIND_TYPE
-    names: Names = entry.queues if sweep.range == _QUEUES else entry.types
-    rows = entry.txn.scan(Table.NAMES, (sweep.last or kind) + b"\0", keys.after(kind), limit)
+def _delete_unmarked(entry: ApplyContext, sweep: _Sweep, limit: int) -> int:
+    kind = keys.KIND_QUEUE if sweep.phase == _QUEUES else keys.KIND_TYPE
+    names: NameTable = entry.queues if sweep.phase == _QUEUES else entry.types
+    rows = entry.txn.scan(Table.NAMES, (sweep.last_key or kind) + b"\0", keys.prefix_end(kind), limit)
     for key, _ in rows:
-        number = keys.number_in_key(key)
-        if number in names.seen:
+        number = keys.unpack_name_number(key)
+        if number in names.marked:
             continue
-        if names is entry.types or (not entry.rules.has(number) and fairness.forget(entry, number, limit)):
-            names.forget(entry.txn, number)
+        if names is entry.types or (
+            not entry.queue_settings.has_settings(number) and fairness.delete_queue(entry, number, limit)
+        ):
+            names.delete(entry.txn, number)
     if rows:
-        sweep.last = rows[-1][0]
+        sweep.last_key = rows[-1][0]
     return len(rows)

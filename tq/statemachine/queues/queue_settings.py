@@ -33,10 +33,10 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
-LATER: Final = ("concurrency", "key_concurrency", "rate", "key_rate", "wait_max_ms")
+FORMAT_3_SETTINGS: Final = ("concurrency", "key_concurrency", "rate", "key_rate", "wait_max_ms")
 """Exist from entries of format 3 on, and are shown only where they are set: what
 older entries answer stays as it is."""
-REFUSED_BY_NAME: Final = ("rate", "concurrency")
+RESERVED_IN_FORMAT_2: Final = ("rate", "concurrency")
 """In entries of format 2."""
 
 LENGTH_STATES: Final = (State.WAITING, State.SCHEDULED, State.PENDING)
@@ -75,18 +75,18 @@ class QueueSettings:
         """For tasks that do not say them."""
         return (self.timeout_ms, self.expires_in_ms, self.result_ttl_ms, self.retry) != (None, None, None, None)
 
-    def keep_ms(self, state: State) -> int | None:
+    def retention_ms(self, state: State) -> int | None:
         """How long a task that ended so is kept, if this queue says it."""
         return self.dead_keep_ms if state is State.DEAD else self.finished_keep_ms
 
-    def shown(self) -> dict[str, Any]:
+    def to_view(self) -> dict[str, Any]:
         """The settings under the names by which they are set, null: the default;
         those of LATER only if they are set."""
         pause, retry = self.pause, self.retry
-        later = {name: value for name in LATER if (value := getattr(self, name)) is not None}
+        later = {name: value for name in FORMAT_3_SETTINGS if (value := getattr(self, name)) is not None}
         return {
             "paused": None if pause is None else {"by": pause.by, "since_ms": pause.since_ms, "reason": pause.reason},
-            **{name: getattr(self, name) for name in _PLAIN},
+            **{name: getattr(self, name) for name in _INTEGER_SETTINGS},
             "retry": None if retry is None else list(retry),
             **{name: str(value) if isinstance(value, Rate) else value for name, value in later.items()},
         }
@@ -98,12 +98,12 @@ DEFAULT: Final = QueueSettings()
 # ---- changing -----------------------------------------------------------------------------------------
 
 
-def format_of(changes: Iterable[Sequence[object]]) -> int:
+def required_format(changes: Iterable[Sequence[object]]) -> int:
     """The least format of an entry that may carry these."""
-    return 3 if any(name in LATER for name, _ in changes) else 2
+    return 3 if any(name in FORMAT_3_SETTINGS for name, _ in changes) else 2
 
 
-def changed(
+def apply_changes(
     before: QueueSettings, changes: list[list[Any]], by: str, now_ms: int, format_: int | None = None
 ) -> QueueSettings:
     """``changes``: [name, value] each, names as in ``shown``; null: the default again. ``paused`` is true or false,
@@ -113,8 +113,8 @@ def changed(
     """
     values = {}
     for name, value in changes:
-        is_later = format_ is not None and format_ < 3 and name in LATER
-        if is_later and name in REFUSED_BY_NAME:
+        is_later = format_ is not None and format_ < 3 and name in FORMAT_3_SETTINGS
+        if is_later and name in RESERVED_IN_FORMAT_2:
             raise Unsupported(
                 f"the queue setting {name!r} is not supported until all nodes are upgraded", detail={"field": name}
             )
@@ -138,7 +138,7 @@ def changed(
     return attrs.evolve(before, pause=pause, **values)
 
 
-def _whole(low: int, high: int) -> Callable[[str, Any], int]:
+def _integer_check(low: int, high: int) -> Callable[[str, Any], int]:
     def check(name: str, value: Any) -> int:
         if value.__class__ is not int:
             raise InvalidRequest.of(name, value, "must be an integer")
@@ -149,37 +149,48 @@ def _whole(low: int, high: int) -> Callable[[str, Any], int]:
     return check
 
 
-def _flag(name: str, value: Any) -> bool:
+def _check_boolean(name: str, value: Any) -> bool:
     if value.__class__ is not bool:
         raise InvalidRequest.of(name, value, "must be true or false")
     return bool(value)
 
 
 CHECKS: Final[dict[str, Callable[[str, Any], Any]]] = {
-    "paused": _flag,
+    "paused": _check_boolean,
     "reason": lambda name, value: check_name(name, value, limits.QUEUE_REASON_CHARS_MAX),
-    "max_length": _whole(0, limits.QUEUE_LENGTH_MAX),
-    "timeout_ms": _whole(1, limits.DURATION_MS_MAX),
-    "expires_in_ms": _whole(1, limits.DURATION_MS_MAX),
-    "result_ttl_ms": _whole(0, limits.DURATION_MS_MAX),
+    "max_length": _integer_check(0, limits.QUEUE_LENGTH_MAX),
+    "timeout_ms": _integer_check(1, limits.DURATION_MS_MAX),
+    "expires_in_ms": _integer_check(1, limits.DURATION_MS_MAX),
+    "result_ttl_ms": _integer_check(0, limits.DURATION_MS_MAX),
     "retry": lambda _name, value: check_retry(value),
-    "finished_keep_ms": _whole(0, limits.DURATION_MS_MAX),
-    "dead_keep_ms": _whole(0, limits.DURATION_MS_MAX),
-    "concurrency": _whole(1, limits.CONCURRENCY_MAX),
-    "key_concurrency": _whole(1, limits.CONCURRENCY_MAX),
+    "finished_keep_ms": _integer_check(0, limits.DURATION_MS_MAX),
+    "dead_keep_ms": _integer_check(0, limits.DURATION_MS_MAX),
+    "concurrency": _integer_check(1, limits.CONCURRENCY_MAX),
+    "key_concurrency": _integer_check(1, limits.CONCURRENCY_MAX),
     "rate": parse_rate,
     "key_rate": parse_rate,
-    "wait_max_ms": _whole(1, limits.DURATION_MS_MAX),
+    "wait_max_ms": _integer_check(1, limits.DURATION_MS_MAX),
 }
-_PLAIN: Final = ("max_length", "timeout_ms", "expires_in_ms", "result_ttl_ms", "finished_keep_ms", "dead_keep_ms")
+_INTEGER_SETTINGS: Final = (
+    "max_length",
+    "timeout_ms",
+    "expires_in_ms",
+    "result_ttl_ms",
+    "finished_keep_ms",
+    "dead_keep_ms",
+)
 
 
 # ---- the rows -----------------------------------------------------------------------------------------
 
 
-def _row(settings: QueueSettings) -> bytes:
+def _encode(settings: QueueSettings) -> bytes:
     """What is not at its default, as a map."""
-    values = {name: value for name in (*_PLAIN, *LATER) if (value := getattr(settings, name)) is not None}
+    values = {
+        name: value
+        for name in (*_INTEGER_SETTINGS, *FORMAT_3_SETTINGS)
+        if (value := getattr(settings, name)) is not None
+    }
     if settings.retry is not None:
         values["retry"] = list(settings.retry)
     if settings.pause is not None:
@@ -187,7 +198,7 @@ def _row(settings: QueueSettings) -> bytes:
     return cbor.dumps(values)
 
 
-def _of_row(raw: bytes) -> QueueSettings:
+def _decode(raw: bytes) -> QueueSettings:
     values = cbor.loads(raw)
     pause, retry = values.pop("paused", None), values.pop("retry", None)
     values |= {name: Rate(*values[name]) for name in ("rate", "key_rate") if name in values}
@@ -196,21 +207,21 @@ def _of_row(raw: bytes) -> QueueSettings:
     )  # fmt: skip
 
 
-def stored(txn: ReadTxn) -> dict[int, QueueSettings]:
+def read_all(txn: ReadTxn) -> dict[int, QueueSettings]:
     """By queue number, of the queues that have some."""
     at = len(keys.QUEUE_SETTINGS)
-    return {keys.U32.unpack(key[at:])[0]: _of_row(raw) for key, raw in scan(txn, Table.META, keys.QUEUE_SETTINGS)}
+    return {keys.U32.unpack(key[at:])[0]: _decode(raw) for key, raw in scan(txn, Table.META, keys.QUEUE_SETTINGS)}
 
 
-def of_queue(txn: ReadTxn, number: int) -> QueueSettings:
+def read(txn: ReadTxn, number: int) -> QueueSettings:
     raw = txn.get(Table.META, keys.QUEUE_SETTINGS + keys.U32.pack(number))
-    return DEFAULT if raw is None else _of_row(raw)
+    return DEFAULT if raw is None else _decode(raw)
 
 
 # ---- in memory ----------------------------------------------------------------------------------------
 
 
-class QueueRules:
+class QueueSettingsIndex:
     """The settings of all queues by number, laid out for those who ask at each task: most often all of it is empty.
 
     ``paused``: queues. ``lengths``: (max_length, the keys in COUNTS that make up the length). ``given``: queues with
@@ -221,27 +232,27 @@ class QueueRules:
 
     def __init__(self, txn: ReadTxn) -> None:
         self.paused: dict[int, Pause] = {}
-        self.lengths: dict[int, tuple[int, tuple[bytes, ...]]] = {}
-        self.given: dict[int, QueueSettings] = {}
-        self.kept: dict[int, QueueSettings] = {}
+        self.length_limits: dict[int, tuple[int, tuple[bytes, ...]]] = {}
+        self.with_defaults: dict[int, QueueSettings] = {}
+        self.with_retention: dict[int, QueueSettings] = {}
         self.limited: dict[int, QueueSettings] = {}
-        self.ageing: dict[int, int] = {}
-        self.fair = fairness.marked(txn)
+        self.wait_max_ms: dict[int, int] = {}
+        self.fair_ordinals = fairness.load_fair_queues(txn)
         self._all: dict[int, QueueSettings] = {}
-        self._touched: set[int] = set()
-        for number, settings in stored(txn).items():
-            self._lay_out(number, settings)
+        self._changed_queues: set[int] = set()
+        for number, settings in read_all(txn).items():
+            self._index(number, settings)
 
-    def of(self, number: int) -> QueueSettings:
+    def get(self, number: int) -> QueueSettings:
         return self._all.get(number, DEFAULT)
 
-    def has(self, number: int) -> bool:
+    def has_settings(self, number: int) -> bool:
         """Whether anything was decided for the queue."""
         return number in self._all
 
-    def take_touched(self) -> set[int]:
+    def take_changed_queues(self) -> set[int]:
         """Queues whose settings have changed since somebody asked last; at first, all that have some."""
-        touched, self._touched = self._touched, set()
+        touched, self._changed_queues = self._changed_queues, set()
         return touched
 
     def put(self, txn: Txn, number: int, settings: QueueSettings) -> None:
@@ -249,28 +260,36 @@ class QueueRules:
         if settings == DEFAULT:
             txn.delete(Table.META, key)
         else:
-            txn.put(Table.META, key, _row(settings))
-        self._lay_out(number, settings)
+            txn.put(Table.META, key, _encode(settings))
+        self._index(number, settings)
 
-    def _lay_out(self, number: int, settings: QueueSettings) -> None:
-        for part in (self.paused, self.lengths, self.given, self.kept, self.limited, self.ageing, self._all):
+    def _index(self, number: int, settings: QueueSettings) -> None:
+        for part in (
+            self.paused,
+            self.length_limits,
+            self.with_defaults,
+            self.with_retention,
+            self.limited,
+            self.wait_max_ms,
+            self._all,
+        ):
             part.pop(number, None)
-        self._touched.add(number)
+        self._changed_queues.add(number)
         if settings == DEFAULT:
             return
         self._all[number] = settings
         if settings.pause is not None:
             self.paused[number] = settings.pause
         if settings.max_length is not None:
-            self.lengths[number] = (settings.max_length, length_keys(number))
+            self.length_limits[number] = (settings.max_length, length_keys(number))
         if settings.has_defaults:
-            self.given[number] = settings
+            self.with_defaults[number] = settings
         if settings.finished_keep_ms is not None or settings.dead_keep_ms is not None:
-            self.kept[number] = settings
+            self.with_retention[number] = settings
         if settings.concurrency is not None or settings.rate is not None:
             self.limited[number] = settings
         if settings.wait_max_ms is not None:
-            self.ageing[number] = settings.wait_max_ms
+            self.wait_max_ms[number] = settings.wait_max_ms
 
 
 def length_keys(number: int) -> tuple[bytes, ...]:

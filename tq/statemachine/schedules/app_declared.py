@@ -22,17 +22,17 @@ from typing import Any, cast
 from tq.errors import InvalidRequest, PayloadTooLarge, SessionLost, TqError, Unsupported, to_wire
 from tq.model import cbor
 from tq.model.task_spec import check_name
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import CronsDeclare
 from tq.statemachine.schedules import crons
-from tq.statemachine.schedules.schedule_spec import Plan
+from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.statemachine.table_scan import scan
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import Txn
 
 
-def crons_declare(entry: Entry, command: CronsDeclare) -> list[Any] | TqError:
+def declare_schedules(entry: ApplyContext, command: CronsDeclare) -> list[Any] | TqError:
     """All that this session declares: what it has said before is replaced."""
     session = entry.sessions.get(command.session)
     if session is None:
@@ -46,42 +46,42 @@ def crons_declare(entry: Entry, command: CronsDeclare) -> list[Any] | TqError:
             id = keys.cron_id(check_name("name", name))
             if id in said:
                 raise InvalidRequest.of("name", name, "the app declares two schedules with this name")
-            plan = Plan.of_map(cast("dict[str, Any]", fields)).as_map()
+            plan = ScheduleSpec.from_map(cast("dict[str, Any]", fields)).to_map()
         except (InvalidRequest, PayloadTooLarge, Unsupported) as error:  # it costs this one alone
             answers[place] = to_wire(error)
             continue
         places[id] = place
         said[id] = blake2b(cbor.dumps(plan), digest_size=16).digest()
-        _count(txn, id, said[id], 1, [name, plan, list(entry.next_place()), session.name, 0])
-    before = _declared_by(txn, command.session)
+        _add_to_refcount(txn, id, said[id], 1, [name, plan, list(entry.next_position()), session.name, 0])
+    before = _read_declarations(txn, command.session)
     txn.put(Table.KEYS, keys.declared_by(command.session), cbor.dumps([[id, plan] for id, plan in said.items()]))
-    _forget(entry, before)
+    _withdraw(entry, before)
     for id, place in places.items():
-        refused = _settle(entry, id, makes=True)
+        refused = _activate_newest(entry, id, may_create=True)
         if refused is not None:
             answers[place] = to_wire(refused)
     return answers
 
 
-def session_over(entry: Entry, session: bytes) -> None:
-    said = _declared_by(entry.txn, session)
+def on_session_end(entry: ApplyContext, session: bytes) -> None:
+    said = _read_declarations(entry.txn, session)
     if said:
         entry.txn.delete(Table.KEYS, keys.declared_by(session))
-        _forget(entry, said)
+        _withdraw(entry, said)
 
 
-def _declared_by(txn: Txn, session: bytes) -> list[Any]:
+def _read_declarations(txn: Txn, session: bytes) -> list[Any]:
     raw = txn.get(Table.KEYS, keys.declared_by(session))
     return [] if raw is None else list(cbor.loads(raw))
 
 
-def _forget(entry: Entry, said: list[Any]) -> None:
+def _withdraw(entry: ApplyContext, said: list[Any]) -> None:
     for id, digest in said:
-        if not _count(entry.txn, id, digest, -1, None):  # else the same ones are there
-            _settle(entry, id)
+        if not _add_to_refcount(entry.txn, id, digest, -1, None):  # else the same ones are there
+            _activate_newest(entry, id)
 
 
-def _count(txn: Txn, id: bytes, digest: bytes, change: int, new: list[Any] | None) -> bool:
+def _add_to_refcount(txn: Txn, id: bytes, digest: bytes, change: int, new: list[Any] | None) -> bool:
     """One session more, or less, declares this plan. Whether some do now."""
     key = keys.declared(id, digest)
     raw = txn.get(Table.KEYS, key)
@@ -95,14 +95,14 @@ def _count(txn: Txn, id: bytes, digest: bytes, change: int, new: list[Any] | Non
     return bool(row[4])
 
 
-def _settle(entry: Entry, id: bytes, *, makes: bool = False) -> TqError | None:
+def _activate_newest(entry: ApplyContext, id: bytes, *, may_create: bool = False) -> TqError | None:
     """Put in force what is to be. One that was removed is made again only by who declares it then."""
     rows = [cbor.loads(raw) for _, raw in scan(entry.txn, Table.KEYS, keys.declared(id))]
     if not rows:
         return None
     name, fields, _place, by, _sessions = max(rows, key=itemgetter(2))
-    known = crons.by_id(entry.txn, id)
-    if not makes if known is None else known.is_by_hand:
+    known = crons.find_by_id(entry.txn, id)
+    if not may_create if known is None else known.is_manual:
         return None
-    made = crons.change(entry, name, Plan(**fields), by, is_by_hand=False)
+    made = crons.upsert(entry, name, ScheduleSpec(**fields), by, is_manual=False)
     return made if isinstance(made, TqError) else None

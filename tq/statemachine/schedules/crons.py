@@ -43,9 +43,9 @@ from tq.errors import (
     from_wire,
 )
 from tq.model import cbor
-from tq.model.enums import ENDS, STATE_NAMES, Reason, State, SubmitOutcome
+from tq.model.enums import FINAL_STATES, STATE_NAMES, Reason, State, SubmitOutcome
 from tq.model.task_spec import check_name, parse
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import (
     Cancel,
     CronMove,
@@ -58,18 +58,18 @@ from tq.statemachine.commands import (
     Submit,
     Timer,
 )
-from tq.statemachine.schedules.schedule_spec import Plan
+from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import cancel
-from tq.statemachine.tasks.retry_purge import remember, remembered
+from tq.statemachine.tasks.retry_purge import find_response, save_response
 from tq.statemachine.tasks.submit import submit
 from tq.statemachine.workflows import inputs
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-RAN, SKIPPED, REFUSED, MOVED, STALE = "ran", "skipped", "refused", "moved", "stale"
+RAN, SKIPPED, REJECTED, MOVED, STALE = "ran", "skipped", "refused", "moved", "stale"
 """What became of a tick. Skipped: the last run has not ended, or a task has its unique key."""
 
 
@@ -79,25 +79,25 @@ class Pause(NamedTuple):
     reason: str | None
 
 
-def _pause(fields: Iterable[Any]) -> Pause:
+def _to_pause(fields: Iterable[Any]) -> Pause:
     return Pause(*fields)
 
 
 @attrs.frozen
-class Cron:
+class Schedule:
     """``revision``: index of the entry that changed it last. ``last_ids``: the last task, behind those that had not
     ended when it came; ``last_error``: code of the error by which the last run got none."""
 
     name: str
-    plan: Plan
+    plan: ScheduleSpec
     revision: int
     next_ms: int | None
-    is_aimed: bool
+    is_next_known: bool
     by: str
-    is_by_hand: bool
+    is_manual: bool
     created_ms: int
     changed_ms: int
-    paused: Pause | None = attrs.field(default=None, converter=attrs.converters.optional(_pause))
+    paused: Pause | None = attrs.field(default=None, converter=attrs.converters.optional(_to_pause))
     last_ms: int | None = None
     last_ids: list[bytes] = attrs.field(factory=list)
     last_error: str | None = None
@@ -121,62 +121,62 @@ class Cron:
 # ---- rows ----------------------------------------------------------------------------------------------
 
 
-def find(txn: ReadTxn, name: str) -> Cron | None:
-    return by_id(txn, keys.cron_id(name))
+def find(txn: ReadTxn, name: str) -> Schedule | None:
+    return find_by_id(txn, keys.cron_id(name))
 
 
-def by_id(txn: ReadTxn, id: bytes) -> Cron | None:
+def find_by_id(txn: ReadTxn, id: bytes) -> Schedule | None:
     raw = txn.get(Table.KEYS, keys.cron(id))
     return None if raw is None else _unpack(raw)
 
 
-def named(txn: ReadTxn, name: str | None) -> Iterable[Cron]:
+def select(txn: ReadTxn, name: str | None) -> Iterable[Schedule]:
     """The one of this name, if it is there; None: all."""
     if name is None:
-        return every(txn)
+        return iter_all(txn)
     cron = find(txn, name)
     return [] if cron is None else [cron]
 
 
-def due(txn: ReadTxn, now_ms: int, most: int) -> list[Cron]:
+def list_due(txn: ReadTxn, now_ms: int, most: int) -> list[Schedule]:
     """Those whose time has come, or whose next one is to be found."""
     found = []
     for key, _ in txn.scan(Table.TIMERS, *keys.timers_until(Timer.CRON, now_ms), most):
-        cron = by_id(txn, key[9:])
+        cron = find_by_id(txn, key[9:])
         assert cron is not None, f"schedule {key[9:].hex()} has a timer but is missing from the store"
         found.append(cron)
     return found
 
 
-def every(txn: ReadTxn) -> Iterator[Cron]:
+def iter_all(txn: ReadTxn) -> Iterator[Schedule]:
     for key, raw in scan(txn, Table.KEYS, keys.CRONS):
         if key != keys.CRONS:
             yield _unpack(raw)
 
 
-def names(txn: ReadTxn) -> Iterator[str]:
+def iter_names(txn: ReadTxn) -> Iterator[str]:
     """Of all, in no order."""
     for key, raw in scan(txn, Table.KEYS, keys.CRONS):
         if key != keys.CRONS:
             yield cbor.loads(raw)[0]
 
 
-def _unpack(raw: bytes) -> Cron:
+def _unpack(raw: bytes) -> Schedule:
     name, plan, *rest = cbor.loads(raw)
-    return Cron(name, Plan(**plan), *rest)
+    return Schedule(name, ScheduleSpec(**plan), *rest)
 
 
-def put(entry: Entry, before: Cron | None, cron: Cron) -> None:
+def save(entry: ApplyContext, before: Schedule | None, cron: Schedule) -> None:
     txn = entry.txn
     if before is None:
-        _count(entry, 1)
-    _put_timer(entry, before, cron)
-    fields = [getattr(cron, field.name) for field in attrs.fields(Cron)]
-    fields[1] = cron.plan.as_map()
+        _add_to_count(entry, 1)
+    _update_timer(entry, before, cron)
+    fields = [getattr(cron, field.name) for field in attrs.fields(Schedule)]
+    fields[1] = cron.plan.to_map()
     txn.put(Table.KEYS, keys.cron(cron.id), cbor.dumps(fields))
 
 
-def _put_timer(entry: Entry, before: Cron | None, cron: Cron | None) -> None:
+def _update_timer(entry: ApplyContext, before: Schedule | None, cron: Schedule | None) -> None:
     old, new = [
         None if one is None or one.timer_ms is None else keys.timer(Timer.CRON, one.timer_ms, one.id)
         for one in (before, cron)
@@ -187,7 +187,7 @@ def _put_timer(entry: Entry, before: Cron | None, cron: Cron | None) -> None:
         entry.txn.put(Table.TIMERS, new, b"")
 
 
-def _count(entry: Entry, change: int) -> int:
+def _add_to_count(entry: ApplyContext, change: int) -> int:
     count = keys.unpack_u64(entry.txn.get(Table.KEYS, keys.CRONS)) + change
     if change:
         entry.crons_changed = True
@@ -198,76 +198,78 @@ def _count(entry: Entry, change: int) -> int:
 # ---- changes -------------------------------------------------------------------------------------------
 
 
-def change(entry: Entry, name: str, plan: Plan, by: str, *, is_by_hand: bool) -> Cron | TqError:
+def upsert(entry: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manual: bool) -> Schedule | TqError:
     """Make it, or give it another plan. The same again changes nothing."""
     known = find(entry.txn, name)
     if known is None:
-        if _count(entry, 0) >= limits.CRONS_MAX:
+        if _add_to_count(entry, 0) >= limits.CRONS_MAX:
             return Backpressure(
                 f"the cluster has reached its limit of {limits.CRONS_MAX:,} schedules. Remove unused schedules with `tq cron remove`"
             )
         now_ms = entry.time_ms
-        cron = Cron(name, plan, entry.index, now_ms, False, by, is_by_hand, now_ms, now_ms)
-        put(entry, None, cron)
+        cron = Schedule(name, plan, entry.index, now_ms, False, by, is_manual, now_ms, now_ms)
+        save(entry, None, cron)
         return cron
-    if (known.plan, known.is_by_hand) == (plan, is_by_hand):
+    if (known.plan, known.is_manual) == (plan, is_manual):
         return known
-    cron = attrs.evolve(_anew(entry, known), plan=plan, by=by, is_by_hand=is_by_hand, changed_ms=entry.time_ms)
-    put(entry, known, cron)
+    cron = attrs.evolve(_new_revision(entry, known), plan=plan, by=by, is_manual=is_manual, changed_ms=entry.time_ms)
+    save(entry, known, cron)
     return cron
 
 
-def _anew(entry: Entry, cron: Cron) -> Cron:
+def _new_revision(entry: ApplyContext, cron: Schedule) -> Schedule:
     """From here on; but a time that has come, and was not decided, is not lost by a change."""
     from_ms = entry.time_ms
     if cron.next_ms is not None:
-        from_ms = min(from_ms, cron.next_ms - 1 if cron.is_aimed else cron.next_ms)
-    return attrs.evolve(cron, revision=entry.index, next_ms=from_ms, is_aimed=False)
+        from_ms = min(from_ms, cron.next_ms - 1 if cron.is_next_known else cron.next_ms)
+    return attrs.evolve(cron, revision=entry.index, next_ms=from_ms, is_next_known=False)
 
 
-def cron_set(entry: Entry, command: CronSet) -> object:
-    def do() -> Cron | TqError:
+def set_schedule(entry: ApplyContext, command: CronSet) -> object:
+    def do() -> Schedule | TqError:
         check_name("by", command.by, limits.KEY_CHARS_MAX)
-        return change(entry, check_name("name", command.name), Plan.of_map(command.plan), command.by, is_by_hand=True)
+        return upsert(
+            entry, check_name("name", command.name), ScheduleSpec.from_map(command.plan), command.by, is_manual=True
+        )
 
-    return _once(entry, command.operation, Op.CRON_SET, do)
+    return _run_once(entry, command.operation, Op.CRON_SET, do)
 
 
-def cron_remove(entry: Entry, command: CronRemove) -> object:
+def remove_schedule(entry: ApplyContext, command: CronRemove) -> object:
     def do() -> TqError | None:
         cron = find(entry.txn, command.name)
         if cron is None:
-            return missing(command.name)
-        _put_timer(entry, cron, None)
-        _count(entry, -1)
+            return not_found(command.name)
+        _update_timer(entry, cron, None)
+        _add_to_count(entry, -1)
         entry.txn.delete(Table.KEYS, keys.cron(cron.id))
         return None
 
-    return _once(entry, command.operation, Op.CRON_REMOVE, do)
+    return _run_once(entry, command.operation, Op.CRON_REMOVE, do)
 
 
-def cron_pause(entry: Entry, command: CronPause) -> object:
+def pause_schedule(entry: ApplyContext, command: CronPause) -> object:
     """What would have run meanwhile has not been missed."""
 
     def do() -> TqError | None:
         known = find(entry.txn, command.name)
         if known is None:
-            return missing(command.name)
+            return not_found(command.name)
         check_name("by", command.by, limits.KEY_CHARS_MAX)
         if command.is_paused:
             since_ms = entry.time_ms if known.paused is None else known.paused.since_ms
-            put(entry, known, attrs.evolve(known, paused=Pause(command.by, since_ms, command.reason)))
+            save(entry, known, attrs.evolve(known, paused=Pause(command.by, since_ms, command.reason)))
         elif known.paused is not None:
-            again = attrs.evolve(known, paused=None, revision=entry.index, next_ms=entry.time_ms, is_aimed=False)
-            put(entry, known, again)
+            again = attrs.evolve(known, paused=None, revision=entry.index, next_ms=entry.time_ms, is_next_known=False)
+            save(entry, known, again)
         return None
 
-    return _once(entry, command.operation, Op.CRON_PAUSE, do)
+    return _run_once(entry, command.operation, Op.CRON_PAUSE, do)
 
 
-def _once(entry: Entry, operation: bytes, op: Op, do: Callable[[], object]) -> object:
+def _run_once(entry: ApplyContext, operation: bytes, op: Op, do: Callable[[], object]) -> object:
     """Answer True, or the error, which is not remembered."""
-    known = remembered(entry, operation, op)
+    known = find_response(entry, operation, op)
     if known is not None:
         return known
     try:
@@ -276,76 +278,84 @@ def _once(entry: Entry, operation: bytes, op: Op, do: Callable[[], object]) -> o
         return error
     if isinstance(answer, TqError):
         return answer
-    remember(entry, operation, op, True)
+    save_response(entry, operation, op, True)
     return True
 
 
-def missing(name: str) -> NotFound:
+def not_found(name: str) -> NotFound:
     return NotFound(f"there is no schedule {name[: limits.NAME_CHARS_MAX]!r}")
 
 
 # ---- runs ----------------------------------------------------------------------------------------------
 
 
-def cron_tick(entry: Entry, command: CronTick) -> str | TqError:
-    known = _current(entry, command)
+def tick(entry: ApplyContext, command: CronTick) -> str | TqError:
+    known = _load_if_current(entry, command)
     if isinstance(known, str | TqError):
         return known
     cron = attrs.evolve(known, next_ms=command.next)
-    behind = [] if known.plan.overlap == "allow" else _live(entry.txn, known)
+    behind = [] if known.plan.overlap == "allow" else _unfinished_runs(entry.txn, known)
     if behind:
-        if known.plan.overlap == "skip" or any(_waits(entry.txn, id) for id in behind):  # one that waits is enough
-            put(entry, known, attrs.evolve(cron, skipped=cron.skipped + 1))
+        if known.plan.overlap == "skip" or any(
+            _is_waiting_for_earlier_run(entry.txn, id) for id in behind
+        ):  # one that waits is enough
+            save(entry, known, attrs.evolve(cron, skipped=cron.skipped + 1))
             return SKIPPED
         if known.plan.overlap == "cancel":
             cancel(entry, Cancel(behind, limits.CANCEL_GRACE_MS_DEFAULT))
-            behind = _live(entry.txn, known)
-    cron, outcome, _error = _run(entry, cron, command.id, command.time, behind)
-    put(entry, known, cron)
+            behind = _unfinished_runs(entry.txn, known)
+    cron, outcome, _error = _submit_run(entry, cron, command.id, command.time, behind)
+    save(entry, known, cron)
     return outcome
 
 
-def cron_move(entry: Entry, command: CronMove) -> str | TqError:
+def move_next_run(entry: ApplyContext, command: CronMove) -> str | TqError:
     """The next time is another one: it was to be found, or some were missed."""
-    known = _current(entry, command)
+    known = _load_if_current(entry, command)
     if isinstance(known, str | TqError):
         return known
-    put(entry, known, attrs.evolve(known, next_ms=command.next, is_aimed=True, missed=known.missed + command.missed))
+    save(
+        entry,
+        known,
+        attrs.evolve(known, next_ms=command.next, is_next_known=True, missed=known.missed + command.missed),
+    )
     return MOVED
 
 
-def cron_run(entry: Entry, command: CronRun) -> object:
+def run_now(entry: ApplyContext, command: CronRun) -> object:
     """By hand, now, whatever else runs. The next time stays."""
 
     def do() -> TqError | None:
         known = find(entry.txn, command.name)
         if known is None:
-            return missing(command.name)
-        cron, outcome, error = _run(entry, known, command.id, entry.time_ms, [])
+            return not_found(command.name)
+        cron, outcome, error = _submit_run(entry, known, command.id, entry.time_ms, [])
         if outcome == RAN:
-            put(entry, known, cron)
+            save(entry, known, cron)
         return error
 
-    return _once(entry, command.id, Op.CRON_RUN, do)
+    return _run_once(entry, command.id, Op.CRON_RUN, do)
 
 
-def _current(entry: Entry, command: CronTick | CronMove) -> Cron | str | TqError:
+def _load_if_current(entry: ApplyContext, command: CronTick | CronMove) -> Schedule | str | TqError:
     """The schedule, if the command means it as it is."""
     cron = find(entry.txn, command.name)
     if cron is None or (cron.revision, cron.timer_ms) != (command.revision, command.time):
         return STALE
     is_tick = isinstance(command, CronTick)
-    if is_tick and (not cron.is_aimed or command.time > entry.time_ms):
+    if is_tick and (not cron.is_next_known or command.time > entry.time_ms):
         return STALE
     if command.next is not None and command.next <= command.time:
         return InvalidRequest.of("next", command.next, f"must be later than the current run at {command.time}")
     return cron
 
 
-def _run(entry: Entry, cron: Cron, id: bytes, time_ms: int, behind: list[bytes]) -> tuple[Cron, str, TqError | None]:
+def _submit_run(
+    entry: ApplyContext, cron: Schedule, id: bytes, time_ms: int, behind: list[bytes]
+) -> tuple[Schedule, str, TqError | None]:
     """Submit its task. What became of that, and why it did not."""
-    last_ids = [*_live(entry.txn, cron), id][-limits.CRON_RUNS_SEEN_MAX :]
-    item = submit(entry, Submit([cron.plan.run(cron.name, id, time_ms, behind)]))[0]
+    last_ids = [*_unfinished_runs(entry.txn, cron), id][-limits.CRON_RUNS_SEEN_MAX :]
+    item = submit(entry, Submit([cron.plan.build_task(cron.name, id, time_ms, behind)]))[0]
     outcome, _state, holder, error = item or (SubmitOutcome.CREATED, None, id, [])
     if outcome == SubmitOutcome.CREATED:
         return attrs.evolve(cron, last_ms=time_ms, last_ids=last_ids, last_error=None, runs=cron.runs + 1), RAN, None
@@ -355,26 +365,26 @@ def _run(entry: Entry, cron: Cron, id: bytes, time_ms: int, behind: list[bytes])
         )
         return attrs.evolve(cron, skipped=cron.skipped + 1), SKIPPED, taken
     refusal = from_wire(error)
-    return attrs.evolve(cron, last_ms=time_ms, last_error=refusal.code), REFUSED, refusal
+    return attrs.evolve(cron, last_ms=time_ms, last_error=refusal.code), REJECTED, refusal
 
 
-def _live(txn: ReadTxn, cron: Cron) -> list[bytes]:
+def _unfinished_runs(txn: ReadTxn, cron: Schedule) -> list[bytes]:
     """Its runs that have not ended."""
-    return [id for id in cron.last_ids if _state(txn, id) not in (None, *ENDS)]
+    return [id for id in cron.last_ids if _read_state(txn, id) not in (None, *FINAL_STATES)]
 
 
-def _waits(txn: ReadTxn, id: bytes) -> bool:
+def _is_waiting_for_earlier_run(txn: ReadTxn, id: bytes) -> bool:
     """For another run. One whose function waits, or has left it to other tasks, has begun."""
     raw = txn.get(Table.TASKS, id)
     return (
         raw is not None
         and t.state_of(raw) is State.WAITING
         and t.reason_of(raw) != Reason.ASLEEP
-        and inputs.followed_by(txn, id) is None
+        and inputs.read_delegate(txn, id) is None
     )
 
 
-def _state(txn: ReadTxn, id: bytes | None) -> State | None:
+def _read_state(txn: ReadTxn, id: bytes | None) -> State | None:
     raw = None if id is None else txn.get(Table.TASKS, id)
     return None if raw is None else t.state_of(raw)
 
@@ -382,22 +392,22 @@ def _state(txn: ReadTxn, id: bytes | None) -> State | None:
 # ---- to look at ----------------------------------------------------------------------------------------
 
 
-def shown(txn: ReadTxn, cron: Cron) -> dict[str, Any]:
+def to_view(txn: ReadTxn, cron: Schedule) -> dict[str, Any]:
     """For people and programs."""
     plan, spec = cron.plan, parse(cron.plan.task)
     last_id = None if cron.last_error else cron.last_id
-    state = _state(txn, last_id)
+    state = _read_state(txn, last_id)
     return {
         "name": cron.name,
-        **{field.name: getattr(plan, field.name) for field in attrs.fields(Plan)},
+        **{field.name: getattr(plan, field.name) for field in attrs.fields(ScheduleSpec)},
         "type": spec.type,
         "queue": spec.queue,
         "by": cron.by,
-        "by_hand": cron.is_by_hand,
+        "by_hand": cron.is_manual,
         "created_ms": cron.created_ms,
         "changed_ms": cron.changed_ms,
         "paused": None if cron.paused is None else cron.paused._asdict(),
-        "next_ms": cron.next_ms if cron.is_aimed and not cron.paused else None,
+        "next_ms": cron.next_ms if cron.is_next_known and not cron.paused else None,
         "workers": sum([cbor.loads(raw)[4] for _, raw in scan(txn, Table.KEYS, keys.declared(cron.id))]),
         "last_ms": cron.last_ms,
         "last_id": last_id,

@@ -16,15 +16,15 @@ from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, Unsupported
 from tq.model.admin_options import SCHEDULE
 from tq.model.enums import CRON_HEADER, CRON_TIME_HEADER, MISFIRES, OVERLAPS
-from tq.model.task_options import Choice, Duration, Form, Moment
+from tq.model.task_options import Choice, Duration, Form, Timestamp
 from tq.model.task_spec import ON_DONE, Spec, encode, parse
 
 NO_ID: Final = bytes(limits.ID_BYTES)
-NOT_IN_TASK: Final = ("idempotency_key", "not_before_ms", "depends_on")
+FORBIDDEN_TASK_OPTIONS: Final = ("idempotency_key", "not_before_ms", "depends_on")
 
 
 @attrs.frozen
-class Plan:
+class ScheduleSpec:
     """``task``: as in SUBMIT, with an id of zeros. ``grace_ms``: so late a run is not missed yet. ``jitter_ms``: runs
     are late by chance, up to that."""
 
@@ -39,7 +39,7 @@ class Plan:
     jitter_ms: int = 0
 
     @classmethod
-    def of_map(cls, fields: Mapping[str, Any]) -> Plan:
+    def from_map(cls, fields: Mapping[str, Any]) -> ScheduleSpec:
         """Raises InvalidRequest, PayloadTooLarge or Unsupported, naming the field."""
         for name, value in fields.items():
             check = _CHECKS.get(name)
@@ -51,13 +51,13 @@ class Plan:
                 raise InvalidRequest.of(name, None, "every schedule needs this field")
         plan = cls(**fields)
         late, behind = b"\1".rjust(limits.ID_BYTES, b"\0"), [NO_ID] if plan.overlap in ("queue", "cancel") else []
-        parse(plan.run("n" * limits.NAME_CHARS_MAX, late, limits.TIME_MS_MAX, behind))  # all that a run may have
+        parse(plan.build_task("n" * limits.NAME_CHARS_MAX, late, limits.TIME_MS_MAX, behind))  # all that a run may have
         return plan
 
-    def as_map(self) -> dict[str, Any]:
+    def to_map(self) -> dict[str, Any]:
         return {field.name: value for field in _FIELDS if (value := getattr(self, field.name)) != field.default}
 
-    def run(self, name: str, id: bytes, time_ms: int, behind: Sequence[bytes] = ()) -> bytes:
+    def build_task(self, name: str, id: bytes, time_ms: int, behind: Sequence[bytes] = ()) -> bytes:
         """The task for one of its times. ``behind``: it waits for the end of these."""
         spec = parse(self.task)
         headers = {**dict(spec.headers), CRON_HEADER: name, CRON_TIME_HEADER: str(time_ms)}
@@ -72,15 +72,15 @@ class Plan:
         )
 
 
-_FIELDS: Final = attrs.fields(Plan)
+_FIELDS: Final = attrs.fields(ScheduleSpec)
 
 
-def _text(name: str, value: object) -> None:
+def _check_string(name: str, value: object) -> None:
     if type(value) is not str or not 0 < len(value) <= limits.CRON_TEXT_CHARS_MAX:
         raise InvalidRequest.of(name, value, f"must be a string of 1 to {limits.CRON_TEXT_CHARS_MAX} characters")
 
 
-def _one_of(words: tuple[str, ...]) -> Callable[[str, object], None]:
+def _choice_check(words: tuple[str, ...]) -> Callable[[str, object], None]:
     def check(name: str, value: object) -> None:
         if value not in words:
             raise InvalidRequest.of(name, value, f"must be one of {', '.join(words)}")
@@ -88,7 +88,7 @@ def _one_of(words: tuple[str, ...]) -> Callable[[str, object], None]:
     return check
 
 
-def _whole(most: int) -> Callable[[str, object], None]:
+def _integer_check(most: int) -> Callable[[str, object], None]:
     def check(name: str, value: object) -> None:
         if type(value) is not int:
             raise InvalidRequest.of(name, value, "must be an integer")
@@ -98,12 +98,12 @@ def _whole(most: int) -> Callable[[str, object], None]:
     return check
 
 
-def _moment(name: str, value: object) -> None:
+def _check_timestamp(name: str, value: object) -> None:
     if value is not None:
-        _whole(limits.TIME_MS_MAX)(name, value)
+        _integer_check(limits.TIME_MS_MAX)(name, value)
 
 
-def _task(name: str, value: object) -> None:
+def _check_task(name: str, value: object) -> None:
     if type(value) is not bytes:
         raise InvalidRequest.of(name, value, "must be an encoded task (bytes)")
     if len(value) > limits.CRON_TASK_BYTES_MAX:
@@ -116,8 +116,8 @@ def _task(name: str, value: object) -> None:
     spec = parse(value)
     if spec.id != NO_ID:
         raise InvalidRequest.of("id", spec.id, "a schedule's task cannot have an ID, because each run gets a new one")
-    for field in NOT_IN_TASK:
-        if getattr(spec, field) != getattr(_PLAIN, field):
+    for field in FORBIDDEN_TASK_OPTIONS:
+        if getattr(spec, field) != getattr(_DEFAULT_SPEC, field):
             raise InvalidRequest.of(
                 field,
                 getattr(spec, field),
@@ -125,19 +125,19 @@ def _task(name: str, value: object) -> None:
             )
 
 
-def _check_of(form: Form | None) -> Callable[[str, object], None]:
+def _check_for(form: Form | None) -> Callable[[str, object], None]:
     match form:
         case Choice():
-            return _one_of(form.words)
+            return _choice_check(form.choices)
         case Duration():
-            return _whole(form.most_ms)
-        case Moment():
-            return _moment
-    return _text
+            return _integer_check(form.maximum_ms)
+        case Timestamp():
+            return _check_timestamp
+    return _check_string
 
 
-_PLAIN: Final = Spec(NO_ID, "", b"")
+_DEFAULT_SPEC: Final = Spec(NO_ID, "", b"")
 _CHECKS: Final[dict[str, Callable[[str, object], None]]] = {
-    "expression": _text, "task": _task, "zone": _text, **{field.wire: _check_of(field.form) for field in SCHEDULE}
+    "expression": _check_string, "task": _check_task, "zone": _check_string, **{field.wire_name: _check_for(field.form) for field in SCHEDULE}
 }  # fmt: skip
 assert _CHECKS.keys() == {field.name for field in _FIELDS}

@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 
-def in_order(parents: Mapping[bytes, Sequence[bytes]]) -> tuple[list[bytes], dict[bytes, list[bytes]]]:
+def sort_topologically(parents: Mapping[bytes, Sequence[bytes]]) -> tuple[list[bytes], dict[bytes, list[bytes]]]:
     """The keys of ``parents``, each behind those that it names, otherwise as they stand; and for each key on a cycle,
     one: that one, or another one that is tied up with it.
 
@@ -34,7 +34,7 @@ def in_order(parents: Mapping[bytes, Sequence[bytes]]) -> tuple[list[bytes], dic
                 order.append(here)
                 if ends[-1] == here:
                     ends.pop()
-                    _untie(knot, here, cycles, done)
+                    _pop_component(knot, here, cycles, done)
             elif there in met and there not in done:
                 while met[ends[-1]] > met[there]:
                     ends.pop()
@@ -47,7 +47,7 @@ def in_order(parents: Mapping[bytes, Sequence[bytes]]) -> tuple[list[bytes], dic
     return order, cycles
 
 
-def _untie(knot: list[bytes], first: bytes, cycles: dict[bytes, list[bytes]], done: set[bytes]) -> None:
+def _pop_component(knot: list[bytes], first: bytes, cycles: dict[bytes, list[bytes]], done: set[bytes]) -> None:
     """All from ``first`` on depend on each other, or it stands alone."""
     at = len(knot) - 1
     while knot[at] != first:

@@ -23,15 +23,15 @@ import attrs
 from tq import limits
 from tq.errors import Backpressure, InvalidRequest, InvalidState, NotFound, TqError
 from tq.model import cbor
-from tq.model.enums import ENDS, JOB_CANCEL, JOB_RETRY, JOB_VERBS, NO_FAILURE, State
-from tq.statemachine.apply_context import Entry
+from tq.model.enums import FINAL_STATES, JOB_CANCEL, JOB_OPERATIONS, JOB_RETRY, NO_FAILURE, State
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.commands import JobBegin, JobStart, JobStep, JobStop, Op
 from tq.statemachine.durable import undo
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.cancel import cancel_task
-from tq.statemachine.tasks.retention import bury
-from tq.statemachine.tasks.retry_purge import RETRYABLE, remember, remembered, retry_task
+from tq.statemachine.tasks.retention import purge_task
+from tq.statemachine.tasks.retry_purge import RETRYABLE, find_response, retry_task, save_response
 from tq.statemachine.tasks.task import Task, unpack
 from tq.statemachine.tasks.transitions import load
 from tq.statemachine.views.filters import Filter, Matcher
@@ -44,17 +44,17 @@ FINISHED: Final = "finished"
 LIMIT: Final = "limit"
 STOPPED: Final = "stopped"
 """Why a job is over."""
-LIVE: Final = tuple(state for state in State if state not in ENDS)
-LOOKS: Final = 8
+UNFINISHED_STATES: Final = tuple(state for state in State if state not in FINAL_STATES)
+CANCEL_SCAN_FACTOR: Final = 8
 """At headers that a cancel passes over, for the price of a task that it cancels."""
-FIRST_FIELDS: Final = 10  # of a job, in the rows of JOB_START
+LEGACY_FIELD_COUNT: Final = 10  # of a job, in the rows of JOB_START
 
 Status = list[Any] | dict[str, Any]
 """``[operation, verb, done, matched, finished]`` of a job of JOB_START, else a map (``Job.status``)."""
 
 
 @attrs.define
-class Job:
+class BulkJob:
     """index: of the entry that started it. states_left: those not walked yet; a cancel walks all at once. last: key of
     the last task that was looked at, b"": of a state none yet. delay_ms: of a cancel, the grace. by: who began it;
     None: JOB_START did. asked: running tasks that it has told to stop."""
@@ -66,21 +66,21 @@ class Job:
     started_ms: int
     index: int
     states_left: list[int]
-    last: bytes = b""
+    last_key: bytes = b""
     done: int = 0
     matched: int = 0
     by: str | None = None
     as_of_ms: int = 0
-    looked: int = 0
-    asked: int = 0
+    scanned: int = 0
+    cancels_requested: int = 0
 
-    def dump(self) -> bytes:
+    def encode(self) -> bytes:
         fields = list(attrs.astuple(self, recurse=False))
-        return cbor.dumps(fields[:FIRST_FIELDS] if self.by is None else fields)
+        return cbor.dumps(fields[:LEGACY_FIELD_COUNT] if self.by is None else fields)
 
     @staticmethod
-    def load(raw: bytes) -> Job:
-        return Job(*cbor.loads(raw))
+    def decode(raw: bytes) -> BulkJob:
+        return BulkJob(*cbor.loads(raw))
 
     @property
     def until_ms(self) -> int:
@@ -91,7 +91,7 @@ class Job:
     def ended_range(self) -> tuple[bytes, bytes]:
         """The keys in ENDED that a retry or purge has yet to check in its current state."""
         state = bytes((self.states_left[0],))
-        return self.last + b"\x00" if self.last else state, state + (self.until_ms + 1).to_bytes(8, "big")
+        return self.last_key + b"\x00" if self.last_key else state, state + (self.until_ms + 1).to_bytes(8, "big")
 
     def status(self, operation: bytes, end: str | None = None, ended_ms: int = 0, stopped_by: str = "") -> Status:
         """end: why it is over; None: it is under way."""
@@ -99,36 +99,36 @@ class Job:
             return [operation, self.verb, self.done, self.matched, end is not None]
         return {
             "operation": operation,
-            "verb": JOB_VERBS[self.verb],
-            "filter": Filter.of_command(self.filter).fields(),
+            "verb": JOB_OPERATIONS[self.verb],
+            "filter": Filter.from_command(self.filter).to_map(),
             "limit": self.limit,
             "delay_ms": self.delay_ms,
             "by": self.by,
             "started_ms": self.started_ms,
             "as_of_ms": self.as_of_ms,
-            "looked": self.looked,
+            "looked": self.scanned,
             "matched": self.matched,
             "done": self.done,
-            "asked": self.asked,
+            "asked": self.cancels_requested,
             "end": end,
             "ended_ms": ended_ms or None,
             "stopped_by": stopped_by or None,
         }
 
 
-def job_start(entry: Entry, command: JobStart) -> object:
+def start_job(entry: ApplyContext, command: JobStart) -> object:
     """Answer the job's status; the same operation again starts nothing."""
-    known = remembered(entry, command.operation, Op.JOB_START)
+    known = find_response(entry, command.operation, Op.JOB_START)
     if known is not None:
         return known
     raw = entry.txn.get(Table.JOBS, command.operation)
     if raw is not None:
-        return Job.load(raw).status(command.operation)
+        return BulkJob.decode(raw).status(command.operation)
     try:
-        wanted = Filter.of_command(command.filter)
+        wanted = Filter.from_command(command.filter)
     except InvalidRequest as error:
         return error
-    states = states_of(command.verb, wanted.states)
+    states = target_states(command.verb, wanted.states)
     if isinstance(states, TqError):
         return states
     if entry.txn.count(Table.JOBS) >= limits.JOBS_MAX:
@@ -137,42 +137,42 @@ def job_start(entry: Entry, command: JobStart) -> object:
             "finished. `tq jobs` lists them",
             retry_after=limits.OVERLOAD_RETRY_AFTER_MS / 1000,
         )
-    job = Job(
+    job = BulkJob(
         command.verb, command.filter, command.limit, command.delay_ms, entry.time_ms, entry.index, list(map(int, states))
     )  # fmt: skip
     if isinstance(command, JobBegin):
         job.by = command.by
         job.as_of_ms = entry.time_ms if command.as_of_ms is None else min(command.as_of_ms, entry.time_ms)
-    entry.txn.put(Table.JOBS, command.operation, job.dump())
+    entry.txn.put(Table.JOBS, command.operation, job.encode())
     return job.status(command.operation)
 
 
-def job_step(entry: Entry, command: JobStep) -> object:
+def step_job(entry: ApplyContext, command: JobStep) -> object:
     """Look at a bounded number of tasks, and do the verb on up to ``limit`` that match."""
     operation = command.operation
     job = _load(entry, operation)
-    if not isinstance(job, Job):
+    if not isinstance(job, BulkJob):
         return job
-    matcher = Matcher(entry.txn, Filter.of_command(job.filter))
+    matcher = Matcher(entry.txn, Filter.from_command(job.filter))
     if matcher.is_empty:
         end: str | None = FINISHED
     elif job.verb == JOB_CANCEL:
-        end = _cancel(entry, job, matcher, command.limit)
+        end = _cancel_slice(entry, job, matcher, command.limit)
     else:
-        end = _work(entry, job, matcher, command.limit)
+        end = _retry_or_purge_slice(entry, job, matcher, command.limit)
     if end is not None:
-        return _over(entry, operation, job, end)
-    entry.txn.put(Table.JOBS, operation, job.dump())
+        return _finish(entry, operation, job, end)
+    entry.txn.put(Table.JOBS, operation, job.encode())
     return job.status(operation)
 
 
-def job_stop(entry: Entry, command: JobStop) -> object:
+def stop_job(entry: ApplyContext, command: JobStop) -> object:
     """What it has done stays. Answer its status; one that is over has that of its end."""
     job = _load(entry, command.operation)
-    return _over(entry, command.operation, job, STOPPED, command.by) if isinstance(job, Job) else job
+    return _finish(entry, command.operation, job, STOPPED, command.by) if isinstance(job, BulkJob) else job
 
 
-def forget(entry: Entry, operation: bytes) -> None:
+def expire_operation(entry: ApplyContext, operation: bytes) -> None:
     """The memory window of an operation, of a job or not, has passed."""
     raw = entry.txn.get(Table.OPERATIONS, operation)
     assert raw is not None, f"operation {operation.hex()} has a timer but is missing from the store"
@@ -185,34 +185,34 @@ def forget(entry: Entry, operation: bytes) -> None:
 # ---- looking ------------------------------------------------------------------------------------------
 
 
-def unfinished(txn: ReadTxn) -> list[bytes]:
+def list_unfinished(txn: ReadTxn) -> list[bytes]:
     """Operation ids of the jobs under way, in the order in which they were started."""
-    return [id for _, id in sorted((Job.load(raw).index, id) for id, raw in scan(txn, Table.JOBS))]
+    return [id for _, id in sorted((BulkJob.decode(raw).index, id) for id, raw in scan(txn, Table.JOBS))]
 
 
 def find(txn: ReadTxn, operation: bytes) -> Status:
     """Raises NotFound."""
     raw = txn.get(Table.JOBS, operation)
     if raw is not None:
-        return Job.load(raw).status(operation)
+        return BulkJob.decode(raw).status(operation)
     raw = txn.get(Table.OPERATIONS, operation)
     if raw is None:
-        raise _missing(operation)
+        raise _job_not_found(operation)
     kind, status = cbor.loads(raw)
     if kind != Op.JOB_START:
-        raise _missing(operation)
+        raise _job_not_found(operation)
     return status  # type: ignore[no-any-return]
 
 
-def listed(txn: ReadTxn, limit: int, cursor: bytes | None) -> tuple[list[Status], bytes | None]:
+def list_page(txn: ReadTxn, limit: int, cursor: bytes | None) -> tuple[list[Status], bytes | None]:
     """First those under way, then those that are over, the latest first; and where the next page begins."""
-    found = [] if cursor else [find(txn, operation) for operation in reversed(unfinished(txn))]
-    rows = txn.scan_back(Table.KEYS, keys.JOB_ENDS, cursor or keys.after(keys.JOB_ENDS), limit)
+    found = [] if cursor else [find(txn, operation) for operation in reversed(list_unfinished(txn))]
+    rows = txn.scan_back(Table.KEYS, keys.JOB_ENDS, cursor or keys.prefix_end(keys.JOB_ENDS), limit)
     found += [find(txn, key[-limits.ID_BYTES :]) for key, _ in rows]
     return found, rows[-1][0] if len(rows) == limit else None
 
 
-def place_of(status: dict[str, Any]) -> bytes:
+def cursor_after(status: dict[str, Any]) -> bytes:
     """Of a job that is over, in the list: the cursor behind it."""
     return keys.job_ended(status["ended_ms"], status["operation"])
 
@@ -220,8 +220,8 @@ def place_of(status: dict[str, Any]) -> bytes:
 # ---- what a job may touch ------------------------------------------------------------------------------
 
 
-def states_of(verb: int, wanted: tuple[State, ...] | None) -> list[State] | TqError:
-    possible = {JOB_RETRY: RETRYABLE, JOB_CANCEL: LIVE}.get(verb, tuple(sorted(ENDS)))
+def target_states(verb: int, wanted: tuple[State, ...] | None) -> list[State] | TqError:
+    possible = {JOB_RETRY: RETRYABLE, JOB_CANCEL: UNFINISHED_STATES}.get(verb, tuple(sorted(FINAL_STATES)))
     for state in wanted or ():
         if state not in possible:
             what = {JOB_RETRY: "retried", JOB_CANCEL: "cancelled"}.get(verb, "purged")
@@ -232,51 +232,55 @@ def states_of(verb: int, wanted: tuple[State, ...] | None) -> list[State] | TqEr
     return list(possible if wanted is None else wanted)
 
 
-def is_meant(raw: bytes, states: Collection[int], until_ms: int) -> bool:
+def is_cancel_candidate(raw: bytes, states: Collection[int], until_ms: int) -> bool:
     """Of a cancel: a live task that was there then, by its header."""
-    return raw[t.STATE_AT] in states and keys.unpack_u64(raw[t.CREATED_AT : t.CREATED_AT + 8]) <= until_ms
+    return raw[t.STATE_OFFSET] in states and keys.unpack_u64(raw[t.CREATED_OFFSET : t.CREATED_OFFSET + 8]) <= until_ms
 
 
-def is_refused(txn: ReadTxn, verb: int, task: Task) -> bool:
+def is_protected(txn: ReadTxn, verb: int, task: Task) -> bool:
     """Whether a retry or purge passes over this ended task: its result is needed, what it did is undone, or it comes
     back with the task because of which it was skipped."""
     if verb != JOB_RETRY:
-        return undo.is_owed(txn, task) or inputs.taker_round(txn, task) is not None
-    return task.reason in NO_FAILURE or dependency_edges.blocked(txn, task) is not None
+        return undo.is_pending(txn, task) or inputs.find_purge_blocker(txn, task) is not None
+    return task.reason in NO_FAILURE or dependency_edges.validate_retry(txn, task) is not None
 
 
 # ---- inside -------------------------------------------------------------------------------------------
 
 
-def _load(entry: Entry, operation: bytes) -> object:
+def _load(entry: ApplyContext, operation: bytes) -> object:
     """The job; if it is over, the status of its end."""
     raw = entry.txn.get(Table.JOBS, operation)
-    return Job.load(raw) if raw is not None else remembered(entry, operation, Op.JOB_START) or _missing(operation)
+    return (
+        BulkJob.decode(raw)
+        if raw is not None
+        else find_response(entry, operation, Op.JOB_START) or _job_not_found(operation)
+    )
 
 
-def _missing(operation: bytes) -> NotFound:
+def _job_not_found(operation: bytes) -> NotFound:
     return NotFound(f"there is no job {operation.hex()}")
 
 
-def _over(entry: Entry, operation: bytes, job: Job, end: str, stopped_by: str = "") -> Status:
+def _finish(entry: ApplyContext, operation: bytes, job: BulkJob, end: str, stopped_by: str = "") -> Status:
     status = job.status(operation, end, entry.time_ms, stopped_by)
     entry.txn.delete(Table.JOBS, operation)
-    remember(entry, operation, Op.JOB_START, status)
+    save_response(entry, operation, Op.JOB_START, status)
     if job.by is not None:
         entry.txn.put(Table.KEYS, keys.job_ended(entry.time_ms, operation), b"")
     return status
 
 
-def _work(entry: Entry, job: Job, matcher: Matcher, room: int) -> str | None:
+def _retry_or_purge_slice(entry: ApplyContext, job: BulkJob, matcher: Matcher, room: int) -> str | None:
     """Go on for ``room`` ended tasks. Returns why it is over, if it is."""
     while job.states_left and room:
         state = job.states_left[0]
         rows = entry.txn.scan(Table.ENDED, *job.ended_range, room)
         for key, _ in rows:
-            if entry.has_read_enough:
+            if entry.is_read_budget_spent:
                 return None
-            job.last = key
-            job.looked += 1
+            job.last_key = key
+            job.scanned += 1
             id = key[9:]
             raw = entry.txn.get(Table.TASKS, id)
             assert raw is not None, f"finished task {id.hex()} is missing from the store"
@@ -288,32 +292,32 @@ def _work(entry: Entry, job: Job, matcher: Matcher, room: int) -> str | None:
             if task.fence // limits.FENCE_ORDINALS > job.index or not _matches(entry, matcher, id, raw):
                 continue
             job.matched += 1
-            if is_refused(entry.txn, job.verb, task):
+            if is_protected(entry.txn, job.verb, task):
                 continue
             if job.verb == JOB_RETRY:
                 retry_task(entry, task, job.delay_ms)
             else:
-                bury(entry, task)
+                purge_task(entry, task)
             job.done += 1
             if job.done == job.limit:
                 return LIMIT
         if len(rows) < room:
             del job.states_left[0]
-            job.last = b""
+            job.last_key = b""
         room -= len(rows)
     return None if job.states_left else FINISHED
 
 
-def _cancel(entry: Entry, job: Job, matcher: Matcher, room: int) -> str | None:
+def _cancel_slice(entry: ApplyContext, job: BulkJob, matcher: Matcher, room: int) -> str | None:
     """Go on until ``room`` tasks are cancelled, or many more were passed over."""
-    looks = room * LOOKS
-    rows = entry.txn.scan_back(Table.TASKS, b"", job.last or None, looks)
+    looks = room * CANCEL_SCAN_FACTOR
+    rows = entry.txn.scan_back(Table.TASKS, b"", job.last_key or None, looks)
     for id, raw in rows:
-        if not room or entry.has_read_enough:
+        if not room or entry.is_read_budget_spent:
             return None
-        job.last = id
-        job.looked += 1
-        if not is_meant(raw, job.states_left, job.until_ms):
+        job.last_key = id
+        job.scanned += 1
+        if not is_cancel_candidate(raw, job.states_left, job.until_ms):
             continue
         before = matcher.spec_bytes
         is_match = _matches(entry, matcher, id, raw)
@@ -321,10 +325,10 @@ def _cancel(entry: Entry, job: Job, matcher: Matcher, room: int) -> str | None:
         if not is_match:
             continue
         task = load(entry, id)
-        if task is None or task.state in ENDS:
+        if task is None or task.state in FINAL_STATES:
             continue  # it ended with another one, just now
         job.matched += 1
-        job.asked += task.state is State.RUNNING
+        job.cancels_requested += task.state is State.RUNNING
         cancel_task(entry, task, job.delay_ms)
         job.done += 1
         room -= 1
@@ -333,7 +337,7 @@ def _cancel(entry: Entry, job: Job, matcher: Matcher, room: int) -> str | None:
     return None if len(rows) == looks else FINISHED
 
 
-def _matches(entry: Entry, matcher: Matcher, id: bytes, raw: bytes) -> bool:
+def _matches(entry: ApplyContext, matcher: Matcher, id: bytes, raw: bytes) -> bool:
     before = matcher.history_bytes
     is_match = matcher.matches(id, raw)
     entry.read_bytes += matcher.history_bytes - before

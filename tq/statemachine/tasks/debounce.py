@@ -20,9 +20,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from tq import limits
-from tq.model.enums import ENDS
+from tq.model.enums import FINAL_STATES
 from tq.model.task_spec import Spec, parse
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.tasks.task import Task, state_of
 from tq.store import keys
 from tq.store.tables import Table
@@ -34,73 +34,73 @@ def due_ms(txn: ReadTxn, spec: Spec, now_ms: int) -> int:
     assert spec.debounce is not None
     _key, wait_ms, at_most_ms = spec.debounce
     due = now_ms + wait_ms
-    row = txn.get(Table.KEYS, _row(spec))
+    row = txn.get(Table.KEYS, _debounce_key(spec))
     return min(due, (keys.unpack_u64(row[16:24]) if row else now_ms) + at_most_ms) if at_most_ms else due
 
 
-def take_place(entry: Entry, spec: Spec) -> bytes | None:
+def replace_previous(entry: ApplyContext, spec: Spec) -> bytes | None:
     """A new task is the one that waits. Returns the id of the one that did before: it has been replaced."""
-    txn, row = entry.txn, entry.txn.get(Table.KEYS, _row(spec))
+    txn, row = entry.txn, entry.txn.get(Table.KEYS, _debounce_key(spec))
     if row is None:
-        txn.put(Table.KEYS, _row(spec), spec.id + keys.pack_u64(entry.time_ms))
+        txn.put(Table.KEYS, _debounce_key(spec), spec.id + keys.pack_u64(entry.time_ms))
         return None
     former, since, run = row[:16], row[16:24], row[24:] or row[:16]
-    txn.put(Table.KEYS, _row(spec), spec.id + since + run)
+    txn.put(Table.KEYS, _debounce_key(spec), spec.id + since + run)
     txn.put(Table.KEYS, keys.replaced(former), run)
-    _count(txn, run, spec.id, 1)
+    _update_chain(txn, run, spec.id, 1)
     return former
 
 
-def over(entry: Entry, task: Task) -> None:
+def release_key(entry: ApplyContext, task: Task) -> None:
     """It has started or ended: the next one under its key replaces nobody."""
     spec = parse(entry.txn.get(Table.SPECS, task.id) or b"")
     if spec.debounce is not None:
-        row = entry.txn.get(Table.KEYS, _row(spec))
+        row = entry.txn.get(Table.KEYS, _debounce_key(spec))
         if row is not None and row[:16] == task.id:
-            entry.txn.delete(Table.KEYS, _row(spec))
+            entry.txn.delete(Table.KEYS, _debounce_key(spec))
 
 
-def heir(txn: ReadTxn, id: bytes) -> bytes:
+def find_replacement(txn: ReadTxn, id: bytes) -> bytes:
     """The last one that took the place of a task; itself, if none did."""
     run = txn.get(Table.KEYS, keys.replaced(id))
-    return id if run is None else _last(txn, run)[0]
+    return id if run is None else _read_chain(txn, run)[0]
 
 
-def heirs(txn: ReadTxn, ids: Iterable[bytes]) -> dict[bytes, bytes]:
+def find_replacements(txn: ReadTxn, ids: Iterable[bytes]) -> dict[bytes, bytes]:
     """Map each of these tasks that was replaced to its latest replacement. This is ``heir`` for many tasks."""
     runs = txn.get_many(Table.KEYS, list(map(keys.replaced, ids)))
-    return {key[-limits.ID_BYTES :]: _last(txn, run)[0] for key, run in runs.items()}
+    return {key[-limits.ID_BYTES :]: _read_chain(txn, run)[0] for key, run in runs.items()}
 
 
-def ended_heir(txn: ReadTxn, id: bytes) -> bytes:
+def find_finished_replacement(txn: ReadTxn, id: bytes) -> bytes:
     """The same, if that has ended; else the task itself, which says who took its place."""
-    last = heir(txn, id)
+    last = find_replacement(txn, id)
     raw = txn.get(Table.TASKS, last) if last != id else None
-    return last if raw is not None and state_of(raw) in ENDS else id
+    return last if raw is not None and state_of(raw) in FINAL_STATES else id
 
 
-def forget(txn: Txn, id: bytes) -> None:
+def leave_chain(txn: Txn, id: bytes) -> None:
     """A replaced task begins anew, or leaves."""
     run = txn.get(Table.KEYS, keys.replaced(id))
     assert run is not None, f"task {id.hex()} is marked as replaced but has no replacement"
     txn.delete(Table.KEYS, keys.replaced(id))
-    _count(txn, run, _last(txn, run)[0], -1)
+    _update_chain(txn, run, _read_chain(txn, run)[0], -1)
 
 
-def _last(txn: ReadTxn, run: bytes) -> tuple[bytes, int]:
+def _read_chain(txn: ReadTxn, run: bytes) -> tuple[bytes, int]:
     """And how many it has replaced that are there."""
-    row = txn.get(Table.KEYS, keys.heir(run))
+    row = txn.get(Table.KEYS, keys.successor(run))
     return (b"", 0) if row is None else (row[:16], keys.unpack_u64(row[16:]))
 
 
-def _count(txn: Txn, run: bytes, last: bytes, change: int) -> None:
-    count = _last(txn, run)[1] + change
+def _update_chain(txn: Txn, run: bytes, last: bytes, change: int) -> None:
+    count = _read_chain(txn, run)[1] + change
     if count:
-        txn.put(Table.KEYS, keys.heir(run), last + keys.pack_u64(count))
+        txn.put(Table.KEYS, keys.successor(run), last + keys.pack_u64(count))
     else:
-        txn.delete(Table.KEYS, keys.heir(run))
+        txn.delete(Table.KEYS, keys.successor(run))
 
 
-def _row(spec: Spec) -> bytes:
+def _debounce_key(spec: Spec) -> bytes:
     assert spec.debounce is not None
     return keys.debounced(spec.queue, spec.type, spec.debounce[0])

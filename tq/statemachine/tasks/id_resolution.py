@@ -9,11 +9,11 @@ from tq.model.task_spec import Spec
 from tq.statemachine.tasks import debounce
 from tq.store.txn import ReadTxn
 
-Blame = tuple[bytes, str]
+RootCause = tuple[bytes, str]
 """Why something was refused: id of what is to blame, which may be another one that it needs, and what is wrong."""
 
 
-def resolved(spec: Spec, targets: Mapping[bytes, bytes]) -> Spec:
+def with_resolved_parents(spec: Spec, targets: Mapping[bytes, bytes]) -> Spec:
     """Return the task with each parent that is a key of ``targets`` replaced by its value."""
     if not targets:
         return spec
@@ -23,41 +23,41 @@ def resolved(spec: Spec, targets: Mapping[bytes, bytes]) -> Spec:
     )
 
 
-class References:
+class IdResolver:
     """Of one submission. Filled while its items are judged, each behind those that it names."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
-        self._found: dict[bytes, bytes | None] = {}  # None: it was refused
-        self._blames: dict[bytes, Blame] = {}
+        self._targets: dict[bytes, bytes | None] = {}  # None: it was refused
+        self._root_causes: dict[bytes, RootCause] = {}
 
-    def put(self, id: bytes, found: bytes) -> None:
-        self._found[id] = found
+    def accept(self, id: bytes, found: bytes) -> None:
+        self._targets[id] = found
 
-    def refuse(self, id: bytes, why: str) -> None:
+    def reject(self, id: bytes, why: str) -> None:
         """Nothing is meant by it. The first reason stands."""
-        self._found[id] = None
-        self._blames.setdefault(id, (id, why))
+        self._targets[id] = None
+        self._root_causes.setdefault(id, (id, why))
 
-    def blame(self, id: bytes, blame: Blame) -> None:
+    def reject_because_of(self, id: bytes, blame: RootCause) -> None:
         """It is refused for this, unless another item with the id was taken."""
-        self._found.setdefault(id, None)
-        self._blames[id] = blame
+        self._targets.setdefault(id, None)
+        self._root_causes[id] = blame
 
-    def refused(self, ids: Iterable[bytes]) -> Blame | None:
+    def find_rejection(self, ids: Iterable[bytes]) -> RootCause | None:
         """Of the first of these that was refused."""
-        return next((self._blames[id] for id in ids if self._found.get(id, id) is None), None)
+        return next((self._root_causes[id] for id in ids if self._targets.get(id, id) is None), None)
 
     def get(self, id: bytes) -> bytes | None:
         """What became of an item; None: it was refused, or there is none."""
-        return self._found.get(id)
+        return self._targets.get(id)
 
     def resolve(self, id: bytes) -> bytes:
         """Whom it means now."""
-        return debounce.heir(self._txn, self._found.get(id) or id)
+        return debounce.find_replacement(self._txn, self._targets.get(id) or id)
 
-    def targets(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:
+    def resolve_many(self, ids: Sequence[bytes]) -> dict[bytes, bytes]:
         """Map those of ``ids`` that now refer to another task to that task. This is ``resolve`` for many IDs."""
-        items = {id: item for id in ids if (item := self._found.get(id)) and item != id}
-        heirs = debounce.heirs(self._txn, [items.get(id, id) for id in ids])
+        items = {id: item for id in ids if (item := self._targets.get(id)) and item != id}
+        heirs = debounce.find_replacements(self._txn, [items.get(id, id) for id in ids])
         return heirs | {id: heirs.get(item, item) for id, item in items.items()}

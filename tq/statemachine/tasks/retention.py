@@ -22,27 +22,34 @@ from typing import Final
 
 from tq.model import cbor
 from tq.model.enums import EventKind, Reason, State
-from tq.model.task_spec import PROMISE, Inputs, Spec, later_options
-from tq.statemachine.apply_context import Entry
+from tq.model.task_spec import PROMISE_ID_PREFIX, Inputs, Spec, later_options
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
-from tq.statemachine.commands import WORKFLOW_RULES, Timer
+from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Timer
 from tq.statemachine.durable import step_log, suspend, undo
 from tq.statemachine.settings import Settings
 from tq.statemachine.table_scan import scan
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.tasks.transitions import bury_rows, emit, free_inputs, keep_on, must_load, spec_of
+from tq.statemachine.tasks.transitions import (
+    delete_state_rows,
+    emit,
+    extend_retention,
+    must_load,
+    read_spec,
+    release_inputs,
+)
 from tq.statemachine.workflows import dependencies, group, inputs, retention_refs
 from tq.statemachine.workflows.group import Group
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-FINISHED: Final = (State.COMPLETED, State.CANCELLED, State.EXPIRED, State.SKIPPED)
+FINISHED_STATES: Final = (State.COMPLETED, State.CANCELLED, State.EXPIRED, State.SKIPPED)
 HASH_VERSION: Final = 1
-HASH_VERSION_LATER: Final = 2  # the same, with later options
-_FIRST_FIELDS: Final = slice(3, 17)  # of a Spec: queue to result_ttl_ms
+HASH_VERSION_EXTENDED: Final = 2  # the same, with later options
+_ORIGINAL_FIELDS: Final = slice(3, 17)  # of a Spec: queue to result_ttl_ms
 
 
 def content_hash(spec: Spec) -> bytes:
@@ -50,8 +57,8 @@ def content_hash(spec: Spec) -> bytes:
     if spec.promise:
         spec = Spec(spec.id, spec.type, b"", spec.queue, promise=True)
     later = later_options(spec)
-    digest = blake2b(bytes((HASH_VERSION_LATER if later else HASH_VERSION,)), digest_size=keys.HASH_BYTES)
-    digest.update(cbor.dumps(spec[_FIRST_FIELDS]))
+    digest = blake2b(bytes((HASH_VERSION_EXTENDED if later else HASH_VERSION,)), digest_size=keys.HASH_BYTES)
+    digest.update(cbor.dumps(spec[_ORIGINAL_FIELDS]))
     if later:
         digest.update(cbor.dumps(sorted(later.items())))
     digest.update(cbor.dumps(spec.type))
@@ -59,63 +66,65 @@ def content_hash(spec: Spec) -> bytes:
     return digest.digest()
 
 
-def bury(entry: Entry, task: Task, *, is_named: bool = False) -> None:
+def purge_task(entry: ApplyContext, task: Task, *, is_explicit: bool = False) -> None:
     """An ended task becomes a tombstone. is_named: somebody has purged this very one. A promise with a key leaves none
     then, so that a wrong answer can be replaced."""
     txn = entry.txn
     taken: Inputs = ()
     if task.flags & t.HAS_PARENTS:
-        taken = inputs.taken_by(txn, task.id)
-        free_inputs(entry, task, is_leaving=True)
+        taken = inputs.read_inputs(txn, task.id)
+        release_inputs(entry, task, is_leaving=True)
         txn.delete(Table.KEYS, keys.inputs(task.id))
         txn.delete(Table.KEYS, keys.followed(task.id))
-        suspend.forget(entry, task)
-    spec = spec_of(entry, task.id)._replace(depends_on=dependencies.forget(entry, task), inputs=taken)
+        suspend.clear(entry, task)
+    spec = read_spec(entry, task.id)._replace(depends_on=dependencies.delete_edges(entry, task), inputs=taken)
     if spec.kept_for is not None:
-        txn.delete(Table.KEYS, keys.behind(task.id, spec.kept_for))
+        txn.delete(Table.KEYS, keys.dependent(task.id, spec.kept_for))
     key = keys.idempotency(spec.idempotency_key) if spec.idempotency_key is not None else None
-    if not (is_named and spec.promise and key is None and task.id.startswith(PROMISE)):
+    if not (is_explicit and spec.promise and key is None and task.id.startswith(PROMISE_ID_PREFIX)):
         put_tombstone(entry, task, content_hash(spec), key)
-    bury_rows(entry, task)
+    delete_state_rows(entry, task)
     if task.reason == Reason.REPLACED:
-        debounce.forget(txn, task.id)
+        debounce.leave_chain(txn, task.id)
     if task.member is not None:
-        group.leave(entry, task.member)
-    history.forget(txn, task)
-    step_log.forget(entry, task)
+        group.remove_member(entry, task.member)
+    history.delete(txn, task)
+    step_log.delete(entry, task)
     txn.delete(Table.TASKS, task.id)
     txn.delete(Table.SPECS, task.id)
     emit(entry, EventKind.PURGED, task)
 
 
-def put_tombstone(entry: Entry, item: Task | Group, content: bytes, key: bytes | None = None) -> None:
+def put_tombstone(entry: ApplyContext, item: Task | Group, content: bytes, key: bytes | None = None) -> None:
     until_ms = entry.time_ms + entry.settings.tombstone_keep_ms
-    tombstone = [content, int(item.state), item.ended, until_ms, key, item.reason]
+    tombstone = [content, int(item.state), item.ended_ms, until_ms, key, item.reason]
     entry.txn.put(Table.TOMBSTONES, item.id, cbor.dumps(tombstone))
     entry.txn.put(Table.TIMERS, keys.timer(Timer.TOMBSTONE, until_ms, item.id), b"")
 
 
-def leave(entry: Entry, task: Task, *, is_crowded: bool = False) -> None:
+def expire_task(entry: ApplyContext, task: Task, *, is_over_capacity: bool = False) -> None:
     """Its time is over, or there are too many."""
-    if entry.state_format < WORKFLOW_RULES:
-        is_asked = task.member is not None and inputs.taker_round(entry.txn, task) is not None
+    if entry.state_format < WORKFLOW_RULES_FORMAT:
+        is_asked = task.member is not None and inputs.find_purge_blocker(entry.txn, task) is not None
     else:
-        home = retention_refs.home(entry, task)
-        is_asked = home is not None or retention_refs.who(entry, task, is_crowded=is_crowded) is not None
+        home = retention_refs.find_outermost_group(entry, task)
+        is_asked = (
+            home is not None or retention_refs.find_referrer(entry, task, is_over_capacity=is_over_capacity) is not None
+        )
         if (
-            is_crowded
+            is_over_capacity
             and home is not None
-            and home.state in FINISHED
-            and not retention_refs.who(entry, home, is_crowded=True)
+            and home.state in FINISHED_STATES
+            and not retention_refs.find_referrer(entry, home, is_over_capacity=True)
         ):
             group.purge(entry, home)  # it leaves as a whole
-    if is_asked or undo.is_owed(entry.txn, task):
-        keep_on(entry, task)
+    if is_asked or undo.is_pending(entry.txn, task):
+        extend_retention(entry, task)
     else:
-        bury(entry, task)
+        purge_task(entry, task)
 
 
-def forget_tombstone(entry: Entry, id: bytes) -> None:
+def expire_tombstone(entry: ApplyContext, id: bytes) -> None:
     raw = entry.txn.get(Table.TOMBSTONES, id)
     assert raw is not None, f"tombstone {id.hex()} has a timer but is missing from the store"
     key = cbor.loads(raw)[4]
@@ -124,32 +133,32 @@ def forget_tombstone(entry: Entry, id: bytes) -> None:
     entry.txn.delete(Table.TOMBSTONES, id)
 
 
-def retain(entry: Entry, limit: int) -> int:
+def enforce_retention(entry: ApplyContext, limit: int) -> int:
     """Bury, or pass over, up to ``limit`` tasks that are over their time, or over the number that is kept. Returns how
     many. Fewer, although more are due, if their payloads are large."""
     done = 0
-    passed = _passed(entry.txn)
-    while done < limit and not entry.has_read_enough:
+    passed = _read_scan_positions(entry.txn)
+    while done < limit and not entry.is_read_budget_spent:
         finished = entry.counts.value(keys.COUNT_FINISHED)
-        id = next_to_bury(entry.txn, passed, entry.settings, finished, entry.time_ms)
+        id = _find_expired(entry.txn, passed, entry.settings, finished, entry.time_ms)
         if id is None:
             break
         task = must_load(entry, id)
-        if not task.flags & t.KEPT:
-            is_old = task.state is State.DEAD or task.ended + entry.settings.finished_keep_ms <= entry.time_ms
-            leave(entry, task, is_crowded=not is_old)
-            if entry.state_format < WORKFLOW_RULES or not task.flags & t.KEPT:
+        if not task.flags & t.OWN_RETENTION:
+            is_old = task.state is State.DEAD or task.ended_ms + entry.settings.finished_keep_ms <= entry.time_ms
+            expire_task(entry, task, is_over_capacity=not is_old)
+            if entry.state_format < WORKFLOW_RULES_FORMAT or not task.flags & t.OWN_RETENTION:
                 done += 1
                 continue
-        if task.ended >= entry.time_ms:
+        if task.ended_ms >= entry.time_ms:
             break  # in this very millisecond others may come to stand before it
-        place = passed[task.state] = keys.pack_ended(task.state, task.ended, id)
+        place = passed[task.state] = keys.pack_ended(task.state, task.ended_ms, id)
         entry.txn.put(Table.META, keys.RETAINED + bytes((task.state,)), place)
         done += 1
     return done
 
 
-def next_to_bury(
+def _find_expired(
     txn: ReadTxn, passed: dict[int, bytes], settings: Settings, finished: int, now_ms: int
 ) -> bytes | None:
     """The id of the first task that retention may take at ``now_ms``. ``passed``:
@@ -167,7 +176,7 @@ def next_to_bury(
 
 def next_due_ms(txn: ReadTxn, settings: Settings, finished: int) -> int | None:
     """When retention has something to do: log time, maybe long over."""
-    passed = _passed(txn)
+    passed = _read_scan_positions(txn)
     oldest = _oldest_finished(txn, passed)
     times = []
     if oldest is not None:
@@ -178,12 +187,12 @@ def next_due_ms(txn: ReadTxn, settings: Settings, finished: int) -> int | None:
     return min(times, default=None)
 
 
-def _passed(txn: ReadTxn) -> dict[int, bytes]:
+def _read_scan_positions(txn: ReadTxn) -> dict[int, bytes]:
     return {key[-1]: place for key, place in scan(txn, Table.META, keys.RETAINED)}
 
 
 def _oldest_finished(txn: ReadTxn, passed: dict[int, bytes]) -> tuple[int, bytes] | None:
-    found = [row for state in FINISHED if (row := _oldest(txn, passed, state)) is not None]
+    found = [row for state in FINISHED_STATES if (row := _oldest(txn, passed, state)) is not None]
     return min(found, default=None)
 
 

@@ -25,7 +25,7 @@ from typing import ClassVar, Final, NamedTuple
 import attrs
 
 from tq import limits
-from tq.model.enums import Reason, State, end_error
+from tq.model.enums import Reason, State, final_error
 from tq.model.task_spec import Retry
 from tq.store.keys import HASH_BYTES
 
@@ -85,12 +85,12 @@ TRANSITIONS: Final[dict[tuple[State | None, Event], frozenset[State | None]]] = 
 }  # fmt: skip
 
 
-def check(old: State | None, event: Event, new: State | None) -> None:
+def check_transition(old: State | None, event: Event, new: State | None) -> None:
     """Stop the node if the table does not have this step."""
     assert new in TRANSITIONS.get((old, event), ()), f"invalid task transition from {old!r} to {new!r} on {event!r}"
 
 
-REASON_TEXTS: Final[dict[int, str | None]] = {
+REASON_NAMES: Final[dict[int, str | None]] = {
     reason: None if reason is Reason.NONE else reason.name.lower() for reason in Reason
 }
 
@@ -103,21 +103,21 @@ HAS_TIMERS: Final = 1 << 4  # any of expires_in, time-out, deadline
 OWN_RETRY: Final = 1 << 5  # retry rules are in the spec, not the defaults
 OWN_RESULT_TTL: Final = 1 << 6  # the result's time to live is in the spec, not the default
 HAS_RESULT_TIMER: Final = 1 << 7  # set when it completed; settings may differ by the time it leaves
-HAS_GIVEN: Final = 1 << 8  # behind the hash stands what its queue gave it
-KEPT: Final = 1 << 9  # ended, and its queue has a retention of its own: ``grace`` says until when it is kept
+HAS_QUEUE_DEFAULTS: Final = 1 << 8  # behind the hash stands what its queue gave it
+OWN_RETENTION: Final = 1 << 9  # ended, and its queue has a retention of its own: ``grace`` says until when it is kept
 HAS_CHECKPOINT: Final = 1 << 10  # an attempt has kept something for the next one: a checkpoint, or memories
-HAS_LATER: Final = 1 << 11  # it has an option that came later, and more to it than to be carried along
+HAS_EXTENDED_OPTIONS: Final = 1 << 11  # it has an option that came later, and more to it than to be carried along
 HAS_CHILDREN: Final = 1 << 12  # others depend on it, or did
 HAS_PARENTS: Final = 1 << 13  # it depends on others
 IN_GROUP: Final = 1 << 14  # ``member`` says in which
 LIMITED: Final = 1 << 15  # it has a limit of its own, by a key (``statemachine/limits/key_limits.py``)
-PLAIN: Final = (
+FAST_PATH_FLAGS: Final = (
     HAS_IDEMPOTENCY | OWN_RETRY
 )  # what the bulk paths of claim and report may pass over; any other one needs the general path
-MAY_BE_HELD: Final = (
-    PLAIN | OWN_RESULT_TTL | HAS_TIMERS | HAS_GIVEN | HAS_CHILDREN | HAS_PARENTS | IN_GROUP
+PREFETCHABLE_FLAGS: Final = (
+    FAST_PATH_FLAGS | OWN_RESULT_TTL | HAS_TIMERS | HAS_QUEUE_DEFAULTS | HAS_CHILDREN | HAS_PARENTS | IN_GROUP
 )  # see ``may_be_held``
-HELD_TIMEOUT_MS_MIN: Final = 10_000  # a time-out counts from the grant
+PREFETCH_TIMEOUT_MS_MIN: Final = 10_000  # a time-out counts from the grant
 
 RECORD_VERSION: Final = 1
 FRONT: Final = struct.Struct(">BBHBBIIHHHIQQQI")
@@ -125,37 +125,37 @@ FRONT: Final = struct.Struct(">BBHBBIIHHHIQQQI")
 history, fence, started, ended, spec_bytes"""
 BACK: Final = struct.Struct(">HHQQQQQQQI")
 """attempts_max, stale, created, due, expires, deadline, timeout, grace, ready_index, ready_ordinal"""
-PARTS: Final = struct.Struct(">14sHH6sQ8s8s4s")
+FRONT_PARTS: Final = struct.Struct(">14sHH6sQ8s8s4s")
 """The front for who changes many alike: its first seven fields as one, attempt, crashes, two as one, fence, started,
 ended, spec_bytes"""
-KIND: Final = struct.Struct(">BBHBBII")
+HEADER_CLASS: Final = struct.Struct(">BBHBBII")
 """the first of PARTS"""
 FLAGS_CRASHES: Final = struct.Struct(">2xH12xH")
-WHOLE: Final = struct.Struct(FRONT.format + BACK.format[1:])
+HEADER: Final = struct.Struct(FRONT.format + BACK.format[1:])
 FRONT_BYTES: Final = FRONT.size
-assert PARTS.size == FRONT_BYTES
-HEADER_BYTES: Final = WHOLE.size
-FLAGS_AT: Final = 2  # the upper byte of the flags, which holds the bits below
+assert FRONT_PARTS.size == FRONT_BYTES
+HEADER_BYTES: Final = HEADER.size
+FLAGS_OFFSET: Final = 2  # the upper byte of the flags, which holds the bits below
 CHECKPOINT_BIT: Final = HAS_CHECKPOINT >> 8
 CHILDREN_BIT: Final = HAS_CHILDREN >> 8
 IN_GROUP_BIT: Final = IN_GROUP >> 8
-STATE_AT: Final = 1  # where some fields stand, for who looks at many headers
-REASON_AT: Final = struct.calcsize(">BBH")
-QUEUE_AT: Final = struct.calcsize(">BBHBB")
-TYPE_AT: Final = QUEUE_AT + 4
-HISTORY_AT: Final = struct.calcsize(">BBHBBIIHHH")
-ENDED_AT: Final = struct.calcsize(">BBHBBIIHHHIQQ")
-CREATED_AT: Final = FRONT_BYTES + struct.calcsize(">HH")
-DUE_AT: Final = CREATED_AT + 8
-GRACE_AT: Final = FRONT_BYTES + struct.calcsize(">HHQQQQQ")
-BAND: Final = bytes(
+STATE_OFFSET: Final = 1  # where some fields stand, for who looks at many headers
+REASON_OFFSET: Final = struct.calcsize(">BBH")
+QUEUE_OFFSET: Final = struct.calcsize(">BBHBB")
+TYPE_OFFSET: Final = QUEUE_OFFSET + 4
+HISTORY_OFFSET: Final = struct.calcsize(">BBHBBIIHHH")
+ENDED_OFFSET: Final = struct.calcsize(">BBHBBIIHHHIQQ")
+CREATED_OFFSET: Final = FRONT_BYTES + struct.calcsize(">HH")
+DUE_OFFSET: Final = CREATED_OFFSET + 8
+STATE_VALUE_OFFSET: Final = FRONT_BYTES + struct.calcsize(">HHQQQQQ")
+BAND_BY_PRIORITY: Final = bytes(
     (priority >= limits.PRIORITY_NORMAL_MIN) + (priority >= limits.PRIORITY_HIGH_MIN) for priority in range(256)
 )
 
 STALE_MAX: Final = 0xFFFF  # the count of refused outcomes stays there
 
 
-class Given(NamedTuple):
+class EffectiveOptions(NamedTuple):
     """What holds for a task whose queue had defaults when it was submitted: its own options, and its queue's where it
     has none. ``expires_in_ms``: 0: none. (Time-out and number of attempts are in the header of every task.)"""
 
@@ -164,51 +164,51 @@ class Given(NamedTuple):
     retry: Retry
 
 
-GIVEN: Final = struct.Struct(">QQHQIQH")
+EFFECTIVE_OPTIONS: Final = struct.Struct(">QQHQIQH")
 
 
 @attrs.define
-class Member:
+class Membership:
     """Of a group. ``place``: in the order of submission. ``counted``: as what its
     group counts it now (``statemachine/workflows/group.py``)."""
 
     PACKED: ClassVar = struct.Struct(">16s12s?B")
     group: bytes
-    place: bytes
+    position: bytes
     is_step: bool
-    counted: int
+    counted_as: int
 
     def pack(self) -> bytes:
-        return self.PACKED.pack(self.group, self.place, self.is_step, self.counted)
+        return self.PACKED.pack(self.group, self.position, self.is_step, self.counted_as)
 
 
 NO_LIMIT: Final = bytes(16)
-NO_PLACE: Final = bytes(12)
+NO_POSITION: Final = bytes(12)
 
 
-class Limits(NamedTuple):
+class KeyLimitIds(NamedTuple):
     """The ids of the limits by keys that a task has (``statemachine/limits/key_limits.py``); NO_LIMIT: none of that
     kind. ``place``: among those with its order key; NO_PLACE: it is not in line yet, or has ended."""
 
     order: bytes
     slots: bytes
     rate: bytes
-    place: bytes
+    order_position: bytes
 
     @property
-    def has_turn(self) -> bool:
+    def is_in_order_queue(self) -> bool:
         """It is among those with its order key."""
-        return self.order != NO_LIMIT and self.place != NO_PLACE
+        return self.order != NO_LIMIT and self.order_position != NO_POSITION
 
     @property
-    def counted(self) -> list[bytes]:
+    def counted_ids(self) -> list[bytes]:
         """By a concurrency key, and by a rate key."""
         return [id for id in (self.slots, self.rate) if id != NO_LIMIT]
 
     @property
     def subqueue(self) -> bytes:
         """Empty: none."""
-        ids = self.counted
+        ids = self.counted_ids
         return ids[0] if len(ids) == 1 else blake2b(b"".join(ids), digest_size=16).digest() if ids else b""
 
 
@@ -220,9 +220,37 @@ class Task:
     ``worker`` only while running or completed."""
 
     __slots__ = (
-        "attempt", "attempts_max", "crashes", "created", "deadline", "due", "ended", "expires", "fence", "flags",
-        "given", "grace", "history", "id", "limits", "member", "priority", "queue", "ready_index", "ready_ordinal", "reason", "session", "snoozes",
-        "spec_bytes", "stale", "started", "state", "timeout", "type", "unique_hash", "worker",
+        "attempt",
+        "attempts_max",
+        "crashes",
+        "created_ms",
+        "deadline_ms",
+        "due_ms",
+        "effective_options",
+        "ended_ms",
+        "expires_ms",
+        "fence",
+        "flags",
+        "history_count",
+        "id",
+        "limits",
+        "member",
+        "priority",
+        "queue",
+        "ready_index",
+        "ready_ordinal",
+        "reason",
+        "session",
+        "snoozes",
+        "spec_bytes",
+        "stale_count",
+        "started_ms",
+        "state",
+        "state_value",
+        "timeout_ms",
+        "type",
+        "unique_hash",
+        "worker",
     )  # fmt: skip
 
     id: bytes
@@ -235,41 +263,41 @@ class Task:
     attempt: int
     crashes: int
     snoozes: int
-    history: int  # number of the next row
+    history_count: int  # number of the next row
     fence: int
-    started: int
-    ended: int
+    started_ms: int
+    ended_ms: int
     spec_bytes: int
     attempts_max: int
-    stale: int  # outcomes refused
-    created: int
-    due: int  # scheduled: when; asleep: until when, 0: for no time; pending and later: since when it was ready
-    expires: int
-    deadline: int
-    timeout: int  # a duration
-    grace: int  # while cancelling: when it is over; KEPT: until when it is kept; waiting: how many edges are undecided; pending: where it stands (``statemachine/limits/key_limits.py``)
+    stale_count: int  # outcomes refused
+    created_ms: int
+    due_ms: int  # scheduled: when; asleep: until when, 0: for no time; pending and later: since when it was ready
+    expires_ms: int
+    deadline_ms: int
+    timeout_ms: int  # a duration
+    state_value: int  # while cancelling: when it is over; KEPT: until when it is kept; waiting: how many edges are undecided; pending: where it stands (``statemachine/limits/key_limits.py``)
     ready_index: (
         int  # and ready_ordinal: the place in line; waiting or skipped: that of its rows at those it depends on
     )
     ready_ordinal: int
     unique_hash: bytes
-    given: Given | None
-    member: Member | None
-    limits: Limits | None
+    effective_options: EffectiveOptions | None
+    member: Membership | None
+    limits: KeyLimitIds | None
     session: bytes
     worker: str
 
     def pack(self) -> bytes:
-        head = WHOLE.pack(
+        head = HEADER.pack(
             RECORD_VERSION, self.state, self.flags, self.reason, self.priority, self.queue, self.type, self.attempt,
-            self.crashes, self.snoozes, self.history, self.fence, self.started, self.ended, self.spec_bytes,
-            self.attempts_max, self.stale, self.created, self.due, self.expires, self.deadline, self.timeout, self.grace,
+            self.crashes, self.snoozes, self.history_count, self.fence, self.started_ms, self.ended_ms, self.spec_bytes,
+            self.attempts_max, self.stale_count, self.created_ms, self.due_ms, self.expires_ms, self.deadline_ms, self.timeout_ms, self.state_value,
             self.ready_index, self.ready_ordinal,
         )  # fmt: skip
         given = member = own = b""
-        if self.given is not None:
-            expires_in_ms, result_ttl_ms, retry = self.given
-            given = GIVEN.pack(expires_in_ms, result_ttl_ms, *retry)
+        if self.effective_options is not None:
+            expires_in_ms, result_ttl_ms, retry = self.effective_options
+            given = EFFECTIVE_OPTIONS.pack(expires_in_ms, result_ttl_ms, *retry)
         if self.member is not None:
             member = self.member.pack()
         if self.limits is not None:
@@ -281,20 +309,20 @@ class Task:
         return bool(self.flags & CANCELLING)
 
 
-class Kind:
+class HeaderClass:
     """Tasks whose headers begin alike, for who changes many at once. ``first``: how they begin then. ``header_bytes``:
     up to what else changes at a grant. ``n``: how many are changed."""
 
-    __slots__ = ("band", "first", "header_bytes", "is_limited", "n", "queue", "type")
+    __slots__ = ("band", "count", "header_bytes", "is_limited", "new_prefix", "queue", "type")
 
     def __init__(self, state: int, flags: int, reason: int, priority: int, queue: int, type_: int) -> None:
-        self.first = KIND.pack(RECORD_VERSION, state, flags, reason, priority, queue, type_)
+        self.new_prefix = HEADER_CLASS.pack(RECORD_VERSION, state, flags, reason, priority, queue, type_)
         self.is_limited = bool(flags & LIMITED)
         self.header_bytes = HEADER_BYTES + (LIMITS.size if self.is_limited else 0)
         self.queue = queue
         self.type = type_
-        self.band = BAND[priority]
-        self.n = 0
+        self.band = BAND_BY_PRIORITY[priority]
+        self.count = 0
 
 
 _STATES: Final = tuple(State)
@@ -305,10 +333,10 @@ def unpack(id: bytes, raw: bytes) -> Task:
     task.id = id
     (
         version, state, task.flags, task.reason, task.priority, task.queue, task.type, task.attempt,
-        task.crashes, task.snoozes, task.history, task.fence, task.started, task.ended, task.spec_bytes,
-        task.attempts_max, task.stale, task.created, task.due, task.expires, task.deadline, task.timeout, task.grace,
+        task.crashes, task.snoozes, task.history_count, task.fence, task.started_ms, task.ended_ms, task.spec_bytes,
+        task.attempts_max, task.stale_count, task.created_ms, task.due_ms, task.expires_ms, task.deadline_ms, task.timeout_ms, task.state_value,
         task.ready_index, task.ready_ordinal,
-    ) = WHOLE.unpack_from(raw)  # fmt: skip
+    ) = HEADER.unpack_from(raw)  # fmt: skip
     assert version == RECORD_VERSION, (
         f"task {id.hex()} has record version {version}, but this node supports only {RECORD_VERSION}"
     )
@@ -316,28 +344,28 @@ def unpack(id: bytes, raw: bytes) -> Task:
     at = HEADER_BYTES
     task.limits = None
     if task.flags & LIMITED:
-        task.limits = limits_of(raw)
+        task.limits = unpack_limits(raw)
         at += LIMITS.size
     if task.flags & HAS_UNIQUE:
         task.unique_hash = raw[at : at + HASH_BYTES]
         at += HASH_BYTES
     else:
         task.unique_hash = b""
-    task.given = None
-    if task.flags & HAS_GIVEN:
-        expires_in_ms, result_ttl_ms, *retry = GIVEN.unpack_from(raw, at)
-        task.given = Given(expires_in_ms, result_ttl_ms, Retry(*retry))
-        at += GIVEN.size
+    task.effective_options = None
+    if task.flags & HAS_QUEUE_DEFAULTS:
+        expires_in_ms, result_ttl_ms, *retry = EFFECTIVE_OPTIONS.unpack_from(raw, at)
+        task.effective_options = EffectiveOptions(expires_in_ms, result_ttl_ms, Retry(*retry))
+        at += EFFECTIVE_OPTIONS.size
     task.member = None
     if task.flags & IN_GROUP:
-        task.member = Member(*Member.PACKED.unpack_from(raw, at))
-        at += Member.PACKED.size
+        task.member = Membership(*Membership.PACKED.unpack_from(raw, at))
+        at += Membership.PACKED.size
     task.session = raw[at : at + 16]
     task.worker = raw[at + 16 :].decode()
     return task
 
 
-def may_be_held(raw: bytes) -> bool:
+def is_prefetchable(raw: bytes) -> bool:
     """Whether it may be granted to a worker that has no free slot yet, and begins it some milliseconds later: by its
     header.
 
@@ -346,40 +374,40 @@ def may_be_held(raw: bytes) -> bool:
     holds up no others, and has no crash counted for what another one did twice.
     """
     flags, crashes = FLAGS_CRASHES.unpack_from(raw)
-    if crashes or flags & ~MAY_BE_HELD:
+    if crashes or flags & ~PREFETCHABLE_FLAGS:
         return False
     if not flags & HAS_TIMERS:
         return True
     _, _, _, _, expires, deadline, timeout, *_ = BACK.unpack_from(raw, FRONT_BYTES)
-    return not expires and not deadline and (not timeout or timeout >= HELD_TIMEOUT_MS_MIN)
+    return not expires and not deadline and (not timeout or timeout >= PREFETCH_TIMEOUT_MS_MIN)
 
 
-def error_of_end(task: Task) -> list[str]:
+def final_state_error(task: Task) -> list[str]:
     """Of one that ended without an attempt that failed, and did not complete."""
-    return end_error(task.state.name.lower(), REASON_TEXTS[task.reason])
+    return final_error(task.state.name.lower(), REASON_NAMES[task.reason])
 
 
-def limits_of(raw: bytes) -> Limits:
+def unpack_limits(raw: bytes) -> KeyLimitIds:
     """Of a header with the flag LIMITED."""
-    return Limits(*LIMITS.unpack_from(raw, HEADER_BYTES))
+    return KeyLimitIds(*LIMITS.unpack_from(raw, HEADER_BYTES))
 
 
-def over(limits: Limits) -> bytes:
+def pack_finished_limits(limits: KeyLimitIds) -> bytes:
     """What an ended task has of them."""
-    return LIMITS.pack(limits.order, limits.slots, limits.rate, NO_PLACE)
+    return LIMITS.pack(limits.order, limits.slots, limits.rate, NO_POSITION)
 
 
-def grace_of(raw: bytes) -> int:
-    return int.from_bytes(raw[GRACE_AT : GRACE_AT + 8])
+def state_value_of(raw: bytes) -> int:
+    return int.from_bytes(raw[STATE_VALUE_OFFSET : STATE_VALUE_OFFSET + 8])
 
 
-def with_grace(raw: bytes, grace: int) -> bytes:
-    return raw[:GRACE_AT] + grace.to_bytes(8) + raw[GRACE_AT + 8 :]
+def with_state_value(raw: bytes, grace: int) -> bytes:
+    return raw[:STATE_VALUE_OFFSET] + grace.to_bytes(8) + raw[STATE_VALUE_OFFSET + 8 :]
 
 
 def state_of(raw: bytes) -> State:
-    return _STATES[raw[STATE_AT]]
+    return _STATES[raw[STATE_OFFSET]]
 
 
 def reason_of(raw: bytes) -> int:
-    return raw[REASON_AT]
+    return raw[REASON_OFFSET]

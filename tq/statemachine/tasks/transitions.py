@@ -25,24 +25,24 @@ from typing import Any, Final
 
 from tq import limits
 from tq.model import cbor
-from tq.model.enums import ENDS, EventKind, Reason, State
+from tq.model.enums import FINAL_STATES, EventKind, Reason, State
 from tq.model.task_spec import Spec, parse
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import checkpoint
-from tq.statemachine.commands import WORKFLOW_RULES, Timer
+from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Timer
 from tq.statemachine.durable import undo
 from tq.statemachine.limits import fairness, key_limits
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
-from tq.statemachine.tasks.task import BAND, Event, Task
+from tq.statemachine.tasks.task import BAND_BY_PRIORITY, Event, Task
 from tq.statemachine.workflows import inputs
-from tq.statemachine.workflows.group import Group, count
+from tq.statemachine.workflows.group import Group, update_counts
 from tq.store import keys
 from tq.store.tables import Table
 
 ENDED, RETRIED = range(2)
 """What is told of a task to those that depend on it."""
-IDLE: Final = frozenset({State.WAITING, State.SCHEDULED, State.PENDING})
+QUEUED_STATES: Final = frozenset({State.WAITING, State.SCHEDULED, State.PENDING})
 
 _END_EVENTS: Final = {
     State.COMPLETED: int(EventKind.COMPLETED),
@@ -53,33 +53,33 @@ _END_EVENTS: Final = {
 }
 
 
-def load(entry: Entry, id: bytes) -> Task | None:
+def load(entry: ApplyContext, id: bytes) -> Task | None:
     raw = entry.txn.get(Table.TASKS, id)
     return None if raw is None else t.unpack(id, raw)
 
 
-def must_load(entry: Entry, id: bytes) -> Task:
+def must_load(entry: ApplyContext, id: bytes) -> Task:
     """One that something else in the state names."""
     task = load(entry, id)
     assert task is not None, f"task {id.hex()} is referenced but is missing from the store"
     return task
 
 
-def save(entry: Entry, task: Task) -> None:
+def save(entry: ApplyContext, task: Task) -> None:
     if task.member is not None:
-        count(entry, task, task.member)
+        update_counts(entry, task, task.member)
     entry.txn.put(Table.TASKS, task.id, task.pack())
 
 
-def emit(entry: Entry, kind: EventKind, task: Task, extra: object = None) -> None:
+def emit(entry: ApplyContext, kind: EventKind, task: Task, extra: object = None) -> None:
     entry.events.add(int(kind), task.id, task.queue, task.type, task.fence, extra)
 
 
 # ---- the moves. Each saves the task -----------------------------------------------------------------
 
 
-def begin(
-    entry: Entry,
+def enqueue(
+    entry: ApplyContext,
     task: Task,
     expires_in_ms: int | None,
     deadline_ms: int | None,
@@ -91,7 +91,7 @@ def begin(
     """A task, new, retried, or with nothing more to wait for, is on its way."""
     if is_promise and expires_in_ms is None:
         expires_in_ms = limits.PROMISE_MS_DEFAULT
-    start_clocks(entry, task, expires_in_ms, deadline_ms)
+    start_time_limits(entry, task, expires_in_ms, deadline_ms)
     if is_promise:
         to_waiting(entry, task, event)
         task.reason = Reason.UNANSWERED
@@ -103,254 +103,269 @@ def begin(
         to_pending(entry, task, event)
 
 
-def to_waiting(entry: Entry, task: Task, event: Event) -> None:
+def to_waiting(entry: ApplyContext, task: Task, event: Event) -> None:
     """The caller saves it, when it knows for how much it waits."""
-    _change(entry, task, event, State.WAITING)
+    _change_state(entry, task, event, State.WAITING)
 
 
-def to_sleep(entry: Entry, task: Task, until_ms: int | None) -> None:
+def to_suspended(entry: ApplyContext, task: Task, until_ms: int | None) -> None:
     """Its function has begun, and waits. The caller saves it."""
     task.reason = Reason.ASLEEP
-    _change(entry, task, Event.WAIT, State.WAITING)
-    task.due = until_ms or 0
-    if task.due:
-        entry.txn.put(Table.TIMERS, keys.timer(Timer.WAKE, task.due, task.id), b"")
+    _change_state(entry, task, Event.WAIT, State.WAITING)
+    task.due_ms = until_ms or 0
+    if task.due_ms:
+        entry.txn.put(Table.TIMERS, keys.timer(Timer.WAKE, task.due_ms, task.id), b"")
 
 
 def to_pending(
-    entry: Entry, task: Task, event: Event, *, keeps_place: bool = False, place: tuple[int, int] | None = None
+    entry: ApplyContext,
+    task: Task,
+    event: Event,
+    *,
+    keeps_position: bool = False,
+    position: tuple[int, int] | None = None,
 ) -> None:
     """At the end of its line, where it stood, or at a place that nobody else has."""
-    _change(entry, task, event, State.PENDING)
-    if not keeps_place:
-        task.due = entry.time_ms
-        task.ready_index, task.ready_ordinal = place or entry.next_place()
-        if entry.rules.fair and task.queue in entry.rules.fair:
-            task.ready_index, task.ready_ordinal = fairness.place(
-                entry, task.queue, task.priority, entry.spec(task.id).fair_key
+    _change_state(entry, task, event, State.PENDING)
+    if not keeps_position:
+        task.due_ms = entry.time_ms
+        task.ready_index, task.ready_ordinal = position or entry.next_position()
+        if entry.queue_settings.fair_ordinals and task.queue in entry.queue_settings.fair_ordinals:
+            task.ready_index, task.ready_ordinal = fairness.assign_position(
+                entry, task.queue, task.priority, entry.load_spec(task.id).fair_key
             )
     if task.flags & t.LIMITED:
-        key_limits.enter(entry, task)
+        key_limits.enqueue(entry, task)
     else:
-        key_limits.show(entry, task.id, *key_limits.place_of(entry, task))
+        key_limits.add_to_ready(entry, task.id, *key_limits.ready_key_parts(entry, task))
     save(entry, task)
     if event is not Event.SUBMIT:
         emit(entry, EventKind.READY, task)
 
 
-def to_scheduled(entry: Entry, task: Task, event: Event, due_ms: int) -> None:
-    _change(entry, task, event, State.SCHEDULED)
-    task.due = due_ms
+def to_scheduled(entry: ApplyContext, task: Task, event: Event, due_ms: int) -> None:
+    _change_state(entry, task, event, State.SCHEDULED)
+    task.due_ms = due_ms
     entry.txn.put(Table.TIMERS, keys.timer(Timer.DUE, due_ms, task.id), b"")
     save(entry, task)
     emit(entry, EventKind.SCHEDULED, task, due_ms)
 
 
-def to_running(entry: Entry, task: Task, session: bytes, worker: str, fence: int) -> None:
+def to_running(entry: ApplyContext, task: Task, session: bytes, worker: str, fence: int) -> None:
     """The general form of what ``statemachine/attempts/claim.py`` does in bulk; the caller counts the lease and hands
     it on."""
-    _change(entry, task, Event.CLAIM, State.RUNNING)
+    _change_state(entry, task, Event.CLAIM, State.RUNNING)
     task.attempt += 1
     task.fence = fence
-    task.started = entry.time_ms
+    task.started_ms = entry.time_ms
     task.session = session
     task.worker = worker
-    if task.expires:
-        entry.txn.delete(Table.TIMERS, keys.timer(Timer.EXPIRES, task.expires, task.id))
-        task.expires = 0
-    if task.timeout:
-        entry.txn.put(Table.TIMERS, keys.timer(Timer.TIMEOUT, task.started + task.timeout, task.id), b"")
+    if task.expires_ms:
+        entry.txn.delete(Table.TIMERS, keys.timer(Timer.EXPIRES, task.expires_ms, task.id))
+        task.expires_ms = 0
+    if task.timeout_ms:
+        entry.txn.put(Table.TIMERS, keys.timer(Timer.TIMEOUT, task.started_ms + task.timeout_ms, task.id), b"")
     entry.txn.put(Table.HELD, session + task.id, keys.pack_u64(fence))
     save(entry, task)
     emit(entry, EventKind.STARTED, task)
 
 
-def to_completed(entry: Entry, task: Task, event: Event, result: list[Any]) -> None:
+def to_completed(entry: ApplyContext, task: Task, event: Event, result: list[Any]) -> None:
     """result: [content type, bytes]"""
-    if not inputs.is_taken(entry.txn, task):
-        begin_result_ttl(entry, task, entry.time_ms)
-    to_end(entry, task, event, State.COMPLETED)
+    if not inputs.has_consumer(entry.txn, task):
+        start_result_ttl(entry, task, entry.time_ms)
+    to_final(entry, task, event, State.COMPLETED)
     entry.txn.put(Table.RESULTS, task.id, cbor.dumps(result))
 
 
-def to_end(
-    entry: Entry, task: Task, event: Event, state: State, reason: Reason = Reason.NONE, *, is_timed_out: bool = False
+def to_final(
+    entry: ApplyContext,
+    task: Task,
+    event: Event,
+    state: State,
+    reason: Reason = Reason.NONE,
+    *,
+    is_timed_out: bool = False,
 ) -> None:
     was_cut_off = is_timed_out or (task.state is State.RUNNING and event in (Event.DEADLINE, Event.GRACE))
-    _change(entry, task, event, state)
+    _change_state(entry, task, event, state)
     txn = entry.txn
-    if task.expires:
-        txn.delete(Table.TIMERS, keys.timer(Timer.EXPIRES, task.expires, task.id))
-    if task.deadline:
-        txn.delete(Table.TIMERS, keys.timer(Timer.DEADLINE, task.deadline, task.id))
-    task.expires = task.deadline = 0
-    checkpoint.drop(txn, task)
+    if task.expires_ms:
+        txn.delete(Table.TIMERS, keys.timer(Timer.EXPIRES, task.expires_ms, task.id))
+    if task.deadline_ms:
+        txn.delete(Table.TIMERS, keys.timer(Timer.DEADLINE, task.deadline_ms, task.id))
+    task.expires_ms = task.deadline_ms = 0
+    checkpoint.delete(txn, task)
     if task.flags & t.LIMITED:
-        key_limits.end(entry, task)
+        key_limits.on_task_end(entry, task)
     task.flags &= ~t.CANCELLING
     task.reason = reason
-    task.ended = entry.time_ms
-    txn.put(Table.ENDED, keys.pack_ended(state, task.ended, task.id), b"")
-    own_keep_ms = entry.rules.of(task.queue).keep_ms(state)
-    if inputs.is_taken(txn, task):
-        task.flags |= t.KEPT  # until nobody needs it any more
+    task.ended_ms = entry.time_ms
+    txn.put(Table.ENDED, keys.pack_ended(state, task.ended_ms, task.id), b"")
+    own_keep_ms = entry.queue_settings.get(task.queue).retention_ms(state)
+    if inputs.has_consumer(txn, task):
+        task.flags |= t.OWN_RETENTION  # until nobody needs it any more
     elif own_keep_ms is not None:
-        task.flags |= t.KEPT
-        task.grace = entry.time_ms + own_keep_ms
-        txn.put(Table.TIMERS, keys.timer(Timer.KEPT, task.grace, task.id), b"")
+        task.flags |= t.OWN_RETENTION
+        task.state_value = entry.time_ms + own_keep_ms
+        txn.put(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id), b"")
     elif state is not State.DEAD:
         entry.counts.add(keys.COUNT_FINISHED, 1)
     save(entry, task)
-    entry.events.add(_END_EVENTS[state], task.id, task.queue, task.type, task.fence, t.REASON_TEXTS[reason])
+    entry.events.add(_END_EVENTS[state], task.id, task.queue, task.type, task.fence, t.REASON_NAMES[reason])
     if state is State.COMPLETED:
-        free_inputs(entry, task)
+        release_inputs(entry, task)
     elif task.flags & t.HAS_CHECKPOINT:
-        undo.plan(entry, task, was_cut_off=was_cut_off)
+        undo.schedule(entry, task, was_interrupted=was_cut_off)
     if task.flags & t.HAS_CHILDREN:
         notify_children(entry, task, ENDED)
 
 
-def notify_children(entry: Entry, task: Task | Group, what: int) -> None:
+def notify_children(entry: ApplyContext, task: Task | Group, what: int) -> None:
     """What has become of it is written down for good; who depends on it is told at the end of the entry, or later
     (``statemachine/workflows/dependencies.py``)."""
     news = [what, task.id, int(task.state), task.reason, None]
     if what == ENDED and task.reason == Reason.REPLACED:
-        news.append(debounce.heir(entry.txn, task.id))
-    entry.txn.put(Table.KEYS, keys.news(keys.PLACE.pack(*entry.next_place())), cbor.dumps(news))
-    entry.has_news = True
+        news.append(debounce.find_replacement(entry.txn, task.id))
+    entry.txn.put(Table.KEYS, keys.propagation(keys.POSITION.pack(*entry.next_position())), cbor.dumps(news))
+    entry.has_workflow_work = True
 
 
-def free_inputs(entry: Entry, task: Task, *, is_leaving: bool = False) -> None:
+def release_inputs(entry: ApplyContext, task: Task, *, is_leaving: bool = False) -> None:
     """It needs no results of others any more. The times of those that nobody needs now begin; if it leaves, they have
     begun with their ends."""
     if not task.flags & t.HAS_PARENTS:
         return
-    for id in inputs.drop_takers(entry.txn, task):
-        free(entry, id, is_over=is_leaving and entry.state_format >= WORKFLOW_RULES)
+    for id in inputs.remove_consumer(entry.txn, task):
+        _start_retention(entry, id, counts_from_end=is_leaving and entry.state_format >= WORKFLOW_RULES_FORMAT)
 
 
-def need_no_more(entry: Entry, id: bytes, taker: bytes) -> None:
+def release_input(entry: ApplyContext, id: bytes, taker: bytes) -> None:
     """A task does not need the result of this one any more."""
-    entry.txn.delete(Table.KEYS, keys.taker(id, taker))
-    if inputs.taker_of(entry.txn, id) is None:
-        free(entry, id)
+    entry.txn.delete(Table.KEYS, keys.input_consumer(id, taker))
+    if inputs.find_consumer(entry.txn, id) is None:
+        _start_retention(entry, id)
 
 
-def free(entry: Entry, id: bytes, *, is_over: bool = False) -> None:
+def _start_retention(entry: ApplyContext, id: bytes, *, counts_from_end: bool = False) -> None:
     """Nobody needs its result any more. is_over: and somebody might have until now, but did not."""
     parent = load(entry, id)
-    if parent is None or parent.state not in ENDS:
+    if parent is None or parent.state not in FINAL_STATES:
         return  # of a group the members are looked at when they are to go
     entry.txn.put(Table.KEYS, keys.freed(id), keys.pack_u64(entry.time_ms))
-    parent.grace = max(
-        entry.time_ms, (parent.ended if is_over else entry.time_ms) + keep_ms(entry, parent, parent.state)
+    parent.state_value = max(
+        entry.time_ms,
+        (parent.ended_ms if counts_from_end else entry.time_ms) + retention_ms(entry, parent, parent.state),
     )
-    entry.txn.put(Table.TIMERS, keys.timer(Timer.KEPT, parent.grace, id), b"")
+    entry.txn.put(Table.TIMERS, keys.timer(Timer.KEPT, parent.state_value, id), b"")
     if parent.state is State.COMPLETED:
-        begin_result_ttl(entry, parent, entry.time_ms)
+        start_result_ttl(entry, parent, entry.time_ms)
     save(entry, parent)
 
 
-def hold(entry: Entry, task: Task) -> None:
+def pause_retention(entry: ApplyContext, task: Task) -> None:
     """Somebody will need an ended task: until then its times do not run."""
     txn = entry.txn
-    if task.flags & t.KEPT:
-        txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, task.grace, task.id))
+    if task.flags & t.OWN_RETENTION:
+        txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id))
     elif task.state is not State.DEAD:
         entry.counts.add(keys.COUNT_FINISHED, -1)
-    end_result_ttl(entry, task)
-    task.flags |= t.KEPT
-    task.grace = 0
+    stop_result_ttl(entry, task)
+    task.flags |= t.OWN_RETENTION
+    task.state_value = 0
     save(entry, task)
 
 
-def keep_on(entry: Entry, task: Task) -> None:
+def extend_retention(entry: ApplyContext, task: Task) -> None:
     """An ended task is to go, and somebody may still ask for it: look again after as long."""
-    keep_for(entry, task, look_ms(entry, task))
+    retain_for(entry, task, recheck_delay_ms(entry, task))
 
 
-def keep_for(entry: Entry, task: Task, wait_ms: int) -> None:
+def retain_for(entry: ApplyContext, task: Task, wait_ms: int) -> None:
     """An ended task is to go then, unless somebody may still ask for it."""
-    hold(entry, task)
-    task.grace = entry.time_ms + wait_ms
-    entry.txn.put(Table.TIMERS, keys.timer(Timer.KEPT, task.grace, task.id), b"")
+    pause_retention(entry, task)
+    task.state_value = entry.time_ms + wait_ms
+    entry.txn.put(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id), b"")
     save(entry, task)
 
 
-def look_ms(entry: Entry, item: Task | Group) -> int:
+def recheck_delay_ms(entry: ApplyContext, item: Task | Group) -> int:
     """When it is looked again whether somebody may ask for it."""
-    wait_ms = max(keep_ms(entry, item, item.state), limits.NEEDED_KEEP_MS_MIN)
-    if entry.state_format < WORKFLOW_RULES:
+    wait_ms = max(retention_ms(entry, item, item.state), limits.NEEDED_KEEP_MS_MIN)
+    if entry.state_format < WORKFLOW_RULES_FORMAT:
         return wait_ms
-    return max(wait_ms, min(entry.time_ms - item.ended, limits.FINISHED_KEEP_MS_DEFAULT))
+    return max(wait_ms, min(entry.time_ms - item.ended_ms, limits.FINISHED_KEEP_MS_DEFAULT))
 
 
-def begin_result_ttl(entry: Entry, task: Task, since_ms: int) -> None:
+def start_result_ttl(entry: ApplyContext, task: Task, since_ms: int) -> None:
     """The caller saves the task."""
     ttl_ms = result_ttl_ms(entry, task)
-    if ttl_ms < keep_ms(entry, task, State.COMPLETED):  # else the task goes no later than its result
+    if ttl_ms < retention_ms(entry, task, State.COMPLETED):  # else the task goes no later than its result
         task.flags |= t.HAS_RESULT_TIMER
         entry.txn.put(Table.TIMERS, keys.timer(Timer.RESULT_TTL, since_ms + ttl_ms, task.id), b"")
 
 
-def end_result_ttl(entry: Entry, task: Task) -> None:
+def stop_result_ttl(entry: ApplyContext, task: Task) -> None:
     if task.flags & t.HAS_RESULT_TIMER:
-        until_ms = inputs.kept_since(entry.txn, task) + result_ttl_ms(entry, task)
+        until_ms = inputs.retention_start_ms(entry.txn, task) + result_ttl_ms(entry, task)
         entry.txn.delete(Table.TIMERS, keys.timer(Timer.RESULT_TTL, until_ms, task.id))
         task.flags &= ~t.HAS_RESULT_TIMER
 
 
-def keep_ms(entry: Entry, item: Task | Group, state: State) -> int:
+def retention_ms(entry: ApplyContext, item: Task | Group, state: State) -> int:
     """How long an end lasts. Of a group as long as that of any of its members."""
     if isinstance(item, Group):
         numbers = [entry.queues.numbers.get(name) for name in item.queues]
-        return max([_keep_ms(entry, number, state) for number in numbers], default=_keep_ms(entry, None, state))
-    return _keep_ms(entry, item.queue, state)
+        return max(
+            [_queue_retention_ms(entry, number, state) for number in numbers],
+            default=_queue_retention_ms(entry, None, state),
+        )
+    return _queue_retention_ms(entry, item.queue, state)
 
 
-def _keep_ms(entry: Entry, queue: int | None, state: State) -> int:
-    own_ms = None if queue is None else entry.rules.of(queue).keep_ms(state)
+def _queue_retention_ms(entry: ApplyContext, queue: int | None, state: State) -> int:
+    own_ms = None if queue is None else entry.queue_settings.get(queue).retention_ms(state)
     if own_ms is not None:
         return own_ms
     return entry.settings.dead_keep_ms if state is State.DEAD else entry.settings.finished_keep_ms
 
 
-def start_clocks(entry: Entry, task: Task, expires_in_ms: int | None, deadline_ms: int | None) -> None:
+def start_time_limits(entry: ApplyContext, task: Task, expires_in_ms: int | None, deadline_ms: int | None) -> None:
     """At submit and at a retry: relative times run from now."""
     if expires_in_ms is not None:
-        task.expires = entry.time_ms + expires_in_ms
-        entry.txn.put(Table.TIMERS, keys.timer(Timer.EXPIRES, task.expires, task.id), b"")
+        task.expires_ms = entry.time_ms + expires_in_ms
+        entry.txn.put(Table.TIMERS, keys.timer(Timer.EXPIRES, task.expires_ms, task.id), b"")
     if deadline_ms is not None:
-        task.deadline = entry.time_ms + deadline_ms
-        entry.txn.put(Table.TIMERS, keys.timer(Timer.DEADLINE, task.deadline, task.id), b"")
+        task.deadline_ms = entry.time_ms + deadline_ms
+        entry.txn.put(Table.TIMERS, keys.timer(Timer.DEADLINE, task.deadline_ms, task.id), b"")
 
 
-def bury_rows(entry: Entry, task: Task) -> None:
+def delete_state_rows(entry: ApplyContext, task: Task) -> None:
     """An ended task leaves: the rows of its state, and its count."""
-    t.check(task.state, Event.PURGE, None)
-    _leave(entry, task)
-    entry.counts.add(keys.count_state(task.queue, task.state, BAND[task.priority]), -1)
+    t.check_transition(task.state, Event.PURGE, None)
+    _leave_state(entry, task)
+    entry.counts.add(keys.count_state(task.queue, task.state, BAND_BY_PRIORITY[task.priority]), -1)
 
 
 # ---- inside -----------------------------------------------------------------------------------------
 
 
-def _change(entry: Entry, task: Task, event: Event, new: State) -> None:
+def _change_state(entry: ApplyContext, task: Task, event: Event, new: State) -> None:
     old = None if event is Event.SUBMIT else task.state
-    t.check(old, event, new)
-    counted = old is not None and counts_unique(task.flags, old)
+    t.check_transition(old, event, new)
+    counted = old is not None and holds_unique_key(task.flags, old)
     if old is not None:
-        _leave(entry, task, is_granted=new is State.RUNNING)
+        _leave_state(entry, task, is_granted=new is State.RUNNING)
         entry.counts.add(keys.count_state(task.queue, old, _band(task, old)), -1)
     if old is State.WAITING and task.reason in (Reason.ASLEEP, Reason.UNANSWERED):
         task.reason = Reason.NONE
     if old is State.RUNNING and new is not State.COMPLETED:
         task.session, task.worker = b"", ""  # the history knows; of a completed attempt the header does
     task.state = new
-    if task.flags & t.HAS_LATER and old in IDLE and new not in IDLE:
-        debounce.over(entry, task)
+    if task.flags & t.HAS_EXTENDED_OPTIONS and old in QUEUED_STATES and new not in QUEUED_STATES:
+        debounce.release_key(entry, task)
     entry.counts.add(keys.count_state(task.queue, new, _band(task, new)), 1)
-    counts = counts_unique(task.flags, new)
+    counts = holds_unique_key(task.flags, new)
     if counts and not counted:
         entry.txn.put(Table.KEYS, keys.unique(task.unique_hash, task.id), b"")
     elif counted and not counts:
@@ -358,81 +373,85 @@ def _change(entry: Entry, task: Task, event: Event, new: State) -> None:
 
 
 def _band(task: Task, state: State) -> int:
-    return keys.ASLEEP_BAND if state is State.WAITING and task.reason == Reason.ASLEEP else BAND[task.priority]
+    return (
+        keys.SUSPENDED_BAND
+        if state is State.WAITING and task.reason == Reason.ASLEEP
+        else BAND_BY_PRIORITY[task.priority]
+    )
 
 
-def counts_unique(flags: int, state: State) -> bool:
+def holds_unique_key(flags: int, state: State) -> bool:
     """Whether a task holds its unique key in this state."""
     return bool(flags & t.HAS_UNIQUE) and (
-        state in IDLE or (state is State.RUNNING and bool(flags & t.UNIQUE_RUNNING))
+        state in QUEUED_STATES or (state is State.RUNNING and bool(flags & t.UNIQUE_RUNNING))
     )  # fmt: skip
 
 
-def _leave(entry: Entry, task: Task, *, is_granted: bool = False) -> None:
+def _leave_state(entry: ApplyContext, task: Task, *, is_granted: bool = False) -> None:
     txn = entry.txn
     state = task.state
     if state is State.PENDING:
         if task.flags & t.LIMITED:
-            key_limits.leave(entry, task, is_granted=is_granted)
+            key_limits.dequeue(entry, task, is_granted=is_granted)
         else:
-            key_limits.hide(entry, *key_limits.place_of(entry, task))
+            key_limits.remove_from_ready(entry, *key_limits.ready_key_parts(entry, task))
     elif state is State.SCHEDULED:
-        found = txn.delete(Table.TIMERS, keys.timer(Timer.DUE, task.due, task.id))
+        found = txn.delete(Table.TIMERS, keys.timer(Timer.DUE, task.due_ms, task.id))
         assert found, f"scheduled task {task.id.hex()} has no timer"
     elif state is State.RUNNING:
-        _let_go(entry, task)
+        _end_lease(entry, task)
     elif state is State.WAITING:
-        task.grace = 0
-        if task.reason == Reason.ASLEEP and task.due:
-            txn.delete(Table.TIMERS, keys.timer(Timer.WAKE, task.due, task.id))
-    elif state in ENDS:
-        _leave_end(entry, task)
+        task.state_value = 0
+        if task.reason == Reason.ASLEEP and task.due_ms:
+            txn.delete(Table.TIMERS, keys.timer(Timer.WAKE, task.due_ms, task.id))
+    elif state in FINAL_STATES:
+        _leave_final_state(entry, task)
 
 
-def _let_go(entry: Entry, task: Task) -> None:
+def _end_lease(entry: ApplyContext, task: Task) -> None:
     """The grant is over."""
     txn = entry.txn
     found = txn.delete(Table.HELD, task.session + task.id)
     assert found, f"running task {task.id.hex()} is not held by its session"
-    entry.sessions[task.session].held -= 1
+    entry.sessions[task.session].held_count -= 1
     entry.released.append((task.id, task.fence))
-    if task.timeout:
-        txn.delete(Table.TIMERS, keys.timer(Timer.TIMEOUT, task.started + task.timeout, task.id))
-    if task.grace:
-        txn.delete(Table.TIMERS, keys.timer(Timer.GRACE, task.grace, task.id))
-        task.grace = 0
+    if task.timeout_ms:
+        txn.delete(Table.TIMERS, keys.timer(Timer.TIMEOUT, task.started_ms + task.timeout_ms, task.id))
+    if task.state_value:
+        txn.delete(Table.TIMERS, keys.timer(Timer.GRACE, task.state_value, task.id))
+        task.state_value = 0
     if task.limits is not None:
         key_limits.free_slot(entry, task.id, task.limits)
 
 
-def _leave_end(entry: Entry, task: Task) -> None:
+def _leave_final_state(entry: ApplyContext, task: Task) -> None:
     txn = entry.txn
-    found = txn.delete(Table.ENDED, keys.pack_ended(task.state, task.ended, task.id))
+    found = txn.delete(Table.ENDED, keys.pack_ended(task.state, task.ended_ms, task.id))
     assert found, f"task {task.id.hex()} is missing from the index of finished tasks"
-    if task.flags & t.KEPT:
-        txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, task.grace, task.id))
-        task.flags &= ~t.KEPT
-        task.grace = 0
+    if task.flags & t.OWN_RETENTION:
+        txn.delete(Table.TIMERS, keys.timer(Timer.KEPT, task.state_value, task.id))
+        task.flags &= ~t.OWN_RETENTION
+        task.state_value = 0
     elif task.state is not State.DEAD:
         entry.counts.add(keys.COUNT_FINISHED, -1)
     if task.state is State.COMPLETED:
         txn.delete(Table.RESULTS, task.id)
-        end_result_ttl(entry, task)
+        stop_result_ttl(entry, task)
     if task.flags & t.HAS_CHECKPOINT:
-        undo.forget_times(entry, task)
+        undo.clear_timer(entry, task)
     if task.flags & t.HAS_CHILDREN:
         txn.delete(Table.KEYS, keys.freed(task.id))
-    task.ended = 0
+    task.ended_ms = 0
 
 
-def result_ttl_ms(entry: Entry, task: Task) -> int:
-    if task.given is not None:
-        return task.given.result_ttl_ms
+def result_ttl_ms(entry: ApplyContext, task: Task) -> int:
+    if task.effective_options is not None:
+        return task.effective_options.result_ttl_ms
     own = bool(task.flags & t.OWN_RESULT_TTL)
-    return spec_of(entry, task.id).result_ttl_ms if own else limits.RESULT_TTL_MS_DEFAULT
+    return read_spec(entry, task.id).result_ttl_ms if own else limits.RESULT_TTL_MS_DEFAULT
 
 
-def spec_of(entry: Entry, id: bytes) -> Spec:
+def read_spec(entry: ApplyContext, id: bytes) -> Spec:
     raw = entry.txn.get(Table.SPECS, id)
     assert raw is not None, f"task {id.hex()} has no spec"
     entry.read_bytes += len(raw)

@@ -8,14 +8,14 @@ from typing import Final
 from tq import limits
 from tq.errors import TqError
 from tq.model.enums import JOB_CANCEL, State
-from tq.statemachine.tasks.bulk_jobs import is_meant, is_refused, states_of
+from tq.statemachine.tasks.bulk_jobs import is_cancel_candidate, is_protected, target_states
 from tq.statemachine.tasks.task import Task, unpack
 from tq.statemachine.views.filters import Filter, Matcher
 from tq.store.tables import Table
 from tq.store.txn import Pair, ReadTxn
 
 ENDED_PAGE: Final = 100
-LIVE_PAGE: Final = 500
+UNFINISHED_PAGE: Final = 500
 PAGE_BYTES: Final = limits.MIB
 """A page ends early once the filter has read this many bytes of specs and history, as a payload search does."""
 
@@ -29,30 +29,30 @@ def dry_run(txn: ReadTxn, verb: int, wanted: Filter, until_ms: int) -> Iterator[
     Raises:
         InvalidState: The job cannot act on tasks in the filter's states.
     """
-    states = states_of(verb, wanted.states)
+    states = target_states(verb, wanted.states)
     if isinstance(states, TqError):
         raise states
     matcher = Matcher(txn, wanted)
     if matcher.is_empty:
         return
     if verb == JOB_CANCEL:
-        yield from _live(txn, matcher, states, until_ms)
+        yield from _scan_unfinished(txn, matcher, states, until_ms)
         return
     for state in states:
-        for page in _ended(txn, matcher, state, until_ms):
-            yield [task for task in page if not is_refused(txn, verb, task)]
+        for page in _scan_ended(txn, matcher, state, until_ms):
+            yield [task for task in page if not is_protected(txn, verb, task)]
 
 
-def _live(txn: ReadTxn, matcher: Matcher, states: list[State], until_ms: int) -> Iterator[list[Task]]:
+def _scan_unfinished(txn: ReadTxn, matcher: Matcher, states: list[State], until_ms: int) -> Iterator[list[Task]]:
     last: bytes | None = None
-    while rows := txn.scan_back(Table.TASKS, b"", last, LIVE_PAGE):
-        candidates = [(id, raw) for id, raw in rows if is_meant(raw, states, until_ms)]
+    while rows := txn.scan_back(Table.TASKS, b"", last, UNFINISHED_PAGE):
+        candidates = [(id, raw) for id, raw in rows if is_cancel_candidate(raw, states, until_ms)]
         page, checked = _match(matcher, candidates)
         last = rows[-1][0] if checked == len(candidates) else candidates[checked - 1][0]
         yield page
 
 
-def _ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int) -> Iterator[list[Task]]:
+def _scan_ended(txn: ReadTxn, matcher: Matcher, state: State, until_ms: int) -> Iterator[list[Task]]:
     start = bytes((state,))
     stop = bytes((state,)) + (until_ms + 1).to_bytes(8, "big")
     while rows := txn.scan(Table.ENDED, start, stop, ENDED_PAGE):

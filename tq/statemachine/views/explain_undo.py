@@ -14,19 +14,23 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-REFUSED_SHOWN: Final = 100
+REJECTED_SHOWN: Final = 100
 
 
-def begun(txn: ReadTxn, task: Task, known: step_log.Head, facts: dict[str, Any], *, is_named: bool) -> str:
+def explain_started(
+    txn: ReadTxn, task: Task, known: step_log.Header, facts: dict[str, Any], *, may_name_queues: bool
+) -> str:
     """is_named: who asks may see the names of all queues."""
     facts["is_undone"] = True
     why = "; compensation of its steps has started"
-    waiting = next(step_log.undos_back(txn, task.id, known.left), None) if known.undo_ms else None
+    waiting = (
+        next(step_log.iter_undos_reversed(txn, task.id, known.undos_pending_below), None) if known.undo_ms else None
+    )
     if waiting is not None:
-        why += f", but {_held_up(txn, waiting[1], is_named=is_named)}"
+        why += f", but {_explain_blocked(txn, waiting[1], may_name_queues=may_name_queues)}"
     refused = [
         [id, type_, stored_text.reword(message)]
-        for id, type_, message in step_log.refused_undos(txn, task.id, REFUSED_SHOWN)
+        for id, type_, message in step_log.read_rejected_undos(txn, task.id, REJECTED_SHOWN)
     ]
     if refused:
         facts["refused_undos"] = refused
@@ -36,12 +40,12 @@ def begun(txn: ReadTxn, task: Task, known: step_log.Head, facts: dict[str, Any],
     return why
 
 
-def _held_up(txn: ReadTxn, undo: bytes, *, is_named: bool) -> str:
+def _explain_blocked(txn: ReadTxn, undo: bytes, *, may_name_queues: bool) -> str:
     spec = parse(undo)
-    if not is_named:
+    if not may_name_queues:
         return "the next compensation is waiting for capacity in its queue"
     number = find_number(txn, keys.KIND_QUEUE, spec.queue)
-    most = None if number is None else queue_settings.of_queue(txn, number).max_length
+    most = None if number is None else queue_settings.read(txn, number).max_length
     if number is not None and most is not None:
         length = sum(keys.unpack_u64(txn.get(Table.COUNTS, key)) for key in queue_settings.length_keys(number))
         if length >= most:

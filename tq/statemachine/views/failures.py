@@ -23,32 +23,32 @@ import attrs
 from tq.model.enums import State
 from tq.statemachine import format_version, stored_text
 from tq.statemachine.attempts import history
-from tq.statemachine.commands import END_ERRORS, Timer
+from tq.statemachine.commands import END_ERRORS_FORMAT, Timer
 from tq.statemachine.durable import step_log
 from tq.statemachine.queues.interning import find_name
-from tq.statemachine.table_scan import between
+from tq.statemachine.table_scan import scan_range
 from tq.statemachine.tasks import task as t
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-LOOKED_MAX: Final = 10_000
-PIECE_TASKS: Final = 20
+SCANNED_MAX: Final = 10_000
+TASKS_PER_YIELD: Final = 20
 """That are read; KNOWN_COST of those that are known."""
-KNOWN_COST: Final = 1 / 25
+CACHED_COST: Final = 1 / 25
 PAGE_TASKS: Final = 500
 GROUPS_MAX: Final = 1_000
 MESSAGE_CHARS_MAX: Final = 200
 STEP_MS: Final = 300_000
 
 _FRAME: Final = re.compile(r'File "([^"\n]+)", line \d+, in ([^\n]+)')
-_FOREIGN: Final = re.compile(r"site-packages|dist-packages|[/\\]lib[/\\]python3|^<frozen|[/\\]Lib[/\\]")
+_LIBRARY_PATH: Final = re.compile(r"site-packages|dist-packages|[/\\]lib[/\\]python3|^<frozen|[/\\]Lib[/\\]")
 _SLASHES: Final = re.compile(r"[/\\]")
 
 
-def place_of(traceback: str) -> str:
+def error_location(traceback: str) -> str:
     """``shop/mail.py:send``; empty: it tells none, as those of other languages."""
-    frames = [(path, name) for path, name in _FRAME.findall(traceback) if _FOREIGN.search(path) is None]
+    frames = [(path, name) for path, name in _FRAME.findall(traceback) if _LIBRARY_PATH.search(path) is None]
     if not frames:
         return ""
     path, name = frames[-1]
@@ -56,7 +56,7 @@ def place_of(traceback: str) -> str:
 
 
 @attrs.define
-class Failures:
+class FailureGroup:
     """Alike. ``first_ms``, ``last_ms``: ends of attempts. ``example``: the latest of them. ``retrying``: will be tried
     again. ``steps``: how many by time, in steps of STEP_MS."""
 
@@ -101,72 +101,72 @@ class Failure:
 
 
 @attrs.define
-class Search:
+class FailureSearch:
     """``found``: the groups, by what is alike. ``is_whole``: all that failed was looked at. ``known``: by key of the
     index, what a search before this one has read; None: that is no failure."""
 
-    known: Mapping[bytes, Failure | None] = attrs.field(factory=dict)
-    found: dict[tuple[str, str, str, str], Failures] = attrs.field(factory=dict)
-    is_whole: bool = True
-    read: dict[bytes, Failure | None] = attrs.field(factory=dict)
+    cache: Mapping[bytes, Failure | None] = attrs.field(factory=dict)
+    groups: dict[tuple[str, str, str, str], FailureGroup] = attrs.field(factory=dict)
+    is_complete: bool = True
+    next_cache: dict[bytes, Failure | None] = attrs.field(factory=dict)
 
     def run(self, txn: ReadTxn) -> Iterator[None]:
         """Yields after each piece; the state may change in between."""
         cost = 0.0
-        dead = between(txn, Table.ENDED, *_DEAD, PAGE_TASKS, is_back=True)  # the last ones first
-        scheduled = between(txn, Table.TIMERS, *_SCHEDULED, PAGE_TASKS)
+        dead = scan_range(txn, Table.ENDED, *_DEAD_RANGE, PAGE_TASKS, is_reversed=True)  # the last ones first
+        scheduled = scan_range(txn, Table.TIMERS, *_SCHEDULED_RANGE, PAGE_TASKS)
         for rows in (dead, scheduled):
             for place, (key, _) in enumerate(rows):
-                if place == LOOKED_MAX:
-                    self.is_whole = False
+                if place == SCANNED_MAX:
+                    self.is_complete = False
                     break
-                one = self.known.get(key)
-                if key in self.known and (one is None or not one.may_change):
-                    cost += KNOWN_COST
+                one = self.cache.get(key)
+                if key in self.cache and (one is None or not one.may_change):
+                    cost += CACHED_COST
                 else:
-                    one = _read(txn, key[9:])
+                    one = _read_failure(txn, key[9:])
                     cost += 1
-                self.read[key] = one
+                self.next_cache[key] = one
                 if one is not None:
                     self._add(one)
-                if cost >= PIECE_TASKS:
+                if cost >= TASKS_PER_YIELD:
                     cost = 0
                     yield
 
     def _add(self, one: Failure) -> None:
-        known = self.found.get(one.kind)
+        known = self.groups.get(one.kind)
         if known is None:
-            if len(self.found) == GROUPS_MAX:
-                self.is_whole = False
+            if len(self.groups) == GROUPS_MAX:
+                self.is_complete = False
                 return
-            known = self.found[one.kind] = Failures(*one.kind)
+            known = self.groups[one.kind] = FailureGroup(*one.kind)
         known.add(one)
 
 
-def _read(txn: ReadTxn, id: bytes) -> Failure | None:
+def _read_failure(txn: ReadTxn, id: bytes) -> Failure | None:
     raw = txn.get(Table.TASKS, id)
-    if raw is None or raw[t.STATE_AT] not in _FAILED:
+    if raw is None or raw[t.STATE_OFFSET] not in _FAILED_STATES:
         return None
     task = t.unpack(id, raw)
-    row = last_error(txn, task)
+    row = find_last_error(txn, task)
     if row is not None:
-        at_ms, error = row[4], stored_text.reword_error(row[7], task.timeout)
-    elif task.state is State.DEAD and format_version.stored(txn) >= END_ERRORS:
-        at_ms, error = task.ended, t.error_of_end(task)
+        at_ms, error = row[4], stored_text.reword_error(row[7], task.timeout_ms)
+    elif task.state is State.DEAD and format_version.load(txn) >= END_ERRORS_FORMAT:
+        at_ms, error = task.ended_ms, t.final_state_error(task)
     else:
         return None
     queue, type_ = find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)
-    kind = (queue, type_, error[0], place_of(error[2]))
-    is_dead, steps = task.state is State.DEAD, step_log.head(txn, task)
+    kind = (queue, type_, error[0], error_location(error[2]))
+    is_dead, steps = task.state is State.DEAD, step_log.read_header(txn, task)
     may_change = is_dead and bool(task.flags & t.HAS_CHECKPOINT) and not steps.is_undone
     return Failure(kind, is_dead, at_ms, id, error[1][:MESSAGE_CHARS_MAX], steps.is_undone, may_change)
 
 
-def last_error(txn: ReadTxn, task: t.Task) -> list[Any] | None:
+def find_last_error(txn: ReadTxn, task: t.Task) -> list[Any] | None:
     """The row of the last attempt that ended with an error."""
-    return next((row for row, _bytes in history.rows_back(txn, task) if row[7] is not None), None)
+    return next((row for row, _bytes in history.read_rows_reversed(txn, task) if row[7] is not None), None)
 
 
-_FAILED: Final = (State.DEAD, State.SCHEDULED)
-_DEAD: Final = bytes((State.DEAD,)), bytes((State.DEAD + 1,))
-_SCHEDULED: Final = bytes((Timer.DUE,)), bytes((Timer.DUE + 1,))
+_FAILED_STATES: Final = (State.DEAD, State.SCHEDULED)
+_DEAD_RANGE: Final = bytes((State.DEAD,)), bytes((State.DEAD + 1,))
+_SCHEDULED_RANGE: Final = bytes((Timer.DUE,)), bytes((Timer.DUE + 1,))

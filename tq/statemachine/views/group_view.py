@@ -8,22 +8,22 @@ from typing import Any, Final
 
 from tq import limits
 from tq.errors import InvalidRequest, NotFound
-from tq.model.enums import ENDS, NO_FAILURE, PURGED, STATE_NAMES, Reason, State, end_error
+from tq.model.enums import FINAL_STATES, NO_FAILURE, PURGED, STATE_NAMES, Reason, State, final_error
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
-from tq.statemachine.views.task_view import show, shown_bytes
+from tq.statemachine.views.task_view import task_view, view_bytes
 from tq.statemachine.workflows import dependency_edges, group
 from tq.statemachine.workflows.group import Group
-from tq.store.keys import PLACE
+from tq.store.keys import POSITION
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-LOOKS_MAX: Final = 1_000
+SCANNED_MAX: Final = 1_000
 """Members that are looked at for a sentence."""
 SHOWN_MAX: Final = 10
 
 
-def show_group(found: Group) -> dict[str, Any]:
+def group_view(found: Group) -> dict[str, Any]:
     """``type`` is its name, ``queue`` one of those of its members."""
     members = dict(zip(STATE_NAMES, found.counts, strict=False))
     return {
@@ -33,9 +33,9 @@ def show_group(found: Group) -> dict[str, Any]:
         "queues": found.queues,
         "priority": limits.PRIORITY_DEFAULT,
         "state": found.state.name.lower(),
-        "reason": t.REASON_TEXTS[found.reason],
-        "created_ms": found.created,
-        "ended_ms": found.ended or None,
+        "reason": t.REASON_NAMES[found.reason],
+        "created_ms": found.created_ms,
+        "ended_ms": found.ended_ms or None,
         "cancelling": found.is_cancelled and found.state is State.RUNNING,
         "open": found.open_ms > 0,
         "group": None if found.member is None else found.member.group,
@@ -43,7 +43,7 @@ def show_group(found: Group) -> dict[str, Any]:
             "total": found.total,
             **members,
             "unneeded": found.counts[group.UNNEEDED],
-            "failed": found.failures,
+            "failed": found.failure_count,
         },
     }
 
@@ -58,15 +58,15 @@ def group_members(
     """
     if group.read(txn, id) is None:
         raise NotFound(f"there is no group {id.hex()}", detail={"purged": txn.get(Table.TOMBSTONES, id) is not None})
-    if cursor is not None and len(cursor) != PLACE.size:
+    if cursor is not None and len(cursor) != POSITION.size:
         raise InvalidRequest.of("cursor", cursor, "must come from the previous page of the group's members")
     found: list[dict[str, Any]] = []
     size = 0
-    for place, member, is_step, _is_again in group.places(txn, id, cursor or b"", limit):
-        shown, spec_bytes = _show(txn, debounce.ended_heir(txn, member), parts)
-        shown = shown or _purged(member, id)
+    for place, member, is_step, _is_again in group.read_members(txn, id, cursor or b"", limit):
+        shown, spec_bytes = _member_view(txn, debounce.find_finished_replacement(txn, member), parts)
+        shown = shown or _purged_view(member, id)
         found.append({**shown, "step": is_step})
-        size += spec_bytes + shown_bytes(shown)
+        size += spec_bytes + view_bytes(shown)
         if len(found) == limit or size >= limits.LIST_READ_BYTES_MAX:
             return found, place
     return found, None
@@ -76,9 +76,9 @@ def explain_group(
     txn: ReadTxn, found: Group, now_ms: int, is_seen: Callable[[bytes], bool] | None = None
 ) -> tuple[str, dict[str, Any]]:
     """As ``explain.explain`` of a task."""
-    facts = show_group(found)
+    facts = group_view(found)
     members = facts["members"]
-    total, failed = found.total, found.failures
+    total, failed = found.total, found.failure_count
     if found.state is State.COMPLETED:
         return (
             f"completed: {total} of {total} members succeeded" if total else "completed: the group has no members",
@@ -92,61 +92,61 @@ def explain_group(
             facts,
         )
     if found.state is State.DEAD:
-        blamed = _to_blame(txn, found)
+        blamed = _failed_members(txn, found)
         first = facts["failed_members"] = [one for one in blamed if is_seen is None or is_seen(one[0])]
-        which = f"; the first failure is {_named(first[0])}" if first else ""
+        which = f"; the first failure is {_describe_member(first[0])}" if first else ""
         return f"dead: {failed} of {total} members did not complete{which}; retrying the group reruns them", facts
-    ended = total - sum([found.counts[state] for state in group.LIVE])
+    ended = total - sum([found.counts[state] for state in group.UNFINISHED_STATES])
     far = f"running: {ended} of {total} members finished" + (f", {failed} of them unsuccessfully" if failed else "")
-    if found.live:
-        first = facts["waits_for"] = _live(txn, found)
-        return far + (f"; waiting for {_named(first[0])}" if first else ""), facts
-    left_ms = facts["given_up_in_ms"] = max(0, found.rings - now_ms)
+    if found.unfinished_count:
+        first = facts["waits_for"] = _unfinished_members(txn, found)
+        return far + (f"; waiting for {_describe_member(first[0])}" if first else ""), facts
+    left_ms = facts["given_up_in_ms"] = max(0, found.timer_ms - now_ms)
     return (
         f"{far}; the group is still open, and fails in {left_ms // 1000} s unless it is closed or gets new members",
         facts,
     )
 
 
-def _show(txn: ReadTxn, id: bytes, parts: int) -> tuple[dict[str, Any] | None, int]:
+def _member_view(txn: ReadTxn, id: bytes, parts: int) -> tuple[dict[str, Any] | None, int]:
     """Return a member, or None if it was purged, and the size of the spec that had to be read for it."""
     raw = txn.get(Table.TASKS, id)
     if raw is not None:
         task = t.unpack(id, raw)
-        return show(txn, task, parts), task.spec_bytes
+        return task_view(txn, task, parts), task.spec_bytes
     inner = group.read(txn, id)
-    return None if inner is None else show_group(inner), 0
+    return None if inner is None else group_view(inner), 0
 
 
-def _purged(id: bytes, home: bytes) -> dict[str, Any]:
+def _purged_view(id: bytes, home: bytes) -> dict[str, Any]:
     """Nobody knows any more what it was."""
     nothing = {"type": "", "queue": "", "priority": limits.PRIORITY_DEFAULT}
-    return {"id": id, **nothing, "state": PURGED, "group": home, "error": end_error(PURGED)}
+    return {"id": id, **nothing, "state": PURGED, "group": home, "error": final_error(PURGED)}
 
 
-def _live(txn: ReadTxn, found: Group) -> list[list[Any]]:
+def _unfinished_members(txn: ReadTxn, found: Group) -> list[list[Any]]:
     """``[id, state]`` of the first members that have not ended."""
-    ids = dict.fromkeys([row.id for row in group.places(txn, found.id, b"", LOOKS_MAX)])
-    ends = [(id, end) for id in ids if (end := _end_of(txn, id)) is not None]
-    return [[id, state.name.lower()] for id, (state, _reason) in ends if state not in ENDS][:SHOWN_MAX]
+    ids = dict.fromkeys([row.id for row in group.read_members(txn, found.id, b"", SCANNED_MAX)])
+    ends = [(id, end) for id in ids if (end := _read_state(txn, id)) is not None]
+    return [[id, state.name.lower()] for id, (state, _reason) in ends if state not in FINAL_STATES][:SHOWN_MAX]
 
 
-def _to_blame(txn: ReadTxn, found: Group) -> list[list[Any]]:
+def _failed_members(txn: ReadTxn, found: Group) -> list[list[Any]]:
     """``[id, state]`` of the first ones that have failed; not of those that were skipped because of them."""
     blamed: dict[bytes, str] = {}
-    causes = dependency_edges.RootCauses(txn)
-    for _place, id, is_step, _is_again in group.places(txn, found.id, b"", LOOKS_MAX):
-        state, reason = _end_of(txn, id) or (State.COMPLETED, 0)
-        if state in ENDS and state is not State.COMPLETED and reason not in NO_FAILURE and not is_step:
-            cause = causes.of(id)
-            state, _reason = _end_of(txn, cause) or (state, 0)
+    causes = dependency_edges.RootCauseFinder(txn)
+    for _place, id, is_step, _is_again in group.read_members(txn, found.id, b"", SCANNED_MAX):
+        state, reason = _read_state(txn, id) or (State.COMPLETED, 0)
+        if state in FINAL_STATES and state is not State.COMPLETED and reason not in NO_FAILURE and not is_step:
+            cause = causes.find(id)
+            state, _reason = _read_state(txn, cause) or (state, 0)
             blamed[cause] = state.name.lower()
             if len(blamed) == SHOWN_MAX:
                 break
     return [[id, state] for id, state in blamed.items()]
 
 
-def _end_of(txn: ReadTxn, id: bytes) -> tuple[State, int] | None:
+def _read_state(txn: ReadTxn, id: bytes) -> tuple[State, int] | None:
     """State and reason of a member; None: it was purged."""
     raw = txn.get(Table.TASKS, id)
     if raw is not None:
@@ -155,6 +155,6 @@ def _end_of(txn: ReadTxn, id: bytes) -> tuple[State, int] | None:
     return None if inner is None else (inner.state, inner.reason)
 
 
-def _named(member: list[Any]) -> str:
+def _describe_member(member: list[Any]) -> str:
     id, state = member
     return f"{id.hex()}, which is {state}"

@@ -6,7 +6,7 @@ from itertools import accumulate, takewhile
 
 from tq import limits
 from tq.model.enums import JOB_CANCEL
-from tq.statemachine.tasks.bulk_jobs import LOOKS, Job, is_meant
+from tq.statemachine.tasks.bulk_jobs import CANCEL_SCAN_FACTOR, BulkJob, is_cancel_candidate
 from tq.statemachine.tasks.task import unpack
 from tq.statemachine.views.filters import Filter
 from tq.store.tables import Table
@@ -22,13 +22,16 @@ def slice_limit(txn: ReadTxn, operation: bytes) -> int:
     """
     raw = txn.get(Table.JOBS, operation)
     assert raw is not None, f"bulk operation {operation.hex()} is not in progress"
-    job = Job.load(raw)
-    if not job.states_left or Filter.of_command(job.filter).payload is None:
+    job = BulkJob.decode(raw)
+    if not job.states_left or Filter.from_command(job.filter).payload is None:
         return limits.JOB_SLICE_TASKS
     if job.verb == JOB_CANCEL:
-        rows_per_task = LOOKS
-        rows = txn.scan_back(Table.TASKS, b"", job.last or None, limits.JOB_SLICE_TASKS * LOOKS)
-        sizes = (unpack(id, raw).spec_bytes if is_meant(raw, job.states_left, job.until_ms) else 0 for id, raw in rows)
+        rows_per_task = CANCEL_SCAN_FACTOR
+        rows = txn.scan_back(Table.TASKS, b"", job.last_key or None, limits.JOB_SLICE_TASKS * CANCEL_SCAN_FACTOR)
+        sizes = (
+            unpack(id, raw).spec_bytes if is_cancel_candidate(raw, job.states_left, job.until_ms) else 0
+            for id, raw in rows
+        )
     else:
         rows_per_task = 1
         ids = [key[9:] for key, _ in txn.scan(Table.ENDED, *job.ended_range, limits.JOB_SLICE_TASKS)]

@@ -33,7 +33,7 @@ _ERRORS: Final = {
 }
 
 
-def key_of(id: bytes, fence: int | str) -> str:
+def note_key(id: bytes, fence: int | str) -> str:
     """Return the note's key. It is longer than the protocol allows, so no client can read or write the note."""
     return f"last lines {id.hex()} {fence}".ljust(limits.KEY_CHARS_MAX + 1)
 
@@ -47,43 +47,43 @@ def notes_for(txn: ReadTxn, id: bytes, fence: int, text: str) -> dict[str, bytes
     if raw is None:
         return {}
     task = t.unpack(id, raw)
-    rows = [row for row, _size in history.rows_back(txn, task)]
+    rows = [row for row, _size in history.read_rows_reversed(txn, task)]
     is_running = task.state is State.RUNNING and task.fence == fence
     if not is_running and not any(row[1] == fence and row[0] in _ERRORS for row in rows):
         return {}
     fences = sorted({task.fence, *(row[1] for row in rows)})
-    return {key_of(id, fence): text.encode(), key_of(id, _FENCES): cbor.dumps(fences)}
+    return {note_key(id, fence): text.encode(), note_key(id, _FENCES): cbor.dumps(fences)}
 
 
 def keys_of_purged(txn: ReadTxn, id: bytes) -> list[str]:
     """Return the keys of the notes that a purged task has left behind."""
-    note = key_values.read(txn, key_of(id, _FENCES))
-    return [] if note is None else [key_of(id, fence) for fence in (*cbor.loads(note[1]), _FENCES)]
+    note = key_values.read(txn, note_key(id, _FENCES))
+    return [] if note is None else [note_key(id, fence) for fence in (*cbor.loads(note[1]), _FENCES)]
 
 
 def add_to_history(txn: ReadTxn, id: bytes, attempts: list[dict[str, Any]]) -> None:
     """Put the stored lines into the error of each attempt that has some."""
     for attempt in attempts:
-        lines = _read(txn, id, attempt["outcome"], attempt["fence"])
+        lines = _read_lines(txn, id, attempt["outcome"], attempt["fence"])
         if lines is not None:
             attempt["error"] = [*(_ERRORS[attempt["outcome"]] or attempt["error"])[:2], lines]
 
 
-def added_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[str] | None:
+def add_to_error(txn: ReadTxn, task: t.Task, error: list[str] | None) -> list[str] | None:
     """Return a task's error with the lines of the attempt that it describes."""
     if error is None or error[2]:
         return error
     last = None
-    for row, _size in history.rows_back(txn, task):
+    for row, _size in history.read_rows_reversed(txn, task):
         if row[7] is not None:
             last = row
             break
         if last is None and row[0] != history.STALE:
             last = row
-    lines = None if last is None else _read(txn, task.id, last[0], last[1])
+    lines = None if last is None else _read_lines(txn, task.id, last[0], last[1])
     return error if lines is None else [*error[:2], lines]
 
 
-def _read(txn: ReadTxn, id: bytes, outcome: str, fence: int) -> str | None:
-    note = key_values.read(txn, key_of(id, fence)) if outcome in _ERRORS else None
+def _read_lines(txn: ReadTxn, id: bytes, outcome: str, fence: int) -> str | None:
+    note = key_values.read(txn, note_key(id, fence)) if outcome in _ERRORS else None
     return None if note is None else note[1].decode()

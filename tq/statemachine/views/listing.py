@@ -35,54 +35,54 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
-from tq.auth.permissions import ALL_QUEUES, Queues
+from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.errors import InvalidRequest
-from tq.model.cursors import BY_END, BY_ID, OLDEST
-from tq.model.enums import ENDS, State
+from tq.model.cursors import BY_END, BY_ID, OLDEST_FIRST
+from tq.model.enums import FINAL_STATES, State
 from tq.statemachine.attempts import feature_queues
-from tq.statemachine.attempts.session_state import session_name
+from tq.statemachine.attempts.session_state import read_worker_name
 from tq.statemachine.commands import Timer
 from tq.statemachine.limits import key_limits
-from tq.statemachine.table_scan import between, scan
+from tq.statemachine.table_scan import scan, scan_range
 from tq.statemachine.tasks import task as t
 from tq.statemachine.views.filters import Filter, Matcher
-from tq.statemachine.views.task_view import show, shown_bytes
+from tq.statemachine.views.task_view import task_view, view_bytes
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 GATHERED_MAX: Final = 4_000  # ids that are sorted for one page
 COUNTS_MAX: Final = 2_000  # rows of counts that are added up to find out how many there are
-LOOK_COST: Final = 8  # a row of another table, in headers
-SHOW_COST: Final = 16  # a task that is shown, in headers
+ROW_READ_COST: Final = 8  # a row of another table, in headers
+VIEW_COST: Final = 16  # a task that is shown, in headers
 _CHUNK: Final = 256
 
-_LIVE_INDEXED: Final = frozenset({State.SCHEDULED, State.PENDING, State.RUNNING})
+_INDEXED_STATES: Final = frozenset({State.SCHEDULED, State.PENDING, State.RUNNING})
 
 _Row = tuple[bytes, bytes, bytes]
 """(place in the order, id, header)"""
 
 
 @attrs.frozen
-class _Walk:
+class _Cursor:
     """An order, and from where on: ``place`` is the last one looked at, empty at the beginning."""
 
-    mark: int
-    place: bytes
+    order: int
+    position: bytes
 
     @property
     def is_oldest_first(self) -> bool:
-        return bool(self.mark & OLDEST)
+        return bool(self.order & OLDEST_FIRST)
 
     @property
     def is_by_end(self) -> bool:
-        return self.mark & ~OLDEST == BY_END
+        return self.order & ~OLDEST_FIRST == BY_END
 
-    def bounds(self, prefix: bytes, start: bytes, stop: bytes | None) -> tuple[bytes, bytes | None]:
+    def remaining_range(self, prefix: bytes, start: bytes, stop: bytes | None) -> tuple[bytes, bytes | None]:
         """What is left of a range of keys that are ``prefix`` and place."""
-        if not self.place:
+        if not self.position:
             return start, stop
-        key = prefix + self.place
+        key = prefix + self.position
         if self.is_oldest_first:
             return max(start, key + b"\x00"), stop
         return start, key if stop is None else min(stop, key)
@@ -102,16 +102,16 @@ def list_tasks(
 
     Raises InvalidRequest: the filter or the cursor is not one.
     """
-    found, cursor, _is_hidden = _page(txn, fields, limit, cursor, ALL_QUEUES, oldest_first, payload_bytes)
+    found, cursor, _is_hidden = _read_page(txn, fields, limit, cursor, ALL_QUEUES, oldest_first, payload_bytes)
     return found, cursor
 
 
-def list_seen(
+def list_visible_tasks(
     txn: Callable[[], ReadTxn],
     fields: dict[str, Any],
     limit: int,
     cursor: bytes | None,
-    seen: Queues,
+    seen: QueueScope,
     *,
     oldest_first: bool = False,
     payload_bytes: int = 0,
@@ -121,20 +121,20 @@ def list_seen(
     page_bytes = 0
     while True:
         left = limit - len(found)
-        more, cursor, is_hidden = _page(txn(), fields, left, cursor, seen, oldest_first, payload_bytes, page_bytes)
+        more, cursor, is_hidden = _read_page(txn(), fields, left, cursor, seen, oldest_first, payload_bytes, page_bytes)
         found += more
         if cursor is None or not is_hidden:
             return found, cursor
-        page_bytes += sum(map(shown_bytes, more))
+        page_bytes += sum(map(view_bytes, more))
         yield
 
 
-def _page(
+def _read_page(
     txn: ReadTxn,
     fields: dict[str, Any],
     limit: int,
     cursor: bytes | None,
-    seen: Queues,
+    seen: QueueScope,
     oldest_first: bool,
     payload_bytes: int,
     read_bytes: int = 0,
@@ -145,71 +145,73 @@ def _page(
     """
     if not 1 <= limit <= limits.LIST_TASKS_MAX:
         raise InvalidRequest.of("limit", limit, f"must be between 1 and {limits.LIST_TASKS_MAX}")
-    wanted = _with_ends(Filter.of_map(fields))
+    wanted = _restrict_to_ended(Filter.from_map(fields))
     matcher = Matcher(txn, wanted, seen)
-    walk = _walk(wanted, cursor, oldest_first)
+    walk = _parse_cursor(wanted, cursor, oldest_first)
     if matcher.is_empty:
         return [], None, False
     found: list[dict[str, Any]] = []
     each = 2 if walk.is_by_end else 1  # those are read one by one
-    for headers, (place, id, raw) in enumerate(_rows(txn, wanted, matcher, walk), 1):
+    for headers, (place, id, raw) in enumerate(_choose_scan(txn, wanted, matcher, walk), 1):
         if matcher.matches(id, raw):
             task = t.unpack(id, raw)
-            found.append(show(txn, task, 0, payload_bytes))
-            read_bytes += task.spec_bytes + shown_bytes(found[-1])
-        cost = headers * each + LOOK_COST * matcher.looks + SHOW_COST * len(found)
+            found.append(task_view(txn, task, 0, payload_bytes))
+            read_bytes += task.spec_bytes + view_bytes(found[-1])
+        cost = headers * each + ROW_READ_COST * matcher.row_reads + VIEW_COST * len(found)
         if (
             len(found) >= limit
             or cost >= limits.LIST_HEADERS_MAX
             or read_bytes + matcher.spec_bytes + matcher.history_bytes >= limits.LIST_READ_BYTES_MAX
         ):
-            return found, bytes((walk.mark,)) + place, not matcher.sees(raw)
+            return found, bytes((walk.order,)) + place, not matcher.is_visible(raw)
     return found, None, False
 
 
-def _with_ends(wanted: Filter) -> Filter:
+def _restrict_to_ended(wanted: Filter) -> Filter:
     """A time of the end means ended tasks only."""
     if wanted.ended_since_ms is None and wanted.ended_before_ms is None:
         return wanted
-    states = tuple(state for state in wanted.states or tuple(State) if state in ENDS)
+    states = tuple(state for state in wanted.states or tuple(State) if state in FINAL_STATES)
     return attrs.evolve(wanted, states=states)
 
 
-def _walk(wanted: Filter, cursor: bytes | None, oldest_first: bool) -> _Walk:
-    by_end = wanted.states is not None and wanted.id_prefix is None and ENDS.issuperset(wanted.states)
-    mark = (BY_END if by_end else BY_ID) + (OLDEST if oldest_first else 0)
+def _parse_cursor(wanted: Filter, cursor: bytes | None, oldest_first: bool) -> _Cursor:
+    by_end = wanted.states is not None and wanted.id_prefix is None and FINAL_STATES.issuperset(wanted.states)
+    mark = (BY_END if by_end else BY_ID) + (OLDEST_FIRST if oldest_first else 0)
     if cursor is None:
-        return _Walk(mark, b"")
+        return _Cursor(mark, b"")
     if cursor[:1] != bytes((mark,)) or len(cursor) != 1 + limits.ID_BYTES + (8 if by_end else 0):
         raise InvalidRequest.of(
             "cursor", cursor, "must come from the previous page of a list with the same filter and order"
         )
-    return _Walk(mark, cursor[1:])
+    return _Cursor(mark, cursor[1:])
 
 
-def _rows(txn: ReadTxn, wanted: Filter, matcher: Matcher, walk: _Walk) -> Iterator[_Row]:
+def _choose_scan(txn: ReadTxn, wanted: Filter, matcher: Matcher, walk: _Cursor) -> Iterator[_Row]:
     if walk.is_by_end:
         assert wanted.states is not None
-        return _ended(txn, wanted, wanted.states, walk)
+        return _scan_ended(txn, wanted, wanted.states, walk)
     if wanted.id_prefix is None and wanted.states is not None:
-        ids = _gather(txn, wanted, wanted.states, matcher)
+        ids = _gather_ids(txn, wanted, wanted.states, matcher)
         if ids is not None:
-            return _gathered(txn, ids, walk)
-    return _all(txn, wanted.id_prefix or "", walk)
+            return _scan_ids(txn, ids, walk)
+    return _scan_tasks(txn, wanted.id_prefix or "", walk)
 
 
 # ---- the ways to walk ---------------------------------------------------------------------------------
 
 
-def _all(txn: ReadTxn, prefix: str, walk: _Walk) -> Iterator[_Row]:
+def _scan_tasks(txn: ReadTxn, prefix: str, walk: _Cursor) -> Iterator[_Row]:
     """TASKS, maybe those whose id begins so."""
     start = bytes.fromhex(prefix.ljust(32, "0"))
-    stop = keys.after(bytes.fromhex(prefix.ljust(32, "f")))
-    for id, raw in between(txn, Table.TASKS, *walk.bounds(b"", start, stop), _CHUNK, is_back=not walk.is_oldest_first):
+    stop = keys.prefix_end(bytes.fromhex(prefix.ljust(32, "f")))
+    for id, raw in scan_range(
+        txn, Table.TASKS, *walk.remaining_range(b"", start, stop), _CHUNK, is_reversed=not walk.is_oldest_first
+    ):
         yield id, id, raw
 
 
-def _ended(txn: ReadTxn, wanted: Filter, states: Iterable[State], walk: _Walk) -> Iterator[_Row]:
+def _scan_ended(txn: ReadTxn, wanted: Filter, states: Iterable[State], walk: _Cursor) -> Iterator[_Row]:
     """ENDED, the states merged by the time of the end."""
     since, before = wanted.ended_since_ms, wanted.ended_before_ms
     ranges = []
@@ -217,8 +219,8 @@ def _ended(txn: ReadTxn, wanted: Filter, states: Iterable[State], walk: _Walk) -
         one = bytes((state,))
         start = one if since is None else one + keys.pack_u64(since)
         stop = bytes((state + 1,)) if before is None else one + keys.pack_u64(before)
-        bounds = walk.bounds(one, start, stop)
-        ranges.append(between(txn, Table.ENDED, *bounds, _CHUNK, is_back=not walk.is_oldest_first))
+        bounds = walk.remaining_range(one, start, stop)
+        ranges.append(scan_range(txn, Table.ENDED, *bounds, _CHUNK, is_reversed=not walk.is_oldest_first))
     places = [(key[1:] for key, _ in pages) for pages in ranges]
     merged = places[0] if len(places) == 1 else heapq.merge(*places, reverse=not walk.is_oldest_first)
     while chunk := list(islice(merged, _CHUNK)):
@@ -227,8 +229,8 @@ def _ended(txn: ReadTxn, wanted: Filter, states: Iterable[State], walk: _Walk) -
             yield place, place[8:], headers[place[8:]]
 
 
-def _gathered(txn: ReadTxn, ids: set[bytes], walk: _Walk) -> Iterator[_Row]:
-    start, stop = walk.bounds(b"", b"", None)
+def _scan_ids(txn: ReadTxn, ids: set[bytes], walk: _Cursor) -> Iterator[_Row]:
+    start, stop = walk.remaining_range(b"", b"", None)
     left = sorted([id for id in ids if id >= start and (stop is None or id < stop)], reverse=not walk.is_oldest_first)
     for at in range(0, len(left), _CHUNK):
         chunk = left[at : at + _CHUNK]
@@ -240,22 +242,22 @@ def _gathered(txn: ReadTxn, ids: set[bytes], walk: _Walk) -> Iterator[_Row]:
 # ---- few tasks of live states -------------------------------------------------------------------------
 
 
-def _gather(txn: ReadTxn, wanted: Filter, states: tuple[State, ...], matcher: Matcher) -> set[bytes] | None:
+def _gather_ids(txn: ReadTxn, wanted: Filter, states: tuple[State, ...], matcher: Matcher) -> set[bytes] | None:
     """The ids of all tasks in these states (what else is asked of them is looked at
     later), None if they may be many."""
-    if not _LIVE_INDEXED.issuperset(state for state in states if state is not State.WAITING):
+    if not _INDEXED_STATES.issuperset(state for state in states if state is not State.WAITING):
         return None
-    holders = None if wanted.worker is None or State.RUNNING not in states else _sessions(txn, wanted.worker)
-    rows = _row_count(txn, states, matcher.queue, are_running_few=holders is not None)
+    holders = None if wanted.worker is None or State.RUNNING not in states else _find_sessions(txn, wanted.worker)
+    rows = _count_index_rows(txn, states, matcher.queue, are_running_few=holders is not None)
     if rows is None or rows > GATHERED_MAX:
         return None
     ids: set[bytes] = set()  # a task with limits has a row of its own besides
     if State.PENDING in states:
         prefixes = [b"" if matcher.queue is None else keys.U32.pack(matcher.queue)]
         if prefixes[0] and matcher.type is not None:
-            prefixes = [prefixes[0] + keys.U32.pack(line) for line in feature_queues.lines_of(matcher.type)]
+            prefixes = [prefixes[0] + keys.U32.pack(line) for line in feature_queues.lanes_of(matcher.type)]
         ids.update(id for prefix in prefixes for _, id in scan(txn, Table.READY, prefix))
-        limited = key_limits.live(txn, GATHERED_MAX)
+        limited = key_limits.list_limited_tasks(txn, GATHERED_MAX)
         if len(limited) == GATHERED_MAX:
             return None
         ids.update(limited)
@@ -267,21 +269,23 @@ def _gather(txn: ReadTxn, wanted: Filter, states: tuple[State, ...], matcher: Ma
     return ids
 
 
-def _sessions(txn: ReadTxn, worker: str) -> list[bytes] | None:
+def _find_sessions(txn: ReadTxn, worker: str) -> list[bytes] | None:
     """Open sessions of this name or id, None if they may be many."""
     found = []
     rows = txn.scan(Table.SESSIONS, b"\x00", None, COUNTS_MAX)
     if len(rows) == COUNTS_MAX:
         return None
     for key, _ in rows:
-        if len(key) == limits.ID_BYTES and worker in (key.hex(), session_name(txn, key)):
+        if len(key) == limits.ID_BYTES and worker in (key.hex(), read_worker_name(txn, key)):
             found.append(key)
     return found if len(found) * limits.SESSION_TASKS_MAX <= GATHERED_MAX else None
 
 
-def _row_count(txn: ReadTxn, states: tuple[State, ...], queue: int | None, *, are_running_few: bool) -> int | None:
+def _count_index_rows(
+    txn: ReadTxn, states: tuple[State, ...], queue: int | None, *, are_running_few: bool
+) -> int | None:
     """Rows that ``_gather`` would read; None: that is too many to count."""
-    rows = txn.scan(Table.COUNTS, b"s", keys.after(b"s"), COUNTS_MAX)
+    rows = txn.scan(Table.COUNTS, b"s", keys.prefix_end(b"s"), COUNTS_MAX)
     if len(rows) == COUNTS_MAX:
         return None
     total = 0

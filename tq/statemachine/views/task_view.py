@@ -9,12 +9,12 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from tq.model import cbor
-from tq.model.enums import ENDS, Reason, State
-from tq.model.task_options import CARRIED
-from tq.model.task_spec import ON_NAMES, carried, parse
+from tq.model.enums import FINAL_STATES, Reason, State
+from tq.model.task_options import OPAQUE_OPTIONS
+from tq.model.task_spec import ON_NAMES, opaque_options, parse
 from tq.statemachine import stored_text
 from tq.statemachine.attempts import checkpoint, history
-from tq.statemachine.attempts.error_text import whole
+from tq.statemachine.attempts.error_text import unpack_error
 from tq.statemachine.queues.interning import find_name
 from tq.statemachine.tasks import debounce
 from tq.statemachine.tasks import task as t
@@ -58,7 +58,7 @@ TASK_FIELDS: Final = (
     "checkpoint_bytes",  # of what its attempts have kept for the next one
     "depends_on",  # [id, on] each; on: success, failure, done
     "group",  # id of the one that it is in
-    *[option.name.lower() for option in CARRIED],
+    *[option.name.lower() for option in OPAQUE_OPTIONS],
     "payload",  # with PART_PAYLOAD
     "result",  # with PART_RESULT; null: no result, or its time to live is over
     "result_content_type",
@@ -72,12 +72,12 @@ HISTORY_FIELDS: Final = ("outcome", "fence", "attempt", "started_ms", "ended_ms"
 refused one)."""
 
 
-def show(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> dict[str, Any]:
+def task_view(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> dict[str, Any]:
     """TASK_FIELDS, those of the parts asked for. payload_bytes: so many of the payload are in ``payload_start``."""
     raw = txn.get(Table.SPECS, task.id)
     assert raw is not None, f"task {task.id.hex()} has no spec"
     spec = parse(raw)
-    kept = checkpoint.kept(txn, task)
+    kept = checkpoint.load(txn, task)
     shown: dict[str, Any] = {
         "id": task.id,
         "type": spec.type,
@@ -88,25 +88,25 @@ def show(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> dict[s
         "attempts_max": task.attempts_max,
         "crashes": task.crashes,
         "snoozes": task.snoozes,
-        "stale": task.stale,
+        "stale": task.stale_count,
         "fence": task.fence,
-        "created_ms": task.created,
-        "due_ms": task.due or None if task.state is State.SCHEDULED or task.reason == Reason.ASLEEP else None,
-        "started_ms": task.started or None,
-        "ended_ms": task.ended or None,
-        "expires_ms": task.expires or None,
-        "deadline_ms": task.deadline or None,
-        "timeout_ms": task.timeout or None,
-        "reason": t.REASON_TEXTS[task.reason],
-        "replaced_by": debounce.heir(txn, task.id) if task.reason == Reason.REPLACED else None,
+        "created_ms": task.created_ms,
+        "due_ms": task.due_ms or None if task.state is State.SCHEDULED or task.reason == Reason.ASLEEP else None,
+        "started_ms": task.started_ms or None,
+        "ended_ms": task.ended_ms or None,
+        "expires_ms": task.expires_ms or None,
+        "deadline_ms": task.deadline_ms or None,
+        "timeout_ms": task.timeout_ms or None,
+        "reason": t.REASON_NAMES[task.reason],
+        "replaced_by": debounce.find_replacement(txn, task.id) if task.reason == Reason.REPLACED else None,
         "cancelling": task.is_cancelling,
         "worker": task.worker or None,
         "checkpoint_bytes": None if kept is None else len(kept),
-        "depends_on": [[parent, ON_NAMES[on]] for parent, on in dependency_edges.edges_of(txn, task.id)]
+        "depends_on": [[parent, ON_NAMES[on]] for parent, on in dependency_edges.read_edges(txn, task.id)]
         if task.flags & t.HAS_PARENTS
         else [],
         "group": None if task.member is None else task.member.group,
-        **carried(spec),
+        **opaque_options(spec),
     }
     if payload_bytes:
         shown["payload_start"] = spec.payload[:payload_bytes]
@@ -116,15 +116,15 @@ def show(txn: ReadTxn, task: Task, parts: int, payload_bytes: int = 0) -> dict[s
         result = txn.get(Table.RESULTS, task.id)
         shown["result_content_type"], shown["result"] = (None, None) if result is None else cbor.loads(result)
     if parts & (PART_RESULT | PART_HISTORY):
-        shown["error"] = last_log_lines.added_to_error(txn, task, error_of(txn, task))
+        shown["error"] = last_log_lines.add_to_error(txn, task, task_error(txn, task))
     if parts & PART_HISTORY:
-        shown["history"] = past(task, history.rows(txn, task))
+        shown["history"] = _history_view(task, history.read_rows(txn, task))
         last_log_lines.add_to_history(txn, task.id, shown["history"])
-        shown["history_dropped"] = history.dropped(task)
+        shown["history_dropped"] = history.count_dropped(task)
     return shown
 
 
-def shown_bytes(shown: Mapping[str, Any]) -> int:
+def view_bytes(shown: Mapping[str, Any]) -> int:
     """Return the weight of a shown task's variable parts, in bytes. Pages and replies are limited by this weight."""
     errors = [shown.get("error"), *[attempt["error"] for attempt in shown.get("history", ())]]
     return (
@@ -135,17 +135,18 @@ def shown_bytes(shown: Mapping[str, Any]) -> int:
     )
 
 
-def error_of(txn: ReadTxn, task: Task) -> list[str] | None:
+def task_error(txn: ReadTxn, task: Task) -> list[str] | None:
     """That of the last attempt that failed; of a task that ended without one, why it did not complete."""
     last = next(
-        (_display_error(task, row[7]) for row, _size in history.rows_back(txn, task) if row[7] is not None), None
+        (_display_error(task, row[7]) for row, _size in history.read_rows_reversed(txn, task) if row[7] is not None),
+        None,
     )
-    if last is not None or task.state not in ENDS or task.state is State.COMPLETED:
+    if last is not None or task.state not in FINAL_STATES or task.state is State.COMPLETED:
         return last
-    return t.error_of_end(task)
+    return t.final_state_error(task)
 
 
-def past(task: Task, rows: list[list[Any]]) -> list[dict[str, Any]]:
+def _history_view(task: Task, rows: list[list[Any]]) -> list[dict[str, Any]]:
     """HISTORY_FIELDS of each row, and of the attempt that completed, in the order of their ends."""
     found = [
         {
@@ -166,8 +167,8 @@ def past(task: Task, rows: list[list[Any]]) -> list[dict[str, Any]]:
                 "outcome": history.COMPLETED,
                 "fence": task.fence,
                 "attempt": task.attempt,
-                "started_ms": task.started,
-                "ended_ms": task.ended,
+                "started_ms": task.started_ms,
+                "ended_ms": task.ended_ms,
                 "worker": task.worker,
                 "error": None,
                 "times": 1,
@@ -178,9 +179,9 @@ def past(task: Task, rows: list[list[Any]]) -> list[dict[str, Any]]:
 
 
 def _display_error(task: Task, stored_error: list[str]) -> list[str]:
-    return stored_text.reword_error(whole(stored_error), task.timeout)
+    return stored_text.reword_error(unpack_error(stored_error), task.timeout_ms)
 
 
-def names_of(txn: ReadTxn, task: Task) -> tuple[str, str]:
+def queue_and_type(txn: ReadTxn, task: Task) -> tuple[str, str]:
     """Queue and type."""
     return find_name(txn, keys.KIND_QUEUE, task.queue), find_name(txn, keys.KIND_TYPE, task.type)

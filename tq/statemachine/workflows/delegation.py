@@ -15,107 +15,107 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from tq.model.enums import ENDS, EventKind, Outcome, State
+from tq.model.enums import FINAL_STATES, EventKind, Outcome, State
 from tq.model.task_spec import ON_DONE
 from tq.statemachine import stored_text
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.attempts import history
-from tq.statemachine.commands import WORKFLOW_RULES
+from tq.statemachine.commands import WORKFLOW_RULES_FORMAT
 from tq.statemachine.durable import undo
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import (
     ENDED,
     emit,
-    hold,
     load,
-    need_no_more,
+    pause_retention,
+    read_spec,
+    release_input,
     save,
-    spec_of,
-    start_clocks,
+    start_time_limits,
     to_waiting,
 )
 from tq.statemachine.workflows import deadlocks, group, inputs
-from tq.statemachine.workflows.dependencies import NO_TIMES, come_with, go_on, mark
+from tq.statemachine.workflows.dependencies import NO_TIMES, mark_parent, resume, set_skip_cause
 from tq.statemachine.workflows.dependency_edges import unmet_parents
 from tq.store import keys
 from tq.store.tables import Table
 
 
-def refusal(entry: Entry, task: Task, id: bytes) -> tuple[str, str] | None:
+def validate(entry: ApplyContext, task: Task, id: bytes) -> tuple[str, str] | None:
     """Why a task cannot follow another one, or a group: kind and message of the error that it fails with."""
     if load(entry, id) is None and group.load(entry, id) is None:
-        return missing(id)
+        return missing_target_error(id)
     if id == task.id:
         return "InvalidState", stored_text.DELEGATED_TO_ITSELF
-    circle = deadlocks.Waiting(entry.txn, task.id).circle(id)
+    circle = deadlocks.DeadlockDetector(entry.txn, task.id).find_deadlock(id)
     if circle is not None:
         return "InvalidState", stored_text.DELEGATION_DEADLOCK.format(id=id.hex(), deadlock=circle)
     return None
 
 
-def missing(id: bytes) -> tuple[str, str]:
+def missing_target_error(id: bytes) -> tuple[str, str]:
     return "NotFound", stored_text.DELEGATE_MISSING.format(id=id.hex())
 
 
-def follow(entry: Entry, task: Task, id: bytes, to: str) -> None:
+def delegate(entry: ApplyContext, task: Task, id: bytes, to: str) -> None:
     """A running task waits for another one, or for a group."""
     history.record(entry, task, history.FOLLOWED, Outcome.FOLLOW, None)
     task.attempt -= 1  # it goes on when it runs again
-    forget(entry, task)
+    clear(entry, task)
     txn = entry.txn
     if not task.flags & t.HAS_PARENTS:
         task.flags |= t.HAS_PARENTS
         txn.put(Table.KEYS, keys.parents(task.id), NO_TIMES)
     txn.put(Table.KEYS, keys.skip_cause(task.id), b"")
-    mark(entry, id)
+    mark_parent(entry, id)
     other = load(entry, id)
-    if other is not None and other.state in ENDS and not inputs.is_taken(txn, other):
-        hold(entry, other)
-    inputs.put_followed(txn, task.id, id, to)
+    if other is not None and other.state in FINAL_STATES and not inputs.has_consumer(txn, other):
+        pause_retention(entry, other)
+    inputs.save_delegate(txn, task.id, id, to)
     to_waiting(entry, task, Event.FOLLOW)
     _wait_for(entry, task, id)
 
 
-def _wait_for(entry: Entry, task: Task, id: bytes, *, is_retried: bool = False) -> None:
+def _wait_for(entry: ApplyContext, task: Task, id: bytes, *, is_retried: bool = False) -> None:
     """is_retried: if it has ended, it will not have at the end of this entry, unless it had completed."""
     txn = entry.txn
-    task.ready_index, task.ready_ordinal = entry.next_place()
+    task.ready_index, task.ready_ordinal = entry.next_position()
     other = load(entry, id)
     state = group.state_of(txn, id) if other is None else other.state
-    if state is State.COMPLETED or (state in ENDS and not is_retried):
-        go_on(entry, task)
+    if state is State.COMPLETED or (state in FINAL_STATES and not is_retried):
+        resume(entry, task)
         return
-    place = keys.PLACE.pack(task.ready_index, task.ready_ordinal)
+    place = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
     txn.put(Table.KEYS, keys.child(id, ENDED, place, task.id, ON_DONE), b"")
-    task.grace = 1
+    task.state_value = 1
     save(entry, task)
     emit(entry, EventKind.WAITING, task, 1)
 
 
-Retry = Callable[[Entry, Task, int], None]
+RetryFunction = Callable[[ApplyContext, Task, int], None]
 """``bulk.retry_task``."""
-PARTS_MAX: Final = 1_000
+RETRY_SCAN_MAX: Final = 1_000
 """That are looked at."""
 
 
-def go_on_with(entry: Entry, task: Task, delay_ms: int, retry: Retry) -> bool:
+def retry_delegates(entry: ApplyContext, task: Task, delay_ms: int, retry: RetryFunction) -> bool:
     """An ended task is retried: those that it was left to go on. False: it was left to nobody, or they cannot."""
-    followed = inputs.followed_by(entry.txn, task.id) if task.flags & t.HAS_PARENTS else None
-    if followed is None or entry.state_format < WORKFLOW_RULES:
+    followed = inputs.read_delegate(entry.txn, task.id) if task.flags & t.HAS_PARENTS else None
+    if followed is None or entry.state_format < WORKFLOW_RULES_FORMAT:
         return False
-    parts = _unfinished(entry, followed[0])
+    parts = _find_incomplete(entry, followed[0])
     if parts is None:
         return False
     for id in parts:
-        _retry(entry, id, delay_ms, retry)
+        _retry_delegate(entry, id, delay_ms, retry)
     to_waiting(entry, task, Event.RETRY)
-    start_clocks(entry, task, None, spec_of(entry, task.id).deadline_ms)
+    start_time_limits(entry, task, None, read_spec(entry, task.id).deadline_ms)
     _wait_for(entry, task, followed[0], is_retried=True)
     return True
 
 
-def _unfinished(entry: Entry, id: bytes) -> list[bytes] | None:
+def _find_incomplete(entry: ApplyContext, id: bytes) -> list[bytes] | None:
     """A task or group, if it has not completed, and all because of which it could not, the first ones first. None:
     something is gone, or undone."""
     found: dict[bytes, None] = {}
@@ -127,34 +127,34 @@ def _unfinished(entry: Entry, id: bytes) -> list[bytes] | None:
         found[here] = None
         task = load(entry, here)
         parents = [] if task is None else unmet_parents(entry.txn, task)
-        if parents is None or len(found) > PARTS_MAX or (task is None and group.load(entry, here) is None):
+        if parents is None or len(found) > RETRY_SCAN_MAX or (task is None and group.load(entry, here) is None):
             return None
-        if task is not None and undo.blocks_retry(entry.txn, task):
+        if task is not None and undo.validate_retry(entry.txn, task):
             return None
         left += parents
     return list(reversed(found))
 
 
-def _retry(entry: Entry, id: bytes, delay_ms: int, retry: Retry) -> None:
+def _retry_delegate(entry: ApplyContext, id: bytes, delay_ms: int, retry: RetryFunction) -> None:
     task = load(entry, id)
     if task is None:
         found = group.load(entry, id)
         if found is not None:
             group.retry(entry, found, delay_ms)  # refused if there is nothing to retry
-    elif task.state in ENDS and task.state is not State.COMPLETED:
+    elif task.state in FINAL_STATES and task.state is not State.COMPLETED:
         parents = unmet_parents(entry.txn, task)
         if parents and task.state is State.SKIPPED:
-            come_with(entry, task, parents[0])  # a group, which goes on at the end of the entry
+            set_skip_cause(entry, task, parents[0])  # a group, which goes on at the end of the entry
         else:
             retry(entry, task, delay_ms)
 
 
-def forget(entry: Entry, task: Task) -> None:
+def clear(entry: ApplyContext, task: Task) -> None:
     """Whom it has followed before."""
-    followed = inputs.followed_by(entry.txn, task.id) if task.flags & t.HAS_PARENTS else None
+    followed = inputs.read_delegate(entry.txn, task.id) if task.flags & t.HAS_PARENTS else None
     if followed is None:
         return
     id, _to = followed
     entry.txn.delete(Table.KEYS, keys.followed(task.id))
-    if id not in [parent for parent, _ in inputs.taken_by(entry.txn, task.id)]:
-        need_no_more(entry, id, task.id)
+    if id not in [parent for parent, _ in inputs.read_inputs(entry.txn, task.id)]:
+        release_input(entry, id, task.id)

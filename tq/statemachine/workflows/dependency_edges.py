@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from tq.errors import InvalidState
 from tq.model import cbor
-from tq.model.enums import ENDS, NO_FAILURE, Reason, State
+from tq.model.enums import FINAL_STATES, NO_FAILURE, Reason, State
 from tq.model.task_spec import ON_DONE, ON_FAILURE, ON_NAMES, ON_SUCCESS
 from tq.statemachine import stored_text
 from tq.statemachine.durable import suspension_record, undo
@@ -41,12 +41,12 @@ Edges = tuple[tuple[bytes, int], ...]
 TIMES: Final = struct.Struct(">QQQQ")
 """delay_ms, not_before_ms, expires_in_ms, deadline_ms; 0: none"""
 EDGE: Final = struct.Struct(">16sB")
-NEWS_END: Final = keys.after(keys.NEWS) or b""
-_FAILED: Final = (State.DEAD, State.CANCELLED, State.EXPIRED)
+NOTIFICATIONS_END: Final = keys.prefix_end(keys.PROPAGATION_PREFIX) or b""
+_FAILED_STATES: Final = (State.DEAD, State.CANCELLED, State.EXPIRED)
 _CAUSES_MAX: Final = 1_000
 
 
-class Cause(NamedTuple):
+class SkipCause(NamedTuple):
     """The edge that decided that a task is skipped, and what its parent had become."""
 
     parent: bytes
@@ -54,83 +54,87 @@ class Cause(NamedTuple):
     state: State
 
 
-def edges_of(txn: ReadTxn, id: bytes) -> Edges:
+def read_edges(txn: ReadTxn, id: bytes) -> Edges:
     raw = txn.get(Table.KEYS, keys.parents(id))
     return () if raw is None else tuple(EDGE.iter_unpack(raw[TIMES.size :]))
 
 
-def cause_of(txn: ReadTxn, id: bytes) -> Cause | None:
+def read_skip_cause(txn: ReadTxn, id: bytes) -> SkipCause | None:
     """Of a skipped task."""
     raw = txn.get(Table.KEYS, keys.skip_cause(id))
     if not raw:
         return None
     parent, on, state = cbor.loads(raw)
-    return Cause(parent, on, State(state))
+    return SkipCause(parent, on, State(state))
 
 
-class RootCauses:
+class RootCauseFinder:
     """Who did not end as it must, of any number of tasks: each way up is gone once, and each group looked at once."""
 
     def __init__(self, txn: ReadTxn) -> None:
         self._txn = txn
-        self._known: dict[bytes, bytes] = {}
-        self._members: dict[bytes, bytes | None] = {}  # to blame, by group
+        self._cache: dict[bytes, bytes] = {}
+        self._failed_members: dict[bytes, bytes | None] = {}  # to blame, by group
 
-    def of(self, id: bytes) -> bytes:
+    def find(self, id: bytes) -> bytes:
         """Of a skipped task: the one that did not end as it must, all the way up. Of any other: itself."""
         way: list[bytes] = []
-        while id not in self._known and len(way) < _CAUSES_MAX:
+        while id not in self._cache and len(way) < _CAUSES_MAX:
             way.append(id)
-            cause = self._cause_of(id)
+            cause = self._direct_cause(id)
             if cause is None or cause in way:
                 break
             id = cause
-        culprit = self._known.get(id, id)
-        self._known |= dict.fromkeys(way, culprit)
+        culprit = self._cache.get(id, id)
+        self._cache |= dict.fromkeys(way, culprit)
         return culprit
 
-    def _cause_of(self, id: bytes) -> bytes | None:
+    def _direct_cause(self, id: bytes) -> bytes | None:
         raw = self._txn.get(Table.TASKS, id)
         if raw is None or t.state_of(raw) is not State.SKIPPED or t.reason_of(raw) != Reason.UNMET:
             return None
-        cause = cause_of(self._txn, id)
+        cause = read_skip_cause(self._txn, id)
         if cause is None:
             return None
         if self._txn.get(Table.TASKS, cause.parent) is not None:
             return cause.parent
-        if cause.parent not in self._members:
-            self._members[cause.parent] = self._member(cause.parent)
-        return self._members[cause.parent]
+        if cause.parent not in self._failed_members:
+            self._failed_members[cause.parent] = self._find_failed_member(cause.parent)
+        return self._failed_members[cause.parent]
 
-    def _member(self, group_id: bytes) -> bytes | None:
+    def _find_failed_member(self, group_id: bytes) -> bytes | None:
         """Among the first of a group, one that has failed; or else one that was skipped because of others."""
         skipped = None
-        for row in group.places(self._txn, group_id, b"", _CAUSES_MAX):
+        for row in group.read_members(self._txn, group_id, b"", _CAUSES_MAX):
             raw = self._txn.get(Table.TASKS, row.id)
             if raw is None:
                 inner = group.read(self._txn, row.id)
-                found = self._member(row.id) if inner is not None and inner.state is not State.COMPLETED else None
+                found = (
+                    self._find_failed_member(row.id)
+                    if inner is not None and inner.state is not State.COMPLETED
+                    else None
+                )
                 if found is not None:
                     return found
             elif t.reason_of(raw) in NO_FAILURE:
                 continue
-            elif t.state_of(raw) in _FAILED:
+            elif t.state_of(raw) in _FAILED_STATES:
                 return row.id
             elif t.state_of(raw) is State.SKIPPED:
                 skipped = skipped or row.id
         return skipped
 
 
-def undecided(txn: ReadTxn, task: Task) -> list[tuple[bytes, int]]:
+def unresolved_edges(txn: ReadTxn, task: Task) -> list[tuple[bytes, int]]:
     """The edges that a waiting task waits for."""
-    place = keys.PLACE.pack(task.ready_index, task.ready_ordinal)
+    place = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
     edges: Iterable[tuple[bytes, int]]
-    if suspension_record.is_asleep(task):
-        last = suspension_record.last(txn, task.id)
+    if suspension_record.is_suspended(task):
+        last = suspension_record.read(txn, task.id)
         edges = [] if last is None else [(id, ON_DONE) for id in last.ids]
     else:
-        followed = inputs.followed_by(txn, task.id)
-        edges = edges_of(txn, task.id) if followed is None else ((followed[0], ON_DONE),)
+        followed = inputs.read_delegate(txn, task.id)
+        edges = read_edges(txn, task.id) if followed is None else ((followed[0], ON_DONE),)
     return [
         (parent, on)
         for parent, on in edges
@@ -138,26 +142,26 @@ def undecided(txn: ReadTxn, task: Task) -> list[tuple[bytes, int]]:
     ]
 
 
-def children(txn: ReadTxn, parent: bytes, most: int) -> Iterator[Task]:
+def iter_children(txn: ReadTxn, parent: bytes, most: int) -> Iterator[Task]:
     """That wait for its end, or were skipped because of it. Looks at ``most`` of each."""
     for kind, state in ((ENDED, State.WAITING), (RETRIED, State.SKIPPED)):
-        for child, _on in _children(txn, parent, kind, state, most):
+        for child, _on in _scan_children(txn, parent, kind, state, most):
             yield child
 
 
 def is_awaited(txn: ReadTxn, parent: bytes) -> bool:
     """Another task waits for its end, and not just in case that it fails."""
-    return any(on != ON_FAILURE for _, on in _children(txn, parent, ENDED, State.WAITING, _CAUSES_MAX))
+    return any(on != ON_FAILURE for _, on in _scan_children(txn, parent, ENDED, State.WAITING, _CAUSES_MAX))
 
 
-def _children(txn: ReadTxn, parent: bytes, kind: int, state: State, most: int) -> Iterator[tuple[Task, int]]:
+def _scan_children(txn: ReadTxn, parent: bytes, kind: int, state: State, most: int) -> Iterator[tuple[Task, int]]:
     """Each with what it waits for, or was skipped for."""
     line = keys.children(parent, kind)
-    for row, _ in txn.scan(Table.KEYS, line, keys.after(line), most):
+    for row, _ in txn.scan(Table.KEYS, line, keys.prefix_end(line), most):
         *_, place, id, on = keys.CHILD.unpack(row)
         raw = txn.get(Table.TASKS, id)
         child = None if raw is None else t.unpack(id, raw)
-        if child is not None and (child.state, keys.PLACE.pack(child.ready_index, child.ready_ordinal)) == (
+        if child is not None and (child.state, keys.POSITION.pack(child.ready_index, child.ready_ordinal)) == (
             state,
             place,
         ):
@@ -166,22 +170,24 @@ def _children(txn: ReadTxn, parent: bytes, kind: int, state: State, most: int) -
 
 def has_workflows(txn: ReadTxn) -> bool:
     """There is a task that depends on others, or a group."""
-    first = txn.first(Table.KEYS, keys.parents(b""), keys.after(keys.parents(b"")) or b"")
-    return first is not None or txn.first(Table.KEYS, keys.group(b""), keys.after(keys.group(b"")) or b"") is not None
+    first = txn.first(Table.KEYS, keys.parents(b""), keys.prefix_end(keys.parents(b"")) or b"")
+    return (
+        first is not None or txn.first(Table.KEYS, keys.group(b""), keys.prefix_end(keys.group(b"")) or b"") is not None
+    )
 
 
-def has_news(txn: ReadTxn) -> bool:
+def has_workflow_work(txn: ReadTxn) -> bool:
     """Not everybody has been told yet."""
-    return txn.first(Table.KEYS, keys.NEWS, NEWS_END) is not None or group.has_work(txn)
+    return txn.first(Table.KEYS, keys.PROPAGATION_PREFIX, NOTIFICATIONS_END) is not None or group.has_work(txn)
 
 
-def ahead(txn: ReadTxn, task: Task, most: int) -> int | None:
+def count_edges_ahead(txn: ReadTxn, task: Task, most: int) -> int | None:
     """How many edges are decided before those of a waiting task, whose parents have all ended; None: one has not."""
-    place = keys.PLACE.pack(task.ready_index, task.ready_ordinal)
-    left = {keys.child(parent, ENDED, place, task.id, on) for parent, on in undecided(txn, task)}
+    place = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
+    left = {keys.child(parent, ENDED, place, task.id, on) for parent, on in unresolved_edges(txn, task)}
     before = 0
-    for key, raw in txn.scan(Table.KEYS, keys.NEWS, NEWS_END, most):
-        for row, _ in txn.scan(Table.KEYS, *rows_of_news(key, cbor.loads(raw)), most - before):
+    for key, raw in txn.scan(Table.KEYS, keys.PROPAGATION_PREFIX, NOTIFICATIONS_END, most):
+        for row, _ in txn.scan(Table.KEYS, *notification_range(key, cbor.loads(raw)), most - before):
             left.discard(row)
             if not left:
                 return before
@@ -191,11 +197,11 @@ def ahead(txn: ReadTxn, task: Task, most: int) -> int | None:
     return None
 
 
-def blocked(txn: ReadTxn, task: Task) -> InvalidState | None:
+def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
     """Why an ended task cannot be retried: it is undone, or was never released and would be skipped again."""
-    if is_undone := undo.blocks_retry(txn, task):
+    if is_undone := undo.validate_retry(txn, task):
         return is_undone
-    found = None if not is_unreleased(txn, task) else outlook(txn, renewed(txn, edges_of(txn, task.id)))
+    found = None if not is_unreleased(txn, task) else evaluate(txn, with_replacements(txn, read_edges(txn, task.id)))
     if not isinstance(found, tuple):
         return None
     (parent, on, state), _reason = found
@@ -206,12 +212,12 @@ def blocked(txn: ReadTxn, task: Task) -> InvalidState | None:
     return InvalidState(message, detail={"parent": parent.hex()})
 
 
-def rows_of_news(key: bytes, news: list[Any]) -> tuple[bytes, bytes]:
+def notification_range(key: bytes, news: list[Any]) -> tuple[bytes, bytes]:
     """The range of the rows that news is for: children that came later, perhaps
     after a retry, wait for the next end."""
     what, parent, _state, _reason, until, *_heirs = news
     line = keys.children(parent, what)
-    return line, line + (until or key[len(keys.NEWS) :])
+    return line, line + (until or key[len(keys.PROPAGATION_PREFIX) :])
 
 
 def is_unreleased(txn: ReadTxn, task: Task) -> bool:
@@ -219,7 +225,7 @@ def is_unreleased(txn: ReadTxn, task: Task) -> bool:
     return bool(task.flags & t.HAS_PARENTS) and txn.get(Table.KEYS, keys.skip_cause(task.id)) != b""
 
 
-def unmet(on: int, state: State, reason: int) -> Reason | None:
+def skip_reason(on: int, state: State, reason: int) -> Reason | None:
     """None: the edge is met. What an unneeded task was for is not needed either."""
     if on == ON_DONE:
         return None
@@ -230,7 +236,7 @@ def unmet(on: int, state: State, reason: int) -> Reason | None:
     return Reason.UNMET if on == ON_SUCCESS else Reason.UNNEEDED
 
 
-def fate(txn: ReadTxn, parent: bytes) -> tuple[State | None, int]:
+def read_state(txn: ReadTxn, parent: bytes) -> tuple[State | None, int]:
     """State and reason of a task or group as things stand now; None: it is not known any more."""
     raw = txn.get(Table.TASKS, parent)
     if raw is not None:
@@ -243,19 +249,19 @@ def fate(txn: ReadTxn, parent: bytes) -> tuple[State | None, int]:
     return (None, 0) if found is None else (found.state, found.reason)
 
 
-def outlook(txn: ReadTxn, edges: Edges) -> list[tuple[bytes, int]] | tuple[tuple[bytes, int, State | None], Reason]:
+def evaluate(txn: ReadTxn, edges: Edges) -> list[tuple[bytes, int]] | tuple[tuple[bytes, int, State | None], Reason]:
     """As things stand now: the edges that are undecided, or the first one that cannot be met, and why."""
     left = []
     headers = txn.get_many(Table.TASKS, [parent for parent, _on in edges])
     for parent, on in edges:
         raw = headers.get(parent)
-        state, reason = fate(txn, parent) if raw is None else (t.state_of(raw), t.reason_of(raw))
+        state, reason = read_state(txn, parent) if raw is None else (t.state_of(raw), t.reason_of(raw))
         if state is None:
             return (parent, on, None), Reason.UNMET
-        if state not in ENDS:
+        if state not in FINAL_STATES:
             left.append((parent, on))
             continue
-        why = unmet(on, state, reason)
+        why = skip_reason(on, state, reason)
         if why is not None:
             return (parent, on, state), why
     return left
@@ -265,18 +271,22 @@ def unmet_parents(txn: ReadTxn, task: Task) -> list[bytes] | None:
     """Because of which an ended task would be skipped if it was retried; those that a waiting one waits for. None: it
     always would be, as one is gone, or completed."""
     if task.state is State.WAITING:
-        return [parent for parent, _on in undecided(txn, task)]
+        return [parent for parent, _on in unresolved_edges(txn, task)]
     found = []
-    for parent, on in renewed(txn, edges_of(txn, task.id)) if task.state in ENDS and is_unreleased(txn, task) else ():
-        state, reason = fate(txn, parent)
+    for parent, on in (
+        with_replacements(txn, read_edges(txn, task.id))
+        if task.state in FINAL_STATES and is_unreleased(txn, task)
+        else ()
+    ):
+        state, reason = read_state(txn, parent)
         if state is None or (state is State.COMPLETED and on == ON_FAILURE):
             return None
-        if state in ENDS and unmet(on, state, reason) is not None:
+        if state in FINAL_STATES and skip_reason(on, state, reason) is not None:
             found.append(parent)
     return found
 
 
-def renewed(txn: ReadTxn, edges: Edges) -> Edges:
+def with_replacements(txn: ReadTxn, edges: Edges) -> Edges:
     """To those that took the place of others."""
-    heirs = debounce.heirs(txn, [parent for parent, _on in edges])
+    heirs = debounce.find_replacements(txn, [parent for parent, _on in edges])
     return tuple(sorted({(heirs.get(parent, parent), on) for parent, on in edges})) if heirs else edges

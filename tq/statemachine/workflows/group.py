@@ -36,37 +36,37 @@ import attrs
 from tq.errors import InvalidState, TqError
 from tq.limits import BATCH_TASKS_MAX, ID_BYTES
 from tq.model import cbor
-from tq.model.enums import ENDS, NO_FAILURE, EventKind, State
+from tq.model.enums import FINAL_STATES, NO_FAILURE, EventKind, State
 from tq.statemachine import stored_text
-from tq.statemachine.commands import WORKFLOW_RULES, Timer
+from tq.statemachine.commands import WORKFLOW_RULES_FORMAT, Timer
 from tq.statemachine.results import NO_QUEUE, NO_TYPE
-from tq.statemachine.tasks.task import IN_GROUP, Member, Task
+from tq.statemachine.tasks.task import IN_GROUP, Membership, Task
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 if TYPE_CHECKING:
-    from tq.statemachine.apply_context import Entry
+    from tq.statemachine.apply_context import ApplyContext
 
-UNNEEDED, STEP_LIVE, STEP_ENDED = range(len(State), len(State) + 3)
+UNNEEDED, STEP_UNFINISHED, STEP_ENDED = range(len(State), len(State) + 3)
 """Columns behind those of the states."""
 COLUMNS: Final = len(State) + 3
 UNCOUNTED: Final = 255
-STEP, AGAIN = 1, 2
-LIVE: Final = tuple(sorted(set(State) - ENDS))
+STEP, ALIAS = 1, 2
+UNFINISHED_STATES: Final = tuple(sorted(set(State) - FINAL_STATES))
 CANCEL, RETRY, RETRY_ALONE, PURGE, ABANDON, UNDO = range(6)
 """What is done to all members, in slices; the last ones to a task or group alone (``cancel.py``,
 ``statemachine/durable/undo.py``)."""
-WORK_END: Final = keys.after(keys.GROUP_WORK) or b""
+WORK_END: Final = keys.prefix_end(keys.GROUP_WORK) or b""
 
 
-class Place(NamedTuple):
+class MemberRow(NamedTuple):
     """``is_again``: its task has one before it."""
 
-    place: bytes
+    position: bytes
     id: bytes
     is_step: bool
-    is_again: bool
+    is_alias: bool
 
 
 @attrs.define(eq=False)
@@ -84,25 +84,25 @@ class Group:
 
     id: bytes
     name: str
-    created: int
+    created_ms: int
     state: State = State.RUNNING
     reason: int = 0
     open_ms: int = 0
-    ended: int = 0
-    rings: int = 0
+    ended_ms: int = 0
+    timer_ms: int = 0
     depth: int = 0
-    rows: int = 0
+    member_rows: int = 0
     has_children: bool = False
     is_cancelled: bool = False
     is_abandoned: bool = False
-    is_leaving: bool = False
-    retries: int = 0
+    is_purging: bool = False
+    pending_retries: int = 0
     counts: list[int] = attrs.field(factory=lambda: [0] * COLUMNS)
     queues: list[str] = attrs.field(factory=list)
-    others: int = 0
-    member: Member | None = None
-    is_alone: bool = False
-    is_touched: bool = False
+    placeholder_rows: int = 0
+    member: Membership | None = None
+    is_retried_alone: bool = False
+    is_dirty: bool = False
 
     def pack(self) -> bytes:
         fields = attrs.astuple(self, recurse=False)
@@ -115,21 +115,25 @@ class Group:
         *fields, member = cbor.loads(raw)
         group = cls(id, *fields)
         group.state = State(group.state)
-        group.member = None if member is None else Member(*Member.PACKED.unpack(member))
+        group.member = None if member is None else Membership(*Membership.PACKED.unpack(member))
         return group
 
     @property
     def total(self) -> int:
         """Members that it ever had, without steps."""
-        return sum(self.counts[:STEP_LIVE])
+        return sum(self.counts[:STEP_UNFINISHED])
 
     @property
-    def live(self) -> int:
-        return sum([self.counts[state] for state in LIVE]) + self.counts[STEP_LIVE] + self.retries
+    def unfinished_count(self) -> int:
+        return (
+            sum([self.counts[state] for state in UNFINISHED_STATES])
+            + self.counts[STEP_UNFINISHED]
+            + self.pending_retries
+        )
 
     @property
-    def failures(self) -> int:
-        return sum([self.counts[state] for state in ENDS]) - self.counts[State.COMPLETED]
+    def failure_count(self) -> int:
+        return sum([self.counts[state] for state in FINAL_STATES]) - self.counts[State.COMPLETED]
 
 
 # ---- what is there ------------------------------------------------------------------------------------
@@ -140,45 +144,45 @@ def read(txn: ReadTxn, id: bytes) -> Group | None:
     return None if raw is None else Group.unpack(id, raw)
 
 
-def load(entry: Entry, id: bytes) -> Group | None:
+def load(entry: ApplyContext, id: bytes) -> Group | None:
     """To be changed: it is written at the end of the entry."""
     found = entry.groups.get(id)
     if found is None:
         found = read(entry.txn, id)
         if found is not None:
             entry.groups[id] = found
-            entry.has_news = True
+            entry.has_workflow_work = True
     return found
 
 
-def must_load(entry: Entry, id: bytes) -> Group:
+def must_load(entry: ApplyContext, id: bytes) -> Group:
     """One that something else in the state names."""
     found = load(entry, id)
     assert found is not None, f"group {id.hex()} is referenced but is missing from the store"
     return found
 
 
-def touch(entry: Entry, group: Group) -> None:
+def mark_dirty(entry: ApplyContext, group: Group) -> None:
     """It may have to end, go on or leave now."""
-    if not group.is_touched:
-        group.is_touched = True
-        heappush(entry.unsettled, group.id)
+    if not group.is_dirty:
+        group.is_dirty = True
+        heappush(entry.dirty_groups, group.id)
 
 
-def write(entry: Entry, group: Group) -> None:
+def write(entry: ApplyContext, group: Group) -> None:
     entry.txn.put(Table.KEYS, keys.group(group.id), group.pack())
 
 
-def emit(entry: Entry, kind: EventKind, group: Group, extra: object = None) -> None:
+def emit(entry: ApplyContext, kind: EventKind, group: Group, extra: object = None) -> None:
     entry.events.add(int(kind), group.id, NO_QUEUE, NO_TYPE, 0, extra)
 
 
-def places(txn: ReadTxn, group: bytes, behind: bytes, most: int) -> list[Place]:
+def read_members(txn: ReadTxn, group: bytes, behind: bytes, most: int) -> list[MemberRow]:
     """In the order of submission. Of one that was purged nothing else is there."""
     line = keys.members(group)
-    rows = txn.scan(Table.KEYS, line + behind + b"\x00", keys.after(line), most)
+    rows = txn.scan(Table.KEYS, line + behind + b"\x00", keys.prefix_end(line), most)
     return [
-        Place(key[len(line) :], raw[:ID_BYTES], bool(raw[ID_BYTES] & STEP), bool(raw[ID_BYTES] & AGAIN))
+        MemberRow(key[len(line) :], raw[:ID_BYTES], bool(raw[ID_BYTES] & STEP), bool(raw[ID_BYTES] & ALIAS))
         for key, raw in rows
     ]
 
@@ -188,10 +192,10 @@ def member_at(txn: ReadTxn, group: bytes, place: bytes) -> bytes | None:
     return None if raw is None else raw[:ID_BYTES]
 
 
-def has_place(txn: ReadTxn, group: bytes, calls: Container[bytes]) -> bool:
+def has_row_for(txn: ReadTxn, group: bytes, calls: Container[bytes]) -> bool:
     """One of these calls, of a single request, was another's task, and was given its place not long ago."""
     line = keys.members(group)
-    rows = txn.scan_back(Table.KEYS, line, keys.after(line), BATCH_TASKS_MAX)
+    rows = txn.scan_back(Table.KEYS, line, keys.prefix_end(line), BATCH_TASKS_MAX)
     return any(raw[ID_BYTES + 1 :] in calls for _key, raw in rows)
 
 
@@ -206,151 +210,153 @@ def has_work(txn: ReadTxn) -> bool:
 
 def content_hash(name: str) -> bytes:
     """In the tombstone of a group; no task has one like it."""
-    return b"g" + keys.hashed(name)
+    return b"g" + keys.hash_key(name)
 
 
-def is_of_group(content: bytes) -> bool:
+def is_group_hash(content: bytes) -> bool:
     return len(content) == 1 + keys.HASH_BYTES
 
 
 # ---- its timer: one while it is open, another one when it has ended -------------------------------------
 
 
-def wake(entry: Entry, group: Group, wait_ms: int) -> None:
+def set_timer(entry: ApplyContext, group: Group, wait_ms: int) -> None:
     """In so long, if nothing happens."""
-    sleep(entry, group)
-    group.rings = entry.time_ms + wait_ms
-    entry.txn.put(Table.TIMERS, _timer(group), b"")
+    clear_timer(entry, group)
+    group.timer_ms = entry.time_ms + wait_ms
+    entry.txn.put(Table.TIMERS, _timer_key(group), b"")
 
 
-def sleep(entry: Entry, group: Group) -> None:
-    if group.rings:
-        entry.txn.delete(Table.TIMERS, _timer(group))
-        group.rings = 0
+def clear_timer(entry: ApplyContext, group: Group) -> None:
+    if group.timer_ms:
+        entry.txn.delete(Table.TIMERS, _timer_key(group))
+        group.timer_ms = 0
 
 
-def close(entry: Entry, group: Group) -> None:
+def close(entry: ApplyContext, group: Group) -> None:
     """Only its running members may add to it."""
     if group.open_ms:
-        sleep(entry, group)
+        clear_timer(entry, group)
         group.open_ms = 0
-        touch(entry, group)
+        mark_dirty(entry, group)
 
 
-def _timer(group: Group) -> bytes:
-    return keys.timer(Timer.GROUP_OPEN if group.open_ms else Timer.GROUP_KEPT, group.rings, group.id)
+def _timer_key(group: Group) -> bytes:
+    return keys.timer(Timer.GROUP_OPEN if group.open_ms else Timer.GROUP_KEPT, group.timer_ms, group.id)
 
 
 # ---- members ------------------------------------------------------------------------------------------
 
 
-def join(entry: Entry, item: Task | Group, member: Member, call: bytes = b"") -> None:
+def join(entry: ApplyContext, item: Task | Group, member: Membership, call: bytes = b"") -> None:
     """The caller has it counted; to save a task does it. call: its id, if that was another one."""
     group = must_load(entry, member.group)
     item.member = member
     if isinstance(item, Task):
         item.flags |= IN_GROUP
-    group.rows += 1
-    entry.txn.put(Table.KEYS, keys.members(group.id) + member.place, item.id + bytes((member.is_step * STEP,)) + call)
+    group.member_rows += 1
+    entry.txn.put(
+        Table.KEYS, keys.members(group.id) + member.position, item.id + bytes((member.is_step * STEP,)) + call
+    )
 
 
-def join_again(entry: Entry, group: Group, id: bytes, call: bytes, *, is_step: bool) -> None:
+def add_alias(entry: ApplyContext, group: Group, id: bytes, call: bytes, *, is_step: bool) -> None:
     """Another call that is a task which has its place."""
-    place = keys.PLACE.pack(*entry.next_place())
-    group.others += 1
-    entry.txn.put(Table.KEYS, keys.members(group.id) + place, id + bytes((is_step * STEP | AGAIN,)) + call)
+    place = keys.POSITION.pack(*entry.next_position())
+    group.placeholder_rows += 1
+    entry.txn.put(Table.KEYS, keys.members(group.id) + place, id + bytes((is_step * STEP | ALIAS,)) + call)
 
 
-def count(entry: Entry, item: Task | Group, member: Member) -> None:
+def update_counts(entry: ApplyContext, item: Task | Group, member: Membership) -> None:
     """As what it is now."""
     column = _column(item, member)
-    if column == member.counted:
+    if column == member.counted_as:
         return
     group = must_load(entry, member.group)
-    if member.counted != UNCOUNTED:
-        group.counts[member.counted] -= 1
+    if member.counted_as != UNCOUNTED:
+        group.counts[member.counted_as] -= 1
     group.counts[column] += 1
-    member.counted = column
-    touch(entry, group)
+    member.counted_as = column
+    mark_dirty(entry, group)
 
 
-def stay_alone(entry: Entry, member: Member) -> None:
+def mark_retried_alone(entry: ApplyContext, member: Membership) -> None:
     """If the group goes on in this entry, nothing comes back with it."""
     group = must_load(entry, member.group)
-    group.is_alone = True
+    group.is_retried_alone = True
 
 
-def give_place(entry: Entry, task: Task, member: Member) -> Member:
+def transfer_membership(entry: ApplyContext, task: Task, member: Membership) -> Membership:
     """To one that replaces it. The caller saves both."""
     group = must_load(entry, member.group)
-    group.counts[member.counted] -= 1
-    group.rows -= 1
+    group.counts[member.counted_as] -= 1
+    group.member_rows -= 1
     task.member = None
     task.flags &= ~IN_GROUP
-    return Member(member.group, member.place, member.is_step, UNCOUNTED)
+    return Membership(member.group, member.position, member.is_step, UNCOUNTED)
 
 
-def leave(entry: Entry, member: Member) -> None:
+def remove_member(entry: ApplyContext, member: Membership) -> None:
     """It is purged."""
     group = must_load(entry, member.group)
-    group.rows -= 1
-    if entry.state_format >= WORKFLOW_RULES and not group.is_leaving:
-        group.others += 1
+    group.member_rows -= 1
+    if entry.state_format >= WORKFLOW_RULES_FORMAT and not group.is_purging:
+        group.placeholder_rows += 1
     else:
-        entry.txn.delete(Table.KEYS, keys.members(group.id) + member.place)
-    touch(entry, group)
+        entry.txn.delete(Table.KEYS, keys.members(group.id) + member.position)
+    mark_dirty(entry, group)
 
 
-def clear(entry: Entry, group: Group, place: bytes) -> None:
+def delete_placeholder(entry: ApplyContext, group: Group, place: bytes) -> None:
     """It leaves, and here stands no member."""
     entry.txn.delete(Table.KEYS, keys.members(group.id) + place)
-    group.others -= 1
-    touch(entry, group)
+    group.placeholder_rows -= 1
+    mark_dirty(entry, group)
 
 
-def _column(item: Task | Group, member: Member) -> int:
+def _column(item: Task | Group, member: Membership) -> int:
     if member.is_step:
-        return STEP_ENDED if item.state in ENDS else STEP_LIVE
+        return STEP_ENDED if item.state in FINAL_STATES else STEP_UNFINISHED
     return UNNEEDED if item.reason in NO_FAILURE else int(item.state)
 
 
 # ---- what can be done to it: at once as far as it is the group's, the members follow --------------------
 
 
-def cancel(entry: Entry, group: Group, grace_ms: int) -> None:
+def cancel(entry: ApplyContext, group: Group, grace_ms: int) -> None:
     """It takes no more members, and ends as cancelled whatever they become."""
-    if group.state in ENDS:
+    if group.state in FINAL_STATES:
         return
     close(entry, group)
     group.is_cancelled = True
-    _have_done(entry, group, CANCEL, grace_ms)
+    _queue_member_work(entry, group, CANCEL, grace_ms)
 
 
-def retry(entry: Entry, group: Group, delay_ms: int, *, is_alone: bool = False) -> TqError | None:
+def retry(entry: ApplyContext, group: Group, delay_ms: int, *, is_alone: bool = False) -> TqError | None:
     """What failed begins anew."""
-    if group.state is State.COMPLETED or (group.state is State.RUNNING and not group.failures):
+    if group.state is State.COMPLETED or (group.state is State.RUNNING and not group.failure_count):
         return InvalidState(stored_text.GROUP_HAS_NO_FAILURES.format(id=group.id.hex()))
-    group.retries += 1
-    group.is_alone |= is_alone
-    _have_done(entry, group, RETRY_ALONE if is_alone else RETRY, delay_ms)
+    group.pending_retries += 1
+    group.is_retried_alone |= is_alone
+    _queue_member_work(entry, group, RETRY_ALONE if is_alone else RETRY, delay_ms)
     return None
 
 
-def purge(entry: Entry, group: Group) -> TqError | None:
-    if group.state not in ENDS:
+def purge(entry: ApplyContext, group: Group) -> TqError | None:
+    if group.state not in FINAL_STATES:
         return InvalidState(stored_text.GROUP_UNFINISHED.format(id=group.id.hex()))
-    group.is_leaving = True
-    _have_done(entry, group, PURGE, 0)
+    group.is_purging = True
+    _queue_member_work(entry, group, PURGE, 0)
     return None
 
 
-def _have_done(entry: Entry, group: Group, verb: int, argument: int) -> None:
-    touch(entry, group)
-    until = keys.PLACE.pack(*entry.next_place())
-    put_work(entry, [verb, group.id, b"", until, argument])
+def _queue_member_work(entry: ApplyContext, group: Group, verb: int, argument: int) -> None:
+    mark_dirty(entry, group)
+    until = keys.POSITION.pack(*entry.next_position())
+    queue_work(entry, [verb, group.id, b"", until, argument])
 
 
-def put_work(entry: Entry, work: list[Any]) -> None:
+def queue_work(entry: ApplyContext, work: list[Any]) -> None:
     """Behind all others."""
-    entry.has_news = True
-    entry.txn.put(Table.KEYS, keys.group_work(keys.PLACE.pack(*entry.next_place())), cbor.dumps(work))
+    entry.has_workflow_work = True
+    entry.txn.put(Table.KEYS, keys.group_work(keys.POSITION.pack(*entry.next_position())), cbor.dumps(work))

@@ -25,11 +25,11 @@ from typing import Final
 from tq import limits
 from tq.errors import InvalidState
 from tq.model import cbor
-from tq.model.enums import ENDS, State
+from tq.model.enums import FINAL_STATES, State
 from tq.model.task_spec import Inputs
 from tq.statemachine import format_version, stored_text
-from tq.statemachine.attempts.feature_queues import REMEMBERING, TAKING
-from tq.statemachine.commands import WORKFLOW_RULES
+from tq.statemachine.attempts.feature_queues import NEEDS_INPUTS, NEEDS_STEPS
+from tq.statemachine.commands import WORKFLOW_RULES_FORMAT
 from tq.statemachine.durable import step_log, suspension_record
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
@@ -38,18 +38,18 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
-LOOKS_MAX: Final = 100
+SCANNED_MAX: Final = 100
 
 
-def inputs_of(txn: ReadTxn, task: Task) -> Inputs:
+def next_attempt_inputs(txn: ReadTxn, task: Task) -> Inputs:
     """What its next attempt gets."""
     if not task.flags & t.HAS_PARENTS:
         return ()
-    followed = followed_by(txn, task.id)
-    return taken_by(txn, task.id) if followed is None else (followed,)
+    followed = read_delegate(txn, task.id)
+    return read_inputs(txn, task.id) if followed is None else (followed,)
 
 
-def followed_by(txn: ReadTxn, id: bytes) -> tuple[bytes, str] | None:
+def read_delegate(txn: ReadTxn, id: bytes) -> tuple[bytes, str] | None:
     """The task or group to which a handler has left this one (``delegation.py``), and what for."""
     raw = txn.get(Table.KEYS, keys.followed(id))
     if raw is None:
@@ -58,116 +58,118 @@ def followed_by(txn: ReadTxn, id: bytes) -> tuple[bytes, str] | None:
     return other, to
 
 
-def taken_by(txn: ReadTxn, id: bytes) -> Inputs:
+def read_inputs(txn: ReadTxn, id: bytes) -> Inputs:
     raw = txn.get(Table.KEYS, keys.inputs(id))
     return () if raw is None else tuple([(parent, to) for parent, to in cbor.loads(raw)])
 
 
-def is_gone(txn: ReadTxn, parent: bytes) -> bool:
+def is_result_gone(txn: ReadTxn, parent: bytes) -> bool:
     """Nobody can take from this task, or group, any more."""
     raw = txn.get(Table.TASKS, parent)
     if raw is None:
         found = group.read(txn, parent)
-        return found is None or found.rows < sum(found.counts)
+        return found is None or found.member_rows < sum(found.counts)
     return t.state_of(raw) is State.COMPLETED and txn.get(Table.RESULTS, parent) is None
 
 
-def line_of(txn: ReadTxn, task: Task) -> tuple[int, int]:
+def queue_and_lane(txn: ReadTxn, task: Task) -> tuple[int, int]:
     """Queue and line, as in READY."""
     line = task.type
-    if inputs_of(txn, task):
-        line |= TAKING
-    if step_log.count(txn, task):
-        line |= REMEMBERING
+    if next_attempt_inputs(txn, task):
+        line |= NEEDS_INPUTS
+    if step_log.count_records(txn, task):
+        line |= NEEDS_STEPS
     return task.queue, line
 
 
-def put(txn: Txn, id: bytes, inputs: Inputs) -> None:
+def save(txn: Txn, id: bytes, inputs: Inputs) -> None:
     txn.put(Table.KEYS, keys.inputs(id), cbor.dumps(inputs))
-    txn.put_many(Table.KEYS, [(keys.taker(parent, id), b"") for parent, _to in inputs])
+    txn.put_many(Table.KEYS, [(keys.input_consumer(parent, id), b"") for parent, _to in inputs])
     txn.delete_many(Table.KEYS, txn.get_many(Table.KEYS, [keys.freed(parent) for parent, _to in inputs]))
 
 
-def put_followed(txn: Txn, id: bytes, other: bytes, to: str) -> None:
+def save_delegate(txn: Txn, id: bytes, other: bytes, to: str) -> None:
     txn.put(Table.KEYS, keys.followed(id), cbor.dumps([other, to]))
-    txn.put(Table.KEYS, keys.taker(other, id), b"")
+    txn.put(Table.KEYS, keys.input_consumer(other, id), b"")
     txn.delete(Table.KEYS, keys.freed(other))
 
 
-def drop_takers(txn: Txn, task: Task) -> list[bytes]:
+def remove_consumer(txn: Txn, task: Task) -> list[bytes]:
     """It needs nothing any more. The parents that nobody needs now."""
     free = []
-    for parent in dict.fromkeys([parent for parent, _to in (*taken_by(txn, task.id), *inputs_of(txn, task))]):
-        if txn.delete(Table.KEYS, keys.taker(parent, task.id)) and taker_of(txn, parent) is None:
+    for parent in dict.fromkeys(
+        [parent for parent, _to in (*read_inputs(txn, task.id), *next_attempt_inputs(txn, task))]
+    ):
+        if txn.delete(Table.KEYS, keys.input_consumer(parent, task.id)) and find_consumer(txn, parent) is None:
             free.append(parent)
     return free
 
 
-def taker_of(txn: ReadTxn, parent: bytes) -> bytes | None:
+def find_consumer(txn: ReadTxn, parent: bytes) -> bytes | None:
     """A task that may still need the result of this one."""
-    return next(iter(takers_of(txn, parent, 1)), None)
+    return next(iter(list_consumers(txn, parent, 1)), None)
 
 
-def takers_of(txn: ReadTxn, parent: bytes, most: int) -> list[bytes]:
+def list_consumers(txn: ReadTxn, parent: bytes, most: int) -> list[bytes]:
     start = keys.freed(parent)
-    return [key[len(start) :] for key, _ in txn.scan(Table.KEYS, start + b"\0", keys.after(start), most)]
+    return [key[len(start) :] for key, _ in txn.scan(Table.KEYS, start + b"\0", keys.prefix_end(start), most)]
 
 
-def is_taken(txn: ReadTxn, task: Task) -> bool:
-    return bool(task.flags & t.HAS_CHILDREN) and taker_of(txn, task.id) is not None
+def has_consumer(txn: ReadTxn, task: Task) -> bool:
+    return bool(task.flags & t.HAS_CHILDREN) and find_consumer(txn, task.id) is not None
 
 
-def taker_round(txn: ReadTxn, task: Task) -> bytes | None:
+def find_purge_blocker(txn: ReadTxn, task: Task) -> bytes | None:
     """A task that may still need the result of this one, or that of a group it is in."""
-    taker = keeper_of(txn, task.id, task.state) if task.flags & t.HAS_CHILDREN else None
+    taker = find_direct_blocker(txn, task.id, task.state) if task.flags & t.HAS_CHILDREN else None
     member = task.member
     while taker is None and member is not None:
         round_it = group.read(txn, member.group)
-        taker = None if round_it is None else keeper_of(txn, round_it.id, round_it.state)
+        taker = None if round_it is None else find_direct_blocker(txn, round_it.id, round_it.state)
         member = None if round_it is None else round_it.member
     return taker
 
 
-def keeper_of(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
+def find_direct_blocker(txn: ReadTxn, id: bytes, state: State) -> bytes | None:
     """Who keeps an ended task or group from being purged by hand: it takes its result. What was skipped because of it
     does not; in states of older formats, which do not keep that for long, it does."""
-    if format_version.stored(txn) < WORKFLOW_RULES:
-        return taker_of(txn, id)
+    if format_version.load(txn) < WORKFLOW_RULES_FORMAT:
+        return find_consumer(txn, id)
     if state is State.COMPLETED:
-        return taker_of(txn, id) or _function_of(txn, id)
-    takers = [(taker, txn.get(Table.TASKS, taker)) for taker in takers_of(txn, id, LOOKS_MAX)]
+        return find_consumer(txn, id) or _find_durable_owner(txn, id)
+    takers = [(taker, txn.get(Table.TASKS, taker)) for taker in list_consumers(txn, id, SCANNED_MAX)]
     found = next((taker for taker, raw in takers if raw is None or t.state_of(raw) is not State.SKIPPED), None)
-    return found or _function_of(txn, id)
+    return found or _find_durable_owner(txn, id)
 
 
-def _function_of(txn: ReadTxn, id: bytes) -> bytes | None:
+def _find_durable_owner(txn: ReadTxn, id: bytes) -> bytes | None:
     """One that has not ended, and has submitted it or waited for it last. A group is whose its first member is."""
     here = id
     for _ in range(limits.GROUP_DEPTH_MAX):
-        line = keys.behind(here)
-        for key, value in txn.scan(Table.KEYS, line, keys.after(line), LOOKS_MAX):
+        line = keys.dependent(here)
+        for key, value in txn.scan(Table.KEYS, line, keys.prefix_end(line), SCANNED_MAX):
             asker = key[len(line) :]
             raw = txn.get(Table.TASKS, asker)
-            if raw is None or t.state_of(raw) in ENDS:
+            if raw is None or t.state_of(raw) in FINAL_STATES:
                 continue
-            last = suspension_record.last(txn, asker) if here == id else None
+            last = suspension_record.read(txn, asker) if here == id else None
             if value == keys.KEPT_FOR or (last is not None and id in last.ids):
                 return asker
-        first = next(iter(group.places(txn, here, b"", 1)), None)
+        first = next(iter(group.read_members(txn, here, b"", 1)), None)
         if first is None:
             break
         here = first.id
     return None
 
 
-def refusal(taker: bytes | None) -> InvalidState | None:
+def purge_error(taker: bytes | None) -> InvalidState | None:
     """Why a task or group cannot be purged."""
     if taker is None:
         return None
     return InvalidState(stored_text.RESULT_NEEDED.format(id=taker.hex()), detail={"task": taker.hex()})
 
 
-def kept_since(txn: ReadTxn, task: Task) -> int:
+def retention_start_ms(txn: ReadTxn, task: Task) -> int:
     """From when on the times of an ended task run."""
     raw = txn.get(Table.KEYS, keys.freed(task.id)) if task.flags & t.HAS_CHILDREN else None
-    return task.ended if raw is None else keys.unpack_u64(raw)
+    return task.ended_ms if raw is None else keys.unpack_u64(raw)

@@ -36,44 +36,44 @@ from collections import deque
 from typing import Final
 
 from tq import limits
-from tq.model.enums import ENDS, Reason, State
+from tq.model.enums import FINAL_STATES, Reason, State
 from tq.model.task_spec import parse
-from tq.statemachine.apply_context import Entry
+from tq.statemachine.apply_context import ApplyContext
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Task
-from tq.statemachine.tasks.transitions import keep_ms, load
+from tq.statemachine.tasks.transitions import load, retention_ms
 from tq.statemachine.workflows import group, inputs
-from tq.statemachine.workflows.dependency_edges import cause_of
+from tq.statemachine.workflows.dependency_edges import read_skip_cause
 from tq.statemachine.workflows.group import Group
 from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
-LOOKS_MAX: Final = 1_000
-LOOK_BYTES: Final = 4_000
+VISITS_MAX: Final = 1_000
+VISIT_COST_BYTES: Final = 4_000
 """What a look counts for what an entry may read."""
-_TIED: Final = t.HAS_CHILDREN | t.HAS_PARENTS | t.IN_GROUP
+_WORKFLOW_FLAGS: Final = t.HAS_CHILDREN | t.HAS_PARENTS | t.IN_GROUP
 
 
-def who(entry: Entry, item: Task | Group, *, is_crowded: bool = False) -> bytes | None:
+def find_referrer(entry: ApplyContext, item: Task | Group, *, is_over_capacity: bool = False) -> bytes | None:
     """One that may still ask for an ended task or group. is_crowded: there are more tasks than are to be kept."""
-    if isinstance(item, Task) and not item.flags & _TIED:
+    if isinstance(item, Task) and not item.flags & _WORKFLOW_FLAGS:
         return None
-    known = entry.askers  # of those that were looked at on the way to others
+    known = entry.referrer_cache  # of those that were looked at on the way to others
     if item.id in known:
         return known[item.id]
     left, ways = deque([item.id]), {item.id: item.id}  # who was met, and for whom he asks
-    while left and len(ways) < LOOKS_MAX:
+    while left and len(ways) < VISITS_MAX:
         here = left.popleft()
         found = _load(entry, here)
-        if found is None or (isinstance(found, Group) and found.is_leaving):
+        if found is None or (isinstance(found, Group) and found.is_purging):
             continue
-        if here != item.id and _is_open(entry, found, is_crowded=is_crowded):
+        if here != item.id and _is_retained(entry, found, is_over_capacity=is_over_capacity):
             way = ways[here]
             while way not in known:
                 known[way], way = here, ways[way]
             return here
-        for asker in _of(entry, found):
+        for asker in _direct_referrers(entry, found):
             if asker not in ways:
                 ways[asker] = here
                 left.append(asker)
@@ -81,50 +81,50 @@ def who(entry: Entry, item: Task | Group, *, is_crowded: bool = False) -> bytes 
     return None
 
 
-def _load(entry: Entry, id: bytes) -> Task | Group | None:
-    entry.read_bytes += LOOK_BYTES
+def _load(entry: ApplyContext, id: bytes) -> Task | Group | None:
+    entry.read_bytes += VISIT_COST_BYTES
     return load(entry, id) or entry.groups.get(id) or group.read(entry.txn, id)
 
 
-def home(entry: Entry, item: Task | Group) -> Group | None:
+def find_outermost_group(entry: ApplyContext, item: Task | Group) -> Group | None:
     """The outermost group that it is in, and leaves with."""
     found = None
     while item.member is not None:
         outer = group.must_load(entry, item.member.group)
-        if outer.is_leaving:
+        if outer.is_purging:
             break
         found = item = outer
     return found
 
 
-def _is_open(entry: Entry, asker: Task | Group, *, is_crowded: bool) -> bool:
-    if asker.state not in ENDS:
+def _is_retained(entry: ApplyContext, asker: Task | Group, *, is_over_capacity: bool) -> bool:
+    if asker.state not in FINAL_STATES:
         return True
-    if is_crowded and asker.state is not State.DEAD:
+    if is_over_capacity and asker.state is not State.DEAD:
         return False
-    return asker.ended + keep_ms(entry, asker, asker.state) > entry.time_ms
+    return asker.ended_ms + retention_ms(entry, asker, asker.state) > entry.time_ms
 
 
-def _of(entry: Entry, item: Task | Group) -> list[bytes]:
+def _direct_referrers(entry: ApplyContext, item: Task | Group) -> list[bytes]:
     """Who asks for it itself."""
     txn = entry.txn
-    line = keys.behind(item.id)
-    found = [key[len(line) :] for key, _ in txn.scan(Table.KEYS, line, keys.after(line), LOOKS_MAX)]
-    found += inputs.takers_of(txn, item.id, LOOKS_MAX)
+    line = keys.dependent(item.id)
+    found = [key[len(line) :] for key, _ in txn.scan(Table.KEYS, line, keys.prefix_end(line), VISITS_MAX)]
+    found += inputs.list_consumers(txn, item.id, VISITS_MAX)
     if item.member is not None:
         found.append(item.member.group)
     if isinstance(item, Group):
-        found += _named_in(txn, item.id)
+        found += _group_owner(txn, item.id)
     if item.state is State.SKIPPED and item.reason == Reason.UNMET:
-        cause = cause_of(txn, item.id)
+        cause = read_skip_cause(txn, item.id)
         found += [] if cause is None else [cause.parent]
     return found
 
 
-def _named_in(txn: ReadTxn, id: bytes) -> list[bytes]:
+def _group_owner(txn: ReadTxn, id: bytes) -> list[bytes]:
     """For whom the first task of a group is kept."""
     for _ in range(limits.GROUP_DEPTH_MAX):
-        first = next(iter(group.places(txn, id, b"", 1)), None)
+        first = next(iter(group.read_members(txn, id, b"", 1)), None)
         if first is None:
             break
         raw = txn.get(Table.SPECS, first.id)

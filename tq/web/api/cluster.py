@@ -12,9 +12,20 @@ from tq.client.models import FailureGroup, History, WorkerInfo
 from tq.client.operations.api_keys import KEEP_DEFAULT, Change, KeyInfo
 from tq.model import admin_options
 from tq.observability.node_diagnostics import Problem
-from tq.web.api.schemas import Choice, Either, Flag, Line, Many, Name, Number, Text, Whole, kinds_of
-from tq.web.api.tasks import MOMENT
-from tq.web.overview import look
+from tq.web.api.schemas import (
+    Array,
+    Boolean,
+    Choice,
+    Integer,
+    Name,
+    Number,
+    OneOf,
+    SingleLine,
+    String,
+    build_validators,
+)
+from tq.web.api.tasks import TIMESTAMP
+from tq.web.overview import fetch_overview
 from tq.web.request_context import RequestContext
 
 Report = dict[str, Any]
@@ -61,7 +72,7 @@ async def list_failures(context: RequestContext) -> Failures:
 
 
 async def get_history(
-    context: RequestContext, day: Annotated[bool, Flag()] = False, queue: Annotated[str | None, Name()] = None
+    context: RequestContext, day: Annotated[bool, Boolean()] = False, queue: Annotated[str | None, Name()] = None
 ) -> History:
     """Return task activity for the last hour or the last day.
 
@@ -84,7 +95,7 @@ class Problems:
 
 async def list_problems(context: RequestContext) -> Problems:
     """List the problems that need attention, most severe first. The list is empty if none were found."""
-    return Problems((await look(context)).problems)
+    return Problems((await fetch_overview(context)).problems)
 
 
 @attrs.frozen
@@ -105,7 +116,7 @@ class Keys:
     items: list[KeyInfo]
 
 
-KEY: Final = Line(limits.KEY_CHARS_MAX)
+KEY: Final = SingleLine(limits.KEY_CHARS_MAX)
 
 
 async def list_keys(context: RequestContext) -> Keys:
@@ -117,10 +128,10 @@ async def create_key(
     context: RequestContext,
     name: Annotated[str, Name()],
     role: Annotated[
-        str | list[str], Either(string=Choice(*ROLES), array=Many(Choice(*NAMES), 1, len(NAMES), is_set=True))
+        str | list[str], OneOf(string=Choice(*ROLES), array=Array(Choice(*NAMES), 1, len(NAMES), is_unique=True))
     ] = "app",
-    queues: Annotated[list[str] | None, Many(Name(), 0, limits.KEY_QUEUES_MAX)] = None,
-    **more: Annotated[Any, kinds_of(admin_options.KEY)],
+    queues: Annotated[list[str] | None, Array(Name(), 0, limits.KEY_QUEUES_MAX)] = None,
+    **more: Annotated[Any, build_validators(admin_options.KEY)],
 ) -> KeyInfo:
     """Create an API key. The response contains the secret, which cannot be retrieved later."""
     return await context.client.create_key(name, role, queues=queues or (), **more)
@@ -147,10 +158,10 @@ async def list_audit(
     context: RequestContext,
     by: Annotated[str | None, KEY] = None,
     what: Annotated[
-        str | None, Text(1, limits.NAME_CHARS_MAX, "[a-z_.]+", "an action such as queue.set, or a prefix of one")
+        str | None, String(1, limits.NAME_CHARS_MAX, "[a-z_.]+", "an action such as queue.set, or a prefix of one")
     ] = None,
-    since: Annotated[float | None, MOMENT] = None,
-    limit: Annotated[int, Whole(1, limits.AUDIT_PAGE_MAX)] = 100,
+    since: Annotated[float | None, TIMESTAMP] = None,
+    limit: Annotated[int, Integer(1, limits.AUDIT_PAGE_MAX)] = 100,
 ) -> Audit:
     """List the audit log entries, newest first."""
     return Audit(await context.client.audit(by=by, what=what, since=since, limit=limit))

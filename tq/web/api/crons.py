@@ -11,14 +11,14 @@ from tq.client.operations.schedules import CronInfo, CronSpec
 from tq.client.specs import TaskSpec
 from tq.errors import InvalidRequest, NotFound
 from tq.model.admin_options import SCHEDULE
-from tq.web.api.schemas import Line, Name, kinds_of
+from tq.web.api.schemas import Name, SingleLine, build_validators
 from tq.web.api.tasks import TASK, State
 from tq.web.request_context import RequestContext
 
 CronName = Annotated[str, Name()]
-SHOWN: Final = 100
-_KINDS: Final = kinds_of(SCHEDULE)
-WHEN: Final = {field.name: _KINDS[field.name] for field in attrs.fields(CronSpec) if field.name in _KINDS}
+PAGE_SIZE: Final = 100
+_KINDS: Final = build_validators(SCHEDULE)
+SCHEDULE_OPTIONS: Final = {field.name: _KINDS[field.name] for field in attrs.fields(CronSpec) if field.name in _KINDS}
 
 
 @attrs.frozen
@@ -31,15 +31,15 @@ async def list_crons(context: RequestContext) -> Crons:
     return Crons(await context.client.crons())
 
 
-async def screen(context: RequestContext, name: str, after: str) -> dict[str, Any]:
+async def load_page(context: RequestContext, name: str, after: str) -> dict[str, Any]:
     """Values of its template: a page behind the name ``after``, or from ``name`` on."""
-    crons = await context.client.crons(limit=SHOWN + 1, after=after or name)
+    crons = await context.client.crons(limit=PAGE_SIZE + 1, after=after or name)
     if name:
         with suppress(NotFound, InvalidRequest):
             crons.insert(0, await context.client.get_cron(name))
     return {
-        "crons": crons[:SHOWN],
-        "next": crons[SHOWN - 1].name if len(crons) > SHOWN else "",
+        "crons": crons[:PAGE_SIZE],
+        "next": crons[PAGE_SIZE - 1].name if len(crons) > PAGE_SIZE else "",
         "name": name,
         "after": after,
     }
@@ -53,10 +53,10 @@ async def get_cron(context: RequestContext, name: CronName) -> CronInfo:
 async def set_cron(
     context: RequestContext,
     name: CronName,
-    expression: Annotated[str, Line()],
+    expression: Annotated[str, SingleLine()],
     task: Annotated[TaskSpec, TASK],
-    tz: Annotated[str, Line()] = "UTC",
-    **when: Annotated[Any, WHEN],
+    tz: Annotated[str, SingleLine()] = "UTC",
+    **when: Annotated[Any, SCHEDULE_OPTIONS],
 ) -> CronInfo:
     """Create or update a schedule that submits ``task`` periodically.
 

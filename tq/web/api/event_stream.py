@@ -16,16 +16,16 @@ import anyio.abc
 
 from tq.client.models import TaskEvent
 from tq.errors import TqError
-from tq.web.api.responses import answer, dumps, problem
-from tq.web.api.tasks import Events
-from tq.web.client_pool import Clients
+from tq.web.api.responses import build_problem, dumps, to_json_value
+from tq.web.api.tasks import EventSubscription
+from tq.web.client_pool import ClientPool
 
-KEPT_MAX: Final = 2_000
-QUIET_S: Final = 15.0
-GAP: Final = b"event: gap\ndata: {}\n\n"
-QUIET: Final = b": quiet\n\n"
+BUFFERED_EVENTS_MAX: Final = 2_000
+KEEPALIVE_S: Final = 15.0
+GAP_EVENT: Final = b"event: gap\ndata: {}\n\n"
+KEEPALIVE: Final = b": quiet\n\n"
 Position = tuple[int, int]
-Name = tuple[str | None, Events]
+FeedKey = tuple[str | None, EventSubscription]
 """Key of the caller, and what it wants from now on."""
 
 
@@ -33,71 +33,71 @@ class Feed:
     """One subscription, and those who read it."""
 
     def __init__(self) -> None:
-        self.rows: deque[TaskEvent] = deque(maxlen=KEPT_MAX)
-        self.count = 0  # of all that came
-        self.came = anyio.Event()
-        self.end: TqError | None = None
+        self.buffer: deque[TaskEvent] = deque(maxlen=BUFFERED_EVENTS_MAX)
+        self.total_count = 0  # of all that came
+        self.changed = anyio.Event()
+        self.error: TqError | None = None
         self.has_gap = False
         self.readers = 0
         self.scope = anyio.CancelScope()
 
     async def run(
-        self, clients: Clients, name: Name, after: Position | None, *, task_status: anyio.abc.TaskStatus[None]
+        self, clients: ClientPool, name: FeedKey, after: Position | None, *, task_status: anyio.abc.TaskStatus[None]
     ) -> None:
         key, wanted = name
         is_started = False
         try:
             with self.scope:
                 async with (
-                    clients.of(key, waits=True) as kept,
-                    kept.client.events(wanted.id, after=after, **wanted.only) as events,
+                    clients.borrow(key, long_poll=True) as kept,
+                    kept.client.events(wanted.id, after=after, **wanted.filters) as events,
                 ):
                     is_started = True
                     task_status.started()
                     async for event in events:
                         self.has_gap |= not events.complete
-                        self.rows.append(event)
-                        self.count += 1
-                        self._stir()
+                        self.buffer.append(event)
+                        self.total_count += 1
+                        self._notify_readers()
         except TqError as error:
-            self.end = error
+            self.error = error
         if not is_started:
             task_status.started()
-        self._stir()
+        self._notify_readers()
 
-    def _stir(self) -> None:
-        self.came.set()
-        self.came = anyio.Event()
+    def _notify_readers(self) -> None:
+        self.changed.set()
+        self.changed = anyio.Event()
 
-    def has(self, after: Position) -> bool:
+    def can_resume_after(self, after: Position) -> bool:
         """Whether all that came behind it is kept."""
-        return bool(self.rows) and self.rows[0].position <= after <= self.rows[-1].position
+        return bool(self.buffer) and self.buffer[0].position <= after <= self.buffer[-1].position
 
 
-class Feeds:
-    def __init__(self, clients: Clients, tasks: anyio.abc.TaskGroup) -> None:
+class FeedRegistry:
+    def __init__(self, clients: ClientPool, tasks: anyio.abc.TaskGroup) -> None:
         self._clients = clients
         self._tasks = tasks
-        self._shared: dict[Name, Feed] = {}
+        self._shared: dict[FeedKey, Feed] = {}
 
-    async def open(self, name: Name, after: Position | None) -> AsyncIterator[bytes]:
+    async def open(self, name: FeedKey, after: Position | None) -> AsyncIterator[bytes]:
         """Subscribed when this returns. Raises TqError: it is refused."""
         feed = self._shared.get(name)
-        if feed is None or feed.end is not None or (after is not None and not feed.has(after)):
+        if feed is None or feed.error is not None or (after is not None and not feed.can_resume_after(after)):
             feed = Feed()
             if after is None:
                 self._shared[name] = feed
             await self._tasks.start(self._run, feed, name, after)
-            if feed.end is not None:
-                raise feed.end
+            if feed.error is not None:
+                raise feed.error
             at = 0
         else:
-            at = feed.count - sum(1 for event in feed.rows if after is not None and event.position > after)
+            at = feed.total_count - sum(1 for event in feed.buffer if after is not None and event.position > after)
         feed.readers += 1
         return self._read(feed, at)
 
     async def _run(
-        self, feed: Feed, name: Name, after: Position | None, *, task_status: anyio.abc.TaskStatus[None]
+        self, feed: Feed, name: FeedKey, after: Position | None, *, task_status: anyio.abc.TaskStatus[None]
     ) -> None:
         await feed.run(self._clients, name, after, task_status=task_status)
         if self._shared.get(name) is feed:
@@ -105,37 +105,37 @@ class Feeds:
 
     async def _read(self, feed: Feed, at: int) -> AsyncIterator[bytes]:
         try:
-            yield QUIET  # so that the caller sees that it is connected
+            yield KEEPALIVE  # so that the caller sees that it is connected
             if feed.has_gap:
-                yield GAP
+                yield GAP_EVENT
             while True:
-                came = feed.came
-                if at < feed.count - len(feed.rows):
-                    at = feed.count - len(feed.rows)
-                    yield GAP
-                while at < feed.count:
-                    yield written(feed.rows[max(0, at - feed.count + len(feed.rows))])
+                came = feed.changed
+                if at < feed.total_count - len(feed.buffer):
+                    at = feed.total_count - len(feed.buffer)
+                    yield GAP_EVENT
+                while at < feed.total_count:
+                    yield encode_event(feed.buffer[max(0, at - feed.total_count + len(feed.buffer))])
                     at += 1
-                if feed.end is not None:
-                    yield failure(feed.end)
+                if feed.error is not None:
+                    yield encode_error_event(feed.error)
                     return
-                with anyio.move_on_after(QUIET_S) as quiet:
+                with anyio.move_on_after(KEEPALIVE_S) as quiet:
                     await came.wait()
                 if quiet.cancelled_caught:
-                    yield QUIET
+                    yield KEEPALIVE
         finally:
             feed.readers -= 1
             if not feed.readers:
                 feed.scope.cancel()
 
 
-def written(event: TaskEvent) -> bytes:
+def encode_event(event: TaskEvent) -> bytes:
     """As server-sent events have it; ``id`` comes back as ``Last-Event-ID``."""
     return b"id: %d.%d\nevent: %s\ndata: %s\n\n" % (
-        event.index, event.ordinal, event.kind.encode(), dumps(answer(event)),
+        event.index, event.ordinal, event.kind.encode(), dumps(to_json_value(event)),
     )  # fmt: skip
 
 
-def failure(error: TqError) -> bytes:
+def encode_error_event(error: TqError) -> bytes:
     """The last event of a stream that cannot go on."""
-    return b"event: error\ndata: %s\n\n" % dumps(problem(error)[1])
+    return b"event: error\ndata: %s\n\n" % dumps(build_problem(error)[1])

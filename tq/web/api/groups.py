@@ -7,8 +7,8 @@ from typing import Annotated
 from tq import limits
 from tq.client.operations.groups import GroupInfo
 from tq.errors import WaitTimeout
-from tq.web.api.schemas import Whole
-from tq.web.api.tasks import Cursor, Id, Tasks, Wait, cursor_text, known_cursor, place
+from tq.web.api.schemas import Integer
+from tq.web.api.tasks import Cursor, Id, Tasks, Wait, decode_cursor, encode_cursor, translate_cursor_errors
 from tq.web.request_context import RequestContext
 
 
@@ -19,7 +19,7 @@ async def get_group(context: RequestContext, id: Id, wait: Wait = 0) -> GroupInf
     """
     if wait:
         try:
-            await (await context.patient()).wait(id, wait)
+            await (await context.get_long_poll_client()).wait(id, wait)
         except WaitTimeout:
             pass  # it is shown as it is
     return await context.client.group(id)
@@ -28,7 +28,7 @@ async def get_group(context: RequestContext, id: Id, wait: Wait = 0) -> GroupInf
 async def list_members(
     context: RequestContext,
     id: Id,
-    limit: Annotated[int, Whole(1, limits.LIST_TASKS_MAX)] = 100,
+    limit: Annotated[int, Integer(1, limits.LIST_TASKS_MAX)] = 100,
     cursor: Cursor = None,
 ) -> Tasks:
     """List a group's members with their results, in submission order.
@@ -36,6 +36,6 @@ async def list_members(
     ``step`` is true if a member's result is not part of the group's result. ``members`` is set if the member is itself
     a group.
     """
-    with known_cursor(cursor):
-        page = await context.client.group_members(id, limit=limit, cursor=place(cursor))
-    return Tasks(page.tasks, cursor_text(page.cursor), page.index)
+    with translate_cursor_errors(cursor):
+        page = await context.client.group_members(id, limit=limit, cursor=decode_cursor(cursor))
+    return Tasks(page.tasks, encode_cursor(page.cursor), page.index)

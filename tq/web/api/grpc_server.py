@@ -37,24 +37,24 @@ from tq.util import user_files
 from tq.web import certificates
 from tq.web.api import protobuf
 from tq.web.api.operations import BODY, Operation
-from tq.web.api.promises import said
-from tq.web.api.responses import problem, retry_after
-from tq.web.api.routes import BY_NAME
-from tq.web.api.schemas import Maybe, read_all
-from tq.web.api.task_stream import Parts
-from tq.web.api.tasks import Events
-from tq.web.client_pool import Clients, New
-from tq.web.proxies import Proxies
+from tq.web.api.promises import parse_result
+from tq.web.api.responses import build_problem, get_retry_after_s
+from tq.web.api.routes import OPERATIONS_BY_NAME
+from tq.web.api.schemas import Nullable, validate_fields
+from tq.web.api.task_stream import PartStream
+from tq.web.api.tasks import EventSubscription
+from tq.web.client_pool import ClientFactory, ClientPool
+from tq.web.proxies import TrustedProxies
 from tq.web.request_context import RequestContext
 
-GRACEFUL_S: Final = 2.0
+SHUTDOWN_GRACE_S: Final = 2.0
 CALLS_MAX: Final = 10_000
 MESSAGE_BYTES_MAX: Final = limits.BATCH_BYTES_MAX + limits.MIB
 """A batch, and what stands around it."""
-SAID_CHARS_MAX: Final = 300
+ERROR_CHARS_MAX: Final = 300
 """Of an error: clients take 8 KiB of metadata, and a character may need 12 bytes there."""
 PING_MS: Final = 30_000
-ALIVE: Final = (
+KEEPALIVE_OPTIONS: Final = (
     ("grpc.keepalive_time_ms", PING_MS),
     ("grpc.keepalive_timeout_ms", PING_MS),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -62,7 +62,7 @@ ALIVE: Final = (
     ("grpc.http2.max_ping_strikes", 0),
 )
 """Balancers forget quiet connections, after a minute or so: both sides may ask as often as they like."""
-CODES: Final = {
+STATUS_CODES: Final = {
     400: grpc.StatusCode.INVALID_ARGUMENT,
     401: grpc.StatusCode.UNAUTHENTICATED,
     403: grpc.StatusCode.PERMISSION_DENIED,
@@ -74,7 +74,7 @@ CODES: Final = {
     503: grpc.StatusCode.UNAVAILABLE,
 }
 """By the status of HTTP; all others are INTERNAL."""
-Context = Any
+ServicerContext = Any
 """Of grpcio, which has no types."""
 
 
@@ -82,11 +82,16 @@ class GrpcServer:
     """Of the running event loop."""
 
     def __init__(
-        self, address: str, pair: tuple[str, str] | None, new_client: New, proxies: Proxies, clock: Clock
+        self,
+        address: str,
+        pair: tuple[str, str] | None,
+        new_client: ClientFactory,
+        proxies: TrustedProxies,
+        clock: Clock,
     ) -> None:
         """pair: files of a certificate and its key; None: plain text. Raises ConfigError: the
         address or the certificate cannot be used."""
-        self._new_client = new_client
+        self._create_client = new_client
         self._proxies = proxies
         self._clock = clock
         self._server = grpc.aio.server(
@@ -94,7 +99,7 @@ class GrpcServer:
                 ("grpc.so_reuseport", 0),  # a taken port must be noticed
                 ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
                 ("grpc.max_send_message_length", -1),
-                *ALIVE,
+                *KEEPALIVE_OPTIONS,
             ],
             maximum_concurrent_rpcs=CALLS_MAX,
         )
@@ -102,7 +107,7 @@ class GrpcServer:
             if pair is None:
                 self._server.add_insecure_port(address)
             else:
-                self._server.add_secure_port(address, _credentials(*pair))
+                self._server.add_secure_port(address, _load_credentials(*pair))
         except RuntimeError as error:
             raise ConfigError(
                 f"cannot listen for gRPC on {address}: the port is in use, or the address does not belong to this "
@@ -113,9 +118,9 @@ class GrpcServer:
         """Until cancelled."""
         async with anyio.create_task_group() as tasks:
             pool = DescriptorPool()
-            service = protobuf.read_service(pool)
-            clients = Clients(self._new_client, self._clock, tasks)
-            handlers = _handlers(service.methods, partial(_context, clients, self._proxies))
+            service = protobuf.load_service(pool)
+            clients = ClientPool(self._create_client, self._clock, tasks)
+            handlers = _build_handlers(service.methods, partial(_open_context, clients, self._proxies))
             self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service.full_name, handlers),))
             names = (service.full_name, health.SERVICE_NAME, reflection.SERVICE_NAME)
             alive = health.aio.HealthServicer()
@@ -128,15 +133,17 @@ class GrpcServer:
                 await anyio.sleep_forever()
             finally:
                 with anyio.CancelScope(shield=True):
-                    await self._server.stop(GRACEFUL_S)
+                    await self._server.stop(SHUTDOWN_GRACE_S)
 
 
-def _credentials(cert_file: str, key_file: str) -> grpc.ServerCredentials:
+def _load_credentials(cert_file: str, key_file: str) -> grpc.ServerCredentials:
     """Return credentials that are read again for each connection, so that renewals apply. Raises ConfigError."""
-    certificates.load(cert_file, key_file, "gRPC")  # grpcio would report an invalid pair as a port that is in use.
+    certificates.load_context(
+        cert_file, key_file, "gRPC"
+    )  # grpcio would report an invalid pair as a port that is in use.
 
     def read() -> grpc.ServerCertificateConfiguration:
-        pair = user_files.pem(user_files.read(key_file)), user_files.pem(user_files.read(cert_file))
+        pair = user_files.normalize_pem(user_files.read(key_file)), user_files.normalize_pem(user_files.read(cert_file))
         return grpc.ssl_server_certificate_configuration([pair])
 
     try:
@@ -148,35 +155,35 @@ def _credentials(cert_file: str, key_file: str) -> grpc.ServerCredentials:
 
 # ---- calls -------------------------------------------------------------------------------------------
 
-Handler = Callable[[Message, Context], Awaitable[Message | None]]
-Contexts = Callable[[Operation, Context], AbstractAsyncContextManager[RequestContext]]
+Handler = Callable[[Message, ServicerContext], Awaitable[Message | None]]
+ContextFactory = Callable[[Operation, ServicerContext], AbstractAsyncContextManager[RequestContext]]
 
 
-def operation_of(method: str) -> Operation:
+def find_operation(method: str) -> Operation:
     """``SubmitTask`` is ``submit_tasks`` with one task, as it is by HTTP."""
     name = re.sub("(?<=.)([A-Z])", r"_\1", method).lower()
-    return BY_NAME["submit_tasks" if name == "submit_task" else name]
+    return OPERATIONS_BY_NAME["submit_tasks" if name == "submit_task" else name]
 
 
-def _handlers(methods: Sequence[MethodDescriptor], contexts: Contexts) -> dict[str, grpc.RpcMethodHandler]:
+def _build_handlers(methods: Sequence[MethodDescriptor], contexts: ContextFactory) -> dict[str, grpc.RpcMethodHandler]:
     found = {}
     for method in methods:
-        operation = operation_of(method.name)
+        operation = find_operation(method.name)
         reply = GetMessageClass(method.output_type)
         if method.server_streaming:
-            make, call = grpc.unary_stream_rpc_method_handler, _follower(operation, reply, contexts)
+            make, call = grpc.unary_stream_rpc_method_handler, _build_stream_handler(operation, reply, contexts)
         else:
-            make, call = grpc.unary_unary_rpc_method_handler, _answerer(operation, reply, contexts)
+            make, call = grpc.unary_unary_rpc_method_handler, _build_unary_handler(operation, reply, contexts)
         found[method.name] = make(call, GetMessageClass(method.input_type).FromString, reply.SerializeToString)
     return found
 
 
-def _answerer(operation: Operation, reply: type[Message], contexts: Contexts) -> Handler:
-    async def answer(request: Message, servicer_context: Context) -> Message:
+def _build_unary_handler(operation: Operation, reply: type[Message], contexts: ContextFactory) -> Handler:
+    async def answer(request: Message, servicer_context: ServicerContext) -> Message:
         async with contexts(operation, servicer_context) as context:
-            found = await operation.call(context, **read(operation, request))
+            found = await operation.handler(context, **read_arguments(operation, request))
             message = reply()
-            protobuf.fill(message, _Items(found) if isinstance(found, list) else found)
+            protobuf.fill_message(message, _Items(found) if isinstance(found, list) else found)
         return message
 
     return answer
@@ -187,12 +194,14 @@ class _Items:
     items: list[Any]
 
 
-def _follower(operation: Operation, reply: type[Message], contexts: Contexts) -> Handler:
-    async def follow(request: Message, servicer_context: Context) -> None:
+def _build_stream_handler(operation: Operation, reply: type[Message], contexts: ContextFactory) -> Handler:
+    async def follow(request: Message, servicer_context: ServicerContext) -> None:
         async with contexts(operation, servicer_context) as context:
-            wanted: Events | Parts = await operation.call(context, **read(operation, request))
-            client = await context.patient()
-            if isinstance(wanted, Parts):
+            wanted: EventSubscription | PartStream = await operation.handler(
+                context, **read_arguments(operation, request)
+            )
+            client = await context.get_long_poll_client()
+            if isinstance(wanted, PartStream):
                 await _write_parts(wanted, client, reply, servicer_context)
             else:
                 await _write_events(wanted, client, reply, servicer_context)
@@ -200,82 +209,86 @@ def _follower(operation: Operation, reply: type[Message], contexts: Contexts) ->
     return follow
 
 
-async def _write_events(wanted: Events, client: AsyncClient, reply: type[Message], servicer_context: Context) -> None:
-    async with client.events(wanted.id, after=wanted.after, **wanted.only) as events:
+async def _write_events(
+    wanted: EventSubscription, client: AsyncClient, reply: type[Message], servicer_context: ServicerContext
+) -> None:
+    async with client.events(wanted.id, after=wanted.after, **wanted.filters) as events:
         await servicer_context.send_initial_metadata(())
         was_complete = True
         async for event in events:
             message = reply(cursor=f"{event.index}.{event.ordinal}", gap=was_complete and not events.complete)
             was_complete = events.complete
-            protobuf.fill(message, event)
+            protobuf.fill_message(message, event)
             await servicer_context.write(message)
 
 
-async def _write_parts(wanted: Parts, client: AsyncClient, reply: type[Message], servicer_context: Context) -> None:
+async def _write_parts(
+    wanted: PartStream, client: AsyncClient, reply: type[Message], servicer_context: ServicerContext
+) -> None:
     await servicer_context.send_initial_metadata(())
-    async with aclosing(wanted.pages(client)) as pages:
+    async with aclosing(wanted.read_pages(client)) as pages:
         async for page in pages:
             for part in page.parts:
                 await servicer_context.write(reply(data=part.data, content_type=part.content_type))
 
 
 @asynccontextmanager
-async def _context(
-    clients: Clients, proxies: Proxies, operation: Operation, servicer_context: Context
+async def _open_context(
+    clients: ClientPool, proxies: TrustedProxies, operation: Operation, servicer_context: ServicerContext
 ) -> AsyncIterator[RequestContext]:
     """For the block, whose errors end the call."""
     try:
         async with AsyncExitStack() as stack:
-            key = _key(servicer_context)
+            key = _get_api_key(servicer_context)
             peer = unquote(str(servicer_context.peer())).partition(":")[2].rpartition(":")[0].strip("[]")
-            address = proxies.asker(peer, _said(servicer_context, "x-forwarded-for"))
-            kept = await stack.enter_async_context(clients.of(key, address))
+            address = proxies.resolve_client_address(peer, _get_metadata(servicer_context, "x-forwarded-for"))
+            kept = await stack.enter_async_context(clients.borrow(key, address))
 
             async def patient() -> AsyncClient:
-                return (await stack.enter_async_context(clients.of(key, address, waits=True))).client
+                return (await stack.enter_async_context(clients.borrow(key, address, long_poll=True))).client
 
             if operation.method != "GET":
-                stack.callback(kept.recent.forget)
-            yield RequestContext(kept.client, patient, None, anyio.sleep_forever, kept.recent)
+                stack.callback(kept.cache.clear)
+            yield RequestContext(kept.client, patient, None, anyio.sleep_forever, kept.cache)
     except TqError as error:
-        await _refuse(servicer_context, error)
+        await _abort(servicer_context, error)
     except Exception:
         structlog.get_logger("tq.web").error("grpc call failed", method=operation.name, exc_info=True)
         raise
 
 
-def read(operation: Operation, request: Message) -> dict[str, Any]:
+def read_arguments(operation: Operation, request: Message) -> dict[str, Any]:
     """The arguments. Raises InvalidRequest."""
-    given = protobuf.document(request)
-    if BODY in operation.kinds:
+    given = protobuf.to_dict(request)
+    if BODY in operation.validators:
         given = {BODY: given.get("tasks", given)}
-    if operation.raw_body is not None:
-        data = given.pop(f"{operation.raw_body}_base64", b"")
-        given[operation.raw_body] = said(data, given.pop("content_type", ""))
+    if operation.raw_body_parameter is not None:
+        data = given.pop(f"{operation.raw_body_parameter}_base64", b"")
+        given[operation.raw_body_parameter] = parse_result(data, given.pop("content_type", ""))
     for group in operation.groups:
         given |= given.pop(group, {})
     given |= dict.fromkeys(given.pop("reset", ()))
     for name in operation.required:
-        if isinstance(operation.kinds[name], Maybe):
+        if isinstance(operation.validators[name], Nullable):
             given.setdefault(name)
-    return operation.grouped(read_all(operation.kinds, operation.required, given, ""))
+    return operation.group_arguments(validate_fields(operation.validators, operation.required, given, ""))
 
 
-def _key(servicer_context: Context) -> str | None:
-    scheme, _, key = _said(servicer_context, "authorization").partition(" ")
+def _get_api_key(servicer_context: ServicerContext) -> str | None:
+    scheme, _, key = _get_metadata(servicer_context, "authorization").partition(" ")
     return key.strip() if scheme.lower() == "bearer" else None
 
 
-def _said(servicer_context: Context, name: str) -> str:
+def _get_metadata(servicer_context: ServicerContext, name: str) -> str:
     """In the metadata, which may have a name several times."""
     return ",".join(str(value) for found, value in servicer_context.invocation_metadata() or () if found == name)
 
 
-async def _refuse(servicer_context: Context, error: TqError) -> None:
-    status, found = problem(error)
+async def _abort(servicer_context: ServicerContext, error: TqError) -> None:
+    status, found = build_problem(error)
     metadata = [("tq-code", error.code), ("tq-retryable", str(error.retryable).lower()), ("tq-done", found["done"])]
-    after = retry_after(error)
+    after = get_retry_after_s(error)
     if after is not None:
         metadata.append(("retry-after", str(after)))
-    said = error.message if len(error.message) <= SAID_CHARS_MAX else f"{error.message[:SAID_CHARS_MAX]}…"
-    await servicer_context.abort(CODES.get(status, grpc.StatusCode.INTERNAL), said, tuple(metadata))
+    said = error.message if len(error.message) <= ERROR_CHARS_MAX else f"{error.message[:ERROR_CHARS_MAX]}…"
+    await servicer_context.abort(STATUS_CODES.get(status, grpc.StatusCode.INTERNAL), said, tuple(metadata))

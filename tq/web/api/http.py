@@ -22,25 +22,25 @@ from tq.errors import InternalError, InvalidRequest, NotFound, TqError
 from tq.system import Clock
 from tq.web.api import task_stream
 from tq.web.api.decompress import WrongMediaType, read_body
-from tq.web.api.event_stream import Feeds
-from tq.web.api.idempotency import once
-from tq.web.api.openapi import JSON_TYPE, KEY_CHARS_MAX, PROBLEM_TYPE, STREAM_TYPE, document
+from tq.web.api.event_stream import FeedRegistry
+from tq.web.api.idempotency import apply_idempotency_key
+from tq.web.api.openapi import IDEMPOTENCY_KEY_CHARS_MAX, JSON_TYPE, PROBLEM_TYPE, STREAM_TYPE, build_document
 from tq.web.api.operations import Operation
-from tq.web.api.promises import said
-from tq.web.api.responses import answer, dumps, loads, problem, retry_after
-from tq.web.api.routes import OPERATIONS, PREFIX
-from tq.web.api.schemas import Kind, Text, check_names
-from tq.web.api.tasks import EVENT, TASK, Bytes, Events, position
-from tq.web.client_pool import Clients
-from tq.web.csrf import SAFE, Guard
-from tq.web.login import Logins
+from tq.web.api.promises import parse_result
+from tq.web.api.responses import build_problem, dumps, get_retry_after_s, loads, to_json_value
+from tq.web.api.routes import API_PREFIX, OPERATIONS
+from tq.web.api.schemas import String, Validator, check_names
+from tq.web.api.tasks import EVENT_ID, TASK, EventSubscription, RawContent, parse_event_id
+from tq.web.client_pool import ClientPool
+from tq.web.csrf import SAFE_METHODS, CsrfGuard
+from tq.web.login import LoginCookies
 from tq.web.request_context import RequestContext
 
-KEY_AT_END: Final = "/promises/{name}/{key}"
+PROMISE_PATH: Final = "/promises/{name}/{key}"
 FORM_TYPE: Final = "application/x-www-form-urlencoded"
 FORM_FIELDS_MAX: Final = 100
-HEADER: Final = Text(1, KEY_CHARS_MAX, "[!-~]+", "printable ASCII without spaces")
-USERS_BYTES: Final = {
+IDEMPOTENCY_KEY: Final = String(1, IDEMPOTENCY_KEY_CHARS_MAX, "[!-~]+", "printable ASCII without spaces")
+UNTRUSTED_CONTENT_HEADERS: Final = {
     "Content-Disposition": "attachment",
     "X-Content-Type-Options": "nosniff",
     "Content-Security-Policy": "default-src 'none'; sandbox",
@@ -48,83 +48,93 @@ USERS_BYTES: Final = {
 """Who submits tasks must not write pages of ours."""
 
 
-class Api:
+class HttpApi:
     def __init__(
-        self, clients: Clients, feeds: Feeds, logins: Logins, guard: Guard, clock: Clock, path_prefix: str
+        self,
+        clients: ClientPool,
+        feeds: FeedRegistry,
+        logins: LoginCookies,
+        guard: CsrfGuard,
+        clock: Clock,
+        path_prefix: str,
     ) -> None:
         self._clients = clients
         self._feeds = feeds
         self.logins = logins
         self._clock = clock
-        self._guard = guard
-        self._document = dumps(document(path_prefix))
+        self._csrf_guard = guard
+        self._openapi_document = dumps(build_document(path_prefix))
 
-    def routes(self) -> list[Route]:
+    def build_routes(self) -> list[Route]:
         by_path: dict[str, dict[str, Operation]] = {}
         for operation in OPERATIONS:
-            by_path.setdefault(PREFIX + operation.path, {})[operation.method] = operation
+            by_path.setdefault(API_PREFIX + operation.path, {})[operation.method] = operation
         return [
-            Route(f"{PREFIX}/openapi.json", self._openapi),
-            *(self._route(path, operations, by_path) for path, operations in by_path.items()),
+            Route(f"{API_PREFIX}/openapi.json", self._serve_openapi),
+            *(self._build_route(path, operations, by_path) for path, operations in by_path.items()),
         ]
 
-    def _route(
+    def _build_route(
         self, path: str, operations: dict[str, Operation], all_paths: Mapping[str, Mapping[str, object]]
     ) -> Route:
         async def endpoint(request: Request) -> Response:
             if request.url.path != path and request.url.path in all_paths:  # /tasks/cancel is no task
                 raise HTTPException(405, headers={"Allow": ", ".join(all_paths[request.url.path])})
-            return await self._answer(operations["GET" if request.method == "HEAD" else request.method], request)
+            return await self._handle(operations["GET" if request.method == "HEAD" else request.method], request)
 
-        if path.endswith(KEY_AT_END):  # the last part of it, so it may have slashes
+        if path.endswith(PROMISE_PATH):  # the last part of it, so it may have slashes
             path = f"{path.removesuffix('}')}:path}}"
         return Route(path, endpoint, methods=list(operations))
 
-    async def _openapi(self, _request: Request) -> Response:
-        return Response(self._document, media_type=JSON_TYPE)
+    async def _serve_openapi(self, _request: Request) -> Response:
+        return Response(self._openapi_document, media_type=JSON_TYPE)
 
-    async def _answer(self, operation: Operation, request: Request) -> Response:
+    async def _handle(self, operation: Operation, request: Request) -> Response:
         try:
-            self._guard.check(request.method, request.headers)
-            key = self.key_of(request)
-            arguments = await read(operation, request)
+            self._csrf_guard.check(request.method, request.headers)
+            key = self.get_credential(request)
+            arguments = await read_arguments(operation, request)
             async with AsyncExitStack() as stack:
-                context = await self.context(stack, key, request)
-                context, is_known = await once(context, key, operation, arguments)
-                found = await operation.call(context, **arguments)
-            if isinstance(found, Events):
+                context = await self.open_context(stack, key, request)
+                context, is_known = await apply_idempotency_key(context, key, operation, arguments)
+                found = await operation.handler(context, **arguments)
+            if isinstance(found, EventSubscription):
                 last = request.headers.get("last-event-id")  # of a stream that broke: newer than what the address says
-                after = found.after if last is None else position(EVENT.read("Last-Event-ID", last))
-                return streamed(await self._feeds.open((key, attrs.evolve(found, after=None)), after))
-            if isinstance(found, task_stream.Parts):
-                return streamed(task_stream.events(found, self._clients, key))
-            return written(operation, found, is_known=is_known)
+                after = found.after if last is None else parse_event_id(EVENT_ID.validate("Last-Event-ID", last))
+                return build_stream_response(await self._feeds.open((key, attrs.evolve(found, after=None)), after))
+            if isinstance(found, task_stream.PartStream):
+                return build_stream_response(task_stream.stream_events(found, self._clients, key))
+            return build_response(operation, found, is_repeat=is_known)
         except TqError as error:
-            return refused(error)
+            return build_error_response(error)
 
-    def check(self, request: Request) -> None:
+    def check_page_request(self, request: Request) -> None:
         """Of a page, which is for nobody else's scripts. Raises TqError: a browser sends it for somebody else."""
-        self._guard.check(request.method, request.headers, is_page=True)
+        self._csrf_guard.check(request.method, request.headers, is_page=True)
 
-    def now(self) -> float:
+    def now_s(self) -> float:
         """Epoch seconds."""
         return self._clock.wall_ms() / 1000
 
-    def key_of(self, request: Request) -> str | None:
+    def get_credential(self, request: Request) -> str | None:
         """Return the API key of the request, or the login that its cookie contains."""
-        is_strange = self._guard.is_listed(request.headers) and not self._guard.is_own(request.headers)
-        login = None if is_strange else self.logins.of(request.cookies)  # which was not given to the scripts of others
-        key = api_keys.bearer(request.headers.get("authorization", "").encode("latin-1"))
+        is_strange = self._csrf_guard.is_allowed_origin(request.headers) and not self._csrf_guard.is_same_origin(
+            request.headers
+        )
+        login = (
+            None if is_strange else self.logins.find_login(request.cookies)
+        )  # which was not given to the scripts of others
+        key = api_keys.parse_bearer(request.headers.get("authorization", "").encode("latin-1"))
         if key is not None and (login is None or key.startswith(api_keys.PREFIX)):
             return key
         return login  # also behind proxies that have logins, and tokens, of their own
 
-    async def context(self, stack: AsyncExitStack, key: str | None, request: Request) -> RequestContext:
+    async def open_context(self, stack: AsyncExitStack, key: str | None, request: Request) -> RequestContext:
         address = request.client.host if request.client else ""
-        kept = await stack.enter_async_context(self._clients.of(key, address))
+        kept = await stack.enter_async_context(self._clients.borrow(key, address))
 
         async def patient() -> AsyncClient:
-            return (await stack.enter_async_context(self._clients.of(key, address, waits=True))).client
+            return (await stack.enter_async_context(self._clients.borrow(key, address, long_poll=True))).client
 
         async def left() -> None:
             while (await request.receive())["type"] != "http.disconnect":
@@ -132,25 +142,27 @@ class Api:
 
         idempotency_key = request.headers.get("idempotency-key")
         if idempotency_key is not None:
-            idempotency_key = HEADER.read("Idempotency-Key", unquoted(idempotency_key))
-        if request.method not in SAFE:
-            stack.callback(kept.recent.forget)
-        return RequestContext(kept.client, patient, idempotency_key, left, kept.recent)
+            idempotency_key = IDEMPOTENCY_KEY.validate("Idempotency-Key", unquote_header(idempotency_key))
+        if request.method not in SAFE_METHODS:
+            stack.callback(kept.cache.clear)
+        return RequestContext(kept.client, patient, idempotency_key, left, kept.cache)
 
 
-def streamed(events: AsyncIterator[bytes]) -> Response:
+def build_stream_response(events: AsyncIterator[bytes]) -> Response:
     return StreamingResponse(events, media_type=STREAM_TYPE, headers={"X-Accel-Buffering": "no"})
 
 
-def written(operation: Operation, found: Any, *, is_known: bool) -> Response:
+def build_response(operation: Operation, found: Any, *, is_repeat: bool) -> Response:
     if found is None:
         return Response(status_code=204)
-    if isinstance(found, Bytes):
-        return Response(found.data, headers={**USERS_BYTES, **called(found.content_type)})
-    return Response(dumps(answer(found)), 200 if is_known else operation.status(found), media_type=JSON_TYPE)
+    if isinstance(found, RawContent):
+        return Response(found.data, headers={**UNTRUSTED_CONTENT_HEADERS, **build_content_headers(found.content_type)})
+    return Response(
+        dumps(to_json_value(found)), 200 if is_repeat else operation.get_status(found), media_type=JSON_TYPE
+    )
 
 
-def called(content_type: str) -> dict[str, str]:
+def build_content_headers(content_type: str) -> dict[str, str]:
     """Headers that say what bytes are. Who made them has called them as he liked: of that, what a header can have."""
     kind = _MEDIA_TYPE.match(content_type)
     if kind is None:
@@ -158,7 +170,7 @@ def called(content_type: str) -> dict[str, str]:
     parameters = _PARAMETER.findall(content_type, kind.end())
     sent = [f"; {name}={value}" for name, value in parameters if value.isascii() and value.isprintable()]
     headers = {"Content-Type": kind[0] + "".join(sent)}
-    names = [unquoted(value) for name, value in parameters if name.lower() == "name"]
+    names = [unquote_header(value) for name, value in parameters if name.lower() == "name"]
     if names:
         headers["Content-Disposition"] = f"attachment; filename*=UTF-8''{quote(names[0], safe='')}"
     return headers
@@ -169,16 +181,16 @@ _MEDIA_TYPE: Final = re.compile(f"{_TOKEN}/{_TOKEN}", re.ASCII)
 _PARAMETER: Final = re.compile(rf';\s*({_TOKEN})=("(?:[^"\\]|\\.)*"|[^\s;"]+)', re.ASCII)
 
 
-def unquoted(text: str) -> str:
+def unquote_header(text: str) -> str:
     """Of a text that may be written as headers have it, with quotes around."""
     text = text.strip()
     return re.sub(r"\\(.)", r"\1", text[1:-1]) if len(text) > 1 and text[0] == text[-1] == '"' else text
 
 
-def refused(error: TqError) -> Response:
-    status, found = problem(error)
+def build_error_response(error: TqError) -> Response:
+    status, found = build_problem(error)
     headers = {"Cache-Control": "no-store"}  # The response to a crash does not pass through the middleware.
-    after = retry_after(error)
+    after = get_retry_after_s(error)
     if after is not None:
         headers["Retry-After"] = str(after)
     if status == 401:
@@ -189,7 +201,7 @@ def refused(error: TqError) -> Response:
 # ---- reading -----------------------------------------------------------------------------------------
 
 
-async def read(operation: Operation, request: Request) -> dict[str, Any]:
+async def read_arguments(operation: Operation, request: Request) -> dict[str, Any]:
     """The arguments. Raises InvalidRequest, PayloadTooLarge."""
     query: dict[str, list[str]] = {}
     for name, text in request.query_params.multi_items():
@@ -197,20 +209,23 @@ async def read(operation: Operation, request: Request) -> dict[str, Any]:
     body = await read_body(request)
     path: Mapping[str, str] = request.path_params
     if operation.name == "submit_tasks" and "type" in query:
-        return {"body": _raw_task(query, body, request.headers.get("content-type"))}
-    if operation.raw_body is not None:
-        return {**operation.read(path, query, None), operation.raw_body: _result(body, request)}
-    return operation.read(path, query, _document(body, request))
+        return {"body": _parse_raw_task(query, body, request.headers.get("content-type"))}
+    if operation.raw_body_parameter is not None:
+        return {
+            **operation.parse_request(path, query, None),
+            operation.raw_body_parameter: _parse_result_body(body, request),
+        }
+    return operation.parse_request(path, query, _parse_json_body(body, request))
 
 
-def _result(body: bytes, request: Request) -> Bytes:
+def _parse_result_body(body: bytes, request: Request) -> RawContent:
     """Raises InvalidRequest."""
     media_type = request.headers.get("content-type", "")
     is_form = media_type.partition(";")[0].strip().lower() == FORM_TYPE  # as curl calls everything
-    return said(body, "" if is_form else media_type)
+    return parse_result(body, "" if is_form else media_type)
 
 
-def _document(body: bytes, request: Request) -> Any:
+def _parse_json_body(body: bytes, request: Request) -> Any:
     if not body:
         return None
     media_type = request.headers.get("content-type", JSON_TYPE).partition(";")[0].strip().lower()
@@ -227,14 +242,16 @@ def _document(body: bytes, request: Request) -> Any:
     return found
 
 
-def _raw_task(query: Mapping[str, Sequence[str]], body: bytes, content_type: str | None) -> Any:
+def _parse_raw_task(query: Mapping[str, Sequence[str]], body: bytes, content_type: str | None) -> Any:
     """The body is the payload as it is, and its fields stand in the query."""
-    kinds: dict[str, Kind] = {n: kind for n, kind in TASK.kinds.items() if not n.startswith(("payload", "content"))}
+    kinds: dict[str, Validator] = {
+        n: kind for n, kind in TASK.validators.items() if not n.startswith(("payload", "content"))
+    }
     check_names(kinds, ["type"], query)
     fields = {name: kinds[name].parse(name, texts) for name, texts in query.items()}
     if content_type is not None:
-        fields["content_type"] = TASK.kinds["content_type"].read("Content-Type", content_type)
-    return TASK.make(payload_base64=body, **fields)
+        fields["content_type"] = TASK.validators["content_type"].validate("Content-Type", content_type)
+    return TASK.factory(payload_base64=body, **fields)
 
 
 async def read_form(request: Request) -> dict[str, list[str]]:
@@ -246,7 +263,7 @@ async def read_form(request: Request) -> dict[str, list[str]]:
         raise InvalidRequest(f"the form has too many fields: the limit is {FORM_FIELDS_MAX}") from None
 
 
-def not_served(error: Exception) -> Response:
+def build_routing_error(error: Exception) -> Response:
     """No such path, or not with this method."""
     assert isinstance(error, HTTPException)
     if error.status_code == 405:
@@ -254,8 +271,8 @@ def not_served(error: Exception) -> Response:
             "this path does not support the request's HTTP method. The Allow header lists the supported methods"
         )
     else:
-        told = NotFound(f"no API endpoint exists at this path. {PREFIX}/openapi.json lists all endpoints")
-    answer = refused(told)
+        told = NotFound(f"no API endpoint exists at this path. {API_PREFIX}/openapi.json lists all endpoints")
+    answer = build_error_response(told)
     answer.headers.update(error.headers or {})
     return answer
 
@@ -264,7 +281,7 @@ class WrongMethod(InvalidRequest):
     status = 405
 
 
-def crashed(error: Exception) -> TqError:
+def log_internal_error(error: Exception) -> TqError:
     """A bug of ours: the log has its traceback."""
     structlog.get_logger("tq.web").error("http request failed", exc_info=error)
     return InternalError("the request failed because of a bug in tq. The traceback is in the log of `tq web`")

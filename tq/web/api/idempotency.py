@@ -15,19 +15,19 @@ from typing import Any, Final
 import attrs
 
 from tq import limits
-from tq.auth.permissions import Permission, Queues, own_notes
+from tq.auth.permissions import Permission, QueueScope, note_prefix
 from tq.client.async_client import AsyncClient
-from tq.client.to_json import plain
+from tq.client.to_json import to_json_value
 from tq.errors import PermissionDenied, Unsupported
 from tq.web.api.operations import Operation
-from tq.web.api.tasks import OtherContent
+from tq.web.api.tasks import IdempotencyKeyReused
 from tq.web.request_context import RequestContext
 
-KEPT_S: Final = limits.TOMBSTONE_KEEP_MS_DEFAULT / 1000
+KEY_TTL_S: Final = limits.TOMBSTONE_KEEP_MS_DEFAULT / 1000
 CREATED: Final = 201
 
 
-async def once(
+async def apply_idempotency_key(
     context: RequestContext, caller: str | None, operation: Operation, arguments: Mapping[str, Any]
 ) -> tuple[RequestContext, bool]:
     """Return the context for an idempotent request, and whether the request was seen before.
@@ -35,47 +35,47 @@ async def once(
     ``caller`` is the API key that came with the request. Raises OtherContent if the caller has used the same
     ``Idempotency-Key`` for a different request.
     """
-    if context.idempotency_key is None or operation.method != "POST" or operation.needs is Permission.WORK:
+    if context.idempotency_key is None or operation.method != "POST" or operation.permissions is Permission.WORK:
         return context, False
     if operation.name == "submit_tasks":
         return context, False
-    note = _hashed(f"{caller} {context.idempotency_key}")
-    content = _hashed(_said(operation.name, arguments))
+    note = _hash(f"{caller} {context.idempotency_key}")
+    content = _hash(_serialize_request(operation.name, arguments))
     is_known = False
     try:
-        name = await _prefix(context) + note
+        name = await _get_key_prefix(context) + note
         if CREATED in operation.statuses:
             _index, (known,) = await context.client.notes([name])
             is_known = known is not None
-        (place,) = await context.client.change_notes([("count", name, content, KEPT_S)])
+        (place,) = await context.client.change_notes([("count", name, content, KEY_TTL_S)])
     except (PermissionDenied, Unsupported):  # a read-only key, or brokers of an earlier release
         place = 1
     if place > 1:
-        raise OtherContent(
+        raise IdempotencyKeyReused(
             "this Idempotency-Key was already used for a different request. Use a new key for each request"
         )
     return attrs.evolve(context, client=context.client.once(note + content)), is_known
 
 
-async def _prefix(context: RequestContext) -> str:
+async def _get_key_prefix(context: RequestContext) -> str:
     """Return the prefix under which the caller may write notes.
 
     Keys that may write any note use no prefix, so that they find the notes that earlier releases have written.
     """
     who = await context.client.who_am_i()
-    may_write_any = Queues(who.queues).are_all and not {"submit", "work"}.isdisjoint(who.permissions)
-    return "" if may_write_any else own_notes(who.name)
+    may_write_any = QueueScope(who.queues).is_unrestricted and not {"submit", "work"}.isdisjoint(who.permissions)
+    return "" if may_write_any else note_prefix(who.name)
 
 
-def of_form(client: AsyncClient, once: str, name: str, arguments: Mapping[str, Any]) -> AsyncClient:
+def apply_form_token(client: AsyncClient, once: str, name: str, arguments: Mapping[str, Any]) -> AsyncClient:
     """For what a form asks. once: what makes the form known again, if somebody clicks twice; the same form with other
     content asks for something else."""
-    return client.once(_hashed(once + _said(name, arguments))) if once else client
+    return client.once(_hash(once + _serialize_request(name, arguments))) if once else client
 
 
-def _said(name: str, arguments: Mapping[str, Any]) -> str:
-    return json.dumps([name, plain(arguments, bytes.hex)], sort_keys=True)
+def _serialize_request(name: str, arguments: Mapping[str, Any]) -> str:
+    return json.dumps([name, to_json_value(arguments, bytes.hex)], sort_keys=True)
 
 
-def _hashed(text: str) -> str:
+def _hash(text: str) -> str:
     return sha256(text.encode()).hexdigest()

@@ -11,24 +11,24 @@ import attrs
 
 from tq import limits
 from tq.client.models import DryRun, Job
-from tq.web.api.schemas import Flag, Whole
-from tq.web.api.tasks import MOMENT, Grace, Id, Seconds, SomeFilter
+from tq.web.api.schemas import Boolean, Integer
+from tq.web.api.tasks import TIMESTAMP, Grace, Id, RequiredFilter, Seconds
 from tq.web.request_context import RequestContext
 
-LOOK_S: Final = 1.0
+INITIAL_WAIT_S: Final = 1.0
 """So long a job is waited for."""
-Most = Annotated[int | None, Whole(1)]
-AsOf = Annotated[float | None, MOMENT]
-Dry = Annotated[bool, Flag()]
+Limit = Annotated[int | None, Integer(1)]
+AsOf = Annotated[float | None, TIMESTAMP]
+DryRunFlag = Annotated[bool, Boolean()]
 
 
 async def cancel_tasks(
     context: RequestContext,
-    filter: SomeFilter,
-    limit: Most = None,
+    filter: RequiredFilter,
+    limit: Limit = None,
     as_of: AsOf = None,
     grace: Grace = limits.CANCEL_GRACE_MS_DEFAULT / 1000,
-    dry_run: Dry = False,
+    dry_run: DryRunFlag = False,
 ) -> Job | DryRun:
     """Cancel all unfinished tasks that match a filter, newest first.
 
@@ -38,30 +38,34 @@ async def cancel_tasks(
     """
     if dry_run:
         return await context.client.dry_run("cancel", limit=limit, **filter)
-    return await _begun(context.client.cancel_where, limit=limit, as_of=as_of, grace=grace, **filter)
+    return await _start_job(context.client.cancel_where, limit=limit, as_of=as_of, grace=grace, **filter)
 
 
 async def retry_tasks(
     context: RequestContext,
-    filter: SomeFilter,
-    limit: Most = None,
+    filter: RequiredFilter,
+    limit: Limit = None,
     as_of: AsOf = None,
     delay: Seconds = 0,
-    dry_run: Dry = False,
+    dry_run: DryRunFlag = False,
 ) -> Job | DryRun:
     """Start a bulk operation that retries all dead, cancelled, expired and skipped tasks that match a filter."""
     if dry_run:
         return await context.client.dry_run("retry", limit=limit, **filter)
-    return await _begun(context.client.retry_where, limit=limit, as_of=as_of, delay=delay, **filter)
+    return await _start_job(context.client.retry_where, limit=limit, as_of=as_of, delay=delay, **filter)
 
 
 async def purge_tasks(
-    context: RequestContext, filter: SomeFilter, limit: Most = None, as_of: AsOf = None, dry_run: Dry = False
+    context: RequestContext,
+    filter: RequiredFilter,
+    limit: Limit = None,
+    as_of: AsOf = None,
+    dry_run: DryRunFlag = False,
 ) -> Job | DryRun:
     """Start a bulk operation that deletes all finished tasks that match a filter."""
     if dry_run:
         return await context.client.dry_run("purge", limit=limit, **filter)
-    return await _begun(context.client.purge_where, limit=limit, as_of=as_of, **filter)
+    return await _start_job(context.client.purge_where, limit=limit, as_of=as_of, **filter)
 
 
 @attrs.frozen
@@ -71,7 +75,7 @@ class Jobs:
     items: list[Job]
 
 
-async def list_jobs(context: RequestContext, limit: Annotated[int, Whole(1, limits.LIST_TASKS_MAX)] = 100) -> Jobs:
+async def list_jobs(context: RequestContext, limit: Annotated[int, Integer(1, limits.LIST_TASKS_MAX)] = 100) -> Jobs:
     """List the running bulk operations, followed by the most recently finished ones."""
     return Jobs(await context.client.jobs(limit=limit))
 
@@ -89,14 +93,14 @@ async def stop_job(context: RequestContext, id: Id) -> Job:
     return await context.client.stop_job(id)
 
 
-async def _begun(begin: Callable[..., Any], **options: Any) -> Job:
+async def _start_job(begin: Callable[..., Any], **options: Any) -> Job:
     """As it is when it is over, or a second after it was accepted."""
     seen: list[Job] = []
     with anyio.CancelScope() as scope:
 
         def look(job: Job) -> None:
             if not seen:
-                scope.deadline = anyio.current_time() + LOOK_S
+                scope.deadline = anyio.current_time() + INITIAL_WAIT_S
             seen.append(job)
 
         await begin(progress=look, **options)

@@ -6,27 +6,27 @@ from typing import Any, Final, get_type_hints
 
 from tq.auth.permissions import Permission, names_of
 from tq.version import VERSION
-from tq.web.api.operations import BODY, OPEN, Operation
-from tq.web.api.responses import PROBLEM, Schemas
-from tq.web.api.routes import OPERATIONS, PREFIX
-from tq.web.api.schemas import Many, Schema, object_schema
-from tq.web.api.task_stream import Parts
-from tq.web.api.tasks import Bytes, Events
+from tq.web.api.operations import BODY, NAME_PLACEHOLDER, Operation
+from tq.web.api.responses import PROBLEM_SCHEMA, SchemaRegistry
+from tq.web.api.routes import API_PREFIX, OPERATIONS
+from tq.web.api.schemas import Array, Schema, build_object_schema
+from tq.web.api.task_stream import PartStream
+from tq.web.api.tasks import EventSubscription, RawContent
 
 PROBLEM_TYPE: Final = "application/problem+json"
 STREAM_TYPE: Final = "text/event-stream"
 JSON_TYPE: Final = "application/json"
 
 
-def document(path_prefix: str = "") -> dict[str, Any]:
-    schemas = Schemas()
+def build_document(path_prefix: str = "") -> dict[str, Any]:
+    schemas = SchemaRegistry()
     paths: dict[str, dict[str, Any]] = {}
     for operation in OPERATIONS:
-        described = _operation(operation, schemas)
+        described = _describe_operation(operation, schemas)
         paths.setdefault(operation.path, {})[operation.method.lower()] = described
-        if operation.has_name:
-            path = operation.path.replace("{name}", OPEN)
-            paths.setdefault(path, {})[operation.method.lower()] = _with_name_in_query(described)
+        if operation.has_name_in_path:
+            path = operation.path.replace("{name}", NAME_PLACEHOLDER)
+            paths.setdefault(path, {})[operation.method.lower()] = _describe_name_in_query_variant(described)
     return {
         "openapi": "3.1.0",
         "info": {
@@ -34,97 +34,103 @@ def document(path_prefix: str = "") -> dict[str, Any]:
             "version": VERSION,
             "description": "The HTTP API of tq, a distributed task queue.",
         },
-        "servers": [{"url": path_prefix + PREFIX}],
+        "servers": [{"url": path_prefix + API_PREFIX}],
         "security": [{"key": []}, {}],
         "paths": paths,
         "components": {
             "securitySchemes": {"key": {"type": "http", "scheme": "bearer", "description": "A tq API key: tq_…"}},
-            "schemas": {**schemas.named, "Failure": PROBLEM},
+            "schemas": {**schemas.components, "Failure": PROBLEM_SCHEMA},
         },
     }
 
 
-def _operation(operation: Operation, schemas: Schemas) -> dict[str, Any]:
-    summary, _, more = (operation.call.__doc__ or "").strip().partition("\n\n")
-    words = [" ".join(more.split()), f"Required permission: {_permissions(operation.needs)}."]
+def _describe_operation(operation: Operation, schemas: SchemaRegistry) -> dict[str, Any]:
+    summary, _, more = (operation.handler.__doc__ or "").strip().partition("\n\n")
+    words = [" ".join(more.split()), f"Required permission: {_format_permissions(operation.permissions)}."]
     if operation.command:
         words.append(f"CLI equivalent: `{operation.command}`.")
     found: dict[str, Any] = {
         "operationId": operation.name,
         "summary": " ".join(summary.split()),
         "description": "\n\n".join(word for word in words if word),
-        "parameters": _parameters(operation),
-        "responses": _responses(operation, schemas),
+        "parameters": _describe_parameters(operation),
+        "responses": _describe_responses(operation, schemas),
     }
-    if operation.has_document:
-        kinds = operation.in_document()
+    if operation.has_json_body:
+        kinds = operation.get_body_parameters()
         required = [name for name in operation.required if name in kinds]
-        schema = kinds[BODY].schema if BODY in kinds else object_schema(kinds, required)
-        needed = [name for group in operation.groups.values() if group.is_needed for name in group]
+        schema = kinds[BODY].schema if BODY in kinds else build_object_schema(kinds, required)
+        needed = [name for group in operation.groups.values() if group.is_required for name in group]
         if needed:
             schema["anyOf"] = [{"required": [name]} for name in needed]
         found["requestBody"] = {"required": bool(required or needed), "content": {JSON_TYPE: {"schema": schema}}}
-    elif operation.raw_body is not None:
+    elif operation.raw_body_parameter is not None:
         found["requestBody"] = {"required": False, "content": {JSON_TYPE: {"schema": {}}, "*/*": {}}}
     return found
 
 
-def _permissions(needs: Permission) -> str:
+def _format_permissions(needs: Permission) -> str:
     return " or ".join(names_of(needs))
 
 
-def _parameters(operation: Operation) -> list[dict[str, Any]]:
+def _describe_parameters(operation: Operation) -> list[dict[str, Any]]:
     found = []
-    for name in operation.in_path:
-        schema = operation.kinds[name].schema
+    for name in operation.path_parameters:
+        schema = operation.validators[name].schema
         if name == "name":
-            schema = {**schema, "not": {"const": OPEN}}
+            schema = {**schema, "not": {"const": NAME_PLACEHOLDER}}
         found.append({"name": name, "in": "path", "required": True, "schema": schema})
-    for name, kind in operation.in_query().items():
-        found.append(_query(name, kind.schema, is_list=isinstance(kind, Many), is_required=name in operation.required))
+    for name, kind in operation.get_query_parameters().items():
+        found.append(
+            _describe_query_parameter(
+                name, kind.schema, is_list=isinstance(kind, Array), is_required=name in operation.required
+            )
+        )
     if operation.method == "POST":
-        schema = {"type": "string", "minLength": 1, "maxLength": KEY_CHARS_MAX, "pattern": "^[!-~]+$"}
+        schema = {"type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_CHARS_MAX, "pattern": "^[!-~]+$"}
         found.append({"name": "Idempotency-Key", "in": "header", "required": False, "schema": schema})
     return found
 
 
-KEY_CHARS_MAX: Final = 200
+IDEMPOTENCY_KEY_CHARS_MAX: Final = 200
 """The maximum length of the ``Idempotency-Key`` header. It leaves room for the item number that a batch appends."""
 
 
-def _query(name: str, schema: Schema, *, is_list: bool = False, is_required: bool = False) -> dict[str, Any]:
+def _describe_query_parameter(
+    name: str, schema: Schema, *, is_list: bool = False, is_required: bool = False
+) -> dict[str, Any]:
     found = {"name": name, "in": "query", "required": is_required, "schema": schema}
     return {**found, "style": "form", "explode": True} if is_list else found
 
 
-def _with_name_in_query(described: dict[str, Any]) -> dict[str, Any]:
+def _describe_name_in_query_variant(described: dict[str, Any]) -> dict[str, Any]:
     """Describe the variant that takes the name in the query, because proxies split names that contain a slash."""
     first, *others = described["parameters"]
     schema = {name: value for name, value in first["schema"].items() if name != "not"}
     return {
         **described,
         "operationId": f"{described['operationId']}_by_query",
-        "parameters": [_query("name", schema, is_required=True), *others],
+        "parameters": [_describe_query_parameter("name", schema, is_required=True), *others],
     }
 
 
-def _responses(operation: Operation, schemas: Schemas) -> dict[str, Any]:
-    answer = get_type_hints(operation.call)["return"]
+def _describe_responses(operation: Operation, schemas: SchemaRegistry) -> dict[str, Any]:
+    answer = get_type_hints(operation.handler)["return"]
     if answer is type(None):
-        return {"204": {"description": "Success."}, "default": FAILURE}
-    if answer is Bytes:
+        return {"204": {"description": "Success."}, "default": ERROR_RESPONSE}
+    if answer is RawContent:
         content: dict[str, Any] = {"*/*": {}}
-    elif answer in (Events, Parts):
+    elif answer in (EventSubscription, PartStream):
         content = {STREAM_TYPE: {"schema": {"type": "string"}}}
     else:
-        content = {JSON_TYPE: {"schema": schemas.of(answer)}}
+        content = {JSON_TYPE: {"schema": schemas.build_schema(answer)}}
     found: dict[str, Any] = {
         str(status): {"description": "Success.", "content": content} for status in operation.statuses
     }
-    return {**found, "default": FAILURE}
+    return {**found, "default": ERROR_RESPONSE}
 
 
-FAILURE: Final = {
+ERROR_RESPONSE: Final = {
     "description": "The request failed. Nothing was changed unless the error states otherwise.",
     "content": {PROBLEM_TYPE: {"schema": {"$ref": "#/components/schemas/Failure"}}},
 }

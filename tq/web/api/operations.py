@@ -15,10 +15,10 @@ import attrs
 
 from tq.auth.permissions import Permission
 from tq.errors import InvalidRequest
-from tq.web.api.schemas import REQUIRED, AsItIs, Group, Kind, check_names, read_all
+from tq.web.api.schemas import REQUIRED, ParameterGroup, RawBody, Validator, check_names, validate_fields
 
 BODY: Final = "body"
-OPEN: Final = "~"
+NAME_PLACEHOLDER: Final = "~"
 """In the place of a name that stands in the query: proxies decode ``%2F``."""
 
 
@@ -34,99 +34,107 @@ class Operation:
 
     method: str
     path: str
-    call: Callable[..., Awaitable[Any]]
-    needs: Permission
+    handler: Callable[..., Awaitable[Any]]
+    permissions: Permission
     command: str = ""
-    status: Callable[[Any], int] = lambda _answer: 200
+    get_status: Callable[[Any], int] = lambda _answer: 200
     statuses: Sequence[int] = (200,)
-    kinds: dict[str, Kind] = attrs.field(init=False)
+    validators: dict[str, Validator] = attrs.field(init=False)
     required: list[str] = attrs.field(init=False)
-    groups: dict[str, Group] = attrs.field(init=False)
+    groups: dict[str, ParameterGroup] = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        hints = get_type_hints(self.call, include_extras=True)
-        parameters = list(inspect.signature(self.call).parameters.values())[1:]
-        kinds: dict[str, Kind] = {}
-        groups: dict[str, Group] = {}
+        hints = get_type_hints(self.handler, include_extras=True)
+        parameters = list(inspect.signature(self.handler).parameters.values())[1:]
+        kinds: dict[str, Validator] = {}
+        groups: dict[str, ParameterGroup] = {}
         for parameter in parameters:
             (kind,) = hints[parameter.name].__metadata__
             if parameter.kind is parameter.VAR_KEYWORD:
                 kinds.update(kind)
-            elif isinstance(kind, Group):
+            elif isinstance(kind, ParameterGroup):
                 groups[parameter.name] = kind
                 kinds.update(kind)
             else:
                 kinds[parameter.name] = kind
         required = [p.name for p in parameters if p.default is REQUIRED and p.name in kinds]
-        object.__setattr__(self, "kinds", kinds)
+        object.__setattr__(self, "validators", kinds)
         object.__setattr__(self, "required", required)
         object.__setattr__(self, "groups", groups)
 
     @property
     def name(self) -> str:
-        return self.call.__name__
+        return self.handler.__name__
 
     @property
-    def in_path(self) -> list[str]:
+    def path_parameters(self) -> list[str]:
         return re.findall(r"{(\w+)}", self.path)
 
     @property
-    def raw_body(self) -> str | None:
+    def raw_body_parameter(self) -> str | None:
         """The argument that is the body as it is. All others are in the address then."""
-        return next((name for name, kind in self.kinds.items() if isinstance(kind, AsItIs)), None)
+        return next((name for name, kind in self.validators.items() if isinstance(kind, RawBody)), None)
 
     @property
-    def has_document(self) -> bool:
+    def has_json_body(self) -> bool:
         is_change = self.method in ("POST", "PUT", "PATCH")
-        return is_change and self.raw_body is None and bool(set(self.kinds) - set(self.in_path))
+        return is_change and self.raw_body_parameter is None and bool(set(self.validators) - set(self.path_parameters))
 
-    def in_query(self) -> dict[str, Kind]:
-        elsewhere = [*self.in_path, self.raw_body]
-        return {} if self.has_document else {n: kind for n, kind in self.kinds.items() if n not in elsewhere}
+    def get_query_parameters(self) -> dict[str, Validator]:
+        elsewhere = [*self.path_parameters, self.raw_body_parameter]
+        return {} if self.has_json_body else {n: kind for n, kind in self.validators.items() if n not in elsewhere}
 
-    def in_document(self) -> dict[str, Kind]:
-        return {n: kind for n, kind in self.kinds.items() if n not in self.in_path} if self.has_document else {}
+    def get_body_parameters(self) -> dict[str, Validator]:
+        return (
+            {n: kind for n, kind in self.validators.items() if n not in self.path_parameters}
+            if self.has_json_body
+            else {}
+        )
 
     @property
-    def has_name(self) -> bool:
+    def has_name_in_path(self) -> bool:
         """Its path has a name that may have a slash."""
         return "{name}" in self.path
 
-    def read(self, path: Mapping[str, str], query: Mapping[str, Sequence[str]], document: Any) -> dict[str, Any]:
+    def parse_request(
+        self, path: Mapping[str, str], query: Mapping[str, Sequence[str]], document: Any
+    ) -> dict[str, Any]:
         """The arguments. document: None if there is none. Raises InvalidRequest."""
         query = dict(query)
-        if path.get("name") == OPEN:
-            check_names({**self.in_query(), "name": self.kinds["name"]}, ["name"], query)
+        if path.get("name") == NAME_PLACEHOLDER:
+            check_names({**self.get_query_parameters(), "name": self.validators["name"]}, ["name"], query)
             path = {**path, "name": query.pop("name")[0]}
-        found = {name: self.kinds[name].parse(name, [text]) for name, text in path.items()}
-        if self.has_document and query:
+        found = {name: self.validators[name].parse(name, [text]) for name, text in path.items()}
+        if self.has_json_body and query:
             name = next(iter(query))
             raise InvalidRequest(
                 f"this endpoint takes no query parameters. Send {name} in the JSON body", detail={"field": name}
             )
-        check_names(self.in_query(), [name for name in self.required if name in self.in_query()], query)
-        found |= {name: self.kinds[name].parse(name, texts) for name, texts in query.items()}
-        in_document = self.in_document()
+        check_names(
+            self.get_query_parameters(), [name for name in self.required if name in self.get_query_parameters()], query
+        )
+        found |= {name: self.validators[name].parse(name, texts) for name, texts in query.items()}
+        in_document = self.get_body_parameters()
         if BODY in in_document:
-            found[BODY] = in_document[BODY].read("", document)
+            found[BODY] = in_document[BODY].validate("", document)
         elif in_document:
             document = {} if document is None else document
             if not isinstance(document, dict):
                 raise InvalidRequest.of("body", document, "must be a JSON object")
-            found |= read_all(in_document, [name for name in self.required if name in in_document], document, "")
+            found |= validate_fields(in_document, [name for name in self.required if name in in_document], document, "")
         elif document is not None:
             raise InvalidRequest("this endpoint takes no request body. Send the request without one")
-        return self.grouped(found)
+        return self.group_arguments(found)
 
-    def parse(self, given: Mapping[str, Sequence[str]]) -> dict[str, Any]:
+    def parse_form(self, given: Mapping[str, Sequence[str]]) -> dict[str, Any]:
         """The arguments, all of them as texts: of a form. Raises InvalidRequest."""
-        check_names(self.kinds, self.required, given)
-        return self.grouped({name: self.kinds[name].parse(name, texts) for name, texts in given.items()})
+        check_names(self.validators, self.required, given)
+        return self.group_arguments({name: self.validators[name].parse(name, texts) for name, texts in given.items()})
 
-    def grouped(self, found: dict[str, Any]) -> dict[str, Any]:
+    def group_arguments(self, found: dict[str, Any]) -> dict[str, Any]:
         for group, kinds in self.groups.items():
             given = found[group] = {name: found.pop(name) for name in kinds if name in found}
-            if kinds.is_needed and not given:
+            if kinds.is_required and not given:
                 raise InvalidRequest(
                     "a filter is required, because an empty filter would match every task. "
                     f"Set at least one of {', '.join(kinds)}"

@@ -7,15 +7,15 @@ from typing import Annotated
 from tq.client.ids import promise_id, to_text
 from tq.client.specs import TaskSpec
 from tq.errors import InvalidRequest
-from tq.model.enums import KEY_HEADER
+from tq.model.enums import PROMISE_KEY_HEADER
 from tq.model.task_spec import JSON
 from tq.web.api.responses import dumps, loads
-from tq.web.api.schemas import AsItIs, Line, Text
-from tq.web.api.tasks import NAME, Bytes, Id, State
+from tq.web.api.schemas import RawBody, SingleLine, String
+from tq.web.api.tasks import NAME, Id, RawContent, State
 from tq.web.request_context import RequestContext
 
-Result = Annotated[Bytes, AsItIs()]
-Error = Annotated[str | None, Text(1, 4_000)]
+Result = Annotated[RawContent, RawBody()]
+Error = Annotated[str | None, String(1, 4_000)]
 """It is part of the address, which may have 64 KiB; there a character takes up to twelve bytes."""
 
 
@@ -25,13 +25,13 @@ async def complete_task(context: RequestContext, id: Id, result: Result, error: 
     The body is the result, and is treated as JSON unless it has another content type. To fail the promise instead, give
     the reason in ``error``. Repeating the same outcome has no effect. A different outcome is a conflict.
     """
-    return await _answer(context, id, id, result, error)
+    return await _settle(context, id, id, result, error)
 
 
 async def complete_promise(
     context: RequestContext,
     name: Annotated[str, NAME],
-    key: Annotated[str, Line()],
+    key: Annotated[str, SingleLine()],
     result: Result,
     queue: Annotated[str, NAME] = "default",
     error: Error = None,
@@ -41,11 +41,13 @@ async def complete_promise(
     The request otherwise behaves like completing a promise by its ID.
     """
     id = promise_id(queue, name, key)
-    spec = TaskSpec(name, queue=queue, id=id, headers={KEY_HEADER: key}, promise=True)
-    return await _answer(context, to_text(id), spec, result, error)
+    spec = TaskSpec(name, queue=queue, id=id, headers={PROMISE_KEY_HEADER: key}, promise=True)
+    return await _settle(context, to_text(id), spec, result, error)
 
 
-async def _answer(context: RequestContext, id: str, promise: str | TaskSpec, result: Bytes, error: str | None) -> State:
+async def _settle(
+    context: RequestContext, id: str, promise: str | TaskSpec, result: RawContent, error: str | None
+) -> State:
     if error is None:
         await context.client.complete(promise, result.data, content_type=result.content_type)
         return State(id, "completed")
@@ -58,14 +60,14 @@ async def _answer(context: RequestContext, id: str, promise: str | TaskSpec, res
     return State(id, "dead")
 
 
-def said(data: bytes, content_type: str) -> Bytes:
+def parse_result(data: bytes, content_type: str) -> RawContent:
     """A result as somebody has sent it: JSON, unless it is said to be something else. Raises InvalidRequest."""
     if not data:
-        return Bytes(b"", "")
+        return RawContent(b"", "")
     if content_type and content_type.partition(";")[0].strip().lower() != JSON:
-        return Bytes(data, content_type)
+        return RawContent(data, content_type)
     try:
-        return Bytes(dumps(loads(data)), JSON)  # so the same answer has the same bytes
+        return RawContent(dumps(loads(data)), JSON)  # so the same answer has the same bytes
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(
             f"the result is not valid JSON: {error}. To send another format, set its content type"

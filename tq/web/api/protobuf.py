@@ -18,21 +18,21 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import Message
 
 from tq import limits
-from tq.client.to_json import plain
+from tq.client.to_json import to_json_value
 
 PROTOSET: Final = Path(__file__).parents[1] / "tq.protoset"
 SERVICE: Final = "tq.v1.Tq"
-ANY_JSON: Final = ("google.protobuf.Struct", "google.protobuf.Value")
+JSON_MESSAGE_TYPES: Final = ("google.protobuf.Struct", "google.protobuf.Value")
 
 
-def read_service(pool: DescriptorPool) -> ServiceDescriptor:
+def load_service(pool: DescriptorPool) -> ServiceDescriptor:
     """pool: gets all that it needs."""
     for file in FileDescriptorSet.FromString(PROTOSET.read_bytes()).file:
         pool.Add(file)
     return pool.FindServiceByName(SERVICE)
 
 
-def document(message: Message) -> dict[str, Any]:
+def to_dict(message: Message) -> dict[str, Any]:
     """As JSON would have it, with bytes as they are."""
     found: dict[str, Any] = {}
     for field, value in message.ListFields():
@@ -41,7 +41,7 @@ def document(message: Message) -> dict[str, Any]:
         elif field.cpp_type == FieldDescriptor.CPPTYPE_UINT64:
             found[field.name] = str(value)
         elif isinstance(value, Message):
-            found[field.name] = document(value)
+            found[field.name] = to_dict(value)
         elif isinstance(value, Mapping):
             found[field.name] = dict(value)
         elif isinstance(value, (str, int, float)):
@@ -50,11 +50,11 @@ def document(message: Message) -> dict[str, Any]:
             # No list may be this long. ``Many`` rejects it by its length, so the items are not converted.
             found[field.name] = [None] * len(value)
         else:
-            found[field.name] = [document(item) if isinstance(item, Message) else item for item in value]
+            found[field.name] = [to_dict(item) if isinstance(item, Message) else item for item in value]
     return found
 
 
-def fill(message: Message, value: Any) -> None:
+def fill_message(message: Message, value: Any) -> None:
     """From a record, or from a tuple, whose items are the fields in their order. None: the field is not there."""
     names = [field.name for field in message.DESCRIPTOR.fields]
     given = dict(zip(names, value, strict=False)) if isinstance(value, tuple) else None
@@ -63,21 +63,21 @@ def fill(message: Message, value: Any) -> None:
         if item is None:
             continue
         target = getattr(message, name)
-        if isinstance(target, Message) and target.DESCRIPTOR.full_name in ANY_JSON:
-            json_format.ParseDict(plain(item, _base64), target)
+        if isinstance(target, Message) and target.DESCRIPTOR.full_name in JSON_MESSAGE_TYPES:
+            json_format.ParseDict(to_json_value(item, _encode_base64), target)
         elif isinstance(target, Message):
             target.SetInParent()
-            fill(target, item)
+            fill_message(target, item)
         elif isinstance(target, MutableMapping):
             target.update(item)
         elif hasattr(target, "add"):
             for one in item:
-                fill(target.add(), one)
+                fill_message(target.add(), one)
         elif hasattr(target, "extend"):
             target.extend(item)
         else:
             setattr(message, name, item)
 
 
-def _base64(data: bytes) -> str:
+def _encode_base64(data: bytes) -> str:
     return base64.b64encode(data).decode()

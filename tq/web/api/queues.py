@@ -9,7 +9,7 @@ import attrs
 from tq import limits
 from tq.client.models import QueueInfo, QueueSettings
 from tq.errors import NotFound
-from tq.web.api.schemas import Group, Kind, Many, Maybe, Name, Number, Whole
+from tq.web.api.schemas import Array, Integer, Name, Nullable, Number, ParameterGroup, Validator
 from tq.web.api.tasks import NAME, RATE, RETRY
 from tq.web.request_context import RequestContext
 
@@ -29,13 +29,13 @@ async def list_queues(context: RequestContext) -> Queues:
 
 async def get_queue(context: RequestContext, name: QueueName) -> QueueInfo:
     """Return a queue's task counts and settings."""
-    found = await find(context, name)
+    found = await find_queue(context, name)
     if found is None:
         raise NotFound(f"queue {name!r} was not found: it has no tasks and no settings")
     return found
 
 
-async def find(context: RequestContext, name: str) -> QueueInfo | None:
+async def find_queue(context: RequestContext, name: str) -> QueueInfo | None:
     return next((queue for queue in await context.client.queues() if queue.name == name), None)
 
 
@@ -52,24 +52,24 @@ async def resume_queue(context: RequestContext, name: QueueName) -> QueueSetting
     return await context.client.resume(name)
 
 
-SETTINGS: Final[dict[str, Kind]] = {
-    "concurrency": Maybe(Whole(1, limits.CONCURRENCY_MAX)),
-    "rate": Maybe(RATE),
-    "key_concurrency": Maybe(Whole(1, limits.CONCURRENCY_MAX)),
-    "key_rate": Maybe(RATE),
-    "wait_max": Maybe(Number(0.001)),
-    "max_length": Maybe(Whole(0, limits.QUEUE_LENGTH_MAX)),
-    "timeout": Maybe(Number(0.001)),
-    "expires_in": Maybe(Number(0.001)),
-    "result_ttl": Maybe(Number()),
-    "retry": Maybe(RETRY),
-    "finished_keep": Maybe(Number()),
-    "dead_keep": Maybe(Number()),
+SETTINGS: Final[dict[str, Validator]] = {
+    "concurrency": Nullable(Integer(1, limits.CONCURRENCY_MAX)),
+    "rate": Nullable(RATE),
+    "key_concurrency": Nullable(Integer(1, limits.CONCURRENCY_MAX)),
+    "key_rate": Nullable(RATE),
+    "wait_max": Nullable(Number(0.001)),
+    "max_length": Nullable(Integer(0, limits.QUEUE_LENGTH_MAX)),
+    "timeout": Nullable(Number(0.001)),
+    "expires_in": Nullable(Number(0.001)),
+    "result_ttl": Nullable(Number()),
+    "retry": Nullable(RETRY),
+    "finished_keep": Nullable(Number()),
+    "dead_keep": Nullable(Number()),
 }
 
 
 async def set_queue(
-    context: RequestContext, name: QueueName, settings: Annotated[dict[str, Any], Group(SETTINGS)]
+    context: RequestContext, name: QueueName, settings: Annotated[dict[str, Any], ParameterGroup(SETTINGS)]
 ) -> QueueSettings:
     """Change a queue's settings.
 
@@ -89,7 +89,7 @@ class Scale:
 
 
 async def get_scale(
-    context: RequestContext, queue: Annotated[list[str], Many(NAME, 1, limits.SESSION_QUEUES_MAX)]
+    context: RequestContext, queue: Annotated[list[str], Array(NAME, 1, limits.SESSION_QUEUES_MAX)]
 ) -> Scale:
     """Return the backlog of the given queues, for autoscaling.
 

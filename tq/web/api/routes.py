@@ -13,15 +13,15 @@ from tq.web.api import cluster, crons, groups, jobs, promises, queues, sessions,
 from tq.web.api.operations import Operation
 
 SUBMIT, READ, WORK, OPERATE, ADMIN = Permission
-SEEN: Final = SUBMIT | READ
-PREFIX: Final = "/api/v1"
+SUBMIT_OR_READ: Final = SUBMIT | READ
+API_PREFIX: Final = "/api/v1"
 
 
-def _created(_answer: object) -> int:
+def _get_created_status(_answer: object) -> int:
     return 201
 
 
-def _begun(answer: object) -> int:
+def _get_job_status(answer: object) -> int:
     """A job is made, unless it was a dry run."""
     return 201 if isinstance(answer, Job) else 200
 
@@ -32,28 +32,28 @@ OPERATIONS: Final = (
         lambda answer: 201 if tasks.was_created(answer) else 200, (200, 201),
     ),
     Operation("GET", "/tasks", tasks.list_tasks, READ, "tq list"),
-    Operation("POST", "/tasks/cancel", jobs.cancel_tasks, OPERATE, "tq cancel", _begun, (200, 201)),
-    Operation("POST", "/tasks/retry", jobs.retry_tasks, OPERATE, "tq retry", _begun, (200, 201)),
-    Operation("POST", "/tasks/purge", jobs.purge_tasks, OPERATE, "tq purge", _begun, (200, 201)),
+    Operation("POST", "/tasks/cancel", jobs.cancel_tasks, OPERATE, "tq cancel", _get_job_status, (200, 201)),
+    Operation("POST", "/tasks/retry", jobs.retry_tasks, OPERATE, "tq retry", _get_job_status, (200, 201)),
+    Operation("POST", "/tasks/purge", jobs.purge_tasks, OPERATE, "tq purge", _get_job_status, (200, 201)),
     Operation("GET", "/jobs", jobs.list_jobs, READ | OPERATE, "tq jobs"),
     Operation("GET", "/jobs/{id}", jobs.get_job, READ | OPERATE, "tq jobs show {id}"),
     Operation("POST", "/jobs/{id}/stop", jobs.stop_job, OPERATE, "tq jobs stop {id}"),
-    Operation("GET", "/tasks/{id}", tasks.get_task, SEEN, "tq status {id}"),
-    Operation("GET", "/tasks/{id}/result", tasks.get_result, SEEN, "tq status {id}"),
-    Operation("GET", "/tasks/{id}/explain", tasks.explain_task, SEEN, "tq explain {id}"),
-    Operation("GET", "/tasks/{id}/steps", steps.list_steps, SEEN | WORK, "tq status {id}"),
+    Operation("GET", "/tasks/{id}", tasks.get_task, SUBMIT_OR_READ, "tq status {id}"),
+    Operation("GET", "/tasks/{id}/result", tasks.get_result, SUBMIT_OR_READ, "tq status {id}"),
+    Operation("GET", "/tasks/{id}/explain", tasks.explain_task, SUBMIT_OR_READ, "tq explain {id}"),
+    Operation("GET", "/tasks/{id}/steps", steps.list_steps, SUBMIT_OR_READ | WORK, "tq status {id}"),
     Operation("GET", "/tasks/{id}/events", tasks.follow_task, READ, "tq events {id}"),
-    Operation("GET", "/tasks/{id}/stream", task_stream.stream_parts, SEEN, "tq stream {id}"),
+    Operation("GET", "/tasks/{id}/stream", task_stream.stream_parts, SUBMIT_OR_READ, "tq stream {id}"),
     Operation("POST", "/tasks/{id}/cancel", tasks.cancel_task, SUBMIT, "tq cancel {id}"),
     Operation("POST", "/tasks/{id}/retry", tasks.retry_task, OPERATE, "tq retry {id}"),
     Operation(
-        "POST", "/tasks/{id}/run-again", steps.run_task_again, SUBMIT, "tq run-again {id} --from {step}", _created, (200, 201)
+        "POST", "/tasks/{id}/run-again", steps.run_task_again, SUBMIT, "tq run-again {id} --from {step}", _get_created_status, (200, 201)
     ),
     Operation("POST", "/tasks/{id}/complete", promises.complete_task, SUBMIT, "tq complete {id} {result}"),
     Operation("POST", "/promises/{name}/{key}", promises.complete_promise, SUBMIT),
     Operation("DELETE", "/tasks/{id}", tasks.purge_task, OPERATE, "tq purge {id}"),
-    Operation("GET", "/groups/{id}", groups.get_group, SEEN, "tq status {id}"),
-    Operation("GET", "/groups/{id}/members", groups.list_members, SEEN),
+    Operation("GET", "/groups/{id}", groups.get_group, SUBMIT_OR_READ, "tq status {id}"),
+    Operation("GET", "/groups/{id}/members", groups.list_members, SUBMIT_OR_READ),
     Operation("GET", "/events", tasks.follow_events, READ, "tq events"),
     Operation("GET", "/queues", queues.list_queues, READ | WORK | OPERATE, "tq queues"),
     Operation("GET", "/queues/{name}", queues.get_queue, READ | WORK | OPERATE, "tq queues"),
@@ -66,7 +66,7 @@ OPERATIONS: Final = (
     Operation("GET", "/crons/{name}", crons.get_cron, READ | OPERATE),
     Operation("PUT", "/crons/{name}", crons.set_cron, OPERATE),
     Operation("DELETE", "/crons/{name}", crons.remove_cron, OPERATE),
-    Operation("POST", "/crons/{name}/run", crons.run_cron, OPERATE, "", _created, (200, 201)),
+    Operation("POST", "/crons/{name}/run", crons.run_cron, OPERATE, "", _get_created_status, (200, 201)),
     Operation("POST", "/crons/{name}/pause", crons.pause_cron, OPERATE),
     Operation("POST", "/crons/{name}/resume", crons.resume_cron, OPERATE),
     Operation("GET", "/workers", cluster.list_workers, READ | OPERATE, "tq workers"),
@@ -77,11 +77,11 @@ OPERATIONS: Final = (
     Operation("GET", "/cluster", cluster.get_cluster, READ, "tq cluster-status"),
     Operation("POST", "/cluster/transfer", cluster.transfer_leadership, ADMIN, "tq cluster transfer {to}"),
     Operation("GET", "/keys", cluster.list_keys, ADMIN, "tq keys"),
-    Operation("POST", "/keys", cluster.create_key, ADMIN, "tq keys create --name {name}", _created, (201,)),
+    Operation("POST", "/keys", cluster.create_key, ADMIN, "tq keys create --name {name}", _get_created_status, (201,)),
     Operation("POST", "/keys/{key}/rotate", cluster.rotate_key, ADMIN, "tq keys rotate {key}"),
     Operation("DELETE", "/keys/{key}", cluster.revoke_key, ADMIN, "tq keys revoke {key}"),
     Operation("GET", "/audit", cluster.list_audit, ADMIN, "tq audit"),
-    Operation("POST", "/sessions", sessions.open_session, WORK, "", _created, (201,)),
+    Operation("POST", "/sessions", sessions.open_session, WORK, "", _get_created_status, (201,)),
     Operation("DELETE", "/sessions/{id}", sessions.close_session, WORK),
     Operation("POST", "/sessions/{id}/claims", sessions.claim_tasks, WORK),
     Operation("POST", "/sessions/{id}/results", sessions.report_results, WORK),
@@ -89,5 +89,7 @@ OPERATIONS: Final = (
     Operation("POST", "/sessions/{id}/progress", sessions.report_progress, WORK),
     Operation("POST", "/sessions/{id}/checkpoints", sessions.keep_checkpoint, WORK),
 )  # fmt: skip
-BY_NAME: Final = {operation.name: operation for operation in OPERATIONS}
-assert len(BY_NAME) == len(OPERATIONS), "operation names must be unique: the web UI and OpenAPI use them as IDs"
+OPERATIONS_BY_NAME: Final = {operation.name: operation for operation in OPERATIONS}
+assert len(OPERATIONS_BY_NAME) == len(OPERATIONS), (
+    "operation names must be unique: the web UI and OpenAPI use them as IDs"
+)

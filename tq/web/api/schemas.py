@@ -23,134 +23,134 @@ from tq.model import task_options as options
 Schema = dict[str, Any]
 _NUMBER: Final = re.compile(r"-?\d+(\.\d+)?([eE][+-]?\d+)?", re.ASCII)
 _NUMBER_CHARS_MAX: Final = 400  # as long as a float can be
-_WORDS: Final = {"true": True, "false": False}
+_BOOLEANS: Final = {"true": True, "false": False}
 
 
-class Kind(Protocol):
+class Validator(Protocol):
     @property
     def schema(self) -> Schema: ...
 
-    def read(self, field: str, value: Any) -> Any: ...
+    def validate(self, field: str, value: Any) -> Any: ...
 
     def parse(self, field: str, texts: Sequence[str]) -> Any: ...
 
 
-def one(field: str, texts: Sequence[str]) -> str:
+def get_single_value(field: str, texts: Sequence[str]) -> str:
     if len(texts) != 1:
         raise InvalidRequest(f"{field} was given {len(texts)} times, but takes only one value", detail={"field": field})
     return texts[0]
 
 
 @attrs.frozen
-class Text:
-    least: int = 1
-    most: int = limits.NAME_CHARS_MAX
+class String:
+    min_length: int = 1
+    max_length: int = limits.NAME_CHARS_MAX
     pattern: str | None = None
-    what: str = ""
+    description: str = ""
     """The pattern in words."""
 
     @property
     def schema(self) -> Schema:
-        found: Schema = {"type": "string", "minLength": self.least, "maxLength": self.most}
+        found: Schema = {"type": "string", "minLength": self.min_length, "maxLength": self.max_length}
         return found if self.pattern is None else {**found, "pattern": f"^{self.pattern}$"}
 
-    def read(self, field: str, value: Any) -> str:
+    def validate(self, field: str, value: Any) -> str:
         if not isinstance(value, str) or not is_unicode(value):
             raise InvalidRequest.of(field, value, "must be a string")
-        if not self.least <= len(value) <= self.most:
-            raise InvalidRequest.of(field, value, f"must have {self.least} to {self.most:,} characters")
+        if not self.min_length <= len(value) <= self.max_length:
+            raise InvalidRequest.of(field, value, f"must have {self.min_length} to {self.max_length:,} characters")
         if self.pattern is not None and not re.fullmatch(self.pattern, value):
-            raise InvalidRequest.of(field, value, f"must be {self.what}")
+            raise InvalidRequest.of(field, value, f"must be {self.description}")
         return value
 
     def parse(self, field: str, texts: Sequence[str]) -> str:
-        return self.read(field, one(field, texts))
+        return self.validate(field, get_single_value(field, texts))
 
 
 @attrs.frozen
 class Number:
     """is_whole: 5.0 is one, too, as JSON Schema has it."""
 
-    least: float = 0
-    most: float = limits.DURATION_MS_MAX // 1000
-    is_whole: bool = False
+    minimum: float = 0
+    maximum: float = limits.DURATION_MS_MAX // 1000
+    is_integer: bool = False
 
     @property
     def schema(self) -> Schema:
-        return {"type": "integer" if self.is_whole else "number", "minimum": self.least, "maximum": self.most}
+        return {"type": "integer" if self.is_integer else "number", "minimum": self.minimum, "maximum": self.maximum}
 
-    def read(self, field: str, value: Any) -> int | float:
-        kind = "an integer" if self.is_whole else "a number"
-        if isinstance(value, bool) or not isinstance(value, (int, float)) or not self.least <= value <= self.most:
-            raise InvalidRequest.of(field, value, f"must be {kind} from {self.least:,} to {self.most:,}")
-        if self.is_whole and value != int(value):
+    def validate(self, field: str, value: Any) -> int | float:
+        kind = "an integer" if self.is_integer else "a number"
+        if isinstance(value, bool) or not isinstance(value, (int, float)) or not self.minimum <= value <= self.maximum:
+            raise InvalidRequest.of(field, value, f"must be {kind} from {self.minimum:,} to {self.maximum:,}")
+        if self.is_integer and value != int(value):
             raise InvalidRequest.of(field, value, f"must be {kind}")
-        return int(value) if self.is_whole else value
+        return int(value) if self.is_integer else value
 
     def parse(self, field: str, texts: Sequence[str]) -> int | float:
-        text = one(field, texts)
+        text = get_single_value(field, texts)
         if len(text) > _NUMBER_CHARS_MAX or not _NUMBER.fullmatch(text):
             raise InvalidRequest.of(field, text, "must be a number")
-        return self.read(field, int(text) if text.removeprefix("-").isdigit() else float(text))
+        return self.validate(field, int(text) if text.removeprefix("-").isdigit() else float(text))
 
 
-def Whole(least: int = 0, most: int = 1 << 53) -> Number:
-    return Number(least, most, is_whole=True)
+def Integer(least: int = 0, most: int = 1 << 53) -> Number:
+    return Number(least, most, is_integer=True)
 
 
 @attrs.frozen
-class Flag:
+class Boolean:
     schema: Schema = attrs.field(factory=lambda: {"type": "boolean"}, init=False)
 
-    def read(self, field: str, value: Any) -> bool:
+    def validate(self, field: str, value: Any) -> bool:
         if not isinstance(value, bool):
             raise InvalidRequest.of(field, value, "must be true or false")
         return value
 
     def parse(self, field: str, texts: Sequence[str]) -> bool:
-        text = one(field, texts)
-        return self.read(field, _WORDS.get(text, text))
+        text = get_single_value(field, texts)
+        return self.validate(field, _BOOLEANS.get(text, text))
 
 
 class Choice:
     def __init__(self, *words: str) -> None:
-        self._words = words
+        self._choices = words
         self.schema: Schema = {"type": "string", "enum": list(words)}
 
-    def read(self, field: str, value: Any) -> str:
-        if value not in self._words:
-            raise InvalidRequest.of(field, value, f"must be one of {', '.join(self._words)}")
+    def validate(self, field: str, value: Any) -> str:
+        if value not in self._choices:
+            raise InvalidRequest.of(field, value, f"must be one of {', '.join(self._choices)}")
         return str(value)
 
     def parse(self, field: str, texts: Sequence[str]) -> str:
-        return self.read(field, one(field, texts))
+        return self.validate(field, get_single_value(field, texts))
 
 
-class Anything:
+class AnyJson:
     """Any JSON value. Of an address: text."""
 
     schema: Schema = {}  # noqa: RUF012 - nobody changes it
 
-    def read(self, _field: str, value: Any) -> Any:
+    def validate(self, _field: str, value: Any) -> Any:
         return value
 
     def parse(self, field: str, texts: Sequence[str]) -> Any:
-        return one(field, texts)
+        return get_single_value(field, texts)
 
 
-class AsItIs(Anything):
+class RawBody(AnyJson):
     """The body of the request, whatever it is."""
 
 
 @attrs.frozen
 class Base64:
-    most: int = limits.PAYLOAD_BYTES_MAX
+    max_bytes: int = limits.PAYLOAD_BYTES_MAX
 
     @property
     def schema(self) -> Schema:
         return {"type": "string", "contentEncoding": "base64", "pattern": f"^{_BASE64}$"}
 
-    def read(self, field: str, value: Any) -> bytes:
+    def validate(self, field: str, value: Any) -> bytes:
         if isinstance(value, bytes):  # gRPC has them as they are
             return value
         try:
@@ -159,68 +159,74 @@ class Base64:
             raise InvalidRequest.of(field, value, "must be a Base64 string") from None
 
     def parse(self, field: str, texts: Sequence[str]) -> bytes:
-        return self.read(field, one(field, texts))
+        return self.validate(field, get_single_value(field, texts))
 
 
 _BASE64: Final = "([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?"
 
 
 @attrs.frozen
-class Many:
+class Array:
     """A list. Of an address: the name several times."""
 
-    of: Kind
-    least: int = 0
-    most: int = limits.BATCH_TASKS_MAX
-    is_set: bool = False
+    item: Validator
+    min_items: int = 0
+    max_items: int = limits.BATCH_TASKS_MAX
+    is_unique: bool = False
 
     @property
     def schema(self) -> Schema:
-        found = {"type": "array", "items": self.of.schema, "minItems": self.least, "maxItems": self.most}
-        return {**found, "uniqueItems": True} if self.is_set else found
+        found = {"type": "array", "items": self.item.schema, "minItems": self.min_items, "maxItems": self.max_items}
+        return {**found, "uniqueItems": True} if self.is_unique else found
 
-    def read(self, field: str, value: Any) -> list[Any]:
+    def validate(self, field: str, value: Any) -> list[Any]:
         if not isinstance(value, list):
             raise InvalidRequest.of(field, value, "must be an array, even for a single item")
         self._check_count(field, len(value))
-        return self._distinct(field, [self.of.read(f"{field}[{at}]", item) for at, item in enumerate(value)])
+        return self._check_unique(field, [self.item.validate(f"{field}[{at}]", item) for at, item in enumerate(value)])
 
     def parse(self, field: str, texts: Sequence[str]) -> list[Any]:
         self._check_count(field, len(texts))
-        return self._distinct(field, [self.of.parse(field, [text]) for text in texts])
+        return self._check_unique(field, [self.item.parse(field, [text]) for text in texts])
 
     def _check_count(self, field: str, count: int) -> None:
         """Call this before reading the items, which would block other requests for as long as the list is."""
-        if not self.least <= count <= self.most:
+        if not self.min_items <= count <= self.max_items:
             raise InvalidRequest(
-                f"{field} has {count:,} items, but must have {self.least} to {self.most:,}", detail={"field": field}
+                f"{field} has {count:,} items, but must have {self.min_items} to {self.max_items:,}",
+                detail={"field": field},
             )
 
-    def _distinct(self, field: str, found: list[Any]) -> list[Any]:
-        if self.is_set and len(set(found)) < len(found):
+    def _check_unique(self, field: str, found: list[Any]) -> list[Any]:
+        if self.is_unique and len(set(found)) < len(found):
             raise InvalidRequest.of(field, found, "must not contain duplicates")
         return found
 
 
 @attrs.frozen
-class Texts:
+class StringMap:
     """Names with texts."""
 
-    most: int
+    max_entries: int
     schema: Schema = attrs.field(init=False)
 
     @schema.default
-    def _of_schema(self) -> Schema:
+    def _build_schema(self) -> Schema:
         names = Name().schema
         values = {"type": "string"}
-        return {"type": "object", "propertyNames": names, "additionalProperties": values, "maxProperties": self.most}
+        return {
+            "type": "object",
+            "propertyNames": names,
+            "additionalProperties": values,
+            "maxProperties": self.max_entries,
+        }
 
-    def read(self, field: str, value: Any) -> dict[str, str]:
-        if not isinstance(value, dict) or len(value) > self.most:
-            raise InvalidRequest.of(field, value, f"must be an object with at most {self.most} string values")
+    def validate(self, field: str, value: Any) -> dict[str, str]:
+        if not isinstance(value, dict) or len(value) > self.max_entries:
+            raise InvalidRequest.of(field, value, f"must be an object with at most {self.max_entries} string values")
         for name, text in value.items():
-            Name().read(field, name)
-            Text(0, limits.HEADERS_BYTES_MAX).read(f"{field}.{name}", text)
+            Name().validate(field, name)
+            String(0, limits.HEADERS_BYTES_MAX).validate(f"{field}.{name}", text)
         return value
 
     def parse(self, field: str, texts: Sequence[str]) -> dict[str, str]:
@@ -228,46 +234,46 @@ class Texts:
         pairs = [text.partition("=") for text in texts]
         if not all(equals for _name, equals, _value in pairs):
             raise InvalidRequest.of(field, texts[0], "must have the form NAME=VALUE")
-        return self.read(field, {name: value for name, _equals, value in pairs})
+        return self.validate(field, {name: value for name, _equals, value in pairs})
 
 
 @attrs.frozen
-class Maybe:
+class Nullable:
     """Or null."""
 
-    of: Kind
+    inner: Validator
 
     @property
     def schema(self) -> Schema:
-        return {"anyOf": [self.of.schema, {"type": "null"}]}
+        return {"anyOf": [self.inner.schema, {"type": "null"}]}
 
-    def read(self, field: str, value: Any) -> Any:
-        return None if value is None else self.of.read(field, value)
+    def validate(self, field: str, value: Any) -> Any:
+        return None if value is None else self.inner.validate(field, value)
 
     def parse(self, field: str, texts: Sequence[str]) -> Any:
         """An empty text is null: a form has no other."""
-        return None if list(texts) == [""] else self.of.parse(field, texts)
+        return None if list(texts) == [""] else self.inner.parse(field, texts)
 
 
-_NAMES: Final[dict[type, str]] = {str: "string", dict: "object", list: "array"}
+_JSON_TYPE_NAMES: Final[dict[type, str]] = {str: "string", dict: "object", list: "array"}
 
 
-class Either:
+class OneOf:
     """Kinds that are told apart by what JSON calls them."""
 
-    def __init__(self, **kinds: Kind) -> None:
+    def __init__(self, **kinds: Validator) -> None:
         """By ``string``, ``object`` or ``array``; the first is for texts of an address."""
-        self.kinds = kinds
+        self.validators = kinds
         self.schema: Schema = {"anyOf": [kind.schema for kind in kinds.values()]}
 
-    def read(self, field: str, value: Any) -> Any:
-        name = next((name for kind, name in _NAMES.items() if isinstance(value, kind)), "")
-        if name not in self.kinds:
-            raise InvalidRequest.of(field or "body", value, f"must be a JSON {' or '.join(self.kinds)}")
-        return self.kinds[name].read(field, value)
+    def validate(self, field: str, value: Any) -> Any:
+        name = next((name for kind, name in _JSON_TYPE_NAMES.items() if isinstance(value, kind)), "")
+        if name not in self.validators:
+            raise InvalidRequest.of(field or "body", value, f"must be a JSON {' or '.join(self.validators)}")
+        return self.validators[name].validate(field, value)
 
     def parse(self, field: str, texts: Sequence[str]) -> Any:
-        return next(iter(self.kinds.values())).parse(field, texts)
+        return next(iter(self.validators.values())).parse(field, texts)
 
 
 _CONTROLS: Final = r"\x00-\x1f\x7f-\x9f\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb"
@@ -275,36 +281,36 @@ _SPACES: Final = r" \u00a0\u1680\u2000-\u200a\u202f\u205f\u3000"
 _EDGE: Final = f"[^{_CONTROLS}{_SPACES}]"
 
 
-def Name(most: int = limits.NAME_CHARS_MAX) -> Text:
+def Name(most: int = limits.NAME_CHARS_MAX) -> String:
     """Of a queue, a type, a worker, a tag: as ``tq/model/task_spec.py`` has it."""
-    return Text(
+    return String(
         1, most, f"{_EDGE}([^{_CONTROLS}]*{_EDGE})?", "a name without control characters or leading or trailing spaces"
     )
 
 
-def Line(most: int = limits.KEY_CHARS_MAX) -> Text:
-    return Text(1, most, f"[^{_CONTROLS}]+", "a string without control characters")
+def SingleLine(most: int = limits.KEY_CHARS_MAX) -> String:
+    return String(1, most, f"[^{_CONTROLS}]+", "a string without control characters")
 
 
-def _plain(form: options.Form) -> Kind:
+def _build_validator(form: options.Form) -> Validator:
     """Of a field that has the same form at every door."""
     match form:
         case options.Text():
-            return Line(form.chars_max)
+            return SingleLine(form.chars_max)
         case options.Choice():
-            return Choice(*form.words)
-        case options.Whole(least, most):
-            return Whole(least, most)
+            return Choice(*form.choices)
+        case options.Integer(least, most):
+            return Integer(least, most)
         case options.Flag():
-            return Flag()
-        case options.Moment():
-            return Maybe(Number(0, limits.TIME_MS_MAX // 1000))
-    return Number(form.least_ms / 1000 if form.least_ms else 0, form.most_ms // 1000)
+            return Boolean()
+        case options.Timestamp():
+            return Nullable(Number(0, limits.TIME_MS_MAX // 1000))
+    return Number(form.minimum_ms / 1000 if form.minimum_ms else 0, form.maximum_ms // 1000)
 
 
-def kinds_of(fields: Iterable[options.Field]) -> dict[str, Kind]:
+def build_validators(fields: Iterable[options.Field]) -> dict[str, Validator]:
     """Of the fields that have one form everywhere."""
-    return {field.name: _plain(field.form) for field in fields if field.form is not None}
+    return {field.name: _build_validator(field.form) for field in fields if field.form is not None}
 
 
 REQUIRED: Final = inspect.Parameter.empty
@@ -319,13 +325,13 @@ class Record:
         make: Callable[..., Any],
         not_both: Sequence[Sequence[str]] = (),
         goes_with: Mapping[str, str] = {},
-        **kinds: Kind,
+        **kinds: Validator,
     ) -> None:
         """not_both: pairs of fields of which one may be given. goes_with: fields that mean nothing without another."""
-        self.make = make
-        self.not_both = not_both
-        self.goes_with = goes_with
-        self.kinds = kinds
+        self.factory = make
+        self.exclusive_pairs = not_both
+        self.requires = goes_with
+        self.validators = kinds
         signature = inspect.signature(make)
         self.required = [
             name for name in kinds if name in signature.parameters and signature.parameters[name].default is REQUIRED
@@ -333,23 +339,23 @@ class Record:
 
     @property
     def schema(self) -> Schema:
-        found = object_schema(self.kinds, self.required)
-        wrong: list[Schema] = [{"required": list(pair)} for pair in self.not_both]
-        wrong += [{"required": [name], "properties": {other: False}} for name, other in self.goes_with.items()]
+        found = build_object_schema(self.validators, self.required)
+        wrong: list[Schema] = [{"required": list(pair)} for pair in self.exclusive_pairs]
+        wrong += [{"required": [name], "properties": {other: False}} for name, other in self.requires.items()]
         return {**found, "not": {"anyOf": wrong}} if wrong else found
 
-    def read(self, field: str, value: Any) -> Any:
+    def validate(self, field: str, value: Any) -> Any:
         if not isinstance(value, dict):
             raise InvalidRequest.of(field or "body", value, "must be a JSON object")
-        for pair in self.not_both:
+        for pair in self.exclusive_pairs:
             if all(name in value for name in pair):
                 raise InvalidRequest(
                     f"{' and '.join(pair)} cannot be combined. Set only one of them", detail={"field": pair[0]}
                 )
-        for name, other in self.goes_with.items():
+        for name, other in self.requires.items():
             if name in value and other not in value:
                 raise InvalidRequest(f"{name} requires {other}. Set both fields", detail={"field": name})
-        return self.make(**read_all(self.kinds, self.required, value, f"{field}." if field else ""))
+        return self.factory(**validate_fields(self.validators, self.required, value, f"{field}." if field else ""))
 
     def parse(self, field: str, _texts: Sequence[str]) -> Any:
         raise InvalidRequest(
@@ -358,15 +364,15 @@ class Record:
         )
 
 
-class Group(dict[str, Kind]):
+class ParameterGroup(dict[str, Validator]):
     """Arguments of their own names that come as one. is_needed: at least one of them must be given."""
 
-    def __init__(self, kinds: Mapping[str, Kind], *, is_needed: bool = False) -> None:
+    def __init__(self, kinds: Mapping[str, Validator], *, is_required: bool = False) -> None:
         super().__init__(kinds)
-        self.is_needed = is_needed
+        self.is_required = is_required
 
 
-def object_schema(kinds: Mapping[str, Kind], required: Sequence[str]) -> Schema:
+def build_object_schema(kinds: Mapping[str, Validator], required: Sequence[str]) -> Schema:
     found: Schema = {
         "type": "object",
         "properties": {name: kind.schema for name, kind in kinds.items()},
@@ -375,13 +381,17 @@ def object_schema(kinds: Mapping[str, Kind], required: Sequence[str]) -> Schema:
     return {**found, "required": list(required)} if required else found
 
 
-def read_all(kinds: Mapping[str, Kind], required: Sequence[str], given: Mapping[str, Any], at: str) -> dict[str, Any]:
+def validate_fields(
+    kinds: Mapping[str, Validator], required: Sequence[str], given: Mapping[str, Any], at: str
+) -> dict[str, Any]:
     """Of a JSON object."""
     check_names(kinds, required, given, at)
-    return {name: kinds[name].read(f"{at}{name}", value) for name, value in given.items()}
+    return {name: kinds[name].validate(f"{at}{name}", value) for name, value in given.items()}
 
 
-def check_names(kinds: Mapping[str, Kind], required: Sequence[str], given: Mapping[str, Any], at: str = "") -> None:
+def check_names(
+    kinds: Mapping[str, Validator], required: Sequence[str], given: Mapping[str, Any], at: str = ""
+) -> None:
     """A misspelt filter must not mean all tasks. Raises InvalidRequest."""
     for name in given:
         if name not in kinds:

@@ -17,14 +17,14 @@ from tq.client.operations.session import cancelled, completed, failed, released,
 from tq.client.specs import CONTENT_TYPE_DEFAULT
 from tq.errors import StaleFence, TqError
 from tq.model.task_spec import JSON
-from tq.protocol.outcomes import Item
-from tq.web.api.schemas import Anything, Base64, Choice, Flag, Many, Maybe, Number, Record, Text, Whole
-from tq.web.api.tasks import NAME, UUID, written
+from tq.protocol.outcomes import OutcomeItem
+from tq.web.api.schemas import AnyJson, Array, Base64, Boolean, Choice, Integer, Nullable, Number, Record, String
+from tq.web.api.tasks import NAME, UUID, encode_json
 from tq.web.request_context import RequestContext
 
-FENCE: Final = Text(1, 19, "[0-9]+", "the fencing token from the claim response")
+FENCE: Final = String(1, 19, "[0-9]+", "the fencing token from the claim response")
 Id = Annotated[str, UUID]
-NOTE: Final = Text(0, limits.PROGRESS_NOTE_CHARS_MAX)
+NOTE: Final = String(0, limits.PROGRESS_NOTE_CHARS_MAX)
 
 
 @attrs.frozen
@@ -39,8 +39,8 @@ class Session:
 
 async def open_session(
     context: RequestContext,
-    types: Annotated[list[str], Many(NAME, 1, limits.SESSION_TYPES_MAX)],
-    queues: Annotated[list[str] | None, Many(NAME, 1, limits.SESSION_QUEUES_MAX)] = None,
+    types: Annotated[list[str], Array(NAME, 1, limits.SESSION_TYPES_MAX)],
+    queues: Annotated[list[str] | None, Array(NAME, 1, limits.SESSION_QUEUES_MAX)] = None,
     name: Annotated[str | None, NAME] = None,
 ) -> Session:
     """Open a worker session for the given task types and queues."""
@@ -86,23 +86,23 @@ class Grants:
 async def claim_tasks(
     context: RequestContext,
     id: Id,
-    seq: Annotated[int, Whole(1)],
-    max: Annotated[int, Whole(1, limits.CLAIM_TASKS_MAX)] = 1,
+    seq: Annotated[int, Integer(1)],
+    max: Annotated[int, Integer(1, limits.CLAIM_TASKS_MAX)] = 1,
     wait: Annotated[float, Number(0, limits.CLAIM_WAIT_MS_MAX / 1000)] = 0,
-    queues: Annotated[list[str] | None, Many(NAME, 0, limits.SESSION_QUEUES_MAX)] = None,
+    queues: Annotated[list[str] | None, Array(NAME, 0, limits.SESSION_QUEUES_MAX)] = None,
 ) -> Grants:
     """Claim up to ``max`` tasks, waiting for the first one to become available.
 
     Set ``seq`` to 1 for the session's first claim, and increment it after each response. If the caller disconnects
     before the response, any claimed tasks return to their queues.
     """
-    session = (await context.patient()).session(id)
+    session = (await context.get_long_poll_client()).session(id)
     grants: list[Grant] = []
     refusal: TqError | None = None
     async with anyio.create_task_group() as tasks:
 
         async def leave() -> None:
-            await context.left()
+            await context.wait_for_disconnect()
             tasks.cancel_scope.cancel()  # the claim is given up: the broker takes back what it has granted
 
         tasks.start_soon(leave)
@@ -113,10 +113,10 @@ async def claim_tasks(
         tasks.cancel_scope.cancel()
     if refusal is not None:
         raise refusal
-    return Grants([_granted(grant) for grant in grants])
+    return Grants([_convert_grant(grant) for grant in grants])
 
 
-def _granted(grant: Grant) -> Granted:
+def _convert_grant(grant: Grant) -> Granted:
     return Granted(
         grant.id, grant.type, grant.queue, grant.priority, grant.payload, grant.content_type, grant.headers, grant.tags, grant.attempt,
         grant.crashes, grant.fence, grant.lease, grant.timeout, grant.deadline, grant.checkpoint,
@@ -126,7 +126,7 @@ def _granted(grant: Grant) -> Granted:
 # ---- outcomes ----------------------------------------------------------------------------------------
 
 
-def _outcome(
+def _build_outcome(
     id: str,
     fence: str,
     outcome: str,
@@ -137,13 +137,13 @@ def _outcome(
     permanent: bool = False,
     retry_after: float | None = None,
     delay: float = 0,
-) -> Item:
+) -> OutcomeItem:
     held = (id, int(fence))
     match outcome:
         case "completed":
             if result_base64 is not None:
                 return completed(held, result_base64, content_type or CONTENT_TYPE_DEFAULT)
-            return completed(held, written(result), content_type or JSON)
+            return completed(held, encode_json(result), content_type or JSON)
         case "failed":
             return failed(held, error, permanent, retry_after)
         case "released":
@@ -154,17 +154,17 @@ def _outcome(
 
 
 OUTCOME: Final = Record(
-    _outcome,
+    _build_outcome,
     (("result", "result_base64"),),
     id=UUID,
     fence=FENCE,
     outcome=Choice("completed", "failed", "released", "snoozed", "cancelled"),
-    result=Anything(),
+    result=AnyJson(),
     result_base64=Base64(limits.RESULT_BYTES_MAX),
-    content_type=Text(1, limits.CONTENT_TYPE_CHARS_MAX, "[ -~]+", "a media type"),
-    error=Text(0, limits.ERROR_TEXT_BYTES_MAX),
-    permanent=Flag(),
-    retry_after=Maybe(Number()),
+    content_type=String(1, limits.CONTENT_TYPE_CHARS_MAX, "[ -~]+", "a media type"),
+    error=String(0, limits.ERROR_TEXT_BYTES_MAX),
+    permanent=Boolean(),
+    retry_after=Nullable(Number()),
     delay=Number(),
 )
 
@@ -178,7 +178,7 @@ class Reported:
 
 
 async def report_results(
-    context: RequestContext, id: Id, results: Annotated[list[Item], Many(OUTCOME, 1, limits.BATCH_TASKS_MAX)]
+    context: RequestContext, id: Id, results: Annotated[list[OutcomeItem], Array(OUTCOME, 1, limits.BATCH_TASKS_MAX)]
 ) -> Reported:
     """Report the outcomes of tasks."""
     said = await context.client.session(id).report_many(results)
@@ -188,17 +188,17 @@ async def report_results(
 # ---- while it runs -----------------------------------------------------------------------------------
 
 
-def _held(id: str, fence: str) -> tuple[str, int]:
+def _build_lease(id: str, fence: str) -> tuple[str, int]:
     return id, int(fence)
 
 
-HELD: Final = Record(_held, id=UUID, fence=FENCE)
+LEASE: Final = Record(_build_lease, id=UUID, fence=FENCE)
 
 
 async def send_heartbeat(
     context: RequestContext,
     id: Id,
-    tasks: Annotated[list[tuple[str, int]] | None, Many(HELD, 0, limits.SESSION_TASKS_MAX)] = None,
+    tasks: Annotated[list[tuple[str, int]] | None, Array(LEASE, 0, limits.SESSION_TASKS_MAX)] = None,
 ) -> Beat:
     """Renew the leases of ``tasks``.
 
@@ -213,8 +213,8 @@ async def report_progress(
     task: Id,
     fence: Annotated[str, FENCE],
     done: Annotated[float, Number(0, limits.PROGRESS_NUMBER_MAX)],
-    total: Annotated[float | None, Maybe(Number(0, limits.PROGRESS_NUMBER_MAX))] = None,
-    note: Annotated[str | None, Maybe(NOTE)] = None,
+    total: Annotated[float | None, Nullable(Number(0, limits.PROGRESS_NUMBER_MAX))] = None,
+    note: Annotated[str | None, Nullable(NOTE)] = None,
 ) -> None:
     """Report a running task's progress."""
     await context.client.session(id).progress((task, int(fence)), done, total, note)
@@ -225,7 +225,7 @@ async def keep_checkpoint(
     id: Id,
     task: Id,
     fence: Annotated[str, FENCE],
-    data_base64: Annotated[bytes | None, Maybe(Base64(limits.CHECKPOINT_BYTES_MAX))],
+    data_base64: Annotated[bytes | None, Nullable(Base64(limits.CHECKPOINT_BYTES_MAX))],
 ) -> None:
     """Save a checkpoint for the task's next attempt. Null deletes the checkpoint."""
     await context.client.session(id).checkpoint((task, int(fence)), data_base64)

@@ -28,30 +28,32 @@ from tq.errors import (
     TqError,
     WaitTimeout,
 )
-from tq.model.enums import EVENT_KINDS, GROUPS, STATE_NAMES
+from tq.model.enums import EVENT_KINDS, STATE_GROUPS, STATE_NAMES
 from tq.model.task_options import FIELDS
 from tq.model.task_spec import JSON
 from tq.web.api.schemas import (
-    Anything,
+    AnyJson,
+    Array,
     Base64,
+    Boolean,
     Choice,
-    Either,
-    Flag,
-    Group,
-    Kind,
-    Line,
-    Many,
+    Integer,
     Name,
     Number,
+    OneOf,
+    ParameterGroup,
     Record,
-    Text,
-    Texts,
-    Whole,
-    kinds_of,
+    SingleLine,
+    String,
+    StringMap,
+    Validator,
+    build_validators,
 )
 from tq.web.request_context import RequestContext
 
-UUID: Final = Text(32, 36, "[0-9a-fA-F]{8}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{12}", "a UUID")
+UUID: Final = String(
+    32, 36, "[0-9a-fA-F]{8}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}-?[0-9a-fA-F]{12}", "a UUID"
+)
 NAME: Final = Name()
 
 
@@ -59,18 +61,18 @@ def is_id(text: str) -> bool:
     return re.fullmatch(UUID.pattern or "", text) is not None
 
 
-MOMENT: Final = Number(0, limits.TIME_MS_MAX // 1000)
+TIMESTAMP: Final = Number(0, limits.TIME_MS_MAX // 1000)
 Id = Annotated[str, UUID]
 Seconds = Annotated[float, Number()]
 Wait = Annotated[float, Number(0, limits.WAIT_MS_MAX / 1000)]
-LOOK_S: Final = 1.0
+SCAN_TIMEOUT_S: Final = 1.0
 """So long a list looks for tasks."""
 HEADERS_MAX: Final = 64
 
 # ---- submit ------------------------------------------------------------------------------------------
 
 
-def _spec(
+def _build_spec(
     type: str,
     payload: Any = None,
     payload_base64: bytes | None = None,
@@ -79,7 +81,7 @@ def _spec(
     **fields: Any,
 ) -> TaskSpec:
     if payload is not None:
-        body, own_type = written(payload), JSON
+        body, own_type = encode_json(payload), JSON
     else:
         body, own_type = payload_base64 or b"", CONTENT_TYPE_DEFAULT
     if debounce is not None:
@@ -87,7 +89,7 @@ def _spec(
     return TaskSpec(type, body, content_type=content_type or own_type, **fields)
 
 
-def written(value: Any) -> bytes:
+def encode_json(value: Any) -> bytes:
     """Raises InvalidRequest: a number that JSON cannot have."""
     try:
         return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
@@ -97,55 +99,55 @@ def written(value: Any) -> bytes:
         raise InvalidRequest.of("payload", "a value", "must contain only numbers that fit in a 64-bit float") from None
 
 
-RATE: Final = Text(
+RATE: Final = String(
     3, 40, "[1-9][0-9]{0,5}/([1-9][0-9]{0,2})?(s|min|m|h|d)( burst [1-9][0-9]{0,5})?", "a rate such as 100/s or 1/10s"
 )
 RETRY: Final = Record(
     Retry,
-    max_attempts=Whole(1, limits.ATTEMPTS_MAX),
+    max_attempts=Integer(1, limits.ATTEMPTS_MAX),
     backoff_base=Number(),
     factor=Number(1, limits.BACKOFF_FACTOR_MILLI_MAX // 1000),
     cap=Number(),
     jitter=Number(0, 1),
 )
-_DEPENDS_ON: Final = Either(string=UUID, object=Record(After, task=UUID, on=Choice("success", "failure", "done")))
-_KINDS: Final[dict[str, Kind]] = {
+_DEPENDS_ON: Final = OneOf(string=UUID, object=Record(After, task=UUID, on=Choice("success", "failure", "done")))
+_VALIDATORS: Final[dict[str, Validator]] = {
     "type": NAME,
-    "payload": Anything(),
+    "payload": AnyJson(),
     "payload_base64": Base64(),
-    "content_type": Text(1, limits.CONTENT_TYPE_CHARS_MAX, "[ -~]+", "a media type"),
+    "content_type": String(1, limits.CONTENT_TYPE_CHARS_MAX, "[ -~]+", "a media type"),
     "queue": NAME,
-    "priority": Whole(limits.PRIORITY_MIN, limits.PRIORITY_MAX),
-    "not_before": MOMENT,
+    "priority": Integer(limits.PRIORITY_MIN, limits.PRIORITY_MAX),
+    "not_before": TIMESTAMP,
     "retry": RETRY,
-    "unique": Either(
-        string=Line(),
+    "unique": OneOf(
+        string=SingleLine(),
         object=Record(
             Unique,
-            key=Line(),
+            key=SingleLine(),
             during=Choice("running", "pending"),
             seconds=Number(0.001, limits.UNIQUE_MS_MAX // 1000),
         ),
     ),
-    "debounce": Record(Debounce, key=Line(), seconds=Number(0.001), at_most=Number(0.001)),
-    "idempotency_key": Line(),
-    "tags": Many(Name(limits.TAG_CHARS_MAX), 0, limits.TAGS_MAX, is_set=True),
-    "headers": Texts(HEADERS_MAX),
+    "debounce": Record(Debounce, key=SingleLine(), seconds=Number(0.001), at_most=Number(0.001)),
+    "idempotency_key": SingleLine(),
+    "tags": Array(Name(limits.TAG_CHARS_MAX), 0, limits.TAGS_MAX, is_unique=True),
+    "headers": StringMap(HEADERS_MAX),
     "id": UUID,
     "kept_for": UUID,
-    "depends_on": Many(_DEPENDS_ON, 0, limits.DEPENDS_ON_MAX),
-    "concurrency_key": Line(),
-    "concurrency": Whole(1, limits.CONCURRENCY_MAX),
-    "rate_key": Line(),
+    "depends_on": Array(_DEPENDS_ON, 0, limits.DEPENDS_ON_MAX),
+    "concurrency_key": SingleLine(),
+    "concurrency": Integer(1, limits.CONCURRENCY_MAX),
+    "rate_key": SingleLine(),
     "rate": RATE,
-    **kinds_of(FIELDS),
+    **build_validators(FIELDS),
 }
-_BESIDE: Final = {"payload": ("payload_base64", "content_type"), "unique": ("debounce",)}
+_ALTERNATIVE_FIELDS: Final = {"payload": ("payload_base64", "content_type"), "unique": ("debounce",)}
 """Where a field of ``TaskSpec`` has several forms here."""
-_NAMES: Final = dict.fromkeys(
-    name for field in attrs.fields(TaskSpec) for name in (field.name, *_BESIDE.get(field.name, ()))
+_FIELD_NAMES: Final = dict.fromkeys(
+    name for field in attrs.fields(TaskSpec) for name in (field.name, *_ALTERNATIVE_FIELDS.get(field.name, ()))
 )
-OF_RUNS: Final = (
+EXECUTION_FIELDS: Final = (
     "delay",
     "not_before",
     "depends_on",
@@ -157,18 +159,18 @@ OF_RUNS: Final = (
 )
 """What makes no sense of a task that no worker runs."""
 TASK: Final = Record(
-    _spec,
+    _build_spec,
     (
         ("payload", "payload_base64"),
         ("delay", "not_before"),
         *((name, "debounce") for name in ("unique", "delay", "not_before", "depends_on")),
-        *((name, "promise") for name in OF_RUNS),
+        *((name, "promise") for name in EXECUTION_FIELDS),
     ),
     {"concurrency": "concurrency_key", "rate": "rate_key"},
-    **{name: _KINDS[name] for name in _NAMES if name in _KINDS},
+    **{name: _VALIDATORS[name] for name in _FIELD_NAMES if name in _VALIDATORS},
 )
 """As ``TaskSpec``; a payload is any JSON value, or bytes."""
-TASKS: Final = Either(object=TASK, array=Many(TASK, 1, limits.BATCH_TASKS_MAX))
+TASKS: Final = OneOf(object=TASK, array=Array(TASK, 1, limits.BATCH_TASKS_MAX))
 
 
 async def submit_tasks(
@@ -182,23 +184,23 @@ async def submit_tasks(
     """
     key = context.idempotency_key
     if isinstance(body, list):
-        specs = [_keyed(spec, None if key is None else f"{key}#{at}") for at, spec in enumerate(body)]
+        specs = [_set_idempotency_key(spec, None if key is None else f"{key}#{at}") for at, spec in enumerate(body)]
         return await context.client.submit_many(specs)
     try:
-        return await context.client.submit_spec(_keyed(body, key))
+        return await context.client.submit_spec(_set_idempotency_key(body, key))
     except Conflict as error:
         if key is not None:
-            raise OtherContent(error.message, detail=error.detail) from error
+            raise IdempotencyKeyReused(error.message, detail=error.detail) from error
         raise
 
 
-class OtherContent(Conflict):
+class IdempotencyKeyReused(Conflict):
     """The same ``Idempotency-Key`` with another request."""
 
     status = 422
 
 
-def _keyed(spec: TaskSpec, key: str | None) -> TaskSpec:
+def _set_idempotency_key(spec: TaskSpec, key: str | None) -> TaskSpec:
     return spec if key is None or spec.idempotency_key is not None else attrs.evolve(spec, idempotency_key=key)
 
 
@@ -225,60 +227,65 @@ class Tasks:
     looked_until: float | None = None
 
 
-FILTER: Final[dict[str, Kind]] = {
-    "state": Many(Choice(*STATE_NAMES, *GROUPS), 1, len(STATE_NAMES) + len(GROUPS)),
+FILTER: Final[dict[str, Validator]] = {
+    "state": Array(Choice(*STATE_NAMES, *STATE_GROUPS), 1, len(STATE_NAMES) + len(STATE_GROUPS)),
     "type": NAME,
     "queue": NAME,
     "tag": Name(limits.TAG_CHARS_MAX),
-    "id_prefix": Text(1, 36, "(-?[0-9a-fA-F]){1,32}-?", "the first hexadecimal digits of a task ID"),
+    "id_prefix": String(1, 36, "(-?[0-9a-fA-F]){1,32}-?", "the first hexadecimal digits of a task ID"),
     "worker": NAME,
-    "error": Line(),
-    "place": Line(),
-    "payload": Line(),
-    "created_since": MOMENT,
-    "created_until": MOMENT,
-    "ended_since": MOMENT,
-    "ended_until": MOMENT,
+    "error": SingleLine(),
+    "place": SingleLine(),
+    "payload": SingleLine(),
+    "created_since": TIMESTAMP,
+    "created_until": TIMESTAMP,
+    "ended_since": TIMESTAMP,
+    "ended_until": TIMESTAMP,
     "older_than": Number(),
 }
-Filter = Annotated[Filters, Group(FILTER)]
-SomeFilter = Annotated[Filters, Group(FILTER, is_needed=True)]
+Filter = Annotated[Filters, ParameterGroup(FILTER)]
+RequiredFilter = Annotated[Filters, ParameterGroup(FILTER, is_required=True)]
 """For what changes tasks: a filter that is empty, as by a variable that is not set, must not mean all of them."""
 
 
-Cursor = Annotated[str | None, Text(1, 1_000, "[A-Za-z0-9_-]+", "the `next` value of the previous page")]
+Cursor = Annotated[str | None, String(1, 1_000, "[A-Za-z0-9_-]+", "the `next` value of the previous page")]
 
 
 async def list_tasks(
     context: RequestContext,
     filter: Filter,
-    limit: Annotated[int, Whole(1, limits.LIST_TASKS_MAX)] = 100,
+    limit: Annotated[int, Integer(1, limits.LIST_TASKS_MAX)] = 100,
     cursor: Cursor = None,
-    oldest_first: Annotated[bool, Flag()] = False,
+    oldest_first: Annotated[bool, Boolean()] = False,
 ) -> Tasks:
     """List the tasks that match all the given filters, newest first.
 
     You can repeat ``state``.
     """
-    timeout = LOOK_S + LIST_SPARE_S
-    with known_cursor(cursor):
+    timeout = SCAN_TIMEOUT_S + LIST_TIMEOUT_MARGIN_S
+    with translate_cursor_errors(cursor):
         page = await context.client.list(
-            limit=limit, cursor=place(cursor), oldest_first=oldest_first, arguments=True, timeout=timeout, **filter
+            limit=limit,
+            cursor=decode_cursor(cursor),
+            oldest_first=oldest_first,
+            arguments=True,
+            timeout=timeout,
+            **filter,
         )
     looked_until = page.looked_until if len(page.tasks) < limit else None
-    return Tasks(page.tasks, cursor_text(page.cursor), page.index, looked_until)
+    return Tasks(page.tasks, encode_cursor(page.cursor), page.index, looked_until)
 
 
-LIST_SPARE_S: Final = 5.0
+LIST_TIMEOUT_MARGIN_S: Final = 5.0
 """Of its time-out, a page takes all but so much."""
 
 
-def cursor_text(cursor: bytes | None) -> str | None:
+def encode_cursor(cursor: bytes | None) -> str | None:
     return None if cursor is None else base64.urlsafe_b64encode(cursor).decode().rstrip("=")
 
 
 @contextmanager
-def known_cursor(text: str | None) -> Iterator[None]:
+def translate_cursor_errors(text: str | None) -> Iterator[None]:
     """Raises NotFound where the broker does not know it."""
     try:
         yield
@@ -288,7 +295,7 @@ def known_cursor(text: str | None) -> Iterator[None]:
         raise NotFound("the cursor is not valid for this list. Omit it to start from the first page") from error
 
 
-def place(text: str | None) -> bytes | None:
+def decode_cursor(text: str | None) -> bytes | None:
     if text is None:
         return None
     try:
@@ -304,46 +311,46 @@ async def get_task(context: RequestContext, id: Id, wait: Wait = 0) -> TaskInfo:
     """
     if wait:
         try:
-            await (await context.patient()).wait(id, wait)
+            await (await context.get_long_poll_client()).wait(id, wait)
         except WaitTimeout:
             pass  # it is shown as it is
     info = await context.client.get(id)
     if info.state == "running" and not info.progress_known:
         try:
-            return await context.client.get(id, linearizable=True, timeout=LOOK_S)
+            return await context.client.get(id, linearizable=True, timeout=SCAN_TIMEOUT_S)
         except TqError:  # only the leader knows the progress, and there may be none now
             return info
     return info
 
 
 @attrs.frozen
-class Bytes:
+class RawContent:
     """The answer is these bytes themselves, as who made them has called them."""
 
     data: bytes
     content_type: str
 
 
-ENDS: Final[dict[str, type[TqError]]] = {
+ERRORS_BY_STATE: Final[dict[str, type[TqError]]] = {
     "dead": TaskFailed, "cancelled": TaskCancelled, "expired": TaskExpired, "skipped": TaskSkipped,
 }  # fmt: skip
 
 
-async def get_result(context: RequestContext, id: Id, wait: Wait = 0) -> Bytes:
+async def get_result(context: RequestContext, id: Id, wait: Wait = 0) -> RawContent:
     """Return only the task's result, as the handler returned it.
 
     The status is 409 if there is no result yet. ``wait`` is the maximum number of seconds to wait for the result.
     """
-    client = await context.patient() if wait else context.client
+    client = await context.get_long_poll_client() if wait else context.client
     info = await client.wait(id, wait)
     if info.state == "completed" and not info.result:  # Celery has its results elsewhere
         info = await client.get(id)
-    if info.state in ENDS:
+    if info.state in ERRORS_BY_STATE:
         said = ": ".join(info.error[:2]) if info.error else info.reason or ""
-        raise ENDS[info.state](f"task {id} is {info.state}{f': {said}' if said else ''}")
+        raise ERRORS_BY_STATE[info.state](f"task {id} is {info.state}{f': {said}' if said else ''}")
     if info.result is None:
         raise NotFound(f"the result of task {id} is no longer stored. To keep results longer, raise result_ttl")
-    return Bytes(info.result, info.result_content_type or CONTENT_TYPE_DEFAULT)
+    return RawContent(info.result, info.result_content_type or CONTENT_TYPE_DEFAULT)
 
 
 async def explain_task(context: RequestContext, id: Id) -> Explanation:
@@ -373,7 +380,7 @@ async def cancel_task(context: RequestContext, id: Id, grace: Grace = limits.CAN
 
 
 async def retry_task(
-    context: RequestContext, id: Id, delay: Seconds = 0, alone: Annotated[bool, Flag()] = False
+    context: RequestContext, id: Id, delay: Seconds = 0, alone: Annotated[bool, Boolean()] = False
 ) -> State:
     """Retry a dead, cancelled, expired or skipped task.
 
@@ -394,7 +401,7 @@ async def purge_task(context: RequestContext, id: Id) -> State:
 
 
 @attrs.frozen
-class Events:
+class EventSubscription:
     """The answer is a stream of them. after: the last one that the caller has seen."""
 
     id: str | None
@@ -404,12 +411,12 @@ class Events:
     kinds: tuple[str, ...] = ()
 
     @property
-    def only(self) -> EventFilters:
+    def filters(self) -> EventFilters:
         return {"queue": self.queue, "type": self.type, "kind": self.kinds or None}
 
 
-EVENT: Final = Text(3, 40, r"[0-9]{1,18}\.[0-9]{1,18}", "an event ID such as 42.0")
-After_ = Annotated[str | None, EVENT]
+EVENT_ID: Final = String(3, 40, r"[0-9]{1,18}\.[0-9]{1,18}", "an event ID such as 42.0")
+LastEventId = Annotated[str | None, EVENT_ID]
 
 
 async def follow_events(
@@ -417,22 +424,22 @@ async def follow_events(
     task: Annotated[str | None, UUID] = None,
     queue: Annotated[str | None, NAME] = None,
     type: Annotated[str | None, NAME] = None,
-    kind: Annotated[list[str] | None, Many(Choice(*EVENT_KINDS), 0, len(EVENT_KINDS))] = None,
-    after: After_ = None,
-) -> Events:
+    kind: Annotated[list[str] | None, Array(Choice(*EVENT_KINDS), 0, len(EVENT_KINDS))] = None,
+    after: LastEventId = None,
+) -> EventSubscription:
     """Stream future events as server-sent events.
 
     You can filter by task, queue, type or event kind, and you can repeat ``kind``.
     """
-    return Events(task, position(after), queue, type, tuple(sorted(kind or ())))
+    return EventSubscription(task, parse_event_id(after), queue, type, tuple(sorted(kind or ())))
 
 
-async def follow_task(context: RequestContext, id: Id, after: After_ = None) -> Events:
+async def follow_task(context: RequestContext, id: Id, after: LastEventId = None) -> EventSubscription:
     """Stream a task's future events as server-sent events."""
-    return Events(id, position(after))
+    return EventSubscription(id, parse_event_id(after))
 
 
-def position(text: str | None) -> tuple[int, int] | None:
+def parse_event_id(text: str | None) -> tuple[int, int] | None:
     """Of ``index.ordinal``."""
     if text is None:
         return None

@@ -20,7 +20,7 @@ STEPS_MIN: Final = 31
 Values = Sequence[float | None]
 
 
-def grouped(values: Values, size: int) -> list[float | None]:
+def downsample(values: Values, size: int) -> list[float | None]:
     """Means of so many at a time; None where one of them is not known. The last group may be shorter."""
     found: list[float | None] = []
     for at in range(0, len(values), size):
@@ -29,7 +29,7 @@ def grouped(values: Values, size: int) -> list[float | None]:
     return found
 
 
-def path(values: Values, top: float, *, is_area: bool = False) -> str:
+def build_path(values: Values, top: float, *, is_area: bool = False) -> str:
     """``d`` of a path in WIDTH x HEIGHT; a part for each stretch without holes. Nothing for nothing but zeros."""
     if not any(values):
         return ""
@@ -59,12 +59,12 @@ class Line:
         return "failed attempts" if self.name == "failed" else self.name
 
     @property
-    def last(self) -> float | None:
+    def latest(self) -> float | None:
         return next((value for value in reversed(self.values) if value is not None), None)
 
 
 @attrs.frozen
-class Tick:
+class EventMarker:
     """A mark on the way; x: in percent."""
 
     x: float
@@ -72,7 +72,7 @@ class Tick:
 
 
 @attrs.frozen
-class Hour:
+class TimeTick:
     """A round moment on the axis; x: in percent, at: epoch seconds."""
 
     x: float
@@ -85,18 +85,18 @@ class Chart:
     first value, and seconds between two."""
 
     lines: list[Line]
-    top: float
+    y_max: float
     since: float
     step: float
-    ticks: list[Tick]
-    hours: list[Hour]
+    markers: list[EventMarker]
+    time_ticks: list[TimeTick]
 
     @property
-    def is_known(self) -> bool:
+    def has_data(self) -> bool:
         return any(value is not None for line in self.lines for value in line.values)
 
 
-def known(history: History) -> History:
+def trim_history(history: History) -> History:
     """Without its beginning, of which nobody knows anything, as after a start; but some length it has.
     Its last step goes on, so it goes, too."""
     first = next((at for at, value in enumerate(history.submitted) if value is not None), 0)
@@ -108,28 +108,30 @@ def known(history: History) -> History:
     )
 
 
-def of_history(history: History) -> Chart:
+def build_chart(history: History) -> Chart:
     """What came, was completed and failed, a second."""
-    history = known(history)
+    history = trim_history(history)
     steps = len(history.submitted)
     size = max(1, -(-steps // POINTS_MAX))
     series = {"submitted": history.submitted, "completed": history.completed, "failed": history.failed}
     values = {
-        name: [None if v is None else v / history.step for v in grouped(counts, size)]
+        name: [None if v is None else v / history.step for v in downsample(counts, size)]
         for name, counts in series.items()
     }
-    top = above(max([value for line in values.values() for value in line if value is not None], default=0.0))
-    lines = [Line(name, path(line, top), path(line, top, is_area=True), line) for name, line in values.items()]
+    top = round_up(max([value for line in values.values() for value in line if value is not None], default=0.0))
+    lines = [
+        Line(name, build_path(line, top), build_path(line, top, is_area=True), line) for name, line in values.items()
+    ]
     length = steps * history.step
     ticks = [
-        Tick(100 * (mark.at - history.since) / length, mark)
+        EventMarker(100 * (mark.at - history.since) / length, mark)
         for mark in history.marks
         if 0 <= mark.at - history.since <= length
     ]
-    return Chart(lines, top, history.since, history.step * size, ticks, hours(history.since, length))
+    return Chart(lines, top, history.since, history.step * size, ticks, build_time_ticks(history.since, length))
 
 
-def above(value: float) -> float:
+def round_up(value: float) -> float:
     """The next round number; half of it is one, too."""
     if value <= 0:
         return 1.0
@@ -137,22 +139,23 @@ def above(value: float) -> float:
     return next(factor * unit for factor in (1, 2, 4, 6, 8, 10) if factor * unit >= value * 0.999)
 
 
-def hours(since: float, length: float) -> list[Hour]:
+def build_time_ticks(since: float, length: float) -> list[TimeTick]:
     """Up to HOURS_MAX, evenly spaced, and none so near to an edge that its text would be cut."""
-    step = next((step for step in HOUR_STEPS if length / step <= HOURS_MAX), HOUR_STEPS[-1])
+    step = next((step for step in TIME_TICK_INTERVALS_S if length / step <= TIME_TICKS_MAX), TIME_TICK_INTERVALS_S[-1])
     found = [
-        Hour(100 * (at - since) / length, at) for at in range(int(since // step + 1) * step, int(since + length), step)
+        TimeTick(100 * (at - since) / length, at)
+        for at in range(int(since // step + 1) * step, int(since + length), step)
     ]
-    return [hour for hour in found if EDGE <= hour.x <= 100 - EDGE]
+    return [hour for hour in found if EDGE_MARGIN_PERCENT <= hour.x <= 100 - EDGE_MARGIN_PERCENT]
 
 
-HOURS_MAX: Final = 7
-HOUR_STEPS: Final = (60, 120, 300, 600, 1_800, 3_600, 7_200, 14_400)
-EDGE: Final = 4
+TIME_TICKS_MAX: Final = 7
+TIME_TICK_INTERVALS_S: Final = (60, 120, 300, 600, 1_800, 3_600, 7_200, 14_400)
+EDGE_MARGIN_PERCENT: Final = 4
 
 
-def spark(values: Values) -> Line:
+def build_sparkline(values: Values) -> Line:
     """One small line, to its own measure."""
-    found = grouped(values, max(1, -(-len(values) // (POINTS_MAX // 2))))
+    found = downsample(values, max(1, -(-len(values) // (POINTS_MAX // 2))))
     top = max([value for value in found if value is not None], default=0.0) or 1.0
-    return Line("", path(found, top), path(found, top, is_area=True), found)
+    return Line("", build_path(found, top), build_path(found, top, is_area=True), found)

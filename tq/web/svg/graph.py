@@ -16,11 +16,11 @@ import attrs
 
 from tq.client.models import TaskInfo
 
-WIDTH: Final = 132
-HEIGHT: Final = 26
+NODE_WIDTH: Final = 132
+NODE_HEIGHT: Final = 26
 GAP_X: Final = 28
 GAP_Y: Final = 8
-FRAME: Final = 5
+FRAME_PADDING: Final = 5
 """From what is in it."""
 COLUMNS_MAX: Final = 7
 """As many as fit on the page; a longer chain makes it wider."""
@@ -38,7 +38,7 @@ class Box:
     width: float
     height: float
 
-    def grown(self, by: float) -> Box:
+    def expand(self, by: float) -> Box:
         return Box(self.x - by, self.y - by, self.width + 2 * by, self.height + 2 * by)
 
 
@@ -72,54 +72,54 @@ class Graph:
 
     @property
     def width(self) -> float:
-        return max(node.box.x for node in self.nodes) + WIDTH
+        return max(node.box.x for node in self.nodes) + NODE_WIDTH
 
     @property
     def height(self) -> float:
-        return max(node.box.y for node in self.nodes) + HEIGHT
+        return max(node.box.y for node in self.nodes) + NODE_HEIGHT
 
 
 @attrs.frozen
-class _Block:
+class _Component:
     """In columns and rows. frames: left, top, right and bottom of each; frame_of: which of them a task is in."""
 
-    places: dict[str, tuple[float, float]] = attrs.field(factory=dict)
+    positions: dict[str, tuple[float, float]] = attrs.field(factory=dict)
     frames: list[tuple[float, float, float, float]] = attrs.field(factory=list)
-    frame_of: dict[str, int] = attrs.field(factory=dict)
+    frame_indexes: dict[str, int] = attrs.field(factory=dict)
 
     @property
     def columns(self) -> int:
-        return 1 + int(max(column for column, _row in self.places.values()))
+        return 1 + int(max(column for column, _row in self.positions.values()))
 
     @property
     def rows(self) -> int:
-        return 1 + int(max(row for _column, row in self.places.values()))
+        return 1 + int(max(row for _column, row in self.positions.values()))
 
 
-def of_members(members: Sequence[TaskInfo]) -> Graph:
+def build_graph(members: Sequence[TaskInfo]) -> Graph:
     by_id = {task.id: task for task in members}
     parents = {task.id: [id for id, _on in task.depends_on if id in by_id] for task in members}
     found = Graph()
     boxes: dict[str, Box] = {}
     left = top = shelf_rows = 0
-    for ids in _blocks(parents):
-        block = _layers(ids, parents)
+    for ids in _find_components(parents):
+        block = _lay_out_component(ids, parents)
         if left and left + block.columns > COLUMNS_MAX:
             left, top, shelf_rows = 0, top + shelf_rows, 0
-        frames = [_box(left + a, top + b, left + c, top + d).grown(FRAME) for a, b, c, d in block.frames]
+        frames = [_build_box(left + a, top + b, left + c, top + d).expand(FRAME_PADDING) for a, b, c, d in block.frames]
         found.frames.extend(frames)
-        for id, (column, row) in block.places.items():
-            box = _box(left + column, top + row, left + column, top + row)
+        for id, (column, row) in block.positions.items():
+            box = _build_box(left + column, top + row, left + column, top + row)
             found.nodes.append(Node(by_id[id], box))
-            boxes[id] = frames[block.frame_of[id]] if id in block.frame_of else box
+            boxes[id] = frames[block.frame_indexes[id]] if id in block.frame_indexes else box
         left += block.columns
         shelf_rows = max(shelf_rows, block.rows)
     lines = {(on, boxes[id], boxes[task.id]): None for task in members for id, on in task.depends_on if id in boxes}
-    found.edges.extend([Edge(on, _path(parent, child)) for on, parent, child in lines])
+    found.edges.extend([Edge(on, _build_edge_path(parent, child)) for on, parent, child in lines])
     return found
 
 
-def _blocks(parents: Mapping[str, Sequence[str]]) -> list[list[str]]:
+def _find_components(parents: Mapping[str, Sequence[str]]) -> list[list[str]]:
     """The ids that hang together, each block and the blocks in the order of submission."""
     near: dict[str, list[str]] = {id: list(ids) for id, ids in parents.items()}
     for id, ids in parents.items():
@@ -139,45 +139,47 @@ def _blocks(parents: Mapping[str, Sequence[str]]) -> list[list[str]]:
     return list(blocks.values())
 
 
-def _layers(ids: Sequence[str], parents: Mapping[str, Sequence[str]]) -> _Block:
+def _lay_out_component(ids: Sequence[str], parents: Mapping[str, Sequence[str]]) -> _Component:
     level: dict[str, int] = {}
     for id in TopologicalSorter({id: parents[id] for id in ids}).static_order():
         level[id] = 1 + max((level[parent] for parent in parents[id]), default=-1)
     layers = [[id for id in ids if level[id] == at] for at in range(1 + max(level.values()))]
-    rows = _rows(layers)
-    block = _Block()
+    rows = _choose_row_count(layers)
+    block = _Component()
     column = 0
     for layer in layers:
-        layer.sort(key=lambda id: _middle([block.places[parent][1] for parent in parents[id]]))
+        layer.sort(key=lambda id: _average([block.positions[parent][1] for parent in parents[id]]))
         high = min(rows, len(layer))
         top = (rows - high) / 2
-        block.places.update({id: (column + at // high, top + at % high) for at, id in enumerate(layer)})
+        block.positions.update({id: (column + at // high, top + at % high) for at, id in enumerate(layer)})
         columns = -(-len(layer) // high)
         if columns > 1:
-            block.frame_of.update(dict.fromkeys(layer, len(block.frames)))
+            block.frame_indexes.update(dict.fromkeys(layer, len(block.frames)))
             block.frames.append((column, top, column + columns - 1, top + high - 1))
         column += columns
     return block
 
 
-def _rows(layers: Sequence[Sequence[str]]) -> int:
+def _choose_row_count(layers: Sequence[Sequence[str]]) -> int:
     """Few enough for the eye, but it has to fit on the page."""
     most = max(map(len, layers))
     fits = (rows for rows in range(ROWS_MIN, most) if sum(-(-len(layer) // rows) for layer in layers) <= COLUMNS_MAX)
     return next(fits, most)
 
 
-def _middle(rows: Sequence[float]) -> float:
+def _average(rows: Sequence[float]) -> float:
     return sum(rows) / len(rows) if rows else 0.0
 
 
-def _box(left: float, top: float, right: float, bottom: float) -> Box:
+def _build_box(left: float, top: float, right: float, bottom: float) -> Box:
     """Round the places from the first column and row to the last ones."""
-    x, y = left * (WIDTH + GAP_X), top * (HEIGHT + GAP_Y)
-    return Box(x, y, (right - left) * (WIDTH + GAP_X) + WIDTH, (bottom - top) * (HEIGHT + GAP_Y) + HEIGHT)
+    x, y = left * (NODE_WIDTH + GAP_X), top * (NODE_HEIGHT + GAP_Y)
+    return Box(
+        x, y, (right - left) * (NODE_WIDTH + GAP_X) + NODE_WIDTH, (bottom - top) * (NODE_HEIGHT + GAP_Y) + NODE_HEIGHT
+    )
 
 
-def _path(parent: Box, child: Box) -> str:
+def _build_edge_path(parent: Box, child: Box) -> str:
     x, y = parent.x + parent.width, parent.y + parent.height / 2
     to_x, to_y = child.x, child.y + child.height / 2
     half = (to_x - x) / 2

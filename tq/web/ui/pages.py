@@ -19,33 +19,42 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from tq.auth import api_keys
-from tq.auth.permissions import ALL, ROLES, named, names_of
+from tq.auth.permissions import ALL, ROLES, from_names, names_of
 from tq.client import celery_tasks
 from tq.client.filters import Filters
 from tq.client.models import History, Job, QueueInfo, TaskInfo
 from tq.client.operations.api_keys import Change, Visitor
 from tq.client.specs import CONTENT_TYPE_DEFAULT, Retry, TaskSpec
 from tq.errors import NotFound, PermissionDenied, TqError, Unauthenticated, Unsupported, WrongHost, check_leak
-from tq.model.enums import AGAIN_HEADER
+from tq.model.enums import RUN_AGAIN_HEADER
 from tq.model.task_spec import JSON
-from tq.observability.diagnostics import filter_of_group, problems_of
-from tq.observability.node_diagnostics import Problem, newcomers
+from tq.observability.diagnostics import build_group_filter, list_problems
+from tq.observability.node_diagnostics import Problem, list_newcomers
 from tq.system import RealRandom
-from tq.util.redact import masked
+from tq.util.redact import mask_secrets
 from tq.web.api import crons, jobs, queues, steps, tasks
-from tq.web.api.http import Api, read_form
-from tq.web.api.idempotency import of_form
-from tq.web.api.routes import BY_NAME, PREFIX
-from tq.web.overview import LEADER_S, look, together, unless
+from tq.web.api.http import HttpApi, read_form
+from tq.web.api.idempotency import apply_form_token
+from tq.web.api.routes import API_PREFIX, OPERATIONS_BY_NAME
+from tq.web.overview import LEADER_TIMEOUT_S, fetch_or_none, fetch_overview, gather
 from tq.web.request_context import RequestContext
 from tq.web.svg import charts
 from tq.web.ui import group_page, promise_form
-from tq.web.ui.health_summary import KEPT, STOPS_ALL, capitalized, counted, fault_tolerance, foremost, numbers, verdict
-from tq.web.ui.render import Renderer, command, without_state
-from tq.web.ui.suggestions import advice, first_submit
-from tq.web.ui.truncate import LINE_END, editable
+from tq.web.ui.health_summary import (
+    DATA_IS_SAFE,
+    OUTAGES,
+    capitalize_first,
+    compute_metrics,
+    describe_fault_tolerance,
+    pluralize,
+    select_top_problems,
+    summarize_health,
+)
+from tq.web.ui.render import Renderer, build_cli_command, strip_state
+from tq.web.ui.suggestions import suggest_actions, suggest_first_submission
+from tq.web.ui.truncate import LINE_END, to_editable_text
 
-HEADERS: Final = {
+PAGE_HEADERS: Final = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": (
         "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; "
@@ -58,25 +67,25 @@ NAV: Final = (
     ("/", "Overview"), ("/queues", "Queues"), ("/tasks", "Tasks"), ("/failures", "Failures"), ("/crons", "Schedules"), ("/workers", "Workers"), ("/cluster", "Cluster"), ("/keys", "API keys"),
     ("/audit", "Audit log"),
 )  # fmt: skip
-ADMINS: Final = ("/keys", "/audit")
+ADMIN_PATHS: Final = ("/keys", "/audit")
 TASKS_SHOWN: Final = 50
-PATIENCE_S: Final = 5
+LIST_KEYS_TIMEOUT_S: Final = 5
 """For what the leader alone can answer, where nothing can be shown without it."""
 QUEUES_SHOWN: Final = 100
 ROWS_SHOWN: Final = 100
-RUNNING_SHOWN: Final = 500
+RUNNING_SCANNED_MAX: Final = 500
 """Among these the one is sought that a worker runs longest."""
 CHANGES_SHOWN: Final = 5
 PROBLEMS_SHOWN: Final = 5
-ONCE: Final = "once"
+FORM_TOKEN_FIELD: Final = "once"
 """Field of a form, and what stands for it in the templates: another one each time the page is shown."""
-SAID: Final = "tq_said"
+FLASH_COOKIE: Final = "tq_said"
 """Cookie with what became of a button, for the next page."""
-SAID_BYTES_MAX: Final = 600
+FLASH_BYTES_MAX: Final = 600
 """nginx takes 4 KiB of headers, and an escaped byte has three."""
 SEE_OTHER: Final = 303
-FOREVER: Final = {"Cache-Control": "public, max-age=31536000, immutable", "X-Content-Type-Options": "nosniff"}
-WORDS: Final = {
+STATIC_HEADERS: Final = {"Cache-Control": "public, max-age=31536000, immutable", "X-Content-Type-Options": "nosniff"}
+BULK_ACTIONS: Final = {
     "retry_tasks": ("Retry", "The tasks will run again, with their attempt counts reset."),
     "cancel_tasks": ("Cancel", "Running tasks will be asked to stop. All other tasks will be cancelled immediately."),
     "purge_tasks": (
@@ -84,7 +93,7 @@ WORDS: Final = {
         "The tasks will be deleted with their payloads, results and attempts. This cannot be undone.",
     ),
 }
-TITLES: Final = {
+ERROR_TITLES: Final = {
     "UNAVAILABLE": "The cluster is unavailable",
     "NOT_FOUND": "Not found",
     "PERMISSION_DENIED": "Permission denied",
@@ -92,276 +101,280 @@ TITLES: Final = {
 
 
 @attrs.frozen
-class Screen:
+class PageRequest:
     """What a function of a screen gets."""
 
     request: Request
     context: RequestContext
     visitor: Visitor
-    key: str | None
+    credential: str | None
 
 
 T = TypeVar("T")
-Show = Callable[[Screen], Awaitable[Response]]
+PageHandler = Callable[[PageRequest], Awaitable[Response]]
 
 
 class Pages:
-    def __init__(self, api: Api, renderer: Renderer) -> None:
+    def __init__(self, api: HttpApi, renderer: Renderer) -> None:
         self._api = api
         self._renderer = renderer
-        self._home = f"{renderer.root}/"
-        self._name = ""  # of the cluster, as soon as somebody has said it
+        self._home_path = f"{renderer.root}/"
+        self._cluster_name = ""  # of the cluster, as soon as somebody has said it
 
-    def routes(self) -> list[Route]:
-        found = [Route("/static/{name}", self._static)]
-        screens: dict[str, Show] = {
-            "/": self._overview, "/queues": self._queues, "/queues/{name}": self._queue, "/tasks": self._tasks, "/tasks/{id}": self._task, "/groups/{id}": self._group, "/jobs": self._jobs, "/jobs/{id}": self._job,
-            "/bulk/{operation}": self._bulk, "/failures": self._failures, "/crons": self._crons, "/workers": self._workers, "/cluster": self._cluster, "/keys": self._keys,
-            "/audit": self._audit, "/search": self._search,
+    def build_routes(self) -> list[Route]:
+        found = [Route("/static/{name}", self._serve_static)]
+        screens: dict[str, PageHandler] = {
+            "/": self._show_overview, "/queues": self._show_queues, "/queues/{name}": self._show_queue, "/tasks": self._show_tasks, "/tasks/{id}": self._show_task, "/groups/{id}": self._show_group, "/jobs": self._show_jobs, "/jobs/{id}": self._show_job,
+            "/bulk/{operation}": self._preview_bulk_action, "/failures": self._show_failures, "/crons": self._show_schedules, "/workers": self._show_workers, "/cluster": self._show_cluster, "/keys": self._show_keys,
+            "/audit": self._show_audit_log, "/search": self._search,
         }  # fmt: skip
-        changes: dict[str, Show] = {
-            "/do/{operation}": self._do,
-            "/again/{id}": self._again,
-            "/answer/{id}": self._answer,
-            "/keys": self._make_key,
+        changes: dict[str, PageHandler] = {
+            "/do/{operation}": self._run_action,
+            "/again/{id}": self._resubmit_task,
+            "/answer/{id}": self._complete_promise,
+            "/keys": self._create_key,
         }
         for method, shows in (("GET", screens), ("POST", changes)):
-            found += [Route(path, self._screen(show), methods=[method]) for path, show in shows.items()]
-        found.append(Route("/login", self._login, methods=["GET", "POST"]))
-        found.append(Route("/logout", self._logout, methods=["POST"]))
+            found += [Route(path, self._build_endpoint(show), methods=[method]) for path, show in shows.items()]
+        found.append(Route("/login", self._sign_in, methods=["GET", "POST"]))
+        found.append(Route("/logout", self._sign_out, methods=["POST"]))
         return found
 
     # ---- what all have in common ---------------------------------------------------------------------
 
-    def _screen(self, show: Show) -> Callable[[Request], Awaitable[Response]]:
+    def _build_endpoint(self, show: PageHandler) -> Callable[[Request], Awaitable[Response]]:
         async def endpoint(request: Request) -> Response:
             try:
-                self._api.check(request)
-                check_leak(unquote(_raw_address(request)))
-                key = self._api.key_of(request)
+                self._api.check_page_request(request)
+                check_leak(unquote(_get_raw_path(request)))
+                key = self._api.get_credential(request)
                 async with AsyncExitStack() as stack:
-                    context = await self._api.context(stack, key, request)
-                    return await show(Screen(request, context, await _visitor(context), key))
+                    context = await self._api.open_context(stack, key, request)
+                    return await show(PageRequest(request, context, await _identify_visitor(context), key))
             except Unauthenticated:
-                return self._moved(f"/login?{urlencode({'next': self._screen_of(request)})}")
+                return self._redirect(f"/login?{urlencode({'next': self._get_return_path(request)})}")
             except TqError as error:
-                return self.trouble(request, error)
+                return self.show_error(request, error)
 
         return endpoint
 
-    def _screen_of(self, request: Request) -> str:
+    def _get_return_path(self, request: Request) -> str:
         """Where somebody is: of a button, the screen that it stands on."""
         if request.method == "GET":
-            return _address(request)
+            return _get_masked_path(request)
         before = urlsplit(request.headers.get("referer", ""))
-        return _own(before.path.removeprefix(self._renderer.root) + (f"?{before.query}" if before.query else ""))
+        return _sanitize_redirect(
+            before.path.removeprefix(self._renderer.root) + (f"?{before.query}" if before.query else "")
+        )
 
-    def missing(self, request: Request) -> Response:
+    def show_not_found(self, request: Request) -> Response:
         """Of an address that nothing is at."""
         path = request.url.path
         if path.endswith("/"):
-            return self._moved(_own(path.rstrip("/") or "/"))
-        return self.trouble(request, NotFound("no page exists at this address"), title="Page not found")
+            return self._redirect(_sanitize_redirect(path.rstrip("/") or "/"))
+        return self.show_error(request, NotFound("no page exists at this address"), title="Page not found")
 
-    def trouble(self, request: Request, error: TqError, look_for: str = "", title: str = "") -> Response:
+    def show_error(self, request: Request, error: TqError, search_text: str = "", title: str = "") -> Response:
         """look_for: what may stand in the arguments of tasks."""
-        title = title or TITLES.get(error.code, "The request failed")
-        values = {"title": title, "error": error, "advice": "", "look_for": look_for}
+        title = title or ERROR_TITLES.get(error.code, "The request failed")
+        values = {"title": title, "error": error, "advice": "", "look_for": search_text}
         if error.code == "UNAVAILABLE":
-            values["advice"] = f"This page retries automatically. {KEPT}"
-        return self._rendered(request, None, "trouble.html", error.status, **values)
+            values["advice"] = f"This page retries automatically. {DATA_IS_SAFE}"
+        return self._render(request, None, "trouble.html", error.status, **values)
 
-    def _rendered(
-        self, request: Request, screen: Screen | None, template: str, status: int = 200, **values: Any
+    def _render(
+        self, request: Request, screen: PageRequest | None, template: str, status: int = 200, **values: Any
     ) -> Response:
-        permissions = ALL if screen is None else named(screen.visitor.permissions)
+        permissions = ALL if screen is None else from_names(screen.visitor.permissions)
 
         def may(operation: str) -> bool:
-            return bool(BY_NAME[operation].needs & permissions)
+            return bool(OPERATIONS_BY_NAME[operation].permissions & permissions)
 
-        said = unquote(request.cookies.get(SAID, ""))
+        said = unquote(request.cookies.get(FLASH_COOKIE, ""))
         is_refresh = "x-refresh" in request.headers
-        text = self._renderer.page(
+        text = self._renderer.render(
             template,
             **{
-                "here": _chapter(request.url.path), "address": _address(request), "may": may, "is_in": template != "login.html",
-                "nav": [entry for entry in NAV if entry[0] not in ADMINS or may("list_keys")],
-                "has_login": screen is not None and screen.key is not None and screen.key == self._api.logins.of(request.cookies), "seen": {"name": self._name, "by": ""} if screen is not None or self._name else None,
+                "here": _get_nav_section(request.url.path), "address": _get_masked_path(request), "may": may, "is_in": template != "login.html",
+                "nav": [entry for entry in NAV if entry[0] not in ADMIN_PATHS or may("list_keys")],
+                "has_login": screen is not None and screen.credential is not None and screen.credential == self._api.logins.find_login(request.cookies), "seen": {"name": self._cluster_name, "by": ""} if screen is not None or self._cluster_name else None,
                 "once": "" if screen is None else screen.context.client.new_ids(1)[0], "said": "" if is_refresh else said.removeprefix("!"), "said_bad": said.startswith("!"), "mood": None, **values,
             },
         )  # fmt: skip
-        response = Response(text, status, HEADERS, "text/html; charset=utf-8")
+        response = Response(text, status, PAGE_HEADERS, "text/html; charset=utf-8")
         if said and not is_refresh:
-            response.delete_cookie(SAID, self._home)
+            response.delete_cookie(FLASH_COOKIE, self._home_path)
         return response
 
-    def _moved(self, address: str) -> Response:
+    def _redirect(self, address: str) -> Response:
         """address: of ours, as a request has it."""
         return RedirectResponse(self._renderer.root + address, SEE_OTHER)
 
-    def _told(self, address: str, said: str) -> Response:
-        response = self._moved(address)
-        short = said.encode()[:SAID_BYTES_MAX].decode(errors="ignore")
-        response.set_cookie(SAID, quote(short), path=self._home, httponly=True, samesite="lax", max_age=60)
+    def _redirect_with_flash(self, address: str, said: str) -> Response:
+        response = self._redirect(address)
+        short = said.encode()[:FLASH_BYTES_MAX].decode(errors="ignore")
+        response.set_cookie(FLASH_COOKIE, quote(short), path=self._home_path, httponly=True, samesite="lax", max_age=60)
         return response
 
-    async def _static(self, request: Request) -> Response:
-        found = self._renderer.files.get(request.path_params["name"])
+    async def _serve_static(self, request: Request) -> Response:
+        found = self._renderer.static_files.get(request.path_params["name"])
         if found is None:
             return Response(status_code=404)
-        return Response(found[1], headers=FOREVER, media_type=found[0])
+        return Response(found[1], headers=STATIC_HEADERS, media_type=found[0])
 
-    def _seen(self, status: Mapping[str, Any]) -> dict[str, Any]:
-        self._name = str(status["cluster"]["name"])
-        return {"name": self._name, "by": status["cluster"]["answered_by"]}
+    def _record_cluster_info(self, status: Mapping[str, Any]) -> dict[str, Any]:
+        self._cluster_name = str(status["cluster"]["name"])
+        return {"name": self._cluster_name, "by": status["cluster"]["answered_by"]}
 
     # ---- screens -------------------------------------------------------------------------------------
 
-    async def _overview(self, screen: Screen) -> Response:
-        found = await look(screen.context)
-        now = numbers(found)
-        said = verdict(found, now)
-        changes = await self._changes(screen)
-        first = foremost(found.problems, PROBLEMS_SHOWN)
-        return self._rendered(
+    async def _show_overview(self, screen: PageRequest) -> Response:
+        found = await fetch_overview(screen.context)
+        now = compute_metrics(found)
+        said = summarize_health(found, now)
+        changes = await self._fetch_recent_changes(screen)
+        first = select_top_problems(found.problems, PROBLEMS_SHOWN)
+        return self._render(
             screen.request, screen, "overview.html", verdict=said, first=first, others=[one for one in found.problems if one not in first], numbers=now,
-            chart=None if found.history is None else charts.of_history(found.history), queues=_by_wait(found.queues),
-            workers=found.workers, cluster=found.status, lose=fault_tolerance(found.status["may_lose"]), seen=self._seen(found.status),
-            lately=_lately(found.history), mood=said.mood, changes=changes, first_submit=first_submit(found.workers),
+            chart=None if found.history is None else charts.build_chart(found.history), queues=_sort_by_wait(found.queues),
+            workers=found.workers, cluster=found.status, lose=describe_fault_tolerance(found.status["may_lose"]), seen=self._record_cluster_info(found.status),
+            lately=_get_recent_rates(found.history), mood=said.severity, changes=changes, first_submit=suggest_first_submission(found.workers),
         )  # fmt: skip
 
-    async def _changes(self, screen: Screen) -> Sequence[Change]:
+    async def _fetch_recent_changes(self, screen: PageRequest) -> Sequence[Change]:
         """The last ones, for who may see them."""
-        if not BY_NAME["list_audit"].needs & named(screen.visitor.permissions):
+        if not OPERATIONS_BY_NAME["list_audit"].permissions & from_names(screen.visitor.permissions):
             return ()
         client = screen.context.client
-        found = await screen.context.recent.ask(
-            "changes", lambda: unless(client.audit(limit=CHANGES_SHOWN, timeout=LEADER_S))
+        found = await screen.context.cache.get_or_fetch(
+            "changes", lambda: fetch_or_none(client.audit(limit=CHANGES_SHOWN, timeout=LEADER_TIMEOUT_S))
         )
         return found or ()
 
-    async def _queues(self, screen: Screen) -> Response:
+    async def _show_queues(self, screen: PageRequest) -> Response:
         client = screen.context.client
-        found, workers, history = await together(
+        found, workers, history = await gather(
             client.queues,
-            lambda: unless(client.workers(timeout=LEADER_S)),
-            lambda: unless(client.history(timeout=LEADER_S)),
+            lambda: fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)),
+            lambda: fetch_or_none(client.history(timeout=LEADER_TIMEOUT_S)),
         )
         name = screen.request.query_params.get("name", "").strip()
-        named_so = [queue for queue in _by_wait(found) if name.casefold() in queue.name.casefold()]
-        skip = _number(screen.request, "skip")
-        return self._rendered(
+        named_so = [queue for queue in _sort_by_wait(found) if name.casefold() in queue.name.casefold()]
+        skip = _get_int_parameter(screen.request, "skip")
+        return self._render(
             screen.request, screen, "queues.html", queues=named_so[skip : skip + QUEUES_SHOWN], skip=skip, many=len(named_so), name=name, has_any=bool(found),
-            workers=workers, lately=_lately(history),
+            workers=workers, lately=_get_recent_rates(history),
         )  # fmt: skip
 
-    async def _queue(self, screen: Screen) -> Response:
+    async def _show_queue(self, screen: PageRequest) -> Response:
         request, client = screen.request, screen.context.client
         name = request.path_params["name"]
         if name == "~":
             name = request.query_params.get("name", "")
-        found, workers, history = await together(
-            lambda: queues.find(screen.context, name),
-            lambda: unless(client.workers(timeout=LEADER_S)),
-            lambda: unless(client.history(queue=name, timeout=LEADER_S)),
+        found, workers, history = await gather(
+            lambda: queues.find_queue(screen.context, name),
+            lambda: fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)),
+            lambda: fetch_or_none(client.history(queue=name, timeout=LEADER_TIMEOUT_S)),
         )
         queue = found or QueueInfo(name)
-        return self._rendered(
-            request, screen, "queue.html", queue=queue, workers=workers, chart=None if history is None else charts.of_history(_about(history, name)),
-            problems=[problem for problem in problems_of(ALL_WELL, [queue], workers) if problem.code != "dead"],
+        return self._render(
+            request, screen, "queue.html", queue=queue, workers=workers, chart=None if history is None else charts.build_chart(_filter_marks(history, name)),
+            problems=[problem for problem in list_problems(HEALTHY_STATUS, [queue], workers) if problem.code != "dead"],
             run_times=() if history is None else history.run_times,
         )  # fmt: skip
 
-    async def _tasks(self, screen: Screen) -> Response:
+    async def _show_tasks(self, screen: PageRequest) -> Response:
         request = screen.request
         given = {name: value for name, value in request.query_params.multi_items() if value}
         within = given.pop("within", "")
         if within:
             seconds = tasks.FILTER["older_than"].parse("within", [within])
-            given["created_since"] = str(self._api.now() - seconds)
-        arguments = BY_NAME["list_tasks"].parse({"limit": [str(TASKS_SHOWN)], **_multi(request, given)})
+            given["created_since"] = str(self._api.now_s() - seconds)
+        arguments = OPERATIONS_BY_NAME["list_tasks"].parse_form(
+            {"limit": [str(TASKS_SHOWN)], **_expand_repeated_parameters(request, given)}
+        )
         found = await tasks.list_tasks(screen.context, **arguments)
-        items = await _with_errors(screen.context, found.items)
+        items = await _add_errors(screen.context, found.items)
         bare = {name: value for name, value in given.items() if name not in ("cursor", "limit", "created_since")}
         if within:
             bare["within"] = within
         filters = {name: text for name, text in bare.items() if name not in ("oldest_first", "within")}
         states = request.query_params.getlist("state")
-        return self._rendered(
+        return self._render(
             request, screen, "tasks.html", tasks=items, next=found.next, looked_until=found.looked_until, within=within, oldest_first="oldest_first" in given,
-            filters={**dict.fromkeys(tasks.FILTER), **filters}, has_filter=bool(bare), states=_states(bare, states), query=urlencode(bare),
+            filters={**dict.fromkeys(tasks.FILTER), **filters}, has_filter=bool(bare), states=_build_state_links(bare, states), query=urlencode(bare),
             query_next=urlencode({**bare, "cursor": found.next or ""}),
         )  # fmt: skip
 
-    async def _task(self, screen: Screen) -> Response:
-        id = tasks.UUID.read("id", screen.request.path_params["id"])
+    async def _show_task(self, screen: PageRequest) -> Response:
+        id = tasks.UUID.validate("id", screen.request.path_params["id"])
         client = screen.context.client
-        task, explained, remembered = await together(
+        task, explained, remembered = await gather(
             lambda: tasks.get_task(screen.context, id),
             lambda: client.explain(id),
-            lambda: steps.look(screen.context, id, self._api.now()),
+            lambda: steps.load_step_table(screen.context, id, self._api.now_s()),
         )
         if task.members is not None:
-            return self._moved(f"/groups/{id}")
+            return self._redirect(f"/groups/{id}")
         has_worker = explained.facts.get("has_worker")
-        workers = await unless(client.workers(timeout=LEADER_S)) if has_worker is False else None
-        return self._rendered(
-            screen.request, screen, "task.html", task=task, why=_why(task, explained.why), payload_text=_form_text(task),
-            advice=advice(explained.facts, workers), steps=remembered, asked=promise_form.asked(task),
+        workers = await fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)) if has_worker is False else None
+        return self._render(
+            screen.request, screen, "task.html", task=task, why=_shorten_explanation(task, explained.why), payload_text=_get_editable_payload(task),
+            advice=suggest_actions(explained.facts, workers), steps=remembered, asked=promise_form.build_form(task),
             is_undone=explained.facts.get("is_undone", False),
             refused_undos={id: why for id, _type, why in explained.facts.get("refused_undos", ())},
         )  # fmt: skip
 
-    async def _group(self, screen: Screen) -> Response:
+    async def _show_group(self, screen: PageRequest) -> Response:
         request = screen.request
-        id = tasks.UUID.read("id", request.path_params["id"])
-        found = await group_page.look(
+        id = tasks.UUID.validate("id", request.path_params["id"])
+        found = await group_page.load_page(
             screen.context,
             id,
             request.query_params.get("cursor"),
-            self._api.now(),
+            self._api.now_s(),
             is_refresh="x-refresh" in request.headers,
         )
-        return self._rendered(request, screen, "group.html", **found)
+        return self._render(request, screen, "group.html", **found)
 
-    async def _jobs(self, screen: Screen) -> Response:
+    async def _show_jobs(self, screen: PageRequest) -> Response:
         found = await screen.context.client.jobs(limit=JOBS_SHOWN)
-        return self._rendered(screen.request, screen, "jobs.html", jobs=found)
+        return self._render(screen.request, screen, "jobs.html", jobs=found)
 
-    async def _job(self, screen: Screen) -> Response:
+    async def _show_job(self, screen: PageRequest) -> Response:
         """of: how many tasks the dry run has counted."""
         request = screen.request
-        job = await jobs.get_job(screen.context, tasks.UUID.read("id", request.path_params["id"]))
-        most = _number(request, "of")
-        return self._rendered(
-            request, screen, "job.html", job=job, most=most and max(most, job.done), word=PAST[job.verb]
+        job = await jobs.get_job(screen.context, tasks.UUID.validate("id", request.path_params["id"]))
+        most = _get_int_parameter(request, "of")
+        return self._render(
+            request, screen, "job.html", job=job, most=most and max(most, job.done), word=PAST_TENSES[job.verb]
         )
 
-    async def _failures(self, screen: Screen) -> Response:
+    async def _show_failures(self, screen: PageRequest) -> Response:
         groups = await screen.context.client.failures()
-        shown, part = _part(screen.request, groups)
-        filters = [urlencode(filter_of_group(group)) for group in shown]
-        return self._rendered(
+        shown, part = _paginate(screen.request, groups)
+        filters = [urlencode(build_group_filter(group)) for group in shown]
+        return self._render(
             screen.request, screen, "failures.html", groups=list(zip(shown, filters, strict=True)), part=part
         )
 
-    async def _crons(self, screen: Screen) -> Response:
+    async def _show_schedules(self, screen: PageRequest) -> Response:
         asked = screen.request.query_params
-        return self._rendered(
+        return self._render(
             screen.request,
             screen,
             "crons.html",
-            **await crons.screen(screen.context, asked.get("name", "").strip(), asked.get("after", "")),
+            **await crons.load_page(screen.context, asked.get("name", "").strip(), asked.get("after", "")),
         )
 
-    async def _workers(self, screen: Screen) -> Response:
-        found = await unless(screen.context.client.workers(timeout=LEADER_S))
-        workers, part = _part(screen.request, sorted(found or (), key=lambda worker: worker.name))
-        running = await screen.context.client.list(state="running", oldest_first=True, limit=RUNNING_SHOWN)
+    async def _show_workers(self, screen: PageRequest) -> Response:
+        found = await fetch_or_none(screen.context.client.workers(timeout=LEADER_TIMEOUT_S))
+        workers, part = _paginate(screen.request, sorted(found or (), key=lambda worker: worker.name))
+        running = await screen.context.client.list(state="running", oldest_first=True, limit=RUNNING_SCANNED_MAX)
         longest: dict[str, TaskInfo] = {}
         for task in sorted(running.tasks, key=lambda task: task.started_at or 0.0):
             longest.setdefault(task.worker or "", task)
-        return self._rendered(
+        return self._render(
             screen.request,
             screen,
             "workers.html",
@@ -370,19 +383,19 @@ class Pages:
             part=part,
         )
 
-    async def _cluster(self, screen: Screen) -> Response:
+    async def _show_cluster(self, screen: PageRequest) -> Response:
         status = await screen.context.client.cluster_status()
-        problems = problems_of(status, (), ())
-        return self._rendered(
+        problems = list_problems(status, (), ())
+        return self._render(
             screen.request, screen, "cluster.html", cluster=status, problems=problems,
-            newcomers=newcomers(status), lose=_leads(status, problems), seen=self._seen(status),
+            newcomers=list_newcomers(status), lose=_summarize_cluster(status, problems), seen=self._record_cluster_info(status),
         )  # fmt: skip
 
-    async def _audit(self, screen: Screen) -> Response:
+    async def _show_audit_log(self, screen: PageRequest) -> Response:
         changes = await screen.context.client.audit()
-        return self._rendered(screen.request, screen, "audit.html", changes=changes)
+        return self._render(screen.request, screen, "audit.html", changes=changes)
 
-    async def _search(self, screen: Screen) -> Response:
+    async def _search(self, screen: PageRequest) -> Response:
         """The first that fits: an id, a queue, a type, an error."""
         text = screen.request.query_params.get("q", "").strip()
         client = screen.context.client
@@ -390,7 +403,7 @@ class Pages:
         if len(digits) >= ID_DIGITS_MIN and all(mark in "0123456789abcdef" for mark in digits):
             found = (await client.list(id_prefix=text, limit=2)).tasks
             if len(found) == 1:
-                return self._moved(f"/tasks/{found[0].id}")
+                return self._redirect(f"/tasks/{found[0].id}")
             if found:
                 return RedirectResponse(self._renderer.tasks_url(id_prefix=text), SEE_OTHER)
         if any(queue.name == text for queue in await client.queues()):
@@ -400,66 +413,70 @@ class Pages:
             if (await client.list(limit=1, **found_by)).tasks:
                 return RedirectResponse(self._renderer.tasks_url(**found_by), SEE_OTHER)
         nothing = NotFound(f"no task ID, queue, task type or error class matches {text[:100]!r}")
-        return self.trouble(screen.request, nothing, look_for=text, title="No results")
+        return self.show_error(screen.request, nothing, search_text=text, title="No results")
 
     # ---- buttons -------------------------------------------------------------------------------------
 
-    async def _bulk(self, screen: Screen) -> Response:
+    async def _preview_bulk_action(self, screen: PageRequest) -> Response:
         """What a button for many would do, before it does it."""
         request = screen.request
         name = request.path_params["operation"]
-        if name not in WORDS:
+        if name not in BULK_ACTIONS:
             raise NotFound("the web UI has no action at this address")
         given = {key: value for key, value in request.query_params.multi_items() if value}
         within = given.pop("within", "")
         if within:
-            given["created_since"] = str(self._api.now() - tasks.FILTER["older_than"].parse("within", [within]))
+            given["created_since"] = str(self._api.now_s() - tasks.FILTER["older_than"].parse("within", [within]))
         given.pop("oldest_first", None)
-        operation = BY_NAME[name]
-        dry = await operation.call(screen.context, **operation.parse({**_multi(request, given), "dry_run": ["true"]}))
-        word, effect = WORDS[name]
-        options = " ".join(f"--{OPTIONS.get(key, key)} {command_word(value)}" for key, value in given.items())
-        return self._rendered(
+        operation = OPERATIONS_BY_NAME[name]
+        dry = await operation.handler(
+            screen.context, **operation.parse_form({**_expand_repeated_parameters(request, given), "dry_run": ["true"]})
+        )
+        word, effect = BULK_ACTIONS[name]
+        options = " ".join(
+            f"--{CLI_OPTION_NAMES.get(key, key)} {quote_argument(value)}" for key, value in given.items()
+        )
+        return self._render(
             request, screen, "bulk.html", dry=dry, word=word, effect=effect, operation=name,
             fields=list(given.items()) + ([] if dry.as_of is None else [("as_of", dry.as_of)]),
             back=f"/tasks?{urlencode(given)}", command_line=f"{operation.command} {options}",
         )  # fmt: skip
 
-    async def _do(self, screen: Screen) -> Response:
+    async def _run_action(self, screen: PageRequest) -> Response:
         form = await read_form(screen.request)
-        operation = BY_NAME.get(screen.request.path_params["operation"])
+        operation = OPERATIONS_BY_NAME.get(screen.request.path_params["operation"])
         if operation is None or operation.method == "GET":
             raise NotFound("the web UI has no action at this address")
-        back = _own(form.pop("back", ["/"])[0])
+        back = _sanitize_redirect(form.pop("back", ["/"])[0])
         counted = form.pop("of", ["0"])[0]
-        once = form.pop(ONCE, [""])[0]
+        once = form.pop(FORM_TOKEN_FIELD, [""])[0]
         try:
-            arguments = operation.parse(form)
-            client = of_form(screen.context.client, once, operation.name, arguments)
-            answer = await operation.call(attrs.evolve(screen.context, client=client), **arguments)
-            said = _said(operation.name, form, answer)
+            arguments = operation.parse_form(form)
+            client = apply_form_token(screen.context.client, once, operation.name, arguments)
+            answer = await operation.handler(attrs.evolve(screen.context, client=client), **arguments)
+            said = _describe_outcome(operation.name, form, answer)
             if isinstance(answer, Job) and not answer.finished and answer.started_at is not None:
-                return self._moved(f"/jobs/{answer.operation}?{urlencode({'of': counted})}")
+                return self._redirect(f"/jobs/{answer.operation}?{urlencode({'of': counted})}")
         except (PermissionDenied, Unauthenticated):
             raise
         except TqError as error:
-            said = f"!{capitalized(error.message)}"
+            said = f"!{capitalize_first(error.message)}"
         if operation.name == "purge_task" and not said.startswith("!"):
             back = "/tasks"
         if operation.name == "run_task_again" and not said.startswith("!"):
             back = f"/tasks/{answer.id}"
-        return self._told(back, said)
+        return self._redirect_with_flash(back, said)
 
-    async def _again(self, screen: Screen) -> Response:
+    async def _resubmit_task(self, screen: PageRequest) -> Response:
         form = await read_form(screen.request)
         before: TaskInfo = await screen.context.client.get(screen.request.path_params["id"])
         payload = before.payload or b""
-        shown = _form_text(before)
+        shown = _get_editable_payload(before)
         if before.celery is not None and shown is not None:
             try:
-                payload = celery_tasks.sent_anew(payload, form.get("payload", [shown])[0].encode())
+                payload = celery_tasks.build_resubmission(payload, form.get("payload", [shown])[0].encode())
             except ValueError as error:
-                return self._told(
+                return self._redirect_with_flash(
                     f"/tasks/{before.id}", f"!The task was not submitted, because the arguments are invalid: {error}."
                 )
         elif "payload" in form and shown is not None:
@@ -469,79 +486,81 @@ class Pages:
                     if before.content_type == JSON:
                         json.loads(text)
                 except ValueError as error:
-                    return self._told(
+                    return self._redirect_with_flash(
                         f"/tasks/{before.id}",
                         f"!The task was not submitted, because the payload is not valid JSON: {error}.",
                     )
                 payload = text.replace("\n", next(iter(LINE_END.findall(shown)), "\n")).encode()
-        headers = {name: text for name, text in before.headers.items() if name != AGAIN_HEADER}
+        headers = {name: text for name, text in before.headers.items() if name != RUN_AGAIN_HEADER}
         spec = TaskSpec(
             before.type, payload, before.queue, before.priority, tags=before.tags, headers=headers, timeout=before.timeout,
             retry=None if before.attempts_max is None else Retry(before.attempts_max), content_type=before.content_type or CONTENT_TYPE_DEFAULT,
         )  # fmt: skip
-        made = await of_form(screen.context.client, form.get(ONCE, [""])[0], "again", {"spec": spec}).submit_spec(spec)
-        return self._told(f"/tasks/{made.id}", RESUBMITTED)
+        made = await apply_form_token(
+            screen.context.client, form.get(FORM_TOKEN_FIELD, [""])[0], "again", {"spec": spec}
+        ).submit_spec(spec)
+        return self._redirect_with_flash(f"/tasks/{made.id}", RESUBMITTED)
 
-    async def _answer(self, screen: Screen) -> Response:
+    async def _complete_promise(self, screen: PageRequest) -> Response:
         """To a question of a function."""
         client = screen.context.client
         asked: TaskInfo = await client.get(screen.request.path_params["id"], parts=0)
         back = f"/tasks/{asked.id}"
         try:
-            answer = promise_form.read(
-                promise_form.fields_of(promise_form.schema_in(asked)), await read_form(screen.request)
+            answer = promise_form.parse_form(
+                promise_form.build_fields(promise_form.get_result_schema(asked)), await read_form(screen.request)
             )
-            is_new = await client.complete(asked.id, tasks.written(answer), content_type=JSON)
+            is_new = await client.complete(asked.id, tasks.encode_json(answer), content_type=JSON)
         except TqError as error:
-            return self._told(back, f"!{capitalized(error.message)}")
-        return self._told(
+            return self._redirect_with_flash(back, f"!{capitalize_first(error.message)}")
+        return self._redirect_with_flash(
             back, "Promise completed." if is_new else "The promise was already completed with this result."
         )
 
     # ---- keys ----------------------------------------------------------------------------------------
 
-    async def _keys(self, screen: Screen, made: Any = None) -> Response:
-        keys = await screen.context.client.list_keys(timeout=PATIENCE_S)
+    async def _show_keys(self, screen: PageRequest, made: Any = None) -> Response:
+        keys = await screen.context.client.list_keys(timeout=LIST_KEYS_TIMEOUT_S)
         roles = [(role, ", ".join(names_of(permissions))) for role, permissions in ROLES.items()]
-        return self._rendered(
+        return self._render(
             screen.request, screen, "keys.html", keys=list(reversed(keys)), made=made, roles=roles, next_key=api_keys.new(RealRandom()).text,
         )  # fmt: skip
 
-    async def _make_key(self, screen: Screen) -> Response:
+    async def _create_key(self, screen: PageRequest) -> Response:
         """Who clicks twice must not lose what the first answer would have shown: so the form has the key already."""
         form = await read_form(screen.request)
         key = form.pop("key", [None])[0]
-        made = await screen.context.client.create_key(**BY_NAME["create_key"].parse(form), key=key)
-        return await self._keys(screen, made)
+        made = await screen.context.client.create_key(**OPERATIONS_BY_NAME["create_key"].parse_form(form), key=key)
+        return await self._show_keys(screen, made)
 
-    async def _login(self, request: Request) -> Response:
-        next_ = _own(request.query_params.get("next", "/"))
+    async def _sign_in(self, request: Request) -> Response:
+        next_ = _sanitize_redirect(request.query_params.get("next", "/"))
         refusal = ""
         try:
-            self._api.check(request)
+            self._api.check_page_request(request)
             if request.method == "POST":
                 form = await read_form(request)
-                next_ = _own(form.get("next", ["/"])[0])
+                next_ = _sanitize_redirect(form.get("next", ["/"])[0])
                 key = form.get("key", [""])[0].strip()
                 async with AsyncExitStack() as stack:
-                    context = await self._api.context(stack, key, request)
+                    context = await self._api.open_context(stack, key, request)
                     login = await context.client.log_in()
-                response = self._moved(next_)
-                self._api.logins.begin(login, response, is_secure=_is_secure(request))
+                response = self._redirect(next_)
+                self._api.logins.set_cookie(login, response, is_secure=_is_secure(request))
                 return response
         except WrongHost as error:
-            return self.trouble(request, error)
+            return self.show_error(request, error)
         except TqError as error:
-            refusal = capitalized(error.message)
-        return self._rendered(request, None, "login.html", 401 if refusal else 200, refusal=refusal, next=next_)
+            refusal = capitalize_first(error.message)
+        return self._render(request, None, "login.html", 401 if refusal else 200, refusal=refusal, next=next_)
 
-    async def _logout(self, request: Request) -> Response:
+    async def _sign_out(self, request: Request) -> Response:
         try:
-            self._api.check(request)
+            self._api.check_page_request(request)
         except TqError as error:
-            return self.trouble(request, error)
-        response = self._moved("/login")
-        self._api.logins.end(request.cookies, response)
+            return self.show_error(request, error)
+        response = self._redirect("/login")
+        self._api.logins.delete_cookie(request.cookies, response)
         return response
 
 
@@ -550,23 +569,28 @@ def _is_secure(request: Request) -> bool:
     return request.url.scheme == "https" or request.headers.get("origin", "").startswith("https:")
 
 
-def is_for_people(request: Request) -> bool:
-    return not request.url.path.startswith(f"{PREFIX}/") and "text/html" in request.headers.get("accept", "")
+def is_page_request(request: Request) -> bool:
+    return not request.url.path.startswith(f"{API_PREFIX}/") and "text/html" in request.headers.get("accept", "")
 
 
 ID_DIGITS_MIN: Final = 6
 JOBS_SHOWN: Final = 100
-ALL_WELL: Final[dict[str, Any]] = {"cluster": {"leader": "?"}, "nodes": [{"id": "?", "reachable": True}]}
+HEALTHY_STATUS: Final[dict[str, Any]] = {"cluster": {"leader": "?"}, "nodes": [{"id": "?", "reachable": True}]}
 """For the problems of queues alone."""
-OPTIONS: Final = {"id_prefix": "id", "created_since": "since", "created_until": "until", "ended_until": "older-than"}
+CLI_OPTION_NAMES: Final = {
+    "id_prefix": "id",
+    "created_since": "since",
+    "created_until": "until",
+    "ended_until": "older-than",
+}
 """Filters that have another name on the command line."""
 
 
-def command_word(value: str) -> str:
-    return command("get_task", {"id": value}).removeprefix("tq status ")
+def quote_argument(value: str) -> str:
+    return build_cli_command("get_task", {"id": value}).removeprefix("tq status ")
 
 
-async def _visitor(context: RequestContext) -> Visitor:
+async def _identify_visitor(context: RequestContext) -> Visitor:
     try:
         return await context.client.who_am_i()
     except Unsupported:  # an older broker: it refuses by itself what may not be
@@ -577,7 +601,7 @@ PART_RESULT: Final = 2
 """What has the last error."""
 
 
-async def _with_errors(context: RequestContext, found: Sequence[TaskInfo]) -> list[TaskInfo]:
+async def _add_errors(context: RequestContext, found: Sequence[TaskInfo]) -> list[TaskInfo]:
     """Lists come without errors, and of dead tasks that is what one wants to see."""
 
     async def full(task: TaskInfo) -> TaskInfo:
@@ -587,38 +611,38 @@ async def _with_errors(context: RequestContext, found: Sequence[TaskInfo]) -> li
             return task
 
     dead = [task for task in found if task.state == "dead"]
-    by_id = {task.id: task for task in await together(*[partial(full, task) for task in dead])}
+    by_id = {task.id: task for task in await gather(*[partial(full, task) for task in dead])}
     return [by_id.get(task.id, task) for task in found]
 
 
-def _form_text(task: TaskInfo) -> str | None:
+def _get_editable_payload(task: TaskInfo) -> str | None:
     """What can be changed before it runs again: the payload, of Celery's tasks the arguments. None: nothing."""
     if task.celery is None:
-        return editable(task.payload or b"", task.content_type)
-    arguments = celery_tasks.editable(task.payload or b"")
-    return None if arguments is None else editable(arguments, JSON)
+        return to_editable_text(task.payload or b"", task.content_type)
+    arguments = celery_tasks.extract_arguments(task.payload or b"")
+    return None if arguments is None else to_editable_text(arguments, JSON)
 
 
-def _why(task: TaskInfo, text: str) -> str:
+def _shorten_explanation(task: TaskInfo, text: str) -> str:
     """Without what stands beside it: the state, and the last error."""
-    return without_state(task.state, text).partition("; last error: ")[0]
+    return strip_state(task.state, text).partition("; last error: ")[0]
 
 
-def _lately(history: History | None) -> dict[str, tuple[float, float, float]]:
+def _get_recent_rates(history: History | None) -> dict[str, tuple[float, float, float]]:
     return {} if history is None else history.lately
 
 
-def _about(history: History, queue: str) -> History:
+def _filter_marks(history: History, queue: str) -> History:
     """Without what happened to other queues."""
     return attrs.evolve(history, marks=tuple(mark for mark in history.marks if mark.facts.get("queue", queue) == queue))
 
 
-def _by_wait(found: Sequence[QueueInfo]) -> list[QueueInfo]:
+def _sort_by_wait(found: Sequence[QueueInfo]) -> list[QueueInfo]:
     """Those that wait longest first; then by name."""
     return sorted(found, key=lambda queue: (-queue.oldest_ready_age if queue.pending_total else 0.0, queue.name))
 
 
-def _states(given: Mapping[str, str], chosen: Sequence[str]) -> list[tuple[str, str, bool]]:
+def _build_state_links(given: Mapping[str, str], chosen: Sequence[str]) -> list[tuple[str, str, bool]]:
     """``(name, query, whether it is chosen)``: each a link that keeps the other filters."""
     others = {name: value for name, value in given.items() if name != "state"}
     found = [("all", urlencode(others), not any(chosen))]
@@ -638,27 +662,27 @@ STATES_SHOWN: Final = (
 )
 
 
-def _leads(status: Mapping[str, Any], problems: Sequence[Problem]) -> str:
+def _summarize_cluster(status: Mapping[str, Any], problems: Sequence[Problem]) -> str:
     for problem in problems:
-        if problem.code in STOPS_ALL:
-            return f"Unavailable. {STOPS_ALL[problem.code][0]}"
+        if problem.code in OUTAGES:
+            return f"Unavailable. {OUTAGES[problem.code][0]}"
     health = "Degraded" if any(problem.urgency == "now" for problem in problems) else "Healthy"
     leader = status["cluster"]["leader"]
     if len(status["nodes"]) == 1:
         return f"{health}. {leader} is the only node."
-    return f"{health}. Leader: {leader}. {fault_tolerance(status['may_lose'])}"
+    return f"{health}. Leader: {leader}. {describe_fault_tolerance(status['may_lose'])}"
 
 
-def _part(request: Request, rows: Sequence[T]) -> tuple[Sequence[T], dict[str, int]]:
+def _paginate(request: Request, rows: Sequence[T]) -> tuple[Sequence[T], dict[str, int]]:
     """What a screen shows of them, and where that is."""
-    skip = _number(request, "skip")
+    skip = _get_int_parameter(request, "skip")
     if skip >= len(rows):  # there are fewer now
         skip = 0
     shown = rows[skip : skip + ROWS_SHOWN]
     return shown, {"skip": skip, "end": skip + len(shown), "many": len(rows)}
 
 
-def _number(request: Request, name: str) -> int:
+def _get_int_parameter(request: Request, name: str) -> int:
     """Of the address; 0 for what is none."""
     text = request.query_params.get(name, "")
     return int(text) if text.isdecimal() and len(text) <= DIGITS_MAX else 0
@@ -667,41 +691,41 @@ def _number(request: Request, name: str) -> int:
 DIGITS_MAX: Final = 12
 
 
-def _chapter(path: str) -> str:
+def _get_nav_section(path: str) -> str:
     """Under which address of NAV a screen is found."""
     first = "/" + path.split("/")[1]
     return "/tasks" if first in ("/groups", "/jobs", "/bulk") else first
 
 
-def _address(request: Request) -> str:
+def _get_masked_path(request: Request) -> str:
     """For links, which must not carry on a key that somebody has pasted."""
-    return masked(_raw_address(request))
+    return mask_secrets(_get_raw_path(request))
 
 
-def _raw_address(request: Request) -> str:
+def _get_raw_path(request: Request) -> str:
     return request.url.path + (f"?{request.url.query}" if request.url.query else "")
 
 
-def _own(address: str) -> str:
+def _sanitize_redirect(address: str) -> str:
     """A path of ours; browsers take two slashes, or a backslash, for another host."""
     return (
         address if address.startswith("/") and not address.startswith(("//", "/\\")) and address.isprintable() else "/"
     )
 
 
-def _multi(request: Request, given: Mapping[str, str]) -> dict[str, list[str]]:
+def _expand_repeated_parameters(request: Request, given: Mapping[str, str]) -> dict[str, list[str]]:
     """With each value of those that were given several times."""
     return {
         name: [text for text in request.query_params.getlist(name) if text] or [value] for name, value in given.items()
     }
 
 
-def _said(name: str, form: Mapping[str, list[str]], answer: Any) -> str:
+def _describe_outcome(name: str, form: Mapping[str, list[str]], answer: Any) -> str:
     """What a button has done, in a sentence."""
     if isinstance(answer, Job):
         if name == "stop_job":
             return "Bulk operation stopped." if answer.end == "stopped" else "The bulk operation had already finished."
-        many = f"{PAST[answer.verb]} {counted(answer.done, 'task')}"
+        many = f"{PAST_TENSES[answer.verb]} {pluralize(answer.done, 'task')}"
         return f"{many}." if answer.finished else f"{many}. More tasks match, so repeat the action."
     if name == "run_task_again":
         return RESUBMITTED
@@ -710,12 +734,12 @@ def _said(name: str, form: Mapping[str, list[str]], answer: Any) -> str:
     if name == "run_cron":
         return "Submitted the schedule's task."
     about = form.get("name") or form.get("key") or form.get("to") or [""]
-    return DONE.get(name, "Done.").format(about[0])
+    return ACTION_CONFIRMATIONS.get(name, "Done.").format(about[0])
 
 
 RESUBMITTED: Final = "Submitted a new task, which is shown below."
-PAST: Final = {"cancel": "Cancelled", "retry": "Retried", "purge": "Deleted"}
-DONE: Final = {
+PAST_TENSES: Final = {"cancel": "Cancelled", "retry": "Retried", "purge": "Deleted"}
+ACTION_CONFIRMATIONS: Final = {
     "pause_cron": "Schedule {} paused.",
     "resume_cron": "Schedule {} resumed.",
     "drain_worker": "The worker is draining. It will exit after its running tasks finish.",

@@ -17,23 +17,29 @@ from markupsafe import Markup
 
 from tq.client.models import Mark, Progress, TaskInfo, WorkerInfo
 from tq.client.operations.api_keys import Change
-from tq.model.task_options import NOTES
-from tq.observability.node_diagnostics import LOOK, TO_DECIDE, Problem, standing, why
-from tq.protocol.outcomes import without_log
+from tq.model.task_options import DISPLAYED_FIELDS
+from tq.observability.node_diagnostics import (
+    CONDITIONAL_FIX_CODES,
+    STATUS_COMMAND,
+    Problem,
+    describe_membership,
+    format_reason,
+)
+from tq.protocol.outcomes import split_log
 from tq.system import Clock
-from tq.util.shell_quote import quoted
-from tq.util.time_format import moment, plain
-from tq.web.api.routes import BY_NAME
+from tq.util.shell_quote import quote as quoted
+from tq.util.time_format import format_rough_duration, format_timestamp
+from tq.web.api.routes import OPERATIONS_BY_NAME
 from tq.web.api.tasks import is_id
 from tq.web.svg.charts import Line
-from tq.web.ui.health_summary import RARE, capitalized, counted
-from tq.web.ui.truncate import Excerpts, readable
+from tq.web.ui.health_summary import PER_SECOND_RATE_MIN, capitalize_first, pluralize
+from tq.web.ui.truncate import Truncator, to_display_text
 
-HERE: Final = Path(__file__).parents[1]
-TYPES: Final = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
+ASSETS_DIR: Final = Path(__file__).parents[1]
+MEDIA_TYPES: Final = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+xml"}
 
 
-NOW: Final = "just now"
+JUST_NOW: Final = "just now"
 HEX_ID: Final = re.compile(r"\b([0-9a-f]{32})\b")
 CLOCK_S_MAX: Final = 14 * 3_600
 """Of a moment that is told by the clock."""
@@ -50,47 +56,50 @@ class Renderer:
         self._clock = clock
         self.root = root
         self._log_url = log_url
-        self.files = {
-            file.name: (TYPES[file.suffix], file.read_bytes()) for file in sorted((HERE / "static").iterdir())
+        self.static_files = {
+            file.name: (MEDIA_TYPES[file.suffix], file.read_bytes())
+            for file in sorted((ASSETS_DIR / "static").iterdir())
         }
-        versions = {name: blake2b(data, digest_size=6).hexdigest() for name, (_type, data) in self.files.items()}
+        versions = {name: blake2b(data, digest_size=6).hexdigest() for name, (_type, data) in self.static_files.items()}
         self._engine = jinja2.Environment(
-            loader=jinja2.FileSystemLoader(HERE / "templates"), autoescape=True, trim_blocks=True, lstrip_blocks=True,
+            loader=jinja2.FileSystemLoader(ASSETS_DIR / "templates"), autoescape=True, trim_blocks=True, lstrip_blocks=True,
             undefined=jinja2.StrictUndefined,
         )  # fmt: skip
         self._engine.filters.update(
-            ago=self._ago, age=self._age, clock=self._clock_time, moment=moment, span=plain, count=count, counted=counted, inline_code=mark_inline_code, short=short, rate=rate, speed=speed, linked=self.linked, change=change_words, told=told, why=why, standing=standing, axis=axis, bytes=size, series=series, clock_text=time_of_day, mark=mark_words, what=what, spans=spans,
-            facts=facts, progress=progress_words, host=host, plain_number=plain_number, capitalize_first=capitalized,
+            ago=self._format_relative_time, age=self._format_age, clock=self._format_clock_time, moment=format_timestamp, span=format_rough_duration, count=format_count, counted=pluralize, inline_code=mark_inline_code, short=format_compact, rate=format_rate, speed=format_throughput, linked=self.link_task_ids, change=describe_audit_action, told=describe_audit_details, why=format_reason, standing=describe_membership, axis=format_axis_value, bytes=format_size, series=encode_series, clock_text=format_time_of_day, mark=describe_mark, what=summarize_task, spans=format_durations,
+            facts=get_worker_stats, progress=describe_progress, host=strip_port, plain_number=format_form_value, capitalize_first=capitalize_first,
         )  # fmt: skip
         self._engine.globals.update(
             root=root, static=lambda name: f"{root}/static/{name}?{versions[name]}", queue_url=self.queue_url,
-            tasks_url=self.tasks_url, celery_url=self.celery_url, problem_url=self.problem_url, command=command, served=served, logs_of=self._logs_of,
-            without_log=without_log, notes=NOTES, look=LOOK, to_decide=TO_DECIDE, readable=readable,
+            tasks_url=self.tasks_url, celery_url=self.celery_url, problem_url=self.problem_url, command=build_cli_command, served=count_workers, logs_of=self._build_log_url,
+            without_log=split_log, notes=DISPLAYED_FIELDS, look=STATUS_COMMAND, to_decide=CONDITIONAL_FIX_CODES, readable=to_display_text,
         )  # fmt: skip
 
-    def page(self, template: str, **values: Any) -> str:
-        excerpt = Excerpts()
-        return self._engine.get_template(template).render(values, excerpt=excerpt, carried=partial(carried, excerpt))
+    def render(self, template: str, **values: Any) -> str:
+        excerpt = Truncator()
+        return self._engine.get_template(template).render(
+            values, excerpt=excerpt, carried=partial(render_user_data, excerpt)
+        )
 
-    def _ago(self, epoch: float) -> str:
+    def _format_relative_time(self, epoch: float) -> str:
         """``9 min ago``, ``in 5 s``, ``now``."""
-        text = self._age(epoch)
-        return text if text == NOW or text.startswith("in ") else f"{text} ago"
+        text = self._format_age(epoch)
+        return text if text == JUST_NOW or text.startswith("in ") else f"{text} ago"
 
-    def _age(self, epoch: float) -> str:
+    def _format_age(self, epoch: float) -> str:
         """The same where a heading says it."""
         passed_s = self._clock.wall_ms() / 1000 - epoch
         if passed_s <= -1:
-            return f"in {plain(-passed_s)}"
-        return plain(float(round(passed_s))) if passed_s >= 1 else NOW
+            return f"in {format_rough_duration(-passed_s)}"
+        return format_rough_duration(float(round(passed_s))) if passed_s >= 1 else JUST_NOW
 
-    def _clock_time(self, epoch: float) -> Markup:
+    def _format_clock_time(self, epoch: float) -> Markup:
         """``02:41``, which the script turns into the time of the visitor; of another day how long ago that was."""
-        when = moment(epoch)
+        when = format_timestamp(epoch)
         if abs(self._clock.wall_ms() / 1000 - epoch) > CLOCK_S_MAX:
-            return Markup('<time datetime="{0}" title="{0}">{1}</time>').format(when, self._ago(epoch))
+            return Markup('<time datetime="{0}" title="{0}">{1}</time>').format(when, self._format_relative_time(epoch))
         return Markup('<time datetime="{0}" title="{0}" data-clock="{1:.0f}">{2}</time>').format(
-            when, epoch, time_of_day(epoch)
+            when, epoch, format_time_of_day(epoch)
         )
 
     def queue_url(self, name: str) -> str:
@@ -117,14 +126,14 @@ class Renderer:
                 return f"{self.root}/workers"
         return f"{self.root}/cluster"
 
-    def _logs_of(self, id: str, worker: str | None, epoch: float | None) -> str | None:
+    def _build_log_url(self, id: str, worker: str | None, epoch: float | None) -> str | None:
         """Where the logs of an attempt are; None: nobody has said it, or there was none."""
         if not self._log_url or epoch is None:
             return None
-        values = {"id": id, "worker": worker or "", "time": moment(epoch), "time_ms": f"{epoch * 1000:.0f}"}
-        return filled(self._log_url, values)
+        values = {"id": id, "worker": worker or "", "time": format_timestamp(epoch), "time_ms": f"{epoch * 1000:.0f}"}
+        return expand_url_template(self._log_url, values)
 
-    def linked(self, text: str) -> Markup:
+    def link_task_ids(self, text: str) -> Markup:
         """With links where it names tasks."""
         parts = HEX_ID.split(text)
         for at in range(1, len(parts), 2):
@@ -133,26 +142,26 @@ class Renderer:
         return Markup("").join(parts)
 
 
-def filled(template: str, values: Mapping[str, str]) -> str:
+def expand_url_template(template: str, values: Mapping[str, str]) -> str:
     for name, value in values.items():
         template = template.replace(f"{{{name}}}", quote(value, safe=""))
     return template
 
 
-def carried(excerpt: Excerpts, data: bytes, content_type: str | None) -> Markup:
+def render_user_data(excerpt: Truncator, data: bytes, content_type: str | None) -> Markup:
     """A payload or result."""
     if not data:
         return Markup('<p class="soft">Empty</p>')
-    text = readable(data, content_type)
+    text = to_display_text(data, content_type)
     body = (
         Markup('<p class="soft">Binary data</p>')
         if text is None
         else Markup('<pre tabindex="0">{}</pre>').format(excerpt(text))
     )
-    return body + Markup('<p class="soft">{}, {}</p>').format(content_type or "bytes", size(len(data)))
+    return body + Markup('<p class="soft">{}, {}</p>').format(content_type or "bytes", format_size(len(data)))
 
 
-def count(number: int | None) -> str:
+def format_count(number: int | None) -> str:
     """Nothing for nothing: a table of zeros says nothing."""
     return f"{number:,}" if number else ""
 
@@ -164,12 +173,12 @@ def mark_inline_code(message: object) -> Markup:
     return Markup("").join(parts)
 
 
-def without_state(state: str, explanation: str) -> str:
+def strip_state(state: str, explanation: str) -> str:
     """Remove the state from the start of an explanation, because the page shows it as a badge."""
     return explanation.removeprefix(state).lstrip(":,. ")
 
 
-def short(number: int) -> str:
+def format_compact(number: int) -> str:
     """For large type: ``15.2 M``."""
     return f"{number:,}" if number < MILLION else f"{number / MILLION:,.1f}\xa0M"
 
@@ -177,29 +186,29 @@ def short(number: int) -> str:
 MILLION: Final = 1_000_000
 
 
-def rate(number: float | None) -> str:
+def format_rate(number: float | None) -> str:
     if number is None:
         return "?"
     return f"{number:,.0f}" if number >= 10 or number == 0 else f"{number:.1f}"
 
 
-def spans(lengths: Sequence[float | None]) -> list[str]:
-    return ["no data" if length is None else plain(length) for length in lengths]
+def format_durations(lengths: Sequence[float | None]) -> list[str]:
+    return ["no data" if length is None else format_rough_duration(length) for length in lengths]
 
 
-def axis(number: float) -> str:
+def format_axis_value(number: float) -> str:
     return f"{number:,.10g}"
 
 
-def speed(number: float | None) -> Markup:
+def format_throughput(number: float | None) -> Markup:
     """Nothing for nothing; what is rare, a minute."""
     if not number:
         return Markup("")
-    value, unit = (rate(number), "/s") if number >= RARE else (f"{number * 60:.0f}", "/min")
+    value, unit = (format_rate(number), "/s") if number >= PER_SECOND_RATE_MIN else (f"{number * 60:.0f}", "/min")
     return Markup("{}<small>{}</small>").format(value, unit)
 
 
-def size(number: int | None) -> str:
+def format_size(number: int | None) -> str:
     if number is None:
         return ""
     if number == 1:
@@ -212,16 +221,16 @@ def size(number: int | None) -> str:
     return f"{value:.1f} TiB"
 
 
-def time_of_day(epoch: float) -> str:
+def format_time_of_day(epoch: float) -> str:
     """Of UTC."""
-    return moment(epoch)[11:16]
+    return format_timestamp(epoch)[11:16]
 
 
-def series(lines: Sequence[Line]) -> str:
+def encode_series(lines: Sequence[Line]) -> str:
     return json.dumps({line.label: [None if v is None else round(v, 1) for v in line.values] for line in lines})
 
 
-def mark_words(mark: Mark) -> str:
+def describe_mark(mark: Mark) -> str:
     facts = mark.facts
     by = f" by {facts['by']}" if facts.get("by") else ""
     match mark.kind:
@@ -238,7 +247,7 @@ def mark_words(mark: Mark) -> str:
     return mark.kind.replace("_", " ")
 
 
-CHANGES: Final = {
+AUDIT_ACTIONS: Final = {
     "queue.set": "configured queue", "cron.set": "saved schedule", "cron.pause": "paused schedule", "cron.resume": "resumed schedule", "cron.remove": "removed schedule",
     "cron.run": "ran schedule", "key.create": "created API key", "key.revoke": "revoked API key", "key.rotate": "rotated API key", "tasks.cancel": "cancelled tasks",
     "tasks.retry": "retried tasks", "tasks.purge": "deleted tasks", "job.stop": "stopped bulk operation", "worker.drain": "drained worker", "cluster.transfer": "transferred leadership",
@@ -246,15 +255,15 @@ CHANGES: Final = {
 }  # fmt: skip
 
 
-def change_words(change: Change) -> str:
+def describe_audit_action(change: Change) -> str:
     if change.outcome:
         return f"requested {change.what}, which failed:"
     if change.what == "queue.set" and "paused" in change.facts:
         return "paused queue" if change.facts["paused"] else "resumed queue"
-    return CHANGES.get(change.what, change.what)
+    return AUDIT_ACTIONS.get(change.what, change.what)
 
 
-def told(change: Change) -> str:
+def describe_audit_details(change: Change) -> str:
     """Its facts: ``mail, paused, reason provider is down``."""
     found = []
     for name, value in change.facts.items():
@@ -264,26 +273,26 @@ def told(change: Change) -> str:
         if name in ("tasks", "rejected"):
             found.append(f"{text} {'task' if (name, value) == ('tasks', 1) else name}")
             continue
-        found.append(name if value is True else text if name in ABOUT else f"{name} {text}")
+        found.append(name if value is True else text if name in UNLABELED_DETAILS else f"{name} {text}")
     return ", ".join(found)
 
 
-ABOUT: Final = ("queue", "name", "key", "to", "node", "worker", "permissions", "reason")
+UNLABELED_DETAILS: Final = ("queue", "name", "key", "to", "node", "worker", "permissions", "reason")
 
 
-def host(address: str) -> str:
+def strip_port(address: str) -> str:
     """Without the port, which tells nobody anything."""
     return address.rpartition(":")[0] if address.count(":") == 1 or "]:" in address else address
 
 
-def what(task: TaskInfo) -> str:
+def summarize_task(task: TaskInfo) -> str:
     """What one wants to know of it in a list, in a few words."""
     if task.error:
         return f"{task.error[0]}: {task.error[1]}"[:120]
     if task.state == "running" and task.worker:
         return f"on worker {task.worker}"
     if task.state == "completed" and task.started_at and task.ended_at:
-        return f"ran for {plain(task.ended_at - task.started_at)}"
+        return f"ran for {format_rough_duration(task.ended_at - task.started_at)}"
     return REASONS.get(task.reason or "", task.reason or "")
 
 
@@ -301,29 +310,31 @@ REASONS: Final = {
 """Of tasks and groups that have no error of their own."""
 
 
-def facts(worker: WorkerInfo) -> dict[str, Any]:
+def get_worker_stats(worker: WorkerInfo) -> dict[str, Any]:
     """What it says of itself."""
     known = dict.fromkeys(("slots", "stuck", "rss_bytes", "version", "app_version"))
     return {**known, **worker.info, **worker.stats}
 
 
-def served(workers: Sequence[WorkerInfo], queue: str) -> int:
+def count_workers(workers: Sequence[WorkerInfo], queue: str) -> int:
     return sum(1 for worker in workers if queue in worker.queues)
 
 
-def progress_words(progress: Progress) -> str:
+def describe_progress(progress: Progress) -> str:
     text = f"{progress.done:g}"
     if progress.total:
         text += f" of {progress.total:g}"
     return f"{text}: {progress.note}" if progress.note else text
 
 
-def plain_number(value: Any) -> str:
+def format_form_value(value: Any) -> str:
     """For a form."""
     return "" if value is None else f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def command(operation: str, fields: Mapping[str, Any]) -> str:
+def build_cli_command(operation: str, fields: Mapping[str, Any]) -> str:
     """The same on the command line."""
     given = {name: quoted(str(value)) for name, value in fields.items()}
-    return BY_NAME[operation].command.format_map({**dict.fromkeys(BY_NAME[operation].kinds, "…"), **given})
+    return OPERATIONS_BY_NAME[operation].command.format_map(
+        {**dict.fromkeys(OPERATIONS_BY_NAME[operation].validators, "…"), **given}
+    )

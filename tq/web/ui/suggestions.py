@@ -8,42 +8,44 @@ from typing import Any, Final
 import attrs
 
 from tq.client.models import WorkerInfo
-from tq.observability.diagnostics import limit_advice
+from tq.observability.diagnostics import advise_on_limit
 from tq.util.shell_quote import command
-from tq.util.suggest import near_work
-from tq.web.ui.health_summary import capitalized
+from tq.util.suggest import describe_similar_work
+from tq.web.ui.health_summary import capitalize_first
 
-SAMPLE: Final = "echo"
+SAMPLE_TASK_TYPE: Final = "echo"
 """Of ``tq.samples``."""
-CELERY: Final = "celery."
+CELERY_BUILTIN_PREFIX: Final = "celery."
 """So begin tasks that each worker of Celery has."""
 
 
 @attrs.frozen
-class Advice:
+class Suggestion:
     """command: to type; empty where the page has a button, or nothing can be typed."""
 
     text: str
     command: str = ""
 
 
-def advice(facts: Mapping[str, Any], workers: Sequence[WorkerInfo] | None) -> list[Advice]:
+def suggest_actions(facts: Mapping[str, Any], workers: Sequence[WorkerInfo] | None) -> list[Suggestion]:
     """facts: of ``explain``. workers: None where nobody knows them now."""
     match facts["state"]:
         case "pending" if facts.get("paused"):
-            return [Advice("Resume the queue to let this task start", command("tq queues resume {}", facts["queue"]))]
-        case "pending" if facts.get("has_worker") is False:
-            return _without_worker(facts["type"], facts["queue"], workers or ())
-        case "pending" if limited := limit_advice(facts):
             return [
-                Advice(
-                    f"Adding workers will not help, because a limit is blocking this task. {capitalized(limited[0])}",
+                Suggestion("Resume the queue to let this task start", command("tq queues resume {}", facts["queue"]))
+            ]
+        case "pending" if facts.get("has_worker") is False:
+            return _suggest_for_missing_worker(facts["type"], facts["queue"], workers or ())
+        case "pending" if limited := advise_on_limit(facts):
+            return [
+                Suggestion(
+                    f"Adding workers will not help, because a limit is blocking this task. {capitalize_first(limited[0])}",
                     limited[1],
                 )
             ]
         case "pending" if facts.get("ahead"):
             return [
-                Advice(
+                Suggestion(
                     "To run more tasks concurrently, add workers or raise their concurrency",
                     "tq worker MODULE --concurrency N",
                 )
@@ -51,48 +53,51 @@ def advice(facts: Mapping[str, Any], workers: Sequence[WorkerInfo] | None) -> li
         case "dead" | "cancelled" if facts.get("is_undone"):
             refused = dict.fromkeys(type_ for _id, type_, _why in facts.get("refused_undos", ()))
             return [
-                Advice(f"The compensation {type_} could not be submitted. Undo its step manually") for type_ in refused
+                Suggestion(f"The compensation {type_} could not be submitted. Undo its step manually")
+                for type_ in refused
             ]
         case "dead":
-            return _of_dead(facts.get("reason"))
+            return _suggest_for_dead_task(facts.get("reason"))
     return []
 
 
-def first_submit(workers: Sequence[WorkerInfo] | None) -> str:
+def suggest_first_submission(workers: Sequence[WorkerInfo] | None) -> str:
     """The command that submits a task which somebody runs; without workers, one of the samples."""
     found = [sorted(worker.types) for worker in workers or () if worker.types]
-    types = sorted({name for names in found if not _is_celery(names) for name in names})
+    types = sorted({name for names in found if not _is_celery_worker(names) for name in names})
     if found and not types:
-        module, _, task = next((name for name in found[0] if _is_called(name)), "MODULE.TASK").rpartition(".")
+        module, _, task = next((name for name in found[0] if _is_user_task(name)), "MODULE.TASK").rpartition(".")
         return command("python -c {}", f"from {module} import {task}; {task}.delay()")
-    if not types or SAMPLE in types:
-        return f"tq submit --type {SAMPLE} --payload hello --wait"
+    if not types or SAMPLE_TASK_TYPE in types:
+        return f"tq submit --type {SAMPLE_TASK_TYPE} --payload hello --wait"
     return command("tq submit --type {} --payload {} --wait", types[0], '{"ARGUMENT": "VALUE"}')
 
 
-def _is_celery(types: Sequence[str]) -> bool:
-    return any(name.startswith(CELERY) for name in types)
+def _is_celery_worker(types: Sequence[str]) -> bool:
+    return any(name.startswith(CELERY_BUILTIN_PREFIX) for name in types)
 
 
-def _is_called(name: str) -> bool:
+def _is_user_task(name: str) -> bool:
     """A task of the app, as Celery names it: by its module."""
-    return "." in name and not name.startswith(CELERY)
+    return "." in name and not name.startswith(CELERY_BUILTIN_PREFIX)
 
 
-def _without_worker(type: str, queue: str, workers: Sequence[WorkerInfo]) -> list[Advice]:
-    near = near_work(workers, type)
-    start = Advice(f"Start a worker that has a handler for {type}", command("tq worker MODULE --queues {}", queue))
-    return [*([Advice(capitalized(near))] if near else []), start]
+def _suggest_for_missing_worker(type: str, queue: str, workers: Sequence[WorkerInfo]) -> list[Suggestion]:
+    near = describe_similar_work(workers, type)
+    start = Suggestion(f"Start a worker that has a handler for {type}", command("tq worker MODULE --queues {}", queue))
+    return [*([Suggestion(capitalize_first(near))] if near else []), start]
 
 
-def _of_dead(reason: str | None) -> list[Advice]:
+def _suggest_for_dead_task(reason: str | None) -> list[Suggestion]:
     match reason:
         case "poison":
-            return [Advice("This task may be crashing its worker process. Check the worker's log before you retry it")]
+            return [
+                Suggestion("This task may be crashing its worker process. Check the worker's log before you retry it")
+            ]
         case "deadline":
-            return [Advice("Retrying the task restarts its deadline")]
+            return [Suggestion("Retrying the task restarts its deadline")]
         case "permanent" | "futile":
-            return [Advice("Fix the cause of the error, then retry the task")]
+            return [Suggestion("Fix the cause of the error, then retry the task")]
         case "unmet":
-            return [Advice("Retrying this task also retries its failed dependencies")]
+            return [Suggestion("Retrying this task also retries its failed dependencies")]
     return []

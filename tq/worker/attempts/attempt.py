@@ -6,12 +6,12 @@ import enum
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from tq.protocol.outcomes import Said
+from tq.protocol.outcomes import AttemptOutcome
 from tq.worker.context import Context
 from tq.worker.handlers import Handler
 
 
-class Why(enum.Enum):
+class StopReason(enum.Enum):
     """Why a running handler was told to stop."""
 
     CANCEL = "the task was cancelled"
@@ -19,28 +19,28 @@ class Why(enum.Enum):
     DEADLINE = "the task's deadline passed"
     LOST = "the attempt lost its lease"
     QUIT = "the worker is exiting"
-    ASIDE = "the task was suspended, but its function kept running"
+    SUSPENDED = "the task was suspended, but its function kept running"
 
 
-class Job:
+class RunningAttempt:
     """``handle`` belongs to the executor that runs it."""
 
     __slots__ = (
-        "begun_ms",
         "context",
+        "executor_handle",
         "fence",
-        "following",
-        "handle",
         "handler",
         "id",
-        "is_begun",
-        "is_ended",
-        "is_given_up",
+        "is_abandoned",
+        "is_finished",
+        "is_started_by_executor",
         "payload",
         "read_lines",
         "sent_lines",
+        "started_ms",
+        "stop_reason",
+        "successor",
         "timeout_ms",
-        "why",
     )
 
     def __init__(self, id: bytes, fence: int, payload: bytes, handler: Handler, context: Context) -> None:
@@ -49,14 +49,14 @@ class Job:
         self.payload = payload
         self.handler = handler
         self.context = context
-        self.why: Why | None = None
-        self.is_ended = False  # the handler is over, its slot is free
-        self.is_given_up = False  # its lease is no longer ours: what it says is dropped
-        self.handle: Any = None
+        self.stop_reason: StopReason | None = None
+        self.is_finished = False  # the handler is over, its slot is free
+        self.is_abandoned = False  # its lease is no longer ours: what it says is dropped
+        self.executor_handle: Any = None
         self.timeout_ms: int | None = None  # of this attempt
-        self.begun_ms = 0  # monotonic: when it got its slot
-        self.following: Job | None = None  # has the slot now, by ``Follow``
-        self.is_begun = False  # by the executor itself, behind another job
+        self.started_ms = 0  # monotonic: when it got its slot
+        self.successor: RunningAttempt | None = None  # has the slot now, by ``Follow``
+        self.is_started_by_executor = False  # by the executor itself, behind another job
         self.read_lines: Callable[[], list[str]] | None = None  # set by an executor that runs it in another process
         self.sent_lines: list[str] | None = None  # by ``LastLines``
 
@@ -71,31 +71,31 @@ class Job:
         return f"<Job {self.handler.type} {self.context.id}>"
 
 
-class Done(Protocol):
+class FinishCallback(Protocol):
     """Called on the loop's thread when a handler is over. ``said`` has STOPPED if it ended because it was told to."""
 
-    def __call__(self, job: Job, said: Said) -> None: ...
+    def __call__(self, job: RunningAttempt, said: AttemptOutcome) -> None: ...
 
 
-Follow = Callable[[Job], Job | None]
+TakeSuccessor = Callable[[RunningAttempt], RunningAttempt | None]
 """Give the slot of a job that ends to the next one at hand, if there is any. May be called on the thread that ran it,
 before ``Done`` is, to go on without the loop; the next one begins there if it is of the same executor (``is_begun``),
 else on the loop."""
 
 
-def nobody(_job: Job) -> None:
+def no_successor(_job: RunningAttempt) -> None:
     """``Follow`` where nothing is at hand."""
 
 
 class Executor(Protocol):
     """Runs handlers of one kind; all its methods are called on the loop's thread and do not block."""
 
-    def start(self, job: Job) -> None: ...
+    def start(self, job: RunningAttempt) -> None: ...
 
-    def stop(self, job: Job) -> None:
+    def stop(self, job: RunningAttempt) -> None:
         """Tell the handler to end: ask, then raise in it. Its end may come late, or never."""
         ...
 
-    def kill(self, job: Job) -> None:
+    def kill(self, job: RunningAttempt) -> None:
         """End it by force, where that can be done."""
         ...

@@ -15,31 +15,31 @@ from typing import TYPE_CHECKING, Any, Final
 
 from tq.errors import InvalidRequest, InvalidState, TqError
 from tq.protocol.outcomes import check_checkpoint
-from tq.util.event_loop import loop_here
+from tq.util.event_loop import current_loop_library
 from tq.worker.process_state import forks
 
 if TYPE_CHECKING:
     from tq.worker.attempts.inputs import Page
     from tq.worker.context import Context
 
-STEP_S: Final = 0.01
-STEPS: Final = 200
+POLL_S: Final = 0.01
+POLLS_MAX: Final = 200
 
-_numbers: Final = itertools.count(1)
+_request_numbers: Final = itertools.count(1)
 """Of checkpoints, rising over the life of this process; so within an attempt, too."""
 
 
-class Wait:
+class InterruptibleWait:
     """A thread that waits, until it ``is_answered``. ``wake`` it when its context is cancelled."""
 
     def __init__(self) -> None:
         self._event = threading.Event()
-        self.is_answered = False
+        self.is_resolved = False
         self._error: TqError | None = None
 
-    def answer(self, error: TqError | None) -> None:
+    def resolve(self, error: TqError | None) -> None:
         self._error = error
-        self.is_answered = True
+        self.is_resolved = True
         self._event.set()
 
     def wake(self) -> None:
@@ -48,70 +48,70 @@ class Wait:
     def wait(self) -> None:
         """Raises what it was answered with."""
         self._event.wait()
-        if not self.is_answered:
+        if not self.is_resolved:
             self._event.clear()
-            for _ in range(STEPS):
-                if self.is_answered or self._event.wait(STEP_S):
+            for _ in range(POLLS_MAX):
+                if self.is_resolved or self._event.wait(POLL_S):
                     break
-            while not self.is_answered:
+            while not self.is_resolved:
                 self._event.wait()
                 self._event.clear()
         if self._error is not None:
             raise self._error
 
 
-def save(context: Context, data: bytes | None) -> None:
+def save_checkpoint(context: Context, data: bytes | None) -> None:
     """``Context.checkpoint``."""
-    raw = _checked(data)
-    if loop_here():
+    raw = _validate_checkpoint(data)
+    if current_loop_library():
         raise InvalidRequest(
             "cannot call `checkpoint()` on an event loop, because it would block every handler on that loop. Use "
             "`await ctx.acheckpoint(data)` instead."
         )
     channel = context.channel
     if channel is not None:
-        wait = Wait()
-        waits = context.aside.waits
+        wait = InterruptibleWait()
+        waits = context.aside.blocked_waits
         waits.append(wait)
         try:
-            channel.save(context, next(_numbers), raw, wait.answer)
+            channel.save_checkpoint(context, next(_request_numbers), raw, wait.resolve)
             wait.wait()
         finally:
             waits.remove(wait)
     context.checkpoint_data = raw
 
 
-def get(context: Context, cursor: bytes, *, is_memory: bool = False) -> Page:
+def fetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) -> Page:
     """More of the results that the task takes, or of what it remembers.
     Blocks, and hears the order to stop as ``save`` does."""
-    if loop_here():
+    if current_loop_library():
         raise InvalidRequest(
             "cannot fetch the next page of dependency results, because that would block the event loop. Declare the "
             "parameter as `AsyncIterable` or `list`."
         )
     assert context.channel is not None, "fetching another page requires a channel to the broker"
-    wait = Wait()
+    wait = InterruptibleWait()
     found: list[Page] = []
 
     def got(page: Page | TqError) -> None:
         if not isinstance(page, TqError):
             found.append(page)
-        wait.answer(page if isinstance(page, TqError) else None)
+        wait.resolve(page if isinstance(page, TqError) else None)
 
-    waits = context.aside.waits
+    waits = context.aside.blocked_waits
     waits.append(wait)
     try:
-        context.channel.more(context, next(_numbers), cursor, got, is_memory)
+        context.channel.fetch_page(context, next(_request_numbers), cursor, got, is_step_log)
         wait.wait()
     finally:
         waits.remove(wait)
     return found[0]
 
 
-async def aget(context: Context, cursor: bytes, *, is_memory: bool = False) -> Page:
+async def afetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) -> Page:
     """``get`` in a coroutine."""
     assert context.channel is not None, "fetching another page requires a channel to the broker"
-    event, post = event_here()
+    event, post = create_loop_event()
     found: list[Page | TqError] = []
 
     def got(page: Page | TqError) -> None:
@@ -121,7 +121,7 @@ async def aget(context: Context, cursor: bytes, *, is_memory: bool = False) -> P
         except RuntimeError:  # the loop is over, and nobody waits any more
             return
 
-    context.channel.more(context, next(_numbers), cursor, got, is_memory)
+    context.channel.fetch_page(context, next(_request_numbers), cursor, got, is_step_log)
     await event.wait()
     page = found[0]
     if isinstance(page, TqError):
@@ -129,12 +129,12 @@ async def aget(context: Context, cursor: bytes, *, is_memory: bool = False) -> P
     return page
 
 
-async def asave(context: Context, data: bytes | None) -> None:
+async def asave_checkpoint(context: Context, data: bytes | None) -> None:
     """``Context.acheckpoint``, on trio or asyncio."""
-    raw = _checked(data)
+    raw = _validate_checkpoint(data)
     channel = context.channel
     if channel is not None:
-        event, post = event_here()
+        event, post = create_loop_event()
         errors: list[TqError | None] = []
 
         def done(error: TqError | None) -> None:
@@ -144,16 +144,16 @@ async def asave(context: Context, data: bytes | None) -> None:
             except RuntimeError:  # the loop is over, and nobody waits any more
                 return
 
-        channel.save(context, next(_numbers), raw, done)
+        channel.save_checkpoint(context, next(_request_numbers), raw, done)
         await event.wait()
         if errors[0] is not None:
             raise errors[0]
     context.checkpoint_data = raw
 
 
-def event_here() -> tuple[Any, Callable[[Callable[[], None]], object]]:
+def create_loop_event() -> tuple[Any, Callable[[Callable[[], None]], object]]:
     """An event of the loop that runs here, and how to have it set from any thread. Each is imported by who uses it."""
-    if loop_here() == "trio":
+    if current_loop_library() == "trio":
         import trio
 
         thread, token = threading.get_ident(), trio.lowlevel.current_trio_token()
@@ -170,8 +170,8 @@ def event_here() -> tuple[Any, Callable[[Callable[[], None]], object]]:
     return asyncio.Event(), asyncio.get_running_loop().call_soon_threadsafe
 
 
-def _checked(data: bytes | None) -> bytes | None:
-    if forks.is_copy():
+def _validate_checkpoint(data: bytes | None) -> bytes | None:
+    if forks.is_forked():
         raise InvalidState(
             "cannot save a checkpoint from a process that a handler forked. Save it in the handler's own process."
         )

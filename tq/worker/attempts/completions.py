@@ -6,34 +6,34 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from tq.protocol.outcomes import Said
-from tq.worker.attempts.attempt import Done, Job
+from tq.protocol.outcomes import AttemptOutcome
+from tq.worker.attempts.attempt import FinishCallback, RunningAttempt
 
 Wake = Callable[[Callable[[], None]], None]
 """Run a function on the loop's thread, soon; safe from any thread. Raises nothing."""
 
 
-class Ended:
+class CompletionQueue:
     """``put`` on any thread; ``done`` is called on the loop's."""
 
-    def __init__(self, done: Done, wake: Wake) -> None:
+    def __init__(self, done: FinishCallback, wake: Wake) -> None:
         self._done = done
         self._wake = wake
-        self._waiting: deque[tuple[Job, Said]] = deque()
+        self._pending: deque[tuple[RunningAttempt, AttemptOutcome]] = deque()
         self._is_woken = False
 
-    def put(self, job: Job, said: Said) -> None:
-        self._waiting.append((job, said))
+    def put(self, job: RunningAttempt, said: AttemptOutcome) -> None:
+        self._pending.append((job, said))
         if not self._is_woken:
             self._is_woken = True
-            self._wake(self._collect)
+            self._wake(self._deliver)
 
-    def waiting(self) -> list[tuple[Job, Said]]:
+    def snapshot(self) -> list[tuple[RunningAttempt, AttemptOutcome]]:
         """From any thread."""
-        return list(self._waiting)
+        return list(self._pending)
 
-    def _collect(self) -> None:
+    def _deliver(self) -> None:
         self._is_woken = False  # before looking: who puts after the look wakes us again
-        waiting = self._waiting
+        waiting = self._pending
         while waiting:
             self._done(*waiting.popleft())

@@ -31,4 +31,4 @@ class Failure:
     duration_ms: int = 0
 
 
-OnFailure = Callable[[Failure], None]
+FailureCallback = Callable[[Failure], None]

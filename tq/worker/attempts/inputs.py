@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from tq.errors import RemoteError, StaleFence, TqError
-from tq.model.enums import GROUP, end_error
+from tq.model.enums import GROUP, final_error
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 Rows = list[list[Any]]
 Page = tuple[Rows | None, bytes | None]
 """As in the reply to GET_INPUTS; rows None: the attempt is over."""
-Got = Callable[[Page | TqError], None]
+PageCallback = Callable[[Page | TqError], None]
 
 
 @attrs.frozen
@@ -61,76 +61,76 @@ class Inputs:
         return [self.parameters, self.rows, self.cursor]
 
     def parents(self) -> tuple[Parent, ...]:
-        return tuple([self.parent(row) for row in self.rows if row[2] != GROUP])
+        return tuple([self.parse_parent(row) for row in self.rows if row[2] != GROUP])
 
-    def parent(self, row: list[Any]) -> Parent:
+    def parse_parent(self, row: list[Any]) -> Parent:
         number, id, state, content_type, result, error, *_depth = row
-        remote = None if state == "completed" else RemoteError(*(error or end_error(state)))  # or: of an older broker
+        remote = None if state == "completed" else RemoteError(*(error or final_error(state)))  # or: of an older broker
         return Parent(str(uuid.UUID(bytes=id)), state, result, content_type or "", remote, self.parameters[number])
 
-    def fill(self, rows: Rows) -> None:
+    def set_all_rows(self, rows: Rows) -> None:
         """These are all."""
         self.rows, self.cursor = rows, None
 
 
-class Lists:
+class GroupAssembler:
     """Of rows of a group what they are worth: one thing a member, which is a list for a group. ``value``: of
     a row, in so many groups of that one."""
 
     def __init__(self, value: Callable[[list[Any], int], Any]) -> None:
-        self._value = value
-        self._open: list[list[Any]] = []  # in each other
+        self._decode = value
+        self._open_groups: list[list[Any]] = []  # in each other
 
     def add(self, rows: Rows) -> Iterator[Any]:
         """What is whole by now."""
         for row in rows:
             depth = row[6] if len(row) > 6 else 0
             if not depth:
-                yield from self.end()
-            del self._open[depth:]
+                yield from self.finish()
+            del self._open_groups[depth:]
             is_group = row[2] == GROUP
-            item = [] if is_group else self._value(row, depth)
+            item = [] if is_group else self._decode(row, depth)
             if depth:
-                self._open[-1].append(item)
+                self._open_groups[-1].append(item)
             elif not is_group:
                 yield item
             if is_group:
-                self._open.append(item)
+                self._open_groups.append(item)
 
-    def end(self) -> list[Any]:
+    def finish(self) -> list[Any]:
         """No more rows come."""
-        last, self._open = self._open[:1], []
+        last, self._open_groups = self._open_groups[:1], []
         return last
 
 
-def pages(context: Context) -> Iterator[Rows]:
+def iter_pages(context: Context) -> Iterator[Rows]:
     """The rows that came, then the others, page by page; from the beginning each time. One is let go when the next
     is asked for."""
-    from tq.worker.attempts.checkpoints import get
+    from tq.worker.attempts.checkpoints import fetch_page
 
     inputs = context.inputs
     assert inputs is not None, "the task receives no results from dependencies"
     yield inputs.rows
     cursor = inputs.cursor
     while cursor is not None:
-        rows, cursor = _there(get(context, cursor), context)
+        rows, cursor = _require_rows(fetch_page(context, cursor), context)
         yield rows
 
 
-async def apages(context: Context) -> AsyncIterator[Rows]:
+async def aiter_pages(context: Context) -> AsyncIterator[Rows]:
     """``pages`` in a coroutine."""
-    from tq.worker.attempts.checkpoints import aget
+    from tq.worker.attempts.checkpoints import afetch_page
 
     inputs = context.inputs
     assert inputs is not None, "the task receives no results from dependencies"
     yield inputs.rows
     cursor = inputs.cursor
     while cursor is not None:
-        rows, cursor = _there(await aget(context, cursor), context)
+        rows, cursor = _require_rows(await afetch_page(context, cursor), context)
         yield rows
 
 
-def _there(page: Page, context: Context) -> tuple[Rows, bytes | None]:
+def _require_rows(page: Page, context: Context) -> tuple[Rows, bytes | None]:
     """Raises StaleFence."""
     rows, cursor = page
     if rows is None:
@@ -141,14 +141,14 @@ def _there(page: Page, context: Context) -> tuple[Rows, bytes | None]:
     return rows, cursor
 
 
-def fill(context: Context) -> None:
+def fetch_all_inputs(context: Context) -> None:
     """Have all that there is, before the handler begins."""
     inputs = context.inputs
     if inputs is not None and inputs.cursor is not None:
-        inputs.fill([row for rows in pages(context) for row in rows])
+        inputs.set_all_rows([row for rows in iter_pages(context) for row in rows])
 
 
-async def afill(context: Context) -> None:
+async def afetch_all_inputs(context: Context) -> None:
     inputs = context.inputs
     if inputs is not None and inputs.cursor is not None:
-        inputs.fill([row async for rows in apages(context) for row in rows])
+        inputs.set_all_rows([row async for rows in aiter_pages(context) for row in rows])

@@ -9,31 +9,31 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from tq.protocol import messages as m
-from tq.protocol.outcomes import with_log
-from tq.worker.attempts.attempt import Job
+from tq.protocol.outcomes import attach_log
+from tq.worker.attempts.attempt import RunningAttempt
 
-EARLY_MS: Final = 250
+SEND_EARLY_MS: Final = 250
 """The lines are also sent this long before a timeout, so that a caller who is waiting for the task receives them."""
 
 
-class LastLines:
+class LastLinesSender:
     def __init__(self) -> None:
         self.is_supported = False  # by the broker
-        self._waiting: dict[int, list[Any]] = {}  # by fence
+        self._pending: dict[int, list[Any]] = {}  # by fence
 
-    def send(self, job: Job) -> None:
+    def enqueue(self, job: RunningAttempt) -> None:
         """Queue the job's last lines, unless they are empty or were already sent."""
         if not self.is_supported:
             return
         lines = job.last_lines()
         if lines and lines != job.sent_lines:
             job.sent_lines = lines
-            self._waiting[job.fence] = [job.id, job.fence, with_log(["", "", ""], lines)[2]]
+            self._pending[job.fence] = [job.id, job.fence, attach_log(["", "", ""], lines)[2]]
 
-    def take(self, next_rid: Callable[[], int], session: bytes) -> list[m.Message]:
+    def take_messages(self, next_rid: Callable[[], int], session: bytes) -> list[m.Message]:
         """Return the requests to send now."""
-        if not self._waiting:
+        if not self._pending:
             return []
-        items, self._waiting = list(self._waiting.values()), {}
+        items, self._pending = list(self._pending.values()), {}
         step = m.LAST_LINES_ITEMS_MAX
         return [m.Progress(next_rid(), session, [], items[at : at + step]) for at in range(0, len(items), step)]

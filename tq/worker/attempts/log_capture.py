@@ -11,42 +11,42 @@ from typing import Any, Final
 
 from tq.observability.log_format import FORMATTED, Coloured, error_of, safe_repr, safe_str
 from tq.protocol.outcomes import LOG_LINES_MAX
-from tq.util.redact import masked
-from tq.util.shell_quote import COLOUR, escaped
+from tq.util.redact import mask_secrets
+from tq.util.shell_quote import COLOUR, escape_controls
 
 WINDOW_MS: Final = 30_000
 LINES_MAX: Final = 10_000
 LINE_CHARS_MAX: Final = 500
 VALUE_CHARS_MAX: Final = 100
-_NOT_NAMED: Final = ("event", "level", "logger", "timestamp", "exc_info", "exception", "stack_info")
+_RESERVED_FIELDS: Final = ("event", "level", "logger", "timestamp", "exc_info", "exception", "stack_info")
 _DAY_S: Final = 86_400
 
 
-class Logged:
+class LogCapture:
     """Safe to use from any thread, although concurrent calls can make the count slightly too low."""
 
-    __slots__ = ("_begun_ms", "_count", "_last", "left_out")
+    __slots__ = ("_count", "_last_lines", "_window_start_ms", "dropped")
 
     def __init__(self) -> None:
-        self._last: deque[str] = deque(maxlen=LOG_LINES_MAX)
-        self.left_out = 0
+        self._last_lines: deque[str] = deque(maxlen=LOG_LINES_MAX)
+        self.dropped = 0
         self._count = 0
-        self._begun_ms = 0
+        self._window_start_ms = 0
 
     def admit(self, now_ms: int) -> bool:
         """Count a line, and return whether the rate limit allows it to be written."""
-        if not 0 <= now_ms - self._begun_ms < WINDOW_MS:
-            self._begun_ms, self._count = now_ms, 0
+        if not 0 <= now_ms - self._window_start_ms < WINDOW_MS:
+            self._window_start_ms, self._count = now_ms, 0
         self._count += 1
         if self._count <= LINES_MAX:
             return True
-        self.left_out += 1
+        self.dropped += 1
         return False
 
     def keep(self, now_ms: int, values: Mapping[str, Any]) -> str:
         """Keep a line and return its text. It is rendered now, because the task may change the values later."""
-        line = _line(now_ms, values)
-        self._last.append(line)
+        line = _render_line(now_ms, values)
+        self._last_lines.append(line)
         return line
 
     def add(self, now_ms: int, values: Mapping[str, Any]) -> bool:
@@ -55,26 +55,26 @@ class Logged:
         return self.admit(now_ms)
 
     def lines(self) -> list[str]:
-        return list(self._last)
+        return list(self._last_lines)
 
-    def take_left_out(self) -> int:
+    def take_dropped(self) -> int:
         """Return how many lines were dropped since the last call."""
-        count, self.left_out = self.left_out, 0
+        count, self.dropped = self.dropped, 0
         return count
 
 
-def _line(now_ms: int, values: Mapping[str, Any]) -> str:
+def _render_line(now_ms: int, values: Mapping[str, Any]) -> str:
     """Render a line such as ``12:03:04.123 warning shop: slow order=7``."""
     if isinstance(values.get(FORMATTED), str):
-        return _cut(escaped(COLOUR.sub("", values[FORMATTED])), LINE_CHARS_MAX)
+        return _truncate(escape_controls(COLOUR.sub("", values[FORMATTED])), LINE_CHARS_MAX)
     seconds = now_ms // 1000 % _DAY_S
     clock = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}.{now_ms % 1000:03}"
     who = f" {safe_str(values['logger'])}:" if "logger" in values else ""
     parts = [f"{clock} {safe_str(values.get('level', 'info'))}{who} {safe_str(values.get('event', ''))}"]
     for name, value in values.items():
-        if name not in _NOT_NAMED and not name.startswith("_"):
+        if name not in _RESERVED_FIELDS and not name.startswith("_"):
             is_plain = isinstance(value, str) and value.isprintable() and " " not in value
-            parts.append(f"{name}={_cut(value if is_plain else safe_repr(value), VALUE_CHARS_MAX)}")
+            parts.append(f"{name}={_truncate(value if is_plain else safe_repr(value), VALUE_CHARS_MAX)}")
     error = error_of(values)
     if error is not None:
         parts.append(f"({type(error).__name__}: {safe_str(error)})")
@@ -82,10 +82,12 @@ def _line(now_ms: int, values: Mapping[str, Any]) -> str:
         last_line = safe_str(values["exception"]).rstrip().rpartition("\n")[2]
         parts.append(f"({last_line})")
     text = " ".join(parts)
-    return _cut(escaped(COLOUR.sub("", text) if isinstance(values.get("event"), Coloured) else text), LINE_CHARS_MAX)
+    return _truncate(
+        escape_controls(COLOUR.sub("", text) if isinstance(values.get("event"), Coloured) else text), LINE_CHARS_MAX
+    )
 
 
-def _cut(text: str, chars_max: int) -> str:
+def _truncate(text: str, chars_max: int) -> str:
     """Shorten a text. Secrets are masked first, because a part of one might not be recognized."""
-    text = masked(text)
+    text = mask_secrets(text)
     return text if len(text) <= chars_max else f"{text[: chars_max - 1]}…"

@@ -17,18 +17,25 @@ from tq import limits
 from tq.errors import NOT_AGAIN, PayloadTooLarge, TqError
 from tq.model.enums import COMPLETE, FAIL, FOLLOW, SNOOZE, WAIT
 from tq.protocol import outcomes
-from tq.protocol.outcomes import CONTENT_TYPE, CUT, Said, error_of, failed, fits_content_type
+from tq.protocol.outcomes import (
+    CONTENT_TYPE_RULE,
+    TRUNCATION_MARK,
+    AttemptOutcome,
+    build_error,
+    build_failure,
+    is_valid_content_type,
+)
 from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped, Verdict, deciding
 
 # Not on the wire:
 STOPPED: Final = -1  # the handler was stopped by the worker, which knows what to say of it; with what it waited for
 CRASHED: Final = -2  # its process is gone; said by letting the lease run out, as if the worker were gone
-ELSEWHERE: Final = -3  # as FAIL; but a worker with another version of the code may be able to run it
+MISMATCHED: Final = -3  # as FAIL; but a worker with another version of the code may be able to run it
 
-SAID_STOPPED: Final[Said] = (STOPPED, None)
+STOPPED_OUTCOME: Final[AttemptOutcome] = (STOPPED, None)
 
 REPEATED_CHARS_MAX: Final = 1_000  # of a message, in the traceback that repeats it
-OURS: Final = (
+INTERNAL_MODULES: Final = (
     "tq.worker.",
     "tq.app.",
     "tq.testing.",
@@ -37,8 +44,8 @@ OURS: Final = (
     "tq.contrib.sentry",
 )
 """Modules whose frames stand before the handler's."""
-REFUSED: Final = "OutcomeRefused"
-TOO_LARGE: Final = "ResultTooLarge"
+OUTCOME_REFUSED: Final = "OutcomeRefused"
+RESULT_TOO_LARGE: Final = "ResultTooLarge"
 
 
 class Result(NamedTuple):
@@ -48,7 +55,7 @@ class Result(NamedTuple):
     data: bytes
 
 
-class Following(NamedTuple):
+class Delegation(NamedTuple):
     """What a handler may return, too: a task or group that was submitted. The task
     ends when that does, with its result."""
 
@@ -59,60 +66,62 @@ class Following(NamedTuple):
 # ---- what a handler did ------------------------------------------------------------------------------
 
 
-def completed(content_type: str, result: object) -> Said:
+def outcome_of_result(content_type: str, result: object) -> AttemptOutcome:
     """What a handler returned: bytes, a Result, or None for no result."""
     if result is None:
         return (COMPLETE, [content_type, b""])
-    if isinstance(result, Following):
+    if isinstance(result, Delegation):
         return (FOLLOW, list(result))
     if result.__class__ is Result:
         content_type, result = result
-        if not fits_content_type(content_type):
-            text = f"the result has an invalid content type {content_type!r:.200}: {CONTENT_TYPE}"
-            return failed("ValueError", text, "", permanent=True)
+        if not is_valid_content_type(content_type):
+            text = f"the result has an invalid content type {content_type!r:.200}: {CONTENT_TYPE_RULE}"
+            return build_failure("ValueError", text, "", permanent=True)
     if result.__class__ is not bytes:
         if not isinstance(result, (bytes, bytearray, memoryview)):
             kind = type(result).__name__
             hint = ". Define the handler with `async def` and await the coroutine." if kind == "coroutine" else ""
             text = f"a handler must return bytes or None, but this one returned {kind}{hint}"
-            return failed("TypeError", text, "", permanent=True)
+            return build_failure("TypeError", text, "", permanent=True)
         try:
             result = bytes(result)
         except Exception as error:  # noqa: BLE001 - a view of what is gone, say
-            text = f"cannot convert the handler's result to bytes: {shown(error)}"
-            return failed(name_of(type(error)), text, "", permanent=True)
+            text = f"cannot convert the handler's result to bytes: {error_message(error)}"
+            return build_failure(error_type_name(type(error)), text, "", permanent=True)
     try:
-        return outcomes.completed(content_type, result)
+        return outcomes.build_completion(content_type, result)
     except PayloadTooLarge as error:
-        return failed(TOO_LARGE, error.message, "", permanent=True)
+        return build_failure(RESULT_TOO_LARGE, error.message, "", permanent=True)
 
 
-def raised(error: BaseException, gives_up: Callable[[BaseException], bool | str] | None = None) -> Said:
+def outcome_of_error(
+    error: BaseException, gives_up: Callable[[BaseException], bool | str] | None = None
+) -> AttemptOutcome:
     """What a handler raised. ``gives_up``: the handler's own word on whether no other attempt can succeed.
 
     The exception is users' code: its text, its traceback and its attributes may raise when they are looked at. Raises
     nothing but the order to stop, should it come just now.
     """
     try:
-        return _raised(error, gives_up)
+        return _classify_error(error, gives_up)
     except Stopped:
         raise
     except BaseException as second:  # noqa: BLE001 - the last resort, which can always be sent
-        return failed(
+        return build_failure(
             "Exception", f"the handler failed, and formatting its exception raised {type(second).__name__}", ""
         )
 
 
-def _raised(error: BaseException, gives_up: Callable[[BaseException], bool | str] | None) -> Said:
+def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bool | str] | None) -> AttemptOutcome:
     told = deciding(error)
-    message = shown(told)
+    message = error_message(told)
     after_ms: int | None = None
     is_permanent = isinstance(told, Fatal)
     why: bool | str = "its handler raised Fatal" if type(told) is Fatal else ""
     if isinstance(told, (Snooze, RetryAfter)):
-        after_ms = _milliseconds(told)
+        after_ms = _delay_ms(told)
         if after_ms is None:
-            message = f"{message} ({NO_TIME})"
+            message = f"{message} ({INVALID_DELAY_MESSAGE})"
         elif isinstance(told, Snooze):
             return (SNOOZE, after_ms)
     elif gives_up is not None and not isinstance(told, Verdict):
@@ -122,24 +131,24 @@ def _raised(error: BaseException, gives_up: Callable[[BaseException], bool | str
         except Stopped:
             raise
         except BaseException as second:  # noqa: BLE001 - users' code too; in doubt the task is tried again
-            message += f" (checking whether to retry also raised {type(second).__name__}: {shown(second)})"
-    trace = _trace(error)
+            message += f" (checking whether to retry also raised {type(second).__name__}: {error_message(second)})"
+    trace = _format_traceback(error)
     if len(message) > REPEATED_CHARS_MAX:
-        trace = trace.replace(message, message[:REPEATED_CHARS_MAX] + CUT)
+        trace = trace.replace(message, message[:REPEATED_CHARS_MAX] + TRUNCATION_MARK)
     if why and isinstance(why, str):
         trace = f"{trace.rstrip()}\n{NOT_AGAIN}{why}\n"
-    said = failed(name_of(type(told)), message, trace, permanent=is_permanent, retry_after_ms=after_ms)
-    return (ELSEWHERE, said[1]) if isinstance(told, Fatal) and told.may_fit_elsewhere else said
+    said = build_failure(error_type_name(type(told)), message, trace, permanent=is_permanent, retry_after_ms=after_ms)
+    return (MISMATCHED, said[1]) if isinstance(told, Fatal) and told.may_fit_elsewhere else said
 
 
 SECONDS_MAX: Final = limits.DURATION_MS_MAX // 1000
-NO_TIME: Final = (
+INVALID_DELAY_MESSAGE: Final = (
     f"invalid delay: it must be between 0 and {SECONDS_MAX:,} seconds from now. To wait until a timestamp, pass "
     "`timestamp - time.time()`."
 )
 
 
-def _milliseconds(verdict: Snooze | RetryAfter) -> int | None:
+def _delay_ms(verdict: Snooze | RetryAfter) -> int | None:
     """None: there is no such time. Many have the clock in mind (``time.time() + 60``)."""
     try:
         seconds = float(verdict.seconds)
@@ -153,35 +162,35 @@ def _milliseconds(verdict: Snooze | RetryAfter) -> int | None:
 def is_futile(type_: str) -> bool:
     """Of the error of a permanent failure: tq saw that another attempt would fail in the same way, as with a result
     that cannot be kept. Nobody has said that it is over: with a mended function it may go on."""
-    return type_ in (REFUSED, TOO_LARGE) or type_.startswith(("tq.app.", "tq.worker."))
+    return type_ in (OUTCOME_REFUSED, RESULT_TOO_LARGE) or type_.startswith(("tq.app.", "tq.worker."))
 
 
-def name_of(kind: type[BaseException]) -> str:
+def error_type_name(kind: type[BaseException]) -> str:
     return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
 
 
-def shown(error: object) -> str:
+def error_message(error: object) -> str:
     try:
-        return outcomes.sound(str(error))
+        return outcomes.replace_surrogates(str(error))
     except Stopped:
         raise
     except BaseException as second:  # noqa: BLE001 - still users' code: an exception whose __str__ raises
         return f"(message unavailable: str() raised {type(second).__name__})"
 
 
-def _trace(error: BaseException) -> str:
+def _format_traceback(error: BaseException) -> str:
     try:
-        return "".join(traceback.format_exception(type(error), error, _theirs(error.__traceback__)))
+        return "".join(traceback.format_exception(type(error), error, _skip_internal_frames(error.__traceback__)))
     except Stopped:
         raise
     except BaseException as second:  # noqa: BLE001 - as ``shown``
         return f"(traceback unavailable: formatting it raised {type(second).__name__})"
 
 
-def _theirs(trace: TracebackType | None) -> TracebackType | None:
+def _skip_internal_frames(trace: TracebackType | None) -> TracebackType | None:
     """Without the first frames, which are ours and called the handler; all of them if there are no others."""
     at = trace
-    while at is not None and str(at.tb_frame.f_globals.get("__name__", "")).startswith(OURS):
+    while at is not None and str(at.tb_frame.f_globals.get("__name__", "")).startswith(INTERNAL_MODULES):
         at = at.tb_next
     return trace if at is None else at
 
@@ -189,16 +198,16 @@ def _theirs(trace: TracebackType | None) -> TracebackType | None:
 # ---- what the worker says of it ----------------------------------------------------------------------
 
 
-def crashed(type_: str, message: str) -> Said:
+def outcome_of_crash(type_: str, message: str) -> AttemptOutcome:
     """The attempt ended as if the worker had been killed, and is a crash like that one."""
-    return (CRASHED, error_of(type_, message, ""))
+    return (CRASHED, build_error(type_, message, ""))
 
 
-def instead(outcome: int, body: Any, error: TqError) -> Said | None:
+def replace_rejected_outcome(outcome: int, body: Any, error: TqError) -> AttemptOutcome | None:
     """What to say in place of an outcome that the broker refuses. None: nothing can be said; the lease runs out."""
-    if outcome not in (COMPLETE, FAIL, SNOOZE, FOLLOW, WAIT) or (outcome == FAIL and body[0][0] == REFUSED):
+    if outcome not in (COMPLETE, FAIL, SNOOZE, FOLLOW, WAIT) or (outcome == FAIL and body[0][0] == OUTCOME_REFUSED):
         return None
     # Of a result that cannot be taken another attempt would make the same; what the broker fails at may pass.
     is_permanent = (outcome == COMPLETE and error.fault == "caller") or (outcome == FAIL and bool(body[1]))
     text = f"the broker rejected the attempt's outcome: {error.message}"
-    return failed(REFUSED, text, "", permanent=is_permanent)
+    return build_failure(OUTCOME_REFUSED, text, "", permanent=is_permanent)

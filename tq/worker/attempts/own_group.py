@@ -7,18 +7,18 @@ from typing import Protocol, TypeVar
 
 H = TypeVar("H")
 H_co = TypeVar("H_co", covariant=True)
-Running = tuple[bytes, int]
+AttemptRef = tuple[bytes, int]
 """Id and fence."""
 
 
 class Call(Protocol[H_co]):
     """What ``task.task(...)``, ``then`` and ``group`` make."""
 
-    def submit_by(self, task: Running) -> H_co: ...
+    def submit_by(self, task: AttemptRef) -> H_co: ...
 
 
 class AsyncCall(Protocol[H_co]):
-    def asubmit_by(self, task: Running) -> Awaitable[H_co]: ...
+    def asubmit_by(self, task: AttemptRef) -> Awaitable[H_co]: ...
 
 
 class OwnGroup:
@@ -26,7 +26,7 @@ class OwnGroup:
 
     __slots__ = ("_task",)
 
-    def __init__(self, task: Running) -> None:
+    def __init__(self, task: AttemptRef) -> None:
         self._task = task
 
     def submit(self, call: Call[H]) -> H:

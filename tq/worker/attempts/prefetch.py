@@ -24,82 +24,86 @@ from __future__ import annotations
 import heapq
 from typing import Final
 
-from tq.worker.attempts.attempt import Job
+from tq.worker.attempts.attempt import RunningAttempt
 
-SPAN_MS: Final = 20
-HELD_MS: Final = 100
+RATE_WINDOW_MS: Final = 20
+HOLD_MS_MAX: Final = 100
 """Longer than SPAN_MS, or a machine that is busy for a moment would make the worker
 give back what it is about to begin."""
 
 
-class Prefetch:
+class PrefetchQueue:
     """``most``: tasks at hand at most; 0: none ever."""
 
     def __init__(self, most: int) -> None:
-        self._most = most
-        self._waiting: dict[int, tuple[int, Job]] = {}  # since when, by fence; the oldest first
-        self._line: list[tuple[int, int, int]] = []  # (255 - priority, place, fence); may name some that are gone
-        self._places = 0
-        self._speed = 0  # short tasks that ended in SPAN_MS, before ``_since_ms``
-        self._since_ms = 0
-        self._ended = 0  # since then
+        self._limit = most
+        self._by_fence: dict[int, tuple[int, RunningAttempt]] = {}  # since when, by fence; the oldest first
+        self._heap: list[tuple[int, int, int]] = []  # (255 - priority, place, fence); may name some that are gone
+        self._sequence = 0
+        self._rate = 0  # short tasks that ended in SPAN_MS, before ``_since_ms``
+        self._window_start_ms = 0
+        self._finished_in_window = 0  # since then
 
     def __len__(self) -> int:
-        return len(self._waiting)
+        return len(self._by_fence)
 
-    def room(self, now_ms: int) -> int:
+    def capacity(self, now_ms: int) -> int:
         """For how many more it is worth asking; 0 while half of them are there."""
-        span_ms = now_ms - self._since_ms
-        if span_ms >= SPAN_MS:
-            self._speed, self._ended, self._since_ms = self._ended * SPAN_MS // span_ms, 0, now_ms
-        wanted = min(self._most, max(self._speed, self._ended))
-        here = len(self._waiting)
+        span_ms = now_ms - self._window_start_ms
+        if span_ms >= RATE_WINDOW_MS:
+            self._rate, self._finished_in_window, self._window_start_ms = (
+                self._finished_in_window * RATE_WINDOW_MS // span_ms,
+                0,
+                now_ms,
+            )
+        wanted = min(self._limit, max(self._rate, self._finished_in_window))
+        here = len(self._by_fence)
         return wanted - here if here <= wanted // 2 else 0
 
-    def lower(self, most: int) -> None:
+    def lower_limit(self, most: int) -> None:
         """No more than so many from now on: the process ends soon, and should not run what it cannot count in time."""
-        self._most = max(0, min(self._most, most))
+        self._limit = max(0, min(self._limit, most))
 
-    def was_idle(self, from_ms: int, to_ms: int) -> None:
+    def record_idle(self, from_ms: int, to_ms: int) -> None:
         """The worker had nothing to do, which says nothing of its speed."""
-        self._since_ms = min(to_ms, self._since_ms + to_ms - from_ms)
+        self._window_start_ms = min(to_ms, self._window_start_ms + to_ms - from_ms)
 
-    def ended(self, duration_ms: int) -> None:
+    def record_finished(self, duration_ms: int) -> None:
         """A task did, whatever became of it."""
-        if duration_ms < SPAN_MS:
-            self._ended += 1
+        if duration_ms < RATE_WINDOW_MS:
+            self._finished_in_window += 1
 
     # ---- tasks -------------------------------------------------------------------------------------
 
-    def add(self, job: Job, priority: int, now_ms: int) -> None:
-        self._waiting[job.fence] = now_ms, job
-        self._places += 1
-        heapq.heappush(self._line, (255 - priority, self._places, job.fence))
+    def add(self, job: RunningAttempt, priority: int, now_ms: int) -> None:
+        self._by_fence[job.fence] = now_ms, job
+        self._sequence += 1
+        heapq.heappush(self._heap, (255 - priority, self._sequence, job.fence))
 
-    def next(self) -> Job | None:
+    def pop(self) -> RunningAttempt | None:
         """The one to begin now."""
-        line = self._line
+        line = self._heap
         while line:
             try:
-                job = self.drop(heapq.heappop(line)[2])
+                job = self.remove(heapq.heappop(line)[2])
             except IndexError:  # another thread has just taken the last one
                 return None
             if job is not None:
                 return job
         return None
 
-    def drop(self, fence: int) -> Job | None:
+    def remove(self, fence: int) -> RunningAttempt | None:
         """It is not to begin here. None: it has, or was dropped before."""
-        found = self._waiting.pop(fence, None)
+        found = self._by_fence.pop(fence, None)
         return None if found is None else found[1]
 
-    def drop_before(self, ms: int) -> list[Job]:
+    def remove_older(self, ms: int) -> list[RunningAttempt]:
         """Those that were at hand by then."""
-        fences = [fence for fence, (since_ms, _job) in list(self._waiting.items()) if since_ms <= ms]
-        return [job for fence in fences if (job := self.drop(fence)) is not None]
+        fences = [fence for fence, (since_ms, _job) in list(self._by_fence.items()) if since_ms <= ms]
+        return [job for fence in fences if (job := self.remove(fence)) is not None]
 
     @property
     def wake_ms(self) -> int | None:
         """When the oldest one has waited for too long."""
-        waiting = list(self._waiting.values())  # in one step, as others take from it
-        return waiting[0][0] + HELD_MS if waiting else None
+        waiting = list(self._by_fence.values())  # in one step, as others take from it
+        return waiting[0][0] + HOLD_MS_MAX if waiting else None

@@ -5,39 +5,39 @@ from __future__ import annotations
 
 import attrs
 
-from tq.worker.durable.branches import Branch, goes_on_beside
+from tq.worker.durable.branches import Branch, is_concurrent
 
 
 @attrs.define(eq=False)
-class Twin:
+class TrackedCall:
     """A call. results: hashes of what it has returned, and of what those have that could take its place."""
 
     branch: Branch
-    results: set[int]
+    result_hashes: set[int]
     is_running: bool = False
 
 
-class Twins:
+class AmbiguousCallDetector:
     """
     Attributes:
         names: of steps whose results a later run may swap.
     """
 
     def __init__(self) -> None:
-        self.names: set[str] = set()
-        self._last: dict[bytes, Twin] = {}
+        self.step_names: set[str] = set()
+        self._last_calls: dict[bytes, TrackedCall] = {}
 
-    def called(self, key: bytes, branch: Branch) -> Twin:
+    def record_call(self, key: bytes, branch: Branch) -> TrackedCall:
         """key: what all that are equal are known by."""
-        last = self._last.get(key)
-        is_rival = last is not None and (last.is_running or goes_on_beside(last.branch, branch))
-        twin = self._last[key] = Twin(branch, last.results if last and is_rival else set())
+        last = self._last_calls.get(key)
+        is_rival = last is not None and (last.is_running or is_concurrent(last.branch, branch))
+        twin = self._last_calls[key] = TrackedCall(branch, last.result_hashes if last and is_rival else set())
         return twin
 
-    def returned(self, twin: Twin, name: str, result: bytes | None) -> bool:
+    def record_result(self, twin: TrackedCall, name: str, result: bytes | None) -> bool:
         """Whether its step is a new one of ``names``."""
-        twin.results.add(hash(result))
-        if len(twin.results) == 1 or name in self.names:
+        twin.result_hashes.add(hash(result))
+        if len(twin.result_hashes) == 1 or name in self.step_names:
             return False
-        self.names.add(name)
+        self.step_names.add(name)
         return True

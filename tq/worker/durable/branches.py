@@ -30,17 +30,17 @@ from typing import Any, Final, TypeVar
 
 import attrs
 
-from tq.util.event_loop import loop_here, task_here
+from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.verdicts import Stopped, parts_of
 
-BEFORE: Final[ContextVar[bytes]] = ContextVar("tq_before", default=b"")
+PREVIOUS_STEP_KEY: Final[ContextVar[bytes]] = ContextVar("tq_before", default=b"")
 """What the last step of this branch is known by. Each begins with what its parent had done when it started it."""
-STEP: Final[ContextVar[Callable[[], bytes] | None]] = ContextVar("tq_step", default=None)
+CURRENT_STEP: Final[ContextVar[Callable[[], bytes] | None]] = ContextVar("tq_step", default=None)
 """The step that runs here: makes its id, for which few ask."""
 
 
 T = TypeVar("T")
-_numbers: Final = count(1)
+_sequence: Final = count(1)
 
 
 @attrs.define(eq=False)
@@ -53,14 +53,14 @@ class Branch:
         has_gone_on: it has had a step.
     """
 
-    above: Branch | None = None
+    parent: Branch | None = None
     task: Any = None
-    number: int = attrs.field(factory=lambda: next(_numbers))
-    has_gone_on: bool = False
+    sequence: int = attrs.field(factory=lambda: next(_sequence))
+    has_called_step: bool = False
 
 
 @attrs.frozen(eq=False)
-class Seen:
+class PendingError:
     """A step that raised, or was cut off, and is not remembered yet.
 
     Attributes:
@@ -70,21 +70,21 @@ class Seen:
         begun: tasks of asyncio that were there then: some have their first step, and so their branch, later.
     """
 
-    row: bytes
+    record: bytes
     error: BaseException
     branch: Branch
-    is_cut: bool
+    is_cancelled: bool
     frames: frozenset[FrameType]
-    number: int = attrs.field(factory=lambda: next(_numbers))
-    begun: frozenset[Any] = attrs.field(factory=lambda: _tasks_here())
+    sequence: int = attrs.field(factory=lambda: next(_sequence))
+    existing_tasks: frozenset[Any] = attrs.field(factory=lambda: _current_asyncio_tasks())
 
 
 _BRANCH: Final[ContextVar[Branch | None]] = ContextVar("tq_branch", default=None)
 
 
-def branch_here(above: Branch | None = None) -> Branch:
+def current_branch(above: Branch | None = None) -> Branch:
     """above: what has started this thread, if nobody else knows."""
-    task = task_here()
+    task = current_loop_task()
     branch = _BRANCH.get()
     if branch is None or branch.task is not task:
         branch = Branch(branch or above, task)
@@ -92,7 +92,7 @@ def branch_here(above: Branch | None = None) -> Branch:
     return branch
 
 
-def in_own_branch(call: Callable[[], T]) -> T:
+def run_in_new_branch(call: Callable[[], T]) -> T:
     """In a function that is called by another one of its worker, as tests do."""
 
     def begin() -> T:
@@ -105,8 +105,8 @@ def in_own_branch(call: Callable[[], T]) -> T:
 def enter_function() -> None:
     """One that has had no step yet begins here."""
     _BRANCH.set(None)
-    BEFORE.set(b"")
-    STEP.set(None)
+    PREVIOUS_STEP_KEY.set(b"")
+    CURRENT_STEP.set(None)
 
 
 def enter_thread(above: Branch | None) -> None:
@@ -114,94 +114,101 @@ def enter_thread(above: Branch | None) -> None:
     _BRANCH.set(Branch(above))
 
 
-def stopping() -> BaseException:
+def create_stop_error() -> BaseException:
     """What ends a branch that its function has left behind; asyncio has a word for that, and logs every other one."""
-    return sys.modules["asyncio"].CancelledError() if loop_here() == "asyncio" else Stopped()
+    return sys.modules["asyncio"].CancelledError() if current_loop_library() == "asyncio" else Stopped()
 
 
-def was_cut(error: BaseException) -> bool:
+def is_cancellation(error: BaseException) -> bool:
     """By the event loop that runs here."""
-    loop = loop_here()
+    loop = current_loop_library()
     if loop is None:
         return False
     kind = sys.modules["trio"].Cancelled if loop == "trio" else sys.modules["asyncio"].CancelledError
     return all(isinstance(part, kind) for part in parts_of(error))
 
 
-def frames_of(error: BaseException) -> frozenset[FrameType]:
+def reachable_frames(error: BaseException) -> frozenset[FrameType]:
     """Those that it has passed, or will here if nobody catches it."""
-    return frozenset([*_passed(error), *_frames_here()])
+    return frozenset([*_traceback_frames(error), *_current_frames()])
 
 
-def _passed(error: BaseException) -> Iterator[FrameType]:
+def _traceback_frames(error: BaseException) -> Iterator[FrameType]:
     trace = error.__traceback__
     while trace is not None:
         yield trace.tb_frame
         trace = trace.tb_next
 
 
-def _frames_here() -> Iterator[FrameType]:
+def _current_frames() -> Iterator[FrameType]:
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         yield frame
         frame = frame.f_back
 
 
-def seen_by(branch: Branch, waiting: list[Seen]) -> list[Seen]:
+def errors_seen_by(branch: Branch, waiting: list[PendingError]) -> list[PendingError]:
     """Those that code of this branch has seen, which now goes on."""
     seen = [one for one in waiting if _has_seen(branch, one)]
-    return list(waiting) if any(one.is_cut for one in seen) else seen
+    return list(waiting) if any(one.is_cancelled for one in seen) else seen
 
 
-def _has_seen(branch: Branch, seen: Seen) -> bool:
+def _has_seen(branch: Branch, seen: PendingError) -> bool:
     where = seen.branch
     if where is branch:
         return True
     if hasattr(where.task, "parent_nursery"):
-        return _is_at_or_below(branch, _holder_on_trio(where.task))
+        return _is_at_or_below(branch, _find_trio_holder(where.task))
     holder: Branch | None = where
     while holder is not None and (holder.task is None or holder.task.done()):
         if holder.task is None:
-            if not _went_elsewhere(seen):
+            if not _was_reraised_elsewhere(seen):
                 break
         elif getattr(holder.task, "_log_traceback", False):
             return False  # nobody has looked at it
-        holder = holder.above
+        holder = holder.parent
     if holder is branch:
         return True
-    if not branch.has_gone_on and _came_here(seen.error):
+    if not branch.has_called_step and _has_reached_current_stack(seen.error):
         return True
     if holder is None:
         return where.task is None
-    begun = next((one for one in _line(branch) if one.number < seen.number or one.task in seen.begun), None)
-    return begun is holder and (holder is where or _went_elsewhere(seen))
+    begun = next(
+        (one for one in _ancestry(branch) if one.sequence < seen.sequence or one.task in seen.existing_tasks), None
+    )
+    return begun is holder and (holder is where or _was_reraised_elsewhere(seen))
 
 
-def goes_on_beside(one: Branch, other: Branch) -> bool:
+def is_concurrent(one: Branch, other: Branch) -> bool:
     """Whether ``one`` is known to run while ``other`` does, and neither has started the other."""
-    return one.task is not None and one not in _line(other) and other not in _line(one) and not _has_ended(one.task)
+    return (
+        one.task is not None
+        and one not in _ancestry(other)
+        and other not in _ancestry(one)
+        and not _has_finished(one.task)
+    )
 
 
-def _has_ended(task: Any) -> bool:
+def _has_finished(task: Any) -> bool:
     if hasattr(task, "parent_nursery"):
         return inspect.getcoroutinestate(task.coro) == inspect.CORO_CLOSED
     return bool(task.done())
 
 
-def _tasks_here() -> frozenset[Any]:
-    return frozenset(sys.modules["asyncio"].all_tasks()) if loop_here() == "asyncio" else frozenset()
+def _current_asyncio_tasks() -> frozenset[Any]:
+    return frozenset(sys.modules["asyncio"].all_tasks()) if current_loop_library() == "asyncio" else frozenset()
 
 
-def _line(branch: Branch | None) -> Iterator[Branch]:
+def _ancestry(branch: Branch | None) -> Iterator[Branch]:
     """It, and all above."""
     while branch is not None:
         yield branch
-        branch = branch.above
+        branch = branch.parent
 
 
-def _holder_on_trio(task: Any) -> Any:
+def _find_trio_holder(task: Any) -> Any:
     """The task that has what this one raised; None: its nursery still waits for others."""
-    while _has_ended(task):
+    while _has_finished(task):
         nursery = task.parent_nursery
         if nursery is None or nursery in nursery.parent_task.child_nurseries:
             return None
@@ -211,7 +218,7 @@ def _holder_on_trio(task: Any) -> Any:
 
 def _is_at_or_below(branch: Branch, holder: Any) -> bool:
     """In trio's tree. A thread is where the task is that has sent it."""
-    task = next((one.task for one in _line(branch) if one.task is not None), None)
+    task = next((one.task for one in _ancestry(branch) if one.task is not None), None)
     while task is not None:
         if task is holder:
             return True
@@ -219,11 +226,11 @@ def _is_at_or_below(branch: Branch, holder: Any) -> bool:
     return False
 
 
-def _went_elsewhere(seen: Seen) -> bool:
+def _was_reraised_elsewhere(seen: PendingError) -> bool:
     """It was raised anew where somebody waited for the branch."""
-    return not seen.frames.issuperset(_passed(seen.error))
+    return not seen.frames.issuperset(_traceback_frames(seen.error))
 
 
-def _came_here(error: BaseException) -> bool:
+def _has_reached_current_stack(error: BaseException) -> bool:
     """Through a function that still runs, and calls us."""
-    return not set(_passed(error)).isdisjoint(_frames_here())
+    return not set(_traceback_frames(error)).isdisjoint(_current_frames())

@@ -5,33 +5,33 @@ from __future__ import annotations
 from typing import Final
 
 from tq.model.enums import COMPLETE, FAIL, WAIT
-from tq.protocol.outcomes import Said
+from tq.protocol.outcomes import AttemptOutcome
 from tq.verdicts import Stopped
-from tq.worker.attempts.checkpoints import Wait, aget, event_here, get
-from tq.worker.attempts.outcomes import ELSEWHERE, SAID_STOPPED, is_futile, raised
-from tq.worker.durable.step_log import Memory
+from tq.worker.attempts.checkpoints import InterruptibleWait, afetch_page, create_loop_event, fetch_page
+from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, is_futile, outcome_of_error
+from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import Condition
 
-PLAIN_FIELDS: Final = 3  # of a failure; one more says that it may be mended
+BASIC_FAILURE_FIELDS: Final = 3  # of a failure; one more says that it may be mended
 
 
-def wait(memory: Memory, condition: Condition) -> None:
+def wait_until(memory: StepLog, condition: Condition) -> None:
     if condition():
         return
-    waits = memory.context.aside.waits
-    one = Wait()
+    waits = memory.context.aside.blocked_waits
+    one = InterruptibleWait()
     waits.append(one)
     try:
-        memory.rows.tell_when(condition, lambda: one.answer(None))
+        memory.writer.notify_when(condition, lambda: one.resolve(None))
         one.wait()
     finally:
         waits.remove(one)
 
 
-async def await_(memory: Memory, condition: Condition) -> None:
+async def await_until(memory: StepLog, condition: Condition) -> None:
     if condition():
         return
-    event, post = event_here()
+    event, post = create_loop_event()
 
     def then() -> None:
         try:
@@ -39,61 +39,63 @@ async def await_(memory: Memory, condition: Condition) -> None:
         except RuntimeError:  # the loop is over, and nobody waits any more
             return
 
-    memory.rows.tell_when(condition, then)
+    memory.writer.notify_when(condition, then)
     await event.wait()
 
 
-def recall(memory: Memory) -> None:
+def load_history(memory: StepLog) -> None:
     """Have all that the task remembers, before the function begins."""
-    memory.open()
+    memory.load_granted()
     while memory.cursor is not None:
-        memory.page(*get(memory.context, memory.cursor, is_memory=True))
+        memory.load_page(*fetch_page(memory.context, memory.cursor, is_step_log=True))
 
 
-async def arecall(memory: Memory) -> None:
-    memory.open()
+async def aload_history(memory: StepLog) -> None:
+    memory.load_granted()
     while memory.cursor is not None:
-        memory.page(*await aget(memory.context, memory.cursor, is_memory=True))
+        memory.load_page(*await afetch_page(memory.context, memory.cursor, is_step_log=True))
 
 
-def settle(memory: Memory) -> None:
+def flush(memory: StepLog) -> None:
     """Return when all is stored. Raises what prevents it."""
-    wait(memory, memory.rows.is_stored)
-    if memory.rows.failure is not None:
-        raise memory.rows.failure
+    wait_until(memory, memory.writer.is_flushed)
+    if memory.writer.failure is not None:
+        raise memory.writer.failure
 
 
-async def asettle(memory: Memory) -> None:
-    await await_(memory, memory.rows.is_stored)
-    if memory.rows.failure is not None:
-        raise memory.rows.failure
+async def aflush(memory: StepLog) -> None:
+    await await_until(memory, memory.writer.is_flushed)
+    if memory.writer.failure is not None:
+        raise memory.writer.failure
 
 
-def finish(memory: Memory, said: Said) -> Said:
+def finish_run(memory: StepLog, said: AttemptOutcome) -> AttemptOutcome:
     """The function has ended so. What becomes of the attempt: steps that it left running end and are stored first."""
     memory.close()
-    wait(memory, memory.is_idle)
-    if said[0] != COMPLETE or memory.waits.aside is not None:
-        memory.note_passed()
-    wait(memory, memory.rows.is_stored)
-    return _outcome(memory, said)
+    wait_until(memory, memory.is_idle)
+    if said[0] != COMPLETE or memory.waits.suspension is not None:
+        memory.record_skipped_steps()
+    wait_until(memory, memory.writer.is_flushed)
+    return _final_outcome(memory, said)
 
 
-async def afinish(memory: Memory, said: Said) -> Said:
+async def afinish_run(memory: StepLog, said: AttemptOutcome) -> AttemptOutcome:
     memory.close()
-    await await_(memory, memory.is_idle)
-    if said[0] != COMPLETE or memory.waits.aside is not None:
-        memory.note_passed()
-    await await_(memory, memory.rows.is_stored)
-    return _outcome(memory, said)
+    await await_until(memory, memory.is_idle)
+    if said[0] != COMPLETE or memory.waits.suspension is not None:
+        memory.record_skipped_steps()
+    await await_until(memory, memory.writer.is_flushed)
+    return _final_outcome(memory, said)
 
 
-def _outcome(memory: Memory, said: Said) -> Said:
-    if memory.rows.failure is not None:
-        said = SAID_STOPPED if isinstance(memory.rows.failure, Stopped) else raised(memory.rows.failure)
-    elif memory.waits.aside is not None:
-        return (WAIT, memory.waits.aside)
+def _final_outcome(memory: StepLog, said: AttemptOutcome) -> AttemptOutcome:
+    if memory.writer.failure is not None:
+        said = (
+            STOPPED_OUTCOME if isinstance(memory.writer.failure, Stopped) else outcome_of_error(memory.writer.failure)
+        )
+    elif memory.waits.suspension is not None:
+        return (WAIT, memory.waits.suspension)
     outcome, body = said
-    if outcome in (FAIL, ELSEWHERE) and body[1] and len(body) == PLAIN_FIELDS and is_futile(body[0][0]):
+    if outcome in (FAIL, MISMATCHED) and body[1] and len(body) == BASIC_FAILURE_FIELDS and is_futile(body[0][0]):
         return (outcome, [*body, False])
     return said

@@ -17,25 +17,25 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tq.errors import InvalidRequest
 from tq.model import step_record
-from tq.model.step_record import Kind, Step
+from tq.model.step_record import Kind, StepRecord
 from tq.verdicts import Stopped
-from tq.worker.durable.ambiguous_calls import Twins
-from tq.worker.durable.branches import Branch, Seen, seen_by, stopping
-from tq.worker.durable.suspension import Waits
-from tq.worker.durable.writer import Writing, old_worker
+from tq.worker.durable.ambiguous_calls import AmbiguousCallDetector
+from tq.worker.durable.branches import Branch, PendingError, create_stop_error, errors_seen_by
+from tq.worker.durable.suspension import WaitTracker
+from tq.worker.durable.writer import StepWriter, worker_too_old
 
 if TYPE_CHECKING:
     from tq.worker.context import Context
 
 
-class Found(NamedTuple):
+class StoredStep(NamedTuple):
     """time_ms: log time of the row."""
 
     time_ms: int
-    step: Step
+    step: StepRecord
 
 
-class Memory:
+class StepLog:
     """
     Attributes:
         granted: the fields of the grant, until ``open`` takes them in.
@@ -51,58 +51,58 @@ class Memory:
     def __init__(self, context: Context, fields: list[Any] | None) -> None:
         """fields: of the grant, ``[log time, rows, cursor]``."""
         self.context = context
-        self.granted = fields
+        self.grant_fields = fields
         self.cursor = None if fields is None else fields[2]
-        self.running = 0
-        self.is_over = False
-        self.is_further = False
+        self.running_steps = 0
+        self.is_closed = False
+        self.has_progressed = False
         self.stored_ms = 0
-        self.rows = Writing(context, self._stored)
-        self._lock = self.rows.lock
-        self.waits = Waits(self, self._lock)
-        self.twins = Twins()
-        self._found: dict[bytes, Found] = {}
-        self._unasked: set[bytes] = set()
+        self.writer = StepWriter(context, self._on_stored)
+        self._lock = self.writer.lock
+        self.waits = WaitTracker(self, self._lock)
+        self.ambiguous_calls = AmbiguousCallDetector()
+        self._stored_steps: dict[bytes, StoredStep] = {}
+        self._unreplayed: set[bytes] = set()
         self._unused: set[bytes] = set()  # by this run; those that earlier ones did not ask for either are among them
-        self._counts: dict[bytes, int] = {}  # of equal calls in this run
+        self._call_counts: dict[bytes, int] = {}  # of equal calls in this run
         self._owners: dict[bytes, object] = {}
-        self._seen: list[Seen] = []  # and not remembered yet
-        self._is_counted = context.attempt == 1 and not context.crashes  # there is nothing to count anew
-        self._log_ms, self._at_ms = fields[0] if fields else 0, self.now_ms
+        self._pending_errors: list[PendingError] = []  # and not remembered yet
+        self._is_attempt_count_settled = context.attempt == 1 and not context.crashes  # there is nothing to count anew
+        self._log_ms, self._synced_at_ms = fields[0] if fields else 0, self.now_ms
 
     # ---- what is known -------------------------------------------------------------------------------
 
-    def open(self) -> None:
+    def load_granted(self) -> None:
         """Where the function is about to run."""
-        if self.granted is not None:
-            self._add(self.granted[1])
-            self.granted = None
+        if self.grant_fields is not None:
+            self._load_rows(self.grant_fields[1])
+            self.grant_fields = None
 
-    def _add(self, rows: list[list[Any]]) -> None:
+    def _load_rows(self, rows: list[list[Any]]) -> None:
         """Of earlier runs, in their order. Raises NeedsUpgrade."""
         for time_ms, row in rows:
-            self.rows.number += 1
+            self.writer.next_number += 1
             try:
-                step = step_record.read(row)
+                step = step_record.decode(row)
             except ValueError as error:
-                self._unasked.clear()  # this is no run that passes anything
-                raise old_worker() from error
+                self._unreplayed.clear()  # this is no run that passes anything
+                raise worker_too_old() from error
             if step.kind is Kind.PASSED:
-                self._unasked.difference_update(step.keys)
+                self._unreplayed.difference_update(step.keys)
                 continue
-            self._found[step.key] = Found(time_ms, step)
+            self._stored_steps[step.key] = StoredStep(time_ms, step)
             if step.kind is not Kind.CUT:  # its branch may be cut off before it gets there
-                self._unasked.add(step.key)
+                self._unreplayed.add(step.key)
                 self._unused.add(step.key)
 
-    def page(self, rows: list[list[Any]] | None, cursor: bytes | None) -> None:
+    def load_page(self, rows: list[list[Any]] | None, cursor: bytes | None) -> None:
         """The next one. Raises Stopped: the task is gone."""
         if rows is None:
             raise Stopped
-        self._add(rows)
+        self._load_rows(rows)
         self.cursor = cursor
 
-    def count(self, key: bytes, owner: object) -> int:
+    def count_call(self, key: bytes, owner: object) -> int:
         """How many equal calls there were before in this run. owner: of the function. Raises InvalidRequest: the same
         of another one."""
         with self._lock:
@@ -112,30 +112,30 @@ class Memory:
                     "apart. This happens with the same method of two objects, or with two functions of the same name. "
                     "Give each call its own key with `step(key=...)`."
                 )
-            count = self._counts.get(key, 0)
-            self._counts[key] = count + 1
+            count = self._call_counts.get(key, 0)
+            self._call_counts[key] = count + 1
             return count
 
-    def ask(self, key: bytes) -> Found | None:
+    def look_up(self, key: bytes) -> StoredStep | None:
         with self._lock:
-            self._unasked.discard(key)
+            self._unreplayed.discard(key)
             self._unused.discard(key)
-            return self._found.get(key)
+            return self._stored_steps.get(key)
 
     @property
-    def unasked(self) -> int:
+    def unreplayed_count(self) -> int:
         """How many steps of earlier runs this one has not passed yet."""
-        return len(self._unasked)
+        return len(self._unreplayed)
 
     @property
     def is_rerun(self) -> bool:
         """Earlier runs did more than this one has asked for."""
-        return bool(self._unasked)
+        return bool(self._unreplayed)
 
     @property
-    def unused(self) -> list[str]:
+    def unused_step_names(self) -> list[str]:
         """Names of what was done, and what this run has not asked for."""
-        return sorted({self._found[key].step.name for key in self._unused})
+        return sorted({self._stored_steps[key].step.name for key in self._unused})
 
     # ---- time ----------------------------------------------------------------------------------------
 
@@ -148,83 +148,83 @@ class Memory:
     @property
     def log_ms(self) -> int:
         """What the log's time is now, about."""
-        return self._log_ms + self.now_ms - self._at_ms
+        return self._log_ms + self.now_ms - self._synced_at_ms
 
-    def _stored(self, log_ms: int) -> None:
+    def _on_stored(self, log_ms: int) -> None:
         self.stored_ms = self._log_ms = log_ms
-        self._at_ms = self.now_ms
+        self._synced_at_ms = self.now_ms
 
     # ---- what is new ---------------------------------------------------------------------------------
 
-    def write(self, row: bytes, undo: bytes | None = None, *, goes_on: bool = True) -> None:
+    def append(self, row: bytes, undo: bytes | None = None, *, continues: bool = True) -> None:
         """Have it stored; the function goes on meanwhile, or ends."""
         with self._lock:
-            is_further = goes_on and not self._is_counted and not self._unasked
-            self._is_counted |= is_further
-            self.is_further |= is_further
-            self.waits.busy_ms = self.now_ms
-            self.rows.write(row, undo, is_further=is_further)
+            is_further = continues and not self._is_attempt_count_settled and not self._unreplayed
+            self._is_attempt_count_settled |= is_further
+            self.has_progressed |= is_further
+            self.waits.last_active_ms = self.now_ms
+            self.writer.write(row, undo, has_progressed=is_further)
 
     # ---- steps that run ------------------------------------------------------------------------------
 
-    def begin(self) -> None:
+    def begin_step(self) -> None:
         """Raises Stopped as ``check_open`` does: the function may have ended while the step waited to begin."""
         with self._lock:
             self.check_open()
-            self.running += 1
+            self.running_steps += 1
 
-    def end(self) -> None:
+    def end_step(self) -> None:
         with self._lock:
-            self.running -= 1
-            self.waits.busy_ms = self.now_ms
-        self.rows.look()
+            self.running_steps -= 1
+            self.waits.last_active_ms = self.now_ms
+        self.writer.notify_waiters()
 
     def is_idle(self) -> bool:
         """No step runs."""
-        return not self.running
+        return not self.running_steps
 
-    def saw(self, one: Seen) -> None:
+    def add_pending_error(self, one: PendingError) -> None:
         """A step has raised, or was cut off."""
         with self._lock:
-            self._seen.append(one)
+            self._pending_errors.append(one)
 
     def check_open(self) -> None:
         """Raises Stopped, or what the event loop has for that: the function must begin nothing more."""
-        if self.is_over or self.context.cancelled or self.waits.aside is not None:
-            raise stopping() if self.is_over else Stopped
+        if self.is_closed or self.context.cancelled or self.waits.suspension is not None:
+            raise create_stop_error() if self.is_closed else Stopped
 
-    def has_seen(self, branch: Branch) -> bool:
+    def has_seen_errors(self, branch: Branch) -> bool:
         """It goes on to another step or wait, and saw what is to be remembered. Raises as ``check_open``."""
         self.check_open()
-        has_seen = bool(self._seen and seen_by(branch, self._seen))
-        branch.has_gone_on |= not has_seen
+        has_seen = bool(self._pending_errors and errors_seen_by(branch, self._pending_errors))
+        branch.has_called_step |= not has_seen
         return has_seen
 
-    def remember_seen(self, branch: Branch) -> None:
+    def record_seen_errors(self, branch: Branch) -> None:
         with self._lock:
-            seen = seen_by(branch, self._seen)
-            self._seen = [one for one in self._seen if one not in seen]
+            seen = errors_seen_by(branch, self._pending_errors)
+            self._pending_errors = [one for one in self._pending_errors if one not in seen]
         for one in seen:
-            self.write(one.row)
-        branch.has_gone_on = True
+            self.append(one.record)
+        branch.has_called_step = True
 
-    def may_be_cut(self) -> bool:
+    def prepare_to_stop(self) -> bool:
         """It is put aside, and nothing is lost if what still goes on of it is cancelled."""
-        self.note_passed()
-        return not self.running and self.rows.is_stored()
+        self.record_skipped_steps()
+        return not self.running_steps and self.writer.is_flushed()
 
     # ---- the end of a run ----------------------------------------------------------------------------
 
     def close(self) -> None:
         """The function has ended."""
         with self._lock:
-            self.is_over = True
+            self.is_closed = True
 
-    def note_passed(self) -> None:
+    def record_skipped_steps(self) -> None:
         """The run ends, and another one will follow."""
         with self._lock:
-            unasked, self._unasked = sorted(self._unasked), set()
-            self._seen.clear()
+            unasked, self._unreplayed = sorted(self._unreplayed), set()
+            self._pending_errors.clear()
         if unasked:
-            self._is_counted = True
-            self.write(step_record.passed(unasked))
+            self._is_attempt_count_settled = True
+            self.append(step_record.encode_passed(unasked))

@@ -23,9 +23,9 @@ BATCH_ROWS: Final = 20
 Row = tuple[bytes, bytes | None, bool]
 """The row, its undo, and whether it came further."""
 Condition = Callable[[], bool]
-Stored = tuple[int, list[Any]] | TqError
+WriteResult = tuple[int, list[Any]] | TqError
 """What became of rows: their log time, and an answer for each as of a report."""
-Kept = Callable[[Stored], None]
+WriteCallback = Callable[[WriteResult], None]
 
 
 class MemoryLost(Fatal):
@@ -44,7 +44,7 @@ class NeedsUpgrade(Snooze):
         self.args = (message,)
 
 
-def old_cluster() -> NeedsUpgrade:
+def cluster_too_old() -> NeedsUpgrade:
     return NeedsUpgrade(
         "this task uses steps, but some broker nodes run a version of tq that cannot store them. Upgrade every node. "
         "`tq cluster-status` shows which nodes are outdated.",
@@ -52,14 +52,14 @@ def old_cluster() -> NeedsUpgrade:
     )
 
 
-def old_worker() -> NeedsUpgrade:
+def worker_too_old() -> NeedsUpgrade:
     return NeedsUpgrade(
         "this task's step history was written by a newer version of tq. Upgrade this worker to run the task.",
         10,
     )
 
 
-class Writing:
+class StepWriter:
     """
     Attributes:
         number: of the next row, over all runs.
@@ -68,106 +68,106 @@ class Writing:
 
     def __init__(self, context: Context, stored: Callable[[int], None]) -> None:
         """stored: told the log time."""
-        self.number = 0
+        self.next_number = 0
         self.failure: BaseException | None = None
         self.lock = threading.RLock()
         self._context = context
-        self._stored = stored
-        self._waiting: list[Row] = []
+        self._on_stored = stored
+        self._unsent: list[Row] = []
         self._is_sending = False
-        self._told: list[tuple[Condition, Callable[[], None]]] = []
+        self._waiters: list[tuple[Condition, Callable[[], None]]] = []
 
-    def write(self, row: bytes, undo: bytes | None, *, is_further: bool) -> None:
+    def write(self, row: bytes, undo: bytes | None, *, has_progressed: bool) -> None:
         """With the lock."""
-        if len(row) > limits.MEMORY_ROW_BYTES_MAX:
+        if len(row) > limits.STEP_LOG_ROW_BYTES_MAX:
             self._fail(
                 MemoryLost(
                     f"a step ran, but its result is too large to store: {len(row):,} bytes, and the limit is "
-                    f"{limits.MEMORY_ROW_BYTES_MAX:,}. Store the data elsewhere and return a reference to it."
+                    f"{limits.STEP_LOG_ROW_BYTES_MAX:,}. Store the data elsewhere and return a reference to it."
                 )
             )
             return
-        self._waiting.append((row, undo, is_further))
+        self._unsent.append((row, undo, has_progressed))
         self._send()
 
-    def is_stored(self) -> bool:
+    def is_flushed(self) -> bool:
         """All that was written is, or never will be."""
-        return not self._is_sending and not self._waiting
+        return not self._is_sending and not self._unsent
 
-    def tell_when(self, condition: Condition, then: Callable[[], None]) -> None:
+    def notify_when(self, condition: Condition, then: Callable[[], None]) -> None:
         """``then`` is called once, on any thread, at once perhaps. Who changes what the condition
         looks at calls ``look``."""
         with self.lock:
             if not condition():
-                self._told.append((condition, then))
+                self._waiters.append((condition, then))
                 return
         then()
 
-    def look(self) -> None:
-        if not self._told:
+    def notify_waiters(self) -> None:
+        if not self._waiters:
             return
         with self.lock:
-            now = [one for one in self._told if one[0]()]
-            self._told = [one for one in self._told if one not in now]
+            now = [one for one in self._waiters if one[0]()]
+            self._waiters = [one for one in self._waiters if one not in now]
         for _condition, then in now:
             then()
 
     def _send(self) -> None:
         """With the lock."""
-        if self._is_sending or not self._waiting:
+        if self._is_sending or not self._unsent:
             return
         count = size = 0
-        for row, undo, _is_further in self._waiting[:BATCH_ROWS]:
+        for row, undo, _is_further in self._unsent[:BATCH_ROWS]:
             size += len(row) + len(undo or b"")
             if count and size > BATCH_BYTES:
                 break
             count += 1
-        rows, self._waiting = self._waiting[:count], self._waiting[count:]
+        rows, self._unsent = self._unsent[:count], self._unsent[count:]
         self._is_sending = True
-        number = self.number
-        self.number += count
+        number = self.next_number
+        self.next_number += count
         channel = self._context.channel
         if channel is None:
-            self._answered((0, [0] * count))
+            self._on_reply((0, [0] * count))
         else:
-            channel.remember(self._context, number, rows, self._answered)
+            channel.append_steps(self._context, number, rows, self._on_reply)
 
-    def _answered(self, answer: Stored) -> None:
+    def _on_reply(self, answer: WriteResult) -> None:
         with self.lock:
             if isinstance(answer, TqError):
-                self._fail(_refused(answer))
-            elif (failure := _lost(answer[1])) is not None:
+                self._fail(_translate_rejection(answer))
+            elif (failure := _find_row_failure(answer[1])) is not None:
                 self._fail(failure)
             else:
-                self._stored(answer[0])
+                self._on_stored(answer[0])
             self._is_sending = False
             if self.failure is not None:
-                self._waiting.clear()
+                self._unsent.clear()
             self._send()
-        self.look()
+        self.notify_waiters()
 
     def _fail(self, failure: BaseException) -> None:
         """With the lock."""
         self.failure = self.failure or failure
 
 
-def _refused(error: TqError) -> BaseException:
+def _translate_rejection(error: TqError) -> BaseException:
     if isinstance(error, StaleFence):
         return Stopped()
     if isinstance(error, Unsupported):
-        return old_cluster()
+        return cluster_too_old()
     if error.fault != "caller":
         return error  # it may pass: another attempt goes on from here
     return MemoryLost(f"the broker rejected a write to the task's step history: {error.message}")
 
 
-def _lost(answers: list[Any]) -> BaseException | None:
+def _find_row_failure(answers: list[Any]) -> BaseException | None:
     for item in answers:
         if item.__class__ is list:
             if item[0] == ReportOutcome.FULL:
                 return MemoryLost(
-                    f"the task's step history is full. The limits are {limits.MEMORY_ROWS_MAX:,} steps, waits and "
-                    f"submissions (`submit_many()` counts as one), {limits.MEMORY_BYTES_MAX:,} bytes and "
+                    f"the task's step history is full. The limits are {limits.STEP_LOG_ROWS_MAX:,} steps, waits and "
+                    f"submissions (`submit_many()` counts as one), {limits.STEP_LOG_BYTES_MAX:,} bytes and "
                     f"{limits.UNDOS_MAX:,} compensations. To continue a long loop, submit a new task with the current "
                     "state, as in `poll.submit(state)`, and return."
                 )

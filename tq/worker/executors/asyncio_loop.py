@@ -29,40 +29,46 @@ from functools import partial
 from typing import Any, Final
 
 from tq.errors import ResourceFailed
-from tq.protocol.outcomes import Said
-from tq.worker.attempts.attempt import Done, Follow, Job, nobody
-from tq.worker.attempts.completions import Ended, Wake
-from tq.worker.attempts.outcomes import SAID_STOPPED, raised
-from tq.worker.executors.invoke import acall
+from tq.protocol.outcomes import AttemptOutcome
+from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, TakeSuccessor, no_successor
+from tq.worker.attempts.completions import CompletionQueue, Wake
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME, outcome_of_error
+from tq.worker.executors.invoke import ainvoke
 from tq.worker.log import get_log
 from tq.worker.process_state import forks
-from tq.worker.resources import Factory, make_async
+from tq.worker.resources import Factory, create_async_resources
 
 ASYNCIO: Final = "asyncio"
 START: Final = 0
 STOP: Final = 1
 
 
-class AsyncioLoop:
+class AsyncioExecutor:
     """An executor. ``open`` before the first job, ``end_handlers`` and ``close`` after the last."""
 
-    def __init__(self, done: Done, wake: Wake, died: Callable[[BaseException], None], follow: Follow = nobody) -> None:
+    def __init__(
+        self,
+        done: FinishCallback,
+        wake: Wake,
+        died: Callable[[BaseException], None],
+        follow: TakeSuccessor = no_successor,
+    ) -> None:
         """died: called on the worker's thread if the loop ends by itself."""
-        self.ended = Ended(done, wake)
+        self.completions = CompletionQueue(done, wake)
         self._wake = wake
-        self._died = died
-        self._follow = follow
+        self._on_crash = died
+        self._take_successor = follow
         self._thread = threading.Thread(target=self._run, name="tq-asyncio", daemon=True)
         self._opened = threading.Event()
-        self._quiet = threading.Event()  # no handler runs any more
+        self._handlers_stopped = threading.Event()  # no handler runs any more
         self._loop: asyncio.AbstractEventLoop | None = None  # while it takes orders
         self._stopping: asyncio.Event | None = None
-        self._orders: deque[tuple[int, Job]] = deque()
-        self._is_called = False
+        self._commands: deque[tuple[int, RunningAttempt]] = deque()
+        self._is_woken = False
         self._factories: Mapping[str, Factory] = {}
-        self._values: dict[str, Any] = {}
-        self._failure: ResourceFailed | None = None
-        self._death: BaseException | None = None
+        self._resources: dict[str, Any] = {}
+        self._resource_error: ResourceFailed | None = None
+        self._crash_error: BaseException | None = None
         self._log = get_log()
 
     # ---- the worker's thread -----------------------------------------------------------------------
@@ -72,15 +78,17 @@ class AsyncioLoop:
         self._factories = factories
         self._thread.start()
         self._opened.wait()
-        if self._failure is not None:
-            raise self._failure
-        if self._death is not None:
-            what = f"{type(self._death).__name__}: {self._death}"
-            raise ResourceFailed(f"the asyncio event loop stopped while creating resources: {what}") from self._death
-        return self._values
+        if self._resource_error is not None:
+            raise self._resource_error
+        if self._crash_error is not None:
+            what = f"{type(self._crash_error).__name__}: {self._crash_error}"
+            raise ResourceFailed(
+                f"the asyncio event loop stopped while creating resources: {what}"
+            ) from self._crash_error
+        return self._resources
 
     @property
-    def thread(self) -> int:
+    def thread_id(self) -> int:
         """Which the loop has to itself."""
         return self._thread.ident or 0
 
@@ -92,17 +100,17 @@ class AsyncioLoop:
             except RuntimeError:  # it is closed
                 return
 
-    def start(self, job: Job) -> None:
-        self._order(START, job)
+    def start(self, job: RunningAttempt) -> None:
+        self._send_command(START, job)
 
-    def stop(self, job: Job) -> None:
-        self._order(STOP, job)
+    def stop(self, job: RunningAttempt) -> None:
+        self._send_command(STOP, job)
 
-    def kill(self, job: Job) -> None:
+    def kill(self, job: RunningAttempt) -> None:
         """Cancel it once more: it caught the first one."""
-        self._order(STOP, job)
+        self._send_command(STOP, job)
 
-    def end_handlers(self) -> None:
+    def cancel_handlers(self) -> None:
         """Cancel what still runs, and wait for it: for ever, if it does not end."""
         loop, stopping = self._loop, self._stopping
         if loop is not None and stopping is not None:
@@ -110,20 +118,20 @@ class AsyncioLoop:
                 loop.call_soon_threadsafe(stopping.set)
             except RuntimeError:  # it is closed: it ended by itself
                 pass
-            self._quiet.wait()
+            self._handlers_stopped.wait()
 
     def close(self) -> None:
         """Close the resources, and end. It takes as long as those do."""
-        self.end_handlers()
+        self.cancel_handlers()
         self._thread.join()
 
-    def _order(self, kind: int, job: Job) -> None:
-        self._orders.append((kind, job))
-        if not self._is_called:
-            self._is_called = True
+    def _send_command(self, kind: int, job: RunningAttempt) -> None:
+        self._commands.append((kind, job))
+        if not self._is_woken:
+            self._is_woken = True
             assert self._loop is not None, "open() must be called first"
             try:
-                self._loop.call_soon_threadsafe(self._take)
+                self._loop.call_soon_threadsafe(self._process_commands)
             except RuntimeError:  # closed: it ended by itself, which ends the worker
                 return
 
@@ -132,15 +140,15 @@ class AsyncioLoop:
     def _run(self) -> None:
         try:
             with asyncio.Runner() as runner:
-                self._run_on(runner.get_loop())
+                self._run_until_served(runner.get_loop())
         except BaseException as error:  # noqa: BLE001 - of users' code: a task that raised SystemExit, say
-            self._death = error
-            self._wake(partial(self._died, error))
+            self._crash_error = error
+            self._wake(partial(self._on_crash, error))
         finally:
             self._opened.set()
-            self._quiet.set()
+            self._handlers_stopped.set()
 
-    def _run_on(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _run_until_served(self, loop: asyncio.AbstractEventLoop) -> None:
         """To the end of ``_serve``. Whatever task raises SystemExit, or calls
         ``stop()``, ends the loop for all: it goes on."""
         serving = loop.create_task(self._serve())
@@ -154,14 +162,14 @@ class AsyncioLoop:
 
     async def _serve(self) -> None:
         loop = asyncio.get_running_loop()
-        loop.set_exception_handler(self._tell)
-        forks.runs_loop(loop)
+        loop.set_exception_handler(self._log_unhandled_error)
+        forks.register_asyncio_loop(loop)
         self._stopping = asyncio.Event()
         async with AsyncExitStack() as stack:
             try:
-                self._values = await make_async(self._factories, self._factories, stack)
+                self._resources = await create_async_resources(self._factories, self._factories, stack)
             except ResourceFailed as failed:
-                self._failure = failed
+                self._resource_error = failed
                 return
             self._loop = loop
             self._opened.set()
@@ -175,34 +183,34 @@ class AsyncioLoop:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            self._quiet.set()
+            self._handlers_stopped.set()
 
-    def _take(self) -> None:
-        self._is_called = False  # before looking: who orders after the look calls us again
-        orders = self._orders
+    def _process_commands(self) -> None:
+        self._is_woken = False  # before looking: who orders after the look calls us again
+        orders = self._commands
         while orders:
             kind, job = orders.popleft()
-            task: asyncio.Task[Said] | None = job.handle
+            task: asyncio.Task[AttemptOutcome] | None = job.executor_handle
             if kind == STOP:
                 if task is not None:
                     task.cancel()
             else:
-                self._begin(job)
+                self._start_task(job)
 
-    def _begin(self, job: Job) -> None:
-        job.handle = task = asyncio.get_running_loop().create_task(_run_one(job), name=job.handler.type)
-        task.add_done_callback(partial(self._task_ended, job))
+    def _start_task(self, job: RunningAttempt) -> None:
+        job.executor_handle = task = asyncio.get_running_loop().create_task(_run_attempt(job), name=job.handler.type)
+        task.add_done_callback(partial(self._on_task_done, job))
 
-    def _task_ended(self, job: Job, task: asyncio.Task[Said]) -> None:
+    def _on_task_done(self, job: RunningAttempt, task: asyncio.Task[AttemptOutcome]) -> None:
         """Also of a task that was cancelled before it began, in which nothing of ours ran."""
-        job.handle = None
-        following = self._follow(job)
+        job.executor_handle = None
+        following = self._take_successor(job)
         if following is not None and following.handler.executor == ASYNCIO:
-            following.is_begun = True
-            self._begin(following)
-        self.ended.put(job, SAID_STOPPED if task.cancelled() else task.result())
+            following.is_started_by_executor = True
+            self._start_task(following)
+        self.completions.put(job, STOPPED_OUTCOME if task.cancelled() else task.result())
 
-    def _tell(self, _loop: asyncio.AbstractEventLoop, what: dict[str, Any]) -> None:
+    def _log_unhandled_error(self, _loop: asyncio.AbstractEventLoop, what: dict[str, Any]) -> None:
         """What nobody looked at."""
         whose = what.get("task") or what.get("future") or what.get("handle")
         self._log.error(
@@ -213,12 +221,12 @@ class AsyncioLoop:
         )
 
 
-async def _run_one(job: Job) -> Said:
+async def _run_attempt(job: RunningAttempt) -> AttemptOutcome:
     try:
-        return await acall(job.handler, job.payload, job.context, asyncio.CancelledError)
+        return await ainvoke(job.handler, job.payload, job.context, asyncio.CancelledError)
     except asyncio.CancelledError as error:
         if job.context.cancelled:
             raise
-        return raised(error, job.handler.gives_up)
+        return outcome_of_error(error, job.handler.gives_up)
     except BaseExceptionGroup as group:  # of nothing but CancelledError
-        return SAID_STOPPED if job.context.cancelled else raised(group, job.handler.gives_up)
+        return STOPPED_OUTCOME if job.context.cancelled else outcome_of_error(group, job.handler.gives_up)

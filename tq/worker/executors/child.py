@@ -27,27 +27,27 @@ from typing import Any
 
 from tq import limits
 from tq.errors import BrokerUnavailable, TqError, from_wire
-from tq.protocol.outcomes import Said, error_of, failed
+from tq.protocol.outcomes import AttemptOutcome, build_error, build_failure
 from tq.system import RealClock
 from tq.verdicts import Stopped
-from tq.worker.attempts.inputs import Got, Inputs, Rows
-from tq.worker.attempts.outcomes import SAID_STOPPED, STOPPED, raised
-from tq.worker.context import Context, Saved, working
-from tq.worker.durable.writer import Kept as Remembered
+from tq.worker.attempts.inputs import Inputs, PageCallback, Rows
+from tq.worker.attempts.outcomes import STOPPED, STOPPED_OUTCOME, outcome_of_error
+from tq.worker.context import CheckpointCallback, Context, running_as_worker
 from tq.worker.durable.writer import Row
+from tq.worker.durable.writer import WriteCallback as Remembered
 from tq.worker.executors import pipe_protocol, shared_log_buffer
-from tq.worker.executors.interrupt import interrupt, take_back
-from tq.worker.executors.invoke import call
+from tq.worker.executors.interrupt import cancel_interrupt, interrupt
+from tq.worker.executors.invoke import invoke
 from tq.worker.handlers import Handler, Handlers, load
-from tq.worker.log import kept, mirror_to, set_up
-from tq.worker.middleware import dressed
+from tq.worker.log import configure_logging, mirror_to, pinned_logger
+from tq.worker.middleware import prepare_handlers
 from tq.worker.process_state import forks, telemetry
-from tq.worker.process_state.leak_check import are_many
-from tq.worker.process_state.restore import Kept, high_number
-from tq.worker.resources import make, plan
+from tq.worker.process_state.leak_check import has_too_many_leaks
+from tq.worker.process_state.restore import ChildProcessState, high_fd
+from tq.worker.resources import create_resources, plan_resources
 
 PR_SET_PDEATHSIG = 1
-LEAVE_S = 2.0  # for what is left behind, at the very end
+EXIT_TIMEOUT_S = 2.0  # for what is left behind, at the very end
 
 
 def main(
@@ -56,30 +56,30 @@ def main(
     """descriptor: of the pipe. spare: the parent's descriptor of the place for an
     outcome that the pipe cannot take, or -1. log_level: empty: nobody has configured logs."""
     die_with_parent(parent)
-    forks.guard()
-    for number in forks.SIGNALS:
+    forks.install_fork_hooks()
+    for number in forks.SHUTDOWN_SIGNALS:
         signal.signal(number, lambda _number, _frame: None)  # the worker decides; handlers' own children get defaults
     spare_path = f"/proc/{parent}/fd/{spare}"
-    channel = Channel(descriptor, spare_path)
-    with ExitStack() as stack, working():
+    channel = WorkerPipe(descriptor, spare_path)
+    with ExitStack() as stack, running_as_worker():
         try:
             if log_level:
-                set_up(log_level, log_format)
+                configure_logging(log_level, log_format)
                 with suppress(OSError):  # Without shared memory, only failed attempts keep their last lines.
-                    mirror_to(shared_log_buffer.Writer(spare_path).write)
-                stack.enter_context(kept())
+                    mirror_to(shared_log_buffer.RingWriter(spare_path).write)
+                stack.enter_context(pinned_logger())
             loaded = load(target)
-            names = plan(loaded.handlers, loaded.resources).child
-            values = make(names, loaded.resources, stack)
+            names = plan_resources(loaded.handlers, loaded.resources).child
+            values = create_resources(names, loaded.resources, stack)
         except TqError as error:
-            channel.send([pipe_protocol.READY, error_of(type(error).__name__, error.message, "")])
+            channel.send([pipe_protocol.READY, build_error(type(error).__name__, error.message, "")])
             return
         except BaseException as error:  # noqa: BLE001 - users' code, as the frame: the worker logs what came
-            channel.send([pipe_protocol.READY, raised(error)[1][0]])
+            channel.send([pipe_protocol.READY, outcome_of_error(error)[1][0]])
             return
-        handlers = dressed(loaded.handlers, loaded.middleware, values, child=True)
+        handlers = prepare_handlers(loaded.handlers, loaded.middleware, values, child=True)
         channel.send([pipe_protocol.READY, None])
-        Child(channel, handlers).run()
+        ChildRunner(channel, handlers).run()
 
 
 def die_with_parent(parent: int) -> None:
@@ -92,16 +92,16 @@ def die_with_parent(parent: int) -> None:
         os._exit(1)
 
 
-class Channel:
+class WorkerPipe:
     """The pipe to the worker. A handler may have closed it, and its number may be of something else by now."""
 
     def __init__(self, descriptor: int, spare: str) -> None:
-        self._socket = socket.socket(fileno=os.dup2(descriptor, high_number(0), inheritable=False))
+        self._socket = socket.socket(fileno=os.dup2(descriptor, high_fd(0), inheritable=False))
         os.close(descriptor)
         self._socket.setblocking(True)  # whatever the default is, here or where it was made
-        forks.private(self._socket)
+        forks.close_on_fork(self._socket)
         self._inode = os.fstat(self._socket.fileno()).st_ino
-        self._spare = spare
+        self._spare_path = spare
         self._lock = threading.Lock()  # one frame at a time
 
     @property
@@ -119,10 +119,10 @@ class Channel:
                 raise BrokenPipeError("a handler closed this process's pipe to the worker")
             self._socket.sendall(data)
 
-    def leave(self, fields: list[Any]) -> None:
+    def write_to_spare(self, fields: list[Any]) -> None:
         """The last word of this process, which the pipe cannot take."""
         try:
-            with os.fdopen(os.open(self._spare, os.O_WRONLY), "wb") as file:
+            with os.fdopen(os.open(self._spare_path, os.O_WRONLY), "wb") as file:
                 file.seek(shared_log_buffer.RING_BYTES)
                 file.write(pipe_protocol.pack(fields))
         except OSError:  # the worker is gone, or this system has no such place: then it is a crash
@@ -138,168 +138,172 @@ class Channel:
             return b"" if self.is_open else None
 
 
-class Child:
-    def __init__(self, channel: Channel, handlers: Handlers) -> None:
-        self._channel = channel
+class ChildRunner:
+    def __init__(self, channel: WorkerPipe, handlers: Handlers) -> None:
+        self._pipe = channel
         self._handlers = handlers
-        self._jobs: SimpleQueue[tuple[Handler, bytes, Context] | None] = SimpleQueue()
-        self._main = threading.get_ident()
+        self._inbox: SimpleQueue[tuple[Handler, bytes, Context] | None] = SimpleQueue()
+        self._main_thread_id = threading.get_ident()
         self._lock = threading.Lock()  # of the next three
         self._context: Context | None = None  # of the last job
         self._is_busy = False  # from the moment a job has come to its end
         self._is_in_handler = False
-        self._saves: dict[int, Saved] = {}  # by number
-        self._questions: dict[int, Got] = {}  # too
-        self._memories: dict[tuple[int, int], Remembered] = {}  # by fence and number
-        self.patience_ms = 0  # a process is dear
-        self.remembers = False  # as the worker says with each job
+        self._checkpoint_callbacks: dict[int, CheckpointCallback] = {}  # by number
+        self._page_callbacks: dict[int, PageCallback] = {}  # too
+        self._step_callbacks: dict[tuple[int, int], Remembered] = {}  # by fence and number
+        self.suspend_after_ms = 0  # a process is dear
+        self.supports_steps = False  # as the worker says with each job
         self._clock = RealClock()
-        self._teller: Teller | None = None
+        self._progress_sender: ProgressSender | None = None
 
     def run(self) -> None:
         """Until the worker closes the stream while nothing runs."""
         threading.Thread(target=self._listen, name="tq-worker-pipe", daemon=True).start()
-        kept = Kept()
+        kept = ChildProcessState()
         threads = threading.active_count() + 1  # and the one for progress
         while True:
-            job = self._jobs.get()
+            job = self._inbox.get()
             if job is None:
                 return
             handler, payload, context = job
-            said = SAID_STOPPED
+            said = STOPPED_OUTCOME
             try:
                 with self._lock:
                     self._is_in_handler = not context.cancelled
                 if self._is_in_handler:
-                    said = call(handler, payload, context)
-                self._leave()
+                    said = invoke(handler, payload, context)
+                self._leave_handler()
             except Stopped:
-                self._leave()  # it came between the handler and here; no second one does
-            if said == SAID_STOPPED and context.memory is not None:
-                said = (STOPPED, context.memory.waits.abandoned())
-            kept.limits.raise_again()
-            is_worn = kept.limits.are_lost or are_many(threads)
-            frame = [pipe_protocol.SAID, context.fence, said[0], said[1], is_worn, *context.aside.seen]
+                self._leave_handler()  # it came between the handler and here; no second one does
+            if said == STOPPED_OUTCOME and context.memory is not None:
+                said = (STOPPED, context.memory.waits.children_to_cancel())
+            kept.limits.restore()
+            is_worn = kept.limits.is_unrestorable or has_too_many_leaks(threads)
+            frame = [pipe_protocol.OUTCOME, context.fence, said[0], said[1], is_worn, *context.aside.observed_errors]
             try:
-                self._channel.send(frame)
+                self._pipe.send(frame)
             except OSError:
-                self._channel.leave(frame)
+                self._pipe.write_to_spare(frame)
                 return
             kept.restore()  # while the worker takes the outcome
 
     # ---- the handler's channel -----------------------------------------------------------------------
 
-    def tell(self, context: Context) -> None:
-        if self._teller is None:
-            self._teller = Teller(self._channel.send)
-            self._teller.start()
-        self._teller.tell(context)
+    def report_progress(self, context: Context) -> None:
+        if self._progress_sender is None:
+            self._progress_sender = ProgressSender(self._pipe.send)
+            self._progress_sender.start()
+        self._progress_sender.report_progress(context)
 
-    def put_aside(self, context: Context) -> None:
+    def suspend(self, context: Context) -> None:
         """Its thread has raised Stopped already."""
 
-    def save(self, context: Context, number: int, data: bytes | None, done: Saved) -> None:
-        self._saves[number] = done
+    def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
+        self._checkpoint_callbacks[number] = done
         try:
-            self._channel.send([pipe_protocol.SAVE, context.fence, number, data])
+            self._pipe.send([pipe_protocol.CHECKPOINT, context.fence, number, data])
         except OSError as error:
-            self._saves.pop(number, None)
+            self._checkpoint_callbacks.pop(number, None)
             done(BrokerUnavailable(f"cannot send the checkpoint to the worker's main process: {error}"))
 
-    def end_with(self, context: Context, said: Said) -> None:
+    def exit_with_outcome(self, context: Context, said: AttemptOutcome) -> None:
         """End this process, whose handler does not end by itself: that is the outcome. Called on another thread."""
         with self._lock:
             if context is self._context and self._is_in_handler:
-                frame = [pipe_protocol.SAID, context.fence, said[0], said[1], True]
+                frame = [pipe_protocol.OUTCOME, context.fence, said[0], said[1], True]
                 try:
-                    self._channel.send(frame)
+                    self._pipe.send(frame)
                 except OSError:
-                    self._channel.leave(frame)
+                    self._pipe.write_to_spare(frame)
                 os._exit(1)
 
-    def _saved(self, number: int, error: list[Any] | None) -> None:
-        done = self._saves.pop(number, None)
+    def _on_checkpoint_reply(self, number: int, error: list[Any] | None) -> None:
+        done = self._checkpoint_callbacks.pop(number, None)
         if done is not None:
             done(None if error is None else from_wire(error))
 
-    def remember(self, context: Context, number: int, rows: list[Row], done: Remembered) -> None:
-        self._memories[context.fence, number] = done
+    def append_steps(self, context: Context, number: int, rows: list[Row], done: Remembered) -> None:
+        self._step_callbacks[context.fence, number] = done
         try:
-            self._channel.send([pipe_protocol.REMEMBER, context.fence, number, rows])
+            self._pipe.send([pipe_protocol.APPEND_STEPS, context.fence, number, rows])
         except OSError as error:
-            self._memories.pop((context.fence, number), None)
+            self._step_callbacks.pop((context.fence, number), None)
             done(BrokerUnavailable(f"cannot send the step record to the worker's main process: {error}"))
 
-    def _remembered(self, fence: int, number: int, time_ms: int, answers: list[Any], error: list[Any] | None) -> None:
-        done = self._memories.pop((fence, number), None)
+    def _on_steps_stored(
+        self, fence: int, number: int, time_ms: int, answers: list[Any], error: list[Any] | None
+    ) -> None:
+        done = self._step_callbacks.pop((fence, number), None)
         if done is not None:
             done((time_ms, answers) if error is None else from_wire(error))
 
     def now_ms(self) -> int:
         return self._clock.monotonic_ms()
 
-    def more(self, context: Context, number: int, cursor: bytes, got: Got, is_memory: bool = False) -> None:
-        self._questions[number] = got
+    def fetch_page(
+        self, context: Context, number: int, cursor: bytes, got: PageCallback, is_memory: bool = False
+    ) -> None:
+        self._page_callbacks[number] = got
         try:
-            self._channel.send([pipe_protocol.MORE, context.fence, number, cursor, is_memory])
+            self._pipe.send([pipe_protocol.PAGE, context.fence, number, cursor, is_memory])
         except OSError as error:
-            self._questions.pop(number, None)
+            self._page_callbacks.pop(number, None)
             got(BrokerUnavailable(f"cannot request more results from the worker's main process: {error}"))
 
-    def _got(self, number: int, rows: Rows | None, cursor: bytes | None, error: list[Any] | None) -> None:
-        got = self._questions.pop(number, None)
+    def _on_page_reply(self, number: int, rows: Rows | None, cursor: bytes | None, error: list[Any] | None) -> None:
+        got = self._page_callbacks.pop(number, None)
         if got is not None:
             got((rows, cursor) if error is None else from_wire(error))
 
     # ---- the end of a job, and orders ----------------------------------------------------------------
 
-    def _leave(self) -> None:
+    def _leave_handler(self) -> None:
         """From here on no Stopped is raised in this thread."""
         with self._lock:
             self._is_in_handler = self._is_busy = False
-            take_back(self._main)
+            cancel_interrupt(self._main_thread_id)
 
     def _listen(self) -> None:
         unpacker = pipe_protocol.Unpacker()
         while True:
-            data = self._channel.receive()
+            data = self._pipe.receive()
             if data is None:
                 return
             if not data:
-                self._end()
+                self._on_pipe_closed()
                 return
             for frame in unpacker.feed(data):
                 if frame[0] == pipe_protocol.STOP:
-                    self._stop(lost=frame[1])
-                elif frame[0] == pipe_protocol.SAVED:
-                    self._saved(frame[1], frame[2])
-                elif frame[0] == pipe_protocol.MORE:
-                    self._got(*frame[1:])
-                elif frame[0] == pipe_protocol.REMEMBER:
-                    self._remembered(*frame[1:])
+                    self._stop_handler(lost=frame[1])
+                elif frame[0] == pipe_protocol.CHECKPOINT_REPLY:
+                    self._on_checkpoint_reply(frame[1], frame[2])
+                elif frame[0] == pipe_protocol.PAGE:
+                    self._on_page_reply(*frame[1:])
+                elif frame[0] == pipe_protocol.APPEND_STEPS:
+                    self._on_steps_stored(*frame[1:])
                 else:
-                    self._take(frame)
+                    self._on_run_frame(frame)
 
-    def _end(self) -> None:
+    def _on_pipe_closed(self) -> None:
         """The worker is gone, or does not want us any more: a running handler is lost."""
         with self._lock:
             if self._is_busy:
                 os._exit(1)
-        self._jobs.put(None)
+        self._inbox.put(None)
 
-    def _stop(self, *, lost: bool) -> None:
+    def _stop_handler(self, *, lost: bool) -> None:
         with self._lock:
             context = self._context
             if context is None or context.cancelled:
                 return
             context.cancel(lost=lost)
             if self._is_in_handler:
-                interrupt(self._main)
+                interrupt(self._main_thread_id)
 
-    def _take(self, frame: list[Any]) -> None:
+    def _on_run_frame(self, frame: list[Any]) -> None:
         (
             _kind, id, type_, queue, attempt, crashes, fence, deadline, headers, payload, kept, content_type, inputs, order_key,
-            max_attempts, remembered, self.remembers,
+            max_attempts, remembered, self.supports_steps,
         ) = frame  # fmt: skip
         handler = self._handlers.get(type_)
         if handler is None:  # the module's handlers differ from process to process
@@ -307,8 +311,8 @@ class Child:
                 f"the child process has no handler for {type_!r}. The module must register the same tasks every time "
                 "it is imported."
             )
-            said = failed("ConfigError", message, "")
-            self._channel.send([pipe_protocol.SAID, fence, *said, False])
+            said = build_failure("ConfigError", message, "")
+            self._pipe.send([pipe_protocol.OUTCOME, fence, *said, False])
             return
         context = Context(
             id, type_, queue, attempt, crashes, fence, deadline, headers, kept, self, content_type,
@@ -316,43 +320,43 @@ class Child:
         )  # fmt: skip
         with self._lock:
             self._context = context
-            self._memories.clear()
+            self._step_callbacks.clear()
             self._is_busy = True
-        self._jobs.put((handler, payload, context))
+        self._inbox.put((handler, payload, context))
 
 
-class Teller(threading.Thread):
+class ProgressSender(threading.Thread):
     """Sends the last word of progress, and then none for a while."""
 
     def __init__(self, send: Callable[[list[Any]], None], pause_s: float = limits.PROGRESS_MS / 1000) -> None:
         super().__init__(name="tq-worker-progress", daemon=True)
         self._send = send
-        self._pause_s = pause_s
-        self._last: Context | None = None
-        self._has_word = threading.Event()
-        self._over = threading.Event()
+        self._interval_s = pause_s
+        self._context: Context | None = None
+        self._has_progress = threading.Event()
+        self._stopped = threading.Event()
 
-    def tell(self, context: Context) -> None:
-        self._last = context
-        self._has_word.set()
+    def report_progress(self, context: Context) -> None:
+        self._context = context
+        self._has_progress.set()
 
     def stop(self) -> None:
         """Soon."""
-        self._over.set()
-        self._has_word.set()
+        self._stopped.set()
+        self._has_progress.set()
 
     def run(self) -> None:
-        while not self._over.is_set():
-            self._has_word.wait()
-            self._has_word.clear()  # before looking: who speaks after the look is heard again
-            context = self._last
+        while not self._stopped.is_set():
+            self._has_progress.wait()
+            self._has_progress.clear()  # before looking: who speaks after the look is heard again
+            context = self._context
             if context is None or context.word is None:
                 continue
             try:
-                self._send([pipe_protocol.TOLD, context.fence, *context.word])
+                self._send([pipe_protocol.PROGRESS, context.fence, *context.word])
             except OSError:
                 return  # the worker is gone
-            self._over.wait(self._pause_s)
+            self._stopped.wait(self._interval_s)
 
 
 if __name__ == "__main__":
@@ -361,6 +365,6 @@ if __name__ == "__main__":
     telemetry.flush()
     # Python's own end lets pools of processes end, and what was registered with atexit. Threads
     # that handlers have left may keep it up.
-    last_resort = threading.Timer(LEAVE_S, forks.leave, [None])
-    last_resort.daemon = True
-    last_resort.start()
+    exit_timer = threading.Timer(EXIT_TIMEOUT_S, forks.exit_process, [None])
+    exit_timer.daemon = True
+    exit_timer.start()

@@ -23,56 +23,56 @@ from typing import Final
 
 from tq.verdicts import Stopped
 
-LOCKING: Final = (logging.__file__, "<frozen importlib._bootstrap>")
-STARTING: Final = threading.Thread.start.__code__
-STARTING_DEPTH: Final = 4  # frames of Python's, from there on
-LOOKS: Final = 400  # on a busy machine who stands there may not run for a while
-PAUSE_S: Final = 0.0005
+LOCK_HOLDING_FILES: Final = (logging.__file__, "<frozen importlib._bootstrap>")
+THREAD_START_CODE: Final = threading.Thread.start.__code__
+THREAD_START_DEPTH: Final = 4  # frames of Python's, from there on
+POLLS_MAX: Final = 400  # on a busy machine who stands there may not run for a while
+POLL_S: Final = 0.0005
 _NEVER: Final = threading.Event()
 
 _set_async_exc = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
-class _Raised(BaseException):
+class _DummyInterrupt(BaseException):
     pass
 
 
 def interrupt(ident: int) -> None:
     """Have Stopped raised in the thread; nothing happens if it has ended."""
-    for _ in range(LOOKS):
-        if not _is_delicate(ident):
+    for _ in range(POLLS_MAX):
+        if not _is_in_critical_section(ident):
             break
-        _NEVER.wait(PAUSE_S)
+        _NEVER.wait(POLL_S)
     _set_async_exc(ctypes.c_ulong(ident), ctypes.py_object(Stopped))
 
 
-def take_back(ident: int) -> None:
+def cancel_interrupt(ident: int) -> None:
     """Once this returns, no earlier ``interrupt`` will raise in the thread (it may have, already)."""
     _set_async_exc(ctypes.c_ulong(ident), None)
     if sys.version_info < (3, 13):
-        _look_no_more()
+        _clear_async_exception_flag()
 
 
-def _look_no_more() -> None:
+def _clear_async_exception_flag() -> None:
     """An order that was taken back leaves these interpreters looking for it at every call, and for ever at the first
     one that a debugger or coverage traces. One that is raised ends that, in whatever thread."""
     try:
-        _set_async_exc(ctypes.c_ulong(threading.get_ident()), ctypes.py_object(_Raised))
-        for _ in range(LOOKS):
+        _set_async_exc(ctypes.c_ulong(threading.get_ident()), ctypes.py_object(_DummyInterrupt))
+        for _ in range(POLLS_MAX):
             pass
-    except _Raised:
+    except _DummyInterrupt:
         return
 
 
-def _is_delicate(ident: int) -> bool:
+def _is_in_critical_section(ident: int) -> bool:
     """Whether it stands where an order would hurt others."""
     frame = sys._current_frames().get(ident)
-    if frame is not None and frame.f_code.co_filename in LOCKING:
+    if frame is not None and frame.f_code.co_filename in LOCK_HOLDING_FILES:
         return True
-    for _ in range(STARTING_DEPTH):
+    for _ in range(THREAD_START_DEPTH):
         if frame is None:
             return False
-        if frame.f_code is STARTING:
+        if frame.f_code is THREAD_START_CODE:
             return frame.f_locals["self"].ident is None  # until the new one runs, both have the same number
         frame = frame.f_back
     return False

@@ -24,15 +24,15 @@ from typing import Any, Final
 from tq import limits
 from tq.model import cbor
 
-JOB: Final = 0
+RUN: Final = 0
 STOP: Final = 1
 READY: Final = 2
-SAID: Final = 3
-TOLD: Final = 4
-SAVE: Final = 5
-SAVED: Final = 6
-MORE: Final = 7
-REMEMBER: Final = 8
+OUTCOME: Final = 3
+PROGRESS: Final = 4
+CHECKPOINT: Final = 5
+CHECKPOINT_REPLY: Final = 6
+PAGE: Final = 7
+APPEND_STEPS: Final = 8
 
 READ_BYTES: Final = limits.SOCKET_READ_BYTES
 _LENGTH: Final = struct.Struct(">I")

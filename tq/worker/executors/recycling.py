@@ -14,53 +14,53 @@ import attrs
 from tq import limits
 from tq.system import Random
 
-JITTER_PARTS: Final = 10
+JITTER_DIVISOR: Final = 10
 
 
 @attrs.frozen
-class Recycling:
+class RecyclingLimits:
     """Of each process that runs handlers; None: no limit."""
 
     tasks_max: int | None = None
     memory_bytes_max: int | None = None
 
     @property
-    def is_on(self) -> bool:
+    def is_enabled(self) -> bool:
         return self.tasks_max is not None or self.memory_bytes_max is not None
 
 
-NEVER: Final = Recycling()
+NO_RECYCLING: Final = RecyclingLimits()
 
 
-class Life:
+class RecyclingBudget:
     """Of one process. Its answers say why it should end now, or are None."""
 
-    def __init__(self, recycling: Recycling, random: Random) -> None:
-        self._tasks_max = _drawn(recycling.tasks_max, random)
-        self._memory_bytes_max = _drawn(recycling.memory_bytes_max, random)
-        self._tasks = 0
+    def __init__(self, recycling: RecyclingLimits, random: Random) -> None:
+        self._tasks_max = _apply_jitter(recycling.tasks_max, random)
+        self._memory_bytes_max = _apply_jitter(recycling.memory_bytes_max, random)
+        self._task_count = 0
 
     @property
-    def is_measured(self) -> bool:
+    def has_memory_limit(self) -> bool:
         """``grown`` is of use."""
         return self._memory_bytes_max is not None
 
     @property
     def tasks_left(self) -> int | None:
-        return None if self._tasks_max is None else self._tasks_max - self._tasks
+        return None if self._tasks_max is None else self._tasks_max - self._task_count
 
-    def task_ended(self) -> str | None:
-        self._tasks += 1
-        if self._tasks_max is None or self._tasks < self._tasks_max:
+    def count_task(self) -> str | None:
+        self._task_count += 1
+        if self._tasks_max is None or self._task_count < self._tasks_max:
             return None
-        return f"--max-tasks reached (tasks run: {self._tasks})"
+        return f"--max-tasks reached (tasks run: {self._task_count})"
 
-    def grown(self, rss_bytes: int) -> str | None:
+    def check_memory(self, rss_bytes: int) -> str | None:
         """A process that is too large from the start still runs one task: it would else begin anew for ever."""
-        if self._memory_bytes_max is None or not self._tasks or rss_bytes <= self._memory_bytes_max:
+        if self._memory_bytes_max is None or not self._task_count or rss_bytes <= self._memory_bytes_max:
             return None
         return f"--max-memory-mb reached (memory used: {rss_bytes // limits.MIB} MiB)"
 
 
-def _drawn(limit: int | None, random: Random) -> int | None:
-    return None if limit is None else limit - random.below(limit // JITTER_PARTS + 1)
+def _apply_jitter(limit: int | None, random: Random) -> int | None:
+    return None if limit is None else limit - random.below(limit // JITTER_DIVISOR + 1)

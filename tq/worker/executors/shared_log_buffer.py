@@ -18,12 +18,12 @@ from tq.worker.attempts.log_capture import LINE_CHARS_MAX
 from tq.worker.process_state import forks
 
 _CHECKSUM: Final = struct.Struct(">I")
-_HEAD: Final = struct.Struct(">QQQH")  # sequence number, fence, dropped lines, length of the text
-_SLOT_BYTES: Final = _CHECKSUM.size + _HEAD.size + 4 * LINE_CHARS_MAX
+_HEADER: Final = struct.Struct(">QQQH")  # sequence number, fence, dropped lines, length of the text
+_SLOT_BYTES: Final = _CHECKSUM.size + _HEADER.size + 4 * LINE_CHARS_MAX
 RING_BYTES: Final = LOG_LINES_MAX * _SLOT_BYTES
 
 
-class Writer:
+class RingWriter:
     """The child's side. It uses a memory map, which keeps working if a task closes file descriptors."""
 
     def __init__(self, path: str) -> None:
@@ -34,13 +34,13 @@ class Writer:
             self._memory = mmap.mmap(descriptor, RING_BYTES)
         finally:
             os.close(descriptor)
-        self._numbers = count()
+        self._sequence = count()
 
     def write(self, fence: int, line: str, left_out: int) -> None:
-        if forks.is_copy():
+        if forks.is_forked():
             return
-        number, text = next(self._numbers), line.encode(errors="replace")
-        body = _HEAD.pack(number, fence, left_out, len(text)) + text
+        number, text = next(self._sequence), line.encode(errors="replace")
+        body = _HEADER.pack(number, fence, left_out, len(text)) + text
         slot = _CHECKSUM.pack(zlib.crc32(body)) + body
         start = number % LOG_LINES_MAX * _SLOT_BYTES
         self._memory[start : start + len(slot)] = slot
@@ -52,9 +52,9 @@ def read(descriptor: int, fence: int) -> tuple[list[str], int]:
     found = []
     for start in range(0, len(ring) - _SLOT_BYTES + 1, _SLOT_BYTES):
         at = start + _CHECKSUM.size
-        number, of, left_out, length = _HEAD.unpack_from(ring, at)
-        body = ring[at : at + _HEAD.size + length]
+        number, of, left_out, length = _HEADER.unpack_from(ring, at)
+        body = ring[at : at + _HEADER.size + length]
         if of == fence and _CHECKSUM.unpack_from(ring, start)[0] == zlib.crc32(body):
-            found.append((number, body[_HEAD.size :].decode(), left_out))
+            found.append((number, body[_HEADER.size :].decode(), left_out))
     found.sort()
     return [line for _number, line, _left_out in found], found[-1][2] if found else 0

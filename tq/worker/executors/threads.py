@@ -22,48 +22,48 @@ import threading
 from queue import SimpleQueue
 from typing import Final
 
-from tq.protocol.outcomes import Said, failed
+from tq.protocol.outcomes import AttemptOutcome, build_failure
 from tq.verdicts import Stopped
-from tq.worker.attempts.attempt import Done, Follow, Job, nobody
-from tq.worker.attempts.completions import Ended, Wake
-from tq.worker.attempts.outcomes import SAID_STOPPED
-from tq.worker.executors.interrupt import interrupt, take_back
-from tq.worker.executors.invoke import call
+from tq.worker.attempts.attempt import FinishCallback, RunningAttempt, TakeSuccessor, no_successor
+from tq.worker.attempts.completions import CompletionQueue, Wake
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME
+from tq.worker.executors.interrupt import cancel_interrupt, interrupt
+from tq.worker.executors.invoke import invoke
 
 THREAD: Final = "thread"
 
 
-class Threads:
+class ThreadExecutor:
     """An executor."""
 
-    def __init__(self, done: Done, wake: Wake, follow: Follow = nobody) -> None:
-        self.ended = Ended(self._over, wake)
-        self._follow = follow
+    def __init__(self, done: FinishCallback, wake: Wake, follow: TakeSuccessor = no_successor) -> None:
+        self.completions = CompletionQueue(self._on_finished, wake)
+        self._take_successor = follow
         self._done = done
         self._idle: list[HandlerThread] = []  # the last one used is the warmest
-        self._count = 0
+        self._thread_count = 0
 
-    def start(self, job: Job) -> None:
+    def start(self, job: RunningAttempt) -> None:
         """There are as many threads as jobs ran at once; the core bounds those."""
         if self._idle:
             thread = self._idle.pop()
         else:
-            self._count += 1
-            thread = HandlerThread(f"tq-handler-{self._count}", self.ended.put, self._follow)
+            self._thread_count += 1
+            thread = HandlerThread(f"tq-handler-{self._thread_count}", self.completions.put, self._take_successor)
             try:
                 thread.start()
             except RuntimeError as error:  # too many, or no memory: like any failure of the attempt, with its backoff
-                self._done(job, failed("RuntimeError", f"cannot start a thread for the handler: {error}", ""))
+                self._done(job, build_failure("RuntimeError", f"cannot start a thread for the handler: {error}", ""))
                 return
-        job.handle = thread
+        job.executor_handle = thread
         thread.inbox.put(job)
 
-    def stop(self, job: Job) -> None:
-        thread: HandlerThread | None = job.handle
+    def stop(self, job: RunningAttempt) -> None:
+        thread: HandlerThread | None = job.executor_handle
         if thread is not None:
             thread.interrupt(job)
 
-    def kill(self, job: Job) -> None:
+    def kill(self, job: RunningAttempt) -> None:
         """A thread cannot be killed."""
 
     def close(self) -> None:
@@ -72,61 +72,61 @@ class Threads:
             thread.inbox.put(None)
         self._idle.clear()
 
-    def _over(self, job: Job, said: Said) -> None:
-        thread, job.handle = job.handle, None
-        if job.following is None or not job.following.is_begun:
+    def _on_finished(self, job: RunningAttempt, said: AttemptOutcome) -> None:
+        thread, job.executor_handle = job.executor_handle, None
+        if job.successor is None or not job.successor.is_started_by_executor:
             self._idle.append(thread)
         self._done(job, said)
 
 
 class HandlerThread(threading.Thread):
-    def __init__(self, name: str, put: Done, follow: Follow) -> None:
+    def __init__(self, name: str, put: FinishCallback, follow: TakeSuccessor) -> None:
         super().__init__(name=name, daemon=True)
-        self.inbox: SimpleQueue[Job | None] = SimpleQueue()
-        self._put = put
-        self._follow = follow
+        self.inbox: SimpleQueue[RunningAttempt | None] = SimpleQueue()
+        self._on_finished = put
+        self._take_successor = follow
         self._lock = threading.Lock()  # of the next two
-        self._inside: Job | None = None  # the region around its handler
+        self._interruptible_attempt: RunningAttempt | None = None  # the region around its handler
         self._is_interrupted = False
 
     def run(self) -> None:
         job = self.inbox.get()
         while job is not None:
-            said = SAID_STOPPED
+            said = STOPPED_OUTCOME
             try:
-                if self._enter(job):
-                    said = call(job.handler, job.payload, job.context)
-                self._leave()
+                if self._enter_handler(job):
+                    said = invoke(job.handler, job.payload, job.context)
+                self._leave_handler()
             except Stopped:
-                self._leave()  # it came between the handler and the end of the region; a second one does not
-            following = self._follow(job)
+                self._leave_handler()  # it came between the handler and the end of the region; a second one does not
+            following = self._take_successor(job)
             if following is not None and following.handler.executor == THREAD:
-                following.handle, following.is_begun = self, True
-                self._put(job, said)
+                following.executor_handle, following.is_started_by_executor = self, True
+                self._on_finished(job, said)
                 job = following
             else:
-                self._put(job, said)
+                self._on_finished(job, said)
                 job = self.inbox.get()
 
-    def _enter(self, job: Job) -> bool:
+    def _enter_handler(self, job: RunningAttempt) -> bool:
         with self._lock:
             if job.context.cancelled:
                 return False
-            self._inside = job
+            self._interruptible_attempt = job
         return True
 
-    def _leave(self) -> None:
+    def _leave_handler(self) -> None:
         with self._lock:
-            self._inside = None
+            self._interruptible_attempt = None
             if self._is_interrupted:
                 assert self.ident is not None
-                take_back(self.ident)
+                cancel_interrupt(self.ident)
                 self._is_interrupted = False
 
-    def interrupt(self, job: Job) -> None:
+    def interrupt(self, job: RunningAttempt) -> None:
         """From the loop: raise Stopped in the handler of ``job``, if it is still that one."""
         with self._lock:
-            if self._inside is job and not self._is_interrupted:
+            if self._interruptible_attempt is job and not self._is_interrupted:
                 assert self.ident is not None
                 self._is_interrupted = True
                 interrupt(self.ident)

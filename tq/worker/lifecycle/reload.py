@@ -21,15 +21,15 @@ from typing import Final, NoReturn
 
 from tq.errors import ConfigError, ResourceFailed, TqError
 from tq.system import RealClock
-from tq.worker.lifecycle.import_errors import behind_loaders
+from tq.worker.lifecycle.import_errors import skip_loader_frames
 from tq.worker.log import get_log
 
 POLL_S: Final = 0.5
 _NOW_MS: Final = RealClock().wall_ms
-Stamp = object
+Fingerprint = object
 
 
-def files_of_users(modules: Iterable[ModuleType] | None = None) -> set[str]:
+def user_module_files(modules: Iterable[ModuleType] | None = None) -> set[str]:
     """Of the modules imported so far."""
     found = set()
     for module in list(sys.modules.values()) if modules is None else modules:
@@ -41,18 +41,18 @@ def files_of_users(modules: Iterable[ModuleType] | None = None) -> set[str]:
 
 def is_installed(path: str) -> bool:
     """Python's, a package's or ours; not the user's own."""
-    return path.startswith(_INSTALLED) or any(f"{os.sep}{name}{os.sep}" in path for name in _PACKAGES)
+    return path.startswith(_INSTALLED_PATHS) or any(f"{os.sep}{name}{os.sep}" in path for name in _PACKAGE_DIRECTORIES)
 
 
-_PACKAGES: Final = ("site-packages", "dist-packages")  # the second one is Debian's
-_TQ = os.path.abspath(sys.modules["tq"].__path__[0])
-_INSTALLED = tuple(
+_PACKAGE_DIRECTORIES: Final = ("site-packages", "dist-packages")  # the second one is Debian's
+_TQ_PATH = os.path.abspath(sys.modules["tq"].__path__[0])
+_INSTALLED_PATHS = tuple(
     os.path.join(folder, "")
-    for folder in {_TQ, *(sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib"))}
+    for folder in {_TQ_PATH, *(sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib"))}
 )
 
 
-def files_of_failure(error: BaseException) -> set[str]:
+def traceback_files(error: BaseException) -> set[str]:
     """Those that a failed import names: the frames it came through, and where the syntax is wrong."""
     found: set[str] = set()
     seen: set[int] = set()
@@ -69,7 +69,7 @@ def files_of_failure(error: BaseException) -> set[str]:
     return {path for path in found if os.path.isabs(path) and not is_installed(path)}
 
 
-class Watch:
+class ChangeDetector:
     """Remembers how files were when it first saw them.
 
     since_ms: the Unix time at which the code began to be loaded. A file that was written after it has changed, though
@@ -80,39 +80,39 @@ class Watch:
     def __init__(
         self,
         since_ms: int,
-        files: Callable[[], set[str]] = files_of_users,
+        files: Callable[[], set[str]] = user_module_files,
         folders: Iterable[str] = (),
         now_ms: Callable[[], int] = _NOW_MS,
     ) -> None:
         self._since_ns = since_ms * 1_000_000
         self._now_ms = now_ms
         self._files = files
-        self._folders = list(folders)
-        self._known: dict[str, Stamp] = {}
-        self._found: str | None = None
-        self.look()
+        self._directories = list(folders)
+        self._fingerprints: dict[str, Fingerprint] = {}
+        self._changed_path: str | None = None
+        self.poll()
 
-    def look(self) -> str | None:
+    def poll(self) -> str | None:
         """What has changed since, or None."""
-        if self._found is not None:
-            return self._found
-        for path, stamp in self._stamps():
-            if path not in self._known:
-                self._known[path] = stamp
+        if self._changed_path is not None:
+            return self._changed_path
+        for path, stamp in self._scan():
+            if path not in self._fingerprints:
+                self._fingerprints[path] = stamp
                 if isinstance(stamp, tuple) and self._since_ns < stamp[0] <= self._now_ms() * 1_000_000:
-                    self._found = path
-            elif self._known[path] != stamp:
-                self._found = path
-        return self._found
+                    self._changed_path = path
+            elif self._fingerprints[path] != stamp:
+                self._changed_path = path
+        return self._changed_path
 
-    def _stamps(self) -> Iterator[tuple[str, Stamp]]:
-        for path in self._files() | self._known.keys() - set(self._folders):
-            yield path, _stamp(path)
-        for folder in self._folders:
-            yield folder, _python_files(folder)
+    def _scan(self) -> Iterator[tuple[str, Fingerprint]]:
+        for path in self._files() | self._fingerprints.keys() - set(self._directories):
+            yield path, _file_fingerprint(path)
+        for folder in self._directories:
+            yield folder, _list_python_files(folder)
 
 
-def _stamp(path: str) -> Stamp:
+def _file_fingerprint(path: str) -> Fingerprint:
     try:
         facts = os.stat(path)
     except OSError:
@@ -120,20 +120,20 @@ def _stamp(path: str) -> Stamp:
     return facts.st_mtime_ns, facts.st_size
 
 
-def _python_files(folder: str) -> Stamp:
+def _list_python_files(folder: str) -> Fingerprint:
     try:
         return frozenset(name for name in os.listdir(folder) if name.endswith(".py"))
     except OSError:
         return None
 
 
-class Watcher(threading.Thread):
+class FileWatcher(threading.Thread):
     """Calls ``changed`` once, on its own thread, with the first file that has changed."""
 
     def __init__(self, since_ms: int, changed: Callable[[str], None]) -> None:
         super().__init__(name="tq-reload", daemon=True)
-        self._watch = Watch(since_ms)
-        self._changed = changed
+        self._detector = ChangeDetector(since_ms)
+        self._on_change = changed
         self._stopped = threading.Event()
 
     def stop(self) -> None:
@@ -141,13 +141,13 @@ class Watcher(threading.Thread):
 
     def run(self) -> None:
         while not self._stopped.wait(POLL_S):
-            path = self._watch.look()
+            path = self._detector.poll()
             if path is not None:
-                self._changed(path)
+                self._on_change(path)
                 return
 
 
-def until_it_begins(run: Callable[[], int], since_ms: int, wait: Callable[[float], object], anew: int) -> int:
+def run_or_wait_for_change(run: Callable[[], int], since_ms: int, wait: Callable[[float], object], anew: int) -> int:
     """``run``; if the user's code keeps it from beginning, say why, wait for a change, and answer ``anew``.
 
     since_ms: now, in Unix time. wait: let so many seconds pass.
@@ -158,18 +158,18 @@ def until_it_begins(run: Callable[[], int], since_ms: int, wait: Callable[[float
     except Exception as error:
         if isinstance(error, TqError) and not isinstance(error, (ConfigError, ResourceFailed)):
             raise  # it has begun, and a broker refuses it
-        paths = files_of_users() | files_of_failure(error)
+        paths = user_module_files() | traceback_files(error)
         folders = {os.getcwd(), *(os.path.dirname(path) for path in paths)}
-        watch = Watch(since_ms, lambda: paths | _all_python_files(folders), sorted(folders))
+        watch = ChangeDetector(since_ms, lambda: paths | _all_python_files(folders), sorted(folders))
         if isinstance(error, ConfigError):
             log.error("worker failed to start, waiting for a code change", error=error.message)
         else:
-            error.__traceback__ = behind_loaders(error.__traceback__)
+            error.__traceback__ = skip_loader_frames(error.__traceback__)
             log.error("worker failed to start, waiting for a code change", exc_info=error)
-        path = watch.look()
+        path = watch.poll()
         while path is None:
             wait(POLL_S)
-            path = watch.look()
+            path = watch.poll()
         log.info("worker restarting", reason=f"{path} changed")
         return anew
 
@@ -177,17 +177,17 @@ def until_it_begins(run: Callable[[], int], since_ms: int, wait: Callable[[float
 def _all_python_files(folders: set[str]) -> set[str]:
     found: set[str] = set()
     for folder in folders:
-        names = _python_files(folder)
+        names = _list_python_files(folder)
         if isinstance(names, frozenset):
             found.update(os.path.join(folder, name) for name in names)
     return found
 
 
-LET_IN: Final = "TQ_WORKER_LET_IN"
+HAS_REGISTERED_VARIABLE: Final = "TQ_WORKER_LET_IN"
 """In the environment of the next life: brokers have taken this worker as it was started."""
 
 
-def begin_anew(folder: str) -> NoReturn:
+def restart_process(folder: str) -> NoReturn:
     """Run this program again in this process, as it was started, in the folder where it was. All else of it is gone.
 
     A signal that comes in this moment ends the process as its default does: nothing is claimed by then.

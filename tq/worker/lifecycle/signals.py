@@ -15,15 +15,15 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final, Self
 
-from tq.worker.lifecycle.watchdog import stands_at
+from tq.worker.lifecycle.watchdog import user_code_location
 from tq.worker.log import get_log
 from tq.worker.process_state import telemetry
-from tq.worker.process_state.forks import SIGNALS
+from tq.worker.process_state.forks import SHUTDOWN_SIGNALS
 
-TIMERS: Final = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF)
+TIMER_SIGNALS: Final = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF)
 
 
-class Signals:
+class ShutdownSignals:
     """``drain`` is called at the first signal and ``quit`` at each later one, as signal handlers are called.
 
     Handlers of tasks may leave a timer behind (``signal.alarm``), whose signal would end the process and all that
@@ -35,25 +35,25 @@ class Signals:
         self._drain = drain
         self._quit = quit
         self._count = 0
-        self._former: list[tuple[int, Any]] = []
+        self._previous_handlers: list[tuple[int, Any]] = []
 
     def __enter__(self) -> Self:
-        self._former = [(number, signal.signal(number, self._on_signal)) for number in SIGNALS]
-        for number in TIMERS:
+        self._previous_handlers = [(number, signal.signal(number, self._on_signal)) for number in SHUTDOWN_SIGNALS]
+        for number in TIMER_SIGNALS:
             if signal.getsignal(number) == signal.SIG_DFL:
-                self._former.append((number, signal.signal(number, _pass)))
+                self._previous_handlers.append((number, signal.signal(number, _ignore_signal)))
         return self
 
     def __exit__(self, *_error: object) -> None:
-        for number, handler in self._former:
+        for number, handler in self._previous_handlers:
             signal.signal(number, handler)
 
     @property
-    def are_taken(self) -> bool:
-        return any(signal.getsignal(number) != self._on_signal for number in SIGNALS)
+    def is_overridden(self) -> bool:
+        return any(signal.getsignal(number) != self._on_signal for number in SHUTDOWN_SIGNALS)
 
-    def take_back(self) -> None:
-        for number in SIGNALS:
+    def reinstall(self) -> None:
+        for number in SHUTDOWN_SIGNALS:
             signal.signal(number, self._on_signal)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
@@ -66,16 +66,16 @@ class Signals:
             self._quit()
 
 
-def _pass(_number: int, _frame: FrameType | None) -> None:
+def _ignore_signal(_number: int, _frame: FrameType | None) -> None:
     """No SIG_IGN: programs that are started here would inherit that."""
 
 
-class LastResort:
+class ExitTimer:
     """``arm`` it, and the process ends with ``code`` after ``wait_s`` unless it is disarmed."""
 
     def __init__(self, wait_s: float, end: Callable[[int], object] = os._exit) -> None:
-        self._wait_s = wait_s
-        self._end = end
+        self._timeout_s = wait_s
+        self._exit = end
         self._disarmed = threading.Event()
         self._is_armed = False
 
@@ -85,21 +85,21 @@ class LastResort:
             return
         self._is_armed = True
         try:
-            threading.Thread(target=self._watch, args=(code,), name="tq-last-resort", daemon=True).start()
+            threading.Thread(target=self._wait_and_exit, args=(code,), name="tq-last-resort", daemon=True).start()
         except RuntimeError:  # the system gives us no more threads: then nobody would end it later
-            self._end(code)
+            self._exit(code)
 
-    def end_now(self, code: int) -> None:
+    def exit_now(self, code: int) -> None:
         try:
             telemetry.flush()
         finally:
-            self._end(code)
+            self._exit(code)
 
     def disarm(self) -> None:
         self._disarmed.set()
 
-    def _watch(self, code: int) -> None:
-        if not self._disarmed.wait(self._wait_s):
-            where = stands_at(threading.main_thread().ident or 0)
+    def _wait_and_exit(self, code: int) -> None:
+        if not self._disarmed.wait(self._timeout_s):
+            where = user_code_location(threading.main_thread().ident or 0)
             get_log().error("handlers or resources did not stop in time, forcing exit", code=code, **where)
-            self.end_now(code)
+            self.exit_now(code)

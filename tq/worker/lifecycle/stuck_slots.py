@@ -11,44 +11,44 @@ from collections.abc import Collection
 from typing import Final
 
 from tq.system import Clock
-from tq.worker.attempts.attempt import Job
+from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.log import get_log
 
-HOPELESS_MS: Final = 30_000
-WAITING_MS: Final = 10_000
+STUCK_RESTART_MS: Final = 30_000
+BLOCKED_WARNING_MS: Final = 10_000
 HINT: Final = "return a workflow instead of waiting for it, or run those tasks on other workers"
 
 
-class Slots:
+class StuckSlotDetector:
     """``look`` is called now and then, on one thread."""
 
     def __init__(self, count: int, clock: Clock) -> None:
-        self._count = count
+        self._slots = count
         self._clock = clock
         self._stuck_since_ms: int | None = None
-        self._held: set[int] = set()  # fences of the jobs that have all slots
-        self._held_since_ms: int | None = None  # None: it was told
+        self._fences: set[int] = set()  # fences of the jobs that have all slots
+        self._unchanged_since_ms: int | None = None  # None: it was told
 
-    def look(self, running: Collection[Job]) -> bool:
+    def poll(self, running: Collection[RunningAttempt]) -> bool:
         """Whether there is no hope for them."""
-        is_full = len(running) >= self._count
+        is_full = len(running) >= self._slots
         now_ms = self._clock.monotonic_ms()
-        self._look_for_waits(running if is_full else (), now_ms)
-        if not is_full or not all(job.is_given_up for job in running):
+        self._warn_if_all_waiting(running if is_full else (), now_ms)
+        if not is_full or not all(job.is_abandoned for job in running):
             self._stuck_since_ms = None
             return False
         if self._stuck_since_ms is None:
             self._stuck_since_ms = now_ms
-        return now_ms - self._stuck_since_ms >= HOPELESS_MS
+        return now_ms - self._stuck_since_ms >= STUCK_RESTART_MS
 
-    def _look_for_waits(self, running: Collection[Job], now_ms: int) -> None:
+    def _warn_if_all_waiting(self, running: Collection[RunningAttempt], now_ms: int) -> None:
         """Once for the same jobs."""
         held = {job.fence for job in running}
-        if held != self._held:
-            self._held, self._held_since_ms = held, now_ms
-        elif self._held_since_ms is None or now_ms - self._held_since_ms < WAITING_MS:
+        if held != self._fences:
+            self._fences, self._unchanged_since_ms = held, now_ms
+        elif self._unchanged_since_ms is None or now_ms - self._unchanged_since_ms < BLOCKED_WARNING_MS:
             return
         elif held and all(job.context.waits for job in running):
-            self._held_since_ms = None
+            self._unchanged_since_ms = None
             types = sorted({job.context.type for job in running})
             get_log().warning("all slots are blocked waiting for other tasks", types=types, hint=HINT)

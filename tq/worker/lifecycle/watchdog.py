@@ -24,9 +24,9 @@ from tq.worker.executors import invoke as frames
 from tq.worker.lifecycle.reload import is_installed
 from tq.worker.log import get_log
 
-LOOK_S: Final = 0.25
-HELD_MS: Final = 1_000  # without a sign, before it is said
-LOST_MS: Final = 1_000  # the same at the end of a drain: a busy machine must not look like a held loop
+POLL_S: Final = 0.25
+BLOCKED_WARNING_MS: Final = 1_000  # without a sign, before it is said
+BLOCKED_EXIT_MS: Final = 1_000  # the same at the end of a drain: a busy machine must not look like a held loop
 HINT: Final = (
     "replace blocking calls with awaited ones (trio.sleep, asyncio.sleep, handle.aresult), or define the handler with "
     "`def` so that it runs in a thread"
@@ -36,20 +36,20 @@ Post = Callable[[Callable[[], None]], object]
 
 
 @attrs.define(eq=False)
-class Loop:
+class WatchedLoop:
     """thread: which runs it."""
 
     name: str
-    thread: int
+    thread_id: int
     post: Post
-    asked_ms: int | None = None  # for a sign that did not come yet
-    is_told: bool = False
+    pinged_ms: int | None = None  # for a sign that did not come yet
+    is_warned: bool = False
 
-    def answer(self) -> None:
-        self.asked_ms = None
+    def pong(self) -> None:
+        self.pinged_ms = None
 
 
-class Watch(threading.Thread):
+class Watchdog(threading.Thread):
     """Put into ``loops`` what it shall see, then ``start``; ``drain`` when a signal came; ``stop``.
 
     is_busy: coroutines run, so that the loops are worth a look. on_drain: called here, at once. on_end: the drain is
@@ -64,65 +64,67 @@ class Watch(threading.Thread):
         on_end: Callable[[], None],
     ) -> None:
         super().__init__(name="tq-watch", daemon=True)
-        self.loops: list[Loop] = []
+        self.loops: list[WatchedLoop] = []
         self._clock = clock
         self._is_busy = is_busy
         self._on_drain = on_drain
-        self._on_end = on_end
-        self._orders: SimpleQueue[int | None] = SimpleQueue()
-        self._until_ms: int | None = None
+        self._on_blocked_after_drain = on_end
+        self._commands: SimpleQueue[int | None] = SimpleQueue()
+        self._drain_deadline_ms: int | None = None
         self._log = get_log()
 
     def drain(self, drain_ms: int) -> None:
         """Safe in a signal handler."""
-        self._orders.put(drain_ms)
+        self._commands.put(drain_ms)
 
     def stop(self) -> None:
-        self._orders.put(None)
+        self._commands.put(None)
 
     def run(self) -> None:
         while True:
             try:
-                order = self._orders.get(timeout=LOOK_S)
+                order = self._commands.get(timeout=POLL_S)
             except Empty:
-                if self.look():
+                if self.poll():
                     return
                 continue
             if order is None:
                 return
-            if self._until_ms is None:
-                self._until_ms = self._clock.monotonic_ms() + order
+            if self._drain_deadline_ms is None:
+                self._drain_deadline_ms = self._clock.monotonic_ms() + order
                 self._on_drain()
 
-    def look(self) -> bool:
+    def poll(self) -> bool:
         """Whether that was the end."""
         now_ms = self._clock.monotonic_ms()
-        is_over = self._until_ms is not None and now_ms >= self._until_ms
-        if not is_over and not self._is_busy() and all(loop.asked_ms is None for loop in self.loops):
+        is_over = self._drain_deadline_ms is not None and now_ms >= self._drain_deadline_ms
+        if not is_over and not self._is_busy() and all(loop.pinged_ms is None for loop in self.loops):
             return False
         for loop in self.loops:
-            if loop.asked_ms is None:
-                if loop.is_told:
-                    loop.is_told = False
+            if loop.pinged_ms is None:
+                if loop.is_warned:
+                    loop.is_warned = False
                     self._log.info("event loop is no longer blocked", loop=loop.name)
-                loop.asked_ms = now_ms
-                loop.post(loop.answer)
-            elif now_ms - loop.asked_ms >= HELD_MS and not loop.is_told:
-                loop.is_told = True
-                self._log.warning("handler is blocking the event loop", loop=loop.name, **held_by(loop.thread))
-        asked_ms = self.loops[0].asked_ms
-        if is_over and asked_ms is not None and now_ms - asked_ms >= LOST_MS:
-            self._on_end()
+                loop.pinged_ms = now_ms
+                loop.post(loop.pong)
+            elif now_ms - loop.pinged_ms >= BLOCKED_WARNING_MS and not loop.is_warned:
+                loop.is_warned = True
+                self._log.warning(
+                    "handler is blocking the event loop", loop=loop.name, **describe_blocker(loop.thread_id)
+                )
+        asked_ms = self.loops[0].pinged_ms
+        if is_over and asked_ms is not None and now_ms - asked_ms >= BLOCKED_EXIT_MS:
+            self._on_blocked_after_drain()
             return True
         return False
 
 
-def held_by(thread: int) -> dict[str, str]:
+def describe_blocker(thread: int) -> dict[str, str]:
     """Which task it runs, and where in the user's code it stands; as values for the log."""
-    said = stands_at(thread)
+    said = user_code_location(thread)
     at = sys._current_frames().get(thread)
     while at is not None:
-        context = at.f_locals.get("context") if at.f_code is frames.acall.__code__ else None
+        context = at.f_locals.get("context") if at.f_code is frames.ainvoke.__code__ else None
         if isinstance(context, Context):
             said |= {"type": context.type, "id": context.id}
             break
@@ -130,7 +132,7 @@ def held_by(thread: int) -> dict[str, str]:
     return {**said, "hint": HINT}
 
 
-def stands_at(thread: int) -> dict[str, str]:
+def user_code_location(thread: int) -> dict[str, str]:
     """The line of the user's code that it is at, if it is; as a value for the log."""
     at = sys._current_frames().get(thread)
     while at is not None and is_installed(at.f_code.co_filename):

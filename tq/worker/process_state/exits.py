@@ -16,15 +16,15 @@ from typing import Any, Final
 from tq.worker.context import CURRENT
 from tq.worker.process_state import forks
 
-ENDS: Final = ("_exit", "abort", "execv", "execve")  # the others of ``os`` go through these
+EXIT_FUNCTIONS: Final = ("_exit", "abort", "execv", "execve")  # the others of ``os`` go through these
 
 
 @contextmanager
-def refused() -> Iterator[None]:
+def guard_exit_calls() -> Iterator[None]:
     """To handlers, meanwhile."""
-    originals = {name: getattr(os, name) for name in ENDS}
+    originals = {name: getattr(os, name) for name in EXIT_FUNCTIONS}
     for name, original in originals.items():
-        setattr(os, name, _refusing(name, original))
+        setattr(os, name, _guard(name, original))
     try:
         yield
     finally:
@@ -32,10 +32,10 @@ def refused() -> Iterator[None]:
             setattr(os, name, original)
 
 
-def _refusing(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
+def _guard(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def call(*arguments: Any, **named: Any) -> Any:
-        if forks.is_copy() or CURRENT.get(None) is None:
+        if forks.is_forked() or CURRENT.get(None) is None:
             return original(*arguments, **named)
         raise SystemExit(
             f"a handler cannot call os.{name}(), because that would terminate the worker and all of its running tasks. "

@@ -22,13 +22,13 @@ from concurrent.futures import Future
 from types import FrameType
 from typing import Any, Final, Protocol
 
-SIGNALS: Final = (
+SHUTDOWN_SIGNALS: Final = (
     signal.SIGTERM,
     signal.SIGINT,
     *([] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]),
 )
 """That stop a worker. The last one comes when its terminal is closed, unless it was started with nohup."""
-LOOP: Final = (
+FORKED_LOOP_MESSAGE: Final = (
     "tq: terminating a process that an async handler forked, because it returned to the worker's event loop. Use "
     "`subprocess` instead, or call `os._exit()` in the forked process before it awaits anything.\n"
 )
@@ -39,44 +39,46 @@ class Closable(Protocol):
 
 
 class _State:
-    is_guarded = False
-    is_copy = False
-    private: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
-    masks: Final[dict[int, Any]] = {}  # of signals, by thread that forks
+    has_hooks = False
+    is_forked = False
+    closables: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+    signal_masks: Final[dict[int, Any]] = {}  # of signals, by thread that forks
     loops: Final[dict[int, Any]] = {}  # of asyncio, by thread
 
 
-def guard() -> None:
+def install_fork_hooks() -> None:
     """This process is a worker, or a child of one: its copies are not. Who only
     uses the library may fork as he likes."""
-    if not _State.is_guarded:
-        os.register_at_fork(before=_hold_signals, after_in_parent=_release_signals, after_in_child=_in_copy)
-    _State.is_guarded = True
-    _State.is_copy = False
+    if not _State.has_hooks:
+        os.register_at_fork(
+            before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_after_fork_in_child
+        )
+    _State.has_hooks = True
+    _State.is_forked = False
 
 
-def is_copy() -> bool:
-    return _State.is_copy
+def is_forked() -> bool:
+    return _State.is_forked
 
 
-def private(one: Closable) -> None:
+def close_on_fork(one: Closable) -> None:
     """Close it in copies, as long as it lives here."""
-    _State.private.add(one)
+    _State.closables.add(one)
 
 
-def runs_loop(loop: Any) -> None:
+def register_asyncio_loop(loop: Any) -> None:
     """This thread runs an asyncio loop of the worker's."""
     _State.loops[threading.get_ident()] = loop
 
 
-def leave(error: BaseException | None) -> None:
+def exit_process(error: BaseException | None) -> None:
     """The copy is back from the handler. Does not return."""
     code = 0 if error is None else 1
     try:
         if isinstance(error, SystemExit):
             code = error.code if isinstance(error.code, int) else int(error.code is not None)
         elif error is not None:
-            _say("".join(traceback.format_exception(error)))
+            _write_stderr("".join(traceback.format_exception(error)))
         for stream in (sys.stdout, sys.stderr):
             try:
                 stream.flush()
@@ -86,23 +88,23 @@ def leave(error: BaseException | None) -> None:
         os._exit(code & 0xFF)
 
 
-def _hold_signals() -> None:
+def _block_signals() -> None:
     """One that reaches the copy before it has its defaults would be lost."""
-    _State.masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+    _State.signal_masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, SHUTDOWN_SIGNALS)
 
 
-def _release_signals() -> None:
-    signal.pthread_sigmask(signal.SIG_SETMASK, _State.masks.pop(threading.get_ident(), ()))
+def _unblock_signals() -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, _State.signal_masks.pop(threading.get_ident(), ()))
 
 
-def _in_copy() -> None:
-    _State.is_copy = True
-    for one in list(_State.private):
+def _after_fork_in_child() -> None:
+    _State.is_forked = True
+    for one in list(_State.closables):
         one.close()
-    for number in SIGNALS:
+    for number in SHUTDOWN_SIGNALS:
         signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
-    _release_signals()
-    _end_behind_pools()
+    _unblock_signals()
+    _exit_after_pool_job()
     if "trio" in sys.modules:
         import trio
 
@@ -110,7 +112,7 @@ def _in_copy() -> None:
 
             class NoNextStep(trio.abc.Instrument):
                 def after_task_step(self, task: trio.lowlevel.Task) -> None:
-                    _end_of_loop()
+                    _exit_from_loop()
 
             trio.lowlevel.add_instrument(NoNextStep())
     loop = _State.loops.get(threading.get_ident())
@@ -119,26 +121,26 @@ def _in_copy() -> None:
         waiting = vars(loop).get("_ready")
         if waiting is not None:
             waiting.clear()
-        loop.call_soon(_end_of_loop)
+        loop.call_soon(_exit_from_loop)
 
 
-def _end_behind_pools() -> None:
+def _exit_after_pool_job() -> None:
     """Those of ``concurrent.futures``, which asyncio's ``to_thread`` uses, too. Trio's
     end by themselves when they are idle."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         future = getattr(frame.f_locals.get("self"), "future", None) if frame.f_code.co_name == "run" else None
         if isinstance(future, Future):
-            vars(future).update(set_result=lambda _result: leave(None), set_exception=leave)
+            vars(future).update(set_result=lambda _result: exit_process(None), set_exception=exit_process)
         frame = frame.f_back
 
 
-def _end_of_loop() -> None:
-    _say(LOOP)
+def _exit_from_loop() -> None:
+    _write_stderr(FORKED_LOOP_MESSAGE)
     os._exit(1)
 
 
-def _say(text: str) -> None:
+def _write_stderr(text: str) -> None:
     """Without the locks of streams and logs, which a thread may have held that is not here."""
     try:
         os.write(2, text.encode(errors="backslashreplace"))

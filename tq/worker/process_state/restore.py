@@ -19,10 +19,10 @@ from functools import partial
 from typing import Any, Final
 
 from tq.worker.process_state import forks
-from tq.worker.process_state.rlimits import Limits
+from tq.worker.process_state.rlimits import SavedLimits
 
-NUMBERS_MAX: Final = 4_096
-SIGNALS: Final = (
+FD_MAX: Final = 4_096
+RESTORED_SIGNALS: Final = (
     signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGPIPE, signal.SIGUSR1, signal.SIGUSR2,
 )  # fmt: skip
 """Those that programs take: to ask for each costs a microsecond or two."""
@@ -40,58 +40,60 @@ class ProcessState:
 
     def __init__(self) -> None:
         try:
-            self.folder: str | None = os.getcwd()
+            self.directory: str | None = os.getcwd()
         except OSError:  # it was removed
-            self.folder = None
+            self.directory = None
         self.environ = dict(os.environ)
         self.umask = os.umask(0o077)
         os.umask(self.umask)
 
 
-class Shared:
+class WorkerProcessState:
     """Those of the worker itself. ``look`` now and then, on any thread."""
 
     def __init__(self) -> None:
-        self._limits = Limits()
-        self._identities = [_identity(number) for number in range(len(STREAMS))]
+        self._limits = SavedLimits()
+        self._identities = [_file_identity(number) for number in range(len(STREAMS))]
 
-    def look(self) -> list[str]:
+    def restore(self) -> list[str]:
         """What was put back."""
-        found = self._limits.raise_again()
+        found = self._limits.restore()
         for number, name in enumerate(STREAMS):
             if getattr(getattr(sys, name), "closed", False):
-                is_there = self._identities[number] is not None and _identity(number) == self._identities[number]
-                setattr(sys, name, _opened(number if is_there else os.open(os.devnull, os.O_RDWR), is_read=not number))
+                is_there = self._identities[number] is not None and _file_identity(number) == self._identities[number]
+                setattr(
+                    sys, name, _open_stream(number if is_there else os.open(os.devnull, os.O_RDWR), is_input=not number)
+                )
                 found.append(f"sys.{name}")
         return found
 
 
-class Kept(ProcessState):
+class ChildProcessState(ProcessState):
     """Those of a child process. ``restore`` is called on its main thread, where nothing else runs."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.limits = Limits()
+        self.limits = SavedLimits()
         self._settings = [get() for get, _set in SETTINGS]
-        self._filters = list(warnings.filters)
+        self._warning_filters = list(warnings.filters)
         self._path = list(sys.path)
-        self._signals = {number: signal.getsignal(number) for number in SIGNALS}
+        self._signals = {number: signal.getsignal(number) for number in RESTORED_SIGNALS}
         self._raw_environ = dict(os.environb)  # a third of the time to compare
         self._streams = {name: getattr(sys, name) for name in STREAMS}
-        self._copies = [_copy(number) for number in range(len(STREAMS))]
+        self._fd_backups = [_back_up_fd(number) for number in range(len(STREAMS))]
 
     def restore(self) -> None:
-        if self.folder is not None and _folder() != self.folder:
-            _try_folder(self.folder)
+        if self.directory is not None and _current_directory() != self.directory:
+            _try_chdir(self.directory)
         os.umask(self.umask)
         if sys.path != self._path:
             sys.path[:] = self._path
         for (get, set_), value in zip(SETTINGS, self._settings, strict=True):
             if get() != value:
                 set_(value)
-        if any(one[0] == "error" and one not in self._filters for one in warnings.filters):
+        if any(one[0] == "error" and one not in self._warning_filters for one in warnings.filters):
             warnings.resetwarnings()
-            warnings.filters[:] = self._filters  # type: ignore[index]
+            warnings.filters[:] = self._warning_filters  # type: ignore[index]
         self._restore_environ()
         self._restore_signals()
         self._restore_streams()
@@ -115,50 +117,50 @@ class Kept(ProcessState):
 
     def _restore_streams(self) -> None:
         for number, (name, stream) in enumerate(self._streams.items()):
-            copy = self._copies[number]
-            if copy is not None and _identity(number) != copy.identity:
-                copy.put_back(number)
+            copy = self._fd_backups[number]
+            if copy is not None and _file_identity(number) != copy.identity:
+                copy.restore(number)
             if stream is None:
                 continue
             if stream.closed:
-                stream = self._streams[name] = _opened(number, is_read=not number)
+                stream = self._streams[name] = _open_stream(number, is_input=not number)
             if getattr(sys, name) is not stream:
                 setattr(sys, name, stream)
             if number:
                 _flush(stream)
 
 
-class Copy:
+class FdBackup:
     """Of a descriptor, under a number that nobody else uses."""
 
     def __init__(self, number: int, place: int) -> None:
-        self.number = os.dup2(number, place, inheritable=False)
-        self.identity = _identity(number)
-        forks.private(self)
+        self.fd = os.dup2(number, place, inheritable=False)
+        self.identity = _file_identity(number)
+        forks.close_on_fork(self)
 
-    def put_back(self, number: int) -> None:
-        if _identity(self.number) == self.identity:  # else it was closed as well
-            os.dup2(self.number, number)
+    def restore(self, number: int) -> None:
+        if _file_identity(self.fd) == self.identity:  # else it was closed as well
+            os.dup2(self.fd, number)
 
     def close(self) -> None:
-        if _identity(self.number) == self.identity:
-            os.close(self.number)
+        if _file_identity(self.fd) == self.identity:
+            os.close(self.fd)
 
 
-def high_number(place: int) -> int:
+def high_fd(place: int) -> int:
     """Of descriptors, from the top. Who closes what he does not own mostly begins at 3, and new files get low ones."""
     most = os.sysconf("SC_OPEN_MAX")
-    return (min(most, NUMBERS_MAX) if most > 0 else NUMBERS_MAX) - 1 - place
+    return (min(most, FD_MAX) if most > 0 else FD_MAX) - 1 - place
 
 
-def _copy(number: int) -> Copy | None:
+def _back_up_fd(number: int) -> FdBackup | None:
     try:
-        return Copy(number, high_number(1 + number))
+        return FdBackup(number, high_fd(1 + number))
     except OSError:  # the process began without
         return None
 
 
-def _identity(number: int) -> tuple[int, int] | None:
+def _file_identity(number: int) -> tuple[int, int] | None:
     try:
         facts = os.fstat(number)
     except OSError:
@@ -166,22 +168,22 @@ def _identity(number: int) -> tuple[int, int] | None:
     return facts.st_dev, facts.st_ino
 
 
-def _folder() -> str | None:
+def _current_directory() -> str | None:
     try:
         return os.getcwd()
     except OSError:
         return None
 
 
-def _try_folder(folder: str) -> None:
+def _try_chdir(folder: str) -> None:
     try:
         os.chdir(folder)
     except OSError:  # it is gone, and so it is for everybody
         return
 
 
-def _opened(number: int, *, is_read: bool) -> object:
-    return os.fdopen(number, "r" if is_read else "w", closefd=False, encoding="utf-8", errors="backslashreplace")
+def _open_stream(number: int, *, is_input: bool) -> object:
+    return os.fdopen(number, "r" if is_input else "w", closefd=False, encoding="utf-8", errors="backslashreplace")
 
 
 def _flush(stream: object) -> None:

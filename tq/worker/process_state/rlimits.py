@@ -7,7 +7,7 @@ import resource
 import sys
 from typing import Final
 
-KINDS: Final = {
+RLIMITS: Final = {
     name: getattr(resource, name)
     for name in (
         "RLIMIT_AS", "RLIMIT_CPU", "RLIMIT_DATA", "RLIMIT_FSIZE", "RLIMIT_NOFILE", "RLIMIT_NPROC", "RLIMIT_STACK",
@@ -16,7 +16,7 @@ KINDS: Final = {
 }  # fmt: skip
 
 
-class Limits:
+class SavedLimits:
     """As they are now.
 
     Attributes:
@@ -24,23 +24,23 @@ class Limits:
     """
 
     def __init__(self) -> None:
-        self.are_lost = False
-        self._depth = sys.getrecursionlimit()
-        self._soft = {name: resource.getrlimit(kind)[0] for name, kind in KINDS.items()}
+        self.is_unrestorable = False
+        self._recursion_limit = sys.getrecursionlimit()
+        self._soft_limits = {name: resource.getrlimit(kind)[0] for name, kind in RLIMITS.items()}
 
-    def raise_again(self) -> list[str]:
+    def restore(self) -> list[str]:
         """Which ones were lowered since."""
         lowered = []
-        if sys.getrecursionlimit() < self._depth:
-            sys.setrecursionlimit(self._depth)
+        if sys.getrecursionlimit() < self._recursion_limit:
+            sys.setrecursionlimit(self._recursion_limit)
             lowered.append("recursion")
-        for name, kind in KINDS.items():
+        for name, kind in RLIMITS.items():
             soft, hard = resource.getrlimit(kind)
-            if _is_less(soft, self._soft[name]):
-                if _is_less(hard, self._soft[name]):
-                    self.are_lost = True
-                    self._soft[name] = hard
-                resource.setrlimit(kind, (self._soft[name], hard))
+            if _is_less(soft, self._soft_limits[name]):
+                if _is_less(hard, self._soft_limits[name]):
+                    self.is_unrestorable = True
+                    self._soft_limits[name] = hard
+                resource.setrlimit(kind, (self._soft_limits[name], hard))
                 lowered.append(name)
         return lowered
 

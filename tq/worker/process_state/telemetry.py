@@ -41,8 +41,8 @@ def flush(timeout_ms: int = FLUSH_MS) -> None:
     clock = RealClock()
     until_ms = clock.monotonic_ms() + timeout_ms
     threads = []
-    for name, send in _senders():
-        thread = threading.Thread(target=_send, args=(name, send), name=name, daemon=True)
+    for name, send in _find_flushers():
+        thread = threading.Thread(target=_run_flusher, args=(name, send), name=name, daemon=True)
         try:
             thread.start()
         except RuntimeError as error:
@@ -55,7 +55,7 @@ def flush(timeout_ms: int = FLUSH_MS) -> None:
             get_log().warning("flushing telemetry timed out; buffered data may be lost", sdk=thread.name)
 
 
-def _senders() -> list[tuple[str, Callable[[], object]]]:
+def _find_flushers() -> list[tuple[str, Callable[[], object]]]:
     providers = list(_providers)
     for module, getter in GLOBAL_PROVIDERS.items():
         # vars() avoids the deprecation warnings that a renamed module raises on attribute access.
@@ -70,7 +70,7 @@ def _senders() -> list[tuple[str, Callable[[], object]]]:
     return senders
 
 
-def _send(name: str, send: Callable[[], object]) -> None:
+def _run_flusher(name: str, send: Callable[[], object]) -> None:
     try:
         send()
     except Exception as error:  # noqa: BLE001 - an exporter must not prevent the exit

@@ -11,39 +11,47 @@ import trio
 
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, TqError
-from tq.net.connect import EventLoop, Way, dialing, reason, wait_for
-from tq.net.options import Access
+from tq.net.connect import ConnectedSocket, EventLoop, connect_steps, describe_error, run_async
+from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
-from tq.protocol.addresses import Address, show
+from tq.protocol.addresses import Address, format_address
 from tq.protocol.connection import ClientConnection, State
-from tq.protocol.peer import CONNECT_MS, HELLO_MS, NODES, Lost, greeted, heard, hello
+from tq.protocol.peer import (
+    CONNECT_TIMEOUT_MS,
+    HELLO_REPLY_TIMEOUT_MS,
+    NODES,
+    ConnectionLost,
+    build_hello,
+    expect_hello_reply,
+    receive_messages,
+)
 from tq.worker.process_state import forks
-from tq.worker.session.dns import Names, numeric_places
+from tq.worker.session.dns import CachingResolver, resolve_numeric
 
-HELLO_S: Final = HELLO_MS / 1000
+HANDSHAKE_TIMEOUT_S: Final = HELLO_REPLY_TIMEOUT_MS / 1000
 TRIO: Final = EventLoop(trio.open_nursery, trio.move_on_after, trio.lowlevel.wait_readable, trio.lowlevel.wait_writable)
 
 
 class Connection:
     """Open one with ``dial``. The owner closes it."""
 
-    def __init__(self, way: Way, address: Address) -> None:
-        self.address = show(address)
+    def __init__(self, way: ConnectedSocket, address: Address) -> None:
+        self.address = format_address(address)
         self._socket = way.socket
         self._auth = way.auth
-        forks.private(way.socket)
+        forks.close_on_fork(way.socket)
         self._protocol = ClientConnection()
-        self._early: list[m.Message] = []  # came with the answer to HELLO
-        self._out = bytearray()
+        self._early_messages: list[m.Message] = []  # came with the answer to HELLO
+        self._output = bytearray()
         self._has_output = trio.Event()
 
-    async def greet(self, name: str) -> m.HelloReply:
+    async def handshake(self, name: str) -> m.HelloReply:
         """Say HELLO. Raises Lost, or the broker's refusal."""
-        self.send([hello(name, self._auth, [NODES])])
-        with trio.move_on_after(HELLO_S):
-            answer, *self._early = await self.read()
-            return greeted(answer)
-        raise Lost(f"the broker did not respond to the handshake within {HELLO_S:g} s")
+        self.send([build_hello(name, self._auth, [NODES])])
+        with trio.move_on_after(HANDSHAKE_TIMEOUT_S):
+            answer, *self._early_messages = await self.read()
+            return expect_hello_reply(answer)
+        raise ConnectionLost(f"the broker did not respond to the handshake within {HANDSHAKE_TIMEOUT_S:g} s")
 
     def send(self, messages: list[m.Message]) -> list[tuple[m.Message, TqError]]:
         """Write now what the kernel takes. A connection that is over takes nothing, and ``read`` says so.
@@ -65,8 +73,8 @@ class Connection:
         return unfit
 
     def _write(self, data: bytes) -> None:
-        if self._out:
-            self._out += data
+        if self._output:
+            self._output += data
             return
         try:
             sent = self._socket.send(data)
@@ -75,12 +83,12 @@ class Connection:
         except OSError:
             return
         if sent < len(data):
-            self._out += memoryview(data)[sent:]
+            self._output += memoryview(data)[sent:]
             self._has_output.set()
 
     async def read(self) -> list[m.Message]:
         """At least one message. Raises Lost."""
-        messages, self._early = self._early, []
+        messages, self._early_messages = self._early_messages, []
         while not messages:
             await trio.lowlevel.wait_readable(self._socket)
             try:
@@ -88,11 +96,11 @@ class Connection:
             except BlockingIOError:
                 continue
             except OSError as error:
-                raise Lost(error.strerror or str(error)) from error
+                raise ConnectionLost(error.strerror or str(error)) from error
             try:
-                for message in heard(self._protocol, data):
+                for message in receive_messages(self._protocol, data):
                     messages.append(message)
-            except Lost as lost:
+            except ConnectionLost as lost:
                 if lost.error is not None or not messages:
                     raise  # else the next read finds the end again
         return messages
@@ -103,30 +111,32 @@ class Connection:
             await self._has_output.wait()
             await trio.lowlevel.wait_writable(self._socket)
             try:
-                sent = self._socket.send(self._out)
+                sent = self._socket.send(self._output)
             except BlockingIOError:
                 continue
             except OSError as error:
-                raise Lost(error.strerror or str(error)) from error
-            del self._out[:sent]
-            if not self._out:
+                raise ConnectionLost(error.strerror or str(error)) from error
+            del self._output[:sent]
+            if not self._output:
                 self._has_output = trio.Event()
 
     def close(self) -> None:
         self._socket.close()
 
 
-async def dial(address: Address, access: Access, names: Names, within_ms: int = CONNECT_MS) -> Connection:
+async def connect(
+    address: Address, access: ConnectionOptions, names: CachingResolver, within_ms: int = CONNECT_TIMEOUT_MS
+) -> Connection:
     """Raises Lost; ConfigError: not before somebody changes something."""
     with trio.move_on_after(within_ms / 1000):
         try:
-            found = numeric_places(address) or await trio.to_thread.run_sync(
-                names.find, address, within_ms / 1000, abandon_on_cancel=True
+            found = resolve_numeric(address) or await trio.to_thread.run_sync(
+                names.resolve, address, within_ms / 1000, abandon_on_cancel=True
             )
-            way = await wait_for(dialing(access, address, found), TRIO)
+            way = await run_async(connect_steps(access, address, found), TRIO)
         except OSError as error:
-            raise Lost(reason(error)) from error
+            raise ConnectionLost(describe_error(error)) from error
         except RuntimeError as error:  # the system gives us no more threads
-            raise Lost(str(error)) from error
+            raise ConnectionLost(str(error)) from error
         return Connection(way, address)
-    raise Lost(f"could not connect within {within_ms} ms")
+    raise ConnectionLost(f"could not connect within {within_ms} ms")

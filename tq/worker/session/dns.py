@@ -14,62 +14,64 @@ from typing import Any, Final
 
 import attrs
 
-from tq.net.connect import Place
+from tq.net.connect import AddressInfo
 from tq.protocol.addresses import Address
 
-SOON_S: Final = 0.1  # for a newer answer, where there is an older one
+REFRESH_WAIT_S: Final = 0.1  # for a newer answer, where there is an older one
 
 
 @attrs.define(eq=False)
-class LookUp:
+class Lookup:
     done: threading.Event = attrs.field(factory=threading.Event)
-    found: list[Place] = attrs.field(factory=list)
+    addresses: list[AddressInfo] = attrs.field(factory=list)
     error: OSError | None = None
 
 
-class Names:
+class CachingResolver:
     def __init__(self, look_up: Callable[..., Any] = socket.getaddrinfo) -> None:
-        self._look_up = look_up
+        self._getaddrinfo = look_up
         self._lock = threading.Lock()  # of the next two
-        self._last: dict[Address, list[Place]] = {}
-        self._under_way: dict[Address, LookUp] = {}
+        self._cache: dict[Address, list[AddressInfo]] = {}
+        self._in_progress: dict[Address, Lookup] = {}
 
-    def find(self, address: Address, wait_s: float) -> list[Place]:
+    def resolve(self, address: Address, wait_s: float) -> list[AddressInfo]:
         """Where it leads to, at least one place. Raises OSError."""
-        if numeric := numeric_places(address):
+        if numeric := resolve_numeric(address):
             return numeric
         with self._lock:
-            last = self._last.get(address)
-            look_up = self._under_way.get(address)
+            last = self._cache.get(address)
+            look_up = self._in_progress.get(address)
             if look_up is None:  # one at a time for each name
-                look_up = LookUp()
+                look_up = Lookup()
                 try:
-                    threading.Thread(target=self._run, args=(address, look_up), name="tq-names", daemon=True).start()
+                    threading.Thread(
+                        target=self._run_lookup, args=(address, look_up), name="tq-names", daemon=True
+                    ).start()
                 except RuntimeError as error:  # the system gives us no more threads
                     if last is not None:
                         return last
                     raise OSError(str(error)) from error
-                self._under_way[address] = look_up
-        is_done = look_up.done.wait(wait_s if last is None else min(wait_s, SOON_S))
-        if is_done and look_up.found:
-            return look_up.found
+                self._in_progress[address] = look_up
+        is_done = look_up.done.wait(wait_s if last is None else min(wait_s, REFRESH_WAIT_S))
+        if is_done and look_up.addresses:
+            return look_up.addresses
         if last is not None:
             return last
         raise look_up.error or TimeoutError(f"the DNS lookup of {address[0]} timed out after {wait_s:.3g} s")
 
-    def _run(self, address: Address, look_up: LookUp) -> None:
+    def _run_lookup(self, address: Address, look_up: Lookup) -> None:
         try:
-            look_up.found = self._look_up(*address, type=socket.SOCK_STREAM)
+            look_up.addresses = self._getaddrinfo(*address, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError) as error:  # the second: no name at all
             look_up.error = error if isinstance(error, OSError) else OSError(f"{address[0]!r} is not a valid host name")
         with self._lock:
-            if look_up.found:
-                self._last[address] = look_up.found
-            del self._under_way[address]
+            if look_up.addresses:
+                self._cache[address] = look_up.addresses
+            del self._in_progress[address]
         look_up.done.set()
 
 
-def numeric_places(address: Address) -> list[Place]:
+def resolve_numeric(address: Address) -> list[AddressInfo]:
     """Of an address without a name; of others none."""
     try:
         return socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)

@@ -29,109 +29,116 @@ import attrs
 
 from tq import limits
 from tq.errors import NotLeader, SessionLost, TqError, from_wire
-from tq.net.connect import dialing, reason, wait_here
-from tq.net.options import Access
+from tq.net.connect import connect_steps, describe_error, run_blocking
+from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
-from tq.protocol.addresses import STRANGE_MS, Address, Addresses, backoff_ms
+from tq.protocol.addresses import DISCOVERED_TIMEOUT_MS, Address, AddressRotation, backoff_ms
 from tq.protocol.codec import REPLY_BIT
 from tq.protocol.connection import ClientConnection, State
-from tq.protocol.outcomes import Item
-from tq.protocol.peer import CONNECT_MS, Lost, greeted, heard, hello, rid_of
+from tq.protocol.outcomes import OutcomeItem
+from tq.protocol.peer import (
+    CONNECT_TIMEOUT_MS,
+    ConnectionLost,
+    build_hello,
+    expect_hello_reply,
+    receive_messages,
+    to_request_id,
+)
 from tq.system import Clock, Random
 from tq.worker.log import get_log
 from tq.worker.process_state import forks
-from tq.worker.session.dns import Names
+from tq.worker.session.dns import CachingResolver
 
-ANSWER_S_MAX: Final = CONNECT_MS / 1000  # for a connection, and for each answer
-ANSWER_S_MIN: Final = 0.25
+REQUEST_TIMEOUT_S_MAX: Final = CONNECT_TIMEOUT_MS / 1000  # for a connection, and for each answer
+REQUEST_TIMEOUT_S_MIN: Final = 0.25
 READ_BYTES: Final = 64 * limits.KIB
 LATE_MS_MIN: Final = 1_000
-LATE_PARTS: Final = 4  # late: by a quarter of the time between two heartbeats
+LATE_DIVISOR: Final = 4  # late: by a quarter of the time between two heartbeats
 
 
 @attrs.frozen
-class Beat:
+class SessionSnapshot:
     """What a heartbeat says. running: types of the handlers that run, for the log."""
 
     session: bytes
     lease_ms: int
     heartbeat_ms: int
     tasks: list[list[Any]]
-    running: list[str]
+    running_types: list[str]
 
 
-Look = Callable[[], Beat | None]
+GetSnapshot = Callable[[], SessionSnapshot | None]
 """The session as it is now, or None while there is none. Called on the heartbeats' thread."""
 
-Tell = Callable[[bytes, m.HeartbeatReply | SessionLost], None]
+ReplyCallback = Callable[[bytes, m.HeartbeatReply | SessionLost], None]
 """Take an answer to the loop, with the session it is for. Called on the heartbeats' thread."""
 
 
-class Heartbeats(threading.Thread):
+class HeartbeatThread(threading.Thread):
     """``start``, then ``poke`` whenever a session was opened, then ``stop``."""
 
     def __init__(
         self,
-        access: Access,
+        access: ConnectionOptions,
         client: str,
         clock: Clock,
         random: Random,
-        look: Look,
-        tell: Tell,
+        look: GetSnapshot,
+        tell: ReplyCallback,
         stats: Callable[[], dict[str, Any]],
     ) -> None:
         super().__init__(name="tq-heartbeats", daemon=True)
         self._access = access
-        self._addresses = Addresses(access.addresses, access.pin)
-        self._client = client
+        self._addresses = AddressRotation(access.addresses, access.pin)
+        self._client_name = client
         self._clock = clock
         self._random = random
-        self._look = look
-        self._tell = tell
-        self._stats = stats
+        self._get_snapshot = look
+        self._on_reply = tell
+        self._get_stats = stats
         self._log = get_log()
-        self._poked = threading.Event()
+        self._wakeup = threading.Event()
         self._is_stopping = False
-        self._wire: Wire | None = None
+        self._connection: BlockingConnection | None = None
         self._failures = 0  # in a row
-        self._given_back: deque[list[Item]] = deque()
-        self._next_rid = map(rid_of, count()).__next__
-        self._names = Names()
+        self._to_release: deque[list[OutcomeItem]] = deque()
+        self._next_rid = map(to_request_id, count()).__next__
+        self._resolver = CachingResolver()
 
-    def poke(self) -> None:
+    def wake(self) -> None:
         """Send one now."""
-        self._poked.set()
+        self._wakeup.set()
 
-    def give_back(self, items: list[Item]) -> None:
+    def release(self, items: list[OutcomeItem]) -> None:
         """Report these now, for a loop that cannot."""
-        self._given_back.append(items)
-        self._poked.set()
+        self._to_release.append(items)
+        self._wakeup.set()
 
     def stop(self) -> None:
         """It ends within a moment; its socket closes with it."""
         self._is_stopping = True
-        self._poked.set()
+        self._wakeup.set()
 
     def run(self) -> None:
         while not self._is_stopping:
-            wait_ms = self._beat()
+            wait_ms = self._try_heartbeat()
             due_ms = None if wait_ms is None else self._clock.monotonic_ms() + wait_ms
-            is_poked = self._poked.wait(None if wait_ms is None else wait_ms / 1000)
-            self._poked.clear()
+            is_poked = self._wakeup.wait(None if wait_ms is None else wait_ms / 1000)
+            self._wakeup.clear()
             if due_ms is not None and not is_poked:
-                self._look_late(due_ms)
-        self._hang_up()
+                self._warn_if_late(due_ms)
+        self._disconnect()
 
-    def _beat(self) -> int | None:
+    def _try_heartbeat(self) -> int | None:
         """One heartbeat. How long to wait for the next, None: until there is a session."""
-        beat = self._look()
+        beat = self._get_snapshot()
         if beat is None:
             return None
-        is_fresh = self._wire is None
+        is_fresh = self._connection is None
         try:
             self._send(beat)
-        except Lost as lost:
-            self._hang_up()
+        except ConnectionLost as lost:
+            self._disconnect()
             if not is_fresh:
                 return 0  # it was an old connection; a new one may do
             self._failures += 1
@@ -143,109 +150,113 @@ class Heartbeats(threading.Thread):
         self._failures = 0
         return beat.heartbeat_ms
 
-    def _send(self, beat: Beat) -> None:
-        if self._wire is not None and self._wire.cluster_id != self._access.pin.cluster_id:
-            self._hang_up()  # the old cluster would report the session of its replacement as lost
-        wire = self._wire
-        answer_s = answer_seconds(beat, len(self._addresses))
+    def _send(self, beat: SessionSnapshot) -> None:
+        if self._connection is not None and self._connection.cluster_id != self._access.pin.cluster_id:
+            self._disconnect()  # the old cluster would report the session of its replacement as lost
+        wire = self._connection
+        answer_s = request_timeout_s(beat, len(self._addresses))
         if wire is None:
-            address = self._addresses.take()
-            if self._addresses.is_strange(address):
-                answer_s = min(answer_s, STRANGE_MS / 1000)
+            address = self._addresses.next_address()
+            if self._addresses.is_discovered(address):
+                answer_s = min(answer_s, DISCOVERED_TIMEOUT_MS / 1000)
             try:
-                wire = self._wire = Wire(address, self._access, self._client, answer_s, self._names)
-            except Lost:
-                self._addresses.failed(address, self._clock.monotonic_ms())
+                wire = self._connection = BlockingConnection(
+                    address, self._access, self._client_name, answer_s, self._resolver
+                )
+            except ConnectionLost:
+                self._addresses.on_failure(address, self._clock.monotonic_ms())
                 raise
-        while self._given_back:
-            wire.ask(answer_s, m.TaskResult(self._next_rid(), beat.session, self._given_back[0]))
-            self._given_back.popleft()
-        answer = wire.ask(answer_s, m.Heartbeat(self._next_rid(), beat.session, beat.tasks, self._stats()))
+        while self._to_release:
+            wire.request(answer_s, m.TaskResult(self._next_rid(), beat.session, self._to_release[0]))
+            self._to_release.popleft()
+        answer = wire.request(answer_s, m.Heartbeat(self._next_rid(), beat.session, beat.tasks, self._get_stats()))
         if isinstance(answer, m.HeartbeatReply):
-            self._tell(beat.session, answer)
+            self._on_reply(beat.session, answer)
             return
         assert isinstance(answer, m.ErrorReply)
         error = from_wire(answer.error)
         if isinstance(error, SessionLost):
-            self._tell(beat.session, error)
+            self._on_reply(beat.session, error)
             return
         if isinstance(error, NotLeader):
             self._addresses.prefer(error.leader, self._clock.monotonic_ms())
-        raise Lost(error.message)
+        raise ConnectionLost(error.message)
 
-    def _hang_up(self) -> None:
-        if self._wire is not None:
-            self._wire.close()
-            self._wire = None
+    def _disconnect(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
 
-    def _look_late(self, due_ms: int) -> None:
+    def _warn_if_late(self, due_ms: int) -> None:
         late_ms = self._clock.monotonic_ms() - due_ms
-        beat = self._look()
-        if beat is not None and late_ms > max(LATE_MS_MIN, beat.heartbeat_ms // LATE_PARTS):
+        beat = self._get_snapshot()
+        if beat is not None and late_ms > max(LATE_MS_MIN, beat.heartbeat_ms // LATE_DIVISOR):
             # The interpreter was held, or the whole process: who runs now is suspect.
             self._log.warning(
                 "heartbeat was late",
                 late_ms=late_ms,
-                running=beat.running,
+                running=beat.running_types,
                 hint='if a handler holds the GIL for long periods, run it with executor="process"',
             )
 
 
-def answer_seconds(beat: Beat, addresses: int) -> float:
+def request_timeout_s(beat: SessionSnapshot, addresses: int) -> float:
     """For each connection and each answer. Between a beat and the end of the leases it renews lie ``lease_ms`` less
     ``heartbeat_ms``. An old connection that is dead and every address but one may use that up to two thirds at most."""
     slack_s = max(0, beat.lease_ms - beat.heartbeat_ms) / 1000
-    return min(max(slack_s * 2 / 3 / addresses, ANSWER_S_MIN), ANSWER_S_MAX)
+    return min(max(slack_s * 2 / 3 / addresses, REQUEST_TIMEOUT_S_MIN), REQUEST_TIMEOUT_S_MAX)
 
 
-def say_last(access: Access, client: str, messages: Iterable[m.Message], answer_s: float) -> None:
+def send_final_messages(access: ConnectionOptions, client: str, messages: Iterable[m.Message], answer_s: float) -> None:
     """On a connection of its own, for a worker whose loop is held. Raises Lost."""
-    wire = Wire(access.addresses[0], access, client, answer_s, Names())
+    wire = BlockingConnection(access.addresses[0], access, client, answer_s, CachingResolver())
     try:
         for message in messages:
-            wire.ask(answer_s, message)
+            wire.request(answer_s, message)
     finally:
         wire.close()
 
 
-class Wire:
+class BlockingConnection:
     """A blocking connection with one request under way. Raises Lost."""
 
-    def __init__(self, address: Address, access: Access, client: str, answer_s: float, names: Names) -> None:
+    def __init__(
+        self, address: Address, access: ConnectionOptions, client: str, answer_s: float, names: CachingResolver
+    ) -> None:
         self._protocol = ClientConnection()
         try:
-            steps = dialing(access, address, names.find(address, answer_s))
-            self._socket, auth = wait_here(steps, round(answer_s * 1000))
-            forks.private(self._socket)
+            steps = connect_steps(access, address, names.resolve(address, answer_s))
+            self._socket, auth = run_blocking(steps, round(answer_s * 1000))
+            forks.close_on_fork(self._socket)
         except OSError as error:
-            raise Lost(reason(error)) from error
+            raise ConnectionLost(describe_error(error)) from error
         except TqError as error:
-            raise Lost(error.message) from error
+            raise ConnectionLost(error.message) from error
         try:
-            reply = greeted(self.ask(answer_s, hello(client, auth)))
+            reply = expect_hello_reply(self.request(answer_s, build_hello(client, auth)))
             access.pin.check(reply, address)  # only the worker's main connection can switch clusters
-        except (Lost, TqError) as error:
+        except (ConnectionLost, TqError) as error:
             self.close()
-            raise Lost(str(error)) from error
+            raise ConnectionLost(str(error)) from error
         self.cluster_id = reply.cluster_id
 
-    def ask(self, answer_s: float, request: m.Message) -> m.Message:
+    def request(self, answer_s: float, request: m.Message) -> m.Message:
         """The reply, which may be an ErrorReply of this request."""
         if self._protocol.state is State.LEAVING:
-            raise Lost("the broker is shutting down")
+            raise ConnectionLost("the broker is shutting down")
         try:
             self._socket.settimeout(answer_s)
             self._socket.sendall(self._protocol.send(request))
             while True:
-                for message in heard(self._protocol, self._socket.recv(READ_BYTES)):
+                for message in receive_messages(self._protocol, self._socket.recv(READ_BYTES)):
                     if isinstance(message, m.ErrorReply) and message.rid is None:
-                        raise Lost(from_wire(message.error).message)
+                        raise ConnectionLost(from_wire(message.error).message)
                     if message.TYPE & REPLY_BIT:
                         return message  # type: ignore[no-any-return]  # pushes are passed over; of GOAWAY the state knows
         except TimeoutError as error:
-            raise Lost(f"the broker did not respond within {answer_s:.3g} s") from error
+            raise ConnectionLost(f"the broker did not respond within {answer_s:.3g} s") from error
         except OSError as error:
-            raise Lost(reason(error)) from error
+            raise ConnectionLost(describe_error(error)) from error
 
     def close(self) -> None:
         self._socket.close()

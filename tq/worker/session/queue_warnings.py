@@ -12,39 +12,39 @@ from typing import Any, Final
 
 from tq.protocol import messages as m
 
-DEFAULT: Final = "default"
-UNKNOWN: Final = "queue name may be misspelled"
+DEFAULT_QUEUE: Final = "default"
+UNKNOWN_QUEUE_EVENT: Final = "queue name may be misspelled"
 """The event of the log."""
 
 
-class Doubts:
+class QueueNameChecker:
     """``ask`` with each registration until one was answered."""
 
     def __init__(self, queues: Sequence[str], known: Iterable[str]) -> None:
         """queues: that somebody typed. known: those that the app's tasks name."""
-        self._known = {DEFAULT, *known}
-        self._open = [name for name in queues if name not in self._known]
+        self._app_queues = {DEFAULT_QUEUE, *known}
+        self._unchecked = [name for name in queues if name not in self._app_queues]
         self._rid = 0
 
     def __bool__(self) -> bool:
         """There is something to ask."""
-        return bool(self._open)
+        return bool(self._unchecked)
 
-    def ask(self, rid: int) -> m.Queues:
+    def create_request(self, rid: int) -> m.Queues:
         self._rid = rid
         return m.Queues(rid)
 
-    def answered(self, reply: m.QueuesReply) -> list[dict[str, Any]]:
+    def on_reply(self, reply: m.QueuesReply) -> list[dict[str, Any]]:
         """What to say of each queue without tasks and settings, as values of a line of the log."""
         if reply.rid != self._rid:
             return []
         theirs = {str(queue["name"]) for queue in reply.queues}
-        asked, self._open = self._open, []
+        asked, self._unchecked = self._unchecked, []
         said: list[dict[str, Any]] = []
         for name in asked:
             if name in theirs:
                 continue
-            near = difflib.get_close_matches(name, sorted(self._known | theirs), 1)
+            near = difflib.get_close_matches(name, sorted(self._app_queues | theirs), 1)
             if not (theirs or near):
                 continue
             meant = f" Did you mean {near[0]!r}?" if near else ""

@@ -10,11 +10,11 @@ import attrs
 from tq import limits
 from tq.errors import ConfigError, InvalidRequest
 from tq.model.task_spec import check_name
-from tq.protocol.outcomes import sound
-from tq.worker.core import Settings
+from tq.protocol.outcomes import replace_surrogates
+from tq.worker.core import WorkerSettings
 
 
-def fitting(settings: Settings, types: Iterable[str]) -> Settings:
+def validate_settings(settings: WorkerSettings, types: Iterable[str]) -> WorkerSettings:
     """The same, with facts about the machine as text that can be sent. Raises ConfigError."""
     _check_name("the worker name", settings.name)
     _check_names("queue", settings.queues, limits.SESSION_QUEUES_MAX, "Select this worker's queues with `--queues`.")
@@ -23,7 +23,7 @@ def fitting(settings: Settings, types: Iterable[str]) -> Settings:
         raise ConfigError(
             f"--concurrency is {settings.concurrency}: it must be between 1 and {limits.SESSION_TASKS_MAX:,}"
         )
-    info = {key: sound(value) if isinstance(value, str) else value for key, value in settings.info.items()}
+    info = {key: replace_surrogates(value) if isinstance(value, str) else value for key, value in settings.info.items()}
     return attrs.evolve(settings, info=info)
 
 
@@ -37,7 +37,7 @@ def _check_names(what: str, names: list[str], most: int, way_out: str) -> None:
 def _check_name(what: str, name: str) -> None:
     if not 0 < len(name) <= limits.NAME_CHARS_MAX:
         raise ConfigError(f"{what} has {len(name)} characters: it must have 1 to {limits.NAME_CHARS_MAX}")
-    if sound(name) != name:
+    if replace_surrogates(name) != name:
         raise ConfigError(f"{what} contains an invalid character: it must be valid UTF-8")
     try:
         check_name("name", name)

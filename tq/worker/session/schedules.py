@@ -12,63 +12,63 @@ from typing import Any, Final
 from tq.errors import TqError, Unsupported, from_wire
 from tq.protocol import messages as m
 
-AGAIN_MS: Final = 1_000
-UPGRADED_MS: Final = 60_000
-REFUSED: Final = "broker rejected a schedule"
-LATER: Final = "schedules are inactive until the brokers are upgraded"
+RETRY_MS: Final = 1_000
+UNSUPPORTED_RETRY_MS: Final = 60_000
+SCHEDULE_REJECTED_EVENT: Final = "broker rejected a schedule"
+SCHEDULES_UNSUPPORTED_EVENT: Final = "schedules are inactive until the brokers are upgraded"
 """Events of the log."""
 
-Note = Callable[[str, dict[str, Any]], None]
+LogEvent = Callable[[str, dict[str, Any]], None]
 
 
-class Declaring:
-    def __init__(self, crons: Sequence[tuple[str, dict[str, Any]]], note: Note) -> None:
+class ScheduleDeclarer:
+    def __init__(self, crons: Sequence[tuple[str, dict[str, Any]]], note: LogEvent) -> None:
         """crons: name and plan each."""
         self._crons = [[name, plan] for name, plan in crons]
-        self._note = note
-        self._after_ms: int | None = None  # None: nothing is left to say
+        self._log_event = note
+        self._due_ms: int | None = None  # None: nothing is left to say
         self._rid: int | None = None
-        self._is_told = False
+        self._is_unsupported_logged = False
 
-    def opened(self) -> None:
+    def on_session_opened(self) -> None:
         """A session that has declared nothing."""
         self._rid = None
-        self._after_ms = 0 if self._crons else None
+        self._due_ms = 0 if self._crons else None
 
-    def disconnected(self) -> None:
+    def on_disconnected(self) -> None:
         self._rid = None  # it is asked again; to hear it twice does no harm
 
     def wake_ms(self) -> int | None:
         """When there is something to say."""
-        return self._after_ms if self._rid is None else None
+        return self._due_ms if self._rid is None else None
 
-    def take(self, next_rid: Callable[[], int], session: bytes, now_ms: int) -> list[m.Message]:
-        if self._after_ms is None or self._rid is not None or now_ms < self._after_ms:
+    def take_messages(self, next_rid: Callable[[], int], session: bytes, now_ms: int) -> list[m.Message]:
+        if self._due_ms is None or self._rid is not None or now_ms < self._due_ms:
             return []
         self._rid = next_rid()
         return [m.DeclareCrons(self._rid, session, self._crons)]
 
-    def answered(self, reply: m.DeclareCronsReply) -> None:
+    def on_reply(self, reply: m.DeclareCronsReply) -> None:
         if reply.rid != self._rid:
             return
-        self._rid = self._after_ms = None
+        self._rid = self._due_ms = None
         for (name, _plan), error in zip(self._crons, reply.items, strict=False):
             if error is not None:
-                self._note(REFUSED, {"name": name, "error": from_wire(error).message})
+                self._log_event(SCHEDULE_REJECTED_EVENT, {"name": name, "error": from_wire(error).message})
 
-    def refused(self, rid: int, error: TqError, now_ms: int) -> bool:
+    def on_request_failed(self, rid: int, error: TqError, now_ms: int) -> bool:
         """Whether it was about this."""
         if rid != self._rid:
             return False
         self._rid = None
         if error.retryable:
-            self._after_ms = now_ms + AGAIN_MS
+            self._due_ms = now_ms + RETRY_MS
         elif isinstance(error, Unsupported):
-            self._after_ms = now_ms + UPGRADED_MS
-            if not self._is_told:
-                self._is_told = True
-                self._note(LATER, {"error": error.message})
+            self._due_ms = now_ms + UNSUPPORTED_RETRY_MS
+            if not self._is_unsupported_logged:
+                self._is_unsupported_logged = True
+                self._log_event(SCHEDULES_UNSUPPORTED_EVENT, {"error": error.message})
         else:
-            self._after_ms = None
-            self._note(REFUSED, {"name": "all", "error": error.message})
+            self._due_ms = None
+            self._log_event(SCHEDULE_REJECTED_EVENT, {"name": "all", "error": error.message})
         return True

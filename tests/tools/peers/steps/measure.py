@@ -22,7 +22,7 @@ import psutil
 from tests.support import postgresql
 from tests.tools.peers.common import ROOT, Runs, tq
 from tests.tools.peers.steps import FUNCTIONS, restate
-from tq.bench.processes import TQ, Ground, Process
+from tq.bench.processes import TQ_COMMAND, Process, Sandbox
 
 STEPS = 5
 SECONDS = 5.0
@@ -48,7 +48,7 @@ class Peer:
 
     name: str
     module: str
-    server: Callable[[Ground, dict[str, str]], AbstractContextManager[Server]]
+    server: Callable[[Sandbox, dict[str, str]], AbstractContextManager[Server]]
     queued: int = 0
 
 
@@ -74,15 +74,23 @@ def peers() -> list[Peer]:
 
 
 @contextmanager
-def on_tq(ground: Ground, environ: dict[str, str], nodes: int) -> Iterator[Server]:
+def on_tq(ground: Sandbox, environ: dict[str, str], nodes: int) -> Iterator[Server]:
     address = tq(ground, nodes)
-    argv = [*TQ, "worker", "tests.tools.peers.steps.on_tq", "--concurrency", str(FUNCTIONS), "--brokers", address]
+    argv = [
+        *TQ_COMMAND,
+        "worker",
+        "tests.tools.peers.steps.on_tq",
+        "--concurrency",
+        str(FUNCTIONS),
+        "--brokers",
+        address,
+    ]
     ground.process("worker", argv, environ=environ).start()
     yield Server(address)
 
 
 @contextmanager
-def on_absurd(ground: Ground, environ: dict[str, str]) -> Iterator[Server]:
+def on_absurd(ground: Sandbox, environ: dict[str, str]) -> Iterator[Server]:
     with postgresql.postgresql(POSTGRESQL) as server:
         for command in (["init"], ["create-queue", "default"]):
             argv = [str(Path(sys.executable).with_name("absurdctl")), *command, "--database", server.url]
@@ -93,13 +101,13 @@ def on_absurd(ground: Ground, environ: dict[str, str]) -> Iterator[Server]:
 
 
 @contextmanager
-def on_dbos(_ground: Ground, _environ: dict[str, str]) -> Iterator[Server]:
+def on_dbos(_ground: Sandbox, _environ: dict[str, str]) -> Iterator[Server]:
     with postgresql.postgresql(POSTGRESQL) as server:
         yield Server(server.url, (server.pid,))
 
 
 @contextmanager
-def on_restate(ground: Ground, environ: dict[str, str]) -> Iterator[Server]:
+def on_restate(ground: Sandbox, environ: dict[str, str]) -> Iterator[Server]:
     yield Server(restate.start(ground, environ))
 
 
@@ -161,7 +169,7 @@ def table(only: str) -> Iterator[str]:
 
 
 def measured(peer: Peer) -> Figures:
-    with Ground("tq-peers-") as ground:
+    with Sandbox("tq-peers-") as ground:
         runs = Runs(ground.folder)
         calls = ground.folder / "calls"
         os.mkfifo(calls)

@@ -9,7 +9,7 @@ import sys
 import time
 from pathlib import Path
 
-from tq.bench.processes import Ground, ProcessFailed, free_ports, pause_while_alive
+from tq.bench.processes import ProcessFailed, Sandbox, find_free_ports, pause_while_alive
 
 PROGRAM = Path(sys.prefix) / "npm/node_modules/@restatedev/restate-server-linux-x64/bin/restate-server"
 READY_SECONDS_MAX = 60.0
@@ -19,9 +19,9 @@ def version() -> str:
     return subprocess.run([PROGRAM, "--version"], capture_output=True, text=True, check=True).stdout.split()[1]
 
 
-def start(ground: Ground, environ: dict[str, str]) -> str:
+def start(ground: Sandbox, environ: dict[str, str]) -> str:
     """Returns the address that takes calls. environ: of the worker. Raises ProcessFailed."""
-    node, ingress, admin, worker = free_ports(4)
+    node, ingress, admin, worker = find_free_ports(4)
     server = ground.process(
         "restate",
         [str(PROGRAM), "--no-logo"],

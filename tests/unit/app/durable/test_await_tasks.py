@@ -13,7 +13,7 @@ import pytest
 import structlog
 import trio
 
-from tests.unit.app.steps_rig import Runs
+from tests.unit.app.steps_rig import DurableTaskRig
 from tq import (
     App,
     BatchRefused,
@@ -33,10 +33,10 @@ from tq.model.enums import Outcome
 from tq.protocol import messages as m
 from tq.statemachine.command_fields import is_wait
 from tq.testing import MemoryBroker, memory_broker
-from tq.testing.worker import Writes
+from tq.testing.worker import CrashInjector
 from tq.verdicts import Stopped
 from tq.worker.context import Context
-from tq.worker.durable.suspension import Awaited
+from tq.worker.durable.suspension import ActiveWait
 
 app = App()
 done: list[Any] = []
@@ -341,10 +341,10 @@ def test_a_retry_begins_with_all_tasks_because_of_which_the_function_failed(brok
     assert handle.result(timeout=60) == "a"
 
 
-class SecondFailure(Writes):
+class SecondFailure(CrashInjector):
     """The worker dies that is about to report it."""
 
-    def kills(self, out: list[m.Message]) -> bool:
+    def count_writes(self, out: list[m.Message]) -> bool:
         before = self.count
         reports = [item for message in out if isinstance(message, m.TaskResult) for item in message.items]
         self.count += sum(item[2] == Outcome.FAIL for item in reports)
@@ -466,11 +466,11 @@ def test_a_wait_within_a_time_out_of_the_event_loop_stays_at_its_worker(broker: 
 
 
 def test_the_log_tells_who_keeps_a_slot_for_long() -> None:
-    clock = Runs(slow)
+    clock = DurableTaskRig(slow)
     waits = Context(bytes(16), "t", "q", 1, 0, 1, None, {}, None, clock).remembering().waits
-    with structlog.testing.capture_logs() as logs, waits.awaiting(Awaited({}, None, is_timed=True)):
+    with structlog.testing.capture_logs() as logs, waits.awaiting(ActiveWait({}, None, has_loop_timeout=True)):
         for clock.now in (59_999, 60_000, 200_000):
-            waits.check_patience()
+            waits.suspend_if_idle()
             assert len(logs) == (clock.now >= 60_000)
 
 
@@ -537,7 +537,7 @@ def test_a_cancel_names_all_tasks_that_a_function_waits_for() -> None:
     memory = Context(bytes(16), "t", "q", 1, 0, 1, None, {}).remembering()
     ids = [number.to_bytes(16) for number in range(limits.AWAITED_MAX + 2)]
     with memory.waits.owning(*ids):
-        body = memory.waits.abandoned()
+        body = memory.waits.children_to_cancel()
     assert is_wait(body)
     assert {*(id for id, _is_own in body[0]), *body[3]} == set(ids)
 
@@ -678,7 +678,7 @@ async def adds_to_its_group() -> int:
 @pytest.mark.parametrize("dies_at", range(4))
 def test_a_later_run_adds_nothing_again_to_its_group(dies_at: int) -> None:
     with memory_broker() as broker, app.use(broker.client):
-        writes = Writes(dies_at)
+        writes = CrashInjector(dies_at)
         for _ in range(2):
             broker.worker(app).writes = writes
         assert group([adds_to_its_group.task()]).submit().results(timeout=200) == [0, 3]
@@ -737,7 +737,7 @@ def test_a_later_run_submits_the_rest_of_a_workflow_that_takes_several_requests(
     broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its tasks have other headers then."""
-    monkeypatch.setattr(submit, "PART_BYTES_MAX", 50)
+    monkeypatch.setattr(submit, "BATCH_BYTES_MAX", 50)
     broker.client.set_queue("small", max_length=5)
     broker.client.pause("small")
     handle = submits_a_large_group.options(retry=Retry(backoff_base=10)).submit()

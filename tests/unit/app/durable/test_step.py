@@ -19,14 +19,14 @@ import structlog
 import trio
 import trio.testing
 
-from tests.unit.app.steps_rig import Loop, Runs
+from tests.unit.app.steps_rig import DurableTaskRig, Loop
 from tq import current
 from tq.app.durable.step import step
 from tq.errors import InternalError, InvalidRequest, InvalidState, TqError
 from tq.model import cbor, step_record
 from tq.model.enums import COMPLETE, FAIL, SNOOZE
 from tq.model.step_record import Kind
-from tq.worker.durable.writer import Kept
+from tq.worker.durable.writer import WriteCallback
 
 done: list[Any] = []
 """What the steps of a test have done."""
@@ -81,7 +81,7 @@ async def breaks_first(what: str) -> str:
     return what
 
 
-def failed(runs: Runs) -> str:
+def failed(runs: DurableTaskRig) -> str:
     """Type of the error of a run."""
     outcome, body = runs.run()
     assert outcome == FAIL
@@ -98,7 +98,7 @@ def test_a_step_is_not_run_again_after_a_failure(loop: Loop) -> None:
         assert receipt == Receipt("o", 500)
         return await breaks_first("mail") + receipt.order
 
-    runs = Runs(sell, "o", loop=loop)
+    runs = DurableTaskRig(sell, "o", loop=loop)
     assert failed(runs) == "OSError"
     assert runs.result() == "mailo"
     assert [name for name, *_ in done] == ["o", "m", "m"]
@@ -112,7 +112,7 @@ def test_a_plain_function_has_steps_too() -> None:
             raise OSError
         return receipt.cents
 
-    runs = Runs(sell, "o", loop="thread")
+    runs = DurableTaskRig(sell, "o", loop="thread")
     assert failed(runs) == "OSError"
     assert runs.result() == 500
     assert len(done) == 2
@@ -129,7 +129,7 @@ def test_a_step_that_is_tried_again_has_the_same_id() -> None:
         await pay()
         return current().step_id
 
-    runs = Runs(sell)
+    runs = DurableTaskRig(sell)
     failed(runs)
     assert runs.result() == str(uuid.UUID(bytes=bytes(15) + b"t"))  # outside of steps: the task's
     assert done[0] == done[1] != str(uuid.UUID(bytes=bytes(15) + b"t"))
@@ -143,7 +143,7 @@ def test_a_run_knows_whether_it_only_passes_what_was_done() -> None:
         await breaks_first("mail")
         return [*seen, current().is_rerun]
 
-    runs = Runs(sell)
+    runs = DurableTaskRig(sell)
     failed(runs)
     assert runs.result() == [True, False, False]
 
@@ -156,7 +156,7 @@ def test_all_that_was_submitted_before_the_first_step_is_remembered() -> None:
             current().has_submitted(("add", number.to_bytes(16), [number.to_bytes(16)]))
         charge_here("o")
 
-    runs = Runs(sell, loop="thread")
+    runs = DurableTaskRig(sell, loop="thread")
     runs.result()
     assert [step.ids[0] for step in runs.steps if step.kind is Kind.TASKS] == [n.to_bytes(16) for n in range(1_100)]
 
@@ -168,8 +168,8 @@ def test_what_a_later_version_has_remembered_is_left_to_its_workers(loop: Loop) 
     async def sell() -> None:
         done.append("runs")
 
-    runs = Runs(sell if loop == "trio" else lambda: done.append("runs"), loop=loop)
-    runs.rows += [[0, step_record.sleep(b"key", 1, None)], [0, cbor.dumps([99, b"other", "name", 0])]]
+    runs = DurableTaskRig(sell if loop == "trio" else lambda: done.append("runs"), loop=loop)
+    runs.rows += [[0, step_record.encode_sleep(b"key", 1, None)], [0, cbor.dumps([99, b"other", "name", 0])]]
     with structlog.testing.capture_logs() as logs:
         assert runs.run()[0] == SNOOZE
     assert [line["event"] for line in logs] == ["task postponed until tq is upgraded"]
@@ -186,7 +186,7 @@ def test_arguments_that_equal_their_defaults_do_not_count() -> None:
         await (charge(cents=500, order="o") if done else charge("o"))
         await breaks_first("mail")
 
-    runs = Runs(sell, True)
+    runs = DurableTaskRig(sell, True)
     failed(runs)
     runs.result()
     assert len(done) == 3
@@ -202,7 +202,7 @@ def test_steps_may_come_in_another_order(loop: Loop) -> None:
         await breaks_first("mail")
         return cents
 
-    runs = Runs(sell, loop=loop)
+    runs = DurableTaskRig(sell, loop=loop)
     failed(runs)
     assert runs.result() == [1, 2, 3]
     assert len(done) == 5
@@ -214,7 +214,7 @@ def test_equal_calls_are_counted() -> None:
             await charge("o")
         await breaks_first("mail")
 
-    runs = Runs(sell)
+    runs = DurableTaskRig(sell)
     failed(runs)
     runs.result()
     assert len({id for name, id in (one for one in done if isinstance(one, tuple))}) == 3
@@ -238,7 +238,7 @@ def test_steps_without_arguments_are_known_by_the_one_before_in_their_branch() -
             raise OSError
         return ids
 
-    runs = Runs(sell, loop="asyncio")
+    runs = DurableTaskRig(sell, loop="asyncio")
     failed(runs)
     assert runs.result() == done[2]
 
@@ -291,7 +291,7 @@ def test_results_that_parallel_branches_may_swap_are_named(way: Any, function: A
         await way(function, *calls)
 
     with structlog.testing.capture_logs() as logs:
-        Runs(sell, loop="trio" if way is on_trio else "asyncio").result()
+        DurableTaskRig(sell, loop="trio" if way is on_trio else "asyncio").result()
     assert [line["step"] for line in logs] == ["fresh"] * is_named
 
 
@@ -306,7 +306,7 @@ def test_a_key_replaces_the_arguments() -> None:
         await breaks_first("mail")
         return at
 
-    runs = Runs(sell)
+    runs = DurableTaskRig(sell)
     failed(runs)
     runs.result()
     assert done == ["o", "mail", "mail"]
@@ -330,7 +330,7 @@ def test_a_method_of_two_objects_needs_a_key() -> None:
         one, other = Bank(), Bank()
         return await one.pay(1) + await step(one.pay.function)(2) + await other.pay(1)  # type: ignore[call-arg,arg-type]
 
-    outcome, body = Runs(sell).run()
+    outcome, body = DurableTaskRig(sell).run()
     assert outcome == FAIL
     assert "two objects" in body[0][1]
     assert done == [1, 2]
@@ -347,7 +347,7 @@ def test_functions_of_one_name_in_two_modules_need_a_key() -> None:
             step(charge_there)("a")
         step(charge_there)("b")
 
-    Runs(sell, loop="thread").result()
+    DurableTaskRig(sell, loop="thread").result()
 
 
 def test_an_argument_that_cannot_be_carried_is_refused_before_the_step() -> None:
@@ -359,7 +359,7 @@ def test_an_argument_that_cannot_be_carried_is_refused_before_the_step() -> None
         await fine(object())
         await step(uses)(object())
 
-    outcome, body = Runs(sell).run()
+    outcome, body = DurableTaskRig(sell).run()
     assert outcome == FAIL
     assert "argument 'thing'" in body[0][1]
     assert "key=" in body[0][1]
@@ -394,7 +394,7 @@ def test_results_pass_through_the_codec_the_first_time_too() -> None:
         mine.append(2)
         assert await step(pair)() == (1, Receipt("o", 1))
 
-    Runs(sell).result()
+    DurableTaskRig(sell).result()
     assert kept == [[1]]
 
 
@@ -407,7 +407,7 @@ def test_a_type_that_cannot_be_carried_is_refused_before_the_step() -> None:
     async def sell() -> None:
         await step(a_lock)()
 
-    outcome, body = Runs(sell).run()
+    outcome, body = DurableTaskRig(sell).run()
     assert outcome == FAIL
     assert "the result of step a_lock" in body[0][1]
     assert done == []
@@ -418,7 +418,7 @@ def test_a_result_that_cannot_be_remembered_ends_the_task(loop: Loop) -> None:
     async def sell() -> None:
         await step(a_set)()
 
-    outcome, body = Runs(sell, loop=loop).run()
+    outcome, body = DurableTaskRig(sell, loop=loop).run()
     assert outcome == FAIL
     assert body[1]  # for good
     assert "step a_set returned an invalid result" in body[0][1]
@@ -438,7 +438,7 @@ def test_an_error_that_the_function_has_seen_is_raised_again(loop: Loop) -> None
         await breaks_first("mail")
         return text
 
-    runs = Runs(sell, loop=loop)
+    runs = DurableTaskRig(sell, loop=loop)
     failed(runs)
     assert runs.result() == "declined with 7: 7 no money"
     assert done == [7, "declined with 7: 7 no money", "mail", "mail"]
@@ -460,7 +460,7 @@ def test_an_error_that_no_text_can_carry_is_still_that_error() -> None:
         await breaks_first("mail")
         return found
 
-    runs = Runs(sell)
+    runs = DurableTaskRig(sell)
     failed(runs)
     assert runs.result() == "not there"
 
@@ -469,7 +469,7 @@ def test_an_error_that_ends_the_attempt_is_not_remembered() -> None:
     async def sell() -> str:
         return await breaks_first("mail")
 
-    runs = Runs(sell)
+    runs = DurableTaskRig(sell)
     failed(runs)
     assert runs.rows == []
     assert runs.result() == "mail"
@@ -491,7 +491,7 @@ def test_an_error_of_a_branch_is_remembered_when_its_parent_goes_on(loop: Loop) 
             await tell("sorry")
         await breaks_first("mail")
 
-    runs = Runs(sell, loop=loop)
+    runs = DurableTaskRig(sell, loop=loop)
     failed(runs)
     runs.result()
     assert done == [1, "sorry", "mail", "mail"]
@@ -512,7 +512,7 @@ def test_an_error_that_only_a_branch_has_seen_is_not_remembered_by_others() -> N
             await tell(text)
             await asyncio.sleep(0)
 
-    runs = Runs(sell, loop="asyncio")
+    runs = DurableTaskRig(sell, loop="asyncio")
     failed(runs)
     runs.result()
     assert done.count("one") == 2
@@ -534,7 +534,7 @@ def test_nor_by_one_that_was_begun_before_and_has_its_first_step_after_it(turns:
         await tell("begins")
         await asyncio.gather(one(3), other())
 
-    runs = Runs(sell, loop="asyncio")
+    runs = DurableTaskRig(sell, loop="asyncio")
     failed(runs)
     runs.result()
     assert done.count("one") == 2
@@ -552,7 +552,7 @@ def test_a_step_that_the_function_made_knows_its_task_in_any_thread() -> None:
             raise OSError
         return cents
 
-    runs = Runs(sell, loop="thread")
+    runs = DurableTaskRig(sell, loop="thread")
     failed(runs)
     assert runs.result() == [500, 500, 500]
     assert len(done) == 4
@@ -573,7 +573,7 @@ def test_an_error_in_a_thread_is_remembered_once_it_was_seen_outside() -> None:
             charge_here("a")  # has not looked at it yet
             one.result()
 
-    runs = Runs(sell, loop="thread")
+    runs = DurableTaskRig(sell, loop="thread")
     failed(runs)
     runs.result()
     assert done.count("one") == 2
@@ -590,7 +590,7 @@ def test_a_step_within_a_step_is_a_plain_call() -> None:
     async def sell() -> int:
         return await outer()
 
-    runs = Runs(sell)
+    runs = DurableTaskRig(sell)
     assert runs.result() == 1000
     assert len(runs.rows) == 1
 
@@ -601,7 +601,7 @@ def test_a_plain_function_as_a_step_of_a_coroutine_is_refused(loop: Loop) -> Non
         with pytest.raises(InvalidState, match="to_thread"):
             charge_here("o")
 
-    Runs(sell, loop=loop).result()
+    DurableTaskRig(sell, loop=loop).result()
 
 
 @pytest.mark.parametrize("is_of_test", [False, True])
@@ -614,14 +614,14 @@ def test_a_step_within_a_transaction_of_django_is_refused(monkeypatch: pytest.Mo
     def sell() -> None:
         charge_here("o")
 
-    outcome, body = Runs(sell, loop="thread").run()
+    outcome, body = DurableTaskRig(sell, loop="thread").run()
     assert outcome == (COMPLETE if is_of_test else FAIL), body
     assert bool(done) is is_of_test
 
 
 def test_a_django_that_is_imported_and_not_configured_has_no_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
     _import_django(monkeypatch, None, is_configured=False)
-    assert Runs(lambda: charge_here("o").cents, loop="thread").run()[0] == COMPLETE
+    assert DurableTaskRig(lambda: charge_here("o").cents, loop="thread").run()[0] == COMPLETE
 
 
 def _import_django(monkeypatch: pytest.MonkeyPatch, connections: Any, *, is_configured: bool) -> None:
@@ -650,18 +650,18 @@ def test_what_goes_on_when_its_function_has_ended_begins_nothing() -> None:
     async def sell() -> None:
         await asyncio.gather(late(), breaks_first("now"))
 
-    runs = Runs(sell, loop="asyncio")
+    runs = DurableTaskRig(sell, loop="asyncio")
     failed(runs)
     assert done == ["now", "slow"]
     assert [step.name for step in runs.steps] == [slow.identity.name]
 
 
 def test_a_step_that_waits_for_the_broker_when_its_function_ends_does_not_begin() -> None:
-    class Late(Runs):
+    class Late(DurableTaskRig):
         """The broker answers when the function has failed."""
 
-        def remember(self, *args: Any) -> None:
-            answer = partial(super().remember, *args)
+        def append_steps(self, *args: Any) -> None:
+            answer = partial(super().append_steps, *args)
             for _ in range(9):
                 answer = partial(asyncio.get_running_loop().call_soon, answer)
             answer()
@@ -680,8 +680,8 @@ def test_a_step_that_waits_for_the_broker_when_its_function_ends_does_not_begin(
 
 @pytest.mark.parametrize(("error", "is_permanent"), [(InternalError("a bug"), False), (InvalidRequest("no"), True)])
 def test_a_fault_of_the_broker_costs_one_attempt(error: TqError, is_permanent: bool) -> None:
-    class Refused(Runs):
-        def remember(self, _context: Any, _number: int, _rows: Any, done: Kept) -> None:
+    class Refused(DurableTaskRig):
+        def append_steps(self, _context: Any, _number: int, _rows: Any, done: WriteCallback) -> None:
             done(error)
 
     async def sell() -> None:
@@ -701,11 +701,11 @@ def test_attempts_are_counted_anew_when_a_run_came_further() -> None:
         await breaks_first("b")
         await breaks_first("c")
 
-    runs = Runs(sell)
+    runs = DurableTaskRig(sell)
     for _ in range(3):
         failed(runs)
     assert runs.run()[0] == COMPLETE
-    assert runs.further == [True, True, True]
+    assert runs.progress_flags == [True, True, True]
 
 
 def test_a_run_with_other_arguments_each_time_came_no_further() -> None:
@@ -713,10 +713,10 @@ def test_a_run_with_other_arguments_each_time_came_no_further() -> None:
         await charge(str(uuid.uuid4()))
         raise OSError
 
-    runs = Runs(sell)
+    runs = DurableTaskRig(sell)
     for _ in range(4):
         failed(runs)
-    assert not any(runs.further)
+    assert not any(runs.progress_flags)
 
 
 def test_the_log_names_steps_that_were_done_in_vain() -> None:
@@ -724,7 +724,7 @@ def test_the_log_names_steps_that_were_done_in_vain() -> None:
         await charge(str(uuid.uuid4()))
         await breaks_first("mail")
 
-    runs = Runs(sell)
+    runs = DurableTaskRig(sell)
     failed(runs)
     with structlog.testing.capture_logs() as logs:
         runs.result()
@@ -738,9 +738,9 @@ def test_new_code_that_drops_a_step_still_comes_further() -> None:
         await breaks_first("a")
         await breaks_first("b")
 
-    runs = Runs(sell)
+    runs = DurableTaskRig(sell)
     failed(runs)
     failed(runs)
     runs.result()
     assert [step.kind for step in runs.steps] == [Kind.RESULT, Kind.RESULT, Kind.PASSED, Kind.RESULT]
-    assert runs.further == [False, False, False, True]
+    assert runs.progress_flags == [False, False, False, True]

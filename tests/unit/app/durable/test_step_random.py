@@ -22,14 +22,14 @@ from typing import Any
 import pytest
 import trio
 
-from tests.unit.app.steps_rig import TASK, Loop, Runs
+from tests.unit.app.steps_rig import TASK_ID, DurableTaskRig, Loop
 from tq import current, sleep
 from tq.app.durable import effects
 from tq.app.durable.step import step
 from tq.app.durable.step_keys import digest
 from tq.model.enums import COMPLETE
-from tq.model.step_record import Kind, done_before
-from tq.testing.trio_order import repeatable
+from tq.model.step_record import Kind, rows_finished_before
+from tq.testing.trio_order import deterministic_scheduling
 from tq.verdicts import Stopped
 
 PROGRAMS = 1_000 if os.environ.get("TQ_LONG") else 4
@@ -50,8 +50,8 @@ class Play:
         self.loop = loop
         self.count = 0
         self.program = ("do", [self._node(3) for _ in range(3)])
-        self.runs = Runs(self.run_plainly if loop == "thread" else self.run, loop=loop)
-        self.runs.dies = lambda: self.chance.choice(["", "", "", "", "", "before", "after"])
+        self.runs = DurableTaskRig(self.run_plainly if loop == "thread" else self.run, loop=loop)
+        self.runs.crash_point = lambda: self.chance.choice(["", "", "", "", "", "before", "after"])
 
     # ---- the program -------------------------------------------------------------------------------------
 
@@ -141,7 +141,7 @@ class Play:
         """As a new task, from any step on."""
         rows, steps = self.runs.rows, self.runs.steps
         keys = [one.key for one in steps if one.key]
-        taken = (done_before(steps, self.chance.choice(keys)) or []) if keys else []
+        taken = (rows_finished_before(steps, self.chance.choice(keys)) or []) if keys else []
         self.runs.rows = [rows[number] for number in taken]
 
     # ---- steps -------------------------------------------------------------------------------------------
@@ -159,7 +159,7 @@ class Play:
         if self.runs.is_dead:
             raise Stopped
         stored = [one.key for one in self.runs.steps if one.kind is Kind.RESULT]
-        assert current().step_id not in [str(uuid.UUID(bytes=digest(TASK, key))) for key in stored]
+        assert current().step_id not in [str(uuid.UUID(bytes=digest(TASK_ID, key))) for key in stored]
         if self.chance.random() < 0.2:
             raise Failed
         return self.chance.randrange(1_000_000)
@@ -176,14 +176,14 @@ def plainly(coroutine: Coroutine[Any, Any, int]) -> int:
 
 @pytest.mark.parametrize("loop", ["trio", "asyncio", "thread"])
 def test_functions_end_as_if_no_worker_had_died(loop: Loop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(effects, "nap", lambda _seconds: effects.turn())
+    monkeypatch.setattr(effects, "async_sleep", lambda _seconds: effects.yield_to_loop())
     left = []
     for seed in range(PROGRAMS):
         play = Play(seed, loop)
         for is_again in (False, True):
             if is_again:
                 play.begin_again()
-            with repeatable(seed):
+            with deterministic_scheduling(seed):
                 for _ in range(RUNS_MAX):
                     if play.runs.run()[0] == COMPLETE:
                         break

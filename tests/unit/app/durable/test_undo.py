@@ -76,12 +76,12 @@ async def buy() -> None:
     raise Fatal("no")
 
 
-@pytest.mark.parametrize("page_bytes", [limits.MEMORY_PAGE_BYTES, 1])
+@pytest.mark.parametrize("page_bytes", [limits.STEP_LOG_PAGE_BYTES, 1])
 def test_an_undo_on_an_event_loop_does_not_block_it(
     broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch, page_bytes: int
 ) -> None:
     """However many pages its step is on."""
-    monkeypatch.setattr(limits, "MEMORY_PAGE_BYTES", page_bytes)
+    monkeypatch.setattr(limits, "STEP_LOG_PAGE_BYTES", page_bytes)
     monkeypatch.setattr(type(broker.client), "steps", None)
     buy.submit()
     broker.advance(10)
@@ -139,7 +139,7 @@ def test_one_that_says_that_no_retry_can_help_has_all_undone_at_once(broker: Mem
 
 
 async def made(fails: str) -> Any:
-    return bytes(limits.MEMORY_ROW_BYTES_MAX + 1) if fails == "size" else object()
+    return bytes(limits.STEP_LOG_ROW_BYTES_MAX + 1) if fails == "size" else object()
 
 
 @app.task

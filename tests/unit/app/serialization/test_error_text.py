@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from tests.unit.app.shapes import Item
-from tq.app.serialization.error_text import a, json_kind, name_of, place_of, shown
+from tq.app.serialization.error_text import format_location, json_type_name, short_repr, type_name, with_article
 
 
 def test_places() -> None:
-    assert [place_of(key) for key in ("x", "a b", "", 3)] == [".x", "['a b']", "['']", "[3]"]
+    assert [format_location(key) for key in ("x", "a b", "", 3)] == [".x", "['a b']", "['']", "[3]"]
 
 
 def test_values() -> None:
-    assert [a(kind) for kind in (int, set, object, Item)] == ["an int", "a set", "an object", "an Item"]
-    assert [json_kind(value) for value in ("", 1, 1.5, True, None, [], {}, {1})] == [
+    assert [with_article(kind) for kind in (int, set, object, Item)] == ["an int", "a set", "an object", "an Item"]
+    assert [json_type_name(value) for value in ("", 1, 1.5, True, None, [], {}, {1})] == [
         "a string", "a number", "a number", "true or false", "null", "a list", "an object", "a set",
     ]  # fmt: skip
-    assert shown("x" * 100) == "'" + "x" * 76 + "..."
-    assert shown(5) == "5"
+    assert short_repr("x" * 100) == "'" + "x" * 76 + "..."
+    assert short_repr(5) == "5"
 
 
 def test_types() -> None:
-    assert [name_of(hint) for hint in (Item, list[int], int | None)] == ["Item", "list[int]", "int | None"]
+    assert [type_name(hint) for hint in (Item, list[int], int | None)] == ["Item", "list[int]", "int | None"]

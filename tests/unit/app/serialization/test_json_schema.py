@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 import pytest
 
-from tq.app.serialization.json_schema import schema_of
+from tq.app.serialization.json_schema import build_schema
 
 
 class Size(enum.Enum):
@@ -42,11 +42,11 @@ TEXT = {"type": "string"}
     ],
 )
 def test_schema(hint: Any, schema: dict[str, Any]) -> None:
-    assert schema_of(hint) == schema
+    assert build_schema(hint) == schema
 
 
 def test_a_record_has_its_fields_and_may_hold_itself() -> None:
-    schema = schema_of(Delivery)
+    schema = build_schema(Delivery)
     assert schema["required"] == ["signature"]
     assert schema["properties"]["signature"] == TEXT
     assert schema["properties"]["at"]["anyOf"][0] == {"type": "string", "format": "date"}

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tq.app.serialization.json_values import DEPTH_MAX, fault_of
+from tq.app.serialization.json_values import DEPTH_MAX, find_problem
 
 
 class Colour(enum.StrEnum):
@@ -29,7 +29,7 @@ CARRIED: list[Any] = [
 
 @pytest.mark.parametrize("value", CARRIED, ids=repr)
 def test_what_comes_back_as_it_was_passes(value: Any) -> None:
-    assert fault_of(value) is None
+    assert find_problem(value) is None
     assert json.loads(json.dumps(value)) == value
 
 
@@ -56,20 +56,20 @@ def test_what_comes_back_as_it_was_passes(value: Any) -> None:
     ],
 )
 def test_what_does_not_is_found_with_its_place(value: Any, place: str, why: str) -> None:
-    fault = fault_of(value)
+    fault = find_problem(value)
     assert fault is not None
-    assert fault.place == place
-    assert why in fault.why
+    assert fault.location == place
+    assert why in fault.reason
 
 
 def test_a_value_that_holds_itself_ends() -> None:
     loop: list[Any] = []
     loop.append(loop)
-    fault = fault_of(loop)
+    fault = find_problem(loop)
     assert fault is not None
-    assert "contains itself" in fault.why
+    assert "contains itself" in fault.reason
     deep: Any = 1
     for _ in range(DEPTH_MAX):
         deep = [deep]
-    assert fault_of(deep) is None
-    assert fault_of([[deep]]) is not None
+    assert find_problem(deep) is None
+    assert find_problem([[deep]]) is not None

@@ -11,7 +11,7 @@ import attrs
 import pytest
 from pydantic import SecretStr
 
-from tq.app.serialization.roundtrip import difference
+from tq.app.serialization.roundtrip import find_difference
 
 
 @attrs.frozen
@@ -47,7 +47,7 @@ class Kind(enum.IntEnum):
     ],
 )  # fmt: skip
 def test_alike(sent: Any, back: Any) -> None:
-    assert difference(sent, back) is None
+    assert find_difference(sent, back) is None
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_alike(sent: Any, back: Any) -> None:
     ],
 )
 def test_not_alike(sent: Any, back: Any, place: str, why: str) -> None:
-    fault = difference(sent, back)
+    fault = find_difference(sent, back)
     assert fault is not None
-    assert fault.place == place
-    assert why in fault.why
+    assert fault.location == place
+    assert why in fault.reason

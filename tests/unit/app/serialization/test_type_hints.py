@@ -10,8 +10,8 @@ import pytest
 
 from tests.unit.app import shapes
 from tests.unit.app.shapes import Item
-from tq.app.serialization.type_hints import hints_of
-from tq.app.serialization.typed_json import Unresolved
+from tq.app.serialization.type_hints import resolve_hints
+from tq.app.serialization.typed_json import UnresolvedHint
 
 
 def plain(a: int, b: Item, c, d: str = None, *e: int, f: Later = 5, **g: str) -> list[Item]:  # type: ignore[no-untyped-def, assignment]  # noqa: RUF013
@@ -23,19 +23,19 @@ class Later:
 
 
 def test_of_every_kind() -> None:
-    hints, result = hints_of(plain)
+    hints, result = resolve_hints(plain)
     assert hints == {
         "a": int, "b": Item, "c": Any, "d": str | None, "e": list[int], "f": Later, "g": dict[str, str],
     }  # fmt: skip
     assert result == list[Item]
-    assert hints_of(plain, {"b", "g"})[0].keys() == {"a", "c", "d", "e", "f"}
+    assert resolve_hints(plain, {"b", "g"})[0].keys() == {"a", "c", "d", "e", "f"}
 
 
 def test_what_cannot_be_found_spoils_no_other() -> None:
-    hints, result = hints_of(shapes.hidden)
+    hints, result = resolve_hints(shapes.hidden)
     assert hints["a"] is int
-    assert hints["b"] == Unresolved("Hidden", "name 'Hidden' is not defined", may_come=False)
-    assert isinstance(result, Unresolved)
+    assert hints["b"] == UnresolvedHint("Hidden", "name 'Hidden' is not defined", may_resolve_later=False)
+    assert isinstance(result, UnresolvedHint)
 
 
 def wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -47,7 +47,7 @@ def wrapped(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def test_behind_decorators() -> None:
-    hints, result = hints_of(wrapped(plain))
+    hints, result = resolve_hints(wrapped(plain))
     assert hints["b"] is Item
     assert result == list[Item]
 
@@ -62,12 +62,12 @@ def test_classes_of_functions_around() -> None:
     def task(a: Local, b: Unused) -> None:
         assert Local
 
-    hints, result = hints_of(task)
+    hints, result = resolve_hints(task)
     assert hints["a"] is Local
-    assert isinstance(hints["b"], Unresolved)
+    assert isinstance(hints["b"], UnresolvedHint)
     assert result is type(None)
 
 
 @pytest.mark.parametrize("function", [len, functools.partial(plain, 1)])
 def test_what_is_no_plain_function(function: Callable[..., Any]) -> None:
-    assert set(hints_of(function)[0].values()) >= {Any} or function is not len
+    assert set(resolve_hints(function)[0].values()) >= {Any} or function is not len

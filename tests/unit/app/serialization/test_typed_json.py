@@ -20,14 +20,14 @@ from hypothesis import strategies as st
 
 from tests.unit.app import shapes
 from tests.unit.app.shapes import ROUND_TRIPS, Cat, Colour, Dog, Item, Kitten, Level, Order, Page, Point, Where
-from tq.app.serialization.json_values import SCALARS, Unfit
-from tq.app.serialization.typed_json import Unresolved, bare, carrier_of
+from tq.app.serialization.json_values import SCALARS, ConversionError
+from tq.app.serialization.typed_json import UnresolvedHint, build_converter, unwrap_hint
 
 
 def travel(hint: Any, value: Any) -> Any:
-    carrier = carrier_of(hint)
-    text = json.dumps(carrier.to_plain(value), allow_nan=False)
-    return carrier_of(hint).from_plain(json.loads(text))
+    carrier = build_converter(hint)
+    text = json.dumps(carrier.to_json(value), allow_nan=False)
+    return build_converter(hint).from_json(json.loads(text))
 
 
 @pytest.mark.parametrize(("hint", "value"), ROUND_TRIPS, ids=lambda part: str(part)[:60])
@@ -41,10 +41,10 @@ def test_round_trip(hint: Any, value: Any) -> None:
 
 @pytest.mark.parametrize(("hint", "value"), ROUND_TRIPS, ids=lambda part: str(part)[:60])
 def test_what_needs_no_look_is_carried_as_it_is(hint: Any, value: Any) -> None:
-    carrier = carrier_of(hint)
-    if value.__class__ in carrier.classes:
-        assert carrier.to_plain(value) is value
-        assert carrier.from_plain(value) is value
+    carrier = build_converter(hint)
+    if value.__class__ in carrier.passthrough_types:
+        assert carrier.to_json(value) is value
+        assert carrier.from_json(value) is value
         assert value.__class__ in SCALARS
 
 
@@ -108,7 +108,7 @@ REFUSED: list[tuple[Any, Any, str, str]] = [
     (uuid.UUID, "00000000-0000-0000-0000-000000000001", "", "must be UUID, not a str"),
     # Types that are not carried
     (logging.Logger, logging.getLogger(), "", "the type Logger cannot be serialized as JSON"),
-    (Unresolved("Hidden", "name 'Hidden' is not defined"), 1, "", "the type Hidden cannot be found (name 'Hidden' is not defined)"),
+    (UnresolvedHint("Hidden", "name 'Hidden' is not defined"), 1, "", "the type Hidden cannot be found (name 'Hidden' is not defined)"),
 ]  # fmt: skip
 
 
@@ -116,11 +116,11 @@ REFUSED: list[tuple[Any, Any, str, str]] = [
     ("hint", "value", "place", "why"), REFUSED, ids=[f"{hint!s:.50}-{why:.50}" for hint, _, _, why in REFUSED]
 )
 def test_refused_where_it_is_sent(hint: Any, value: Any, place: str, why: str) -> None:
-    with pytest.raises(Unfit) as caught:
+    with pytest.raises(ConversionError) as caught:
         travel(hint, value)
-    assert caught.value.fault.place == place
-    assert why in caught.value.fault.why
-    assert caught.value.fault.why.strip()
+    assert caught.value.problem.location == place
+    assert why in caught.value.problem.reason
+    assert caught.value.problem.reason.strip()
 
 
 ARRIVED: list[tuple[Any, Any, str, str]] = [
@@ -151,11 +151,11 @@ ARRIVED: list[tuple[Any, Any, str, str]] = [
 @pytest.mark.parametrize(("hint", "plain", "place", "why"), ARRIVED, ids=lambda part: str(part)[:50])
 def test_refused_where_it_arrives(hint: Any, plain: Any, place: str, why: str) -> None:
     """From another language, another version of the code, or a shell."""
-    with pytest.raises(Unfit) as caught:
-        carrier_of(hint).from_plain(plain)
-    assert caught.value.fault.place == place
-    assert why in caught.value.fault.why
-    assert caught.value.fault.why.strip()
+    with pytest.raises(ConversionError) as caught:
+        build_converter(hint).from_json(plain)
+    assert caught.value.problem.location == place
+    assert why in caught.value.problem.reason
+    assert caught.value.problem.reason.strip()
 
 
 JSON = st.recursive(
@@ -195,7 +195,7 @@ def test_exact_or_refused(value: Any, hint: Any) -> None:
     """Whatever is given: either it arrives equal, or it is refused. Lists for tuples, by declaration, are equal."""
     try:
         back = travel(hint, value)
-    except Unfit:
+    except ConversionError:
         return
     if isinstance(value, tuple):
         value = list(value)
@@ -212,20 +212,20 @@ def test_exact_or_refused(value: Any, hint: Any) -> None:
     ],
 )  # fmt: skip
 def test_flat_lists_and_dicts_are_carried_as_they_are(hint: Any, value: Any, is_flat: bool) -> None:
-    carrier = carrier_of(hint)
+    carrier = build_converter(hint)
     if is_flat:
-        assert carrier.to_plain(value) is value
-        assert carrier.from_plain(value) is value
+        assert carrier.to_json(value) is value
+        assert carrier.from_json(value) is value
         return
     try:
-        plain = carrier.to_plain(value)
-    except Unfit:
+        plain = carrier.to_json(value)
+    except ConversionError:
         return
     assert plain is not value
 
 
 def test_what_says_nothing_of_the_value() -> None:
-    assert bare(typing.Annotated[int, 1]) is int
+    assert unwrap_hint(typing.Annotated[int, 1]) is int
 
 
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="the statement is new in 3.12")
@@ -242,5 +242,5 @@ def test_names_of_types() -> None:
     assert travel(names["Text"] | None, None) is None
     cart = names["Cart"]
     assert travel(dict[str, cart], {"a": []}) == {"a": []}
-    with pytest.raises(Unfit, match="must be str"):
+    with pytest.raises(ConversionError, match="must be str"):
         travel(names["Text"], 5)

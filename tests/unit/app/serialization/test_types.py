@@ -28,7 +28,7 @@ from typing_extensions import TypeAliasType
 from tests.unit.app import shapes
 from tq import App
 from tq.app.definition import BadResult, Definition
-from tq.app.invoke import handler_of
+from tq.app.invoke import make_handler
 from tq.app.serialization.codecs import JsonCodec
 from tq.errors import ConfigError, InvalidRequest
 from tq.worker.context import Context
@@ -292,7 +292,7 @@ def travel(hint: Any, value: Any) -> Any:
     submitter, worker = echo_of(hint), echo_of(hint)
     worker.check_declared()
     _, payload = submitter.encode_call((value,), {})
-    return submitter.decode_result(*reversed(handler_of(worker)(payload, CONTEXT) or ("", b"")))
+    return submitter.decode_result(*reversed(make_handler(worker)(payload, CONTEXT) or ("", b"")))
 
 
 @pytest.mark.parametrize(("hint", "values"), CARRIED, ids=[str(hint)[:70] for hint, _values in CARRIED])
@@ -413,7 +413,7 @@ def test_a_value_that_cannot_be_carried(hint: Any, value: Any, why: str) -> None
         Definition("task", takes, JsonCodec()).encode_call((1, value), {})
     returns.__annotations__ = {"return": hint}
     with pytest.raises(BadResult, match=rf"invalid result.*{why}"):
-        handler_of(Definition("task", returns, JsonCodec()))(b"", CONTEXT)
+        make_handler(Definition("task", returns, JsonCodec()))(b"", CONTEXT)
 
 
 def test_equal_sets_are_equal_bytes() -> None:
@@ -435,7 +435,7 @@ def test_options_by_name() -> None:
     definition = Definition("task", task, JsonCodec())
     payload = definition.encode_call((1, 2), {"size": 3, "kinds": {Text.A}})[1]
     assert payload == b'{"parts":[1,2],"options":{"size":3,"kinds":["a"]}}'
-    assert handler_of(definition)(payload, CONTEXT)[1] == b"[1,2,3,1]"
+    assert make_handler(definition)(payload, CONTEXT)[1] == b"[1,2,3,1]"
 
 
 def test_what_the_wider_declarations_take() -> None:

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from tests.unit.app.shapes import Cat, Colour, Dog, Level, UserId
-from tq.app.serialization.class_fields import evaluated
-from tq.app.serialization.json_values import Unfit
-from tq.app.serialization.typed_json import carrier_of
-from tq.app.serialization.unions import is_union, members
+from tq.app.serialization.class_fields import evaluate_annotation
+from tq.app.serialization.json_values import ConversionError
+from tq.app.serialization.typed_json import build_converter
+from tq.app.serialization.unions import is_union, union_members
 
 ID = uuid.UUID(int=1)
 
@@ -35,52 +35,52 @@ class Wolf:
     ids=str,
 )  # fmt: skip
 def test_the_member_is_named_where_another_would_take_it(union: Any, value: Any, plain: Any) -> None:
-    carrier = carrier_of(union)
-    assert carrier.to_plain(value) == plain
-    back = carrier.from_plain(plain)
+    carrier = build_converter(union)
+    assert carrier.to_json(value) == plain
+    back = carrier.from_json(plain)
     assert back == value
     assert type(back) is type(value)
 
 
 def test_the_order_of_the_declaration_counts() -> None:
     """``A | B`` and ``B | A`` are equal to Python, and read the same object differently."""
-    assert carrier_of(Cat | Wolf).from_plain({"lives": 1}) == Cat(1)
-    assert carrier_of(Wolf | Cat).from_plain({"lives": 1}) == Wolf(1)
-    assert carrier_of(list[Cat | Wolf]).from_plain([{"lives": 1}]) == [Cat(1)]
-    assert carrier_of(list[Wolf | Cat]).from_plain([{"lives": 1}]) == [Wolf(1)]
+    assert build_converter(Cat | Wolf).from_json({"lives": 1}) == Cat(1)
+    assert build_converter(Wolf | Cat).from_json({"lives": 1}) == Wolf(1)
+    assert build_converter(list[Cat | Wolf]).from_json([{"lives": 1}]) == [Cat(1)]
+    assert build_converter(list[Wolf | Cat]).from_json([{"lives": 1}]) == [Wolf(1)]
 
 
 def test_two_members_of_one_name() -> None:
     other = dataclasses.make_dataclass("Wolf", [("lives", int)])
-    carrier = carrier_of(Wolf | other)
-    assert carrier.to_plain(other(1)) == {"tq:Wolf#2": {"lives": 1}}
-    assert carrier.from_plain({"tq:Wolf#2": {"lives": 1}}) == other(1)
+    carrier = build_converter(Wolf | other)
+    assert carrier.to_json(other(1)) == {"tq:Wolf#2": {"lives": 1}}
+    assert carrier.from_json({"tq:Wolf#2": {"lives": 1}}) == other(1)
 
 
 def test_what_fits_no_member() -> None:
-    carrier = carrier_of(Cat | Dog | Level | None)
-    with pytest.raises(Unfit, match=r"'x' does not match Cat \| Dog \| Level \| None"):
-        carrier.from_plain("x")
-    with pytest.raises(Unfit, match=r"'x' does not match Cat \| Dog \| Level \| None"):
-        carrier.to_plain("x")
-    with pytest.raises(Unfit) as caught:
-        carrier.to_plain(Dog(5))  # type: ignore[arg-type]
-    assert caught.value.fault == (".bark", "must be str, not an int (5)")
+    carrier = build_converter(Cat | Dog | Level | None)
+    with pytest.raises(ConversionError, match=r"'x' does not match Cat \| Dog \| Level \| None"):
+        carrier.from_json("x")
+    with pytest.raises(ConversionError, match=r"'x' does not match Cat \| Dog \| Level \| None"):
+        carrier.to_json("x")
+    with pytest.raises(ConversionError) as caught:
+        carrier.to_json(Dog(5))  # type: ignore[arg-type]
+    assert caught.value.problem == (".bark", "must be str, not an int (5)")
 
 
 def test_what_a_member_may_be() -> None:
-    carrier = carrier_of(UserId | list[int] | typing.Literal["all"] | Colour)
+    carrier = build_converter(UserId | list[int] | typing.Literal["all"] | Colour)
     for value in (5, [5], "all", Colour.RED):
-        assert carrier.from_plain(carrier.to_plain(value)) == value
-    with pytest.raises(Unfit):
-        carrier.to_plain("none")
+        assert carrier.from_json(carrier.to_json(value)) == value
+    with pytest.raises(ConversionError):
+        carrier.to_json("none")
 
 
 def test_which_hints_are_unions() -> None:
     assert [is_union(hint) for hint in (int | str, typing.Optional[int], typing.Union[int, str], int, list[int])] == [  # noqa: UP007, UP045
         True, True, True, False, False,
     ]  # fmt: skip
-    assert members(int | None) == (int, type(None))
+    assert union_members(int | None) == (int, type(None))
 
 
 Ways = list["Ways"] | tuple["Ways", ...] | int
@@ -92,12 +92,12 @@ def test_a_type_that_holds_itself_takes_no_time(leaf: Any) -> None:
     value = plain = leaf
     for _ in range(60):
         value, plain = (value,), [plain]
-    carrier = carrier_of(evaluated("Ways", globals()))
+    carrier = build_converter(evaluate_annotation("Ways", globals()))
     if leaf == 1:
-        assert carrier.to_plain(value) == plain
-        assert carrier.from_plain(plain) == plain
+        assert carrier.to_json(value) == plain
+        assert carrier.from_json(plain) == plain
         return
-    for way, thing in ((carrier.to_plain, value), (carrier.from_plain, plain)):
-        with pytest.raises(Unfit) as caught:
+    for way, thing in ((carrier.to_json, value), (carrier.from_json, plain)):
+        with pytest.raises(ConversionError) as caught:
             way(thing)
         assert len(str(caught.value)) < 2_000

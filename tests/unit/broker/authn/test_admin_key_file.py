@@ -13,7 +13,7 @@ import structlog
 from tests.unit.broker.rig import CONFIG
 from tq import config
 from tq.auth import api_keys
-from tq.broker.authn.admin_key_file import AdminFile
+from tq.broker.authn.admin_key_file import AdminKeyFile
 from tq.errors import ConfigError
 from tq.sim.random import SeededRandom
 
@@ -31,12 +31,12 @@ def written(path: Path, text: str, mode: int = 0o600) -> Path:
 
 
 def test_without_a_file_there_is_no_such_key() -> None:
-    assert AdminFile(named("")).keys() == ()
+    assert AdminKeyFile(named("")).keys() == ()
 
 
 def test_it_is_read_again_and_may_hold_two_while_it_changes(tmp_path: Path) -> None:
     path = written(tmp_path / "admin", KEY.text + "\n", 0o440)
-    file = AdminFile(named(path))
+    file = AdminKeyFile(named(path))
     assert file.keys() == (KEY,)
     path.chmod(0o600)
     path.write_text(f"{OTHER.text}\n{KEY.text}\n")
@@ -51,7 +51,7 @@ def test_what_everybody_can_read_is_taken_where_that_cannot_be_changed(
     path = written(tmp_path / "admin", KEY.text, 0o444)
     monkeypatch.setattr(os, "statvfs", lambda _path: SimpleNamespace(f_flag=os.ST_RDONLY))
     with structlog.testing.capture_logs() as logs:
-        assert AdminFile(named(path)).keys() == (KEY,)
+        assert AdminKeyFile(named(path)).keys() == (KEY,)
     assert [line["file"] for line in logs] == [str(path)]
 
 
@@ -62,6 +62,6 @@ def test_what_cannot_be_used_is_told_at_the_start(tmp_path: Path) -> None:
         (written(tmp_path / "open", KEY.text, 0o644), "chmod 600"),
     ):
         with pytest.raises(ConfigError, match=why) as told:
-            AdminFile(named(path))
+            AdminKeyFile(named(path))
         assert "auth.admin_key_file" in told.value.message
         assert KEY.text not in told.value.message

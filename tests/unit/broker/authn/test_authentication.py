@@ -7,12 +7,12 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.broker.rig import CONFIG, Peer, World, complete, task, task_id
+from tests.unit.broker.rig import CONFIG, BrokerRig, Peer, complete, task, task_id
 from tq import config
 from tq.auth import api_keys
 from tq.auth.api_keys import ApiKey
 from tq.auth.logins import LOGIN_MS
-from tq.broker.core.principal import ANYBODY, FILE_ADMIN, LOCAL, NOBODY
+from tq.broker.core.principal import FILE_ADMIN, LOCAL, UNAUTHENTICATED, UNRESTRICTED
 from tq.broker.leader.services import incremental
 from tq.errors import InvalidRequest, PermissionDenied, SessionLost, Unauthenticated, Unsupported
 from tq.protocol import messages as m
@@ -21,7 +21,7 @@ from tq.sim.random import SeededRandom
 ADMIN = api_keys.new(SeededRandom(99))
 
 
-class Guarded(World):
+class Guarded(BrokerRig):
     """A node that asks for keys, or takes them."""
 
     def __init__(self, required: str = "true") -> None:
@@ -52,8 +52,8 @@ def create(peer: Peer, key: ApiKey, name: str, *permissions: str, **more: Any) -
 
 
 def test_without_keys_nobody_is_asked_for_one() -> None:
-    world = World()
-    assert world.connect().connection.principal is ANYBODY
+    world = BrokerRig()
+    assert world.connect().connection.principal is UNRESTRICTED
 
 
 def test_where_keys_are_asked_for_nobody_comes_without() -> None:
@@ -68,19 +68,19 @@ def test_elsewhere_is_not_here() -> None:
     with pytest.raises(Unauthenticated):
         world.come(None)
     peer = Peer(world)
-    for who, principal in {"local": LOCAL, "none": NOBODY}.items():
-        world.broker.authentication.enter_relayed(peer.connection, who)
+    for who, principal in {"local": LOCAL, "none": UNAUTHENTICATED}.items():
+        world.broker.authenticator.authenticate_relayed(peer.connection, who)
         assert peer.connection.principal is principal
 
 
 @pytest.mark.parametrize("auth", [["key"], ["password", "x"], ["key", 5], []])
 def test_other_ways_to_say_who_one_is_are_refused(auth: list[Any]) -> None:
     with pytest.raises(Unsupported):
-        Peer(World()).call(m.Hello, 1, 1, "test", [], auth)
+        Peer(BrokerRig()).call(m.Hello, 1, 1, "test", [], auth)
 
 
 def test_a_key_that_is_none_is_refused_also_where_none_is_asked_for() -> None:
-    world = World()
+    world = BrokerRig()
     for text, why in (
         ("secret", "malformed"),
         (ADMIN.text[:-1] + "x", "wrong or missing character"),
@@ -147,11 +147,11 @@ def test_who_came_by_a_key_that_is_taken_from_the_file_goes(monkeypatch: pytest.
     world = Guarded()
     first, second = [world.come(key) for key in keys]
     world.clock.advance_ms(61_000)
-    world.look()
+    world.tick()
     assert not first.is_closed
     del keys[0]
     world.clock.advance_ms(61_000)
-    world.look()
+    world.tick()
     assert isinstance(first.fatal, Unauthenticated)
     assert not second.is_closed
 
@@ -169,7 +169,7 @@ def test_a_login_stands_for_its_key_for_half_a_day() -> None:
     with pytest.raises(Unauthenticated, match="login has expired"):
         world.come_with(login.replace("_17", "_18"))
     world.clock.advance_ms(LOGIN_MS)
-    world.look()
+    world.tick()
     assert isinstance(visitor.fatal, Unauthenticated)
     assert not client.is_closed
     with pytest.raises(Unauthenticated, match="login has expired"):
@@ -196,7 +196,7 @@ def test_a_login_ends_with_its_key() -> None:
 
 
 def test_who_has_shown_no_key_has_nothing_to_log_in_with() -> None:
-    assert World().connect().call(m.LogIn).login is None
+    assert BrokerRig().connect().call(m.LogIn).login is None
 
 
 def test_a_key_expires_by_itself() -> None:
@@ -279,8 +279,8 @@ def test_changes_are_written_down_with_who_wanted_them() -> None:
 
 def test_without_keys_the_log_of_an_upgraded_cluster_has_nothing_new(monkeypatch: pytest.MonkeyPatch) -> None:
     """So that it can go back to the version before."""
-    monkeypatch.setattr(incremental, "newest_format", lambda *_: None)
-    world = World()
+    monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)
+    world = BrokerRig()
     peer = world.connect()
     peer.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "ana")
     peer.call(m.PurgeTasks, b"p" * 16, [task_id(1)])
@@ -292,7 +292,7 @@ def test_without_keys_the_log_of_an_upgraded_cluster_has_nothing_new(monkeypatch
 
 
 def test_a_new_cluster_writes_changes_down_before_it_has_keys() -> None:
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     peer.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "ana")
     assert [row["what"] for row in peer.call(m.Audit).rows] == ["queue.set"]

@@ -8,7 +8,7 @@ import pytest
 import structlog
 
 from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
-from tests.unit.broker.rig import World
+from tests.unit.broker.rig import BrokerRig
 from tq import config, limits
 from tq.auth import api_keys
 from tq.errors import PermissionDenied, Unauthenticated
@@ -24,21 +24,21 @@ def own_status(peer: Any) -> dict[str, Any]:
 def test_a_key_in_use_that_ends_soon_is_named() -> None:
     world = Guarded()
     admin = world.come(ADMIN)
-    key = make_key(admin, "ci", "submit", expires_in_ms=limits.KEY_ENDS_SOON_MS + 30_000)
+    key = make_key(admin, "ci", "submit", expires_in_ms=limits.KEY_EXPIRY_WARNING_MS + 30_000)
     make_key(admin, "idle", "submit", seed=2, expires_in_ms=60_000)
     client = world.come(key)
     assert own_status(admin)["warnings"] == []
     with structlog.testing.capture_logs() as logs:
         world.clock.advance_ms(61_000)
-        world.look()
+        world.tick()
         (warning,) = own_status(admin)["warnings"]
         assert "ci" in warning
         assert "idle" not in warning
         client.close()
         world.clock.advance_ms(61_000)
-        world.look()
+        world.tick()
     assert [line["reason"] for line in logs if line["event"] == "API key settings need attention"] == [warning]
-    assert world.broker.status.numbers()["keys"] == {"required": 1, "without": 0, "ending": 1}
+    assert world.broker.status.node_stats()["keys"] == {"required": 1, "without": 0, "ending": 1}
 
 
 def test_who_comes_without_a_key_is_counted() -> None:
@@ -48,7 +48,7 @@ def test_who_comes_without_a_key_is_counted() -> None:
     assert own_status(first)["clients_without_key"] == 2
     first.close()
     world.settle()
-    assert world.broker.authentication.without_key == 1
+    assert world.broker.authenticator.keyless_client_count == 1
 
 
 def test_when_a_key_was_used_last() -> None:
@@ -87,6 +87,6 @@ def test_what_a_key_may_not_do_is_logged_where_it_was_asked() -> None:
 def test_a_cluster_that_is_open_to_strangers_says_so() -> None:
     peers = (config.PeerEntry("n1", "127.0.0.1:1", "broker1:2"),)
     settings = config.Config(cluster=config.ClusterSection(peers=peers), auth=config.AuthSection(required="false"))
-    assert not settings.asks_for_keys
-    assert "auth.required" in own_status(World(settings=settings).connect())["warnings"][0]
-    assert config.Config(cluster=config.ClusterSection(peers=peers)).asks_for_keys
+    assert not settings.requires_api_keys
+    assert "auth.required" in own_status(BrokerRig(settings=settings).connect())["warnings"][0]
+    assert config.Config(cluster=config.ClusterSection(peers=peers)).requires_api_keys

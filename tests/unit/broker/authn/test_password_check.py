@@ -7,8 +7,8 @@ import pytest
 from tests.unit.broker.authn.test_authentication import ADMIN, Guarded
 from tests.unit.broker.rig import Peer
 from tq.auth import passwords
-from tq.broker.authn.password_check import LATE_MS, WAITING_MAX, PasswordCheck
-from tq.broker.core.background import InlineWork
+from tq.broker.authn.password_check import PENDING_MAX, QUEUE_TIMEOUT_MS, PasswordChecker
+from tq.broker.core.background import InlineRunner
 from tq.errors import BrokerUnavailable, TqError, Unauthenticated
 from tq.protocol import messages as m
 from tq.sim.clock import VirtualClock
@@ -22,7 +22,7 @@ class Slow:
         self.clock = VirtualClock()
         self.judged: list[str] = []
         self.heard: list[bool | TqError] = []
-        self.password_check = PasswordCheck(InlineWork(), self.clock, SeededRandom(1), self.judge)
+        self.password_check = PasswordChecker(InlineRunner(), self.clock, SeededRandom(1), self.judge)
 
     def judge(self, secret: str, hash_: bytes) -> bool:
         self.clock.advance_ms(500)
@@ -34,7 +34,7 @@ class Slow:
 
     def look(self, times: int = 2) -> None:
         for _ in range(times):
-            self.password_check.look()
+            self.password_check.tick()
 
 
 def test_what_was_right_is_not_computed_again() -> None:
@@ -56,10 +56,10 @@ def test_after_a_wrong_one_the_next_waits() -> None:
     slow.check("guess")
     slow.look()
     assert slow.judged == ["wrong"]
-    slow.clock.advance_ms(LATE_MS)
+    slow.clock.advance_ms(QUEUE_TIMEOUT_MS)
     slow.look()
     assert isinstance(slow.heard[1], BrokerUnavailable)
-    for _ in range(WAITING_MAX + 1):
+    for _ in range(PENDING_MAX + 1):
         slow.check("guess")
     assert isinstance(slow.heard[2], BrokerUnavailable)
     assert not slow.judged[1:]
@@ -69,7 +69,7 @@ def test_somebody_comes_with_a_name_and_a_secret(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(passwords, "ROUNDS", 4)
     world = Guarded()
     admin = world.come(ADMIN)
-    secret = ["bcrypt", passwords.hashed("correct horse")]
+    secret = ["bcrypt", passwords.hash_password("correct horse")]
     asked = {"id": "0123456789ab", "name": "ana", "secret": secret, "permissions": ["read"]}
     admin.call(m.Keys, "create", asked)
 
@@ -79,7 +79,7 @@ def test_somebody_comes_with_a_name_and_a_secret(monkeypatch: pytest.MonkeyPatch
         world.settle()
         for _ in range(4):
             world.advance_ms(100)
-        peer.answer(rid)
+        peer.reply(rid)
         return peer
 
     ana = come("ana:correct horse")

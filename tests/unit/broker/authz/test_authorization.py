@@ -11,12 +11,12 @@ import pytest
 
 from tests.unit.broker.authn.test_authentication import Guarded
 from tests.unit.broker.handlers.test_dispatch import REQUESTS
-from tests.unit.broker.rig import with_task
+from tests.unit.broker.rig import connect_with_task
 from tq.auth.permissions import ALL, NAMES, NONE, Permission
 from tq.broker.core.principal import Principal
 from tq.errors import PermissionDenied, from_wire
 from tq.protocol import messages as m
-from tq.protocol.codec import MESSAGES, name_of
+from tq.protocol.codec import MESSAGES, message_name
 
 PAGE = (Path(__file__).parents[4] / "docs" / "protocol.md").read_text()
 
@@ -32,13 +32,13 @@ def of_the_page() -> dict[str, Permission]:
 
 
 def test_the_page_names_each_request() -> None:
-    assert set(of_the_page()) == {name_of(MESSAGES[kind.TYPE]) for kind in REQUESTS}
+    assert set(of_the_page()) == {message_name(MESSAGES[kind.TYPE]) for kind in REQUESTS}
 
 
 @pytest.mark.parametrize("permission", [*Permission, NONE])
 def test_who_has_a_permission_is_answered_just_what_it_is_for(permission: Permission) -> None:
     world = Guarded("false")
-    peer = with_task(world)
+    peer = connect_with_task(world)
     peer.connection.principal = Principal("ci", None, ALL if permission is Permission.ADMIN else permission)
     for kind, fields in REQUESTS.items():
         if kind is m.Hello:
@@ -47,6 +47,6 @@ def test_who_has_a_permission_is_answered_just_what_it_is_for(permission: Permis
         world.settle()
         reply = peer.answers[rid]
         is_denied = isinstance(reply, m.ErrorReply) and isinstance(from_wire(reply.error), PermissionDenied)
-        needed = of_the_page()[name_of(kind)]
+        needed = of_the_page()[message_name(kind)]
         is_let = not needed or permission is Permission.ADMIN or bool(permission & needed)
-        assert is_denied != is_let, name_of(kind)
+        assert is_denied != is_let, message_name(kind)

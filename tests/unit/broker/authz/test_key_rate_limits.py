@@ -6,7 +6,7 @@ import pytest
 
 from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
 from tests.unit.broker.rig import task
-from tq.broker.authz.authorization import Rates
+from tq.broker.authz.authorization import KeyRateLimiter
 from tq.errors import RateLimited
 from tq.protocol import messages as m
 from tq.sim.clock import VirtualClock
@@ -14,28 +14,28 @@ from tq.sim.clock import VirtualClock
 
 def test_a_bucket_fills_with_time() -> None:
     clock = VirtualClock()
-    rates = Rates(clock)
+    rates = KeyRateLimiter(clock)
     for _ in range(10):
-        rates.take("k", 10, 1)
+        rates.consume("k", 10, 1)
     with pytest.raises(RateLimited) as told:
-        rates.take("k", 10, 1)
+        rates.consume("k", 10, 1)
     assert told.value.retry_after == 0.1
-    rates.take("other", 10, 1)
+    rates.consume("other", 10, 1)
     clock.advance_ms(100)
-    rates.take("k", 10, 1)
+    rates.consume("k", 10, 1)
     with pytest.raises(RateLimited):
-        rates.take("k", 10, 1)
+        rates.consume("k", 10, 1)
 
 
 def test_a_batch_is_taken_whole_and_paid_for_afterwards() -> None:
     clock = VirtualClock()
-    rates = Rates(clock)
-    rates.take("k", 100, 1_000)
+    rates = KeyRateLimiter(clock)
+    rates.consume("k", 100, 1_000)
     clock.advance_ms(8_900)
     with pytest.raises(RateLimited):
-        rates.take("k", 100, 1)
+        rates.consume("k", 100, 1)
     clock.advance_ms(200)
-    rates.take("k", 100, 1)
+    rates.consume("k", 100, 1)
 
 
 def test_submissions_and_looks_are_counted_and_work_is_not() -> None:
@@ -48,7 +48,7 @@ def test_submissions_and_looks_are_counted_and_work_is_not() -> None:
         peer.submit(task(9))
     for seq in range(1, 20):
         peer.claim(session, seq)
-        peer.beat(session)
+        peer.heartbeat(session)
         peer.call(m.Ping)
     world.advance_ms(1_000)
     peer.submit(task(9))

@@ -12,7 +12,7 @@ from typing import Any
 import attrs
 
 from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
-from tests.unit.broker.rig import Peer, blank, fail, task, task_id
+from tests.unit.broker.rig import Peer, cron_task, fail, task, task_id
 from tq.errors import from_wire
 from tq.model.task_spec import ON_DONE, ON_SUCCESS, Retry
 from tq.protocol import messages as m
@@ -22,7 +22,7 @@ MINE, DEAD, AFTER, RUNNING, NOWHERE = map(task_id, (1, 2, 3, 4, 99))
 THEIRS, THEIR_DEAD, THEIR_GROUP, MY_GROUP = task_id(51), task_id(61), b"0 their group 00", b"my group 0000000"
 SESSION, THEIR_SESSION = b"session000000001", b"session000000002"
 THEIR_JOB, MY_JOB = b"0 their job 0000", b"my job 000000000"
-PLAN = {"expression": "@daily", "task": blank(queue="mail")}
+PLAN = {"expression": "@daily", "task": cron_task(queue="mail")}
 SKIPPED = task_id(6)
 LINKED_GROUP = b"linked group 000"
 THEIR_WORDS = ("salaries", "'fire'", "eva")
@@ -31,7 +31,7 @@ AN_ID = b"o" * 16
 OF_THE_LOG = {"index", "raft", "last", "last_term", "commit", "applied", "checkpointed", "disk_free_bytes"}
 """It has an entry for each change, whosever that is."""
 ONCE = Retry(1)
-THEIR_PLAN = {**PLAN, "task": blank("fire", queue="salaries")}
+THEIR_PLAN = {**PLAN, "task": cron_task("fire", queue="salaries")}
 
 Fields = tuple[Any, ...]
 ROWS: dict[type[m.Message], Sequence[Fields]] = {
@@ -136,15 +136,15 @@ class Cluster:
             self._hide(number)
             self.world.come(make_key(admin, f"payroll-{number}", "read", seed=50 + number, expires_in_ms=86_400_000))
         if count:
-            grants = admin.answer(admin.ask_claim(self.theirs, 1, 2 * count, 0, ("salaries",))).grants
+            grants = admin.reply(admin.send_claim(self.theirs, 1, 2 * count, 0, ("salaries",))).grants
             admin.report(self.theirs, *[fail(grant) for grant in grants[1:]])
             admin.call(m.SetQueue, b"t" * 16, "salaries", {"max_length": 1_000, "paused": True}, "eva")
         if is_linked:
             self._link(count)
         for _ in range(12):  # jobs end, and what happened is in the history
             self.world.advance_ms(1_000)
-            self.ana.beat(SESSION)
-            admin.beat(self.theirs, *[[row["id"], row["fence"]] for row in self._running()])
+            self.ana.heartbeat(SESSION)
+            admin.heartbeat(self.theirs, *[[row["id"], row["fence"]] for row in self._running()])
 
     def _running(self) -> list[dict[str, Any]]:
         found: m.ListReply = self.admin.call(m.ListTasks, {"state": "running"})

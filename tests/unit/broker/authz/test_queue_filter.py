@@ -112,7 +112,7 @@ def test_a_worker_gets_nothing_from_them(both: Both) -> None:
         both.ana.register(1, queues=("mail.a", "secret"))
     session = both.ana.register(1, queues=("mail.a",))
     with pytest.raises(PermissionDenied):
-        both.ana.answer(both.ana.ask_claim(session, 1, queues=("secret",)))
+        both.ana.reply(both.ana.send_claim(session, 1, queues=("secret",)))
     nobodys = both.admin.register(2, queues=("secret",))
     with pytest.raises(SessionLost):
         both.ana.claim(nobodys, 1)

@@ -9,9 +9,9 @@ import pytest
 from tests.unit.broker.authn.test_authentication import make_key
 from tests.unit.broker.authz.test_queue_filter import MINE, OTHER, Both
 from tests.unit.broker.rig import task, task_id
-from tq.auth.permissions import own_notes
+from tq.auth.permissions import note_prefix
 from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
-from tq.model.enums import ANSWER_HEADER, SubmitOutcome
+from tq.model.enums import PROMISE_SCHEMA_HEADER, SubmitOutcome
 from tq.model.task_spec import JSON, ON_DONE
 from tq.protocol import messages as m
 
@@ -60,7 +60,7 @@ def test_a_purged_task_or_group_looks_like_an_unknown_id(both: Both, kind: type[
 
 
 def test_an_answer_is_not_checked_against_a_hidden_promise(both: Both) -> None:
-    headers = ((ANSWER_HEADER, '{"type": "object", "required": ["salary"]}'),)
+    headers = ((PROMISE_SCHEMA_HEADER, '{"type": "object", "required": ["salary"]}'),)
     both.admin.submit(
         task(7, queue="secret", promise=True, headers=headers), task(8, queue="mail.a", promise=True, headers=headers)
     )
@@ -144,9 +144,9 @@ def test_running_a_task_again_under_a_hidden_id_is_a_conflict(both: Both) -> Non
 def test_a_key_may_use_its_own_notes_but_not_those_of_other_keys(both: Both) -> None:
     operator = both.world.come(make_key(both.admin, "bob", "operate", seed=2, queues=["mail"]))
     viewer = both.world.come(make_key(both.admin, "eve", "read", seed=3))
-    own, other = own_notes("bob") + "1", own_notes("ana") + "1"
+    own, other = note_prefix("bob") + "1", note_prefix("ana") + "1"
     operator.call(m.ChangeNotes, [[0, own, b"value", 60_000]])
     assert operator.call(m.ReadNotes, [own]).notes == [b"value"]
-    for peer, names in ((operator, [own, other]), (both.ana, [own]), (viewer, [own_notes("eve") + "1"])):
+    for peer, names in ((operator, [own, other]), (both.ana, [own]), (viewer, [note_prefix("eve") + "1"])):
         with pytest.raises(PermissionDenied):
             peer.call(m.ChangeNotes, [[0, name, b"value", 60_000] for name in names])

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, create, make_key
-from tests.unit.broker.rig import blank, task, task_id
+from tests.unit.broker.rig import cron_task, task, task_id
 from tq.auth import api_keys
 from tq.errors import InvalidRequest, NotFound, from_wire
 from tq.model import task_spec
@@ -17,7 +17,7 @@ from tq.sim.random import SeededRandom
 from tq.statemachine import commands
 
 KEY = api_keys.new(SeededRandom(7))
-PLAN = {"expression": "@daily", "task": blank()}
+PLAN = {"expression": "@daily", "task": cron_task()}
 PLACES: list[tuple[type[m.Message], Any]] = [
     (m.SetQueue, (b"q" * 16, KEY.text, {"paused": True}, "ana")),
     (m.SetQueue, (b"q" * 16, "mail", {"paused": True, "reason": f"see {KEY.text}"}, "ana")),
@@ -26,7 +26,7 @@ PLACES: list[tuple[type[m.Message], Any]] = [
     (m.BeginJob, (b"j" * 16, "cancel", {"queue": KEY.text})),
     (m.PurgeTasks, (b"p" * 16, None, {"type": KEY.text})),
     (m.SetCron, (b"c" * 16, KEY.text, "set", {"plan": PLAN})),
-    (m.SetCron, (b"c" * 16, "nightly", "set", {"plan": {**PLAN, "task": blank(queue=KEY.text)}})),
+    (m.SetCron, (b"c" * 16, "nightly", "set", {"plan": {**PLAN, "task": cron_task(queue=KEY.text)}})),
     (m.SetCron, (b"c" * 16, "nightly", "pause", {"reason": KEY.text})),
     (m.Keys, ("create", {"id": KEY.id, "name": KEY.text, "secret": ["sha256", KEY.hash], "permissions": ["read"]})),
     (m.Audit, (None, {"by": KEY.text})),

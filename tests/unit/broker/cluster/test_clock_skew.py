@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tq import limits
-from tq.broker.cluster.clock_skew import LATE_MS, LOOK_MS, ClockState, ClockWatch
-from tq.broker.cluster.status_fanout import Done
+from tq.broker.cluster.clock_skew import POLL_INTERVAL_MS, RESPONSE_AGE_MS_MAX, ClockSkewMonitor, ClockState
+from tq.broker.cluster.status_fanout import ReportsCallback
 from tq.sim.clock import VirtualClock
 
 WARN_MS = limits.CLOCK_OFFSET_WARN_MS
@@ -25,12 +25,12 @@ class Rig:
         self.changes: list[tuple[ClockState, ClockState]] = []
         self.jumped_ms = 0
         self.voters = list(others_ms)
-        self.watch = ClockWatch(
+        self.watch = ClockSkewMonitor(
             self.clock, list(others_ms), self.voters, self.ask,
             lambda before: self.changes.append((before, self.watch.state)),
         )  # fmt: skip
 
-    def ask(self, done: Done) -> None:
+    def ask(self, done: ReportsCallback) -> None:
         self.asked += 1
         walls_ms = {
             peer: self.clock.wall_ms() - self.jumped_ms + offset_ms
@@ -39,11 +39,11 @@ class Rig:
         }
         self.clock.advance_ms(self.answer_ms)
         for peer, wall_ms in walls_ms.items():
-            self.watch.reported(peer, wall_ms)
+            self.watch.on_report(peer, wall_ms)
         done({})
 
     def look(self) -> ClockState:
-        self.clock.advance_ms(LOOK_MS)
+        self.clock.advance_ms(POLL_INTERVAL_MS)
         self.watch.run_once()
         return self.watch.state
 
@@ -57,7 +57,7 @@ def test_it_asks_every_few_seconds() -> None:
     rig.watch.run_once()
     rig.watch.run_once()
     assert rig.asked == 1
-    rig.clock.advance_ms(LOOK_MS - 1)
+    rig.clock.advance_ms(POLL_INTERVAL_MS - 1)
     rig.watch.run_once()
     assert rig.asked == 1
     assert rig.look() is ClockState.OK
@@ -87,9 +87,9 @@ def test_a_wrong_clock_elsewhere_is_theirs() -> None:
     rig = Rig(n2=2 * FAR_MS, n3=10)
     assert rig.look() is ClockState.OK
     assert rig.watch.offset_ms == -10  # the median is that of n3
-    assert rig.watch.is_far("n2")
-    assert not rig.watch.is_far("n3")
-    assert not rig.watch.is_far("n9")
+    assert rig.watch.is_too_skewed("n2")
+    assert not rig.watch.is_too_skewed("n3")
+    assert not rig.watch.is_too_skewed("n9")
 
 
 def test_a_change_is_told_once_and_so_is_its_end() -> None:
@@ -104,7 +104,7 @@ def test_a_change_is_told_once_and_so_is_its_end() -> None:
 def test_two_clocks_that_differ_only_warn() -> None:
     rig = Rig(n2=10 * FAR_MS, n3=None)
     assert rig.look() is ClockState.WARN
-    assert not rig.watch.is_far("n2")
+    assert not rig.watch.is_too_skewed("n2")
 
 
 def test_a_node_that_is_down_now_still_counts_with_what_it_said() -> None:
@@ -127,7 +127,7 @@ def test_a_node_without_a_vote_does_not_count() -> None:
 def test_an_answer_that_comes_late_is_no_time() -> None:
     rig = Rig(n2=0, n3=0)
     rig.look()
-    rig.answer_ms = LATE_MS + 90_000  # this process stood still
+    rig.answer_ms = RESPONSE_AGE_MS_MAX + 90_000  # this process stood still
     rig.look()
     assert rig.watch.state is ClockState.OK
     assert abs(rig.watch.offset_ms) < 10

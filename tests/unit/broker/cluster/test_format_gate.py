@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.simulation.cluster.three_brokers import NAMES, Brokers
-from tq.broker.cluster.format_gate import FORMAT_OF_SILENT, Formats
+from tq.broker.cluster.format_gate import LEGACY_FORMAT, FormatGate
 from tq.broker.leader.services import incremental
 from tq.errors import BrokerUnavailable, TqError, Unsupported, from_wire
 from tq.protocol import messages as m
@@ -26,23 +26,23 @@ class Rig:
         self.voters = ["n1", "n2", "n3"]
         self.in_state = 1
         self.asked: list[Callable[[Any], None]] = []
-        self.formats = Formats("n1", lambda: self.voters, lambda: self.in_state, self.asked.append)
+        self.formats = FormatGate("n1", lambda: self.voters, lambda: self.in_state, self.asked.append)
 
     def refusal(self, format_: int = NEXT) -> TqError | None:
-        return self.formats.refusal(format_)
+        return self.formats.format_error(format_)
 
 
 @pytest.fixture
 def rig() -> Rig:
     rig = Rig()
     for peer in ("n2", "n3"):
-        rig.formats.connected(peer, True)
+        rig.formats.on_peer_changed(peer, True)
     return rig
 
 
 def test_all_have_said_that_they_know_it(rig: Rig) -> None:
-    rig.formats.reported("n2", [1, NEXT])
-    rig.formats.reported("n3", [1, NEXT + 1])
+    rig.formats.on_report("n2", [1, NEXT])
+    rig.formats.on_report("n3", [1, NEXT + 1])
     assert rig.refusal() is None
     refusal = rig.refusal(NEXT + 1)
     assert isinstance(refusal, Unsupported)
@@ -51,17 +51,17 @@ def test_all_have_said_that_they_know_it(rig: Rig) -> None:
 
 @pytest.mark.parametrize("told", [None, [1, 2], "3", [1], {"a": 1}])
 def test_who_says_nothing_of_it_is_to_be_upgraded(rig: Rig, told: object) -> None:
-    rig.formats.reported("n2", told)
-    rig.formats.reported("n3", told)
+    rig.formats.on_report("n2", told)
+    rig.formats.on_report("n3", told)
     refusal = rig.refusal()
     assert isinstance(refusal, Unsupported)
     assert refusal.detail == {"nodes": ["n2", "n3"]}
     assert "Upgrade n2 and n3" in refusal.message
-    assert rig.refusal(FORMAT_OF_SILENT) is None
+    assert rig.refusal(LEGACY_FORMAT) is None
 
 
 def test_who_was_not_asked_yet_is_asked_and_the_client_comes_again(rig: Rig) -> None:
-    rig.formats.reported("n2", [1, NEXT])
+    rig.formats.on_report("n2", [1, NEXT])
     assert len(rig.asked) == 1  # one question is on its way
     refusal = rig.refusal()
     assert isinstance(refusal, BrokerUnavailable)
@@ -74,27 +74,27 @@ def test_who_was_not_asked_yet_is_asked_and_the_client_comes_again(rig: Rig) -> 
 
 
 def test_a_node_that_is_away_counts_as_it_was(rig: Rig) -> None:
-    rig.formats.reported("n2", [1, NEXT])
-    rig.formats.reported("n3", [1, NEXT])
-    rig.formats.connected("n3", False)
+    rig.formats.on_report("n2", [1, NEXT])
+    rig.formats.on_report("n3", [1, NEXT])
+    rig.formats.on_peer_changed("n3", False)
     assert rig.refusal() is None
 
 
 def test_a_node_that_comes_back_may_be_an_older_one(rig: Rig) -> None:
-    rig.formats.reported("n2", [1, NEXT])
-    rig.formats.reported("n3", [1, NEXT])
-    rig.formats.connected("n3", False)
-    rig.formats.connected("n3", True)
+    rig.formats.on_report("n2", [1, NEXT])
+    rig.formats.on_report("n3", [1, NEXT])
+    rig.formats.on_peer_changed("n3", False)
+    rig.formats.on_peer_changed("n3", True)
     assert isinstance(rig.refusal(), BrokerUnavailable)  # it is not known yet
-    rig.formats.reported("n3", None)
+    rig.formats.on_report("n3", None)
     refusal = rig.refusal()
     assert isinstance(refusal, Unsupported)
     assert "Upgrade n3" in refusal.message
 
 
 def test_a_node_that_this_leader_never_saw_must_be_started(rig: Rig) -> None:
-    rig.formats.reported("n2", [1, NEXT])
-    rig.formats.connected("n3", False)
+    rig.formats.on_report("n2", [1, NEXT])
+    rig.formats.on_peer_changed("n3", False)
     refusal = rig.refusal()
     assert isinstance(refusal, Unsupported)
     assert "Start n3" in refusal.message
@@ -103,7 +103,7 @@ def test_a_node_that_this_leader_never_saw_must_be_started(rig: Rig) -> None:
 def test_what_the_state_has_already_is_refused_to_nobody(rig: Rig) -> None:
     rig.in_state = NEXT
     assert rig.refusal() is None
-    assert rig.formats.open == NEXT
+    assert rig.formats.allowed_format == NEXT
 
 
 def test_a_node_alone_asks_nobody() -> None:
@@ -120,9 +120,9 @@ def test_a_node_alone_asks_nobody() -> None:
 def next_version(monkeypatch: pytest.MonkeyPatch) -> None:
     """All code here knows one format more, and the settings of the queue "later"
     need it. The cluster is not a new one."""
-    monkeypatch.setattr(incremental, "newest_format", lambda *_: None)
+    monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)
     monkeypatch.setattr(format_version, "FORMATS", range(1, NEXT + 1))
-    monkeypatch.setitem(decode._BY_OP, NEXT, decode._BY_OP[NEXT - 1])  # type: ignore[index]
+    monkeypatch.setitem(decode._COMMANDS_BY_FORMAT, NEXT, decode._COMMANDS_BY_FORMAT[NEXT - 1])  # type: ignore[index]
     monkeypatch.setattr(QueueSet, "format", property(lambda command: NEXT if command.queue == "later" else 2))
 
 
@@ -143,7 +143,9 @@ def test_a_cluster_uses_what_is_new_when_its_last_node_is_upgraded(next_version:
     old = next(name for name in NAMES if name != leader)
     broker = brokers[old].broker
     assert broker is not None
-    broker.others.gather._own = broker.status.of_node  # as the version before the first that says it
+    broker.remote_nodes.status_fanout._own_status = (
+        broker.status.node_status
+    )  # as the version before the first that says it
     for other in brokers.members.values():
         if other.broker is not None and other.broker is not broker:
             other.broker.on_peer(old, True)

@@ -58,7 +58,7 @@ def test_what_is_held_is_asked_for_again_once_and_in_order(rig):
     rig.release()
     assert rig.asked == [(rig.wire, 1), (rig.wire, 2), (other, 3)]
     rig.clock.advance_ms(HOLD_MS)
-    rig.holding.look()
+    rig.holding.reject_expired()
     assert rig.wire.errors == other.errors == []
 
 
@@ -66,10 +66,10 @@ def test_it_is_refused_when_no_leader_comes(rig):
     rig.hold(1)
     rig.clock.advance_ms(HOLD_MS - 1)
     rig.hold(2)
-    rig.holding.look()
+    rig.holding.reject_expired()
     assert rig.wire.errors == []
     rig.clock.advance_ms(1)
-    rig.holding.look()
+    rig.holding.reject_expired()
     [(rid, error)] = rig.wire.errors
     assert (rid, type(error), error.retry_after) == (1, NotLeader, 0.1)
     assert len(rig.holding) == 1
@@ -99,7 +99,7 @@ def test_nothing_is_held_for_longer_because_it_was_asked_for_again(rig):
     rig.release()
     rig.hold(2)
     rig.clock.advance_ms(1)
-    rig.holding.look()
+    rig.holding.reject_expired()
     assert [rid for rid, _error in rig.wire.errors] == [1]
     assert len(rig.holding) == 1
 
@@ -120,7 +120,7 @@ def test_it_is_bounded_in_bytes_and_room_comes_back(rig, monkeypatch):
         with pytest.raises(NotLeader):
             rig.hold(2, size=9_000)
         rig.clock.advance_ms(HOLD_MS)
-        rig.holding.look()
+        rig.holding.reject_expired()
     rig.hold(3, size=9_000)
     rig.release()
     rig.hold(4, size=9_000)

@@ -7,13 +7,13 @@ from collections import deque
 
 import pytest
 
-from tests.unit.broker.cost import steps
-from tests.unit.broker.rig import Peer, World, complete, task, task_id
+from tests.unit.broker.cost import count_bytecodes
+from tests.unit.broker.rig import BrokerRig, Peer, complete, task, task_id
 from tq.auth.permissions import Permission
-from tq.broker.cluster.relay import REPLY, Relay, WayBack
+from tq.broker.cluster.relay import REPLY, Relay, RelaySink
 from tq.broker.core import framing
 from tq.broker.core.connection import Connection
-from tq.broker.core.principal import ANYBODY, FILE_ADMIN, LOCAL, Principal
+from tq.broker.core.principal import FILE_ADMIN, LOCAL, UNRESTRICTED, Principal
 from tq.errors import BrokerUnavailable, InternalError, NotLeader
 from tq.model import cbor
 from tq.protocol import messages as m
@@ -23,25 +23,25 @@ from tq.sim.random import SeededRandom
 
 class Two:
     def __init__(self) -> None:
-        self.far, self.near = World(1), World(2)
+        self.far, self.near = BrokerRig(1), BrokerRig(2)
         self.reaches = True
         self.to_far: deque[bytes] = deque()
         self.to_near: deque[bytes] = deque()
         self.near_relay = self.relay(self.near, self.to_far, 1)
         self.far_relay = self.relay(self.far, self.to_near, 2)
         self.leader = "far"
-        self.near.broker.request = self.request  # type: ignore[method-assign]
+        self.near.broker.handle_request = self.request  # type: ignore[method-assign]
 
-    def relay(self, world: World, out: deque[bytes], seed: int) -> Relay:
+    def relay(self, world: BrokerRig, out: deque[bytes], seed: int) -> Relay:
         def send(peer: str, message: bytes) -> bool:
             assert peer in ("far", "near", "third")
             if self.reaches:
                 out.append(message)
             return self.reaches
 
-        def open_connection(way: WayBack, peer: str, _who: str | None) -> Connection:
+        def open_connection(way: RelaySink, peer: str, _who: str | None) -> Connection:
             broker = world.broker
-            connection = Connection(way, peer, broker.dirty, broker.release_undelivered)
+            connection = Connection(way, peer, broker.unflushed, broker.release_undelivered)
             connection.protocol.skip_hello()
             broker.connections[connection] = None
             return connection
@@ -49,13 +49,13 @@ class Two:
         return Relay(SeededRandom(seed), send, open_connection)
 
     def at_far(self, message: bytes) -> None:
-        connection = self.far_relay.received("near", message)
+        connection = self.far_relay.on_message("near", message)
         if connection is not None:
-            framing.answer_requests(self.far.broker, connection)
+            framing.handle_buffered_requests(self.far.broker, connection)
 
     def request(self, connection: Connection, message: m.Message) -> None:
         if isinstance(message, m.Hello):
-            self.near.broker.dispatch.request(connection, message)
+            self.near.broker.dispatcher.dispatch(connection, message)
             return
         try:
             self.near_relay.forward(self.leader, connection, message)
@@ -72,7 +72,7 @@ class Two:
             while self.to_far:
                 self.at_far(self.to_far.popleft())
             while self.to_near:
-                self.near_relay.received("far", self.to_near.popleft())
+                self.near_relay.on_message("far", self.to_near.popleft())
             self.near.broker.flush()
 
     def ask(self, client: Peer, kind: type[m.Message], *fields: object) -> int:
@@ -81,7 +81,7 @@ class Two:
         return rid
 
     def call(self, client: Peer, kind: type[m.Message], *fields: object) -> object:
-        return client.answer(self.ask(client, kind, *fields))
+        return client.reply(self.ask(client, kind, *fields))
 
     def register(self, client: Peer, number: int = 1) -> bytes:
         session = b"session%09d" % number
@@ -113,7 +113,7 @@ def test_many_requests_of_many_clients_find_their_own_answers() -> None:
             asked.append((client, client.ask(m.SubmitTask, [task(number * 10 + round_)]), number * 10 + round_))
     two.carry()
     for client, rid, number in asked:
-        client.answer(rid)
+        client.reply(rid)
         assert two.far.connect().state(task_id(number)) == "pending"
 
 
@@ -131,11 +131,11 @@ def test_a_parked_claim_is_fed_and_a_cancel_is_pushed_through() -> None:
     worker = two.near.connect()
     session = two.register(worker)
     rid = two.ask(worker, m.ClaimTask, session, 1, [], 1, 30_000)
-    assert not worker.has(rid)
+    assert not worker.has_reply(rid)
     other = two.far.connect()
     other.submit(task(7))
     two.carry()
-    assert len(worker.answer(rid).grants) == 1
+    assert len(worker.reply(rid).grants) == 1
     other.call(m.CancelTask, [task_id(7)], 5_000)
     two.carry()
     assert [type(push) for push in worker.pushes] == [m.CancelRunning]
@@ -161,7 +161,7 @@ def test_a_claim_is_given_up_through_the_other_node() -> None:
     assert len(two.far.broker.leadership.claims) == 1
     two.ask(worker, m.GiveUp, rid, [session, 1])
     assert len(two.far.broker.leadership.claims) == 0
-    assert worker.answer(rid).grants == []
+    assert worker.reply(rid).grants == []
     other = two.far.connect()
     other.submit(task(7))
     assert other.get(task_id(7))["state"] == "pending"
@@ -186,11 +186,11 @@ def test_what_is_in_flight_when_the_way_is_lost_is_answered_once() -> None:
     rids = [client.ask(m.SubmitTask, [task(number)]) for number in range(3)]
     two.near.settle()
     two.to_far.clear()
-    two.near_relay.peer_lost("far")
+    two.near_relay.on_peer_lost("far")
     two.near.broker.flush()
     for rid in rids:
         with pytest.raises(BrokerUnavailable, match="is unknown"):
-            client.answer(rid)
+            client.reply(rid)
     two.carry()
     assert two.near_relay.statistics()["outgoing"] == 0
     two.call(client, m.SubmitTask, [task(1)])
@@ -207,12 +207,12 @@ def test_an_answer_that_comes_after_the_way_was_lost_finds_nobody() -> None:
     late = list(two.to_near)
     assert late
     two.to_near.clear()
-    two.near_relay.peer_lost("far")
+    two.near_relay.on_peer_lost("far")
     for message in late:
-        two.near_relay.received("far", message)
+        two.near_relay.on_message("far", message)
     two.near.broker.flush()
     with pytest.raises(BrokerUnavailable):
-        client.answer(rid)
+        client.reply(rid)
 
 
 def test_without_a_way_nothing_is_done_and_the_client_may_go_elsewhere() -> None:
@@ -233,8 +233,8 @@ def test_a_new_leader_is_asked_and_what_was_in_flight_is_answered() -> None:
     later = client.ask(m.SubmitTask, [task(1)])
     two.near.settle()
     with pytest.raises(BrokerUnavailable, match="leader changed"):
-        client.answer(rid)
-    assert not client.has(later)
+        client.reply(rid)
+    assert not client.has_reply(later)
 
 
 def test_what_is_in_flight_at_another_node_is_answered_when_a_leader_is_known() -> None:
@@ -243,13 +243,13 @@ def test_what_is_in_flight_at_another_node_is_answered_when_a_leader_is_known() 
     client = two.near.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
     two.near.settle()
-    two.near_relay.leader_is("far")
+    two.near_relay.on_leader_changed("far")
     two.near.broker.flush()
-    assert not client.has(rid)
-    two.near_relay.leader_is("third")
+    assert not client.has_reply(rid)
+    two.near_relay.on_leader_changed("third")
     two.near.broker.flush()
     with pytest.raises(BrokerUnavailable, match="leader changed"):
-        client.answer(rid)
+        client.reply(rid)
 
 
 def test_what_is_in_flight_is_answered_when_nobody_leads() -> None:
@@ -257,10 +257,10 @@ def test_what_is_in_flight_is_answered_when_nobody_leads() -> None:
     client = two.near.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
     two.near.settle()
-    two.near_relay.leader_is(None)
+    two.near_relay.on_leader_changed(None)
     two.near.broker.flush()
     with pytest.raises(BrokerUnavailable, match="leader was lost"):
-        client.answer(rid)
+        client.reply(rid)
 
 
 def test_an_answer_that_could_not_be_carried_is_an_end_that_is_told_later() -> None:
@@ -273,14 +273,14 @@ def test_an_answer_that_could_not_be_carried_is_an_end_that_is_told_later() -> N
         two.at_far(two.to_far.popleft())
     two.reaches = False
     two.far.settle()
-    two.far_relay.send_again()
+    two.far_relay.resend_closes()
     two.reaches = True
-    two.far_relay.send_again()
+    two.far_relay.resend_closes()
     two.carry()
     with pytest.raises(BrokerUnavailable, match="is unknown"):
-        client.answer(rid)
+        client.reply(rid)
     assert two.far_relay.statistics()["incoming"] == 0
-    two.far_relay.send_again()
+    two.far_relay.resend_closes()
     assert not two.to_near
 
 
@@ -294,12 +294,12 @@ def test_what_was_on_the_way_back_when_it_was_lost_is_an_end_that_is_told_later(
     two.far.settle()
     two.to_near.clear()
     two.reaches = False
-    two.far_relay.peer_lost("near")
+    two.far_relay.on_peer_lost("near")
     two.reaches = True
-    two.far_relay.send_again()
+    two.far_relay.resend_closes()
     two.carry()
     with pytest.raises(BrokerUnavailable, match="is unknown"):
-        client.answer(rid)
+        client.reply(rid)
 
 
 def test_a_client_that_leaves_while_the_way_is_lost_is_closed_at_the_leader_later() -> None:
@@ -308,10 +308,10 @@ def test_a_client_that_leaves_while_the_way_is_lost_is_closed_at_the_leader_late
     session = two.register(worker)
     two.ask(worker, m.ClaimTask, session, 1, [], 1, 30_000)
     two.reaches = False
-    two.near_relay.peer_lost("far")
+    two.near_relay.on_peer_lost("far")
     assert two.far_relay.statistics()["incoming"] == 1
     two.reaches = True
-    two.near_relay.send_again()
+    two.near_relay.resend_closes()
     two.carry()
     assert two.far_relay.statistics()["incoming"] == 0
     other = two.far.connect()
@@ -327,7 +327,7 @@ def test_a_leader_that_stops_answers_what_is_in_flight_and_says_no_good_bye_to_o
     rid = two.ask(worker, m.ClaimTask, session, 1, [], 1, 30_000)
     two.far.stop()
     two.carry()
-    assert worker.answer(rid).grants == []
+    assert worker.reply(rid).grants == []
     assert worker.pushes == []
 
 
@@ -337,14 +337,14 @@ def test_ids_do_not_come_again_in_another_life() -> None:
     two.call(client, m.SubmitTask, [task(1)])
     first = next(iter(two.near_relay._outgoing))
     second_life = two.relay(two.near, two.to_far, 3)
-    second_life.received("far", cbor.dumps([REPLY, first, encode(m.PingReply(1, 1))]))
+    second_life.on_message("far", cbor.dumps([REPLY, first, encode(m.PingReply(1, 1))]))
     assert second_life.statistics() == {"outgoing": 0, "incoming": 0}
 
 
 @pytest.mark.parametrize("message", [None, [], [9, b"x"], [0, b"x"], [2, "x"]])
 def test_what_is_no_relay_message_stops_the_node(message: object) -> None:
     with pytest.raises(InternalError, match="relay message"):
-        Two().near_relay.received("far", cbor.dumps(message))
+        Two().near_relay.on_message("far", cbor.dumps(message))
 
 
 def test_a_relay_rests_when_nobody_waits_for_what_may_be_done() -> None:
@@ -375,7 +375,7 @@ def test_whether_a_relay_rests_does_not_depend_on_how_many_clients_wait() -> Non
             client = two.near.connect()
             client.ask(m.ClaimTask, b"%016d" % number, 1, ["default"], 1, 1_000)
         two.near.settle()
-        costs.append(steps(lambda: two.near_relay.is_idle))
+        costs.append(count_bytecodes(lambda: two.near_relay.is_idle))
     assert costs[0] == costs[1]
 
 
@@ -385,10 +385,10 @@ KEYED = Principal("ci", "0123456789ab", Permission.SUBMIT)
 @pytest.mark.parametrize(
     ("can_name", "principal", "told"),
     [
-        (False, ANYBODY, [[], []]),
+        (False, UNRESTRICTED, [[], []]),
         (False, FILE_ADMIN, [[], []]),
-        (None, ANYBODY, [[], []]),
-        (True, ANYBODY, [[["none", "client"]], []]),
+        (None, UNRESTRICTED, [[], []]),
+        (True, UNRESTRICTED, [[["none", "client"]], []]),
         (True, LOCAL, [[["local", "client"]], [["local", "client"]]]),
         (True, FILE_ADMIN, [[["file-admin", "client"]]] * 2),
         (True, KEYED, [[["0123456789ab", "client"]]] * 2),
@@ -402,7 +402,7 @@ def test_only_a_leader_that_knows_keys_is_told_who_asks(
 ) -> None:
     """An older one stops at a message that has more than it knows. None: it waits until that is known."""
     sent: list[list[object]] = []
-    client = World().connect()
+    client = BrokerRig().connect()
     client.connection.principal = principal
     relay = Relay(
         SeededRandom(1),

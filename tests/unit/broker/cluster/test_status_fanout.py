@@ -2,7 +2,13 @@ from __future__ import annotations
 
 import pytest
 
-from tq.broker.cluster.status_fanout import ANSWER, ASK, WAIT_MS, Gather, Status
+from tq.broker.cluster.status_fanout import (
+    RESPONSE_TIMEOUT_MS,
+    STATUS_REQUEST,
+    STATUS_RESPONSE,
+    PeerReport,
+    StatusFanout,
+)
 from tq.broker.core.deadlines import Deadlines
 from tq.errors import InternalError
 from tq.model import cbor
@@ -19,31 +25,31 @@ class Ring:
         self.ids = ("n1", "n2", "n3")
         self.deadlines = {id: Deadlines(self.clock) for id in self.ids}
         self.nodes = {id: self.node(id) for id in self.ids}
-        self.done: list[dict[str, Status | None]] = []
+        self.done: list[dict[str, PeerReport | None]] = []
 
-    def node(self, id: str) -> Gather:
+    def node(self, id: str) -> StatusFanout:
         def send(peer: str, message: bytes) -> bool:
             if peer in self.down:
                 return False
             self.wire.append((id, peer, message))
             return True
 
-        return Gather([other for other in self.ids if other != id], send, lambda: {"id": id}, self.deadlines[id])
+        return StatusFanout([other for other in self.ids if other != id], send, lambda: {"id": id}, self.deadlines[id])
 
     def carry(self) -> None:
         while self.wire:
             sender, peer, message = self.wire.pop(0)
             if peer not in self.down:
-                self.nodes[peer].received(sender, message)
+                self.nodes[peer].on_message(sender, message)
 
     def wait(self) -> None:
-        self.clock.advance_ms(WAIT_MS)
-        self.deadlines["n1"].run()
+        self.clock.advance_ms(RESPONSE_TIMEOUT_MS)
+        self.deadlines["n1"].run_due()
 
 
 def test_all_are_asked_and_each_is_shown_with_its_own_words() -> None:
     ring = Ring()
-    ring.nodes["n1"].ask(ring.done.append)
+    ring.nodes["n1"].request_status(ring.done.append)
     assert ring.done == []
     ring.carry()
     assert ring.done == [{"n2": {"id": "n2"}, "n3": {"id": "n3"}}]
@@ -54,11 +60,11 @@ def test_all_are_asked_and_each_is_shown_with_its_own_words() -> None:
 def test_one_that_cannot_be_reached_or_does_not_answer_is_none() -> None:
     ring = Ring()
     ring.down.add("n3")
-    ring.nodes["n1"].ask(ring.done.append)
+    ring.nodes["n1"].request_status(ring.done.append)
     ring.carry()
     assert ring.done == [{"n2": {"id": "n2"}, "n3": None}]
     ring.down = set()
-    ring.nodes["n1"].ask(ring.done.append)
+    ring.nodes["n1"].request_status(ring.done.append)
     ring.wire.pop()  # to n3
     ring.carry()
     assert len(ring.done) == 1
@@ -68,35 +74,35 @@ def test_one_that_cannot_be_reached_or_does_not_answer_is_none() -> None:
 
 def test_late_double_and_foreign_answers_find_nobody() -> None:
     ring = Ring()
-    ring.nodes["n1"].ask(ring.done.append)
+    ring.nodes["n1"].request_status(ring.done.append)
     ring.wait()
     assert ring.done == [{"n2": None, "n3": None}]
     ring.carry()
-    ring.nodes["n1"].received("n2", cbor.dumps([ANSWER, 99, {}]))
+    ring.nodes["n1"].on_message("n2", cbor.dumps([STATUS_RESPONSE, 99, {}]))
     assert len(ring.done) == 1
 
 
 def test_alone_it_answers_at_once() -> None:
-    done: list[dict[str, Status | None]] = []
-    Gather([], lambda _peer, _message: False, dict, Deadlines(VirtualClock())).ask(done.append)
+    done: list[dict[str, PeerReport | None]] = []
+    StatusFanout([], lambda _peer, _message: False, dict, Deadlines(VirtualClock())).request_status(done.append)
     assert done == [{}]
 
 
-@pytest.mark.parametrize("message", [[ASK], [ANSWER, 1], [7, 1], "x"])
+@pytest.mark.parametrize("message", [[STATUS_REQUEST], [STATUS_RESPONSE, 1], [7, 1], "x"])
 def test_what_is_no_message_of_ours_stops_the_node(message: object) -> None:
     with pytest.raises(InternalError, match=r"n2 .* status message"):
-        Ring().nodes["n1"].received("n2", cbor.dumps(message))
+        Ring().nodes["n1"].on_message("n2", cbor.dumps(message))
 
 
 def test_each_answer_is_heard_when_it_comes_and_late_ones_are_not() -> None:
     ring = Ring()
-    heard: list[tuple[str, Status]] = []
+    heard: list[tuple[str, PeerReport]] = []
     deadlines = ring.deadlines["n1"]
-    ring.nodes["n1"] = Gather(
+    ring.nodes["n1"] = StatusFanout(
         ["n2", "n3"], lambda peer, message: not ring.wire.append(("n1", peer, message)), dict, deadlines,
         lambda peer, status: heard.append((peer, status)),
     )  # fmt: skip
-    ring.nodes["n1"].ask(ring.done.append)
+    ring.nodes["n1"].request_status(ring.done.append)
     late = ring.wire.pop()
     ring.carry()
     assert heard == [("n2", {"id": "n2"})]

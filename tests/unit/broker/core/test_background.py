@@ -5,21 +5,21 @@ from collections.abc import Iterator
 
 import pytest
 
-from tq.broker.core.background import InlineWork, LongWork, ThreadWork
+from tq.broker.core.background import BackgroundRunner, InlineRunner, ThreadRunner
 
 
-@pytest.fixture(params=[ThreadWork, InlineWork])
-def work(request) -> Iterator[LongWork]:
+@pytest.fixture(params=[ThreadRunner, InlineRunner])
+def work(request) -> Iterator[BackgroundRunner]:
     work = request.param()
     yield work
     work.close()
 
 
-def until_taken(work: LongWork) -> None:
+def until_taken(work: BackgroundRunner) -> None:
     """A thread ends when it ends."""
     waiter = threading.Event()
     for _ in range(10_000):
-        if work.take():
+        if work.poll():
             return
         waiter.wait(0.001)
     raise AssertionError("the job never ends")
@@ -27,11 +27,11 @@ def until_taken(work: LongWork) -> None:
 
 def test_a_job_is_done_and_told_once(work):
     done: list[int] = []
-    assert not work.take()
+    assert not work.poll()
     for number in range(3):
         work.start(lambda number=number: done.append(number))
         until_taken(work)
-        assert not work.take()
+        assert not work.poll()
     assert done == [0, 1, 2]
 
 
@@ -42,7 +42,7 @@ def test_what_the_job_raised_is_raised_once(work):
     work.start(fail)
     with pytest.raises(OSError, match="no space"):
         until_taken(work)
-    assert not work.take()
+    assert not work.poll()
     work.start(lambda: None)
     until_taken(work)
 
@@ -54,11 +54,11 @@ def test_one_at_a_time(work):
 
 
 def test_the_loop_goes_on_while_a_thread_works():
-    work = ThreadWork()
+    work = ThreadRunner()
     gate = threading.Event()
     seen: list[int] = []
     work.start(lambda: seen.append(threading.get_ident()) if gate.wait(10) else None)
-    assert not work.take()
+    assert not work.poll()
     gate.set()
     until_taken(work)
     assert seen != [threading.get_ident()]
@@ -67,12 +67,12 @@ def test_the_loop_goes_on_while_a_thread_works():
 
 
 def test_close_waits_for_the_job():
-    work = ThreadWork()
+    work = ThreadRunner()
     gate, done = threading.Event(), threading.Event()
     work.start(lambda: done.set() if gate.wait(10) else None)
     gate.set()
     work.close()
     assert done.is_set()
     before = threading.active_count()
-    ThreadWork().close()
+    ThreadRunner().close()
     assert threading.active_count() == before

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.cost import steps
-from tests.unit.broker.rig import World, task, task_id
+from tests.unit.broker.cost import count_bytecodes
+from tests.unit.broker.rig import BrokerRig, task, task_id
 from tq import limits
 from tq.broker.core import chunked_replies
 from tq.broker.handlers import admin
@@ -16,8 +16,8 @@ from tq.statemachine.views import queries
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def many_queues(world, count=600):
@@ -39,7 +39,7 @@ def test_no_turn_does_all_of_it(world, kind):
     client.serve()
     other.serve()
     while rid not in client.answers:
-        costs.append(steps(world.passes.run_once))
+        costs.append(count_bytecodes(world.passes.run_once))
         for peer in (client, other):
             peer.connection.flush()
             peer.take()
@@ -69,7 +69,7 @@ def test_what_outgrows_a_message_names_a_way_out(world, monkeypatch):
 
 
 def test_what_one_worker_says_of_itself_hides_no_other(world, monkeypatch):
-    monkeypatch.setattr(admin, "WORKERS_BYTES", 3 * 1_000)
+    monkeypatch.setattr(admin, "WORKERS_REPLY_BYTES", 3 * 1_000)
     peer = world.connect()
     peer.register(1)
     peer.register(2, types=tuple(f"type-{n}" for n in range(500)))
@@ -89,19 +89,19 @@ def test_what_one_worker_says_of_itself_hides_no_other(world, monkeypatch):
 
 def test_long_answers_are_bounded_and_end_with_their_connection(world, monkeypatch):
     many_queues(world)
-    monkeypatch.setattr(chunked_replies, "ANSWERS_MAX", 2)
+    monkeypatch.setattr(chunked_replies, "REPLIES_MAX", 2)
     peers = [world.connect() for _ in range(3)]
     rids = [peer.ask(m.Stats) for peer in peers]
     for peer in peers:
         peer.serve()
-    assert len(world.broker.replica.sliced_answers) == 2
+    assert len(world.broker.replica.chunked_replies) == 2
     with pytest.raises(Backpressure):
-        peers[2].answer(rids[2])
+        peers[2].reply(rids[2])
     rid = peers[0].ask(m.Stats)
     peers[0].serve()
     peers[0].close()
     world.settle()
-    assert len(world.broker.replica.sliced_answers) == 0
+    assert len(world.broker.replica.chunked_replies) == 0
     assert rid not in peers[0].answers
 
 
@@ -109,7 +109,7 @@ def test_who_reads_slowly_is_made_no_more_and_cut_off_from_nothing(world, monkey
     """All that it asks for together is above what may stand unread."""
     client = many_queues(world)
     size = len(encode(client.call(m.Queues)))
-    monkeypatch.setattr(chunked_replies, "AT_ONCE", 0)
+    monkeypatch.setattr(chunked_replies, "IMMEDIATE_CHUNKS", 0)
     monkeypatch.setattr(chunked_replies, "READ_PAUSE_BYTES", size)
     monkeypatch.setattr(limits, "CONNECTION_OUT_BYTES_MAX", 3 * size)
     client.socket.room = size // 2
@@ -119,7 +119,7 @@ def test_who_reads_slowly_is_made_no_more_and_cut_off_from_nothing(world, monkey
     assert not client.is_closed
     client.reads = True
     world.advance_ms(1_000)
-    assert all(len(client.answer(rid).queues) == 600 for rid in rids)
+    assert all(len(client.reply(rid).queues) == 600 for rid in rids)
 
 
 def test_what_one_event_brings_a_thousand_comes_in_turns(world):
@@ -131,9 +131,9 @@ def test_what_one_event_brings_a_thousand_comes_in_turns(world):
             yield
 
     for n in range(100):
-        world.broker.replica.sliced_answers.answer(peer.connection, n, endless(), is_owed=True)
+        world.broker.replica.chunked_replies.reply(peer.connection, n, endless(), is_admitted=True)
     assert len(made) == 12, "three of each that is begun"
-    assert len(world.broker.replica.sliced_answers) == 100, "more than long answers that are asked for"
+    assert len(world.broker.replica.chunked_replies) == 100, "more than long answers that are asked for"
 
 
 def lazy_reader(world):
@@ -145,25 +145,25 @@ def lazy_reader(world):
 
 def test_large_answers_that_nobody_reads_are_bounded_in_sum(monkeypatch):
     monkeypatch.setattr(limits, "UNREAD_BYTES_MAX", 4 * limits.MIB)
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     peer.submit(task(1, payload=bytes(1_500_000)), task(2))
     lazy = [lazy_reader(world) for _ in range(10)]
     world.settle()
-    held = [peer.connection.out_bytes for peer, _rid in lazy]
+    held = [peer.connection.unsent_bytes for peer, _rid in lazy]
     assert sum(held) < 4 * limits.MIB + 1_600_000
     assert len(peer.get(task_id(2))["payload"]) == 1, "small ones do not wait"
     rid = peer.ask(m.GetTask, task_id(1))
     world.settle()
     assert rid not in peer.answers
-    world.advance_ms(5 * chunked_replies.IDLE_MS)
-    assert len(peer.answer(rid).task["payload"]) == 1_500_000
+    world.advance_ms(5 * chunked_replies.STALLED_READER_MS)
+    assert len(peer.reply(rid).task["payload"]) == 1_500_000
     assert any(peer.is_closed for peer, _rid in lazy)
 
 
 def test_who_reads_slowly_stays(monkeypatch):
     monkeypatch.setattr(limits, "UNREAD_BYTES_MAX", 3 * limits.MIB)
-    world = World()
+    world = BrokerRig()
     world.connect().submit(task(1, payload=bytes(1_500_000)))
     slow = [lazy_reader(world) for _ in range(6)]
     for _ in range(60):
@@ -173,4 +173,4 @@ def test_who_reads_slowly_stays(monkeypatch):
         world.advance_ms(1_000)
     for peer, rid in slow:
         peer.reads = True
-        assert len(peer.answer(rid).task["payload"]) == 1_500_000
+        assert len(peer.reply(rid).task["payload"]) == 1_500_000

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.rig import World, id_of, task, task_id
+from tests.unit.broker.rig import BrokerRig, id_of, task, task_id
 from tq import limits
 from tq.broker.core import framing
 from tq.broker.core.connection import Connection
@@ -72,20 +72,20 @@ def test_nothing_leaves_before_the_flush():
     assert rig.connection in rig.dirty
     rig.flush()
     assert [reply.rid for reply in rig.read()] == rids
-    assert rig.connection.out_bytes == 0
+    assert rig.connection.unsent_bytes == 0
 
 
 def test_what_the_kernel_does_not_take_waits_in_order():
     rig = Rig(room=100)
     waits = []
-    rig.connection.wait_for_room = waits.append
+    rig.connection.on_write_blocked = waits.append
     rids = [rig.request(m.GetTask, task_id(1)) for _ in range(5)]
     for rid in rids:
         rig.connection.send(m.GetReply(rid, 5, {"payload": b"p" * 70}))
     rig.flush()
     assert waits == [rig.connection]
     got = []
-    while rig.connection.out_bytes or rig.socket.to_peer:
+    while rig.connection.unsent_bytes or rig.socket.to_peer:
         got += rig.read(33)
         rig.flush()
     assert [reply.rid for reply in got] == rids
@@ -117,7 +117,7 @@ def test_grants_whose_reply_left_in_part_go_back():
     rig.connection.send_grants(claim(rig), 5, SESSION, [GRANT])
     rig.flush()
     assert rig.socket.to_peer
-    assert rig.connection.out_bytes
+    assert rig.connection.unsent_bytes
     rig.connection.close()
     assert rig.returned == [(SESSION, [GRANT])]
 
@@ -178,7 +178,7 @@ def test_a_slow_reader_is_cut_off(monkeypatch):
     rig.connection.send(m.GetReply(rig.request(m.GetTask, task_id(1)), 1, {"payload": bytes(900)}))
     rig.flush()
     assert rig.connection.is_closed
-    assert rig.connection.out_bytes == 0
+    assert rig.connection.unsent_bytes == 0
 
 
 def test_what_one_entry_answers_is_bounded_too(monkeypatch):
@@ -190,7 +190,7 @@ def test_what_one_entry_answers_is_bounded_too(monkeypatch):
         if rig.connection.is_closed:
             break
         rig.connection.send(m.GetReply(rig.request(m.GetTask, task_id(1)), 1, {"payload": bytes(1_000)}))
-        most = max(most, rig.connection.out_bytes)
+        most = max(most, rig.connection.unsent_bytes)
     assert rig.connection.is_closed
     assert most < 12_000
 
@@ -211,13 +211,13 @@ def test_a_blocked_connection_is_not_copied_at_each_try():
 
 
 def test_a_connection_that_vanishes_gives_back_what_it_did_not_get():
-    world = World()
+    world = BrokerRig()
     submitter = world.connect()
     submitter.submit(task(1))
     worker = world.connect()
     session = worker.register()
     worker.socket.room = 0
-    worker.ask_claim(session, 1)
+    worker.send_claim(session, 1)
     world.settle()
     assert submitter.state(task_id(1)) == "running"
     worker.vanish()
@@ -232,13 +232,13 @@ def test_a_connection_that_vanishes_gives_back_what_it_did_not_get():
 def test_few_bytes_of_requests_may_ask_for_gigabytes(monkeypatch):
     """Answers are made only as far as somebody takes them."""
     monkeypatch.setattr(framing, "READ_PAUSE_BYTES", 80_000)
-    world = World()
+    world = BrokerRig()
     peer = world.connect(room=30_000)
     peer.submit(task(1, payload=bytes(10_000)))
     peer.reads = False
     rids = [peer.ask(m.GetTask, task_id(1)) for _ in range(500)]
     world.settle()
-    assert 80_000 < peer.connection.out_bytes < 100_000
+    assert 80_000 < peer.connection.unsent_bytes < 100_000
     assert not peer.is_closed
     other = world.connect()
     assert other.call(m.Ping).index > 0
@@ -248,7 +248,7 @@ def test_few_bytes_of_requests_may_ask_for_gigabytes(monkeypatch):
 
 
 def test_a_reply_in_many_pieces():
-    world = World()
+    world = BrokerRig()
     peer = world.connect(room=1_000)
     peer.submit(task(1, payload=bytes(50_000)))
     assert len(peer.get(task_id(1))["payload"]) == 50_000
@@ -256,7 +256,7 @@ def test_a_reply_in_many_pieces():
 
 @pytest.mark.parametrize("cut", [1, 3, 5, 20])
 def test_half_a_frame_waits_for_the_other_half(cut):
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     peer.rid += 1
     data = peer.protocol.send(m.SubmitTask(peer.rid, [task(1)]))
@@ -264,14 +264,14 @@ def test_half_a_frame_waits_for_the_other_half(cut):
     world.advance_ms(1_000)
     assert peer.rid not in peer.answers
     peer.send_bytes(data[cut:])
-    assert peer.answer(peer.rid).items == [0]
+    assert peer.reply(peer.rid).items == [0]
 
 
 def test_who_left_while_its_key_was_looked_up_is_not_let_in():
     """Its place in the room is gone, too."""
     rig = Rig()
     entered: list[bool] = []
-    rig.connection.enter = lambda: entered.append(True)
+    rig.connection.admit = lambda: entered.append(True)
     rig.connection.close()
-    rig.connection.welcome(m.HelloReply(1, 1, [], {}, 0, bytes(16), "n1", None, "tq", 0))
+    rig.connection.accept_hello(m.HelloReply(1, 1, [], {}, 0, bytes(16), "n1", None, "tq", 0))
     assert entered == []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tq.broker.core.deferred_replies import attempt, replying
+from tq.broker.core.deferred_replies import make_responder, run_or_send_error
 from tq.errors import NotFound, TqError
 from tq.protocol import messages as m
 
@@ -28,7 +28,7 @@ def connection():
 
 
 def test_an_answer_becomes_the_reply(connection):
-    decided = replying(connection, 5, lambda answer, index: m.SubmitReply(5, index, answer))
+    decided = make_responder(connection, 5, lambda answer, index: m.SubmitReply(5, index, answer))
     decided([0], 77)
     decided([1])
     assert connection.sent == [m.SubmitReply(5, 77, [0]), m.SubmitReply(5, 0, [1])]
@@ -36,7 +36,7 @@ def test_an_answer_becomes_the_reply(connection):
 
 def test_an_error_is_the_answer_and_no_reply_is_made(connection):
     error = NotFound("gone")
-    replying(connection, 5, lambda answer, index: pytest.fail("a reply"))(error, 77)
+    make_responder(connection, 5, lambda answer, index: pytest.fail("a reply"))(error, 77)
     assert connection.sent == [(5, error)]
 
 
@@ -46,12 +46,12 @@ def test_what_is_attempted_answers_or_fails(connection):
     def fail() -> None:
         raise error
 
-    attempt(connection, 5, lambda: connection.send(m.PingReply(5, 1)))
-    attempt(connection, 6, fail)
+    run_or_send_error(connection, 5, lambda: connection.send(m.PingReply(5, 1)))
+    run_or_send_error(connection, 6, fail)
     assert connection.sent == [m.PingReply(5, 1), (6, error)]
 
 
 def test_a_bug_is_no_answer(connection):
     with pytest.raises(ZeroDivisionError):
-        attempt(connection, 5, lambda: 1 // 0)
+        run_or_send_error(connection, 5, lambda: 1 // 0)
     assert connection.sent == []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.broker.rig import World
+from tests.unit.broker.rig import BrokerRig
 from tq.broker.cluster.relay import REQUEST
 from tq.broker.core import framing
 from tq.model import cbor
@@ -14,7 +14,7 @@ from tq.raft.transport.frames import CHANNEL_FORWARD
 
 def test_many_requests_are_answered_in_turns():
     """Each takes 3 ms, and 10 ms are a turn."""
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     connection, now_ms = peer.connection, 0
 
@@ -25,14 +25,14 @@ def test_many_requests_are_answered_in_turns():
 
     connection.now_s = now_s
     rids = [peer.ask(m.ListTasks, {}) for _ in range(20)]
-    data = connection._way.recv(1 << 20)
-    goes_on, answered = framing.take_requests(world.broker, connection, data), []
+    data = connection._sink.recv(1 << 20)
+    goes_on, answered = framing.receive_data(world.broker, connection, data), []
     while True:
         peer.take()
         answered.append(len(peer.answers.keys() & set(rids)))
-        if not connection.has_more:
+        if not connection.has_buffered_requests:
             break
-        goes_on = framing.answer_requests(world.broker, connection)
+        goes_on = framing.handle_buffered_requests(world.broker, connection)
     assert goes_on
     assert answered == [5, 10, 15, 20, 20]
 
@@ -50,16 +50,16 @@ async def test_the_shell_goes_on_where_it_stopped(monkeypatch):
 
 def test_clients_of_other_nodes_have_one_turn_together(monkeypatch):
     """Each of their requests takes 3 ms."""
-    world, sent = World(), []
+    world, sent = BrokerRig(), []
     broker = world.broker
-    monkeypatch.setattr(broker.others.relay, "_send", lambda _peer, data: sent.append(data) or True)
-    ask = broker.dispatch.request
+    monkeypatch.setattr(broker.remote_nodes.relay, "_send", lambda _peer, data: sent.append(data) or True)
+    ask = broker.dispatcher.dispatch
 
     def slowly(asker, message):
         world.clock.advance_ms(3)
         ask(asker, message)
 
-    monkeypatch.setattr(broker.dispatch, "request", slowly)
+    monkeypatch.setattr(broker.dispatcher, "dispatch", slowly)
     for rid in range(20):
         asked = encode(m.ListTasks(rid, {}, linearizable=True))
         broker.on_peer_message("n2", CHANNEL_FORWARD, cbor.dumps([REQUEST, bytes([rid % 2]), asked]))

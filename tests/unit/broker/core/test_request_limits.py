@@ -4,28 +4,28 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.rig import SESSION, World, task, task_id, with_task
+from tests.unit.broker.rig import SESSION, BrokerRig, connect_with_task, task, task_id
 from tq import limits
-from tq.broker.core.request_limits import bounded, bounded_bytes, text_bytes
+from tq.broker.core.request_limits import check_batch_bytes, check_range, text_bytes
 from tq.errors import InvalidRequest, PayloadTooLarge
 from tq.protocol import messages as m
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def test_both_ends_are_within():
     for value in (2, 5):
-        bounded("n", value, 2, 5)
+        check_range("n", value, 2, 5)
     for value in (1, 6):
         with pytest.raises(InvalidRequest) as refused:
-            bounded("n", value, 2, 5)
+            check_range("n", value, 2, 5)
         assert refused.value.detail["field"] == "n"
-    bounded_bytes("items", limits.BATCH_BYTES_MAX, "results")
+    check_batch_bytes("items", limits.BATCH_BYTES_MAX, "results")
     with pytest.raises(PayloadTooLarge, match=r"^the results ") as refused:
-        bounded_bytes("items", limits.BATCH_BYTES_MAX + 1, "results")
+        check_batch_bytes("items", limits.BATCH_BYTES_MAX + 1, "results")
     assert refused.value.detail == {
         "field": "items",
         "value": limits.BATCH_BYTES_MAX + 1,
@@ -54,7 +54,7 @@ def test_both_ends_are_within():
     ],
 )
 def test_what_is_out_of_bounds_is_named(world, kind, fields):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     with pytest.raises(InvalidRequest) as refused:
         peer.call(kind, *fields)
     assert refused.value.detail["field"]
@@ -62,7 +62,7 @@ def test_what_is_out_of_bounds_is_named(world, kind, fields):
 
 
 def test_a_batch_is_bounded(world):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     with pytest.raises(InvalidRequest):
         peer.call(m.SubmitTask, [], False)
     with pytest.raises(InvalidRequest):
@@ -76,7 +76,7 @@ def test_a_batch_is_bounded(world):
 
 @pytest.mark.parametrize("outcome", [0, 1], ids=["results", "errors"])
 def test_results_are_bounded_in_bytes(world, outcome):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     session = peer.register()
     half = limits.BATCH_BYTES_MAX // 2 + 1
     body = ["text/plain", bytes(half)] if outcome == 0 else [["E", "x" * half, ""], False, None]
@@ -85,7 +85,7 @@ def test_results_are_bounded_in_bytes(world, outcome):
 
 
 def test_checkpoints_are_bounded_in_bytes(world):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     data = bytes(limits.CHECKPOINT_BYTES_MAX)
     n = limits.BATCH_BYTES_MAX // limits.CHECKPOINT_BYTES_MAX
     assert len(peer.call(m.Checkpoint, SESSION, [[task_id(1), 1, number, data] for number in range(n)]).items) == n
@@ -95,7 +95,7 @@ def test_checkpoints_are_bounded_in_bytes(world):
 
 def test_texts_count_as_what_they_weigh():
     """Sizes are in bytes, of all that a command carries: the proposer's bounds and groups go by them."""
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     peer.ask(m.SubmitTask, [task(1)])
     world.settle()
@@ -117,7 +117,7 @@ def test_texts_count_as_what_they_weigh():
 def test_a_flood_of_error_texts_does_not_stop_the_node(monkeypatch):
     """Each is within its bound; together they are more than an entry takes."""
     monkeypatch.setattr(limits, "ENTRY_BYTES_MAX", 100_000)
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peers = [world.connect() for _ in range(8)]
     rids = []
     for peer in peers:
@@ -126,15 +126,15 @@ def test_a_flood_of_error_texts_does_not_stop_the_node(monkeypatch):
     for _ in range(12):
         world.settle()
         world.finish_sync()
-    assert [peer.answer(rid).items for peer, rid in zip(peers, rids, strict=True)] == [[[2, None]]] * 8
+    assert [peer.reply(rid).items for peer, rid in zip(peers, rids, strict=True)] == [[[2, None]]] * 8
 
 
 def test_a_flood_of_queue_names_does_not_stop_the_node(world, monkeypatch):
     monkeypatch.setattr(limits, "ENTRY_BYTES_MAX", 200_000)
-    peer = with_task(world)
+    peer = connect_with_task(world)
     session = peer.register()
     queues = tuple("\U0001f600" * 124 + f"{number:04}" for number in range(100))
     peer.submit(task(2, queue=queues[0]))
-    rids = [peer.ask_claim(session, number, 1, 0, queues) for number in range(20)]
+    rids = [peer.send_claim(session, number, 1, 0, queues) for number in range(20)]
     world.settle()
     assert all(rid in peer.answers for rid in rids)

@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from tests.unit.broker.handlers.test_dispatch import REQUESTS, with_group
-from tests.unit.broker.rig import SESSION, World, task, task_id
-from tq.broker.core.principal import ANYBODY
-from tq.broker.core.requester import Asker
+from tests.unit.broker.rig import SESSION, BrokerRig, task, task_id
+from tq.broker.core.principal import UNRESTRICTED
+from tq.broker.core.requester import Requester
 from tq.errors import TqError, to_wire
 from tq.model import cbor
 from tq.protocol import messages as m
@@ -19,10 +19,10 @@ class Plain:
 
     def __init__(self) -> None:
         self.peer = "a test"
-        self.principal = ANYBODY
+        self.principal = UNRESTRICTED
         self.is_relayed = False
         self.is_closed = False
-        self.out_bytes = 0
+        self.unsent_bytes = 0
         self.on_close: dict[object, Callable[[], object]] = {}
         self.got: list[Any] = []
 
@@ -30,7 +30,7 @@ class Plain:
         self.got.append(message)
         return True
 
-    def welcome(self, reply: m.HelloReply) -> None:
+    def accept_hello(self, reply: m.HelloReply) -> None:
         self.send(reply)
 
     def send_error(self, rid: int | None, error: TqError) -> None:
@@ -50,24 +50,24 @@ class Plain:
 
 
 def test_every_request_is_answered_to_it() -> None:
-    world = World()
+    world = BrokerRig()
     with_group(world)
     plain = Plain()
-    asker: Asker = plain
+    asker: Requester = plain
     for rid, (kind, fields) in enumerate(REQUESTS.items()):
-        world.broker.request(asker, kind(rid, *fields))  # type: ignore[call-arg]  # every request begins with its id
+        world.broker.handle_request(asker, kind(rid, *fields))  # type: ignore[call-arg]  # every request begins with its id
         world.settle()
         answers = [message for message in plain.got if getattr(message, "rid", None) == rid]
         assert [message.TYPE for message in answers] == [kind.TYPE | 0x80], kind
 
 
 def test_it_is_pushed_what_it_did_not_ask_for() -> None:
-    world = World()
+    world = BrokerRig()
     plain = Plain()
-    world.broker.request(plain, m.Subscribe(1))
-    world.broker.request(plain, m.RegisterWorker(2, SESSION, "w", ["work"], ["default"]))
+    world.broker.handle_request(plain, m.Subscribe(1))
+    world.broker.handle_request(plain, m.RegisterWorker(2, SESSION, "w", ["work"], ["default"]))
     world.settle()
-    world.broker.request(plain, m.ClaimTask(3, SESSION, 1, [], 1, 20_000))
+    world.broker.handle_request(plain, m.ClaimTask(3, SESSION, 1, [], 1, 20_000))
     peer = world.connect()
     peer.submit(task(1))
     peer.call(m.CancelTask, [task_id(1)], 5_000)

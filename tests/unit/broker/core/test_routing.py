@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from tq import config
-from tq.broker.core.routing import HOLD_MS, Leader, Route, Routing, route
+from tq.broker.core.routing import HOLD_MS, LeaderState, Route, Router, choose_route
 from tq.sim.clock import VirtualClock
 
 PEERS = tuple(config.PeerEntry(f"n{n}", f"127.0.0.1:{7400 + n}", f"127.0.0.1:{7500 + n}") for n in (1, 2, 3))
@@ -13,25 +13,25 @@ PEERS = tuple(config.PeerEntry(f"n{n}", f"127.0.0.1:{7400 + n}", f"127.0.0.1:{75
 
 def table() -> list[tuple[str, str, str]]:
     """That of the docstring, which readers go by."""
-    lines = (route.__doc__ or "").partition("::")[2].splitlines()
-    rows = [line.split() for line in lines if line.split() and line.split()[0] in Leader.__members__]
+    lines = (choose_route.__doc__ or "").partition("::")[2].splitlines()
+    rows = [line.split() for line in lines if line.split() and line.split()[0] in LeaderState.__members__]
     return [(leader, client, relayed) for leader, client, relayed in rows]
 
 
 def test_the_table_names_each_case() -> None:
-    assert [row[0] for row in table()] == list(Leader.__members__)
+    assert [row[0] for row in table()] == list(LeaderState.__members__)
 
 
 @pytest.mark.parametrize(("leader", "client", "relayed"), table())
 def test_what_needs_the_leader_goes_where_the_table_says(leader: str, client: str, relayed: str) -> None:
-    assert route(Leader[leader], needs_leader=True, is_relayed=False) is Route[client]
-    assert route(Leader[leader], needs_leader=True, is_relayed=True) is Route[relayed]
+    assert choose_route(LeaderState[leader], needs_leader=True, is_relayed=False) is Route[client]
+    assert choose_route(LeaderState[leader], needs_leader=True, is_relayed=True) is Route[relayed]
 
 
-@pytest.mark.parametrize("leader", Leader)
+@pytest.mark.parametrize("leader", LeaderState)
 @pytest.mark.parametrize("is_relayed", [True, False])
-def test_what_needs_no_leader_is_answered_here(leader: Leader, is_relayed: bool) -> None:
-    assert route(leader, needs_leader=False, is_relayed=is_relayed) is Route.ANSWER
+def test_what_needs_no_leader_is_answered_here(leader: LeaderState, is_relayed: bool) -> None:
+    assert choose_route(leader, needs_leader=False, is_relayed=is_relayed) is Route.HANDLE
 
 
 # ---- who leads, as a node sees it ----------------------------------------------------------------------
@@ -39,7 +39,7 @@ def test_what_needs_no_leader_is_answered_here(leader: Leader, is_relayed: bool)
 
 class Node:
     def __init__(self) -> None:
-        self.voting = SimpleNamespace(
+        self.membership = SimpleNamespace(
             voters=("n1", "n2", "n3"),
             peers=["n2", "n3"],
             members=["n1", "n2", "n3"],
@@ -47,9 +47,9 @@ class Node:
             removed=False,
             listed_index=0,
         )
-        self.committed = SimpleNamespace(index=0)
+        self.commit_queue = SimpleNamespace(index=0)
         self.leader_id: str | None = None
-        self.leads_term = 0
+        self.leader_term = 0
 
 
 class Rig:
@@ -60,11 +60,11 @@ class Rig:
         self.clock = VirtualClock()
         node = config.NodeSection(id="n1")
         settings = config.Config(node=node, cluster=config.ClusterSection(peers=PEERS, secret_file="secret"))
-        self.routing = Routing(settings, self.node, self.clock)  # type: ignore[arg-type]
+        self.routing = Router(settings, self.node, self.clock)  # type: ignore[arg-type]
 
     def led_by(self, leader: str | None) -> None:
         self.node.leader_id = leader
-        self.routing.has_changed()
+        self.routing.poll_leader_change()
 
 
 @pytest.fixture
@@ -73,67 +73,67 @@ def rig() -> Rig:
 
 
 def test_a_node_that_starts_has_no_leader_to_wait_for(rig):
-    assert rig.routing.leader is Leader.LOST
+    assert rig.routing.leader_state is LeaderState.LOST
     assert rig.routing.leader_address is None
 
 
 def test_its_own_term(rig):
-    rig.node.leads_term = 5
+    rig.node.leader_term = 5
     rig.led_by("n1")
-    assert rig.routing.leader is Leader.SOON
+    assert rig.routing.leader_state is LeaderState.STARTING
     rig.routing.is_serving = True
-    assert rig.routing.leader is Leader.HERE
+    assert rig.routing.leader_state is LeaderState.SERVING
     assert rig.routing.leader_address == "127.0.0.1:7501"
-    assert rig.routing.leader_elsewhere is None
+    assert rig.routing.remote_leader_address is None
 
 
 def test_another_one_that_can_be_reached(rig):
     rig.led_by("n2")
-    rig.routing.peer_changed("n2", is_reachable=True)
-    assert rig.routing.leader is Leader.THERE
-    assert rig.routing.leader_address == rig.routing.leader_elsewhere == "127.0.0.1:7502"
+    rig.routing.on_peer_changed("n2", is_reachable=True)
+    assert rig.routing.leader_state is LeaderState.REMOTE
+    assert rig.routing.leader_address == rig.routing.remote_leader_address == "127.0.0.1:7502"
 
 
 def test_a_leader_that_is_lost_is_waited_for_as_long_as_an_election_takes(rig):
     rig.led_by("n2")
-    rig.routing.peer_changed("n2", is_reachable=True)
+    rig.routing.on_peer_changed("n2", is_reachable=True)
     rig.node.leader_id = None
-    assert rig.routing.leader is Leader.AWAY, "before the next turn has noticed it"
-    assert rig.routing.has_changed()
-    assert not rig.routing.has_changed()
+    assert rig.routing.leader_state is LeaderState.ELECTING, "before the next turn has noticed it"
+    assert rig.routing.poll_leader_change()
+    assert not rig.routing.poll_leader_change()
     rig.clock.advance_ms(HOLD_MS - 1)
-    assert rig.routing.leader is Leader.AWAY
+    assert rig.routing.leader_state is LeaderState.ELECTING
     rig.clock.advance_ms(1)
-    assert rig.routing.leader is Leader.LOST
+    assert rig.routing.leader_state is LeaderState.LOST
 
 
 def test_a_way_that_is_lost_is_waited_for_as_long(rig):
     """Then the relay is asked all the same, and says that it cannot reach the leader."""
     rig.led_by("n2")
-    rig.routing.peer_changed("n2", is_reachable=True)
+    rig.routing.on_peer_changed("n2", is_reachable=True)
     rig.clock.advance_ms(60_000)
-    rig.routing.peer_changed("n3", is_reachable=False)
-    rig.routing.peer_changed("n2", is_reachable=False)
-    assert rig.routing.leader is Leader.AWAY
+    rig.routing.on_peer_changed("n3", is_reachable=False)
+    rig.routing.on_peer_changed("n2", is_reachable=False)
+    assert rig.routing.leader_state is LeaderState.ELECTING
     rig.clock.advance_ms(HOLD_MS)
-    assert rig.routing.leader is Leader.THERE
+    assert rig.routing.leader_state is LeaderState.REMOTE
 
 
 def test_who_is_refused_hears_the_reason(rig):
     """Not that this node does not lead, where no node can."""
-    assert "3 voters): n1 cannot reach n2 and n3" in rig.routing.refusal().message
-    rig.routing.peer_changed("n3", is_reachable=True)
-    assert "has no leader" in rig.routing.refusal().message
+    assert "3 voters): n1 cannot reach n2 and n3" in rig.routing.not_leader_error().message
+    rig.routing.on_peer_changed("n3", is_reachable=True)
+    assert "has no leader" in rig.routing.not_leader_error().message
     rig.led_by("n3")
-    refusal = rig.routing.refusal()
+    refusal = rig.routing.not_leader_error()
     assert refusal.leader == "127.0.0.1:7503"
     assert "not the leader" in refusal.message
 
 
 def test_who_was_removed_refuses_at_once(rig: Rig) -> None:
     rig.led_by("n2")
-    rig.routing.peer_changed("n2", is_reachable=True)
-    assert rig.routing.leader is Leader.THERE
-    rig.node.voting.removed = True
-    assert rig.routing.leader is Leader.LOST
-    assert "n1 was removed from the cluster" in rig.routing.refusal().message
+    rig.routing.on_peer_changed("n2", is_reachable=True)
+    assert rig.routing.leader_state is LeaderState.REMOTE
+    rig.node.membership.removed = True
+    assert rig.routing.leader_state is LeaderState.LOST
+    assert "n1 was removed from the cluster" in rig.routing.not_leader_error().message

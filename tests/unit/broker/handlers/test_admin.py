@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.rig import SESSION, World, with_task
+from tests.unit.broker.rig import SESSION, BrokerRig, connect_with_task
 from tq.errors import InvalidRequest, Unsupported
 from tq.model.enums import Feature
 from tq.protocol import messages as m
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def test_workers_are_shown(world):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     peer.call(m.RegisterWorker, SESSION, "host-1-abc", ["work", Feature.INPUTS], ["default", "low"], {"version": "1"})
     peer.claim(SESSION, 1)
     peer.call(m.Heartbeat, SESSION, [], {"cpu_percent": 12})

@@ -7,19 +7,19 @@ from typing import Any
 import pytest
 
 from tests.unit.broker.authn.test_authentication import ADMIN, Guarded, make_key
-from tests.unit.broker.rig import Peer, World, task, task_id, with_task
+from tests.unit.broker.rig import BrokerRig, Peer, connect_with_task, task, task_id
 from tq import limits
 from tq.errors import InvalidRequest, InvalidState, NotFound, PermissionDenied
 from tq.model.enums import Feature
 from tq.protocol import messages as m
-from tq.statemachine.apply import Machine
+from tq.statemachine.apply import StateMachine
 
 JOB = b"j" * 16
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def ended(peer: Peer, id: bytes = JOB) -> dict[str, Any]:
@@ -27,11 +27,11 @@ def ended(peer: Peer, id: bytes = JOB) -> dict[str, Any]:
         (job,) = peer.call(m.Jobs, id).jobs
         if job["end"]:
             return dict(job)
-        peer.world.advance_ms(50)
+        peer.rig.advance_ms(50)
     raise AssertionError(job)
 
 
-def test_a_cancel_of_many_is_a_job(world: World) -> None:
+def test_a_cancel_of_many_is_a_job(world: BrokerRig) -> None:
     peer = world.connect()
     peer.submit(*[task(n, queue="mail") for n in range(5)], task(5))
     job = peer.call(m.BeginJob, JOB, "cancel", {"queue": "mail"}, by="ana@here").job
@@ -40,7 +40,7 @@ def test_a_cancel_of_many_is_a_job(world: World) -> None:
     assert peer.call(m.BeginJob, JOB, "cancel", {"queue": "mail"}).job == ended(peer)
 
 
-def test_a_retry_as_old_clients_ask_for_it_is_the_same_job(world: World) -> None:
+def test_a_retry_as_old_clients_ask_for_it_is_the_same_job(world: BrokerRig) -> None:
     peer = world.connect()
     peer.submit(task(1))
     peer.call(m.CancelTask, [task_id(1)], 0)
@@ -51,17 +51,17 @@ def test_a_retry_as_old_clients_ask_for_it_is_the_same_job(world: World) -> None
 
 
 def test_nothing_new_enters_the_log_of_an_upgraded_cluster_by_a_retry(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: BrokerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     peer = world.connect()
-    monkeypatch.setattr(Machine, "format", 2)
+    monkeypatch.setattr(StateMachine, "format", 2)
     assert peer.call(m.BeginJob, JOB, "purge", {}).job == {
         "operation": JOB, "verb": "purge", "done": 0, "matched": 0, "end": None,
     }  # fmt: skip
     assert ended(peer)["end"] == "finished"
 
 
-def test_a_job_is_stopped(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_is_stopped(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
     peer = world.connect()
     monkeypatch.setattr(world.broker.leadership.services[3], "run_once", lambda: None)
     peer.submit(task(1))
@@ -73,7 +73,7 @@ def test_a_job_is_stopped(world: World, monkeypatch: pytest.MonkeyPatch) -> None
         peer.call(m.StopJob, b"x" * 16)
 
 
-def test_a_dry_run_touches_nothing_and_its_job_nothing_newer(world: World) -> None:
+def test_a_dry_run_touches_nothing_and_its_job_nothing_newer(world: BrokerRig) -> None:
     peer = world.connect()
     peer.submit(*[task(n) for n in range(30)])
     told = peer.call(m.DryRun, "cancel", {})
@@ -84,8 +84,8 @@ def test_a_dry_run_touches_nothing_and_its_job_nothing_newer(world: World) -> No
     assert peer.call(m.DryRun, "cancel", {}, 5).count == 1
 
 
-def test_a_dry_run_says_what_a_cancel_would_undo(world: World) -> None:
-    peer = with_task(world)
+def test_a_dry_run_says_what_a_cancel_would_undo(world: BrokerRig) -> None:
+    peer = connect_with_task(world)
     session = peer.register(types=("work", Feature.STEPS))
     (grant,) = peer.claim(session, 1)
     peer.call(m.Remember, session, [[task_id(1), grant[3], n, b"", task(10 + n), False] for n in range(3)])
@@ -93,7 +93,7 @@ def test_a_dry_run_says_what_a_cancel_would_undo(world: World) -> None:
     assert peer.call(m.DryRun, "cancel", {}).undos == 0, "clients of 0.2.0 refuse a reply with more fields"
 
 
-def test_a_dry_run_of_very_many_says_at_least(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dry_run_of_very_many_says_at_least(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DRY_RUN_MS", 0)
     peer = world.connect()
     peer.submit(*[task(n) for n in range(600)])
@@ -101,7 +101,7 @@ def test_a_dry_run_of_very_many_says_at_least(world: World, monkeypatch: pytest.
     assert (told.count, told.is_whole) == (500, False)
 
 
-def test_what_makes_no_sense_is_refused(world: World) -> None:
+def test_what_makes_no_sense_is_refused(world: BrokerRig) -> None:
     peer = world.connect()
     for kind, first in ((m.BeginJob, (JOB,)), (m.DryRun, ())):
         with pytest.raises(InvalidRequest, match="retry, purge, cancel"):
@@ -136,4 +136,4 @@ def test_a_dry_run_omits_a_task_that_is_purged_while_it_counts(world, monkeypatc
     peer.call(m.CancelTask, ids, 0)
     rid = peer.ask(m.DryRun, "purge", {})
     peer.call(m.PurgeTasks, JOB, ids[:1], None)
-    assert [row["id"] for row in peer.answer(rid).tasks] == ids[1 : limits.DRY_RUN_SHOWN]
+    assert [row["id"] for row in peer.reply(rid).tasks] == ids[1 : limits.DRY_RUN_SAMPLE_TASKS]

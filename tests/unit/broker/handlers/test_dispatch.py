@@ -5,10 +5,10 @@ from __future__ import annotations
 import attrs
 import pytest
 
-from tests.unit.broker.rig import SESSION, World, blank, task, task_id, with_task
+from tests.unit.broker.rig import SESSION, BrokerRig, connect_with_task, cron_task, task, task_id
 from tq import limits
 from tq.broker.core.routing import HOLD_MS
-from tq.broker.handlers.dispatch import Dispatch
+from tq.broker.handlers.dispatch import Dispatcher
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader, TqError, Unsupported
 from tq.protocol import messages as m
 from tq.protocol.codec import MESSAGES, REQUEST_TYPE_MAX
@@ -41,7 +41,7 @@ REQUESTS = {
     m.Remember: (SESSION, [[task_id(1), 1, 0, b"row", None, False]]),
     m.GetSteps: (task_id(1),),
     m.Settle: (task(9, promise=True), [0, ["text/plain", b"yes"]]),
-    m.DeclareCrons: (SESSION, [["hourly", {"expression": "@hourly", "task": blank()}]]),
+    m.DeclareCrons: (SESSION, [["hourly", {"expression": "@hourly", "task": cron_task()}]]),
     m.GetInputs: (SESSION, task_id(1), 1, b""),
     m.DeregisterWorker: (SESSION,),
     m.Queues: (),
@@ -62,7 +62,7 @@ REQUESTS = {
     m.Keys: ("create", {"id": "0123456789ab", "name": "ci", "secret": ["sha256", bytes(32)], "permissions": ["read"]}),
     m.Audit: (),
     m.Crons: (),
-    m.SetCron: (b"c" * 16, "nightly", "set", {"plan": {"expression": "@daily", "task": blank()}}),
+    m.SetCron: (b"c" * 16, "nightly", "set", {"plan": {"expression": "@daily", "task": cron_task()}}),
     m.Tell: ([["celeryev", "", b"hello"]],),
     m.Hear: (b"e" * 16, [["celeryev", None]], 0, 0),
     m.ChangeNotes: ([[0, "a", b"value", 1_000]],),
@@ -89,8 +89,8 @@ WRITES = LEADERS - {
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def ask(peer, kind):
@@ -99,7 +99,7 @@ def ask(peer, kind):
 
 def with_group(world):
     """And with task 1."""
-    peer = with_task(world)
+    peer = connect_with_task(world)
     peer.call(m.SubmitTask, [], True, [[GROUP, "group", None, [], []]])
     return peer
 
@@ -107,7 +107,7 @@ def with_group(world):
 def test_every_request_of_the_protocol_is_handled(world):
     known = {cls for type_, cls in MESSAGES.items() if type_ <= REQUEST_TYPE_MAX}
     assert known == set(REQUESTS)
-    assert set(world.broker.dispatch._handlers) == known
+    assert set(world.broker.dispatcher._handlers) == known
 
 
 def test_each_is_answered_by_its_reply(world):
@@ -115,7 +115,7 @@ def test_each_is_answered_by_its_reply(world):
     for kind in REQUESTS:
         if kind is m.Hello:
             continue  # the second one is against the protocol
-        reply = peer.answer(ask(peer, kind))
+        reply = peer.reply(ask(peer, kind))
         assert type(reply).TYPE == kind.TYPE | 0x80
 
 
@@ -145,7 +145,7 @@ def refused_at_last(world, peer, rid):
     """What needs the leader is held for a while, for there may be one soon."""
     assert rid not in peer.answers
     world.clock.advance_ms(HOLD_MS)
-    world.broker.look()
+    world.broker.tick()
     world.settle()
     return peer.error(rid)
 
@@ -163,7 +163,7 @@ def test_linearizable_reads_need_the_leader(world):
 @pytest.mark.parametrize("kind", sorted(WRITES | {m.ClaimTask}, key=lambda kind: kind.TYPE))
 @pytest.mark.parametrize("is_in_flight", [True, False], ids=["in flight", "queued"])
 def test_lost_leadership_answers_once(kind, is_in_flight):
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     for first in (m.SubmitTask, m.RegisterWorker):
         peer.ask(first, *(([task(1)], False) if first is m.SubmitTask else REQUESTS[first]))
@@ -187,7 +187,7 @@ def test_lost_leadership_answers_once(kind, is_in_flight):
 
 @pytest.mark.parametrize("kind", sorted(WRITES, key=lambda kind: kind.TYPE))
 def test_backpressure_answers_each(kind, monkeypatch):
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     monkeypatch.setattr(limits, "PROPOSER_QUEUE_COMMANDS_MAX", 1)
     in_flight = peer.ask(m.SubmitTask, [task(1)])
@@ -199,14 +199,14 @@ def test_backpressure_answers_each(kind, monkeypatch):
     assert error.retry_after == limits.OVERLOAD_RETRY_AFTER_MS / 1000
     world.finish_sync()
     world.finish_sync()
-    assert peer.answer(in_flight).items == [0]
-    assert peer.answer(queued).items == [0]
+    assert peer.reply(in_flight).items == [0]
+    assert peer.reply(queued).items == [0]
 
 
 def test_stopping_answers_all_that_comes_late(world):
     """What was read before GOAWAY was sent; what the protocol lets through afterwards."""
     peer = with_group(world)
-    world.broker.dispatch.is_stopping = True
+    world.broker.dispatcher.is_stopping = True
     for kind in set(REQUESTS) - {m.Hello}:
         error = peer.error(ask(peer, kind))
         assert isinstance(error, BrokerUnavailable)
@@ -214,7 +214,7 @@ def test_stopping_answers_all_that_comes_late(world):
 
 
 def test_requests_in_flight_are_bounded():
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     rids = [peer.ask(m.SubmitTask, [task(number)]) for number in range(limits.REQUESTS_IN_FLIGHT_MAX + 3)]
     world.settle()
@@ -244,13 +244,13 @@ def test_an_unknown_request_is_unsupported(world):
         rid: int
 
     sent = []
-    dispatch: Dispatch = world.broker.dispatch
+    dispatch: Dispatcher = world.broker.dispatcher
 
     class Recorder:
         def send_error(self, rid: int, error: TqError) -> None:
             sent.append((rid, error))
 
-    dispatch.request(Recorder(), Later(5))  # type: ignore[arg-type]
+    dispatch.dispatch(Recorder(), Later(5))  # type: ignore[arg-type]
     assert sent[0][0] == 5
     assert isinstance(sent[0][1], Unsupported)
 
@@ -277,9 +277,9 @@ def test_a_wait_that_is_given_up_ends_at_once(world):
     peer.call(m.GiveUp, rid)
     assert len(world.broker.replica.waits) == 1
     with pytest.raises(BrokerUnavailable, match="abandoned"):
-        peer.answer(rid)
+        peer.reply(rid)
     peer.call(m.CancelTask, [task_id(1)], 0)
-    assert peer.answer(kept).ended
+    assert peer.reply(kept).ended
 
 
 def test_a_wait_for_an_index_can_be_given_up(world):
@@ -289,16 +289,16 @@ def test_a_wait_for_an_index_can_be_given_up(world):
     peer.call(m.GiveUp, rid)
     assert len(world.broker.replica.waits) == 0
     with pytest.raises(BrokerUnavailable, match="abandoned"):
-        peer.answer(rid)
+        peer.reply(rid)
 
 
 def test_giving_up_what_is_answered_or_of_another_connection_does_nothing(world):
-    peer, other = with_task(world), world.connect()
+    peer, other = connect_with_task(world), world.connect()
     rid = peer.ask(m.WaitTask, task_id(1), 20_000)
-    assert not peer.has(rid)
+    assert not peer.has_reply(rid)
     other.call(m.GiveUp, rid)
     peer.call(m.GiveUp, 12_345)
     assert len(world.broker.replica.waits) == 1
     peer.call(m.CancelTask, [task_id(1)], 0)
-    assert peer.answer(rid).ended
+    assert peer.reply(rid).ended
     peer.call(m.GiveUp, rid)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.cost import steps
-from tests.unit.broker.rig import World, id_of, task, task_id
-from tq.broker.handlers.failures import KEEP_MS
+from tests.unit.broker.cost import count_bytecodes
+from tests.unit.broker.rig import BrokerRig, id_of, task, task_id
+from tq.broker.handlers.failures import CACHE_MS
 from tq.model.enums import Feature, Outcome
 from tq.model.task_spec import Retry
 from tq.protocol import messages as m
 from tq.statemachine.views import failures
-from tq.statemachine.views.failures import place_of
+from tq.statemachine.views.failures import error_location
 
 TRACEBACK = """\
 Traceback (most recent call last):
@@ -40,10 +40,10 @@ def failed(grant, kind="Refused", name="send", message="no", *, permanent=True):
     ],
 )
 def test_the_place_is_the_innermost_line_of_users_code(text, place):
-    assert place_of(text) == place
+    assert error_location(text) == place
 
 
-def run(world: World, peer, outcomes) -> None:
+def run(world: BrokerRig, peer, outcomes) -> None:
     session = peer.register()
     for seq, (number, outcome) in enumerate(outcomes, 1):
         peer.submit(task(number, retry=Retry(3, 60_000, 2_000, 60_000, 0)))
@@ -53,7 +53,7 @@ def run(world: World, peer, outcomes) -> None:
 
 
 def test_what_failed_alike_is_one_group():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     run(
         world,
@@ -81,7 +81,7 @@ def test_what_failed_alike_is_one_group():
 
 
 def test_tasks_are_counted_as_compensated_once_their_compensation_starts():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     session = peer.register(types=("work", *Feature))
     peer.submit(task(1, retry=Retry(attempts_max=1)))
@@ -90,14 +90,14 @@ def test_tasks_are_counted_as_compensated_once_their_compensation_starts():
     peer.report(session, failed(grant, permanent=False))
     assert peer.call(m.Failures, True).failures[0]["compensated"] == 0
     peer.call(m.CancelTask, [task_id(1)], 0)
-    world.advance_ms(KEEP_MS)
+    world.advance_ms(CACHE_MS)
     (group,) = peer.call(m.Failures, True).failures
     assert (group["dead"], group["compensated"]) == (1, 1)
     assert "compensated" not in peer.call(m.Failures).failures[0], "released clients reject unknown keys"
 
 
 def test_what_failed_more_than_an_hour_ago_is_not_late():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     run(world, peer, [(1, failed)])
     world.advance_ms(2 * 3_600_000)
@@ -106,7 +106,7 @@ def test_what_failed_more_than_an_hour_ago_is_not_late():
 
 
 def test_just_such_a_group_is_retried():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     run(world, peer, [(1, failed), (2, lambda grant: failed(grant, name="receive"))])
     wanted = {"error": "Refused", "place": "shop/mail.py:receive"}
@@ -117,8 +117,8 @@ def test_just_such_a_group_is_retried():
 
 
 def test_of_very_many_the_latest_are_looked_at(monkeypatch):
-    monkeypatch.setattr(failures, "LOOKED_MAX", 2)
-    world = World()
+    monkeypatch.setattr(failures, "SCANNED_MAX", 2)
+    world = BrokerRig()
     peer = world.connect()
     run(world, peer, [(number, failed) for number in (1, 2, 3)])
     reply = peer.call(m.Failures)
@@ -126,14 +126,14 @@ def test_of_very_many_the_latest_are_looked_at(monkeypatch):
 
 
 def test_what_was_read_is_not_read_again():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     run(world, peer, [(number, failed) for number in range(1, 41)])
-    first = steps(lambda: peer.call(m.Failures))
+    first = count_bytecodes(lambda: peer.call(m.Failures))
     before = peer.call(m.Failures).failures
-    world.advance_ms(KEEP_MS)
-    assert steps(lambda: peer.call(m.Failures)) < first / 3
+    world.advance_ms(CACHE_MS)
+    assert count_bytecodes(lambda: peer.call(m.Failures)) < first / 3
     assert peer.call(m.Failures).failures == before
     peer.call(m.RetryTasks, b"o" * 16, [task_id(1)])
-    world.advance_ms(KEEP_MS)
+    world.advance_ms(CACHE_MS)
     assert peer.call(m.Failures).failures[0]["dead"] == 39

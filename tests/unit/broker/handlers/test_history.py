@@ -7,13 +7,13 @@ from types import SimpleNamespace
 import pytest
 
 from tests.simulation.cluster.three_brokers import Brokers
-from tests.unit.broker.rig import World, complete, fail, with_task
+from tests.unit.broker.rig import BrokerRig, complete, connect_with_task, fail
 from tq.broker.stats import run_times
-from tq.broker.stats.timeseries import ALL, DAY, HOUR, LEVELS, QUEUES_MAX, Recent, joined
+from tq.broker.stats.timeseries import DAY, HOUR, LEVELS, QUEUES_MAX, TOTAL, TimeSeries, merge_histories
 from tq.model import cbor
 from tq.model.enums import EventKind
 from tq.protocol import messages as m
-from tq.statemachine.event_batch import Run
+from tq.statemachine.event_batch import EventRun
 
 CREATED = int(EventKind.CREATED)
 
@@ -23,8 +23,8 @@ def known(row):
 
 
 def test_tasks_are_counted_in_the_step_in_which_it_happened():
-    world = World()
-    peer = with_task(world)
+    world = BrokerRig()
+    peer = connect_with_task(world)
     world.advance_ms(22_000)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
@@ -42,8 +42,8 @@ def test_tasks_are_counted_in_the_step_in_which_it_happened():
 
 
 def test_what_waits_stands_at_the_end_of_each_step():
-    world = World()
-    peer = with_task(world)
+    world = BrokerRig()
+    peer = connect_with_task(world)
     world.advance_ms(12_000)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
@@ -52,15 +52,15 @@ def test_what_waits_stands_at_the_end_of_each_step():
 
 
 def test_a_queue_has_a_history_of_its_own():
-    world = World()
-    peer = with_task(world)
+    world = BrokerRig()
+    peer = connect_with_task(world)
     assert known(peer.call(m.History, False, "default").history["submitted"]) == [1]
     assert known(peer.call(m.History, False, "nothing").history["submitted"]) == []
 
 
 def test_the_last_minute_of_each_busy_queue():
-    world = World()
-    peer = with_task(world)
+    world = BrokerRig()
+    peer = connect_with_task(world)
     world.advance_ms(12_000)
     assert peer.call(m.History).history["lately"] == {"default": [1, 0, 0]}
     world.advance_ms(60_000)
@@ -69,8 +69,8 @@ def test_the_last_minute_of_each_busy_queue():
 
 
 def test_how_long_tasks_of_each_type_run():
-    world = World()
-    peer = with_task(world)
+    world = BrokerRig()
+    peer = connect_with_task(world)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
     world.advance_ms(1_000)
@@ -80,7 +80,7 @@ def test_how_long_tasks_of_each_type_run():
     assert (row["queue"], row["type"]) == ("default", "work")
     assert row["median_ms"] == row["slow_ms"] == row["trend_ms"][-1] == pytest.approx(1_000, rel=0.1)
     assert row["trend_ms"][:-1] == [None] * 11
-    told = world.broker.dispatch.history.own([HOUR, None])
+    told = world.broker.dispatcher.history.local_history([HOUR, None])
     assert cbor.loads(cbor.dumps(told)) == told, "other nodes can read it"
     assert peer.call(m.History, False, "default").history["run_times"] == [row]
     assert peer.call(m.History, False, "nothing").history["run_times"] == []
@@ -92,7 +92,7 @@ def test_run_times_of_several_nodes_are_one():
     """Who was off, or is too old to know any, adds nothing."""
     much = {"run_times": [["mail", "send", [[11, [[0, 10], [41, 90]]], [3, [[21, 4]]]]]]}
     little = {"run_times": [["mail", "send", [[11, [[0, 1]]]]]]}
-    (row,) = run_times.joined([{}, little, much], 11 * run_times.STEP_MS)
+    (row,) = run_times.merge_run_times([{}, little, much], 11 * run_times.STEP_MS)
     assert (row["median_ms"], row["slow_ms"]) == (1_024, 1_024)
     assert [value for value in row["trend_ms"] if value is not None] == [32, 1_024]
 
@@ -100,38 +100,38 @@ def test_run_times_of_several_nodes_are_one():
 def test_run_times_are_bounded():
     times = run_times.RunTimes()
     for type_ in range(run_times.TYPES_MAX + 5):
-        times.applied([Run(int(EventKind.COMPLETED), 0, type_, None, [bytes(16)] * 1_000, None)])
+        times.sample([EventRun(int(EventKind.COMPLETED), 0, type_, None, [bytes(16)] * 1_000, None)])
     looked = []
     txn = SimpleNamespace(get=lambda _table, id: looked.append(id))
-    assert len(list(times.look(lambda: txn))) == run_times.TYPES_MAX
+    assert len(list(times.measure_samples(lambda: txn))) == run_times.TYPES_MAX
     assert len(looked) == run_times.TYPES_MAX * run_times.SAMPLES
-    assert times.known(str) == [], "they are deleted by now"
+    assert times.export(str) == [], "they are deleted by now"
 
 
 def test_the_busiest_queues_are_kept():
-    recent = Recent(lambda: 0)
+    recent = TimeSeries(lambda: 0)
     for queue in range(QUEUES_MAX + 5):
-        recent.applied(0, {(CREATED, queue): 1 + queue})
+        recent.record(0, {(CREATED, queue): 1 + queue})
     for minute in range(1, 12):
-        recent.applied(minute * 60_000, {(CREATED, QUEUES_MAX + 4): 1_000})
-    kept = [queue for queue in range(QUEUES_MAX + 5) if "counts" in recent.known_of(HOUR, queue)]
+        recent.record(minute * 60_000, {(CREATED, QUEUES_MAX + 4): 1_000})
+    kept = [queue for queue in range(QUEUES_MAX + 5) if "counts" in recent.history_of(HOUR, queue)]
     assert len(kept) == QUEUES_MAX
     assert QUEUES_MAX + 4 in kept, "the busiest one came late"
-    late = joined(DAY, [recent.known_of(DAY, QUEUES_MAX + 4)])["submitted"]
+    late = merge_histories(DAY, [recent.history_of(DAY, QUEUES_MAX + 4)])["submitted"]
     assert known(late)[-3:] == [1_000] * 3
     assert len(known(late)) < 12, "what was before it was counted is not known, rather than zero"
 
 
 def test_what_one_node_does_not_know_another_one_does():
     step_ms, steps = LEVELS[HOUR]
-    old, new = Recent(lambda: 0), Recent(lambda: 0)
+    old, new = TimeSeries(lambda: 0), TimeSeries(lambda: 0)
     for step in range(6):
-        old.applied(step * step_ms, {(CREATED, 0): step + 1})
+        old.record(step * step_ms, {(CREATED, 0): step + 1})
     for step in range(4, 9):
-        new.applied(step * step_ms, {(CREATED, 0): step + 1})
-    old.mark(5, "leader", node="n1", term=1)
-    new.mark(7, "leader", node="n1", term=1)
-    found = joined(HOUR, [old.known_of(HOUR, ALL), new.known_of(HOUR, ALL)])
+        new.record(step * step_ms, {(CREATED, 0): step + 1})
+    old.add_marker(5, "leader", node="n1", term=1)
+    new.add_marker(7, "leader", node="n1", term=1)
+    found = merge_histories(HOUR, [old.history_of(HOUR, TOTAL), new.history_of(HOUR, TOTAL)])
     assert len(found["submitted"]) == steps
     assert known(found["submitted"]) == [1, 2, 3, 4, 5, 6, 7, 8, 9]
     assert found["first_ms"] == (9 - steps) * step_ms
@@ -140,25 +140,25 @@ def test_what_one_node_does_not_know_another_one_does():
 
 def test_a_hole_that_nobody_knows_is_no_zero():
     step_ms, _steps = LEVELS[HOUR]
-    recent = Recent(lambda: 0)
-    recent.applied(0, {(CREATED, 0): 1})
-    before = recent.known_of(HOUR, ALL)
-    recent.begin_anew()
-    recent.applied(3 * step_ms, {(CREATED, 0): 4})
-    assert joined(HOUR, [before, recent.known_of(HOUR, ALL)])["submitted"][-4:] == [1, None, None, 4]
+    recent = TimeSeries(lambda: 0)
+    recent.record(0, {(CREATED, 0): 1})
+    before = recent.history_of(HOUR, TOTAL)
+    recent.on_state_replaced()
+    recent.record(3 * step_ms, {(CREATED, 0): 4})
+    assert merge_histories(HOUR, [before, recent.history_of(HOUR, TOTAL)])["submitted"][-4:] == [1, None, None, 4]
 
 
 def test_old_steps_are_forgotten():
     step_ms, steps = LEVELS[HOUR]
-    recent = Recent(lambda: 0)
-    recent.applied(0, {(CREATED, 0): 7})
-    recent.applied(steps * step_ms, {})
-    assert set(joined(HOUR, [recent.known_of(HOUR, ALL)])["submitted"]) == {0}
+    recent = TimeSeries(lambda: 0)
+    recent.record(0, {(CREATED, 0): 7})
+    recent.record(steps * step_ms, {})
+    assert set(merge_histories(HOUR, [recent.history_of(HOUR, TOTAL)])["submitted"]) == {0}
 
 
 def test_changes_by_operators_are_marked():
-    world = World()
-    peer = with_task(world)
+    world = BrokerRig()
+    peer = connect_with_task(world)
     peer.call(m.SetQueue, b"q" * 16, "default", {"paused": True}, "ana")
     marks = peer.call(m.History).history["marks"]
     assert [mark[1:] for mark in marks] == [
@@ -183,14 +183,14 @@ def test_a_node_that_was_off_asks_the_others():
     history = answers[0].history
     assert sum(known(history["submitted"])) == 7
     assert history["run_times"] == []
-    assert sum(known(brokers[lost].broker.statistics.recent.known_of(HOUR, ALL)["counts"][0])) < 7, (
+    assert sum(known(brokers[lost].broker.statistics.timeseries.history_of(HOUR, TOTAL)["counts"][0])) < 7, (
         "alone it knows less"
     )
 
 
 def test_how_long_the_first_in_line_has_waited():
-    world = World()
-    peer = with_task(world)
+    world = BrokerRig()
+    peer = connect_with_task(world)
     world.advance_ms(25_000)
     assert [ms // 1_000 for ms in known(peer.call(m.History).history["oldest_ms"])] == [10, 20, 20]
     peer.call(m.SetQueue, bytes(16), "default", {"paused": True}, "somebody")
@@ -199,8 +199,8 @@ def test_how_long_the_first_in_line_has_waited():
 
 
 def test_a_new_version_of_the_workers_is_marked_once():
-    world = World()
-    peer = with_task(world)
+    world = BrokerRig()
+    peer = connect_with_task(world)
 
     def versions():
         return [facts["app_version"] for _, kind, facts in peer.call(m.History).history["marks"] if kind == "workers"]

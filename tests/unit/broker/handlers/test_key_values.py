@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.rig import Peer, World
+from tests.unit.broker.rig import BrokerRig, Peer
 from tq.broker.handlers import key_values
 from tq.errors import Backpressure, InvalidRequest
 from tq.protocol import messages as m
@@ -12,7 +12,7 @@ from tq.protocol import messages as m
 
 @pytest.fixture
 def peer() -> Peer:
-    return World().connect()
+    return BrokerRig().connect()
 
 
 def put(peer: Peer, key: str, value: str, ttl_ms: int = 60_000) -> list[int]:
@@ -32,26 +32,26 @@ def test_who_waits_gets_what_is_written_later(peer):
     put(peer, "c", "other")
     assert rid not in peer.answers
     put(peer, "a", "two")
-    assert peer.answer(rid).notes == [None, b"two"]
-    assert len(peer.world.broker.dispatch.key_values) == 0
+    assert peer.reply(rid).notes == [None, b"two"]
+    assert len(peer.rig.broker.dispatcher.key_values) == 0
 
 
 def test_a_wait_ends_at_its_time_and_with_its_connection(peer):
     rid = peer.ask(m.ReadNotes, ["a"], 0, 1_000)
-    peer.world.advance_ms(1_100)
-    assert peer.answer(rid).notes == [None]
+    peer.rig.advance_ms(1_100)
+    assert peer.reply(rid).notes == [None]
     peer.ask(m.ReadNotes, ["a", "a"], 0, 1_000)
-    peer.world.settle()
-    assert len(peer.world.broker.dispatch.key_values) == 1
+    peer.rig.settle()
+    assert len(peer.rig.broker.dispatcher.key_values) == 1
     peer.close()
-    peer.world.settle()
-    assert len(peer.world.broker.dispatch.key_values) == 0
+    peer.rig.settle()
+    assert len(peer.rig.broker.dispatcher.key_values) == 0
 
 
 def test_they_go_at_their_end(peer):
     put(peer, "a", "one", 1_000)
     put(peer, "b", "one", 5_000)
-    peer.world.advance_ms(2_000)
+    peer.rig.advance_ms(2_000)
     assert peer.call(m.ReadNotes, ["a", "b"]).notes == [None, b"one"]
 
 
@@ -92,49 +92,49 @@ def test_only_what_is_set_has_a_rank(peer):
 
 
 def test_a_large_answer_is_read_in_pieces(peer, monkeypatch):
-    monkeypatch.setattr(key_values, "PIECE_BYTES", 1)
+    monkeypatch.setattr(key_values, "CHUNK_BYTES", 1)
     keys = [f"note-{n}" for n in range(50)]
     for key in keys:
         put(peer, key, key)
-    other = peer.world.connect()
+    other = peer.rig.connect()
     rid, waiting = peer.ask(m.ReadNotes, keys), other.ask(m.Ping)
     peer.serve()
     other.serve()
     other.connection.flush()
     other.take()
     assert (rid in peer.answers, waiting in other.answers) == (False, True)
-    assert peer.answer(rid).notes == [key.encode() for key in keys]
+    assert peer.reply(rid).notes == [key.encode() for key in keys]
 
 
 def test_who_waits_for_many_is_counted_for_all_of_them(peer, monkeypatch):
-    monkeypatch.setattr(key_values, "KEYS_MAX", 15)
+    monkeypatch.setattr(key_values, "WATCHED_KEYS_MAX", 15)
     keys = [f"note-{n}" for n in range(10)]
     first = peer.ask(m.ReadNotes, keys, 0, 1_000)
     second = peer.ask(m.ReadNotes, keys, 0, 1_000)
     assert isinstance(peer.error(second), Backpressure)
-    peer.world.advance_ms(1_100)
-    assert peer.answer(first).notes == [None] * 10
-    assert not peer.has(peer.ask(m.ReadNotes, keys, 0, 1_000))
+    peer.rig.advance_ms(1_100)
+    assert peer.reply(first).notes == [None] * 10
+    assert not peer.has_reply(peer.ask(m.ReadNotes, keys, 0, 1_000))
 
 
 @pytest.mark.parametrize("newer", [None, "last"])
 def test_a_wait_checks_large_notes_in_pieces(peer, monkeypatch, newer):
     names = [*(f"large-{n}" for n in range(10)), "last"]
     for name in names:
-        put(peer, name, "x" * key_values.PIECE_BYTES)
+        put(peer, name, "x" * key_values.CHUNK_BYTES)
     seen = peer.call(m.ReadNotes, ["last"]).index
     if newer:
         put(peer, newer, "new")
-    requests = peer.world.broker.dispatch.key_values
-    answers, read = peer.world.broker.replica.sliced_answers, key_values.key_values.read
+    requests = peer.rig.broker.dispatcher.key_values
+    answers, read = peer.rig.broker.replica.chunked_replies, key_values.key_values.read
     turns, run_once = [[]], answers.run_once
     monkeypatch.setattr(key_values.key_values, "read", lambda txn, key: turns[-1].append(key) or read(txn, key))
     monkeypatch.setattr(answers, "run_once", lambda: turns.append([]) or run_once())
 
     rid = peer.ask(m.ReadNotes, names, seen, 10_000)
-    peer.world.settle()
+    peer.rig.settle()
     assert 0 < max(map(len, turns)) < len(names) / 2
     if newer:
-        assert peer.answer(rid).notes[-1] == b"new"
+        assert peer.reply(rid).notes[-1] == b"new"
     else:
         assert ([key for turn in turns for key in turn], len(requests), rid in peer.answers) == (names, 1, False)

@@ -6,18 +6,18 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.rig import Peer, World, complete, task, task_id
+from tests.unit.broker.rig import BrokerRig, Peer, complete, task, task_id
 from tq.errors import TqError
 from tq.model.task_spec import Retry
 from tq.protocol import messages as m
 from tq.statemachine import key_values
-from tq.statemachine.views.last_log_lines import key_of
+from tq.statemachine.views.last_log_lines import note_key
 
 ID = task_id(1)
 
 
-def running(**options: Any) -> tuple[World, Peer, bytes, list[Any]]:
-    world = World()
+def running(**options: Any) -> tuple[BrokerRig, Peer, bytes, list[Any]]:
+    world = BrokerRig()
     peer = world.connect()
     peer.submit(task(1, retry=Retry(attempts_max=1), **options))
     session = peer.register()
@@ -62,7 +62,7 @@ def test_an_attempt_that_completes_after_all_shows_none() -> None:
 def test_clients_cannot_read_them_as_a_note() -> None:
     _world, peer, _session, grant = running()
     with pytest.raises(TqError):
-        peer.call(m.ReadNotes, [key_of(ID, grant[3])])
+        peer.call(m.ReadNotes, [note_key(ID, grant[3])])
 
 
 def test_a_purge_removes_the_lines_of_every_attempt() -> None:
@@ -76,4 +76,4 @@ def test_a_purge_removes_the_lines_of_every_attempt() -> None:
     assert traces(peer) == ["private"] * 3
     peer.call(m.PurgeTasks, b"p" * 16, [ID])
     world.settle()
-    assert key_values.next_end_ms(world.broker.replica.txn) is None
+    assert key_values.next_expiry_ms(world.broker.replica.txn) is None

@@ -9,11 +9,11 @@ from uuid import UUID
 import pytest
 
 from tests.unit.app import shapes
-from tests.unit.broker.rig import World
+from tests.unit.broker.rig import BrokerRig
 from tq import App
-from tq.broker.handlers.promise_validation import bound_of
+from tq.broker.handlers.promise_validation import find_violation
 from tq.errors import InvalidRequest
-from tq.model.enums import ANSWER_HEADER, Outcome, SettleOutcome
+from tq.model.enums import PROMISE_SCHEMA_HEADER, Outcome, SettleOutcome
 from tq.model.task_spec import JSON, Spec, encode
 from tq.protocol import messages as m
 
@@ -33,14 +33,14 @@ DELIVERY = {"type": "object", "properties": {"by": {"type": "string"}}, "require
     ],
 )
 def test_what_does_not_fit_is_said(schema: Any, value: Any, bound: str) -> None:
-    assert bound_of(schema, value) == bound
+    assert find_violation(schema, value) == bound
 
 
 @pytest.mark.parametrize(
     "schema", [None, 7, [], {}, {"type": 7}, {"type": ["a"]}, {"type": "date"}, {"anyOf": [YES_NO]}, {"type": "object", "required": 7}, {"type": "object", "required": [7, ["a"]]}]
 )  # fmt: skip
 def test_what_is_no_type_refuses_nothing(schema: Any) -> None:
-    assert bound_of(schema, {"of": "ana"}) is None
+    assert find_violation(schema, {"of": "ana"}) is None
 
 
 @pytest.mark.parametrize(
@@ -62,13 +62,15 @@ def test_what_is_no_type_refuses_nothing(schema: Any) -> None:
 )
 def test_what_a_program_answers_fits(hint: Any, value: Any) -> None:
     promise = App().promise("said", hint)
-    schema = dict(promise.question("key").spec().headers or {})[ANSWER_HEADER]
-    assert bound_of(json.loads(schema), json.loads(promise.encoded(value)[1])) is None
+    schema = dict(promise.question("key").spec().headers or {})[PROMISE_SCHEMA_HEADER]
+    assert find_violation(json.loads(schema), json.loads(promise.encoded(value)[1])) is None
 
 
 def test_the_question_is_open_after_a_slip() -> None:
-    peer = World().connect()
-    asked = encode(Spec(b"a" * 16, "allowed", b"", promise=True, headers=((ANSWER_HEADER, json.dumps(YES_NO)),)))
+    peer = BrokerRig().connect()
+    asked = encode(
+        Spec(b"a" * 16, "allowed", b"", promise=True, headers=((PROMISE_SCHEMA_HEADER, json.dumps(YES_NO)),))
+    )
     peer.submit(asked)
     for promise in (b"a" * 16, asked):
         with pytest.raises(InvalidRequest, match="the answer is 'yes': must be true or false"):

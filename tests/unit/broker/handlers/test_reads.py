@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.rig import World, complete, release, task, task_id, with_task
+from tests.unit.broker.rig import BrokerRig, complete, connect_with_task, release, task, task_id
 from tq import limits
 from tq.broker.core import chunked_replies
 from tq.errors import BrokerUnavailable, NotFound, PayloadTooLarge
@@ -12,12 +12,12 @@ from tq.protocol import messages as m
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def test_the_last_word_of_a_handler_is_shown_while_it_runs(world):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
     fence = grant[3]
@@ -47,14 +47,14 @@ def test_the_last_word_of_a_handler_is_shown_while_it_runs(world):
 
 
 def test_states_of_many(world):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     peer.claim(peer.register(), 1)
     peer.submit(task(2))
     assert peer.call(m.GetStates, [task_id(2), task_id(9), task_id(1)]).states == ["pending", None, "running"]
 
 
 def test_explain_names_what_is_missing(world):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     assert "worker" in peer.call(m.ExplainTask, task_id(1)).why
     with pytest.raises(NotFound):
         peer.call(m.ExplainTask, task_id(99))
@@ -117,7 +117,7 @@ def test_a_read_waits_for_its_index(world):
     assert not any(rid in peer.answers for rid in rids)
     peer.submit(task(2))
     for rid in rids:
-        assert peer.answer(rid).index >= index + 1
+        assert peer.reply(rid).index >= index + 1
 
 
 def test_an_index_that_does_not_come_is_an_error_in_time(world):
@@ -126,14 +126,14 @@ def test_an_index_that_does_not_come_is_an_error_in_time(world):
     world.advance_ms(limits.CLAIM_WAIT_MS_MAX + 100)
     for rid in rids:
         with pytest.raises(BrokerUnavailable):
-            peer.answer(rid)
+            peer.reply(rid)
 
 
 def test_large_results_come_as_fast_as_they_are_read(monkeypatch):
     """Of many waits that end at once: more than may stand unread, and nobody is cut off."""
     monkeypatch.setattr(limits, "CONNECTION_OUT_BYTES_MAX", 1_000_000)
     monkeypatch.setattr(chunked_replies, "READ_PAUSE_BYTES", 100_000)
-    world = World()
+    world = BrokerRig()
     peer, worker = world.connect(room=50_000), world.connect()
     peer.submit(*[task(n) for n in range(100)])
     session = worker.register()
@@ -144,4 +144,4 @@ def test_large_results_come_as_fast_as_they_are_read(monkeypatch):
     peer.reads = True
     for _ in range(100):
         world.advance_ms(100)
-    assert [len(peer.answer(rid).task["result"]) for rid in rids] == [50_000] * 100
+    assert [len(peer.reply(rid).task["result"]) for rid in rids] == [50_000] * 100

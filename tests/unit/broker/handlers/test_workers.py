@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.rig import SESSION, World, complete, fail, release, task, task_id, with_task
+from tests.unit.broker.rig import SESSION, BrokerRig, complete, connect_with_task, fail, release, task, task_id
 from tq.errors import SessionLost
 from tq.model.enums import Feature
 from tq.model.task_spec import Retry
@@ -13,12 +13,12 @@ from tq.store.tables import Table
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def test_a_checkpoint_goes_to_the_next_grant(world):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
     assert len(grant) == 7
@@ -35,7 +35,7 @@ def test_a_checkpoint_goes_to_the_next_grant(world):
 
 
 def test_what_a_task_remembers_goes_to_the_next_grant(world):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     session = peer.register(types=("work", Feature.STEPS))
     (grant,) = peer.claim(session, 1)
     items = [[task_id(1), grant[3], 0, b"one", None, False], [task_id(9), 5, 0, b"x", None, False]]
@@ -56,7 +56,7 @@ def test_what_a_task_remembers_goes_to_the_next_grant(world):
 
 
 def test_a_release_is_not_counted(world):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
     assert peer.report(session, release(grant)) == [0]
@@ -79,7 +79,7 @@ def test_retries_go_through_backoff(world):
 
 
 def test_the_same_again_is_answered_the_same(world):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     session = peer.register()
     peer.register()
     (grant,) = peer.claim(session, 1)
@@ -93,7 +93,7 @@ def test_the_same_again_is_answered_the_same(world):
 
 def test_of_strangers_only_the_log_takes_anything(world):
     """Their results and checkpoints: it says what became of the task."""
-    peer = with_task(world)
+    peer = connect_with_task(world)
     for kind, fields in ((m.Heartbeat, ([],)), (m.Progress, ([],)), (m.ClaimTask, (1, [], 1, 0))):
         with pytest.raises(SessionLost):
             peer.call(kind, SESSION, *fields)
@@ -102,17 +102,17 @@ def test_of_strangers_only_the_log_takes_anything(world):
 
 
 def test_a_worker_is_told_to_drain_also_by_the_next_leader(world):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     session = peer.register()
     other = peer.register(2)
-    assert not peer.beat(session).drain
+    assert not peer.heartbeat(session).drain
     (name,) = [row["name"] for row in peer.call(m.Workers).workers if row["session"] == session]
     assert peer.call(m.DrainWorker, session.hex()).sessions == [session]
     assert peer.call(m.DrainWorker, "nobody").sessions == []
-    assert peer.beat(session).drain
+    assert peer.heartbeat(session).drain
     world.lose_power()
     world.start()
     peer = world.connect()
-    assert peer.beat(session).drain
-    assert not peer.beat(other).drain
+    assert peer.heartbeat(session).drain
+    assert not peer.heartbeat(other).drain
     assert session in peer.call(m.DrainWorker, name).sessions

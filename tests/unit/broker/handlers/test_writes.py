@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.rig import World, fail, task, task_id
+from tests.unit.broker.rig import BrokerRig, fail, task, task_id
 from tq import limits
 from tq.errors import Backpressure, InvalidRequest, PayloadTooLarge, Unsupported, from_wire
 from tq.model import cbor
@@ -13,8 +13,8 @@ from tq.protocol import messages as m
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def test_writes_answer_with_the_index_of_their_entry(world):
@@ -40,7 +40,7 @@ def test_the_same_again_is_answered_the_same(world):
 
 
 def test_two_who_ask_the_same_in_one_entry():
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peer, other = world.connect(), world.connect()
     warm = peer.ask(m.SubmitTask, [task(9)])
     world.settle()
@@ -49,13 +49,13 @@ def test_two_who_ask_the_same_in_one_entry():
     for _ in range(3):
         world.settle()
         world.finish_sync()
-    assert peer.answer(warm)
-    assert [p.answer(rid).items for p, rid in rids] == [[0], [[1, 2, task_id(1), None]]]
-    assert other.answer(conflict).items[0][0] == 2
+    assert peer.reply(warm)
+    assert [p.reply(rid).items for p, rid in rids] == [[0], [[1, 2, task_id(1), None]]]
+    assert other.reply(conflict).items[0][0] == 2
 
 
 def test_the_proposer_is_bounded_in_bytes(monkeypatch):
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     monkeypatch.setattr(limits, "PROPOSER_QUEUE_BYTES_MAX", 10_000)
     peer.ask(m.SubmitTask, [task(1)])
@@ -124,7 +124,7 @@ def test_a_payload_above_the_bound_is_refused_before_it_is_written(world):
 
 def test_tasks_of_millions_of_values_are_refused_before_they_are_read():
     """Each node would stand still for seconds. Payloads are bytes, and count as one."""
-    peer = World().connect()
+    peer = BrokerRig().connect()
     strange = cbor.dumps([task_id(1), "work", b"", "default", 150, {7: [[]] * 300_000}])
     with pytest.raises(PayloadTooLarge, match="more than 200,000 tags"):
         peer.submit(strange)

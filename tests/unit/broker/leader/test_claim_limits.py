@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.broker.leader.test_claims import crowd, fed
-from tests.unit.broker.rig import World, complete, id_of, task, task_id
+from tests.unit.broker.rig import BrokerRig, complete, id_of, task, task_id
 from tq.protocol import messages as m
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def limit(peer, **changes):
@@ -32,7 +32,7 @@ def test_as_many_workers_wake_as_may_start(world, is_of_queue):
     world.advance_ms(1_000)
     assert world.broker.replica.applier.applied_index == index, "something was written while the limit holds"
     worker, session, rid = members[first]
-    worker.report(session, complete(worker.answer(rid).grants[0]))
+    worker.report(session, complete(worker.reply(rid).grants[0]))
     world.settle()
     assert len(fed(members)) == 3
     assert second in fed(members)
@@ -66,5 +66,5 @@ def test_a_worker_that_dies_frees_its_slots(world):
     assert other.claim(session, 1, n=5) == []
     for _ in range(12):
         world.advance_ms(500)
-        other.beat(session)
+        other.heartbeat(session)
     assert len(other.claim(session, 2, n=5)) == 1

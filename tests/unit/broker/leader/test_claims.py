@@ -2,8 +2,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.cost import steps
-from tests.unit.broker.rig import World, complete, id_of, release, task, task_id
+from tests.unit.broker.cost import count_bytecodes
+from tests.unit.broker.rig import BrokerRig, complete, id_of, release, task, task_id
 from tq import limits
 from tq.broker.leader.services import incremental
 from tq.errors import Backpressure, InvalidRequest, NotLeader, SessionLost
@@ -14,8 +14,8 @@ from tq.sim.random import SeededRandom
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def crowd(world, count, n=1, wait_ms=20_000, types=("work",), queues=("default",), first=101):
@@ -24,13 +24,13 @@ def crowd(world, count, n=1, wait_ms=20_000, types=("work",), queues=("default",
     for number in range(first, first + count):
         peer = world.connect()
         session = peer.register(number, types, queues)
-        members.append((peer, session, peer.ask_claim(session, 1, n, wait_ms)))
+        members.append((peer, session, peer.send_claim(session, 1, n, wait_ms)))
         world.settle()
     return members
 
 
 def fed(members):
-    return [number for number, (peer, _, rid) in enumerate(members) if peer.has(rid)]
+    return [number for number, (peer, _, rid) in enumerate(members) if peer.has_reply(rid)]
 
 
 def test_what_is_ready_is_granted_at_once(world):
@@ -54,13 +54,13 @@ def test_a_claim_that_gets_nothing_names_the_index_too(world):
     peer = world.connect()
     session = peer.register()
     index = peer.submit(task(1, queue="elsewhere")).index
-    assert peer.answer(peer.ask_claim(session, 1)).index == index
-    waiting = peer.ask_claim(session, 2, 1, 500)
+    assert peer.reply(peer.send_claim(session, 1)).index == index
+    waiting = peer.send_claim(session, 2, 1, 500)
     world.advance_ms(600)
-    assert peer.answer(waiting).index >= index
-    replaced = peer.ask_claim(session, 3, 1, 500)
-    peer.ask_claim(session, 4, 1, 500)
-    assert peer.answer(replaced).index >= index
+    assert peer.reply(waiting).index >= index
+    replaced = peer.send_claim(session, 3, 1, 500)
+    peer.send_claim(session, 4, 1, 500)
+    assert peer.reply(replaced).index >= index
 
 
 def test_a_parked_claim_goes_along_with_what_is_submitted(world):
@@ -68,9 +68,9 @@ def test_a_parked_claim_goes_along_with_what_is_submitted(world):
     ((peer, _, rid),) = crowd(world, 1, n=5)
     client = world.connect()
     first, second = (client.ask(m.SubmitTask, [task(number)]) for number in (1, 2))
-    index = client.answer(first).index
-    assert client.answer(second).index == index
-    claimed = peer.answer(rid)
+    index = client.reply(first).index
+    assert client.reply(second).index == index
+    claimed = peer.reply(rid)
     assert claimed.index == index
     assert [id_of(grant) for grant in claimed.grants] == [task_id(1), task_id(2)]  # it came behind both
 
@@ -152,14 +152,14 @@ def test_a_batch_wakes_exactly_as_many_as_it_can_feed(world):
 def test_only_waiters_of_that_queue_and_type_are_woken(world):
     other_type = crowd(world, 1, types=("other",))
     other_queue = [(peer := world.connect(), peer.register(8, queues=("elsewhere",)), 0)]
-    rid = other_queue[0][0].ask_claim(other_queue[0][1], 1, 1, 20_000)
+    rid = other_queue[0][0].send_claim(other_queue[0][1], 1, 1, 20_000)
     right = world.connect()
-    right_rid = right.ask_claim(right.register(9), 1, 1, 20_000)
+    right_rid = right.send_claim(right.register(9), 1, 1, 20_000)
     world.settle()
     world.connect().submit(task(1))
     assert fed(other_type) == []
-    assert not other_queue[0][0].has(rid)
-    assert right.has(right_rid)
+    assert not other_queue[0][0].has_reply(rid)
+    assert right.has_reply(right_rid)
 
 
 @pytest.mark.parametrize("more", [(), tuple(f"t{number}" for number in range(20))], ids=["few types", "many types"])
@@ -176,7 +176,7 @@ def test_what_takes_results_wakes_the_first_who_can_hand_them_over(world, more):
     world.settle()
     assert (fed(old), fed(new)) == ([], [0])
     assert world.broker.replica.applier.applied_index <= index + 1, "nobody is asked in vain"
-    (grant,) = new[0][0].answer(new[0][2]).grants
+    (grant,) = new[0][0].reply(new[0][2]).grants
     names, ((_number, parent, state, *_rest),), cursor = grant[8]
     assert (names, parent, state, cursor) == ([""], task_id(1), "completed", None)
 
@@ -184,9 +184,9 @@ def test_what_takes_results_wakes_the_first_who_can_hand_them_over(world, more):
 def test_a_wait_ends_with_nothing_at_its_time(world):
     ((peer, _, rid),) = crowd(world, 1, wait_ms=1_000)
     world.advance_ms(900)
-    assert not peer.has(rid)
+    assert not peer.has_reply(rid)
     world.advance_ms(150)
-    assert peer.answer(rid).grants == []
+    assert peer.reply(rid).grants == []
     assert len(world.broker.leadership.claims) == 0
 
 
@@ -216,14 +216,14 @@ def test_a_reset_is_noticed_with_the_claim_in_flight(world):
 def test_a_second_claim_of_a_session_takes_the_place_of_the_first(world):
     peer = world.connect()
     session = peer.register()
-    first = peer.ask_claim(session, 1, 1, 20_000)
+    first = peer.send_claim(session, 1, 1, 20_000)
     other = world.connect()
-    second = other.ask_claim(session, 2, 1, 20_000)
-    assert peer.answer(first).grants == []
-    assert not other.has(second)
+    second = other.send_claim(session, 2, 1, 20_000)
+    assert peer.reply(first).grants == []
+    assert not other.has_reply(second)
     assert len(world.broker.leadership.claims) == 1
     peer.submit(task(1))
-    assert len(other.answer(second).grants) == 1
+    assert len(other.reply(second).grants) == 1
 
 
 def test_the_same_number_again_is_answered_with_what_is_still_held(world):
@@ -242,7 +242,7 @@ def test_a_number_whose_reply_was_lost_is_not_parked(world):
     session = peer.register()
     peer.submit(task(1))
     peer.reads = False
-    rid = peer.ask_claim(session, 1, 1, 20_000)
+    rid = peer.send_claim(session, 1, 1, 20_000)
     world.settle()
     assert rid not in peer.answers
     peer.vanish()
@@ -262,7 +262,7 @@ def test_the_end_of_a_session_ends_its_wait(world):
     ((peer, session, rid),) = crowd(world, 1)
     world.connect().call(m.DeregisterWorker, session)
     with pytest.raises(SessionLost):
-        peer.answer(rid)
+        peer.reply(rid)
     assert len(world.broker.leadership.claims) == 0
 
 
@@ -277,36 +277,36 @@ def test_bounds_are_typed(world, n, wait_ms):
 def test_a_queue_named_twice(world):
     peer = world.connect()
     session = peer.register()
-    rid = peer.ask_claim(session, 1, 1, 20_000, queues=("default", "default"))
+    rid = peer.send_claim(session, 1, 1, 20_000, queues=("default", "default"))
     world.settle()
     assert len(world.broker.leadership.claims) == 1
     peer.submit(task(1))
-    assert len(peer.answer(rid).grants) == 1
+    assert len(peer.reply(rid).grants) == 1
     twice = peer.register(2, queues=("default", "default"))
-    rid = peer.ask_claim(twice, 1, 1, 100)
+    rid = peer.send_claim(twice, 1, 1, 100)
     world.advance_ms(200)
-    assert peer.answer(rid).grants == []
+    assert peer.reply(rid).grants == []
 
 
 def test_over_several_queues_a_waiter_is_woken_once(world):
     peer = world.connect()
     session = peer.register(1, queues=("a", "b"))
-    rid = peer.ask_claim(session, 1, 10, 20_000)
+    rid = peer.send_claim(session, 1, 10, 20_000)
     world.settle()
     submitter = world.connect()
     submitter.submit(task(1, queue="b"), task(2, queue="a"), task(3, queue="a", priority=250))
-    assert [id_of(grant) for grant in peer.answer(rid).grants] == [task_id(3), task_id(2), task_id(1)]
+    assert [id_of(grant) for grant in peer.reply(rid).grants] == [task_id(3), task_id(2), task_id(1)]
 
 
 def test_overload_is_told_to_the_waiter_and_stops_nobody(monkeypatch):
     """A task becomes ready while the proposer is full: the parked claim gets a typed answer."""
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     register = peer.ask(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
     world.settle()
     world.finish_sync()
-    peer.answer(register)
-    rid = peer.ask_claim(b"s" * 16, 1, 1, 20_000)
+    peer.reply(register)
+    rid = peer.send_claim(b"s" * 16, 1, 1, 20_000)
     world.settle()
     assert len(world.broker.leadership.claims) == 1
     monkeypatch.setattr(limits, "PROPOSER_QUEUE_COMMANDS_MAX", 2)
@@ -317,7 +317,7 @@ def test_overload_is_told_to_the_waiter_and_stops_nobody(monkeypatch):
     for _ in range(4):
         world.finish_sync()
     with pytest.raises(Backpressure) as told:
-        peer.answer(rid)
+        peer.reply(rid)
     assert told.value.retry_after
     assert [type(peer.answers[rid]) for rid in submits] == [m.SubmitReply] * 3 + [m.ErrorReply]
     assert len(world.broker.leadership.claims) == 0
@@ -346,15 +346,15 @@ def test_what_a_full_session_leaves_wakes_the_next(world):
         peer.submit(*[task(number, type="work") for number in range(start, start + 500)])
     assert len(peer.claim(session, 1, n=999)) == 999
     assert len(peer.claim(session, 2, n=1)) == 1
-    full = peer.ask_claim(session, 3, 5, 20_000)
+    full = peer.send_claim(session, 3, 5, 20_000)
     world.settle()
     other = world.connect()
-    waiting = other.ask_claim(other.register(2), 1, 1, 20_000)
+    waiting = other.send_claim(other.register(2), 1, 1, 20_000)
     world.settle()
     assert len(world.broker.leadership.claims) == 2
     world.connect().submit(task(5_000))
-    assert peer.answer(full).grants == []
-    assert len(other.answer(waiting).grants) == 1
+    assert peer.reply(full).grants == []
+    assert len(other.reply(waiting).grants) == 1
 
 
 def test_what_a_claim_leaves_for_a_better_task_wakes_the_next(world):
@@ -362,16 +362,16 @@ def test_what_a_claim_leaves_for_a_better_task_wakes_the_next(world):
     priority; somebody sleeps who could take it."""
     peer = world.connect()
     both = peer.register(1, types=("work", "toil"), queues=("a", "b"))
-    rid = peer.ask_claim(both, 1, 1, 20_000)
+    rid = peer.send_claim(both, 1, 1, 20_000)
     toiler = world.connect()
-    toil_rid = toiler.ask_claim(toiler.register(2, types=("toil",), queues=("b",)), 1, 1, 20_000)
+    toil_rid = toiler.send_claim(toiler.register(2, types=("toil",), queues=("b",)), 1, 1, 20_000)
     worker = world.connect()
-    work_rid = worker.ask_claim(worker.register(3, types=("work",), queues=("a",)), 1, 1, 20_000)
+    work_rid = worker.send_claim(worker.register(3, types=("work",), queues=("a",)), 1, 1, 20_000)
     world.settle()
     world.connect().submit(task(1, queue="a"), task(2, "toil", queue="b", priority=250))
-    assert [id_of(grant) for grant in peer.answer(rid).grants] == [task_id(2)]
-    assert [id_of(grant) for grant in worker.answer(work_rid).grants] == [task_id(1)]
-    assert not toiler.has(toil_rid)
+    assert [id_of(grant) for grant in peer.reply(rid).grants] == [task_id(2)]
+    assert [id_of(grant) for grant in worker.reply(work_rid).grants] == [task_id(1)]
+    assert not toiler.has_reply(toil_rid)
 
 
 def test_a_beaten_claim_keeps_its_time(world):
@@ -383,11 +383,11 @@ def test_a_beaten_claim_keeps_its_time(world):
     submitter = world.connect()
     submitter.submit(task(1, queue="side"))
     submitter.ask(m.SubmitTask, [task(2)])
-    rival_rid = rival.ask_claim(session, 1, 1, 0, queues=("default",))
+    rival_rid = rival.send_claim(session, 1, 1, 0, queues=("default",))
     world.settle()
     world.advance_ms(600)
     peer, _, rid = members[0]
-    answered = [r for p, r in ((peer, rid), (rival, rival_rid)) if p.has(r)]
+    answered = [r for p, r in ((peer, rid), (rival, rival_rid)) if p.has_reply(r)]
     assert len(answered) == 2, "both are answered once the first one's time is over"
     total = len(peer.answers[rid].grants) + len(rival.answers[rival_rid].grants)
     assert total == 1
@@ -401,10 +401,10 @@ def test_given_back_tasks_wake_again(world):
     members = crowd(world, 1)
     peer2 = world.connect()
     session2 = peer2.register(5)
-    rid = peer2.ask_claim(session2, 1, 1, 20_000)
+    rid = peer2.send_claim(session2, 1, 1, 20_000)
     world.settle()
     assert peer.report(session, release(grant)) == [0]
-    assert fed(members) + ([9] if peer2.has(rid) else []) == [0]
+    assert fed(members) + ([9] if peer2.has_reply(rid) else []) == [0]
 
 
 def test_all_waiters_are_told_when_leadership_is_lost(world):
@@ -413,7 +413,7 @@ def test_all_waiters_are_told_when_leadership_is_lost(world):
     world.settle()
     for peer, _session, rid in members:
         with pytest.raises(NotLeader):
-            peer.answer(rid)
+            peer.reply(rid)
     assert len(world.broker.leadership.claims) == 0
 
 
@@ -421,7 +421,7 @@ def test_a_grant_that_cannot_be_given_back_runs_out(monkeypatch):
     """The worker is gone and the proposer is full: its lease ends the grant."""
     world, peer = late_world(b"a" * 16)
     gone = world.connect()
-    gone.ask_claim(b"a" * 16, 1, 1, 0)
+    gone.send_claim(b"a" * 16, 1, 1, 0)
     world.settle()
     gone.vanish()
     world.settle()
@@ -430,7 +430,7 @@ def test_a_grant_that_cannot_be_given_back_runs_out(monkeypatch):
     world.settle()
     world.finish_sync()
     world.finish_sync()
-    assert peer.answer(other).items == [0]
+    assert peer.reply(other).items == [0]
     assert peer.state(task_id(1)) == "running"
     monkeypatch.undo()
     for _ in range(100):
@@ -448,17 +448,17 @@ def test_all_waiters_are_answered_when_it_stops(world):
 
 def late_world(*sessions: bytes):
     """The sync ends when the test says so, so claims can meet in flight."""
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     for session in sessions:
         rid = peer.ask(m.RegisterWorker, session, "w", ["work"], ["default"])
         world.settle()
         world.finish_sync()
-        peer.answer(rid)
+        peer.reply(rid)
     rid = peer.ask(m.SubmitTask, [task(1)])
     world.settle()
     world.finish_sync()
-    peer.answer(rid)
+    peer.reply(rid)
     return world, peer
 
 
@@ -466,11 +466,11 @@ def test_a_worker_that_is_back_before_its_grant_keeps_it():
     """The first connection broke with the claim in flight; the repetition is answered with a grant that holds."""
     world, peer = late_world(b"a" * 16)
     broken = world.connect()
-    broken.ask_claim(b"a" * 16, 1, 1, 0)
+    broken.send_claim(b"a" * 16, 1, 1, 0)
     world.settle()
     broken.vanish()
     world.settle()
-    rid = peer.ask_claim(b"a" * 16, 1, 1, 0)
+    rid = peer.send_claim(b"a" * 16, 1, 1, 0)
     world.settle()
     for _ in range(4):
         world.finish_sync()
@@ -484,14 +484,14 @@ def test_a_worker_that_is_back_before_its_grant_keeps_it():
 def test_a_grant_nobody_asks_for_again_goes_back():
     world, peer = late_world(b"a" * 16)
     broken = world.connect()
-    broken.ask_claim(b"a" * 16, 1, 1, 0)
+    broken.send_claim(b"a" * 16, 1, 1, 0)
     world.settle()
     broken.vanish()
-    peer.ask_claim(b"a" * 16, 2, 1, 0)
+    peer.send_claim(b"a" * 16, 2, 1, 0)
     world.settle()
     for _ in range(4):
         world.finish_sync()
-    rid = peer.ask_claim(b"a" * 16, 3, 1, 0)
+    rid = peer.send_claim(b"a" * 16, 3, 1, 0)
     world.settle()
     world.finish_sync()
     (grant,) = peer.answers[rid].grants
@@ -500,8 +500,8 @@ def test_a_grant_nobody_asks_for_again_goes_back():
 
 def test_a_beaten_claim_without_a_wait_is_answered_at_once():
     world, peer = late_world(b"a" * 16, b"b" * 16)
-    first = peer.ask_claim(b"a" * 16, 1, 1, 0)
-    second = peer.ask_claim(b"b" * 16, 1, 1, 0)
+    first = peer.send_claim(b"a" * 16, 1, 1, 0)
+    second = peer.send_claim(b"b" * 16, 1, 1, 0)
     world.settle()
     world.finish_sync()
     world.finish_sync()
@@ -512,12 +512,12 @@ def test_a_beaten_claim_without_a_wait_is_answered_at_once():
 
 def test_a_beaten_claim_gives_way_to_a_later_one_of_its_session():
     world, peer = late_world(b"a" * 16, b"b" * 16)
-    rival = peer.ask_claim(b"b" * 16, 1, 1, 0)
+    rival = peer.send_claim(b"b" * 16, 1, 1, 0)
     world.settle()
-    first = peer.ask_claim(b"a" * 16, 1, 1, 20_000)
+    first = peer.send_claim(b"a" * 16, 1, 1, 20_000)
     world.settle()
     world.finish_sync()  # the rival has the task; the first claim is on its way all the same
-    second = peer.ask_claim(b"a" * 16, 2, 1, 20_000)
+    second = peer.send_claim(b"a" * 16, 2, 1, 20_000)
     world.settle()
     assert len(world.broker.leadership.claims) == 1
     world.finish_sync()
@@ -533,18 +533,18 @@ def test_a_beaten_claim_gives_way_to_a_later_one_of_its_session():
 
 def test_a_claim_in_flight_is_answered_when_it_stops(world):
     """It is granted nothing, would be parked, and nobody would ever answer it."""
-    late = World(late=True)
+    late = BrokerRig(has_late_sync=True)
     peer = late.connect()
     rid = peer.ask(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
     late.settle()
     late.finish_sync()
-    peer.answer(rid)
+    peer.reply(rid)
     rid = peer.ask(m.SubmitTask, [task(1)])
     late.settle()
     late.finish_sync()
-    peer.answer(rid)
-    first = peer.ask_claim(b"s" * 16, 1, 1, 20_000)
-    second = peer.ask_claim(b"s" * 16, 2, 1, 20_000)
+    peer.reply(rid)
+    first = peer.send_claim(b"s" * 16, 1, 1, 20_000)
+    second = peer.send_claim(b"s" * 16, 2, 1, 20_000)
     late.settle()
     late.stop()
     for _ in range(3):
@@ -587,9 +587,9 @@ def test_a_claim_over_two_queues_waits_for_the_other_one(world):
     set_queue(world, "mail", paused=True)
     ((peer, session, rid),) = crowd(world, 1, n=5, queues=("mail", "default"))
     world.connect().submit(task(1, queue="mail"))
-    assert not peer.has(rid)
+    assert not peer.has_reply(rid)
     world.connect().submit(task(2))
-    (grant,) = peer.answer(rid).grants
+    (grant,) = peer.reply(rid).grants
     assert id_of(grant) == task_id(2)
     peer.report(session, complete(grant))
     assert peer.claim(session, 2, 5) == []
@@ -613,11 +613,11 @@ def test_a_pause_that_comes_first_leaves_the_claim_waiting(world):
     session = peer.register()
     submitter.submit(task(1))
     paused = submitter.ask(m.SetQueue, b"p" * 16, "default", {"paused": True}, "ana")
-    rid = peer.ask_claim(session, 1, 1, 20_000)
-    assert submitter.has(paused)
-    assert not peer.has(rid)
+    rid = peer.send_claim(session, 1, 1, 20_000)
+    assert submitter.has_reply(paused)
+    assert not peer.has_reply(rid)
     set_queue(world, paused=False)
-    assert [id_of(grant) for grant in peer.answer(rid).grants] == [task_id(1)]
+    assert [id_of(grant) for grant in peer.reply(rid).grants] == [task_id(1)]
 
 
 # ---- numbers ------------------------------------------------------------------------------------------
@@ -635,7 +635,7 @@ def granted_twice(world):
 def test_an_old_number_is_refused_at_once(world):
     peer, session, _grant = granted_twice(world)
     before = world.broker.leadership.proposer.statistics().commands
-    error = peer.error(peer.ask_claim(session, 1, 1, 20_000))
+    error = peer.error(peer.send_claim(session, 1, 1, 20_000))
     assert isinstance(error, InvalidRequest)
     assert error.detail["field"] == "seq"
     assert "2" in error.message
@@ -652,11 +652,11 @@ def test_a_repeated_number_with_nothing_left_waits_and_writes_nothing(world):
     peer, session, grant = granted_twice(world)
     peer.report(session, complete(grant))
     before = world.broker.leadership.proposer.statistics().commands
-    rid = peer.ask_claim(session, 2, 1, 20_000)
+    rid = peer.send_claim(session, 2, 1, 20_000)
     peer.submit(task(4))
-    assert not peer.has(rid)
+    assert not peer.has_reply(rid)
     world.advance_ms(300)
-    assert peer.answer(rid).grants == []
+    assert peer.reply(rid).grants == []
     assert world.broker.leadership.proposer.statistics().commands == before + 1, "one submit"
     assert [id_of(grant) for grant in peer.claim(session, 3)] == [task_id(3)]
 
@@ -676,8 +676,8 @@ def untouched(peer, number=1):
 
 def test_a_parked_claim_that_is_given_up_gets_nothing_any_more(world):
     (_, _, _), (peer, session, rid) = crowd(world, 2)
-    peer.answer(give_up(peer, rid, session, 1))
-    assert peer.answer(rid).grants == []
+    peer.reply(give_up(peer, rid, session, 1))
+    assert peer.reply(rid).grants == []
     assert len(world.broker.leadership.claims) == 1
     peer.submit(task(1), task(2))
     assert peer.state(task_id(1)) == "running", "the other worker has it"
@@ -686,7 +686,7 @@ def test_a_parked_claim_that_is_given_up_gets_nothing_any_more(world):
 
 def test_a_claim_given_up_while_it_is_in_the_log_gives_back_what_it_gets():
     world, peer = late_world(b"a" * 16)
-    rid = peer.ask_claim(b"a" * 16, 1, 1, 20_000)
+    rid = peer.send_claim(b"a" * 16, 1, 1, 20_000)
     world.settle()
     assert rid not in peer.answers
     give_up(peer, rid, b"a" * 16, 1)
@@ -701,10 +701,10 @@ def test_a_claim_given_up_while_it_is_in_the_log_gives_back_what_it_gets():
 def test_a_claim_given_up_in_the_log_and_made_again_keeps_what_it_gets():
     """It has the same number: the grant is that of the second one, and must not go back."""
     world, peer = late_world(b"a" * 16)
-    rid = peer.ask_claim(b"a" * 16, 1, 1, 20_000)
+    rid = peer.send_claim(b"a" * 16, 1, 1, 20_000)
     world.settle()
     give_up(peer, rid, b"a" * 16, 1)
-    again = peer.ask_claim(b"a" * 16, 1, 1, 20_000)
+    again = peer.send_claim(b"a" * 16, 1, 1, 20_000)
     world.settle()
     for _ in range(6):
         world.finish_sync()
@@ -720,10 +720,10 @@ def test_what_was_granted_when_the_claim_is_given_up_goes_back(world):
     peer = world.connect()
     peer.submit(task(1), task(2))
     session = peer.register()
-    rid = peer.ask_claim(session, 1, n=2)
-    first, second = peer.answer(rid).grants
+    rid = peer.send_claim(session, 1, n=2)
+    first, second = peer.reply(rid).grants
     assert peer.report(session, complete(second)) == [0]
-    peer.answer(give_up(peer, rid, session, 1))
+    peer.reply(give_up(peer, rid, session, 1))
     assert untouched(peer)
     assert peer.state(task_id(2)) == "completed"
     assert peer.report(session, complete(first)) == [[2, 2]], "stale: it is pending"
@@ -735,10 +735,10 @@ def test_giving_up_an_old_claim_takes_nothing_from_a_later_one(world):
     peer = world.connect()
     peer.submit(task(1), task(2))
     session = peer.register()
-    rid = peer.ask_claim(session, 1)
-    peer.answer(rid)
+    rid = peer.send_claim(session, 1)
+    peer.reply(rid)
     peer.claim(session, 2)
-    peer.answer(give_up(peer, rid, session, 1))
+    peer.reply(give_up(peer, rid, session, 1))
     assert peer.state(task_id(1)) == peer.state(task_id(2)) == "running"
 
 
@@ -746,11 +746,11 @@ def test_what_is_given_back_wakes_the_next(world):
     peer = world.connect()
     peer.submit(task(1))
     session = peer.register()
-    rid = peer.ask_claim(session, 1)
-    peer.answer(rid)
+    rid = peer.send_claim(session, 1)
+    peer.reply(rid)
     ((other, _, waiting),) = crowd(world, 1)
     give_up(peer, rid, session, 1)
-    assert [id_of(grant) for grant in other.answer(waiting).grants] == [task_id(1)]
+    assert [id_of(grant) for grant in other.reply(waiting).grants] == [task_id(1)]
 
 
 # ---- what it costs -------------------------------------------------------------------------------------
@@ -769,7 +769,7 @@ def types_of(kind: str, number: int) -> tuple[str, ...]:
 def test_who_waits_for_other_tasks_costs_an_entry_nothing(kind):
     costs = []
     for count in (10, 100):
-        world = World()
+        world = BrokerRig()
         for number in range(count):
             crowd(world, 1, types=types_of(kind, number), first=101 + number)
         worker = world.connect()
@@ -782,14 +782,14 @@ def test_who_waits_for_other_tasks_costs_an_entry_nothing(kind):
             (grant,) = worker.claim(session, 1)
             worker.report(session, complete(grant))
 
-        costs.append(steps(run))
+        costs.append(count_bytecodes(run))
     assert costs[1] < costs[0] * 1.05
 
 
 def test_what_waits_for_other_workers_costs_an_entry_nothing():
     costs = []
     for count in (10, 500):
-        world = World()
+        world = BrokerRig()
         crowd(world, 5, types=("idle",))
         client, worker = world.connect(), world.connect()
         client.submit(*[task(number, f"type-{number}") for number in range(count)])
@@ -802,13 +802,13 @@ def test_what_waits_for_other_workers_costs_an_entry_nothing():
 
         run()
         client.submit(task(1_001))
-        costs.append(steps(lambda worker=worker, session=session: worker.claim(session, 2)))
+        costs.append(count_bytecodes(lambda worker=worker, session=session: worker.claim(session, 2)))
     assert costs[1] < costs[0] * 1.05
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_no_task_is_ready_while_a_claim_sleeps_that_could_take_it(seed):
-    world = World(seed)
+    world = BrokerRig(seed)
     random = SeededRandom(seed)
     queues, types = ("a", "b", "c"), [f"t{number}" for number in range(12)]
     client = world.connect()
@@ -824,7 +824,7 @@ def test_no_task_is_ready_while_a_claim_sleeps_that_could_take_it(seed):
                 peer, session = workers[random.below(len(workers))]
                 seqs[session] = seqs.get(session, 0) + 1
                 if not peer.is_closed and session in world.broker.leadership.leases.sessions:
-                    held.append((peer, session, peer.ask_claim(session, seqs[session], 1 + random.below(4), 20_000)))
+                    held.append((peer, session, peer.send_claim(session, seqs[session], 1 + random.below(4), 20_000)))
             case 5 | 6:
                 specs = []
                 for _ in range(1 + random.below(6)):
@@ -856,7 +856,13 @@ def test_no_task_is_ready_while_a_claim_sleeps_that_could_take_it(seed):
         peer.close()
     world.settle()
     claims = world.broker.leadership.claims
-    left = (claims._parked, claims._proposed, claims._on_way, claims._lines._by_pair, claims._lines._by_types)
+    left = (
+        claims._parked,
+        claims._proposed,
+        claims._tasks_being_claimed,
+        claims._parked_index._by_pair,
+        claims._parked_index._by_types,
+    )
     assert not any(left), f"seed {seed}: something was not counted down"
 
 
@@ -868,7 +874,7 @@ def test_a_worker_has_more_than_it_can_begin_where_nobody_else_could(world):
     rid = peer.ask(m.ClaimTask, peer.register(1), 1, [], 10, 20_000, 2)
     world.settle()
     submitter.submit(*[task(number) for number in range(5)])
-    assert len(peer.answer(rid).grants) == 5
+    assert len(peer.reply(rid).grants) == 5
 
 
 def test_beside_another_waiter_it_has_what_it_can_begin(world):
@@ -877,8 +883,8 @@ def test_beside_another_waiter_it_has_what_it_can_begin(world):
     second = other.ask(m.ClaimTask, other.register(2), 1, [], 10, 20_000, 2)
     world.settle()
     submitter.submit(*[task(number) for number in range(5)])
-    assert len(peer.answer(first).grants) == 2
-    assert len(other.answer(second).grants) == 3
+    assert len(peer.reply(first).grants) == 2
+    assert len(other.reply(second).grants) == 3
 
 
 def test_a_claim_without_a_slot_is_never_parked(world):
@@ -886,7 +892,7 @@ def test_a_claim_without_a_slot_is_never_parked(world):
     session = peer.register(1)
     rid = peer.ask(m.ClaimTask, session, 1, [], 10, 20_000, 0)
     world.settle()
-    assert peer.answer(rid).grants == []
+    assert peer.reply(rid).grants == []
     peer.submit(task(1, timeout_ms=10), task(2))
     index = world.node.last_index
     assert peer.call(m.ClaimTask, session, 2, [], 10, 20_000, 0).grants == []
@@ -896,8 +902,8 @@ def test_a_claim_without_a_slot_is_never_parked(world):
 
 def test_an_upgraded_cluster_grants_free_slots_alone_until_something_new_is_used(world, monkeypatch):
     """Whoever goes back to the version before must find a log that it can read."""
-    monkeypatch.setattr(incremental, "newest_format", lambda *_: None)
-    world = World()
+    monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)
+    world = BrokerRig()
     peer = world.connect()
     session = peer.register(1)
     peer.submit(*[task(number) for number in range(5)])

@@ -32,7 +32,7 @@ def test_room_is_held_back_until_the_disk_is_full(disk: RealDisk, monkeypatch: p
     clock = VirtualClock()
     watch = DiskWatch(disk, clock, MARK, Use())
     assert taken(disk) == 0
-    watch.hold_back(DiskReserve(disk))
+    watch.set_reserve(DiskReserve(disk))
     assert taken(disk) == MARK // 2
 
     def look(free_: int) -> int:
@@ -49,12 +49,12 @@ def test_room_is_held_back_until_the_disk_is_full(disk: RealDisk, monkeypatch: p
     disk.unlock()
     disk.lock()
     free = 0
-    DiskWatch(disk, clock, MARK, Use()).hold_back(DiskReserve(disk))
+    DiskWatch(disk, clock, MARK, Use()).set_reserve(DiskReserve(disk))
     assert taken(disk) == 0, "what an earlier process held back is given up at the start"
 
 
 def test_without_a_watermark_nothing_is_held_back(disk: RealDisk) -> None:
-    DiskWatch(disk, VirtualClock(), 0, Use()).hold_back(DiskReserve(disk))
+    DiskWatch(disk, VirtualClock(), 0, Use()).set_reserve(DiskReserve(disk))
     assert taken(disk) == 0
 
 
@@ -68,5 +68,5 @@ def test_a_file_system_that_cannot_hold_room_is_asked_once(disk: RealDisk, monke
     monkeypatch.setattr(os, "posix_fallocate", refuse)
     disk_reserve = DiskReserve(disk)
     for _ in range(3):
-        disk_reserve.look(1 << 40, MIB, is_tight=False)
+        disk_reserve.adjust(1 << 40, MIB, is_tight=False)
     assert (len(asked), taken(disk)) == (1, 0)

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from tq.broker.leader.disk_watch import NOTE_MS, NOTES_MIN, DiskTrend
+from tq.broker.leader.disk_watch import SAMPLE_INTERVAL_MS, SAMPLES_MIN, DiskTrend
 
 GIB = 1 << 30
 DAY_MS = 86_400_000
 
 
-def noted(free_bytes, count=NOTES_MIN):
+def noted(free_bytes, count=SAMPLES_MIN):
     trend = DiskTrend()
     for number in range(count):
-        trend.note(number * NOTE_MS, free_bytes(number * NOTE_MS))
-        trend.note(number * NOTE_MS + 1, 0)  # asked again at once: it has been noted
+        trend.add_sample(number * SAMPLE_INTERVAL_MS, free_bytes(number * SAMPLE_INTERVAL_MS))
+        trend.add_sample(number * SAMPLE_INTERVAL_MS + 1, 0)  # asked again at once: it has been noted
     return trend
 
 
@@ -32,4 +32,4 @@ def test_it_says_nothing_of_a_disk_that_does_not_fill_up():
 
 
 def test_it_says_nothing_after_a_start():
-    assert noted(lambda ms: 40 * GIB - 100 * ms, NOTES_MIN - 1).full_in_ms(0) is None
+    assert noted(lambda ms: 40 * GIB - 100 * ms, SAMPLES_MIN - 1).full_in_ms(0) is None

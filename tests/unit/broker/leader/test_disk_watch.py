@@ -3,8 +3,8 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cluster.three_brokers import STEP_MS, Brokers
-from tests.unit.broker.rig import World, complete, task, task_id, with_limits
-from tq.broker.leader.disk_watch import COPIES, LOOK_MS, TIGHT_BYTES, DiskWatch
+from tests.unit.broker.rig import BrokerRig, complete, task, task_id, with_limits
+from tq.broker.leader.disk_watch import CHECK_INTERVAL_MS, COPIES, TIGHT_BYTES, DiskWatch
 from tq.errors import DiskFull
 from tq.limits import MIB
 from tq.protocol import messages as m
@@ -15,15 +15,15 @@ from tq.statemachine.commands import Purge, Report, Submit
 
 class Use:
     def __init__(self, reusable=0, log=0, coming=0, dirty=0):
-        self.reusable_bytes, self.log_bytes, self.coming, self.dirty_bytes = reusable, log, coming, dirty
+        self.reusable_bytes, self.compactable_log_bytes, self.coming, self.dirty_bytes = reusable, log, coming, dirty
 
-    def coming_bytes(self, taken_bytes):
+    def pending_bytes(self, taken_bytes):
         return self.coming
 
 
 def look(watch, clock, disk, free):
     disk.fill_after(free)
-    clock.advance_ms(LOOK_MS)
+    clock.advance_ms(CHECK_INTERVAL_MS)
     watch.run_once()
     return watch.is_low
 
@@ -50,7 +50,7 @@ def test_it_looks_once_a_second():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use())
     disk.fill_after(0)
-    clock.advance_ms(LOOK_MS - 1)
+    clock.advance_ms(CHECK_INTERVAL_MS - 1)
     watch.run_once()
     assert not watch.is_low
     clock.advance_ms(1)
@@ -181,7 +181,7 @@ def test_nothing_is_taken_that_the_disk_itself_has_no_room_for():
 def test_a_report_must_have_room_at_a_majority(low, away, takes_it):
     watch = DiskWatch(SimDisk(), VirtualClock(), MARK, Use())
     for peer in low:
-        watch.reported(peer, True, 33 * MIB)
+        watch.on_peer_report(peer, True, 33 * MIB)
     assert takes(watch, REPORT, MIB, "bc", set("bc") - set(away)) == takes_it
     assert takes(watch, REPORT, MIB // 2, "bc", "bc")
 
@@ -196,20 +196,20 @@ def test_a_report_must_have_room_at_a_majority(low, away, takes_it):
 def test_too_few_followers_with_room(low, away, refuses):
     watch = DiskWatch(SimDisk(), VirtualClock(), 1_000, Use())
     for peer in "bc":
-        watch.reported(peer, True)
-        watch.reported(peer, peer in low)
+        watch.on_peer_report(peer, True)
+        watch.on_peer_report(peer, peer in low)
     assert watch.are_followers_low("bc", set("bc") - set(away)) == refuses
 
 
 def test_a_leader_of_five_may_have_two_without_room():
     watch = DiskWatch(SimDisk(), VirtualClock(), 1_000, Use())
     for peer in "bc":
-        watch.reported(peer, True)
+        watch.on_peer_report(peer, True)
     assert not watch.are_followers_low("bcde", "bcde")
-    watch.reported("d", True)
+    watch.on_peer_report("d", True)
     assert watch.are_followers_low("bcde", "bcde")
-    watch.reported("d", False)
-    watch.reported("a node that left", True)
+    watch.on_peer_report("d", False)
+    watch.on_peer_report("a node that left", True)
     assert not watch.are_followers_low("bcde", "bcde")
 
 
@@ -217,7 +217,7 @@ def test_a_leader_of_five_may_have_two_without_room():
 
 
 def test_below_the_mark_submissions_are_refused_and_work_goes_on():
-    world = World(settings=with_limits(disk_free_min_bytes=1_000_000))
+    world = BrokerRig(settings=with_limits(disk_free_min_bytes=1_000_000))
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1), task(2))

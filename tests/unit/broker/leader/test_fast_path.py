@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tq.broker.core.connection import Connection
-from tq.broker.leader.fast_path import SingleCaller
+from tq.broker.leader.fast_path import FastPath
 from tq.protocol import messages as m
 from tq.protocol.frames import encode_frame
 
@@ -18,15 +18,15 @@ class Desk:
     def __init__(self) -> None:
         self.did: list[str] = []
         self.node: Any = SimpleNamespace(run_now=lambda: self.did.append("turn"))
-        self.calls = SingleCaller(self.node, lambda: self.did.append("wake"))
-        self.on_request: Callable[[], None] = self.calls.wants_turn
+        self.calls = FastPath(self.node, lambda: self.did.append("wake"))
+        self.on_request: Callable[[], None] = self.calls.request_turn
 
     def connect(self) -> Connection:
         connection = Connection(SimpleNamespace(), "peer", {}, lambda _session, _grants: None)  # type: ignore[arg-type]
         connection.protocol.skip_hello()
         return connection
 
-    def request(self, _connection: Connection, _message: m.Message) -> None:
+    def handle_request(self, _connection: Connection, _message: m.Message) -> None:
         self.did.append("asked")
         self.on_request()
 
@@ -36,7 +36,7 @@ class Desk:
     def read(self, connection: Connection, *rids: int) -> list[str]:
         data = b"".join(encode_frame(m.Ping.TYPE, bytes((0x81, rid))) for rid in rids)
         self.did.clear()
-        assert self.calls.read(self, connection, data)
+        assert self.calls.receive_data(self, connection, data)
         return self.did
 
 
@@ -64,12 +64,12 @@ def test_who_wants_no_entry_has_no_turn_and_does_not_count(desk):
     desk.read(first, 1)
     desk.on_request = lambda: None
     assert desk.read(second, 1) == ["asked", "answered"]
-    desk.on_request = desk.calls.wants_turn
+    desk.on_request = desk.calls.request_turn
     assert desk.read(first, 2)[-1] == "turn"
 
 
 def test_outside_of_a_read_the_shell_is_woken(desk):
-    desk.calls.wants_turn()
+    desk.calls.request_turn()
     assert desk.did == ["wake"]
 
 
@@ -84,7 +84,7 @@ def test_after_a_failure_no_turn_runs_on_top_of_it(desk):
     desk.read(client, 1)
 
     def fail() -> None:
-        desk.calls.wants_turn()
+        desk.calls.request_turn()
         raise OSError("the disk is gone")
 
     desk.on_request = fail

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from tq.broker.leader.leases import LOOK_GAP_MS_MAX, PROPOSE_AGAIN_MS, Leases
+from tq.broker.leader.leases import CLOCK_STEP_MS_MAX, REPROPOSE_MS, LeaseTable
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
 
@@ -15,28 +15,28 @@ T1, T2, T3 = (bytes([number]) * 16 for number in (1, 2, 3))
 class Rig:
     def __init__(self) -> None:
         self.clock = VirtualClock()
-        self.leases = Leases(self.clock, LEASE_MS, SESSION_MS)
-        self.leases.open(A, "a", ["work"], ["default"])
-        self.leases.open(B, "b", ["work"], ["default"])
+        self.leases = LeaseTable(self.clock, LEASE_MS, SESSION_MS)
+        self.leases.open_session(A, "a", ["work"], ["default"])
+        self.leases.open_session(B, "b", ["work"], ["default"])
 
     def advance_ms(self, by_ms: int) -> None:
         """Looked at all the time, as a running broker does."""
         while by_ms > 0:
             step = min(by_ms, 50)
             self.clock.advance_ms(step)
-            self.leases._look()
+            self.leases._advance_time()
             by_ms -= step
 
     def due(self, limit: int = 100) -> list[int]:
         """Which leases are due; their end is proposed."""
-        due = self.leases.leases_due(limit)
-        self.leases.ending(due)
+        due = self.leases.expired_leases(limit)
+        self.leases.mark_ending(due)
         return [fence for _id, fence in due]
 
     def silent(self, limit: int = 10) -> list[bytes]:
         """The same of sessions."""
-        due = self.leases.sessions_due(limit)
-        self.leases.ending(sessions=due)
+        due = self.leases.expired_sessions(limit)
+        self.leases.mark_ending(sessions=due)
         return due
 
 
@@ -46,16 +46,16 @@ def rig() -> Rig:
 
 
 def test_a_lease_runs_out_after_its_time(rig):
-    rig.leases.granted(A, 11, [T1])
+    rig.leases.add_leases(A, 11, [T1])
     rig.advance_ms(LEASE_MS - 1)
     assert rig.due() == []
     rig.advance_ms(1)
-    assert rig.leases.leases_due(100) == [[T1, 11]]
+    assert rig.leases.expired_leases(100) == [[T1, 11]]
 
 
 def test_a_heartbeat_renews_what_it_names(rig):
-    rig.leases.granted(A, 11, [T1])
-    rig.leases.granted(A, 12, [T2])
+    rig.leases.add_leases(A, 11, [T1])
+    rig.leases.add_leases(A, 12, [T2])
     rig.advance_ms(2_000)
     assert rig.leases.heartbeat(A, [[T1, 11]]) == ([], [])
     rig.advance_ms(1_000)
@@ -67,7 +67,7 @@ def test_a_heartbeat_renews_what_it_names(rig):
 
 
 def test_claims_and_results_renew_no_lease(rig):
-    rig.leases.granted(A, 11, [T1])
+    rig.leases.add_leases(A, 11, [T1])
     rig.advance_ms(2_000)
     assert rig.leases.touch(A)
     rig.advance_ms(1_000)
@@ -75,21 +75,21 @@ def test_claims_and_results_renew_no_lease(rig):
 
 
 def test_a_heartbeat_is_told_what_it_no_longer_holds(rig):
-    rig.leases.granted(A, 11, [T1])
-    rig.leases.granted(B, 12, [T2])
-    rig.leases.released([(T1, 11)])
+    rig.leases.add_leases(A, 11, [T1])
+    rig.leases.add_leases(B, 12, [T2])
+    rig.leases.remove_leases([(T1, 11)])
     cancel, lost = rig.leases.heartbeat(A, [[T1, 11], [T2, 12], [T3, 99], [T1, 12]])
     assert cancel == []
     assert lost == [[T1, 11], [T2, 12], [T3, 99], [T1, 12]]
 
 
 def test_a_fence_belongs_to_its_task(rig):
-    rig.leases.granted(A, 11, [T1])
+    rig.leases.add_leases(A, 11, [T1])
     assert rig.leases.heartbeat(A, [[T2, 11]])[1] == [[T2, 11]]
 
 
 def test_the_lease_of_another_is_not_renewed(rig):
-    rig.leases.granted(A, 11, [T1])
+    rig.leases.add_leases(A, 11, [T1])
     rig.advance_ms(2_900)
     rig.leases.heartbeat(B, [[T1, 11]])
     rig.advance_ms(100)
@@ -97,31 +97,31 @@ def test_the_lease_of_another_is_not_renewed(rig):
 
 
 def test_a_cancel_is_repeated_until_the_lease_is_over(rig):
-    rig.leases.granted(A, 11, [T1])
-    rig.leases.granted(A, 12, [T2])
-    rig.leases.cancelling(12, 500)
+    rig.leases.add_leases(A, 11, [T1])
+    rig.leases.add_leases(A, 12, [T2])
+    rig.leases.mark_cancelled(12, 500)
     assert rig.leases.heartbeat(A, [[T1, 11], [T2, 12]])[0] == [[T2, 12, 500]]
     assert rig.leases.heartbeat(A, [])[0] == [[T2, 12, 500]], "it may not have heard it"
-    rig.leases.released([(T2, 12)])
+    rig.leases.remove_leases([(T2, 12)])
     assert rig.leases.heartbeat(A, [[T1, 11]])[0] == []
-    rig.leases.cancelling(12, 500)  # a late one: nothing
+    rig.leases.mark_cancelled(12, 500)  # a late one: nothing
 
 
 def test_an_end_that_was_proposed_is_named_again_only_after_a_while(rig):
-    rig.leases.granted(A, 11, [T1])
+    rig.leases.add_leases(A, 11, [T1])
     rig.advance_ms(LEASE_MS)
     assert rig.due() == [11]
-    rig.advance_ms(PROPOSE_AGAIN_MS - 50)
+    rig.advance_ms(REPROPOSE_MS - 50)
     assert rig.due() == []
     rig.advance_ms(50)
     assert rig.due() == [11]
-    rig.leases.released([(T1, 11)])
-    rig.advance_ms(PROPOSE_AGAIN_MS)
+    rig.leases.remove_leases([(T1, 11)])
+    rig.advance_ms(REPROPOSE_MS)
     assert rig.due() == []
 
 
 def test_due_leases_come_in_slices(rig):
-    rig.leases.granted(A, 0, [T1] * 10)
+    rig.leases.add_leases(A, 0, [T1] * 10)
     rig.advance_ms(LEASE_MS)
     assert rig.due(4) == [0, 1, 2, 3]
     assert rig.due(4) == [4, 5, 6, 7]
@@ -141,20 +141,20 @@ def test_a_session_ends_without_a_sign_of_life(rig):
 def test_as_many_sessions_are_named_as_hold_so_much(rig):
     more = [bytes([number]) * 16 for number in range(4)]
     for session in more:
-        rig.leases.open(session, "c", [], [])
-    rig.leases.granted(A, 0, [T1] * 7)
-    rig.leases.granted(more[0], 20, [T1] * 3)
-    rig.leases.granted(more[1], 30, [T1] * 3)
-    rig.leases.released([(T1, 31), (T1, 32), (T1, 99)])
+        rig.leases.open_session(session, "c", [], [])
+    rig.leases.add_leases(A, 0, [T1] * 7)
+    rig.leases.add_leases(more[0], 20, [T1] * 3)
+    rig.leases.add_leases(more[1], 30, [T1] * 3)
+    rig.leases.remove_leases([(T1, 31), (T1, 32), (T1, 99)])
     rig.advance_ms(SESSION_MS)
     assert [rig.silent(5) for _ in range(4)] == [[A], [B, more[0], more[1]], more[2:], []]
 
 
 def test_what_was_proposed_to_end_is_lost(rig):
     """The entry takes it all the same: who goes on would do what another one does, too."""
-    rig.leases.granted(A, 11, [T1])
+    rig.leases.add_leases(A, 11, [T1])
     rig.advance_ms(LEASE_MS)
-    assert rig.leases.leases_due(100) == [[T1, 11]]
+    assert rig.leases.expired_leases(100) == [[T1, 11]]
     assert rig.leases.heartbeat(A, [[T1, 11]]) == ([], []), "it was not proposed: there was no room"
     rig.advance_ms(LEASE_MS)
     assert rig.due() == [11]
@@ -164,23 +164,23 @@ def test_what_was_proposed_to_end_is_lost(rig):
 
 
 def test_the_count_of_leases_goes_down_as_it_went_up(rig):
-    rig.leases.granted(A, 11, [T1, T2])
-    rig.leases.granted(B, 13, [T3])
-    assert rig.leases.held() == {A: 2, B: 1}
-    rig.leases.released([(T1, 11), (T3, 13)])
-    rig.leases.released([(T1, 11)])
-    assert dict(rig.leases.held()) == {A: 1}
+    rig.leases.add_leases(A, 11, [T1, T2])
+    rig.leases.add_leases(B, 13, [T3])
+    assert rig.leases.lease_counts() == {A: 2, B: 1}
+    rig.leases.remove_leases([(T1, 11), (T3, 13)])
+    rig.leases.remove_leases([(T1, 11)])
+    assert dict(rig.leases.lease_counts()) == {A: 1}
 
 
 def test_an_unknown_session_cannot_be_touched(rig):
-    rig.leases.close(A)
+    rig.leases.close_session(A)
     assert not rig.leases.touch(A)
     assert rig.leases.heartbeat(A, [[T1, 11]]) == ([], [[T1, 11]])
 
 
 def test_opened_again_it_lives_on(rig):
     rig.advance_ms(2_000)
-    rig.leases.open(A, "a", ["work"], ["default"])
+    rig.leases.open_session(A, "a", ["work"], ["default"])
     rig.advance_ms(2_000)
     assert rig.silent() == [B]
 
@@ -194,34 +194,34 @@ def test_who_has_worked_for_long_does_not_look_young_to_a_new_leader(rig):
 
 
 def test_a_stopped_broker_does_not_find_all_leases_expired(rig):
-    rig.leases.granted(A, 11, [T1])
+    rig.leases.add_leases(A, 11, [T1])
     rig.advance_ms(500)
     rig.clock.advance_ms(3_600_000)
     assert rig.due() == []
-    assert rig.leases.sessions_due(10) == []
-    rig.advance_ms(LEASE_MS - 500 - LOOK_GAP_MS_MAX - 1)
+    assert rig.leases.expired_sessions(10) == []
+    rig.advance_ms(LEASE_MS - 500 - CLOCK_STEP_MS_MAX - 1)
     assert rig.due() == []
     rig.advance_ms(1)
     assert rig.due() == [11]
 
 
 def test_what_a_handler_said_goes_with_its_lease(rig):
-    rig.leases.open(b"s" * 16, "w", ["t"], ["q"])
-    rig.leases.granted(b"s" * 16, 7, [b"t" * 16])
-    rig.leases.progress(b"s" * 16, [[b"t" * 16, 7, 1, 2, "note"], [b"u" * 16, 8, 1, 2, None]])
+    rig.leases.open_session(b"s" * 16, "w", ["t"], ["q"])
+    rig.leases.add_leases(b"s" * 16, 7, [b"t" * 16])
+    rig.leases.record_progress(b"s" * 16, [[b"t" * 16, 7, 1, 2, "note"], [b"u" * 16, 8, 1, 2, None]])
     said = rig.leases.progress_of(7)
     assert said == {"done": 1, "total": 2, "note": "note", "at_ms": rig.clock.wall_ms()}
     assert rig.leases.progress_of(8) is None
-    rig.leases.released([(b"t" * 16, 7)])
+    rig.leases.remove_leases([(b"t" * 16, 7)])
     assert rig.leases.progress_of(7) is None
 
 
 def test_a_new_leader_begins_with_nothing(rig):
-    rig.leases.granted(A, 11, [T1])
+    rig.leases.add_leases(A, 11, [T1])
     rig.leases.clear()
     rig.advance_ms(10_000)
     assert rig.due() == []
-    assert rig.leases.sessions_due(10) == []
+    assert rig.leases.expired_sessions(10) == []
     assert len(rig.leases) == 0
 
 
@@ -236,7 +236,7 @@ def test_against_a_plain_table(seed):
     for step in range(300):
         match random.below(4):
             case 0:
-                rig.leases.granted(A, step, [T1])
+                rig.leases.add_leases(A, step, [T1])
                 table[step] = now_ms + LEASE_MS
             case 1 if table:
                 fence = sorted(table)[random.below(len(table))]
@@ -245,7 +245,7 @@ def test_against_a_plain_table(seed):
                     table[fence] = now_ms + LEASE_MS
             case 2 if table:
                 fence = sorted(table)[random.below(len(table))]
-                rig.leases.released([(T1, fence)])
+                rig.leases.remove_leases([(T1, fence)])
                 del table[fence]
             case _:
                 by_ms = 50 * random.below(20)
@@ -253,6 +253,6 @@ def test_against_a_plain_table(seed):
                 now_ms += by_ms
         due = sorted(rig.due())
         assert due == sorted(fence for fence, at in table.items() if at <= now_ms), f"seed {seed}"
-        rig.leases.released([(T1, fence) for fence in due])
+        rig.leases.remove_leases([(T1, fence) for fence in due])
         for fence in due:
             del table[fence]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.rig import Peer, World, task, task_id
+from tests.unit.broker.rig import BrokerRig, Peer, task, task_id
 from tq import limits
 from tq.broker.leader import name_admission
 from tq.errors import Backpressure, InvalidRequest, from_wire
@@ -15,10 +15,10 @@ MOST = 10
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch) -> World:
+def world(monkeypatch: pytest.MonkeyPatch) -> BrokerRig:
     """With MOST queues, each with a task."""
     monkeypatch.setattr(limits, "NAMES_MAX", MOST)
-    world = World()
+    world = BrokerRig()
     world.connect().submit(*[task(n, queue=f"queue-{n}") for n in range(MOST)])
     world.advance_ms(60_000)  # a search has found that all are in use, and rests
     return world
@@ -35,7 +35,7 @@ def test_names_that_nothing_has_are_given_back_first(world):
     end(peer, *range(4))
     rids = [peer.ask(m.SubmitTask, [task(100 + n, queue=f"new-{n}")]) for n in range(4)]
     world.advance_ms(500)
-    assert [peer.answer(rid).items for rid in rids] == [[0]] * 4
+    assert [peer.reply(rid).items for rid in rids] == [[0]] * 4
     assert peer.call(m.SubmitTask, [task(200, queue="new-1")]).items == [0], "it is known"
 
 
@@ -44,7 +44,7 @@ def test_settings_of_a_new_queue_wait_too(world):
     end(peer, 0)
     rid = peer.ask(m.SetQueue, bytes(16), "new", {"concurrency": 5}, "ann")
     world.advance_ms(500)
-    assert peer.answer(rid).settings["concurrency"] == 5
+    assert peer.reply(rid).settings["concurrency"] == 5
 
 
 def test_it_is_refused_only_when_a_search_has_found_none(world):
@@ -53,7 +53,7 @@ def test_it_is_refused_only_when_a_search_has_found_none(world):
     world.settle()
     assert rid not in peer.answers
     world.advance_ms(500)
-    refused, other = peer.answer(rid).items
+    refused, other = peer.reply(rid).items
     assert (refused[0], other) == (SubmitOutcome.INVALID, 0)
     error = from_wire(refused[3])
     assert isinstance(error, InvalidRequest)
@@ -82,12 +82,12 @@ def test_who_waits_when_another_node_leads_is_told(world):
     rid = peer.ask(m.SubmitTask, [task(100, queue="new")])
     world.settle()
     world.broker.on_role(False)
-    assert peer.has(rid)
+    assert peer.has_reply(rid)
 
 
 def test_who_has_waited_for_too_long_asks_again(world, monkeypatch):
     peer = world.connect()
-    monkeypatch.setattr(world.broker.leadership.new_names, "search_ended", lambda **_more: None)
+    monkeypatch.setattr(world.broker.leadership.name_admission, "on_sweep_finished", lambda **_more: None)
     rid = peer.ask(m.SubmitTask, [task(100, queue="new")])
-    world.advance_ms(name_admission.WAIT_MS + 100)
+    world.advance_ms(name_admission.WAIT_TIMEOUT_MS + 100)
     assert isinstance(peer.error(rid), Backpressure)

@@ -9,7 +9,7 @@ import structlog
 
 from tests.simulation.cluster.group import SimGroup
 from tq.broker.leader import node_replacement
-from tq.broker.leader.node_replacement import Replacing
+from tq.broker.leader.node_replacement import NodeReplacement
 from tq.errors import Backpressure, InvalidRequest, NotLeader, TqError
 
 NEW = b"n" * 16
@@ -25,10 +25,10 @@ class Asked:
         self.answers: list[dict[str, Any] | TqError] = []
         self.replacing = self.at(self.leader)
 
-    def at(self, name: str) -> Replacing:
+    def at(self, name: str) -> NodeReplacement:
         log = structlog.get_logger("test")
         node = self.group.node(name)
-        return Replacing(node, name, b"c" * 16, self.reachable, lambda: self.wake(name), log)
+        return NodeReplacement(node, name, b"c" * 16, self.reachable, lambda: self.wake(name), log)
 
     def wake(self, name: str) -> None:
         self.group.members[name].wake_ms = self.group.now_ms
@@ -38,7 +38,7 @@ class Asked:
         self.reachable.discard(name)
 
     def ask(self, name: object, incarnation: object = NEW) -> None:
-        self.replacing.ask(name, incarnation, self.answers.append)
+        self.replacing.replace(name, incarnation, self.answers.append)
 
 
 def test_it_is_answered_when_the_admission_is_committed_and_again_the_same() -> None:
@@ -60,7 +60,7 @@ def test_it_is_answered_when_the_admission_is_committed_and_again_the_same() -> 
     assert first["cluster"] == b"c" * 16
     assert first["members"][lost] == NEW
     assert first["members"][other] == asked.group.members[other].incarnation
-    assert node.voting.admitted[lost].index == first["index"] <= node.committed.index
+    assert node.membership.records[lost].index == first["index"] <= node.commit_queue.commit_index
     asked.ask(lost)
     assert asked.answers[2] == first
     assert len(asked.answers) == 3
@@ -92,7 +92,7 @@ def test_what_would_do_harm_is_refused_and_told_why(incarnation: bytes | None) -
     with pytest.raises(InvalidRequest, match=r"at least 2 .*reachable now: n.\)"):
         asked.ask(lost, incarnation)
     with pytest.raises(NotLeader):
-        asked.at(other).ask(lost, incarnation, asked.answers.append)
+        asked.at(other).replace(lost, incarnation, asked.answers.append)
     asked.group.run(50)
     assert asked.group.node(asked.leader).last_index == last_index
     assert asked.answers == []
@@ -119,7 +119,7 @@ def test_who_waits_for_a_leader_that_leads_no_more_is_told() -> None:
     lost, _ = asked.others
     asked.lose(lost)
     asked.ask(lost)
-    asked.replacing.end()
-    asked.replacing.end()
+    asked.replacing.on_leadership_lost()
+    asked.replacing.on_leadership_lost()
     [answer] = asked.answers
     assert isinstance(answer, NotLeader)

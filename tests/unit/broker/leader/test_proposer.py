@@ -38,11 +38,11 @@ class Time:
 class Gate:
     """Lets in what needs no more than format 1. known: what all nodes know."""
 
-    open = 1
+    allowed_format = 1
     known = 1
 
-    def refusal(self, format_: int) -> TqError | None:
-        return Unsupported("upgrade n2") if format_ > max(self.open, self.known) else None
+    def format_error(self, format_: int) -> TqError | None:
+        return Unsupported("upgrade n2") if format_ > max(self.allowed_format, self.known) else None
 
 
 class Rig:
@@ -90,7 +90,7 @@ def test_one_entry_is_in_flight_at_a_time(rig):
     rig.give(2)
     rig.proposer.before_turn()
     assert len(rig.log.entries) == 1
-    rig.proposer.applied(3, 11, ["zero"])
+    rig.proposer.on_applied(3, 11, ["zero"])
     assert rig.answers == [(0, "zero", 11)]
     rig.proposer.before_turn()
     assert len(rig.log.commands(1)) == 2
@@ -99,7 +99,7 @@ def test_one_entry_is_in_flight_at_a_time(rig):
 def test_nobody_is_answered_before_the_entry_is_applied(rig):
     rig.give(0)
     rig.proposer.before_turn()
-    rig.proposer.applied(3, 10, [])  # an entry before ours
+    rig.proposer.on_applied(3, 10, [])  # an entry before ours
     assert rig.answers == []
     assert not rig.proposer.is_idle
 
@@ -108,7 +108,7 @@ def test_answers_go_to_those_who_asked_in_order(rig):
     for number in range(3):
         rig.give(number)
     rig.proposer.before_turn()
-    rig.proposer.applied(3, 11, ["a", "b", "c"])
+    rig.proposer.on_applied(3, 11, ["a", "b", "c"])
     assert rig.answers == [(0, "a", 11), (1, "b", 11), (2, "c", 11)]
     assert rig.proposer.is_idle
 
@@ -119,7 +119,7 @@ def test_it_asks_for_a_turn_when_there_is_something_and_when_more_waits(rig):
     rig.proposer.before_turn()
     rig.give(1)
     before = rig.wakes
-    rig.proposer.applied(3, 11, ["a"])
+    rig.proposer.on_applied(3, 11, ["a"])
     assert rig.wakes > before or rig.proposer.has_work
 
 
@@ -130,7 +130,7 @@ def test_an_entry_is_closed_at_its_bound_of_tasks(rig):
     for index in range(11, 14):
         rig.proposer.before_turn()
         sizes.append(len(rig.log.commands(index - 11)))
-        rig.proposer.applied(3, index, ["ok"] * sizes[-1])
+        rig.proposer.on_applied(3, index, ["ok"] * sizes[-1])
     assert sizes == [2, 2, 1]
     assert limits.ENTRY_OPERATIONS_MAX == 1_000
 
@@ -151,7 +151,7 @@ def test_a_command_above_the_bounds_goes_alone(rig):
     for index in range(11, 14):
         rig.proposer.before_turn()
         sizes.append(len(rig.log.commands(index - 11)))
-        rig.proposer.applied(3, index, ["ok"] * sizes[-1])
+        rig.proposer.on_applied(3, index, ["ok"] * sizes[-1])
     assert sizes == [1, 1, 1]
     assert [number for number, _, _ in rig.answers] == [0, 1, 2]
 
@@ -160,7 +160,7 @@ def test_another_leader_wrote_at_our_index(rig):
     rig.give(0)
     rig.give(1)
     rig.proposer.before_turn()
-    rig.proposer.applied(4, 11, ["theirs", "and more", "and more"])
+    rig.proposer.on_applied(4, 11, ["theirs", "and more", "and more"])
     assert [number for number, _, _ in rig.answers] == [0, 1]
     assert all(isinstance(answer, BrokerUnavailable) for _, answer, _ in rig.answers)
     assert "unknown" in str(rig.answers[0][1])
@@ -170,7 +170,7 @@ def test_another_leaders_entry_beyond_our_index(rig):
     """A snapshot may skip ours: whoever waits is told that the outcome is unknown."""
     rig.give(0)
     rig.proposer.before_turn()
-    rig.proposer.applied(5, 40, [])
+    rig.proposer.on_applied(5, 40, [])
     assert isinstance(rig.answers[0][1], BrokerUnavailable)
 
 
@@ -178,13 +178,13 @@ def test_lost_leadership_answers_all_that_waits_once(rig):
     rig.give(0)
     rig.proposer.before_turn()
     rig.give(1)
-    rig.proposer.leadership_lost("127.0.0.1:7389")
+    rig.proposer.on_leadership_lost("127.0.0.1:7389")
     (first, second) = rig.answers
     assert isinstance(first[1], BrokerUnavailable)  # in the log: unknown
     assert isinstance(second[1], NotLeader)  # never left: not done
     assert second[1].leader == "127.0.0.1:7389"
-    rig.proposer.leadership_lost(None)
-    rig.proposer.applied(3, 11, ["late"])
+    rig.proposer.on_leadership_lost(None)
+    rig.proposer.on_applied(3, 11, ["late"])
     assert len(rig.answers) == 2
     assert rig.proposer.is_idle
     assert rig.proposer.statistics().queued_bytes == 0
@@ -202,7 +202,7 @@ def test_what_waits_is_not_proposed_by_a_follower(rig):
     rig.log.is_leader = False
     rig.proposer.before_turn()
     assert rig.log.entries == []
-    rig.proposer.leadership_lost(None)
+    rig.proposer.on_leadership_lost(None)
     assert isinstance(rig.answers[0][1], NotLeader)
 
 
@@ -233,7 +233,7 @@ def test_an_answer_may_ask_for_more(rig):
     """What is called with an answer may propose again, at once."""
     rig.proposer.propose(SessionClose(b"a" * 16), 1, 10, lambda answer, index: rig.give(7))
     rig.proposer.before_turn()
-    rig.proposer.applied(3, 11, ["ok"])
+    rig.proposer.on_applied(3, 11, ["ok"])
     rig.proposer.before_turn()
     assert rig.log.commands(1)[0][1] == b"\x07" * 16
 
@@ -249,7 +249,7 @@ def test_an_entry_never_exceeds_what_the_log_takes(rig):
         if rig.proposer.is_idle:
             break
         assert len(rig.log.entries[-1]) <= limits.ENTRY_BYTES_MAX
-        rig.proposer.applied(3, index, ["ok"] * len(rig.log.commands(index - 11)))
+        rig.proposer.on_applied(3, index, ["ok"] * len(rig.log.commands(index - 11)))
     assert answers == ["ok"] * 4
 
 
@@ -264,7 +264,7 @@ def test_a_command_that_fits_no_entry_is_refused(rig):
     rig.proposer.before_turn()
     assert isinstance(answers[0], TqError)
     assert answers[0].code == "TOO_LARGE"
-    rig.proposer.applied(3, 11, ["ok"])
+    rig.proposer.on_applied(3, 11, ["ok"])
     assert rig.answers == [(1, "ok", 11)]
 
 
@@ -279,7 +279,7 @@ def test_while_leadership_is_handed_over_all_waits_for_how_that_ends(rig):
     rig.log.transfer_target = "n3"
     rig.give(2)
     rig.proposer.before_turn()
-    rig.proposer.leadership_lost("there")
+    rig.proposer.on_leadership_lost("there")
     assert [(number, type(answer)) for number, answer, _ in rig.answers] == [(1, BrokerUnavailable), (2, NotLeader)]
 
 
@@ -300,7 +300,7 @@ def test_a_command_that_a_node_does_not_know_is_refused_alone(rig):
     assert (number, index) == (1, 0)
     assert isinstance(refusal, Unsupported)
     assert [command[0] for command in rig.log.commands(0)] == [Op.SESSION_CLOSE] * 2  # and the entry has format 1
-    rig.proposer.applied(3, 11, ["a", "c"])
+    rig.proposer.on_applied(3, 11, ["a", "c"])
     assert rig.answers[1:] == [(0, "a", 11), (2, "c", 11)]
 
 
@@ -313,7 +313,7 @@ def test_nothing_is_proposed_if_all_are_refused(rig):
 
 
 def test_what_all_nodes_know_is_written(rig):
-    rig.gate.open = 2
+    rig.gate.allowed_format = 2
     give_newer(rig, 0)
     assert not rig.proposer.before_turn()
     assert cbor.loads_entry(rig.log.entries[0])[0] == 2
@@ -327,7 +327,7 @@ def test_better_rules_hold_as_soon_as_all_nodes_know_them(rig):
         rig.give(0)
         rig.proposer.before_turn()
         assert cbor.loads_entry(rig.log.entries[-1])[0] == written
-        rig.proposer.applied(3, 10 + len(rig.log.entries), [None, None])
+        rig.proposer.on_applied(3, 10 + len(rig.log.entries), [None, None])
     rig.give(0)  # has nothing to do with them
     rig.proposer.before_turn()
     assert cbor.loads_entry(rig.log.entries[-1])[0] == 1

@@ -6,7 +6,7 @@ from typing import Any
 
 import attrs
 
-from tq.broker.leader.replication_progress import LOOK_MS, Copies
+from tq.broker.leader.replication_progress import SAMPLE_INTERVAL_MS, ReplicationProgress
 from tq.sim.clock import VirtualClock
 
 MIB = 1 << 20
@@ -23,7 +23,7 @@ class Leader:
     def journal(self) -> Leader:
         return self
 
-    def bytes_behind(self, index: int) -> int:
+    def bytes_after(self, index: int) -> int:
         return (self.durable_index - index) * MIB
 
     def missing_bytes(self) -> dict[str, int | None]:
@@ -33,11 +33,11 @@ class Leader:
 def told(*lacks_mib: int | None, grows: int = 0) -> dict[str, Any]:
     """Of n4 after as many looks. grows: by so many MiB a second."""
     clock, leader = VirtualClock(), Leader()
-    copies = Copies(leader, clock)  # type: ignore[arg-type]
+    copies = ReplicationProgress(leader, clock)  # type: ignore[arg-type]
     for mib in lacks_mib:
         leader.lacks = {"n4": None if mib is None else mib * MIB}
         copies.run_once()
-        clock.advance_ms(LOOK_MS)
+        clock.advance_ms(SAMPLE_INTERVAL_MS)
         leader.durable_index += grows
     return copies.by_node()["n4"]
 
@@ -71,9 +71,9 @@ def test_it_begins_again_with_another_snapshot() -> None:
 
 def test_who_has_all_is_not_named() -> None:
     clock, leader = VirtualClock(), Leader(lacks={"n4": 5})
-    copies = Copies(leader, clock)  # type: ignore[arg-type]
+    copies = ReplicationProgress(leader, clock)  # type: ignore[arg-type]
     copies.run_once()
     leader.lacks = {}
-    clock.advance_ms(LOOK_MS)
+    clock.advance_ms(SAMPLE_INTERVAL_MS)
     copies.run_once()
     assert copies.by_node() == {}

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from tq import limits
-from tq.broker.leader.submit_batching import SMALL_TASKS_MAX, merge
+from tq.broker.leader.submit_batching import SMALL_TASKS_MAX, merge_submissions
 from tq.errors import BrokerUnavailable
 from tq.statemachine.commands import SessionClose, Submit
 
@@ -36,7 +36,7 @@ def test_neighbours_become_one_and_each_gets_its_own_answers(asked):
     asked.submit("a", 1)
     asked.submit("b", 3)
     asked.submit("c", 1)
-    ((command, done),) = merge(asked.commands)
+    ((command, done),) = merge_submissions(asked.commands)
     assert command == Submit([b"a0", b"b0", b"b1", b"b2", b"c0"])
     done([1, 2, 3, 4, 5], 7)
     assert asked.answers == {"a": [([1], 7)], "b": [([2, 3, 4], 7)], "c": [([5], 7)]}
@@ -47,14 +47,18 @@ def test_the_order_of_commands_stays(asked):
     asked.ask("close", CLOSE)
     asked.submit("b", 1)
     asked.submit("c", 1)
-    assert [command for command, _ in merge(asked.commands)] == [Submit([b"a0"]), CLOSE, Submit([b"b0", b"c0"])]
+    assert [command for command, _ in merge_submissions(asked.commands)] == [
+        Submit([b"a0"]),
+        CLOSE,
+        Submit([b"b0", b"c0"]),
+    ]
 
 
 def test_an_error_is_everybodys(asked):
     asked.submit("a", 1)
     asked.submit("b", 2)
     error = BrokerUnavailable("lost")
-    merge(asked.commands)[0][1](error, 0)
+    merge_submissions(asked.commands)[0][1](error, 0)
     assert asked.answers == {"a": [(error, 0)], "b": [(error, 0)]}
 
 
@@ -63,7 +67,7 @@ def test_atomic_and_large_ones_stay_alone(asked):
     asked.submit("atomic", 2, atomic=True)
     asked.submit("large", SMALL_TASKS_MAX + 1)
     asked.submit("b", SMALL_TASKS_MAX)
-    merged = merge(asked.commands)
+    merged = merge_submissions(asked.commands)
     assert [command.atomic for command, _ in merged] == [False, True, False, False]
     assert [len(command.specs) for command, _ in merged] == [2, 2, SMALL_TASKS_MAX + 1, SMALL_TASKS_MAX]
     merged[1][1]([0, 0], 3)
@@ -74,7 +78,7 @@ def test_what_is_joined_is_a_submission_that_the_machine_takes(asked):
     clients = limits.BATCH_TASKS_MAX // SMALL_TASKS_MAX + 2
     for number in range(clients):
         asked.submit(str(number), SMALL_TASKS_MAX)
-    merged = merge(asked.commands)
+    merged = merge_submissions(asked.commands)
     sizes = [len(command.specs) for command, _ in merged]
     assert max(sizes) <= limits.BATCH_TASKS_MAX
     assert sum(sizes) == clients * SMALL_TASKS_MAX
@@ -88,7 +92,7 @@ def test_what_is_joined_is_a_submission_that_the_machine_takes(asked):
 def test_the_callers_lists_are_left_alone(asked):
     asked.submit("a", 1)
     asked.submit("b", 1)
-    merge(asked.commands)
+    merge_submissions(asked.commands)
     assert [command.specs for command, _ in asked.commands] == [[b"a0"], [b"b0"]]
 
 
@@ -96,4 +100,4 @@ def test_an_answer_of_another_length_stops_the_node(asked):
     asked.submit("a", 1)
     asked.submit("b", 1)
     with pytest.raises(AssertionError, match="one result for each"):
-        merge(asked.commands)[0][1]([0], 1)
+        merge_submissions(asked.commands)[0][1]([0], 1)

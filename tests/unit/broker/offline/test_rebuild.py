@@ -4,7 +4,7 @@ import pytest
 
 from tq.broker.offline import rebuild
 from tq.errors import ConfigError, InternalError, StorageFailed
-from tq.raft.membership.bootstrap import FILE_NAME, Identity, peek
+from tq.raft.membership.bootstrap import FILE_NAME, Identity, read_identity
 from tq.sim.disk import PowerLoss, SimDisk
 from tq.sim.random import SeededRandom
 
@@ -35,19 +35,19 @@ def finish(disk: SimDisk, incarnation: bytes) -> None:
 
 def test_what_was_there_is_put_aside_and_the_directory_joins_when_it_is_admitted() -> None:
     disk = used()
-    before = start(disk).ident().incarnation
+    before = start(disk).build_ident().incarnation
     incarnation, aside = rebuild.begin(disk, SeededRandom(3), "n2")
     assert (aside, incarnation != before) == ("lost-1", True)
     assert disk.list(aside or "") == [FILE_NAME, "marks", "raft"]
     assert not disk.exists("raft")
     with pytest.raises(ConfigError, match=r"not admitted it yet.*`tq cluster rebuild`"):
         start(disk)
-    assert not rebuild.is_done(disk, "n2")
+    assert not rebuild.is_rebuilt(disk, "n2")
     finish(disk, incarnation)
-    assert rebuild.is_done(disk, "n2")
+    assert rebuild.is_rebuilt(disk, "n2")
     identity = start(disk)
-    assert (identity.is_formed, identity.joins, identity.ident().admitted_index) == (True, True, 9)
-    assert (identity.ident().incarnation, identity.cluster_id) == (incarnation, b"c" * 16)
+    assert (identity.is_formed, identity.is_joiner, identity.build_ident().admitted_index) == (True, True, 9)
+    assert (identity.build_ident().incarnation, identity.cluster_id) == (incarnation, b"c" * 16)
 
 
 def test_an_empty_disk_has_nothing_to_put_aside() -> None:
@@ -61,8 +61,8 @@ def test_it_may_be_lost_again_and_each_time_has_a_place_of_its_own() -> None:
     disk = used()
     first, _ = rebuild.begin(disk, SeededRandom(3), "n2")
     finish(disk, first)
-    start(disk).begin_log()
-    assert not rebuild.is_done(disk, "n2")
+    start(disk).mark_log_created()
+    assert not rebuild.is_rebuilt(disk, "n2")
     second, aside = rebuild.begin(disk, SeededRandom(4), "n2")
     assert (aside, second != first) == ("lost-2", True)
     assert disk.list() == [FILE_NAME, "lost-1", "lost-2"]
@@ -71,7 +71,7 @@ def test_it_may_be_lost_again_and_each_time_has_a_place_of_its_own() -> None:
 def test_another_nodes_directory_and_one_that_was_not_admitted_are_refused() -> None:
     disk = used()
     with pytest.raises(ConfigError, match='belongs to "n2"'):
-        rebuild.is_done(disk, "n3")
+        rebuild.is_rebuilt(disk, "n3")
     with pytest.raises(InternalError):
         finish(disk, b"x" * 16)
 
@@ -82,7 +82,7 @@ def test_the_power_may_go_at_any_step() -> None:
     while True:
         step += 1
         disk = used()
-        before = start(disk).ident().incarnation
+        before = start(disk).build_ident().incarnation
         disk.stop_at(disk.steps + step)
         try:
             rebuild.begin(disk, SeededRandom(3), "n2")
@@ -91,9 +91,9 @@ def test_the_power_may_go_at_any_step() -> None:
             done = False
         disk.stop_at(None)
         disk.power_loss(SeededRandom(step))
-        is_old = disk.exists("raft/term-a") and not getattr(peek(disk), "joins", True)
+        is_old = disk.exists("raft/term-a") and not getattr(read_identity(disk), "is_joiner", True)
         if is_old:
-            assert start(disk).ident().incarnation == before
+            assert start(disk).build_ident().incarnation == before
         else:
             with pytest.raises(ConfigError, match="being rebuilt"):
                 start(disk)
@@ -104,7 +104,7 @@ def test_the_power_may_go_at_any_step() -> None:
         assert incarnation != before
         assert rebuild.begin(disk, SeededRandom(5), "n2") == (incarnation, aside)
         finish(disk, incarnation)
-        assert start(disk).joins
+        assert start(disk).is_joiner
         if done:
             break
     assert step > 5
@@ -115,7 +115,7 @@ def test_who_was_removed_waits_to_be_added_wherever_the_power_went() -> None:
     while not done:
         step += 1
         disk = used()
-        before = start(disk).ident().incarnation
+        before = start(disk).build_ident().incarnation
         disk.stop_at(disk.steps + step)
         try:
             rebuild.begin(disk, SeededRandom(3), "n2", b"c" * 16)
@@ -126,12 +126,12 @@ def test_who_was_removed_waits_to_be_added_wherever_the_power_went() -> None:
         disk.power_loss(SeededRandom(step))
         rebuild.resume(disk, SeededRandom(4))
         identity = start(disk)
-        if identity.waits_to_be_added:
+        if identity.is_waiting_to_join:
             assert not disk.exists("raft")
-            assert identity.began_anew
-            assert identity.ident().incarnation != before
+            assert identity.has_set_aside_files
+            assert identity.build_ident().incarnation != before
         else:
-            assert identity.ident().incarnation == before
+            assert identity.build_ident().incarnation == before
             assert disk.exists("raft/term-a")
     assert step > 5
 

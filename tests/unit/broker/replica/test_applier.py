@@ -5,12 +5,12 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.broker.rig import World, complete, task, task_id
+from tests.unit.broker.rig import BrokerRig, complete, task, task_id
 from tq import limits
 from tq.broker.replica.applier import Applier
 from tq.errors import StorageFailed
 from tq.protocol import messages as m
-from tq.statemachine.apply import Machine, encode_entry
+from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.commands import Command, SessionOpen, Submit
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
@@ -34,12 +34,12 @@ class Rig:
             self.store, self._machine, lambda first, end: self.log[first - 1 : end - 1], lambda: 0.0, self._on_applied
         )
 
-    def _machine(self) -> Machine:
+    def _machine(self) -> StateMachine:
         self.machines += 1
-        return Machine(self.store.txn)
+        return StateMachine(self.store.txn)
 
     def _on_applied(self, entry, applied) -> None:
-        self.applied.append((entry.index, applied and applied.answers))
+        self.applied.append((entry.index, applied and applied.responses))
 
     def entry(self, *commands: Command) -> Entry:
         index = len(self.log) + 1
@@ -133,16 +133,16 @@ def test_a_map_that_stays_full_stops_the_node(rig, monkeypatch):
 
 @pytest.mark.parametrize("puts", [0, 1, 2, 5, 9])
 def test_a_full_map_under_a_running_broker(puts):
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     session = peer.register()
     subscription = peer.ask(m.Subscribe)
-    rid = peer.ask_claim(session, 1, 1, 20_000)
+    rid = peer.send_claim(session, 1, 1, 20_000)
     world.settle()
     world.store.full_after(puts)
     for number in range(1, 6):
         assert peer.submit(task(number)).items == [0]
-    (grant,) = peer.answer(rid).grants
+    (grant,) = peer.reply(rid).grants
     assert peer.report(session, complete(grant)) == [0]
     assert world.broker.replica.applier.statistics().replays == 1
     rows = [row for push in peer.pushes if push.subscription == subscription for row in push.events]
@@ -154,7 +154,7 @@ def test_a_full_map_under_a_running_broker(puts):
 
 
 def test_a_checkpoint_that_fails_stops_the_node():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     peer.submit(task(1))
     world.store.fail_checkpoint()
@@ -163,7 +163,7 @@ def test_a_checkpoint_that_fails_stops_the_node():
 
 
 def test_the_log_is_cut_behind_checkpoints_only():
-    world = World(segment_bytes=1_000)
+    world = BrokerRig(segment_bytes=1_000)
     peer = world.connect()
     for number in range(1, 30):
         peer.submit(task(number))
@@ -187,7 +187,7 @@ def test_another_state_begins_it_anew(rig):
         intake.write(piece)
     intake.finish(5)
     rig.store.adopt(intake)
-    rig.applier.begin_anew()
+    rig.applier.on_state_replaced()
     assert (rig.applier.applied_index, rig.machines) == (5, 2)
     entry = other.submit(6)
     other.applier.apply([entry])
@@ -195,4 +195,4 @@ def test_another_state_begins_it_anew(rig):
     assert state_digest(rig.store.txn) == state_digest(other.store.txn)
     rig.applier.applied_index = 7
     with pytest.raises(AssertionError, match="snapshot is older"):
-        rig.applier.begin_anew()
+        rig.applier.on_state_replaced()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.rig import Peer, World, task, task_id
+from tests.unit.broker.rig import BrokerRig, Peer, task, task_id
 from tq import config, limits
 from tq.broker.replica.snapshot_create import COPY_SUFFIX
 from tq.errors import Backpressure, BrokerUnavailable, DiskFull, NotFound
@@ -18,7 +18,7 @@ from tq.statemachine.views import queries
 from tq.store.memory import MemoryStore
 
 
-def read(world: World, peer: Peer, **more: Any) -> tuple[bytes, m.BackupReply]:
+def read(world: BrokerRig, peer: Peer, **more: Any) -> tuple[bytes, m.BackupReply]:
     """All of a new one."""
     reply = peer.call(m.Backup, **more)
     assert reply.size is None
@@ -26,9 +26,9 @@ def read(world: World, peer: Peer, **more: Any) -> tuple[bytes, m.BackupReply]:
     while reply.size is None or len(data) < reply.size:
         rid = peer.ask(m.Backup, reply.backup, len(data))
         for _ in range(20):
-            if not peer.has(rid):
+            if not peer.has_reply(rid):
                 world.advance_ms(50)
-        reply = peer.answer(rid)
+        reply = peer.reply(rid)
         data += reply.data
     assert blake2b(data, digest_size=32).digest() == reply.digest
     return data, reply
@@ -36,7 +36,7 @@ def read(world: World, peer: Peer, **more: Any) -> tuple[bytes, m.BackupReply]:
 
 def test_it_holds_all_that_was_applied_before(monkeypatch):
     monkeypatch.setattr(limits, "SNAPSHOT_PART_BYTES", 100)
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     peer.submit(task(1), task(2))
     applied = world.broker.applied_index
@@ -53,29 +53,29 @@ def test_it_holds_all_that_was_applied_before(monkeypatch):
 
 def test_it_names_the_members_to_who_asks_for_them():
     """Clients of 0.2.0 refuse a reply with more fields."""
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     assert read(world, peer)[1].members is None
     assert read(world, peer, members=True)[1].members == []
 
 
 def test_it_waits_for_what_its_reader_has_seen_elsewhere():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     first = peer.call(m.Backup, min_index=world.broker.applied_index + 1)
     rid = peer.ask(m.Backup, first.backup)
-    world.advance_ms(limits.BACKUP_ANSWER_MS - 100)
-    assert not peer.has(rid)
+    world.advance_ms(limits.BACKUP_REPLY_MS - 100)
+    assert not peer.has_reply(rid)
     world.advance_ms(200)
-    assert peer.answer(rid).size is None, "it is told to ask again"
+    assert peer.reply(rid).size is None, "it is told to ask again"
     peer.submit(task(1))
     rid = peer.ask(m.Backup, first.backup)
     world.advance_ms(500)
-    assert peer.answer(rid).size is not None
+    assert peer.reply(rid).size is not None
 
 
 def test_its_file_goes_with_its_reader():
-    world = World()
+    world = BrokerRig()
     peer, other = world.connect(), world.connect()
     _, reply = read(world, peer)
     assert world.disk.list(DIRECTORY) != []
@@ -91,7 +91,7 @@ def test_its_file_goes_with_its_reader():
 
 
 def test_there_are_only_so_many():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     for _ in range(limits.BACKUPS_MAX):
         peer.call(m.Backup)
@@ -101,7 +101,7 @@ def test_there_are_only_so_many():
 
 @pytest.mark.parametrize("is_made", [False, True])
 def test_a_nearly_full_disk_has_none(is_made):
-    world = World(settings=config.Config())
+    world = BrokerRig(settings=config.Config())
     peer = world.connect()
     if is_made:
         backup = read(world, peer)[1].backup
@@ -116,7 +116,7 @@ def test_a_nearly_full_disk_has_none(is_made):
 
 
 def test_a_store_that_must_grow_ends_a_copy_and_another_is_made():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     backup = peer.call(m.Backup).backup
     rid = peer.ask(m.Backup, backup)
@@ -124,16 +124,16 @@ def test_a_store_that_must_grow_ends_a_copy_and_another_is_made():
     copy = world.store.copy
     world.store.copy = lambda limit_ms: copies.append(copy(limit_ms)) or copies[-1]
     while not copies:
-        world.broker.look()
+        world.broker.tick()
         world.clock.advance_ms(50)
     world.store.grow() if not world.store.dirty_bytes else copies[0].close()
     world.advance_ms(500)
-    assert peer.answer(rid).size is not None
+    assert peer.reply(rid).size is not None
     assert len(copies) == 2
 
 
 def test_one_that_cannot_be_read_again_leaves_no_file():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     rid = peer.ask(m.Backup, peer.call(m.Backup).backup)
     open_file = world.disk.open
@@ -151,7 +151,7 @@ def test_one_that_cannot_be_read_again_leaves_no_file():
 
 
 def test_who_has_all_of_it_makes_room_for_the_next():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     for _ in range(limits.BACKUPS_MAX + 1):
         data, reply = read(world, peer)
@@ -161,25 +161,25 @@ def test_who_has_all_of_it_makes_room_for_the_next():
 
 
 def test_a_reader_that_came_again_is_answered_though_its_old_connection_ends_late():
-    world = World()
+    world = BrokerRig()
     old, new = world.connect(), world.connect()
     backup = old.call(m.Backup, min_index=world.broker.applied_index + 1).backup
     first = old.ask(m.Backup, backup)
     rid = new.ask(m.Backup, backup)
-    assert old.answer(first).size is None
+    assert old.reply(first).size is None
     old.connection.close()
     new.submit(task(1))
     world.advance_ms(500)
-    assert new.answer(rid).size is not None
+    assert new.reply(rid).size is not None
 
 
 def test_who_has_seen_more_than_this_node_will_ever_have_is_told():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     rid = peer.ask(m.Backup, peer.call(m.Backup, min_index=1_000).backup)
     while isinstance(reply := peer.answers.get(rid), m.BackupReply | None):
         if reply is not None:
             rid = peer.ask(m.Backup, reply.backup)
-        world.advance_ms(limits.BACKUP_ANSWER_MS)
+        world.advance_ms(limits.BACKUP_REPLY_MS)
     assert isinstance(peer.error(rid), BrokerUnavailable)
     assert not world.broker.replica.backups.is_busy

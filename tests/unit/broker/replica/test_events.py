@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
-from tests.unit.broker.cost import steps
-from tests.unit.broker.rig import World, complete, fail, task, task_id
+from tests.unit.broker.cost import count_bytecodes
+from tests.unit.broker.rig import BrokerRig, complete, fail, task, task_id
 from tq import limits
 from tq.broker.replica import events as events_module
 from tq.model.enums import EventKind
@@ -13,17 +13,17 @@ from tq.protocol import messages as m
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def subscribe(peer, id=None, after=None, only=None):
     rid = peer.ask(m.Subscribe, id, after, only)
-    return rid, peer.answer(rid).complete
+    return rid, peer.reply(rid).complete
 
 
 def rows(peer, rid):
-    peer.world.settle()
+    peer.rig.settle()
     frames = [push for push in peer.pushes if isinstance(push, m.Event) and push.subscription == rid]
     return [row for frame in frames for row in frame.events]
 
@@ -126,7 +126,7 @@ def test_who_comes_from_a_node_that_was_ahead_hears_nothing_twice(world):
     again = world.connect()
     again_rid = again.ask(m.Subscribe, None, ahead)
     life(world, 2)
-    assert again.answer(again_rid).complete
+    assert again.reply(again_rid).complete
     everything = rows(peer, rid)
     assert everything[-1][:2] > ahead
     assert rows(again, again_rid) == [row for row in everything if row[:2] > ahead] != everything[len(seen) :]
@@ -174,7 +174,7 @@ def test_a_slow_reader_is_cut_off_and_told(world, monkeypatch):
     fast_rid, _ = subscribe(fast)
     for number in range(1, 60):
         life(world, number)
-    assert slow.connection.out_bytes < 10_000
+    assert slow.connection.unsent_bytes < 10_000
     assert len(world.broker.replica.events) == 1
     slow.reads = True
     got = rows(slow, rid)
@@ -217,7 +217,7 @@ def test_a_state_that_came_by_a_snapshot_leaves_a_gap_that_is_told(world):
     rid, _ = subscribe(peer)
     life(world)
     had = rows(peer, rid)[-1]
-    world.broker.replica.events.begin_anew(500)
+    world.broker.replica.events.on_state_replaced(500)
     world.broker.flush()
     world.settle()
     assert [push.last for push in peer.pushes if isinstance(push, m.Event)][-1]
@@ -237,7 +237,9 @@ def test_who_follows_one_task_costs_the_others_nothing(world):
             for number in range(count):
                 subscribe(peer, task_id(10_000 + number))
         first = 1_000 * count
-        costs.append(steps(lambda first=first: client.submit(*[task(number) for number in range(first, first + 100)])))
+        costs.append(
+            count_bytecodes(lambda first=first: client.submit(*[task(number) for number in range(first, first + 100)]))
+        )
     assert costs[1] < costs[0] * 1.05
 
 
@@ -249,7 +251,7 @@ def test_what_goes_to_many_is_made_once(world):
         for peer, _rid in listeners:
             peer.reads = False
         specs = [task(1_000 * number + n) for n in range(200)]
-        costs.append(steps(lambda specs=specs: client.submit(*specs)))
+        costs.append(count_bytecodes(lambda specs=specs: client.submit(*specs)))
         for peer, _rid in listeners:
             peer.reads = True
         assert all(len(rows(peer, rid)) >= 200 for peer, rid in listeners)
@@ -274,8 +276,8 @@ def test_what_is_counted_goes_with_its_connection(world):
 def test_what_many_want_of_one_queue_is_looked_for_once(world, monkeypatch):
     """As people do who look at one page."""
     looked = []
-    rows_of = events_module.Batch.rows
-    monkeypatch.setattr(events_module.Batch, "rows", lambda *asked: looked.append(1) or rows_of(*asked))
+    rows_of = events_module.EventBatch.rows
+    monkeypatch.setattr(events_module.EventBatch, "rows", lambda *asked: looked.append(1) or rows_of(*asked))
     peers = [world.connect() for _ in range(20)]
     rids = [subscribe(peer, None, None, ["default", None, []])[0] for peer in peers]
     peers[0].submit(task(1), task(2))
@@ -287,7 +289,7 @@ def test_they_are_told_in_pieces_and_in_order(world):
     """What comes while the last entry is being told waits for its turn."""
     work = []
     events = world.broker.replica.events
-    events._work = work.append
+    events._run_job = work.append
     peer, late = world.connect(), world.connect()
     rid, _ = subscribe(peer)
     life(world, 1)
@@ -306,7 +308,7 @@ def test_they_are_told_in_pieces_and_in_order(world):
 
 def test_who_cannot_be_told_as_fast_as_it_happens_comes_again(world, monkeypatch):
     monkeypatch.setattr(limits, "EVENTS_REPLAY_MAX", 10)
-    world.broker.replica.events._work = lambda _telling: None
+    world.broker.replica.events._run_job = lambda _telling: None
     peer = world.connect()
     rid, _ = subscribe(peer)
     for number in range(1, 10):
@@ -317,9 +319,9 @@ def test_who_cannot_be_told_as_fast_as_it_happens_comes_again(world, monkeypatch
 def test_who_comes_again_then_hears_nothing_twice(world, monkeypatch):
     """The telling that was given up may go on with what comes later."""
     monkeypatch.setattr(limits, "EVENTS_REPLAY_MAX", 10)
-    monkeypatch.setattr(events_module, "PIECE_COST", 1)
+    monkeypatch.setattr(events_module, "CHUNK_COST", 1)
     work = []
-    world.broker.replica.events._work = work.append
+    world.broker.replica.events._run_job = work.append
     peers = [world.connect() for _ in range(3)]
     for peer in peers:
         subscribe(peer)

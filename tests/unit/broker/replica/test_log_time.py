@@ -60,9 +60,9 @@ def test_small_steps_at_half_pace_add_up(clock):
 def test_it_is_not_behind_what_was_applied(clock):
     time = LogTime(clock, 5_000_000)
     assert time.now_ms() == 5_000_000
-    time.seen(6_000_000)
+    time.observe(6_000_000)
     assert time.now_ms() == 6_000_000
-    time.seen(10)
+    time.observe(10)
     assert time.now_ms() == 6_000_000
 
 
@@ -88,7 +88,7 @@ def test_whatever_the_wall_clock_does(seed):
         if choice == 0:
             clock.jump_wall_ms(random.below(20_000) - 10_000)
         elif choice == 1:
-            time.seen(last_ms + random.below(2_000) - 1_000)
+            time.observe(last_ms + random.below(2_000) - 1_000)
         elif choice == 2:
             assert time.now_ms() >= last_ms, f"seed {seed}"
         passed_ms = random.below(200)

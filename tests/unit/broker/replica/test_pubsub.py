@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.cost import steps
-from tests.unit.broker.rig import Peer, World
+from tests.unit.broker.cost import count_bytecodes
+from tests.unit.broker.rig import BrokerRig, Peer
 from tq import limits
 from tq.broker.replica import pubsub
 from tq.errors import Backpressure
@@ -15,8 +15,8 @@ EAR, OTHER = b"e" * 16, b"o" * 16
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def listen(peer: Peer, after: int = 0, wait_ms: int = 30_000, subscriber: bytes = EAR, topics=(("news", None),)) -> int:
@@ -24,7 +24,7 @@ def listen(peer: Peer, after: int = 0, wait_ms: int = 30_000, subscriber: bytes 
 
 
 def heard(peer: Peer, rid: int) -> tuple[int, list[str]]:
-    reply = peer.answer(rid)
+    reply = peer.reply(rid)
     return reply.last, [data.decode() for _topic, _key, data in reply.words]
 
 
@@ -43,7 +43,7 @@ def test_who_waits_hears_it_at_once(world):
 
 def test_nobody_listens(world):
     assert tell(world.connect(), "hello") == 0
-    assert len(world.broker.dispatch.pubsub) == 0
+    assert len(world.broker.dispatcher.pubsub) == 0
 
 
 def test_what_came_between_two_questions_is_there_until_it_is_confirmed(world):
@@ -59,7 +59,7 @@ def test_what_came_between_two_questions_is_there_until_it_is_confirmed(world):
 def test_a_key_or_all_of_them(world):
     peer = world.connect()
     for subscriber, topics in ((EAR, [("reply", "me")]), (OTHER, [("reply", None), ("news", None)])):
-        peer.answer(listen(peer, wait_ms=0, subscriber=subscriber, topics=topics))
+        peer.reply(listen(peer, wait_ms=0, subscriber=subscriber, topics=topics))
     assert tell(peer, "for me", topic="reply", key="me") == 2
     assert tell(peer, "for you", topic="reply", key="you") == 1
     assert heard(peer, listen(peer, topics=[("reply", "me")])) == (1, ["for me"])
@@ -71,7 +71,7 @@ def test_a_key_or_all_of_them(world):
 
 def test_topics_may_change(world):
     peer = world.connect()
-    peer.answer(listen(peer, wait_ms=0))
+    peer.reply(listen(peer, wait_ms=0))
     tell(peer, "a")
     assert heard(peer, listen(peer, topics=[("news", None), ("more", None)])) == (1, ["a"])
     tell(peer, "b", topic="more")
@@ -92,7 +92,7 @@ def test_no_topics_end_it(world):
     waiting = listen(peer)
     assert heard(peer, listen(peer, topics=[])) == (0, [])
     assert heard(peer, waiting) == (0, [])
-    assert len(world.broker.dispatch.pubsub) == 0
+    assert len(world.broker.dispatcher.pubsub) == 0
 
 
 def test_who_does_not_ask_again_is_forgotten(world):
@@ -100,10 +100,10 @@ def test_who_does_not_ask_again_is_forgotten(world):
     rid = listen(peer, wait_ms=1_000)
     world.advance_ms(1_100)
     assert heard(peer, rid) == (0, [])
-    world.advance_ms(limits.EAR_KEEP_MS - 1_000)
-    assert len(world.broker.dispatch.pubsub) == 1
+    world.advance_ms(limits.PUBSUB_SUBSCRIBER_KEEP_MS - 1_000)
+    assert len(world.broker.dispatcher.pubsub) == 1
     world.advance_ms(2_000)
-    assert len(world.broker.dispatch.pubsub) == 0
+    assert len(world.broker.dispatcher.pubsub) == 0
 
 
 def test_a_lost_connection_keeps_the_ear(world):
@@ -118,8 +118,8 @@ def test_a_lost_connection_keeps_the_ear(world):
 
 def test_who_does_not_fetch_loses_the_oldest(world):
     peer = world.connect()
-    peer.answer(listen(peer, wait_ms=0))
-    large = "x" * (limits.WORD_BYTES_MAX - 1)
+    peer.reply(listen(peer, wait_ms=0))
+    large = "x" * (limits.PUBSUB_MESSAGE_BYTES_MAX - 1)
     for last in "abc":
         tell(peer, large + last)
     last, words = heard(peer, listen(peer))
@@ -132,7 +132,7 @@ def test_a_new_leader_is_asked_again(world):
     world.settle()
     world.broker.on_role(False)
     assert heard(peer, rid) == (7, [])
-    assert len(world.broker.dispatch.pubsub) == 0
+    assert len(world.broker.dispatcher.pubsub) == 0
 
 
 def many_words(count: int) -> list[list[object]]:
@@ -150,7 +150,7 @@ def test_many_words_for_many_hold_up_nobody(world):
     other.serve()
     while rid not in teller.answers:
         assert waiting not in other.answers or costs
-        costs.append(steps(world.passes.run_once))
+        costs.append(count_bytecodes(world.passes.run_once))
         for peer in (*hosts, teller, other):
             peer.connection.flush()
             peer.take()
@@ -161,10 +161,10 @@ def test_many_words_for_many_hold_up_nobody(world):
 
 
 def test_what_one_says_comes_in_order_and_others_do_not_wait(world, monkeypatch):
-    monkeypatch.setattr(pubsub, "PIECE_BYTES", 1)
+    monkeypatch.setattr(pubsub, "CHUNK_BYTES", 1)
     host, teller, other = (world.connect() for _ in range(3))
     for n in range(20):
-        host.answer(listen(host, subscriber=b"%016d" % n, wait_ms=0))
+        host.reply(listen(host, subscriber=b"%016d" % n, wait_ms=0))
     first, second = teller.ask(m.Tell, many_words(2)), teller.ask(m.Tell, [["news", "", b"last"]])
     teller.serve()
     third = other.ask(m.Tell, [["other news", "", b""]])
@@ -180,22 +180,22 @@ def test_what_one_says_comes_in_order_and_others_do_not_wait(world, monkeypatch)
 
 
 def test_too_much_to_tell_is_refused(world, monkeypatch):
-    monkeypatch.setattr(pubsub, "PIECE_BYTES", 1)
-    monkeypatch.setattr(limits, "EARS_BYTES_MAX", 10_000)
+    monkeypatch.setattr(pubsub, "CHUNK_BYTES", 1)
+    monkeypatch.setattr(limits, "PUBSUB_TOTAL_BYTES_MAX", 10_000)
     host, teller = world.connect(), world.connect()
     for n in range(20):
-        host.answer(listen(host, subscriber=b"%016d" % n, wait_ms=0))
+        host.reply(listen(host, subscriber=b"%016d" % n, wait_ms=0))
     rids = [teller.ask(m.Tell, many_words(30)) for _ in range(2)]
     assert isinstance(teller.error(rids[1]), Backpressure)
-    assert teller.answer(rids[0]).reached == 600
+    assert teller.reply(rids[0]).reached == 600
     assert tell(teller, "again") == 20
 
 
 def test_who_does_not_ask_loses_first(world, monkeypatch):
-    monkeypatch.setattr(limits, "EARS_BYTES_MAX", 10 * limits.WORD_OVERHEAD_BYTES)
+    monkeypatch.setattr(limits, "PUBSUB_TOTAL_BYTES_MAX", 10 * limits.PUBSUB_MESSAGE_OVERHEAD_BYTES)
     lazy, eager = world.connect(), world.connect()
-    lazy.answer(listen(lazy, wait_ms=0))
-    eager.answer(listen(eager, subscriber=OTHER, topics=[("more", None)], wait_ms=0))
+    lazy.reply(listen(lazy, wait_ms=0))
+    eager.reply(listen(eager, subscriber=OTHER, topics=[("more", None)], wait_ms=0))
     tell(eager, *"12345678")
     tell(eager, "a", "b", topic="more")
     assert heard(eager, listen(eager, subscriber=OTHER, topics=[("more", None)])) == (2, ["a", "b"])

@@ -2,16 +2,16 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.cost import steps
-from tests.unit.broker.rig import World, complete, fail, task, task_id
+from tests.unit.broker.cost import count_bytecodes
+from tests.unit.broker.rig import BrokerRig, complete, fail, task, task_id
 from tq import limits
 from tq.broker.core.deadlines import Deadlines
-from tq.broker.replica.result_waiters import Waits
+from tq.broker.replica.result_waiters import WaitRegistry
 from tq.errors import Backpressure, InvalidRequest
 from tq.model.enums import EventKind
 from tq.protocol import messages as m
 from tq.sim.clock import VirtualClock
-from tq.statemachine.event_batch import EventRuns
+from tq.statemachine.event_batch import EventBatch
 
 A, B = b"A" * 16, b"B" * 16
 
@@ -20,16 +20,16 @@ class Rig:
     def __init__(self) -> None:
         self.clock = VirtualClock()
         self.deadlines = Deadlines(self.clock)
-        self.waits = Waits(self.deadlines)
+        self.waits = WaitRegistry(self.deadlines)
         self.called: list[tuple[str, bool]] = []
 
     def call(self, name: str):
         return lambda happened: self.called.append((name, happened))
 
     def event(self, index: int, kind: EventKind, id: bytes) -> None:
-        events = EventRuns()
+        events = EventBatch()
         events.add(kind, id, 0, 0, 0)
-        self.waits.applied(index, events)
+        self.waits.on_applied(index, events)
 
 
 @pytest.fixture
@@ -39,7 +39,7 @@ def rig() -> Rig:
 
 def test_who_waits_again_and_again_leaves_nothing_behind(rig):
     for _ in range(1_000):
-        rig.waits.for_index(1 << 60, 10, rig.call("late"))()
+        rig.waits.wait_for_index(1 << 60, 10, rig.call("late"))()
     assert len(rig.waits) == 0
     assert len(rig.waits._indexes) < 100
 
@@ -49,9 +49,9 @@ def test_who_waits_for_something_else_costs_an_entry_nothing(rig):
     costs = []
     for count in (10, 1_000):
         for number in range(count):
-            rig.waits.for_index(10_000 + number, 1_000, rig.call("later"))
-            rig.waits.for_end(b"%016d" % number, 1_000, rig.call("other"))
-        costs.append(steps(lambda: rig.event(5, EventKind.COMPLETED, A)))
+            rig.waits.wait_for_index(10_000 + number, 1_000, rig.call("later"))
+            rig.waits.wait_for_task(b"%016d" % number, 1_000, rig.call("other"))
+        costs.append(count_bytecodes(lambda: rig.event(5, EventKind.COMPLETED, A)))
     assert costs[1] < costs[0] * 1.05
     assert not rig.called
 
@@ -70,8 +70,8 @@ ENDS = {
 
 @pytest.mark.parametrize("kind", list(EventKind), ids=lambda kind: kind.name.lower())
 def test_the_end_of_a_task_and_nothing_else(rig, kind):
-    rig.waits.for_end(A, 1_000, rig.call("a"))
-    rig.waits.for_end(B, 1_000, rig.call("b"))
+    rig.waits.wait_for_task(A, 1_000, rig.call("a"))
+    rig.waits.wait_for_task(B, 1_000, rig.call("b"))
     rig.event(5, kind, A)
     assert rig.called == ([("a", True)] if kind in ENDS else [])
     assert len(rig.waits) == (1 if kind in ENDS else 2)
@@ -79,23 +79,23 @@ def test_the_end_of_a_task_and_nothing_else(rig, kind):
 
 def test_all_who_wait_for_it_in_order(rig):
     for name in "xyz":
-        rig.waits.for_end(A, 1_000, rig.call(name))
+        rig.waits.wait_for_task(A, 1_000, rig.call(name))
     rig.event(5, EventKind.COMPLETED, A)
     rig.event(6, EventKind.PURGED, A)
     assert rig.called == [("x", True), ("y", True), ("z", True)]
     rig.clock.advance_ms(2_000)
-    rig.deadlines.run()
+    rig.deadlines.run_due()
     assert len(rig.called) == 3
 
 
 def test_its_time_is_over(rig):
-    rig.waits.for_end(A, 1_000, rig.call("a"))
-    rig.waits.for_index(9, 500, rig.call("index"))
+    rig.waits.wait_for_task(A, 1_000, rig.call("a"))
+    rig.waits.wait_for_index(9, 500, rig.call("index"))
     rig.clock.advance_ms(500)
-    rig.deadlines.run()
+    rig.deadlines.run_due()
     assert rig.called == [("index", False)]
     rig.clock.advance_ms(500)
-    rig.deadlines.run()
+    rig.deadlines.run_due()
     assert rig.called == [("index", False), ("a", False)]
     assert len(rig.waits) == 0
     rig.event(9, EventKind.COMPLETED, A)
@@ -103,34 +103,34 @@ def test_its_time_is_over(rig):
 
 
 def test_an_index_is_reached(rig):
-    rig.waits.for_index(7, 1_000, rig.call("seven"))
-    rig.waits.for_index(5, 1_000, rig.call("five"))
-    rig.waits.for_index(9, 1_000, rig.call("nine"))
-    rig.waits.reached(4)
+    rig.waits.wait_for_index(7, 1_000, rig.call("seven"))
+    rig.waits.wait_for_index(5, 1_000, rig.call("five"))
+    rig.waits.wait_for_index(9, 1_000, rig.call("nine"))
+    rig.waits.on_index_applied(4)
     assert rig.called == []
-    rig.waits.reached(8)
+    rig.waits.on_index_applied(8)
     assert rig.called == [("five", True), ("seven", True)]
     assert len(rig.waits) == 1
 
 
 def test_what_was_forgotten_is_not_called(rig):
-    forget_end = rig.waits.for_end(A, 1_000, rig.call("a"))
-    forget_index = rig.waits.for_index(5, 1_000, rig.call("i"))
+    forget_end = rig.waits.wait_for_task(A, 1_000, rig.call("a"))
+    forget_index = rig.waits.wait_for_index(5, 1_000, rig.call("i"))
     forget_end()
     forget_index()
     forget_end()
     assert len(rig.waits) == 0
     rig.event(5, EventKind.COMPLETED, A)
     rig.clock.advance_ms(2_000)
-    rig.deadlines.run()
+    rig.deadlines.run_due()
     assert rig.called == []
 
 
 def test_a_call_may_forget_another(rig):
     forgets = []
-    rig.waits.for_end(A, 1_000, lambda _: [forget() for forget in forgets])
-    forgets.append(rig.waits.for_end(A, 1_000, rig.call("second")))
-    forgets.append(rig.waits.for_index(5, 1_000, rig.call("index")))
+    rig.waits.wait_for_task(A, 1_000, lambda _: [forget() for forget in forgets])
+    forgets.append(rig.waits.wait_for_task(A, 1_000, rig.call("second")))
+    forgets.append(rig.waits.wait_for_index(5, 1_000, rig.call("index")))
     rig.event(5, EventKind.COMPLETED, A)
     assert rig.called == []
     assert len(rig.waits) == 0
@@ -138,18 +138,18 @@ def test_a_call_may_forget_another(rig):
 
 def test_the_number_is_bounded(rig, monkeypatch):
     monkeypatch.setattr(limits, "WAITS_MAX", 2)
-    forget = rig.waits.for_end(A, 1_000, rig.call("a"))
-    rig.waits.for_index(5, 1_000, rig.call("i"))
+    forget = rig.waits.wait_for_task(A, 1_000, rig.call("a"))
+    rig.waits.wait_for_index(5, 1_000, rig.call("i"))
     with pytest.raises(Backpressure) as refused:
-        rig.waits.for_end(B, 1_000, rig.call("b"))
+        rig.waits.wait_for_task(B, 1_000, rig.call("b"))
     assert refused.value.retry_after
     forget()
-    rig.waits.for_end(B, 1_000, rig.call("b"))
+    rig.waits.wait_for_task(B, 1_000, rig.call("b"))
 
 
 def test_the_node_stops(rig):
-    rig.waits.for_end(A, 1_000, rig.call("a"))
-    rig.waits.for_index(5, 1_000, rig.call("i"))
+    rig.waits.wait_for_task(A, 1_000, rig.call("a"))
+    rig.waits.wait_for_index(5, 1_000, rig.call("i"))
     rig.waits.clear()
     assert sorted(rig.called) == [("a", False), ("i", False)]
     assert len(rig.waits) == 0
@@ -159,8 +159,8 @@ def test_the_node_stops(rig):
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def test_a_wait_is_answered_when_the_task_ends(world):
@@ -170,9 +170,9 @@ def test_a_wait_is_answered_when_the_task_ends(world):
     peer.submit(task(1))
     rid = peer.ask(m.WaitTask, task_id(1), 10_000)
     (grant,) = worker.claim(session, 1)
-    assert not peer.has(rid)
+    assert not peer.has_reply(rid)
     worker.report(session, complete(grant, b"result"))
-    reply = peer.answer(rid)
+    reply = peer.reply(rid)
     assert reply.ended
     assert reply.task["result"] == b"result"
     assert len(world.broker.replica.waits) == 0
@@ -185,7 +185,7 @@ def test_a_failed_attempt_is_no_end(world):
     rid = peer.ask(m.WaitTask, task_id(1), 10_000)
     (grant,) = peer.claim(session, 1)
     peer.report(session, fail(grant))
-    assert not peer.has(rid)
+    assert not peer.has_reply(rid)
 
 
 def test_at_its_time_it_is_answered_with_the_state(world):
@@ -193,9 +193,9 @@ def test_at_its_time_it_is_answered_with_the_state(world):
     peer.submit(task(1))
     rid = peer.ask(m.WaitTask, task_id(1), 1_000)
     world.advance_ms(950)
-    assert not peer.has(rid)
+    assert not peer.has_reply(rid)
     world.advance_ms(100)
-    reply = peer.answer(rid)
+    reply = peer.reply(rid)
     assert (reply.ended, reply.task["state"]) == (False, "pending")
 
 
@@ -241,9 +241,9 @@ def test_stop_answers_all_waits(world):
 
 def test_a_state_that_came_by_a_snapshot_answers_who_waits(rig):
     """What happened on the way to it was not seen: whoever waits for a task looks for itself."""
-    rig.waits.for_end(A, 1_000, rig.call("a"))
-    rig.waits.for_index(40, 1_000, rig.call("index 40"))
-    rig.waits.for_index(41, 1_000, rig.call("index 41"))
-    rig.waits.begin_anew(40)
+    rig.waits.wait_for_task(A, 1_000, rig.call("a"))
+    rig.waits.wait_for_index(40, 1_000, rig.call("index 40"))
+    rig.waits.wait_for_index(41, 1_000, rig.call("index 41"))
+    rig.waits.on_state_replaced(40)
     assert rig.called == [("a", True), ("index 40", True)]
     assert len(rig.waits) == 1

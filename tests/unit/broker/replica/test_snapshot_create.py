@@ -4,12 +4,12 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.snapshot_rig import Rig
+from tests.unit.broker.snapshot_rig import SnapshotRig
 from tq import limits
 from tq.broker.replica import snapshot_create
-from tq.broker.replica.snapshot_create import SnapshotMaking
+from tq.broker.replica.snapshot_create import SnapshotCreator
 from tq.errors import DataDamaged
-from tq.raft.snapshots import DIRECTORY, digest_of
+from tq.raft.snapshots import DIRECTORY, compute_digest
 from tq.store.digest import state_digest
 from tq.store.memory import MemoryStore
 from tq.store.store import READERS_MAX, CopyFailed
@@ -17,21 +17,21 @@ from tq.store.store import READERS_MAX, CopyFailed
 FREE_BYTES_MIN = 1_000
 
 
-class MakingRig(Rig):
+class MakingRig(SnapshotRig):
     def __init__(self) -> None:
         super().__init__()
         self.free_bytes_min = FREE_BYTES_MIN
         self.fill(9)
         self.making = self.new()
 
-    def new(self) -> SnapshotMaking:
-        return SnapshotMaking(self.context)
+    def new(self) -> SnapshotCreator:
+        return SnapshotCreator(self.context)
 
     def make(self) -> Any:
         """Have one made; it is returned."""
         self.node.wants_snapshot = True
-        self.making.look()
-        self.making.look()
+        self.making.tick()
+        self.making.tick()
         return self.node.offers[-1]
 
     def turns(self, count: int = 1) -> None:
@@ -45,22 +45,22 @@ def rig() -> MakingRig:
 
 
 def test_nothing_is_made_while_nobody_needs_one(rig):
-    rig.making.look()
-    assert (rig.work.job, rig.files(), rig.making.hold_index) == (None, [], None)
+    rig.making.tick()
+    assert (rig.background.job, rig.files(), rig.making.hold_index) == (None, [], None)
 
 
 def test_it_is_the_last_checkpoint_and_says_so(rig):
     digest = state_digest(rig.store.txn)
     rig.node.wants_snapshot = True
-    rig.work.is_held = True
-    rig.making.look()
+    rig.background.is_held = True
+    rig.making.tick()
     rig.fill(12)  # the store goes on
-    rig.work.is_held = False
-    rig.making.look()
+    rig.background.is_held = False
+    rig.making.tick()
     source = rig.node.offers[-1]
     assert (source.id.index, source.id.term) == (9, 5)
     file = rig.disk.open(f"{DIRECTORY}/{rig.files()[0]}")
-    assert (file.size(), digest_of(file, file.size())) == (source.id.size, source.id.digest)
+    assert (file.size(), compute_digest(file, file.size())) == (source.id.size, source.id.digest)
     other = MemoryStore()
     intake = other.intake()
     intake.write(source.read(0, source.id.size))
@@ -73,13 +73,13 @@ def test_it_is_the_last_checkpoint_and_says_so(rig):
 
 def test_the_log_is_held_while_it_is_made_and_until_it_is_sent(rig):
     rig.node.wants_snapshot = True
-    rig.work.is_held = True
-    rig.making.look()
+    rig.background.is_held = True
+    rig.making.tick()
     rig.clock.advance_ms(60_000)
-    rig.making.look()
+    rig.making.tick()
     assert rig.making.hold_index == 9
-    rig.work.is_held = False
-    rig.making.look()
+    rig.background.is_held = False
+    rig.making.tick()
     assert rig.making.hold_index == 9
     rig.clock.advance_ms(limits.SNAPSHOT_OFFER_HOLD_MS)
     assert rig.making.hold_index is None
@@ -90,21 +90,21 @@ def test_it_is_kept_while_it_is_read_and_removed_after_a_turn(rig):
     for _ in range(5):
         rig.clock.advance_ms(limits.SNAPSHOT_KEEP_MS - 1)
         source.read(0, 10)
-        rig.making.look()
+        rig.making.tick()
     assert rig.node.offers == [source]
     rig.clock.advance_ms(limits.SNAPSHOT_KEEP_MS)
-    rig.making.look()
+    rig.making.tick()
     assert rig.node.offers == [source, None]
     rig.turns()
-    rig.making.look()
+    rig.making.tick()
     assert len(rig.files()) == 1, "the node may read it until the turn is over"
     source.read(0, 10)
     rig.turns()
-    rig.making.look()
+    rig.making.tick()
     assert rig.files() == []
     assert rig.wakes > 1, "an idle node must turn for this"
-    rig.making.look()
-    assert rig.work.job is None
+    rig.making.tick()
+    assert rig.background.job is None
 
 
 def test_one_that_is_no_good_any_more_goes_before_the_next_is_made(rig):
@@ -112,11 +112,11 @@ def test_one_that_is_no_good_any_more_goes_before_the_next_is_made(rig):
     rig.fill(20)
     rig.node.base_index = 15
     rig.node.wants_snapshot = True
-    rig.making.look()
+    rig.making.tick()
     assert rig.node.offers == [first, None]
     rig.node.wants_snapshot = True
     rig.turns(2)
-    rig.making.look()
+    rig.making.tick()
     assert rig.files() == []
     second = rig.make()
     assert second.id.index == 20
@@ -126,68 +126,68 @@ def test_one_that_is_no_good_any_more_goes_before_the_next_is_made(rig):
 def test_none_is_made_of_a_state_that_the_log_is_ahead_of(rig):
     rig.node.base_index = 10
     rig.node.wants_snapshot = True
-    rig.making.look()
-    assert rig.work.job is None
+    rig.making.tick()
+    assert rig.background.job is None
 
 
 def test_none_is_made_that_would_fill_the_disk(rig):
     rig.disk.fill_after(rig.store.statistics().used_bytes + FREE_BYTES_MIN - 1)
     rig.node.wants_snapshot = True
-    rig.making.look()
-    assert (rig.work.job, rig.files(), rig.making.given_up) == (None, [], 1)
-    rig.making.look()
-    assert rig.making.given_up == 1, "it is not tried again and again"
+    rig.making.tick()
+    assert (rig.background.job, rig.files(), rig.making.failed_count) == (None, [], 1)
+    rig.making.tick()
+    assert rig.making.failed_count == 1, "it is not tried again and again"
     rig.disk.fill_after(1 << 30)
     rig.clock.advance_ms(limits.SNAPSHOT_RETRY_MS)
     assert rig.make().id.index == 9
 
 
 def test_one_under_way_is_given_up_when_the_disk_fills(rig, monkeypatch):
-    monkeypatch.setattr(snapshot_create, "LOOK_BYTES", 1)
+    monkeypatch.setattr(snapshot_create, "DISK_CHECK_INTERVAL_BYTES", 1)
     rig.node.wants_snapshot = True
-    rig.making.look()
+    rig.making.tick()
     rig.disk.fill_after(FREE_BYTES_MIN + 10)
-    rig.making.look()
-    assert (rig.files(), rig.making.given_up, rig.node.offers) == ([], 1, [])
+    rig.making.tick()
+    assert (rig.files(), rig.making.failed_count, rig.node.offers) == ([], 1, [])
     assert "disk space" in rig.log.lines[-1]
     assert rig.store.statistics().readers == 0
 
 
 def test_a_write_that_fails_gives_it_up_and_nothing_else(rig):
     rig.node.wants_snapshot = True
-    rig.making.look()
+    rig.making.tick()
     rig.disk.fill_after(FREE_BYTES_MIN)  # it is looked at before, and full within a write
-    rig.making.look()
-    assert (rig.files(), rig.making.given_up) == ([], 1)
+    rig.making.tick()
+    assert (rig.files(), rig.making.failed_count) == ([], 1)
 
 
 def test_a_store_that_must_grow_ends_it(rig):
     rig.node.wants_snapshot = True
-    rig.making.look()
+    rig.making.tick()
     rig.store.grow()
-    rig.making.look()
-    assert (rig.files(), rig.making.given_up) == ([], 1)
+    rig.making.tick()
+    assert (rig.files(), rig.making.failed_count) == ([], 1)
     rig.clock.advance_ms(limits.SNAPSHOT_RETRY_MS)
     assert rig.make().id.index == 9
 
 
 def test_one_that_takes_too_long_is_ended(rig):
     rig.node.wants_snapshot = True
-    rig.work.is_held = True
-    rig.making.look()
-    rig.clock.advance_ms(limits.SNAPSHOT_MAKE_MS_MAX)
+    rig.background.is_held = True
+    rig.making.tick()
+    rig.clock.advance_ms(limits.SNAPSHOT_CREATE_MS_MAX)
     rig.fill(10)  # the next checkpoint looks at its readers
-    rig.work.is_held = False
-    rig.making.look()
-    assert rig.making.given_up == 1
+    rig.background.is_held = False
+    rig.making.tick()
+    assert rig.making.failed_count == 1
 
 
 def test_who_leads_no_more_gives_it_up(rig):
     rig.node.wants_snapshot = True
-    rig.making.look()
-    rig.node.leads_term = 0
-    rig.making.look()
-    assert (rig.files(), rig.making.given_up, rig.node.offers) == ([], 1, [])
+    rig.making.tick()
+    rig.node.leader_term = 0
+    rig.making.tick()
+    assert (rig.files(), rig.making.failed_count, rig.node.offers) == ([], 1, [])
 
 
 def test_a_store_that_cannot_be_copied_goes_on(rig, monkeypatch):
@@ -203,22 +203,22 @@ def test_a_store_that_cannot_be_copied_goes_on(rig, monkeypatch):
 
     monkeypatch.setattr(rig.store, "copy", lambda limit_ms: Copy())
     rig.node.wants_snapshot = True
-    rig.making.look()
-    rig.making.look()
-    assert (rig.making.given_up, rig.files()) == (1, [])
+    rig.making.tick()
+    rig.making.tick()
+    assert (rig.making.failed_count, rig.files()) == (1, [])
     assert "pages are lost" in rig.log.lines[-1]
     Copy.error = DataDamaged("the store is damaged")
     rig.clock.advance_ms(limits.SNAPSHOT_RETRY_MS)
-    rig.making.look()
+    rig.making.tick()
     with pytest.raises(DataDamaged):
-        rig.making.look()
+        rig.making.tick()
 
 
 def test_many_long_reads_are_waited_for(rig):
     copies = [rig.store.copy(1 << 30) for _ in range(READERS_MAX)]
     rig.node.wants_snapshot = True
-    rig.making.look()
-    assert rig.making.given_up == 1
+    rig.making.tick()
+    assert rig.making.failed_count == 1
     copies[0].close()
     rig.clock.advance_ms(limits.SNAPSHOT_RETRY_MS)
     assert rig.make().id.index == 9
@@ -236,8 +236,8 @@ def test_a_start_removes_what_an_end_left(rig):
 
 def test_the_end_of_the_process_ends_one_under_way(rig):
     rig.node.wants_snapshot = True
-    rig.making.look()
+    rig.making.tick()
     rig.making.close()
-    assert rig.work.closed
+    assert rig.background.closed
     assert rig.store.statistics().readers == 0
     rig.making.close()

@@ -2,20 +2,20 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.snapshot_rig import HeldWork, Rig
-from tq.broker.replica.snapshots import Snapshots
-from tq.raft.commit_queue import Installation
+from tests.unit.broker.snapshot_rig import HeldRunner, SnapshotRig
+from tq.broker.replica.snapshots import SnapshotManager
+from tq.raft.commit_queue import PendingSnapshot
 
 
-class BothRig(Rig):
+class BothRig(SnapshotRig):
     def __init__(self) -> None:
         super().__init__()
         self.fill(9)
-        self.works: list[HeldWork] = []
-        self.snapshots = Snapshots(self.context, lambda: None)
+        self.works: list[HeldRunner] = []
+        self.snapshots = SnapshotManager(self.context, lambda: None)
 
-    def new_work(self) -> HeldWork:
-        self.works.append(HeldWork())
+    def new_background(self) -> HeldRunner:
+        self.works.append(HeldRunner())
         return self.works[-1]
 
 
@@ -25,13 +25,13 @@ def rig() -> BothRig:
 
 
 def test_the_log_may_be_cut_up_to_one_that_is_made(rig):
-    assert rig.snapshots.compactable(20) == 20
+    assert rig.snapshots.compactable_index(20) == 20
     rig.node.wants_snapshot = True
-    rig.snapshots.look()
+    rig.snapshots.tick()
     assert rig.snapshots.statistics()["is_making"]
-    assert (rig.snapshots.compactable(20), rig.snapshots.compactable(5)) == (9, 5)
-    rig.node.journal.spares_disk = True
-    assert rig.snapshots.compactable(20) == 20, "room is worth more than a snapshot"
+    assert (rig.snapshots.compactable_index(20), rig.snapshots.compactable_index(5)) == (9, 5)
+    rig.node.journal.is_disk_low = True
+    assert rig.snapshots.compactable_index(20) == 20, "room is worth more than a snapshot"
 
 
 def test_what_is_told_of_them(rig):
@@ -40,31 +40,31 @@ def test_what_is_told_of_them(rig):
         "offered_bytes": 0,
     }  # fmt: skip
     rig.node.wants_snapshot = True
-    rig.snapshots.look()
-    rig.snapshots.look()
+    rig.snapshots.tick()
+    rig.snapshots.tick()
     told = rig.snapshots.statistics()
     assert (told["made"], told["offered_index"]) == (1, 9)
     assert told["offered_bytes"] == rig.disk.open("snapshot/" + rig.files()[0]).size()
 
 
 def test_what_is_under_way_is_told_in_a_word(rig):
-    assert rig.snapshots.state() is None
+    assert rig.snapshots.activity() is None
     rig.node.wants_snapshot = True
     rig.works[0].is_held = True
-    rig.snapshots.look()
-    assert rig.snapshots.state() == "makes"
-    rig.node.incoming.arriving = (5, 90)
-    assert rig.snapshots.state() == "receives: 5 of 90 bytes"
-    rig.node.incoming.arriving = None
+    rig.snapshots.tick()
+    assert rig.snapshots.activity() == "makes"
+    rig.node.incoming_snapshot.progress = (5, 90)
+    assert rig.snapshots.activity() == "receives: 5 of 90 bytes"
+    rig.node.incoming_snapshot.progress = None
     rig.works[0].is_held = False
-    rig.snapshots.look()
-    assert rig.snapshots.state() == "sends"
+    rig.snapshots.tick()
+    assert rig.snapshots.activity() == "sends"
 
 
 def test_a_refusal_is_logged_when_it_begins_and_when_it_is_over(rig):
     for refusal in (None, "4 bytes are free", "3 bytes are free", None, None):
-        rig.node.incoming.refusal = refusal
-        rig.snapshots.look()
+        rig.node.incoming_snapshot.rejection = refusal
+        rig.snapshots.tick()
     told = [line for line in rig.log.lines if "the leader's snapshot" in line]
     assert told == [
         "this node cannot receive the leader's snapshot and will retry {'reason': '4 bytes are free'}",
@@ -75,13 +75,13 @@ def test_a_refusal_is_logged_when_it_begins_and_when_it_is_over(rig):
 def test_a_leader_that_was_making_one_can_be_sent_one(rig):
     rig.node.wants_snapshot = True
     rig.works[0].is_held = True
-    rig.snapshots.look()
-    rig.node.leads_term = 0
+    rig.snapshots.tick()
+    rig.node.leader_term = 0
     rig.node.wants_snapshot = False
     name = "00000000000000000030-5-0-" + "00" * 32
     rig.disk.open(f"snapshot/{name}.whole", create=True).close()
-    rig.node.committed.installation = Installation(30, 5, f"snapshot/{name}.whole")
-    rig.snapshots.look()
+    rig.node.commit_queue.pending_snapshot = PendingSnapshot(30, 5, f"snapshot/{name}.whole")
+    rig.snapshots.tick()
     assert all(work.job is not None for work in rig.works)
 
 

@@ -7,22 +7,22 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.broker.rig import World, counted, task, task_id, with_task
-from tq.broker.core.principal import ANYBODY
+from tests.unit.broker.rig import BrokerRig, connect_with_task, event_counts, task, task_id
+from tq.broker.core.principal import UNRESTRICTED
 from tq.broker.replica.events import CONNECTION_SUBSCRIPTIONS_MAX
-from tq.broker.replica.subscriptions import Subscriptions
+from tq.broker.replica.subscriptions import SubscriptionHandlers
 from tq.errors import Backpressure
 from tq.model import cbor
 from tq.protocol import messages as m
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def heard(peer, rid):
-    peer.world.settle()
+    peer.rig.settle()
     return [row for push in peer.pushes if push.subscription == rid for row in push.events]
 
 
@@ -40,7 +40,7 @@ def test_unsubscribe(world):
 
 
 def test_the_reply_comes_before_the_replay(world):
-    peer = with_task(world)
+    peer = connect_with_task(world)
     order = []
     peer.reads = False
     rid = peer.ask(m.Subscribe, None, [0, 0])
@@ -73,19 +73,19 @@ class Behind:
     """A node that has heard of more than it has applied; and its applier."""
 
     applied_index: int
-    told_index: int
-    index: int = 0
+    leader_commit: int
+    commit_index: int = 0
 
     @property
-    def committed(self) -> Behind:
+    def commit_queue(self) -> Behind:
         return self
 
 
 class Listener:
     """As a connection: whose events it is sent."""
 
-    out_bytes = 0
-    principal = ANYBODY
+    unsent_bytes = 0
+    principal = UNRESTRICTED
 
     def __init__(self) -> None:
         self.on_close: dict[object, object] = {}
@@ -101,22 +101,22 @@ class Listener:
 
 def test_a_place_that_the_log_never_reaches_is_a_gap(world):
     """It is of another cluster, or of one that began anew. Who waited for it would hear nothing for years."""
-    peer = with_task(world)
+    peer = connect_with_task(world)
     rid = peer.ask(m.Subscribe, None, [1_000_000, 0])
     world.advance_ms(2_100)
-    assert not peer.answer(rid).complete
+    assert not peer.reply(rid).complete
     peer.submit(task(2))
     assert [row[3] for row in heard(peer, rid)] == [task_id(2)]
 
 
-def subscriptions_at(world: World, node: Any) -> Any:
+def subscriptions_at(world: BrokerRig, node: Any) -> Any:
     broker = world.broker
-    return Subscriptions(node, node, broker.replica.events, broker.replica.waits, broker.routing)
+    return SubscriptionHandlers(node, node, broker.replica.events, broker.replica.waits, broker.router)
 
 
 def test_a_node_that_is_behind_a_place_answers_when_it_is_there(world):
     """The place was read at a node that is further: the events between come from this one as well."""
-    peer = with_task(world)
+    peer = connect_with_task(world)
     index = world.broker.applied_index
     subscriptions = subscriptions_at(world, Behind(index, index))
     listener = Listener()
@@ -129,7 +129,7 @@ def test_a_node_that_is_behind_a_place_answers_when_it_is_there(world):
 
 def test_what_a_node_catches_up_with_is_not_news(world):
     """Who names a place hears all from there on; who names none, only what is new."""
-    peer = with_task(world)
+    peer = connect_with_task(world)
     index = world.broker.applied_index
     subscriptions = subscriptions_at(world, Behind(index, index + 2))
     now, then = Listener(), Listener()
@@ -152,4 +152,4 @@ def test_events_of_a_queue_reach_who_listens_to_all(world):
     assert row[2:4] == [17, bytes(16)]
     assert row[5:] == ["mail", "", 0, ["ana", "deploy"]]
     assert of_one.pushes == []
-    assert not any(event.startswith("queue") for _, event, _ in counted(world.broker)), "no task was concerned"
+    assert not any(event.startswith("queue") for _, event, _ in event_counts(world.broker)), "no task was concerned"

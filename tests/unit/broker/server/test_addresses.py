@@ -15,10 +15,10 @@ from tq.errors import ConfigError
 
 @pytest.fixture(autouse=True)
 def looked_up_anew() -> None:
-    addresses.places.cache_clear()
+    addresses.resolve.cache_clear()
 
 
-def places(*ips: str, port: int) -> list[addresses.Place]:
+def places(*ips: str, port: int) -> list[addresses.AddressInfo]:
     """As /etc/hosts may have them."""
     return [
         (socket.AF_INET6, socket.SOCK_STREAM, 6, "", (ip, port, 0, 0)) if ":" in ip
@@ -67,7 +67,7 @@ def test_a_name_is_exposed_if_one_of_its_addresses_is(monkeypatch: pytest.Monkey
     assert not addresses.is_exposed("node.listen", "n1:1")
     found += places("192.0.2.1", port=1)
     assert not addresses.is_exposed("node.listen", "n1:1"), "as it was judged, so it is opened"
-    addresses.places.cache_clear()
+    addresses.resolve.cache_clear()
     assert addresses.is_exposed("node.listen", "n1:1")
 
 
@@ -81,8 +81,8 @@ def at(listen: str, **tls: Any) -> Config:
 
 def test_what_others_can_reach_asks_for_tls_and_a_key() -> None:
     def asks(config: Config) -> tuple[str, bool]:
-        found = addresses.settled(config)
-        return found.tls.clients, found.asks_for_keys
+        found = addresses.resolve_auto_settings(config)
+        return found.tls.clients, found.requires_api_keys
 
     assert asks(at("127.0.0.1:7379")) == ("false", False)
     assert asks(at("0.0.0.0:7379")) == ("true", True)
@@ -95,12 +95,12 @@ def test_without_a_certificate_clients_cannot_come_over_tls(monkeypatch: pytest.
     """What a name stands for is seen at the start."""
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: places("192.0.2.1", port=1))
     with pytest.raises(ConfigError, match=r"tls.cert_file is not set"):
-        addresses.client_tls(addresses.settled(Config(node=NodeSection(listen="n1:7379"))))
+        addresses.load_client_tls(addresses.resolve_auto_settings(Config(node=NodeSection(listen="n1:7379"))))
 
 
 def test_nodes_without_tls_stay_on_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """A name is seen through when the node starts."""
-    addresses.check_peers(Config())
+    addresses.check_peer_tls(Config())
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: places("192.0.2.1", port=1))
     with pytest.raises(ConfigError, match=r"node\.peer_listen.*`tq certs issue`"):
-        addresses.check_peers(Config(node=NodeSection(peer_listen="n1:7380")))
+        addresses.check_peer_tls(Config(node=NodeSection(peer_listen="n1:7380")))

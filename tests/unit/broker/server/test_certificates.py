@@ -14,7 +14,7 @@ from tests.support.certificates import Signer
 from tests.unit.broker.rig import CONFIG
 from tests.unit.broker.server.test_listen import running
 from tests.unit.broker.server.test_listen_tls import connect
-from tq.broker.server.certificates import Certificates
+from tq.broker.server.certificates import CertificateMonitor
 from tq.broker.server.tls import ClientTls
 from tq.config import Config, TlsSection
 from tq.protocol import messages as m
@@ -44,12 +44,12 @@ class Files:
 async def test_new_files_are_taken_and_nobody_is_dropped(tmp_path: Path) -> None:
     old, new, files = Signer(tmp_path, "old"), Signer(tmp_path, "new"), Files(tmp_path)
     files.put(old.pair("127.0.0.1"))
-    tls = ClientTls(files.config, takes_plain=False)
-    certificates = Certificates(files.config, tls, None, VirtualClock())
+    tls = ClientTls(files.config, allows_plaintext=False)
+    certificates = CertificateMonitor(files.config, tls, None, VirtualClock())
     async with running(files.config, tls) as run:
         before = await connect(run, old.client())
         files.put(new.pair("127.0.0.1"))
-        await certificates.renew()
+        await certificates.reload_if_changed()
         assert (await (await connect(run, new.client())).call(m.Ping)).index
         assert (await before.call(m.Ping)).index
 
@@ -57,17 +57,17 @@ async def test_new_files_are_taken_and_nobody_is_dropped(tmp_path: Path) -> None
 async def test_files_that_do_not_fit_each_other_change_nothing_until_they_do(tmp_path: Path) -> None:
     signer, files = Signer(tmp_path), Files(tmp_path)
     files.put(signer.pair("127.0.0.1"))
-    tls = ClientTls(files.config, takes_plain=False)
-    certificates = Certificates(files.config, tls, None, VirtualClock())
+    tls = ClientTls(files.config, allows_plaintext=False)
+    certificates = CertificateMonitor(files.config, tls, None, VirtualClock())
     first = tls.context
     cert, key = signer.pair("127.0.0.1")
     with structlog.testing.capture_logs() as logs:
         files.put_certificate(cert)
         for _ in range(3):
-            await certificates.renew()
+            await certificates.reload_if_changed()
         assert tls.context is first
         shutil.copy(key, files.key)
-        await certificates.renew()
+        await certificates.reload_if_changed()
         assert tls.context is not first
     told = [line["event"] for line in logs]
     assert len(told) == 2
@@ -84,13 +84,13 @@ async def test_what_clients_would_refuse_does_not_replace_what_they_take(
     now = datetime.now(UTC)
     signer, files = Signer(tmp_path), Files(tmp_path)
     files.put(signer.pair("127.0.0.1", not_after=now + timedelta(days=1)))
-    tls, clock = ClientTls(files.config, takes_plain=False), VirtualClock(wall_ms=int(now.timestamp() * 1000))
-    certificates = Certificates(files.config, tls, None, clock)
+    tls, clock = ClientTls(files.config, allows_plaintext=False), VirtualClock(wall_ms=int(now.timestamp() * 1000))
+    certificates = CertificateMonitor(files.config, tls, None, clock)
     first = tls.context
     files.put(signer.pair(host, not_after=now + timedelta(days=days)))
     with structlog.testing.capture_logs() as logs:
         for _ in range(3):
-            await certificates.renew()
+            await certificates.reload_if_changed()
     assert tls.context is first
     (told,) = [line["event"] for line in logs]
     assert told.startswith("keeping the previous certificates")
@@ -98,7 +98,7 @@ async def test_what_clients_would_refuse_does_not_replace_what_they_take(
     assert why in told
 
     clock.jump_wall_ms(2 * 86_400_000)  # the first one has ended, too: there is nothing left to protect
-    await certificates.renew()
+    await certificates.reload_if_changed()
     assert tls.context is not first
 
 
@@ -108,14 +108,14 @@ def test_the_end_of_a_certificate_is_told_before_it_comes(tmp_path: Path, days: 
     files = Files(tmp_path)
     files.put(Signer(tmp_path).pair("127.0.0.1", not_after=now + timedelta(days=days)))
     clock = VirtualClock(wall_ms=int(now.timestamp() * 1000))
-    warnings = Certificates(files.config, None, None, clock).warnings()
+    warnings = CertificateMonitor(files.config, None, None, clock).warnings()
     assert warnings == ([f"the certificate in tls.client_cert_file {told}. Issue a new one"] if told else [])
 
 
 def test_a_private_key_that_every_user_can_read_is_told(tmp_path: Path) -> None:
     files = Files(tmp_path)
     files.put(Signer(tmp_path).pair("127.0.0.1"))
-    certificates = Certificates(files.config, None, None, VirtualClock())
+    certificates = CertificateMonitor(files.config, None, None, VirtualClock())
     files.key.chmod(0o640)  # as Kubernetes writes it
     assert certificates.warnings() == []
     files.key.chmod(0o644)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tq.broker.server import addresses
-from tq.broker.server.config_warnings import doubts
+from tq.broker.server.config_warnings import config_warnings
 from tq.config import load
 from tq.errors import ConfigError
 
@@ -17,7 +17,7 @@ PEERS = ", ".join(f'{{id = "n{n}", peer = "127.0.0.1:2{n}", client = "0.0.0.0:3{
 def told(folder: Path, text: str) -> list[str]:
     file = folder / "n1.toml"
     file.write_text(text)
-    return list(doubts(load(file, {}).config))
+    return list(config_warnings(load(file, {}).config))
 
 
 def test_defaults_are_beyond_doubt(tmp_path: Path) -> None:
@@ -43,7 +43,7 @@ def test_two_addresses_of_one_node_that_are_one(tmp_path: Path, field: str) -> N
     file = tmp_path / "n1.toml"
     file.write_text(f'[node]\nlisten = "127.0.0.1:21379"\n[{field}]\nlisten = "0.0.0.0:21379"\n')
     with pytest.raises(ConfigError, match=rf"^{field}.listen = .* same port as node.listen"):
-        addresses.settled(load(file, {}).config)
+        addresses.resolve_auto_settings(load(file, {}).config)
 
 
 @pytest.mark.parametrize(

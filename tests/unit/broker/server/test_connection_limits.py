@@ -4,102 +4,111 @@ import resource
 
 import pytest
 
-from tests.unit.broker.rig import World
+from tests.unit.broker.rig import BrokerRig
 from tq import limits
 from tq.broker.server import connection_limits
-from tq.broker.server.connection_limits import PAGES_MAX, QUIET_S, ConnectionLimits, Shares, shares
+from tq.broker.server.connection_limits import (
+    EVICTION_GRACE_S,
+    HEALTH_CONNECTIONS_MAX,
+    ConnectionBudget,
+    ConnectionLimits,
+    compute_budget,
+)
 from tq.errors import Backpressure, ConfigError
 from tq.protocol import messages as m
 
 
-@pytest.mark.parametrize(("others", "peers"), [(0, 0), (2, limits.PEER_STRANGERS_MAX + 6)])
+@pytest.mark.parametrize(("others", "peers"), [(0, 0), (2, limits.PEER_UNAUTHENTICATED_MAX + 6)])
 def test_files_come_before_connections(others, peers):
-    assert shares(100_000, 10_000, others) == Shares(10_000, limits.KNOCKS_MAX, PAGES_MAX)
+    assert compute_budget(100_000, 10_000, others) == ConnectionBudget(
+        10_000, limits.HANDSHAKES_MAX, HEALTH_CONNECTIONS_MAX
+    )
     for descriptors, kept in ((128, 48), (1_024, 256), (5_000, 256)):
-        found = shares(descriptors, 10_000, others)
+        found = compute_budget(descriptors, 10_000, others)
         assert (
-            found.clients + found.knocks + found.pages + max(kept, connection_limits.FILES_MAX + peers) == descriptors
+            found.clients + found.handshakes + found.health + max(kept, connection_limits.FILES_MAX + peers)
+            == descriptors
         )
 
 
 @pytest.mark.parametrize(("descriptors", "others"), [(50, 0), (115, 2)])
 def test_a_process_that_may_open_too_few_files_says_so(descriptors, others):
     with pytest.raises(ConfigError, match=f"limit is {descriptors},.*ulimit -n"):
-        shares(descriptors, 10_000, others)
+        compute_budget(descriptors, 10_000, others)
 
 
 def test_the_soft_limit_is_raised_to_the_hard_one(monkeypatch):
     told = []
     monkeypatch.setattr(resource, "getrlimit", lambda _which: (1_024, 4_096))
     monkeypatch.setattr(resource, "setrlimit", lambda _which, both: told.append(both))
-    connection_limits.raise_descriptors()
+    connection_limits.raise_open_file_limit()
     assert told == [(4_096, 4_096)]
 
 
 def test_the_oldest_that_has_not_said_hello_gives_way():
-    world = World()
-    here = ConnectionLimits(1, knocks_max=2)
+    world = BrokerRig()
+    here = ConnectionLimits(1, handshakes_max=2)
     first, second, third, fourth = (world.connect().connection for _ in range(4))
-    here.knock(first)
-    here.knock(second)
-    here.enter(first, 0)  # said HELLO: it is none of them any more
-    here.knock(third)
+    here.add(first)
+    here.add(second)
+    here.admit(first, 0)  # said HELLO: it is none of them any more
+    here.add(third)
     assert not any(one.is_closed for one in (first, second, third))
-    here.knock(fourth)
+    here.add(fourth)
     assert [one.is_closed for one in (first, second, third, fourth)] == [False, True, False, False]
 
 
 def test_who_left_before_hello_was_answered_does_not_come_in():
     """Its key was looked up elsewhere meanwhile."""
     here = ConnectionLimits(1)
-    connection = World().connect().connection
-    connection.enter = lambda: here.enter(connection, 0)
-    here.knock(connection)
-    here.leave(connection)
+    connection = BrokerRig().connect().connection
+    connection.admit = lambda: here.admit(connection, 0)
+    here.add(connection)
+    here.remove(connection)
     connection.close()
-    connection.welcome(m.HelloReply(1, 1, [], {}, 0, bytes(16), "n1", None, "tq", 0))
+    connection.accept_hello(m.HelloReply(1, 1, [], {}, 0, bytes(16), "n1", None, "tq", 0))
 
 
 def test_who_has_asked_for_nothing_the_longest_gives_way():
-    world = World()
+    world = BrokerRig()
     here = ConnectionLimits(3)
     peers = [world.connect() for _ in range(5)]
     first, second, third, fourth, fifth = (peer.connection for peer in peers)
     for peer in peers:
-        here.knock(peer.connection)
+        here.add(peer.connection)
     for at, connection in enumerate((first, second, third)):
-        here.enter(connection, at / 10)
+        here.admit(connection, at / 10)
     peers[0].call(m.Workers)
     peers[1].call(m.Ping)  # only says that it lives
     world.settle()
     with pytest.raises(Backpressure, match="connection limit"):
-        here.enter(fourth, QUIET_S)  # all have just come
-    here.enter(fourth, QUIET_S + 0.1)
+        here.admit(fourth, EVICTION_GRACE_S)  # all have just come
+    here.admit(fourth, EVICTION_GRACE_S + 0.1)
     world.settle()
     assert [peer.is_closed for peer in peers] == [False, True, False, False, False]
     assert any(isinstance(push, m.GoAway) for push in peers[1].pushes)
-    here.enter(fifth, QUIET_S + 0.3)
+    here.admit(fifth, EVICTION_GRACE_S + 0.3)
     assert third.is_closed
     for connection in (first, fourth, fifth, fifth):
-        here.leave(connection)
-    assert not any([here._inside, here._quiet, here._knocking, here._addresses])
+        here.remove(connection)
+    assert not any([here._admitted, here._idle_since_s, here._handshaking, here._counts_by_host])
 
 
 def test_one_address_may_have_a_bound():
-    world = World()
+    world = BrokerRig()
     here = ConnectionLimits(100, address_max=2)
     near = [world.connect().connection for _ in range(4)]
     far = world.connect().connection
     far.origin = "192.0.2.1:5"
     for connection in (*near, far):
         connection.origin = connection.origin if connection is far else f"192.0.2.9:{id(connection)}"
-        here.knock(connection)
-    here.enter(far, 0)
+        here.add(connection)
+    here.admit(far, 0)
     with pytest.raises(Backpressure, match="at most 2 connections from one address"):
-        here.enter(near[0], 0)
-    assert here.is_besieged_by("192.0.2.9:1")
-    assert not here.is_besieged_by("192.0.2.1:1")
-    here.leave(near[0])
-    here.leave(near[1])
-    here.enter(near[2], 0)
-    assert not here.is_besieged_by("192.0.2.9:1")
+        here.admit(near[0], 0)
+    assert here.is_flooded_by("192.0.2.9:1")
+    assert not here.is_flooded_by("192.0.2.1:1")
+    here.remove(near[0])
+    here.remove(near[1])
+    here.admit(near[2], 0)
+    assert not here.is_flooded_by("192.0.2.9:1")

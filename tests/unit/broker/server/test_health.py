@@ -21,22 +21,22 @@ from tq.protocol.connection import ClientConnection
 from tq.protocol.messages import ErrorReply, Hello
 
 ROUTES: health.Routes = {
-    "/health/live": lambda _seen: health.json_answer(200, {"live": True}),
-    "/health/ready": lambda _seen: health.json_answer(503, {"ready": False}),
+    "/health/live": lambda _seen: health.json_response(200, {"live": True}),
+    "/health/ready": lambda _seen: health.json_response(503, {"ready": False}),
     "/metrics": lambda _seen: (200, "text/plain; version=0.0.4", b"tq_up 1\n"),
 }
 
 
 @asynccontextmanager
-async def serving(listener: Any = None, pages: health.Pages | None = None) -> AsyncIterator[int]:
+async def serving(listener: Any = None, pages: health.HealthEndpoints | None = None) -> AsyncIterator[int]:
     port = free_port()
     with open_listener(port) as real:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(
                 health.serve_health,
                 listener(real) if listener else real,
-                pages or health.Pages(ROUTES),
-                health.Visitors(),
+                pages or health.HealthEndpoints(ROUTES),
+                health.HealthConnections(),
             )
             yield port
             nursery.cancel_scope.cancel()
@@ -118,7 +118,7 @@ async def test_who_says_nothing_is_closed(autojump_clock):
         async with stream:
             await stream.send_all(b"GET / HT")
             assert await stream.receive_some(100) == b""
-        assert trio.current_time() - began == pytest.approx(health.STEP_S, abs=1)
+        assert trio.current_time() - began == pytest.approx(health.IO_TIMEOUT_S, abs=1)
 
 
 async def test_who_leaves_before_the_answer_harms_nobody():
@@ -134,7 +134,7 @@ async def test_who_asks_gets_in_though_the_silent_fill_the_room():
     """At once: none of them is waited for."""
     async with serving() as port:
         silent = [await trio.open_tcp_stream("127.0.0.1", port) for _ in range(3 * health.CONNECTIONS_MAX)]
-        with trio.fail_after(health.STEP_S / 2):
+        with trio.fail_after(health.IO_TIMEOUT_S / 2):
             assert (await exchange(port, get("/health/live"))).startswith(b"HTTP/1.1 200")
         for stream in silent:
             await stream.aclose()
@@ -200,14 +200,14 @@ async def test_without_descriptors_the_broker_lives(number, autojump_clock):
 # ---- who may read what ----------------------------------------------------------------------------------
 
 
-def closed(knows: str = "tq_key") -> health.Pages:
-    return health.Pages(ROUTES, sees=lambda key: ALL_QUEUES if key == knows else None)
+def closed(knows: str = "tq_key") -> health.HealthEndpoints:
+    return health.HealthEndpoints(ROUTES, visible_queues=lambda key: ALL_QUEUES if key == knows else None)
 
 
 @pytest.mark.parametrize(("path", "status", "body"), [("live", 200, {"live": True}), ("ready", 503, {"ready": False})])
 async def test_a_stranger_learns_yes_or_no_where_keys_are_asked_for(path, status, body, monkeypatch):
     monkeypatch.setitem(
-        ROUTES, "/health/ready", lambda _seen: health.json_answer(503, {"ready": False, "leader": "n1"})
+        ROUTES, "/health/ready", lambda _seen: health.json_response(503, {"ready": False, "leader": "n1"})
     )
     async with serving(pages=closed()) as port:
         answer = await exchange(port, get(f"/health/{path}"))
@@ -231,7 +231,7 @@ async def test_http_and_https_at_one_port(tmp_path):
     signer = Signer(tmp_path)
     cert, key = signer.pair("127.0.0.1")
     settings = config.Config(tls=config.TlsSection(client_cert_file=cert, client_key_file=key))
-    pages = health.Pages(ROUTES, ClientTls(settings, takes_plain=False))
+    pages = health.HealthEndpoints(ROUTES, ClientTls(settings, allows_plaintext=False))
     async with serving(pages=pages) as port:
         assert (await exchange(port, get("/health/live"))).startswith(b"HTTP/1.1 200")
         url = f"https://127.0.0.1:{port}/metrics"

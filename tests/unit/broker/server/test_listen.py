@@ -13,7 +13,7 @@ import structlog.testing
 import trio
 import trio.testing
 
-from tests.unit.broker.rig import CONFIG, World, task, task_id, with_limits
+from tests.unit.broker.rig import CONFIG, BrokerRig, task, task_id, with_limits
 from tq import config, limits
 from tq.auth import api_keys
 from tq.broker.server import listen
@@ -84,7 +84,7 @@ class Client:
 
 @attrs.frozen
 class Running:
-    world: World
+    world: BrokerRig
     port: int
     nursery: trio.Nursery
     streams: list[Any] = attrs.field(factory=list)
@@ -101,7 +101,7 @@ class Running:
 async def running(
     settings: config.Config = CONFIG, tls: ClientTls | None = None, room: ConnectionLimits | None = None
 ) -> AsyncIterator[Running]:
-    world = World(settings=settings)
+    world = BrokerRig(settings=settings)
     broker = world.broker
     port = free_port()
     listener = open_listener(port)
@@ -152,7 +152,7 @@ async def test_a_reply_that_the_kernel_does_not_take_at_once():
         payload = bytes(8 * limits.MIB)
         assert (await client.call(m.SubmitTask, [task(1, payload=payload)])).items == [0]
         rids = [await client.send(m.GetTask, task_id(1)) for _ in range(4)]
-        await eventually(lambda: any(c.out_bytes for c in run.world.broker.connections))
+        await eventually(lambda: any(c.unsent_bytes for c in run.world.broker.connections))
         for rid in rids:
             assert (await client.answer(rid)).task["payload"] == payload
 
@@ -165,7 +165,7 @@ async def test_a_slow_reader_is_not_read_and_harms_nobody():
         payload = bytes(9 * limits.MIB)
         await client.call(m.SubmitTask, [task(1, payload=payload)])
         rids = [await client.send(m.GetTask, task_id(1)) for _ in range(3)]
-        await eventually(lambda: any(c.out_bytes > 8 * limits.MIB for c in run.world.broker.connections))
+        await eventually(lambda: any(c.unsent_bytes > 8 * limits.MIB for c in run.world.broker.connections))
         rids += [await client.send(m.Ping) for _ in range(3)]
         other = await run.connect()
         for _ in range(20):
@@ -214,7 +214,7 @@ async def test_above_the_bound_a_connection_is_refused_with_a_reason():
         with pytest.raises(Backpressure) as refused:
             await run.connect()
         assert refused.value.retry_after == 1
-        assert run.world.broker.statistics.counters.connections_refused == 1
+        assert run.world.broker.statistics.counters.connections_rejected == 1
         await first.stream.aclose()
         await eventually(lambda: len(run.world.broker.connections) == 1)
         assert await run.connect()
@@ -241,7 +241,7 @@ async def test_without_hello_a_connection_ends(autojump_clock):
             await client.answer(None)
         await client.until_closed()
         assert trio.current_time() - began == pytest.approx(limits.HELLO_TIMEOUT_MS / 1000, abs=1)
-        await trio.sleep(listen.PART_S + 1)
+        await trio.sleep(listen.LINGER_S + 1)
         assert not run.world.broker.connections
 
 
@@ -330,7 +330,7 @@ async def test_who_guesses_a_key_takes_no_place_from_a_client(mock_clock: trio.t
 
 async def test_who_has_to_make_room_as_soon_as_it_comes_harms_nobody():
     """All are accepted at once, before anything is done for the first."""
-    async with running(room=ConnectionLimits(10, knocks_max=1)) as run:
+    async with running(room=ConnectionLimits(10, handshakes_max=1)) as run:
         silent = [socket.create_connection(("127.0.0.1", run.port)) for _ in range(5)]
         assert await run.connect()
         for sock in silent:

@@ -41,7 +41,7 @@ def settings(pair: tuple[str, str]) -> Config:
 @asynccontextmanager
 async def serving(signer: Signer, *, takes_plain: bool = False) -> AsyncIterator[Running]:
     config = settings(signer.pair("127.0.0.1"))
-    async with running(config, ClientTls(config, takes_plain=takes_plain)) as run:
+    async with running(config, ClientTls(config, allows_plaintext=takes_plain)) as run:
         yield run
 
 
@@ -76,13 +76,13 @@ async def test_replies_that_the_kernel_does_not_take_at_once(signer: Signer) -> 
         payload = bytes(range(256)) * (8 * limits.MIB // 256)
         await client.call(m.SubmitTask, [task(1, payload=payload)])
         rids = [await client.send(m.GetTask, task_id(1)) for _ in range(2)]
-        await eventually(lambda: any(c.out_bytes for c in run.world.broker.connections))
+        await eventually(lambda: any(c.unsent_bytes for c in run.world.broker.connections))
         pings = [await client.send(m.Ping) for _ in range(3)]
         for rid in rids:
             assert (await client.answer(rid)).task["payload"] == payload
         for rid in pings:
             await client.answer(rid)
-        assert not any(c.out_bytes for c in run.world.broker.connections)
+        assert not any(c.unsent_bytes for c in run.world.broker.connections)
 
 
 async def test_what_comes_with_the_end_of_the_handshake_is_heard(
@@ -151,7 +151,7 @@ async def test_a_port_for_both(signer: Signer) -> None:
 async def test_without_a_key_only_who_comes_from_this_machine_in_plain_text(signer: Signer) -> None:
     """So that the clients of a node that was alone go on when it is the first of several."""
     config = attrs.evolve(settings(signer.pair("127.0.0.1")), auth=AuthSection(required="elsewhere"))
-    async with running(config, ClientTls(config, takes_plain=True)) as run:
+    async with running(config, ClientTls(config, allows_plaintext=True)) as run:
         assert (await (await run.connect()).call(m.SubmitTask, [task(1)])).items == [0]
         with pytest.raises(Unauthenticated):
             await connect(run, signer.client())
@@ -181,7 +181,7 @@ async def test_who_refuses_the_certificate_is_understood(signer: Signer, tmp_pat
     config = settings(signer.pair("127.0.0.1", **old))
     client = Signer(tmp_path).client() if case == "signer" else signer.client()
     with structlog.testing.capture_logs() as logs:
-        async with running(config, ClientTls(config, takes_plain=False)) as run:
+        async with running(config, ClientTls(config, allows_plaintext=False)) as run:
             with pytest.raises(ssl.SSLCertVerificationError):
                 await trio.to_thread.run_sync(
                     shake_hands, run.port, client, "elsewhere.example" if case == "host" else "127.0.0.1"
@@ -205,7 +205,7 @@ async def test_who_has_to_make_room_amid_the_handshake_harms_nobody(
 ) -> None:
     """Its socket is closed while a thread works for it."""
     works, goes_on = threading.Event(), threading.Event()
-    step = TlsSocket._step
+    step = TlsSocket._handshake_step
 
     def slow(sock: TlsSocket) -> bool:
         works.set()
@@ -216,8 +216,10 @@ async def test_who_has_to_make_room_amid_the_handshake_harms_nobody(
     with pytest.raises(ssl.SSLWantReadError):
         signer.client().wrap_bio(ssl.MemoryBIO(), said, server_hostname="127.0.0.1").do_handshake()
     config = settings(signer.pair("127.0.0.1"))
-    async with running(config, ClientTls(config, takes_plain=False), ConnectionLimits(10, knocks_max=1)) as run:
-        monkeypatch.setattr(TlsSocket, "_step", slow)
+    async with running(
+        config, ClientTls(config, allows_plaintext=False), ConnectionLimits(10, handshakes_max=1)
+    ) as run:
+        monkeypatch.setattr(TlsSocket, "_handshake_step", slow)
         stranger = await run.connect(hello=False)
         await stranger.stream.send_all(said.read())
         assert await trio.to_thread.run_sync(works.wait, 5)

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import trio
 
-from tq.broker.core.address_book import Roster
+from tq.broker.core.address_book import AddressBook
 from tq.broker.core.deadlines import Deadlines
-from tq.broker.server.peers import Peers
+from tq.broker.server.peers import PeerNetwork
 from tq.config import ClusterSection, Config, NodeSection, PeerEntry
 from tq.errors import DataDamaged, ProtocolError
 from tq.raft.membership.bootstrap import Identity
@@ -36,7 +36,7 @@ class Here:
         self.changes: list[tuple[str, bool]] = []
         ids = [entry.id for entry in config.cluster.peers]
         self.identity = Identity(self.disk, RealRandom(), node_id=id, peers=ids, has_journal=False)
-        self.peers = Peers(config, self.identity, b"s" * 32, RealClock(), RealRandom())
+        self.peers = PeerNetwork(config, self.identity, b"s" * 32, RealClock(), RealRandom())
         self.node: Any = SimpleNamespace(
             receive=self.receive,
             refusal=lambda *_: None,
@@ -57,7 +57,7 @@ class Here:
         )
 
     def receive(self, peer: str, message: bytes, incarnation: bytes) -> None:
-        assert incarnation == self.identity.members[peer]
+        assert incarnation == self.identity.initial_members[peer]
         if message == b"nonsense":
             raise ProtocolError("no message of ours")
         self.raft.append((peer, message))
@@ -70,7 +70,7 @@ class Here:
             config=self.config,
             deadlines=Deadlines(RealClock(), lambda: None),
             status=SimpleNamespace(),
-            routing=SimpleNamespace(roster=Roster(self.config, self.node)),
+            routing=SimpleNamespace(roster=AddressBook(self.config, self.node)),
             leadership=SimpleNamespace(adding=SimpleNamespace(waiting_room=SimpleNamespace(entries=[]))),
             on_peer=lambda peer, reachable: self.changes.append((peer, reachable)),
             on_peer_message=lambda *message: self.broker.append(message),
@@ -110,7 +110,7 @@ async def test_three_form_a_cluster_and_talk(three: list[Here], nursery: trio.Nu
         nursery.start_soon(here.peers.run, here.listener)
     with trio.fail_after(60):
         for here in three:
-            await here.peers.formed()
+            await here.peers.wait_until_formed()
     assert len({here.identity.cluster_id for here in three}) == 1
     n1, n2, n3 = three
     await until(lambda: n1.peers.table.send("n2", CHANNEL_RAFT, b"nobody is there yet"))
@@ -132,7 +132,7 @@ async def test_three_form_a_cluster_and_talk(three: list[Here], nursery: trio.Nu
     await until(lambda: ("n2", False) in n1.changes)  # the connection is given up, and made again
     passes = len(n2.passes)
     with pytest.raises(ProtocolError):
-        n2.peers._on_message(n1.identity.ident(), CHANNEL_RAFT, b"nonsense")
+        n2.peers._on_message(n1.identity.build_ident(), CHANNEL_RAFT, b"nonsense")
     assert len(n2.passes) == passes + 1, "what came before it waits for a pass"
     await until(lambda: said(b"again"))
 
@@ -140,9 +140,9 @@ async def test_three_form_a_cluster_and_talk(three: list[Here], nursery: trio.Nu
 async def test_without_the_third_the_others_wait(three: list[Here], nursery: trio.Nursery) -> None:
     for here in three[:2]:
         nursery.start_soon(here.peers.run, here.listener)
-    await until(lambda: three[0].identity.waits_for == ["n3"])
+    await until(lambda: three[0].identity.missing_founders == ["n3"])
     with trio.move_on_after(0.2) as waiting:
-        await three[0].peers.formed()
+        await three[0].peers.wait_until_formed()
     assert waiting.cancelled_caught
 
 
@@ -151,7 +151,7 @@ async def test_a_node_on_another_disk_is_refused_and_that_can_be_seen(three: lis
         nursery.start_soon(here.peers.run, here.listener)
     with trio.fail_after(60):
         for here in three:
-            await here.peers.formed()
+            await here.peers.wait_until_formed()
     n1 = three[0]
     assert n1.peers.statistics()["n2"]["refused"] is None
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -186,10 +186,10 @@ async def test_who_leads_alone_stops_when_it_hears_that_its_cluster_has_grown(th
     """None of the others could be reached when it started."""
     here = three[0]
     here.attach()
-    here.peers.table.on_farewell(OUTDATED, "of several it is one of those that are refused")
+    here.peers.table.on_bye(OUTDATED, "of several it is one of those that are refused")
     here.node.voting.alone = True
     with pytest.raises(DataDamaged, match="only voter"):
-        here.peers.table.on_farewell(OUTDATED, "n1 runs on an older copy")
+        here.peers.table.on_bye(OUTDATED, "n1 runs on an older copy")
 
 
 async def test_who_was_removed_hears_it_from_nodes_that_only_the_log_names(
@@ -199,17 +199,17 @@ async def test_who_was_removed_hears_it_from_nodes_that_only_the_log_names(
         nursery.start_soon(here.peers.run, here.listener)
     with trio.fail_after(60):
         for here in three:
-            await here.peers.formed()
+            await here.peers.wait_until_formed()
     n1, _, n3 = three
     n1.node.voting.members, n1.node.is_gone = ["n1", "n2"], lambda *_: True
     n1.attach()
-    cluster = ClusterSection(peers=(n3.config.entry,), secret_file="secret")
+    cluster = ClusterSection(peers=(n3.config.peer_entry,), secret_file="secret")
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)
         again = Here("n3", Config(node=NodeSection(id="n3"), cluster=cluster), listener, n3.disk)
         nursery.start_soon(again.peers.run, listener)
         assert not await again.peers.was_removed([])
-        assert await again.peers.was_removed([n1.config.entry])
+        assert await again.peers.was_removed([n1.config.peer_entry])
 
 
 async def test_a_copy_of_a_running_node_is_told_from_it_when_its_log_has_moved(
@@ -220,20 +220,20 @@ async def test_a_copy_of_a_running_node_is_told_from_it_when_its_log_has_moved(
         nursery.start_soon(here.peers.run, here.listener)
     with trio.fail_after(60):
         for here in three:
-            await here.peers.formed()
+            await here.peers.wait_until_formed()
     n1, n2, _ = three
     n2.attach()
     await until(lambda: n2.peers.statistics()["n1"]["reachable"])
     older = copy.deepcopy(n2.disk)
     judged: list[int] = []
-    judge = n1.identity.judge
+    judge = n1.identity.validate_peer
 
     def judged_by_n1(ident: Ident) -> Rejection | None:
-        if ident.node_id == "n2" and ident.marks is not None:
-            judged.append(ident.marks.number)
+        if ident.node_id == "n2" and ident.rollback_tokens is not None:
+            judged.append(ident.rollback_tokens.number)
         return judge(ident)
 
-    monkeypatch.setattr(n1.identity, "judge", judged_by_n1)
+    monkeypatch.setattr(n1.identity, "validate_peer", judged_by_n1)
     n2.node.last_index = 7
     await until(lambda: judged)
 

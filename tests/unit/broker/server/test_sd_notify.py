@@ -11,13 +11,13 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from tq.broker.server.sd_notify import Supervisor
+from tq.broker.server.sd_notify import SystemdNotifier
 
 WATCHDOG_S = 60
 
 
 class Journal:
-    syncing = False
+    is_syncing = False
 
 
 class Node:
@@ -52,11 +52,11 @@ def told(heard: socket.socket) -> list[str]:
 async def test_ready_comes_at_once_and_signs_of_life_before_there_is_a_group(manager, autojump_clock):
     heard, environ = manager
     with trio.move_on_after(WATCHDOG_S + 1):
-        await Supervisor(environ).run()
+        await SystemdNotifier(environ).run()
     assert told(heard) == ["READY=1", *["WATCHDOG=1"] * 4]
 
 
-async def lives(supervisor: Supervisor, heard: socket.socket, seconds: float = WATCHDOG_S * 2) -> int:
+async def lives(supervisor: SystemdNotifier, heard: socket.socket, seconds: float = WATCHDOG_S * 2) -> int:
     """Signs of life within that time."""
     with trio.move_on_after(seconds):
         await supervisor.run()
@@ -65,7 +65,7 @@ async def lives(supervisor: Supervisor, heard: socket.socket, seconds: float = W
 
 async def test_a_node_that_takes_no_turns_gives_no_sign_of_life(manager, autojump_clock, nursery):
     heard, environ = manager
-    supervisor, turns = Supervisor(environ), []
+    supervisor, turns = SystemdNotifier(environ), []
     before_turn = supervisor.watch(Node(), lambda: turns.append(1))
     assert await lives(supervisor, heard) == 0
 
@@ -82,9 +82,9 @@ async def test_a_node_that_takes_no_turns_gives_no_sign_of_life(manager, autojum
 
 async def test_a_sync_that_does_not_end_is_no_life_and_slow_ones_are(manager, autojump_clock, nursery):
     heard, environ = manager
-    supervisor, node = Supervisor(environ), Node()
+    supervisor, node = SystemdNotifier(environ), Node()
     before_turn = supervisor.watch(node, lambda: None)
-    node.journal.syncing = True
+    node.journal.is_syncing = True
     ends = True
 
     async def drive():
@@ -102,7 +102,7 @@ async def test_a_sync_that_does_not_end_is_no_life_and_slow_ones_are(manager, au
 
 
 async def test_nobody_asked():
-    supervisor = Supervisor({})
+    supervisor = SystemdNotifier({})
     before_turn = print
     assert supervisor.watch(Node(), before_turn) is before_turn
     await supervisor.run()
@@ -110,11 +110,11 @@ async def test_nobody_asked():
 
 async def test_a_watchdog_of_another_process_is_not_ours(manager):
     heard, environ = manager
-    await Supervisor({**environ, "WATCHDOG_PID": str(os.getppid())}).run()
+    await SystemdNotifier({**environ, "WATCHDOG_PID": str(os.getppid())}).run()
     assert told(heard) == ["READY=1"]
 
 
 async def test_a_manager_that_is_gone_stops_nobody(tmp_path):
     with capture_logs() as logs:
-        await Supervisor({"NOTIFY_SOCKET": str(tmp_path / "gone")}).run()
+        await SystemdNotifier({"NOTIFY_SOCKET": str(tmp_path / "gone")}).run()
     assert [line["event"] for line in logs] == ["could not notify the service manager"]

@@ -71,14 +71,14 @@ async def exchange(server: ssl.SSLContext, client: ssl.SSLContext | None) -> tup
 
 
 async def test_two_nodes_of_one_signer_talk(ours: Signer) -> None:
-    server, _ = tls.contexts(node(ours))
-    _, client = tls.contexts(node(ours))
+    server, _ = tls.peer_contexts(node(ours))
+    _, client = tls.peer_contexts(node(ours))
     assert await exchange(server, client) == (b"from the client", b"from the server")
 
 
 async def test_a_certificate_of_another_signer_is_refused_by_both(ours: Signer, others: Signer) -> None:
-    server, client = tls.contexts(node(ours))
-    strange_server, strange_client = tls.contexts(node(others))
+    server, client = tls.peer_contexts(node(ours))
+    strange_server, strange_client = tls.peer_contexts(node(others))
     heard, _ = await exchange(server, strange_client)
     assert isinstance(heard, trio.BrokenResourceError)
     _, heard = await exchange(strange_server, client)
@@ -86,7 +86,7 @@ async def test_a_certificate_of_another_signer_is_refused_by_both(ours: Signer, 
 
 
 async def test_who_shows_no_certificate_is_refused(ours: Signer) -> None:
-    server, _ = tls.contexts(node(ours))
+    server, _ = tls.peer_contexts(node(ours))
     bare = ssl.create_default_context(cafile=ours.ca_file)
     bare.check_hostname = False
     heard, _ = await exchange(server, bare)
@@ -94,7 +94,7 @@ async def test_who_shows_no_certificate_is_refused(ours: Signer) -> None:
 
 
 async def test_who_speaks_in_the_clear_is_refused(ours: Signer) -> None:
-    server, _ = tls.contexts(node(ours))
+    server, _ = tls.peer_contexts(node(ours))
     heard, _ = await exchange(server, None)
     assert isinstance(heard, trio.BrokenResourceError)
 
@@ -102,24 +102,24 @@ async def test_who_speaks_in_the_clear_is_refused(ours: Signer) -> None:
 def test_files_that_cannot_be_used_are_named(ours: Signer, tmp_path: Path) -> None:
     good = node(ours)
     with pytest.raises(ConfigError, match=r"tls.cert_file = .*nowhere.*: No such file"):
-        tls.contexts(TlsSection(good.ca_file, str(tmp_path / "nowhere"), good.key_file))
+        tls.peer_contexts(TlsSection(good.ca_file, str(tmp_path / "nowhere"), good.key_file))
     nonsense = tmp_path / "nonsense.pem"
     nonsense.write_text("no certificate")
     with pytest.raises(ConfigError, match=r"\[tls\].*nonsense"):
-        tls.contexts(TlsSection(str(nonsense), good.cert_file, good.key_file))
+        tls.peer_contexts(TlsSection(str(nonsense), good.cert_file, good.key_file))
     other = node(ours)
     with pytest.raises(ConfigError, match="key_file does not match the certificate"):
-        tls.contexts(TlsSection(good.ca_file, good.cert_file, other.key_file))
+        tls.peer_contexts(TlsSection(good.ca_file, good.cert_file, other.key_file))
     with pytest.raises(ConfigError, match="cert_file contains no PEM certificate"):
-        tls.contexts(TlsSection(good.ca_file, good.key_file, good.cert_file))
+        tls.peer_contexts(TlsSection(good.ca_file, good.key_file, good.cert_file))
     binary = tmp_path / "binary.cer"  # as Windows exports it
     binary.write_bytes(ssl.PEM_cert_to_DER_cert(Path(good.cert_file).read_text()))
     with pytest.raises(ConfigError, match="cert_file contains no PEM certificate"):
-        tls.contexts(TlsSection(good.ca_file, str(binary), good.key_file))
+        tls.peer_contexts(TlsSection(good.ca_file, str(binary), good.key_file))
     with pytest.raises(ConfigError, match="key_file contains no PEM private key"):
-        tls.contexts(TlsSection(good.ca_file, good.cert_file, str(nonsense)))
+        tls.peer_contexts(TlsSection(good.ca_file, good.cert_file, str(nonsense)))
     with pytest.raises(ConfigError, match=r"tls\.ca_file = .*: Is a directory"):
-        tls.contexts(TlsSection(str(tmp_path), good.cert_file, good.key_file))
+        tls.peer_contexts(TlsSection(str(tmp_path), good.cert_file, good.key_file))
 
 
 def for_clients(cert: str, key: str) -> list[str]:
@@ -182,7 +182,7 @@ def test_a_signer_that_later_clients_refuse_is_told_before_they_are_upgraded(tmp
 def warnings(files: TlsSection) -> list[str]:
     """What a broker logs with such files at its start."""
     with structlog.testing.capture_logs() as logs:
-        tls.contexts(files)
+        tls.peer_contexts(files)
     return [line["event"] for line in logs if line["log_level"] == "warning"]
 
 
@@ -231,19 +231,21 @@ def test_a_key_with_a_pass_phrase_is_refused_and_nobody_is_asked(ours: Signer, t
     locked = tmp_path / "locked.pem"
     locked.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret")))
     with pytest.raises(ConfigError, match="is protected by a passphrase"):
-        tls.contexts(TlsSection(own.ca_file, own.cert_file, str(locked)))
+        tls.peer_contexts(TlsSection(own.ca_file, own.cert_file, str(locked)))
 
 
 # ---- clients -------------------------------------------------------------------------------------------
 
 
 def shake(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
-    tls._shake_hands(server, client, "127.0.0.1")
+    tls._handshake_in_memory(server, client, "127.0.0.1")
 
 
 def test_a_stranger_cannot_choose_a_slow_curve(ours: Signer) -> None:
     cert, key = ours.pair("127.0.0.1")
-    server = tls.client_context(Config(tls=TlsSection(client_cert_file=cert, client_key_file=key)), is_quick=True)
+    server = tls.client_context(
+        Config(tls=TlsSection(client_cert_file=cert, client_key_file=key)), prefer_fast_curve=True
+    )
     client = ours.client()
     shake(server, client)
     client.set_ecdh_curve("secp521r1")
@@ -253,15 +255,17 @@ def test_a_stranger_cannot_choose_a_slow_curve(ours: Signer) -> None:
 
 def test_where_the_quick_curve_is_forbidden_another_one_is_used(ours: Signer, monkeypatch: pytest.MonkeyPatch) -> None:
     cert, key = ours.pair("127.0.0.1")
-    as_client = tls._as_client
+    as_client = tls._test_client_context
 
-    def strict(files: tls.Files) -> ssl.SSLContext:
+    def strict(files: tls.CertificateFiles) -> ssl.SSLContext:
         context = as_client(files)
         context.set_ecdh_curve("secp384r1")
         return context
 
-    monkeypatch.setattr(tls, "_as_client", strict)
-    server = tls.client_context(Config(tls=TlsSection(client_cert_file=cert, client_key_file=key)), is_quick=True)
+    monkeypatch.setattr(tls, "_test_client_context", strict)
+    server = tls.client_context(
+        Config(tls=TlsSection(client_cert_file=cert, client_key_file=key)), prefer_fast_curve=True
+    )
     client = ours.client()
     client.set_ecdh_curve("secp384r1")
     shake(server, client)

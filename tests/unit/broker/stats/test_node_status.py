@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.unit.broker.rig import World
+from tests.unit.broker.rig import BrokerRig
 from tq.broker.stats.node_status import cluster_view
 from tq.config import PeerEntry
 from tq.model.enums import NODE_KEYS
@@ -93,5 +93,5 @@ def test_a_node_alone() -> None:
 
 
 def test_a_broker_says_nothing_of_itself_that_the_others_lack() -> None:
-    (row,) = World().connect().call(m.ClusterStatus).status["nodes"]
+    (row,) = BrokerRig().connect().call(m.ClusterStatus).status["nodes"]
     assert set(row) == set(NODE_KEYS)

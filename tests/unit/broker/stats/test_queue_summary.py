@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.cost import steps
-from tests.unit.broker.rig import World, complete, fail, id_of, task, task_id
+from tests.unit.broker.cost import count_bytecodes
+from tests.unit.broker.rig import BrokerRig, complete, fail, id_of, task, task_id
 from tq.broker.stats import queue_summary
 from tq.protocol import messages as m
 from tq.sim.random import SeededRandom
@@ -17,33 +17,33 @@ MANY = 300
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
-def looked_at(world: World, min_index: int = 0) -> queue_summary.Look:
-    making = world.broker.statistics.summary.look(min_index)
+def looked_at(world: BrokerRig, min_index: int = 0) -> queue_summary.QueueSummary:
+    making = world.broker.statistics.queue_summary.get(min_index)
     while True:
         try:
             next(making)
         except StopIteration as end:
-            look: queue_summary.Look = end.value
+            look: queue_summary.QueueSummary = end.value
             return look
 
 
-def scanned(world: World) -> list[dict[str, Any]]:
+def scanned(world: BrokerRig) -> list[dict[str, Any]]:
     broker = world.broker
     rows = [row for page in queries.queue_pages(broker.txn, broker.replica.log_time.now_ms()) for _number, row in page]
     return sorted(rows, key=lambda row: str(row["name"]))
 
 
-def fill(world: World, n: int = MANY) -> Any:
+def fill(world: BrokerRig, n: int = MANY) -> Any:
     client = world.connect()
     client.submit(*[task(at, queue=f"queue-{at:03}") for at in range(n)])
     return client
 
 
-def test_whatever_happens_it_has_what_a_scan_finds(world: World) -> None:
+def test_whatever_happens_it_has_what_a_scan_finds(world: BrokerRig) -> None:
     client, random = world.connect(), SeededRandom(7)
     session = client.register(types=("work", "other"), queues=("a", "b", "c"))
     held: list[list[Any]] = []
@@ -64,12 +64,12 @@ def test_whatever_happens_it_has_what_a_scan_finds(world: World) -> None:
                 changes = {"paused": bool(random.below(2))} if step % 2 else {"max_length": random.below(9) + 50}
                 client.call(m.SetQueue, b"operation%07d" % step, queue, changes, "me")
             case _:
-                world.advance_ms(queue_summary.KEEP_MS)
-                client.beat(session, *[[id_of(grant), grant[3]] for grant in held])
+                world.advance_ms(queue_summary.CACHE_MS)
+                client.heartbeat(session, *[[id_of(grant), grant[3]] for grant in held])
         assert client.call(m.Queues).queues == scanned(world), step
 
 
-def test_a_queue_that_is_gone_is_gone(world: World) -> None:
+def test_a_queue_that_is_gone_is_gone(world: BrokerRig) -> None:
     client = fill(world, 2)
     assert len(looked_at(world).rows) == 2
     client.call(m.CancelTask, [task_id(0)], 0)
@@ -77,38 +77,38 @@ def test_a_queue_that_is_gone_is_gone(world: World) -> None:
     assert [row["name"] for row in looked_at(world).rows] == ["queue-001"]
 
 
-def test_who_asks_within_a_second_gets_the_same_unless_it_has_seen_more(world: World) -> None:
+def test_who_asks_within_a_second_gets_the_same_unless_it_has_seen_more(world: BrokerRig) -> None:
     client = fill(world)
     first = looked_at(world)
     assert looked_at(world) is first
     client.submit(*[task(at, queue=f"queue-{at:03}") for at in range(MANY, 2 * MANY)])
     assert looked_at(world) is first
     assert len(looked_at(world, world.broker.applied_index).rows) == 2 * MANY
-    world.clock.advance_ms(queue_summary.KEEP_MS)
-    assert looked_at(world).rows[0]["oldest_ready_age_ms"] == queue_summary.KEEP_MS
+    world.clock.advance_ms(queue_summary.CACHE_MS)
+    assert looked_at(world).rows[0]["oldest_ready_age_ms"] == queue_summary.CACHE_MS
 
 
-def test_what_nothing_has_touched_is_not_looked_at_again(world: World) -> None:
+def test_what_nothing_has_touched_is_not_looked_at_again(world: BrokerRig) -> None:
     client = fill(world)
-    whole = steps(lambda: looked_at(world))
+    whole = count_bytecodes(lambda: looked_at(world))
     client.submit(task(MANY, queue="queue-007"))
-    assert steps(lambda: looked_at(world)) < whole / 5
+    assert count_bytecodes(lambda: looked_at(world)) < whole / 5
 
 
-def test_an_asker_that_leaves_holds_up_nobody(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queries, "PAGE_LOOKS", 20)
+def test_an_asker_that_leaves_holds_up_nobody(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queries, "PAGE_READS", 20)
     fill(world)
-    leaves = world.broker.statistics.summary.look()
+    leaves = world.broker.statistics.queue_summary.get()
     next(leaves)
     del leaves
     assert len(looked_at(world).rows) == MANY
 
 
-def test_many_who_ask_at_once_pay_for_one_look(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(queries, "PAGE_LOOKS", 20)
+def test_many_who_ask_at_once_pay_for_one_look(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queries, "PAGE_READS", 20)
     fill(world)
-    askers = [world.broker.statistics.summary.look() for _ in range(10)]
-    found: list[queue_summary.Look] = []
+    askers = [world.broker.statistics.queue_summary.get() for _ in range(10)]
+    found: list[queue_summary.QueueSummary] = []
     pieces = 0
     while askers:
         for asker in list(askers):
@@ -123,9 +123,9 @@ def test_many_who_ask_at_once_pay_for_one_look(world: World, monkeypatch: pytest
     assert pieces < 2 * MANY * queries.QUEUE_COST / 20 + 10
 
 
-def test_after_another_state_all_is_looked_at(world: World) -> None:
+def test_after_another_state_all_is_looked_at(world: BrokerRig) -> None:
     fill(world)
     looked_at(world)
     world.broker.replica.applier.checkpoint()
-    world.broker.replica.applier.begin_anew()
+    world.broker.replica.applier.on_state_replaced()
     assert looked_at(world, world.broker.applied_index).rows == scanned(world)

@@ -16,15 +16,15 @@ from tests.unit.broker.rig import task
 from tests.unit.cli.fake import NOW, FakeClient, run
 from tq.broker.offline import read_tasks, rebuild, restore
 from tq.cli.commands import backup
-from tq.cli.commands.backup import TRIES_MAX
+from tq.cli.commands.backup import ATTEMPTS_MAX
 from tq.client.models import BackupPart
 from tq.errors import BrokerUnavailable, ConfigError, DataDamaged, NotFound, Unsupported
-from tq.raft.log.recovery import begin_journal, open_journal
-from tq.raft.log.voter_lists import Admission, encode
-from tq.raft.membership.bootstrap import Identity, begin_joining, begin_restoring, peek
-from tq.raft.snapshots import Incoming, SnapshotId
+from tq.raft.log.recovery import create_restored_journal, open_journal
+from tq.raft.log.voter_lists import MemberRecord, encode
+from tq.raft.membership.bootstrap import Identity, begin_joining, begin_restoring, read_identity
+from tq.raft.snapshots import IncomingSnapshot, SnapshotId
 from tq.statemachine.access.keyring import Keyring
-from tq.statemachine.apply import Machine, encode_entry
+from tq.statemachine.apply import StateMachine, encode_entry
 from tq.statemachine.commands import Claim, ClusterForm, KeyCreate, SessionOpen, Submit, Timer
 from tq.store.lmdb_store import LmdbStore
 from tq.store.tables import Table
@@ -41,7 +41,7 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> bytes:
     """Two tasks wait, one runs."""
     disk = RealDisk(str(tmp_path_factory.mktemp("node")))
     with closing(LmdbStore.open(disk, "store", RealClock())) as store:
-        Machine(store.txn).apply(
+        StateMachine(store.txn).apply(
             88,
             encode_entry(
                 1_000,
@@ -96,12 +96,12 @@ def config_of(folder: Path) -> Path:
 
 def test_it_is_whole_or_not_there(tmp_path: Path, state: bytes) -> None:
     file = tmp_path / "tq.backup"
-    done = run(Cluster(state, losses=TRIES_MAX - 1), "backup", str(file))
+    done = run(Cluster(state, losses=ATTEMPTS_MAX - 1), "backup", str(file))
     assert done.exit_code == 0, done.stderr
     assert "index 88" in done.stderr
     assert (file.stat().st_mode & 0o777) == 0o600
     whole = file.read_bytes()
-    failed = run(Cluster(state, losses=TRIES_MAX), "backup", str(file))
+    failed = run(Cluster(state, losses=ATTEMPTS_MAX), "backup", str(file))
     assert failed.exit_code == 1
     assert file.read_bytes() == whole, "the one that was there stays"
     assert [path.name for path in tmp_path.iterdir()] == ["tq.backup"]
@@ -111,7 +111,7 @@ def test_it_is_whole_or_not_there(tmp_path: Path, state: bytes) -> None:
 
 def test_without_a_leader_it_is_made_with_a_warning(tmp_path: Path, state: bytes) -> None:
     cluster = Cluster(state)
-    cluster.answers["list"] = BrokerUnavailable("nobody leads", detail={"sent": True})
+    cluster.responses["list"] = BrokerUnavailable("nobody leads", detail={"sent": True})
     done = run(cluster, "backup", str(tmp_path / "b"))
     assert done.exit_code == 0
     assert "may be missing" in done.stderr
@@ -119,7 +119,7 @@ def test_without_a_leader_it_is_made_with_a_warning(tmp_path: Path, state: bytes
 
 def test_where_no_broker_is_reached_nothing_is_said_of_a_leader(tmp_path: Path, state: bytes) -> None:
     cluster = Cluster(state)
-    cluster.answers["list"] = BrokerUnavailable("cannot reach b:1", detail={"sent": False})
+    cluster.responses["list"] = BrokerUnavailable("cannot reach b:1", detail={"sent": False})
     for target in (tmp_path / "b", "-"):
         found = run(cluster, "backup", str(target))
         assert (found.exit_code, found.stdout) == (3, "")
@@ -156,7 +156,7 @@ def test_a_pipe_is_named_by_a_dash(tmp_path: Path, state: bytes) -> None:
 def test_a_reader_that_stops_has_no_backup(state: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(state, losses=1)
     monkeypatch.setattr(backup, "close_output", lambda: None)
-    monkeypatch.setattr(backup, "_parts", _broken_pipe)
+    monkeypatch.setattr(backup, "_iter_chunks", _broken_pipe)
     failed = run(cluster, "backup", "-")
     assert failed.exit_code == 1
     assert "is incomplete" in failed.stderr
@@ -203,8 +203,8 @@ def test_a_restored_directory_has_all_tasks_in_line(tmp_path: Path, file: Path) 
     done = run(FakeClient(), "restore", str(file), "--config", str(config))
     assert done.exit_code == 0, done.stderr
     assert "3 pending" in done.stderr
-    with read_tasks.opened(str(tmp_path / "data")) as txn:
-        assert [found["state"] for found in read_tasks.tasks(txn, {})] == ["pending"] * 3
+    with read_tasks.open_state(str(tmp_path / "data")) as txn:
+        assert [found["state"] for found in read_tasks.iter_tasks(txn, {})] == ["pending"] * 3
     again = run(FakeClient(), "restore", str(file), "--config", str(config))
     assert again.exit_code == 2
     assert "a restore never overwrites data" in again.stderr
@@ -222,7 +222,7 @@ def test_keys_come_back_and_are_named_or_stay_away(tmp_path: Path, file: Path, i
     )
     assert done.exit_code == 0
     assert ("valid: ci. " in done.stderr) == is_kept
-    with read_tasks.opened(str(tmp_path / "data")) as txn:
+    with read_tasks.open_state(str(tmp_path / "data")) as txn:
         assert list(Keyring(txn).keys) == (["kkkkkkkkkkkk"] if is_kept else [])
         timers = [key for key, _ in txn.scan(Table.TIMERS, b"\0", None, 100) if key[0] == Timer.KEY]
         assert len(timers) == is_kept
@@ -251,7 +251,7 @@ def test_one_that_was_cut_short_is_made_anew(tmp_path: Path, file: Path) -> None
     config = config_of(tmp_path)
     run(FakeClient(), "restore", str(file), "--config", str(config))
     disk = RealDisk(str(tmp_path / "data"))
-    whole = peek(disk)
+    whole = read_identity(disk)
     assert whole is not None
     assert whole.admitted_index > NOW * 1_000_000
     begin_restoring(disk, RealRandom(), "n1")
@@ -271,12 +271,12 @@ def test_a_clock_that_is_behind_the_backup_is_refused(tmp_path: Path, state: byt
     assert "machine's clock" in refused.stderr
 
 
-def test_root_restores_for_the_user_of_the_broker(tmp_path: Path, file: Path, theirs: Path) -> None:
+def test_root_restores_for_the_user_of_the_broker(tmp_path: Path, file: Path, broker_owned_dir: Path) -> None:
     config = tmp_path / "n1.toml"
-    config.write_text(f'[node]\nid = "n1"\ndata_dir = "{theirs}"\n')
+    config.write_text(f'[node]\nid = "n1"\ndata_dir = "{broker_owned_dir}"\n')
     done = run(FakeClient(), "restore", str(file), "--config", str(config))
     assert done.exit_code == 0, done.stderr
-    assert (theirs / "store" / "data.mdb").exists()
+    assert (broker_owned_dir / "store" / "data.mdb").exists()
 
 
 # ---- a stopped node ----------------------------------------------------------------------------------------
@@ -289,14 +289,14 @@ def _stopped(folder: Path, *, term: int = 1, more: int = 0) -> None:
         term: of its last entries. more: tasks in it that the others lack.
     """
     disk = RealDisk(str(folder))
-    seats = {id: Admission(bytes(16), 0, addresses=(f"{id}:2", f"{id}:1")) for id in ("n1", "n2", "n3")}
+    seats = {id: MemberRecord(bytes(16), 0, addresses=(f"{id}:2", f"{id}:1")) for id in ("n1", "n2", "n3")}
     commands = [
         [Submit([task(1)], False)],
         [ClusterForm(bytes(16), "shop"), Submit([task(2), task(3)], False)],
         [SessionOpen(SESSION, "w", ["work"], ["default"]), Claim(SESSION, 1, [], 1)],
     ]
     entries = [b"\x01" + encode_entry(1_000, each) for each in commands]
-    journal = open_journal(disk, RealRandom(), floor_index=0)
+    journal = open_journal(disk, RealRandom(), applied_index=0)
     journal.set_term(term, None)
     entries += [b"\x01" + encode_entry(1_000, [Submit([task(10 * term + number)], False)]) for number in range(more)]
     for index, payload in enumerate([*entries, encode(seats, seats)], 2):
@@ -304,7 +304,7 @@ def _stopped(folder: Path, *, term: int = 1, more: int = 0) -> None:
     journal.sync()
     journal.close()
     with closing(LmdbStore.open(disk, "store", RealClock())) as store:
-        Machine(store.txn).apply(2, entries[0][1:])
+        StateMachine(store.txn).apply(2, entries[0][1:])
         store.checkpoint(2)
 
 
@@ -343,7 +343,7 @@ def test_a_failed_restore_leaves_the_own_directory_unchanged(
     if fault == "another cluster":
         begin_joining(RealDisk(str(other)), RealRandom(), "n2", b"o" * 16)
     if fault == "failed write":
-        monkeypatch.setattr(restore, "renew", _broken_pipe)
+        monkeypatch.setattr(restore, "prepare_new_cluster", _broken_pipe)
     before = _contents(data)
     failed = run(FakeClient(), "restore", str(data), str(other), "--config", str(config))
     assert failed.exit_code != 0
@@ -388,16 +388,16 @@ def test_its_own_directory_is_put_aside(tmp_path: Path, killed: str) -> None:
     assert done.exit_code == 0, done.stderr
     assert re.search(rf"written at \d.* to {data}/lost-1", " ".join(done.stderr.split()))
     assert (data / "lost+found").is_dir()
-    with read_tasks.opened(str(data)) as txn:
-        assert [found["state"] for found in read_tasks.tasks(txn, {})] == ["pending"] * 3
+    with read_tasks.open_state(str(data)) as txn:
+        assert [found["state"] for found in read_tasks.iter_tasks(txn, {})] == ["pending"] * 3
 
 
 def test_a_log_that_diverged_from_a_snapshot_does_not_count(tmp_path: Path, state: bytes) -> None:
     """The node died when the snapshot was whole, before its log began anew."""
     config, old = config_of(tmp_path), tmp_path / "old"
     _stopped(old, more=90)
-    incoming = Incoming(RealDisk(str(old)))
-    incoming.take(SnapshotId(88, 2, len(state), blake2b(state, digest_size=32).digest()), 0, state)
+    incoming = IncomingSnapshot(RealDisk(str(old)))
+    incoming.write_part(SnapshotId(88, 2, len(state), blake2b(state, digest_size=32).digest()), 0, state)
     assert incoming.finish()
     done = run(FakeClient(), "restore", str(old), "--config", str(config))
     assert done.exit_code == 0, done.stderr
@@ -463,10 +463,10 @@ def test_a_log_that_does_not_continue_the_store_is_told(tmp_path: Path) -> None:
     config, old = config_of(tmp_path), tmp_path / "old"
     _stopped(old)
     shutil.rmtree(old / "raft")
-    begin_journal(RealDisk(str(old)), RealRandom(), 50)
+    create_restored_journal(RealDisk(str(old)), RealRandom(), 50)
     done = run(FakeClient(), "restore", str(old), "--config", str(config))
     assert done.exit_code == 0, done.stderr
     gap = "ends at entry 2, but its Raft log starts after entry 50"
     assert gap in " ".join(done.stderr.split())
-    with pytest.raises(DataDamaged, match=gap), read_tasks.opened(str(old)):
+    with pytest.raises(DataDamaged, match=gap), read_tasks.open_state(str(old)):
         pass

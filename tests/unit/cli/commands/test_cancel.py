@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.cli.fake import ID, JOB, FakeClient, run, task
+from tests.unit.cli.fake import ID, JOB, FakeClient, make_task, run
 from tq.client.models import Changed, Job
 from tq.errors import NotFound
 
@@ -16,10 +16,10 @@ FILTER = ["--queue", "mail", "--yes"]
 
 
 def test_by_id_and_wait() -> None:
-    client = FakeClient(cancel_many=[Changed(ID, "cancelling")], wait=task(state="cancelled"))
+    client = FakeClient(cancel_many=[Changed(ID, "cancelling")], wait=make_task(state="cancelled"))
     result = run(client, "cancel", ID, "--grace", "2s", "--wait", "5")
     assert result.stdout.splitlines()[1] == f"{ID}\tcancelled"
-    assert client.asked == [("cancel_many", ([ID],), {"grace": 2.0}), ("wait", (ID, 5.0), {})]
+    assert client.requests == [("cancel_many", ([ID],), {"grace": 2.0}), ("wait", (ID, 5.0), {})]
 
 
 def test_a_refused_cancel_by_id_exits_with_1() -> None:
@@ -31,7 +31,7 @@ def test_by_filter_it_is_a_job() -> None:
     client = FakeClient()
     result = run(client, "cancel", *FILTER, "--grace", "2s", "--limit", "7")
     assert (result.exit_code, result.stdout) == (0, "cancelled 7 tasks\n")
-    ((name, _args, fields),) = client.asked
+    ((name, _args, fields),) = client.requests
     del fields["progress"]
     assert (name, fields) == ("cancel_where", {"queue": "mail", "limit": 7, "grace": 2.0})
 
@@ -39,9 +39,9 @@ def test_by_filter_it_is_a_job() -> None:
 def test_ended_tasks_are_left_alone_also_where_they_are_named() -> None:
     client = FakeClient()
     result = run(client, "cancel", "--state", "dead,failed", "--yes")
-    assert (result.exit_code, result.stdout, client.asked) == (0, "cancelled 0 tasks\n", [])
+    assert (result.exit_code, result.stdout, client.requests) == (0, "cancelled 0 tasks\n", [])
     run(client, "cancel", "--state", "dead,queued", "--state", "running", "--yes")
-    assert client.asked[0][2]["state"] == ["queued", "running"]
+    assert client.requests[0][2]["state"] == ["queued", "running"]
 
 
 def test_running_tasks_are_told_apart() -> None:
@@ -70,4 +70,4 @@ def test_ctrl_c_with_an_old_broker_says_how_far_it_came() -> None:
 def test_wrong_usage_exits_with_2(args: list[str]) -> None:
     client = FakeClient()
     assert run(client, "cancel", *args).exit_code == 2
-    assert client.asked == []
+    assert client.requests == []

@@ -26,7 +26,7 @@ def test_nodes_and_clients_take_what_it_makes(tmp_path: Path) -> None:
     assert [file.stat().st_mode & 0o077 for file in (tmp_path / "ca.key", tmp_path / "n1.key")] == [0, 0]
     files = TlsSection(str(tmp_path / "ca.pem"), str(tmp_path / "n1.pem"), str(tmp_path / "n1.key"))
     warnings: list[str] = []
-    tls.contexts(files, warnings.append)
+    tls.peer_contexts(files, warnings.append)
     for host in ("broker1.example", "127.0.0.1", "[::1]"):
         tls.client_context(Config(node=NodeSection(listen=f"{host}:7379"), tls=files), warnings.append)
     assert warnings == []

@@ -241,7 +241,7 @@ def test_transfer_says_who_leads() -> None:
     client = FakeClient()
     result = run(client, "cluster", "transfer", "n2")
     assert (result.exit_code, result.stderr) == (0, "n2 is now the leader\n")
-    assert client.asked == [("transfer_leadership", ("n2",), {})]
+    assert client.requests == [("transfer_leadership", ("n2",), {})]
     assert run(FakeClient(), "cluster", "transfer").stderr == "n2 is now the leader\n"
     assert json.loads(run(FakeClient(), "cluster", "transfer", "-o", "json").stdout) == {"leader": "n2"}
 

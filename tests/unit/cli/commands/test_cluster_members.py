@@ -278,8 +278,8 @@ def test_add_warns_of_a_wrong_client_address(found: str) -> None:
     status = cluster.status
 
     def by_address() -> dict[str, Any]:
-        assert cluster.client.where is not None
-        if cluster.client.where[0] != "d:1" or found == "this cluster":
+        assert cluster.client.connection is not None
+        if cluster.client.connection[0] != "d:1" or found == "this cluster":
             return status()
         if found == "nothing":
             raise BrokerUnavailable("Connection refused")

@@ -56,7 +56,7 @@ def start(file: Path) -> Identity:
 
 def used(file: Path) -> bytes | None:
     folder = file.parent / "data"
-    incarnation = start(file).ident().incarnation
+    incarnation = start(file).build_ident().incarnation
     (folder / "raft").mkdir()
     (folder / "raft" / "term-a").write_text("votes")
     return incarnation
@@ -67,7 +67,7 @@ def test_the_others_are_asked_and_the_directory_joins(file: Path) -> None:
     cluster = Cluster()
     result = run(cluster, "cluster", "rebuild", "--config", str(file), "--yes")
     assert result.exit_code == 0, result.stderr
-    assert cluster.where[0] == "127.0.0.1:7390,127.0.0.1:7392"
+    assert cluster.connection[0] == "127.0.0.1:7390,127.0.0.1:7392"
     assert "lost-1" in result.stderr
     assert "n2 can now rejoin" in result.stderr
     (_, first), (_, incarnation) = cluster.calls
@@ -75,16 +75,20 @@ def test_the_others_are_asked_and_the_directory_joins(file: Path) -> None:
     assert incarnation != before
     assert (file.parent / "data" / "lost-1" / "raft" / "term-a").read_text() == "votes"
     identity = start(file)
-    assert (identity.joins, identity.ident().incarnation, identity.ident().admitted_index) == (True, incarnation, 9)
+    assert (identity.is_joiner, identity.build_ident().incarnation, identity.build_ident().admitted_index) == (
+        True,
+        incarnation,
+        9,
+    )
     again = run(Cluster(), "cluster", "rebuild", "--config", str(file))
     assert (again.exit_code, "is already rebuilt" in again.stderr) == (0, True)
 
 
-def test_root_rebuilds_for_the_user_of_the_broker(file: Path, theirs: Path) -> None:
-    file.write_text(file.read_text().replace('"data"', f'"{theirs}"'))
+def test_root_rebuilds_for_the_user_of_the_broker(file: Path, broker_owned_dir: Path) -> None:
+    file.write_text(file.read_text().replace('"data"', f'"{broker_owned_dir}"'))
     result = run(Cluster(), "cluster", "rebuild", "--config", str(file), "--yes")
     assert result.exit_code == 0, result.stderr
-    assert (theirs / FILE_NAME).exists()
+    assert (broker_owned_dir / FILE_NAME).exists()
 
 
 def test_nothing_is_touched_before_the_cluster_says_that_it_can_be_done(file: Path) -> None:
@@ -96,7 +100,7 @@ def test_nothing_is_touched_before_the_cluster_says_that_it_can_be_done(file: Pa
     assert result.exit_code == 2
     result = run(Cluster(), "cluster", "rebuild", "--config", str(file), interactive=True, text="n\n")
     assert "aborted" in result.stderr
-    assert start(file).ident().incarnation == before
+    assert start(file).build_ident().incarnation == before
     assert (file.parent / "data" / "raft" / "term-a").exists()
 
 
@@ -136,5 +140,5 @@ def test_a_cluster_with_tls_and_keys_is_asked_with_the_files_of_the_node(tmp_pat
     config.write_text(config.read_text().replace("/var/lib/tq", "data"))
     cluster = Cluster(BrokerUnavailable("no leader"))
     run(cluster, "cluster", "rebuild", "--config", str(config), "--yes")
-    assert cluster.where[0] == "broker1:7379,broker3:7379"
+    assert cluster.connection[0] == "broker1:7379,broker3:7379"
     assert cluster.access == {"ca_file": str(config.parent / "ca.pem"), "api_key": config.parent / "admin.key"}

@@ -11,7 +11,7 @@ import pytest
 from typer.testing import Result
 
 from tests.unit.cli.fake import NOW, FakeClient, run
-from tq.cli.base import World
+from tq.cli.base import CliEnv
 from tq.errors import BrokerUnavailable, InvalidRequest
 
 COMMAND = "ssh {host} upgrade {id}"
@@ -346,7 +346,7 @@ def test_a_slip_does_nothing(command: str, nodes: list[str], told: str) -> None:
 
 
 def test_what_a_command_prints_is_no_answer(capfd: pytest.CaptureFixture[str]) -> None:
-    assert World().shell("echo done; exit 3") == 3
+    assert CliEnv().run_shell("echo done; exit 3") == 3
     assert capfd.readouterr() == ("", "done\n")
 
 

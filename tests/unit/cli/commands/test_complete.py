@@ -18,7 +18,7 @@ def test_an_answer(typed: list[str], sent: bytes) -> None:
     client = FakeClient()
     result = run(client, "complete", ID, *typed)
     assert (result.exit_code, result.stdout) == (0, "completed\n")
-    assert client.asked == [("complete", (ID, sent), JSON)]
+    assert client.requests == [("complete", (ID, sent), JSON)]
     assert json.loads(run(client, "complete", ID, "1", "-o", "json").stdout) == {
         "id": ID,
         "state": "completed",
@@ -29,7 +29,7 @@ def test_an_answer(typed: list[str], sent: bytes) -> None:
 def test_there_will_be_none() -> None:
     client = FakeClient()
     assert run(client, "complete", ID, "--error", "lost").stdout == "dead\n"
-    assert client.asked == [("fail", (ID, "lost"), {})]
+    assert client.requests == [("fail", (ID, "lost"), {})]
 
 
 def test_what_is_no_json_is_not_sent() -> None:
@@ -37,4 +37,4 @@ def test_what_is_no_json_is_not_sent() -> None:
     result = run(client, "complete", ID, "yes")
     assert result.exit_code == 2
     assert "double quotes" in result.stderr
-    assert client.asked == []
+    assert client.requests == []

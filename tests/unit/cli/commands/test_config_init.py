@@ -196,7 +196,7 @@ def test_a_node_that_was_alone_is_the_first_of_three(tmp_path: Path) -> None:
     assert (first.tls.clients, first.auth.required) == ("both", "elsewhere")
     for config in others:
         assert config.cluster.peers == first.cluster.peers
-        assert (config.takes_tls, config.asks_for_keys, config.leases.crashes_max) == (True, True, 5)
+        assert (config.accepts_client_tls, config.requires_api_keys, config.leases.crashes_max) == (True, True, 5)
     for host in HOSTS:
         result = run(FakeClient(), "config", "check", "--config", str(tmp_path / "new" / host / "broker.toml"))
         assert (result.exit_code, result.stderr) == (0, "")

@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner, Result
 
 from tests.unit.cli.fake import APP
-from tq.cli.base import World
+from tq.cli.base import CliEnv
 from tq.testing import memory_broker
 from tq.testing.in_memory import MemoryBroker
 
@@ -48,7 +48,7 @@ class Lent:
 
 
 def run(broker: MemoryBroker, *args: str, terminal: bool = False) -> Result:
-    world = World(
+    world = CliEnv(
         lambda *_where, **_access: Lent(broker),
         lambda: terminal,
         lambda: False,

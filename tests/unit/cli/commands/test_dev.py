@@ -10,15 +10,15 @@ import pytest
 
 from tests.unit.cli.commands.test_events import event
 from tests.unit.cli.fake import ID, FakeClient, run
-from tq.cli.commands.dev import LINES_A_SECOND, Ends, configure
+from tq.cli.commands.dev import LINES_PER_SECOND_MAX, EventReporter, write_cluster_config
 from tq.config import load
-from tq.devserver.run import Places
+from tq.devserver.run import NodeAddresses
 from tq.errors import ConfigError
 
 
 def told(*events: Any) -> list[str]:
     lines: list[str] = []
-    ends = Ends(lines.append)
+    ends = EventReporter(lines.append)
     for one in events:
         ends.add(one)
     ends.flush()
@@ -46,17 +46,17 @@ def test_no_more_lines_than_somebody_reads() -> None:
     lines = told(
         *(event(at, "completed", time=7 + at / 10_000) for at in range(5_000)), event(9_999, "completed", time=9)
     )
-    assert len(lines) == LINES_A_SECOND + 2
-    assert lines[LINES_A_SECOND].startswith(f"and {5_000 - LINES_A_SECOND:,} more ")
+    assert len(lines) == LINES_PER_SECOND_MAX + 2
+    assert lines[LINES_PER_SECOND_MAX].startswith(f"and {5_000 - LINES_PER_SECOND_MAX:,} more ")
 
 
-PLACES = [Places(f"127.0.0.1:40{n}", f"127.0.0.1:41{n}", f"127.0.0.1:42{n}", f"n{n}") for n in (1, 2, 3)]
+PLACES = [NodeAddresses(f"127.0.0.1:40{n}", f"127.0.0.1:41{n}", f"127.0.0.1:42{n}", f"n{n}") for n in (1, 2, 3)]
 
 
 def test_the_files_of_a_cluster_are_made_again_and_its_secret_stays(tmp_path: Path) -> None:
-    configure(tmp_path / "new", PLACES)
+    write_cluster_config(tmp_path / "new", PLACES)
     secret = (tmp_path / "new" / "secret").read_bytes()
-    configure(tmp_path / "new", PLACES)
+    write_cluster_config(tmp_path / "new", PLACES)
     assert (tmp_path / "new" / "secret").read_bytes() == secret
     found = load(tmp_path / "new" / "n2.toml", {}).config
     assert (found.node.listen, found.node.peer_listen) == (PLACES[1].listen, PLACES[1].peer)
@@ -65,7 +65,7 @@ def test_the_files_of_a_cluster_are_made_again_and_its_secret_stays(tmp_path: Pa
 def test_the_data_of_one_broker_are_not_taken_for_those_of_a_cluster(tmp_path: Path) -> None:
     (tmp_path / "store").mkdir()
     with pytest.raises(ConfigError, match="single broker"):
-        configure(tmp_path, PLACES)
+        write_cluster_config(tmp_path, PLACES)
     (tmp_path / "n1.toml").touch()
     result = run(FakeClient(), "dev", "--data", str(tmp_path))
     assert result.exit_code == 2

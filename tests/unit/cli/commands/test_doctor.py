@@ -82,8 +82,8 @@ def test_a_node_is_examined_and_its_cluster_asked(tmp_path: Path) -> None:
     found = run(client, "doctor", "--config", str(file))
     assert found.exit_code == 0, found.stdout
     assert "n1: disk: " in found.stdout
-    assert client.where is not None
-    assert client.where[0] == "127.0.0.1:7999"
+    assert client.connection is not None
+    assert client.connection[0] == "127.0.0.1:7999"
     file.write_text('[node]\nid = "n1"\nlisten = "nowhere"\n')
     found = run(client, "doctor", "--config", str(file))
     assert (found.exit_code, found.stdout.count("FAIL")) == (1, 1)
@@ -127,7 +127,7 @@ def test_a_rejected_node_is_told_the_reason(machine: Path) -> None:
 
 def test_an_announced_address_that_does_not_work_is_a_finding(machine: Path) -> None:
     def answer() -> dict[str, Any]:
-        if client.where is not None and client.where[0] == "broker1:1":
+        if client.connection is not None and client.connection[0] == "broker1:1":
             raise BrokerUnavailable("Connection refused")
         return status({**NODE, "id": "broker1", "address": "broker1:1"}, NODE, {**NODE, "id": "n3"})
 

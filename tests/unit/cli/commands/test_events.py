@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.cli.fake import ID, FakeClient, FakeEvents, run
 from tq.cli.commands import events
-from tq.cli.output.watch import QUIET_S
+from tq.cli.output.watch import IDLE_CHECK_S
 from tq.client.models import Page, TaskEvent
 from tq.errors import BrokerUnavailable
 from tq.model.enums import EVENT_KINDS
@@ -32,10 +32,10 @@ def test_lines_of_json() -> None:
     result = run(client, "events", "--after", "8.3", "--limit", "2", "-o", "json")
     rows = [json.loads(line) for line in result.stdout.splitlines()]
     assert [(row["kind"], row["fence"]) for row in rows] == [("started", "7"), ("completed", "7")]
-    assert client.asked[0] == (
+    assert client.requests[0] == (
         "events",
         (None,),
-        {"after": (8, 3), "timeout": QUIET_S, "queue": None, "type": None, "kind": None},
+        {"after": (8, 3), "timeout": IDLE_CHECK_S, "queue": None, "type": None, "kind": None},
     )
 
 
@@ -46,7 +46,7 @@ def test_lines_of_a_pipe_and_of_one_task() -> None:
         result.stdout.splitlines()[2]
         == f"1970-01-01T00:00:01.500Z\t11.0\tfailed\t{ID}\tmail\tsend\tphotos.Away,no disk is there"
     )
-    assert client.asked[0][1] == (ID,)
+    assert client.requests[0][1] == (ID,)
 
 
 @pytest.mark.parametrize(
@@ -60,8 +60,8 @@ def test_lines_of_a_pipe_and_of_one_task() -> None:
 def test_the_broker_is_asked_for_some_alone(args: list[str], wanted: dict[str, Any]) -> None:
     client = FakeClient(events=FakeEvents(SOME), queues=[], workers=[])
     run(client, "events", *args)
-    _name, _args, fields = client.asked[0]
-    assert {name: value for name, value in fields.items() if value is not None} == {"timeout": QUIET_S, **wanted}
+    _name, _args, fields = client.requests[0]
+    assert {name: value for name, value in fields.items() if value is not None} == {"timeout": IDLE_CHECK_S, **wanted}
 
 
 @pytest.mark.parametrize(
@@ -90,7 +90,7 @@ def test_an_error_is_seen_on_a_terminal_of_any_width(width: int, wanted: list[st
     ],
 )
 def test_what_an_event_adds_is_in_words(kind: str, extra: Any, words: str) -> None:
-    assert events.extra_words(event(1, kind, extra=extra), "" if extra is None else str(extra)) == words
+    assert events.describe_extra(event(1, kind, extra=extra), "" if extra is None else str(extra)) == words
 
 
 def test_it_says_that_it_waits() -> None:
@@ -128,7 +128,7 @@ def test_that_no_broker_answers_is_said_once_and_that_one_does_again() -> None:
         return found
 
     happened = FakeEvents(SOME)
-    happened.turns = 5
+    happened.iterations_left = 5
     result = run(FakeClient(events=happened, list=list_), "events")
     assert len(result.stdout.splitlines()) == len(SOME)
     _waiting, lost, back = result.stderr.splitlines()
@@ -140,9 +140,9 @@ def test_that_no_broker_answers_is_said_once_and_that_one_does_again() -> None:
 def test_wrong_usage(args: list[str]) -> None:
     client = FakeClient()
     assert run(client, "events", *args).exit_code == 2
-    assert client.asked == []
+    assert client.requests == []
 
 
 def test_kinds_are_those_of_the_client() -> None:
     assert set(events.KIND_COLOURS) <= set(EVENT_KINDS)
-    assert events._kinds("c") == [kind for kind in EVENT_KINDS if kind[0] == "c"]
+    assert events._complete_kind("c") == [kind for kind in EVENT_KINDS if kind[0] == "c"]

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.unit.cli.fake import FACTS, ID, NOW, FakeClient, run
-from tq.cli.commands.explain import what_next
+from tq.cli.commands.explain import suggest_next_steps
 from tq.client.models import Attempt, Explanation
 from tq.errors import NotLeader
 from tq.model.enums import STATE_NAMES as STATES
@@ -28,7 +28,7 @@ def lines_of(found: Explanation, *args: str, terminal: bool = False) -> list[str
 
 @pytest.mark.parametrize("state", STATES)
 def test_every_state_has_a_next_step(state: str) -> None:
-    steps = what_next({**FACTS, "state": state})
+    steps = suggest_next_steps({**FACTS, "state": state})
     assert steps
     assert all(step[-1] not in ".," for step in steps)
 
@@ -77,7 +77,7 @@ def test_what_workers_take_instead_is_said_where_none_takes_the_task() -> None:
     assert run(gone, "explain", ID).exit_code == 0
     client = FakeClient(explain=explained("so it is", has_worker=True))
     run(client, "explain", ID)
-    assert [name for name, _args, _fields in client.asked] == ["explain"]
+    assert [name for name, _args, _fields in client.requests] == ["explain"]
 
 
 def test_a_task_that_waits_for_its_backoff() -> None:

@@ -27,7 +27,7 @@ def test_without_failures_it_says_so():
 def test_a_place_is_a_filter():
     client = FakeClient()
     run(client, "retry", "--place", "shop/mail.py:send", "--yes")
-    name, _args, fields = client.asked[-1]
+    name, _args, fields = client.requests[-1]
     assert (name, fields["place"]) == ("retry_where", "shop/mail.py:send")
 
 

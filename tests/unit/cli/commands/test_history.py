@@ -7,7 +7,7 @@ import json
 import attrs
 
 from tests.unit.cli.fake import FakeClient, run
-from tq.cli.commands.history import chart
+from tq.cli.commands.history import draw_sparkline
 from tq.client.models import History, Mark, RunTimes
 
 FOUND = History(
@@ -38,9 +38,9 @@ def test_json_has_all_of_it():
 
 
 def test_a_chart_joins_steps_into_cells():
-    assert chart([1, 1, None, None, 0, 0, 8, 0], 4) == "▂· █"
-    assert chart([1, 9, 4, 2], 2, is_gauge=True) == "█▂"
-    assert chart([]) == ""
+    assert draw_sparkline([1, 1, None, None, 0, 0, 8, 0], 4) == "▂· █"
+    assert draw_sparkline([1, 9, 4, 2], 2, is_gauge=True) == "█▂"
+    assert draw_sparkline([]) == ""
 
 
 def test_the_chart_fits_the_terminal():

@@ -25,7 +25,7 @@ def test_it_lists_what_is_done_to_which_tasks() -> None:
 def test_first_digits_name_a_job() -> None:
     client = FakeClient(jobs=[JOB, OVER])
     assert "queue mail" in run(client, "jobs", "show", "0192-f3c4").stdout
-    assert client.asked[-1] == ("get_job", (ID,), {})
+    assert client.requests[-1] == ("get_job", (ID,), {})
     for digits, said in (("0192", "'0192' matches several"), ("ffff", "'ffff' matches no")):
         result = run(client, "jobs", "stop", digits)
         assert (result.exit_code, said in result.stderr) == (1, True)
@@ -35,7 +35,7 @@ def test_stop() -> None:
     stopped = attrs.evolve(JOB, finished=True, end="stopped", stopped_by="ben")
     client = FakeClient(stop_job=stopped)
     assert run(client, "jobs", "stop", ID).stdout == f"bulk cancel {ID} stopped. Tasks changed: 5\n"
-    assert client.asked == [("stop_job", (ID,), {})]
+    assert client.requests == [("stop_job", (ID,), {})]
     late = run(FakeClient(stop_job=OVER), "jobs", "stop", ID)
     assert f"{OVER.operation} had already finished (limit)" in late.stdout
 

@@ -52,6 +52,6 @@ def test_in_a_pipe_there_are_numbers_only() -> None:
 
 
 def test_a_bar_shows_what_is_not_zero() -> None:
-    bar = dict(d.bar_of({"high": 1, "low": 10_000}, 10_001, 40))
+    bar = dict(d.build_bar({"high": 1, "low": 10_000}, 10_001, 40))
     assert (len(bar["high"]), len(bar["low"])) == (1, 40)
-    assert d.bar_of({}, 0, 40) == []
+    assert d.build_bar({}, 0, 40) == []

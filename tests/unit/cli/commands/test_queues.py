@@ -65,10 +65,10 @@ def test_pause_and_resume() -> None:
     client = FakeClient()
     done = run(client, "queues", "pause", "mail", "--reason", "provider is down")
     assert run(client, "queues", "resume", "mail").stdout == "queue mail was not paused\n"
-    client.answers["queues"] = [SET]
+    client.responses["queues"] = [SET]
     assert "`tq queues resume mail`" in done.stdout
     assert run(client, "queues", "resume", "mail").stdout == "resumed queue mail\n"
-    assert [asked for asked in client.asked if asked[0] != "queues"] == [
+    assert [asked for asked in client.requests if asked[0] != "queues"] == [
         ("pause", ("mail",), {"reason": "provider is down"}), ("resume", ("mail",), {}), ("resume", ("mail",), {})
     ]  # fmt: skip
     assert json.loads(run(client, "queues", "pause", "mail", "-o", "json").stdout)["paused"]["by"] == "ann@here"
@@ -90,7 +90,7 @@ def test_pause_and_resume() -> None:
 def test_set(args: list[str], settings: dict[str, Any]) -> None:
     client = FakeClient()
     assert run(client, "queues", "set", "mail", *args).exit_code == 0
-    assert client.asked[1:] == [("set_queue", ("mail",), settings)]
+    assert client.requests[1:] == [("set_queue", ("mail",), settings)]
 
 
 @pytest.mark.parametrize(
@@ -106,7 +106,7 @@ def test_set(args: list[str], settings: dict[str, Any]) -> None:
 def test_wrong_usage(args: list[str]) -> None:
     client = FakeClient()
     assert run(client, "queues", *args).exit_code == 2
-    assert client.asked == []
+    assert client.requests == []
 
 
 def test_no_queues_is_said() -> None:
@@ -124,7 +124,7 @@ def test_an_option_before_the_verb_is_refused_and_not_passed_over() -> None:
     """``tq queues --brokers PROD pause mail`` would pause it on this machine."""
     client = FakeClient()
     result = run(client, "queues", "--brokers", "prod:7379", "pause", "mail")
-    assert (result.exit_code, client.asked) == (2, [])
+    assert (result.exit_code, client.requests) == (2, [])
     assert "after the subcommand 'pause'" in result.stderr
 
 

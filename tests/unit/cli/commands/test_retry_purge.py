@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.cli.fake import AS_OF, ID, JOB, NOW, FakeClient, run, task
+from tests.unit.cli.fake import AS_OF, ID, JOB, NOW, FakeClient, make_task, run
 from tq.client.models import Changed, DryRun, Job, Page
 from tq.errors import InvalidState, PermissionDenied
 
@@ -33,7 +33,7 @@ def test_with_an_id_that_is_none_nothing_is_changed() -> None:
     result = run(client, "retry", ID, "nonsense")
     assert result.exit_code == 2
     assert "'nonsense' is not a task ID" in result.stderr
-    assert client.asked == []
+    assert client.requests == []
 
 
 @pytest.mark.parametrize(("verb", "state"), [("retry", "dead"), ("purge", "dead"), ("cancel", "pending")])
@@ -43,15 +43,15 @@ def test_by_filter_asks_first(verb: str, state: str) -> None:
     alone = run(client, *args)
     assert alone.exit_code == 2
     assert "--yes" in alone.stderr
-    assert client.asked == []
+    assert client.requests == []
     assert run(client, *args, interactive=True, text="n\n").exit_code == 1
-    assert client.asked == [("dry_run", (verb,), {"state": state, "queue": "mail", "limit": 50})]
+    assert client.requests == [("dry_run", (verb,), {"state": state, "queue": "mail", "limit": 50})]
     assert run(client, *args, interactive=True, text="y\n").exit_code == 0
-    assert client.asked[-1][2]["as_of"] == AS_OF, "it touches more than was said"
+    assert client.requests[-1][2]["as_of"] == AS_OF, "it touches more than was said"
     result = run(client, *args, "--yes")
     assert result.exit_code == 0
     assert "7 tasks" in result.stdout
-    name, _args, fields = client.asked[-1]
+    name, _args, fields = client.requests[-1]
     assert name == f"{verb}_where"
     assert (fields["state"], fields["queue"], fields["limit"]) == (state, "mail", 50)
 
@@ -77,13 +77,13 @@ def test_dry_run_changes_nothing(verb: str) -> None:
     assert result.stderr.startswith(f"would {verb} 3 tasks")
     assert result.stderr.endswith("--as-of 2001-09-09T01:46:40.250Z\n")
     run(client, verb, ID, "--dry-run")
-    assert {name for name, _args, _fields in client.asked} == {"dry_run", "get"}
+    assert {name for name, _args, _fields in client.requests} == {"dry_run", "get"}
 
 
 def test_what_a_dry_run_says_can_be_typed() -> None:
     client = FakeClient()
     assert run(client, "purge", "--queue", "mail", "--as-of", "2001-09-09T01:46:40.250Z", "--yes").exit_code == 0
-    assert client.asked[-1][2]["as_of"] == AS_OF
+    assert client.requests[-1][2]["as_of"] == AS_OF
 
 
 def test_purge_by_id_asks_too() -> None:
@@ -97,12 +97,12 @@ def test_the_question_says_how_many() -> None:
     asked = run(FakeClient(), "retry", *args, interactive=True, text="n\n")
     assert "Retry 3 tasks with queue mail, since 2h? [y/N]" in asked.stderr
     assert asked.exit_code == 1
-    many = FakeClient(dry_run=DryRun("purge", 70_000, True, (task(),) * 20, AS_OF))
+    many = FakeClient(dry_run=DryRun("purge", 70_000, True, (make_task(),) * 20, AS_OF))
     assert "Purge at least 70,000 tasks with" in run(many, "purge", *args, interactive=True, text="n\n").stderr
-    some = FakeClient(dry_run=DryRun("purge", 500, False, (task(),) * 20, AS_OF))
+    some = FakeClient(dry_run=DryRun("purge", 500, False, (make_task(),) * 20, AS_OF))
     asked = run(some, "purge", *args, "--limit", "500", interactive=True, text="n\n")
     assert "Purge the first 500 tasks with" in asked.stderr
-    undone = FakeClient(dry_run=DryRun("purge", 2, False, (task(),) * 2, AS_OF, 7))
+    undone = FakeClient(dry_run=DryRun("purge", 2, False, (make_task(),) * 2, AS_OF, 7))
     asked = run(undone, "purge", *args, interactive=True, text="n\n")
     assert "7 tasks to compensate" in asked.stderr
 
@@ -121,7 +121,7 @@ def test_every_filter_reaches_the_job() -> None:
         client, "retry", "-s", "failed", "-t", "echo", "-q", "mail", "--tag", "x", "--id", "01", "--worker", "w", "--error", "E",
         "--since", "1h", "--until", "1m", "--ended-since", "1h", "--older-than", "5m", "--delay", "10m", "--yes",
     )  # fmt: skip
-    _name, _args, fields = client.asked[0]
+    _name, _args, fields = client.requests[0]
     del fields["progress"]
     assert fields == {
         "state": "failed", "type": "echo", "queue": "mail", "tag": "x", "id_prefix": "01", "worker": "w", "error": "E",
@@ -187,7 +187,7 @@ def test_progress_on_a_terminal_stays_on_its_line() -> None:
 def test_wrong_usage_exits_with_2(args: list[str]) -> None:
     client = FakeClient()
     assert run(client, *args).exit_code == 2
-    assert client.asked == []
+    assert client.requests == []
 
 
 def test_ctrl_c_at_the_question_does_nothing() -> None:
@@ -195,13 +195,13 @@ def test_ctrl_c_at_the_question_does_nothing() -> None:
     result = run(client, "purge", ID, interactive=True, text="")  # the end of the input is taken for it
     assert result.exit_code == 130
     assert "\ntq: aborted" in result.stderr
-    assert [verb for verb, *_ in client.asked] == ["get"]
+    assert [verb for verb, *_ in client.requests] == ["get"]
 
 
 def test_retry_alone() -> None:
     client = FakeClient()
     run(client, "retry", ID, "--alone")
-    assert client.asked[-1][2] == {"delay": 0.0, "alone": True}
+    assert client.requests[-1][2] == {"delay": 0.0, "alone": True}
     result = run(client, "retry", "--state", "dead", "--alone", "--yes")
     assert (result.exit_code, "--alone" in result.stderr) == (2, True)
 
@@ -209,11 +209,16 @@ def test_retry_alone() -> None:
 def with_nested_group() -> FakeClient:
     """Return a client for which ID is a group of 2 tasks and a group of 40 tasks, and OTHER is a task."""
     members = {
-        ID: [task(id="a"), task(id="b"), task(id="c", state="purged"), task(id="inner", members={"total": 40})],
-        "inner": [task(id=str(number)) for number in range(40)],
+        ID: [
+            make_task(id="a"),
+            make_task(id="b"),
+            make_task(id="c", state="purged"),
+            make_task(id="inner", members={"total": 40}),
+        ],
+        "inner": [make_task(id=str(number)) for number in range(40)],
     }
     return FakeClient(
-        get=lambda id, **_: task(id=id, members={"total": 4} if id == ID else None),
+        get=lambda id, **_: make_task(id=id, members={"total": 4} if id == ID else None),
         group_members=lambda id, **_: Page(members[id], None),
     )
 

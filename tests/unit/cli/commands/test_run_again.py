@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.unit.cli.fake import ID, RAW, FakeClient, run
+from tests.unit.cli.fake import ID, RAW_ID, FakeClient, run
 from tq.client.models import Submitted
 from tq.client.operations.steps import StepInfo, StepPage
 
@@ -20,10 +20,10 @@ STEPS = [
     ("typed", "key"), [([], None), (["--from", "charge"], "a" * 32), (["--from", "3"], "c" * 32), (["--from", "send"], "d" * 32), (["--from", "Shop.send"], "d" * 32), (["--from", "b" * 32], "b" * 32), (["--from", "1"], "a" * 32)]
 )  # fmt: skip
 def test_a_step_is_named_or_counted(typed: list[str], key: str | None) -> None:
-    client = FakeClient(steps=StepPage(STEPS, None), run_again=Submitted(RAW))
+    client = FakeClient(steps=StepPage(STEPS, None), run_again=Submitted(RAW_ID))
     result = run(client, "run-again", ID, *typed)
     assert (result.exit_code, result.stdout) == (0, f"{ID}\n")
-    assert client.asked[-1] == ("run_again", (ID, key), {})
+    assert client.requests[-1] == ("run_again", (ID, key), {})
     assert json.loads(run(client, "run-again", ID, "-o", "json").stdout)["id"] == ID
 
 
@@ -35,4 +35,4 @@ def test_what_is_no_single_step_is_not_sent(step: str, said: str) -> None:
     result = run(client, "run-again", ID, "--from", step)
     assert result.exit_code == 2
     assert said in " ".join(result.stderr.split())
-    assert [verb for verb, *_ in client.asked] == ["steps"]
+    assert [verb for verb, *_ in client.requests] == ["steps"]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.cli.fake import FACTS, ID, NOW, RAW, FakeClient, run, task
+from tests.unit.cli.fake import FACTS, ID, NOW, RAW_ID, FakeClient, make_task, run
 from tq.client.models import Explanation, Page, Submitted, WorkerInfo
 from tq.client.specs import After, Retry
 from tq.errors import (
@@ -32,10 +32,10 @@ def test_submit_prints_the_id_alone() -> None:
     client = FakeClient()
     result = run(client, "submit", "--type", "echo", "--payload", "hello", "--brokers", "b:1", "--timeout", "5")
     assert (result.exit_code, result.stdout, result.stderr) == (0, f"{ID}\n", "")
-    name, args, fields = client.asked[-1]
+    name, args, fields = client.requests[-1]
     assert (name, args) == ("submit", ("echo", b"hello"))
     assert fields == {"queue": "default", "tags": [], "headers": {}}
-    assert client.where == ("b:1", 5.0)
+    assert client.connection == ("b:1", 5.0)
 
 
 def test_submit_hands_on_every_option() -> None:
@@ -46,7 +46,7 @@ def test_submit_hands_on_every_option() -> None:
         "--tag", "a", "--tag", "b", "--header", "n=v=w", "--content-type", "text/plain", "--id", ID,
     )  # fmt: skip
     assert result.exit_code == 0
-    assert client.asked[-1][2] == {
+    assert client.requests[-1][2] == {
         "queue": "mail", "priority": 7, "delay": 1.5, "expires_in": 9.0, "timeout": 3.0, "deadline": 60.0,
         "result_ttl": 7200.0,
         "retry": Retry(max_attempts=2), "unique": "u", "idempotency_key": "k", "tags": ["a", "b"],
@@ -57,7 +57,7 @@ def test_submit_hands_on_every_option() -> None:
 def test_submit_after_others() -> None:
     client = FakeClient()
     assert run(client, "submit", "-t", "echo", "--after", ID, "--after", f"{ID}:failure").exit_code == 0
-    assert client.asked[-1][2]["depends_on"] == [After(ID), After(ID, on="failure")]
+    assert client.requests[-1][2]["depends_on"] == [After(ID), After(ID, on="failure")]
     result = run(client, "submit", "-t", "echo", "--after", f"{ID}:end")
     assert (result.exit_code, "ID, ID:failure or ID:done" in result.stderr) == (2, True)
 
@@ -68,7 +68,7 @@ def test_payloads_from_files_and_pipes(tmp_path: Path) -> None:
     client = FakeClient()
     run(client, "submit", "-t", "echo", "-p", f"@{file}")
     run(client, "submit", "-t", "echo", "-p", "-", text="piped")
-    assert [args[1] for name, args, _fields in client.asked if name == "submit"] == [b"\x00\xff", b"piped"]
+    assert [args[1] for name, args, _fields in client.requests if name == "submit"] == [b"\x00\xff", b"piped"]
     result = run(client, "submit", "-t", "echo", "-p", f"@{tmp_path}/missing")
     assert result.exit_code == 1
     assert "cannot read the payload" in result.stderr
@@ -103,36 +103,36 @@ def test_a_task_goes_where_its_workers_look(args: list[str], queue: str, says: s
     client = FakeClient(workers=workers)
     result = run(client, "submit", "-p", "{}", "-t", *args)
     assert (result.exit_code, result.stdout) == (0, f"{ID}\n")
-    assert client.asked[-1][2]["queue"] == queue
+    assert client.requests[-1][2]["queue"] == queue
     assert says in result.stderr
     assert bool(says) == bool(result.stderr)
 
 
 def test_a_type_stays_in_the_queue_of_its_newest_task() -> None:
     workers = [worker("photos.thumbnail", queues=("mail", "thumbs"))]
-    client = FakeClient(workers=workers, list=Page([task(queue="thumbs")], None))
+    client = FakeClient(workers=workers, list=Page([make_task(queue="thumbs")], None))
     run(client, "submit", "-p", "{}", "-t", "photos.thumbnail")
-    assert client.asked[-1][2]["queue"] == "thumbs"
+    assert client.requests[-1][2]["queue"] == "thumbs"
 
 
 @pytest.mark.parametrize("error", [NotLeader("an election"), BrokerUnavailable("late", detail={"sent": True})])
 def test_a_task_is_submitted_though_nobody_knows_the_workers(error: Exception) -> None:
     client = FakeClient(workers=error)
     assert run(client, "submit", "-t", "echo").exit_code == 0
-    assert client.asked[-1][2]["queue"] == "default"
+    assert client.requests[-1][2]["queue"] == "default"
 
 
 @pytest.mark.parametrize(("typed", "number"), [("high", 225), ("Normal", 150), ("LOW", 50), ("0", 0), ("255", 255)])
 def test_priorities_by_number_and_by_band(typed: str, number: int) -> None:
     client = FakeClient()
     run(client, "submit", "-t", "echo", "--priority", typed)
-    assert client.asked[-1][2]["priority"] == number
+    assert client.requests[-1][2]["priority"] == number
 
 
 def test_a_moment_to_come() -> None:
     client = FakeClient()
     run(client, "submit", "-t", "echo", "--not-before", "10m")
-    assert client.asked[-1][2]["not_before"] == NOW + 600
+    assert client.requests[-1][2]["not_before"] == NOW + 600
 
 
 def test_a_moment_that_has_passed_is_told() -> None:
@@ -143,22 +143,22 @@ def test_a_moment_that_has_passed_is_told() -> None:
 def test_an_id_is_taken_with_what_was_copied_along() -> None:
     client = FakeClient()
     run(client, "submit", "-t", "echo", "--id", f' "{ID}", ')
-    assert client.asked[-1][2]["id"] == ID
+    assert client.requests[-1][2]["id"] == ID
 
 
 def test_wait_prints_the_result_alone() -> None:
     client = FakeClient()
     result = run(client, "submit", "-t", "echo", "--wait", "--wait-timeout", "9")
     assert (result.exit_code, result.stdout, result.stderr) == (0, "done", "")
-    assert client.asked[2] == ("wait", (ID, 3.0), {})
+    assert client.requests[2] == ("wait", (ID, 3.0), {})
     client = FakeClient()
     run(client, "submit", "-t", "echo", "--wait-timeout", "2")
-    assert client.asked[2] == ("wait", (ID, 2.0), {})
+    assert client.requests[2] == ("wait", (ID, 2.0), {})
 
 
 def test_a_result_in_json_ends_its_line_and_other_bytes_stay_as_they_are() -> None:
     for content_type, printed in (("application/json", "7\n"), ("application/octet-stream", "7")):
-        done = task(state="completed", result=b"7", result_content_type=content_type)
+        done = make_task(state="completed", result=b"7", result_content_type=content_type)
         assert run(FakeClient(wait=done), "submit", "-t", "echo", "--wait").stdout == printed
 
 
@@ -166,14 +166,14 @@ def test_who_waits_for_long_is_told_why() -> None:
     def wait(_id: str, timeout: float | None) -> object:
         if timeout == 3.0:
             raise WaitTimeout("not yet")
-        return task(state="completed", result=b"done")
+        return make_task(state="completed", result=b"done")
 
     client = FakeClient(wait=wait, explain=Explanation("pending: no worker is connected", FACTS))
     result = run(client, "submit", "-t", "echo", "--wait")
     assert (result.exit_code, result.stdout, result.stderr) == (0, "done", "pending: no worker is connected\n")
-    assert client.asked[-1] == ("wait", (ID, None), {})
+    assert client.requests[-1] == ("wait", (ID, None), {})
     run(client, "submit", "-t", "echo", "--wait-timeout", "9")
-    assert client.asked[-1] == ("wait", (ID, 6.0), {})
+    assert client.requests[-1] == ("wait", (ID, 6.0), {})
 
 
 def test_who_waits_for_a_slip_in_a_name_is_told_the_near_one() -> None:
@@ -203,7 +203,7 @@ def test_ctrl_c_names_the_task_that_goes_on() -> None:
 
 
 def test_wait_for_a_task_that_dies_exits_with_1_and_says_why() -> None:
-    dead = task(state="dead", reason="attempts", error=("ValueError", "bad address", "Traceback ..."))
+    dead = make_task(state="dead", reason="attempts", error=("ValueError", "bad address", "Traceback ..."))
     result = run(FakeClient(wait=dead), "submit", "-t", "echo", "--wait")
     assert (result.exit_code, result.stdout) == (1, "")
     assert f"task {ID} is dead (attempts): ValueError: bad address" in result.stderr
@@ -213,7 +213,7 @@ def test_wait_for_a_task_that_dies_exits_with_1_and_says_why() -> None:
 
 
 def test_a_duplicate_is_told_beside_the_answer() -> None:
-    client = FakeClient(submit=Submitted(RAW, "duplicate", "running"))
+    client = FakeClient(submit=Submitted(RAW_ID, "duplicate", "running"))
     result = run(client, "submit", "-t", "echo")
     assert (result.exit_code, result.stdout) == (0, f"{ID}\n")
     assert "duplicate" in result.stderr
@@ -266,7 +266,7 @@ def test_each_error_there_is_has_its_exit_code(code: str) -> None:
 
 
 def test_a_refused_batch_names_its_tasks() -> None:
-    error = BatchRefused("the batch was refused", items=[Submitted(RAW, "conflict", None)])
+    error = BatchRefused("the batch was refused", items=[Submitted(RAW_ID, "conflict", None)])
     assert f"{ID} conflict" in run(FakeClient(submit=error), "submit", "-t", "echo").stderr
 
 
@@ -288,7 +288,7 @@ def test_wrong_usage_exits_with_2(args: list[str]) -> None:
     client = FakeClient()
     result = run(client, *args)
     assert result.exit_code == 2
-    assert client.asked == []
+    assert client.requests == []
 
 
 def test_a_purged_task_is_told_from_one_that_never_was() -> None:
@@ -324,7 +324,7 @@ def test_a_task_that_can_never_start_is_said(option: str) -> None:
 def test_a_tag_that_is_given_twice_is_one() -> None:
     client = FakeClient()
     assert run(client, "submit", "-t", "echo", "--tag", "a", "--tag", "b", "--tag", "a").exit_code == 0
-    assert next(fields for verb, _args, fields in client.asked if verb == "submit")["tags"] == ["a", "b"]
+    assert next(fields for verb, _args, fields in client.requests if verb == "submit")["tags"] == ["a", "b"]
 
 
 def test_a_header_has_one_value() -> None:
@@ -334,6 +334,6 @@ def test_a_header_has_one_value() -> None:
 
 
 def test_a_result_cannot_draw_on_a_terminal() -> None:
-    done = task(state="completed", result=b"a\x1b[2J\xff")
+    done = make_task(state="completed", result=b"a\x1b[2J\xff")
     assert run(FakeClient(wait=done), "submit", "-t", "echo", "--wait", terminal=True).stdout == "a\\x1b[2J\\xff\n"
     assert run(FakeClient(wait=done), "submit", "-t", "echo", "--wait").stdout_bytes == b"a\x1b[2J\xff"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.unit.cli.fake import ID, NOW, FakeClient, FakeEvents, run, task
+from tests.unit.cli.fake import ID, NOW, FakeClient, FakeEvents, make_task, run
 from tq.client.models import Attempt, Page, Progress, TaskEvent
 from tq.client.operations.steps import StepInfo, StepPage
 from tq.errors import BrokerUnavailable, NotFound
@@ -22,7 +22,7 @@ FAILED = Attempt(
 
 
 def test_status_for_people() -> None:
-    info = task(
+    info = make_task(
         state="running", attempt=2, attempts_max=5, fence=4096, worker="w2", started_at=NOW - 30.0, payload=b"hi",
         progress=Progress(3, 10, "resizing"), history=(FAILED,),
     )  # fmt: skip
@@ -53,7 +53,7 @@ MEMBERS = {"total": 1_200, "completed": 900, "dead": 1, "pending": 299, "running
 
 
 def test_status_of_a_group() -> None:
-    info = task(type="book", state="running", members=MEMBERS, more={"queues": ["mail", "pages"], "open": False})
+    info = make_task(type="book", state="running", members=MEMBERS, more={"queues": ["mail", "pages"], "open": False})
     result = run(FakeClient(get=info), "status", ID, terminal=True, size=(80, 24))
     assert [line.rstrip() for line in result.stdout.splitlines()] == [
         f"id          {ID}",
@@ -66,8 +66,8 @@ def test_status_of_a_group() -> None:
 
 
 def test_a_follower_does_not_know_the_progress_so_the_leader_is_asked() -> None:
-    known = task(state="running", progress=Progress(3))
-    unknown = task(state="running", progress_known=False)
+    known = make_task(state="running", progress=Progress(3))
+    unknown = make_task(state="running", progress_known=False)
     client = FakeClient(get=lambda _id, linearizable=False, timeout=None: known if linearizable else unknown)
     assert "progress  3\n" in run(client, "status", ID, terminal=True).stdout.replace("    ", "  ")
 
@@ -77,20 +77,20 @@ def test_a_follower_does_not_know_the_progress_so_the_leader_is_asked() -> None:
         return unknown
 
     assert "running" in run(FakeClient(get=get), "status", ID).stdout, "what is known is better than nothing"
-    client = FakeClient(get=task(progress_known=False))
+    client = FakeClient(get=make_task(progress_known=False))
     run(client, "status", ID)
-    assert [verb for verb, *_ in client.asked] == ["get", "steps"], "only what runs has progress"
+    assert [verb for verb, *_ in client.requests] == ["get", "steps"], "only what runs has progress"
 
 
 def test_status_in_a_pipe_has_a_line_a_field() -> None:
-    info = task(state="running", attempt=2, history=(FAILED,))
+    info = make_task(state="running", attempt=2, history=(FAILED,))
     lines = run(FakeClient(get=info), "status", ID).stdout.splitlines()
     assert "state\trunning" in lines
     assert any(line.startswith("past\toutcome failed") and "worker w1" in line for line in lines)
 
 
 def test_a_terminal_is_not_flooded_and_not_steered() -> None:
-    info = task(payload=b"\x1b[2Jx" + b"y" * 1_000_000)
+    info = make_task(payload=b"\x1b[2Jx" + b"y" * 1_000_000)
     shown = run(FakeClient(get=info), "status", ID, terminal=True).stdout
     assert "\x1b" not in shown
     assert "\\x1b[2Jxyyy" in shown
@@ -100,7 +100,7 @@ def test_a_terminal_is_not_flooded_and_not_steered() -> None:
 
 
 def test_states_have_colours_on_a_terminal_that_wants_them() -> None:
-    client = FakeClient(get=task(state="dead"), list=Page([task(state="dead")], None))
+    client = FakeClient(get=make_task(state="dead"), list=Page([make_task(state="dead")], None))
     for command in (["status", ID], ["list"]):
         assert "\x1b[31mdead" in run(client, *command, terminal=True, colour=True).stdout
         assert "\x1b" not in run(client, *command, terminal=True).stdout
@@ -108,7 +108,7 @@ def test_states_have_colours_on_a_terminal_that_wants_them() -> None:
 
 
 def test_status_for_programs() -> None:
-    info = task(fence=4096, payload=b"\xff", result=b"text", error=("E", "m", "t"))
+    info = make_task(fence=4096, payload=b"\xff", result=b"text", error=("E", "m", "t"))
     result = run(FakeClient(get=info), "status", ID, "--output", "json")
     shown = json.loads(result.stdout)
     assert (shown["id"], shown["fence"], shown["created_at"]) == (ID, "4096", 1.5)
@@ -131,31 +131,31 @@ def event(index: int, kind: str = "started") -> TaskEvent:
 
 
 def test_watch_prints_changes_until_the_end() -> None:
-    infos = iter([task(index=9), task(state="running", index=10), task(state="completed", index=12)])
+    infos = iter([make_task(index=9), make_task(state="running", index=10), make_task(state="completed", index=12)])
     client = FakeClient(
         get=lambda *_args, **_kwargs: next(infos), events=FakeEvents([event(9), event(10), event(12), event(13)])
     )
     result = run(client, "status", ID, "--watch", "--output", "json")
     assert [json.loads(line)["state"] for line in result.stdout.splitlines()] == ["pending", "running", "completed"]
     # Subscribed before the first look, so that nothing falls between; what that look saw is not asked again.
-    assert [name for name, _args, _fields in client.asked] == ["events", "get", "get", "get"]
-    assert client.asked[2][2] == {"min_index": 10}
+    assert [name for name, _args, _fields in client.requests] == ["events", "get", "get", "get"]
+    assert client.requests[2][2] == {"min_index": 10}
 
 
 def test_watch_of_an_ended_task_does_not_wait() -> None:
-    client = FakeClient(get=task(state="dead"), events=FakeEvents([event(99)]))
+    client = FakeClient(get=make_task(state="dead"), events=FakeEvents([event(99)]))
     assert "dead" in run(client, "status", ID, "--watch").stdout
 
 
 def test_list_is_tsv_in_a_pipe_and_a_table_on_a_terminal() -> None:
-    client = FakeClient(list=Page([task(reason="a\tb\nc")], None))
+    client = FakeClient(list=Page([make_task(reason="a\tb\nc")], None))
     result = run(client, "list", "--state", "dead", "--queue", "mail", "--type", "t", "--tag", "x", "--older-than", "9")
     header, line = result.stdout.splitlines()
     assert header.split("\t")[:3] == ["id", "type", "queue"]
     assert line.split("\t")[0] == ID
     assert line.split("\t")[-1] == "a b c"
     expected = {"state": "dead", "queue": "mail", "type": "t", "tag": "x", "ended_until": NOW - 9}
-    assert client.asked[0][2] == {"limit": 100, "cursor": None, "timeout": 30.0, **expected}
+    assert client.requests[0][2] == {"limit": 100, "cursor": None, "timeout": 30.0, **expected}
     on_terminal = run(client, "list", terminal=True).stdout
     assert "\t" not in on_terminal
     assert ID in on_terminal
@@ -167,7 +167,7 @@ def test_list_hands_on_every_filter() -> None:
         client, "list", "-s", "dead", "-s", "expired,failed", "--id", "0192f3", "--worker", "w1", "--error", "ValueError",
         "--since", "2h", "--until", "1970-01-12T13:46:40Z", "--ended-since", "10m", "--oldest", "--limit", "7",
     )  # fmt: skip
-    assert client.asked[0][2] == {
+    assert client.requests[0][2] == {
         "state": ["dead", "expired", "failed"], "id_prefix": "0192f3", "worker": "w1", "error": "ValueError",
         "created_since": NOW - 7_200, "created_until": NOW, "ended_since": NOW - 600, "oldest_first": True, "limit": 7,
         "cursor": None, "timeout": 30.0,
@@ -175,16 +175,16 @@ def test_list_hands_on_every_filter() -> None:
 
 
 def test_list_goes_on_over_short_pages_and_says_where_to_go_on() -> None:
-    pages = {None: Page([task()], b"\xff1"), b"\xff1": Page([], b"2"), b"2": Page([task()] * 2, b"\xfe3")}
+    pages = {None: Page([make_task()], b"\xff1"), b"\xff1": Page([], b"2"), b"2": Page([make_task()] * 2, b"\xfe3")}
     client = FakeClient(list=lambda **fields: pages[fields["cursor"]])
     result = run(client, "list", "--limit", "3", "-o", "json")
     assert len(json.loads(result.stdout)) == 3
-    assert [fields["limit"] for _name, _args, fields in client.asked] == [3, 2, 2]
+    assert [fields["limit"] for _name, _args, fields in client.requests] == [3, 2, 2]
     shown = run(client, "list", "--limit", "3")
     cursor = shown.stderr.split("--cursor ")[1].strip()
     client = FakeClient()
     run(client, "list", "--cursor", cursor)
-    assert client.asked[0][2]["cursor"] == b"\xfe3"
+    assert client.requests[0][2]["cursor"] == b"\xfe3"
     assert run(FakeClient(), "list", "--cursor", "ä").exit_code == 2
 
 
@@ -206,9 +206,9 @@ id                  state      type        queue    created  attempt  reason
 @pytest.mark.parametrize(("width", "shown", "hidden"), [(160, WIDE, ""), (80, NARROW, "priority, ended")])
 def test_list_wide_and_narrow(width: int, shown: str, hidden: str) -> None:
     tasks = [
-        task(id=IDS[0], state="running", attempt=2, created_at=NOW - 120),
-        task(id=IDS[1], state="dead", type="make.thumb", queue="images", attempt=5, reason="attempts", created_at=NOW - 3_600, ended_at=NOW - 10),
-        task(id=IDS[2], state="scheduled", created_at=NOW),
+        make_task(id=IDS[0], state="running", attempt=2, created_at=NOW - 120),
+        make_task(id=IDS[1], state="dead", type="make.thumb", queue="images", attempt=5, reason="attempts", created_at=NOW - 3_600, ended_at=NOW - 10),
+        make_task(id=IDS[2], state="scheduled", created_at=NOW),
     ]  # fmt: skip
     result = run(FakeClient(list=Page(tasks, None)), "list", terminal=True, size=(width, 24))
     assert "".join(f"{line.rstrip()}\n" for line in result.stdout.splitlines()) == shown
@@ -218,7 +218,7 @@ def test_list_wide_and_narrow(width: int, shown: str, hidden: str) -> None:
 def test_a_narrow_list_has_as_many_digits_of_ids_as_tell_them_apart() -> None:
     for end, cells in (("0-9d51-2f6e8a4b7c91", 18), ("a-9d52-2f6e8a4b7c90", 23), ("a-9d51-2f6e8a4b7c91", 36)):
         other = f"{ID[:17]}{end}"
-        found = Page([task(id=id, tags=("a long one",) * 3) for id in (ID, other)], None)
+        found = Page([make_task(id=id, tags=("a long one",) * 3) for id in (ID, other)], None)
         lines = run(FakeClient(list=found), "list", terminal=True, size=(60, 24)).stdout.splitlines()
         assert [line.split()[0] for line in lines[1:]] == [ID[:cells], other[:cells]]
 
@@ -241,7 +241,7 @@ def test_a_time_that_is_none_exits_with_2() -> None:
     result = run(client, "list", "--since", "yesterday")
     assert result.exit_code == 2
     assert "--since" in result.stderr
-    assert client.asked == []
+    assert client.requests == []
 
 
 # ---- first digits -----------------------------------------------------------------------------------------
@@ -251,17 +251,17 @@ def test_a_time_that_is_none_exits_with_2() -> None:
 def test_the_first_digits_of_an_id_will_do(command: str) -> None:
     client = FakeClient(events=FakeEvents())
     assert run(client, command, "0192F3C4-8b").exit_code == 0
-    assert client.asked[0] == ("list", (), {"id_prefix": "0192F3C4-8b", "limit": 6})
-    assert ID in str(client.asked[1])
+    assert client.requests[0] == ("list", (), {"id_prefix": "0192F3C4-8b", "limit": 6})
+    assert ID in str(client.requests[1])
 
 
 def test_digits_that_name_several_tasks_or_none_are_refused() -> None:
-    several = FakeClient(list=Page([task(), task(state="dead", id=OTHER)], None))
+    several = FakeClient(list=Page([make_task(), make_task(state="dead", id=OTHER)], None))
     result = run(several, "cancel", "0192")
     assert result.exit_code == 1
     assert result.stderr.startswith("tq: the prefix '0192' matches several")
     assert f":\n  {ID}  pending  echo\n  {OTHER}  dead  echo" in result.stderr
-    assert [name for name, _args, _fields in several.asked] == ["list"], "nothing was cancelled"
+    assert [name for name, _args, _fields in several.requests] == ["list"], "nothing was cancelled"
     assert "no task ID starts with 0192" in run(FakeClient(list=Page([], None)), "status", "0192").stderr
 
 
@@ -269,12 +269,12 @@ def test_digits_that_name_several_tasks_or_none_are_refused() -> None:
 def test_whole_ids_are_left_to_the_client(text: str) -> None:
     client = FakeClient()
     run(client, "status", text)
-    assert client.asked[0][:2] == ("get", (text,))
+    assert client.requests[0][:2] == ("get", (text,))
 
 
 def test_a_list_on_a_terminal_says_why_tasks_are_dead() -> None:
     client = FakeClient(
-        list=Page([task(state="dead")], None), get=task(state="dead", error=("photos.DiskAway", "no disk is there", "Traceback"))
+        list=Page([make_task(state="dead")], None), get=make_task(state="dead", error=("photos.DiskAway", "no disk is there", "Traceback"))
     )  # fmt: skip
     result = run(client, "list", "--state", "dead", terminal=True, size=(80, 24))
     assert result.stdout.splitlines()[1].startswith(f"{ID[:18]}  dead   DiskAway: no disk…")
@@ -294,7 +294,7 @@ STEPS = [
 )
 def test_status_says_that_a_wait_has_timed_out(ended_at: float | None, said: str) -> None:
     waited = StepPage([StepInfo("1", "task", "delivered", NOW - 60.0, NOW - 10.0, tasks=(ID,))], None)
-    shown = run(FakeClient(steps=waited, get=task(ended_at=ended_at)), "status", ID).stdout
+    shown = run(FakeClient(steps=waited, get=make_task(ended_at=ended_at)), "status", ID).stdout
     assert f"step\tdelivered\tresult {said}\t" in shown
 
 

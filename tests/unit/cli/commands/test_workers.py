@@ -51,4 +51,4 @@ def test_a_worker_is_asked_to_drain():
     client = FakeClient(drain_worker=["ab" * 16])
     result = run(client, "workers", "drain", "web-1")
     assert (result.exit_code, "web-1 is shutting down" in result.stdout) == (0, True)
-    assert client.asked == [("drain_worker", ("web-1",), {})]
+    assert client.requests == [("drain_worker", ("web-1",), {})]

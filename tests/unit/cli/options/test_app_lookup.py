@@ -37,7 +37,7 @@ def test_its_queue_is_used(app: str) -> None:
     client = FakeClient()
     result = run(client, "submit", "-t", TYPE, "-p", '{"name": "x"}', "--app", app)
     assert result.exit_code == 0
-    assert next(fields for verb, _args, fields in client.asked if verb == "submit")["queue"] == "thumbs"
+    assert next(fields for verb, _args, fields in client.requests if verb == "submit")["queue"] == "thumbs"
 
 
 @pytest.mark.parametrize(
@@ -51,5 +51,5 @@ def test_its_queue_is_used(app: str) -> None:
 def test_what_it_cannot_take_is_refused_before_it_is_submitted(type: str, payload: str, says: str) -> None:
     client = FakeClient()
     result = run(client, "submit", "-t", type, "-p", payload, "--app", "declared_tasks")
-    assert (result.exit_code, client.asked) == (2, [])
+    assert (result.exit_code, client.requests) == (2, [])
     assert result.stderr.endswith(f"{says}\n")

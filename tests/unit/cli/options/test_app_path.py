@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import typer
 
-from tq.cli.options.app_path import name
+from tq.cli.options.app_path import resolve_app_path
 
 
 @pytest.fixture(autouse=True)
@@ -28,7 +28,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )  # fmt: skip
 def test_the_name_of_the_file_will_do(typed: str, module: str) -> None:
-    assert name(typed) == module
+    assert resolve_app_path(typed) == module
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_the_name_of_the_file_will_do(typed: str, module: str) -> None:
 def test_a_file_that_no_import_finds_under_this_name(typed: str, says: str) -> None:
     """Its tasks would have other names than where they are submitted."""
     with pytest.raises(typer.BadParameter, match=says):
-        name(typed)
+        resolve_app_path(typed)
 
 
 def test_a_folder_that_was_removed_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -48,4 +48,4 @@ def test_a_folder_that_was_removed_is_said(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.chdir(gone)
     gone.rmdir()
     with pytest.raises(typer.BadParameter, match="no longer exists"):
-        name("tasks")
+        resolve_app_path("tasks")

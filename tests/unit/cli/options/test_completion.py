@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from tests.unit.cli.fake import APP, FakeClient, run, task
-from tq.cli.base import World
+from tests.unit.cli.fake import APP, FakeClient, make_task, run
+from tq.cli.base import CliEnv
 from tq.cli.options import completion
 from tq.client.models import Page, QueueInfo, WorkerInfo
 from tq.errors import BrokerUnavailable, ConfigError
@@ -21,7 +21,7 @@ def worker(name: str, types: tuple[str, ...], queues: tuple[str, ...]) -> Worker
 KNOWN: dict[str, Any] = {
     "queues": [QueueInfo("email"), QueueInfo("images"), QueueInfo("e mail")],
     "workers": [worker("w1", ("echo", "encode"), ("email", "evening")), worker("w2", ("report",), ("default",))],
-    "list": Page([task(type="echo"), task(type="erase")], None),
+    "list": Page([make_task(type="echo"), make_task(type="erase")], None),
 }
 
 
@@ -29,11 +29,11 @@ def completed(typed: str, client: FakeClient) -> list[str]:
     """As bash asks for it."""
 
     def connect(brokers: str | None, timeout: float) -> FakeClient:
-        client.where = (brokers, timeout)
+        client.connection = (brokers, timeout)
         return client
 
     environ = {"_TQ_COMPLETE": "complete_bash", "COMP_WORDS": typed, "COMP_CWORD": str(len(typed.split(" ")) - 1)}
-    result = CliRunner().invoke(APP, [], env=environ, obj=World(client=connect), catch_exceptions=False)
+    result = CliRunner().invoke(APP, [], env=environ, obj=CliEnv(client_factory=connect), catch_exceptions=False)
     assert result.stderr == ""
     return result.stdout.split()
 
@@ -70,8 +70,8 @@ def test_names_are_completed(typed: str, found: str) -> None:
 def test_the_brokers_of_the_line_are_asked_and_not_for_long() -> None:
     client = FakeClient(**KNOWN)
     assert completed("tq list --brokers 127.0.0.1:7 --queue im", client) == ["images"]
-    assert client.where == ("127.0.0.1:7", completion.COMPLETION_S)
-    assert completion.COMPLETION_S <= 0.5  # two requests
+    assert client.connection == ("127.0.0.1:7", completion.COMPLETION_TIMEOUT_S)
+    assert completion.COMPLETION_TIMEOUT_S <= 0.5  # two requests
 
 
 @pytest.mark.parametrize("error", [BrokerUnavailable("none answers"), ConfigError("no address")])
@@ -90,11 +90,11 @@ def test_without_a_broker_nothing_is_offered_and_nothing_said(error: Exception) 
     ],
 )
 def test_a_queue_that_nobody_has(queue: str, said: str) -> None:
-    assert completion.doubt(FakeClient(**KNOWN), queue) == said
+    assert completion.check_queue_known(FakeClient(**KNOWN), queue) == said
 
 
 def test_the_default_queue_is_never_in_doubt() -> None:
-    assert completion.doubt(FakeClient(queues=[], workers=[]), "default") == ""
+    assert completion.check_queue_known(FakeClient(queues=[], workers=[]), "default") == ""
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.unit.cli.fake import FakeClient, run
-from tq.cli.options.payload import read
+from tq.cli.options.payload import read_payload
 
 PYTHON = "photos.thumbnail"
 OBJECT = '{"name": "grün"}'
@@ -18,15 +18,15 @@ OBJECT = '{"name": "grün"}'
 def test_json_is_taken_as_people_save_it(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "payload.json"
     file.write_bytes(OBJECT.replace(" ", "\r\n").encode(encoding))
-    sent = read(f"@{file}", PYTHON, None)
-    assert (sent.data.decode(), sent.doubt) == (OBJECT.replace(" ", "\r\n"), "")
+    sent = read_payload(f"@{file}", PYTHON, None)
+    assert (sent.data.decode(), sent.warning) == (OBJECT.replace(" ", "\r\n"), "")
 
 
 @pytest.mark.parametrize("data", [b"\xef\xbb\xbfa;b\r\n", b"\xff\xfe\x00\x01", b"\xff\xd8\xff"])
 def test_other_files_are_sent_to_the_byte(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "payload").write_bytes(data)
-    assert read(f"@{tmp_path}/payload", "resize", None).data == data
-    assert read(f"@{tmp_path}/payload", PYTHON, "text/csv").data == data
+    assert read_payload(f"@{tmp_path}/payload", "resize", None).data == data
+    assert read_payload(f"@{tmp_path}/payload", PYTHON, "text/csv").data == data
 
 
 @pytest.mark.parametrize(
@@ -46,20 +46,20 @@ def test_other_files_are_sent_to_the_byte(tmp_path: Path, data: bytes) -> None:
     ],
 )
 def test_a_payload_that_cannot_fit_is_told(text: str, type: str, content_type: str | None, says: str) -> None:
-    sent = read(text, type, content_type)
+    sent = read_payload(text, type, content_type)
     assert sent.data == text.encode()
-    assert says in sent.doubt
-    assert bool(says) == bool(sent.doubt)
+    assert says in sent.warning
+    assert bool(says) == bool(sent.warning)
 
 
 def test_an_empty_file_is_told(tmp_path: Path) -> None:
     (tmp_path / "empty.json").touch()
-    assert read(f"@{tmp_path}/empty.json", "echo", None).doubt.startswith(f"{tmp_path}/empty.json is empty")
+    assert read_payload(f"@{tmp_path}/empty.json", "echo", None).warning.startswith(f"{tmp_path}/empty.json is empty")
 
 
 def test_a_file_of_another_code_page_is_told(tmp_path: Path) -> None:
     (tmp_path / "payload.json").write_bytes(OBJECT.encode("cp1252"))
-    assert "not valid UTF-8" in read(f"@{tmp_path}/payload.json", PYTHON, None).doubt
+    assert "not valid UTF-8" in read_payload(f"@{tmp_path}/payload.json", PYTHON, None).warning
 
 
 def test_the_name_of_a_file_without_its_at_sign_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -68,7 +68,7 @@ def test_the_name_of_a_file_without_its_at_sign_is_told(tmp_path: Path, monkeypa
     client = FakeClient()
     result = run(client, "submit", "-t", "echo", "-p", "payload.json")
     assert result.exit_code == 0
-    assert client.asked[-1][1] == ("echo", b"payload.json")
+    assert client.requests[-1][1] == ("echo", b"payload.json")
     assert "--payload @payload.json" in result.stderr
 
 
@@ -76,16 +76,16 @@ def test_bytes_that_are_no_text_are_a_payload_and_no_name() -> None:
     client = FakeClient()
     typed = os.fsdecode(b"caf\xe9")
     assert run(client, "submit", "-t", "echo", "-p", typed).exit_code == 0
-    assert client.asked[-1][1] == ("echo", b"caf\xe9")
-    client.asked.clear()
+    assert client.requests[-1][1] == ("echo", b"caf\xe9")
+    client.requests.clear()
     for args in (["list", "--type", typed], ["submit", "-t", "a", "--queue", typed], ["submit", "-t", "a", "--tag", typed], ["status", typed]):  # fmt: skip
         result = run(client, *args)
         assert result.exit_code == 2
         assert r"'caf\xe9' is not valid UTF-8" in result.stderr
-    assert client.asked == []
+    assert client.requests == []
 
 
 def test_quotes_of_a_word_processor_are_named() -> None:
     """They look right in the line."""
-    found = read("{“name”: “x”}", "shop.mail", None)
-    assert "typographic quote" in found.doubt
+    found = read_payload("{“name”: “x”}", "shop.mail", None)
+    assert "typographic quote" in found.warning

@@ -6,14 +6,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.cells import cell_len
 
-from tq.cli.output.table import Cell, Column, Drawn, draw, shortened
+from tq.cli.output.table import Cell, Column, TableLayout, lay_out, shorten
 
 COLUMNS = [
     Column("id"),
     Column("state"),
-    Column("type", is_text=True),
-    Column("attempt", to_right=True),
-    Column("reason", is_text=True),
+    Column("type", can_shorten=True),
+    Column("attempt", is_right_aligned=True),
+    Column("reason", can_shorten=True),
 ]
 ROWS = [
     ["0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90", "running", "thumbnail.of.a.picture", "1", ""],
@@ -21,8 +21,8 @@ ROWS = [
 ]
 
 
-def drawn(width: int, rows: list[list[str]] = ROWS) -> Drawn:
-    return draw(COLUMNS, [[Cell(text) for text in row] for row in rows], width)
+def drawn(width: int, rows: list[list[str]] = ROWS) -> TableLayout:
+    return lay_out(COLUMNS, [[Cell(text) for text in row] for row in rows], width)
 
 
 def text(width: int, rows: list[list[str]] = ROWS) -> str:
@@ -66,8 +66,10 @@ def test_what_is_empty_in_each_row_needs_no_room() -> None:
 
 
 def test_numbers_stand_at_the_right_and_styles_go_with_their_cells() -> None:
-    table = draw(
-        [Column("id"), Column("n", to_right=True)], [[Cell("a"), Cell("7", "red")], [Cell("b"), Cell("700")]], 80
+    table = lay_out(
+        [Column("id"), Column("n", is_right_aligned=True)],
+        [[Cell("a"), Cell("7", "red")], [Cell("b"), Cell("700")]],
+        80,
     )
     assert [[(piece.text, piece.style) for piece in line] for line in table.lines] == [
         [("id  ", "bold"), ("  n", "bold")], [("a   ", None), ("  7", "red")], [("b   ", None), ("700", None)]
@@ -75,9 +77,11 @@ def test_numbers_stand_at_the_right_and_styles_go_with_their_cells() -> None:
 
 
 def test_wide_characters_count_twice() -> None:
-    assert shortened("東京都庁舎", 7) == "東京都…"
-    assert shortened("bill/invoices.py:send", 12, at_front=True) == "…ces.py:send"
-    table = draw([Column("a", is_text=True), Column("b")], [[Cell("東京"), Cell("x")], [Cell("four"), Cell("y")]], 80)
+    assert shorten("東京都庁舎", 7) == "東京都…"
+    assert shorten("bill/invoices.py:send", 12, at_front=True) == "…ces.py:send"
+    table = lay_out(
+        [Column("a", can_shorten=True), Column("b")], [[Cell("東京"), Cell("x")], [Cell("four"), Cell("y")]], 80
+    )
     assert {cell_len(line[0].text) for line in table.lines} == {6}
 
 

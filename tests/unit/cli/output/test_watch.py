@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 from typer.testing import Result
 
-from tests.unit.cli.fake import FakeClient, run, task
-from tq.cli.console import wrapped
+from tests.unit.cli.fake import FakeClient, make_task, run
+from tq.cli.console import wrap_text
 from tq.client.models import Page, QueueInfo
 from tq.errors import BrokerUnavailable
 
@@ -35,7 +35,7 @@ def watched(
                 raise found
             return found
 
-        client.answers[COMMANDS[command]] = answer
+        client.responses[COMMANDS[command]] = answer
 
     def pause(seconds: float) -> None:
         paused.append(seconds)
@@ -55,7 +55,7 @@ def test_a_line_of_json_a_look_until_ctrl_c(command: str) -> None:
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_broker_that_is_lost_is_said_and_looked_for(command: str) -> None:
-    known = FakeClient().answers[COMMANDS[command]]
+    known = FakeClient().responses[COMMANDS[command]]
     result, _paused = watched(
         command, "-w", "-o", "json", answers=[known, BrokerUnavailable("no broker answers"), known]
     )
@@ -79,7 +79,7 @@ def test_a_terminal_is_drawn_anew() -> None:
 
 
 def test_a_terminal_gets_no_more_lines_than_it_has() -> None:
-    many = Page([task() for _ in range(100)], None)
+    many = Page([make_task() for _ in range(100)], None)
     result, _paused = watched("list", "--watch", answers=[many], looks=1, terminal=True, size=(160, 24))
     assert len(result.stdout.splitlines()) + len(result.stderr.splitlines()) <= 24
     assert "81 more not shown" in result.stderr
@@ -89,9 +89,9 @@ def test_a_terminal_gets_no_more_lines_than_it_has() -> None:
 
 
 def test_what_has_no_room_is_said_within_the_lines_too() -> None:
-    many = Page([task() for _ in range(100)], None)
+    many = Page([make_task() for _ in range(100)], None)
     result, _paused = watched("list", "--watch", answers=[many], looks=1, terminal=True, size=(40, 12))
-    said = [line for text in result.stderr.splitlines() for line in wrapped(text, 40).splitlines()]
+    said = [line for text in result.stderr.splitlines() for line in wrap_text(text, 40).splitlines()]
     assert said[0].startswith("95 more not shown")
     assert len(said) > 2  # the columns that have no room take two lines or more
     assert len(result.stdout.splitlines()) + len(said) <= 12

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from tests.unit.client.rig import Rig
+from tests.unit.client.rig import CoreRig
 from tq.client.core import Call
 from tq.client.io import fast_path
-from tq.client.io.fast_path import Loan, Rest
+from tq.client.io.fast_path import ConnectionLoan, UnfinishedTrip
 from tq.protocol import messages as m
 from tq.protocol.codec import encode
 
@@ -20,13 +20,13 @@ class Lent:
     """A loan, and the broker's end of its connection."""
 
     def __init__(self) -> None:
-        self.core = Rig().core
+        self.core = CoreRig().core
         self.near, self.far = socket.socketpair()
         self.near.setblocking(False)
         self.ended, self.ends = socket.socketpair()
         done = self.call()
         done.done = True
-        self.loan = Loan(self.near.fileno(), self.ended.fileno(), self.core.seen, done)
+        self.loan = ConnectionLoan(self.near.fileno(), self.ended.fileno(), self.core.index_cell, done)
 
     def call(self) -> Call:
         return self.core.prepare(m.Queues, None)
@@ -57,7 +57,7 @@ def test_callers_write_and_read_one_after_the_other(here: Lent) -> None:
         call, trip = begin(here)
         assert here.loan.begin(here.call()) is None, "one is under way"
         here.answer(call, index)
-        here.loan.go(trip, 10_000)
+        here.loan.perform(trip, 10_000)
         assert here.far.recv(1_000) == call.frame
         assert call.done
         assert call.reply.index == index
@@ -68,8 +68,8 @@ def test_callers_write_and_read_one_after_the_other(here: Lent) -> None:
 
 def test_what_is_taken_back_before_it_is_written_never_is(here: Lent) -> None:
     call, trip = begin(here)
-    assert here.loan.end() == Rest(call, 0)
-    here.loan.go(trip, 0)
+    assert here.loan.end() == UnfinishedTrip(call, 0)
+    here.loan.perform(trip, 0)
     assert not call.done
     here.far.setblocking(False)
     with pytest.raises(BlockingIOError):
@@ -78,10 +78,10 @@ def test_what_is_taken_back_before_it_is_written_never_is(here: Lent) -> None:
 
 def test_what_is_taken_back_before_it_is_read_stays_for_the_thread(here: Lent) -> None:
     call, trip = begin(here)
-    here.loan.go(trip, 0)
-    assert here.loan.end() == Rest(call, trip.size)
+    here.loan.perform(trip, 0)
+    assert here.loan.end() == UnfinishedTrip(call, trip.size)
     data = here.answer(call)
-    here.loan.go(trip, 0)
+    here.loan.perform(trip, 0)
     assert not call.done
     assert here.near.recv(1_000) == data
 
@@ -97,16 +97,16 @@ def test_all_but_the_answer_alone_is_left_to_the_thread(here: Lent, what: str) -
     here.far.sendall(data)
     if not data:
         here.far.shutdown(socket.SHUT_WR)
-    here.loan.go(trip, 10_000)
+    here.loan.perform(trip, 10_000)
     assert not call.done
-    assert here.loan.end() == Rest(call, trip.size, data)
+    assert here.loan.end() == UnfinishedTrip(call, trip.size, data)
 
 
 def test_a_lost_connection_is_left_to_the_thread(here: Lent) -> None:
     here.far.close()
     call, trip = begin(here)
-    here.loan.go(trip, 10_000)
-    assert here.loan.end() == Rest(call, 0)
+    here.loan.perform(trip, 10_000)
+    assert here.loan.end() == UnfinishedTrip(call, 0)
 
 
 @pytest.mark.parametrize("act", ["frames", "reads"])
@@ -114,17 +114,17 @@ def test_an_act_without_a_note_makes_the_connection_doubtful(
     here: Lent, act: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It failed, and its caller was interrupted before he noted that."""
-    monkeypatch.setattr(fast_path, "NOTE_MS_MAX", 1)
+    monkeypatch.setattr(fast_path, "RECORD_WAIT_MS_MAX", 1)
     call, trip = begin(here)
     if act == "reads":
-        here.loan.go(trip, 0)
+        here.loan.perform(trip, 0)
     next(getattr(trip, act))
-    assert here.loan.end() == Rest(call, None)
+    assert here.loan.end() == UnfinishedTrip(call, None)
 
 
 def test_in_the_child_of_a_fork_nothing_is_done(here: Lent) -> None:
     call, trip = begin(here)
-    here.loan.forbid()
-    here.loan.go(trip, 0)
+    here.loan.revoke()
+    here.loan.perform(trip, 0)
     assert (trip.written, trip.read) == ([], [])
     assert not call.done

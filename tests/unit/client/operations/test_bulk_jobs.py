@@ -16,17 +16,17 @@ from tq.protocol import messages as m
 
 
 class FirstRelease(MachineBroker):
-    def _answer(self, request: Any) -> m.Message:
+    def _respond(self, request: Any) -> m.Message:
         if isinstance(request, m.BeginJob | m.Jobs | m.StopJob | m.DryRun):
             raise Unsupported(f"request type {request.TYPE:#04x} is not known")
-        return super()._answer(request)
+        return super()._respond(request)
 
 
 class SecondRelease(MachineBroker):
-    def _answer(self, request: Any) -> m.Message:
+    def _respond(self, request: Any) -> m.Message:
         if isinstance(request, m.DryRun) and request.undos:
             raise Unsupported("DRY_RUN has 5 fields: this broker knows 4 of them")
-        return super()._answer(request)
+        return super()._respond(request)
 
 
 @pytest.fixture(params=[MachineBroker, SecondRelease, FirstRelease])
@@ -87,7 +87,7 @@ def test_a_job_goes_on_behind_a_time_out(monkeypatch: pytest.MonkeyPatch) -> Non
             client.cancel_where(timeout=59)
         (job,) = client.jobs()
         assert (job.operation, job.finished) == (caught.value.detail["job"], False)
-        assert job.by == client._verbs.who
+        assert job.by == client._operations.caller_name
         assert client.stop_job(job.operation).end == "stopped"
         assert client.jobs(limit=1) == [client.get_job(job.operation)]
         with pytest.raises(NotFound):

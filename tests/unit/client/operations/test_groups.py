@@ -9,7 +9,7 @@ import pytest
 
 from tq import Client, GroupSpec, Session, TaskSpec
 from tq.client.models import Submitted
-from tq.client.operations.submits import raise_refused, to_blame
+from tq.client.operations.submits import find_rejection_cause, raise_if_rejected
 from tq.errors import BatchRefused, Conflict, InvalidRequest, InvalidState, NotDone, NotFound
 from tq.testing import memory_broker
 
@@ -119,8 +119,8 @@ def test_the_reason_of_a_refusal_is_named_and_not_what_followed() -> None:
         Submitted(bytes(16), "invalid", None, followed),
         Submitted(bytes(16), "conflict", None, reason),
     ]
-    assert to_blame(items) == 2
-    assert to_blame(items[:2]) == 1
-    assert to_blame(items[:1]) == 0
+    assert find_rejection_cause(items) == 2
+    assert find_rejection_cause(items[:2]) == 1
+    assert find_rejection_cause(items[:1]) == 0
     with pytest.raises(BatchRefused, match="it is in another group"):
-        raise_refused(items)
+        raise_if_rejected(items)

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from tests.unit.client.rig import Rig, Talk
+from tests.unit.client.rig import CoreRig, ScriptedRunner
 from tq import Client, Retry, TaskSpec
 from tq.client import decode
 from tq.client.models import QueueInfo, QueueSettings
-from tq.client.operations.tasks import Verbs
+from tq.client.operations.tasks import Operations
 from tq.client.specs import Debounce
 from tq.errors import BatchRefused, InvalidRequest, QueueFull
 from tq.protocol import messages as m
@@ -29,9 +29,11 @@ def client() -> Iterator[Client]:
 
 def asked(verb: str, *args: Any, **kwargs: Any) -> Any:
     """The one request that a verb makes."""
-    rig = Rig()
-    verbs = Verbs(rig.core, rig.clock, rig.random, 1_000)
-    talk = Talk(getattr(verbs, verb)(*args, **kwargs), lambda request: m.SetQueueReply(request.rid, 1, {}), rig.clock)
+    rig = CoreRig()
+    verbs = Operations(rig.core, rig.clock, rig.random, 1_000)
+    talk = ScriptedRunner(
+        getattr(verbs, verb)(*args, **kwargs), lambda request: m.SetQueueReply(request.rid, 1, {}), rig.clock
+    )
     assert talk.run() == QueueSettings()
     (request,) = talk.requests
     assert isinstance(request, m.SetQueue)
@@ -84,7 +86,7 @@ def test_who_asks_is_the_user_unless_another_is_named(client: Client, monkeypatc
     assert paused.by.endswith("@" + socket.gethostname())
     monkeypatch.setenv("LOGNAME", "ana")
     with Client("127.0.0.1:1") as other:
-        assert other._verbs.who == f"ana@{socket.gethostname()}"
+        assert other._operations.caller_name == f"ana@{socket.gethostname()}"
 
 
 def test_settings_come_back_as_they_were_given(client: Client) -> None:

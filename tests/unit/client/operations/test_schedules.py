@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from tq import CronSpec, TaskSpec
-from tq.broker.handlers.reads import Reads
+from tq.broker.handlers.reads import ReadHandlers
 from tq.client.operations import schedules
 from tq.errors import InvalidRequest, NotFound, QueueFull, Unsupported
 from tq.protocol import messages as m
@@ -103,21 +103,21 @@ def with_five(client: Any) -> list[str]:
 def test_all_come_in_pages_or_one_page(broker: MemoryBroker, monkeypatch: pytest.MonkeyPatch) -> None:
     client = broker.client
     names = with_five(client)
-    monkeypatch.setattr(schedules, "PAGE", 2)
+    monkeypatch.setattr(schedules, "PAGE_SIZE", 2)
     assert [one.name for one in client.crons()] == names
     assert [one.name for one in client.crons(limit=3)] == names[:3]
     assert [one.name for one in client.crons(limit=3, after="cron-2")] == names[3:]
 
 
 def test_an_older_broker_is_asked_for_all(monkeypatch: pytest.MonkeyPatch) -> None:
-    crons = Reads.crons
+    crons = ReadHandlers.list_crons
 
-    def of_0_2_0(self: Reads, asker: Any, message: m.Crons) -> None:
+    def of_0_2_0(self: ReadHandlers, asker: Any, message: m.Crons) -> None:
         if message.limit is not None:
             raise Unsupported("CRONS has 5 fields: this broker knows 3 of them")
         crons(self, asker, message)
 
-    monkeypatch.setattr(Reads, "crons", of_0_2_0)
+    monkeypatch.setattr(ReadHandlers, "list_crons", of_0_2_0)
     with memory_broker(start=START) as broker:
         names = with_five(broker.client)
         assert [one.name for one in broker.client.crons()] == names

@@ -9,8 +9,8 @@ import pytest
 from celery import Celery
 from celery.schedules import crontab
 
-from tq.contrib.celery_transport.beat import expression_of
-from tq.model.cron import times
+from tq.contrib.celery_transport.beat import to_cron_expression
+from tq.model.cron import get_timetable
 
 NOW = datetime.datetime(2026, 2, 27, 22, 50, tzinfo=datetime.UTC)
 
@@ -47,14 +47,14 @@ def app() -> Celery:
 )
 def test_the_same_times(app: Celery, given: dict[str, Any]) -> None:
     schedule = crontab(**given, app=app, nowfun=lambda: NOW)
-    expression = expression_of(schedule)
+    expression = to_cron_expression(schedule)
     assert expression is not None
-    ours = times(expression, "UTC")
+    ours = get_timetable(expression, "UTC")
     theirs = moment = NOW
     for _ in range(50):
         last, delta, _now = schedule.remaining_delta(theirs)
         theirs = last + delta
-        next_ms = ours.after(int(moment.timestamp() * 1000))
+        next_ms = ours.next_after(int(moment.timestamp() * 1000))
         assert next_ms is not None
         moment = datetime.datetime.fromtimestamp(next_ms / 1000, datetime.UTC)
         assert moment == theirs, expression

@@ -10,10 +10,10 @@ import pytest
 from celery import Celery
 from celery.schedules import crontab
 
-from tq.contrib.celery_clients import hidden, parse
-from tq.contrib.celery_transport.beat import expression_of
+from tq.contrib.celery_clients import parse_url, redact_url
+from tq.contrib.celery_transport.beat import to_cron_expression
 from tq.contrib.celery_transport.delivery_queue import Inbox
-from tq.contrib.celery_transport.messages import id_of, message_of, task_of
+from tq.contrib.celery_transport.messages import build_task_spec, decode_message, derive_task_id
 from tq.errors import ConfigError
 
 ID = "5f0e2c34-8a0e-4e6e-9f7b-2f5f2f1e6a10"
@@ -36,20 +36,20 @@ def message(priority: int | None = None, body: str = "[]", **headers: object) ->
     ],
 )
 def test_an_address(url: str, brokers: str, key: str | None) -> None:
-    assert parse(url) == (brokers, key)
+    assert parse_url(url) == (brokers, key)
 
 
 def test_an_address_of_something_else_does_not_show_its_password() -> None:
     with pytest.raises(ConfigError, match=r"redis://:\*\*@a:1.* tq://") as refused:
-        parse("redis://:secret@a:1")
+        parse_url("redis://:secret@a:1")
     assert "secret" not in str(refused.value)
-    assert hidden("tq://a:1") == "tq://a:1"
-    assert hidden("tq://:secret@a:1;tq://b:2") == "tq://:**@a:1;tq://b:2"
+    assert redact_url("tq://a:1") == "tq://a:1"
+    assert redact_url("tq://:secret@a:1;tq://b:2") == "tq://:**@a:1;tq://b:2"
 
 
 def test_a_database_of_redis_is_a_queue_here() -> None:
     with pytest.raises(ConfigError, match=r"/1 .*task_default_queue"):
-        parse("tq://:secret@a:1/1")
+        parse_url("tq://:secret@a:1/1")
 
 
 def test_all_of_several_urls_stay_known_when_kombu_goes_on_to_the_next() -> None:
@@ -62,35 +62,35 @@ def test_all_of_several_urls_stay_known_when_kombu_goes_on_to_the_next() -> None
 
 def test_a_task_keeps_its_names() -> None:
     eta = "2030-01-02T03:04:05+00:00"
-    task = task_of("mail", message(7, task="shop.add", id=ID, eta=eta))
+    task = build_task_spec("mail", message(7, task="shop.add", id=ID, eta=eta))
     assert (task.type, str(task.id), task.queue, task.priority) == ("shop.add", ID, "mail", 220)
     assert task.not_before == datetime.datetime(2030, 1, 2, 3, 4, 5, tzinfo=datetime.UTC)
-    assert message_of(bytes(task.payload)) == message(7, task="shop.add", id=ID, eta=eta)
+    assert decode_message(bytes(task.payload)) == message(7, task="shop.add", id=ID, eta=eta)
 
 
 def test_a_task_may_have_expired_when_it_is_sent() -> None:
     late = message()
     late["properties"]["expiration"] = "0"  # type: ignore[index]
-    assert task_of("mail", late).expires_in == 0.001
+    assert build_task_spec("mail", late).expires_in == 0.001
 
 
 def test_runs_of_a_task_differ_in_their_last_digits() -> None:
-    runs = [task_of("q", message(task="t", id=ID, retries=retries)).id for retries in range(300)]
+    runs = [build_task_spec("q", message(task="t", id=ID, retries=retries)).id for retries in range(300)]
     assert len(set(runs)) == 300
     assert {str(run)[:-4] for run in runs} == {ID[:-4]}
-    assert runs[0] == id_of(ID)
+    assert runs[0] == derive_task_id(ID)
 
 
 def test_an_id_that_is_taken_or_none_becomes_a_tag() -> None:
-    assert task_of("q", message(task="t", id="nightly")).tags == ("nightly",)
-    other = task_of("q", message(task="t", id=ID), is_other=True)
+    assert build_task_spec("q", message(task="t", id="nightly")).tags == ("nightly",)
+    other = build_task_spec("q", message(task="t", id=ID), is_id_taken=True)
     assert (other.id, other.tags) == (uuid.uuid5(uuid.UUID(TAG), "q"), (ID,))
 
 
 @pytest.mark.parametrize(("given", "rabbitmq", "redis"), [(None, 150, 150), (0, 150, 150), (9, 240, 60), (99, 240, 60)])
 def test_priorities(given: int | None, rabbitmq: int, redis: int) -> None:
-    assert task_of("q", message(given)).priority == rabbitmq
-    assert task_of("q", message(given), "redis").priority == redis
+    assert build_task_spec("q", message(given)).priority == rabbitmq
+    assert build_task_spec("q", message(given), "redis").priority == redis
 
 
 def test_an_event_loop_is_woken_as_long_as_there_is_something() -> None:
@@ -115,4 +115,4 @@ def test_an_event_loop_is_woken_as_long_as_there_is_something() -> None:
     ],
 )
 def test_the_times_of_a_schedule(given: dict[str, Any], expression: str | None) -> None:
-    assert expression_of(crontab(**given)) == expression
+    assert to_cron_expression(crontab(**given)) == expression

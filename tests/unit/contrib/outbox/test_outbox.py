@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from tq import App, Client, InvalidRequest, group
 from tq.contrib.outbox import Relay, admin, create_tables, outbox, statements
-from tq.contrib.outbox.tables import open_database, shown
+from tq.contrib.outbox.tables import open_database, redact_url
 from tq.errors import ConfigError
 from tq.testing import MemoryBroker, memory_broker
 
@@ -193,7 +193,7 @@ def test_a_full_queue_holds_up_only_its_own(url: str, connection: sqlite3.Connec
     relay = Relay(url, app)
     relay.send()
     assert arguments(broker) == [b'{"number":1}', b'{"number":4}']
-    assert admin.report(open_database(url)).refused == 0
+    assert admin.read_status(open_database(url)).refused == 0
     first.cancel()
     Relay(url, app).send()
     assert len(arguments(broker)) == 4
@@ -209,9 +209,9 @@ def test_what_is_refused_stays_with_its_error(url: str, connection: sqlite3.Conn
     connection.commit()
     Relay(url, app).send()
     assert arguments(broker) == [b"other", b'{"number":2}']
-    report = admin.report(open_database(url))
+    report = admin.read_status(open_database(url))
     assert [row.error.split(":")[0] for row in report.rows] == ["CONFLICT", "INVALID"]
-    assert "0 waiting to be sent, 2 rejected\nrow 1: " in report.text()
+    assert "0 waiting to be sent, 2 rejected\nrow 1: " in report.format()
     assert admin.retry(open_database(url), 1) == 1
     assert admin.drop(open_database(url), admin.ALL) == 1
     assert rows(connection) == 1
@@ -233,7 +233,7 @@ def test_what_may_have_run_is_not_sent_after_the_memory_of_brokers(
     connection.execute("UPDATE tq_outbox SET sent_ms = created_ms - 2 * 86400000 WHERE seq < 3")
     connection.commit()
     Relay(url, app).send()
-    (row,) = admin.report(open_database(url)).rows
+    (row,) = admin.read_status(open_database(url)).rows
     assert row.task == unknown.id
     assert "may have run" in row.error
     assert {task.id for task in broker.client.list().tasks} == {known.id, new.id}
@@ -254,7 +254,7 @@ def test_as_a_thread(url: str, connection: sqlite3.Connection) -> None:
 
 def test_databases() -> None:
     assert "BYTEA" in statements("postgresql")[0]
-    assert shown("postgresql://tq:secret@db/shop") == "postgresql://tq:...@db/shop"
+    assert redact_url("postgresql://tq:secret@db/shop") == "postgresql://tq:...@db/shop"
     for wrong in ("mysql://db/shop", "shop.db", "sqlite:shop.db"):
         with pytest.raises(ConfigError, match="unsupported database address"):
             open_database(wrong)

@@ -16,7 +16,7 @@ from tests.integration.cluster.processes import tq_within
 from tests.unit.contrib.outbox.test_outbox import app, arguments, broker, connection, double, rows, url
 from tq import ClientMiddleware
 from tq.contrib.outbox import Relay, admin, create_tables, outbox, relay
-from tq.contrib.outbox.tables import open_database, shown
+from tq.contrib.outbox.tables import open_database, redact_url
 from tq.errors import ConfigError
 from tq.model.cbor import dumps
 from tq.testing import MemoryBroker
@@ -142,9 +142,9 @@ def test_a_corrupt_row_is_reported_and_blocks_no_other_row(
         connection.execute(f"UPDATE tq_outbox SET {change} WHERE seq = 2")
     assert Relay(url, app).send() == 3
     assert arguments(broker) == [b'{"number":1}', b'{"number":3}']
-    report = admin.report(open_database(url))
+    report = admin.read_status(open_database(url))
     assert [(row.row, row.error.partition(":")[0]) for row in report.rows] == [(2, "INVALID")]
-    assert "\x1b" not in report.text()
+    assert "\x1b" not in report.format()
 
 
 def test_a_corrupt_lease_is_replaced(url: str, connection: sqlite3.Connection, broker: MemoryBroker) -> None:
@@ -159,7 +159,7 @@ def test_the_report_escapes_every_column(url: str, connection: sqlite3.Connectio
     with connection:
         connection.execute("UPDATE tq_outbox SET task = :t, type = :t, queue = :t, error = :t", {"t": text})
         connection.execute("INSERT INTO tq_outbox_relay VALUES (1, ?, ?)", (text, 2**62))
-    lines = admin.report(open_database(url)).text().split("\n")
+    lines = admin.read_status(open_database(url)).format().split("\n")
     assert len(lines) == 3
     assert all(line.isprintable() for line in lines)
 
@@ -191,7 +191,7 @@ def test_invalid_options_change_nothing(
     with connection:
         connection.execute("UPDATE tq_outbox SET error = 'CONFLICT'")
     assert tq_within("outbox", url, "--yes", *options.split()).returncode == 2
-    assert admin.report(open_database(url)).refused == 1
+    assert admin.read_status(open_database(url)).refused == 1
 
 
 def test_tables_cannot_be_created_in_a_missing_directory(tmp_path: Path) -> None:
@@ -204,7 +204,7 @@ def test_all_rejected_rows_are_changed_in_several_transactions(url: str, connect
     with connection:
         connection.executemany("INSERT INTO tq_outbox VALUES (NULL, '', '', '', 0, x'', NULL, ?)", [("X",)] * count)
     assert admin.retry(open_database(url), admin.ALL) == count
-    assert admin.report(open_database(url)).waiting == count
+    assert admin.read_status(open_database(url)).waiting == count
 
 
 # ---- passwords -----------------------------------------------------------------------------------------
@@ -249,5 +249,5 @@ def test_a_misplaced_address_is_not_quoted(before: list[str]) -> None:
 
 
 def test_a_valid_address_is_shown_without_its_password() -> None:
-    assert shown(f"postgresql://shop:a#b?{SECRET}@db/shop") == "postgresql://shop:...@db/shop"
-    assert shown(f"postgresql://db:5432/shop?password=a@{SECRET}") == "postgresql://db:5432/shop"
+    assert redact_url(f"postgresql://shop:a#b?{SECRET}@db/shop") == "postgresql://shop:...@db/shop"
+    assert redact_url(f"postgresql://db:5432/shop?password=a@{SECRET}") == "postgresql://db:5432/shop"

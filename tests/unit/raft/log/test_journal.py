@@ -4,19 +4,19 @@ import errno
 
 import pytest
 
-from tests.unit.raft.rig import content, fill, journal_on, segment_paths
+from tests.unit.raft.rig import content, fill, open_test_journal, segment_paths
 from tq.errors import DataDamaged, InternalError, StorageFailed
-from tq.raft.log.journal import FIRST_BASE_INDEX, SPARING_SEGMENT_BYTES, Journal
-from tq.raft.log.records import HEADER_BYTES, RECORD_BYTES
+from tq.raft.log.journal import FIRST_BASE_INDEX, LOW_DISK_SEGMENT_BYTES, Journal
+from tq.raft.log.records import HEADER_BYTES, RECORD_HEADER_BYTES
 from tq.sim.disk import PowerLoss, SimDisk
 from tq.sim.random import SeededRandom
 
-RECORD = RECORD_BYTES + 51  # of ``fill``'s entries
+RECORD = RECORD_HEADER_BYTES + 51  # of ``fill``'s entries
 
 
 def stored(journal: Journal) -> list[tuple[int, int, bytes]]:
     return [
-        (index, journal.term_at(index), journal.payload(index))
+        (index, journal.term_at(index), journal.read_payload(index))
         for index in range(journal.base_index + 1, journal.last_index + 1)
     ]
 
@@ -27,35 +27,35 @@ def expected(first: int, last: int, term: int = 1) -> list[tuple[int, int, bytes
 
 def reopened(disk: SimDisk, **options) -> Journal:
     disk.crash()
-    return journal_on(disk, **options)
+    return open_test_journal(disk, **options)
 
 
 # ---- what it keeps -----------------------------------------------------------------------------------
 
 
 def test_an_empty_disk_gets_an_empty_log():
-    journal = journal_on(SimDisk())
+    journal = open_test_journal(SimDisk())
     assert (journal.base_index, journal.last_index, journal.durable_index, journal.term) == (FIRST_BASE_INDEX, 1, 1, 0)
     assert stored(journal) == []
 
 
 def test_entries_terms_and_votes_are_there_after_power_loss():
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     fill(journal, 3)
     journal.set_term(4, None)
     fill(journal, 20, term=4)
     journal.set_term(6, "n2")
     journal.sync()
     disk.power_loss(SeededRandom(1))
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     assert stored(journal) == expected(2, 4) + expected(5, 24, term=4)
     assert (journal.term, journal.vote, journal.durable_index, journal.last_term) == (6, "n2", 24, 4)
     assert [journal.term_at(index) for index in (1, 2, 4, 5, 24)] == [0, 1, 1, 4, 4]
 
 
 def test_nothing_is_durable_before_the_sync():
-    journal = journal_on(SimDisk())
+    journal = open_test_journal(SimDisk())
     fill(journal, 1)
     fill(journal, 2, synced=False)
     assert (journal.last_index, journal.durable_index, journal.needs_sync) == (4, 2, True)
@@ -70,7 +70,7 @@ def test_nothing_is_durable_before_the_sync():
 
 def test_a_group_is_one_write_and_one_sync():
     disk = SimDisk()
-    journal = journal_on(disk, segment_bytes=1 << 20)
+    journal = open_test_journal(disk, segment_bytes=1 << 20)
     fill(journal, 1)
     steps = disk.steps
     fill(journal, 500, synced=False)
@@ -81,7 +81,7 @@ def test_a_group_is_one_write_and_one_sync():
 
 def test_term_alone_wants_a_sync_and_is_stored_before_entries():
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     journal.set_term(3, "n1")
     assert journal.needs_sync
     journal.sync()
@@ -92,14 +92,14 @@ def test_term_alone_wants_a_sync_and_is_stored_before_entries():
     with pytest.raises(PowerLoss):
         journal.sync()
     disk.power_loss(SeededRandom(1))
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     assert journal.last_index == 1
     assert journal.term in (3, 4)
 
 
 def test_a_term_set_while_a_sync_runs_still_waits():
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     journal.set_term(3, "n1")
     job = journal.begin_sync()
     journal.set_term(4, None)
@@ -108,20 +108,20 @@ def test_a_term_set_while_a_sync_runs_still_waits():
     assert journal.needs_sync
     journal.sync()
     disk.power_loss(SeededRandom(1))
-    assert journal_on(disk).term == 4
+    assert open_test_journal(disk).term == 4
 
 
 def test_payloads_are_read_back_and_memory_is_bounded():
-    journal = journal_on(SimDisk(), tail_bytes=200)
+    journal = open_test_journal(SimDisk(), tail_bytes=200)
     fill(journal, 60)
     assert journal.statistics().tail_bytes <= 200
-    assert journal.in_memory(2) is None
-    assert journal.in_memory(61) is not None
+    assert journal.get_cached(2) is None
+    assert journal.get_cached(61) is not None
     assert stored(journal) == expected(2, 61)
 
 
 def test_what_is_not_synced_stays_in_memory_whatever_its_size():
-    journal = journal_on(SimDisk(), tail_bytes=10)
+    journal = open_test_journal(SimDisk(), tail_bytes=10)
     fill(journal, 20, synced=False)
     assert stored(journal) == expected(2, 21)
     journal.sync()
@@ -130,19 +130,19 @@ def test_what_is_not_synced_stays_in_memory_whatever_its_size():
 
 
 def test_what_comes_while_a_sync_runs_stays_in_memory():
-    journal = journal_on(SimDisk(), tail_bytes=0)
+    journal = open_test_journal(SimDisk(), tail_bytes=0)
     fill(journal, 3, synced=False)
     job = journal.begin_sync()
     fill(journal, 3, synced=False)
     job.run()
     journal.end_sync(job, None)
-    assert [journal.in_memory(index) is None for index in range(2, 8)] == [True] * 3 + [False] * 3
+    assert [journal.get_cached(index) is None for index in range(2, 8)] == [True] * 3 + [False] * 3
     assert stored(journal) == expected(2, 7)
 
 
 @pytest.mark.parametrize(("index", "term", "payload"), [(4, 1, b"\x01"), (2, 1, b"\x01"), (3, 0, b"\x01"), (3, 1, b"")])
 def test_an_entry_that_cannot_follow_is_a_bug(index, term, payload):
-    journal = journal_on(SimDisk())
+    journal = open_test_journal(SimDisk())
     fill(journal, 1)
     with pytest.raises(InternalError):
         journal.append(payload, index, term)
@@ -150,14 +150,14 @@ def test_an_entry_that_cannot_follow_is_a_bug(index, term, payload):
 
 @pytest.mark.parametrize(("term", "vote"), [(2, "n1"), (3, "n2"), (3, None)])
 def test_terms_do_not_go_back_and_votes_do_not_change(term, vote):
-    journal = journal_on(SimDisk())
+    journal = open_test_journal(SimDisk())
     journal.set_term(3, "n1")
     with pytest.raises(InternalError):
         journal.set_term(term, vote)
 
 
 def test_a_second_sync_cannot_begin_while_one_runs():
-    journal = journal_on(SimDisk())
+    journal = open_test_journal(SimDisk())
     fill(journal, 1, synced=False)
     journal.begin_sync()
     with pytest.raises(InternalError):
@@ -169,7 +169,7 @@ def test_a_second_sync_cannot_begin_while_one_runs():
 
 def test_the_commit_index_is_stored_with_the_next_entries():
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     fill(journal, 4)
     journal.set_commit(4)
     fill(journal, 1)
@@ -180,7 +180,7 @@ def test_the_commit_index_is_stored_with_the_next_entries():
 def test_the_stored_commit_index_never_runs_ahead_of_the_log(seed):
     """H5. What a majority committed may not be synced here: the index that is stored must not say so."""
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     fill(journal, 3)
     fill(journal, 5, synced=False)
     journal.set_commit(9)
@@ -189,7 +189,7 @@ def test_the_stored_commit_index_never_runs_ahead_of_the_log(seed):
     with pytest.raises(PowerLoss):
         job.run()
     disk.power_loss(SeededRandom(seed))
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     assert 4 <= journal.last_index <= 9
     assert journal.commit_index <= 4
     assert journal.durable_index == journal.last_index
@@ -197,7 +197,7 @@ def test_the_stored_commit_index_never_runs_ahead_of_the_log(seed):
 
 def test_what_the_store_has_applied_counts_as_committed():
     disk = SimDisk()
-    fill(journal_on(disk), 5)
+    fill(open_test_journal(disk), 5)
     assert reopened(disk, floor=6).commit_index == 6
 
 
@@ -206,7 +206,7 @@ def test_what_the_store_has_applied_counts_as_committed():
 
 def test_segments_roll_and_are_read_as_one_log():
     disk = SimDisk()
-    fill(journal_on(disk), 40)
+    fill(open_test_journal(disk), 40)
     assert len(segment_paths(disk)) > 4
     journal = reopened(disk)
     assert stored(journal) == expected(2, 41)
@@ -214,16 +214,16 @@ def test_segments_roll_and_are_read_as_one_log():
 
 
 def test_how_much_stands_behind_an_entry():
-    journal = journal_on(SimDisk())
+    journal = open_test_journal(SimDisk())
     for _ in range(30):
         fill(journal, 1)
     assert journal.statistics().segments > 1
-    assert [journal.bytes_behind(31 - count) for count in (0, 1, 5, 30)] == [0, RECORD, 5 * RECORD, 30 * RECORD]
+    assert [journal.bytes_after(31 - count) for count in (0, 1, 5, 30)] == [0, RECORD, 5 * RECORD, 30 * RECORD]
 
 
 def test_compaction_drops_whole_segments_and_keeps_a_base():
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     fill(journal, 10)
     fill(journal, 30, term=2)
     before = journal.statistics()
@@ -237,7 +237,7 @@ def test_compaction_drops_whole_segments_and_keeps_a_base():
     with pytest.raises(InternalError):
         journal.term_at(base - 1)
     with pytest.raises(InternalError):
-        journal.payload(base)
+        journal.read_payload(base)
     journal = reopened(disk, floor=30)
     assert journal.base_index == base
     assert stored(journal) == expected(base + 1, 41, term=2)
@@ -246,7 +246,7 @@ def test_compaction_drops_whole_segments_and_keeps_a_base():
 
 
 def test_compaction_keeps_the_last_segment_and_all_above_the_index():
-    journal = journal_on(SimDisk())
+    journal = open_test_journal(SimDisk())
     fill(journal, 40)
     assert journal.compact(1) == 0
     journal.compact(41)
@@ -262,7 +262,7 @@ def test_compaction_is_safe_at_every_step(seed):
     steps = 0
     while True:
         disk = SimDisk()
-        journal = journal_on(disk)
+        journal = open_test_journal(disk)
         fill(journal, 40)
         steps += 1
         disk.stop_at(disk.steps + steps)
@@ -271,7 +271,7 @@ def test_compaction_is_safe_at_every_step(seed):
             break
         except PowerLoss:
             disk.power_loss(SeededRandom(seed))
-        journal = journal_on(disk, floor=35)
+        journal = open_test_journal(disk, floor=35)
         assert stored(journal) == expected(journal.base_index + 1, 41)
         assert journal.base_index <= 35
     assert steps > 8
@@ -282,14 +282,14 @@ def test_compaction_is_safe_at_every_step(seed):
 
 def test_a_torn_tail_is_cut_at_every_length():
     disk = SimDisk()
-    journal = journal_on(disk, segment_bytes=1 << 20)
+    journal = open_test_journal(disk, segment_bytes=1 << 20)
     fill(journal, 5)
     path = segment_paths(disk)[0]
     whole = disk.open(path).size()
     for size in range(whole - 1, whole - RECORD - 1, -1):
         twin = disk.clone()
         twin.open(path).truncate(size)
-        journal = journal_on(twin)
+        journal = open_test_journal(twin)
         assert stored(journal) == expected(2, 5)
         fill(journal, 2)
         assert stored(reopened(twin)) == expected(2, 7)
@@ -297,11 +297,11 @@ def test_a_torn_tail_is_cut_at_every_length():
 
 def test_a_bad_last_record_is_cut_and_its_bytes_do_not_come_back():
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     fill(journal, 3)
     disk.crash()
     disk.rot(segment_paths(disk)[0], HEADER_BYTES + 2 * RECORD + RECORD - 1)
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     assert stored(journal) == expected(2, 3)
     assert (disk.synced(segment_paths(disk)[0]) or b"").count(b"entry") == 2
 
@@ -310,13 +310,13 @@ def test_a_bad_last_record_is_cut_and_its_bytes_do_not_come_back():
 @pytest.mark.parametrize("at", [0, 5, 9, 13, 21, 29, 37, 44, RECORD - 1])
 def test_damage_of_a_synced_record_stops_the_node_and_says_where(which, at):
     disk = SimDisk()
-    journal = journal_on(disk, segment_bytes=1 << 20)
+    journal = open_test_journal(disk, segment_bytes=1 << 20)
     fill(journal, 4)  # the fourth says that the third was synced
     disk.crash()
     path = segment_paths(disk)[0]
     disk.rot(path, HEADER_BYTES + which * RECORD + at)
     with pytest.raises(DataDamaged) as caught:
-        journal_on(disk)
+        open_test_journal(disk)
     text = caught.value.message
     assert f"{path} at offset {HEADER_BYTES + which * RECORD}: entry {2 + which} was synced" in text
     assert "restore a backup" in text
@@ -325,17 +325,17 @@ def test_damage_of_a_synced_record_stops_the_node_and_says_where(which, at):
 
 def test_damage_of_the_last_record_is_seen_when_the_store_has_applied_it():
     disk = SimDisk()
-    fill(journal_on(disk), 4)
+    fill(open_test_journal(disk), 4)
     disk.crash()
     disk.rot(segment_paths(disk)[0], HEADER_BYTES + 3 * RECORD + 50)
     with pytest.raises(DataDamaged, match="entry 5 was synced"):
-        journal_on(disk, floor=5)
-    assert journal_on(disk, floor=4).last_index == 4
+        open_test_journal(disk, floor=5)
+    assert open_test_journal(disk, floor=4).last_index == 4
 
 
 def test_damage_at_the_end_of_a_segment_that_is_not_the_last():
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     fill(journal, 6)
     fill(journal, 1)
     first, _second = segment_paths(disk)
@@ -343,13 +343,13 @@ def test_damage_at_the_end_of_a_segment_that_is_not_the_last():
     file = disk.open(first)
     file.truncate(file.size() - 1)
     with pytest.raises(DataDamaged, match="entry 7 was synced"):
-        journal_on(disk)
+        open_test_journal(disk)
 
 
 def test_holes_in_what_was_never_synced_are_a_torn_tail():
     """A good record behind a bad one is no damage if both were written after the last sync."""
     disk = SimDisk()
-    journal = journal_on(disk, segment_bytes=1 << 20)
+    journal = open_test_journal(disk, segment_bytes=1 << 20)
     fill(journal, 3)
     fill(journal, 4, synced=False)
     disk.fail_sync()
@@ -358,57 +358,57 @@ def test_holes_in_what_was_never_synced_are_a_torn_tail():
     disk.crash()
     path = segment_paths(disk)[0]
     disk.rot(path, HEADER_BYTES + 4 * RECORD + 50)
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     assert stored(journal) == expected(2, 5)
 
 
 @pytest.mark.parametrize("which", [0, 1, 2])
 def test_a_missing_segment_is_damage(which):
     disk = SimDisk()
-    fill(journal_on(disk), 24)
+    fill(open_test_journal(disk), 24)
     paths = segment_paths(disk)
     assert len(paths) == 4
     disk.crash()
     disk.remove(paths[which])
     with pytest.raises(DataDamaged, match="starts after"):
-        journal_on(disk)
+        open_test_journal(disk)
 
 
 def test_a_missing_last_segment_is_damage_if_the_store_has_applied_it():
     disk = SimDisk()
-    fill(journal_on(disk), 24)
+    fill(open_test_journal(disk), 24)
     disk.crash()
     disk.remove(segment_paths(disk)[-1])
     with pytest.raises(DataDamaged, match="the log ends at entry"):
-        journal_on(disk, floor=25)
+        open_test_journal(disk, floor=25)
 
 
 def test_a_lost_journal_is_not_taken_for_a_new_one():
     disk = SimDisk()
-    fill(journal_on(disk), 3)
+    fill(open_test_journal(disk), 3)
     disk.crash()
     for path in segment_paths(disk):
         disk.remove(path)
     with pytest.raises(DataDamaged, match="no segments"):
-        journal_on(disk)
+        open_test_journal(disk)
     with pytest.raises(DataDamaged, match="no segments"):
-        journal_on(SimDisk(), floor=3)
+        open_test_journal(SimDisk(), floor=3)
 
 
 @pytest.mark.parametrize("entries", [0, 3])
 def test_lost_term_files_are_not_taken_for_no_vote(entries):
     disk = SimDisk()
-    fill(journal_on(disk), entries)
+    fill(open_test_journal(disk), entries)
     disk.crash()
     for name in ("raft/term-a", "raft/term-b"):
         disk.rot(name, 20)
     with pytest.raises(DataDamaged, match="term and vote"):
-        journal_on(disk)
+        open_test_journal(disk)
 
 
 def test_term_files_older_than_the_log_are_damage():
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     fill(journal, 1)
     old = {name: disk.synced(name) for name in ("raft/term-a", "raft/term-b")}
     fill(journal, 1, term=2)
@@ -418,26 +418,26 @@ def test_term_files_older_than_the_log_are_damage():
         file.truncate(0)
         file.append(data or b"")
     with pytest.raises(DataDamaged, match="entries of term 2, but the stored term is 1"):
-        journal_on(disk)
+        open_test_journal(disk)
 
 
 def test_a_damaged_header_and_a_renamed_segment():
     disk = SimDisk()
-    fill(journal_on(disk), 3)
+    fill(open_test_journal(disk), 3)
     disk.crash()
     twin = disk.clone()
     path = segment_paths(disk)[0]
     disk.rot(path, 9)
     with pytest.raises(DataDamaged, match="header has a checksum mismatch"):
-        journal_on(disk)
+        open_test_journal(disk)
     twin.rename(path, "raft/00000000000000000009.seg")
     with pytest.raises(DataDamaged, match="starts after entry 1"):
-        journal_on(twin)
+        open_test_journal(twin)
 
 
 def test_a_log_that_begins_above_what_the_store_has_applied_is_damage():
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     fill(journal, 40)
     journal.compact(41)
     with pytest.raises(DataDamaged, match="the store has applied only entry 3"):
@@ -446,11 +446,11 @@ def test_a_log_that_begins_above_what_the_store_has_applied_is_damage():
 
 def test_an_entry_that_rots_while_the_node_runs_is_not_handed_out():
     disk = SimDisk()
-    journal = journal_on(disk, tail_bytes=0, segment_bytes=1 << 20)
+    journal = open_test_journal(disk, tail_bytes=0, segment_bytes=1 << 20)
     fill(journal, 5)
     disk.rot(segment_paths(disk)[0], HEADER_BYTES + RECORD + 60)
     with pytest.raises(DataDamaged, match="entry 3 is corrupt"):
-        journal.payload(3)
+        journal.read_payload(3)
 
 
 # ---- the disk fails ------------------------------------------------------------------------------------
@@ -470,7 +470,7 @@ def assert_refuses_everything(journal: Journal) -> None:
 
 def test_a_full_disk_stops_the_journal_and_nothing_of_it_was_durable():
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     fill(journal, 2)
     disk.fill_after(30)
     fill(journal, 1, synced=False)
@@ -487,7 +487,7 @@ def test_a_full_disk_stops_the_journal_and_nothing_of_it_was_durable():
 def test_a_failed_sync_stops_the_journal_and_is_not_tried_again(after):
     """Wherever it strikes: the term files, a new segment, its directory, the entries."""
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     fill(journal, 6)  # the segment is full
     journal.set_term(9, "n1")
     fill(journal, 1, term=9, synced=False)
@@ -503,7 +503,7 @@ def test_a_failed_sync_stops_the_journal_and_is_not_tried_again(after):
 def test_reopened_after_a_failed_sync_the_log_is_rewritten_before_it_counts():
     """H5: the page cache shows the entry, the platter does not have it."""
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     fill(journal, 2)
     fill(journal, 1, synced=False)
     disk.fail_sync()
@@ -512,24 +512,24 @@ def test_reopened_after_a_failed_sync_the_log_is_rewritten_before_it_counts():
     journal = reopened(disk)
     assert journal.durable_index == 4  # read from the cache, and now written again
     disk.power_loss(SeededRandom(3))
-    assert stored(journal_on(disk)) == expected(2, 4)
+    assert stored(open_test_journal(disk)) == expected(2, 4)
 
 
 def test_a_disk_that_fails_at_open():
     disk = SimDisk()
-    fill(journal_on(disk), 2)
+    fill(open_test_journal(disk), 2)
     for after in range(5):
         disk.crash()
         disk.fail_sync(after=after)
         with pytest.raises(StorageFailed, match="cannot open the journal"):
-            journal_on(disk)
+            open_test_journal(disk)
     assert stored(reopened(disk)) == expected(2, 3)
 
 
 def test_a_journal_on_a_full_disk_is_opened():
     """A node that has filled its disk must start, and take part in elections, or nobody can remove anything."""
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     journal.set_term(1, "n1")
     fill(journal, 2)
     fill(journal, 3, synced=False)
@@ -538,14 +538,14 @@ def test_a_journal_on_a_full_disk_is_opened():
         journal.sync()
     disk.crash()
     assert disk.free_bytes() == 0
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     assert stored(journal) == expected(2, 5)
     assert disk.free_bytes() == 10, "of what was half written"
     disk.fill_after(0)
     journal.set_term(2, "n2")
     journal.sync()
     disk.power_loss(SeededRandom(1))
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     assert stored(journal) == expected(2, 5)
     assert (journal.term, journal.vote) == (2, "n2")
 
@@ -553,7 +553,7 @@ def test_a_journal_on_a_full_disk_is_opened():
 def test_an_open_writes_no_more_than_what_may_not_be_durable():
     """Else each start would put at risk, and rewrite, what is safe."""
     disk = SimDisk()
-    journal = journal_on(disk, segment_bytes=1 << 20)
+    journal = open_test_journal(disk, segment_bytes=1 << 20)
     for _ in range(5):
         fill(journal, 2)
     (path,) = segment_paths(disk)
@@ -568,7 +568,7 @@ def test_an_open_writes_no_more_than_what_may_not_be_durable():
 
     disk.crash()
     disk.open = watched
-    assert stored(journal_on(disk)) == expected(2, 11)
+    assert stored(open_test_journal(disk)) == expected(2, 11)
     assert [entry[1:] for entry in seen if entry[0] == path] == [(HEADER_BYTES + 9 * RECORD, RECORD)]
 
 
@@ -577,14 +577,14 @@ def test_a_lying_disk_is_found_out_by_what_the_store_has_applied():
     found = 0
     for seed in range(20):
         disk = SimDisk()
-        journal = journal_on(disk, segment_bytes=1 << 20)
+        journal = open_test_journal(disk, segment_bytes=1 << 20)
         fill(journal, 2)
         disk.lie(lambda: True)
         fill(journal, 10)
         disk.power_loss(SeededRandom(seed))
         disk.lie(None)
         try:
-            journal = journal_on(disk, floor=13)
+            journal = open_test_journal(disk, floor=13)
         except DataDamaged:
             found += 1
         else:
@@ -598,7 +598,7 @@ def test_a_lying_disk_is_found_out_by_what_the_store_has_applied():
 @pytest.mark.parametrize("index", [2, 7, 8, 20, 41, 44])
 def test_cutting_and_going_on_in_another_term(index):
     disk = SimDisk()
-    journal = journal_on(disk)
+    journal = open_test_journal(disk)
     fill(journal, 40)
     fill(journal, 3, synced=False)
     journal.truncate_from(index)
@@ -608,11 +608,11 @@ def test_cutting_and_going_on_in_another_term(index):
     want = expected(2, index - 1) + expected(index, index + 1, term=3)
     assert stored(journal) == want
     disk.power_loss(SeededRandom(index))
-    assert stored(journal_on(disk)) == want
+    assert stored(open_test_journal(disk)) == want
 
 
 def test_what_is_committed_is_never_cut():
-    journal = journal_on(SimDisk())
+    journal = open_test_journal(SimDisk())
     fill(journal, 10)
     journal.set_commit(5)
     with pytest.raises(InternalError, match="committed 5"):
@@ -632,7 +632,7 @@ def test_a_cut_is_safe_at_every_step(seed):
     steps = 0
     while True:
         disk = SimDisk()
-        journal = journal_on(disk, segment_bytes=2_000)
+        journal = open_test_journal(disk, segment_bytes=2_000)
         fill(journal, 13)
         fill(journal, 17, term=4)
         journal.set_term(5, None)
@@ -647,7 +647,7 @@ def test_a_cut_is_safe_at_every_step(seed):
             break
         except PowerLoss:
             disk.power_loss(SeededRandom(seed * 100 + steps))
-        got = stored(journal_on(disk))
+        got = stored(open_test_journal(disk))
         assert got in (old[: len(got)], new[: len(got)])
         assert len(got) >= 13
     assert steps > 5
@@ -664,11 +664,11 @@ def test_creation_is_safe_at_every_step(seed):
         steps += 1
         disk.stop_at(steps)
         try:
-            fill(journal_on(disk), 1)
+            fill(open_test_journal(disk), 1)
             break
         except PowerLoss:
             disk.power_loss(SeededRandom(seed * 100 + steps))
-        journal = journal_on(disk)
+        journal = open_test_journal(disk)
         fill(journal, 1)
         assert stored(journal)[0] == (2, 1, b"\x01" + content(2))
     assert steps > 15
@@ -676,17 +676,17 @@ def test_creation_is_safe_at_every_step(seed):
 
 def test_leftovers_of_a_copy_are_removed():
     disk = SimDisk()
-    fill(journal_on(disk), 2)
+    fill(open_test_journal(disk), 2)
     disk.open(segment_paths(disk)[0] + ".tmp", create=True).append(b"half")
     assert stored(reopened(disk)) == expected(2, 3)
     assert not [name for name in disk.list("raft") if name.endswith(".tmp")]
 
 
 def test_a_journal_that_spares_the_disk_can_be_cut_soon():
-    journal = journal_on(SimDisk(), segment_bytes=1 << 30)
-    fill(journal, 3, size=SPARING_SEGMENT_BYTES // 2)
+    journal = open_test_journal(SimDisk(), segment_bytes=1 << 30)
+    fill(journal, 3, size=LOW_DISK_SEGMENT_BYTES // 2)
     assert journal.compact(journal.last_index) == 0
-    journal.spares_disk = True
+    journal.is_disk_low = True
     fill(journal, 1)
     assert journal.compact(journal.last_index) == 1
     assert journal.statistics().bytes < 200
@@ -696,20 +696,20 @@ def test_a_journal_that_spares_the_disk_can_be_cut_soon():
 
 
 def test_several_payloads_come_from_segments_and_memory_alike():
-    journal = journal_on(SimDisk(), segment_bytes=300, tail_bytes=200)
+    journal = open_test_journal(SimDisk(), segment_bytes=300, tail_bytes=200)
     fill(journal, 20)
     fill(journal, 2, synced=False)
-    assert journal.in_memory(3) is None
-    assert journal.in_memory(23) is not None
-    assert journal.payloads(2, 22) == [journal.payload(index) for index in range(2, 24)]
-    assert journal.payloads(7, 3) == [journal.payload(index) for index in range(7, 10)]
-    assert journal.payloads(7, 0) == []
+    assert journal.get_cached(3) is None
+    assert journal.get_cached(23) is not None
+    assert journal.read_payloads(2, 22) == [journal.read_payload(index) for index in range(2, 24)]
+    assert journal.read_payloads(7, 3) == [journal.read_payload(index) for index in range(7, 10)]
+    assert journal.read_payloads(7, 0) == []
 
 
 def test_a_rotten_one_of_several_is_found():
     disk = SimDisk()
-    journal = journal_on(disk, segment_bytes=3_000, tail_bytes=0)
+    journal = open_test_journal(disk, segment_bytes=3_000, tail_bytes=0)
     fill(journal, 20)
     disk.rot(segment_paths(disk)[0], 40 + 3 * 95 + 60)
     with pytest.raises(DataDamaged, match="entry 5 is corrupt"):
-        journal.payloads(2, 10)
+        journal.read_payloads(2, 10)

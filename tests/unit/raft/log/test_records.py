@@ -6,14 +6,14 @@ from hypothesis import strategies as st
 
 from tq.raft.log.records import (
     HEADER_BYTES,
-    RECORD_BYTES,
+    RECORD_HEADER_BYTES,
     WINDOW_BYTES,
     BadHeader,
     SegmentHeader,
     decode_record,
     encode_records,
+    find_synced_index_after,
     scan_segment,
-    synced_behind,
 )
 from tq.sim.disk import SimDisk
 
@@ -54,7 +54,7 @@ def test_a_short_header_is_refused():
 
 def test_record_layout():
     data = records((b"\x01abc", 11, 3), durable=10, commit=9)
-    assert len(data) == RECORD_BYTES + 4 == 48
+    assert len(data) == RECORD_HEADER_BYTES + 4 == 48
     assert data[:4] == b"salt"
     assert data[8:12] == (4).to_bytes(4, "little")
     assert [int.from_bytes(data[at : at + 8], "little") for at in (12, 20, 28, 36)] == [11, 3, 10, 9]
@@ -74,7 +74,7 @@ def test_a_record_with_a_flipped_bit_is_not_good(payload, where, bit):
 def test_no_bytes_make_the_scan_fail_or_run_on(rest):
     scan = scan_segment(segment_of(HEADER.encode(), records((b"\x01a", 11, 3)), rest))
     assert scan.last_index == 11
-    assert scan.end == HEADER_BYTES + RECORD_BYTES + 2
+    assert scan.end == HEADER_BYTES + RECORD_HEADER_BYTES + 2
 
 
 def test_scan_reads_across_windows():
@@ -103,7 +103,7 @@ def test_synced_behind_finds_good_records_behind_a_bad_one():
     bad[-1] ^= 1
     behind = records((b"\x01b", 12, 3), durable=11) + records((b"\x01c", 13, 3), durable=10)
     file = segment_of(HEADER.encode(), bytes(bad), b"junk", behind)
-    assert synced_behind(file, scan_segment(file)) == 11
+    assert find_synced_index_after(file, scan_segment(file)) == 11
 
 
 def test_a_user_cannot_write_a_record_into_a_task():
@@ -113,4 +113,4 @@ def test_a_user_cannot_write_a_record_into_a_task():
     bad = bytearray(records((b"\x01" + forged, 11, 3)))
     bad[5] ^= 1
     file = segment_of(HEADER.encode(), bytes(bad))
-    assert synced_behind(file, scan_segment(file)) == 0
+    assert find_synced_index_after(file, scan_segment(file)) == 0

@@ -6,7 +6,7 @@ import pytest
 
 from tq import limits
 from tq.errors import InternalError
-from tq.raft.log.sync import AutoSync, Durations, InlineSync, SyncDone, ThreadSync, new_sync
+from tq.raft.log.sync import AutoSync, InlineSync, SyncDurations, SyncResult, ThreadSync, new_sync
 from tq.sim.clock import VirtualClock
 
 
@@ -14,7 +14,7 @@ def fail() -> None:
     raise OSError(5, "no")
 
 
-def until_done(sync: ThreadSync | AutoSync, rung: threading.Event) -> SyncDone:
+def until_done(sync: ThreadSync | AutoSync, rung: threading.Event) -> SyncResult:
     assert rung.wait(timeout=30)
     rung.clear()
     done = sync.take()
@@ -29,7 +29,7 @@ def test_inline_runs_at_once_and_measures():
     assert sync.in_flight
     with pytest.raises(InternalError):
         sync.start(lambda: None)
-    assert sync.take() == SyncDone(None, pytest.approx(7))
+    assert sync.take() == SyncResult(None, pytest.approx(7))
     assert sync.take() is None
     assert not sync.in_flight
     assert sync.statistics().last_ms == pytest.approx(7)
@@ -77,7 +77,7 @@ def test_close_waits_for_the_job():
 
 
 def test_percentiles_are_of_the_last_samples():
-    durations = Durations()
+    durations = SyncDurations()
     assert durations.percentile(99) == 0
     for took_ms in [500.0] * 10 + [float(n * 100 // limits.SYNC_SAMPLES) for n in range(limits.SYNC_SAMPLES)]:
         durations.add(took_ms)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.cluster.group import SimGroup
-from tests.unit.raft.rig import journal_on
-from tests.unit.raft.scripted_peers import Desk, ack, append
+from tests.unit.raft.rig import open_test_journal
+from tests.unit.raft.scripted_peers import ScriptedPeers, ack, append
 from tq.errors import Backpressure, DataDamaged, InternalError, InvalidRequest, NotLeader
 from tq.raft.log import voter_lists
-from tq.raft.log.voter_lists import PATH, Members, Voters
+from tq.raft.log.voter_lists import PATH, MembershipHistory, MembershipList
 from tq.raft.messages import Append, PreVote, Removed, Stale
 from tq.raft.pysyncobj_adapter import Role
 from tq.sim.disk import PowerLoss, SimDisk
@@ -26,32 +26,32 @@ def entry_of(*ids: str) -> bytes:
 
 
 def test_a_list_comes_back_as_it_was_in_order():
-    assert voter_lists.decode(voter_lists.encode({"b", "a"}), 7) == Voters(7, ("a", "b"))
-    assert voter_lists.is_members(voter_lists.encode(["a"]))
-    assert not voter_lists.is_members(b"\x01")
+    assert voter_lists.decode(voter_lists.encode({"b", "a"}), 7) == MembershipList(7, ("a", "b"))
+    assert voter_lists.is_membership_entry(voter_lists.encode(["a"]))
+    assert not voter_lists.is_membership_entry(b"\x01")
     for wrong in (b"\x01\xff", b"\x01\xff\x01", b"\x01\xff\x81\x01", b"\x01\xff\x81\x60"):
         with pytest.raises(ValueError):
             voter_lists.decode(wrong, 7)
 
 
 def test_the_last_list_counts_and_the_one_before_when_it_is_cut():
-    kept = Members(SimDisk(), Voters(3, ("a",)), [])
-    kept.appended(7, entry_of("a", "b"))
-    kept.appended(9, entry_of("a", "b", "c"))
-    assert kept.current == Voters(9, ("a", "b", "c"))
-    assert kept.at(8) == Voters(7, ("a", "b"))
+    kept = MembershipHistory(SimDisk(), MembershipList(3, ("a",)), [])
+    kept.on_append(7, entry_of("a", "b"))
+    kept.on_append(9, entry_of("a", "b", "c"))
+    assert kept.current == MembershipList(9, ("a", "b", "c"))
+    assert kept.at(8) == MembershipList(7, ("a", "b"))
     assert kept.at(2) is None
-    kept.cut(9)
-    assert kept.current == Voters(7, ("a", "b"))
-    kept.cut(5)
-    assert kept.current == Voters(3, ("a",))
+    kept.truncate_from(9)
+    assert kept.current == MembershipList(7, ("a", "b"))
+    kept.truncate_from(5)
+    assert kept.current == MembershipList(3, ("a",))
     with pytest.raises(InternalError, match="invalid membership list"):
-        kept.appended(10, b"\x01\xffnonsense")
+        kept.on_append(10, b"\x01\xffnonsense")
 
 
 def test_what_is_compacted_away_is_kept_in_a_file():
     disk = SimDisk()
-    journal = journal_on(disk, segment_bytes=300)
+    journal = open_test_journal(disk, segment_bytes=300)
     journal.set_term(1, "n1")
     for index in range(2, 40):
         journal.append(entry_of("a", f"b{index}") if index in (3, 30) else b"\x01" + b"x" * 40, index, 1)
@@ -60,31 +60,31 @@ def test_what_is_compacted_away_is_kept_in_a_file():
     journal.compact(20)
     assert journal.base_index > 3
     disk.power_loss(SeededRandom(1))
-    again = journal_on(disk, floor=20, segment_bytes=300)
-    assert again.members.at(20) == Voters(3, ("a", "b3"))
-    assert again.members.current == Voters(30, ("a", "b30"))
+    again = open_test_journal(disk, floor=20, segment_bytes=300)
+    assert again.membership.at(20) == MembershipList(3, ("a", "b3"))
+    assert again.membership.current == MembershipList(30, ("a", "b30"))
 
 
 def test_a_new_member_that_catches_up_keeps_the_list_that_has_it():
     """It was told that first, and then gets the log, or a snapshot, from before."""
     disk = SimDisk()
-    journal_on(disk)
-    now = Voters(100, ("a", "c"))
-    Members(disk, None, []).store(now)
-    kept = Members(disk, voter_lists.load(disk), [])
-    kept.appended(20, entry_of("a", "b"))
-    kept.keep(50)
+    open_test_journal(disk)
+    now = MembershipList(100, ("a", "c"))
+    MembershipHistory(disk, None, []).store(now)
+    kept = MembershipHistory(disk, voter_lists.load(disk), [])
+    kept.on_append(20, entry_of("a", "b"))
+    kept.persist_up_to(50)
     assert kept.current == now
-    kept.store(Voters(60, ("a", "b")))
+    kept.store(MembershipList(60, ("a", "b")))
     assert kept.current == voter_lists.load(disk) == now
-    kept.store(Voters(120, ("a", "d")))
-    assert kept.current == voter_lists.load(disk) == Voters(120, ("a", "d"))
+    kept.store(MembershipList(120, ("a", "d")))
+    assert kept.current == voter_lists.load(disk) == MembershipList(120, ("a", "d"))
 
 
 def test_the_file_is_durable_before_the_log_is_cut_whatever_step_is_the_last():
     for step in range(1, 60):
         disk = SimDisk()
-        journal = journal_on(disk, segment_bytes=300)
+        journal = open_test_journal(disk, segment_bytes=300)
         journal.set_term(1, "n1")
         for index in range(2, 30):
             journal.append(entry_of("a", "b") if index == 3 else b"\x01" + b"x" * 40, index, 1)
@@ -97,7 +97,7 @@ def test_the_file_is_durable_before_the_log_is_cut_whatever_step_is_the_last():
             done = False
         disk.stop_at(None)
         disk.power_loss(SeededRandom(step))
-        assert journal_on(disk, floor=25, segment_bytes=300).members.current == Voters(3, ("a", "b"))
+        assert open_test_journal(disk, floor=25, segment_bytes=300).membership.current == MembershipList(3, ("a", "b"))
         if done:
             return
     pytest.fail("it never came to its end")
@@ -105,22 +105,22 @@ def test_the_file_is_durable_before_the_log_is_cut_whatever_step_is_the_last():
 
 def test_a_damaged_file_stops_the_node():
     disk = SimDisk()
-    journal_on(disk)
-    Members(disk, None, []).store(Voters(3, ("a", "b")))
+    open_test_journal(disk)
+    MembershipHistory(disk, None, []).store(MembershipList(3, ("a", "b")))
     disk.rot(PATH, 6)
     with pytest.raises(DataDamaged, match=r"raft/members.*membership list is invalid"):
-        journal_on(disk, floor=1)
+        open_test_journal(disk, floor=1)
 
 
 # ---- a leader -------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def desk() -> Desk:
-    return Desk()
+def desk() -> ScriptedPeers:
+    return ScriptedPeers()
 
 
-def change(desk: Desk, *voters: str) -> int:
+def change(desk: ScriptedPeers, *voters: str) -> int:
     _, index = desk.node.change_voters(list(voters))
     desk.tick()
     return index
@@ -128,31 +128,31 @@ def change(desk: Desk, *voters: str) -> int:
 
 def test_a_change_is_in_force_from_the_append(desk):
     """H4: four voters need three, at once."""
-    term = desk.lead()
+    term = desk.become_leader()
     index = change(desk, "n1", "n2", "n3", "n4")
-    assert desk.node.voting.voters == ("n1", "n2", "n3", "n4")
-    assert desk.journal.payload(index) == entry_of("n1", "n2", "n3", "n4")
-    assert [peer for peer, message in desk.sent_of(Append) if message.entries] == ["n2", "n3", "n4"]
+    assert desk.node.membership.voters == ("n1", "n2", "n3", "n4")
+    assert desk.journal.read_payload(index) == entry_of("n1", "n2", "n3", "n4")
+    assert [peer for peer, message in desk.sent_of_type(Append) if message.entries] == ["n2", "n3", "n4"]
     desk.sync()
-    desk.say("n2", ack(term, index))
+    desk.receive("n2", ack(term, index))
     desk.tick()
-    assert desk.node.committed.index == index - 1
-    desk.say("n4", ack(term, index))
+    assert desk.node.commit_queue.commit_index == index - 1
+    desk.receive("n4", ack(term, index))
     desk.tick()
-    assert desk.node.committed.index == index
+    assert desk.node.commit_queue.commit_index == index
 
 
 def test_nothing_pickled_reaches_the_log(desk):
-    desk.lead()
+    desk.become_leader()
     change(desk, "n1", "n2", "n3", "n4")
     change_index = desk.journal.last_index
     desk.propose(b"x")
-    assert [desk.journal.payload(index)[:1] for index in range(2, change_index + 2)] == [b"\x01"] * change_index
+    assert [desk.journal.read_payload(index)[:1] for index in range(2, change_index + 2)] == [b"\x01"] * change_index
 
 
 def test_a_second_change_waits_for_the_first(desk):
     """H4: stock's guard variable is never set."""
-    term = desk.lead()
+    term = desk.become_leader()
     desk.node.change_voters(["n1", "n2", "n3", "n4"])
     with pytest.raises(Backpressure, match="not committed yet"):
         desk.node.change_voters(["n1", "n2"])
@@ -161,13 +161,13 @@ def test_a_second_change_waits_for_the_first(desk):
         desk.node.change_voters(["n1", "n2", "n3"])
     desk.sync()
     for peer in ("n2", "n3"):
-        desk.say(peer, ack(term, desk.journal.last_index))
+        desk.receive(peer, ack(term, desk.journal.last_index))
     desk.tick()
     desk.node.change_voters(["n1", "n2", "n3"])
 
 
 def test_no_change_before_the_leader_has_committed_an_entry_of_its_term(desk):
-    desk.win()
+    desk.win_election()
     with pytest.raises(NotLeader):
         desk.node.change_voters(["n1", "n2", "n3", "n4"])
 
@@ -179,65 +179,65 @@ def test_no_change_before_the_leader_has_committed_an_entry_of_its_term(desk):
 ])  # fmt: skip
 def test_what_is_no_single_step_is_refused(desk, voters, why):
     """The leader cannot remove itself: SyncObj refuses in silence (1405)."""
-    desk.lead()
+    desk.become_leader()
     with pytest.raises(InvalidRequest, match=why):
         desk.node.change_voters(voters)
 
 
 def test_a_group_has_at_most_seven_voters():
-    desk = Desk(size=7)
-    desk.lead()
+    desk = ScriptedPeers(size=7)
+    desk.become_leader()
     with pytest.raises(InvalidRequest, match="at most 7"):
         desk.node.change_voters([f"n{number}" for number in range(1, 9)])
 
 
 def test_what_is_proposed_cannot_pass_for_a_list(desk):
-    desk.lead()
+    desk.become_leader()
     with pytest.raises(InvalidRequest, match="0xFF"):
         desk.node.propose(b"\xff\x81\x61a")
 
 
 def test_who_is_removed_counts_no_more_and_is_told_when_that_is_committed():
-    desk = Desk(size=5)
-    term = desk.lead()
+    desk = ScriptedPeers(size=5)
+    term = desk.become_leader()
     index = change(desk, "n1", "n2", "n3", "n4")
     desk.sync()
-    desk.say("n5", *[ack(term, index)] * 3)
-    desk.say("n2", ack(term, index))
+    desk.receive("n5", *[ack(term, index)] * 3)
+    desk.receive("n2", ack(term, index))
     desk.tick()
-    assert desk.node.committed.index == index - 1
-    assert [peer for peer, _ in desk.sent_of(Removed)] == []
-    desk.say("n3", ack(term, index))
+    assert desk.node.commit_queue.commit_index == index - 1
+    assert [peer for peer, _ in desk.sent_of_type(Removed)] == []
+    desk.receive("n3", ack(term, index))
     desk.tick()
-    assert desk.node.committed.index == index
-    assert desk.sent_of(Removed) == [("n5", Removed(term, index))]
+    assert desk.node.commit_queue.commit_index == index
+    assert desk.sent_of_type(Removed) == [("n5", Removed(term, index))]
     desk.propose(b"x")
     assert "n5" not in {peer for peer, _ in desk.sent()}
 
 
 def test_a_group_of_one_grows_and_shrinks_again():
-    desk = Desk(size=1)
+    desk = ScriptedPeers(size=1)
     desk.tick()
     desk.sync()
     desk.tick()
     index = change(desk, "n1", "n2")
-    assert not desk.node.may_tick, "the list is sent before it is synced"
+    assert not desk.node.can_tick, "the list is sent before it is synced"
     assert desk.sent() == []
     desk.sync()
     desk.tick()
-    assert desk.node.committed.index == index - 1
-    assert [peer for peer, message in desk.sent_of(Append) if message.entries] == ["n2"]
-    desk.say("n2", ack(desk.node.term, index))
+    assert desk.node.commit_queue.commit_index == index - 1
+    assert [peer for peer, message in desk.sent_of_type(Append) if message.entries] == ["n2"]
+    desk.receive("n2", ack(desk.node.term, index))
     desk.tick()
-    assert desk.node.committed.index == index
-    ticket = desk.node.read_index()
+    assert desk.node.commit_queue.commit_index == index
+    ticket = desk.node.start_read()
     index = change(desk, "n1")
     assert [end.ticket for end in desk.node.reads.take()] == [ticket]
-    assert desk.node.committed.index == index - 1
-    assert not desk.node.may_tick
+    assert desk.node.commit_queue.commit_index == index - 1
+    assert not desk.node.can_tick
     desk.sync()
     desk.tick()
-    assert desk.node.committed.index == index
+    assert desk.node.commit_queue.commit_index == index
 
 
 # ---- a follower -----------------------------------------------------------------------------------------
@@ -245,91 +245,91 @@ def test_a_group_of_one_grows_and_shrinks_again():
 
 def test_a_follower_takes_the_list_from_the_append_and_drops_it_with_the_tail(desk):
     """H4: rolled back with a truncated tail."""
-    desk.say("n2", append(1, 1, 0, ((1, b"\x01a"), (1, entry_of(*FIVE)))))
-    assert desk.node.voting.voters == tuple(FIVE)
+    desk.receive("n2", append(1, 1, 0, ((1, b"\x01a"), (1, entry_of(*FIVE)))))
+    assert desk.node.membership.voters == tuple(FIVE)
     assert desk.node.leader_id == "n2"
     desk.sync()
-    desk.say("n3", append(2, 2, 1, ((2, b"\x01b"),)))
-    assert desk.node.voting.voters == ("n1", "n2", "n3")
-    assert desk.node._core.peers == ["n2", "n3"]
+    desk.receive("n3", append(2, 2, 1, ((2, b"\x01b"),)))
+    assert desk.node.membership.voters == ("n1", "n2", "n3")
+    assert desk.node._syncobj.peers == ["n2", "n3"]
 
 
 def test_it_campaigns_with_the_majority_of_the_list_in_its_log(desk):
-    desk.say("n2", append(1, 1, 0, ((1, entry_of(*FIVE)),)))
+    desk.receive("n2", append(1, 1, 0, ((1, entry_of(*FIVE)),)))
     desk.sync()
     desk.sent()
     desk.wait(1.3)
-    assert [peer for peer, _ in desk.sent_of(PreVote)] == FIVE[1:]
+    assert [peer for peer, _ in desk.sent_of_type(PreVote)] == FIVE[1:]
 
 
 def test_an_uncommitted_list_counts_after_a_restart(desk):
     """H4: stock takes it only when it is applied."""
-    desk.say("n2", append(1, 1, 0, ((1, entry_of(*FIVE)),)))
+    desk.receive("n2", append(1, 1, 0, ((1, entry_of(*FIVE)),)))
     desk.sync()
     desk.disk.crash()
-    again = Desk(disk=desk.disk)
-    assert again.node.committed.index == 1
-    assert again.node.voting.voters == tuple(FIVE)
-    assert again.node._core.peers == FIVE[1:]
+    again = ScriptedPeers(disk=desk.disk)
+    assert again.node.commit_queue.commit_index == 1
+    assert again.node.membership.voters == tuple(FIVE)
+    assert again.node._syncobj.peers == FIVE[1:]
 
 
 def test_a_leader_that_is_deposed_drops_its_uncommitted_change(desk):
-    term = desk.lead()
+    term = desk.become_leader()
     change(desk, "n1", "n2", "n3", "n4")
     desk.sync()
-    desk.say("n3", append(term + 1, 2, term, ((term + 1, b"\x01"),)))
-    assert (desk.node.voting.voters, desk.node._core.peers) == (("n1", "n2", "n3"), ["n2", "n3"])
+    desk.receive("n3", append(term + 1, 2, term, ((term + 1, b"\x01"),)))
+    assert (desk.node.membership.voters, desk.node._syncobj.peers) == (("n1", "n2", "n3"), ["n2", "n3"])
 
 
-def joiner() -> Desk:
-    return Desk(joins=True)
+def joiner() -> ScriptedPeers:
+    return ScriptedPeers(is_joiner=True)
 
 
 def test_a_joiner_never_campaigns_and_votes_when_the_log_says_so():
     desk = joiner()
     for _ in range(10):
         desk.wait(1.3)
-    assert (desk.sent(), desk.node.voting.voters, desk.node.wakes_at_s) == ([], (), float("inf"))
-    desk.say("n2", append(1, 1, 0, ((1, b"\x01a"),)))
+    assert (desk.sent(), desk.node.membership.voters, desk.node.next_deadline_s) == ([], (), float("inf"))
+    desk.receive("n2", append(1, 1, 0, ((1, b"\x01a"),)))
     assert desk.node.leader_id == "n2"
-    desk.say("n2", append(1, 2, 1, ((1, entry_of("n1", "n2", "n3")),)))
+    desk.receive("n2", append(1, 2, 1, ((1, entry_of("n1", "n2", "n3")),)))
     desk.sync()
     desk.sent()
     desk.wait(1.3)
-    assert [peer for peer, _ in desk.sent_of(PreVote)] == ["n2", "n3"]
+    assert [peer for peer, _ in desk.sent_of_type(PreVote)] == ["n2", "n3"]
 
 
 def test_who_was_removed_campaigns_no_more_until_it_is_added_again(desk):
-    desk.follow(1)
+    desk.replicate(1)
     desk.sync()
-    desk.say("n2", Removed(1, 9))
+    desk.receive("n2", Removed(1, 9))
     desk.sent()
     for _ in range(5):
         desk.wait(1.3)
-    assert (desk.sent(), desk.node.voting.removed) == ([], True)
-    desk.say("n2", append(1, 2, 1, ((1, entry_of("n1", "n2", "n3", "n4")),)))
+    assert (desk.sent(), desk.node.membership.is_removed) == ([], True)
+    desk.receive("n2", append(1, 2, 1, ((1, entry_of("n1", "n2", "n3", "n4")),)))
     desk.sync()
     desk.sent()
-    assert not desk.node.voting.removed
+    assert not desk.node.membership.is_removed
     desk.wait(1.3)
-    assert [peer for peer, _ in desk.sent_of(PreVote)] == ["n2", "n3", "n4"]
+    assert [peer for peer, _ in desk.sent_of_type(PreVote)] == ["n2", "n3", "n4"]
 
 
 def test_a_late_word_of_an_earlier_removal_does_nothing(desk):
-    desk.say("n2", append(1, 1, 0, ((1, b"\x01a"), (1, entry_of("n1", "n2", "n3", "n4")))))
-    desk.say("n2", Removed(1, 2))
-    assert not desk.node.voting.removed
+    desk.receive("n2", append(1, 1, 0, ((1, b"\x01a"), (1, entry_of("n1", "n2", "n3", "n4")))))
+    desk.receive("n2", Removed(1, 2))
+    assert not desk.node.membership.is_removed
 
 
 def test_when_the_log_says_that_a_node_does_not_vote_it_does_not_campaign(desk):
-    desk.say("n2", append(1, 1, 0, ((1, entry_of("n2", "n3")),)))
+    desk.receive("n2", append(1, 1, 0, ((1, entry_of("n2", "n3")),)))
     desk.sync()
     desk.sent()
     desk.wait(1.3)
     assert desk.sent() == []
-    desk.say("n2", Stale(5))
+    desk.receive("n2", Stale(5))
     desk.wait(1.3)
-    assert (desk.raw_role, desk.sent()) == (Role.FOLLOWER, [])
+    assert (desk.syncobj_role, desk.sent()) == (Role.FOLLOWER, [])
 
 
 # ---- a group --------------------------------------------------------------------------------------------
@@ -345,7 +345,7 @@ def started(size: int = 3, **options: object) -> SimGroup:
 def change_in(group: SimGroup, voters: list[str]) -> None:
     leader = group.elect()
     _, index = group.change_voters(leader, voters)
-    group.run_until(lambda: group.node(leader).committed.index >= index, 5_000, f"voters {voters}")
+    group.run_until(lambda: group.node(leader).commit_queue.commit_index >= index, 5_000, f"voters {voters}")
 
 
 def test_a_group_grows_from_one_to_seven_and_shrinks_under_load():
@@ -376,13 +376,13 @@ def test_a_joiner_catches_up_and_knows_who_votes(compact):
     group.join("n5")
     change_in(group, FIVE)
     group.finish()
-    assert group.node("n5").voting.voters == tuple(FIVE)
+    assert group.node("n5").membership.voters == tuple(FIVE)
     assert (group.installations > 0) == compact
     for name in FIVE:
         group.kill(name)
     group.start_all()
     group.run(10)
-    assert {group.node(name).voting.voters for name in FIVE} == {tuple(FIVE)}
+    assert {group.node(name).membership.voters for name in FIVE} == {tuple(FIVE)}
     group.finish()
 
 
@@ -404,17 +404,17 @@ def test_a_follower_that_has_compacted_its_log_can_lead_and_change_voters():
 
 
 def test_who_is_removed_from_two_is_told_by_the_one_that_is_left():
-    desk = Desk()
-    term = desk.lead()
+    desk = ScriptedPeers()
+    term = desk.become_leader()
     index = change(desk, "n1", "n2")
     desk.sync()
-    desk.say("n2", ack(term, index))
+    desk.receive("n2", ack(term, index))
     desk.tick()
     desk.sent()
     index = change(desk, "n1")
     desk.sync()
     desk.tick()
-    assert desk.node.voting.alone
+    assert desk.node.membership.is_only_voter
     assert desk.sent() == [("n2", Removed(term, index))]
     desk.propose(b"x")
     assert desk.sent() == []
@@ -437,11 +437,11 @@ def test_a_removed_node_disturbs_nobody():
 def test_a_leader_hands_over_and_is_removed():
     group = started()
     old = group.elect()
-    target = group.node(old).transfer()
+    target = group.node(old).transfer_leadership()
     group.members[old].wake_ms = group.now_ms
     group.run_until(lambda: group.leader() == target, 2_000, "the next leader")
     change_in(group, [name for name in group.members if name != old])
     group.run(5_000)
     assert group.leader() == target
-    assert old not in group.node(target).voting.voters
+    assert old not in group.node(target).membership.voters
     group.finish()

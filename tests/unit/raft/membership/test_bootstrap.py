@@ -6,7 +6,7 @@ import attrs
 import pytest
 
 from tq.errors import ConfigError, DataDamaged, StorageFailed
-from tq.raft.log.damage_messages import KEEP, lost_text, other_cluster_text
+from tq.raft.log.damage_messages import KEEP_DIRECTORY_ADVICE, describe_cluster_mismatch, describe_replaced_directory
 from tq.raft.log.recovery import has_journal
 from tq.raft.log.voter_lists import load
 from tq.raft.membership.bootstrap import FILE_NAME, Identity, begin_restoring, finish_restoring
@@ -39,15 +39,15 @@ class Group:
     def meet(self, one: str, other: str) -> tuple[Rejection | None, Rejection | None]:
         """Each judges the other. What each says of the other."""
         first, second = self.nodes[one], self.nodes[other]
-        mine, theirs = first.ident(), second.ident()
-        return first.judge(theirs), second.judge(mine)
+        mine, theirs = first.build_ident(), second.build_ident()
+        return first.validate_peer(theirs), second.validate_peer(mine)
 
 
 def test_a_group_of_one_is_formed_at_once_and_stays() -> None:
     group = Group(["n1"])
-    first = group.nodes["n1"].ident()
+    first = group.nodes["n1"].build_ident()
     assert first.cluster_id is not None
-    assert group.restart("n1").ident() == first
+    assert group.restart("n1").build_ident() == first
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(PAIRS)))
@@ -65,14 +65,14 @@ def test_it_takes_all_twice() -> None:
     group = Group()
     n1 = group.nodes["n1"]
     group.meet("n1", "n2")
-    assert n1.waits_for == ["n3"]
+    assert n1.missing_founders == ["n3"]
     assert n1.cluster_id is None
     group.meet("n1", "n3")  # n1 has promised; the others have not heard of each other
     assert n1.cluster_id is not None
     assert not n1.is_formed
-    assert n1.waits_for == ["n2", "n3"]
+    assert n1.missing_founders == ["n2", "n3"]
     group.meet("n2", "n3")
-    assert n1.waits_for == ["n2", "n3"]
+    assert n1.missing_founders == ["n2", "n3"]
     group.meet("n1", "n2")
     group.meet("n1", "n3")
     assert n1.is_formed
@@ -112,7 +112,9 @@ def test_no_disk_is_lost_unnoticed_once_anybody_may_vote(meetings: int) -> None:
             for one, other in PAIRS:
                 said = group.meet(one, other)
                 if wiped in (one, other):
-                    assert (said[1] if one == wiped else said[0]) == Rejection(f"{lost_text(wiped)}. {KEEP}", OUTDATED)
+                    assert (said[1] if one == wiped else said[0]) == Rejection(
+                        f"{describe_replaced_directory(wiped)}. {KEEP_DIRECTORY_ADVICE}", OUTDATED
+                    )
         assert not group.nodes[wiped].is_formed
         assert {group.nodes[id].cluster_id for id in IDS if id != wiped} == {
             group.nodes[voters[0]].cluster_id or b""
@@ -127,18 +129,18 @@ def test_nodes_of_two_clusters_refuse_each_other() -> None:
     two.disks = {id: SimDisk() for id in two.ids}
     two.nodes = {id: two.open(id) for id in two.ids}
     two.meet("n1", "n2")
-    said = one.nodes["n1"].judge(two.nodes["n2"].ident())
-    assert said == Rejection(other_cluster_text("n2", "n1"))
+    said = one.nodes["n1"].validate_peer(two.nodes["n2"].build_ident())
+    assert said == Rejection(describe_cluster_mismatch("n2", "n1"))
 
 
 def test_who_is_not_listed_or_has_our_name_is_refused() -> None:
     group = Group()
-    ident = group.nodes["n2"].ident()
+    ident = group.nodes["n2"].build_ident()
     n1 = group.nodes["n1"]
-    assert "not in cluster.peers" in str(n1.judge(attrs.evolve(ident, node_id="n9")))
-    assert "same node.id" in str(n1.judge(attrs.evolve(ident, node_id="n1")))
-    assert "no incarnation" in str(n1.judge(attrs.evolve(ident, incarnation=None)))
-    assert n1.waits_for == ["n2", "n3"]
+    assert "not in cluster.peers" in str(n1.validate_peer(attrs.evolve(ident, node_id="n9")))
+    assert "same node.id" in str(n1.validate_peer(attrs.evolve(ident, node_id="n1")))
+    assert "no incarnation" in str(n1.validate_peer(attrs.evolve(ident, incarnation=None)))
+    assert n1.missing_founders == ["n2", "n3"]
 
 
 def test_a_directory_of_another_node_is_refused() -> None:
@@ -157,13 +159,13 @@ def test_a_changed_list_counts_for_nothing_once_formed() -> None:
     assert group.nodes["n1"].is_formed
     group.disks["n4"] = SimDisk()
     group.nodes["n4"] = group.open("n4")
-    n1, n2, n4 = group.nodes["n1"], group.nodes["n2"].ident(), group.nodes["n4"].ident()
-    assert n1.judge(n4) is None, "it may wait to be added"
-    assert "has data of another cluster" in str(n1.judge(attrs.evolve(n4, cluster_id=b"c" * 16)))
+    n1, n2, n4 = group.nodes["n1"], group.nodes["n2"].build_ident(), group.nodes["n4"].build_ident()
+    assert n1.validate_peer(n4) is None, "it may wait to be added"
+    assert "has data of another cluster" in str(n1.validate_peer(attrs.evolve(n4, cluster_id=b"c" * 16)))
     removed = attrs.evolve(n4, cluster_id=n2.cluster_id)
-    suspected = n1.judge(removed)
+    suspected = n1.validate_peer(removed)
     n1.is_gone = lambda name, _index: name == "n4"
-    confirmed = n1.judge(removed)
+    confirmed = n1.validate_peer(removed)
     assert suspected is not None
     assert confirmed is not None
     assert (suspected.code, confirmed.code) == (OUTDATED, REMOVED)
@@ -194,7 +196,7 @@ def test_who_has_lost_its_log_does_not_start(ids: list[str]) -> None:
     for one, other in [pair for pair in PAIRS * 3 if set(pair) <= set(ids)]:
         group.meet(one, other)
     group.restart("n1")  # a stop between the two: it has promised nothing yet
-    group.nodes["n1"].begin_log()
+    group.nodes["n1"].mark_log_created()
     with pytest.raises(DataDamaged, match=r"raft/ is missing or empty.*tq cluster rebuild.*restore a backup"):
         group.restart("n1")
     assert group.open("n1", has_journal=True).is_formed
@@ -211,23 +213,26 @@ def test_who_names_a_later_admission_is_heard_and_the_log_decides_when_there_is_
     for one, other in PAIRS * 3:
         group.meet(one, other)
     n1 = group.nodes["n1"]
-    founder = group.nodes["n2"].ident()
+    founder = group.nodes["n2"].build_ident()
     lost = attrs.evolve(founder, incarnation=b"x" * 16)
     rebuilt = attrs.evolve(lost, admitted_index=9)
-    assert (n1.judge(founder), n1.judge(rebuilt)) == (None, None)
-    assert "`tq cluster rebuild`" in str(n1.judge(lost))
+    assert (n1.validate_peer(founder), n1.validate_peer(rebuilt)) == (None, None)
+    assert "`tq cluster rebuild`" in str(n1.validate_peer(lost))
     asked: list[tuple[str, bytes, int]] = []
 
     def refusal(name: str, incarnation: bytes, index: int) -> str | None:
         asked.append((name, incarnation, index))
         return "rebuilt" if incarnation == founder.incarnation else None
 
-    n1.refusal = refusal
-    assert (n1.judge(founder), n1.judge(rebuilt)) == (Rejection(f"rebuilt. {KEEP}", OUTDATED), None)
+    n1.check_incarnation = refusal
+    assert (n1.validate_peer(founder), n1.validate_peer(rebuilt)) == (
+        Rejection(f"rebuilt. {KEEP_DIRECTORY_ADVICE}", OUTDATED),
+        None,
+    )
     assert asked[1] == ("n2", b"x" * 16, 9)
-    assert n1.is_ruled_out(founder)
-    assert not n1.is_ruled_out(rebuilt)
-    assert "another cluster" in str(n1.judge(attrs.evolve(rebuilt, cluster_id=b"o" * 16)))
+    assert n1.should_disconnect(founder)
+    assert not n1.should_disconnect(rebuilt)
+    assert "another cluster" in str(n1.validate_peer(attrs.evolve(rebuilt, cluster_id=b"o" * 16)))
 
 
 def test_a_disk_that_fails_stops_the_node_before_it_says_who_it_is() -> None:
@@ -242,7 +247,7 @@ def test_the_power_may_go_at_any_step_of_forming() -> None:
     for seed in range(30):
         group = Group(["n1", "n2"])
         group.random = SeededRandom(seed)
-        told = {id: node.ident().incarnation for id, node in group.nodes.items()}
+        told = {id: node.build_ident().incarnation for id, node in group.nodes.items()}
         for _ in range(3):
             group.restart("n1")
             group.meet("n1", "n2")
@@ -250,7 +255,7 @@ def test_the_power_may_go_at_any_step_of_forming() -> None:
         group.meet("n1", "n2")
         group.meet("n1", "n2")
         assert group.nodes["n1"].is_formed
-        assert {id: node.ident().incarnation for id, node in group.nodes.items()} == told
+        assert {id: node.build_ident().incarnation for id, node in group.nodes.items()} == told
         assert group.nodes["n1"].cluster_id == group.nodes["n2"].cluster_id is not None
 
 
@@ -278,12 +283,12 @@ def test_the_others_join_the_restored_one_which_promises_last(order: list[tuple[
     for one, other in order * 6:
         assert group.meet(one, other) == (None, None)
         if n1.cluster_id is not None:
-            assert all(group.nodes[id].joins for id in ("n2", "n3"))
-    assert all(node.is_formed and node.joins for node in group.nodes.values())
-    assert {node.ident().admitted_index for node in group.nodes.values()} == {1_000}
+            assert all(group.nodes[id].is_joiner for id in ("n2", "n3"))
+    assert all(node.is_formed and node.is_joiner for node in group.nodes.values())
+    assert {node.build_ident().admitted_index for node in group.nodes.values()} == {1_000}
     voters = load(group.disks["n1"])
     assert voters is not None
-    assert (voters.index, voters.ids) == (1_000, ("n1", "n2", "n3"))
+    assert (voters.index, voters.voters) == (1_000, ("n1", "n2", "n3"))
     assert load(group.disks["n2"]) is None, "it comes with the state"
 
 
@@ -293,7 +298,7 @@ def test_who_was_restored_does_not_wait_for_a_cluster_that_is_not_there() -> Non
     with pytest.raises(ConfigError, match=r"lists 4 nodes.*1, 3, 5 or 7.*`tq cluster add`"):
         group.open("n1", has_journal=True)
     group.ids = IDS
-    assert group.open("n1", has_journal=True).waits_for == ["n2", "n3"]
+    assert group.open("n1", has_journal=True).missing_founders == ["n2", "n3"]
 
 
 def test_a_version_that_does_not_know_of_it_forms_nothing() -> None:
@@ -302,12 +307,12 @@ def test_a_version_that_does_not_know_of_it_forms_nothing() -> None:
     n1, n2 = group.nodes["n1"], group.nodes["n2"]
     for _ in range(5):
         group.meet("n1", "n3")
-        n3 = group.nodes["n3"].ident()
-        n2.judge(n3)
-        n2.judge(attrs.evolve(n1.ident(), admitted_index=0))
-        old = attrs.evolve(n2.ident(), admitted_index=0)
-        group.nodes["n3"].judge(old)
-        said = n1.judge(old)
+        n3 = group.nodes["n3"].build_ident()
+        n2.validate_peer(n3)
+        n2.validate_peer(attrs.evolve(n1.build_ident(), admitted_index=0))
+        old = attrs.evolve(n2.build_ident(), admitted_index=0)
+        group.nodes["n3"].validate_peer(old)
+        said = n1.validate_peer(old)
     assert "its version of tq is too old" in str(said)
     assert n1.cluster_id is None
     assert not any(node.is_formed for node in group.nodes.values())

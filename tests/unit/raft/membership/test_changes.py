@@ -5,14 +5,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.raft.rig import journal_on
-from tests.unit.raft.scripted_peers import Desk
+from tests.unit.raft.rig import open_test_journal
+from tests.unit.raft.scripted_peers import ScriptedPeers
 from tq.errors import Backpressure, InvalidRequest
 from tq.raft.log import voter_lists
-from tq.raft.log.damage_messages import lost_text
+from tq.raft.log.damage_messages import describe_replaced_directory
 from tq.raft.log.journal import Journal
-from tq.raft.log.voter_lists import Admission, Voters
-from tq.raft.membership.changes import Voting
+from tq.raft.log.voter_lists import MemberRecord, MembershipList
+from tq.raft.membership.changes import Membership
 from tq.raft.messages import Ack, PreVoteReply, Vote, encode
 from tq.sim.disk import SimDisk
 
@@ -20,13 +20,13 @@ OLD = {name: name.encode() * 8 for name in ("n1", "n2", "n3")}
 NEW = b"n" * 16
 
 
-def voting_on(journal: Journal) -> Voting:
-    return Voting("n1", ("n1", "n2", "n3"), journal, OLD)
+def voting_on(journal: Journal) -> Membership:
+    return Membership("n1", ("n1", "n2", "n3"), journal, OLD)
 
 
 @pytest.fixture
 def journal() -> Journal:
-    journal = journal_on(SimDisk())
+    journal = open_test_journal(SimDisk())
     journal.set_term(1, "n1")
     return journal
 
@@ -38,131 +38,139 @@ def append(journal: Journal, payload: bytes) -> int:
 
 
 def test_a_list_with_directories_comes_back_and_an_entry_names_itself():
-    admitted = {"a": Admission(b"a" * 16, 0), "b": Admission(NEW, 3)}
+    admitted = {"a": MemberRecord(b"a" * 16, 0), "b": MemberRecord(NEW, 3)}
     payload = voter_lists.encode(["a"], admitted, "b")
-    assert voter_lists.decode(payload, 9) == Voters(9, ("a",), {**admitted, "b": Admission(NEW, 9)})
-    assert voter_lists.decode(payload, 9).joining == ["b"]
-    voters = Voters(7, ("a", "b"), admitted)
+    assert voter_lists.decode(payload, 9) == MembershipList(9, ("a",), {**admitted, "b": MemberRecord(NEW, 9)})
+    assert voter_lists.decode(payload, 9).rejoining == ["b"]
+    voters = MembershipList(7, ("a", "b"), admitted)
     assert voter_lists.unpack(voter_lists.pack(voters)) == voters
     for seat in (b"short", [b"short", 0], [NEW, 10], [NEW, -1], [NEW, "x"], [NEW]):
         with pytest.raises(ValueError):
             voter_lists.decode(b"\x01\xff" + voter_lists.cbor.dumps([["a"], {"b": seat}]), 9)
 
 
-def next_list(voting: Voting, committed_index: int, *, waits: bool) -> bytes | None:
-    step = voting.next_step(committed_index, waits=waits, is_ready=lambda _: False, is_away=lambda _: False)
-    return None if step is None else voter_lists.encode(step.voters, step.admitted)
+def next_list(voting: Membership, committed_index: int, *, waits: bool) -> bytes | None:
+    step = voting.plan_next_change(
+        committed_index, has_queued_change=waits, is_ready=lambda _: False, is_unavailable=lambda _: False
+    )
+    return None if step is None else voter_lists.encode(step.voters, step.records)
 
 
 def test_a_replacement_is_two_lists_and_the_second_waits_until_the_first_is_committed(journal):
     voting = voting_on(journal)
     assert next_list(voting, 1, waits=False) is None
-    first = append(journal, voting.replace("n2", NEW, 1, waits=False))
-    assert voting.take()
-    assert (voting.voters, voting.joining, voting.admitted["n2"]) == (("n1", "n3"), ["n2"], Admission(NEW, first))
+    first = append(journal, voting.encode_replacement("n2", NEW, 1, has_queued_change=False))
+    assert voting.reload()
+    assert (voting.voters, voting.rejoining, voting.records["n2"]) == (("n1", "n3"), ["n2"], MemberRecord(NEW, first))
     assert next_list(voting, first - 1, waits=False) is None
     assert next_list(voting, first, waits=True) is None
     with pytest.raises(Backpressure):
-        voting.replace("n3", NEW, first, waits=False)
+        voting.encode_replacement("n3", NEW, first, has_queued_change=False)
     with pytest.raises(Backpressure):
-        voting.change(["n1"], first, waits=False)
+        voting.encode_voter_change(["n1"], first, has_queued_change=False)
     payload = next_list(voting, first, waits=False)
     assert payload is not None
     append(journal, payload)
-    assert voting.take()
-    assert (voting.voters, voting.joining, voting.admitted["n2"]) == (("n1", "n2", "n3"), [], Admission(NEW, first))
+    assert voting.reload()
+    assert (voting.voters, voting.rejoining, voting.records["n2"]) == (("n1", "n2", "n3"), [], MemberRecord(NEW, first))
     journal.truncate_from(first)
-    assert voting.take()
-    assert voting.admitted["n2"] == Admission(OLD["n2"], 0)
+    assert voting.reload()
+    assert voting.records["n2"] == MemberRecord(OLD["n2"], 0)
 
 
 @pytest.mark.parametrize(("name", "why"), [("n1", "running leader"), ("n9", "members n1, n2, n3"), ("", "one of")])
 def test_who_cannot_be_replaced(journal, name, why):
     with pytest.raises(InvalidRequest, match=why):
-        voting_on(journal).replace(name, NEW, 1, waits=False)
+        voting_on(journal).encode_replacement(name, NEW, 1, has_queued_change=False)
 
 
 def test_of_two_none_is_replaced(journal):
-    voting = Voting("n1", ("n1", "n2"), journal, {id: OLD[id] for id in ("n1", "n2")})
+    voting = Membership("n1", ("n1", "n2"), journal, {id: OLD[id] for id in ("n1", "n2")})
     with pytest.raises(InvalidRequest, match="at least 3 voters"):
-        voting.replace("n2", NEW, 1, waits=False)
+        voting.encode_replacement("n2", NEW, 1, has_queued_change=False)
 
 
 def test_who_is_added_is_known_by_its_directory(journal):
     voting = voting_on(journal)
     with pytest.raises(InvalidRequest, match=r"incarnation.*n4"):
-        voting.change(["n1", "n2", "n3", "n4"], 1, waits=False)
-    index = append(journal, voting.change(["n1", "n2", "n3", "n4"], 1, waits=False, incarnation=NEW))
-    voting.take()
-    assert voting.admitted["n4"] == Admission(NEW, index)
-    append(journal, voting.change(["n1", "n2", "n3"], index, waits=False))
-    voting.take()
-    assert (voting.joining, sorted(voting.admitted)) == ([], ["n1", "n2", "n3"])
+        voting.encode_voter_change(["n1", "n2", "n3", "n4"], 1, has_queued_change=False)
+    index = append(
+        journal, voting.encode_voter_change(["n1", "n2", "n3", "n4"], 1, has_queued_change=False, incarnation=NEW)
+    )
+    voting.reload()
+    assert voting.records["n4"] == MemberRecord(NEW, index)
+    append(journal, voting.encode_voter_change(["n1", "n2", "n3"], index, has_queued_change=False))
+    voting.reload()
+    assert (voting.rejoining, sorted(voting.records)) == ([], ["n1", "n2", "n3"])
 
 
 def test_a_group_takes_nine_members(journal):
     voting = voting_on(journal)
     for number in range(4, 10):
-        index = append(journal, voting.add(f"n{number}", NEW, (), {}, journal.last_index, waits=False))
-        voting.take()
+        index = append(
+            journal, voting.encode_addition(f"n{number}", NEW, (), {}, journal.last_index, has_queued_change=False)
+        )
+        voting.reload()
     with pytest.raises(InvalidRequest, match=r"n10.*9 members.*`tq cluster remove"):
-        voting.add("n10", NEW, (), {}, index, waits=False)
+        voting.encode_addition("n10", NEW, (), {}, index, has_queued_change=False)
 
 
 def test_an_answer_counts_from_the_directory_in_force_alone(journal):
     voting = voting_on(journal)
-    assert voting.counts("n2", OLD["n2"])
-    assert not voting.counts("n2", NEW)
-    assert not voting.counts("n2", None)
-    assert not voting.counts("n1", OLD["n1"])
-    first = append(journal, voting.replace("n2", NEW, 1, waits=False))
-    voting.take()
-    assert not voting.counts("n2", OLD["n2"])
-    assert not voting.counts("n2", NEW)
+    assert voting.is_counted("n2", OLD["n2"])
+    assert not voting.is_counted("n2", NEW)
+    assert not voting.is_counted("n2", None)
+    assert not voting.is_counted("n1", OLD["n1"])
+    first = append(journal, voting.encode_replacement("n2", NEW, 1, has_queued_change=False))
+    voting.reload()
+    assert not voting.is_counted("n2", OLD["n2"])
+    assert not voting.is_counted("n2", NEW)
     append(journal, next_list(voting, first, waits=False) or b"")
-    voting.take()
-    assert voting.counts("n2", NEW)
-    assert not voting.counts("n2", OLD["n2"])
+    voting.reload()
+    assert voting.is_counted("n2", NEW)
+    assert not voting.is_counted("n2", OLD["n2"])
 
 
 def test_only_what_is_committed_rules_a_directory_out(journal):
     voting = voting_on(journal)
     old = OLD["n2"]
-    assert voting.refusal("n2", old, 0, 1) is None
-    assert voting.refusal("n2", NEW, 0, 1) == lost_text("n2")
-    assert voting.refusal("n2", NEW, 5, 1) is None, "a later entry may admit it"
-    assert voting.refusal("n9", NEW, 0, 1) is None
-    first = append(journal, voting.replace("n2", NEW, 1, waits=False))
-    voting.take()
-    assert voting.refusal("n2", old, 0, 1) is None, "the list may be cut away"
-    assert voting.refusal("n2", NEW, first, 1) is None
-    assert f"(log entry {first})" in (voting.refusal("n2", old, 0, first) or "")
-    assert voting.refusal("n2", NEW, first, first) is None
-    assert voting.refusal("n2", b"x" * 16, first, first) is not None
+    assert voting.check_incarnation("n2", old, 0, 1) is None
+    assert voting.check_incarnation("n2", NEW, 0, 1) == describe_replaced_directory("n2")
+    assert voting.check_incarnation("n2", NEW, 5, 1) is None, "a later entry may admit it"
+    assert voting.check_incarnation("n9", NEW, 0, 1) is None
+    first = append(journal, voting.encode_replacement("n2", NEW, 1, has_queued_change=False))
+    voting.reload()
+    assert voting.check_incarnation("n2", old, 0, 1) is None, "the list may be cut away"
+    assert voting.check_incarnation("n2", NEW, first, 1) is None
+    assert f"(log entry {first})" in (voting.check_incarnation("n2", old, 0, first) or "")
+    assert voting.check_incarnation("n2", NEW, first, first) is None
+    assert voting.check_incarnation("n2", b"x" * 16, first, first) is not None
 
 
 def test_a_lost_directory_is_told_from_a_rebuilt_one_where_the_cluster_was_restored(journal):
     """There the list says of all nodes by which entry they came."""
-    begun = append(journal, voter_lists.encode(OLD, {id: Admission(disk, 1) for id, disk in OLD.items()}))
+    begun = append(journal, voter_lists.encode(OLD, {id: MemberRecord(disk, 1) for id, disk in OLD.items()}))
     voting = voting_on(journal)
-    assert voting.refusal("n2", NEW, 0, begun) == lost_text("n2")
-    append(journal, voting.replace("n2", NEW, begun, waits=False))
-    voting.take()
-    assert "was rebuilt on another data directory" in (voting.refusal("n2", OLD["n2"], 0, journal.last_index) or "")
+    assert voting.check_incarnation("n2", NEW, 0, begun) == describe_replaced_directory("n2")
+    append(journal, voting.encode_replacement("n2", NEW, begun, has_queued_change=False))
+    voting.reload()
+    assert "was rebuilt on another data directory" in (
+        voting.check_incarnation("n2", OLD["n2"], 0, journal.last_index) or ""
+    )
 
 
 def test_answers_of_another_directory_are_dropped_and_it_is_told_when_others_may_count():
-    desk = Desk(founders=OLD)
+    desk = ScriptedPeers(founders=OLD)
     told: list[int] = []
-    desk.node.voting.on_change = lambda: told.append(desk.node.committed.index)
+    desk.node.membership.on_change = lambda: told.append(desk.node.commit_queue.commit_index)
     for answer in (Vote(1), Ack(1, 1, 1, 0, 1), PreVoteReply(1, 1, True)):
         desk.node.receive("n2", encode(answer), NEW)
-    assert desk.node.strangers == 3
+    assert desk.node.ignored_messages == 3
     desk.node.receive("n2", encode(Vote(1)), OLD["n2"])
-    assert (desk.node.strangers, told) == (3, [])
+    assert (desk.node.ignored_messages, told) == (3, [])
 
 
 def test_the_last_one_cannot_go(journal):
-    voting = Voting("n1", ("n1",), journal, {"n1": OLD["n1"]})
+    voting = Membership("n1", ("n1",), journal, {"n1": OLD["n1"]})
     with pytest.raises(InvalidRequest, match="cannot remove n1: it is the only node"):
-        voting.let_go("n1", 1, waits=False)
+        voting.encode_removal("n1", 1, has_queued_change=False)

@@ -34,10 +34,10 @@ def reopen(group: Group, id: str, **options: bool) -> Identity:
 @pytest.mark.parametrize("name", ["n4", "n1"], ids=["added later", "founder that then lost its disk"])
 def test_one_contact_prevents_founding_even_after_a_restart(name: str) -> None:
     group = Group()
-    assert group.nodes["n2"].judge(Ident(CLUSTER, name, b"4" * 16, "")) is None
+    assert group.nodes["n2"].validate_peer(Ident(CLUSTER, name, b"4" * 16, "")) is None
     group.restart("n2")
     assert formed(group) == []
-    assert name in str(group.nodes["n2"].obstacle)
+    assert name in str(group.nodes["n2"].bootstrap_obstacle)
 
 
 @pytest.mark.parametrize("meetings", range(8))
@@ -47,7 +47,7 @@ def test_a_contact_during_founding_stops_every_node_that_is_not_formed_yet(meeti
         for one, other in (PAIRS * 3)[:meetings]:
             group.meet(one, other)
         was_formed = group.nodes[name].is_formed
-        group.nodes[name].judge(SURVIVOR)
+        group.nodes[name].validate_peer(SURVIVOR)
         assert (name in formed(group)) == was_formed
 
 
@@ -59,7 +59,7 @@ def test_a_promise_is_withdrawn_despite_a_power_loss(steps: int) -> None:
     disk = group.disks["n1"]
     disk.stop_at(disk.steps + steps)
     with suppress(PowerLoss):
-        group.nodes["n1"].judge(SURVIVOR)
+        group.nodes["n1"].validate_peer(SURVIVOR)
     disk.stop_at(None)
     group.restart("n1")
     assert (formed(group) == []) == disk.exists(FILE_NAME)
@@ -69,7 +69,7 @@ def test_a_founder_that_hears_the_cluster_id_early_still_forms() -> None:
     group = Group()
     for one, other in [("n1", "n2"), ("n1", "n3"), ("n1", "n2")]:
         group.meet(one, other)
-    assert group.restart("n2").obstacle is None
+    assert group.restart("n2").bootstrap_obstacle is None
     assert formed(group) == IDS
     assert not group.disks["n2"].exists(FILE_NAME)
 
@@ -86,8 +86,8 @@ def test_one_node_that_may_not_bootstrap_prevents_founding_but_can_be_added() ->
     group = Group()
     node = reopen(group, "n2", may_bootstrap=False)
     assert formed(group) == []
-    assert "cluster.bootstrap" in str(node.obstacle)
-    node.take_place(CLUSTER, place(group, "n2"), 7)
+    assert "cluster.bootstrap" in str(node.bootstrap_obstacle)
+    node.join_cluster(CLUSTER, place(group, "n2"), 7)
     assert node.is_formed
 
 
@@ -101,7 +101,7 @@ def test_a_single_node_that_may_not_bootstrap_starts_only_with_data() -> None:
 
 def test_a_contacted_node_does_not_start_as_a_single_node() -> None:
     group = Group()
-    group.nodes["n1"].judge(SURVIVOR)
+    group.nodes["n1"].validate_peer(SURVIVOR)
     group.ids = ["n1"]
     with pytest.raises(ConfigError, match="n4"):
         group.restart("n1")
@@ -109,7 +109,7 @@ def test_a_contacted_node_does_not_start_as_a_single_node() -> None:
 
 def test_a_restore_overrides_the_setting_and_an_earlier_contact() -> None:
     group = restored("n1")
-    group.nodes["n2"].judge(SURVIVOR)
+    group.nodes["n2"].validate_peer(SURVIVOR)
     for id in IDS:
         reopen(group, id, may_bootstrap=False)
     assert formed(group) == IDS
@@ -118,16 +118,16 @@ def test_a_restore_overrides_the_setting_and_an_earlier_contact() -> None:
 @pytest.mark.parametrize("name", ["n1", "n2"], ids=["restored", "empty"])
 def test_a_restore_waits_while_the_old_cluster_is_running(name: str) -> None:
     group = restored("n1")
-    group.nodes[name].judge(SURVIVOR)
+    group.nodes[name].validate_peer(SURVIVOR)
     assert formed(group) == []
-    assert "n4" in str(group.nodes[name].obstacle)
+    assert "n4" in str(group.nodes[name].bootstrap_obstacle)
     group.restart(name)
     assert formed(group) == IDS
 
 
 def test_a_corrupt_record_of_a_contact_stops_the_node() -> None:
     group = Group()
-    group.nodes["n1"].judge(SURVIVOR)
+    group.nodes["n1"].validate_peer(SURVIVOR)
     group.disks["n1"].open(FILE_NAME).append(b"x")
     with pytest.raises(DataDamaged, match=FILE_NAME):
         group.open("n1")
@@ -146,27 +146,27 @@ def test_a_rejection_by_another_cluster_is_a_conflict_until_that_peer_is_empty(n
     cluster, group = Group(), tried_alone(name, [*IDS, "n4"])
     formed(cluster)
     node = group.nodes[name]
-    node.rejected_by("n1", str(cluster.nodes["n1"].judge(node.ident())))
+    node.on_rejected_by("n1", str(cluster.nodes["n1"].validate_peer(node.build_ident())))
     node = group.restart(name)
-    assert node.conflicting_peers([name]) == ["n1"]
-    node.judge(Ident(None, "n1", b"1" * 16, ""))
-    assert node.conflicting_peers([name]) == []
+    assert node.find_conflicting_peers([name]) == ["n1"]
+    node.validate_peer(Ident(None, "n1", b"1" * 16, ""))
+    assert node.find_conflicting_peers([name]) == []
 
 
 def test_a_conflict_ends_when_the_peer_is_no_longer_configured() -> None:
     group = tried_alone("n1", ["n1", "n2", "n4"])
-    group.nodes["n1"].judge(SURVIVOR)
-    assert group.nodes["n1"].conflicting_peers(["n1"]) == ["n4"]
+    group.nodes["n1"].validate_peer(SURVIVOR)
+    assert group.nodes["n1"].find_conflicting_peers(["n1"]) == ["n4"]
     group.ids = IDS
-    assert group.restart("n1").conflicting_peers(["n1"]) == []
+    assert group.restart("n1").find_conflicting_peers(["n1"]) == []
 
 
 def test_the_rejection_of_a_released_version_is_recognized_and_other_rejections_are_not() -> None:
     node = tried_alone("n1", IDS).nodes["n1"]
-    node.rejected_by("n2", "n1 is not in cluster.peers of n2")
-    node.rejected_by("n2", "n1 belongs to another cluster than the one that n2 waits for")
-    node.rejected_by("n3", "n1 has data of another cluster: give it an empty data directory")
-    assert node.conflicting_peers(["n1"]) == ["n3"]
+    node.on_rejected_by("n2", "n1 is not in cluster.peers of n2")
+    node.on_rejected_by("n2", "n1 belongs to another cluster than the one that n2 waits for")
+    node.on_rejected_by("n3", "n1 has data of another cluster: give it an empty data directory")
+    assert node.find_conflicting_peers(["n1"]) == ["n3"]
 
 
 def test_a_cluster_of_three_has_a_conflict_only_with_three_foreign_peers() -> None:
@@ -175,6 +175,6 @@ def test_a_cluster_of_three_has_a_conflict_only_with_three_foreign_peers() -> No
     group.ids = [*IDS, "n4", "n5", "n6", "n7"]
     node = group.restart("n1")
     for name in ("n2", "n4", "n5", "n6"):
-        assert node.conflicting_peers(IDS) == []
-        node.judge(Ident(CLUSTER, name, b"4" * 16, ""))
-    assert node.conflicting_peers(IDS) == ["n4", "n5", "n6"]
+        assert node.find_conflicting_peers(IDS) == []
+        node.validate_peer(Ident(CLUSTER, name, b"4" * 16, ""))
+    assert node.find_conflicting_peers(IDS) == ["n4", "n5", "n6"]

@@ -6,32 +6,32 @@ import itertools
 
 import pytest
 
-from tq.raft.log.voter_lists import Admission, Standing
+from tq.raft.log.voter_lists import MemberRecord, MemberState
 from tq.raft.membership import reconciler
-from tq.raft.membership.reconciler import Step, next_step
+from tq.raft.membership.reconciler import MembershipChange, plan_next_change
 
-VOTES, FOLLOWS, LEAVES = Standing
-
-
-def seats(**standings: Standing) -> dict[str, Admission]:
-    return {id: Admission(id.encode() * 8, 0, standing) for id, standing in standings.items()}
+VOTES, FOLLOWS, LEAVES = MemberState
 
 
-def steps(me: str, voters: str, admitted: dict[str, Admission], ready: str = "", away: str = "") -> list[str]:
+def seats(**standings: MemberState) -> dict[str, MemberRecord]:
+    return {id: MemberRecord(id.encode() * 8, 0, standing) for id, standing in standings.items()}
+
+
+def steps(me: str, voters: str, admitted: dict[str, MemberRecord], ready: str = "", away: str = "") -> list[str]:
     """The lists one after the other, until nothing is left to do. ``me`` hands over to the first one that stays."""
     now, found = tuple(voters.split()), []
     while True:
-        step = next_step(
-            me, now, admitted, is_ready=lambda id: id in ready.split(), is_away=lambda id: id in away.split()
+        step = plan_next_change(
+            me, now, admitted, is_ready=lambda id: id in ready.split(), is_unavailable=lambda id: id in away.split()
         )
         if step is None:
             return found
-        if step.hands_over:
-            me = next(id for id in now if admitted[id].standing is not LEAVES)
+        if step.needs_transfer:
+            me = next(id for id in now if admitted[id].state is not LEAVES)
             found.append(f"{me} leads")
             continue
-        now, admitted = step.voters, dict(step.admitted)
-        found.append(" ".join(now) + (f" x{len(step.votes_added)}" if len(step.votes_added) > 1 else ""))
+        now, admitted = step.voters, dict(step.records)
+        found.append(" ".join(now) + (f" x{len(step.new_voters)}" if len(step.new_voters) > 1 else ""))
         assert len(found) < 20
 
 
@@ -69,13 +69,13 @@ def test_the_way_to_what_is_wanted(voters, others, ready, away, expected):
 def test_whatever_is_wanted_ends_with_an_odd_number_of_voters_that_stay():
     """Of all up to seven members in all standings, all there and up to date."""
     for size in range(1, 7):
-        for standings in itertools.product(Standing, repeat=size):
+        for standings in itertools.product(MemberState, repeat=size):
             ids = "abcdefg"[: size + 1]
             admitted = seats(a=VOTES, **dict(zip(ids[1:], standings, strict=True)))
-            voters = [id for id in ids if admitted[id].standing is not FOLLOWS]
+            voters = [id for id in ids if admitted[id].state is not FOLLOWS]
             if len(voters) % 2 == 0:
                 continue
-            staying = [id for id in ids if admitted[id].standing is not LEAVES]
+            staying = [id for id in ids if admitted[id].state is not LEAVES]
             lists = steps("a", " ".join(voters), admitted, " ".join(ids))
             if len(voters) > 1:
                 assert "a" not in lists, "it would decide alone"
@@ -89,8 +89,8 @@ def test_whatever_is_wanted_ends_with_an_odd_number_of_voters_that_stay():
 
 def test_seven_vote_at_most():
     admitted = seats(**dict.fromkeys("abcdefg", VOTES), h=FOLLOWS, i=FOLLOWS)
-    assert next_step("a", tuple("abcdefg"), admitted, is_ready=bool, is_away=lambda _: False) is None
-    assert Step() == Step((), {})
+    assert plan_next_change("a", tuple("abcdefg"), admitted, is_ready=bool, is_unavailable=lambda _: False) is None
+    assert MembershipChange() == MembershipChange((), {})
 
 
 @pytest.mark.parametrize(
@@ -107,4 +107,4 @@ def test_seven_vote_at_most():
 )
 def test_what_each_member_is(voters, others, expected):
     admitted = seats(**dict.fromkeys(voters.split(), VOTES) | others)
-    assert " ".join(reconciler.standings(tuple(voters.split()), admitted).values()) == expected
+    assert " ".join(reconciler.compute_statuses(tuple(voters.split()), admitted).values()) == expected

@@ -8,18 +8,18 @@ import attrs
 import pytest
 
 from tq.errors import DataDamaged, StorageFailed
-from tq.raft.log.damage_messages import older_text
+from tq.raft.log.damage_messages import describe_outdated_copy
 from tq.raft.membership.bootstrap import Identity
-from tq.raft.membership.rollback_detection import FILE_NAME, MarkBook
+from tq.raft.membership.rollback_detection import FILE_NAME, RollbackDetector
 from tq.raft.transport.frames import OUTDATED
 from tq.raft.transport.peer_connection import Rejection
-from tq.raft.transport.rollback_tokens import MARKS_MAX, Marks
+from tq.raft.transport.rollback_tokens import TOKENS_MAX, RollbackTokens
 from tq.sim.disk import PowerLoss, SimDisk
 from tq.sim.random import SeededRandom
 
 IDS = ["n1", "n2", "n3"]
 RANDOM = SeededRandom(1)
-OLDER_COPY = Rejection(older_text("n2"), OUTDATED)
+OLDER_COPY = Rejection(describe_outdated_copy("n2"), OUTDATED)
 
 
 class Group:
@@ -32,7 +32,7 @@ class Group:
             for one in IDS:
                 for other in IDS:
                     if one != other:
-                        assert self.nodes[one].judge(self.nodes[other].ident()) is None
+                        assert self.nodes[one].validate_peer(self.nodes[other].build_ident()) is None
         assert all(node.is_formed for node in self.nodes.values())
 
     def start(self, id: str) -> Identity:
@@ -46,7 +46,7 @@ class Group:
 
     def n3_says(self) -> Rejection | None:
         """Of n2."""
-        return self.nodes["n3"].judge(self.nodes["n2"].ident())
+        return self.nodes["n3"].validate_peer(self.nodes["n2"].build_ident())
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def group() -> Group:
 
 
 def test_a_directory_that_goes_on_is_heard(group: Group) -> None:
-    for times in (1, 2, MARKS_MAX - 1, MARKS_MAX, 3 * MARKS_MAX):
+    for times in (1, 2, TOKENS_MAX - 1, TOKENS_MAX, 3 * TOKENS_MAX):
         for _ in range(times):
             group.restart("n2")
         assert group.n3_says() is None
@@ -70,7 +70,7 @@ def test_an_older_copy_is_refused_however_often_it_is_started(group: Group, star
         group.restart("n2")
     assert group.n3_says() is None
     latest, group.disks["n2"] = group.disks["n2"], older
-    for _ in range(3 * MARKS_MAX):
+    for _ in range(3 * TOKENS_MAX):
         group.restart("n2")
         assert group.n3_says() == OLDER_COPY
     group.restart("n3")
@@ -83,7 +83,7 @@ def test_an_older_copy_is_refused_however_often_it_is_started(group: Group, star
 
 def test_a_copy_that_was_made_while_the_broker_ran_is_noticed_by_the_marks_of_that_run(group: Group) -> None:
     older = group.copy("n2")
-    group.nodes["n2"].draw_mark()
+    group.nodes["n2"].generate_token()
     assert group.n3_says() is None
     group.disks["n2"] = older
     group.restart("n2")
@@ -93,14 +93,14 @@ def test_a_copy_that_was_made_while_the_broker_ran_is_noticed_by_the_marks_of_th
 def test_what_comes_late_from_an_earlier_life_is_held_against_nobody(group: Group) -> None:
     """It lay in the network while that process was killed, and the next one is known already. Nor may what it says
     count: it could be a machine that was rolled back with its memory, and has drawn nothing since."""
-    late = [group.nodes["n2"].ident()]
+    late = [group.nodes["n2"].build_ident()]
     for _ in range(3):
         group.restart("n2")
-        late.append(group.nodes["n2"].ident())
+        late.append(group.nodes["n2"].build_ident())
     assert group.n3_says() is None
     for ident in late[:-1]:
         for _ in range(2):
-            assert group.nodes["n3"].judge(ident) == OLDER_COPY
+            assert group.nodes["n3"].validate_peer(ident) == OLDER_COPY
         assert group.n3_says() is None
     group.restart("n2")
     assert group.n3_says() is None
@@ -108,16 +108,16 @@ def test_what_comes_late_from_an_earlier_life_is_held_against_nobody(group: Grou
 
 def test_a_node_that_tells_no_marks_is_not_judged_by_them(group: Group) -> None:
     """One of the first release."""
-    ident = attrs.evolve(group.nodes["n2"].ident(), marks=None)
+    ident = attrs.evolve(group.nodes["n2"].build_ident(), rollback_tokens=None)
     assert group.n3_says() is None
-    assert group.nodes["n3"].judge(ident) is None
+    assert group.nodes["n3"].validate_peer(ident) is None
 
 
 def test_another_directory_under_the_name_begins_anew() -> None:
-    book = MarkBook(SimDisk(), RANDOM)
-    assert book.judge("n2", b"a" * 16, Marks(7, (b"7" * 8,))) is None
-    assert book.judge("n2", b"b" * 16, Marks(1, (b"1" * 8,))) is None
-    assert "older copy" in (book.judge("n2", b"b" * 16, Marks(1, (b"x" * 8,))) or "")
+    book = RollbackDetector(SimDisk(), RANDOM)
+    assert book.validate_peer("n2", b"a" * 16, RollbackTokens(7, (b"7" * 8,))) is None
+    assert book.validate_peer("n2", b"b" * 16, RollbackTokens(1, (b"1" * 8,))) is None
+    assert "older copy" in (book.validate_peer("n2", b"b" * 16, RollbackTokens(1, (b"x" * 8,))) or "")
 
 
 def test_what_was_heard_and_drawn_outlives_the_power_at_any_step() -> None:
@@ -126,29 +126,29 @@ def test_what_was_heard_and_drawn_outlives_the_power_at_any_step() -> None:
     while not is_done:
         step += 1
         disk = SimDisk()
-        before = MarkBook(disk, RANDOM).own
+        before = RollbackDetector(disk, RANDOM).own_tokens
         disk.stop_at(disk.steps + step)
         try:
-            book = MarkBook(disk, RANDOM)
-            book.judge("n2", b"a" * 16, Marks(7, (b"7" * 8,)))
+            book = RollbackDetector(disk, RANDOM)
+            book.validate_peer("n2", b"a" * 16, RollbackTokens(7, (b"7" * 8,)))
             is_done = True
         except PowerLoss:
             pass
         disk.stop_at(None)
         disk.power_loss(SeededRandom(step))
-        after = MarkBook(disk, RANDOM)
-        assert after.own.at(before.number) == before.drawn[0]
-    assert "older copy" in (after.judge("n2", b"a" * 16, Marks(7, (b"x" * 8,))) or "")
+        after = RollbackDetector(disk, RANDOM)
+        assert after.own_tokens.at(before.number) == before.recent[0]
+    assert "older copy" in (after.validate_peer("n2", b"a" * 16, RollbackTokens(7, (b"x" * 8,))) or "")
 
 
 def test_a_damaged_file_or_disk_stops_the_node() -> None:
     disk = SimDisk()
-    MarkBook(disk, RANDOM)
+    RollbackDetector(disk, RANDOM)
     file = disk.open(FILE_NAME)
     file.truncate(file.size() - 1)
     with pytest.raises(DataDamaged, match="checksum"):
-        MarkBook(disk, RANDOM)
+        RollbackDetector(disk, RANDOM)
     disk = SimDisk()
     disk.fail_sync()
     with pytest.raises(StorageFailed):
-        MarkBook(disk, RANDOM)
+        RollbackDetector(disk, RANDOM)

@@ -7,16 +7,16 @@ from hypothesis import strategies as st
 from tq import limits
 from tq.errors import ProtocolError
 from tq.protocol.frames import encode_frame
-from tq.raft.transport.frames import CHUNK, IDENT, IDENT_BYTES_MAX, LAST, MORE, PING, WHOLE, Inbox
+from tq.raft.transport.frames import CHUNK, IDENT, IDENT_BYTES_MAX, LAST, MORE, PING, WHOLE, MessageReader
 
 
-def opened(message_bytes_max: int = limits.PEER_MESSAGE_BYTES_MAX) -> Inbox:
-    box = Inbox(message_bytes_max)
-    box.identified()
+def opened(message_bytes_max: int = limits.PEER_MESSAGE_BYTES_MAX) -> MessageReader:
+    box = MessageReader(message_bytes_max)
+    box.allow_large_frames()
     return box
 
 
-def feed(box: Inbox, *frames: bytes) -> list[tuple[int, int, bytes]]:
+def feed(box: MessageReader, *frames: bytes) -> list[tuple[int, int, bytes]]:
     box.receive(b"".join(frames))
     found = []
     while (frame := box.next()) is not None:
@@ -62,7 +62,7 @@ def test_a_message_of_pieces_is_bounded() -> None:
 
 def test_before_the_peer_is_known_frames_are_small() -> None:
     with pytest.raises(ProtocolError, match="the limit is"):
-        feed(Inbox(), encode_frame(IDENT, b"x" * IDENT_BYTES_MAX))
+        feed(MessageReader(), encode_frame(IDENT, b"x" * IDENT_BYTES_MAX))
 
 
 @given(st.lists(st.binary(max_size=64), max_size=6))

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tq.errors import ProtocolError
-from tq.raft.transport.handshake import MAGIC, NONCE_BYTES, PROOF_BYTES, VERSION, Handshake, Side, secrets_of
+from tq.raft.transport.handshake import MAGIC, NONCE_BYTES, PROOF_BYTES, VERSION, Handshake, Side, split_secrets
 from tq.sim.random import SeededRandom
 
 SECRET = b"s" * 32
@@ -14,7 +14,7 @@ HELLO_BYTES = 6 + NONCE_BYTES
 
 def pair(dialer_secret: bytes = SECRET, acceptor_secret: bytes = SECRET) -> tuple[Handshake, Handshake]:
     return (
-        Handshake(Side.DIALER, dialer_secret, SeededRandom(1)),
+        Handshake(Side.INITIATOR, dialer_secret, SeededRandom(1)),
         Handshake(Side.ACCEPTOR, acceptor_secret, SeededRandom(2)),
     )
 
@@ -26,12 +26,12 @@ def test_both_are_done_and_keep_what_comes_behind(step: int) -> None:
         data = side.data_to_send() + tail
         for at in range(0, len(data), step):
             if other.is_done:
-                other.rest += data[at : at + step]  # as the link does it
+                other.trailing_data += data[at : at + step]  # as the link does it
             else:
                 other.receive(data[at : at + step])
     assert dialer.is_done
     assert acceptor.is_done
-    assert (dialer.rest, acceptor.rest) == (b"more", b"IDENT")
+    assert (dialer.trailing_data, acceptor.trailing_data) == (b"more", b"IDENT")
 
 
 OLD, NEW = b"the-old-secret-of-ours", b"the-new-secret-of-ours"
@@ -55,8 +55,8 @@ def test_a_secret_is_changed_a_node_at_a_time(one: bytes, other: bytes) -> None:
 
 def test_random_bytes_are_one_secret_whatever_they_hold() -> None:
     for secret in (b"\x00" * 16 + b"\n" + b"\xff" * 16, b"short\n" + b"s" * 32, b"s" * 32):
-        assert secrets_of(secret) == (secret,)
-    assert secrets_of(OLD + b"\n" + NEW) == (OLD, NEW)
+        assert split_secrets(secret) == (secret,)
+    assert split_secrets(OLD + b"\n" + NEW) == (OLD, NEW)
 
 
 def test_the_acceptor_proves_first_so_a_dialer_tells_a_stranger_nothing() -> None:

@@ -4,7 +4,7 @@ import attrs
 import pytest
 
 from tq import limits
-from tq.broker.cluster.status_fanout import Gather
+from tq.broker.cluster.status_fanout import StatusFanout
 from tq.broker.core.deadlines import Deadlines
 from tq.errors import ProtocolError
 from tq.model import cbor
@@ -12,8 +12,8 @@ from tq.protocol.frames import encode_frame
 from tq.raft.transport import frames
 from tq.raft.transport.frames import OUTDATED, REMOVED
 from tq.raft.transport.handshake import Side
-from tq.raft.transport.peer_connection import Ident, Link, Rejection
-from tq.raft.transport.rollback_tokens import Marks
+from tq.raft.transport.peer_connection import Ident, PeerConnection, Rejection
+from tq.raft.transport.rollback_tokens import RollbackTokens
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
 
@@ -31,8 +31,8 @@ class Pair:
 
     def __init__(self, n1: Ident = N1, n2: Ident = N2, judge=anyone, secret: bytes = b"s" * 32) -> None:
         self.clock = VirtualClock()
-        self.dialer = Link(Side.DIALER, n1, b"s" * 32, anyone, self.clock, SeededRandom(1))
-        self.acceptor = Link(Side.ACCEPTOR, n2, secret, judge, self.clock, SeededRandom(2))
+        self.dialer = PeerConnection(Side.INITIATOR, n1, b"s" * 32, anyone, self.clock, SeededRandom(1))
+        self.acceptor = PeerConnection(Side.ACCEPTOR, n2, secret, judge, self.clock, SeededRandom(2))
 
     def move(self) -> list[tuple[int, bytes]]:
         messages = []
@@ -51,8 +51,8 @@ def test_each_learns_who_the_other_is_and_messages_go_one_way() -> None:
     assert pair.move() == []
     assert pair.acceptor.peer == N1
     assert pair.dialer.peer == attrs.evolve(N2, to_id="n1")
-    pair.dialer.outbox.push(frames.CHANNEL_RAFT, b"hello")
-    pair.dialer.outbox.push(frames.CHANNEL_FORWARD, b"x" * 1_000_000)
+    pair.dialer.send_queue.push(frames.CHANNEL_RAFT, b"hello")
+    pair.dialer.send_queue.push(frames.CHANNEL_FORWARD, b"x" * 1_000_000)
     assert pair.move() == [(0, b"hello"), (1, b"x" * 1_000_000)]
 
 
@@ -68,18 +68,18 @@ def test_a_directory_that_was_admitted_later_says_so() -> None:
 def test_a_connection_that_is_over_gives_nothing_out() -> None:
     pair = Pair()
     pair.move()
-    pair.dialer.outbox.push(frames.CHANNEL_RAFT, b"said before it was ruled out")
-    pair.acceptor.is_over = True
+    pair.dialer.send_queue.push(frames.CHANNEL_RAFT, b"said before it was ruled out")
+    pair.acceptor.is_closed = True
     assert pair.move() == []
 
 
 def test_a_message_against_the_stream_is_refused() -> None:
     pair = Pair()
     pair.move()
-    pair.acceptor.outbox.push(frames.CHANNEL_RAFT, b"the wrong way")
+    pair.acceptor.send_queue.push(frames.CHANNEL_RAFT, b"the wrong way")
     with pytest.raises(ProtocolError, match="wrong direction"):
         pair.move()
-    assert pair.dialer.is_over
+    assert pair.dialer.is_closed
 
 
 @pytest.mark.parametrize(
@@ -99,9 +99,9 @@ def test_the_judge_is_asked_and_its_word_reaches_the_peer() -> None:
     pair = Pair(judge=lambda ident: Rejection(f"{ident.node_id} belongs to another cluster"))
     with pytest.raises(ProtocolError, match="another cluster"):
         pair.move()
-    pair.dialer.receive(pair.acceptor.farewell("n1 belongs to another cluster"))
-    assert pair.dialer.farewell_heard == "n1 belongs to another cluster"
-    assert pair.dialer.is_over
+    pair.dialer.receive(pair.acceptor.build_bye("n1 belongs to another cluster"))
+    assert pair.dialer.bye_reason == "n1 belongs to another cluster"
+    assert pair.dialer.is_closed
 
 
 @pytest.mark.parametrize("code", [REMOVED, OUTDATED, b""])
@@ -109,15 +109,15 @@ def test_a_code_says_what_a_refusal_means_whatever_the_words_are(code: bytes) ->
     pair = Pair(judge=lambda _: Rejection("n1 was removed from the cluster", code))
     with pytest.raises(ProtocolError):
         pair.move()
-    pair.dialer.receive(pair.acceptor.farewell("other words"))
-    assert (pair.dialer.farewell_heard, pair.dialer.farewell_code) == ("other words", code)
+    pair.dialer.receive(pair.acceptor.build_bye("other words"))
+    assert (pair.dialer.bye_reason, pair.dialer.bye_code) == ("other words", code)
 
 
 def test_a_stranger_gets_no_farewell() -> None:
     pair = Pair(secret=b"x" * 32)
     with pytest.raises(ProtocolError, match="secret"):
         pair.move()
-    assert pair.dialer.farewell("why") == b""
+    assert pair.dialer.build_bye("why") == b""
 
 
 @pytest.mark.parametrize(
@@ -153,59 +153,60 @@ def test_silence_is_asked_about_and_then_ends_it() -> None:
     pair.move()
     pair.clock.advance_ms(limits.PEER_SILENCE_MS - 1)
     pair.dialer.tick()
-    assert not pair.dialer.is_over
+    assert not pair.dialer.is_closed
     pair.dialer.data_to_send()  # lost
     pair.clock.advance_ms(1)
     pair.dialer.tick()
-    assert pair.dialer.is_over
+    assert pair.dialer.is_closed
 
 
 def test_who_does_not_say_who_it_is_has_little_time() -> None:
     pair = Pair()
-    assert pair.acceptor.tick_at_ms - pair.clock.monotonic_ms() == limits.PEER_HANDSHAKE_MS
+    assert pair.acceptor.next_deadline_ms - pair.clock.monotonic_ms() == limits.PEER_HANDSHAKE_MS
     pair.clock.advance_ms(limits.PEER_HANDSHAKE_MS)
     pair.acceptor.tick()
-    assert pair.acceptor.is_over
+    assert pair.acceptor.is_closed
 
 
 # ---- marks -----------------------------------------------------------------------------------------------
 
-MARKS = Marks(3, (b"c" * 8, b"b" * 8, b"a" * 8))
+MARKS = RollbackTokens(3, (b"c" * 8, b"b" * 8, b"a" * 8))
 
 
 def test_who_dials_tells_its_marks_before_any_message() -> None:
-    judged: list[Marks | None] = []
+    judged: list[RollbackTokens | None] = []
 
     def judge(ident: Ident) -> Rejection | None:
-        judged.append(ident.marks)
+        judged.append(ident.rollback_tokens)
         return None
 
-    pair = Pair(n1=attrs.evolve(N1, marks=MARKS), judge=judge)
+    pair = Pair(n1=attrs.evolve(N1, rollback_tokens=MARKS), judge=judge)
     assert pair.move() == []
     assert judged == [None, MARKS]
-    later = Marks(4, (b"d" * 8, *MARKS.drawn))
-    pair.dialer.tell_marks(later)
-    pair.dialer.outbox.push(frames.CHANNEL_STATUS, cbor.dumps([1, 7, {}]))
+    later = RollbackTokens(4, (b"d" * 8, *MARKS.recent))
+    pair.dialer.send_tokens(later)
+    pair.dialer.send_queue.push(frames.CHANNEL_STATUS, cbor.dumps([1, 7, {}]))
     assert pair.move() == [(frames.CHANNEL_STATUS, cbor.dumps([1, 7, {}]))]
     assert judged == [None, MARKS, later]
 
 
 def test_who_is_refused_for_its_marks_is_told_and_says_nothing_more() -> None:
     pair = Pair(
-        n1=attrs.evolve(N1, marks=MARKS), judge=lambda ident: Rejection("an older copy") if ident.marks else None
+        n1=attrs.evolve(N1, rollback_tokens=MARKS),
+        judge=lambda ident: Rejection("an older copy") if ident.rollback_tokens else None,
     )
     with pytest.raises(ProtocolError, match="an older copy"):
         pair.move()
-    assert pair.acceptor.is_over
-    pair.dialer.receive(pair.acceptor.farewell("an older copy"))
-    assert pair.dialer.farewell_heard == "an older copy"
+    assert pair.acceptor.is_closed
+    pair.dialer.receive(pair.acceptor.build_bye("an older copy"))
+    assert pair.dialer.bye_reason == "an older copy"
 
 
 def test_a_node_of_the_first_release_passes_over_marks() -> None:
     """To it they are an answer to a question that it did not ask."""
-    gather = Gather(["n1"], lambda _peer, _message: True, dict, Deadlines(VirtualClock(), lambda: None))
-    gather.ask(lambda _answers: pytest.fail("nobody answered"))
-    gather.received("n1", MARKS.encode())
+    gather = StatusFanout(["n1"], lambda _peer, _message: True, dict, Deadlines(VirtualClock(), lambda: None))
+    gather.request_status(lambda _answers: pytest.fail("nobody answered"))
+    gather.on_message("n1", MARKS.encode())
 
 
 @pytest.mark.parametrize(
@@ -218,7 +219,7 @@ def test_a_node_of_the_first_release_passes_over_marks() -> None:
 def test_marks_that_are_none(fields: list[object]) -> None:
     pair = Pair()
     pair.move()
-    pair.dialer.outbox.push(frames.CHANNEL_STATUS, cbor.dumps(fields))
+    pair.dialer.send_queue.push(frames.CHANNEL_STATUS, cbor.dumps(fields))
     with pytest.raises(ProtocolError, match="marks"):
         pair.move()
 
@@ -226,4 +227,4 @@ def test_marks_that_are_none(fields: list[object]) -> None:
 def test_marks_may_say_more_to_later_versions() -> None:
     fields = cbor.loads(MARKS.encode())
     fields[2]["new"] = [1, 2]
-    assert Marks.decode(cbor.dumps(fields)) == MARKS
+    assert RollbackTokens.decode(cbor.dumps(fields)) == MARKS

@@ -9,8 +9,8 @@ from tq.errors import ProtocolError
 from tq.raft.transport.frames import CHANNEL_RAFT
 from tq.raft.transport.handshake import MAGIC, NONCE_BYTES, VERSION
 from tq.raft.transport.peer_connection import Ident
-from tq.raft.transport.peer_table import GUESTS_MAX, Connection, PeerTable
-from tq.raft.transport.reconnect import STUCK_MS
+from tq.raft.transport.peer_table import UNLISTED_PEERS_MAX, ConnectionHandle, PeerTable
+from tq.raft.transport.reconnect import STALLED_ATTEMPT_MS
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
 
@@ -28,15 +28,15 @@ class Node:
         self.told: list[object] = []
         self.stopped: list[object] = []
         self.table = PeerTable(
-            me=lambda: Ident(b"c" * 16, name, b"i" * 16, ""), peers=peers, secret=b"s" * 32, judge=lambda _: None,
+            get_ident=lambda: Ident(b"c" * 16, name, b"i" * 16, ""), peers=peers, secret=b"s" * 32, validate_peer=lambda _: None,
             on_message=lambda ident, channel, message: self.told.append((ident.node_id, channel, message)),
             on_change=lambda peer, is_reachable: self.told.append((peer, is_reachable)),
-            on_gone=lambda peer: self.told.append((peer, "gone")), stop=self.stopped.append, clock=clock,
+            on_peer_exit=lambda peer: self.told.append((peer, "gone")), stop=self.stopped.append, clock=clock,
             random=SeededRandom(int(name[1:])),
         )  # fmt: skip
 
-    def accepted(self) -> Connection:
-        connection = self.table.accepted(lambda: self.stopped.append(connection))
+    def accepted(self) -> ConnectionHandle:
+        connection = self.table.on_accepted(lambda: self.stopped.append(connection))
         return connection
 
 
@@ -45,15 +45,15 @@ class Pair:
         self.clock = VirtualClock()
         self.n1, self.n2 = Node("n1", self.clock, "n2"), Node("n2", self.clock, "n1")
 
-    def connect(self, dialer: Node, acceptor: Node) -> tuple[Connection, Connection]:
+    def connect(self, dialer: Node, acceptor: Node) -> tuple[ConnectionHandle, ConnectionHandle]:
         (peer,) = dialer.table.peers
-        dialer.table.dials(peer)
-        ends = dialer.table.connected(peer), acceptor.accepted()
+        dialer.table.on_connecting(peer)
+        ends = dialer.table.on_connected(peer), acceptor.accepted()
         self.move(dialer, acceptor, ends)
         return ends
 
-    def move(self, dialer: Node, acceptor: Node, ends: tuple[Connection, Connection]) -> None:
-        while (there := ends[0].link.data_to_send()) + (back := ends[1].link.data_to_send()):
+    def move(self, dialer: Node, acceptor: Node, ends: tuple[ConnectionHandle, ConnectionHandle]) -> None:
+        while (there := ends[0].protocol.data_to_send()) + (back := ends[1].protocol.data_to_send()):
             acceptor.table.receive(ends[1], there)
             dialer.table.receive(ends[0], back)
 
@@ -66,7 +66,7 @@ def test_messages_go_to_who_was_dialed() -> None:
     assert not pair.n2.table.send("n1", CHANNEL_RAFT, b"that way is not open")
     pair.move(pair.n1, pair.n2, ends)
     assert (pair.n1.told, pair.n2.told) == ([("n2", True)], [("n1", CHANNEL_RAFT, b"hello")])
-    assert pair.n1.table.ended("n2", "the peer closed it")
+    assert pair.n1.table.on_outbound_closed("n2", "the peer closed it")
     assert pair.n1.told[-1] == ("n2", False)
     assert pair.n1.table.statistics()["n2"]["reason"] == "the peer closed it"
 
@@ -74,11 +74,11 @@ def test_messages_go_to_who_was_dialed() -> None:
 def test_a_peer_that_dials_again_replaces_its_older_connection() -> None:
     pair = Pair()
     _, older = pair.connect(pair.n1, pair.n2)
-    pair.n1.table.ended("n2", None)
+    pair.n1.table.on_outbound_closed("n2", None)
     ends = pair.connect(pair.n1, pair.n2)
-    assert older.link.is_over
+    assert older.protocol.is_closed
     assert older in pair.n2.stopped
-    pair.n2.table.left(older)
+    pair.n2.table.on_inbound_closed(older)
     pair.n1.table.send("n2", CHANNEL_RAFT, b"hello")
     pair.move(pair.n1, pair.n2, ends)
     assert pair.n2.told == [("n1", CHANNEL_RAFT, b"hello")]
@@ -87,23 +87,23 @@ def test_a_peer_that_dials_again_replaces_its_older_connection() -> None:
 def test_a_peer_is_gone_when_nobody_listens_and_nothing_can_come_any_more() -> None:
     pair = Pair()
     _, heard = pair.connect(pair.n2, pair.n1)
-    pair.n1.table.dials("n2")
-    pair.n1.table.ended("n2", "refused", is_refused=True)
+    pair.n1.table.on_connecting("n2")
+    pair.n1.table.on_outbound_closed("n2", "refused", is_refused=True)
     assert pair.n1.told == []
-    pair.n1.table.left(heard)
+    pair.n1.table.on_inbound_closed(heard)
     assert pair.n1.told == [("n2", "gone")]
-    pair.n1.table.dials("n2")
-    pair.n1.table.ended("n2", "refused", is_refused=True)
+    pair.n1.table.on_connecting("n2")
+    pair.n1.table.on_outbound_closed("n2", "refused", is_refused=True)
     assert pair.n1.told == [("n2", "gone")] * 2
-    pair.n1.table.dials("n2")
-    pair.n1.table.ended("n2", "no answer")
+    pair.n1.table.on_connecting("n2")
+    pair.n1.table.on_outbound_closed("n2", "no answer")
     assert pair.n1.told == [("n2", "gone")] * 2
 
 
-@pytest.mark.parametrize(("waits_ms", "stopped"), [(STUCK_MS - 1, []), (STUCK_MS, ["n2"])])
+@pytest.mark.parametrize(("waits_ms", "stopped"), [(STALLED_ATTEMPT_MS - 1, []), (STALLED_ATTEMPT_MS, ["n2"])])
 def test_a_try_that_nobody_answers_is_given_up_when_the_peer_calls(waits_ms: int, stopped: list[str]) -> None:
     pair = Pair()
-    pair.n1.table.dials("n2")
+    pair.n1.table.on_connecting("n2")
     pair.clock.advance_ms(waits_ms)
     pair.connect(pair.n2, pair.n1)
     assert pair.n1.stopped == stopped
@@ -113,35 +113,35 @@ def test_who_is_refused_now_is_not_heard_any_more() -> None:
     pair = Pair()
     there, back = pair.connect(pair.n1, pair.n2), pair.connect(pair.n2, pair.n1)
     pair.n2.table.send("n1", CHANNEL_RAFT, b"under way")
-    pair.n1.table.drop(lambda ident: ident.node_id == "n2")
+    pair.n1.table.disconnect_rejected(lambda ident: ident.node_id == "n2")
     pair.move(pair.n2, pair.n1, back)
     assert (pair.n1.told, pair.n1.stopped) == ([("n2", True)], [back[1], "n2"])
-    assert there[0].link.is_over
+    assert there[0].protocol.is_closed
 
 
 @pytest.mark.parametrize("says", [b"", GREETING])
 def test_strangers_keep_no_peer_out(says: bytes) -> None:
     """However many wait and say nothing, or no more than anybody could."""
     pair = Pair()
-    strangers = [pair.n2.accepted() for _ in range(limits.PEER_STRANGERS_MAX)]
+    strangers = [pair.n2.accepted() for _ in range(limits.PEER_UNAUTHENTICATED_MAX)]
     for stranger in strangers:
         if says:
             pair.n2.table.receive(stranger, says)
     pair.connect(pair.n1, pair.n2)
     assert pair.n1.table.reachable == ["n2"]
     assert pair.n2.stopped == [strangers[0], "n1"]
-    for _ in range(2 * limits.PEER_STRANGERS_MAX):  # a peer that is known is no stranger
+    for _ in range(2 * limits.PEER_UNAUTHENTICATED_MAX):  # a peer that is known is no stranger
         pair.n2.accepted()
     assert pair.n1.table.send("n2", CHANNEL_RAFT, b"still here")
 
 
 def test_the_silent_strangers_go_first() -> None:
     pair = Pair()
-    strangers = [pair.n2.accepted() for _ in range(limits.PEER_STRANGERS_MAX)]
+    strangers = [pair.n2.accepted() for _ in range(limits.PEER_UNAUTHENTICATED_MAX)]
     pair.n2.table.receive(strangers[0], GREETING)
     with pytest.raises(ProtocolError):
         pair.n2.table.receive(strangers[1], b"GET / HTTP/1.1\r\n\r\n")
-    pair.n2.table.left(strangers[1])
+    pair.n2.table.on_inbound_closed(strangers[1])
     pair.n2.accepted()
     pair.n2.accepted()
     assert pair.n2.stopped == [strangers[2]]
@@ -152,10 +152,10 @@ def test_new_nodes_that_come_are_bounded() -> None:
     clock = VirtualClock()
     host = Node("n1", clock, "n2")
     ends = []
-    for number in range(2, GUESTS_MAX + 4):  # n2 is a peer
+    for number in range(2, UNLISTED_PEERS_MAX + 4):  # n2 is a peer
         guest = Node(f"n{number}", clock, "n1")
-        guest.table.dials("n1")
-        ends.append((guest.table.connected("n1"), host.accepted()))
+        guest.table.on_connecting("n1")
+        ends.append((guest.table.on_connected("n1"), host.accepted()))
         Pair.move(Pair(), guest, host, ends[-1])
-    assert [end.link.is_over for _, end in ends].index(True) == 1
-    assert sum(end.link.is_over for _, end in ends) == 1
+    assert [end.protocol.is_closed for _, end in ends].index(True) == 1
+    assert sum(end.protocol.is_closed for _, end in ends) == 1

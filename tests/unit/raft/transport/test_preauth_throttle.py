@@ -11,53 +11,56 @@ from tq import limits
 from tq.errors import Backpressure
 from tq.raft.transport.preauth_throttle import (
     BURST_S,
-    LOOK_S,
-    SHARE,
-    SPARE,
-    WAIT_S,
-    Measured,
-    Patience,
-    Strangers,
-    Visit,
+    CPU_SHARE,
+    IDLE_SHARE,
+    POLL_S,
+    WAIT_TIMEOUT_S,
+    AcceptLimiter,
+    Metered,
+    PreauthBudget,
+    PreauthTicket,
 )
 
 HANDSHAKE_S = 0.004
-Come = Callable[[Visit], object]
+Come = Callable[[PreauthTicket], object]
 
 
-def busy() -> Strangers:
+def busy() -> PreauthBudget:
     """Whose loop is never idle."""
-    return Strangers(trio.current_time)
+    return PreauthBudget(trio.current_time)
 
 
-async def visit(strangers: Strangers, come: Come, address: str = "192.0.2.1") -> None:
-    one = Visit(strangers, address)
-    await one.turn()
+async def visit(strangers: PreauthBudget, come: Come, address: str = "192.0.2.1") -> None:
+    one = PreauthTicket(strangers, address)
+    await one.wait_for_turn()
     one.spend(HANDSHAKE_S)
     come(one)
-    one.leave()
+    one.close()
 
 
 async def test_a_thousand_clients_wait_for_nobody(autojump_clock: object) -> None:
-    strangers = Strangers()
+    strangers = PreauthBudget()
     began_s = trio.current_time()
     async with trio.open_nursery() as nursery:
         for number in range(1_000):
-            nursery.start_soon(visit, strangers, Visit.know, f"192.0.2.{number}")
+            nursery.start_soon(visit, strangers, PreauthTicket.on_authenticated, f"192.0.2.{number}")
     assert trio.current_time() - began_s < 1
 
 
 async def test_who_need_not_wait_costs_no_pass_of_the_loop(autojump_clock: object) -> None:
     with trio.testing.assert_no_checkpoints():
-        await Strangers().turn()
+        await PreauthBudget().wait_for_turn()
 
 
 async def test_an_idle_loop_has_more_time_for_them(autojump_clock: object) -> None:
-    for strangers, waits_s in ((busy(), 0.04 / SHARE), (Strangers(lambda: 0.0), 0.04 / (SHARE + SPARE))):
-        await strangers.turn()
-        strangers.take(BURST_S + 0.04)
+    for strangers, waits_s in (
+        (busy(), 0.04 / CPU_SHARE),
+        (PreauthBudget(lambda: 0.0), 0.04 / (CPU_SHARE + IDLE_SHARE)),
+    ):
+        await strangers.wait_for_turn()
+        strangers.charge(BURST_S + 0.04)
         began_s = trio.current_time()
-        await strangers.turn()
+        await strangers.wait_for_turn()
         assert trio.current_time() - began_s == pytest.approx(waits_s, abs=0.1)
 
 
@@ -65,7 +68,7 @@ async def test_strangers_get_their_share_and_no_more(autojump_clock: object) -> 
     strangers = busy()
     came = [0]
 
-    def count(_visit: Visit) -> None:
+    def count(_visit: PreauthTicket) -> None:
         came[0] += 1
 
     async def knock() -> None:
@@ -77,12 +80,12 @@ async def test_strangers_get_their_share_and_no_more(autojump_clock: object) -> 
         async with trio.open_nursery() as nursery:
             for _ in range(10):
                 nursery.start_soon(knock)
-    assert came[0] * HANDSHAKE_S == pytest.approx(BURST_S + SHARE * 100, rel=0.1)
+    assert came[0] * HANDSHAKE_S == pytest.approx(BURST_S + CPU_SHARE * 100, rel=0.1)
 
 
 async def test_in_a_flood_the_newest_comes_in_and_the_oldest_is_told(autojump_clock: object) -> None:
     strangers = busy()
-    strangers.take(BURST_S + SHARE * (WAIT_S - 0.1))
+    strangers.charge(BURST_S + CPU_SHARE * (WAIT_TIMEOUT_S - 0.1))
     order: list[int] = []
 
     async def knock(number: int) -> None:
@@ -100,24 +103,24 @@ async def test_in_a_flood_the_newest_comes_in_and_the_oldest_is_told(autojump_cl
 
 async def test_who_comes_from_where_clients_came_from_does_not_wait(autojump_clock: object) -> None:
     strangers = busy()
-    await visit(strangers, Visit.know)
-    strangers.take(100)
+    await visit(strangers, PreauthTicket.on_authenticated)
+    strangers.charge(100)
     with trio.fail_after(0.1):
-        await visit(strangers, Visit.know)
+        await visit(strangers, PreauthTicket.on_authenticated)
         await visit(strangers, lambda _visit: None)
     with pytest.raises(Backpressure):  # it was no client, so the next one is a stranger again
-        await visit(strangers, Visit.know)
+        await visit(strangers, PreauthTicket.on_authenticated)
 
 
 async def test_what_the_loop_does_for_one_is_measured(autojump_clock: object) -> None:
     used_s = [0.0]
     began_s = trio.current_time()
-    strangers = Strangers(lambda: trio.current_time() + used_s[0])
-    one = Visit(strangers, "192.0.2.1")
+    strangers = PreauthBudget(lambda: trio.current_time() + used_s[0])
+    one = PreauthTicket(strangers, "192.0.2.1")
 
     async def work() -> str:
         used_s[0] += 50  # nobody knows yet whether it says anything
-        await one.turn()
+        await one.wait_for_turn()
         used_s[0] += 1
         await trio.sleep(1)
         used_s[0] += 1
@@ -126,24 +129,24 @@ async def test_what_the_loop_does_for_one_is_measured(autojump_clock: object) ->
         assert scope.cancelled_caught, "what ends the waiting arrives"
         return "done"
 
-    assert await Measured(one, work()) == "done"
-    one.leave()
+    assert await Metered(one, work()) == "done"
+    one.close()
     with pytest.raises(Backpressure):
-        await strangers.turn()
-    await trio.sleep((2 - BURST_S) / SHARE - 2 * WAIT_S)
-    await strangers.turn()
-    assert trio.current_time() - began_s == pytest.approx((2 - BURST_S) / SHARE, abs=1)
+        await strangers.wait_for_turn()
+    await trio.sleep((2 - BURST_S) / CPU_SHARE - 2 * WAIT_TIMEOUT_S)
+    await strangers.wait_for_turn()
+    assert trio.current_time() - began_s == pytest.approx((2 - BURST_S) / CPU_SHARE, abs=1)
 
 
 async def test_who_waits_does_not_pay_for_what_the_loop_has_done_before(autojump_clock: object) -> None:
     """Else one flood would keep clients out for hours."""
-    strangers = Strangers(lambda: 1_000 + trio.current_time())
-    strangers.take(BURST_S + 0.01)
+    strangers = PreauthBudget(lambda: 1_000 + trio.current_time())
+    strangers.charge(BURST_S + 0.01)
     for _ in range(2):
-        one = Visit(strangers, "192.0.2.1")
+        one = PreauthTicket(strangers, "192.0.2.1")
         with trio.fail_after(1):
-            await Measured(one, one.turn())
-        one.leave()
+            await Metered(one, one.wait_for_turn())
+        one.close()
 
 
 async def test_who_gives_up_leaves_nothing_running(autojump_clock: object) -> None:
@@ -153,46 +156,46 @@ async def test_who_gives_up_leaves_nothing_running(autojump_clock: object) -> No
         looks[0] += 1
         return trio.current_time()
 
-    strangers = Strangers(used_s)
-    strangers.take(100)
+    strangers = PreauthBudget(used_s)
+    strangers.charge(100)
     for _ in range(100):
         with trio.move_on_after(0.001):
-            await strangers.turn()
+            await strangers.wait_for_turn()
     looks[0] = 0
     with trio.move_on_after(1):
-        await strangers.turn()
-    assert looks[0] <= 1 / LOOK_S + 1
+        await strangers.wait_for_turn()
+    assert looks[0] <= 1 / POLL_S + 1
 
 
 def test_when_many_come_at_once_strangers_are_sent_away_and_clients_are_not():
-    strangers = Strangers()
-    patience = Patience(strangers, 0)
-    for _ in range(5 * limits.KNOCKS_MAX):
-        assert patience.visit("192.0.2.1", 0)
-        patience.know()
-    flood = limits.KNOCKS_MAX - limits.KNOCKS_PER_S
-    assert [patience.visit("192.0.2.1", 0) is None for _ in range(flood + 1)][-2:] == [False, True]
-    assert [patience.visit("192.0.2.1", 1) is None for _ in range(limits.KNOCKS_PER_S + 1)][-2:] == [False, True]
-    strangers.remember("192.0.2.1")
-    assert [patience.visit("192.0.2.1", 1) is None for _ in range(2)] == [False, True], "as often as there were clients"
+    strangers = PreauthBudget()
+    patience = AcceptLimiter(strangers, 0)
+    for _ in range(5 * limits.HANDSHAKES_MAX):
+        assert patience.admit("192.0.2.1", 0)
+        patience.on_authenticated()
+    flood = limits.HANDSHAKES_MAX - limits.HANDSHAKES_PER_S
+    assert [patience.admit("192.0.2.1", 0) is None for _ in range(flood + 1)][-2:] == [False, True]
+    assert [patience.admit("192.0.2.1", 1) is None for _ in range(limits.HANDSHAKES_PER_S + 1)][-2:] == [False, True]
+    strangers.add_pass("192.0.2.1")
+    assert [patience.admit("192.0.2.1", 1) is None for _ in range(2)] == [False, True], "as often as there were clients"
 
 
 def test_a_flood_from_one_place_keeps_out_nobody_elsewhere():
-    patience = Patience(Strangers(), 0)
-    while patience.visit("192.0.2.1", 0):
+    patience = AcceptLimiter(PreauthBudget(), 0)
+    while patience.admit("192.0.2.1", 0):
         pass
-    others = [patience.visit(f"192.0.3.{number}", 0) is None for number in range(limits.KNOCKS_PER_S + 1)]
-    assert others == [False] * limits.KNOCKS_PER_S + [True], "and if it comes from everywhere there is a bound, too"
+    others = [patience.admit(f"192.0.3.{number}", 0) is None for number in range(limits.HANDSHAKES_PER_S + 1)]
+    assert others == [False] * limits.HANDSHAKES_PER_S + [True], "and if it comes from everywhere there is a bound, too"
 
 
 async def test_who_was_expected_at_the_door_does_not_wait_for_a_turn_either(autojump_clock: object) -> None:
     strangers = busy()
-    patience = Patience(strangers, 0)
-    while patience.visit("192.0.2.1", 0):
+    patience = AcceptLimiter(strangers, 0)
+    while patience.admit("192.0.2.1", 0):
         pass
-    strangers.take(100)
-    strangers.remember("192.0.2.2")
-    expected = patience.visit("192.0.2.2", 0)
+    strangers.charge(100)
+    strangers.add_pass("192.0.2.2")
+    expected = patience.admit("192.0.2.2", 0)
     assert expected
     with trio.fail_after(0.1):
-        await expected.turn()
+        await expected.wait_for_turn()

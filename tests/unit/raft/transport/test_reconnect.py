@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from tq import limits
-from tq.raft.transport.reconnect import SERVED_MS, STUCK_MS, Redial
+from tq.raft.transport.reconnect import STABLE_CONNECTION_MS, STALLED_ATTEMPT_MS, ReconnectBackoff
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
 
-MIN_MS, MAX_MS = limits.PEER_DIAL_MS_MIN, limits.PEER_DIAL_MS_MAX
+MIN_MS, MAX_MS = limits.PEER_RECONNECT_MS_MIN, limits.PEER_RECONNECT_MS_MAX
 
 
 class Desk:
     def __init__(self) -> None:
         self.clock = VirtualClock()
-        self.redial = Redial(self.clock, SeededRandom(1))
+        self.redial = ReconnectBackoff(self.clock, SeededRandom(1))
 
     @property
     def pause_ms(self) -> int:
@@ -22,7 +22,7 @@ class Desk:
     def fail(self) -> int:
         """One try that comes to nothing; the pause after it."""
         self.clock.advance_ms(max(0, self.pause_ms))
-        self.redial.ended()
+        self.redial.on_closed()
         return self.pause_ms
 
 
@@ -43,9 +43,9 @@ def test_a_connection_that_served_is_made_anew_at_once():
     desk = Desk()
     for _ in range(10):
         desk.fail()
-    desk.redial.is_usable()
-    desk.clock.advance_ms(SERVED_MS)
-    desk.redial.ended()
+    desk.redial.on_established()
+    desk.clock.advance_ms(STABLE_CONNECTION_MS)
+    desk.redial.on_closed()
     assert desk.pause_ms == 0
     assert desk.fail() < MIN_MS * 3 // 2, "and if that fails the pauses begin anew"
 
@@ -53,19 +53,19 @@ def test_a_connection_that_served_is_made_anew_at_once():
 def test_a_connection_that_ends_at_once_is_a_failure():
     desk = Desk()
     for _ in range(10):
-        desk.redial.is_usable()
-        desk.clock.advance_ms(SERVED_MS - 1)
-        desk.redial.ended()
+        desk.redial.on_established()
+        desk.clock.advance_ms(STABLE_CONNECTION_MS - 1)
+        desk.redial.on_closed()
     assert desk.pause_ms >= MAX_MS // 2
 
 
 def test_a_connection_that_was_never_of_use_is_a_failure():
     desk = Desk()
-    desk.redial.is_usable()
-    desk.clock.advance_ms(SERVED_MS)
-    desk.redial.ended()
-    desk.clock.advance_ms(10 * SERVED_MS)  # until the handshake is given up
-    desk.redial.ended()
+    desk.redial.on_established()
+    desk.clock.advance_ms(STABLE_CONNECTION_MS)
+    desk.redial.on_closed()
+    desk.clock.advance_ms(10 * STABLE_CONNECTION_MS)  # until the handshake is given up
+    desk.redial.on_closed()
     assert desk.pause_ms >= MIN_MS // 2
 
 
@@ -73,7 +73,7 @@ def test_a_peer_that_calls_is_dialed_at_once():
     desk = Desk()
     for _ in range(10):
         desk.fail()
-    desk.redial.peer_is_there()
+    desk.redial.on_inbound_connection()
     assert desk.pause_ms == 0
     assert desk.fail() < MIN_MS * 3 // 2
 
@@ -81,7 +81,7 @@ def test_a_peer_that_calls_is_dialed_at_once():
 def test_a_call_does_not_put_off_what_is_due():
     desk = Desk()
     desk.clock.advance_ms(500)
-    desk.redial.peer_is_there()
+    desk.redial.on_inbound_connection()
     assert desk.pause_ms == -500
 
 
@@ -89,8 +89,8 @@ def test_what_this_node_ends_is_made_anew_soon():
     desk = Desk()
     for _ in range(10):
         desk.fail()
-    desk.redial.begin_anew()
-    desk.redial.ended()
+    desk.redial.reset()
+    desk.redial.on_closed()
     assert desk.pause_ms < MIN_MS * 3 // 2
 
 
@@ -98,9 +98,9 @@ def test_a_try_that_is_under_way_for_long_is_given_up_when_the_peer_calls():
     desk = Desk()
     desk.fail()
     desk.clock.advance_ms(10_000)
-    desk.redial.begins()
-    assert not desk.redial.peer_is_there()
-    desk.clock.advance_ms(STUCK_MS)
-    assert desk.redial.peer_is_there()
-    desk.redial.is_usable()
-    assert not desk.redial.peer_is_there(), "that is no try any more"
+    desk.redial.on_attempt()
+    assert not desk.redial.on_inbound_connection()
+    desk.clock.advance_ms(STALLED_ATTEMPT_MS)
+    assert desk.redial.on_inbound_connection()
+    desk.redial.on_established()
+    assert not desk.redial.on_inbound_connection(), "that is no try any more"

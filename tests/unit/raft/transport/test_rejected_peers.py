@@ -8,7 +8,7 @@ import attrs
 
 from tq.errors import ProtocolError
 from tq.raft.transport.handshake import Side
-from tq.raft.transport.peer_connection import Ident, Link, Rejection
+from tq.raft.transport.peer_connection import Ident, PeerConnection, Rejection
 from tq.raft.transport.peer_table import PeerTable
 from tq.raft.transport.rejected_peers import EXPIRY_MS, NODES_MAX
 from tq.sim.clock import VirtualClock
@@ -26,19 +26,19 @@ class Node:
     def __init__(self) -> None:
         self.clock = VirtualClock()
         self.table = PeerTable(
-            me=lambda: Ident(b"c" * 16, "n1", b"i" * 16, ""), peers=["n2"], secret=SECRET,
-            judge=lambda ident: None if ident == MEMBER else Rejection(ADVICE), on_message=lambda *_: None,
-            on_change=lambda *_: None, on_gone=lambda _: None, stop=lambda _: None, clock=self.clock,
+            get_ident=lambda: Ident(b"c" * 16, "n1", b"i" * 16, ""), peers=["n2"], secret=SECRET,
+            validate_peer=lambda ident: None if ident == MEMBER else Rejection(ADVICE), on_message=lambda *_: None,
+            on_change=lambda *_: None, on_peer_exit=lambda _: None, stop=lambda _: None, clock=self.clock,
             random=SeededRandom(1),
         )  # fmt: skip
 
-    def connect(self, ident: Ident) -> Link:
-        link = Link(Side.DIALER, ident, SECRET, lambda _: None, self.clock, SeededRandom(2))
-        connection = self.table.accepted(lambda: None)
+    def connect(self, ident: Ident) -> PeerConnection:
+        link = PeerConnection(Side.INITIATOR, ident, SECRET, lambda _: None, self.clock, SeededRandom(2))
+        connection = self.table.on_accepted(lambda: None)
         with suppress(ProtocolError):
             while data := link.data_to_send():
                 self.table.receive(connection, data)
-                link.receive(connection.link.data_to_send())
+                link.receive(connection.protocol.data_to_send())
             self.connection = connection
         return link
 
@@ -80,7 +80,7 @@ def test_an_empty_broker_is_a_duplicate_only_if_the_member_is_heard_after_it() -
     member.tick()
     node.table.receive(node.connection, member.data_to_send())
     node.connect(EMPTY)
-    node.table.left(node.connection)
+    node.table.on_inbound_closed(node.connection)
     node.connect(EMPTY)
     assert node.kind() == "duplicate"
     assert ADVICE not in node.table.report()["n2"]["refused"]
@@ -90,7 +90,7 @@ def test_expired_rejections_free_their_slots() -> None:
     node = Node()
     for number in range(NODES_MAX + 1):
         node.connect(attrs.evolve(EMPTY, node_id=f"x{number}"))
-    assert len(node.table.refusals.current()) == NODES_MAX
+    assert len(node.table.rejections.current()) == NODES_MAX
     node.clock.advance_ms(EXPIRY_MS)
     node.connect(EMPTY)
-    assert list(node.table.refusals.current()) == ["n2"]
+    assert list(node.table.rejections.current()) == ["n2"]

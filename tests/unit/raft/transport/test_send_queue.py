@@ -4,19 +4,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tq import limits
-from tq.raft.transport.frames import CHANNEL_FORWARD, CHANNEL_RAFT, PING, WHOLE, Inbox
-from tq.raft.transport.send_queue import TAKE_BYTES, URGENT_FRAMES_MAX, Outbox
+from tq.raft.transport.frames import CHANNEL_FORWARD, CHANNEL_RAFT, PING, WHOLE, MessageReader
+from tq.raft.transport.send_queue import TAKE_BYTES, URGENT_FRAMES_MAX, SendQueue
 
 CHUNK = limits.PEER_CHUNK_BYTES
 
 
-def inbox() -> Inbox:
-    box = Inbox()
-    box.identified()
+def inbox() -> MessageReader:
+    box = MessageReader()
+    box.allow_large_frames()
     return box
 
 
-def read(box: Inbox, data: bytes) -> list[tuple[int, int, bytes]]:
+def read(box: MessageReader, data: bytes) -> list[tuple[int, int, bytes]]:
     box.receive(data)
     found = []
     while (frame := box.next()) is not None:
@@ -26,7 +26,7 @@ def read(box: Inbox, data: bytes) -> list[tuple[int, int, bytes]]:
 
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 3 * CHUNK), st.booleans()), max_size=8))
 def test_what_is_pushed_comes_out_whole_and_in_order_within_its_lane(messages: list[tuple[bool, int, bool]]) -> None:
-    outbox = Outbox()
+    outbox = SendQueue()
     wanted: dict[bool, list[tuple[int, bytes]]] = {True: [], False: []}
     for number, (urgent, size, forward) in enumerate(messages):
         size = min(size, CHUNK) if urgent else size
@@ -43,11 +43,11 @@ def test_what_is_pushed_comes_out_whole_and_in_order_within_its_lane(messages: l
             got[bool(body[1])].append((channel, body))
     assert got == wanted
     assert outbox.is_empty
-    assert outbox.waiting_bytes == 0
+    assert outbox.queued_bytes == 0
 
 
 def test_a_sign_of_life_passes_a_large_entry() -> None:
-    outbox = Outbox()
+    outbox = SendQueue()
     outbox.push(CHANNEL_RAFT, b"L" * (20 * CHUNK))
     box = inbox()
     assert read(box, outbox.take()) == []
@@ -58,7 +58,7 @@ def test_a_sign_of_life_passes_a_large_entry() -> None:
 
 
 def test_a_full_outbox_refuses_but_keeps_room_for_signs_of_life() -> None:
-    outbox = Outbox(bytes_max=3 * limits.PEER_URGENT_BYTES_MAX)
+    outbox = SendQueue(bytes_max=3 * limits.PEER_URGENT_BYTES_MAX)
     big = b"x" * limits.PEER_URGENT_BYTES_MAX
     assert outbox.push(CHANNEL_RAFT, big)
     assert outbox.push(CHANNEL_RAFT, big)
@@ -71,7 +71,7 @@ def test_a_full_outbox_refuses_but_keeps_room_for_signs_of_life() -> None:
 
 
 def test_a_peer_that_reads_nothing_does_not_pile_up_small_frames() -> None:
-    outbox = Outbox()
+    outbox = SendQueue()
     for _ in range(URGENT_FRAMES_MAX):
         outbox.push_frame(PING, b"12345678")
     assert not outbox.push(CHANNEL_RAFT, b"alive", urgent=True)

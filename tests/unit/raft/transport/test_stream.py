@@ -14,7 +14,7 @@ import trustme
 
 from tq.errors import ProtocolError
 from tq.raft.transport.handshake import Handshake, Side
-from tq.raft.transport.stream import PeerStream, accepted, connect, told
+from tq.raft.transport.stream import PeerStream, connect, describe_error, open_stream
 from tq.system import RealRandom
 
 LARGE = bytes(range(256)) * 120_000  # more than any kernel buffers
@@ -43,7 +43,7 @@ async def joined(is_tls: bool) -> AsyncIterator[tuple[PeerStream, PeerStream]]:
             nursery.start_soon(dial)
             await trio.lowlevel.wait_readable(listener)
             sock, _address = listener.accept()
-            ends["far"] = await accepted(sock, server_tls)
+            ends["far"] = await open_stream(sock, server_tls)
         async with aclosing(ends["near"]) as near, aclosing(ends["far"]) as far:
             yield near, far
 
@@ -119,20 +119,20 @@ async def reasons(server: ssl.SSLContext | None, client: ssl.SSLContext | None) 
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         async def exchange(name: str, opening: Awaitable[PeerStream]) -> None:
-            handshake = Handshake(Side.DIALER if name == "client" else Side.ACCEPTOR, b"s" * 32, RealRandom())
+            handshake = Handshake(Side.INITIATOR if name == "client" else Side.ACCEPTOR, b"s" * 32, RealRandom())
             try:
                 async with aclosing(await opening) as stream:
                     await stream.send_all(handshake.data_to_send())
                     while data := await stream.receive_some():
                         handshake.receive(data)
             except (OSError, ProtocolError) as error:
-                found[name] = told(error)
+                found[name] = describe_error(error)
 
         with trio.fail_after(20):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(exchange, "client", connect(listener.getsockname(), client))
                 await trio.lowlevel.wait_readable(listener)
-                nursery.start_soon(exchange, "server", accepted(listener.accept()[0], server))
+                nursery.start_soon(exchange, "server", open_stream(listener.accept()[0], server))
     return found["server"], found["client"]
 
 
@@ -169,10 +169,10 @@ async def test_a_link_that_is_cut_during_the_handshake_is_no_question_of_tls() -
                 nursery.start_soon(cut_after, answer)
                 with pytest.raises(OSError, match="closed during the TLS handshake") as cut:
                     await connect(address, client)
-            assert ("[tls]" in told(cut.value)) is not is_tls
+            assert ("[tls]" in describe_error(cut.value)) is not is_tls
         with socket.create_connection(address) as near:
             sock = listener.accept()[0]
             near.shutdown(socket.SHUT_WR)
             with pytest.raises(OSError, match="closed during the TLS handshake") as cut:
-                await accepted(sock, server)
-            assert "[tls]" not in told(cut.value)
+                await open_stream(sock, server)
+            assert "[tls]" not in describe_error(cut.value)

@@ -12,11 +12,11 @@ import trio.testing
 
 from tq import limits
 from tq.raft.transport import stream, tcp
-from tq.raft.transport.frames import BYE, CHANNEL_FORWARD, CHANNEL_RAFT, WHOLE, Inbox
+from tq.raft.transport.frames import BYE, CHANNEL_FORWARD, CHANNEL_RAFT, WHOLE, MessageReader
 from tq.raft.transport.handshake import Handshake, Side
-from tq.raft.transport.peer_connection import Ident, Link, Rejection
+from tq.raft.transport.peer_connection import Ident, PeerConnection, Rejection
 from tq.raft.transport.peer_table import PeerTable
-from tq.raft.transport.reconnect import STUCK_MS
+from tq.raft.transport.reconnect import STALLED_ATTEMPT_MS
 from tq.raft.transport.tcp import PeerTransport
 from tq.sim.clock import VirtualClock
 from tq.system import Clock, RealClock, RealRandom
@@ -77,10 +77,10 @@ class Peer:
             self._move()
 
         transport = PeerTransport(
-            me=lambda: Ident(b"c" * 16, self.name, b"i" * 16, ""),
+            get_ident=lambda: Ident(b"c" * 16, self.name, b"i" * 16, ""),
             peers={peer: ("127.0.0.1", port) for peer, port in peers.items()},
-            secret=self.secret, judge=self.judge, on_message=message, on_change=change,
-            on_gone=gone,
+            secret=self.secret, validate_peer=self.judge, on_message=message, on_change=change,
+            on_peer_exit=gone,
             clock=self.clock, random=RealRandom(),
         )  # fmt: skip
         self.transport = transport
@@ -170,10 +170,10 @@ async def test_connections_with_who_is_ruled_out_end_and_nothing_more_is_given_o
     async with one.running(n2=two.port) as to_two, two.running(n1=one.port) as to_one:
         await one.until(lambda: reaches(to_two, "n2"))
         await two.until(lambda: reaches(to_one, "n1"))
-        await one.until(lambda: len(to_two._heard) == 1)
+        await one.until(lambda: len(to_two._inbound) == 1)
         one.judge = lambda ident: Rejection("it was rebuilt")
         assert to_one.send("n1", CHANNEL_RAFT, b"under way")
-        to_two.drop(lambda ident: ident.node_id == "n2")
+        to_two.disconnect_rejected(lambda ident: ident.node_id == "n2")
         await one.until(lambda: ("n2", False) in one.changes)
         await two.until(
             lambda: "it was rebuilt" in str(to_one.statistics()["n1"]["reason"]) or two.changes[-1:] == [("n1", False)]
@@ -183,19 +183,21 @@ async def test_connections_with_who_is_ruled_out_end_and_nothing_more_is_given_o
 
 async def test_the_last_word_comes_behind_what_is_being_sent() -> None:
     """One task reads a connection and another one writes it: a refusal may not cut into a message."""
-    link = Link(Side.DIALER, Ident(None, "n1", None, "n2"), SECRET, lambda _: None, RealClock(), RealRandom())
+    link = PeerConnection(
+        Side.INITIATOR, Ident(None, "n1", None, "n2"), SECRET, lambda _: None, RealClock(), RealRandom()
+    )
     link._handshake = None  # as after it
     near, far = socket.socketpair()
     near.setblocking(False)
     writer = tcp.Writer(link, stream.SocketStream(near))
-    link.outbox.push(CHANNEL_RAFT, b"message")
+    link.send_queue.push(CHANNEL_RAFT, b"message")
     writer.flush()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(writer.run)
-        await writer.farewell("you may not come back")
+        await writer.send_bye("you may not come back")
         nursery.cancel_scope.cancel()
-    inbox = Inbox()
-    inbox.identified()
+    inbox = MessageReader()
+    inbox.allow_large_frames()
     inbox.receive(far.recv(1_000))
     assert inbox.next() == (WHOLE, CHANNEL_RAFT, b"message")
     assert inbox.next() == (BYE, 0, b"you may not come back")
@@ -225,7 +227,7 @@ async def test_who_refuses_calls_and_still_talks_has_not_ended(pair: tuple[Peer,
                 await one.until(lambda: bool(one.gone) or "refused" in str(to_two.statistics()["n2"]["reason"]))
                 one.gone.clear()  # of the time before the call
                 for number in range(5):
-                    to_two.introduce_again()
+                    to_two.reconnect_outbound()
                     to_one.send("n1", CHANNEL_RAFT, b"%d" % number)
                     await one.until(lambda number=number: len(one.messages) == number + 1)
                 assert one.gone == []
@@ -239,7 +241,7 @@ async def test_a_connection_that_breaks_is_no_end_of_the_process(pair: tuple[Pee
         await two.until(lambda: reaches(to_one, "n1"))
         for number in range(1, 5):
             await one.until(lambda number=number: one.changes.count(("n2", True)) == number)
-            for connection in to_one._heard.values():
+            for connection in to_one._inbound.values():
                 connection.stop()
         await one.until(lambda: reaches(to_two, "n2"))
     assert one.gone == two.gone == []
@@ -286,7 +288,9 @@ async def test_a_node_that_dials_again_replaces_its_older_connection(pair: tuple
 async def test_the_oldest_stranger_has_to_go(pair: tuple[Peer, Peer]) -> None:
     one, two = pair
     async with two.running(n1=one.port):
-        strangers = [socket.create_connection(("127.0.0.1", two.port)) for _ in range(limits.PEER_STRANGERS_MAX + 1)]
+        strangers = [
+            socket.create_connection(("127.0.0.1", two.port)) for _ in range(limits.PEER_UNAUTHENTICATED_MAX + 1)
+        ]
         strangers[0].setblocking(False)
         with trio.fail_after(30):
             await trio.lowlevel.wait_readable(strangers[0])
@@ -309,15 +313,15 @@ async def test_strangers_have_their_share_of_the_processor_and_peers_come_back_a
         await one.until(lambda: one.changes == [("n2", True)])
         await two.until(lambda: two.changes == [("n1", True)])
         assert two.transport is not None
-        two.transport._strangers.take(1)  # more than they get back within a handshake
+        two.transport._budget.charge(1)  # more than they get back within a handshake
         began_s = trio.current_time()
-        for connection in to_one._heard.values():
+        for connection in to_one._inbound.values():
             connection.stop()
         await one.until(lambda: one.changes == [("n2", True), ("n2", False), ("n2", True)])
         assert trio.current_time() - began_s < 1
-        two.transport._strangers._clients.clear()
+        two.transport._budget._passes.clear()
         with socket.create_connection(("127.0.0.1", two.port)) as stranger:
-            stranger.sendall(Handshake(Side.DIALER, SECRET, RealRandom()).data_to_send())
+            stranger.sendall(Handshake(Side.INITIATOR, SECRET, RealRandom()).data_to_send())
             stranger.setblocking(False)
             await trio.lowlevel.wait_readable(stranger)
             with pytest.raises(ConnectionResetError):  # not a word was read
@@ -329,8 +333,8 @@ async def test_a_peer_that_comes_back_is_dialed_at_once(
 ) -> None:
     """However long the pause was going to be."""
     one, two = pair
-    monkeypatch.setattr(limits, "PEER_DIAL_MS_MIN", 3_600_000)
-    monkeypatch.setattr(limits, "PEER_DIAL_MS_MAX", 3_600_000)
+    monkeypatch.setattr(limits, "PEER_RECONNECT_MS_MIN", 3_600_000)
+    monkeypatch.setattr(limits, "PEER_RECONNECT_MS_MAX", 3_600_000)
     two.listener.close()
     async with one.running(n2=two.port) as to_two:
         with trio.fail_after(30):
@@ -357,7 +361,7 @@ async def test_a_try_that_nobody_answers_is_made_anew_when_the_peer_calls(
     monkeypatch.setattr(tcp, "connect", connect)
     async with one.running(n2=two.port) as to_two:
         await lost.wait()
-        clock.advance_ms(STUCK_MS)
+        clock.advance_ms(STALLED_ATTEMPT_MS)
         monkeypatch.setattr(tcp, "connect", stream.connect)
         async with two.running(n1=one.port):
             await one.until(lambda: reaches(to_two, "n2"))

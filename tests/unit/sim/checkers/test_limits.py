@@ -10,8 +10,8 @@ from tq.model.enums import EventKind
 from tq.model.task_spec import Spec
 from tq.sim.checkers.limits import LimitPromises
 from tq.sim.checkers.violation import Breach
-from tq.statemachine.event_batch import EventRuns
-from tq.statemachine.results import Applied
+from tq.statemachine.event_batch import EventBatch
+from tq.statemachine.results import ApplyResult
 
 STARTED, COMPLETED, FAILED = EventKind.STARTED, EventKind.COMPLETED, EventKind.FAILED
 
@@ -24,10 +24,10 @@ class Log:
 
     def entry(self, time_ms: int, *events: tuple[EventKind, bytes]) -> None:
         self.index += 1
-        happened = EventRuns()
+        happened = EventBatch()
         for kind, id in events:
             happened.add(int(kind), id, 0, 0, 7)
-        applied = Applied(self.index, time_ms, [], happened, {}, [], [], [], [], [])
+        applied = ApplyResult(self.index, time_ms, [], happened, {}, [], [], [], [], [])
         self.promises.look(applied, lambda id: Spec(id, "echo", b"")._replace(**self.limits))
 
 

@@ -14,8 +14,8 @@ from tq.sim.checkers.history import check
 from tq.sim.checkers.history_records import parse
 from tq.sim.checkers.queues import QueuePromises
 from tq.sim.checkers.violation import Breach
-from tq.statemachine.event_batch import EventRuns
-from tq.statemachine.results import NO_TASK, NO_TYPE, Applied
+from tq.statemachine.event_batch import EventBatch
+from tq.statemachine.results import NO_TASK, NO_TYPE, ApplyResult
 
 NAMES = ["mail", "other"]
 Event = tuple[int, bytes, int, int, int, object]
@@ -48,10 +48,10 @@ class Log:
         self.again(self.index, *events)
 
     def again(self, index: int, *events: Event) -> None:
-        happened = EventRuns()
+        happened = EventBatch()
         for kind, id, queue, type_, fence, extra in events:
             happened.add(kind, id, queue, type_, fence, extra)
-        self.promises.look(Applied(index, 0, [], happened, {}, [], [], [], [], []), NAMES.__getitem__)
+        self.promises.look(ApplyResult(index, 0, [], happened, {}, [], [], [], [], []), NAMES.__getitem__)
 
 
 def created(*ids: bytes, queue: int = 0) -> list[Event]:

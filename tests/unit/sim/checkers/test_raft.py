@@ -11,7 +11,7 @@ from tq.raft.commit_queue import Entry
 from tq.raft.log.journal import Journal
 from tq.raft.log.recovery import open_journal
 from tq.raft.log.voter_lists import encode
-from tq.raft.read_index import ReadEnd
+from tq.raft.read_index import ReadResult
 from tq.sim.checkers.raft_committed import RaftCommitted
 from tq.sim.checkers.raft_leaders import RaftLeaders
 from tq.sim.checkers.raft_logs import RaftLogs
@@ -22,7 +22,7 @@ from tq.sim.random import SeededRandom
 
 
 def journal_of(*entries: tuple[int, bytes]) -> Journal:
-    journal = open_journal(SimDisk(), SeededRandom(1), floor_index=0)
+    journal = open_journal(SimDisk(), SeededRandom(1), applied_index=0)
     for index, (term, data) in enumerate(entries, 2):
         journal.append(b"\x01" + data, index, term)
     return journal
@@ -114,18 +114,18 @@ def test_a_proposal_stands_where_it_was_promised_or_nowhere():
 def test_reads_are_not_behind():
     promises = RaftPromises()
     promises.read_began("a/1", 1, 7)
-    promises.read_ended("a/1", ReadEnd(1, 7))
+    promises.read_ended("a/1", ReadResult(1, 7))
     promises.read_began("a/1", 2, 7)
-    promises.read_ended("a/1", ReadEnd(2, None))
+    promises.read_ended("a/1", ReadResult(2, None))
     assert promises.reads_answered == 1
     promises.read_began("a/1", 3, 7)
     with pytest.raises(Breach, match="answered at 6"):
-        promises.read_ended("a/1", ReadEnd(3, 6))
+        promises.read_ended("a/1", ReadResult(3, 6))
 
 
 def lists_of(*entries: tuple[int, bytes], committed: int) -> Callable[[], None]:
     """Looks at a leader whose log has these."""
-    logs, journal = RaftLogs(), open_journal(SimDisk(), SeededRandom(1), floor_index=0)
+    logs, journal = RaftLogs(), open_journal(SimDisk(), SeededRandom(1), applied_index=0)
     for index, (term, payload) in enumerate(entries, 2):
         journal.append(payload, index, term)
     logs.look("a", journal)
@@ -150,6 +150,6 @@ def test_the_list_of_members_that_counts_is_the_last_in_the_log():
     lists.look("a", journal, leads_term=1, committed_index=2)
     journal.truncate_from(3)
     lists.look("a", journal, leads_term=0, committed_index=2)
-    journal.members.appended(3, encode(["a", "b"]))  # as if the cut had left it
+    journal.membership.on_append(3, encode(["a", "b"]))  # as if the cut had left it
     with pytest.raises(Breach, match="of entry 3, but its log has entry 0"):
         lists.look("a", journal, leads_term=0, committed_index=2)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.broker.rig import World, complete, task, task_id
+from tests.unit.broker.rig import BrokerRig, complete, task, task_id
 from tq.raft.commit_queue import Entry
 from tq.sim.checkers.history_records import Read
 from tq.sim.checkers.replay import check_replay
@@ -12,9 +12,9 @@ from tq.store.digest import state_digest
 
 
 @pytest.fixture
-def world() -> World:
+def world() -> BrokerRig:
     """One task, completed; another one pending."""
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1))
@@ -24,19 +24,19 @@ def world() -> World:
     return world
 
 
-def entries(world: World) -> list[Entry]:
+def entries(world: BrokerRig) -> list[Entry]:
     return [
         Entry(entry.index, entry.term, entry.data)
-        for entry in world.node.committed.read(2, world.node.committed.index + 1)
+        for entry in world.node.commit_queue.read(2, world.node.commit_queue.commit_index + 1)
     ]
 
 
-def read(world: World, number: int, state: str | None, fence: int, index: int | None = None) -> Read:
+def read(world: BrokerRig, number: int, state: str | None, fence: int, index: int | None = None) -> Read:
     at = world.broker.applied_index if index is None else index
     return Read("c1", 1, 2, 0, at, task_id(number).hex(), state, fence)
 
 
-def judge(world: World, *reads: Read, digests: dict[int, bytes] | None = None) -> list[str]:
+def judge(world: BrokerRig, *reads: Read, digests: dict[int, bytes] | None = None) -> list[str]:
     settings = world.broker.replica.applier.machine.settings
     return [str(breach) for breach in check_replay(entries(world), settings, reads, digests or {})]
 

@@ -9,8 +9,8 @@ from tq.model.enums import CRON_HEADER, CRON_TIME_HEADER, EventKind
 from tq.model.task_spec import Spec, encode
 from tq.sim.checkers.schedules import SchedulePromises
 from tq.sim.checkers.violation import Breach
-from tq.statemachine.event_batch import EventRuns
-from tq.statemachine.results import Applied
+from tq.statemachine.event_batch import EventBatch
+from tq.statemachine.results import ApplyResult
 
 
 class Log:
@@ -22,9 +22,9 @@ class Log:
         """A node applies the entry that submits the task for this time."""
         headers = ((CRON_HEADER, "beat"), (CRON_TIME_HEADER, str(time_ms)))
         id = index.to_bytes(16, "big")
-        happened = EventRuns()
+        happened = EventBatch()
         happened.add(int(EventKind.CREATED), id, 0, 0, 0)
-        applied = Applied(index, time_ms + late_ms, [], happened, {}, [], [], [], [], [])
+        applied = ApplyResult(index, time_ms + late_ms, [], happened, {}, [], [], [], [], [])
         self.promises.look(applied, lambda id: encode(Spec(id, "work", b"", headers=headers)))
 
 

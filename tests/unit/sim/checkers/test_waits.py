@@ -39,14 +39,14 @@ def test_a_promise_has_one_answer(said: tuple[Any, ...], is_kept: bool) -> None:
 
 def test_a_task_that_waits_for_what_has_ended_is_found() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     ((id, fence),) = d.claim()
     d.submit(2)
     d.report(id, fence, Outcome.WAIT, [[[id_of(2), False]], None, True])
     assert asleep(d.txn) == []
     line = keys.children(id_of(2), 0)
-    for row, _ in d.txn.scan(Table.KEYS, line, keys.after(line), 9):
+    for row, _ in d.txn.scan(Table.KEYS, line, keys.prefix_end(line), 9):
         d.txn.delete(Table.KEYS, row)
-    d.do(c.Cancel([id_of(2)], 0))
+    d.execute(c.Cancel([id_of(2)], 0))
     assert asleep(d.txn) == [f"asleep: task {id_of(1).hex()} waits, and {id_of(2).hex()} has ended"]

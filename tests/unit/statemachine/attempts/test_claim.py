@@ -32,7 +32,7 @@ def test_order_over_queues_and_types(
     tasks: list[tuple[str, str, int]], queues: list[str], types: set[str], claims: list[int]
 ) -> None:
     d = Driver()
-    d.open(types=tuple(sorted(types)), queues=("a",))
+    d.open_session(types=tuple(sorted(types)), queues=("a",))
     for n, (queue, type_, priority) in enumerate(tasks):
         d.submit(n, queue=queue, type=type_, priority=priority)
     fit = [n for n, (queue, type_, _) in enumerate(tasks) if queue in queues and type_ in types]
@@ -40,17 +40,17 @@ def test_order_over_queues_and_types(
     for max_n in claims:
         wanted, fit = fit[:max_n], fit[max_n:]
         assert [id for id, _ in d.claim(max_n, tuple(queues))] == [id_of(n) for n in wanted]
-    assert d.machine.ready == Counter(
-        (d.machine.number_of_queue(tasks[n][0]), d.machine.number_of_line(tasks[n][1]))
+    assert d.machine.ready_counts == Counter(
+        (d.machine.queue_number(tasks[n][0]), d.machine.lane_number(tasks[n][1]))
         for n in range(len(tasks))
         if d.state(n) == "pending"
     )
 
 
 def test_a_long_line_beside_another_is_merged_over_several_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(claim_module, "_CHUNK", 3)
+    monkeypatch.setattr(claim_module, "_CHUNK_ROWS", 3)
     d = Driver()
-    d.open(types=("x", "y"))
+    d.open_session(types=("x", "y"))
     for n in range(40):
         d.submit(n, type="xxy"[n % 3])
     assert [id for id, _ in d.claim(25)] == [id_of(n) for n in range(25)]
@@ -59,42 +59,42 @@ def test_a_long_line_beside_another_is_merged_over_several_chunks(monkeypatch: p
 
 def test_a_better_task_that_comes_later_is_first_although_the_head_was_known() -> None:
     d = Driver()
-    d.open(types=("x", "y"))
+    d.open_session(types=("x", "y"))
     d.submit(1, 2, type="x", priority=100)
     d.submit(3, 4, type="y", priority=100)
     assert d.claim()[0][0] == id_of(1)
     d.submit(5, type="y", priority=200)
-    d.do(c.Cancel([id_of(2)], 0))
+    d.execute(c.Cancel([id_of(2)], 0))
     assert [id for id, _ in d.claim(3)] == [id_of(5), id_of(3), id_of(4)]
 
 
 def test_nothing_granted_writes_nothing() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, type="other")
     before = d.digest()
-    assert d.do(c.Claim(SESSION, 5, [], 10)) == []
+    assert d.execute(c.Claim(SESSION, 5, [], 10)) == []
     assert d.digest() == before
     d.submit(2)
-    assert len(d.do(c.Claim(SESSION, 5, [], 10))) == 1
+    assert len(d.execute(c.Claim(SESSION, 5, [], 10))) == 1
 
 
 def test_the_same_number_gets_what_is_still_held_in_the_order_of_the_grant() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(3, 1, 2)
-    first = d.do(c.Claim(SESSION, 1, [], 3))
-    assert d.do(c.Claim(SESSION, 1, [], 3)) == first
+    first = d.execute(c.Claim(SESSION, 1, [], 3))
+    assert d.execute(c.Claim(SESSION, 1, [], 3)) == first
     d.restart()
-    assert d.do(c.Claim(SESSION, 1, [], 3)) == first
+    assert d.execute(c.Claim(SESSION, 1, [], 3)) == first
     d.complete(id_of(1), first[1][3])
-    assert d.do(c.Claim(SESSION, 1, [], 3)) == [first[0], first[2]]
-    assert d.do(c.Claim(SESSION, 0, [], 3)) == []
+    assert d.execute(c.Claim(SESSION, 1, [], 3)) == [first[0], first[2]]
+    assert d.execute(c.Claim(SESSION, 0, [], 3)) == []
 
 
 def test_a_reply_is_bounded_in_bytes_and_has_one_task_at_least() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     size = limits.GRANT_BYTES_MAX * 2 // 5
     for n in range(5):
         d.submit(n, payload=bytes(size))
@@ -106,7 +106,7 @@ def test_a_reply_is_bounded_in_bytes_and_has_one_task_at_least() -> None:
 def test_a_session_holds_a_bounded_number(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SESSION_TASKS_MAX", 3)
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(*range(5))
     grants = d.claim(5)
     assert len(grants) == 3
@@ -119,19 +119,19 @@ def test_a_session_holds_a_bounded_number(monkeypatch: pytest.MonkeyPatch) -> No
 def test_grants_of_an_entry_are_bounded_and_their_fences_rise(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_GRANTS_MAX", 4)
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(*range(6))
     applied = d.apply(c.Claim(SESSION, 1, [], 3), c.Claim(SESSION, 2, [], 3))
-    assert [len(answer) for answer in applied.answers] == [3, 1]  # type: ignore[arg-type]
+    assert [len(answer) for answer in applied.responses] == [3, 1]  # type: ignore[arg-type]
     assert [fence for _, fence, _ in applied.granted] == [d.index * limits.FENCE_ORDINALS + n for n in range(4)]
 
 
 def test_refusals() -> None:
     d = Driver()
-    assert isinstance(d.do(c.Claim(SESSION, 1, [], 1)), SessionLost)
-    d.open()
+    assert isinstance(d.execute(c.Claim(SESSION, 1, [], 1)), SessionLost)
+    d.open_session()
     for max_n in (0, limits.CLAIM_TASKS_MAX + 1):
-        assert isinstance(d.do(c.Claim(SESSION, 1, [], max_n)), InvalidRequest)
+        assert isinstance(d.execute(c.Claim(SESSION, 1, [], max_n)), InvalidRequest)
 
 
 class _Counting:
@@ -157,10 +157,10 @@ class _Counting:
 
 def test_a_claim_looks_neither_at_types_it_cannot_run_nor_behind_what_it_takes() -> None:
     d = Driver()
-    d.open(types=("x", "y"))
+    d.open_session(types=("x", "y"))
     for type_ in ("x", "y", *(f"other-{n}" for n in range(200))):
         specs = [encode(Spec(f"{type_}-{n:03}".encode().rjust(16), type_, b"")) for n in range(10)]
-        d.do(c.Submit(specs))
+        d.execute(c.Submit(specs))
     counting = d.machine._txn = _Counting(d.txn)  # type: ignore[assignment]
     assert len(d.claim(2)) == 2
     assert counting.rows <= 2 + 2 + 2 + 2 + 2  # heads, lines, headers, specs
@@ -168,10 +168,10 @@ def test_a_claim_looks_neither_at_types_it_cannot_run_nor_behind_what_it_takes()
 
 def test_timers_begin_and_end_with_the_lease() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, timeout_ms=1_000, expires_in_ms=500, deadline_ms=9_000)
     assert d.txn.count(Table.TIMERS) == 2
-    grant = d.do(c.Claim(SESSION, 1, [], 1))[0]
+    grant = d.execute(c.Claim(SESSION, 1, [], 1))[0]
     assert grant[5:] == [1_000, d.now_ms + 9_000]
     assert {key[0] for key, _ in d.txn.scan(Table.TIMERS, b"\0", None, 9)} == {c.Timer.TIMEOUT, c.Timer.DEADLINE}
     d.complete(id_of(1), grant[3])
@@ -180,18 +180,18 @@ def test_timers_begin_and_end_with_the_lease() -> None:
 
 def test_a_lower_number_gets_nothing() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, 2)
-    d.do(c.Claim(SESSION, 5, [], 1))
+    d.execute(c.Claim(SESSION, 5, [], 1))
     before = d.digest()
-    assert d.do(c.Claim(SESSION, 4, [], 1)) == []
+    assert d.execute(c.Claim(SESSION, 4, [], 1)) == []
     assert d.digest() == before
 
 
 def test_what_is_completed_makes_room_in_the_session(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SESSION_TASKS_MAX", 2)
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(*range(6))
     for _ in range(3):
         grants = d.claim(5)
@@ -202,22 +202,22 @@ def test_what_is_completed_makes_room_in_the_session(monkeypatch: pytest.MonkeyP
 
 def test_a_start_ends_the_expiry() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, expires_in_ms=500)
     d.claim()
-    assert d.show(1)["expires_ms"] is None
+    assert d.view(1)["expires_ms"] is None
 
 
 def test_a_claim_looks_once_at_who_has_waited_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
     types = [f"type{n}" for n in range(20)]
     driver = Driver()
-    driver.open(types=tuple(types))
-    driver.do(c.QueueSet(driver.operation(), "default", "ana", [["wait_max_ms", 1_000]]))
+    driver.open_session(types=tuple(types))
+    driver.execute(c.QueueSet(driver.new_operation_id(), "default", "ana", [["wait_max_ms", 1_000]]))
     for n in range(100):
         driver.submit(n, type=types[n % 20])
     driver.now_ms += 5_000
     looked = []
-    first = priority_aging._first
-    monkeypatch.setattr(priority_aging, "_first", lambda *at: looked.append(at) or first(*at))
+    first = priority_aging._read_head
+    monkeypatch.setattr(priority_aging, "_read_head", lambda *at: looked.append(at) or first(*at))
     assert [id for id, _ in driver.claim(50)] == [id_of(n) for n in range(50)]
     assert len(looked) <= 2 * 20 + 50, "for each type, and each grant"

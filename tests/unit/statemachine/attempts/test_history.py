@@ -11,36 +11,36 @@ from tq import limits
 from tq.model.enums import Outcome, ReportOutcome
 from tq.statemachine import commands as c
 from tq.statemachine.attempts import history
-from tq.statemachine.attempts.error_text import CUT_MARK, laid, whole
-from tq.statemachine.attempts.error_text import cut as cut_error
+from tq.statemachine.attempts.error_text import TRUNCATION_MARK, pack_error, unpack_error
+from tq.statemachine.attempts.error_text import truncate_error as cut_error
 from tq.store.tables import Table
 
 
 def test_older_rows_are_folded_into_a_count() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     for _ in range(limits.HISTORY_ROWS_MAX + 5):
         last = d.claim()[0]
         d.report(*last, Outcome.RELEASE)
-    shown = d.show(1)
+    shown = d.view(1)
     assert len(shown["history"]) == d.txn.count(Table.HISTORY) == limits.HISTORY_ROWS_MAX
     assert shown["history_dropped"] == 5
     assert shown["history"][-1]["fence"] == last[1]
     assert d.report(*last, Outcome.RELEASE) == 1
     d.fail(*d.claim()[0], permanent=True)
-    d.do(c.Purge(d.operation(), [shown["id"]]))
+    d.execute(c.Purge(d.new_operation_id(), [shown["id"]]))
     assert d.txn.count(Table.HISTORY) == 0
 
 
 def test_a_row_tells_who_when_and_why() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     id, fence = d.claim()[0]
     began, d.now_ms = d.now_ms, d.now_ms + 40
     d.fail(id, fence, error=["ValueError", "no", "Traceback ..."])
-    assert d.show(1)["history"] == [
+    assert d.view(1)["history"] == [
         {
             "outcome": "failed",
             "fence": fence,
@@ -56,13 +56,13 @@ def test_a_row_tells_who_when_and_why() -> None:
 
 def test_a_first_attempt_that_completes_writes_no_row() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     id, fence = d.claim()[0]
     d.now_ms += 5
     d.complete(id, fence)
     assert d.txn.count(Table.HISTORY) == 0
-    (row,) = d.show(1)["history"]
+    (row,) = d.view(1)["history"]
     assert (row["outcome"], row["fence"], row["worker"]) == (history.COMPLETED, fence, "worker")
     assert row["ended_ms"] - row["started_ms"] == 5
 
@@ -79,9 +79,9 @@ def test_an_error_fits_its_bound_and_says_where_it_was_cut(error: list[str]) -> 
     if sum(len(text.encode()) for text in error) * 4 <= limits.ERROR_TEXT_BYTES_MAX:
         assert cut == error
     for before, after in zip(error, cut, strict=True):
-        assert after == before or CUT_MARK in after
-    assert cut[0] == error[0] or error[0].startswith(cut[0].removesuffix(CUT_MARK))
-    assert cut[2] == error[2] or error[2].endswith(cut[2].removeprefix(CUT_MARK))
+        assert after == before or TRUNCATION_MARK in after
+    assert cut[0] == error[0] or error[0].startswith(cut[0].removesuffix(TRUNCATION_MARK))
+    assert cut[2] == error[2] or error[2].endswith(cut[2].removeprefix(TRUNCATION_MARK))
 
 
 def test_the_frames_that_matter_stay() -> None:
@@ -91,21 +91,21 @@ def test_the_frames_that_matter_stay() -> None:
 
 def test_a_large_error_is_cut_where_it_is_stored() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     d.fail(*d.claim()[0], error=["E", "m", "t" * 200_000])
-    assert sum(map(len, d.show(1)["error"])) <= limits.ERROR_TEXT_BYTES_MAX
+    assert sum(map(len, d.view(1)["error"])) <= limits.ERROR_TEXT_BYTES_MAX
 
 
 @given(st.lists(texts, min_size=3, max_size=3))
 def test_a_message_has_the_room_that_the_others_leave(error: list[str]) -> None:
     """And the log finds nothing to cut, as older nodes would."""
     sizes = [len(text.encode()) for text in error]
-    written = laid(error)
+    written = pack_error(error)
     assert cut_error(written)[1] == written[1]
     if sum(sizes) <= limits.ERROR_TEXT_BYTES_MAX - 100 and sizes[0] <= 1_024:
         assert cut_error(written) == written
-    kind, message, traceback = whole(cut_error(written))
+    kind, message, traceback = unpack_error(cut_error(written))
     assert sum(len(text.encode()) for text in (kind, message, traceback)) <= limits.ERROR_TEXT_BYTES_MAX
     if sizes[0] <= 1_024 and sum(sizes) <= limits.ERROR_TEXT_BYTES_MAX - 100:
         assert [kind, message, traceback] == error
@@ -114,12 +114,12 @@ def test_a_message_has_the_room_that_the_others_leave(error: list[str]) -> None:
 
 def test_a_long_message_is_stored_whole() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     id, fence = d.claim()[0]
     error = ["E", "e" * 60_000, "frames"]
     d.fail(id, fence, error=error)
-    shown = d.show(1)
+    shown = d.view(1)
     assert shown["error"] == shown["history"][0]["error"] == error
     assert d.fail(id, fence, error=error) == ReportOutcome.ALREADY
     assert d.fail(id, fence, error=["E", "e" * 60_000 + "!", "frames"]) == [ReportOutcome.STALE, 1]
@@ -128,7 +128,7 @@ def test_a_long_message_is_stored_whole() -> None:
 @pytest.mark.parametrize("what", ["failed", "released"])
 def test_the_history_outlives_a_completion(what: str) -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     if what == "failed":
         d.report(*d.claim()[0], Outcome.FAIL, [["E", "m", "t"], False, 0])
@@ -136,4 +136,4 @@ def test_the_history_outlives_a_completion(what: str) -> None:
     else:
         d.report(*d.claim()[0], Outcome.RELEASE)
     d.complete(*d.claim()[0])
-    assert [row["outcome"] for row in d.show(1)["history"]] == [what, "completed"]
+    assert [row["outcome"] for row in d.view(1)["history"]] == [what, "completed"]

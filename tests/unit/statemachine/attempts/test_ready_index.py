@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.statemachine.driver import Driver
-from tq.statemachine.attempts.ready_index import Ready
-from tq.statemachine.queues.counts import Counts
+from tq.statemachine.attempts.ready_index import ReadyIndex
+from tq.statemachine.queues.counts import TaskCounts
 from tq.store import keys
 from tq.store.tables import Table
 
@@ -25,12 +25,12 @@ steps = st.lists(
 @given(steps)
 def test_fronts_follow_what_is_added_and_taken(script: list[tuple[int, int, int, bool, set[int]]]) -> None:
     txn = Driver().txn
-    ready = Ready(txn, Counts(txn))
+    ready = ReadyIndex(txn, TaskCounts(txn))
     there: dict[tuple[int, int], list[bytes]] = {}
     for n, (queue, type_, priority, adds, asked) in enumerate(script):
         line = there.setdefault((queue, type_), [])
         if adds:
-            place = keys.READY_PLACE.pack(255 - priority, n, 0)
+            place = keys.READY_POSITION.pack(255 - priority, n, 0)
             txn.put(Table.READY, keys.READY_PAIR.pack(queue, type_) + place, b"id")
             ready.add((queue, type_), 1, place)
             line.append(place)
@@ -40,22 +40,22 @@ def test_fronts_follow_what_is_added_and_taken(script: list[tuple[int, int, int,
             txn.delete(Table.READY, keys.READY_PAIR.pack(queue, type_) + place)
             ready.remove((queue, type_), 1)
         have = {t: places[0] for (q, t), places in there.items() if q == queue and places}
-        assert [rank for rank, _ in ready.candidates([queue], asked)] == ([0] if have.keys() & asked else [])
+        assert [rank for rank, _ in ready.find_candidates([queue], asked)] == ([0] if have.keys() & asked else [])
         if have:
-            assert list(ready.in_order(txn, queue, asked)) == sorted((have[t], t) for t in have.keys() & asked)
+            assert list(ready.heads_in_order(txn, queue, asked)) == sorted((have[t], t) for t in have.keys() & asked)
             only = have.keys() & asked
-            assert ready.only_type(queue, asked) == (next(iter(only)) if len(only) == 1 else None)
-    assert ready.pairs == {pair: len(places) for pair, places in there.items() if places}
+            assert ready.find_only_type(queue, asked) == (next(iter(only)) if len(only) == 1 else None)
+    assert ready.counts_by_lane == {pair: len(places) for pair, places in there.items() if places}
 
 
 def test_taking_more_than_there_is_stops_the_node() -> None:
     txn = Driver().txn
-    ready = Ready(txn, Counts(txn))
-    ready.add((0, 0), 1, keys.READY_PLACE.pack(0, 1, 0))
+    ready = ReadyIndex(txn, TaskCounts(txn))
+    ready.add((0, 0), 1, keys.READY_POSITION.pack(0, 1, 0))
     with pytest.raises(AssertionError, match="ready count"):
         ready.remove((0, 0), 2)
 
 
 def test_a_count_below_zero_stops_the_node() -> None:
     with pytest.raises(AssertionError, match="below zero"):
-        Counts(Driver().txn).add(keys.COUNT_FINISHED, -1)
+        TaskCounts(Driver().txn).add(keys.COUNT_FINISHED, -1)

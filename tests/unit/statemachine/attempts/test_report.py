@@ -32,7 +32,7 @@ def test_bulk_and_general_paths_agree(tasks: list[dict[str, Any]], named: list[i
     bulk, general = Driver(), Driver()
     answers = []
     for d in (bulk, general):
-        d.open()
+        d.open_session()
         for n, extra in enumerate(tasks):
             d.submit(n, **(extra if "unique" not in extra else {"unique": (f"u{n}", 1)}))
         fences = dict(d.claim(10))
@@ -50,7 +50,7 @@ def test_bulk_and_general_paths_agree(tasks: list[dict[str, Any]], named: list[i
 
 def test_the_second_report_of_the_same_outcome_is_already_and_of_another_one_stale() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     id, fence = d.claim()[0]
     assert d.complete(id, fence) == ReportOutcome.APPLIED
@@ -59,7 +59,7 @@ def test_the_second_report_of_the_same_outcome_is_already_and_of_another_one_sta
     assert d.complete(id, fence, b"other bytes") == [STALE, 4]
     assert d.report(id, fence, Outcome.COMPLETE, ["other/type", b"r"]) == [STALE, 4]
     assert d.digest() == before, "as it always was"
-    assert d.show(1)["result"] == b"r"
+    assert d.view(1)["result"] == b"r"
     assert d.fail(id, fence) == [STALE, 4]
 
 
@@ -74,7 +74,7 @@ def test_the_second_report_of_the_same_outcome_is_already_and_of_another_one_sta
 )
 def test_a_past_attempt_is_known_by_its_fence(outcome: Outcome, body: Any) -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     id, fence = d.claim()[0]
     assert d.report(id, fence, outcome, body) == ReportOutcome.APPLIED
@@ -103,7 +103,7 @@ E = ["E", "m", "t"]
 )
 def test_another_outcome_of_the_same_kind_is_stale(outcome: Outcome, said: Any, others: list[Any]) -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     id, fence = d.claim()[0]
     assert d.report(id, fence, outcome, said) == ReportOutcome.APPLIED
@@ -119,7 +119,7 @@ def test_another_outcome_of_the_same_kind_is_stale(outcome: Outcome, said: Any, 
 def test_what_nothing_speaks_against_any_more_is_the_same() -> None:
     """A late repeat is not refused for what came after it."""
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, 2, 3, result_ttl_ms=5)
     (one, two, three) = d.claim(3)
     d.complete(*one)
@@ -127,7 +127,7 @@ def test_what_nothing_speaks_against_any_more_is_the_same() -> None:
     d.report(*three, Outcome.SNOOZE, 50)
     d.now_ms += 100
     d.advance(c.Timer.RESULT_TTL)
-    d.do(c.Retry(d.operation(), [id_of(2)], 1_000))
+    d.execute(c.Retry(d.new_operation_id(), [id_of(2)], 1_000))
     d.advance(c.Timer.DUE)
     assert d.complete(*one, b"r") == ReportOutcome.ALREADY
     assert d.report(*two, Outcome.FAIL, [E, True, 7]) == ReportOutcome.ALREADY
@@ -139,19 +139,22 @@ def test_what_is_looked_up_for_a_repeat_changes_nothing_for_the_rest_of_its_entr
 ) -> None:
     """The first release did not look: its nodes must come to the same state."""
     d = Driver()
-    d.open()
-    d.dead(2)
+    d.open_session()
+    d.make_dead(2)
     d.submit(1, payload=bytes(100), retry=Retry(3))
     id, fence = d.claim()[0]
     d.fail(id, fence)
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 50)
     repeat = c.Report(SESSION, [[id, fence, int(Outcome.FAIL), [E, False, None]]], 1)
-    assert d.apply(repeat, c.Purge(d.operation(), [id_of(2)])).answers == [[ReportOutcome.ALREADY], [[8, None]]]
+    assert d.apply(repeat, c.Purge(d.new_operation_id(), [id_of(2)])).responses == [
+        [ReportOutcome.ALREADY],
+        [[8, None]],
+    ]
 
 
 def test_a_lease_that_ran_out_and_was_not_taken_back_still_counts() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     id, fence = d.claim()[0]
     d.now_ms += 10 * limits.LEASE_MS_DEFAULT
@@ -160,14 +163,14 @@ def test_a_lease_that_ran_out_and_was_not_taken_back_still_counts() -> None:
 
 def test_a_stale_outcome_is_counted_and_shown_and_repeats_do_not_push_the_history_out() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     id, fence = d.claim()[0]
-    d.do(c.LeasesExpire([[id, fence]]))
+    d.execute(c.LeasesExpire([[id, fence]]))
     for _ in range(100):
         applied = d.apply(c.Report(SESSION, [[id, fence, 0, ["t", b""]]], 1))
         assert [kind for kind, *_ in applied.events] == [EventKind.STALE_REFUSED]
-    shown = d.show(1)
+    shown = d.view(1)
     assert shown["stale"] == 100
     assert [(row["outcome"], row["times"]) for row in shown["history"]] == [("crashed", 1), ("stale", 100)]
     assert shown["history"][1]["worker"] == "worker"
@@ -175,14 +178,14 @@ def test_a_stale_outcome_is_counted_and_shown_and_repeats_do_not_push_the_histor
 
 def test_refused_outcomes_cannot_push_the_attempts_out() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     id, fence = d.claim()[0]
     d.fail(id, fence)
     for n in range(3 * limits.HISTORY_ROWS_MAX):
         d.complete(id, fence)
         d.complete(id, n if n != fence else 0)
-    shown = d.show(1)
+    shown = d.view(1)
     assert [row["outcome"] for row in shown["history"]] == ["failed"] + ["stale"] * STALE_ROWS_MAX
     assert shown["history"][1]["times"] == 3 * limits.HISTORY_ROWS_MAX
     assert (shown["stale"], shown["history_dropped"]) == (6 * limits.HISTORY_ROWS_MAX, 0)
@@ -190,10 +193,10 @@ def test_refused_outcomes_cannot_push_the_attempts_out() -> None:
 
 def test_an_answered_cancel_is_no_release() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     grant = d.claim()[0]
-    d.do(c.Cancel([id_of(1)], 5))
+    d.execute(c.Cancel([id_of(1)], 5))
     events = d.apply(c.Report(SESSION, [[*grant, int(Outcome.CANCELLED), None]], 1)).events
     assert [kind for kind, *_ in events] == [EventKind.CANCELLED]
 
@@ -207,7 +210,7 @@ def test_an_unknown_id_is_stale_and_leaves_nothing() -> None:
 
 def test_one_malformed_item_refuses_the_batch() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     id, fence = d.claim()[0]
     good = [id, fence, 0, ["t", b""]]
@@ -227,43 +230,43 @@ def test_one_malformed_item_refuses_the_batch() -> None:
         [id, fence, 3, limits.DURATION_MS_MAX + 1],
     ]
     for item in bad:
-        assert isinstance(d.do(c.Report(SESSION, [good, item], 1)), InvalidRequest), item
+        assert isinstance(d.execute(c.Report(SESSION, [good, item], 1)), InvalidRequest), item
     large = [id, fence, 0, ["t", bytes(limits.RESULT_BYTES_MAX + 1)]]
-    assert isinstance(d.do(c.Report(SESSION, [good, large], 1)), PayloadTooLarge)
+    assert isinstance(d.execute(c.Report(SESSION, [good, large], 1)), PayloadTooLarge)
     assert d.digest() == before
 
 
 def test_the_snooze_after_the_last_one_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "SNOOZES_MAX", 2)
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     for n in range(3):
         d.report(*d.claim()[0], Outcome.SNOOZE, 0)
         d.now_ms += 20_000
         assert d.advance(c.Timer.DUE) == 1
-        assert (d.show(1)["attempt"], d.show(1)["snoozes"]) == ((0, n + 1) if n < 2 else (1, 2))
-    assert [row["outcome"] for row in d.show(1)["history"]] == ["snoozed", "snoozed", "failed"]
+        assert (d.view(1)["attempt"], d.view(1)["snoozes"]) == ((0, n + 1) if n < 2 else (1, 2))
+    assert [row["outcome"] for row in d.view(1)["history"]] == ["snoozed", "snoozed", "failed"]
 
 
 @pytest.mark.parametrize("ttl_ms", [5, limits.RESULT_TTL_MS_DEFAULT])
 def test_a_result_goes_when_its_time_is_over(ttl_ms: int) -> None:
     d = Driver(Settings(finished_keep_ms=2 * limits.RESULT_TTL_MS_DEFAULT))
-    d.open()
+    d.open_session()
     d.submit(1, result_ttl_ms=ttl_ms)
     d.complete(*d.claim()[0])
     d.now_ms += ttl_ms - 1
     assert d.advance(c.Timer.RESULT_TTL) == 0
-    assert d.show(1)["result"] == b"r"
+    assert d.view(1)["result"] == b"r"
     d.now_ms += 1
     assert d.advance(c.Timer.RESULT_TTL) == 1
-    assert (d.show(1)["result"], d.state(1)) == (None, "completed")
+    assert (d.view(1)["result"], d.state(1)) == (None, "completed")
     assert d.advance(c.Timer.RESULT_TTL) == 0
 
 
 def test_a_result_that_lives_as_long_as_its_task_has_no_timer() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, result_ttl_ms=30 * limits.DAY_MS)
     d.submit(2)
     for grant in d.claim(2):

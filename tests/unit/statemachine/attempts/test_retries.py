@@ -9,7 +9,7 @@ from tests.unit.statemachine.driver import Driver, id_of
 from tq import limits
 from tq.model.task_spec import Retry
 from tq.statemachine import commands as c
-from tq.statemachine.attempts.retries import backoff_ms, jittered_ms, mixed
+from tq.statemachine.attempts.retries import backoff_ms, jittered_ms, mix_bits
 
 
 def test_the_default_doubles_from_5_s_to_an_hour() -> None:
@@ -56,28 +56,32 @@ def test_a_batch_that_failed_together_does_not_come_back_together() -> None:
 
 def test_mixed_values_are_fixed_for_ever() -> None:
     """They stand in stored states of all nodes: another function would make old and new nodes differ."""
-    assert [mixed(0, 0), mixed(1, 0), mixed(0, 1)] == [16294208416658607535, 10451216379200822465, 7960286522194355700]
+    assert [mix_bits(0, 0), mix_bits(1, 0), mix_bits(0, 1)] == [
+        16294208416658607535,
+        10451216379200822465,
+        7960286522194355700,
+    ]
 
 
 def test_places_of_a_report_have_waits_of_their_own() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, 2, 3, 4)
     grants = d.claim(4)
-    d.do(c.Report(b"s" * 16, [[id, fence, 1, [["E", "", ""], False, None]] for id, fence in grants], 99))
-    dues = {d.show(n)["due_ms"] for n in (1, 2, 3, 4)}
+    d.execute(c.Report(b"s" * 16, [[id, fence, 1, [["E", "", ""], False, None]] for id, fence in grants], 99))
+    dues = {d.view(n)["due_ms"] for n in (1, 2, 3, 4)}
     assert len(dues) == 4
     assert all(4_000 <= due - d.now_ms <= 6_000 for due in dues)
 
 
 def test_retry_rules_of_the_task_are_used() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, retry=Retry(2, 700, 3_000, 5_000, 0))
     d.fail(*d.claim()[0])
-    assert d.show(1)["due_ms"] == d.now_ms + 700
+    assert d.view(1)["due_ms"] == d.now_ms + 700
     d.now_ms += 700
     assert d.advance(c.Timer.DUE) == 1
     d.fail(*d.claim()[0])
-    assert (d.state(1), d.show(1)["reason"]) == ("dead", "attempts")
-    assert id_of(1) == d.show(1)["id"]
+    assert (d.state(1), d.view(1)["reason"]) == ("dead", "attempts")
+    assert id_of(1) == d.view(1)["id"]

@@ -30,26 +30,26 @@ def spec(n: int, **fields: Any) -> bytes:
 def asked(**fields: Any) -> Driver:
     """For 1; task 2 waits for the answer."""
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(2)
     ((id, fence),) = d.claim()
-    assert d.do(c.Submit([spec(1, **fields)]))[0][:2] == [0, 0], "created, waiting"
+    assert d.execute(c.Submit([spec(1, **fields)]))[0][:2] == [0, 0], "created, waiting"
     d.report(id, fence, Outcome.WAIT, [[[id_of(1), True]], None, True])
     return d
 
 
 def answer(d: Driver, promise: bytes, said: list[Any], by: str = "ana") -> Any:
-    return d.do(c.Settle(promise, said, by))
+    return d.execute(c.Settle(promise, said, by))
 
 
 def test_the_first_answer_counts_and_wakes_who_asked() -> None:
     d = asked()
-    assert (d.claim(), d.show(1)["reason"]) == ([], "unanswered")
+    assert (d.claim(), d.view(1)["reason"]) == ([], "unanswered")
     assert answer(d, id_of(1), YES) == [APPLIED, COMPLETED]
     assert answer(d, spec(1), YES, by="bob") == [ALREADY, COMPLETED]
     assert isinstance(answer(d, id_of(1), NO), Conflict)
     assert isinstance(answer(d, id_of(1), BROKEN), Conflict)
-    shown = d.show(1)
+    shown = d.view(1)
     assert (shown["state"], shown["result"], shown["worker"], shown["reason"]) == ("completed", b"true", "ana", None)
     assert d.state(2) == "pending"
 
@@ -59,14 +59,14 @@ def test_it_may_fail_and_be_asked_again() -> None:
     assert answer(d, id_of(1), BROKEN) == [APPLIED, DEAD]
     assert answer(d, id_of(1), BROKEN) == [ALREADY, DEAD]
     assert isinstance(answer(d, id_of(1), YES), Conflict)
-    shown = d.show(1)
+    shown = d.view(1)
     assert (shown["error"][1], shown["history"][0]["worker"]) == ("nobody knows", "ana")
-    d.do(c.Retry(d.operation(), [id_of(1)]))
-    assert (d.state(1), d.show(1)["reason"]) == ("waiting", "unanswered")
+    d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
+    assert (d.state(1), d.view(1)["reason"]) == ("waiting", "unanswered")
     assert answer(d, id_of(1), GONE) == [APPLIED, DEAD]
     assert answer(d, id_of(1), GONE) == [ALREADY, DEAD]
     assert isinstance(answer(d, id_of(1), BROKEN), Conflict), "that was said before the retry"
-    d.do(c.Retry(d.operation(), [id_of(1)]))
+    d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
     assert answer(d, id_of(1), YES) == [APPLIED, COMPLETED]
 
 
@@ -78,17 +78,17 @@ def test_an_answer_may_come_before_anybody_asks_and_is_kept() -> None:
         for kind in (Timer.RETENTION, Timer.KEPT, Timer.RESULT_TTL):
             d.advance(kind)
     asks = spec(1, expires_in_ms=5, headers=(("tq-answer", "{}"),), tags=("x",))
-    assert d.do(c.Submit([asks]))[0][:3] == [1, COMPLETED, id_of(1)], "a duplicate, though it says more"
-    assert d.show(1)["result"] == b"true"
+    assert d.execute(c.Submit([asks]))[0][:3] == [1, COMPLETED, id_of(1)], "a duplicate, though it says more"
+    assert d.view(1)["result"] == b"true"
     d.now_ms += DAY
     d.advance(Timer.KEPT)
     assert isinstance(answer(d, spec(1), YES), NotFound), "it has ended and was purged"
-    assert d.do(c.Submit([asks]))[0][:2] == [1, COMPLETED]
+    assert d.execute(c.Submit([asks]))[0][:2] == [1, COMPLETED]
 
 
 def test_it_expires_after_a_year_unless_it_says_when() -> None:
     d = Driver()
-    d.do(c.Submit([spec(1), spec(2, expires_in_ms=DAY)]))
+    d.execute(c.Submit([spec(1), spec(2, expires_in_ms=DAY)]))
     d.now_ms += DAY
     d.advance(Timer.EXPIRES)
     assert (d.state(1), d.state(2)) == ("waiting", "expired")
@@ -100,7 +100,7 @@ def test_it_expires_after_a_year_unless_it_says_when() -> None:
 
 def test_who_waited_takes_his_questions_along() -> None:
     d = asked()
-    d.do(c.Cancel([id_of(2)], 0))
+    d.execute(c.Cancel([id_of(2)], 0))
     assert d.state(1) == "cancelled"
     assert isinstance(answer(d, id_of(1), YES), InvalidState)
 
@@ -119,7 +119,7 @@ def test_who_waited_takes_his_questions_along() -> None:
 )
 def test_what_is_refused_changes_nothing(promise: bytes, error: type[Exception]) -> None:
     d = asked()
-    d.do(c.QueueSet(d.operation(), "full", "ana", [["max_length", 0]]))
+    d.execute(c.QueueSet(d.new_operation_id(), "full", "ana", [["max_length", 0]]))
     before = d.digest()
     assert isinstance(answer(d, promise, YES), error)
     assert d.digest() == before

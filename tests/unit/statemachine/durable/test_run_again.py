@@ -10,7 +10,7 @@ import pytest
 from tests.unit.statemachine.driver import Driver, id_of
 from tq import limits
 from tq.errors import Backpressure, Conflict, InvalidRequest, InvalidState, NotFound
-from tq.model.enums import AGAIN_HEADER, Feature, Outcome
+from tq.model.enums import RUN_AGAIN_HEADER, Feature, Outcome
 from tq.model.task_spec import ON_DONE, UNIQUE_PENDING, Retry, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
@@ -24,19 +24,19 @@ def ended(how: str, *undos: int, **fields: Any) -> Driver:
     """Task 1 has remembered a row for each of these, and completed, failed when its attempts were used up, or failed
     for good."""
     d = Driver()
-    d.open(types=("echo", *Feature))
+    d.open_session(types=("echo", *Feature))
     d.submit(1, retry=ONCE, **fields)
     ((id, fence),) = d.claim()
     for n, undo in enumerate(undos):
         spec = encode(Spec(id_of(undo), "echo", b"")) if undo else None
-        d.do(c.Remember([[id, fence, n, b"row %d" % n, spec, False]]))
+        d.execute(c.Remember([[id, fence, n, b"row %d" % n, spec, False]]))
         d.now_ms += 1_000
     d.complete(id, fence) if how == "completed" else d.fail(id, fence, permanent=how == "for good")
     return d
 
 
 def again(d: Driver, n: int, *rows: int, of: int = 1) -> Any:
-    return d.do(c.RunAgain(id_of(n), id_of(of), list(rows)))
+    return d.execute(c.RunAgain(id_of(n), id_of(of), list(rows)))
 
 
 def remembered(d: Driver, n: int) -> list[tuple[int, bytes]]:
@@ -64,18 +64,18 @@ def test_a_new_task_has_the_rows_that_it_takes_over_and_goes_on_behind_them() ->
     assert again(d, 2, 0, 2) == 2
     assert remembered(d, 2) == [old[0], old[2]], "with the times of the old ones"
     assert remembered(d, 1) == old
-    seen = d.show(2)
+    seen = d.view(2)
     assert (seen["state"], seen["payload"]) == ("pending", b"p")
-    assert seen["headers"] == {"x": "y", AGAIN_HEADER: str(UUID(bytes=id_of(1)))}
+    assert seen["headers"] == {"x": "y", RUN_AGAIN_HEADER: str(UUID(bytes=id_of(1)))}
     ((id, fence),) = d.claim()
-    assert d.do(c.Remember([[id, fence, 2, b"new", None, False]]))[1] == [0]
-    d.do(c.Purge(d.operation(), [id_of(1)]))
+    assert d.execute(c.Remember([[id, fence, 2, b"new", None, False]]))[1] == [0]
+    d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     assert len(remembered(d, 2)) == 3, "the old one may leave"
 
 
 def test_only_workers_that_know_steps_get_it() -> None:
     d = ended("completed", 0)
-    d.open(b"old".ljust(16, b"-"))
+    d.open_session(b"old".ljust(16, b"-"))
     again(d, 2, 0)
     again(d, 3)
     assert [id[-1] for id, _ in d.claim(9, session=b"old".ljust(16, b"-"))] == [3]
@@ -102,7 +102,7 @@ def test_who_takes_over_what_can_be_undone_undoes_it_and_nobody_else() -> None:
         d.fail(id, fence, permanent=True)
         assert run(d) == [11, 10], how
         if how == "failed":
-            ((_state, refused),) = d.do(c.Retry(d.operation(), [id_of(1)]))
+            ((_state, refused),) = d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
             assert "taken over" in refused[1]
             assert f"run again as task {id_of(2).hex()}" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
         refusal = again(d, 3, 0)
@@ -126,7 +126,7 @@ def test_what_is_done_anew_is_undone_before() -> None:
     refusal = again(d, 2, 0, 1)
     assert isinstance(refusal, InvalidState)
     assert "Cancel" in refusal.message
-    d.do(c.Cancel([id_of(1)], 0))
+    d.execute(c.Cancel([id_of(1)], 0))
     refusal = again(d, 2, 0, 1)
     assert isinstance(refusal, InvalidState)
     assert "`undo`" in refusal.message
@@ -137,9 +137,9 @@ def test_what_is_done_anew_is_undone_before() -> None:
 def test_a_full_queue_of_undos_holds_it_up() -> None:
     d = ended("for good", 10, deadline_ms=None)
     e = ended("failed", 10)
-    e.do(c.QueueSet(e.operation(), "default", "ana", [["max_length", 1]]))
+    e.execute(c.QueueSet(e.new_operation_id(), "default", "ana", [["max_length", 1]]))
     e.submit(5)
-    e.do(c.Cancel([id_of(1)], 0))
+    e.execute(c.Cancel([id_of(1)], 0))
     refusal = again(e, 2)
     assert isinstance(refusal, InvalidState)
     assert "being compensated" in refusal.message
@@ -149,14 +149,14 @@ def test_a_full_queue_of_undos_holds_it_up() -> None:
 
 def test_it_takes_the_same_results_and_says_if_they_are_gone() -> None:
     d = Driver()
-    d.open(types=("echo", *Feature))
+    d.open_session(types=("echo", *Feature))
     d.submit(5)
     d.submit(1, depends_on=((id_of(5), ON_DONE),), inputs=((id_of(5), "x"),))
     assert run(d) == [5, 1]
     again(d, 2)
     assert queries.get_task(d.txn, id_of(2), 7)["depends_on"]
     assert run(d) == [2]
-    d.do(c.Purge(d.operation(), [id_of(5)]))
+    d.execute(c.Purge(d.new_operation_id(), [id_of(5)]))
     refusal = again(d, 3)
     assert isinstance(refusal, InvalidRequest), refusal
     assert id_of(5).hex() in refusal.message
@@ -184,7 +184,7 @@ def test_rows_must_be_there(rows: list[int]) -> None:
 
 def test_who_has_not_ended_is_no_worker_s_or_is_not_there_cannot() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     d.submit(2, promise=True)
     assert isinstance(again(d, 9), InvalidState)
@@ -195,7 +195,7 @@ def test_who_has_not_ended_is_no_worker_s_or_is_not_there_cannot() -> None:
 def test_an_entry_copies_as_much_as_one_task_may_remember(monkeypatch: pytest.MonkeyPatch) -> None:
     d = ended("completed", 0)
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 1_000)
-    first, second = d.apply(c.RunAgain(id_of(2), id_of(1), [0]), c.RunAgain(id_of(3), id_of(1), [0])).answers
+    first, second = d.apply(c.RunAgain(id_of(2), id_of(1), [0]), c.RunAgain(id_of(3), id_of(1), [0])).responses
     assert (first, second.__class__) == (2, Backpressure)
     assert again(d, 3, 0) == 2
 
@@ -203,7 +203,7 @@ def test_an_entry_copies_as_much_as_one_task_may_remember(monkeypatch: pytest.Mo
 def test_nor_does_it_copy_more_of_what_they_were_submitted_with(monkeypatch: pytest.MonkeyPatch) -> None:
     d = ended("completed", payload=bytes(1_000))
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 1_000)
-    answers = d.apply(*[c.RunAgain(id_of(n), id_of(1), []) for n in (2, 3)]).answers
+    answers = d.apply(*[c.RunAgain(id_of(n), id_of(1), []) for n in (2, 3)]).responses
     assert (answers[0], answers[1].__class__) == (2, Backpressure)
 
 
@@ -222,7 +222,7 @@ def test_what_it_does_anew_is_not_undone_later_for_who_ran_it_again_before() -> 
     refusal = again(d, 3)
     assert isinstance(refusal, InvalidState), "it can be retried for a day"
     assert f"task {id_of(4).hex()}" in refusal.message
-    d.do(c.Cancel([id_of(4)], 0))
+    d.execute(c.Cancel([id_of(4)], 0))
     assert again(d, 3) == 0, "when that is undone"
     assert run(d) == [10, 3]
 

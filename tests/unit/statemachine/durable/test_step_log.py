@@ -13,7 +13,7 @@ from tq.model.enums import Feature, Outcome
 from tq.model.task_spec import ON_SUCCESS, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.views import queries
-from tq.statemachine.workflows.parent_results import INPUTS_AT, MEMORY_AT
+from tq.statemachine.workflows.parent_results import INPUTS_INDEX, STEP_LOG_INDEX
 from tq.store.tables import Table
 
 APPLIED, ALREADY, FULL = 0, 1, [3, None]
@@ -23,33 +23,39 @@ UNDO = encode(Spec(id_of(90), "undo", b""))
 def running(*types: str) -> tuple[Driver, int]:
     """And the fence of task 1."""
     d = Driver()
-    d.open(types=("echo", *(types or (Feature.STEPS,))))
+    d.open_session(types=("echo", *(types or (Feature.STEPS,))))
     d.submit(1)
     return d, d.claim()[0][1]
 
 
 def remember(d: Driver, fence: int, first: int, *rows: bytes, undo: bytes | None = None) -> list[Any]:
     items: list[list[object]] = [[id_of(1), fence, first + n, row, undo, False] for n, row in enumerate(rows)]
-    _time_ms, answers = d.do(c.Remember(items))
+    _time_ms, answers = d.execute(c.Remember(items))
     return list(answers)
 
 
 def granted(d: Driver) -> list[Any]:
-    answer: Any = d.do(c.Claim(SESSION, d.index, [], 1))
-    (grant,) = queries.hand_out(d.txn, answer)
+    answer: Any = d.execute(c.Claim(SESSION, d.index, [], 1))
+    (grant,) = queries.attach_inputs(d.txn, answer)
     return list(grant)
 
 
 def test_at_a_bound_nothing_is_added(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "MEMORY_ROWS_MAX", 5)
-    monkeypatch.setattr(limits, "MEMORY_BYTES_MAX", 100)
+    monkeypatch.setattr(limits, "STEP_LOG_ROWS_MAX", 5)
+    monkeypatch.setattr(limits, "STEP_LOG_BYTES_MAX", 100)
     monkeypatch.setattr(limits, "UNDOS_MAX", 1)
     d, fence = running()
     assert remember(d, fence, 0, b"a", undo=UNDO) == [APPLIED]
     assert remember(d, fence, 1, b"a", undo=UNDO) == [FULL]
     assert remember(d, fence, 1, bytes(100)) == [FULL]
     assert remember(d, fence, 1, b"b", b"c", b"d", b"e", b"f") == [APPLIED] * 4 + [FULL]
-    assert [row for _time_ms, row in queries.steps(d.txn, id_of(1), b"")[0] or ()] == [b"a", b"b", b"c", b"d", b"e"]
+    assert [row for _time_ms, row in queries.read_steps(d.txn, id_of(1), b"")[0] or ()] == [
+        b"a",
+        b"b",
+        b"c",
+        b"d",
+        b"e",
+    ]
 
 
 def test_who_asks_is_warned_before_the_bound() -> None:
@@ -67,48 +73,48 @@ def test_an_undo_that_cannot_be_one_is_refused_with_all_that_came_with_it() -> N
     d, fence = running()
     for wrong in (b"nonsense", encode(Spec(id_of(90), "undo", b"", debounce=("k", 1, 0)))):
         items: list[list[object]] = [[id_of(1), fence, n, b"", undo, False] for n, undo in enumerate([None, wrong])]
-        assert isinstance(d.do(c.Remember(items)), InvalidRequest)
-    assert queries.steps(d.txn, id_of(1), b"") == ([], None)
+        assert isinstance(d.execute(c.Remember(items)), InvalidRequest)
+    assert queries.read_steps(d.txn, id_of(1), b"") == ([], None)
 
 
 def test_what_has_no_room_in_a_grant_is_asked_for() -> None:
     d, fence = running()
-    rows = [bytes((n,)) * (limits.TASK_MEMORY_BYTES_MAX // 2 - 100) for n in range(12)]
+    rows = [bytes((n,)) * (limits.GRANT_STEP_LOG_BYTES_MAX // 2 - 100) for n in range(12)]
     assert remember(d, fence, 0, *rows) == [APPLIED] * 12
     d.report(id_of(1), fence, Outcome.RELEASE)
     d.now_ms += 5
     grant = granted(d)
-    now_ms, found, cursor = grant[MEMORY_AT]
-    assert (grant[INPUTS_AT], now_ms, found) == (None, START_MS + 5, [[START_MS, row] for row in rows[:2]])
+    now_ms, found, cursor = grant[STEP_LOG_INDEX]
+    assert (grant[INPUTS_INDEX], now_ms, found) == (None, START_MS + 5, [[START_MS, row] for row in rows[:2]])
     while cursor:
-        page, cursor = queries.steps(d.txn, id_of(1), cursor)
+        page, cursor = queries.read_steps(d.txn, id_of(1), cursor)
         assert page
         found += page
     assert [row for _time_ms, row in found] == rows
-    assert queries.steps(d.txn, id_of(2), b"") == (None, None)
+    assert queries.read_steps(d.txn, id_of(2), b"") == (None, None)
 
 
-@pytest.mark.parametrize("number", [limits.MEMORY_ROWS_MAX, 1 << 30, (1 << 31) - 2, (1 << 31) - 1, (1 << 32) - 1])
+@pytest.mark.parametrize("number", [limits.STEP_LOG_ROWS_MAX, 1 << 30, (1 << 31) - 2, (1 << 31) - 1, (1 << 32) - 1])
 def test_behind_the_last_row_there_is_nothing(number: int) -> None:
     d, fence = running()
     assert remember(d, fence, 0, b"a", undo=UNDO) == [APPLIED]
-    d.do(c.Checkpoint([[id_of(1), fence, 1, b"checkpoint"]]))
-    assert queries.steps(d.txn, id_of(1), number.to_bytes(4)) == ([], None)
+    d.execute(c.Checkpoint([[id_of(1), fence, 1, b"checkpoint"]]))
+    assert queries.read_steps(d.txn, id_of(1), number.to_bytes(4)) == ([], None)
 
 
 def test_a_claim_of_tasks_with_large_memories_reads_few_of_them() -> None:
     d = Driver()
-    d.open(types=("echo", Feature.STEPS))
+    d.open_session(types=("echo", Feature.STEPS))
     d.submit(*range(20))
     row = bytes(limits.GRANT_INPUTS_BYTES_MAX // 4)
     for id, fence in d.claim(20):
-        d.do(c.Remember([[id, fence, number, row, None, False] for number in range(2)]))
+        d.execute(c.Remember([[id, fence, number, row, None, False] for number in range(2)]))
         d.report(id, fence, Outcome.RELEASE)
-    answer: Any = d.do(c.Claim(SESSION, d.index, [], 20))
+    answer: Any = d.execute(c.Claim(SESSION, d.index, [], 20))
     txn = Reads(d.txn)
-    grants = queries.hand_out(txn, answer)
+    grants = queries.attach_inputs(txn, answer)
     assert len(grants) == 20
-    assert all(grant[MEMORY_AT][1:] == [[], bytes(4)] for grant in grants)
+    assert all(grant[STEP_LOG_INDEX][1:] == [[], bytes(4)] for grant in grants)
     assert txn.read_bytes < 2 * limits.GRANT_INPUTS_BYTES_MAX
 
 
@@ -138,33 +144,33 @@ def test_a_purge_leaves_nothing_and_stops_at_many_rows(monkeypatch: pytest.Monke
     d, fence = running()
     remember(d, fence, 0, *[b"row"] * 10, undo=UNDO)
     d.complete(id_of(1), fence)
-    d.dead(2)
-    operation = c.Purge(d.operation(), [id_of(1), id_of(2)])
-    (_, done), (_, refused) = d.do(operation)
+    d.make_dead(2)
+    operation = c.Purge(d.new_operation_id(), [id_of(1), id_of(2)])
+    (_, done), (_, refused) = d.execute(operation)
     assert (done, refused[0]) == (None, "BACKPRESSURE")
     assert not d.txn.count(Table.HISTORY) - 1  # of task 2
 
 
 def test_who_takes_results_and_remembers_needs_a_worker_that_knows_both() -> None:
     d = Driver()
-    d.open(types=("echo", *Feature))
+    d.open_session(types=("echo", *Feature))
     d.submit(2)
     d.complete(*d.claim()[0])
     d.submit(1, depends_on=((id_of(2), ON_SUCCESS),), inputs=((id_of(2), "x"),))
     ((id, fence),) = d.claim()
     assert remember(d, fence, 0, b"row") == [APPLIED]
     d.report(id, fence, Outcome.RELEASE)
-    ((queue, line),) = d.machine.ready
-    name = d.machine.line_name(line)
-    assert (name, d.machine.number_of_line(name)) == (" inputs  steps echo", line)
+    ((queue, line),) = d.machine.ready_counts
+    name = d.machine.lane_name(line)
+    assert (name, d.machine.lane_number(name)) == (" inputs  steps echo", line)
     for n, known in enumerate([(), (Feature.INPUTS,), (Feature.STEPS,)]):
         other = bytes((n,)) * 16
-        d.open(other, types=("echo", *known))
+        d.open_session(other, types=("echo", *known))
         assert d.claim(session=other) == []
         assert not d.machine.has_ready(["default"], ["echo"], known)
     assert d.machine.queue_name(queue) == "default"
     why, _facts = queries.explain(d.txn, id_of(1), d.now_ms, {("default", "echo")})
     assert all(part in why for part in ("results", "steps", "upgrade"))
     grant = granted(d)
-    assert grant[INPUTS_AT][0] == ["x"]
-    assert [row for _time_ms, row in grant[MEMORY_AT][1]] == [b"row"]
+    assert grant[INPUTS_INDEX][0] == ["x"]
+    assert [row for _time_ms, row in grant[STEP_LOG_INDEX][1]] == [b"row"]

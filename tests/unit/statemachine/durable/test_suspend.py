@@ -25,7 +25,7 @@ HOUR = limits.HOUR_MS
 def begun(n: int = 1, **fields: Any) -> tuple[Driver, int]:
     """Task ``n`` runs. Returns its fence, too."""
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(n, **fields)
     ((_id, fence),) = d.claim()
     return d, fence
@@ -39,8 +39,8 @@ def wait(d: Driver, n: int, fence: int, *ids: bytes, until_ms: int | None = None
 def rows_at(d: Driver, id: bytes) -> int:
     """Of those that wait for it, or did."""
     found = 0
-    for start in (keys.children(id, 0), keys.behind(id)):
-        found += len(d.txn.scan(Table.KEYS, start, keys.after(start), 9_999))
+    for start in (keys.children(id, 0), keys.dependent(id)):
+        found += len(d.txn.scan(Table.KEYS, start, keys.prefix_end(start), 9_999))
     return found
 
 
@@ -49,14 +49,14 @@ def test_the_first_end_wakes_it_ahead_of_those_that_came_later() -> None:
     d.submit(2, 3, priority=200)
     d.submit(4)
     assert wait(d, 1, fence, id_of(2), id_of(3)) == ReportOutcome.APPLIED
-    shown = d.show(1)
+    shown = d.view(1)
     assert (shown["state"], shown["reason"], shown["attempt"], shown["history"]) == ("waiting", "asleep", 0, [])
     fences = dict(d.claim(2))
     d.complete(id_of(3), fences[id_of(3)])
-    assert (d.state(1), d.show(1)["reason"]) == ("pending", None)
+    assert (d.state(1), d.view(1)["reason"]) == ("pending", None)
     assert [id for id, _ in d.claim(9)] == [id_of(1), id_of(4)]
     d.complete(id_of(2), fences[id_of(2)])
-    assert (d.state(1), d.show(1)["attempt"]) == ("running", 1)
+    assert (d.state(1), d.view(1)["attempt"]) == ("running", 1)
 
 
 def test_what_the_last_wait_left_behind_does_not_wake_it() -> None:
@@ -80,7 +80,7 @@ def test_time_wakes_it_unless_something_else_has() -> None:
     d.submit(2, priority=200)
     until_ms = d.now_ms + HOUR
     wait(d, 1, fence, id_of(2), until_ms=until_ms)
-    assert (d.show(1)["due_ms"], queries.next_due_ms(d.txn, Timer.WAKE, d.settings)) == (until_ms, until_ms)
+    assert (d.view(1)["due_ms"], queries.next_due_ms(d.txn, Timer.WAKE, d.settings)) == (until_ms, until_ms)
     d.complete(*d.claim()[0])
     assert queries.next_due_ms(d.txn, Timer.WAKE, d.settings) is None
     ((_id, fence),) = d.claim()
@@ -94,13 +94,13 @@ def test_what_is_over_wakes_it_in_the_same_entry(how: str) -> None:
     id = id_of(2)
     if how == "group":
         id = GROUP
-        d.do(c.SubmitGroups([encode(Spec(id_of(2), "echo", b""))], [[GROUP, "all", None, [id_of(2)], []]], None))
+        d.execute(c.SubmitGroups([encode(Spec(id_of(2), "echo", b""))], [[GROUP, "all", None, [id_of(2)], []]], None))
         d.complete(*d.claim()[0])
     elif how != "unknown":
         d.submit(2)
-        d.do(c.Cancel([id], 0))
+        d.execute(c.Cancel([id], 0))
     if how == "purged":
-        d.do(c.Purge(d.operation(), [id]))
+        d.execute(c.Purge(d.new_operation_id(), [id]))
     wait(d, 1, fence, id_of(3), id)
     assert d.state(1) == "pending"
 
@@ -108,14 +108,14 @@ def test_what_is_over_wakes_it_in_the_same_entry(how: str) -> None:
 @pytest.mark.parametrize("first", [0, 1])
 def test_both_may_be_reported_at_once(first: int) -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, 2)
     fences = dict(d.claim(2))
     items: list[list[Any]] = [
         [id_of(1), fences[id_of(1)], int(Outcome.WAIT), [[[id_of(2), True]], None, True]],
         [id_of(2), fences[id_of(2)], int(Outcome.COMPLETE), ["text/plain", b"two"]],
     ]
-    assert d.do(c.Report(SESSION, [items[first], items[1 - first]], 7)) == [ReportOutcome.APPLIED] * 2
+    assert d.execute(c.Report(SESSION, [items[first], items[1 - first]], 7)) == [ReportOutcome.APPLIED] * 2
     assert d.state(1) == "pending"
 
 
@@ -134,10 +134,10 @@ def test_a_run_that_comes_no_further_is_an_attempt() -> None:
     d, fence = begun()
     for attempt in range(1, limits.ATTEMPTS_DEFAULT):
         wait(d, 1, fence, until_ms=d.now_ms, is_further=False)
-        assert (d.state(1), d.show(1)["attempt"]) == ("pending", attempt)
+        assert (d.state(1), d.view(1)["attempt"]) == ("pending", attempt)
         ((_id, fence),) = d.claim()
     wait(d, 1, fence, until_ms=d.now_ms + HOUR, is_further=False)
-    shown = d.show(1)
+    shown = d.view(1)
     assert (shown["state"], shown["reason"], shown["error"][0]) == ("dead", "attempts", "NoProgress")
 
 
@@ -153,8 +153,8 @@ def test_a_circle_is_refused(is_further: bool) -> None:
     d, fence = begun(retry=Retry(1))
     d.submit(2, depends_on=((id_of(1), ON_DONE),))
     wait(d, 1, fence, id_of(9), id_of(2), until_ms=d.now_ms + HOUR, is_further=is_further)
-    assert (d.state(1), d.show(1)["reason"]) == ("dead", "futile")
-    assert f"deadlock: {id_of(2).hex()}" in d.show(1)["error"][1]
+    assert (d.state(1), d.view(1)["reason"]) == ("dead", "futile")
+    assert f"deadlock: {id_of(2).hex()}" in d.view(1)["error"][1]
 
 
 @pytest.mark.parametrize("ahead", [0, 300])
@@ -165,12 +165,12 @@ def test_a_child_with_its_order_key_is_refused(ahead: int) -> None:
     d.submit(ids[-1], order_key="ana")
     wait(d, 1, fence, *map(id_of, ids))
     assert d.state(1) == "dead"
-    assert f"{id_of(ids[-1]).hex()} needs the order key 'ana'" in d.show(1)["error"][1]
+    assert f"{id_of(ids[-1]).hex()} needs the order key 'ana'" in d.view(1)["error"][1]
 
 
 def test_it_keeps_its_keys_but_takes_no_room() -> None:
     d, fence = begun(order_key="ana", concurrency_key=("c", 1), unique=("u", 0))
-    d.do(c.QueueSet(d.operation(), "default", "ana", [["max_length", 1], ["concurrency", 1]]))
+    d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["max_length", 1], ["concurrency", 1]]))
     wait(d, 1, fence, until_ms=d.now_ms + HOUR)
     assert d.submit(2, unique=("u", 0))[0][2] == id_of(1), "a duplicate"
     assert (d.queues()[0]["waiting"], d.queues()[0]["asleep"]) == (1, 1)
@@ -194,7 +194,7 @@ def test_what_is_its_own_ends_with_it(how: str) -> None:
     d.submit(9, priority=200)
     ((_id, other),) = d.claim()
     if how.startswith("cancelled"):
-        d.do(c.Cancel([id_of(1)], 1_000))
+        d.execute(c.Cancel([id_of(1)], 1_000))
     items = [[id_of(n), n != 3] for n in range(2, 8)] + [[id_of(9), True]]
     body = [items, d.now_ms + 2 * HOUR, True]
     assert d.report(id_of(1), fence, Outcome.WAIT, body) == ReportOutcome.APPLIED
@@ -203,7 +203,7 @@ def test_what_is_its_own_ends_with_it(how: str) -> None:
         d.complete(id_of(9), other)
         assert d.state(1) == "pending"
     if how.endswith("cancel") or how.startswith("woken"):
-        d.do(c.Cancel([id_of(1)], 1_000))
+        d.execute(c.Cancel([id_of(1)], 1_000))
     elif how == "deadline":
         d.now_ms += HOUR
         d.advance(Timer.DEADLINE)
@@ -216,19 +216,19 @@ def test_what_is_its_own_ends_with_it(how: str) -> None:
 def test_results_stay_until_it_has_run_again() -> None:
     d, fence = begun()
     d.submit(2, priority=200, result_ttl_ms=1_000)
-    d.do(c.QueueSet(d.operation(), "default", "ana", [["finished_keep_ms", 1_000]]))
+    d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["finished_keep_ms", 1_000]]))
     wait(d, 1, fence, id_of(2))
     d.complete(*d.claim()[0])
     for _ in range(3):
         d.now_ms += limits.DAY_MS
         for kind in (Timer.RESULT_TTL, Timer.KEPT):
             d.advance(kind)
-    assert d.show(2)["result"] == b"r"
+    assert d.view(2)["result"] == b"r"
     d.complete(*d.claim()[0])
     for _ in range(3):
         d.now_ms += 9 * limits.DAY_MS
         d.advance(Timer.KEPT)
-    assert queries.counts(d.txn)["completed"] == 0
+    assert queries.count_tasks(d.txn)["completed"] == 0
     assert d.txn.scan(Table.KEYS, b"j", b"k", 9) == []
 
 
@@ -237,7 +237,7 @@ def test_what_is_kept_for_it_stays_until_it_has_ended(is_group: bool) -> None:
     """Through any number of waits for others."""
     d, fence = begun()
     child = Spec(id_of(2), "echo", b"", kept_for=id_of(1), priority=200)
-    d.do(c.SubmitGroups([encode(child)], [[GROUP, "all", None, [child.id], []]] if is_group else [], None))
+    d.execute(c.SubmitGroups([encode(child)], [[GROUP, "all", None, [child.id], []]] if is_group else [], None))
     wait(d, 1, fence, GROUP if is_group else child.id)
     d.complete(*d.claim()[0])
     for _ in range(9):
@@ -246,14 +246,14 @@ def test_what_is_kept_for_it_stays_until_it_has_ended(is_group: bool) -> None:
         wait(d, 1, fence, until_ms=d.now_ms)
         for kind in (Timer.RETENTION, Timer.RESULT_TTL, Timer.KEPT, Timer.GROUP_KEPT):
             d.advance(kind)
-    assert d.show(2)["result"] == b"r"
+    assert d.view(2)["result"] == b"r"
     d.complete(*d.claim()[0])
     for _ in range(9):
         d.now_ms += 9 * limits.DAY_MS
         for kind in (Timer.RETENTION, Timer.KEPT, Timer.GROUP_KEPT):
             d.advance(kind)
-        d.do(c.DependentsStep())
-    assert queries.counts(d.txn)["completed"] == 0
+        d.execute(c.DependentsStep())
+    assert queries.count_tasks(d.txn)["completed"] == 0
     assert d.txn.scan(Table.KEYS, b"j", b"k", 9) == []
 
 
@@ -266,7 +266,7 @@ def test_nor_is_it_purged_by_hand(is_group: bool, is_own: bool) -> None:
     if is_own:
         children[0] = children[0]._replace(kept_for=id_of(1))
     rows = [[GROUP, "all", None, [child.id for child in children], []]]
-    d.do(c.SubmitGroups([encode(child) for child in children], rows if is_group else [], None))
+    d.execute(c.SubmitGroups([encode(child) for child in children], rows if is_group else [], None))
     awaited = GROUP if is_group else id_of(2)
     wait(d, 1, fence, awaited)
     for _ in children:
@@ -275,10 +275,10 @@ def test_nor_is_it_purged_by_hand(is_group: bool, is_own: bool) -> None:
 
     def purge() -> list[bool]:
         """By id, and by filter."""
-        ((_state, refused),) = d.do(c.Purge(d.operation(), [awaited]))
-        operation = d.operation()
-        d.do(c.JobBegin(operation, 1, Filter.of_map({"state": "completed"}).command()))
-        d.do(c.JobStep(operation, 500))
+        ((_state, refused),) = d.execute(c.Purge(d.new_operation_id(), [awaited]))
+        operation = d.new_operation_id()
+        d.execute(c.JobBegin(operation, 1, Filter.from_map({"state": "completed"}).to_command()))
+        d.execute(c.JobStep(operation, 500))
         return [refused is None, queries.state_of(d.txn, id_of(2)) is None]
 
     assert purge() == [False, False]
@@ -286,7 +286,7 @@ def test_nor_is_it_purged_by_hand(is_group: bool, is_own: bool) -> None:
     wait(d, 1, fence, until_ms=d.now_ms)
     if is_own:
         assert purge() == [False, False]
-        d.do(c.Cancel([id_of(1)], 0))
+        d.execute(c.Cancel([id_of(1)], 0))
     assert purge() == [True, True]
 
 
@@ -299,7 +299,7 @@ def test_nor_is_it_purged_by_hand(is_group: bool, is_own: bool) -> None:
 def test_a_body_that_makes_no_sense_is_refused(body: Any) -> None:
     d, fence = begun()
     before = d.digest()
-    assert isinstance(d.do(c.Report(SESSION, [[id_of(1), fence, int(Outcome.WAIT), body]], 0)), InvalidRequest)
+    assert isinstance(d.execute(c.Report(SESSION, [[id_of(1), fence, int(Outcome.WAIT), body]], 0)), InvalidRequest)
     assert d.digest() == before
 
 
@@ -311,13 +311,13 @@ def test_a_cancel_reaches_more_than_a_thousand(is_asleep: bool) -> None:
         d.submit(*range(2 + at, 502 + at))
     awaited = [[id, True] for id in ids[: limits.AWAITED_MAX]]
     if not is_asleep:
-        d.do(c.Cancel([id_of(1)], 10_000))
+        d.execute(c.Cancel([id_of(1)], 10_000))
     body = [awaited, None, True, ids[limits.AWAITED_MAX :]]
     assert d.report(id_of(1), fence, Outcome.WAIT, body) == ReportOutcome.APPLIED
     assert d.report(id_of(1), fence, Outcome.WAIT, body) == ReportOutcome.ALREADY
     assert d.state(1) == ("waiting" if is_asleep else "cancelled")
     if is_asleep:
-        d.do(c.Cancel([id_of(1)], 0))
-    while queries.has_news(d.txn):
-        d.do(c.DependentsStep())
-    assert queries.counts(d.txn)["cancelled"] == 1 + len(ids)
+        d.execute(c.Cancel([id_of(1)], 0))
+    while queries.has_workflow_work(d.txn):
+        d.execute(c.DependentsStep())
+    assert queries.count_tasks(d.txn)["cancelled"] == 1 + len(ids)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.statemachine.driver import SESSION, Counting, Driver, id_of
+from tests.unit.statemachine.driver import SESSION, CountingTxn, Driver, id_of
 from tq import limits
 from tq.model.enums import Feature, Outcome
 from tq.model.task_spec import ON_DONE, UNIQUE_PENDING, Retry, Spec, encode
@@ -23,11 +23,11 @@ ONCE = Retry(attempts_max=1)
 def running(*undos: int, **fields: Any) -> tuple[Driver, int]:
     """Task 1 runs, and has remembered a row for each of these; its fence."""
     d = Driver()
-    d.open(types=("echo", *Feature))
+    d.open_session(types=("echo", *Feature))
     d.submit(1, **fields)
     ((id, fence),) = d.claim()
     specs = [encode(Spec(id_of(n), "echo", b"")) if n else None for n in undos]
-    _time_ms, answers = d.do(c.Remember([[id, fence, n, b"row", undo, False] for n, undo in enumerate(specs)]))
+    _time_ms, answers = d.execute(c.Remember([[id, fence, n, b"row", undo, False] for n, undo in enumerate(specs)]))
     assert answers == [0] * len(undos)
     return d, fence
 
@@ -59,9 +59,9 @@ def test_an_undo_waits_for_what_it_undoes_if_that_still_runs() -> None:
     d.submit(2)
     ((_id, other),) = d.claim()
     undo = encode(Spec(id_of(10), "echo", b"", depends_on=((id_of(2), ON_DONE), (id_of(3), ON_DONE))))
-    d.do(c.Remember([[id_of(1), fence, 0, b"row", undo, False]]))
+    d.execute(c.Remember([[id_of(1), fence, 0, b"row", undo, False]]))
     d.report(id_of(1), fence, Outcome.WAIT, [[[id_of(2), True]], None, True])
-    d.do(c.Cancel([id_of(1)], 10_000))
+    d.execute(c.Cancel([id_of(1)], 10_000))
     assert (d.state(1), d.state(2), d.state(10), d.claim()) == ("cancelled", "running", "waiting", [])
     d.complete(id_of(2), other)
     assert run(d) == [10], "what was never submitted does not hold it up"
@@ -78,10 +78,10 @@ def test_a_cancel_and_the_deadline_undo_at_once_where_nothing_runs() -> None:
         d, fence = running(10, deadline_ms=50_000)
         d.report(id_of(1), fence, Outcome.RELEASE)
         if end == "cancel":
-            d.do(c.Cancel([id_of(1)], 0))
+            d.execute(c.Cancel([id_of(1)], 0))
         elif end == "bulk":
-            d.do(c.JobBegin(d.operation(), 2, Filter.of_map({"type": "echo"}).command()))
-            d.do(c.JobStep(b"op" + d.operations.to_bytes(14, "big"), 500))
+            d.execute(c.JobBegin(d.new_operation_id(), 2, Filter.from_map({"type": "echo"}).to_command()))
+            d.execute(c.JobStep(b"op" + d.operation_count.to_bytes(14, "big"), 500))
         else:
             d.now_ms += 50_000
             d.advance(Timer.DEADLINE)
@@ -92,9 +92,9 @@ def test_an_attempt_that_was_cut_off_has_a_lease_to_notice() -> None:
     d, _fence = running(10, deadline_ms=50_000)
     d.now_ms += 50_000
     d.advance(Timer.DEADLINE)
-    d.do(c.Cancel([id_of(1)], 0))
+    d.execute(c.Cancel([id_of(1)], 0))
     assert there(d, 10) == [], "nor does a cancel take it away"
-    ((_state, refused),) = d.do(c.Purge(d.operation(), [id_of(1)]))
+    ((_state, refused),) = d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     assert "being compensated" in refused[1]
     d.now_ms += d.settings.lease_ms
     d.advance(Timer.UNDO)
@@ -106,7 +106,7 @@ def test_so_has_one_that_is_cancelled_when_its_last_attempt_was_timed_out() -> N
     d.now_ms += 5_000
     d.advance(Timer.TIMEOUT)
     for _ in range(2):
-        d.do(c.Cancel([id_of(1)], 0))
+        d.execute(c.Cancel([id_of(1)], 0))
         assert (d.state(1), there(d, 10)) == ("dead", []), "its step may still run"
     d.now_ms += d.settings.lease_ms
     d.advance(Timer.UNDO)
@@ -117,7 +117,7 @@ def test_so_has_one_that_is_cancelled_when_its_last_attempt_was_timed_out() -> N
 def test_so_has_one_that_was_timed_out(is_cancelled: bool) -> None:
     d, _fence = running(10, timeout_ms=5_000, retry=ONCE, undo_after_ms=0)
     if is_cancelled:
-        d.do(c.Cancel([id_of(1)], 10_000))
+        d.execute(c.Cancel([id_of(1)], 10_000))
     d.now_ms += 5_000
     d.advance(Timer.TIMEOUT)
     assert (d.state(1), there(d, 10)) == ("cancelled" if is_cancelled else "dead", [])
@@ -128,7 +128,7 @@ def test_so_has_one_that_was_timed_out(is_cancelled: bool) -> None:
 
 def test_who_has_used_up_his_attempts_can_be_retried_for_a_day() -> None:
     d, fence = running(10)
-    d.dead(2)
+    d.make_dead(2)
     d.report(id_of(1), fence, Outcome.FAIL, [["E", "m", "t"], False, 0])
     for _ in range(limits.ATTEMPTS_DEFAULT - 1):
         d.now_ms += 1
@@ -136,9 +136,9 @@ def test_who_has_used_up_his_attempts_can_be_retried_for_a_day() -> None:
         ((_id, fence),) = d.claim()
         d.report(id_of(1), fence, Outcome.FAIL, [["E", "m", "t"], False, 0])
     assert (d.state(1), there(d, 10)) == ("dead", [])
-    ((_state, refused),) = d.do(c.Purge(d.operation(), [id_of(1)]))
+    ((_state, refused),) = d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     assert "Cancel" in refused[1]
-    assert d.do(c.Retry(d.operation(), [id_of(1)])) == [[2, None]]
+    assert d.execute(c.Retry(d.new_operation_id(), [id_of(1)])) == [[2, None]]
     assert queries.next_due_ms(d.txn, Timer.UNDO, d.settings) is None
     ((_id, fence),) = d.claim()
     for _ in range(limits.ATTEMPTS_DEFAULT):
@@ -152,7 +152,7 @@ def test_who_has_used_up_his_attempts_can_be_retried_for_a_day() -> None:
     d.now_ms += 10
     d.advance(Timer.UNDO)
     assert there(d, 10) == [10]
-    ((_state, refused),) = d.do(c.Retry(d.operation(), [id_of(1)]))
+    ((_state, refused),) = d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
     assert "`tq run-again`" in refused[1]
 
 
@@ -161,10 +161,10 @@ def test_a_cancel_of_a_dead_task_begins_at_once() -> None:
     d.fail(id_of(1), fence)
     assert (d.state(1), there(d, 10)) == ("dead", [])
     assert "compensated in 1 d" in queries.explain(d.txn, id_of(1), d.now_ms, None)[0]
-    d.do(c.Cancel([id_of(1)], 0))
+    d.execute(c.Cancel([id_of(1)], 0))
     assert (d.state(1), there(d, 10)) == ("dead", [10])
     assert queries.explain(d.txn, id_of(1), d.now_ms, None)[0].endswith("has started; last error: E: m")
-    d.do(c.Cancel([id_of(1)], 0))
+    d.execute(c.Cancel([id_of(1)], 0))
     assert run(d) == [10]
 
 
@@ -172,7 +172,7 @@ def test_a_failure_of_what_it_waited_for_leaves_time_to_retry_both() -> None:
     d, fence = running(10)
     body = [["E", "m", "t"], True, None, True]
     assert d.report(id_of(1), fence, Outcome.FAIL, body) == 0
-    assert (d.state(1), d.show(1)["reason"], there(d, 10)) == ("dead", "unmet", [])
+    assert (d.state(1), d.view(1)["reason"], there(d, 10)) == ("dead", "unmet", [])
     assert d.report(id_of(1), fence, Outcome.FAIL, body) == 1, "the same again is known"
     assert d.report(id_of(1), fence, Outcome.FAIL, body[:3]) == [2, 8], "and this is another end"
     d.now_ms += DAY_MS
@@ -192,29 +192,29 @@ def test_a_task_may_say_how_long_it_can_be_retried() -> None:
 
 def test_retention_and_purges_of_many_wait_until_all_is_undone() -> None:
     d, fence = running(10, retry=ONCE, queue="default")
-    d.do(c.QueueSet(d.operation(), "default", "ana", [["dead_keep_ms", 1_000]]))
+    d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["dead_keep_ms", 1_000]]))
     d.fail(id_of(1), fence)
     d.now_ms += 60_000
     d.advance(Timer.KEPT)
-    operation = d.operation()
-    d.do(c.JobBegin(operation, 1, Filter.of_map({"type": "echo"}).command()))
-    assert d.do(c.JobStep(operation, 500))["done"] == 0
+    operation = d.new_operation_id()
+    d.execute(c.JobBegin(operation, 1, Filter.from_map({"type": "echo"}).to_command()))
+    assert d.execute(c.JobStep(operation, 500))["done"] == 0
     assert d.state(1) == "dead"
     d.now_ms += DAY_MS
     d.advance(Timer.UNDO)
     assert there(d, 10) == [10]
-    operation = d.operation()
-    d.do(c.JobBegin(operation, 1, Filter.of_map({"state": "dead"}).command()))
-    assert d.do(c.JobStep(operation, 500))["done"] == 0, "its undo takes it"
+    operation = d.new_operation_id()
+    d.execute(c.JobBegin(operation, 1, Filter.from_map({"state": "dead"}).to_command()))
+    assert d.execute(c.JobStep(operation, 500))["done"] == 0, "its undo takes it"
     d.complete(*d.claim()[0])
-    operation = d.operation()
-    d.do(c.JobBegin(operation, 1, Filter.of_map({"state": "dead"}).command()))
-    assert d.do(c.JobStep(operation, 500))["done"] == 1
+    operation = d.new_operation_id()
+    d.execute(c.JobBegin(operation, 1, Filter.from_map({"state": "dead"}).to_command()))
+    assert d.execute(c.JobStep(operation, 500))["done"] == 1
 
 
 def test_a_full_queue_holds_them_up_in_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
     d, fence = running(10, 11, 12)
-    d.do(c.QueueSet(d.operation(), "default", "ana", [["max_length", 1]]))
+    d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["max_length", 1]]))
     d.fail(id_of(1), fence, permanent=True)
     assert there(d, 10, 11, 12) == [12]
     held_up = "queue 'default' is full (1 of 1"
@@ -237,21 +237,21 @@ def test_what_is_refused_for_good_is_told_and_the_next_one_follows(
     d, fence = running(10, 11, 1, 12, 13)  # 1: it would wait for itself
     d.submit(12, type="other")
     d.fail(id_of(1), fence, permanent=True)
-    while queries.has_news(d.txn):
-        d.do(c.DependentsStep())
+    while queries.has_workflow_work(d.txn):
+        d.execute(c.DependentsStep())
     assert queries.next_due_ms(d.txn, Timer.UNDO, d.settings) is None
     why, facts = queries.explain(d.txn, id_of(1), d.now_ms, None)
     assert "'echo' was rejected and will not run: this ID" in why
     assert [(id[-1], type_) for id, type_, _why in facts["refused_undos"]] == [(12, "echo"), (1, "echo")]
     assert run(d) == [13, 11, 10], "one after the other, also over a gap"
-    d.do(c.Purge(d.operation(), [id_of(13), id_of(11), id_of(10), id_of(1)]))
+    d.execute(c.Purge(d.new_operation_id(), [id_of(13), id_of(11), id_of(10), id_of(1)]))
     assert {key[:16] for key, _ in d.txn.scan(Table.HISTORY, b"", None, 100)} == set()
 
 
 def test_no_room_for_names_holds_them_up(monkeypatch: pytest.MonkeyPatch) -> None:
     d, fence = running(10)
     undo = encode(Spec(id_of(11), "new", b""))
-    d.do(c.Remember([[id_of(1), fence, 1, b"row", undo, False]]))
+    d.execute(c.Remember([[id_of(1), fence, 1, b"row", undo, False]]))
     monkeypatch.setattr(limits, "NAMES_MAX", 1)
     d.fail(id_of(1), fence, permanent=True)
     assert there(d, 10, 11) == []
@@ -268,19 +268,19 @@ def test_many_are_submitted_in_slices_by_entries_of_any_format(monkeypatch: pyte
     d.format = None
     d.fail(id_of(1), fence, permanent=True)
     assert 0 < len(there(d, *range(10, 17))) < 7
-    while queries.has_news(d.txn):
-        d.do(c.DependentsStep())
+    while queries.has_workflow_work(d.txn):
+        d.execute(c.DependentsStep())
     assert run(d) == [16, 15, 14, 13, 12, 11, 10]
 
 
 def test_an_undo_takes_the_task_that_it_undoes() -> None:
     d, fence = running(10)
     d.fail(id_of(1), fence, permanent=True)
-    answer: Any = d.do(c.Claim(SESSION, d.index, [], 1))
-    (grant,) = queries.hand_out(d.txn, answer)
+    answer: Any = d.execute(c.Claim(SESSION, d.index, [], 1))
+    (grant,) = queries.attach_inputs(d.txn, answer)
     names, rows, _cursor = grant[8]
     assert (names, rows[0][:3]) == ([""], [0, id_of(1), "dead"])
-    assert queries.steps(d.txn, id_of(1), b"")[0]
+    assert queries.read_steps(d.txn, id_of(1), b"")[0]
 
 
 def test_what_it_had_begun_is_cancelled_before_its_undo_waits_for_that(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -289,11 +289,11 @@ def test_what_it_had_begun_is_cancelled_before_its_undo_waits_for_that(monkeypat
     d, fence = running()
     d.submit(2, 3, 4)
     undos = [encode(Spec(id_of(8 + n), "echo", b"", depends_on=((id_of(n), ON_DONE),))) for n in (2, 3, 4)]
-    d.do(c.Remember([[id_of(1), fence, n, b"row", undo, False] for n, undo in enumerate(undos)]))
+    d.execute(c.Remember([[id_of(1), fence, n, b"row", undo, False] for n, undo in enumerate(undos)]))
     d.report(id_of(1), fence, Outcome.WAIT, [[[id_of(n), True] for n in (2, 3, 4)], None, True])
-    d.do(c.Cancel([id_of(1)], 0))
-    while queries.has_news(d.txn):
-        d.do(c.DependentsStep())
+    d.execute(c.Cancel([id_of(1)], 0))
+    while queries.has_workflow_work(d.txn):
+        d.execute(c.DependentsStep())
     assert [d.state(n) for n in (2, 3, 4)] == ["cancelled"] * 3
     assert run(d) == [12, 11, 10]
 
@@ -304,10 +304,10 @@ def test_an_undo_that_is_another_task_by_its_key_has_its_place(monkeypatch: pyte
     d, fence = running(10)
     d.submit(20, unique=("ana", UNIQUE_PENDING), delay_ms=1_000)
     undo = encode(Spec(id_of(11), "echo", b"", unique=("ana", UNIQUE_PENDING)))
-    d.do(c.Remember([[id_of(1), fence, 1, b"row", undo, False]]))
+    d.execute(c.Remember([[id_of(1), fence, 1, b"row", undo, False]]))
     d.fail(id_of(1), fence, permanent=True)
-    while queries.has_news(d.txn):
-        d.do(c.DependentsStep())
+    while queries.has_workflow_work(d.txn):
+        d.execute(c.DependentsStep())
     assert run(d) == []
     d.now_ms += 1_000
     d.advance(Timer.DUE)
@@ -317,11 +317,11 @@ def test_an_undo_that_is_another_task_by_its_key_has_its_place(monkeypatch: pyte
 def test_an_entry_reads_no_more_of_them_than_it_may(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 1)
     d, fence = running(*range(10, 30))
-    txn = d.machine._txn = Counting(d.txn)  # type: ignore[assignment]
+    txn = d.machine._txn = CountingTxn(d.txn)  # type: ignore[assignment]
     d.fail(id_of(1), fence, permanent=True)
-    assert txn.looks < 150
-    while queries.has_news(d.txn):
-        d.do(c.DependentsStep())
+    assert txn.reads < 150
+    while queries.has_workflow_work(d.txn):
+        d.execute(c.DependentsStep())
     assert run(d) == list(range(29, 9, -1))
 
 
@@ -329,17 +329,17 @@ def test_what_many_were_submitted_with_is_read_in_slices(monkeypatch: pytest.Mon
     """To know when each is undone."""
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 1_000)
     d = Driver()
-    d.open(types=("echo", *Feature))
+    d.open_session(types=("echo", *Feature))
     d.submit(1, 2, 3, payload=bytes(600), timeout_ms=5_000, retry=ONCE)
     undo = encode(Spec(id_of(10), "echo", b""))
-    d.do(c.Remember([[id, fence, 0, b"row", undo, False] for id, fence in d.claim(3)]))
+    d.execute(c.Remember([[id, fence, 0, b"row", undo, False] for id, fence in d.claim(3)]))
     d.now_ms += 5_000
     assert [d.advance(Timer.TIMEOUT), d.advance(Timer.TIMEOUT)] == [2, 1]
 
 
 def test_a_queue_that_is_full_for_long_is_asked_less_often() -> None:
     d, fence = running(10)
-    d.do(c.QueueSet(d.operation(), "default", "ana", [["max_length", 0]]))
+    d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["max_length", 0]]))
     d.fail(id_of(1), fence, permanent=True)
     asked = 0
     end_ms = d.now_ms + DAY_MS
@@ -347,7 +347,7 @@ def test_a_queue_that_is_full_for_long_is_asked_less_often() -> None:
         d.now_ms = next_ms
         asked += d.advance(Timer.UNDO)
     assert asked < 1_600
-    d.do(c.QueueSet(d.operation(), "default", "ana", [["max_length", None]]))
+    d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["max_length", None]]))
     d.now_ms += 60_000
     d.advance(Timer.UNDO)
     assert run(d) == [10]

@@ -16,9 +16,9 @@ from tq.store.tables import Table
 
 def opened(**settings: Any) -> Driver:
     d = Driver()
-    d.open()
+    d.open_session()
     if settings:
-        d.do(c.QueueSet(d.operation(), "default", "ana", [list(pair) for pair in settings.items()]))
+        d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [list(pair) for pair in settings.items()]))
     return d
 
 
@@ -27,7 +27,7 @@ def blocking_limit(d: Driver, n: int) -> Any:
 
 
 def ready(d: Driver) -> int:
-    return sum(d.machine.ready.values())
+    return sum(d.machine.ready_counts.values())
 
 
 def ring(d: Driver) -> int:
@@ -56,7 +56,7 @@ def test_a_key_with_many_lanes_moves_a_part_of_them_at_a_time() -> None:
     d = opened()
     for n in range(300):
         d.submit(n, concurrency_key=("all", 2), rate_key=(f"customer {n}", "1/h"))
-    assert ready(d) == key_limits.REACH
+    assert ready(d) == key_limits.VISIBLE_HEADS_MAX
     done = []
     while granted := d.claim(10):
         assert len(granted) <= 2
@@ -84,7 +84,7 @@ def test_many_that_are_held_up_elsewhere_do_not_hide_one_that_may_start() -> Non
 def test_a_closed_limit_is_left_alone_however_many_types_wait_behind_it() -> None:
     d = Driver()
     types = [f"type{n}" for n in range(limits.KEY_LIMIT_SLICE_TASKS + 1)]
-    d.open(types=tuple(types))
+    d.open_session(types=tuple(types))
     for n, type_ in enumerate(types):
         d.submit(n, type=type_, rate_key=("r", "1/m"))
     assert len(d.claim(10)) == 1
@@ -97,7 +97,7 @@ def test_other_numbers_of_a_queue_reach_all_of_its_keys() -> None:
     for n in range(250):
         d.submit(2 * n, 2 * n + 1, concurrency_key=(f"k{n}", 0))
     assert len(d.claim(1_000)) == 250
-    d.do(c.QueueSet(d.operation(), "default", "ana", [["key_concurrency", 2]]))
+    d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["key_concurrency", 2]]))
     assert ready(d) == limits.KEY_LIMIT_SLICE_TASKS
     assert ring(d) == 2
     assert len(d.claim(1_000)) == 250
@@ -149,7 +149,7 @@ def test_another_rate_holds_at_once() -> None:
     d.submit(1, 2, rate_key=("of the queue", ""))
     d.submit(3, 4, rate_key=("own", "2/h"))
     assert len(d.claim(4)) == 2
-    d.do(c.QueueSet(d.operation(), "default", "ana", [["key_rate", "10/s"]]))
+    d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["key_rate", "10/s"]]))
     d.submit(5, rate_key=("own", "10/s"))
     assert d.claim(4) == []
     d.now_ms += 100
@@ -159,7 +159,7 @@ def test_another_rate_holds_at_once() -> None:
 
 def test_one_that_was_in_reach_when_its_limit_closed_steps_back_from_a_claim() -> None:
     d = Driver()
-    d.open(types=("echo", "other"))
+    d.open_session(types=("echo", "other"))
     for n in range(6):  # the later ones come first, so all are in reach
         d.submit(n, priority=100 + n, concurrency_key=("c", 1), rate_key=(f"r{n}", ""))
     assert [id for id, _ in d.claim()] == [id_of(5)]

@@ -15,15 +15,15 @@ from tq.statemachine.views import queries
 
 def opened(**settings: Any) -> Driver:
     d = Driver()
-    d.open()
+    d.open_session()
     limit(d, **settings)
     return d
 
 
 def limit(d: Driver, **settings: Any) -> dict[tuple[int, int], int]:
     """What can be claimed since then."""
-    applied = d.apply(c.QueueSet(d.operation(), "default", "ana", [list(pair) for pair in settings.items()]))
-    assert isinstance(applied.answers[0], dict)
+    applied = d.apply(c.QueueSet(d.new_operation_id(), "default", "ana", [list(pair) for pair in settings.items()]))
+    assert isinstance(applied.responses[0], dict)
     return applied.ready
 
 
@@ -36,7 +36,7 @@ def test_who_waits_is_woken_for_what_may_start() -> None:
     spec = [c.Submit([])]
     assert d.apply(*spec).ready == {}
     d.submit(1, 2, 3, 4)
-    assert d.machine.free(0) == 2
+    assert d.machine.queue_capacity(0) == 2
     (first, second) = d.claim(5)
     assert not d.machine.has_ready(["default"], ["echo"])
     assert blocking_limit(d, 3) == {"name": "concurrency", "value": 2, "running": 2}
@@ -59,7 +59,7 @@ def test_nothing_is_written_while_a_limit_holds() -> None:
     assert d.digest() == digest
     d.now_ms += 100
     applied = d.apply(c.Advance(int(Timer.QUEUE_LIMIT), 500, 0))
-    assert applied.answers == [1]
+    assert applied.responses == [1]
     assert applied.ready == {(0, 0): 1}
     assert len(d.claim(2)) == 1
     assert queries.next_due_ms(d.txn, Timer.QUEUE_LIMIT, d.machine.settings) is None, "nobody waits"
@@ -67,7 +67,7 @@ def test_nothing_is_written_while_a_limit_holds() -> None:
 
 def test_a_queue_without_a_rate_leaves_nothing_behind() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, 2)
     before = d.digest()
     limit(d, rate="10/s")
@@ -82,7 +82,7 @@ def test_a_queue_without_a_rate_leaves_nothing_behind() -> None:
 def test_tasks_of_a_limited_queue_do_not_wait_at_a_worker() -> None:
     d = opened(concurrency=5)
     d.submit(1, 2, 3)
-    ahead = [len(d.do(c.ClaimAhead(SESSION, seq, [], 3, slots))) for seq, slots in ((100, 1), (101, 0), (102, 2))]
+    ahead = [len(d.execute(c.ClaimAhead(SESSION, seq, [], 3, slots))) for seq, slots in ((100, 1), (101, 0), (102, 2))]
     assert ahead == [1, 0, 2]
 
 
@@ -102,12 +102,12 @@ def test_an_entry_looks_only_at_limits_of_queues_that_it_moves(monkeypatch: pyte
     d = Driver()
     for n in range(5):
         d.submit(n, queue=f"q{n}")
-        d.do(c.QueueSet(d.operation(), f"q{n}", "ana", [["concurrency", 1], ["rate", "1/s"]]))
+        d.execute(c.QueueSet(d.new_operation_id(), f"q{n}", "ana", [["concurrency", 1], ["rate", "1/s"]]))
     looked = []
-    free = QueueLimits.free
+    free = QueueLimits.capacity
     monkeypatch.setattr(
-        QueueLimits, "free", lambda self, queue, now_ms: looked.append(queue) or free(self, queue, now_ms)
+        QueueLimits, "capacity", lambda self, queue, now_ms: looked.append(queue) or free(self, queue, now_ms)
     )
     d.submit(10, queue="q3")
     d.submit(11, queue="free")
-    assert set(looked) == {d.machine.number_of_queue("q3"), d.machine.number_of_queue("free")}
+    assert set(looked) == {d.machine.queue_number("q3"), d.machine.queue_number("free")}

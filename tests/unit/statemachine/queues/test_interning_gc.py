@@ -12,21 +12,23 @@ from tq import limits
 from tq.model.enums import SubmitOutcome
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
-from tq.statemachine.queues.interning import Names
+from tq.statemachine.queues.interning import NameTable
 from tq.store import keys
 
 
 def sweep(d: Driver, limit: int = 500) -> None:
-    while not d.do(c.NamesForget(limit)):
+    while not d.execute(c.NamesForget(limit)):
         pass
 
 
 def come_and_go(d: Driver, *ns: int) -> Any:
     """A task each, of a queue and a type that no other one has."""
     ids = [id_of(n) for n in ns]
-    answer = d.do(c.Submit([encode(Spec(id, f"type-{n}", b"", f"queue-{n}")) for n, id in zip(ns, ids, strict=True)]))
-    d.do(c.Cancel(ids, 0))
-    d.do(c.Purge(d.operation(), ids))
+    answer = d.execute(
+        c.Submit([encode(Spec(id, f"type-{n}", b"", f"queue-{n}")) for n, id in zip(ns, ids, strict=True)])
+    )
+    d.execute(c.Cancel(ids, 0))
+    d.execute(c.Purge(d.new_operation_id(), ids))
     return answer
 
 
@@ -36,17 +38,17 @@ def test_there_is_room_again_when_names_are_gone(monkeypatch: pytest.MonkeyPatch
     assert come_and_go(d, *range(5)) == [0] * 5
     for submit in (lambda: come_and_go(d, 5), lambda: come_and_go(d, 6, 7)):  # alone, and as a batch
         assert all(item[0] == SubmitOutcome.INVALID for item in submit())
-    assert d.machine.names == {"queues": 5, "types": 5}
+    assert d.machine.name_counts == {"queues": 5, "types": 5}
     for n in range(5, 50, 4):
         sweep(d)
-        assert d.machine.names == {"queues": 1, "types": 1}
+        assert d.machine.name_counts == {"queues": 1, "types": 1}
         assert come_and_go(d, *range(n, n + 4)) == [0] * 4
         d.restart()
 
 
 def test_a_type_that_comes_again_is_claimed_by_the_sessions_that_have_it() -> None:
     d = Driver()
-    d.open(types=("type-1", "echo"), queues=("queue-1", "default"))
+    d.open_session(types=("type-1", "echo"), queues=("queue-1", "default"))
     come_and_go(d, 1, 2)
     assert d.claim() == []
     sweep(d)
@@ -57,11 +59,11 @@ def test_a_type_that_comes_again_is_claimed_by_the_sessions_that_have_it() -> No
 def test_events_of_a_forgotten_queue_still_have_its_name() -> None:
     d = Driver()
     come_and_go(d, 1, 2)
-    queue, type_ = d.machine.number_of_queue("queue-1"), d.machine.number_of_line("type-1")
+    queue, type_ = d.machine.queue_number("queue-1"), d.machine.lane_number("type-1")
     assert queue is not None
     assert type_ is not None
     sweep(d)
-    assert d.machine.number_of_queue("queue-1") is None
+    assert d.machine.queue_number("queue-1") is None
     assert (d.machine.queue_name(queue), d.machine.type_name(type_)) == ("queue-1", "type-1")
     assert d.machine.queue_name(99) == ""
 
@@ -71,29 +73,29 @@ def test_a_restart_within_a_sweep_changes_nothing(at: int) -> None:
     digests = []
     for is_restarted in (False, True):
         d = Driver()
-        d.open(types=("type-1", "type-8", "echo"), queues=("queue-1", "queue-8"))
+        d.open_session(types=("type-1", "type-8", "echo"), queues=("queue-1", "queue-8"))
         d.submit(20, queue="queue-8", type="type-8")
         come_and_go(d, *range(10))
         for step in range(1, 30):
             if step == at and is_restarted:
                 d.restart()
             assert d.machine.is_sweeping == (step > 1)
-            if d.do(c.NamesForget(2)):
+            if d.execute(c.NamesForget(2)):
                 break
             if step == 3:
                 d.submit(21, queue="queue-3", type="type-3")
         assert not d.machine.is_sweeping
-        assert d.machine.number_of_queue("queue-3") == 4
-        assert d.machine.number_of_queue("queue-4") is None
+        assert d.machine.queue_number("queue-3") == 4
+        assert d.machine.queue_number("queue-4") is None
         digests.append(d.digest())
     assert digests[0] == digests[1]
 
 
 def test_numbers_do_not_end_before_there_are_four_thousand_million() -> None:
     d = Driver()
-    names = Names(d.txn, keys.KIND_QUEUE)
+    names = NameTable(d.txn, keys.KIND_QUEUE)
     names._last = (1 << 32) - 2
-    assert names.has_room(1)
-    assert names.number(d.txn, "last") == (1 << 32) - 1
-    assert not names.has_room(1)
-    assert d.do(c.SessionOpen(SESSION, "w", ["t"], ["last"])) is None
+    assert names.has_capacity(1)
+    assert names.intern(d.txn, "last") == (1 << 32) - 1
+    assert not names.has_capacity(1)
+    assert d.execute(c.SessionOpen(SESSION, "w", ["t"], ["last"])) is None

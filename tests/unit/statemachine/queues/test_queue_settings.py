@@ -15,7 +15,7 @@ from tq.model.enums import State
 from tq.model.rates import Rate
 from tq.model.task_spec import Retry
 from tq.statemachine.queues import queue_settings as q
-from tq.statemachine.queues.queue_settings import DEFAULT, Pause, QueueRules, QueueSettings, changed
+from tq.statemachine.queues.queue_settings import DEFAULT, Pause, QueueSettings, QueueSettingsIndex, apply_changes
 
 ALL: list[list[Any]] = [
     ["paused", True], ["reason", "why"], ["max_length", 5], ["timeout_ms", 1], ["expires_in_ms", 2], ["result_ttl_ms", 0],
@@ -24,13 +24,13 @@ ALL: list[list[Any]] = [
 
 
 def change(*changes: list[Any], before: QueueSettings = DEFAULT, by: str = "ana", now_ms: int = 9) -> QueueSettings:
-    return changed(before, list(changes), by, now_ms)
+    return apply_changes(before, list(changes), by, now_ms)
 
 
 def test_all_of_them_at_once() -> None:
     settings = change(*ALL)
     assert settings == QueueSettings(Pause("ana", 9, "why"), 5, 1, 2, 0, Retry(3, 1, 2_000, 5, 0), 0, 7)
-    shown = settings.shown()
+    shown = settings.to_view()
     assert shown["paused"] == {"by": "ana", "since_ms": 9, "reason": "why"}
     assert {name: shown[name] for name, _ in ALL[2:]} == dict(ALL[2:])
     assert set(shown) == {name for name, _ in ALL} - {"reason"}
@@ -84,10 +84,10 @@ def test_a_reason_goes_with_a_pause() -> None:
 @pytest.mark.parametrize("name", ["rate", "concurrency", "key_rate"])
 def test_what_came_later_is_refused_by_name_in_older_entries(name: str) -> None:
     with pytest.raises(Unsupported, match=name) as error:
-        changed(DEFAULT, [["max_length", 5], [name, None]], "ana", 9, 2)
+        apply_changes(DEFAULT, [["max_length", 5], [name, None]], "ana", 9, 2)
     assert error.value.detail == {"field": name}
-    assert q.format_of([["max_length", 5]]) == 2
-    assert q.format_of([["max_length", 5], [name, None]]) == 3
+    assert q.required_format([["max_length", 5]]) == 2
+    assert q.required_format([["max_length", 5], [name, None]]) == 3
 
 
 LIMITS = {"concurrency": 8, "key_concurrency": 1, "rate": "100/s", "key_rate": "5/m burst 2", "wait_max_ms": 60_000}
@@ -95,8 +95,8 @@ LIMITS = {"concurrency": 8, "key_concurrency": 1, "rate": "100/s", "key_rate": "
 
 def test_limits_are_shown_where_they_are_set() -> None:
     settings = change(*[list(pair) for pair in LIMITS.items()])
-    assert {name: settings.shown()[name] for name in LIMITS} == LIMITS
-    assert not LIMITS.keys() & DEFAULT.shown().keys()
+    assert {name: settings.to_view()[name] for name in LIMITS} == LIMITS
+    assert not LIMITS.keys() & DEFAULT.to_view().keys()
     assert change(*[[name, None] for name in LIMITS], before=settings) == DEFAULT
 
 
@@ -122,17 +122,17 @@ settings = st.builds(
 def test_what_is_put_is_there_after_a_restart(steps: list[tuple[int, QueueSettings]]) -> None:
     d = Driver()
     digest = d.digest()
-    rules = QueueRules(d.txn)
+    rules = QueueSettingsIndex(d.txn)
     for number, each in steps:
         rules.put(d.txn, number, each)
-        assert rules.of(number) == q.of_queue(d.txn, number) == each
-    again = QueueRules(d.txn)
-    assert again.take_touched() == {number for number, each in dict(steps).items() if each != DEFAULT}
-    assert rules.take_touched() == {number for number, _ in steps}
+        assert rules.get(number) == q.read(d.txn, number) == each
+    again = QueueSettingsIndex(d.txn)
+    assert again.take_changed_queues() == {number for number, each in dict(steps).items() if each != DEFAULT}
+    assert rules.take_changed_queues() == {number for number, _ in steps}
     assert vars(again) == vars(rules)
     for number in range(4):
         rules.put(d.txn, number, DEFAULT)
-    rules.take_touched()
+    rules.take_changed_queues()
     assert d.digest() == digest
     assert vars(rules) == {
         "paused": {},
@@ -149,20 +149,22 @@ def test_what_is_put_is_there_after_a_restart(steps: list[tuple[int, QueueSettin
 
 def test_rules_are_where_the_hot_paths_look() -> None:
     d = Driver()
-    rules = QueueRules(d.txn)
+    rules = QueueSettingsIndex(d.txn)
     rules.put(d.txn, 1, change(["paused", True]))
     rules.put(d.txn, 2, change(["max_length", 5]))
     rules.put(d.txn, 3, change(["retry", [1, 0, 1_000, 0, 0]]))
     rules.put(d.txn, 4, change(["dead_keep_ms", 5]))
     rules.put(d.txn, 5, change(["rate", "1/s"]))
     rules.put(d.txn, 6, change(["concurrency", 1]))
-    assert [*map(list, (rules.paused, rules.lengths, rules.given, rules.kept, rules.limited))] == [
+    assert [
+        *map(list, (rules.paused, rules.length_limits, rules.with_defaults, rules.with_retention, rules.limited))
+    ] == [
         [1],
         [2],
         [3],
         [4],
         [5, 6],
     ]
-    assert len(rules.lengths[2][1]) == 9, "three states of three bands"
-    assert rules.of(4).keep_ms(State.DEAD) == 5
-    assert rules.of(4).keep_ms(State.COMPLETED) is None
+    assert len(rules.length_limits[2][1]) == 9, "three states of three bands"
+    assert rules.get(4).retention_ms(State.DEAD) == 5
+    assert rules.get(4).retention_ms(State.COMPLETED) is None

@@ -14,7 +14,7 @@ from tq.errors import Conflict, InvalidRequest, Unsupported
 from tq.model.enums import EventKind, SubmitOutcome
 from tq.model.task_spec import Retry, Spec, encode
 from tq.statemachine import commands as c
-from tq.statemachine.apply import Machine
+from tq.statemachine.apply import StateMachine
 from tq.statemachine.commands import Timer
 from tq.statemachine.results import NO_TASK, NO_TYPE
 from tq.statemachine.settings import Settings
@@ -26,11 +26,11 @@ DAY_MS = limits.DAY_MS
 
 
 def command(d: Driver, queue: str = "mail", by: str = "ana", **changes: Any) -> c.QueueSet:
-    return c.QueueSet(d.operation(), queue, by, [[name, value] for name, value in changes.items()])
+    return c.QueueSet(d.new_operation_id(), queue, by, [[name, value] for name, value in changes.items()])
 
 
 def set_queue(d: Driver, queue: str = "mail", **changes: Any) -> Any:
-    return d.do(command(d, queue, **changes))
+    return d.execute(command(d, queue, **changes))
 
 
 def row(d: Driver, queue: str = "mail") -> dict[str, Any] | None:
@@ -43,7 +43,7 @@ def row(d: Driver, queue: str = "mail") -> dict[str, Any] | None:
 def test_a_queue_may_be_set_before_its_first_task_and_goes_without_a_trace() -> None:
     d = Driver()
     assert set_queue(d, max_length=None)["max_length"] is None
-    assert d.machine.number_of_queue("mail") is None, "nothing was said: not even the name is kept"
+    assert d.machine.queue_number("mail") is None, "nothing was said: not even the name is kept"
     assert set_queue(d, max_length=5)["max_length"] == 5
     shown = row(d)
     assert shown is not None
@@ -54,28 +54,28 @@ def test_a_queue_may_be_set_before_its_first_task_and_goes_without_a_trace() -> 
 
 def test_a_queue_is_listed_while_it_has_tasks_or_settings() -> None:
     d = Driver()
-    d.open(queues=("mail",))
+    d.open_session(queues=("mail",))
     d.submit(1, queue="mail")
     d.claim()
     assert row(d) is not None
-    d.do(c.SessionClose(SESSION))
-    d.do(c.Cancel([id_of(1)], 0))
+    d.execute(c.SessionClose(SESSION))
+    d.execute(c.Cancel([id_of(1)], 0))
     assert row(d) is not None, "an ended task is kept"
-    d.do(c.Purge(d.operation(), [id_of(1)]))
+    d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     assert row(d) is None
 
 
 def test_an_operation_is_done_once() -> None:
     d = Driver()
     first = command(d, max_length=5)
-    answer = d.do(first)
+    answer = d.execute(first)
     set_queue(d, max_length=6)
-    assert d.do(first) == answer
+    assert d.execute(first) == answer
     assert row(d)["settings"]["max_length"] == 6  # type: ignore[index]
-    assert isinstance(d.do(c.Retry(first.operation, [])), Conflict)
+    assert isinstance(d.execute(c.Retry(first.operation, [])), Conflict)
     d.now_ms += d.machine.settings.tombstone_keep_ms
     d.advance(Timer.OPERATION)
-    assert d.do(first)["max_length"] == 5, "forgotten with its window"
+    assert d.execute(first)["max_length"] == 5, "forgotten with its window"
 
 
 @pytest.mark.parametrize(
@@ -95,7 +95,7 @@ def test_what_is_refused_changes_nothing(changes: dict[str, Any], error: type[Ex
 )
 def test_names_are_names(queue: str, by: str) -> None:
     d = Driver()
-    answer = d.do(command(d, queue, by, max_length=5))
+    answer = d.execute(command(d, queue, by, max_length=5))
     assert isinstance(answer, InvalidRequest)
     assert answer.detail["field"] in ("queue", "by")
 
@@ -115,7 +115,7 @@ def test_events_tell_who_did_what() -> None:
         command(d, max_length=5),
         command(d, by="ben", paused=False),
     ).events
-    queue = d.machine.number_of_queue("mail")
+    queue = d.machine.queue_number("mail")
     assert list(told) == [
         (EventKind.QUEUE_PAUSED, NO_TASK, queue, NO_TYPE, 0, ["ana", "deploy"]),
         (EventKind.QUEUE_SET, NO_TASK, queue, NO_TYPE, 0, ["ana", {"max_length": 5}]),
@@ -129,7 +129,7 @@ def test_events_tell_who_did_what() -> None:
 
 def test_the_leader_is_told_of_what_can_be_claimed_and_nothing_else() -> None:
     d = Driver()
-    d.open(types=("x", "y"), queues=("mail", "default"))
+    d.open_session(types=("x", "y"), queues=("mail", "default"))
     plain = [encode(Spec(id_of(n), "xy"[n % 2], b"", "mail")) for n in range(5)]
     assert d.apply(command(d, paused=True), c.Submit(plain)).ready == {}
     assert d.submit(9, type="x") == [0]
@@ -151,7 +151,7 @@ def test_what_is_told_at_a_resumption_has_the_same_order_on_every_node() -> None
     """One node has lived through it, another one has read it from its store."""
     old, new = Driver(), Driver()
     for d in (old, new):
-        d.open(types=("x", "y", "z"), queues=("mail",))
+        d.open_session(types=("x", "y", "z"), queues=("mail",))
         for n, type_ in enumerate("zyx"):
             d.submit(n, type=type_, queue="mail")
         d.claim(2)
@@ -166,7 +166,7 @@ def test_what_is_told_at_a_resumption_has_the_same_order_on_every_node() -> None
 
 def test_the_order_of_queues_in_a_claim_stays_without_the_paused_one() -> None:
     d = Driver()
-    d.open(queues=("a", "b", "c"))
+    d.open_session(queues=("a", "b", "c"))
     for n, queue in enumerate("cba"):
         d.submit(n, queue=queue)
     set_queue(d, "b", paused=True)
@@ -175,7 +175,7 @@ def test_the_order_of_queues_in_a_claim_stays_without_the_paused_one() -> None:
 
 def test_time_goes_on_in_a_paused_queue() -> None:
     d = Driver()
-    d.open(queues=("mail",))
+    d.open_session(queues=("mail",))
     d.submit(1, queue="mail", expires_in_ms=5)
     d.submit(2, queue="mail", delay_ms=5)
     set_queue(d, paused=True)
@@ -203,9 +203,9 @@ def test_a_batch_in_bulk_fits_or_is_looked_at_one_by_one() -> None:
     d = Driver()
     set_queue(d, max_length=5)
     specs = [encode(Spec(id_of(n), "echo", b"", ["default", "mail"][n % 2])) for n in range(12)]
-    answer = d.do(c.Submit(specs[:10]))
+    answer = d.execute(c.Submit(specs[:10]))
     assert answer == [0] * 10
-    answer = d.do(c.Submit(specs))
+    answer = d.execute(c.Submit(specs))
     assert [item if item == 0 else item[0] for item in answer] == [1] * 10 + [0, SubmitOutcome.QUEUE_FULL]
 
 
@@ -221,7 +221,7 @@ def test_a_refused_atomic_batch_leaves_nothing() -> None:
 
 def test_what_waits_for_another_try_counts_and_what_runs_does_not() -> None:
     d = Driver()
-    d.open(queues=("mail",))
+    d.open_session(queues=("mail",))
     set_queue(d, max_length=1)
     d.submit(1, queue="mail")
     ((id, fence),) = d.claim()
@@ -229,7 +229,7 @@ def test_what_waits_for_another_try_counts_and_what_runs_does_not() -> None:
     d.fail(id, fence)
     assert d.state(1) == "scheduled"
     assert d.submit(3, queue="mail")[0][0] == SubmitOutcome.QUEUE_FULL
-    d.do(c.Cancel([id_of(1), id_of(2)], 0))
+    d.execute(c.Cancel([id_of(1), id_of(2)], 0))
     assert d.submit(3, queue="mail") == [0]
 
 
@@ -238,24 +238,24 @@ def test_what_waits_for_another_try_counts_and_what_runs_does_not() -> None:
 
 def test_what_is_written_out_is_said_even_if_it_is_the_built_in_value() -> None:
     d = Driver()
-    d.open(queues=("mail",))
+    d.open_session(queues=("mail",))
     set_queue(d, retry=[1, 0, 1_000, 0, 0], result_ttl_ms=5)
     said = [id_of(1), "echo", b"", "mail", 150, {7: list(Retry()), 12: limits.RESULT_TTL_MS_DEFAULT}]
-    assert d.do(c.Submit([cbor2.dumps(said), encode(Spec(id_of(2), "echo", b"", "mail"))])) == [0, 0]
-    assert (d.show(1)["attempts_max"], d.show(2)["attempts_max"]) == (5, 1)
+    assert d.execute(c.Submit([cbor2.dumps(said), encode(Spec(id_of(2), "echo", b"", "mail"))])) == [0, 0]
+    assert (d.view(1)["attempts_max"], d.view(2)["attempts_max"]) == (5, 1)
     for id, fence in d.claim(2):
         d.complete(id, fence)
     d.now_ms += 5
     assert d.advance(Timer.RESULT_TTL) == 1
-    assert (d.show(1)["result"], d.show(2)["result"]) == (b"r", None)
+    assert (d.view(1)["result"], d.view(2)["result"]) == (b"r", None)
 
 
 def test_a_tombstone_remembers_what_was_sent() -> None:
     d = Driver()
     set_queue(d, timeout_ms=5)
     d.submit(1, queue="mail")
-    d.do(c.Cancel([id_of(1)], 0))
-    d.do(c.Purge(d.operation(), [id_of(1)]))
+    d.execute(c.Cancel([id_of(1)], 0))
+    d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     set_queue(d, timeout_ms=6)
     assert d.submit(1, queue="mail")[0][0] == SubmitOutcome.DUPLICATE
     assert d.submit(1, queue="mail", timeout_ms=5)[0][0] == SubmitOutcome.CONFLICT
@@ -264,21 +264,21 @@ def test_a_tombstone_remembers_what_was_sent() -> None:
 def test_defaults_go_with_a_task_through_every_state() -> None:
     """The tail of its header has unique key, what was given, session and worker, in this order."""
     d = Driver()
-    d.open(queues=("mail",))
+    d.open_session(queues=("mail",))
     set_queue(d, timeout_ms=50, retry=[9, 7, 1_000, 7, 0])
     d.submit(1, queue="mail", unique=("k", 1))
     for wait_ms in (7, 7):
         ((id, fence),) = d.claim()
-        assert d.show(1)["worker"] == "worker"
+        assert d.view(1)["worker"] == "worker"
         d.fail(id, fence)
-        assert d.show(1)["due_ms"] == d.now_ms + wait_ms
+        assert d.view(1)["due_ms"] == d.now_ms + wait_ms
         d.now_ms += wait_ms
         d.restart()
         assert d.advance(Timer.DUE) == 1
     ((id, fence),) = d.claim()
     d.now_ms += 50
     assert d.advance(Timer.TIMEOUT) == 1
-    assert d.show(1)["state"] == "scheduled"
+    assert d.view(1)["state"] == "scheduled"
 
 
 # ---- retention -----------------------------------------------------------------------------------------
@@ -286,7 +286,7 @@ def test_defaults_go_with_a_task_through_every_state() -> None:
 
 def ended(d: Driver, *ns: int, queue: str) -> None:
     d.submit(*ns, queue=queue)
-    d.do(c.Cancel([id_of(n) for n in ns], 0))
+    d.execute(c.Cancel([id_of(n) for n in ns], 0))
 
 
 def test_own_retention_does_not_stand_in_the_way_of_the_common_one() -> None:
@@ -346,7 +346,7 @@ def why(d: Driver, n: int) -> tuple[str, dict[str, Any]]:
 
 def test_explain_tells_of_the_pause() -> None:
     d = Driver()
-    d.open(queues=("mail",))
+    d.open_session(queues=("mail",))
     set_queue(d, paused=True, reason="deploy of v2")
     d.submit(1, queue="mail")
     d.submit(2, queue="mail", delay_ms=300_000)
@@ -374,8 +374,8 @@ def test_explain_tells_of_a_full_queue() -> None:
 def test_settings_are_state() -> None:
     d = Driver()
     digest = d.digest()
-    number = set_queue(d, max_length=5) and d.machine.number_of_queue("mail")
+    number = set_queue(d, max_length=5) and d.machine.queue_number("mail")
     assert number is not None
     assert d.txn.get(Table.META, keys.QUEUE_SETTINGS + keys.U32.pack(number)) is not None
     assert d.digest() != digest
-    assert Machine(d.txn)._rules.of(number).max_length == 5
+    assert StateMachine(d.txn)._queue_settings.get(number).max_length == 5

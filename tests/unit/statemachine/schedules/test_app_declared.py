@@ -14,11 +14,11 @@ def test_the_end_of_one_of_many_workers_looks_at_no_schedule(monkeypatch: pytest
     driver = Driver()
     plan = {"expression": "@daily", "task": encode(Spec(NO_ID, "echo", b""))}
     for n in (1, 2, 3):
-        driver.open(id_of(n))
-        driver.do(c.CronsDeclare(id_of(n), [["nightly", plan], ["report", plan]]))
+        driver.open_session(id_of(n))
+        driver.execute(c.CronsDeclare(id_of(n), [["nightly", plan], ["report", plan]]))
     settled = []
-    monkeypatch.setattr(app_declared, "_settle", lambda _entry, id: settled.append(id))
-    driver.do(c.SessionsEnd([id_of(1), id_of(2)]))
+    monkeypatch.setattr(app_declared, "_activate_newest", lambda _entry, id: settled.append(id))
+    driver.execute(c.SessionsEnd([id_of(1), id_of(2)]))
     assert not settled
-    driver.do(c.SessionClose(id_of(3)))
+    driver.execute(c.SessionClose(id_of(3)))
     assert len(settled) == 2

@@ -22,15 +22,15 @@ ALL: list[object] = [None] * 5
 
 
 def begin(d: Driver, verb: int, fields: dict[str, Any] | None = None, **more: Any) -> bytes:
-    operation = d.operation()
-    found = d.do(c.JobBegin(operation, verb, Filter.of_map(fields or {}).command(), by="ana", **more))
+    operation = d.new_operation_id()
+    found = d.execute(c.JobBegin(operation, verb, Filter.from_map(fields or {}).to_command(), by="ana", **more))
     assert found["end"] is None
     return operation
 
 
 def work(d: Driver, operation: bytes, limit: int = 500) -> dict[str, Any]:
     for _ in range(100):
-        status: dict[str, Any] = d.do(c.JobStep(operation, limit))
+        status: dict[str, Any] = d.execute(c.JobStep(operation, limit))
         if status["end"]:
             return status
     raise AssertionError("it does not end")
@@ -38,7 +38,7 @@ def work(d: Driver, operation: bytes, limit: int = 500) -> dict[str, Any]:
 
 def test_a_cancel_ends_what_waits_and_asks_what_runs() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, 2, 3, 4, 5)
     ((running, _),) = d.claim()
     d.submit(6, queue="other")
@@ -62,13 +62,13 @@ def test_a_cancel_leaves_alone_what_came_later_whatever_its_id() -> None:
 
 def test_a_job_may_mean_an_earlier_time() -> None:
     d = Driver()
-    d.open()
-    d.dead(2)
-    d.dead(4)
+    d.open_session()
+    d.make_dead(2)
+    d.make_dead(4)
     d.submit(1, queue="other")
     seen_ms = d.now_ms
     d.now_ms += 1
-    d.do(c.Retry(d.operation(), [id_of(4)]))
+    d.execute(c.Retry(d.new_operation_id(), [id_of(4)]))
     d.fail(*dict(d.claim(2)).popitem(), permanent=True)
     d.submit(3)
     assert work(d, begin(d, JOB_CANCEL, as_of_ms=seen_ms))["done"] == 1
@@ -87,12 +87,12 @@ def test_a_time_to_come_is_now() -> None:
 def test_a_cancel_passes_over_much_in_one_slice_and_goes_on_after_a_restart() -> None:
     d = Driver()
     d.submit(*range(100))
-    d.do(c.Cancel([id_of(n) for n in range(20, 100)], 0))
+    d.execute(c.Cancel([id_of(n) for n in range(20, 100)], 0))
     operation = begin(d, JOB_CANCEL)
-    first = d.do(c.JobStep(operation, 10))
+    first = d.execute(c.JobStep(operation, 10))
     assert (first["looked"], first["done"], first["end"]) == (80, 0, None)
     d.restart()
-    second = d.do(c.JobStep(operation, 10))
+    second = d.execute(c.JobStep(operation, 10))
     assert (second["looked"], second["done"], second["end"]) == (90, 10, None)
     assert work(d, operation, 10)["done"] == 20
 
@@ -110,48 +110,48 @@ def test_large_histories_and_specs_make_slices_smaller(monkeypatch: pytest.Monke
     d = Driver()
     d.submit(*range(7), payload=bytes(1_000), tags=("eu",))
     operation = begin(d, JOB_CANCEL, {"tag": "eu"})
-    assert d.do(c.JobStep(operation, 500))["done"] == 3
+    assert d.execute(c.JobStep(operation, 500))["done"] == 3
     assert work(d, operation)["done"] == 7
 
 
 def test_a_stop_keeps_what_was_done() -> None:
     d = Driver()
-    d.open()
-    d.dead(*range(5))
+    d.open_session()
+    d.make_dead(*range(5))
     operation = begin(d, JOB_RETRY)
-    d.do(c.JobStep(operation, 2))
-    status = d.do(c.JobStop(operation, "ben"))
+    d.execute(c.JobStep(operation, 2))
+    status = d.execute(c.JobStop(operation, "ben"))
     assert (status["done"], status["end"], status["by"], status["stopped_by"]) == (2, "stopped", "ana", "ben")
-    assert d.do(c.JobStop(operation, "carl")) == d.do(c.JobStep(operation, 2)) == status
-    assert queries.jobs_unfinished(d.txn) == []
+    assert d.execute(c.JobStop(operation, "carl")) == d.execute(c.JobStep(operation, 2)) == status
+    assert queries.list_unfinished_jobs(d.txn) == []
     assert sum(d.state(n) == "dead" for n in range(5)) == 3
-    assert isinstance(d.do(c.JobStop(d.operation(), "ben")), NotFound)
+    assert isinstance(d.execute(c.JobStop(d.new_operation_id(), "ben")), NotFound)
 
 
 def test_a_stop_ends_what_an_older_node_began() -> None:
     d = Driver()
-    operation = d.operation()
-    d.do(c.JobStart(operation, JOB_PURGE, ALL))
-    assert d.do(c.JobStop(operation, "ben")) == [operation, JOB_PURGE, 0, 0, True]
-    assert d.do(c.JobBegin(operation, JOB_PURGE, ALL)) == [operation, JOB_PURGE, 0, 0, True]
+    operation = d.new_operation_id()
+    d.execute(c.JobStart(operation, JOB_PURGE, ALL))
+    assert d.execute(c.JobStop(operation, "ben")) == [operation, JOB_PURGE, 0, 0, True]
+    assert d.execute(c.JobBegin(operation, JOB_PURGE, ALL)) == [operation, JOB_PURGE, 0, 0, True]
 
 
 def test_the_same_operation_begins_nothing() -> None:
     d = Driver()
     d.submit(1)
     operation = begin(d, JOB_CANCEL)
-    assert d.do(c.JobBegin(operation, JOB_CANCEL, ALL))["by"] == "ana"
+    assert d.execute(c.JobBegin(operation, JOB_CANCEL, ALL))["by"] == "ana"
     status = work(d, operation)
     d.submit(2)
-    assert d.do(c.JobBegin(operation, JOB_CANCEL, ALL)) == status
-    assert isinstance(d.do(c.Retry(operation, [id_of(1)])), Conflict)
+    assert d.execute(c.JobBegin(operation, JOB_CANCEL, ALL)) == status
+    assert isinstance(d.execute(c.Retry(operation, [id_of(1)])), Conflict)
 
 
 def test_what_a_job_cannot_change_is_refused() -> None:
     d = Driver()
     for verb, state in ((JOB_CANCEL, "dead"), (JOB_RETRY, "completed"), (JOB_PURGE, "running")):
-        asked = c.JobBegin(d.operation(), verb, Filter.of_map({"state": state}).command())
-        assert isinstance(d.do(asked), InvalidState)
+        asked = c.JobBegin(d.new_operation_id(), verb, Filter.from_map({"state": state}).to_command())
+        assert isinstance(d.execute(asked), InvalidState)
 
 
 def test_jobs_are_listed_and_forgotten_with_the_memory_window() -> None:
@@ -162,14 +162,14 @@ def test_jobs_are_listed_and_forgotten_with_the_memory_window() -> None:
         d.now_ms += 1
         work(d, operation)
     live = [begin(d, JOB_PURGE), begin(d, JOB_PURGE)]
-    page, cursor = bulk_jobs.listed(d.txn, 2, None)
-    more, end = bulk_jobs.listed(d.txn, 2, cursor)
+    page, cursor = bulk_jobs.list_page(d.txn, 2, None)
+    more, end = bulk_jobs.list_page(d.txn, 2, cursor)
     found = [job["operation"] for job in page + more if isinstance(job, dict)]
     assert (found, end) == ([*live[::-1], *over[::-1]], None)
     assert bulk_jobs.find(d.txn, over[0])["done"] == 1  # type: ignore[call-overload]
     d.now_ms += limits.TOMBSTONE_KEEP_MS_DEFAULT
     assert d.advance(Timer.OPERATION) == 3
-    assert len(bulk_jobs.listed(d.txn, 9, None)[0]) == 2
+    assert len(bulk_jobs.list_page(d.txn, 9, None)[0]) == 2
     assert d.txn.count(Table.KEYS) == 0
     with pytest.raises(NotFound):
         bulk_jobs.find(d.txn, over[0])
@@ -177,10 +177,10 @@ def test_jobs_are_listed_and_forgotten_with_the_memory_window() -> None:
 
 def test_a_dry_run_names_what_the_job_touches_in_its_order() -> None:
     d = Driver()
-    d.open()
-    d.dead(4)
+    d.open_session()
+    d.make_dead(4)
     d.now_ms += 1
-    d.dead(5, 6)
+    d.make_dead(5, 6)
     d.submit(1, 2, 3)
     until_ms = d.now_ms
     d.now_ms += 1
@@ -191,7 +191,7 @@ def test_a_dry_run_names_what_the_job_touches_in_its_order() -> None:
         (JOB_RETRY, {"state": "dead"}, [4, 5, 6]),
         (JOB_PURGE, {}, [4, 5, 6]),
     ):
-        pages = dry_run(d.txn, verb, Filter.of_map(fields), until_ms)  # type: ignore[arg-type]
+        pages = dry_run(d.txn, verb, Filter.from_map(fields), until_ms)  # type: ignore[arg-type]
         assert [task.id for page in pages for task in page] == [id_of(n) for n in wanted]
     with pytest.raises(InvalidState):
-        next(dry_run(d.txn, JOB_CANCEL, Filter.of_map({"state": "dead"}), until_ms))
+        next(dry_run(d.txn, JOB_CANCEL, Filter.from_map({"state": "dead"}), until_ms))

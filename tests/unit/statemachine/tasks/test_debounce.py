@@ -33,7 +33,7 @@ def test_the_last_of_many_is_found_at_once() -> None:
     driver = Driver()
     driver.submit(*range(1, 101), debounce=("k", 1_000, 0))
     txn = Counting(driver)
-    assert debounce.heir(txn, id_of(1)) == id_of(100)  # type: ignore[arg-type]
+    assert debounce.find_replacement(txn, id_of(1)) == id_of(100)  # type: ignore[arg-type]
     assert txn.reads == 2
 
 
@@ -41,8 +41,8 @@ def test_nothing_is_left_of_a_run_when_its_tasks_are_gone() -> None:
     driver = Driver()
     driver.submit(1, 2, 3, debounce=("k", 1_000, 0))
     for n in (1, 2):
-        debounce.forget(driver.txn, id_of(n))
-    assert driver.txn.scan(Table.KEYS, keys.heir(b""), keys.after(keys.heir(b"")), 1) == []
+        debounce.leave_chain(driver.txn, id_of(n))
+    assert driver.txn.scan(Table.KEYS, keys.successor(b""), keys.prefix_end(keys.successor(b"")), 1) == []
 
 
 def test_a_ready_task_is_replaced_by_one_that_is_before_it_in_their_lane() -> None:
@@ -57,24 +57,24 @@ def test_a_ready_task_is_replaced_by_one_that_is_before_it_in_their_lane() -> No
 
 def test_who_depends_on_a_replaced_task_that_is_gone_at_once_waits_for_the_new_one() -> None:
     driver = Driver()
-    driver.do(c.QueueSet(driver.operation(), "default", "ana", [["finished_keep_ms", 0]]))
+    driver.execute(c.QueueSet(driver.new_operation_id(), "default", "ana", [["finished_keep_ms", 0]]))
     driver.submit(1, debounce=("k", 1_000, 0))
     driver.submit(2, depends_on=((id_of(1), ON_SUCCESS),))
     driver.apply(submit(3, debounce=("k", 1_000, 0)), c.Advance(int(Timer.KEPT), 500, 0))
-    assert (driver.state(2), driver.show(2)["depends_on"]) == ("waiting", [[id_of(3), "success"]])
+    assert (driver.state(2), driver.view(2)["depends_on"]) == ("waiting", [[id_of(3), "success"]])
 
 
 def test_the_new_one_stays_until_all_know_of_it() -> None:
     driver = Driver()
-    driver.open(types=("echo", Feature.INPUTS))
+    driver.open_session(types=("echo", Feature.INPUTS))
     driver.submit(1)
     ((id, fence),) = driver.claim()
     driver.submit(2, debounce=("k", 1_000, 0))
     driver.report(id, fence, Outcome.FOLLOW, [id_of(2), "="])
-    cancel, purge = c.Cancel([id_of(3)], 0), c.Purge(driver.operation(), [id_of(3)])
-    answers: Any = driver.apply(submit(3, debounce=("k", 1_000, 0)), cancel, purge).answers
+    cancel, purge = c.Cancel([id_of(3)], 0), c.Purge(driver.new_operation_id(), [id_of(3)])
+    answers: Any = driver.apply(submit(3, debounce=("k", 1_000, 0)), cancel, purge).responses
     assert answers[2][0][1][0] == "INVALID_STATE"
     driver.complete(*driver.claim()[0])
-    assert driver.do(c.Purge(driver.operation(), [id_of(3)]))[0][1] is None
+    assert driver.execute(c.Purge(driver.new_operation_id(), [id_of(3)]))[0][1] is None
     driver.now_ms += 2 * limits.DAY_MS
     assert driver.advance(Timer.KEPT) == 1, "the replaced one"

@@ -32,13 +32,13 @@ def codes(items: list[Any]) -> list[tuple[int | None, str | None]]:
 
 def test_a_retry_begins_anew_and_keeps_history_and_fence() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, deadline_ms=10_000)
     id, fence = d.claim()[0]
     d.fail(id, fence, permanent=True)
     d.now_ms += 20_000
-    assert d.do(c.Retry(d.operation(), [id], 0)) == [[2, None]]
-    shown = d.show(1)
+    assert d.execute(c.Retry(d.new_operation_id(), [id], 0)) == [[2, None]]
+    shown = d.view(1)
     assert (shown["attempt"], shown["reason"], shown["ended_ms"], shown["fence"]) == (0, None, None, fence)
     assert shown["deadline_ms"] == d.now_ms + 10_000
     assert [row["outcome"] for row in shown["history"]] == ["failed"]
@@ -47,41 +47,41 @@ def test_a_retry_begins_anew_and_keeps_history_and_fence() -> None:
 
 def test_a_retry_may_wait() -> None:
     d = Driver()
-    d.open()
-    d.dead(1)
-    assert d.do(c.Retry(d.operation(), [id_of(1)], 500)) == [[1, None]]
-    assert d.show(1)["due_ms"] == d.now_ms + 500
+    d.open_session()
+    d.make_dead(1)
+    assert d.execute(c.Retry(d.new_operation_id(), [id_of(1)], 500)) == [[1, None]]
+    assert d.view(1)["due_ms"] == d.now_ms + 500
 
 
 def test_what_cannot_be_retried_or_purged_says_why() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, 2, 3)
     d.complete(*d.claim()[0])
     d.claim()
     ids = [id_of(n) for n in (1, 2, 3, 4)]
-    assert codes(d.do(c.Retry(d.operation(), ids))) == [
+    assert codes(d.execute(c.Retry(d.new_operation_id(), ids))) == [
         (4, "INVALID_STATE"), (3, "INVALID_STATE"), (2, "INVALID_STATE"), (None, "NOT_FOUND"),
     ]  # fmt: skip
-    assert codes(d.do(c.Purge(d.operation(), [*ids, ids[0]]))) == [
+    assert codes(d.execute(c.Purge(d.new_operation_id(), [*ids, ids[0]]))) == [
         (4, None), (3, "INVALID_STATE"), (2, "INVALID_STATE"), (None, "NOT_FOUND"), (None, "NOT_FOUND"),
     ]  # fmt: skip
 
 
 def test_an_operation_is_done_once_within_the_memory_window() -> None:
     d = Driver()
-    d.open()
-    d.dead(1)
-    operation = d.operation()
-    first = d.do(c.Retry(operation, [id_of(1)]))
+    d.open_session()
+    d.make_dead(1)
+    operation = d.new_operation_id()
+    first = d.execute(c.Retry(operation, [id_of(1)]))
     before = d.digest()
-    assert d.do(c.Retry(operation, [id_of(1)])) == first
-    assert isinstance(d.do(c.Purge(operation, [id_of(1)])), Conflict)
-    assert isinstance(d.do(c.JobStart(operation, PURGE, ALL)), Conflict)
+    assert d.execute(c.Retry(operation, [id_of(1)])) == first
+    assert isinstance(d.execute(c.Purge(operation, [id_of(1)])), Conflict)
+    assert isinstance(d.execute(c.JobStart(operation, PURGE, ALL)), Conflict)
     assert d.digest() == before
     d.now_ms += limits.TOMBSTONE_KEEP_MS_DEFAULT
     assert d.advance(Timer.OPERATION) == 1
-    assert codes(d.do(c.Retry(operation, [id_of(1)]))) == [(2, "INVALID_STATE")]
+    assert codes(d.execute(c.Retry(operation, [id_of(1)]))) == [(2, "INVALID_STATE")]
 
 
 # ---- tombstones and retention -------------------------------------------------------------------------
@@ -89,17 +89,17 @@ def test_an_operation_is_done_once_within_the_memory_window() -> None:
 
 def test_a_purged_task_leaves_its_tombstone_alone() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, idempotency_key="k")
     d.complete(*d.claim()[0])
-    d.do(c.Purge(d.operation(), [id_of(1)]))
+    d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     for table in (Table.TASKS, Table.SPECS, Table.RESULTS, Table.HISTORY, Table.ENDED, Table.READY, Table.HELD):
         assert d.txn.count(table) == 0, table
     assert d.submit(1, idempotency_key="k") == [[SubmitOutcome.DUPLICATE, 4, id_of(1), None]]
     assert d.submit(2, idempotency_key="k") == [[SubmitOutcome.DUPLICATE, 4, id_of(1), None]]
     assert d.submit(1, payload=b"other")[0][0] == SubmitOutcome.CONFLICT
     with pytest.raises(NotFound, match="purged") as error:
-        d.show(1)
+        d.view(1)
     assert error.value.detail == {"purged": True}
     d.now_ms += limits.TOMBSTONE_KEEP_MS_DEFAULT
     assert d.advance(Timer.TOMBSTONE) == 1
@@ -130,13 +130,13 @@ def test_the_hash_of_a_tombstone_is_of_the_content() -> None:
 
 def test_finished_tasks_go_by_age_and_by_number_the_oldest_first() -> None:
     d = Driver(Settings(finished_keep_ms=1_000, finished_keep_tasks=3, dead_keep_ms=5_000))
-    d.open()
-    d.dead(9)
+    d.open_session()
+    d.make_dead(9)
     for n in range(5):
         d.now_ms += 10
         d.submit(n)
         if n % 2:
-            d.do(c.Cancel([id_of(n)], 0))
+            d.execute(c.Cancel([id_of(n)], 0))
         else:
             d.complete(*d.claim()[0])
     assert d.advance(Timer.RETENTION) == 2
@@ -157,56 +157,60 @@ def test_finished_tasks_go_by_age_and_by_number_the_oldest_first() -> None:
 def steps(d: Driver, operation: bytes, limit: int) -> list[list[Any]]:
     found = []
     while not found or not found[-1][4]:
-        found.append(d.do(c.JobStep(operation, limit)))
+        found.append(d.execute(c.JobStep(operation, limit)))
         assert len(found) < 100
     return found
 
 
 def test_a_job_works_in_slices_and_over_a_restart() -> None:
     d = Driver()
-    d.open()
-    d.dead(*range(10))
-    operation = d.operation()
-    assert d.do(c.JobStart(operation, RETRY, Filter.of_map({"state": "dead"}).command())) == [
+    d.open_session()
+    d.make_dead(*range(10))
+    operation = d.new_operation_id()
+    assert d.execute(c.JobStart(operation, RETRY, Filter.from_map({"state": "dead"}).to_command())) == [
         operation,
         RETRY,
         0,
         0,
         False,
     ]
-    assert d.do(c.JobStart(operation, RETRY, ALL))[2:] == [0, 0, False]
-    assert d.do(c.JobStep(operation, 4))[2:] == [4, 4, False]
+    assert d.execute(c.JobStart(operation, RETRY, ALL))[2:] == [0, 0, False]
+    assert d.execute(c.JobStep(operation, 4))[2:] == [4, 4, False]
     d.restart()
     assert steps(d, operation, 4) == [[operation, RETRY, 8, 8, False], [operation, RETRY, 10, 10, True]]
-    assert d.do(c.JobStep(operation, 4)) == d.do(c.JobStart(operation, RETRY, ALL)) == [operation, RETRY, 10, 10, True]
+    assert (
+        d.execute(c.JobStep(operation, 4))
+        == d.execute(c.JobStart(operation, RETRY, ALL))
+        == [operation, RETRY, 10, 10, True]
+    )
     assert d.txn.count(Table.JOBS) == 0
     assert [d.state(n) for n in range(10)] == ["pending"] * 10
 
 
 def test_a_job_leaves_alone_what_ended_after_it_started() -> None:
     d = Driver()
-    d.open()
-    d.dead(1, 2)
-    operation = d.operation()
-    d.do(c.JobStart(operation, RETRY, ALL))
-    d.do(c.JobStep(operation, 1))
+    d.open_session()
+    d.make_dead(1, 2)
+    operation = d.new_operation_id()
+    d.execute(c.JobStart(operation, RETRY, ALL))
+    d.execute(c.JobStep(operation, 1))
     d.fail(*d.claim()[0], permanent=True)
     d.now_ms += 1
-    d.dead(3)
+    d.make_dead(3)
     assert steps(d, operation, 5)[-1][2:] == [2, 2, True]
     assert [d.state(n) for n in (1, 2, 3)] == ["dead", "pending", "dead"]
 
 
 def test_a_filter_picks() -> None:
     d = Driver()
-    d.open(types=("echo", "x"), queues=("default", "q"))
-    d.dead(1)
-    d.dead(2, type="x")
+    d.open_session(types=("echo", "x"), queues=("default", "q"))
+    d.make_dead(1)
+    d.make_dead(2, type="x")
     d.submit(3, queue="q")
     d.fail(*d.claim(1, ("q",))[0], permanent=True)
-    d.dead(4, tags=("t",))
+    d.make_dead(4, tags=("t",))
     d.now_ms += 50
-    d.dead(5)
+    d.make_dead(5)
     d.submit(6)
     d.complete(*d.claim()[0])
     for fields, wanted in (
@@ -217,21 +221,21 @@ def test_a_filter_picks() -> None:
         ({"state": "dead", "ended_before_ms": d.now_ms}, [1]),
         ({}, [5, 6]),
     ):
-        operation = d.operation()
-        d.do(c.JobStart(operation, PURGE, Filter.of_map(fields).command()))
+        operation = d.new_operation_id()
+        d.execute(c.JobStart(operation, PURGE, Filter.from_map(fields).to_command()))
         assert steps(d, operation, 3)[-1][2] == len(wanted), fields
         for n in wanted:
             with pytest.raises(NotFound):
-                d.show(n)
+                d.view(n)
     assert d.txn.count(Table.TASKS) == 0
 
 
 def test_a_limit_ends_a_job() -> None:
     d = Driver()
-    d.open()
-    d.dead(*range(5))
-    operation = d.operation()
-    d.do(c.JobStart(operation, RETRY, ALL, 3))
+    d.open_session()
+    d.make_dead(*range(5))
+    operation = d.new_operation_id()
+    d.execute(c.JobStart(operation, RETRY, ALL, 3))
     assert steps(d, operation, 2)[-1] == [operation, RETRY, 3, 3, True]
     assert sum(d.state(n) == "dead" for n in range(5)) == 2
 
@@ -239,20 +243,22 @@ def test_a_limit_ends_a_job() -> None:
 def test_large_payloads_make_slices_smaller_not_jobs_shorter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_READ_BYTES_MAX", 2_500)
     d = Driver()
-    d.open()
-    d.dead(*range(7), payload=bytes(1_000))
-    operation = d.operation()
-    d.do(c.JobStart(operation, PURGE, ALL))
+    d.open_session()
+    d.make_dead(*range(7), payload=bytes(1_000))
+    operation = d.new_operation_id()
+    d.execute(c.JobStart(operation, PURGE, ALL))
     assert [step[2] for step in steps(d, operation, 500)] == [3, 6, 7]
 
 
 def test_jobs_are_refused_with_reason() -> None:
     d = Driver()
     assert isinstance(
-        d.do(c.JobStart(d.operation(), RETRY, Filter.of_map({"state": "completed"}).command())), InvalidState
+        d.execute(c.JobStart(d.new_operation_id(), RETRY, Filter.from_map({"state": "completed"}).to_command())),
+        InvalidState,
     )
     assert isinstance(
-        d.do(c.JobStart(d.operation(), PURGE, Filter.of_map({"state": "pending"}).command())), InvalidState
+        d.execute(c.JobStart(d.new_operation_id(), PURGE, Filter.from_map({"state": "pending"}).to_command())),
+        InvalidState,
     )
     for wrong in (
         [],
@@ -261,49 +267,49 @@ def test_jobs_are_refused_with_reason() -> None:
         [None, None, None, None, -1],
         [True, *ALL[1:]],
     ):
-        assert isinstance(d.do(c.JobStart(d.operation(), PURGE, wrong)), InvalidRequest), wrong
-    assert isinstance(d.do(c.JobStep(d.operation(), 5)), NotFound)
+        assert isinstance(d.execute(c.JobStart(d.new_operation_id(), PURGE, wrong)), InvalidRequest), wrong
+    assert isinstance(d.execute(c.JobStep(d.new_operation_id(), 5)), NotFound)
     assert d.txn.count(Table.JOBS) == 0
 
 
 def test_jobs_under_way_are_bounded_and_listed_in_order() -> None:
     d = Driver()
-    operations = [d.operation() for _ in range(limits.JOBS_MAX)][::-1]
+    operations = [d.new_operation_id() for _ in range(limits.JOBS_MAX)][::-1]
     for operation in operations:
-        assert isinstance(d.do(c.JobStart(operation, PURGE, ALL)), list)
-    assert isinstance(d.do(c.JobStart(b"x" * 16, PURGE, ALL)), Backpressure)
-    assert queries.jobs_unfinished(d.txn) == operations
+        assert isinstance(d.execute(c.JobStart(operation, PURGE, ALL)), list)
+    assert isinstance(d.execute(c.JobStart(b"x" * 16, PURGE, ALL)), Backpressure)
+    assert queries.list_unfinished_jobs(d.txn) == operations
 
 
 def test_a_retry_forgets_the_crashes() -> None:
     d = Driver(Settings(crashes_max=1))
-    d.open()
+    d.open_session()
     d.submit(1)
-    d.do(c.LeasesExpire([list(d.claim()[0])]))
-    assert (d.show(1)["reason"], d.show(1)["crashes"]) == ("poison", 1)
-    d.do(c.Retry(d.operation(), [id_of(1)]))
-    assert d.show(1)["crashes"] == 0
+    d.execute(c.LeasesExpire([list(d.claim()[0])]))
+    assert (d.view(1)["reason"], d.view(1)["crashes"]) == ("poison", 1)
+    d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
+    assert d.view(1)["crashes"] == 0
 
 
 def test_a_job_leaves_alone_what_ended_later_though_never_claimed() -> None:
     d = Driver()
-    operation = d.operation()
-    d.do(c.JobStart(operation, RETRY, ALL))
+    operation = d.new_operation_id()
+    d.execute(c.JobStart(operation, RETRY, ALL))
     d.now_ms += 1
     d.submit(1)
-    d.do(c.Cancel([id_of(1)], 0))
+    d.execute(c.Cancel([id_of(1)], 0))
     assert steps(d, operation, 5)[-1][2:] == [0, 0, True]
 
 
 def test_a_job_does_not_retry_twice_what_dies_again_at_once() -> None:
     """In the very millisecond in which the job began, behind its cursor."""
     d = Driver()
-    d.open()
-    d.dead(1, 2)
-    operation = d.operation()
-    d.do(c.JobStart(operation, RETRY, ALL))
-    d.do(c.JobStep(operation, 1))
+    d.open_session()
+    d.make_dead(1, 2)
+    operation = d.new_operation_id()
+    d.execute(c.JobStart(operation, RETRY, ALL))
+    d.execute(c.JobStep(operation, 1))
     d.fail(*d.claim()[0], permanent=True)
-    d.dead(3)
+    d.make_dead(3)
     assert steps(d, operation, 5)[-1][2:] == [2, 2, True]
     assert d.state(3) == "dead"

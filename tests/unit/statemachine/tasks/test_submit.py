@@ -44,14 +44,14 @@ def test_bulk_and_general_paths_agree(batch: list[dict[str, Any]], atomic: bool)
     bulk, general = Driver(), Driver()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(submit_module, "_create_plain", _must_not_be_used)
-        patch.setattr(submit_module, "_is_free", lambda _entry, _kinds: False)
+        patch.setattr(submit_module, "_is_unaffected_by_settings", lambda _entry, _kinds: False)
         one = general.apply(c.Submit(specs, atomic))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(submit_module, "_submit_general", _must_not_be_used)
         two = bulk.apply(c.Submit(specs, atomic))
     assert one == two
     assert general.digest() == bulk.digest()
-    assert general.machine.ready == bulk.machine.ready
+    assert general.machine.ready_counts == bulk.machine.ready_counts
 
 
 def _must_not_be_used(*_args: Any) -> Any:
@@ -64,19 +64,19 @@ def test_a_refused_atomic_batch_leaves_nothing() -> None:
     before = d.digest()
     specs = [encode(Spec(id_of(2), "new-type", b"", "new-queue")), encode(Spec(id_of(1), "echo", b"other"))]
     applied = d.apply(c.Submit(specs, True))
-    innocent, guilty = applied.answers[0]
+    innocent, guilty = applied.responses[0]
     assert innocent[:3] == [SubmitOutcome.NOT_DONE, None, None]
     assert innocent[3][0] == "NOT_DONE"
     assert guilty[:3] == [SubmitOutcome.CONFLICT, 2, id_of(1)]
     assert not applied.events
     assert d.digest() == before
-    assert d.machine.number_of_queue("new-queue") is None
+    assert d.machine.queue_number("new-queue") is None
 
 
 def test_what_is_wrong_with_one_item_is_its_answer_alone() -> None:
     d = Driver()
     large = encode(Spec(id_of(2), "t", bytes(limits.PAYLOAD_BYTES_MAX + 1)))
-    items = d.do(
+    items = d.execute(
         c.Submit([encode(Spec(id_of(1), "t", b"")), b"\xff", large, encode(Spec(id_of(4), "t", b"", priority=256))])
     )
     assert items[0] == 0
@@ -90,8 +90,8 @@ def test_equal_content_in_other_bytes_is_the_same_task() -> None:
     short = cbor.dumps([id_of(1), "echo", b"x"])
     long = cbor.dumps([id_of(1), "echo", b"x", "default", 150])
     assert short != long
-    assert d.do(c.Submit([short])) == [0]
-    assert d.do(c.Submit([long])) == [[SubmitOutcome.DUPLICATE, 2, id_of(1), None]]
+    assert d.execute(c.Submit([short])) == [0]
+    assert d.execute(c.Submit([long])) == [[SubmitOutcome.DUPLICATE, 2, id_of(1), None]]
 
 
 @pytest.mark.parametrize("kind", ["queue", "type"])
@@ -103,7 +103,7 @@ def test_names_are_bounded(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
         encode(Spec(**{"id": id_of(n), "type": "echo", "payload": b"", kind: name}))
         for n, name in ((2, "b"), (3, "c"), (4, "b"))
     ]
-    items = d.do(c.Submit(specs))
+    items = d.execute(c.Submit(specs))
     assert [items[0], items[2]] == [0, 0]
     assert items[1][0] == SubmitOutcome.INVALID
     assert items[1][3][6]["field"] == kind
@@ -133,25 +133,25 @@ def test_long_keys_and_names_fit_the_store() -> None:
     fields: dict[str, Any] = {"queue": name, "type": name, "unique": (key, 1), "idempotency_key": key}
     assert d.submit(1, **fields) == [0]
     assert d.submit(2, **fields)[0][0] == SubmitOutcome.DUPLICATE
-    assert d.show(1)["queue"] == name
+    assert d.view(1)["queue"] == name
     d.restart()
-    assert d.machine.number_of_queue(name) == 0
+    assert d.machine.queue_number(name) == 0
 
 
 def test_twins_in_one_batch() -> None:
     d = Driver()
     one, same, other = (encode(Spec(id_of(1), "t", payload)) for payload in (b"x", b"x", b"y"))
-    items = d.do(c.Submit([one, same, other]))
+    items = d.execute(c.Submit([one, same, other]))
     assert items[:2] == [0, [SubmitOutcome.DUPLICATE, 2, id_of(1), None]]
     assert items[2][:3] == [SubmitOutcome.CONFLICT, 2, id_of(1)]
-    assert d.show(1)["payload"] == b"x"
+    assert d.view(1)["payload"] == b"x"
 
 
 @pytest.mark.parametrize("field", [{"unique": ("k", 0)}, {"idempotency_key": "k"}])
 def test_keys_hold_inside_a_batch(field: dict[str, Any]) -> None:
     d = Driver()
     specs = [encode(Spec(id_of(n), "t", b"", **field)) for n in (1, 2)]
-    assert d.do(c.Submit(specs)) == [0, [SubmitOutcome.DUPLICATE, 2, id_of(1), None]]
+    assert d.execute(c.Submit(specs)) == [0, [SubmitOutcome.DUPLICATE, 2, id_of(1), None]]
 
 
 def test_an_id_and_a_key_that_name_different_tasks_are_a_conflict() -> None:
@@ -178,29 +178,29 @@ def test_an_id_and_a_key_that_name_different_tasks_conflict_although_the_content
 @pytest.mark.parametrize(("during", "free_while_running"), [(0, True), (1, False)])
 def test_a_unique_key_is_held_as_long_as_it_says(during: int, free_while_running: bool) -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, unique=("k", during))
     grant = d.claim()[0]
     assert (d.submit(2, unique=("k", during), delay_ms=10) == [[0, 1, id_of(2), None]]) is free_while_running
     if not free_while_running:
         d.complete(*grant)
         assert d.submit(2, unique=("k", during), delay_ms=10) == [[0, 1, id_of(2), None]]
-    d.do(c.Cancel([id_of(2)], 0))
+    d.execute(c.Cancel([id_of(2)], 0))
     assert d.txn.count(Table.KEYS) == 0
 
 
 def test_the_bulk_path_tells_the_fronts_of_queues() -> None:
     d = Driver()
-    d.open(types=("x", "y"))
+    d.open_session(types=("x", "y"))
     d.submit(1, type="x")
     d.submit(2, type="y")
     assert len(d.claim()) == 1  # the front of the queue is known from here on
     specs = [encode(Spec(id_of(n), "xyz"[n % 3], b"", priority=[100, 200][n % 2])) for n in range(10, 20)]
-    d.do(c.Submit(specs))
+    d.execute(c.Submit(specs))
     types = set(range(3))
-    known = list(d.machine._ready.in_order(d.txn, 0, types))
+    known = list(d.machine._ready_index.heads_in_order(d.txn, 0, types))
     d.restart()
-    assert known == list(d.machine._ready.in_order(d.txn, 0, types))
+    assert known == list(d.machine._ready_index.heads_in_order(d.txn, 0, types))
 
 
 def test_a_task_costs_the_same_however_many_queues_there_are() -> None:

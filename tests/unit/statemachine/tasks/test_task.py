@@ -6,22 +6,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tq.model.enums import ENDS, State
+from tq.model.enums import FINAL_STATES, State
 from tq.model.task_spec import Retry
 from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import (
     BACK,
     FRONT,
     FRONT_BYTES,
+    HEADER,
     HEADER_BYTES,
     TRANSITIONS,
-    WHOLE,
+    EffectiveOptions,
     Event,
-    Given,
-    Limits,
-    Member,
+    KeyLimitIds,
+    Membership,
     Task,
-    check,
+    check_transition,
     unpack,
 )
 from tq.store.keys import HASH_BYTES
@@ -85,10 +85,10 @@ def test_a_completed_task_only_leaves() -> None:
 def test_check_stops_at_what_the_table_lacks(old: State | None, event: Event) -> None:
     for new in (*State, None):
         if new in TRANSITIONS.get((old, event), ()):
-            check(old, event, new)
+            check_transition(old, event, new)
         else:
             with pytest.raises(AssertionError, match="invalid task transition"):
-                check(old, event, new)
+                check_transition(old, event, new)
 
 
 def test_every_state_can_end_and_every_end_is_left_by_purge() -> None:
@@ -101,7 +101,7 @@ def test_every_state_can_end_and_every_end_is_left_by_purge() -> None:
                 if new is not None:
                     todo.append(new)
         assert None in seen, f"{state} never leaves"
-    assert {old for (old, event) in TRANSITIONS if event is Event.PURGE} == ENDS
+    assert {old for (old, event) in TRANSITIONS if event is Event.PURGE} == FINAL_STATES
 
 
 U8, U16, U32, U64 = (st.integers(0, (1 << bits) - 1) for bits in (8, 16, 32, 64))
@@ -134,15 +134,17 @@ def tasks(draw: st.DrawFn) -> Task:
     ):
         setattr(task, name, draw(U64))
     task.unique_hash = draw(st.binary(min_size=HASH_BYTES, max_size=HASH_BYTES)) if task.flags & t.HAS_UNIQUE else b""
-    task.given = None
-    if task.flags & t.HAS_GIVEN:
-        task.given = Given(draw(U64), draw(U64), Retry(draw(U16), draw(U64), draw(U32), draw(U64), draw(U16)))
+    task.effective_options = None
+    if task.flags & t.HAS_QUEUE_DEFAULTS:
+        task.effective_options = EffectiveOptions(
+            draw(U64), draw(U64), Retry(draw(U16), draw(U64), draw(U32), draw(U64), draw(U16))
+        )
     task.member = None
     if task.flags & t.IN_GROUP:
-        task.member = Member(draw(ID), draw(st.binary(min_size=12, max_size=12)), draw(st.booleans()), draw(U8))
+        task.member = Membership(draw(ID), draw(st.binary(min_size=12, max_size=12)), draw(st.booleans()), draw(U8))
     task.limits = None
     if task.flags & t.LIMITED:
-        task.limits = Limits(draw(ID), draw(ID), draw(ID), draw(st.binary(min_size=12, max_size=12)))
+        task.limits = KeyLimitIds(draw(ID), draw(ID), draw(ID), draw(st.binary(min_size=12, max_size=12)))
     task.session, task.worker = b"", ""
     if draw(st.booleans()):
         task.session = draw(st.binary(min_size=16, max_size=16))
@@ -162,7 +164,7 @@ def test_a_header_reads_back(task: Task) -> None:
 @given(tasks())
 def test_front_and_back_meet(task: Task) -> None:
     raw = task.pack()
-    assert WHOLE.unpack_from(raw) == FRONT.unpack_from(raw) + BACK.unpack_from(raw, FRONT_BYTES)
+    assert HEADER.unpack_from(raw) == FRONT.unpack_from(raw) + BACK.unpack_from(raw, FRONT_BYTES)
     assert FRONT_BYTES + BACK.size == HEADER_BYTES
     assert FRONT.unpack_from(raw)[-1] == task.spec_bytes
     assert raw[HEADER_BYTES - 4 : HEADER_BYTES] == task.ready_ordinal.to_bytes(4, "big")
@@ -176,4 +178,4 @@ def test_a_header_of_a_later_version_stops_the_node() -> None:
 
 @pytest.mark.parametrize(("priority", "band"), [(0, 0), (99, 0), (100, 1), (199, 1), (200, 2), (255, 2)])
 def test_bands(priority: int, band: int) -> None:
-    assert t.BAND[priority] == band
+    assert t.BAND_BY_PRIORITY[priority] == band

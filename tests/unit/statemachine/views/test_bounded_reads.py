@@ -4,15 +4,15 @@ import pytest
 
 from tests.unit.statemachine.driver import Driver, id_of
 from tq import limits
-from tq.auth.permissions import Queues
-from tq.broker.leader.services.incremental import bulk_job
+from tq.auth.permissions import QueueScope
+from tq.broker.leader.services.incremental import next_job_step
 from tq.model.enums import JOB_CANCEL, JOB_PURGE
 from tq.model.task_spec import ON_SUCCESS, Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.views import queries
 from tq.statemachine.views.dry_run import dry_run
 from tq.statemachine.views.filters import Filter
-from tq.statemachine.views.listing import list_seen
+from tq.statemachine.views.listing import list_visible_tasks
 from tq.statemachine.views.task_view import PART_HISTORY, PART_RESULT
 
 GROUP = b"g" * 16
@@ -21,7 +21,7 @@ NEEDLE = {"payload": "needle"}
 
 def submit_group(driver, count, payload=b""):
     specs = [encode(Spec(id_of(n), "echo", payload)) for n in range(count)]
-    driver.do(c.SubmitGroups(specs, [[GROUP, "g", None, list(map(id_of, range(count))), []]], None))
+    driver.execute(c.SubmitGroups(specs, [[GROUP, "g", None, list(map(id_of, range(count))), []]], None))
 
 
 def member_pages(driver, parts):
@@ -35,7 +35,7 @@ def member_pages(driver, parts):
 @pytest.mark.parametrize("parts", [PART_RESULT, PART_HISTORY])
 def test_long_tracebacks_shorten_a_page_of_members(parts):
     driver = Driver()
-    driver.open()
+    driver.open_session()
     submit_group(driver, 150)
     for id, fence in driver.claim(150):
         driver.fail(id, fence, permanent=True, error=["ValueError", "bad", "x" * 60_000])
@@ -73,7 +73,7 @@ def test_many_dependencies_shorten_a_page_of_tasks(dependent_tasks):
 
 def test_dependencies_add_up_over_the_pieces_of_a_restricted_list(dependent_tasks, monkeypatch):
     monkeypatch.setattr(limits, "LIST_HEADERS_MAX", 18)  # every piece ends at a hidden task
-    pieces = list_seen(lambda: dependent_tasks.txn, {}, 1_000, None, Queues(("shop",)))
+    pieces = list_visible_tasks(lambda: dependent_tasks.txn, {}, 1_000, None, QueueScope(("shop",)))
     with pytest.raises(StopIteration) as end:  # noqa: PT012 - the generator returns the page
         while True:
             next(pieces)
@@ -86,33 +86,33 @@ def large_tasks(verb, count, payload_bytes):
     """Tasks on which a job with this verb acts. The payloads of the odd ones contain the needle."""
     driver = Driver()
     for n in range(count):
-        driver.do(c.Submit([encode(Spec(id_of(n), "t", bytes(payload_bytes) + b"needle" * (n % 2)))], False))
+        driver.execute(c.Submit([encode(Spec(id_of(n), "t", bytes(payload_bytes) + b"needle" * (n % 2)))], False))
     if verb == JOB_PURGE:
-        driver.do(c.Cancel(list(map(id_of, range(count))), 0))
+        driver.execute(c.Cancel(list(map(id_of, range(count))), 0))
     return driver
 
 
 @pytest.mark.parametrize("verb", [JOB_CANCEL, JOB_PURGE])
 def test_a_dry_run_searches_one_large_payload_per_page(verb):
     driver = large_tasks(verb, 8, limits.MIB)
-    pages = list(dry_run(driver.txn, verb, Filter.of_map(NEEDLE), driver.now_ms))
+    pages = list(dry_run(driver.txn, verb, Filter.from_map(NEEDLE), driver.now_ms))
     assert sorted(task.id for page in pages for task in page) == list(map(id_of, (1, 3, 5, 7)))
     assert list(map(len, pages)).count(0) == 4
 
 
 def test_a_dry_run_skips_tasks_that_are_purged_between_its_pages():
     driver = large_tasks(JOB_PURGE, 4, limits.MIB)
-    pages = dry_run(driver.txn, JOB_PURGE, Filter.of_map(NEEDLE), driver.now_ms)
+    pages = dry_run(driver.txn, JOB_PURGE, Filter.from_map(NEEDLE), driver.now_ms)
     assert next(pages) == []
-    driver.do(c.Purge(driver.operation(), [id_of(1), id_of(2)]))
+    driver.execute(c.Purge(driver.new_operation_id(), [id_of(1), id_of(2)]))
     assert [task.id for page in pages for task in page] == [id_of(3)]
 
 
 @pytest.mark.parametrize("verb", [JOB_CANCEL, JOB_PURGE])
 def test_a_job_searches_large_payloads_in_short_slices(verb):
     driver = large_tasks(verb, 100, limits.MIB // 4)
-    status = driver.do(c.JobBegin(driver.operation(), verb, Filter.of_map(NEEDLE).command(), by="ana"))
-    while (step := bulk_job(driver.txn)) is not None:
-        looked, status = status["looked"], driver.do(step)
+    status = driver.execute(c.JobBegin(driver.new_operation_id(), verb, Filter.from_map(NEEDLE).to_command(), by="ana"))
+    while (step := next_job_step(driver.txn)) is not None:
+        looked, status = status["looked"], driver.execute(step)
         assert status["looked"] - looked <= 24
     assert (status["done"], status["looked"], status["end"]) == (50, 100, "finished")

@@ -17,7 +17,7 @@ def why(d: Driver, n: int) -> str:
 
 def test_what_a_function_waits_for() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(2, 3, type="allowed", queue="support", promise=True)
     d.submit(1)
 
@@ -31,7 +31,7 @@ def test_what_a_function_waits_for() -> None:
     assert wait(id_of(2), id_of(3)) == f"{asked}, and for 1 more"
     assert explain(d.txn, id_of(1), d.now_ms, None)[1]["question"] == id_of(2)
     assert "promise was created 1 h ago" in why(d, 2)
-    d.do(c.Settle(id_of(3), [int(Outcome.COMPLETE), ["", b""]], "ana"))
+    d.execute(c.Settle(id_of(3), [int(Outcome.COMPLETE), ["", b""]], "ana"))
     asked = asked.replace("1 h", "2 h")
     assert wait(id_of(2), until_ms=d.now_ms + 3 * HOUR) == f"{asked}; it resumes in 2 h at the latest"
     d.now_ms += 2 * HOUR
@@ -42,7 +42,7 @@ def test_what_a_function_waits_for() -> None:
 def test_who_has_answered() -> None:
     d = Driver()
     d.submit(1, 2, type="allowed", promise=True)
-    d.do(c.Settle(id_of(1), [int(Outcome.COMPLETE), ["", b""]], "ana"))
-    d.do(c.Settle(id_of(2), [int(Outcome.FAIL), ["", "nobody is here", ""]], "ana"))
+    d.execute(c.Settle(id_of(1), [int(Outcome.COMPLETE), ["", b""]], "ana"))
+    d.execute(c.Settle(id_of(2), [int(Outcome.FAIL), ["", "nobody is here", ""]], "ana"))
     assert why(d, 1) == "completed: ana completed this promise"
     assert why(d, 2) == "dead: this promise was completed with an error; last error: nobody is here"

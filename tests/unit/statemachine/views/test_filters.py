@@ -42,7 +42,7 @@ RETRY, PURGE = 0, 1
 )
 def test_a_filter_names_what_is_wrong(fields: dict[str, Any]) -> None:
     with pytest.raises(InvalidRequest) as error:
-        Filter.of_map(fields)
+        Filter.from_map(fields)
     assert error.value.detail["field"] in ("filter", *[f"filter.{name}" for name in fields])
 
 
@@ -60,19 +60,19 @@ def test_a_filter_names_what_is_wrong(fields: dict[str, Any]) -> None:
     ],
 )
 def test_a_filter_survives_its_command_which_is_as_old_as_it_can_be(fields: dict[str, Any], size: int) -> None:
-    wanted = Filter.of_map(fields)
-    command = wanted.command()
+    wanted = Filter.from_map(fields)
+    command = wanted.to_command()
     assert len(command) == size
-    assert Filter.of_command(cbor.loads(cbor.dumps(command))) == wanted
+    assert Filter.from_command(cbor.loads(cbor.dumps(command))) == wanted
     assert c.JobStart(bytes(16), RETRY, command).format == (1 if size == 5 else 2)
 
 
 def test_a_filter_with_a_payload_is_of_a_later_format() -> None:
-    wanted = Filter.of_map({"payload": "ana", "queue": "q"})
-    command = wanted.command()
-    assert Filter.of_command(command) == wanted
+    wanted = Filter.from_map({"payload": "ana", "queue": "q"})
+    command = wanted.to_command()
+    assert Filter.from_command(command) == wanted
     assert c.JobStart(bytes(16), RETRY, command).format == c.JobBegin(bytes(16), RETRY, command).format == 4
-    assert c.JobBegin(bytes(16), RETRY, Filter.of_map({"place": "f"}).command()).format == 3
+    assert c.JobBegin(bytes(16), RETRY, Filter.from_map({"place": "f"}).to_command()).format == 3
 
 
 @pytest.mark.parametrize(
@@ -94,44 +94,44 @@ def test_a_filter_with_a_payload_is_of_a_later_format() -> None:
 )
 def test_a_command_that_is_no_filter_is_refused(fields: list[Any]) -> None:
     with pytest.raises(InvalidRequest):
-        Filter.of_command(fields)
+        Filter.from_command(fields)
     d = Driver()
-    assert isinstance(d.do(c.JobStart(d.operation(), PURGE, fields)), InvalidRequest)
+    assert isinstance(d.execute(c.JobStart(d.new_operation_id(), PURGE, fields)), InvalidRequest)
     assert d.txn.count(Table.JOBS) == 0
 
 
 def test_groups_are_states() -> None:
     ends = (State.COMPLETED, State.CANCELLED, State.EXPIRED, State.SKIPPED, State.DEAD)
-    assert Filter.of_map({"state": "ended"}).states == ends
-    assert Filter.of_map({"state": ["failed", "running"]}).states == (State.RUNNING, *ends[1:])
-    assert Filter.of_map({"state": "queued"}).states == (State.WAITING, State.SCHEDULED, State.PENDING)
-    assert Filter.of_map({"state": "live"}).states == (State.WAITING, State.SCHEDULED, State.PENDING, State.RUNNING)
+    assert Filter.from_map({"state": "ended"}).states == ends
+    assert Filter.from_map({"state": ["failed", "running"]}).states == (State.RUNNING, *ends[1:])
+    assert Filter.from_map({"state": "queued"}).states == (State.WAITING, State.SCHEDULED, State.PENDING)
+    assert Filter.from_map({"state": "live"}).states == (State.WAITING, State.SCHEDULED, State.PENDING, State.RUNNING)
 
 
 def test_a_session_that_is_over_is_known_by_what_completed_in_it() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     d.complete(*d.claim()[0])
-    d.dead(2)
+    d.make_dead(2)
     session = b"session".ljust(16, b"-")
 
     def found(worker: str) -> list[int]:
-        matcher = Matcher(d.txn, Filter.of_map({"worker": worker}))
+        matcher = Matcher(d.txn, Filter.from_map({"worker": worker}))
         raws = d.txn.scan(Table.TASKS, bytes(16), None, 10)
         return [int.from_bytes(id, "big") for id, raw in raws if matcher.matches(id, raw)]
 
     assert found(session.hex()) == found("worker") == [1, 2]
-    d.do(c.SessionClose(session))
+    d.execute(c.SessionClose(session))
     assert found(session.hex()) == [1]
     assert found("worker") == [1, 2]
 
 
 def run(d: Driver, verb: int, fields: dict[str, Any]) -> int:
-    operation = d.operation()
-    assert not isinstance(d.do(c.JobStart(operation, verb, Filter.of_map(fields).command())), Exception)
+    operation = d.new_operation_id()
+    assert not isinstance(d.execute(c.JobStart(operation, verb, Filter.from_map(fields).to_command())), Exception)
     for _ in range(100):
-        status = d.do(c.JobStep(operation, 2))
+        status = d.execute(c.JobStep(operation, 2))
         if status[4]:
             return int(status[2])
     raise AssertionError("a job without end")
@@ -139,12 +139,12 @@ def run(d: Driver, verb: int, fields: dict[str, Any]) -> int:
 
 def test_jobs_take_the_same_filters() -> None:
     d = Driver()
-    d.open()
-    d.dead(1)
+    d.open_session()
+    d.make_dead(1)
     d.submit(2)
     d.fail(*d.claim()[0], permanent=True, error=["shop.OutOfStock", "m", "t"])
     d.submit(3)
-    d.do(c.Cancel([id_of(3)], 0))
+    d.execute(c.Cancel([id_of(3)], 0))
     d.now_ms += 10
     d.submit(4, 5)
     d.complete(*d.claim()[0])
@@ -164,5 +164,5 @@ def test_a_job_over_states_that_do_not_fit_is_refused() -> None:
         (PURGE, "live"),
         (PURGE, ["dead", "running"]),
     ):
-        answer = d.do(c.JobStart(d.operation(), verb, Filter.of_map({"state": states}).command()))
+        answer = d.execute(c.JobStart(d.new_operation_id(), verb, Filter.from_map({"state": states}).to_command()))
         assert isinstance(answer, InvalidState), states

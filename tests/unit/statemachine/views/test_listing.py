@@ -11,17 +11,17 @@ import pytest
 
 from tests.unit.statemachine.driver import SESSION, Driver, id_of
 from tq import limits
-from tq.auth.permissions import ALL_QUEUES, Queues
+from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.errors import InvalidRequest
 from tq.model import cursors
-from tq.model.enums import ENDS, GROUPS, Outcome
+from tq.model.enums import FINAL_STATES, STATE_GROUPS, Outcome
 from tq.model.task_spec import Spec, encode
 from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.views import listing, queries
-from tq.statemachine.views.listing import list_seen
+from tq.statemachine.views.listing import list_visible_tasks
 
-END_NAMES = {state.name.lower() for state in ENDS}
+END_NAMES = {state.name.lower() for state in FINAL_STATES}
 ERRORS = ("ValueError", "shop.errors.OutOfStock", "OutOfMemory")
 W2 = b"second".ljust(16, b"-")
 TASKS = 120
@@ -32,7 +32,7 @@ def crowd(seed: int) -> Driver:
     rng = random.Random(seed)
     d = Driver()
     for session in (SESSION, W2):
-        d.do(c.SessionOpen(session, "one" if session is SESSION else "two", ["a", "b"], ["left", "right"]))
+        d.execute(c.SessionOpen(session, "one" if session is SESSION else "two", ["a", "b"], ["left", "right"]))
     numbers = [(rng.randrange(1 << 112) << 16) + n for n in range(TASKS)]
     for at in range(0, TASKS, 6):
         d.now_ms += rng.randrange(3)
@@ -42,7 +42,7 @@ def crowd(seed: int) -> Driver:
                 id_of(number), rng.choice("ab"), b"", rng.choice(("left", "right")), rng.choice((50, 150)),
                 tags=tuple(rng.sample(("t", "u", "tu"), rng.randrange(3))), **more,
             )  # fmt: skip
-            d.do(c.Submit([encode(spec)]))
+            d.execute(c.Submit([encode(spec)]))
         for session in (SESSION, W2):
             for id, fence in d.claim(2, session=session):
                 d.now_ms += rng.randrange(2)
@@ -55,10 +55,10 @@ def crowd(seed: int) -> Driver:
                     ]
                 )
                 if what is not None:
-                    d.do(c.Report(session, [[id, fence, int(what), body]], 0))
+                    d.execute(c.Report(session, [[id, fence, int(what), body]], 0))
                     if rng.random() < 0.2:  # a worker that says something else afterwards
-                        d.do(c.Report(W2, [[id, fence, int(Outcome.SNOOZE), 5]], 0))
-        d.do(c.Cancel([id_of(rng.choice(numbers[: at + 6]))], 0))
+                        d.execute(c.Report(W2, [[id, fence, int(Outcome.SNOOZE), 5]], 0))
+        d.execute(c.Cancel([id_of(rng.choice(numbers[: at + 6]))], 0))
         d.advance(Timer.EXPIRES)
         d.advance(Timer.GRACE)
         d.advance(Timer.DUE)
@@ -81,7 +81,7 @@ def meets(task: dict[str, Any], fields: dict[str, Any]) -> bool:
     states = fields.get("state")
     if states is not None:
         named = [states] if isinstance(states, str) else states
-        members = {s.name.lower() for name in named for s in GROUPS.get(name, ())} | set(named)
+        members = {s.name.lower() for name in named for s in STATE_GROUPS.get(name, ())} | set(named)
         if task["state"] not in members:
             return False
     if any(fields.get(name) not in (None, task[name]) for name in ("queue", "type")):
@@ -109,7 +109,9 @@ def wanted(tasks: list[dict[str, Any]], fields: dict[str, Any], *, oldest_first:
     found = [task for task in tasks if meets(task, fields)]
     states = fields.get("state", [])
     named = [states] if isinstance(states, str) else states
-    members = {s.name.lower() for name in named for s in GROUPS.get(name, ())} | {n for n in named if n not in GROUPS}
+    members = {s.name.lower() for name in named for s in STATE_GROUPS.get(name, ())} | {
+        n for n in named if n not in STATE_GROUPS
+    }
     by_end = "id_prefix" not in fields and (
         "ended_since_ms" in fields or "ended_before_ms" in fields or (bool(named) and members <= END_NAMES)
     )
@@ -133,7 +135,8 @@ def drawn(tasks: list[dict[str, Any]], rng: random.Random) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     if rng.random() < 0.7:
         names = rng.sample(
-            ["waiting", "scheduled", "pending", "running", "completed", "cancelled", "expired", "dead", *GROUPS], 3
+            ["waiting", "scheduled", "pending", "running", "completed", "cancelled", "expired", "dead", *STATE_GROUPS],
+            3,
         )
         fields["state"] = rng.choice([names[0], names[:1], names[:2], names])
     for name, values in (
@@ -178,8 +181,8 @@ def test_a_list_is_what_a_walk_over_all_tasks_finds(
 def test_live_tasks_are_found_without_a_walk_over_those_that_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each live state has an index; looking at one header more than there are such tasks is too many."""
     d = Driver()
-    d.open()
-    d.dead(*range(50))
+    d.open_session()
+    d.make_dead(*range(50))
     d.submit(60, 61, 62)
     d.submit(63, delay_ms=50)
     d.claim()
@@ -192,7 +195,7 @@ def test_live_tasks_are_found_without_a_walk_over_those_that_ended(monkeypatch: 
         ({"state": "queued", "queue": "default", "type": "echo"}, 3),
         ({"id_prefix": id_of(60).hex()}, 1),
     ):
-        monkeypatch.setattr(limits, "LIST_HEADERS_MAX", (1 + listing.SHOW_COST) * n + 1)
+        monkeypatch.setattr(limits, "LIST_HEADERS_MAX", (1 + listing.VIEW_COST) * n + 1)
         page, cursor = queries.list_tasks(d.txn, fields, 10, None)
         assert (len(page), cursor) == (n, None), fields
 
@@ -212,7 +215,7 @@ def test_many_live_tasks_are_not_sorted_for_a_page(monkeypatch: pytest.MonkeyPat
 def test_what_stays_as_it_is_is_seen_once_while_others_change(oldest_first: bool) -> None:
     rng = random.Random(5)
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(*range(100, 200))
     for fields in ({}, {"state": "pending"}, {"state": "live"}):
         changing = rng.sample(range(100, 200), 30)
@@ -221,7 +224,7 @@ def test_what_stays_as_it_is_is_seen_once_while_others_change(oldest_first: bool
         for id in walk(d, fields, 4, oldest_first=oldest_first):
             seen.append(id)
             if changing:
-                d.do(c.Cancel([id_of(changing.pop())], 0))
+                d.execute(c.Cancel([id_of(changing.pop())], 0))
                 d.submit(rng.randrange(1 << 60) * 2 + 1)
         assert len(seen) == len(set(seen))
         still = {id for id in before if queries.get_task(d.txn, id, 0)["state"] == "pending"}
@@ -248,8 +251,8 @@ def test_a_page_does_a_bounded_amount_of_work(monkeypatch: pytest.MonkeyPatch) -
 
 def test_headers_that_are_read_one_by_one_are_twice_the_work(monkeypatch: pytest.MonkeyPatch) -> None:
     d = Driver()
-    d.open()
-    d.dead(*range(20))
+    d.open_session()
+    d.make_dead(*range(20))
     monkeypatch.setattr(limits, "LIST_HEADERS_MAX", 10)
     for fields, requests in (
         ({"created_since_ms": d.now_ms + 1}, 3),
@@ -265,12 +268,12 @@ def test_headers_that_are_read_one_by_one_are_twice_the_work(monkeypatch: pytest
 
 def test_long_histories_are_work_too(monkeypatch: pytest.MonkeyPatch) -> None:
     d = Driver()
-    d.open()
-    d.dead(2)
+    d.open_session()
+    d.make_dead(2)
     d.submit(1)
     for _ in range(20):
         d.report(*d.claim()[0], Outcome.RELEASE)
-    monkeypatch.setattr(limits, "LIST_HEADERS_MAX", 10 * listing.LOOK_COST)
+    monkeypatch.setattr(limits, "LIST_HEADERS_MAX", 10 * listing.ROW_READ_COST)
     page, cursor = queries.list_tasks(d.txn, {"error": "E"}, 100, None)
     assert [task["id"] for task in page] == [id_of(2)]
     assert cursor is not None
@@ -279,9 +282,9 @@ def test_long_histories_are_work_too(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_a_cursor_belongs_to_an_order() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(*range(5))
-    d.dead(*range(10, 15))
+    d.make_dead(*range(10, 15))
     _, by_id = queries.list_tasks(d.txn, {}, 1, None)
     _, by_end = queries.list_tasks(d.txn, {"state": "dead"}, 1, None)
     assert queries.list_tasks(d.txn, {"state": "pending"}, 1, by_id)[0]
@@ -325,7 +328,7 @@ def test_a_cursor_tells_how_far_a_list_has_got() -> None:
             assert cursors.reached_ms(cursor) == task[name]
     born_ms = 1_790_000_000_123
     made = born_ms.to_bytes(6) + b"\x70" + bytes(9)  # as clients make them
-    d.do(c.Submit([encode(Spec(made, "a", b"", "left"))]))
+    d.execute(c.Submit([encode(Spec(made, "a", b"", "left"))]))
     _tasks, cursor = queries.list_tasks(d.txn, {"id_prefix": made.hex()[:14]}, 1, None)
     assert cursor is not None
     assert cursors.reached_ms(cursor) == born_ms
@@ -341,8 +344,8 @@ def test_a_text_is_found_in_payloads_as_programs_write_them() -> None:
     d.submit(4, payload=json.dumps({"body": once[1]}).encode())
     d.submit(5, payload=b"\xff\0", type="ana")
 
-    def found(text: str, seen: Queues = ALL_QUEUES) -> list[int]:
-        pages = list_seen(lambda: d.txn, {"payload": text}, 100, None, seen)
+    def found(text: str, seen: QueueScope = ALL_QUEUES) -> list[int]:
+        pages = list_visible_tasks(lambda: d.txn, {"payload": text}, 100, None, seen)
         while True:
             try:
                 next(pages)
@@ -352,7 +355,7 @@ def test_a_text_is_found_in_payloads_as_programs_write_them() -> None:
     assert found("ana") == found("ANA") == [1]
     assert found('Müller & "Söhne"') == found("müller") == [2, 3, 4]
     assert found("nobody") == []
-    assert found("ana", Queues(("another",))) == []
+    assert found("ana", QueueScope(("another",))) == []
 
 
 def test_lists_have_the_beginning_of_payloads_if_they_are_asked_for() -> None:

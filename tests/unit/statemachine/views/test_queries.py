@@ -21,7 +21,7 @@ def mixed() -> Driver:
     """0 pending high, 1 pending low, 2 scheduled, 3 running, 4 completed, 5
     cancelled, 6 expired, 7 dead, 8 other queue."""
     d = Driver()
-    d.open(queues=("default", "other"))
+    d.open_session(queues=("default", "other"))
     for n in (3, 4, 7):
         d.submit(n)
     running, completed, dead = d.claim(3)
@@ -30,7 +30,7 @@ def mixed() -> Driver:
     d.complete(*completed)
     d.fail(*dead, permanent=True)
     d.submit(5)
-    d.do(c.Cancel([id_of(5)], 0))
+    d.execute(c.Cancel([id_of(5)], 0))
     d.submit(6, expires_in_ms=1)
     d.now_ms += 1
     d.advance(Timer.EXPIRES)
@@ -47,13 +47,13 @@ def mixed() -> Driver:
 def test_a_task_shows_all_its_fields_and_only_the_parts_asked_for() -> None:
     d = mixed()
     for n in range(9):
-        assert set(d.show(n, 7)) == set(queries.TASK_FIELDS)
-    bare = set(d.show(4, 0))
-    assert set(d.show(4, queries.PART_PAYLOAD)) - bare == {"payload"}
-    assert set(d.show(4, queries.PART_RESULT)) - bare == {"result", "result_content_type", "error"}
-    assert set(d.show(4, queries.PART_HISTORY)) - bare == {"error", "history", "history_dropped"}
+        assert set(d.view(n, 7)) == set(queries.TASK_FIELDS)
+    bare = set(d.view(4, 0))
+    assert set(d.view(4, queries.PART_PAYLOAD)) - bare == {"payload"}
+    assert set(d.view(4, queries.PART_RESULT)) - bare == {"result", "result_content_type", "error"}
+    assert set(d.view(4, queries.PART_HISTORY)) - bare == {"error", "history", "history_dropped"}
     with pytest.raises(NotFound):
-        d.show(99)
+        d.view(99)
 
 
 def test_what_was_sent_is_shown() -> None:
@@ -63,7 +63,7 @@ def test_what_was_sent_is_shown() -> None:
         "expires_in_ms": 6, "deadline_ms": 7, "priority": 3, "queue": "q",
     }  # fmt: skip
     d.submit(1, **sent)
-    shown = d.show(1)
+    shown = d.view(1)
     assert {name: shown[name] for name in ("payload", "content_type", "tags", "headers", "timeout_ms", "priority", "queue")} == {
         "payload": b"p", "content_type": "text/plain", "tags": ["a", "b"], "headers": {"h": "v"}, "timeout_ms": 5, "priority": 3,
         "queue": "q",
@@ -101,12 +101,12 @@ def test_explanations(n: int, words: str) -> None:
 
 def test_explanations_of_what_failed_snoozed_and_is_being_cancelled() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, 2, 3)
     one, two, _three = d.claim(3)
     d.fail(*one)
     d.report(*two, Outcome.SNOOZE, 500)
-    d.do(c.Cancel([id_of(3)], 2_500))
+    d.execute(c.Cancel([id_of(3)], 2_500))
     said = [queries.explain(d.txn, id_of(n), d.now_ms, None)[0] for n in (1, 2, 3)]
     assert "attempt 1 of 5 failed" in said[0]
     assert all(part in said[1] for part in ("snoozed", "due in 500 ms"))
@@ -115,7 +115,7 @@ def test_explanations_of_what_failed_snoozed_and_is_being_cancelled() -> None:
 
 def test_explanations_of_ends_say_how_far_it_had_come() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     once = Retry(attempts_max=1)
     d.submit(1, deadline_ms=50, queue="nobody")
     d.submit(2, 3, 4, deadline_ms=50)
@@ -123,7 +123,7 @@ def test_explanations_of_ends_say_how_far_it_had_come() -> None:
     d.submit(6)
     _two, three, _four, five, _six = d.claim(5)
     d.fail(*three)
-    d.do(c.Cancel([id_of(6)], 10))
+    d.execute(c.Cancel([id_of(6)], 10))
     d.fail(*five)
     d.now_ms += 60
     d.advance(Timer.DEADLINE)
@@ -136,9 +136,9 @@ def test_explanations_of_ends_say_how_far_it_had_come() -> None:
         5: "dead: its only attempt failed; last error: E: m",
         6: "cancelled while attempt 1 of 5 was running on worker",
     }
-    assert d.do(c.Retry(d.operation(), [id_of(6)]))
+    assert d.execute(c.Retry(d.new_operation_id(), [id_of(6)]))
     d.now_ms += 1
-    d.do(c.Cancel([id_of(6)], 10))
+    d.execute(c.Cancel([id_of(6)], 10))
     assert queries.explain(d.txn, id_of(6), d.now_ms, None)[0] == "cancelled before it started"
 
 
@@ -174,7 +174,7 @@ def test_explaining_what_is_not_there() -> None:
 def test_counts_and_queues() -> None:
     d = mixed()
     d.now_ms += 700  # no entry is written in this time
-    assert queries.counts(d.txn) == {
+    assert queries.count_tasks(d.txn) == {
         "waiting": 0, "scheduled": 1, "pending": 3, "running": 1, "completed": 1, "cancelled": 1, "expired": 1, "skipped": 0, "dead": 1,
     }  # fmt: skip
     default, other = d.queues()
@@ -198,7 +198,7 @@ def test_counts_and_queues() -> None:
 
 def test_the_oldest_ready_task_may_have_any_priority_and_waits_anew_after_a_release() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1, priority=0)
     d.now_ms += 50
     d.submit(2, priority=255)
@@ -206,7 +206,7 @@ def test_the_oldest_ready_task_may_have_any_priority_and_waits_anew_after_a_rele
     assert d.queues()[0]["oldest_ready_ms"] == since
     d.submit(3, priority=100, type="other")
     assert d.queues()[0]["oldest_ready_ms"] == since
-    d.do(c.Cancel([id_of(3)], 0))
+    d.execute(c.Cancel([id_of(3)], 0))
     grants = d.claim(2)
     d.now_ms += 10
     assert d.queues()[0]["oldest_ready_ms"] is None
@@ -231,15 +231,15 @@ def test_a_page_of_queues_is_little_work_whatever_there_is() -> None:
     d = Driver()
     for start in range(0, 2_000, 1_000):
         specs = [Spec(id_of(n), "t", b"", f"queue-{n}") for n in range(start, start + 1_000)]
-        d.do(c.Submit(list(map(encode, specs))))
-    d.do(c.Submit([encode(Spec(id_of(n), f"t{n}", b"", "wide", n % 256)) for n in range(2_000, 3_000)]))
+        d.execute(c.Submit(list(map(encode, specs))))
+    d.execute(c.Submit([encode(Spec(id_of(n), f"t{n}", b"", "wide", n % 256)) for n in range(2_000, 3_000)]))
     txn: Any = Counting(d.txn)
     pages, most = [], 0
     for page in queries.queue_pages(txn, d.now_ms):
         pages.append(page)
         most = max(most, txn.reads)
         txn.reads = 0
-    assert most <= 3 * queries.PAGE_LOOKS
+    assert most <= 3 * queries.PAGE_READS
     assert [] in pages, "the wide one takes more than a page"
     found = [row for page in pages for _number, row in page]
     assert sorted(found, key=lambda row: row["name"]) == d.queues()
@@ -248,10 +248,10 @@ def test_a_page_of_queues_is_little_work_whatever_there_is() -> None:
 
 def test_entries_may_be_applied_between_two_pages_of_queues() -> None:
     d = Driver()
-    d.do(c.Submit([encode(Spec(id_of(n), f"t{n}", b"", f"queue-{n // 500}")) for n in range(1_000)]))
+    d.execute(c.Submit([encode(Spec(id_of(n), f"t{n}", b"", f"queue-{n // 500}")) for n in range(1_000)]))
     pages = queries.queue_pages(d.txn, d.now_ms)
     next(pages)
-    d.do(c.Cancel([id_of(n) for n in range(1_000)], 0))
+    d.execute(c.Cancel([id_of(n) for n in range(1_000)], 0))
     d.submit(1_000, queue="late")
     rest = [row["name"] for page in pages for _number, row in page]
     assert "late" in rest
@@ -260,28 +260,28 @@ def test_entries_may_be_applied_between_two_pages_of_queues() -> None:
 
 def test_whether_a_task_has_a_worker_is_looked_up_for_that_task_alone() -> None:
     d = mixed()
-    d.open(b"another".ljust(16), types=("a",), queues=("q",))
-    workers = queries.worked(d.txn)
+    d.open_session(b"another".ljust(16), types=("a",), queues=("q",))
+    workers = queries.worker_coverage(d.txn)
     assert ("default", "echo") in workers
     assert ("q", "a") in workers
     assert ("q", "echo") not in workers
     assert ("default", "a") not in workers
     txn: Any = Counting(d.txn)
-    ended = queries.worked(txn)
+    ended = queries.worker_coverage(txn)
     assert queries.explain(d.txn, id_of(4), d.now_ms, ended)[0].startswith("completed")
     assert txn.reads == 0
 
 
 def test_the_machine_knows_how_many_tasks_are_in_each_state() -> None:
     d = mixed()
-    assert d.machine.tasks == queries.counts(d.txn)
+    assert d.machine.task_counts == queries.count_tasks(d.txn)
     d.restart()
-    assert d.machine.tasks == queries.counts(d.txn)
+    assert d.machine.task_counts == queries.count_tasks(d.txn)
 
 
 def test_the_next_timer_of_each_kind() -> None:
     d = Driver(Settings(finished_keep_ms=1_000, finished_keep_tasks=1, dead_keep_ms=500))
-    d.open()
+    d.open_session()
 
     def due(kind: Timer) -> int | None:
         return queries.next_due_ms(d.txn, kind, d.settings)
@@ -292,17 +292,17 @@ def test_the_next_timer_of_each_kind() -> None:
     d.submit(2, delay_ms=5)
     d.submit(3, timeout_ms=20, deadline_ms=30)
     d.claim()
-    d.do(c.Cancel([id_of(3)], 9))
+    d.execute(c.Cancel([id_of(3)], 9))
     assert [due(Timer.DUE), due(Timer.TIMEOUT), due(Timer.DEADLINE), due(Timer.GRACE)] == [
         start + n for n in (5, 20, 30, 9)
     ]
-    d.do(c.Cancel([id_of(1)], 0))
+    d.execute(c.Cancel([id_of(1)], 0))
     assert due(Timer.RETENTION) == start + 1_000
-    d.do(c.Cancel([id_of(2)], 0))
+    d.execute(c.Cancel([id_of(2)], 0))
     assert due(Timer.RETENTION) == start, "more finished tasks than are kept"
-    d.do(c.Purge(d.operation(), [id_of(1)]))
+    d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
     assert due(Timer.RETENTION) == start + 1_000
-    d.dead(4)
+    d.make_dead(4)
     assert due(Timer.RETENTION) == start + 500
 
 
@@ -311,18 +311,18 @@ def test_the_next_timer_of_each_kind() -> None:
 
 def test_sessions_and_leases() -> None:
     d = Driver()
-    d.open()
-    d.open(b"another".ljust(16), types=("x",), queues=("q", "r"))
-    assert list(queries.sessions(d.txn)) == [
+    d.open_session()
+    d.open_session(b"another".ljust(16), types=("x",), queues=("q", "r"))
+    assert list(queries.iter_sessions(d.txn)) == [
         (b"another".ljust(16), ("worker", ["x"], ["q", "r"], None)), (SESSION, ("worker", ["echo"], ["default"], None)),
     ]  # fmt: skip
     assert queries.last_seq(d.txn, SESSION) == -1
     d.submit(1, 2)
     (_, one), (_, two) = d.claim(2)
     assert queries.last_seq(d.txn, SESSION) == d.index - 1
-    d.do(c.Cancel([id_of(2)], 100))
+    d.execute(c.Cancel([id_of(2)], 100))
     d.now_ms += 30
     d.apply()
-    assert list(queries.held(d.txn)) == [(SESSION, id_of(1), one, None), (SESSION, id_of(2), two, 70)]
+    assert list(queries.iter_leases(d.txn)) == [(SESSION, id_of(1), one, None), (SESSION, id_of(2), two, 70)]
     assert queries.session_record(d.txn, SESSION) == ("worker", ["echo"], ["default"], None)
     assert queries.session_record(d.txn, b"none".ljust(16)) is None

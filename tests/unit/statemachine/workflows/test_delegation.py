@@ -14,20 +14,20 @@ from tq.statemachine.commands import Timer
 from tq.statemachine.schedules.schedule_spec import NO_ID
 from tq.statemachine.views import queries
 from tq.statemachine.views.filters import Filter
-from tq.statemachine.workflows.parent_results import INPUTS_AT
+from tq.statemachine.workflows.parent_results import INPUTS_INDEX
 
 GROUP = b"g" * 16
 
 
 def followed(d: Driver) -> None:
     """Task 1 has been left to task 2, which is pending."""
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1)
     ((id, fence),) = d.claim()
     d.submit(2)
     assert d.report(id, fence, Outcome.FOLLOW, [id_of(2), "="]) == ReportOutcome.APPLIED
     assert d.report(id, fence, Outcome.FOLLOW, [id_of(2), "="]) == ReportOutcome.ALREADY
-    assert (d.state(1), d.show(1)["attempt"]) == ("waiting", 0)
+    assert (d.state(1), d.view(1)["attempt"]) == ("waiting", 0)
 
 
 def test_it_runs_again_with_their_result_alone() -> None:
@@ -38,17 +38,17 @@ def test_it_runs_again_with_their_result_alone() -> None:
     assert f"{id_of(2).hex()} to finish" in why
     ((id, fence),) = d.claim()
     d.complete(id, fence, b"two")
-    applied: Any = d.apply(c.Claim(SESSION, d.index, [], 1)).answers[0]
-    (grant,) = queries.hand_out(d.txn, applied)
-    assert grant[INPUTS_AT] == [["="], [[0, id_of(2), "completed", "text/plain", b"two", None]], None]
-    assert [row["outcome"] for row in d.show(1)["history"]] == ["followed"]
+    applied: Any = d.apply(c.Claim(SESSION, d.index, [], 1)).responses[0]
+    (grant,) = queries.attach_inputs(d.txn, applied)
+    assert grant[INPUTS_INDEX] == [["="], [[0, id_of(2), "completed", "text/plain", b"two", None]], None]
+    assert [row["outcome"] for row in d.view(1)["history"]] == ["followed"]
     d.complete(id_of(1), grant[3], b"two")
-    assert d.show(1)["attempt"] == 1
+    assert d.view(1)["attempt"] == 1
 
 
 def test_its_result_does_not_wait_behind_all_that_came_since() -> None:
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, 2)
     ((id, fence),) = d.claim()
     d.submit(3, priority=200)
@@ -60,30 +60,30 @@ def test_its_result_does_not_wait_behind_all_that_came_since() -> None:
 
 def test_one_that_ended_before_and_one_that_is_gone() -> None:
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, 2, 3)
     fences = dict(d.claim(3))
     d.complete(id_of(2), fences[id_of(2)])
     d.report(id_of(1), fences[id_of(1)], Outcome.FOLLOW, [id_of(2), "="])
     assert d.state(1) == "pending"
     d.report(id_of(3), fences[id_of(3)], Outcome.FOLLOW, [id_of(9), "="])
-    assert (d.state(3), d.show(3)["reason"]) == ("dead", "permanent")
+    assert (d.state(3), d.view(3)["reason"]) == ("dead", "permanent")
 
 
 def test_in_older_states_a_retry_begins_from_the_beginning() -> None:
     d = Driver(format_=None)
     followed(d)
-    d.do(c.Cancel([id_of(1), id_of(2)], 0))
-    assert d.do(c.Purge(d.operation(), [id_of(2)]))[0][1][0] == "INVALID_STATE"
-    d.do(c.Retry(d.operation(), [id_of(1)]))
+    d.execute(c.Cancel([id_of(1), id_of(2)], 0))
+    assert d.execute(c.Purge(d.new_operation_id(), [id_of(2)]))[0][1][0] == "INVALID_STATE"
+    d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
     assert d.state(1) == "pending"
-    assert len(d.do(c.Claim(SESSION, d.index, [], 1))[0]) < INPUTS_AT
-    assert d.do(c.Purge(d.operation(), [id_of(2)]))[0][1] is None
+    assert len(d.execute(c.Claim(SESSION, d.index, [], 1))[0]) < INPUTS_INDEX
+    assert d.execute(c.Purge(d.new_operation_id(), [id_of(2)]))[0][1] is None
 
 
 def test_who_took_the_place_of_the_other_one_is_followed_too() -> None:
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1)
     ((id, fence),) = d.claim()
     d.submit(2, debounce=("k", 1_000, 0))
@@ -94,31 +94,31 @@ def test_who_took_the_place_of_the_other_one_is_followed_too() -> None:
     d.advance(Timer.DUE)
     ((id, fence),) = d.claim()
     d.complete(id, fence, b"three")
-    applied: Any = d.apply(c.Claim(SESSION, d.index, [], 1)).answers[0]
-    (grant,) = queries.hand_out(d.txn, applied)
-    assert grant[INPUTS_AT][1] == [[0, id_of(3), "completed", "text/plain", b"three", None]]
-    assert d.do(c.Purge(d.operation(), [id_of(2)]))[0][1] is None
+    applied: Any = d.apply(c.Claim(SESSION, d.index, [], 1)).responses[0]
+    (grant,) = queries.attach_inputs(d.txn, applied)
+    assert grant[INPUTS_INDEX][1] == [[0, id_of(3), "completed", "text/plain", b"three", None]]
+    assert d.execute(c.Purge(d.new_operation_id(), [id_of(2)]))[0][1] is None
 
 
 @pytest.mark.parametrize("first", [0, 1])
 def test_both_may_be_reported_at_once(first: int) -> None:
     """By one worker, which has run what the handler had submitted meanwhile."""
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, 2)
     fences = dict(d.claim(2))
     items: list[list[Any]] = [
         [id_of(1), fences[id_of(1)], int(Outcome.FOLLOW), [id_of(2), "="]],
         [id_of(2), fences[id_of(2)], int(Outcome.COMPLETE), ["text/plain", b"two"]],
     ]
-    assert d.do(c.Report(SESSION, [items[first], items[1 - first]], 7)) == [ReportOutcome.APPLIED] * 2
+    assert d.execute(c.Report(SESSION, [items[first], items[1 - first]], 7)) == [ReportOutcome.APPLIED] * 2
     assert d.state(1) == "pending"
 
 
 @pytest.mark.parametrize("how", ["cancel", "deadline"])
 def test_what_it_was_left_to_ends_with_it(how: str) -> None:
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1)  # others know of it
     d.now_ms += 1
     d.submit(2, priority=200, deadline_ms=60_000)
@@ -132,11 +132,11 @@ def test_what_it_was_left_to_ends_with_it(how: str) -> None:
         Spec(id_of(8), "echo", b"", depends_on=((total, ON_FAILURE),)),
     ]
     d.submit(6)
-    d.do(c.SubmitGroups(list(map(encode, specs)), [[GROUP, "all", None, [id_of(4), id_of(5)], [step]]], None))
+    d.execute(c.SubmitGroups(list(map(encode, specs)), [[GROUP, "all", None, [id_of(4), id_of(5)], [step]]], None))
     d.submit(9, depends_on=((id_of(6), ON_SUCCESS),))
     assert not left_to(d, id, fence, total)
     if how == "cancel":
-        d.do(c.Cancel([id], 1_000))
+        d.execute(c.Cancel([id], 1_000))
     else:
         d.now_ms += 60_000
         d.advance(Timer.DEADLINE)
@@ -147,26 +147,26 @@ def test_what_it_was_left_to_ends_with_it(how: str) -> None:
 def test_a_job_retries_it_with_what_it_was_left_to() -> None:
     d = Driver()
     followed(d)
-    d.do(c.Cancel([id_of(1)], 0))
-    operation = d.operation()
-    d.do(c.JobBegin(operation, 0, Filter().command()))
-    assert d.do(c.JobStep(operation, 500))["end"] == "finished"
+    d.execute(c.Cancel([id_of(1)], 0))
+    operation = d.new_operation_id()
+    d.execute(c.JobBegin(operation, 0, Filter().to_command()))
+    assert d.execute(c.JobStep(operation, 500))["end"] == "finished"
     assert (d.state(1), d.state(2)) == ("waiting", "pending")
 
 
 def test_a_long_line_of_those_that_went_on_as_others_ends_at_once() -> None:
     """As a handler that returns itself, to look again later."""
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1)
     for n in range(2, 2_000):
         ((id, fence),) = d.claim()
         d.submit(n)
         d.report(id, fence, Outcome.FOLLOW, [id_of(n), "="])
-    d.do(c.Cancel([id_of(1)], 0))
+    d.execute(c.Cancel([id_of(1)], 0))
     entries = 0
-    while queries.has_news(d.txn):
-        d.do(c.DependentsStep())
+    while queries.has_workflow_work(d.txn):
+        d.execute(c.DependentsStep())
         entries += 1
     assert entries > 1
     assert d.state(1_999) == "cancelled"
@@ -174,7 +174,7 @@ def test_a_long_line_of_those_that_went_on_as_others_ends_at_once() -> None:
 
 def test_it_does_not_wait_for_who_took_the_place_of_the_other_one_and_needs_its_turn() -> None:
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
     ((id, fence),) = d.claim()
     d.submit(2, debounce=("k", 1_000, 0))
@@ -190,10 +190,10 @@ def test_it_does_not_wait_for_who_took_the_place_of_the_other_one_and_needs_its_
 
 def test_an_order_to_end_comes_first() -> None:
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, 2, deadline_ms=5_000)
     fences = dict(d.claim(1))
-    d.do(c.Cancel([id_of(1)], 1_000))
+    d.execute(c.Cancel([id_of(1)], 1_000))
     d.report(id_of(1), fences[id_of(1)], Outcome.FOLLOW, [id_of(2), "="])
     assert d.state(1) == "cancelled"
     ((id, fence),) = d.claim()
@@ -209,35 +209,37 @@ def test_an_order_to_end_comes_first() -> None:
 )
 def test_the_run_of_a_schedule_has_not_ended_while_it_waits_for_others(overlap: str, becomes: str, last: str) -> None:
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     task = encode(Spec(id=NO_ID, type="echo", payload=b""))
-    d.do(c.CronSet(d.operation(), "nightly", {"expression": "@daily", "task": task, "overlap": overlap}, "ana"))
+    d.execute(
+        c.CronSet(d.new_operation_id(), "nightly", {"expression": "@daily", "task": task, "overlap": overlap}, "ana")
+    )
     revision = d.index
-    d.do(c.CronMove("nightly", revision, START_MS, START_MS + 1, 0))
+    d.execute(c.CronMove("nightly", revision, START_MS, START_MS + 1, 0))
     d.now_ms += 2
-    assert d.do(c.CronTick("nightly", revision, START_MS + 1, START_MS + 2, id_of(1))) == "ran"
+    assert d.execute(c.CronTick("nightly", revision, START_MS + 1, START_MS + 2, id_of(1))) == "ran"
     ((id, fence),) = d.claim()
     d.submit(2)
     d.report(id, fence, Outcome.FOLLOW, [id_of(2), "="])
-    assert d.do(c.CronTick("nightly", revision, START_MS + 2, START_MS + 3, id_of(3))) == "ran"
+    assert d.execute(c.CronTick("nightly", revision, START_MS + 2, START_MS + 3, id_of(3))) == "ran"
     assert (d.state(3), d.state(1)) == (becomes, last)
 
 
 def left_to(d: Driver, id: bytes, fence: int, other: bytes) -> str:
     """The error; empty: it waits."""
     d.report(id, fence, Outcome.FOLLOW, [other, "="])
-    error = d.show(id[-1])["history"][-1]["error"]
+    error = d.view(id[-1])["history"][-1]["error"]
     return error[1] if error else ""
 
 
 def test_it_cannot_wait_for_its_own_turn() -> None:
     """The order key is its own until it has ended, so what it is left to must not need it."""
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
     ((id, fence),) = d.claim()
     specs = [Spec(id_of(2), "echo", b"", order_key="ana"), Spec(id_of(3), "echo", b"", depends_on=((id_of(2), 0),))]
-    d.do(c.SubmitGroups(list(map(encode, specs)), [[GROUP, "all", None, [id_of(3)], [id_of(2)]]], None))
+    d.execute(c.SubmitGroups(list(map(encode, specs)), [[GROUP, "all", None, [id_of(3)], [id_of(2)]]], None))
     assert f"{id_of(2).hex()} needs the order key 'ana' of task {id.hex()}" in left_to(d, id, fence, GROUP)
     assert (d.state(1), d.state(2)) == ("dead", "pending")
 
@@ -245,7 +247,7 @@ def test_it_cannot_wait_for_its_own_turn() -> None:
 def test_two_cannot_each_need_the_turn_of_the_other() -> None:
     """As transfers between two accounts, there and back."""
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
     d.submit(2, order_key="bob")
     fences = dict(d.claim(2))
@@ -259,34 +261,34 @@ def test_two_cannot_each_need_the_turn_of_the_other() -> None:
 
 def test_it_is_found_who_needs_its_turn_in_a_large_group() -> None:
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
     ((id, fence),) = d.claim()
     d.submit(2, order_key="ana")
     ids = [id_of(n) for n in range(10, 310)]
     specs = [Spec(one, "echo", b"", order_key=f"key {n % 100}" if n != 150 else "ana") for n, one in enumerate(ids)]
     inner, outer = [b"i" * 16, "inner", None, ids, []], [GROUP, "all", None, [b"i" * 16], []]
-    d.do(c.SubmitGroups(list(map(encode, specs)), [inner, outer], None))
+    d.execute(c.SubmitGroups(list(map(encode, specs)), [inner, outer], None))
     assert f"{ids[150].hex()} needs the order key 'ana' of task {id.hex()}" in left_to(d, id, fence, GROUP)
 
 
 def test_a_member_cannot_need_the_turn_of_who_waits_for_its_group() -> None:
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
     ((id, fence),) = d.claim()
-    d.do(c.SubmitGroups([encode(Spec(id_of(2), "echo", b""))], [[GROUP, "all", None, [id_of(2)], []]], None))
+    d.execute(c.SubmitGroups([encode(Spec(id_of(2), "echo", b""))], [[GROUP, "all", None, [id_of(2)], []]], None))
     assert not left_to(d, id, fence, GROUP)
     ((id, fence),) = d.claim()
     for key, is_refused in (("ana", True), ("bob", False)):
         more = encode(Spec(id_of(3), "echo", b"", order_key=key))
-        answer: Any = d.do(c.SubmitGroups([more], [[GROUP, None, None, [id_of(3)], []]], [id, fence]))
+        answer: Any = d.execute(c.SubmitGroups([more], [[GROUP, None, None, [id_of(3)], []]], [id, fence]))
         assert (answer[1][0][3] is not None) is is_refused
 
 
 def test_it_cannot_wait_for_who_waits_for_it() -> None:
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
     ((id, fence),) = d.claim()
     assert "to itself" in left_to(d, id, fence, id)
@@ -299,7 +301,7 @@ def test_it_cannot_wait_for_who_waits_for_it() -> None:
 
 def test_the_turn_of_one_that_waits_for_it_counts_too() -> None:
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, order_key="ana")
     ((id, fence),) = d.claim()
     d.submit(2)
@@ -313,7 +315,7 @@ def test_the_turn_of_one_that_waits_for_it_counts_too() -> None:
 
 def claimed(d: Driver) -> dict[bytes, list[Any]]:
     """All that is granted now, by id."""
-    grants = queries.hand_out(d.txn, d.apply(c.Claim(SESSION, d.index, [], 100)).answers[0])  # type: ignore[arg-type]
+    grants = queries.attach_inputs(d.txn, d.apply(c.Claim(SESSION, d.index, [], 100)).responses[0])  # type: ignore[arg-type]
     return {queries.id_of_spec(grant[0]): grant for grant in grants}
 
 
@@ -321,14 +323,14 @@ def claimed(d: Driver) -> dict[bytes, list[Any]]:
 def test_a_retry_goes_on_and_what_has_completed_does_not_run_again(how: str) -> None:
     """The handler of 1 has left it to 9, which takes what the group of 2 to 5 returns; two of these fail."""
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1)
     d.submit(20, depends_on=((id_of(1), ON_SUCCESS),))
     first = claimed(d)[id_of(1)]
     members = [id_of(n) for n in range(2, 6)]
     total = Spec(id_of(9), "echo", b"", depends_on=((GROUP, ON_SUCCESS),), inputs=((GROUP, "*"),))
     tasks = [encode(spec) for spec in (*[Spec(id, "echo", b"") for id in members], total)]
-    d.do(c.SubmitGroups(tasks, [[GROUP, "g", None, members, []]]))
+    d.execute(c.SubmitGroups(tasks, [[GROUP, "g", None, members, []]]))
     d.report(id_of(1), first[3], Outcome.FOLLOW, [id_of(9), "="])
     for id, grant in claimed(d).items():
         if id in (id_of(3), id_of(5)):
@@ -338,22 +340,22 @@ def test_a_retry_goes_on_and_what_has_completed_does_not_run_again(how: str) -> 
     d.fail(id_of(1), claimed(d)[id_of(1)][3], permanent=True)
     assert [d.state(n) for n in (1, 3, 5, 9, 20)] == ["dead", "dead", "dead", "skipped", "skipped"]
     if how == "parts before":
-        d.do(c.Retry(d.operation(), [id_of(5)]))
+        d.execute(c.Retry(d.new_operation_id(), [id_of(5)]))
     if how == "job":
-        job = d.do(c.JobBegin(d.operation(), 0, Filter(states=(State.DEAD,)).command(), None, 0))
-        d.do(c.JobStep(job["operation"], 100))
+        job = d.execute(c.JobBegin(d.new_operation_id(), 0, Filter(states=(State.DEAD,)).to_command(), None, 0))
+        d.execute(c.JobStep(job["operation"], 100))
     else:
-        assert d.do(c.Retry(d.operation(), [id_of(1)]))[0][1] is None
+        assert d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))[0][1] is None
     again = claimed(d)
     assert set(again) == {id_of(3), id_of(5)}
     assert [d.state(n) for n in (1, 9, 20)] == ["waiting"] * 3
     for id, grant in again.items():
         d.complete(id, grant[3])
     ((id, grant),) = claimed(d).items()
-    assert (id, len(grant[INPUTS_AT][1])) == (id_of(9), 4)
+    assert (id, len(grant[INPUTS_INDEX][1])) == (id_of(9), 4)
     d.complete(id, grant[3], b"in all")
     ((id, grant),) = claimed(d).items()
-    assert (id, grant[INPUTS_AT][1][0][4]) == (id_of(1), b"in all")
+    assert (id, grant[INPUTS_INDEX][1][0][4]) == (id_of(1), b"in all")
     d.complete(id, grant[3], b"in all")
     assert d.state(20) == "pending"
 
@@ -368,13 +370,13 @@ def test_the_handler_is_called_again_where_the_others_are_gone() -> None:
     d.fail(id_of(2), grants[id_of(2)][3], permanent=True)
     for id, grant in claimed(d).items():
         d.fail(id, grant[3], permanent=True)
-    d.do(c.Retry(d.operation(), [id_of(1)]))
-    d.do(c.Cancel([id_of(1), id_of(2)], 0))
+    d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
+    d.execute(c.Cancel([id_of(1), id_of(2)], 0))
     d.now_ms += 3 * 86_400_000
-    d.do(c.Purge(d.operation(), [id_of(1)]))
-    d.do(c.Purge(d.operation(), [id_of(2)]))
+    d.execute(c.Purge(d.new_operation_id(), [id_of(1)]))
+    d.execute(c.Purge(d.new_operation_id(), [id_of(2)]))
     d.advance(Timer.TOMBSTONE)
     d.now_ms += 3 * 86_400_000
     d.advance(Timer.TOMBSTONE)
-    d.do(c.Retry(d.operation(), [id_of(4)]))
+    d.execute(c.Retry(d.new_operation_id(), [id_of(4)]))
     assert (d.state(3), d.state(4)) == ("skipped", "pending")

@@ -13,7 +13,7 @@ from tq import limits
 from tq.model.enums import SubmitOutcome
 from tq.model.task_spec import ON_DONE, ON_FAILURE, ON_SUCCESS, Spec, encode
 from tq.statemachine.commands import Cancel, DependentsStep, Purge, Retry, Submit
-from tq.statemachine.tasks.batch_order import in_order
+from tq.statemachine.tasks.batch_order import sort_topologically
 from tq.statemachine.views import queries
 from tq.statemachine.workflows import dependency_edges
 
@@ -26,8 +26,8 @@ def child(number: int, *parents: int, on: int = ON_SUCCESS, **more: Any) -> byte
 def settle(d: Driver) -> int:
     """Entries until all are told."""
     steps = 0
-    while dependency_edges.has_news(d.txn):
-        d.do(DependentsStep())
+    while dependency_edges.has_workflow_work(d.txn):
+        d.execute(DependentsStep())
         steps += 1
     return steps
 
@@ -36,17 +36,21 @@ def test_a_task_with_many_children_tells_them_in_slices_and_in_order() -> None:
     d = Driver()
     d.submit(1)
     for start in range(2, 2_502, 500):
-        d.do(Submit([child(number, 1) for number in range(start, start + 500)]))
-    d.do(Cancel([id_of(1)], 0))
-    assert d.machine.tasks["skipped"] == limits.DEPENDENTS_SLICE
+        d.execute(Submit([child(number, 1) for number in range(start, start + 500)]))
+    d.execute(Cancel([id_of(1)], 0))
+    assert d.machine.task_counts["skipped"] == limits.DEPENDENTS_SLICE
     why, facts = queries.explain(d.txn, id_of(1_102), d.now_ms, None)
     assert (facts["state"], facts["waits_for"], facts["ahead"]) == ("waiting", [], 100)
     assert "100 ahead" in why
 
-    d.do(Cancel([id_of(1_102)], 0))  # it can still be reached
-    d.do(Retry(b"o" * 16, [id_of(1)]))  # and the verdict holds, until those that were skipped are taken along
+    d.execute(Cancel([id_of(1_102)], 0))  # it can still be reached
+    d.execute(Retry(b"o" * 16, [id_of(1)]))  # and the verdict holds, until those that were skipped are taken along
     assert settle(d) <= 6
-    assert {name: n for name, n in d.machine.tasks.items() if n} == {"cancelled": 1, "pending": 1, "waiting": 2_499}
+    assert {name: n for name, n in d.machine.task_counts.items() if n} == {
+        "cancelled": 1,
+        "pending": 1,
+        "waiting": 2_499,
+    }
 
 
 def test_slices_of_any_size_lead_to_the_same_end(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -63,10 +67,10 @@ def test_slices_of_any_size_lead_to_the_same_end(monkeypatch: pytest.MonkeyPatch
     for size in (1_000, 1, 7):
         monkeypatch.setattr(limits, "DEPENDENTS_SLICE", size)
         d = Driver()
-        d.do(Submit(batch))
-        d.do(Cancel([id_of(1), id_of(3)], 0))
+        d.execute(Submit(batch))
+        d.execute(Cancel([id_of(1), id_of(3)], 0))
         settle(d)
-        d.do(Retry(b"o" * 16, [id_of(1)]))
+        d.execute(Retry(b"o" * 16, [id_of(1)]))
         settle(d)
         ends.append([queries.get_task(d.txn, id_of(n), 0)["state"] for n in range(1, 200)])
     assert ends[0] == ends[1] == ends[2]
@@ -77,32 +81,32 @@ def test_a_chain_of_ten_thousand_is_skipped_in_as_many_steps(monkeypatch: pytest
     d = Driver()
     d.submit(1)
     for start in range(2, 10_002, 1_000):
-        d.do(Submit([child(number, number - 1) for number in range(start, start + 1_000)]))
-    d.do(Cancel([id_of(1)], 0))
+        d.execute(Submit([child(number, number - 1) for number in range(start, start + 1_000)]))
+    d.execute(Cancel([id_of(1)], 0))
     assert settle(d) <= 2 * 10_000 // limits.DEPENDENTS_SLICE
-    assert d.machine.tasks["skipped"] == 10_000
+    assert d.machine.task_counts["skipped"] == 10_000
 
 
 def test_too_many_edges_in_a_request_are_refused() -> None:
     d = Driver()
-    d.do(Submit([encode(Spec(id_of(n), "echo", b"")) for n in range(1, 1_001)]))
+    d.execute(Submit([encode(Spec(id_of(n), "echo", b"")) for n in range(1, 1_001)]))
     batch = [child(5_000 + n, *range(1, 1_001)) for n in range(11)]
-    answers = d.do(Submit(batch))
+    answers = d.execute(Submit(batch))
     assert [item[0] for item in answers] == [SubmitOutcome.CREATED] * 10 + [SubmitOutcome.INVALID]
     assert "10,000 dependencies" in answers[-1][3][1]
 
 
 def test_a_cycle_is_named() -> None:
-    (first, *_) = Driver().do(Submit([child(1, 2), child(2, 3), child(3, 1)]))
+    (first, *_) = Driver().execute(Submit([child(1, 2), child(2, 3), child(3, 1)]))
     cycle = " → ".join(id_of(n).hex() for n in (1, 2, 3, 1))
     assert first[3][1].endswith(f"cycle: {cycle}")
 
 
 def test_the_order_of_a_batch() -> None:
     a, b, c, d, e = (bytes((n,)) for n in b"abcde")
-    assert in_order({a: [c], b: [], c: [e], d: [d]}) == ([c, a, b, d], {d: [d]})
-    assert in_order({a: [b], b: [a], c: [a]}) == ([b, a, c], {a: [a, b], b: [a, b]})
-    assert in_order({a: [b], b: [c, d], c: [b], d: [a]})[1].keys() == {a, b, c, d}, (
+    assert sort_topologically({a: [c], b: [], c: [e], d: [d]}) == ([c, a, b, d], {d: [d]})
+    assert sort_topologically({a: [b], b: [a], c: [a]}) == ([b, a, c], {a: [a, b], b: [a, b]})
+    assert sort_topologically({a: [b], b: [c, d], c: [b], d: [a]})[1].keys() == {a, b, c, d}, (
         "in a circle by way of one that is in another"
     )
 
@@ -110,7 +114,7 @@ def test_the_order_of_a_batch() -> None:
 def test_what_is_explained() -> None:
     d = Driver()
     d.submit(1)
-    d.do(Submit([child(2, 1), child(3, 1, 2), child(4, 3, on=ON_FAILURE)]))
+    d.execute(Submit([child(2, 1), child(3, 1, 2), child(4, 3, on=ON_FAILURE)]))
     one, two = id_of(1).hex(), id_of(2).hex()
 
     def why(number: int) -> str:
@@ -118,8 +122,8 @@ def test_what_is_explained() -> None:
 
     assert f"{one} to succeed" in why(2)
     assert why(3) == f"{why(2)}, and for 1 more"
-    d.do(Cancel([id_of(2)], 0))
+    d.execute(Cancel([id_of(2)], 0))
     assert re.fullmatch(f"skipped: .*{two} to succeed.*cancelled; retry.*", why(3))
     assert d.state(4) == "pending"
-    d.do(Purge(b"o" * 16, [id_of(2), id_of(3)]))
+    d.execute(Purge(b"o" * 16, [id_of(2), id_of(3)]))
     assert queries.get_task(d.txn, id_of(4), 0)["depends_on"] == [[id_of(3), "failure"]]

@@ -14,7 +14,7 @@ def grouped(d: Driver, *specs: Spec, steps: tuple[int, ...] = ()) -> None:
     ids = [spec.id for spec in specs]
     members = [id for id in ids if id not in map(id_of, steps)]
     row = [GROUP, "all", None, members, list(map(id_of, steps))]
-    items, groups = d.do(c.SubmitGroups(list(map(encode, specs)), [row], None))
+    items, groups = d.execute(c.SubmitGroups(list(map(encode, specs)), [row], None))
     assert [item[3] for item in (*items, *groups) if item] == [None] * len(list(filter(None, (*items, *groups))))
 
 
@@ -25,16 +25,16 @@ def state(d: Driver) -> str:
 
 def test_a_member_that_was_replaced_is_not_needed() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     grouped(d, Spec(id_of(1), "echo", b"", debounce=("k", 1_000, 0)), Spec(id_of(2), "echo", b""))
     other = encode(Spec(id_of(3), "echo", b"", debounce=("k", 1_000, 0)))
-    d.do(c.SubmitGroups([other], [[b"h" * 16, "other", None, [id_of(3)], []]]))  # so it cannot take that place
+    d.execute(c.SubmitGroups([other], [[b"h" * 16, "other", None, [id_of(3)], []]]))  # so it cannot take that place
     members = queries.get_task(d.txn, GROUP, 0)["members"]
     assert (d.state(1), members["unneeded"], members["failed"]) == ("cancelled", 1, 0)
     ((id, fence),) = d.claim()
     d.fail(id, fence, permanent=True)
     assert state(d) == "dead"
-    d.do(c.Retry(d.operation(), [GROUP], 0))
+    d.execute(c.Retry(d.new_operation_id(), [GROUP], 0))
     assert (d.state(1), d.state(2)) == ("cancelled", "pending")
     d.complete(*d.claim()[0])
     assert state(d) == "completed"
@@ -42,12 +42,12 @@ def test_a_member_that_was_replaced_is_not_needed() -> None:
 
 def test_the_one_is_named_that_failed_not_one_that_was_skipped_because_of_it() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(9, type="other")
     parents = {1: id_of(2), 3: id_of(9)}
     specs = [Spec(id_of(n), "echo", b"", depends_on=((parents[n], 0),) if n in parents else ()) for n in (1, 2, 3)]
     grouped(d, *specs, steps=(2,))
-    d.do(c.Cancel([id_of(9)], 0))
+    d.execute(c.Cancel([id_of(9)], 0))
     d.fail(*d.claim()[0], permanent=True)
     why, facts = queries.explain(d.txn, GROUP, d.now_ms, None)
     assert id_of(2).hex() in why

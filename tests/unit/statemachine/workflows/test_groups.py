@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.statemachine.driver import SESSION, Counting, Driver, id_of
+from tests.unit.statemachine.driver import SESSION, CountingTxn, Driver, id_of
 from tq import limits
 from tq.errors import from_wire
 from tq.model.enums import Feature, Outcome, State, SubmitOutcome
@@ -16,7 +16,7 @@ from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.views import queries
 from tq.statemachine.workflows import group
-from tq.statemachine.workflows.parent_results import INPUTS_AT
+from tq.statemachine.workflows.parent_results import INPUTS_INDEX
 
 GROUP, OTHER = b"g" * 16, b"o" * 16
 
@@ -30,10 +30,10 @@ def grown(d: Driver, id: bytes, numbers: range) -> None:
     for first in numbers[::1_000]:
         part = range(first, min(first + 1_000, numbers.stop))
         row = [id, "many" if first == numbers.start else None, 60_000, list(map(id_of, part)), []]
-        items, groups = d.do(c.SubmitGroups(specs(part), [row], None))
+        items, groups = d.execute(c.SubmitGroups(specs(part), [row], None))
         assert set(items) == {0}
         assert groups[0][3] is None
-    d.do(c.SubmitGroups([], [[id, None, None, [], []]], None))
+    d.execute(c.SubmitGroups([], [[id, None, None, [], []]], None))
 
 
 def counts(d: Driver, id: bytes = GROUP) -> dict[str, int]:
@@ -44,10 +44,10 @@ def counts(d: Driver, id: bytes = GROUP) -> dict[str, int]:
 def test_what_is_done_to_all_is_done_in_slices() -> None:
     d = Driver()
     grown(d, GROUP, range(2_200))
-    assert d.do(c.Cancel([GROUP], 0)) == [[State.RUNNING, None]]
+    assert d.execute(c.Cancel([GROUP], 0)) == [[State.RUNNING, None]]
     done = [counts(d)["cancelled"]]
-    while queries.has_news(d.txn):
-        d.do(c.DependentsStep())
+    while queries.has_workflow_work(d.txn):
+        d.execute(c.DependentsStep())
         done.append(counts(d)["cancelled"])
     assert done[-1] == 2_200
     steps = [late - early for early, late in zip([0, *done], done, strict=False)]
@@ -59,57 +59,57 @@ def test_what_is_done_to_all_is_done_in_slices() -> None:
 def test_a_retried_group_goes_on_at_once_wherever_its_failed_member_stands(failed: int) -> None:
     """Who waits for it, or for what follows it, must not be told of the old end."""
     d = Driver()
-    d.open()
+    d.open_session()
     grown(d, GROUP, range(2_000))
     d.submit(9_000, type="total", depends_on=((GROUP, 0),))
-    d.do(c.Cancel([id_of(failed)], 0))
+    d.execute(c.Cancel([id_of(failed)], 0))
     for _ in range(2):
         done = [[id, fence, int(Outcome.COMPLETE), ["", b""]] for id, fence in d.claim(1_000)]
-        d.do(c.Report(SESSION, done, 0))
+        d.execute(c.Report(SESSION, done, 0))
     assert [queries.get_task(d.txn, id, 0)["state"] for id in (GROUP, id_of(9_000))] == ["dead", "skipped"]
-    assert d.do(c.Retry(b"r" * 16, [GROUP], 0)) == [[State.RUNNING, None]]
+    assert d.execute(c.Retry(b"r" * 16, [GROUP], 0)) == [[State.RUNNING, None]]
     assert [queries.get_task(d.txn, id, 0)["state"] for id in (GROUP, id_of(9_000))] == ["running", "waiting"]
-    while queries.has_news(d.txn):
-        d.do(c.DependentsStep())
+    while queries.has_workflow_work(d.txn):
+        d.execute(c.DependentsStep())
     done = [[id, fence, int(Outcome.COMPLETE), ["", b""]] for id, fence in d.claim(1_000)]
-    d.do(c.Report(SESSION, done, 0))
+    d.execute(c.Report(SESSION, done, 0))
     assert [queries.get_task(d.txn, id, 0)["state"] for id in (GROUP, id_of(9_000))] == ["completed", "pending"]
 
 
 def test_nobody_waits_for_a_large_group() -> None:
     """Neither another one, nor who depends on what has ended."""
     d = Driver()
-    d.open()
+    d.open_session()
     grown(d, GROUP, range(3_000))
     grown(d, OTHER, range(5_000, 5_010))
-    d.do(c.Cancel([GROUP], 0))
-    d.do(c.Cancel([OTHER], 0))
-    d.do(c.DependentsStep())
+    d.execute(c.Cancel([GROUP], 0))
+    d.execute(c.Cancel([OTHER], 0))
+    d.execute(c.DependentsStep())
     assert counts(d, OTHER)["cancelled"] == 10
     assert counts(d)["pending"] > 500
     d.submit(9_000, type="first")
     d.submit(9_001, depends_on=((id_of(9_000), 2),))
-    d.do(c.Cancel([id_of(9_000)], 0))
+    d.execute(c.Cancel([id_of(9_000)], 0))
     assert queries.get_task(d.txn, id_of(9_001), 0)["state"] == "pending"
     assert counts(d)["pending"]
 
 
 def test_a_large_group_ends_with_its_last_member_and_leaves_whole() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     grown(d, GROUP, range(2_000))
     d.submit(9_000, type="total", depends_on=((GROUP, 0),))
     for _ in range(2):
         assert queries.get_task(d.txn, id_of(9_000), 0)["state"] == "waiting"
         done = [[id, fence, int(Outcome.COMPLETE), ["", b""]] for id, fence in d.claim(1_000)]
-        d.do(c.Report(SESSION, done, 0))
+        d.execute(c.Report(SESSION, done, 0))
     assert queries.get_task(d.txn, id_of(9_000), 0)["state"] == "pending"
-    assert d.do(c.Purge(b"p" * 16, [GROUP])) == [[State.COMPLETED, None]]
-    while queries.has_news(d.txn):
-        d.do(c.DependentsStep())
+    assert d.execute(c.Purge(b"p" * 16, [GROUP])) == [[State.COMPLETED, None]]
+    while queries.has_workflow_work(d.txn):
+        d.execute(c.DependentsStep())
     assert group.read(d.txn, GROUP) is None
-    assert queries.counts(d.txn)["completed"] == 0
-    assert not group.places(d.txn, GROUP, b"", 10)
+    assert queries.count_tasks(d.txn)["completed"] == 0
+    assert not group.read_members(d.txn, GROUP, b"", 10)
 
 
 def test_pages_of_members_are_in_the_order_of_submission() -> None:
@@ -135,31 +135,31 @@ def test_bounds(monkeypatch: pytest.MonkeyPatch, name: str, bound: int, why: str
     d = Driver()
     tasks = [*specs(range(1)), *specs(range(1, 2), queue="other")]
     rows = [[GROUP, "outer", None, [id_of(0), OTHER], []], [OTHER, "inner", None, [id_of(1)], []]]
-    _, groups = d.do(c.SubmitGroups(tasks, rows, None))
+    _, groups = d.execute(c.SubmitGroups(tasks, rows, None))
     assert why in next(from_wire(item[3]).message for item in groups if item[0] == SubmitOutcome.INVALID)
-    assert sum(queries.counts(d.txn).values()) == 0, "nothing is kept of it"
+    assert sum(queries.count_tasks(d.txn).values()) == 0, "nothing is kept of it"
 
 
 def test_a_task_cannot_have_the_id_of_a_group() -> None:
     d = Driver()
     grown(d, GROUP, range(1))
-    (item,) = d.do(c.Submit([encode(Spec(id=GROUP, type="echo", payload=b""))]))
+    (item,) = d.execute(c.Submit([encode(Spec(id=GROUP, type="echo", payload=b""))]))
     assert from_wire(item[3]).code == "CONFLICT"
     d.submit(5)
-    _, (refused,) = d.do(c.SubmitGroups([], [[id_of(5), "g", None, [], []]], None))
+    _, (refused,) = d.execute(c.SubmitGroups([], [[id_of(5), "g", None, [], []]], None))
     assert from_wire(refused[3]).code == "CONFLICT"
 
 
 def test_a_running_member_adds_to_its_own_group() -> None:
     """It need not know which one, and does not close it; and only while it runs."""
     d = Driver()
-    d.open()
-    d.do(c.SubmitGroups(specs(range(1)), [[GROUP, "many", 60_000, [id_of(0)], []]], None))
+    d.open_session()
+    d.execute(c.SubmitGroups(specs(range(1)), [[GROUP, "many", 60_000, [id_of(0)], []]], None))
     d.submit(5)
     (own, other) = d.claim(2)
 
     def add(n: int, by: tuple[bytes, int]) -> Any:
-        _, (item,) = d.do(c.SubmitGroups(specs(range(n, n + 1)), [[by[0], None, None, [id_of(n)], []]], list(by)))
+        _, (item,) = d.execute(c.SubmitGroups(specs(range(n, n + 1)), [[by[0], None, None, [id_of(n)], []]], list(by)))
         return from_wire(item[3]).message if item[3] else item[2]
 
     assert add(1, own) == GROUP
@@ -174,13 +174,13 @@ def test_a_running_member_adds_to_its_own_group() -> None:
 def test_later_members_may_depend_on_what_earlier_ones_do(end: str | None) -> None:
     """Whatever has become of that meanwhile. On nothing else that may wait for the group."""
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
-    d.do(c.Submit(specs(range(2, 4), depends_on=((id_of(1), 0),))))
+    d.execute(c.Submit(specs(range(2, 4), depends_on=((id_of(1), 0),))))
 
     def add(n: int, parent: int, name: str | None = None) -> Any:
         spec = specs(range(n, n + 1), depends_on=((id_of(parent), 0),))
-        _, (item,) = d.do(c.SubmitGroups(spec, [[GROUP, name, 60_000, [id_of(n)], []]], None))
+        _, (item,) = d.execute(c.SubmitGroups(spec, [[GROUP, name, 60_000, [id_of(n)], []]], None))
         return None if item[3] is None else from_wire(item[3]).message
 
     assert add(4, 2, "many") is None
@@ -201,29 +201,29 @@ def shown(d: Driver, group_id: bytes) -> list[tuple[bytes, str]]:
 def handed(d: Driver, taker: int) -> list[tuple[bytes, str]]:
     """What a new task that takes the results of the group gets. It completes."""
     taking = b"taking".ljust(16, b"-")
-    d.open(taking, types=("taker", Feature.INPUTS))
+    d.open_session(taking, types=("taker", Feature.INPUTS))
     spec = Spec(id_of(taker), "taker", b"", depends_on=((GROUP, ON_DONE),), inputs=((GROUP, ""),))
-    d.do(c.Submit([encode(spec)]))
-    (grant,) = queries.hand_out(d.txn, d.do(c.Claim(taking, d.index, [], 1)))
+    d.execute(c.Submit([encode(spec)]))
+    (grant,) = queries.attach_inputs(d.txn, d.execute(c.Claim(taking, d.index, [], 1)))
     d.complete(id_of(taker), grant[3])
-    return [(row[1], row[2]) for row in grant[INPUTS_AT][1]]
+    return [(row[1], row[2]) for row in grant[INPUTS_INDEX][1]]
 
 
 def test_each_call_has_its_place() -> None:
     """Also where two calls are one task, one was replaced, or one was purged."""
     d = Driver()
-    d.open()
+    d.open_session()
     once = [Spec(id_of(n), "echo", b"", unique=("same", 1)) for n in (1, 2)]
     late = [Spec(id_of(n), "echo", b"", debounce=("key", 1_000, 0)) for n in (3, 4)]
     calls = [once[0], late[0], Spec(id_of(5), "echo", b""), once[1], late[1]]
     make = c.SubmitGroups([encode(spec) for spec in calls], [[GROUP, "g", 60_000, [spec.id for spec in calls], []]])
-    d.do(make)
-    d.do(make)  # sent again, it gives no others
+    d.execute(make)
+    d.execute(make)  # sent again, it gives no others
     grow = c.SubmitGroups(
         [encode(Spec(id_of(6), "echo", b"", unique=("same", 1)))], [[GROUP, None, None, [id_of(6)], []]]
     )
     for _ in range(2):
-        assert d.do(grow)[0][0][2] == id_of(1)
+        assert d.execute(grow)[0][0][2] == id_of(1)
     d.now_ms += 1_000
     d.advance(Timer.DUE)
     for id, fence in d.claim(9):
@@ -231,24 +231,24 @@ def test_each_call_has_its_place() -> None:
     places = [(id_of(n), "completed") for n in (1, 4, 5, 1, 4, 1)]
     assert shown(d, GROUP) == places
     assert handed(d, 50) == places
-    d.do(c.Purge(d.operation(), [id_of(5), id_of(1)]))
+    d.execute(c.Purge(d.new_operation_id(), [id_of(5), id_of(1)]))
     assert shown(d, GROUP) == [(id, "purged" if id in (id_of(5), id_of(1)) else state) for id, state in places]
-    d.do(c.Purge(d.operation(), [GROUP]))
+    d.execute(c.Purge(d.new_operation_id(), [GROUP]))
     assert group.read(d.txn, GROUP) is None
-    assert not group.places(d.txn, GROUP, b"", 10)
+    assert not group.read_members(d.txn, GROUP, b"", 10)
 
 
 def test_the_reason_is_said_first_and_not_what_followed_from_it() -> None:
     """One task is in the group of others: so this group cannot be made, nor what waits for it."""
     d = Driver()
     once = [Spec(id_of(n), "echo", b"", unique=("logo", 1)) for n in (1, 2)]
-    d.do(c.SubmitGroups([encode(once[0])], [[GROUP, "a", None, [id_of(1)], []]]))
+    d.execute(c.SubmitGroups([encode(once[0])], [[GROUP, "a", None, [id_of(1)], []]]))
     second = id_of(200)
     page = Spec(id_of(3), "page", b"", depends_on=((second, 0),))
     mail = Spec(id_of(4), "mail", b"", depends_on=((id_of(3), 0),))
     outer = id_of(201)
     rows = [[second, "b", None, [id_of(2)], []], [outer, "c", None, [id_of(4)], []]]
-    tasks, groups = d.do(c.SubmitGroups([encode(page), encode(mail), encode(once[1])], rows))
+    tasks, groups = d.execute(c.SubmitGroups([encode(page), encode(mail), encode(once[1])], rows))
     assert [item[0] for item in [*tasks, *groups]] == [
         *[SubmitOutcome.NOT_DONE] * 3,
         SubmitOutcome.CONFLICT,
@@ -259,7 +259,7 @@ def test_the_reason_is_said_first_and_not_what_followed_from_it() -> None:
         Spec(id_of(5), "echo", b"", depends_on=((id_of(99), 0),)),
         Spec(id_of(6), "echo", b"", depends_on=((id_of(5), 0),)),
     ]
-    refused = [from_wire(item[3]).message for item in d.do(c.Submit([encode(spec) for spec in reversed(alone)]))]
+    refused = [from_wire(item[3]).message for item in d.execute(c.Submit([encode(spec) for spec in reversed(alone)]))]
     assert refused[1] in refused[0], "the reason stands in what followed from it, if that is answered, too"
 
 
@@ -267,23 +267,23 @@ def test_why_a_group_has_failed_costs_a_look_at_its_members() -> None:
     """Not at those of another one, because of which it was skipped, for each of them."""
     size = 300
     d = Driver()
-    d.open(types=("first",))
+    d.open_session(types=("first",))
     first, second = id_of(5_000), id_of(5_001)
     for id, start, options in ((first, 1, {}), (second, 1_001, {"type": "second", "depends_on": ((first, 0),)})):
         specs = [Spec(id_of(start + n), **{"type": "first", "payload": b"", **options}) for n in range(size)]
-        d.do(c.SubmitGroups([encode(spec) for spec in specs], [[id, "g", None, [spec.id for spec in specs], []]]))
+        d.execute(c.SubmitGroups([encode(spec) for spec in specs], [[id, "g", None, [spec.id for spec in specs], []]]))
     taker = Spec(id_of(9_000), "taker", b"", depends_on=((second, ON_DONE),), inputs=((second, "all"),))
-    d.do(c.Submit([encode(taker)]))
+    d.execute(c.Submit([encode(taker)]))
     *done, (last, fence) = d.claim(size)
-    d.do(c.Report(SESSION, [[id, mine, int(Outcome.COMPLETE), ["", b""]] for id, mine in done], 0))
+    d.execute(c.Report(SESSION, [[id, mine, int(Outcome.COMPLETE), ["", b""]] for id, mine in done], 0))
     d.fail(last, fence, permanent=True)
     taking = b"taking".ljust(16, b"-")
-    d.open(taking, types=("taker", Feature.INPUTS))
-    grants = d.do(c.Claim(taking, d.index, [], 1))
+    d.open_session(taking, types=("taker", Feature.INPUTS))
+    grants = d.execute(c.Claim(taking, d.index, [], 1))
     for look in (
         lambda txn: queries.explain(txn, second, d.now_ms, None)[1]["failed_members"],
-        lambda txn: [[row[1], row[2]] for row in queries.hand_out(txn, grants)[0][INPUTS_AT][1]],
+        lambda txn: [[row[1], row[2]] for row in queries.attach_inputs(txn, grants)[0][INPUTS_INDEX][1]],
     ):
-        txn = Counting(d.txn)
+        txn = CountingTxn(d.txn)
         assert set(map(tuple, look(txn))) == {(last, "dead")}
-        assert txn.looks < 20 * size
+        assert txn.reads < 20 * size

@@ -12,7 +12,7 @@ from tq.statemachine import commands as c
 from tq.statemachine.commands import Timer
 from tq.statemachine.views import queries
 from tq.statemachine.views.filters import Filter
-from tq.statemachine.workflows.parent_results import INPUTS_AT
+from tq.statemachine.workflows.parent_results import INPUTS_INDEX
 
 GROUP = id_of(100)
 DAY_MS = 86_400_000
@@ -20,17 +20,17 @@ DAY_MS = 86_400_000
 
 def fan_in(d: Driver, members: int) -> None:
     """Tasks 1 to ``members`` in a group, and 50, which takes their results."""
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     ids = [id_of(n) for n in range(1, members + 1)]
     total = Spec(id_of(50), "echo", b"", depends_on=((GROUP, ON_SUCCESS),), inputs=((GROUP, "*numbers"),))
     specs = [encode(spec) for spec in (*[Spec(id, "echo", b"") for id in ids], total)]
-    answer: Any = d.do(c.SubmitGroups(specs, [[GROUP, "g", None, ids, []]], None))
+    answer: Any = d.execute(c.SubmitGroups(specs, [[GROUP, "g", None, ids, []]], None))
     assert answer[1] == [[0, int(State.RUNNING), GROUP, None]], answer
 
 
 def granted(d: Driver) -> list[Any]:
     applied = d.apply(c.Claim(SESSION, d.index, [], 1))
-    (grant,) = queries.hand_out(d.txn, applied.answers[0])  # type: ignore[arg-type]
+    (grant,) = queries.attach_inputs(d.txn, applied.responses[0])  # type: ignore[arg-type]
     return grant  # type: ignore[no-any-return]
 
 
@@ -39,7 +39,7 @@ def test_all_members_are_handed_over_in_order() -> None:
     fan_in(d, 3)
     for id, fence in reversed(d.claim(3)):
         d.complete(id, fence, b"%d" % id[-1])
-    names, rows, cursor = granted(d)[INPUTS_AT]
+    names, rows, cursor = granted(d)[INPUTS_INDEX]
     assert (names, cursor) == (["*numbers"], None)
     assert [(row[0], row[1], row[4]) for row in rows] == [(0, id_of(n), b"%d" % n) for n in (1, 2, 3)]
 
@@ -50,29 +50,29 @@ def test_what_has_no_room_comes_when_it_is_asked_for() -> None:
     for id, fence in d.claim(5):
         d.complete(id, fence, bytes(limits.TASK_INPUTS_BYTES_MAX // 2 - 1_000))
     grant = granted(d)
-    _names, rows, cursor = grant[INPUTS_AT]
+    _names, rows, cursor = grant[INPUTS_INDEX]
     assert [row[1] for row in rows] == [id_of(1), id_of(2)]
-    found, cursor = queries.more_inputs(d.txn, id_of(50), grant[3], cursor)
+    found, cursor = queries.read_more_inputs(d.txn, id_of(50), grant[3], cursor)
     assert found is not None
     assert ([row[1] for row in found], cursor) == ([id_of(3), id_of(4), id_of(5)], None)
-    assert queries.more_inputs(d.txn, id_of(50), grant[3] + 1, b"") == (None, None)
+    assert queries.read_more_inputs(d.txn, id_of(50), grant[3] + 1, b"") == (None, None)
 
 
 def test_old_workers_do_not_get_it_and_explain_says_so() -> None:
     d = Driver()
-    d.open()
+    d.open_session()
     d.submit(1)
     ((id, fence),) = d.claim()
     d.complete(id, fence)
-    d.do(c.Submit([encode(Spec(id_of(2), "echo", b"", depends_on=((id, ON_SUCCESS),), inputs=((id, ""),)))]))
+    d.execute(c.Submit([encode(Spec(id_of(2), "echo", b"", depends_on=((id, ON_SUCCESS),), inputs=((id, ""),)))]))
     d.submit(3)
     assert [id for id, _fence in d.claim(9)] == [id_of(3)]
-    why, facts = queries.explain(d.txn, id_of(2), d.now_ms, queries.worked(d.txn))
+    why, facts = queries.explain(d.txn, id_of(2), d.now_ms, queries.worker_coverage(d.txn))
     assert "upgrade" in why
     assert facts["has_worker"] is False
-    d.open(b"n" * 16, types=("echo", Feature.INPUTS))
+    d.open_session(b"n" * 16, types=("echo", Feature.INPUTS))
     d.submit(4, 5)
-    _why, facts = queries.explain(d.txn, id_of(5), d.now_ms, queries.worked(d.txn))
+    _why, facts = queries.explain(d.txn, id_of(5), d.now_ms, queries.worker_coverage(d.txn))
     assert (facts["has_worker"], facts["ahead"]) == (True, 2)
     assert [id for id, _fence in d.claim(9, session=b"n" * 16)] == [id_of(2), id_of(4), id_of(5)]
 
@@ -86,50 +86,50 @@ def test_members_stay_until_their_results_were_taken() -> None:
         d.now_ms += 2 * DAY_MS
         for kind in (Timer.RETENTION, Timer.KEPT, Timer.RESULT_TTL, Timer.GROUP_KEPT):
             d.advance(kind)
-    assert d.do(c.Purge(d.operation(), [id_of(1), GROUP]))[0][1][0] == "INVALID_STATE"
+    assert d.execute(c.Purge(d.new_operation_id(), [id_of(1), GROUP]))[0][1][0] == "INVALID_STATE"
     grant = granted(d)
-    assert [row[4] for row in grant[INPUTS_AT][1]] == [b"r", b"r"]
+    assert [row[4] for row in grant[INPUTS_INDEX][1]] == [b"r", b"r"]
     d.complete(id_of(50), grant[3])
     d.now_ms += 2 * DAY_MS
     for kind in (Timer.RETENTION, Timer.KEPT, Timer.GROUP_KEPT):
         d.advance(kind)
-    assert d.machine.tasks["completed"] == 0
+    assert d.machine.task_counts["completed"] == 0
 
 
 def test_whatever_ended_a_task_it_has_an_error() -> None:
     """Killed, too late, expired, cancelled: its handler could not raise one."""
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     d.submit(1, deadline_ms=5_000, delay_ms=60_000)
     d.submit(2, expires_in_ms=5_000, delay_ms=60_000)
     d.submit(3, 4, 5)
-    d.do(c.Cancel([id_of(3)], 0))
+    d.execute(c.Cancel([id_of(3)], 0))
     d.submit(6, depends_on=((id_of(3), ON_SUCCESS),))
     ids = [id_of(n) for n in range(1, 7)]
     taker = Spec(
         id_of(9), "echo", b"", depends_on=tuple((id, ON_DONE) for id in ids), inputs=tuple((id, "") for id in ids)
     )
-    d.do(c.Submit([encode(taker)]))
+    d.execute(c.Submit([encode(taker)]))
     while running := d.claim(2):
         for id, fence in running:
             if id == id_of(5):
                 d.fail(id, fence, permanent=True)
             else:
-                d.do(c.LeasesExpire([[id, fence]]))
+                d.execute(c.LeasesExpire([[id, fence]]))
     d.now_ms += 6_000
     d.advance(Timer.DEADLINE)
     d.advance(Timer.EXPIRES)
-    _names, rows, _cursor = granted(d)[INPUTS_AT]
+    _names, rows, _cursor = granted(d)[INPUTS_INDEX]
     kinds = ["DeadlinePassed", "TaskExpired", "TaskCancelled", "WorkerLost", "E", "TaskCancelled"]
     assert [row[5][0] for row in rows] == kinds  # of the last one: why it was skipped
-    assert [d.show(n)["error"][0] for n in range(1, 6)] == kinds[:5]
-    assert d.show(6)["error"][0] == "TaskSkipped"
+    assert [d.view(n)["error"][0] for n in range(1, 6)] == kinds[:5]
+    assert d.view(6)["error"][0] == "TaskSkipped"
     found = {name: Filter(error=name) for name in ("WorkerLost", "E")}
     for name, n in (("WorkerLost", 4), ("E", 5)):
         tasks, _cursor = queries.list_tasks(d.txn, {"error": name}, 10, None)
         assert [task["id"] for task in tasks] == [id_of(n)], name
-        job = d.do(c.JobBegin(d.operation(), 0, found[name].command(), None, 0))
-        d.do(c.JobStep(job["operation"], 100))
+        job = d.execute(c.JobBegin(d.new_operation_id(), 0, found[name].to_command(), None, 0))
+        d.execute(c.JobStep(job["operation"], 100))
         assert d.state(n) == "pending"
 
 
@@ -137,9 +137,11 @@ def test_a_group_says_that_it_is_one() -> None:
     """Whoever names a parameter without a mark gets a list, too: also of a group of one."""
     for on, mark in ((ON_SUCCESS, "*"), (ON_DONE, "+")):
         d = Driver()
-        d.open(types=("echo", Feature.INPUTS))
+        d.open_session(types=("echo", Feature.INPUTS))
         taker = Spec(id_of(50), "echo", b"", depends_on=((GROUP, on),), inputs=((GROUP, "numbers"),))
-        d.do(c.SubmitGroups([encode(Spec(id_of(1), "echo", b"")), encode(taker)], [[GROUP, "g", None, [id_of(1)], []]]))
+        d.execute(
+            c.SubmitGroups([encode(Spec(id_of(1), "echo", b"")), encode(taker)], [[GROUP, "g", None, [id_of(1)], []]])
+        )
         ((id, fence),) = d.claim()
         d.complete(id, fence)
-        assert granted(d)[INPUTS_AT][0] == [f"{mark}numbers"]
+        assert granted(d)[INPUTS_INDEX][0] == [f"{mark}numbers"]

@@ -9,7 +9,7 @@ from typing import Any
 import attrs
 import pytest
 
-from tests.unit.statemachine.driver import Counting, Driver, id_of
+from tests.unit.statemachine.driver import CountingTxn, Driver, id_of
 from tq.model.enums import Feature, Outcome
 from tq.model.task_spec import ON_FAILURE, ON_SUCCESS, Spec, encode
 from tq.statemachine import commands as c
@@ -26,7 +26,7 @@ TIDY = (Timer.RETENTION, Timer.KEPT, Timer.RESULT_TTL, Timer.GROUP_KEPT, Timer.T
 @pytest.fixture
 def d() -> Driver:
     d = Driver()
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     return d
 
 
@@ -38,8 +38,8 @@ def wait(d: Driver, days: float) -> None:
         for kind in TIDY:
             while d.advance(kind):
                 pass
-        while queries.has_news(d.txn):
-            d.do(c.DependentsStep())
+        while queries.has_workflow_work(d.txn):
+            d.execute(c.DependentsStep())
 
 
 def chain(d: Driver, *ns: int, takes: bool = False, **options: Any) -> None:
@@ -48,7 +48,7 @@ def chain(d: Driver, *ns: int, takes: bool = False, **options: Any) -> None:
     for before, n in pairwise(ns):
         inputs = ((id_of(before), ""),) if takes else ()
         specs.append(Spec(id_of(n), "echo", b"", depends_on=((id_of(before), ON_SUCCESS),), inputs=inputs))
-    d.do(c.Submit([encode(spec) for spec in specs]))
+    d.execute(c.Submit([encode(spec) for spec in specs]))
 
 
 def left(d: Driver) -> dict[int, str]:
@@ -71,7 +71,7 @@ def test_a_retry_after_the_weekend_takes_along_what_follows(d: Driver, takes: bo
     run(d, 2)
     wait(d, 20)
     assert left(d) == {1: "completed", 2: "dead", 3: "skipped", 4: "skipped"}
-    d.do(c.Retry(d.operation(), [id_of(2)]))
+    d.execute(c.Retry(d.new_operation_id(), [id_of(2)]))
     run(d)
     assert set(left(d).values()) == {"completed"}
     wait(d, 4)
@@ -91,7 +91,7 @@ def test_steps_stay_while_a_later_one_has_not_ended(d: Driver) -> None:
     d.complete(*d.claim()[0])
     wait(d, 5)
     assert left(d) == {1: "completed", 2: "completed", 3: "pending"}
-    assert d.show(1)["result"] == b"r"
+    assert d.view(1)["result"] == b"r"
 
 
 def test_a_chain_without_an_end_is_not_kept_for_ever(d: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -108,7 +108,7 @@ def test_a_group_that_takes_days_has_all_results(d: Driver) -> None:
     ids = [id_of(n) for n in range(1, 6)]
     short = Spec(ids[0], "echo", b"", result_ttl_ms=5_000)
     specs = [encode(short), *[encode(Spec(id, "echo", b"")) for id in ids[1:]]]
-    d.do(c.SubmitGroups(specs, [[OUTER, "o", None, [GROUP], []], [GROUP, "g", None, ids, []]]))
+    d.execute(c.SubmitGroups(specs, [[OUTER, "o", None, [GROUP], []], [GROUP, "g", None, ids, []]]))
     *done, (last, fence) = d.claim(5)
     for id, mine in done:
         d.complete(id, mine)
@@ -118,30 +118,32 @@ def test_a_group_that_takes_days_has_all_results(d: Driver) -> None:
     assert [task["result"] for task in found] == [b"r"] * 5
     wait(d, 3)
     assert left(d) == {}
-    assert queries.counts(d.txn)["completed"] == 0
+    assert queries.count_tasks(d.txn)["completed"] == 0
 
 
 def test_a_failed_group_is_whole_when_it_is_retried(d: Driver) -> None:
     ids = [id_of(n) for n in range(1, 5)]
     total = Spec(id_of(9), "echo", b"", depends_on=((GROUP, ON_SUCCESS),), inputs=((GROUP, "*"),))
-    d.do(c.SubmitGroups([*[encode(Spec(id, "echo", b"")) for id in ids], encode(total)], [[GROUP, "g", None, ids, []]]))
+    d.execute(
+        c.SubmitGroups([*[encode(Spec(id, "echo", b"")) for id in ids], encode(total)], [[GROUP, "g", None, ids, []]])
+    )
     run(d, 2)
     wait(d, 25)
     assert left(d) == {1: "completed", 2: "dead", 3: "completed", 4: "completed", 9: "skipped"}
-    d.do(c.Retry(d.operation(), [GROUP]))
+    d.execute(c.Retry(d.new_operation_id(), [GROUP]))
     run(d)
     assert set(left(d).values()) == {"completed"}
 
 
 def test_a_queue_with_a_longer_retention_keeps_the_group(d: Driver) -> None:
-    d.do(c.QueueSet(d.operation(), "default", "ana", [["finished_keep_ms", 5 * DAY_MS]]))
+    d.execute(c.QueueSet(d.new_operation_id(), "default", "ana", [["finished_keep_ms", 5 * DAY_MS]]))
     ids = [id_of(1), id_of(2)]
     specs = [Spec(ids[0], "echo", b""), Spec(ids[1], "echo", b"", queue="short")]
-    d.do(c.QueueSet(d.operation(), "short", "ana", [["finished_keep_ms", 1_000]]))
-    d.open(b"s" * 16, queues=("default", "short"))
-    d.do(c.SubmitGroups([encode(spec) for spec in specs], [[GROUP, "g", None, ids, []]]))
+    d.execute(c.QueueSet(d.new_operation_id(), "short", "ana", [["finished_keep_ms", 1_000]]))
+    d.open_session(b"s" * 16, queues=("default", "short"))
+    d.execute(c.SubmitGroups([encode(spec) for spec in specs], [[GROUP, "g", None, ids, []]]))
     done = [[id, fence, int(Outcome.COMPLETE), ["", b""]] for id, fence in d.claim(2, session=b"s" * 16)]
-    d.do(c.Report(b"s" * 16, done, 0))
+    d.execute(c.Report(b"s" * 16, done, 0))
     wait(d, 4)
     assert len(left(d)) == 2
     wait(d, 2)
@@ -162,10 +164,10 @@ def test_two_that_ask_for_each_other_do_not_keep_each_other(d: Driver) -> None:
 def test_more_than_are_to_be_kept_leave_as_wholes() -> None:
     """What runs stays whole; what has ended leaves, the oldest first, and takes nobody else's place."""
     d = Driver(attrs.evolve(Settings(), finished_keep_tasks=10))
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     ids = [id_of(n) for n in range(100, 130)]
     specs = [encode(Spec(id, "echo", b"")) for id in ids]
-    d.do(c.SubmitGroups(specs, [[GROUP, "g", None, ids, []]]))
+    d.execute(c.SubmitGroups(specs, [[GROUP, "g", None, ids, []]]))
     *done, (last, fence) = d.claim(30)
     for id, mine in done:
         d.complete(id, mine)
@@ -185,20 +187,20 @@ def test_more_than_are_to_be_kept_leave_as_wholes() -> None:
 def test_what_died_may_be_purged_by_hand_though_a_step_waits_for_its_retry(d: Driver) -> None:
     chain(d, 1, 2, 3, takes=True)
     run(d, 2)
-    purged = d.do(c.Purge(d.operation(), [id_of(2), id_of(1)]))
+    purged = d.execute(c.Purge(d.new_operation_id(), [id_of(2), id_of(1)]))
     assert purged[0][1] is None
     assert purged[1][1] is None, "who needed it cannot run any more"
-    assert d.do(c.Retry(d.operation(), [id_of(3)]))[0][1][0] == "INVALID_STATE"
+    assert d.execute(c.Retry(d.new_operation_id(), [id_of(3)]))[0][1][0] == "INVALID_STATE"
     wait(d, 3)
     assert left(d) == {}
 
 
 def test_what_is_there_when_the_rules_change_is_kept_as_far_as_it_is_known() -> None:
     d = Driver(format_=None)
-    d.open(types=("echo", Feature.INPUTS))
+    d.open_session(types=("echo", Feature.INPUTS))
     chain(d, 1, 2, 3, takes=True)
     ids = [id_of(n) for n in range(10, 14)]
-    d.do(c.SubmitGroups([encode(Spec(id, "echo", b"")) for id in ids], [[GROUP, "g", None, ids, []]]))
+    d.execute(c.SubmitGroups([encode(Spec(id, "echo", b"")) for id in ids], [[GROUP, "g", None, ids, []]]))
     *rest, (last, fence) = d.claim(5)
     for id, mine in rest:
         d.fail(id, mine, permanent=True) if id == id_of(1) else d.complete(id, mine)
@@ -212,7 +214,7 @@ def test_what_is_there_when_the_rules_change_is_kept_as_far_as_it_is_known() -> 
         13: "running",
     }
     d.complete(last, fence)
-    d.do(c.Retry(d.operation(), [id_of(1)]))
+    d.execute(c.Retry(d.new_operation_id(), [id_of(1)]))
     run(d)
     wait(d, 5)
     assert left(d) == {}
@@ -220,10 +222,10 @@ def test_what_is_there_when_the_rules_change_is_kept_as_far_as_it_is_known() -> 
 
 def test_groups_that_are_more_than_is_kept_leave_when_others_end() -> None:
     d = Driver(attrs.evolve(Settings(), finished_keep_tasks=10))
-    d.open()
+    d.open_session()
     for n in range(1, 9):
         ids = [id_of(100 * n + m) for m in range(8)]
-        d.do(c.SubmitGroups([encode(Spec(id, "echo", b"")) for id in ids], [[id_of(n), "g", None, ids, []]]))
+        d.execute(c.SubmitGroups([encode(Spec(id, "echo", b"")) for id in ids], [[id_of(n), "g", None, ids, []]]))
         run(d)
         assert len(queries.group_members(d.txn, id_of(n), 0, 100, None)[0]) == 8, "what has ended last is there"
         wait(d, 0.1)
@@ -237,10 +239,10 @@ def test_a_long_workflow_is_looked_at_once(d: Driver) -> None:
     run(d)
     for days, is_left in ((0.5, True), (1, False)):
         d.now_ms += int(days * DAY_MS)
-        txn = d.machine._txn = Counting(d.txn)
+        txn = d.machine._txn = CountingTxn(d.txn)
         d.machine._counts.flush(d.txn)
         while d.advance(Timer.RETENTION):
             pass
         d.machine._txn = d.txn
         assert bool(left(d)) is is_left
-        assert txn.looks < 100 * size
+        assert txn.reads < 100 * size

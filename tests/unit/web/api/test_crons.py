@@ -42,7 +42,7 @@ class Client:
 )
 async def test_a_screen(name: str, after: str, first: int, last: int, next_: str) -> None:
     client: Any = Client()
-    shown = await crons.screen(SimpleNamespace(client=client), name, after)  # type: ignore[arg-type]
+    shown = await crons.load_page(SimpleNamespace(client=client), name, after)  # type: ignore[arg-type]
     assert [cron.name for cron in shown["crons"]] == NAMES[first : last + 1]
     assert shown["next"] == next_
-    assert client.most <= crons.SHOWN + 1
+    assert client.most <= crons.PAGE_SIZE + 1

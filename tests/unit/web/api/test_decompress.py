@@ -14,8 +14,8 @@ import pytest
 from starlette.requests import Request
 
 from tq.errors import InvalidRequest, PayloadTooLarge
-from tq.util.receive_budget import Uploads
-from tq.web.api.decompress import BODY_BYTES_MAX, PIECE_BYTES_MAX, read_body
+from tq.util.receive_budget import ReceiveBudget
+from tq.web.api.decompress import BODY_BYTES_MAX, CHUNK_BYTES_MAX, read_body
 
 DATA = bytes(range(256)) * 40
 
@@ -28,7 +28,7 @@ def read(coding: str, parts: Sequence[bytes]) -> bytes:
         return messages.pop(0)
 
     headers = [(b"content-encoding", coding.encode())] if coding else []
-    app = SimpleNamespace(state=SimpleNamespace(uploads=Uploads(asyncio.Event, time.monotonic)))
+    app = SimpleNamespace(state=SimpleNamespace(uploads=ReceiveBudget(asyncio.Event, time.monotonic)))
     return asyncio.run(read_body(Request({"type": "http", "headers": headers, "app": app}, receive)))
 
 
@@ -48,7 +48,7 @@ def test_it_is_what_it_was(coding: str, sent: bytes, size: int) -> None:
     assert read(coding, [sent[at : at + size] for at in range(0, len(sent), size)]) == DATA
 
 
-@pytest.mark.parametrize("size", [0, PIECE_BYTES_MAX, 3 * PIECE_BYTES_MAX, 3 * PIECE_BYTES_MAX + 1])
+@pytest.mark.parametrize("size", [0, CHUNK_BYTES_MAX, 3 * CHUNK_BYTES_MAX, 3 * CHUNK_BYTES_MAX + 1])
 def test_much_comes_out_of_little(size: int) -> None:
     assert read("gzip", [gzip.compress(bytes(size))]) == bytes(size)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tq.web.api.http import called, unquoted
+from tq.web.api.http import build_content_headers, unquote_header
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ from tq.web.api.http import called, unquoted
     ],
 )
 def test_any_content_type_can_be_sent(given: str, sent: str, name: str | None) -> None:
-    headers = called(given)
+    headers = build_content_headers(given)
     assert headers["Content-Type"] == sent
     assert headers.get("Content-Disposition") == (None if name is None else f"attachment; filename*=UTF-8''{name}")
 
@@ -31,4 +31,4 @@ def test_any_content_type_can_be_sent(given: str, sent: str, name: str | None) -
     ("header", "key"), [('"order-17"', "order-17"), ("order-17", "order-17"), (r'"a\"b"', 'a"b'), ('"', '"')]
 )
 def test_a_key_may_stand_in_quotes(header: str, key: str) -> None:
-    assert unquoted(header) == key
+    assert unquote_header(header) == key

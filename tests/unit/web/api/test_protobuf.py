@@ -13,9 +13,9 @@ from tests.tools.docs.protoset import METHODS, SOURCE, compiled, completed, said
 from tq.errors import InvalidRequest
 from tq.limits import BATCH_TASKS_MAX
 from tq.web.api import protobuf
-from tq.web.api.grpc_server import operation_of, read
+from tq.web.api.grpc_server import find_operation, read_arguments
 from tq.web.api.routes import OPERATIONS
-from tq.web.api.schemas import Base64, Flag, Line, Many, Maybe, Number, Whole
+from tq.web.api.schemas import Array, Base64, Boolean, Integer, Nullable, Number, SingleLine
 
 BY_HTTP_ALONE = {
     "create_key", "drain_worker", "follow_task", "get_cluster", "get_history", "get_stats", "list_audit", "list_failures", "list_keys",
@@ -29,7 +29,7 @@ def test_what_is_read_is_what_is_written() -> None:
 
 
 def test_each_operation_has_its_call() -> None:
-    served = {operation_of(method.name).name for method in METHODS}
+    served = {find_operation(method.name).name for method in METHODS}
     assert served | BY_HTTP_ALONE == {operation.name for operation in OPERATIONS}
     assert not served & BY_HTTP_ALONE
 
@@ -46,7 +46,7 @@ def test_messages_have_the_fields_of_their_operation(method: MethodDescriptor) -
 def test_what_is_missing_is_added_with_the_next_number() -> None:
     source = SOURCE.read_text(encoding="utf-8")
     assert completed(source) == source
-    types = [type_of(kind) for kind in (Line(), Maybe(Whole()), Number(), Flag(), Many(Line()))]
+    types = [type_of(kind) for kind in (SingleLine(), Nullable(Integer()), Number(), Boolean(), Array(SingleLine()))]
     assert types == ["optional string", "optional uint32", "optional double", "optional bool", "repeated string"]
     types = [type_of(hint) for hint in (str, str | None, float | None, tuple[int, ...])]
     assert types == ["string", "optional string", "optional double", "repeated uint32"]
@@ -56,9 +56,9 @@ def test_the_items_of_a_list_that_is_too_long_are_not_converted() -> None:
     method = next(
         method
         for method in METHODS
-        if operation_of(method.name).name == "submit_tasks" and "tasks" in method.input_type.fields_by_name
+        if find_operation(method.name).name == "submit_tasks" and "tasks" in method.input_type.fields_by_name
     )
     request = GetMessageClass(method.input_type)(tasks=[{"type": "t"}] * (BATCH_TASKS_MAX + 1))
-    assert not any(protobuf.document(request)["tasks"])
+    assert not any(protobuf.to_dict(request)["tasks"])
     with pytest.raises(InvalidRequest, match="1,001"):
-        read(operation_of(method.name), request)
+        read_arguments(find_operation(method.name), request)

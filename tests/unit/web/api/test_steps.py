@@ -6,7 +6,7 @@ import pytest
 
 from tq.client.models import TaskInfo
 from tq.client.operations.steps import StepInfo
-from tq.web.api.steps import drawn
+from tq.web.api.steps import build_rows
 from tq.web.svg.charts import WIDTH
 
 KNOWN = {
@@ -33,12 +33,12 @@ KNOWN = {
 )
 def test_how_long_and_how_it_ended(step: StepInfo, state: str, length: float) -> None:
     """The last: a clock that is behind turns nothing round."""
-    (row,) = drawn([step], KNOWN, now=200.0)
-    assert (row.state, row.length) == (state, length)
+    (row,) = build_rows([step], KNOWN, now=200.0)
+    assert (row.state, row.duration_s) == (state, length)
 
 
 def test_no_bar_leaves_the_picture() -> None:
-    rows = drawn([StepInfo(str(at), "step", "s", at, at + 0.1, "completed") for at in range(500)], {}, 500.0)
+    rows = build_rows([StepInfo(str(at), "step", "s", at, at + 0.1, "completed") for at in range(500)], {}, 500.0)
     assert all(row.x >= 0 and row.x + row.width <= WIDTH for row in rows)
     assert [row.x for row in rows] == sorted(row.x for row in rows)
 
@@ -46,5 +46,5 @@ def test_no_bar_leaves_the_picture() -> None:
 def test_a_new_task_begins_where_nothing_before_is_undone() -> None:
     undo = TaskInfo("u", "refund", "q", "completed", 150)
     steps = [StepInfo(name, "step", name, 1.0, 2.0, "completed", undo=name) for name in ("look", "charge", "send")]
-    assert [row.may_begin for row in drawn(steps, {"charge": undo}, 3.0)] == [True, True, False]
-    assert all(row.may_begin for row in drawn(steps, {}, 3.0))
+    assert [row.can_rerun_from for row in build_rows(steps, {"charge": undo}, 3.0)] == [True, True, False]
+    assert all(row.can_rerun_from for row in build_rows(steps, {}, 3.0))

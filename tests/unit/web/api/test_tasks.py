@@ -11,4 +11,4 @@ SAID_OTHERWISE = {"payload_base64", "debounce"}
 
 def test_all_options_of_a_task_can_be_said_by_http() -> None:
     """And so by gRPC: ``test_messages.py`` compares these."""
-    assert set(TASK.kinds) - SAID_OTHERWISE == {field.name for field in attrs.fields(TaskSpec)}
+    assert set(TASK.validators) - SAID_OTHERWISE == {field.name for field in attrs.fields(TaskSpec)}

@@ -16,14 +16,14 @@ def task(id: str, *parents: str) -> TaskInfo:
 
 
 def test_what_waits_stands_to_the_right() -> None:
-    found = graph.of_members([task("c", "b", "a"), task("a"), task("b", "a"), task("x", "elsewhere")])
+    found = graph.build_graph([task("c", "b", "a"), task("a"), task("b", "a"), task("x", "elsewhere")])
     x = {node.task.id: node.box.x for node in found.nodes}
     assert x["a"] < x["b"] < x["c"]
     assert len(found.edges) == 3
 
 
 def test_lone_tasks_are_a_grid_in_their_order() -> None:
-    found = graph.of_members([task(str(at)) for at in range(20)])
+    found = graph.build_graph([task(str(at)) for at in range(20)])
     assert [node.task.id for node in sorted(found.nodes, key=lambda node: (node.box.y, node.box.x))] == [
         str(at) for at in range(20)
     ]
@@ -32,7 +32,7 @@ def test_lone_tasks_are_a_grid_in_their_order() -> None:
 
 def test_a_wide_step_is_framed_and_has_one_line_in_and_out() -> None:
     middle = [str(at) for at in range(100)]
-    found = graph.of_members([task("first"), *[task(id, "first") for id in middle], task("last", *middle)])
+    found = graph.build_graph([task("first"), *[task(id, "first") for id in middle], task("last", *middle)])
     (frame,) = found.frames
     inner = [node.box for node in found.nodes if node.task.id in middle]
     assert all(frame.x < box.x and box.x + box.width < frame.x + frame.width for box in inner)
@@ -44,9 +44,9 @@ def test_a_wide_step_is_framed_and_has_one_line_in_and_out() -> None:
 def test_none_hides_another(seed: int) -> None:
     random = Random(seed)
     tasks = [task(str(at), *{str(random.randrange(at)) for _ in range(random.randrange(3)) if at}) for at in range(120)]
-    boxes = [node.box for node in graph.of_members(tasks).nodes]
+    boxes = [node.box for node in graph.build_graph(tasks).nodes]
     assert len(boxes) == len(tasks)
     assert all(
-        abs(one.x - other.x) >= graph.WIDTH or abs(one.y - other.y) >= graph.HEIGHT
+        abs(one.x - other.x) >= graph.NODE_WIDTH or abs(one.y - other.y) >= graph.NODE_HEIGHT
         for one, other in combinations(boxes, 2)
     )

@@ -15,7 +15,7 @@ def task(id: str, state: str, *parents: str, **times: Any) -> TaskInfo:
 
 
 def told(*members: TaskInfo, now: float = 200.0) -> dict[str, list[str]]:
-    found = timeline.of_members(members, now)
+    found = timeline.build_group_timeline(members, now)
     assert found is not None
     return {row.name: [str(span).replace("\xa0", " ") for span in row.spans] for row, _bars in found.rows}
 
@@ -42,11 +42,11 @@ def test_a_clock_that_is_behind_turns_nothing_round() -> None:
 
 def test_no_bar_leaves_the_picture() -> None:
     rows = [Row(str(n), "completed", [Span("ran", n, n + n / 7)], "/") for n in range(timeline.ROWS_MAX + 9)]
-    found = timeline.drawn(rows)
+    found = timeline.build_timeline(rows)
     assert found is not None
-    assert (len(found.rows), found.many) == (timeline.ROWS_MAX, len(rows))
+    assert (len(found.rows), found.total_rows) == (timeline.ROWS_MAX, len(rows))
     assert found.rows[-1][0] is rows[-1]
     assert found.rows[0][0] is rows[9], "the shortest are left out"
     bars = [bar for _row, bars in found.rows for bar in bars]
-    assert all(bar.x >= 0 and bar.width >= timeline.NARROWEST and bar.x + bar.width <= 1_000.001 for bar in bars)
-    assert timeline.drawn([]) is None
+    assert all(bar.x >= 0 and bar.width >= timeline.BAR_WIDTH_MIN and bar.x + bar.width <= 1_000.001 for bar in bars)
+    assert timeline.build_timeline([]) is None

@@ -7,8 +7,8 @@ from typing import Any
 
 from tests.unit.observability.test_node_diagnostics import DOWN, GIB, THREE, cluster, copy
 from tq.model.enums import NODE_KEYS
-from tq.observability.diagnostics import problems_of
-from tq.observability.node_diagnostics import newcomers
+from tq.observability.diagnostics import list_problems
+from tq.observability.node_diagnostics import list_newcomers
 from tq.system import RealClock
 from tq.web.ui.render import Renderer
 
@@ -18,10 +18,10 @@ def shown(status: dict[str, Any]) -> str:
     keys = dict.fromkeys(NODE_KEYS) | {"uptime_ms": 1_000, "address": "at:7379"}
     status["nodes"] = [keys | node for node in status["nodes"]]
     status["cluster"]["id"] = "c1"
-    page = Renderer(RealClock()).page(
+    page = Renderer(RealClock()).render(
         "cluster.html", here="/cluster", address="/cluster", may=lambda _: True, nav=(), once="", lose="", seen=None, mood=None,
-        said="", said_bad=False, has_login=False, is_in=True, cluster=status, newcomers=newcomers(status),
-        problems=problems_of(status, (), ()),
+        said="", said_bad=False, has_login=False, is_in=True, cluster=status, newcomers=list_newcomers(status),
+        problems=list_problems(status, (), ()),
     )  # fmt: skip
     return " ".join(re.sub(r"<[^>]*>", " ", page.partition("<main")[2]).split())
 

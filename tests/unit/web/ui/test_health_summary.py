@@ -13,7 +13,7 @@ from tq.client.models import History, Mark, QueuePause, QueueSettings
 from tq.observability.node_diagnostics import Problem
 from tq.web.overview import Overview
 from tq.web.svg import charts
-from tq.web.ui.health_summary import foremost, numbers, verdict
+from tq.web.ui.health_summary import compute_metrics, select_top_problems, summarize_health
 
 HOUR = 360
 QUIET = (0,) * HOUR
@@ -53,37 +53,37 @@ FAILING = attrs.evolve(HISTORY, lately={"pay": (5.0, 4.1, 0.9)})
 )
 def test_one_sentence(change: dict[str, Any], mood: str, text: str, more: str) -> None:
     overview = attrs.evolve(OVERVIEW, **change)
-    said = verdict(overview, numbers(overview))
-    assert said.mood == mood
-    assert re.search(text, said.text), said
-    assert re.search(more, said.more), said
+    said = summarize_health(overview, compute_metrics(overview))
+    assert said.severity == mood
+    assert re.search(text, said.headline), said
+    assert re.search(more, said.details), said
 
 
 def test_many_of_one_kind_do_not_hide_the_others() -> None:
     alone = [Problem("no_worker", "now", "", f"q{n}") for n in range(500)]
     others = [Problem("paused", "today", "", "mail"), Problem("dead", "today", "", "images")]
-    assert foremost([*alone, *others], 5) == [*alone[:3], *others]
-    assert foremost(alone[:4], 5) == alone[:4]
+    assert select_top_problems([*alone, *others], 5) == [*alone[:3], *others]
+    assert select_top_problems(alone[:4], 5) == alone[:4]
 
 
 def test_numbers() -> None:
     waiting = (70,) * HOUR
     history = attrs.evolve(HISTORY, waiting=waiting, failed=(100,) * HOUR)
-    found = numbers(attrs.evolve(OVERVIEW, queues=[MAIL], history=history))
-    assert (found.waiting, found.oldest_queue, found.done_rate, found.failing) == (7, "mail", 10.0, 50.0)
+    found = compute_metrics(attrs.evolve(OVERVIEW, queues=[MAIL], history=history))
+    assert (found.pending, found.oldest_queue, found.completed_per_s, found.failed_percent) == (7, "mail", 10.0, 50.0)
     assert found.trend == "clears in about 33\xa0s"  # 63 fewer in 300 s, and 7 are left
-    found = numbers(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=QUIET)))
+    found = compute_metrics(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=QUIET)))
     assert found.trend == "growing"
     stuck = (*(70,) * (HOUR - 20), *(7,) * 20)
-    found = numbers(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=stuck)))
+    found = compute_metrics(attrs.evolve(OVERVIEW, queues=[MAIL], history=attrs.evolve(HISTORY, waiting=stuck)))
     assert found.trend == "steady", "it is not emptied any more"
 
 
 def test_a_chart_has_holes_where_nobody_knows() -> None:
-    assert charts.path([0, 1, None, None, 1], 1) == "M0 99.0L250 1.0M1000 1.0"
+    assert charts.build_path([0, 1, None, None, 1], 1) == "M0 99.0L250 1.0M1000 1.0"
     unknown = (None,) * 300 + (5,) * 60
-    chart = charts.of_history(attrs.evolve(HISTORY, submitted=unknown, completed=unknown))
+    chart = charts.build_chart(attrs.evolve(HISTORY, submitted=unknown, completed=unknown))
     assert len(chart.lines[0].values) == 59, "what was before anybody looked is left out"
-    assert charts.of_history(HISTORY).ticks[0].x == pytest.approx(50.1, abs=0.1)
+    assert charts.build_chart(HISTORY).markers[0].x == pytest.approx(50.1, abs=0.1)
     nothing = (None,) * HOUR
-    assert not charts.of_history(attrs.evolve(HISTORY, submitted=nothing, completed=nothing, failed=nothing)).is_known
+    assert not charts.build_chart(attrs.evolve(HISTORY, submitted=nothing, completed=nothing, failed=nothing)).has_data

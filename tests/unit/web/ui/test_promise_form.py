@@ -9,8 +9,8 @@ import pytest
 
 from tq.client.models import TaskInfo
 from tq.errors import InvalidRequest
-from tq.model.enums import ANSWER_HEADER
-from tq.web.ui.promise_form import fields_of, read, schema_in
+from tq.model.enums import PROMISE_SCHEMA_HEADER
+from tq.web.ui.promise_form import build_fields, get_result_schema, parse_form
 
 TEXT = {"type": "string"}
 DELIVERY = {
@@ -42,15 +42,15 @@ DELIVERY = {
     ],
 )
 def test_one_field(schema: Any, typed: str, answer: Any) -> None:
-    fields = fields_of(schema)
-    assert read(fields, {"answer": [typed]}) == answer
+    fields = build_fields(schema)
+    assert parse_form(fields, {"answer": [typed]}) == answer
 
 
 def test_an_object_has_a_field_for_each_member() -> None:
-    fields = fields_of(DELIVERY)
+    fields = build_fields(DELIVERY)
     assert [field.kind for field in fields] == ["text", "integer", "date", "text", "json", "choice"]
     form = {"answer.signature": ["ana\r\nb"], "answer.parts": ["2"], "answer.boxes": ['["a"]'], "answer.size": ['"l"']}
-    assert read(fields, form) == {"signature": "ana\nb", "parts": 2, "at": None, "boxes": ["a"], "size": "l"}
+    assert parse_form(fields, form) == {"signature": "ana\nb", "parts": 2, "at": None, "boxes": ["a"], "size": "l"}
 
 
 @pytest.mark.parametrize(
@@ -67,7 +67,7 @@ def test_an_object_has_a_field_for_each_member() -> None:
 )
 def test_what_does_not_fit_is_said(schema: Any, typed: str, why: str) -> None:
     with pytest.raises(InvalidRequest, match=why):
-        read(fields_of(schema), {"answer": [typed]})
+        parse_form(build_fields(schema), {"answer": [typed]})
 
 
 @pytest.mark.parametrize(
@@ -75,6 +75,6 @@ def test_what_does_not_fit_is_said(schema: Any, typed: str, why: str) -> None:
     [None, "", "{", "7", "[]", '{"type": 7}', '{"type": "object", "properties": [1]}', '{"anyOf": [1, {"type": "null"}]}', '{"enum": {}}', "[" * 99_999, '{"type": ["a"]}', '{"type": "object", "properties": {"a": 1}, "required": 7}'],
 )  # fmt: skip
 def test_any_header_makes_a_form(header: str | None) -> None:
-    headers = {} if header is None else {ANSWER_HEADER: header}
-    fields = fields_of(schema_in(TaskInfo("1", "allowed", "q", "waiting", 150, headers=headers)))
-    assert json.dumps(read(fields, {field.name: ["null"] for field in fields})) is not None
+    headers = {} if header is None else {PROMISE_SCHEMA_HEADER: header}
+    fields = build_fields(get_result_schema(TaskInfo("1", "allowed", "q", "waiting", 150, headers=headers)))
+    assert json.dumps(parse_form(fields, {field.name: ["null"] for field in fields})) is not None

@@ -9,9 +9,18 @@ import pytest
 from tq.client.models import TaskInfo
 from tq.client.operations.api_keys import Change
 from tq.model.enums import Reason
-from tq.observability.node_diagnostics import Problem, why
+from tq.observability.node_diagnostics import Problem, format_reason
 from tq.system import RealClock
-from tq.web.ui.render import REASONS, Renderer, change_words, host, mark_inline_code, speed, told, what
+from tq.web.ui.render import (
+    REASONS,
+    Renderer,
+    describe_audit_action,
+    describe_audit_details,
+    format_throughput,
+    mark_inline_code,
+    strip_port,
+    summarize_task,
+)
 
 ID = "01a29d3e7d6b7d9884a28a4896e2ea61"
 
@@ -27,7 +36,7 @@ ID = "01a29d3e7d6b7d9884a28a4896e2ea61"
     ],
 )
 def test_what_is_rare_is_told_a_minute(number: float | None, said: str) -> None:
-    assert speed(number) == said
+    assert format_throughput(number) == said
 
 
 @pytest.mark.parametrize(
@@ -41,11 +50,13 @@ def test_what_is_rare_is_told_a_minute(number: float | None, said: str) -> None:
     ],
 )
 def test_what_was_changed(facts: dict[str, Any], said: str) -> None:
-    assert told(Change(1, 0.0, "ann", "", "queue.set", facts, "")) == said
+    assert describe_audit_details(Change(1, 0.0, "ann", "", "queue.set", facts, "")) == said
 
 
 def test_who_has_paused_a_queue_is_said_so() -> None:
-    said = [change_words(Change(1, 0.0, "ann", "", "queue.set", {"queue": "q", **facts}, "")) for facts in PAUSES]
+    said = [
+        describe_audit_action(Change(1, 0.0, "ann", "", "queue.set", {"queue": "q", **facts}, "")) for facts in PAUSES
+    ]
     assert said == ["paused queue", "resumed queue", "configured queue"]
 
 
@@ -57,7 +68,7 @@ PAUSES: list[dict[str, Any]] = [{"paused": True}, {"paused": False}, {"rate": "5
     [("10.0.0.7:4711", "10.0.0.7"), ("10.0.0.7", "10.0.0.7"), ("[::1]:4711", "[::1]"), ("::1", "::1"), ("", "")],
 )
 def test_an_address_is_shown_without_its_port(address: str, shown: str) -> None:
-    assert host(address) == shown
+    assert strip_port(address) == shown
 
 
 def test_inline_code_is_marked_and_escaped() -> None:
@@ -65,7 +76,7 @@ def test_inline_code_is_marked_and_escaped() -> None:
 
 
 def test_ids_are_links_and_all_else_stays_text() -> None:
-    text = Renderer(RealClock()).linked(f"<b> waits for task {ID}")
+    text = Renderer(RealClock()).link_task_ids(f"<b> waits for task {ID}")
     assert text.startswith("&lt;b&gt; waits for task <a ")
     assert 'href="/tasks/01a29d3e-7d6b-7d98-84a2-8a4896e2ea61"' in text
 
@@ -77,12 +88,14 @@ def test_a_problem_leads_to_where_it_can_be_seen() -> None:
 
 
 def test_why_a_node_cannot_be_reached_is_said_without_numbers() -> None:
-    assert why("[Errno 111] Error connecting to ('127.0.0.1', 7400): Connection refused") == "Connection refused"
-    assert why("no answer for 3 s") == "no answer for 3 s"
+    assert (
+        format_reason("[Errno 111] Error connecting to ('127.0.0.1', 7400): Connection refused") == "Connection refused"
+    )
+    assert format_reason("no answer for 3 s") == "no answer for 3 s"
 
 
 def test_a_list_says_in_words_why_tasks_without_an_error_ended() -> None:
     with_error = {Reason.NONE, Reason.ATTEMPTS, Reason.PERMANENT, Reason.FUTILE}
     assert set(REASONS) == {reason.name.lower() for reason in Reason if reason not in with_error}
     task = TaskInfo(id="id", type="t", queue="q", state="skipped", priority=150, reason="unmet")
-    assert what(task) == REASONS["unmet"]
+    assert summarize_task(task) == REASONS["unmet"]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tq.client.models import WorkerInfo
-from tq.web.ui.suggestions import advice, first_submit
+from tq.web.ui.suggestions import suggest_actions, suggest_first_submission
 
 
 def worker(types: tuple[str, ...], queues: tuple[str, ...]) -> WorkerInfo:
@@ -34,29 +34,29 @@ TASK = {"type": "pdf", "queue": "print", "reason": None}
     ],
 )
 def test_what_can_be_done(facts: dict[str, Any], said: str, command: str) -> None:
-    (found,) = advice({**TASK, **facts}, ())
+    (found,) = suggest_actions({**TASK, **facts}, ())
     assert said in found.text
     assert found.command == command
 
 
 @pytest.mark.parametrize("state", ["running", "completed", "scheduled"])
 def test_nothing_is_said_where_nothing_helps(state: str) -> None:
-    assert advice({**TASK, "state": state}, ()) == []
+    assert suggest_actions({**TASK, "state": state}, ()) == []
 
 
 def test_a_slip_in_the_name_is_told_first() -> None:
-    found = advice({**TASK, "state": "pending", "has_worker": False}, [worker(("make.pdf",), ("print",))])
+    found = suggest_actions({**TASK, "state": "pending", "has_worker": False}, [worker(("make.pdf",), ("print",))])
     assert "make.pdf" in found[0].text
 
 
 def test_the_first_task_to_submit_is_one_that_somebody_runs() -> None:
     assert (
-        first_submit(None)
-        == first_submit([worker(("fail", "echo"), ())])
+        suggest_first_submission(None)
+        == suggest_first_submission([worker(("fail", "echo"), ())])
         == "tq submit --type echo --payload hello --wait"
     )
     celery = worker(("celery.map", "message", "shop.add"), ())
-    assert first_submit([celery]) == "python -c 'from shop import add; add.delay()'"
-    assert "--type own" in first_submit([celery, worker(("own",), ())])
-    mine = first_submit([worker(("shop.b",), ()), worker(("shop.a b",), ())])
+    assert suggest_first_submission([celery]) == "python -c 'from shop import add; add.delay()'"
+    assert "--type own" in suggest_first_submission([celery, worker(("own",), ())])
+    mine = suggest_first_submission([worker(("shop.b",), ()), worker(("shop.a b",), ())])
     assert mine == """tq submit --type 'shop.a b' --payload '{"ARGUMENT": "VALUE"}' --wait"""

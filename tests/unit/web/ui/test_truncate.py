@@ -11,11 +11,11 @@ import pytest
 from tq.client.models import Attempt, TaskInfo
 from tq.client.operations.steps import StepInfo
 from tq.model.task_spec import JSON
-from tq.protocol.outcomes import with_log
+from tq.protocol.outcomes import attach_log
 from tq.system import RealClock
-from tq.web.api.steps import SHOWN_MAX, Shown, drawn
+from tq.web.api.steps import SHOWN_MAX, StepTable, build_rows
 from tq.web.ui.render import Renderer
-from tq.web.ui.truncate import CUT, ITEM_BYTES_MAX, PAGE_BYTES_MAX, Excerpts, editable, readable
+from tq.web.ui.truncate import ELLIPSIS, ITEM_BYTES_MAX, PAGE_BYTES_MAX, Truncator, to_display_text, to_editable_text
 
 PAGE_MAX = PAGE_BYTES_MAX + ITEM_BYTES_MAX + 100_000
 """A form with the payload, and all else."""
@@ -40,10 +40,10 @@ SHAPES: dict[str, bytes] = {
 }
 
 
-def page(steps: Shown | None = None, *, is_undone: bool = False, **more: Any) -> str:
+def page(steps: StepTable | None = None, *, is_undone: bool = False, **more: Any) -> str:
     task = TaskInfo("01a29d3e-7d6b-7d98-84a2-8a4896e2ea61", "t", "q", "dead", 150, **more)
-    return Renderer(RealClock()).page(
-        "task.html", task=task, why="", advice=[], payload_text=editable(task.payload or b"", task.content_type),
+    return Renderer(RealClock()).render(
+        "task.html", task=task, why="", advice=[], payload_text=to_editable_text(task.payload or b"", task.content_type),
         here="/tasks", address="/tasks", may=lambda _operation: True, is_in=True, nav=[], has_login=False, seen=None,
         said="", said_bad=False, mood=None, once="", steps=steps, asked=None, refused_undos={"u2": "this id is taken <"}, is_undone=is_undone,
     )  # fmt: skip
@@ -54,7 +54,7 @@ def test_what_steps_have_returned(shape: str) -> None:
     """Of many, as of one."""
     step = StepInfo("1", "step", "think", 1.0, 2.0, "completed", SHAPES[shape], JSON, ("E", "x" * 99_999, "y" * 99_999))
     steps = [attrs.evolve(step, key=str(at), error=None if at % 2 else step.error) for at in range(SHOWN_MAX)]
-    assert len(page(Shown(drawn(steps, {}, 3.0), 0, False)).encode()) < PAGE_MAX + 200 * SHOWN_MAX
+    assert len(page(StepTable(build_rows(steps, {}, 3.0), 0, False)).encode()) < PAGE_MAX + 200 * SHOWN_MAX
 
 
 def test_what_is_undone_cannot_be_retried() -> None:
@@ -67,7 +67,7 @@ def test_a_step_says_what_became_of_its_undo() -> None:
     steps = [StepInfo(f"u{n}", "step", "charge", 1.0, 2.0, "completed", undo=f"u{n}") for n in range(1, 6)]
     states = {"u1": "pending", "u2": "pending", "u4": "completed", "u5": "dead"}
     known = {id: TaskInfo(id, "refund", "q", state, 150) for id, state in states.items()}
-    shown = page(Shown(drawn(steps, known, 3.0), 0, False))
+    shown = page(StepTable(build_rows(steps, known, 3.0), 0, False))
     assert shown.count("compensation refund is pending") == 1
     assert shown.count("not compensated: this id is taken &lt;") == 1
     assert shown.count("has compensation") == 1
@@ -96,26 +96,26 @@ def test_errors_headers_tags_and_what_it_waits_for() -> None:
 
 
 def test_what_a_failed_attempt_has_logged_stands_by_itself() -> None:
-    error = with_log(["ValueError", "x", "Traceback: …"], ["12:00:00.000 info shop: paid"])
+    error = attach_log(["ValueError", "x", "Traceback: …"], ["12:00:00.000 info shop: paid"])
     shown = page(error=tuple(error))
     assert '<summary>Last log lines</summary><pre tabindex="0">12:00:00.000 info shop: paid</pre>' in shown
     assert '<summary>Traceback</summary><pre tabindex="0">Traceback: …</pre>' in shown
 
 
 def test_what_fits_is_whole_and_indented() -> None:
-    assert readable(b'{"a":[1,"\xc3\xa9"]}', JSON) == '{\n  "a": [\n    1,\n    "é"\n  ]\n}'
-    assert readable(b"not json", JSON) == "not json"
-    assert readable(nested(250), JSON) == nested(250).decode(), "its indentation would be 60 times as much"
-    assert readable(b"\xff\x00", None) is None
-    assert Excerpts()("a < b") == "a &lt; b"
+    assert to_display_text(b'{"a":[1,"\xc3\xa9"]}', JSON) == '{\n  "a": [\n    1,\n    "é"\n  ]\n}'
+    assert to_display_text(b"not json", JSON) == "not json"
+    assert to_display_text(nested(250), JSON) == nested(250).decode(), "its indentation would be 60 times as much"
+    assert to_display_text(b"\xff\x00", None) is None
+    assert Truncator()("a < b") == "a &lt; b"
 
 
 def test_what_does_not_fit_is_cut_and_nothing_of_it_is_lost_in_a_form() -> None:
-    excerpt = Excerpts()
-    assert excerpt("abc<<<<", 9) == f"abc{CUT}"
-    assert excerpt("é" * 10, 5) == f"éé{CUT}"
-    assert editable(b"x" * ITEM_BYTES_MAX, None) == "x" * ITEM_BYTES_MAX
-    assert editable(b'"' * ITEM_BYTES_MAX, None) is None
+    excerpt = Truncator()
+    assert excerpt("abc<<<<", 9) == f"abc{ELLIPSIS}"
+    assert excerpt("é" * 10, 5) == f"éé{ELLIPSIS}"
+    assert to_editable_text(b"x" * ITEM_BYTES_MAX, None) == "x" * ITEM_BYTES_MAX
+    assert to_editable_text(b'"' * ITEM_BYTES_MAX, None) is None
 
 
 @pytest.mark.parametrize(
@@ -133,4 +133,4 @@ def test_what_does_not_fit_is_cut_and_nothing_of_it_is_lost_in_a_form() -> None:
     ],
 )
 def test_what_is_edited_stays_what_it_is(data: bytes, content_type: str, shown: str | None) -> None:
-    assert editable(data, content_type) == shown
+    assert to_editable_text(data, content_type) == shown

@@ -13,22 +13,22 @@ import trio.testing
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, StaleFence, TqError
 from tq.verdicts import Stopped
-from tq.worker.context import Context, Saved
+from tq.worker.context import CheckpointCallback, Context
 from tq.worker.executors.interrupt import interrupt
 
 
-class Channel:
+class FakeChannel:
     """Answers when it is told to, on the thread of the test."""
 
     def __init__(self) -> None:
-        self.saves: list[tuple[int, bytes | None, Saved]] = []
+        self.saves: list[tuple[int, bytes | None, CheckpointCallback]] = []
         self.words: list[Any] = []
         self.came = threading.Semaphore(0)
 
-    def tell(self, context: Context) -> None:
+    def report_progress(self, context: Context) -> None:
         self.words.append(context.word)
 
-    def save(self, context: Context, number: int, data: bytes | None, done: Saved) -> None:
+    def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
         self.saves.append((number, data, done))
         self.came.release()
 
@@ -37,7 +37,7 @@ class Channel:
         self.saves[-1][2](error)
 
 
-def a_context(channel: Channel | None, kept: bytes | None = None) -> Context:
+def a_context(channel: FakeChannel | None, kept: bytes | None = None) -> Context:
     return Context(bytes(16), "t", "q", 1, 0, 5, None, {}, kept, channel)
 
 
@@ -67,7 +67,7 @@ class Handler(threading.Thread):
 
 
 def test_a_thread_waits_until_it_is_durable() -> None:
-    channel = Channel()
+    channel = FakeChannel()
     context = a_context(channel, b"old")
     handler = Handler(context)
     assert channel.came.acquire(timeout=20)
@@ -76,11 +76,11 @@ def test_a_thread_waits_until_it_is_durable() -> None:
     channel.saves[0][2](None)
     assert handler.over() is None
     assert context.checkpoint_data == b"d"
-    assert context.aside.waits == []
+    assert context.aside.blocked_waits == []
 
 
 def test_a_refusal_is_raised_and_nothing_is_remembered() -> None:
-    channel = Channel()
+    channel = FakeChannel()
     context = a_context(channel, b"old")
     handler = Handler(context)
     channel.answer(StaleFence("gone"))
@@ -89,7 +89,7 @@ def test_a_refusal_is_raised_and_nothing_is_remembered() -> None:
 
 
 def test_numbers_rise() -> None:
-    channel = Channel()
+    channel = FakeChannel()
     context = a_context(channel)
     for data in (b"a", b"b", None):
         handler = Handler(context, data)
@@ -103,7 +103,7 @@ def test_numbers_rise() -> None:
 def test_one_that_waits_is_stopped() -> None:
     """The order comes as in threads.py: the context first, then the exception,
     which a blocked thread would not hear."""
-    channel = Channel()
+    channel = FakeChannel()
     context = a_context(channel)
     handler = Handler(context)
     assert channel.came.acquire(timeout=20)
@@ -116,11 +116,11 @@ def test_one_that_waits_is_stopped() -> None:
 
 def test_one_that_is_woken_and_not_stopped_waits_on() -> None:
     """A thread that the handler made: nobody raises anything in it."""
-    channel = Channel()
+    channel = FakeChannel()
     context = a_context(channel)
     handler = Handler(context)
     assert channel.came.acquire(timeout=20)
-    (wait,) = context.aside.waits
+    (wait,) = context.aside.blocked_waits
     context.cancel()
     while wait._event.is_set() and handler.is_alive():
         pass  # until it has heard that
@@ -130,7 +130,7 @@ def test_one_that_is_woken_and_not_stopped_waits_on() -> None:
 
 
 def test_who_was_stopped_may_keep_a_last_one() -> None:
-    channel = Channel()
+    channel = FakeChannel()
     context = a_context(channel)
     handler = Handler(context, saves_again=True)
     assert channel.came.acquire(timeout=20)
@@ -143,7 +143,7 @@ def test_who_was_stopped_may_keep_a_last_one() -> None:
 
 
 async def test_trio_awaits_it() -> None:
-    channel = Channel()
+    channel = FakeChannel()
     context = a_context(channel)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(context.acheckpoint, b"d")
@@ -161,7 +161,7 @@ async def test_trio_awaits_it() -> None:
 
 
 def test_asyncio_awaits_it_from_another_thread() -> None:
-    channel = Channel()
+    channel = FakeChannel()
     context = a_context(channel)
     answers = threading.Thread(target=lambda: (channel.answer(), channel.answer(StaleFence("gone"))))
 
@@ -177,7 +177,7 @@ def test_asyncio_awaits_it_from_another_thread() -> None:
 
 
 async def test_no_loop_is_blocked() -> None:
-    context = a_context(Channel())
+    context = a_context(FakeChannel())
     with pytest.raises(InvalidRequest, match="acheckpoint"):
         context.checkpoint(b"d")
 
@@ -192,7 +192,7 @@ async def test_no_loop_is_blocked() -> None:
 
 
 async def test_a_thread_of_a_loop_may_block() -> None:
-    channel = Channel()
+    channel = FakeChannel()
     context = a_context(channel)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(trio.to_thread.run_sync, context.checkpoint, b"d")
@@ -200,8 +200,8 @@ async def test_a_thread_of_a_loop_may_block() -> None:
     assert context.checkpoint_data == b"d"
 
 
-@pytest.mark.parametrize("channel", [None, Channel()])
-def test_what_cannot_be_kept_is_refused_at_once(channel: Channel | None) -> None:
+@pytest.mark.parametrize("channel", [None, FakeChannel()])
+def test_what_cannot_be_kept_is_refused_at_once(channel: FakeChannel | None) -> None:
     context = a_context(channel)
     with pytest.raises(PayloadTooLarge, match="65,536"):
         context.checkpoint(bytes(limits.CHECKPOINT_BYTES_MAX + 1))

@@ -7,23 +7,23 @@ from typing import Any
 import pytest
 
 from tests.unit.worker.executors.test_invoke import plain
-from tests.unit.worker.jobs import a_context
+from tests.unit.worker.jobs import create_context
 from tq import limits
 from tq.auth import api_keys
 from tq.model.enums import COMPLETE, FAIL
-from tq.protocol.outcomes import LOG_BYTES_MAX, LOG_LINES_MAX, error_of, with_log, without_log
-from tq.statemachine.views.failures import place_of
+from tq.protocol.outcomes import LOG_BYTES_MAX, LOG_LINES_MAX, attach_log, build_error, split_log
+from tq.statemachine.views.failures import error_location
 from tq.system import RealRandom
-from tq.worker.attempts.log_capture import LINES_MAX, WINDOW_MS, Logged
+from tq.worker.attempts.log_capture import LINES_MAX, WINDOW_MS, LogCapture
 from tq.worker.context import Context
-from tq.worker.executors.invoke import call
-from tq.worker.log import heard
+from tq.worker.executors.invoke import invoke
+from tq.worker.log import admit_and_capture
 
 NOON_MS = 12 * 3_600_000
 
 
 def lines_of(**values: Any) -> list[str]:
-    logged = Logged()
+    logged = LogCapture()
     logged.add(NOON_MS + 4_005, {"level": "info", "event": "paid", **values})
     return logged.lines()
 
@@ -41,29 +41,29 @@ def test_secrets_of_ours_are_masked() -> None:
 
 
 def test_who_logs_without_end_is_cut_short_and_told_so() -> None:
-    logged = Logged()
+    logged = LogCapture()
     values = {"event": "x"}
     taken = [logged.add(NOON_MS, values) for _ in range(LINES_MAX + 5)]
-    assert (sum(taken), logged.left_out, len(logged.lines())) == (LINES_MAX, 5, LOG_LINES_MAX)
+    assert (sum(taken), logged.dropped, len(logged.lines())) == (LINES_MAX, 5, LOG_LINES_MAX)
     assert logged.add(NOON_MS + WINDOW_MS, values)
-    assert (logged.take_left_out(), logged.left_out) == (5, 0)
+    assert (logged.take_dropped(), logged.dropped) == (5, 0)
 
 
 def test_they_stand_above_the_traceback_and_come_off_again() -> None:
     trace = 'Traceback (most recent call last):\n  File "shop/mail.py", line 3, in send\nValueError: x\n'
     error = ["ValueError", "x", trace]
-    told = with_log(error, ["one", 'two\n\n  File "other.py", line 1, in quoted'])
+    told = attach_log(error, ["one", 'two\n\n  File "other.py", line 1, in quoted'])
     assert told[2] == (f'Last lines of its log:\n  one\n  two\n      File "other.py", line 1, in quoted\n\n{trace}')
-    assert place_of(told[2]) == "shop/mail.py:send"
-    assert without_log(told[2])[1] == trace
-    assert without_log(trace) == ("", trace)
-    assert with_log(error, []) == error
+    assert error_location(told[2]) == "shop/mail.py:send"
+    assert split_log(told[2])[1] == trace
+    assert split_log(trace) == ("", trace)
+    assert attach_log(error, []) == error
 
 
 @pytest.mark.parametrize("trace", ["", "é" * 100_000])
 def test_the_last_lines_that_fit_are_kept_and_the_traceback_is_whole(trace: str) -> None:
-    error = error_of("E", "m", trace)
-    told = with_log(error, [f"{number} {'é' * 400}" for number in range(LOG_LINES_MAX)])
+    error = build_error("E", "m", trace)
+    told = attach_log(error, [f"{number} {'é' * 400}" for number in range(LOG_LINES_MAX)])
     assert told[2].endswith(error[2])
     assert sum(len(text.encode()) for text in told) <= limits.ERROR_TEXT_BYTES_MAX
     assert len(told[2].encode()) - len(error[2].encode()) <= LOG_BYTES_MAX
@@ -72,14 +72,14 @@ def test_the_last_lines_that_fit_are_kept_and_the_traceback_is_whole(trace: str)
 
 def test_a_failure_has_them_and_a_success_has_none() -> None:
     def handler(payload: bytes, ctx: Context) -> bytes:
-        heard({"level": "info", "event": "paid"})
+        admit_and_capture({"level": "info", "event": "paid"})
         if payload:
             raise ValueError("x")
         return b""
 
-    outcome, (error, _permanent, _after) = call(plain(handler), b"fail", a_context())
+    outcome, (error, _permanent, _after) = invoke(plain(handler), b"fail", create_context())
     assert (outcome, error[2].startswith("Last lines of its log:\n  ")) == (FAIL, True)
-    assert call(plain(handler), b"", a_context())[0] == COMPLETE
+    assert invoke(plain(handler), b"", create_context())[0] == COMPLETE
 
 
 def test_what_cannot_be_shown_costs_the_lines_alone() -> None:
@@ -88,7 +88,7 @@ def test_what_cannot_be_shown_costs_the_lines_alone() -> None:
             raise RuntimeError
 
     def handler(payload: bytes, ctx: Context) -> bytes:
-        heard({"event": "odd", "of": Odd()})
+        admit_and_capture({"event": "odd", "of": Odd()})
         raise ValueError("x")
 
-    assert call(plain(handler), b"", a_context())[1][0][0] == "ValueError"
+    assert invoke(plain(handler), b"", create_context())[1][0][0] == "ValueError"

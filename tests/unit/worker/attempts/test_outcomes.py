@@ -10,40 +10,40 @@ from tq import limits
 from tq.model.enums import COMPLETE, FAIL, SNOOZE
 from tq.protocol import messages as m
 from tq.protocol.codec import decode, encode
-from tq.protocol.outcomes import Said, error_of, failed
+from tq.protocol.outcomes import AttemptOutcome, build_error, build_failure
 from tq.verdicts import Fatal, RetryAfter, Snooze
-from tq.worker.attempts.outcomes import Result, completed, crashed, raised
+from tq.worker.attempts.outcomes import Result, outcome_of_crash, outcome_of_error, outcome_of_result
 
 
-def caught(error: BaseException, gives_up: Any = None) -> Said:
+def caught(error: BaseException, gives_up: Any = None) -> AttemptOutcome:
     def handler() -> None:
         raise error
 
     try:
         handler()
     except BaseException as seen:  # noqa: BLE001 - as the frame does
-        return raised(seen, gives_up)
+        return outcome_of_error(seen, gives_up)
     raise AssertionError
 
 
 @pytest.mark.parametrize("result", [b"abc", bytearray(b"abc"), memoryview(b"abc")])
 def test_bytes_of_any_kind_are_a_result(result: object) -> None:
-    assert completed("text/plain", result) == (COMPLETE, ["text/plain", b"abc"])
+    assert outcome_of_result("text/plain", result) == (COMPLETE, ["text/plain", b"abc"])
 
 
 def test_none_is_an_empty_result() -> None:
-    assert completed("text/plain", None) == (COMPLETE, ["text/plain", b""])
+    assert outcome_of_result("text/plain", None) == (COMPLETE, ["text/plain", b""])
 
 
 def test_another_type_fails_for_good_and_says_what_it_was() -> None:
-    outcome, (error, permanent, _after) = completed("", {"a": 1})
+    outcome, (error, permanent, _after) = outcome_of_result("", {"a": 1})
     assert (outcome, permanent) == (FAIL, True)
     assert "returned dict" in error[1]
 
 
 def test_a_result_above_the_bound_fails_for_good() -> None:
-    assert completed("", bytes(limits.RESULT_BYTES_MAX))[0] == COMPLETE
-    outcome, (error, permanent, _after) = completed("", bytes(limits.RESULT_BYTES_MAX + 1))
+    assert outcome_of_result("", bytes(limits.RESULT_BYTES_MAX))[0] == COMPLETE
+    outcome, (error, permanent, _after) = outcome_of_result("", bytes(limits.RESULT_BYTES_MAX + 1))
     assert (outcome, error[0], permanent) == (FAIL, "ResultTooLarge", True)
 
 
@@ -65,7 +65,7 @@ def test_first_frames_of_ours_are_left_out_and_no_later_ones() -> None:
     def handler() -> None:
         ours["inner"]()
 
-    trace = ours["outer"](handler, raised)[1][0][2]
+    trace = ours["outer"](handler, outcome_of_error)[1][0][2]
     assert "in outer" not in trace
     assert trace.index("in handler") < trace.index("in inner")
 
@@ -117,7 +117,7 @@ def test_an_exception_that_cannot_be_shown_is_told_all_the_same() -> None:
 
 
 def test_long_texts_are_cut_within_the_bound_and_the_end_of_the_traceback_stays() -> None:
-    error = error_of("T" * 500, "é" * 100_000, "α" * 100_000 + "the last line")
+    error = build_error("T" * 500, "é" * 100_000, "α" * 100_000 + "the last line")
     assert limits.ERROR_TEXT_BYTES_MAX - 10 <= sum(len(text.encode()) for text in error) <= limits.ERROR_TEXT_BYTES_MAX
     assert error[2].endswith("the last line")
     assert "(truncated)" in error[1]
@@ -127,7 +127,7 @@ def test_long_texts_are_cut_within_the_bound_and_the_end_of_the_traceback_stays(
 @pytest.mark.parametrize("trace", ["", "short", "t" * 16_000])
 @pytest.mark.parametrize("length", [0, 5_000, 49_000, 60_000, 65_536, 10_000_000])
 def test_a_message_has_the_room_that_the_traceback_leaves(length: int, trace: str) -> None:
-    kind, message, traced = error_of("T", "e" * length, trace)
+    kind, message, traced = build_error("T", "e" * length, trace)
     assert len(f"{kind}{message}{traced}".encode()) <= limits.ERROR_TEXT_BYTES_MAX
     assert traced == trace
     assert message == "e" * length or len(f"{message}{trace}".encode()) >= limits.ERROR_TEXT_BYTES_MAX - 1
@@ -140,7 +140,7 @@ def test_a_long_message_is_not_repeated_in_the_traceback() -> None:
 
 
 def test_lone_surrogates_do_not_reach_the_wire() -> None:
-    error = error_of("T", "a\ud800b", "c\udfffd")
+    error = build_error("T", "a\ud800b", "c\udfffd")
     assert error[1:] == ["a?b", "c?d"]
 
 
@@ -202,23 +202,23 @@ def test_a_number_that_no_float_can_hold_is_refused_as_others_are(make: Any) -> 
         caught(ValueError("x"), lambda error: 1 / 0),
         caught(timed(RetryAfter(1), 1e300)),
         caught(timed(Snooze(1), 1e300)),
-        completed("", Result("x" * 129, b"")),
-        completed("", Result("\ud800", b"")),
-        completed("", Result(None, b"")),  # type: ignore[arg-type]
-        completed("", Result("", "text")),  # type: ignore[arg-type]
-        completed("", view_of_nothing()),
-        completed("text/plain", b"x"),
-        failed("T", "m", "t"),
+        outcome_of_result("", Result("x" * 129, b"")),
+        outcome_of_result("", Result("\ud800", b"")),
+        outcome_of_result("", Result(None, b"")),  # type: ignore[arg-type]
+        outcome_of_result("", Result("", "text")),  # type: ignore[arg-type]
+        outcome_of_result("", view_of_nothing()),
+        outcome_of_result("text/plain", b"x"),
+        build_failure("T", "m", "t"),
         caught(Snooze(0)),
         caught(RetryAfter(3)),
         caught(OSError(5, "x")),
     ],
 )
-def test_the_protocol_takes_what_we_make(said: Said) -> None:
+def test_the_protocol_takes_what_we_make(said: AttemptOutcome) -> None:
     message = m.TaskResult(1, bytes(16), [[bytes(16), 5, said[0], said[1]]])
     frame = encode(message)
     assert decode(frame[4], frame[5:]) == message
 
 
 def test_a_crash_names_its_cause() -> None:
-    assert crashed("WorkerCrashed", "SIGSEGV")[1] == ["WorkerCrashed", "SIGSEGV", ""]
+    assert outcome_of_crash("WorkerCrashed", "SIGSEGV")[1] == ["WorkerCrashed", "SIGSEGV", ""]

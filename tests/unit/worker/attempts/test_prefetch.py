@@ -9,19 +9,19 @@ from typing import Any
 
 import pytest
 
-from tests.unit.worker.rig import Rig, grant, id_of, only
+from tests.unit.worker.rig import CoreRig, create_grant, only_message, task_id
 from tq import limits
 from tq.errors import Unsupported
 from tq.model.enums import CANCELLED, COMPLETE, UNSTARTED
 from tq.protocol import messages as m
-from tq.worker.attempts.attempt import Job
-from tq.worker.attempts.prefetch import HELD_MS, SPAN_MS
-from tq.worker.core import GATHER_MS, State
+from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.attempts.prefetch import HOLD_MS_MAX, RATE_WINDOW_MS
+from tq.worker.core import REPORT_LINGER_MS, WorkerState
 
 DONE = (COMPLETE, ["", b"done"])
 
 
-class Busy(Rig):
+class Busy(CoreRig):
     """One slot, tasks of a millisecond, and a broker that has as many as are asked for. The task under way
     is always the last one in ``started``."""
 
@@ -36,9 +36,9 @@ class Busy(Rig):
         claim = self.claims[-1]
         if not grants:
             first, self.number = self.number + 1, self.number + claim.max_n
-            grants = tuple(grant(number) for number in range(first, first + claim.max_n))
-        self.granted(claim, *grants)
-        self.hear(self.answer)
+            grants = tuple(create_grant(number) for number in range(first, first + claim.max_n))
+        self.reply_with_grants(claim, *grants)
+        self.hear(self.last_output)
 
     def hear(self, messages: list[m.Message]) -> None:
         for message in messages:
@@ -46,11 +46,11 @@ class Busy(Rig):
                 self.claims.append(message)
             elif isinstance(message, m.TaskResult):
                 self.said += message.items
-                self.hear(self.answered(message))
+                self.hear(self.acknowledge(message))
 
-    def end(self, ms: int = 1, job: Job | None = None) -> None:
-        self.hear(self.after(ms))
-        self.core.finished(self.started[-1] if job is None else job, DONE)
+    def end(self, ms: int = 1, job: RunningAttempt | None = None) -> None:
+        self.hear(self.advance(ms))
+        self.core.on_finished(self.started[-1] if job is None else job, DONE)
         self.hear(self.step())
 
     def work(self, tasks: int) -> None:
@@ -63,7 +63,7 @@ class Busy(Rig):
 
     @property
     def at_hand(self) -> list[int]:
-        return sorted(set(self.core.jobs.held) - set(self.core.jobs.running))
+        return sorted(set(self.core.attempts.leased) - set(self.core.attempts.running))
 
 
 def busy(**more: Any) -> Busy:
@@ -71,7 +71,7 @@ def busy(**more: Any) -> Busy:
     rig = Busy(**more)
     rig.feed()
     rig.work(100)
-    assert len(rig.at_hand) > SPAN_MS // 4
+    assert len(rig.at_hand) > RATE_WINDOW_MS // 4
     return rig
 
 
@@ -82,8 +82,8 @@ def test_it_has_as_many_at_hand_as_it_ends_in_a_moment() -> None:
     for _ in range(100):
         rig.work(1)
         seen.append(len(rig.at_hand))
-    assert min(seen) >= SPAN_MS // 4
-    assert max(seen) <= SPAN_MS
+    assert min(seen) >= RATE_WINDOW_MS // 4
+    assert max(seen) <= RATE_WINDOW_MS
     last = rig.claims[-1]
     assert (last.slots, last.wait_ms) == (0, 0), "it asks before it stands still, and nobody waits at the broker for it"
     assert len(rig.claims) < 40, "a claim brings many tasks"
@@ -93,14 +93,14 @@ def test_long_tasks_are_not_claimed_ahead() -> None:
     rig = Busy(concurrency=4)
     rig.feed()
     for _ in range(20):
-        rig.end(SPAN_MS * 2, rig.started[-4])
+        rig.end(RATE_WINDOW_MS * 2, rig.started[-4])
         rig.feed()
         assert rig.claims[-1].slots is None
     assert rig.at_hand == []
 
 
 def test_none_at_all_where_that_is_said_or_the_broker_does_not_know_it() -> None:
-    for rig in (Busy(ahead=0), Busy(features=())):
+    for rig in (Busy(prefetch_max=0), Busy(features=())):
         rig.feed()
         rig.work(50)
         assert {(claim.max_n, claim.slots) for claim in rig.claims} == {(1, None)}
@@ -110,11 +110,11 @@ def test_what_waits_behind_a_long_task_goes_back() -> None:
     rig = busy()
     waiting = rig.at_hand
     rig.said.clear()
-    rig.hear(rig.after(HELD_MS - 20))
+    rig.hear(rig.advance(HOLD_MS_MAX - 20))
     assert rig.said == []
-    rig.hear(rig.after(20))
+    rig.hear(rig.advance(20))
     assert [item[1:] for item in rig.said] == [[fence, UNSTARTED, None] for fence in waiting]
-    assert list(rig.core.jobs.held) == list(rig.core.jobs.running)
+    assert list(rig.core.attempts.leased) == list(rig.core.attempts.running)
     claims = len(rig.claims)
     rig.end(1_000)
     assert len(rig.claims) == claims + 1
@@ -129,7 +129,7 @@ def test_the_highest_priority_begins_first_also_if_it_came_later() -> None:
     while len(rig.claims) == claims:
         rig.end()
     waiting = rig.at_hand
-    rig.feed(grant(9_001, priority=100), grant(9_002, priority=200), grant(9_003, priority=200))
+    rig.feed(create_grant(9_001, priority=100), create_grant(9_002, priority=200), create_grant(9_003, priority=200))
     begun = len(rig.started)
     for _ in range(len(waiting) + 3):
         rig.end()
@@ -143,15 +143,15 @@ def test_a_drain_gives_back_what_has_not_begun() -> None:
     rig.core.drain()
     rig.hear(rig.step())
     assert [item[1:] for item in rig.said] == [[fence, UNSTARTED, None] for fence in waiting]
-    rig.core.finished(rig.started[-1], DONE)
+    rig.core.on_finished(rig.started[-1], DONE)
     rig.hear(rig.step())
-    assert rig.core.state is State.CLOSING
+    assert rig.core.state is WorkerState.CLOSING
 
 
 def test_the_last_words_have_it_too() -> None:
     rig = busy()
     waiting = rig.at_hand
-    report = only(rig.core.farewell(), m.TaskResult)
+    report = only_message(rig.core.final_messages(), m.TaskResult)
     assert [item[1] for item in report.items] == waiting
 
 
@@ -160,9 +160,9 @@ def test_a_cancel_of_what_has_not_begun_is_answered_at_once() -> None:
     fence = rig.at_hand[0]
     rig.said.clear()
     assert rig.core.session is not None
-    rig.core.received(m.CancelRunning(rig.core.session, [[id_of(fence), fence, 10_000]]))
-    rig.hear(rig.step() + rig.after(GATHER_MS))
-    assert rig.said == [[id_of(fence), fence, CANCELLED, None]]
+    rig.core.on_message(m.CancelRunning(rig.core.session, [[task_id(fence), fence, 10_000]]))
+    rig.hear(rig.step() + rig.advance(REPORT_LINGER_MS))
+    assert rig.said == [[task_id(fence), fence, CANCELLED, None]]
     assert rig.stopped == []
     rig.work(50)
     assert fence not in [job.fence for job in rig.started]
@@ -172,13 +172,13 @@ def test_what_was_lost_meanwhile_does_not_begin() -> None:
     rig = busy()
     lost, *_others = rig.at_hand
     assert rig.core.session is not None
-    rig.core.heard(rig.core.session, m.HeartbeatReply(1, [], [[id_of(lost), lost]], False))
+    rig.core.on_heartbeat_reply(rig.core.session, m.HeartbeatReply(1, [], [[task_id(lost), lost]], False))
     rig.end()
     assert lost not in [job.fence for job in rig.started]
-    rig.core.session_lost(rig.core.session)
+    rig.core.on_session_lost(rig.core.session)
     assert rig.at_hand == []
     begun = len(rig.started)
-    rig.core.finished(rig.started[-1], DONE)
+    rig.core.on_finished(rig.started[-1], DONE)
     rig.step()
     assert len(rig.started) == begun
 
@@ -189,7 +189,7 @@ def test_a_leader_of_an_older_version_behind_the_broker_is_asked_for_free_slots(
     rig.end()
     claim = rig.claims[-1]
     assert claim.slots == 1
-    rig.hear(rig.refused(claim.rid, Unsupported("CLAIM_TASK has 7 fields: this broker knows 6 of them")))
+    rig.hear(rig.reject(claim.rid, Unsupported("CLAIM_TASK has 7 fields: this broker knows 6 of them")))
     again = rig.claims[-1]
     assert (again.seq, again.max_n, again.slots, again.wait_ms) == (claim.seq, 1, None, limits.CLAIM_WAIT_MS_MAX)
 
@@ -197,28 +197,28 @@ def test_a_leader_of_an_older_version_behind_the_broker_is_asked_for_free_slots(
 def test_what_a_thread_has_begun_by_itself_is_not_begun_again() -> None:
     rig = busy()
     first, begun = rig.started[-1], len(rig.started)
-    second = rig.core.jobs.follow(first)
+    second = rig.core.attempts.take_successor(first)
     assert second is not None
-    second.is_begun = True
-    third = rig.core.jobs.follow(second)  # one for another executor
-    rig.core.finished(first, DONE)
+    second.is_started_by_executor = True
+    third = rig.core.attempts.take_successor(second)  # one for another executor
+    rig.core.on_finished(first, DONE)
     rig.step()
-    assert list(rig.core.jobs.running.values()) == [second]
-    rig.core.finished(second, DONE)
+    assert list(rig.core.attempts.running.values()) == [second]
+    rig.core.on_finished(second, DONE)
     rig.step()
-    assert list(rig.core.jobs.running.values()) == [third]
+    assert list(rig.core.attempts.running.values()) == [third]
     assert rig.started[begun:] == [third]
 
 
 def test_outcomes_gather_while_tasks_are_at_hand_and_leave_at_once_without() -> None:
     rig = busy()
-    rig.hear(rig.after(GATHER_MS))
+    rig.hear(rig.advance(REPORT_LINGER_MS))
     rig.said.clear()
     rig.end(0)
     rig.end(1)
     assert rig.said == []
-    assert rig.core.wake_ms() == rig.clock.monotonic_ms() + GATHER_MS - 1
-    rig.hear(rig.after(GATHER_MS))
+    assert rig.core.wake_ms() == rig.clock.monotonic_ms() + REPORT_LINGER_MS - 1
+    rig.hear(rig.advance(REPORT_LINGER_MS))
     assert len(rig.said) == 2
     while rig.at_hand:
         rig.end(0)
@@ -235,7 +235,7 @@ class Life:
     ``answer_ms``. ``task_ms``: of each, by number."""
 
     def __init__(self, answer_ms: int, task_ms: Callable[[int], int]) -> None:
-        self.rig = Rig(4, features=["slots"])
+        self.rig = CoreRig(4, features=["slots"])
         self.ended = self.given_back = self.most_at_hand = 0
         self._answer_ms = answer_ms
         self._task_ms = task_ms
@@ -259,14 +259,14 @@ class Life:
 
     def _happens(self, event: Any) -> None:
         core = self.rig.core
-        if isinstance(event, Job):
-            core.finished(event, DONE)
+        if isinstance(event, RunningAttempt):
+            core.on_finished(event, DONE)
             self.ended += 1
         elif isinstance(event, m.ClaimTask):
-            core.received(m.ClaimReply(event.rid, 1, [grant(next(self._numbers)) for _ in range(event.max_n)]))
+            core.on_message(m.ClaimReply(event.rid, 1, [create_grant(next(self._numbers)) for _ in range(event.max_n)]))
         elif isinstance(event, m.TaskResult):
             self.given_back += sum(item[2] == UNSTARTED for item in event.items)
-            core.received(m.ResultReply(event.rid, 1, [0] * len(event.items)))
+            core.on_message(m.ResultReply(event.rid, 1, [0] * len(event.items)))
 
     def _take(self, messages: list[m.Message]) -> None:
         for message in messages:
@@ -274,7 +274,7 @@ class Life:
         while self.rig.started:
             job = self.rig.started.pop()
             self._after(self._task_ms(job.fence), job)
-        self.most_at_hand = max(self.most_at_hand, len(self.rig.core.ahead))
+        self.most_at_hand = max(self.most_at_hand, len(self.rig.core.prefetch))
 
     def _after(self, ms: int, event: Any) -> None:
         heapq.heappush(self._events, (self.rig.clock.monotonic_ms() + ms, next(self._count), event))
@@ -285,7 +285,7 @@ def test_short_tasks_hardly_wait_for_the_broker(answer_ms: int, least: int) -> N
     """Four at a time of 1 ms could be 4,000 in a second; a claim for each four would let 80 to 2,000 end."""
     life = Life(answer_ms, lambda _number: 1).run(1_000)
     assert life.ended > least
-    assert life.most_at_hand <= 4 * SPAN_MS
+    assert life.most_at_hand <= 4 * RATE_WINDOW_MS
     assert life.given_back == 0
 
 

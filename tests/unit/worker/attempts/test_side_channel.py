@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from tests.unit.worker.rig import Rig, grant, id_of
+from tests.unit.worker.rig import CoreRig, create_grant, task_id
 from tq import limits
 from tq.errors import Backpressure, InternalError, InvalidRequest, SessionLost, StaleFence, TqError, to_wire
 from tq.protocol import messages as m
 from tq.system import RealClock
-from tq.worker.attempts.attempt import Job
-from tq.worker.attempts.side_channel import Asides
+from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.attempts.side_channel import SideChannel
 from tq.worker.context import Context
 from tq.worker.session.retransmit import IN_FLIGHT_MAX
 
@@ -27,13 +27,13 @@ class Told:
         self.errors.append(error)
 
 
-def running(count: int = 1) -> tuple[Rig, list[Job]]:
-    rig = Rig(concurrency=count)
-    return rig, rig.granted(rig.open(), *[grant(n) for n in range(1, count + 1)])
+def running(count: int = 1) -> tuple[CoreRig, list[RunningAttempt]]:
+    rig = CoreRig(concurrency=count)
+    return rig, rig.reply_with_grants(rig.open(), *[create_grant(n) for n in range(1, count + 1)])
 
 
-def save(rig: Rig, job: Job, number: int, data: bytes | None, told: Told) -> None:
-    rig.core.asides.save(job.context, number, data, told)
+def save(rig: CoreRig, job: RunningAttempt, number: int, data: bytes | None, told: Told) -> None:
+    rig.core.side_channel.save_checkpoint(job.context, number, data, told)
 
 
 def only(messages: list[m.Message]) -> Any:
@@ -51,28 +51,28 @@ def test_the_last_word_of_each_task_leaves_now_and_then() -> None:
     second.context.progress(0.5)
     message = only(rig.step())
     assert message == m.Progress(
-        message.rid, message.session, [[id_of(1), 1, 2, 10, None], [id_of(2), 2, 0.5, None, None]]
+        message.rid, message.session, [[task_id(1), 1, 2, 10, None], [task_id(2), 2, 0.5, None, None]]
     )
-    rig.core.received(m.ProgressReply(message.rid))
+    rig.core.on_message(m.ProgressReply(message.rid))
     for done in range(3, 9):
         first.context.progress(done)
         assert rig.step() == []
-    assert [item.items for item in rig.after(limits.PROGRESS_MS)] == [[[id_of(1), 1, 8, None, None]]]
-    assert not any(isinstance(message, m.Progress) for message in rig.after(2_000))
+    assert [item.items for item in rig.advance(limits.PROGRESS_MS)] == [[[task_id(1), 1, 8, None, None]]]
+    assert not any(isinstance(message, m.Progress) for message in rig.advance(2_000))
 
 
 def test_a_loop_is_woken_once_for_many_words() -> None:
     wakes = []
-    asides = Asides(RealClock())
+    asides = SideChannel(RealClock())
     asides.wake = lambda: wakes.append(1)
-    contexts = [Context(id_of(n), "t", "q", 1, 0, n, None, {}, None, asides) for n in (1, 2)]
+    contexts = [Context(task_id(n), "t", "q", 1, 0, n, None, {}, None, asides) for n in (1, 2)]
     for done in range(50):
         for context in contexts:
             context.progress(done)
     assert len(wakes) == 1
-    asides.look()
+    asides.collect()
     assert asides.wake_ms(500) == 500
-    asides.take(lambda: 1, b"s" * 16, 500)
+    asides.take_messages(lambda: 1, b"s" * 16, 500)
     assert asides.wake_ms(500) is None
     contexts[0].progress(51)
     assert len(wakes) == 2
@@ -84,24 +84,24 @@ def test_a_new_connection_hears_the_last_word_of_all_that_run() -> None:
     rig, (job,) = running()
     job.context.progress(7)
     rig.step()
-    rig.core.disconnected()
+    rig.core.on_disconnected()
     rig.connect()
     assert [message.items for message in rig.step() if isinstance(message, m.Progress)] == [
-        [[id_of(1), 1, 7, None, None]]
+        [[task_id(1), 1, 7, None, None]]
     ]
 
 
 def test_a_word_of_a_lost_lease_is_not_told() -> None:
     rig, (job,) = running()
     job.context.progress(7)
-    rig.core.heard(rig.core.session or b"", m.HeartbeatReply(1, [], [[id_of(1), 1]], False))
+    rig.core.on_heartbeat_reply(rig.core.session or b"", m.HeartbeatReply(1, [], [[task_id(1), 1]], False))
     assert rig.step() == []
 
 
 def test_a_refused_word_is_forgotten() -> None:
     rig, (job,) = running()
     job.context.progress(7)
-    assert rig.refused(only(rig.step()).rid, SessionLost("gone")) == []
+    assert rig.reject(only(rig.step()).rid, SessionLost("gone")) == []
     assert rig.core.session is not None
 
 
@@ -113,13 +113,13 @@ def test_a_checkpoint_is_told_when_it_is_answered() -> None:
     told = Told()
     save(rig, job, 5, b"half", told)
     message = only(rig.step())
-    assert message == m.Checkpoint(message.rid, message.session, [[id_of(1), 1, 5, b"half"]])
+    assert message == m.Checkpoint(message.rid, message.session, [[task_id(1), 1, 5, b"half"]])
     assert told.errors == []
-    rig.core.received(m.CheckpointReply(message.rid, 9, [0]))
+    rig.core.on_message(m.CheckpointReply(message.rid, 9, [0]))
     assert told.errors == [None]
     save(rig, job, 6, None, told)
     message = only(rig.step())
-    rig.core.received(m.CheckpointReply(message.rid, 9, [1]))  # a later one is kept, of another connection
+    rig.core.on_message(m.CheckpointReply(message.rid, 9, [1]))  # a later one is kept, of another connection
     assert told.errors == [None, None]
 
 
@@ -129,7 +129,7 @@ def test_a_stale_one_is_an_error() -> None:
     for job in jobs:
         save(rig, job, 1, b"x", told)
     message = only(rig.step())
-    rig.core.received(m.CheckpointReply(message.rid, 9, [[2, 2], 0]))
+    rig.core.on_message(m.CheckpointReply(message.rid, 9, [[2, 2], 0]))
     assert isinstance(told.errors[0], StaleFence)
     assert told.errors[1] is None
 
@@ -139,27 +139,27 @@ def test_it_is_sent_again_under_its_number_until_it_is_answered() -> None:
     told = Told()
     save(rig, job, 5, b"half", told)
     first = only(rig.step())
-    rig.core.disconnected()
+    rig.core.on_disconnected()
     save(rig, job, 6, b"more", told)
     assert rig.step() == []
     rig.connect()
     again = next(message for message in rig.step() if isinstance(message, m.Checkpoint))
     assert [item[2:] for item in again.items] == [[5, b"half"], [6, b"more"]]
     assert again.rid != first.rid
-    assert rig.refused(again.rid, Backpressure("full", retry_after=0.05)) == []
-    third = next(message for message in rig.after(200) if isinstance(message, m.Checkpoint))
+    assert rig.reject(again.rid, Backpressure("full", retry_after=0.05)) == []
+    third = next(message for message in rig.advance(200) if isinstance(message, m.Checkpoint))
     assert third.items == again.items
-    rig.core.received(m.CheckpointReply(third.rid, 9, [0, 0]))
+    rig.core.on_message(m.CheckpointReply(third.rid, 9, [0, 0]))
     assert told.errors == [None, None]
 
 
 def test_one_of_a_lost_lease_is_answered_without_a_connection() -> None:
     rig, (job,) = running()
     told = Told()
-    rig.core.disconnected()
+    rig.core.on_disconnected()
     save(rig, job, 5, b"half", told)
     rig.step()
-    rig.core.session_lost(rig.core.session or b"")
+    rig.core.on_session_lost(rig.core.session or b"")
     rig.step()
     assert [type(error) for error in told.errors] == [StaleFence]
 
@@ -168,7 +168,7 @@ def test_a_refusal_for_good_is_told() -> None:
     rig, (job,) = running()
     told = Told()
     save(rig, job, 5, b"half", told)
-    rig.refused(only(rig.step()).rid, InvalidRequest("no"))
+    rig.reject(only(rig.step()).rid, InvalidRequest("no"))
     assert [type(error) for error in told.errors] == [InvalidRequest]
     assert rig.core.failure is None
 
@@ -179,12 +179,12 @@ def test_what_the_broker_always_fails_at_is_told_to_the_handler_and_costs_others
     save(rig, first, 5, b"bad", one)
     save(rig, second, 6, b"good", other)
     for _ in range(100):
-        for message in rig.after(500):
+        for message in rig.advance(500):
             if isinstance(message, m.Checkpoint) and b"bad" in [item[3] for item in message.items]:
                 assert one.errors == []
-                rig.core.received(m.ErrorReply(message.rid, to_wire(InternalError("a bug"))))
+                rig.core.on_message(m.ErrorReply(message.rid, to_wire(InternalError("a bug"))))
             elif isinstance(message, m.Checkpoint):
-                rig.core.received(m.CheckpointReply(message.rid, 9, [0]))
+                rig.core.on_message(m.CheckpointReply(message.rid, 9, [0]))
                 assert one.errors == [], "it did not wait for the other"
     assert other.errors == [None]
     assert [type(error) for error in one.errors] == [InternalError]
@@ -204,14 +204,14 @@ def test_many_leave_in_messages_that_the_broker_takes() -> None:
             assert sum(len(item[3]) for item in message.items) <= limits.BATCH_BYTES_MAX
             assert [item[2] for item in message.items] == list(range(seen, seen + len(message.items)))
             seen += len(message.items)
-            rig.core.received(m.CheckpointReply(message.rid, 9, [0] * len(message.items)))
+            rig.core.on_message(m.CheckpointReply(message.rid, 9, [0] * len(message.items)))
     assert told.errors == [None] * 400
 
 
 def test_a_grant_may_bring_what_was_kept() -> None:
-    rig = Rig(concurrency=2)
+    rig = CoreRig(concurrency=2)
     claim = rig.open()
-    first, second = rig.granted(claim, [*grant(1), b"kept"], grant(2))
+    first, second = rig.reply_with_grants(claim, [*create_grant(1), b"kept"], create_grant(2))
     assert (first.context.checkpoint_data, second.context.checkpoint_data) == (b"kept", None)
 
 
@@ -230,12 +230,12 @@ def test_a_broker_that_leaves_is_waited_for(is_answered: bool) -> None:
     told = Told()
     save(rig, job, 5, b"half", told)
     message = only(rig.step())
-    rig.core.received(m.GoAway("stops"))
+    rig.core.on_message(m.GoAway("stops"))
     rig.step()
-    assert not rig.core.wants_reconnect
+    assert not rig.core.should_reconnect
     if is_answered:
-        rig.core.received(m.CheckpointReply(message.rid, 9, [0]))
+        rig.core.on_message(m.CheckpointReply(message.rid, 9, [0]))
         rig.step()
     else:
-        rig.after(2_000)
-    assert rig.core.wants_reconnect
+        rig.advance(2_000)
+    assert rig.core.should_reconnect

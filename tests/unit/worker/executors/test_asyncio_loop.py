@@ -12,29 +12,29 @@ import pytest
 import structlog.testing
 
 from tests.unit.worker.executors.test_threads import Loop
-from tests.unit.worker.jobs import Ends, a_job, tell
+from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
 from tq.errors import ResourceFailed
 from tq.model.enums import COMPLETE, FAIL
-from tq.worker.attempts.attempt import Job
-from tq.worker.attempts.outcomes import SAID_STOPPED
+from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context, current
-from tq.worker.executors.asyncio_loop import AsyncioLoop
+from tq.worker.executors.asyncio_loop import AsyncioExecutor
 from tq.worker.handlers import Handlers
 
 
 class Rig:
     def __init__(self) -> None:
         self.loop = Loop()
-        self.ends = Ends()
+        self.ends = OutcomeRecorder()
         self.died: list[BaseException] = []
-        self.asyncio = AsyncioLoop(self.ends, self.loop.soon, self.died.append)
+        self.asyncio = AsyncioExecutor(self.ends, self.loop.soon, self.died.append)
         self.handlers = Handlers()
         self.entered = threading.Semaphore(0)
 
-    def start(self, function: Callable[[bytes, Context], Any], number: int = 1, payload: bytes = b"") -> Job:
+    def start(self, function: Callable[[bytes, Context], Any], number: int = 1, payload: bytes = b"") -> RunningAttempt:
         name = f"{function.__qualname__}-{number}"
         self.handlers.register(name, function, executor="asyncio")
-        job = a_job(self.handlers, name, payload, number)
+        job = create_attempt(self.handlers, name, payload, number)
         self.asyncio.start(job)
         return job
 
@@ -42,7 +42,7 @@ class Rig:
         assert self.entered.acquire(timeout=20)
 
     def until_ended(self, count: int) -> None:
-        self.loop.until(lambda: len(self.ends.said) >= count)
+        self.loop.until(lambda: len(self.ends.outcomes) >= count)
 
     async def for_ever(self, payload: bytes, ctx: Context) -> None:
         self.entered.release()
@@ -77,7 +77,7 @@ def test_handlers_wait_side_by_side_on_one_thread_that_is_not_ours(rig: Rig) -> 
     for number in (1, 2, 3):
         rig.start(meet, number, b"%d" % number)
     rig.until_ended(3)
-    assert [rig.ends.of(number)[1][1] for number in (1, 2, 3)] == [b"1", b"2", b"3"]
+    assert [rig.ends.outcome_of(number)[1][1] for number in (1, 2, 3)] == [b"1", b"2", b"3"]
     assert threads == {"tq-asyncio"}
 
 
@@ -92,9 +92,9 @@ def test_a_burst_wakes_each_side_once(rig: Rig) -> None:
     rig.until_entered()
     for number in range(2, 102):
         rig.start(rig.quick, number)
-    assert len(rig.asyncio._orders) == 100
+    assert len(rig.asyncio._commands) == 100
     held.set()
-    while len(rig.asyncio.ended.waiting()) < 101:
+    while len(rig.asyncio.completions.snapshot()) < 101:
         threading.Event().wait(0.001)
     rig.until_ended(101)
     assert rig.loop.wakes == 1
@@ -108,10 +108,10 @@ def test_what_a_handler_raises_is_its_outcome_and_the_loop_goes_on(rig: Rig) -> 
     rig.start(bad)
     rig.start(rig.quick, 2, b"on")
     rig.until_ended(2)
-    outcome, (error, _permanent, _after) = rig.ends.of(1)
+    outcome, (error, _permanent, _after) = rig.ends.outcome_of(1)
     assert (outcome, error[:2]) == (FAIL, ["SystemExit", "not even this"])
     assert "in bad" in error[2]
-    assert rig.ends.of(2) == (COMPLETE, ["application/octet-stream", b"on"])
+    assert rig.ends.outcome_of(2) == (COMPLETE, ["application/octet-stream", b"on"])
 
 
 def test_a_cancel_ends_the_handler_where_it_waits(rig: Rig) -> None:
@@ -126,10 +126,10 @@ def test_a_cancel_ends_the_handler_where_it_waits(rig: Rig) -> None:
 
     job = rig.start(cleans)
     rig.until_entered()
-    tell(job)
+    request_stop(job)
     rig.asyncio.stop(job)
     rig.until_ended(1)
-    assert rig.ends.of(1) == SAID_STOPPED
+    assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
     assert cleaned == [True]
     rig.asyncio.stop(job)  # late: it hits nobody
     rig.start(rig.quick, 2)
@@ -147,13 +147,13 @@ def test_one_that_catches_the_cancel_is_cancelled_again_after_its_grace(rig: Rig
 
     job = rig.start(stubborn)
     rig.until_entered()
-    tell(job)
+    request_stop(job)
     rig.asyncio.stop(job)
     rig.until_entered()
-    assert rig.ends.said == []
+    assert rig.ends.outcomes == []
     rig.asyncio.kill(job)
     rig.until_ended(1)
-    assert rig.ends.of(1)[0] == COMPLETE, "it returned, in spite of all"
+    assert rig.ends.outcome_of(1)[0] == COMPLETE, "it returned, in spite of all"
 
 
 def test_a_job_stopped_before_it_begins_is_not_run(rig: Rig) -> None:
@@ -169,11 +169,11 @@ def test_a_job_stopped_before_it_begins_is_not_run(rig: Rig) -> None:
     rig.start(block, 1)
     rig.until_entered()
     early = rig.start(runs, 2)
-    tell(early)
+    request_stop(early)
     rig.asyncio.stop(early)
     held.set()
     rig.until_ended(2)
-    assert rig.ends.of(2) == SAID_STOPPED
+    assert rig.ends.outcome_of(2) == STOPPED_OUTCOME
     assert ran == []
 
 
@@ -194,7 +194,7 @@ def test_a_task_cancelled_before_its_first_step_ends(rig: Rig) -> None:
     rig.asyncio.stop(job)  # the context says nothing yet
     held.set()
     rig.until_ended(2)
-    assert rig.ends.of(2) == SAID_STOPPED
+    assert rig.ends.outcome_of(2) == STOPPED_OUTCOME
     assert ran == []
 
 
@@ -214,10 +214,10 @@ def test_cancelled_by_somebody_else_is_a_failure(rig: Rig) -> None:
     rig.start(awaits_another, 1)
     rig.start(in_group, 2)
     rig.until_ended(2)
-    outcome, (error, permanent, _after) = rig.ends.of(1)
+    outcome, (error, permanent, _after) = rig.ends.outcome_of(1)
     assert (outcome, error[0], permanent) == (FAIL, "asyncio.exceptions.CancelledError", False)
     assert "in awaits_another" in error[2]
-    assert rig.ends.of(2)[1][0][0] == "ValueError"  # what is left without the CancelledError
+    assert rig.ends.outcome_of(2)[1][0][0] == "ValueError"  # what is left without the CancelledError
 
 
 def test_current_goes_with_the_handler_and_its_tasks(rig: Rig) -> None:
@@ -234,7 +234,7 @@ def test_current_goes_with_the_handler_and_its_tasks(rig: Rig) -> None:
     for number in (1, 2):
         rig.start(handler, number)
     rig.until_ended(2)
-    assert {rig.ends.of(number)[1][1] for number in (1, 2)} == {b"[True, True, True]"}
+    assert {rig.ends.outcome_of(number)[1][1] for number in (1, 2)} == {b"[True, True, True]"}
 
 
 def test_what_nobody_looked_at_is_logged(rig: Rig) -> None:
@@ -280,7 +280,7 @@ def test_a_handler_that_ends_the_loop_ends_nothing_else(rig: Rig, way: bytes) ->
         rig.until_ended(1)
         rig.start(rig.quick, 2, b"on")
         rig.until_ended(2)
-    assert [rig.ends.of(number)[1][1] for number in (1, 2)] == [b"done", b"on"]
+    assert [rig.ends.outcome_of(number)[1][1] for number in (1, 2)] == [b"done", b"on"]
     assert not rig.died
     assert all(task.exception() for task in left)
 
@@ -298,7 +298,7 @@ def test_closing_cancels_what_still_runs() -> None:
 
     rig.start(handler)
     rig.until_entered()
-    rig.asyncio.end_handlers()
+    rig.asyncio.cancel_handlers()
     assert ended == ["handler"]
     rig.asyncio.close()
     assert not rig.asyncio._thread.is_alive()
@@ -362,18 +362,18 @@ def test_one_that_cannot_be_made_is_raised_where_the_worker_begins() -> None:
 
 
 def test_the_loop_goes_on_with_what_is_at_hand(rig: Rig) -> None:
-    at_hand: list[Job] = []
+    at_hand: list[RunningAttempt] = []
 
-    def follow(job: Job) -> Job | None:
-        job.following = at_hand.pop(0) if at_hand else None
-        return job.following
+    def follow(job: RunningAttempt) -> RunningAttempt | None:
+        job.successor = at_hand.pop(0) if at_hand else None
+        return job.successor
 
-    rig.asyncio._follow = follow
+    rig.asyncio._take_successor = follow
     rig.handlers.register("a", rig.quick, executor="asyncio")
     rig.handlers.register("t", lambda payload, ctx: payload)
-    at_hand += [a_job(rig.handlers, name, b"", number) for number, name in enumerate("aat", 2)]
+    at_hand += [create_attempt(rig.handlers, name, b"", number) for number, name in enumerate("aat", 2)]
     others = at_hand[:]
     rig.start(rig.quick)
     rig.until_ended(3)
-    assert [number for number, _said in rig.ends.said] == [1, 2, 3]
-    assert [job.is_begun for job in others] == [True, True, False]
+    assert [number for number, _said in rig.ends.outcomes] == [1, 2, 3]
+    assert [job.is_started_by_executor for job in others] == [True, True, False]

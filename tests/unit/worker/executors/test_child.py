@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from tests.unit.worker.jobs import a_context
+from tests.unit.worker.jobs import create_context
 from tq.errors import StaleFence, to_wire
 from tq.model.enums import COMPLETE, FAIL
 from tq.worker.attempts.outcomes import STOPPED
 from tq.worker.executors import pipe_protocol
-from tq.worker.executors.child import Teller
+from tq.worker.executors.child import ProgressSender
 
 MODULE = "tests.unit.worker.process_handlers"
 
@@ -48,7 +48,7 @@ class Wire:
 
     def job(self, type: str, payload: bytes = b"", kept: bytes | None = None) -> None:
         self.send(
-            pipe_protocol.JOB,
+            pipe_protocol.RUN,
             bytes(16),
             type,
             "default",
@@ -78,7 +78,7 @@ class Wire:
         """Progress leaves by a thread of its own: before the rest or behind it."""
         while True:
             frame = self.receive()
-            if frame[0] != pipe_protocol.TOLD:
+            if frame[0] != pipe_protocol.PROGRESS:
                 return frame
             self.words.append(frame)
 
@@ -110,7 +110,7 @@ def test_it_says_when_it_is_ready_and_what_became_of_jobs(wire: Wire) -> None:
     for _ in range(2):
         wire.job("pid")
         assert wire.receive() == [
-            pipe_protocol.SAID,
+            pipe_protocol.OUTCOME,
             5,
             COMPLETE,
             ["application/octet-stream", str(wire.process.pid).encode()],
@@ -140,13 +140,13 @@ def test_what_a_handler_says_on_the_way(wire: Wire) -> None:
     wire.receive()
     wire.job("keeps", b"new", b"old")
     kind, fence, number, data = wire.receive_but_words()
-    assert (kind, fence, data) == (pipe_protocol.SAVE, 5, b"new")
+    assert (kind, fence, data) == (pipe_protocol.CHECKPOINT, 5, b"new")
     while not wire.words:
         wire.words.append(wire.receive())
-    assert wire.words == [[pipe_protocol.TOLD, 5, 1, 2, "begins"]]
-    wire.send(pipe_protocol.SAVED, number, None)
+    assert wire.words == [[pipe_protocol.PROGRESS, 5, 1, 2, "begins"]]
+    wire.send(pipe_protocol.CHECKPOINT_REPLY, number, None)
     assert wire.receive_but_words() == [
-        pipe_protocol.SAID,
+        pipe_protocol.OUTCOME,
         5,
         COMPLETE,
         ["application/octet-stream", b"old new"],
@@ -158,9 +158,9 @@ def test_a_checkpoint_that_is_refused_is_an_error_of_the_handler(wire: Wire) -> 
     wire.receive()
     wire.job("keeps", b"new")
     number = wire.receive_but_words()[2]
-    wire.send(pipe_protocol.SAVED, number, to_wire(StaleFence("gone")))
+    wire.send(pipe_protocol.CHECKPOINT_REPLY, number, to_wire(StaleFence("gone")))
     frame = wire.receive_but_words()
-    assert frame[:3] == [pipe_protocol.SAID, 5, FAIL]
+    assert frame[:3] == [pipe_protocol.OUTCOME, 5, FAIL]
     assert frame[3][0][:2] == ["tq.errors.StaleFence", "gone"]
 
 
@@ -169,8 +169,8 @@ def test_a_handler_that_waits_for_its_checkpoint_is_stopped(wire: Wire) -> None:
     wire.job("keeps", b"new")
     number = wire.receive_but_words()[2]
     wire.send(pipe_protocol.STOP, False)
-    assert wire.receive_but_words()[:3] == [pipe_protocol.SAID, 5, STOPPED]
-    wire.send(pipe_protocol.SAVED, number, None)  # nobody waits for it any more
+    assert wire.receive_but_words()[:3] == [pipe_protocol.OUTCOME, 5, STOPPED]
+    wire.send(pipe_protocol.CHECKPOINT_REPLY, number, None)  # nobody waits for it any more
     wire.job("pid")
     assert wire.receive_but_words()[2] == COMPLETE
 
@@ -179,10 +179,10 @@ def test_what_became_of_a_step_of_an_earlier_job_is_not_taken_for_that_of_this_o
     wire.receive()
     wire.job("pays", b"700")
     kind, fence, number, _rows = wire.receive()
-    assert (kind, fence, number) == (pipe_protocol.REMEMBER, 5, 0)
-    wire.send(pipe_protocol.REMEMBER, 4, 0, 0, [], to_wire(StaleFence("gone")))
-    wire.send(pipe_protocol.REMEMBER, 5, 0, 1, [0], None)
-    assert wire.receive()[:3] == [pipe_protocol.SAID, 5, COMPLETE]
+    assert (kind, fence, number) == (pipe_protocol.APPEND_STEPS, 5, 0)
+    wire.send(pipe_protocol.APPEND_STEPS, 4, 0, 0, [], to_wire(StaleFence("gone")))
+    wire.send(pipe_protocol.APPEND_STEPS, 5, 0, 1, [0], None)
+    assert wire.receive()[:3] == [pipe_protocol.OUTCOME, 5, COMPLETE]
 
 
 def test_words_leave_one_at_a_time_the_last_one_last() -> None:
@@ -193,8 +193,8 @@ def test_words_leave_one_at_a_time_the_last_one_last() -> None:
         sent.append(fields)
         came.release()
 
-    teller = Teller(send, 0.001)
-    context = a_context()
+    teller = ProgressSender(send, 0.001)
+    context = create_context()
     context.channel = teller  # type: ignore[assignment]  # it is all of one that is used
     teller.start()
     for done in range(1, 1_000):
@@ -210,8 +210,8 @@ def test_words_leave_one_at_a_time_the_last_one_last() -> None:
 
 def test_after_a_word_none_leaves_for_a_while() -> None:
     sent = threading.Semaphore(0)
-    teller = Teller(lambda _fields: sent.release(), 3_600)
-    context = a_context()
+    teller = ProgressSender(lambda _fields: sent.release(), 3_600)
+    context = create_context()
     context.channel = teller  # type: ignore[assignment]
     teller.start()
     context.progress(1)

@@ -9,24 +9,24 @@ import structlog
 import trio
 import trio.testing
 
-from tests.unit.worker.jobs import Ends, a_job, tell
+from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
 from tq import step
 from tq.model.enums import COMPLETE, FAIL
-from tq.worker.attempts.outcomes import SAID_STOPPED
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context, current
-from tq.worker.durable.branches import BEFORE
-from tq.worker.executors.coroutines import LEFT, Coroutines
+from tq.worker.durable.branches import PREVIOUS_STEP_KEY
+from tq.worker.executors.coroutines import LEAK_EVENT, TrioExecutor
 from tq.worker.handlers import Handlers
 
 
 class Rig:
     def __init__(self, nursery: trio.Nursery) -> None:
-        self.ends = Ends()
-        self.coroutines = Coroutines(self.ends, nursery)
+        self.ends = OutcomeRecorder()
+        self.coroutines = TrioExecutor(self.ends, nursery)
         self.handlers = Handlers()
 
     def start(self, type: str, number: int, payload: bytes = b"") -> Any:
-        job = a_job(self.handlers, type, payload, number)
+        job = create_attempt(self.handlers, type, payload, number)
         self.coroutines.start(job)
         return job
 
@@ -49,9 +49,9 @@ async def test_handlers_wait_side_by_side(autojump_clock: trio.testing.MockClock
     await trio.testing.wait_all_tasks_blocked(0.001)
     await trio.sleep(10)
     await trio.testing.wait_all_tasks_blocked(0.001)
-    assert len(rig.ends.said) == 100
+    assert len(rig.ends.outcomes) == 100
     assert trio.current_time() - begun < 11
-    assert rig.ends.of(7) == (COMPLETE, ["application/octet-stream", b"slept 10"])
+    assert rig.ends.outcome_of(7) == (COMPLETE, ["application/octet-stream", b"slept 10"])
 
 
 async def test_one_that_waits_holds_up_none_that_come_later(
@@ -66,7 +66,7 @@ async def test_one_that_waits_holds_up_none_that_come_later(
     rig.start("now", 3)
     rig.start("now", 4)
     await trio.testing.wait_all_tasks_blocked(0.001)
-    assert [number for number, _ in rig.ends.said] == [2, 3, 4]
+    assert [number for number, _ in rig.ends.outcomes] == [2, 3, 4]
 
 
 async def test_runners_are_used_again(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
@@ -76,7 +76,7 @@ async def test_runners_are_used_again(autojump_clock: trio.testing.MockClock, nu
         rig.start("now", number)
         if number % 3 == 0:
             await trio.testing.wait_all_tasks_blocked()
-    assert len(rig.ends.said) == 300
+    assert len(rig.ends.outcomes) == 300
     assert len(nursery.child_tasks) <= 3
 
 
@@ -87,13 +87,13 @@ async def test_a_cancel_ends_the_handler_where_it_waits(
     rig.handlers.register("sleep", sleeper)
     job, other = rig.start("sleep", 1, b"1000"), rig.start("sleep", 2, b"5")
     await trio.testing.wait_all_tasks_blocked()
-    tell(job)
+    request_stop(job)
     rig.coroutines.stop(job)
     await trio.testing.wait_all_tasks_blocked()
-    assert rig.ends.said == [(1, SAID_STOPPED)]
+    assert rig.ends.outcomes == [(1, STOPPED_OUTCOME)]
     await trio.sleep(6)
     assert not other.context.cancelled
-    assert rig.ends.of(2)[0] == COMPLETE
+    assert rig.ends.outcome_of(2)[0] == COMPLETE
 
 
 async def test_a_cancel_that_the_handler_outruns_changes_nothing(
@@ -108,10 +108,10 @@ async def test_a_cancel_that_the_handler_outruns_changes_nothing(
     rig.handlers.register("shielded", shielded)
     job = rig.start("shielded", 1)
     await trio.testing.wait_all_tasks_blocked()
-    tell(job)
+    request_stop(job)
     rig.coroutines.stop(job)
     await trio.sleep(11)
-    assert rig.ends.of(1) == (COMPLETE, ["application/octet-stream", b"finished"])
+    assert rig.ends.outcome_of(1) == (COMPLETE, ["application/octet-stream", b"finished"])
     rig.coroutines.stop(job)  # late: it hits nobody
 
 
@@ -142,15 +142,15 @@ async def test_the_next_job_of_a_runner_is_not_met_by_a_cancel_of_the_last(
     rig.handlers.register("next", next_one)
     for payload in (b"catches", b"shields"):
         runners.clear()
-        rig.ends.said.clear()
+        rig.ends.outcomes.clear()
         job = rig.start("stays", 1, payload)
         await trio.testing.wait_all_tasks_blocked()
-        tell(job)
+        request_stop(job)
         rig.coroutines.stop(job)
         await trio.sleep(30)
         assert runners[0] is runners[1]
-        assert rig.ends.of(1)[0] == COMPLETE
-        assert rig.ends.of(2) == (COMPLETE, ["application/octet-stream", b"slept"])
+        assert rig.ends.outcome_of(1)[0] == COMPLETE
+        assert rig.ends.outcome_of(2) == (COMPLETE, ["application/octet-stream", b"slept"])
 
 
 async def test_what_fails_while_a_handler_is_cancelled_is_its_outcome_and_ends_no_other(
@@ -173,13 +173,13 @@ async def test_what_fails_while_a_handler_is_cancelled_is_its_outcome_and_ends_n
     job = rig.start("t", 1)
     rig.start("sleep", 2, b"10")
     await trio.testing.wait_all_tasks_blocked()
-    tell(job)
+    request_stop(job)
     rig.coroutines.stop(job)
     await trio.sleep(20)
-    outcome, body = rig.ends.of(1)
+    outcome, body = rig.ends.outcome_of(1)
     assert outcome == FAIL
     assert "ValueError: on the way out" in body[0][2]
-    assert rig.ends.of(2)[0] == COMPLETE
+    assert rig.ends.outcome_of(2)[0] == COMPLETE
 
 
 async def test_a_job_cancelled_before_it_begins_is_not_run(
@@ -193,10 +193,10 @@ async def test_a_job_cancelled_before_it_begins_is_not_run(
 
     rig.handlers.register("t", handler)
     job = rig.start("t", 1)
-    tell(job)
+    request_stop(job)
     rig.coroutines.stop(job)
     await trio.testing.wait_all_tasks_blocked()
-    assert rig.ends.of(1) == SAID_STOPPED
+    assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
     assert not ran
 
 
@@ -213,7 +213,7 @@ async def test_the_network_has_its_turn_within_a_long_batch(nursery: trio.Nurser
     for number in range(1, 51):
         rig.start("busy", number)
     turns = 0
-    while len(rig.ends.said) < 50:
+    while len(rig.ends.outcomes) < 50:
         await trio.lowlevel.checkpoint()
         turns += 1
     assert turns >= 5
@@ -230,7 +230,7 @@ async def test_what_a_handler_raises_is_its_outcome(
     rig.handlers.register("bad", bad)
     rig.start("bad", 1)
     await trio.sleep(2)
-    assert rig.ends.of(1)[0] == FAIL
+    assert rig.ends.outcome_of(1)[0] == FAIL
 
 
 # ---- current() and other variables ---------------------------------------------------------------------
@@ -265,12 +265,12 @@ async def test_what_a_handler_sets_ends_with_it(nursery: trio.Nursery) -> None:
                 rig.start("t", number)
             for number in range(first + 5, first + 10):
                 rig.start("at-once", number, b"x")
-            while len(rig.ends.said) < first + 9:
+            while len(rig.ends.outcomes) < first + 9:
                 await trio.lowlevel.checkpoint()
     for number in (*range(1, 6), *range(11, 16)):
-        assert rig.ends.of(number)[1][1].decode() == "none" + f" {1_000 + number}" * 4
+        assert rig.ends.outcome_of(number)[1][1].decode() == "none" + f" {1_000 + number}" * 4
     for number in (*range(6, 11), *range(16, 21)):
-        assert rig.ends.of(number)[1][1] == b"none"
+        assert rig.ends.outcome_of(number)[1][1] == b"none"
 
 
 async def test_steps_leave_nothing_for_the_next_function_of_their_runner(nursery: trio.Nursery) -> None:
@@ -278,15 +278,15 @@ async def test_steps_leave_nothing_for_the_next_function_of_their_runner(nursery
     seen = []
 
     async def function(payload: bytes, ctx: Context) -> None:
-        seen.append((trio.lowlevel.current_task(), BEFORE.get()))
+        seen.append((trio.lowlevel.current_task(), PREVIOUS_STEP_KEY.get()))
         await a_step()
-        assert BEFORE.get()
+        assert PREVIOUS_STEP_KEY.get()
 
     rig.handlers.register("t", function)
     for number in (1, 2):
         rig.start("t", number)
         await trio.testing.wait_all_tasks_blocked()
-    assert [number for number, said in rig.ends.said if said[0] == COMPLETE] == [1, 2]
+    assert [number for number, said in rig.ends.outcomes if said[0] == COMPLETE] == [1, 2]
     assert seen[0] == seen[1], "of a new runner, or known by what the last function did"
 
 
@@ -309,7 +309,7 @@ async def test_a_runner_begins_with_the_workers_variables_whoever_starts_it(nurs
     rig.handlers.register("t", sets_and_starts)
     rig.start("t", 1)
     await trio.testing.wait_all_tasks_blocked()
-    assert rig.ends.of(2)[1][1] == b"none"
+    assert rig.ends.outcome_of(2)[1][1] == b"none"
 
 
 async def test_values_that_cannot_be_compared_do_no_harm(nursery: trio.Nursery) -> None:
@@ -323,7 +323,7 @@ async def test_values_that_cannot_be_compared_do_no_harm(nursery: trio.Nursery) 
             return 1
 
     COLOUR.set(Odd())
-    rig.coroutines = Coroutines(rig.ends, nursery)
+    rig.coroutines = TrioExecutor(rig.ends, nursery)
 
     async def handler(payload: bytes, ctx: Context) -> bytes:
         was_odd = isinstance(COLOUR.get(), Odd) and COLOUR.get() is original
@@ -335,7 +335,7 @@ async def test_values_that_cannot_be_compared_do_no_harm(nursery: trio.Nursery) 
     for number in (1, 2):
         rig.start("t", number)
         await trio.testing.wait_all_tasks_blocked()
-    assert [said[1][1] for _number, said in rig.ends.said] == [b"True", b"True"]
+    assert [said[1][1] for _number, said in rig.ends.outcomes] == [b"True", b"True"]
 
 
 async def test_tasks_that_a_handler_starts_know_it(nursery: trio.Nursery) -> None:
@@ -390,10 +390,10 @@ async def test_a_scope_or_a_nursery_that_is_left_open_costs_no_other_task(
         for number in range(4, 10):
             rig.start("sleeper", number, b"50")
         await trio.sleep(200)
-    assert [rig.ends.of(number)[1][1] for number in (1, 2)] == [b"done"] * 2
-    assert rig.ends.of(3)[0] == FAIL
-    assert {rig.ends.of(number)[1][1] for number in range(4, 10)} == {b"slept 50"}
-    assert {entry["event"] for entry in logs} == {LEFT}
+    assert [rig.ends.outcome_of(number)[1][1] for number in (1, 2)] == [b"done"] * 2
+    assert rig.ends.outcome_of(3)[0] == FAIL
+    assert {rig.ends.outcome_of(number)[1][1] for number in range(4, 10)} == {b"slept 50"}
+    assert {entry["event"] for entry in logs} == {LEAK_EVENT}
 
 
 async def test_who_cancels_what_is_not_his_fails_and_ends_no_other(
@@ -422,6 +422,6 @@ async def test_who_cancels_what_is_not_his_fails_and_ends_no_other(
         for number, type_ in enumerate(["sleep", "cancels", "leaves", "cancels", "sleep"], 1):
             rig.start(type_, number, b"2")
         await trio.sleep(3)
-    assert [rig.ends.of(number)[0] for number in range(1, 6)] == [COMPLETE, FAIL, FAIL, FAIL, COMPLETE]
-    assert rig.ends.of(2)[1][0][0] == "trio.Cancelled"
+    assert [rig.ends.outcome_of(number)[0] for number in range(1, 6)] == [COMPLETE, FAIL, FAIL, FAIL, COMPLETE]
+    assert rig.ends.outcome_of(2)[1][0][0] == "trio.Cancelled"
     assert [str(line["exc_info"]) for line in logs] == ["left behind"]

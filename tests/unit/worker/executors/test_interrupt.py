@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tq.verdicts import Stopped
-from tq.worker.executors.interrupt import interrupt, take_back
+from tq.worker.executors.interrupt import cancel_interrupt, interrupt
 
 
 def test_a_thread_in_python_code_is_interrupted() -> None:
@@ -53,7 +53,7 @@ def test_what_was_not_raised_yet_can_be_taken_back() -> None:
     while thread.ident is None:
         pass
     interrupt(thread.ident)
-    take_back(thread.ident)
+    cancel_interrupt(thread.ident)
     go_on.release()
     thread.join(20)
     assert seen == ["went on"]
@@ -65,7 +65,7 @@ def test_a_thread_that_has_ended_is_left_alone() -> None:
     thread.join(20)
     assert thread.ident is not None
     interrupt(thread.ident)
-    take_back(thread.ident)
+    cancel_interrupt(thread.ident)
 
 
 @pytest.mark.timeout(20)
@@ -76,7 +76,7 @@ def test_a_program_can_be_traced_after_an_order_was_taken_back() -> None:
     def trace(frame: FrameType, event: str, _arg: object) -> None:
         events.append((frame.f_code.co_name, event))
 
-    take_back(threading.get_ident())
+    cancel_interrupt(threading.get_ident())
     before = sys.gettrace()
     sys.settrace(trace)
     try:

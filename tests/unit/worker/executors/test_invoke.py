@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 import trio
 
-from tests.unit.worker.jobs import a_context
+from tests.unit.worker.jobs import create_context
 from tq.model.enums import COMPLETE, FAIL
-from tq.protocol.outcomes import Said
+from tq.protocol.outcomes import AttemptOutcome
 from tq.verdicts import Stopped
-from tq.worker.attempts.outcomes import SAID_STOPPED
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context, current
-from tq.worker.executors.invoke import acall, call
+from tq.worker.executors.invoke import ainvoke, invoke
 from tq.worker.handlers import Handler
 
 Function = Callable[[bytes, Context], Any]
@@ -25,19 +25,21 @@ def plain(function: Function, gives_up: Callable[[BaseException], bool] | None =
     return Handler("t", function, "thread", "text/plain", gives_up)
 
 
-async def on_trio(function: Callable[[bytes, Context], Awaitable[Any]], context: Context | None = None) -> Said:
-    return await acall(plain(function), b"in", context or a_context(), trio.Cancelled)
+async def on_trio(
+    function: Callable[[bytes, Context], Awaitable[Any]], context: Context | None = None
+) -> AttemptOutcome:
+    return await ainvoke(plain(function), b"in", context or create_context(), trio.Cancelled)
 
 
 def test_a_plain_handler_gets_payload_and_context() -> None:
-    context = a_context()
+    context = create_context()
     seen = []
 
     def handler(payload: bytes, ctx: Context) -> bytes:
         seen.append((payload, ctx))
         return b"out"
 
-    assert call(plain(handler), b"in", context) == (COMPLETE, ["text/plain", b"out"])
+    assert invoke(plain(handler), b"in", context) == (COMPLETE, ["text/plain", b"out"])
     assert seen == [(b"in", context)]
 
 
@@ -46,7 +48,7 @@ def test_everything_that_is_raised_is_an_outcome(error: BaseException) -> None:
     def handler(payload: bytes, ctx: Context) -> bytes:
         raise error
 
-    outcome, (told, _permanent, _after) = call(plain(handler), b"", a_context())
+    outcome, (told, _permanent, _after) = invoke(plain(handler), b"", create_context())
     assert outcome == FAIL
     assert "in handler" in told[2]
     assert "/invoke.py" not in told[2], "our own frames are none of the reader's business"
@@ -59,11 +61,11 @@ def test_our_own_stop_is_told_apart_from_one_that_the_handler_made_up() -> None:
     def in_group(payload: bytes, ctx: Context) -> bytes:
         raise BaseExceptionGroup("of a loop that it runs itself", [Stopped()])
 
-    context = a_context()
-    assert call(plain(handler), b"", context)[0] == FAIL
+    context = create_context()
+    assert invoke(plain(handler), b"", context)[0] == FAIL
     context.cancel()
-    assert call(plain(handler), b"", context) == SAID_STOPPED
-    assert call(plain(in_group), b"", context) == SAID_STOPPED
+    assert invoke(plain(handler), b"", context) == STOPPED_OUTCOME
+    assert invoke(plain(in_group), b"", context) == STOPPED_OUTCOME
 
 
 async def test_an_async_handler_too() -> None:
@@ -127,7 +129,7 @@ def test_a_handler_says_which_errors_are_for_good(error: Exception, permanent: b
     def handler(payload: bytes, ctx: Context) -> None:
         raise error
 
-    told = call(plain(handler, lambda error: isinstance(error, ValueError)), b"", a_context())
+    told = invoke(plain(handler, lambda error: isinstance(error, ValueError)), b"", create_context())
     assert told[1][1] is permanent
 
 
@@ -137,15 +139,15 @@ COLOUR: ContextVar[str] = ContextVar("colour", default="none")
 
 
 def test_current_is_the_context_of_the_handler_and_of_nobody_else() -> None:
-    context, inner = a_context(1), a_context(2)
+    context, inner = create_context(1), create_context(2)
     seen = []
 
     def handler(payload: bytes, ctx: Context) -> None:
         seen.append(current())
-        call(plain(lambda payload, ctx: seen.append(current())), b"", inner)
+        invoke(plain(lambda payload, ctx: seen.append(current())), b"", inner)
         seen.append(current())
 
-    call(plain(handler), b"", context)
+    invoke(plain(handler), b"", context)
     assert seen == [context, inner, context]
 
 
@@ -156,4 +158,4 @@ def test_what_a_handler_sets_ends_with_it() -> None:
         return before.encode()
 
     for colour in (b"red", b"blue"):
-        assert call(plain(handler), colour, a_context())[1][1] == b"none"
+        assert invoke(plain(handler), colour, create_context())[1][1] == b"none"

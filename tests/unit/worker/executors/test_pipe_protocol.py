@@ -7,7 +7,7 @@ import pytest
 from tq.model import cbor
 from tq.worker.executors import pipe_protocol
 
-FRAMES = [[pipe_protocol.READY, None], [pipe_protocol.SAID, 0, ["", b"x" * 5_000]], [pipe_protocol.STOP, True]]
+FRAMES = [[pipe_protocol.READY, None], [pipe_protocol.OUTCOME, 0, ["", b"x" * 5_000]], [pipe_protocol.STOP, True]]
 
 
 def test_frames_come_out_as_they_went_in_however_they_are_split() -> None:

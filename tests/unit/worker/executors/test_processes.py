@@ -13,40 +13,40 @@ from typing import Any
 import pytest
 import trio
 
-from tests.unit.worker.jobs import Ends, a_job, tell
+from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
 from tests.unit.worker.process_handlers import HANDLERS
 from tq.errors import ResourceFailed, StaleFence, TqError
 from tq.model.enums import COMPLETE, FAIL, UNSTARTED
 from tq.sim.random import SeededRandom
-from tq.worker.attempts.attempt import Job, Why
-from tq.worker.attempts.inputs import Got, Inputs
-from tq.worker.attempts.outcomes import CRASHED, SAID_STOPPED, STOPPED
-from tq.worker.context import Context, Saved
-from tq.worker.durable.step_log import Memory
-from tq.worker.durable.writer import Row, Stored
-from tq.worker.executors.processes import Processes
-from tq.worker.executors.recycling import NEVER, Recycling
+from tq.worker.attempts.attempt import RunningAttempt, StopReason
+from tq.worker.attempts.inputs import Inputs, PageCallback
+from tq.worker.attempts.outcomes import CRASHED, STOPPED, STOPPED_OUTCOME
+from tq.worker.context import CheckpointCallback, Context
+from tq.worker.durable.step_log import StepLog
+from tq.worker.durable.writer import Row, WriteResult
+from tq.worker.executors.processes import ProcessExecutor
+from tq.worker.executors.recycling import NO_RECYCLING, RecyclingLimits
 
 MODULE = "tests.unit.worker.process_handlers"
 
 
 class Rig:
-    def __init__(self, nursery: trio.Nursery, target: str, recycling: Recycling) -> None:
-        self.ends = Ends()
-        self.processes = Processes(self.ends, nursery, target, recycling, SeededRandom(7))
+    def __init__(self, nursery: trio.Nursery, target: str, recycling: RecyclingLimits) -> None:
+        self.ends = OutcomeRecorder()
+        self.processes = ProcessExecutor(self.ends, nursery, target, recycling, SeededRandom(7))
 
-    def start(self, type: str, payload: bytes = b"", number: int = 1) -> Job:
-        job = a_job(HANDLERS, type, payload, number)
+    def start(self, type: str, payload: bytes = b"", number: int = 1) -> RunningAttempt:
+        job = create_attempt(HANDLERS, type, payload, number)
         self.processes.start(job)
         return job
 
     async def until_ended(self, count: int) -> None:
-        await until(lambda: len(self.ends.said) >= count)
+        await until(lambda: len(self.ends.outcomes) >= count)
 
     async def result(self, type: str, payload: bytes = b"", number: int = 1) -> bytes:
         self.start(type, payload, number)
         await self.until_ended(number)
-        outcome, body = self.ends.of(number)
+        outcome, body = self.ends.outcome_of(number)
         assert outcome == COMPLETE, body
         result: bytes = body[1]
         return result
@@ -59,8 +59,8 @@ async def until(look: Callable[[], bool]) -> None:
 
 
 @asynccontextmanager
-async def a_rig(target: str = MODULE, recycling: Recycling = NEVER) -> AsyncIterator[Rig]:
-    processes: Processes | None = None
+async def a_rig(target: str = MODULE, recycling: RecyclingLimits = NO_RECYCLING) -> AsyncIterator[Rig]:
+    processes: ProcessExecutor | None = None
     try:
         async with trio.open_nursery() as nursery:
             rig = Rig(nursery, target, recycling)
@@ -81,33 +81,33 @@ async def test_a_child_runs_one_job_after_the_other() -> None:
         assert rig.processes.pids == [int(first)]
 
 
-class Kept:
+class FakeChannel:
     """A channel that answers at once."""
 
-    remembers = True
+    supports_steps = True
 
     def __init__(self, error: TqError | None = None) -> None:
         self.saves: list[tuple[int, bytes | None]] = []
         self.words: list[Any] = []
         self._error = error
 
-    def tell(self, context: Context) -> None:
+    def report_progress(self, context: Context) -> None:
         self.words.append(context.word)
 
-    def save(self, context: Context, number: int, data: bytes | None, done: Saved) -> None:
+    def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
         self.saves.append((context.fence, data))
         done(self._error)
 
 
 async def test_what_a_handler_says_on_the_way_goes_through_the_channel_of_its_job() -> None:
     async with a_rig() as rig:
-        channel = Kept()
+        channel = FakeChannel()
         for number, kept in ((1, None), (2, b"old")):
-            job = a_job(HANDLERS, "keeps", b"new", number)
+            job = create_attempt(HANDLERS, "keeps", b"new", number)
             job.context.channel, job.context.checkpoint_data = channel, kept
             rig.processes.start(job)
             await rig.until_ended(number)
-        assert [rig.ends.of(number)[1][1] for number in (1, 2)] == [b"nothing new", b"old new"]
+        assert [rig.ends.outcome_of(number)[1][1] for number in (1, 2)] == [b"nothing new", b"old new"]
         assert channel.saves == [(1_001, b"new"), (1_002, b"new")]
         # A word may be lost, or overtaken by the next one, on a busy machine; none is made up.
         assert {word[:2] for word in channel.words} <= {(1, 2), (2, 2)}
@@ -115,13 +115,13 @@ async def test_what_a_handler_says_on_the_way_goes_through_the_channel_of_its_jo
 
 async def test_what_is_said_of_a_job_that_is_over_is_not_taken_for_the_next_one() -> None:
     async with a_rig() as rig:
-        channel = Kept()
+        channel = FakeChannel()
         for number, type_ in ((1, "keeps"), (2, "talks-of-the-last")):
-            job = a_job(HANDLERS, type_, b"new", number)
+            job = create_attempt(HANDLERS, type_, b"new", number)
             job.context.channel = channel
             rig.processes.start(job)
             await rig.until_ended(number)
-        assert rig.ends.of(2)[1][1] == b"StaleFence"
+        assert rig.ends.outcome_of(2)[1][1] == b"StaleFence"
         assert channel.saves == [(1_001, b"new")]
         assert 99 not in [word[0] for word in channel.words]
 
@@ -129,25 +129,27 @@ async def test_what_is_said_of_a_job_that_is_over_is_not_taken_for_the_next_one(
 async def test_what_a_handler_remembers_goes_through_the_channel_and_comes_with_the_next_attempt() -> None:
     rows: list[list[Any]] = []
 
-    class Remembering(Kept):
+    class Remembering(FakeChannel):
         def now_ms(self) -> int:
             return 0
 
-        def remember(self, context: Context, number: int, new: list[Row], done: Callable[[Stored], None]) -> None:
+        def append_steps(
+            self, context: Context, number: int, new: list[Row], done: Callable[[WriteResult], None]
+        ) -> None:
             assert number == len(rows)
             rows.extend([7, row] for row, _undo, _is_further in new)
             done((7, [0] * len(new)))
 
     async with a_rig() as rig:
         for number in (1, 2, 3):
-            job = a_job(HANDLERS, "pays", b"500", number)
+            job = create_attempt(HANDLERS, "pays", b"500", number)
             job.context.id_bytes = bytes(16)
             job.context.channel = Remembering()
             if rows:
-                job.context.memory = Memory(job.context, [7, rows, None])
+                job.context.memory = StepLog(job.context, [7, rows, None])
             rig.processes.start(job)
             await rig.until_ended(number)
-        first, second, third = (rig.ends.of(number)[1][1] for number in (1, 2, 3))
+        first, second, third = (rig.ends.outcome_of(number)[1][1] for number in (1, 2, 3))
         assert first.startswith(b"500 by ")
         assert first == second == third
         assert len(rows) == 1
@@ -155,19 +157,19 @@ async def test_what_a_handler_remembers_goes_through_the_channel_and_comes_with_
 
 async def test_a_refused_checkpoint_fails_the_attempt() -> None:
     async with a_rig() as rig:
-        job = a_job(HANDLERS, "keeps", b"new")
-        job.context.channel = Kept(StaleFence("gone"))
+        job = create_attempt(HANDLERS, "keeps", b"new")
+        job.context.channel = FakeChannel(StaleFence("gone"))
         rig.processes.start(job)
         await rig.until_ended(1)
-        outcome, body = rig.ends.of(1)
+        outcome, body = rig.ends.outcome_of(1)
         assert (outcome, body[0][:2]) == (FAIL, ["tq.errors.StaleFence", "gone"])
 
 
 async def test_results_of_others_that_did_not_come_with_the_grant_are_asked_for() -> None:
     large = b"x" * 3_000_000  # more than the pipe takes at once
 
-    class More(Kept):
-        def more(self, context: Context, number: int, cursor: bytes, got: Got, is_memory: bool) -> None:
+    class More(FakeChannel):
+        def fetch_page(self, context: Context, number: int, cursor: bytes, got: PageCallback, is_memory: bool) -> None:
             page = int.from_bytes(cursor, "big")
             row = [0, bytes(16), "completed", "text/plain", large + b"%d" % page, None]
             got(
@@ -178,13 +180,13 @@ async def test_results_of_others_that_did_not_come_with_the_grant_are_asked_for(
 
     async with a_rig() as rig:
         for number in (1, 2):
-            job = a_job(HANDLERS, "takes", number=number)
+            job = create_attempt(HANDLERS, "takes", number=number)
             job.context.channel = More(None)
             job.context.inputs = Inputs([[""], [[0, bytes(16), "completed", "text/plain", b"0", None]], b"\1"])
             rig.processes.start(job)
         await rig.until_ended(2)
-        assert rig.ends.of(1)[1][1] == b"x" * 19 + b"3"
-        assert rig.ends.of(2)[1][0][:2] == ["tq.errors.StaleFence", "gone"]
+        assert rig.ends.outcome_of(1)[1][1] == b"x" * 19 + b"3"
+        assert rig.ends.outcome_of(2)[1][0][:2] == ["tq.errors.StaleFence", "gone"]
 
 
 async def test_jobs_run_side_by_side_in_children_of_their_own() -> None:
@@ -192,7 +194,7 @@ async def test_jobs_run_side_by_side_in_children_of_their_own() -> None:
         for number in (1, 2):
             rig.start("pid", number=number)
         await rig.until_ended(2)
-        assert len({rig.ends.of(number)[1][1] for number in (1, 2)}) == 2
+        assert len({rig.ends.outcome_of(number)[1][1] for number in (1, 2)}) == 2
 
 
 async def test_the_context_goes_with_the_job() -> None:
@@ -205,7 +207,7 @@ async def test_a_large_payload_arrives() -> None:
     async with a_rig() as rig:
         rig.start("fail", b"x" * 10_000_000)
         await rig.until_ended(1)
-        outcome, (error, _permanent, _after) = rig.ends.of(1)
+        outcome, (error, _permanent, _after) = rig.ends.outcome_of(1)
         assert (outcome, error[:2]) == (FAIL, ["ValueError", "no luck"])
         assert "process_handlers.py" in error[2]
 
@@ -222,8 +224,8 @@ async def test_a_child_that_ends_crashes_its_attempt_alone(
         await until((tmp_path / "other").exists)
         rig.start(type_, payload)
         await rig.until_ended(1)
-        assert rig.ends.said[0][0] == 1
-        outcome, error = rig.ends.of(1)
+        assert rig.ends.outcomes[0][0] == 1
+        outcome, error = rig.ends.outcome_of(1)
         assert outcome == CRASHED
         assert cause in error[1]
         assert len(rig.processes.pids) == 1
@@ -238,14 +240,14 @@ async def test_a_child_killed_from_outside_is_a_crash() -> None:
         await until(lambda: rig.processes.pids == [pid])
         os.kill(pid, signal.SIGKILL)
         await rig.until_ended(2)
-        assert rig.ends.of(2)[0] == CRASHED
+        assert rig.ends.outcome_of(2)[0] == CRASHED
 
 
 async def test_a_child_may_end_itself_with_an_outcome() -> None:
     async with a_rig() as rig:
         rig.start("abandon")
         await rig.until_ended(1)
-        assert rig.ends.of(1) == (FAIL, [["Slow", "too slow", ""], True, None])
+        assert rig.ends.outcome_of(1) == (FAIL, [["Slow", "too slow", ""], True, None])
         assert int(await rig.result("pid", number=2)) > 0
 
 
@@ -264,10 +266,10 @@ async def test_a_running_handler_is_told_to_stop_and_its_child_lives(tmp_path: P
         pid = int(await rig.result("pid"))
         job = rig.start("spin", str(path).encode(), number=2)
         await until(path.exists)
-        tell(job, Why.LOST)
+        request_stop(job, StopReason.LOST)
         rig.processes.stop(job)
         await rig.until_ended(2)
-        assert rig.ends.of(2) == SAID_STOPPED
+        assert rig.ends.outcome_of(2) == STOPPED_OUTCOME
         assert path.read_text() == "stopped cancelled=True lost=True"
         assert int(await rig.result("pid", number=3)) == pid
 
@@ -277,10 +279,10 @@ async def test_one_that_is_stopped_names_what_it_waits_for(tmp_path: Path) -> No
     async with a_rig() as rig:
         job = rig.start("awaits", str(path).encode())
         await until(path.exists)
-        tell(job)
+        request_stop(job)
         rig.processes.stop(job)
         await rig.until_ended(1)
-        assert rig.ends.of(1) == (STOPPED, [[[bytes(16), True]], None, False])
+        assert rig.ends.outcome_of(1) == (STOPPED, [[[bytes(16), True]], None, False])
 
 
 async def test_one_that_does_not_stop_is_killed(tmp_path: Path) -> None:
@@ -288,21 +290,21 @@ async def test_one_that_does_not_stop_is_killed(tmp_path: Path) -> None:
     async with a_rig() as rig:
         job = rig.start("stubborn", str(path).encode())
         await until(path.exists)
-        tell(job)
+        request_stop(job)
         rig.processes.stop(job)
         rig.processes.kill(job)
         await rig.until_ended(1)
-        assert rig.ends.of(1) == SAID_STOPPED
+        assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
         assert rig.processes.pids == []
 
 
 async def test_a_job_stopped_before_its_child_has_begun() -> None:
     async with a_rig() as rig:
         job = rig.start("stubborn", b"/dev/null")
-        tell(job)
+        request_stop(job)
         rig.processes.stop(job)
         await rig.until_ended(1)
-        assert rig.ends.of(1) == SAID_STOPPED
+        assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
         (pid,) = rig.processes.pids
         assert int(await rig.result("pid", number=2)) == pid, "what it has imported so far is not lost"
 
@@ -310,11 +312,11 @@ async def test_a_job_stopped_before_its_child_has_begun() -> None:
 async def test_a_job_whose_time_is_shorter_than_the_import_comes_again() -> None:
     async with a_rig() as rig:
         for number in (1, 2):
-            job = a_job(HANDLERS, "pid", number=number)
+            job = create_attempt(HANDLERS, "pid", number=number)
             job.timeout_ms = 4
             rig.processes.start(job)
             await rig.until_ended(number)
-            assert rig.ends.of(number) == (UNSTARTED, None), "no attempt is counted"
+            assert rig.ends.outcome_of(number) == (UNSTARTED, None), "no attempt is counted"
         (pid,) = rig.processes.pids
         assert int(await rig.result("pid", number=3)) == pid
 
@@ -324,7 +326,7 @@ async def test_a_child_that_hangs_in_its_import_is_replaced(monkeypatch: pytest.
     async with a_rig() as rig:
         job = rig.start("pid")
         (pid,) = rig.processes.pids
-        tell(job)
+        request_stop(job)
         rig.processes.stop(job)
         await rig.until_ended(1)
         assert int(await rig.result("pid", number=2)) != pid
@@ -335,11 +337,11 @@ async def test_a_handler_that_closes_all_descriptors_has_its_time_and_its_result
         assert await rig.result("close", b"0.1") == b"closed"
         job = rig.start("close", b"600", 2)
         await until(lambda: len(rig.processes.pids) == 1)
-        tell(job)
+        request_stop(job)
         rig.processes.stop(job)
         rig.processes.kill(job)
         await rig.until_ended(2)
-        assert rig.ends.of(2) == SAID_STOPPED
+        assert rig.ends.outcome_of(2) == STOPPED_OUTCOME
 
 
 @pytest.mark.parametrize("way", [b"returns", b"raises", b"exits", b"keeps", b"in a pool"])
@@ -354,7 +356,7 @@ async def test_a_copy_does_not_leave_the_last_word_of_its_original_either() -> N
     async with a_rig() as rig:
         rig.start("fork", b"is stopped")
         await rig.until_ended(1)
-        assert rig.ends.of(1)[0] == CRASHED
+        assert rig.ends.outcome_of(1)[0] == CRASHED
 
 
 @pytest.mark.parametrize("what", [b"threads", b"descriptors"])
@@ -384,7 +386,7 @@ async def test_a_module_that_a_child_cannot_import_fails_the_attempt_and_says_wh
     async with a_rig("tests.unit.worker.broken_handlers") as rig:
         rig.start("pid")
         await rig.until_ended(1)
-        outcome, (error, _permanent, _after) = rig.ends.of(1)
+        outcome, (error, _permanent, _after) = rig.ends.outcome_of(1)
         assert outcome == FAIL
         assert "only the first process may import this" in error[1]
         assert rig.processes.pids == []
@@ -394,7 +396,7 @@ async def test_a_child_without_the_handler_says_so() -> None:
     async with a_rig("tq.samples") as rig:
         rig.start("pid")
         await rig.until_ended(1)
-        assert "no handler for 'pid'" in rig.ends.of(1)[1][0][1]
+        assert "no handler for 'pid'" in rig.ends.outcome_of(1)[1][0][1]
 
 
 async def test_closing_ends_idle_and_busy_children() -> None:
@@ -408,9 +410,11 @@ async def test_closing_ends_idle_and_busy_children() -> None:
 
 
 @pytest.mark.parametrize(
-    ("recycling", "lives"), [(Recycling(tasks_max=2), [2, 2, 1]), (Recycling(memory_bytes_max=1), [1] * 5)]
+    ("recycling", "lives"), [(RecyclingLimits(tasks_max=2), [2, 2, 1]), (RecyclingLimits(memory_bytes_max=1), [1] * 5)]
 )
-async def test_a_child_that_has_lived_long_enough_ends_between_two_jobs(recycling: Recycling, lives: list[int]) -> None:
+async def test_a_child_that_has_lived_long_enough_ends_between_two_jobs(
+    recycling: RecyclingLimits, lives: list[int]
+) -> None:
     async with a_rig(recycling=recycling) as rig:
         pids = [await rig.result("pid", number=number) for number in range(1, 6)]
         assert [len(list(group)) for _pid, group in groupby(pids)] == lives
@@ -422,14 +426,14 @@ async def test_a_child_that_has_lived_long_enough_ends_between_two_jobs(recyclin
 
 async def test_a_first_child_is_there_before_any_job() -> None:
     async with a_rig() as rig:
-        assert await rig.processes.warm() is None
+        assert await rig.processes.prestart() is None
         (pid,) = rig.processes.pids
         assert int(await rig.result("pid")) == pid
 
 
 async def test_a_first_child_that_does_not_get_ready_says_why() -> None:
     async with a_rig("tests.unit.worker.broken_handlers") as rig:
-        failure = await rig.processes.warm()
+        failure = await rig.processes.prestart()
         assert isinstance(failure, ResourceFailed)
         assert "only the first process may import this" in failure.message
         assert rig.processes.pids == []
@@ -440,7 +444,7 @@ async def test_no_child_can_be_started(monkeypatch: pytest.MonkeyPatch) -> None:
     async with a_rig() as rig:
         rig.start("pid")
         await rig.until_ended(1)
-        outcome, (error, permanent, _after) = rig.ends.of(1)
+        outcome, (error, permanent, _after) = rig.ends.outcome_of(1)
         assert (outcome, permanent) == (FAIL, False)
         assert error[0] == "OSError"
         assert "child process" in error[1]

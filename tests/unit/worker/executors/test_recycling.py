@@ -6,13 +6,13 @@ import pytest
 
 from tq import limits
 from tq.sim.random import SeededRandom
-from tq.worker.executors.recycling import NEVER, Life, Recycling
+from tq.worker.executors.recycling import NO_RECYCLING, RecyclingBudget, RecyclingLimits
 
 
 def tasks_of_a_life(tasks_max: int, seed: int) -> int:
-    life = Life(Recycling(tasks_max=tasks_max), SeededRandom(seed))
+    life = RecyclingBudget(RecyclingLimits(tasks_max=tasks_max), SeededRandom(seed))
     for count in range(1, 10_000):
-        why = life.task_ended()
+        why = life.count_task()
         if why is not None:
             assert "--max-tasks" in why
             assert f" {count})" in why
@@ -33,13 +33,13 @@ def test_small_numbers_are_kept(count: int) -> None:
 
 
 def test_lives_end_above_so_much_memory() -> None:
-    recycling = Recycling(memory_bytes_max=1_000 * limits.MIB)
+    recycling = RecyclingLimits(memory_bytes_max=1_000 * limits.MIB)
     bounds = set()
     for seed in range(20):
-        life = Life(recycling, SeededRandom(seed))
-        life.task_ended()
-        bound = next(mb for mb in range(1, 1_100) if life.grown(mb * limits.MIB) is not None)
-        assert f" {bound} MiB" in str(life.grown(bound * limits.MIB))
+        life = RecyclingBudget(recycling, SeededRandom(seed))
+        life.count_task()
+        bound = next(mb for mb in range(1, 1_100) if life.check_memory(mb * limits.MIB) is not None)
+        assert f" {bound} MiB" in str(life.check_memory(bound * limits.MIB))
         bounds.add(bound)
     assert min(bounds) >= 900
     assert max(bounds) <= 1_001
@@ -47,16 +47,16 @@ def test_lives_end_above_so_much_memory() -> None:
 
 
 def test_one_that_is_too_large_from_the_start_runs_a_task_in_each_life() -> None:
-    life = Life(Recycling(memory_bytes_max=1), SeededRandom(7))
-    assert life.grown(limits.MIB) is None
-    life.task_ended()
-    assert life.grown(limits.MIB) is not None
+    life = RecyclingBudget(RecyclingLimits(memory_bytes_max=1), SeededRandom(7))
+    assert life.check_memory(limits.MIB) is None
+    life.count_task()
+    assert life.check_memory(limits.MIB) is not None
 
 
 def test_without_limits_it_lives_on() -> None:
-    life = Life(NEVER, SeededRandom(7))
-    assert (NEVER.is_on, life.is_measured) == (False, False)
-    assert Recycling(tasks_max=1).is_on
-    assert Recycling(memory_bytes_max=1).is_on
-    assert {life.task_ended() for _ in range(1_000)} == {None}
-    assert life.grown(1 << 60) is None
+    life = RecyclingBudget(NO_RECYCLING, SeededRandom(7))
+    assert (NO_RECYCLING.is_enabled, life.has_memory_limit) == (False, False)
+    assert RecyclingLimits(tasks_max=1).is_enabled
+    assert RecyclingLimits(memory_bytes_max=1).is_enabled
+    assert {life.count_task() for _ in range(1_000)} == {None}
+    assert life.check_memory(1 << 60) is None

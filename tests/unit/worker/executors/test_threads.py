@@ -10,13 +10,13 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.unit.worker.jobs import Ends, a_job, tell
+from tests.unit.worker.jobs import OutcomeRecorder, create_attempt, request_stop
 from tq.model.enums import COMPLETE, FAIL
 from tq.verdicts import Stopped
-from tq.worker.attempts.attempt import Job
-from tq.worker.attempts.outcomes import SAID_STOPPED
+from tq.worker.attempts.attempt import RunningAttempt
+from tq.worker.attempts.outcomes import STOPPED_OUTCOME
 from tq.worker.context import Context
-from tq.worker.executors.threads import Threads
+from tq.worker.executors.threads import ThreadExecutor
 from tq.worker.handlers import Handlers
 
 
@@ -37,14 +37,14 @@ class Loop:
 class Rig:
     def __init__(self) -> None:
         self.loop = Loop()
-        self.ends = Ends()
-        self.threads = Threads(self.ends, self.loop.soon)
+        self.ends = OutcomeRecorder()
+        self.threads = ThreadExecutor(self.ends, self.loop.soon)
         self.handlers = Handlers()
         self.entered = threading.Semaphore(0)
         self.go_on = threading.Event()
 
     def until_ended(self, count: int) -> None:
-        self.loop.until(lambda: len(self.ends.said) >= count)
+        self.loop.until(lambda: len(self.ends.outcomes) >= count)
 
 
 @pytest.fixture
@@ -76,31 +76,31 @@ def test_a_thread_runs_one_job_after_the_other(rig: Rig) -> None:
 
     rig.handlers.register("t", handler)
     for number in range(1, 6):
-        rig.threads.start(a_job(rig.handlers, "t", b"%d" % number, number))
+        rig.threads.start(create_attempt(rig.handlers, "t", b"%d" % number, number))
         rig.until_ended(number)
-        assert rig.ends.of(number) == (COMPLETE, ["application/octet-stream", b"%d%d" % (number, number)])
+        assert rig.ends.outcome_of(number) == (COMPLETE, ["application/octet-stream", b"%d%d" % (number, number)])
     assert len(names) == 1
 
 
 def test_jobs_run_side_by_side(rig: Rig) -> None:
     rig.handlers.register("t", spin(rig))
     for number in (1, 2, 3):
-        rig.threads.start(a_job(rig.handlers, "t", number=number))
+        rig.threads.start(create_attempt(rig.handlers, "t", number=number))
     for _ in range(3):
         assert rig.entered.acquire(timeout=20)
     rig.go_on.set()
     rig.until_ended(3)
-    assert {said[0] for _, said in rig.ends.said} == {COMPLETE}
+    assert {said[0] for _, said in rig.ends.outcomes} == {COMPLETE}
 
 
 def test_a_burst_of_ends_wakes_the_loop_once(rig: Rig) -> None:
     rig.handlers.register("t", spin(rig))
     for number in (1, 2, 3):
-        rig.threads.start(a_job(rig.handlers, "t", number=number))
+        rig.threads.start(create_attempt(rig.handlers, "t", number=number))
     for _ in range(3):
         assert rig.entered.acquire(timeout=20)
     rig.go_on.set()
-    while len(rig.threads.ended.waiting()) < 3:  # the loop does not look meanwhile
+    while len(rig.threads.completions.snapshot()) < 3:  # the loop does not look meanwhile
         threading.Event().wait(0.001)
     rig.until_ended(3)
     assert rig.loop.wakes == 1
@@ -112,27 +112,27 @@ def test_what_a_handler_raises_is_its_outcome(rig: Rig) -> None:
 
     rig.handlers.register("t", handler)
     for number in (1, 2):
-        rig.threads.start(a_job(rig.handlers, "t", number=number))
+        rig.threads.start(create_attempt(rig.handlers, "t", number=number))
         rig.until_ended(number)
-        outcome, (error, _permanent, _after) = rig.ends.of(number)
+        outcome, (error, _permanent, _after) = rig.ends.outcome_of(number)
         assert (outcome, error[0], error[1]) == (FAIL, "SystemExit", "not even this ends the thread")
         assert "test_threads.py" in error[2]
 
 
 def test_a_running_handler_is_interrupted_and_its_thread_goes_on(rig: Rig) -> None:
     rig.handlers.register("t", spin(rig))
-    job = a_job(rig.handlers, "t")
+    job = create_attempt(rig.handlers, "t")
     rig.threads.start(job)
     assert rig.entered.acquire(timeout=20)
-    tell(job)
+    request_stop(job)
     rig.threads.stop(job)
     rig.until_ended(1)
-    assert rig.ends.of(1) == SAID_STOPPED
+    assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
     rig.go_on.set()
-    rig.threads.start(a_job(rig.handlers, "t", number=2))
+    rig.threads.start(create_attempt(rig.handlers, "t", number=2))
     rig.until_ended(2)
-    assert rig.ends.of(2)[0] == COMPLETE
-    assert rig.threads._count == 1
+    assert rig.ends.outcome_of(2)[0] == COMPLETE
+    assert rig.threads._thread_count == 1
 
 
 def test_a_handler_may_clean_up_when_it_is_stopped(rig: Rig) -> None:
@@ -147,10 +147,10 @@ def test_a_handler_may_clean_up_when_it_is_stopped(rig: Rig) -> None:
         return b""
 
     rig.handlers.register("t", handler)
-    job = a_job(rig.handlers, "t")
+    job = create_attempt(rig.handlers, "t")
     rig.threads.start(job)
     assert rig.entered.acquire(timeout=20)
-    tell(job)
+    request_stop(job)
     rig.threads.stop(job)
     rig.threads.stop(job)
     rig.until_ended(1)
@@ -165,41 +165,41 @@ def test_except_exception_does_not_catch_the_stop(rig: Rig) -> None:
             return b"swallowed"
 
     rig.handlers.register("t", handler)
-    job = a_job(rig.handlers, "t")
+    job = create_attempt(rig.handlers, "t")
     rig.threads.start(job)
     assert rig.entered.acquire(timeout=20)
-    tell(job)
+    request_stop(job)
     rig.threads.stop(job)
     rig.until_ended(1)
-    assert rig.ends.of(1) == SAID_STOPPED
+    assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
 
 
 def test_a_job_that_is_cancelled_before_it_begins_is_not_run(rig: Rig) -> None:
     ran = []
     rig.handlers.register("t", lambda payload, ctx: ran.append(1))
-    job = a_job(rig.handlers, "t")
-    tell(job)
+    job = create_attempt(rig.handlers, "t")
+    request_stop(job)
     rig.threads.start(job)
     rig.threads.stop(job)
     rig.until_ended(1)
-    assert rig.ends.of(1) == SAID_STOPPED
+    assert rig.ends.outcome_of(1) == STOPPED_OUTCOME
     assert ran == []
 
 
 def test_a_stop_that_comes_late_hits_nobody(rig: Rig) -> None:
     rig.handlers.register("t", lambda payload, ctx: payload)
-    job = a_job(rig.handlers, "t")
+    job = create_attempt(rig.handlers, "t")
     rig.threads.start(job)
-    while not rig.threads.ended.waiting():
+    while not rig.threads.completions.snapshot():
         threading.Event().wait(0.001)
-    tell(job)
+    request_stop(job)
     rig.threads.stop(job)  # the handler is over, the loop does not know yet
     rig.until_ended(1)
-    assert rig.ends.of(1)[0] == COMPLETE
+    assert rig.ends.outcome_of(1)[0] == COMPLETE
     rig.threads.stop(job)
-    rig.threads.start(a_job(rig.handlers, "t", number=2))
+    rig.threads.start(create_attempt(rig.handlers, "t", number=2))
     rig.until_ended(2)
-    assert rig.ends.of(2)[0] == COMPLETE
+    assert rig.ends.outcome_of(2)[0] == COMPLETE
 
 
 def test_stops_at_any_moment_lose_no_job_and_no_thread(rig: Rig) -> None:
@@ -216,25 +216,25 @@ def test_stops_at_any_moment_lose_no_job_and_no_thread(rig: Rig) -> None:
     sys.setswitchinterval(1e-6)
     try:
         for number in range(1, count + 1):
-            job = a_job(rig.handlers, "t", number=number)
+            job = create_attempt(rig.handlers, "t", number=number)
             rig.threads.start(job)
             for _ in range(number % 100 * 10):
                 pass  # shift the moment
-            tell(job)
+            request_stop(job)
             rig.threads.stop(job)
             rig.until_ended(number)
     finally:
         sys.setswitchinterval(interval)
-    outcomes = Counter(said[0] for _, said in rig.ends.said)
-    assert outcomes.keys() == {COMPLETE, SAID_STOPPED[0]}, "the moments were not mixed"
+    outcomes = Counter(said[0] for _, said in rig.ends.outcomes)
+    assert outcomes.keys() == {COMPLETE, STOPPED_OUTCOME[0]}, "the moments were not mixed"
     assert outcomes.total() == count
-    assert rig.threads._count == 1
+    assert rig.threads._thread_count == 1
     assert all(thread.is_alive() for thread in rig.threads._idle)
 
 
 def test_closing_ends_the_idle_threads(rig: Rig) -> None:
     rig.handlers.register("t", lambda payload, ctx: payload)
-    rig.threads.start(a_job(rig.handlers, "t"))
+    rig.threads.start(create_attempt(rig.handlers, "t"))
     rig.until_ended(1)
     (thread,) = rig.threads._idle
     rig.threads.close()
@@ -250,35 +250,35 @@ def test_without_a_thread_the_attempt_fails_and_the_next_one_may_run(rig: Rig, m
 
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", fails)
-        rig.threads.start(a_job(rig.handlers, "t", b"", 1))
-    assert rig.ends.of(1)[0] == FAIL
-    assert "can't start new thread" in rig.ends.of(1)[1][0][1]
-    rig.threads.start(a_job(rig.handlers, "t", b"", 2))
+        rig.threads.start(create_attempt(rig.handlers, "t", b"", 1))
+    assert rig.ends.outcome_of(1)[0] == FAIL
+    assert "can't start new thread" in rig.ends.outcome_of(1)[1][0][1]
+    rig.threads.start(create_attempt(rig.handlers, "t", b"", 2))
     rig.until_ended(2)
-    assert rig.ends.of(2)[0] == COMPLETE
+    assert rig.ends.outcome_of(2)[0] == COMPLETE
 
 
 def test_a_thread_goes_on_with_what_is_at_hand_without_the_loop(rig: Rig) -> None:
     """And leaves to the loop what is not for threads."""
     rig.handlers.register("t", lambda payload, ctx: payload)
     rig.handlers.register("p", lambda payload, ctx: payload, executor="process")
-    at_hand = [a_job(rig.handlers, name, b"", number) for number, name in enumerate("tttp", 2)]
+    at_hand = [create_attempt(rig.handlers, name, b"", number) for number, name in enumerate("tttp", 2)]
 
-    def follow(job: Job) -> Job | None:
-        job.following = at_hand.pop(0) if at_hand else None
-        return job.following
+    def follow(job: RunningAttempt) -> RunningAttempt | None:
+        job.successor = at_hand.pop(0) if at_hand else None
+        return job.successor
 
-    threads = Threads(rig.ends, rig.loop.soon, follow)
-    first = a_job(rig.handlers, "t")
+    threads = ThreadExecutor(rig.ends, rig.loop.soon, follow)
+    first = create_attempt(rig.handlers, "t")
     threads.start(first)
-    while len(threads.ended.waiting()) < 4:  # the loop does not look meanwhile
+    while len(threads.completions.snapshot()) < 4:  # the loop does not look meanwhile
         threading.Event().wait(0.001)
     rig.until_ended(4)
-    assert [number for number, _said in rig.ends.said] == [1, 2, 3, 4]
-    assert first.following is not None
-    assert first.following.is_begun
+    assert [number for number, _said in rig.ends.outcomes] == [1, 2, 3, 4]
+    assert first.successor is not None
+    assert first.successor.is_started_by_executor
     assert not at_hand
-    threads.start(a_job(rig.handlers, "t", number=9))
+    threads.start(create_attempt(rig.handlers, "t", number=9))
     rig.until_ended(5)
-    assert threads._count == 1, "it was idle once, after the last one"
+    assert threads._thread_count == 1, "it was idle once, after the last one"
     threads.close()

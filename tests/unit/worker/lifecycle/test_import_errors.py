@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tq.errors import ConfigError
-from tq.worker.lifecycle.import_errors import load_told
+from tq.worker.lifecycle.import_errors import load_or_explain
 
 
 @pytest.mark.parametrize(
@@ -26,7 +26,7 @@ def test_it_is_told_from_its_own_lines_on(
     monkeypatch.setattr(sys, "path", list(sys.path))
     (tmp_path / "fails_to_load.py").write_text(text)
     with pytest.raises(ConfigError) as caught:
-        load_told("fails_to_load:app")
+        load_or_explain("fails_to_load:app")
     told = caught.value.message.splitlines()
     assert told[0] == "cannot import module 'fails_to_load':"
     assert told[-1].startswith(last)
@@ -36,7 +36,7 @@ def test_it_is_told_from_its_own_lines_on(
 
 def test_what_we_say_ourselves_needs_no_traceback() -> None:
     with pytest.raises(ConfigError) as caught:
-        load_told("nowhere_at_all")
+        load_or_explain("nowhere_at_all")
     assert caught.value.message.startswith("cannot find module 'nowhere_at_all'")
 
 
@@ -49,4 +49,4 @@ def test_a_module_that_is_named_like_one_of_pythons_is_pointed_out(
     (tmp_path / "flat_project.py").write_text(text)
     (tmp_path / "queue.py").write_text("RULES = {}\n")
     with pytest.raises(ConfigError, match=r"queue\.py .*standard library.*Rename"):
-        load_told("flat_project")
+        load_or_explain("flat_project")

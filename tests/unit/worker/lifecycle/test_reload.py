@@ -15,7 +15,13 @@ import trio
 
 import tq.worker.handlers
 from tq.errors import ConfigError, ResourceFailed, Unsupported
-from tq.worker.lifecycle.reload import Watch, Watcher, files_of_failure, files_of_users, until_it_begins
+from tq.worker.lifecycle.reload import (
+    ChangeDetector,
+    FileWatcher,
+    run_or_wait_for_change,
+    traceback_files,
+    user_module_files,
+)
 
 ANEW = -1
 NOW_MS = 4_000_000_000_000  # later than any file is written
@@ -44,42 +50,42 @@ def test_users_files_are_those_of_their_modules_alone() -> None:
         sys,
         module("builtin", None),
     ]
-    assert files_of_users([mine, *others]) == {"/home/me/app/mine.py"}
-    assert __file__ in files_of_users(), "of all that is imported"
+    assert user_module_files([mine, *others]) == {"/home/me/app/mine.py"}
+    assert __file__ in user_module_files(), "of all that is imported"
 
 
 def test_a_change_is_one_of_time_or_size_or_that_it_went(tmp_path: Path) -> None:
     path = tmp_path / "a.py"
     for text, mtime_ns in (("x = 1", 2), ("x = 10", 1)):
         write(path, "x = 1", 1)
-        watch = Watch(NOW_MS, lambda: {str(path)})
-        assert watch.look() is None
+        watch = ChangeDetector(NOW_MS, lambda: {str(path)})
+        assert watch.poll() is None
         write(path, text, mtime_ns)
-        assert watch.look() == str(path)
-    watch = Watch(NOW_MS, lambda: {str(path)})
+        assert watch.poll() == str(path)
+    watch = ChangeDetector(NOW_MS, lambda: {str(path)})
     path.unlink()
-    assert watch.look() == str(path)
+    assert watch.poll() == str(path)
 
 
 def test_modules_that_are_imported_later_are_watched_from_then_on(tmp_path: Path) -> None:
     path = tmp_path / "a.py"
     files: set[str] = set()
-    watch = Watch(NOW_MS, lambda: files)
+    watch = ChangeDetector(NOW_MS, lambda: files)
     write(path, "x = 1", 1)
     files.add(str(path))
-    assert watch.look() is None
+    assert watch.poll() is None
     write(path, "x = 2", 2)
     files.clear()  # nor is one forgotten whose module went
-    assert watch.look() == str(path)
+    assert watch.poll() == str(path)
 
 
 def test_what_was_saved_while_the_code_was_loaded_has_changed(tmp_path: Path) -> None:
     path = tmp_path / "a.py"
     write(path, "x = 1", 5_000_000)
-    assert Watch(5, lambda: {str(path)}).look() is None
-    watch = Watch(4, lambda: {str(path)})
-    assert [watch.look(), watch.look()] == [str(path)] * 2
-    assert Watch(4, lambda: {str(path)}, now_ms=lambda: 4).look() is None, "written in the future"
+    assert ChangeDetector(5, lambda: {str(path)}).poll() is None
+    watch = ChangeDetector(4, lambda: {str(path)})
+    assert [watch.poll(), watch.poll()] == [str(path)] * 2
+    assert ChangeDetector(4, lambda: {str(path)}, now_ms=lambda: 4).poll() is None, "written in the future"
 
 
 def test_the_watcher_tells_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,7 +94,7 @@ def test_the_watcher_tells_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     write(path, "x = 1", 1)
     monkeypatch.setitem(sys.modules, "a_module_of_mine", module("a_module_of_mine", str(path)))
     told = []
-    watcher = Watcher(NOW_MS, told.append)
+    watcher = FileWatcher(NOW_MS, told.append)
     watcher.start()
     write(path, "x = 2", 2)
     watcher.join(20)
@@ -96,7 +102,7 @@ def test_the_watcher_tells_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_watcher_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    watcher = Watcher(NOW_MS, lambda path: None)
+    watcher = FileWatcher(NOW_MS, lambda path: None)
     watcher.stop()
     watcher.start()
     watcher.join(20)
@@ -113,12 +119,12 @@ def failure(text: str, path: Path) -> Exception:
 
 
 def test_a_failure_names_its_files(tmp_path: Path) -> None:
-    assert str(tmp_path / "a.py") in files_of_failure(failure("x = (", tmp_path / "a.py"))
+    assert str(tmp_path / "a.py") in traceback_files(failure("x = (", tmp_path / "a.py"))
     inner = failure("1 / 0", tmp_path / "b.py")
     outer = ConfigError("it cannot be loaded")
     outer.__cause__ = inner
-    assert files_of_failure(outer) & {str(tmp_path / "b.py")}
-    assert not {path for path in files_of_failure(outer) if "site-packages" in path}
+    assert traceback_files(outer) & {str(tmp_path / "b.py")}
+    assert not {path for path in traceback_files(outer) if "site-packages" in path}
 
 
 MENDS = {
@@ -146,7 +152,7 @@ def test_code_that_cannot_be_loaded_is_told_and_the_next_change_waited_for(
         raise failure("x = (", tmp_path / "a.py")
 
     with structlog.testing.capture_logs() as logs:
-        assert until_it_begins(run, NOW_MS, wait, ANEW) == ANEW
+        assert run_or_wait_for_change(run, NOW_MS, wait, ANEW) == ANEW
     assert len(waits) == 3
     assert [entry["event"] for entry in logs] == [
         "worker failed to start, waiting for a code change",
@@ -165,8 +171,8 @@ def test_what_is_no_matter_of_the_code_is_raised() -> None:
         raise AssertionError("it waits")
 
     with pytest.raises(Unsupported):
-        until_it_begins(refused, NOW_MS, no_wait, ANEW)
-    assert until_it_begins(lambda: 0, NOW_MS, no_wait, ANEW) == 0
+        run_or_wait_for_change(refused, NOW_MS, no_wait, ANEW)
+    assert run_or_wait_for_change(lambda: 0, NOW_MS, no_wait, ANEW) == 0
 
 
 @pytest.mark.parametrize("error", [ConfigError("no handlers"), ResourceFailed("no database")])
@@ -179,5 +185,5 @@ def test_what_a_change_may_mend_is_waited_for(
         raise error
 
     with structlog.testing.capture_logs() as logs:
-        assert until_it_begins(run, NOW_MS, lambda _seconds: write(tmp_path / "a.py", "", 1), ANEW) == ANEW
+        assert run_or_wait_for_change(run, NOW_MS, lambda _seconds: write(tmp_path / "a.py", "", 1), ANEW) == ANEW
     assert (logs[0].get("error") == str(error)) == isinstance(error, ConfigError)

@@ -10,14 +10,14 @@ import threading
 import pytest
 
 from tq.worker.lifecycle import signals
-from tq.worker.lifecycle.signals import LastResort, Signals
+from tq.worker.lifecycle.signals import ExitTimer, ShutdownSignals
 
 
 @pytest.mark.parametrize("numbers", [(signal.SIGTERM, signal.SIGTERM), (signal.SIGINT, signal.SIGTERM)])
 def test_the_first_signal_drains_and_each_later_one_quits(numbers: tuple[signal.Signals, ...]) -> None:
     calls: list[str] = []
     former = signal.getsignal(signal.SIGTERM)
-    with Signals(lambda: calls.append("drain"), lambda: calls.append("quit")):
+    with ShutdownSignals(lambda: calls.append("drain"), lambda: calls.append("quit")):
         for number in numbers:
             os.kill(os.getpid(), number)
         os.kill(os.getpid(), signal.SIGINT)
@@ -27,10 +27,10 @@ def test_the_first_signal_drains_and_each_later_one_quits(numbers: tuple[signal.
 
 def test_a_closed_terminal_drains_however_often_it_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        signals, "SIGNALS", (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+        signals, "SHUTDOWN_SIGNALS", (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
     )  # also where nohup runs the tests
     calls: list[str] = []
-    with Signals(lambda: calls.append("drain"), lambda: calls.append("quit")):
+    with ShutdownSignals(lambda: calls.append("drain"), lambda: calls.append("quit")):
         for number in (signal.SIGHUP, signal.SIGHUP, signal.SIGTERM):
             os.kill(os.getpid(), number)
     assert calls == ["drain", "quit"]
@@ -39,12 +39,12 @@ def test_a_closed_terminal_drains_however_often_it_is_said(monkeypatch: pytest.M
 def test_what_a_handler_does_to_signals_is_seen_and_undone() -> None:
     calls: list[str] = []
     former = signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    with Signals(lambda: calls.append("drain"), lambda: None) as taken:
+    with ShutdownSignals(lambda: calls.append("drain"), lambda: None) as taken:
         signal.raise_signal(signal.SIGALRM)  # of a timer that was left behind: it would end the process
-        assert not taken.are_taken
+        assert not taken.is_overridden
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        assert taken.are_taken
-        taken.take_back()
+        assert taken.is_overridden
+        taken.reinstall()
         os.kill(os.getpid(), signal.SIGTERM)
     assert calls == ["drain"]
     assert signal.signal(signal.SIGALRM, former) == signal.SIG_DFL
@@ -52,7 +52,7 @@ def test_what_a_handler_does_to_signals_is_seen_and_undone() -> None:
 
 def test_the_last_resort_ends_the_process_with_the_first_code() -> None:
     codes: queue.SimpleQueue[int] = queue.SimpleQueue()
-    resort = LastResort(0.001, codes.put)
+    resort = ExitTimer(0.001, codes.put)
     resort.arm(130)
     resort.arm(0)
     assert codes.get(timeout=20) == 130
@@ -61,7 +61,7 @@ def test_the_last_resort_ends_the_process_with_the_first_code() -> None:
 
 def test_it_does_nothing_to_a_process_that_ends_by_itself() -> None:
     codes: queue.SimpleQueue[int] = queue.SimpleQueue()
-    resort = LastResort(20, codes.put)
+    resort = ExitTimer(20, codes.put)
     resort.disarm()
     resort.arm(1)
     for thread in threading.enumerate():

@@ -7,48 +7,48 @@ from typing import Any
 import pytest
 import structlog
 
-from tests.unit.worker.jobs import a_job
+from tests.unit.worker.jobs import create_attempt
 from tq import App, as_completed, current
 from tq.sim.clock import VirtualClock
 from tq.testing import memory_broker
-from tq.worker.attempts.attempt import Job
+from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.handlers import Handlers
-from tq.worker.lifecycle.stuck_slots import HOPELESS_MS, WAITING_MS, Slots
+from tq.worker.lifecycle.stuck_slots import BLOCKED_WARNING_MS, STUCK_RESTART_MS, StuckSlotDetector
 
 HANDLERS = Handlers()
 HANDLERS.register("t", lambda payload, ctx: None)
 
 
-def jobs(*numbers: int) -> list[Job]:
-    return [a_job(HANDLERS, "t", number=number) for number in numbers]
+def jobs(*numbers: int) -> list[RunningAttempt]:
+    return [create_attempt(HANDLERS, "t", number=number) for number in numbers]
 
 
 def test_there_is_no_hope_when_none_stops_for_long() -> None:
     clock = VirtualClock()
-    slots, running = Slots(2, clock), jobs(1, 2)
+    slots, running = StuckSlotDetector(2, clock), jobs(1, 2)
     for job in running:
-        assert not slots.look(running)
-        clock.advance_ms(HOPELESS_MS)
-        assert not slots.look(running), "one may end yet"
-        job.is_given_up = True
-    assert not slots.look(running)
-    clock.advance_ms(HOPELESS_MS - 1)
-    assert not slots.look(running)
-    assert not slots.look(running[:1]), "a slot was free"
-    assert not slots.look(running)
-    clock.advance_ms(HOPELESS_MS)
-    assert slots.look(running)
+        assert not slots.poll(running)
+        clock.advance_ms(STUCK_RESTART_MS)
+        assert not slots.poll(running), "one may end yet"
+        job.is_abandoned = True
+    assert not slots.poll(running)
+    clock.advance_ms(STUCK_RESTART_MS - 1)
+    assert not slots.poll(running)
+    assert not slots.poll(running[:1]), "a slot was free"
+    assert not slots.poll(running)
+    clock.advance_ms(STUCK_RESTART_MS)
+    assert slots.poll(running)
 
 
 def test_handlers_that_all_wait_for_other_tasks_are_told_once() -> None:
     clock = VirtualClock()
-    slots, running = Slots(2, clock), jobs(1, 2)
+    slots, running = StuckSlotDetector(2, clock), jobs(1, 2)
 
     def looked() -> list[str]:
         with structlog.testing.capture_logs() as logs:
             for _ in range(3):
-                slots.look(running)
-                clock.advance_ms(WAITING_MS)
+                slots.poll(running)
+                clock.advance_ms(BLOCKED_WARNING_MS)
         return [entry["event"] for entry in logs]
 
     assert looked() == [], "they do something"

@@ -9,12 +9,12 @@ from typing import Any
 import structlog
 import trio
 
-from tests.unit.worker.jobs import a_context
+from tests.unit.worker.jobs import create_context
 from tq.sim.clock import VirtualClock
 from tq.worker.context import Context
-from tq.worker.executors.invoke import acall
+from tq.worker.executors.invoke import ainvoke
 from tq.worker.handlers import Handler
-from tq.worker.lifecycle.watchdog import HELD_MS, LOST_MS, Loop, Watch, held_by
+from tq.worker.lifecycle.watchdog import BLOCKED_EXIT_MS, BLOCKED_WARNING_MS, Watchdog, WatchedLoop, describe_blocker
 
 
 class Rig:
@@ -23,13 +23,13 @@ class Rig:
         self.posted: list[Callable[[], None]] = []
         self.is_busy = True
         self.calls: list[str] = []
-        self.watch = Watch(
+        self.watch = Watchdog(
             self.clock,
             lambda: self.is_busy,
             lambda: self.calls.append("drain"),
             lambda: self.calls.append("end"),
         )
-        self.watch.loops.append(Loop("trio", threading.get_ident(), self.posted.append))
+        self.watch.loops.append(WatchedLoop("trio", threading.get_ident(), self.posted.append))
 
     def turn(self) -> None:
         while self.posted:
@@ -37,18 +37,18 @@ class Rig:
 
     def after(self, ms: int) -> bool:
         self.clock.advance_ms(ms)
-        return self.watch.look()
+        return self.watch.poll()
 
 
 def test_a_loop_that_is_held_is_said_once_and_when_it_goes_on() -> None:
     rig = Rig()
     with structlog.testing.capture_logs() as logs:
         for _ in range(3):
-            rig.after(HELD_MS * 10)
+            rig.after(BLOCKED_WARNING_MS * 10)
             rig.turn()
         assert logs == []
         for _ in range(5):
-            rig.after(HELD_MS)
+            rig.after(BLOCKED_WARNING_MS)
         assert [entry["event"] for entry in logs] == ["handler is blocking the event loop"]
         rig.turn()
         rig.after(1)
@@ -58,7 +58,7 @@ def test_a_loop_that_is_held_is_said_once_and_when_it_goes_on() -> None:
 def test_a_loop_without_coroutines_is_left_asleep() -> None:
     rig = Rig()
     rig.is_busy = False
-    rig.after(HELD_MS)
+    rig.after(BLOCKED_WARNING_MS)
     assert rig.posted == []
 
 
@@ -69,10 +69,10 @@ def test_the_end_of_a_drain_ends_what_does_not_turn_and_nothing_else() -> None:
     rig.watch.run()
     assert rig.calls == ["drain"]
     assert not rig.after(1_999)
-    assert not rig.after(LOST_MS - 1)
+    assert not rig.after(BLOCKED_EXIT_MS - 1)
     rig.turn()
-    assert not rig.after(LOST_MS), "it turns: the worker ends by itself"
-    assert rig.after(LOST_MS)
+    assert not rig.after(BLOCKED_EXIT_MS), "it turns: the worker ends by itself"
+    assert rig.after(BLOCKED_EXIT_MS)
     assert rig.calls == ["drain", "end"]
 
 
@@ -80,14 +80,14 @@ def test_it_finds_the_task_and_the_line_that_hold_a_thread() -> None:
     found: list[dict[str, Any]] = []
 
     async def blocks(payload: bytes, ctx: Context) -> None:
-        looker = threading.Thread(target=lambda: found.append(held_by(ident)))
+        looker = threading.Thread(target=lambda: found.append(describe_blocker(ident)))
         looker.start()
         looker.join()
 
     ident = threading.get_ident()
-    trio.run(acall, Handler("shop.t", blocks, "async", ""), b"", a_context(7, "shop.t"), trio.Cancelled)
+    trio.run(ainvoke, Handler("shop.t", blocks, "async", ""), b"", create_context(7, "shop.t"), trio.Cancelled)
     (said,) = found
-    assert (said["type"], said["id"]) == ("shop.t", a_context(7).id)
+    assert (said["type"], said["id"]) == ("shop.t", create_context(7).id)
     assert "test_watchdog.py" in said["at"]
     assert " in blocks: looker." in said["at"]
     assert "await" in said["hint"]

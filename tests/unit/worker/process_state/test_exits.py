@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.worker.jobs import a_context
+from tests.unit.worker.jobs import create_context
 from tq.worker.context import CURRENT
 from tq.worker.process_state import exits
 
@@ -26,8 +26,8 @@ def test_handlers_are_refused_them(monkeypatch: pytest.MonkeyPatch, call: Any, n
     called: list[str] = []
     monkeypatch.setattr(os, name, lambda *_arguments: called.append(name))
     variables = copy_context()
-    variables.run(CURRENT.set, a_context())
-    with exits.refused():
+    variables.run(CURRENT.set, create_context())
+    with exits.guard_exit_calls():
         with pytest.raises(SystemExit, match=rf'os\.{name}\(\).*executor="process"'):
             variables.run(call)
         assert called == []

@@ -7,27 +7,27 @@ import threading
 
 import structlog
 
-from tq.worker.process_state.leak_check import THREADS_MAX, Leftovers, lowest_free
+from tq.worker.process_state.leak_check import LEAKED_THREADS_MAX, LeakMonitor, lowest_free_fd
 
 
 def test_threads_that_pile_up_are_said_once_for_each_doubling() -> None:
-    leftovers = Leftovers(threading.active_count())
+    leftovers = LeakMonitor(threading.active_count())
     over = threading.Event()
     with structlog.testing.capture_logs() as logs:
-        before = leftovers.look()["threads"]
+        before = leftovers.measure()["threads"]
         assert logs == []
-        for _ in range(THREADS_MAX + 1):
+        for _ in range(LEAKED_THREADS_MAX + 1):
             threading.Thread(target=over.wait, daemon=True).start()
-        assert leftovers.look()["threads"] == before + THREADS_MAX + 1
-        leftovers.look()
+        assert leftovers.measure()["threads"] == before + LEAKED_THREADS_MAX + 1
+        leftovers.measure()
     over.set()
-    assert [entry["threads"] for entry in logs] == [before + THREADS_MAX + 1]
+    assert [entry["threads"] for entry in logs] == [before + LEAKED_THREADS_MAX + 1]
 
 
 def test_open_descriptors_are_counted_from_below() -> None:
-    first = lowest_free()
+    first = lowest_free_fd()
     taken = [os.dup(0) for _ in range(5)]
-    assert lowest_free() >= first + 5
+    assert lowest_free_fd() >= first + 5
     for number in taken:
         os.close(number)
-    assert lowest_free() == first
+    assert lowest_free_fd() == first

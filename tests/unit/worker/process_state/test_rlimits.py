@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from tq.worker.process_state import rlimits
-from tq.worker.process_state.rlimits import Limits
+from tq.worker.process_state.rlimits import SavedLimits
 
 
 @pytest.fixture(autouse=True)
@@ -22,16 +22,16 @@ def put_back() -> Iterator[None]:
 
 def test_what_was_lowered_is_raised_again_and_what_was_raised_stays() -> None:
     depth, (soft, hard) = sys.getrecursionlimit(), resource.getrlimit(resource.RLIMIT_NOFILE)
-    limits = Limits()
-    assert limits.raise_again() == []
+    limits = SavedLimits()
+    assert limits.restore() == []
     sys.setrecursionlimit(depth - 100)
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft - 1, hard))
-    assert limits.raise_again() == ["recursion", "RLIMIT_NOFILE"]
+    assert limits.restore() == ["recursion", "RLIMIT_NOFILE"]
     assert (sys.getrecursionlimit(), resource.getrlimit(resource.RLIMIT_NOFILE)) == (depth, (soft, hard))
     sys.setrecursionlimit(depth + 100)
-    assert limits.raise_again() == []
+    assert limits.restore() == []
     assert sys.getrecursionlimit() == depth + 100
-    assert not limits.are_lost
+    assert not limits.is_unrestorable
 
 
 class System:
@@ -40,7 +40,7 @@ class System:
     RLIM_INFINITY = resource.RLIM_INFINITY
 
     def __init__(self) -> None:
-        self.limits = dict.fromkeys(rlimits.KINDS.values(), (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
+        self.limits = dict.fromkeys(rlimits.RLIMITS.values(), (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
 
     def getrlimit(self, kind: int) -> tuple[int, int]:
         return self.limits[kind]
@@ -53,9 +53,9 @@ class System:
 def test_a_limit_that_cannot_be_raised_again_is_told_once(monkeypatch: pytest.MonkeyPatch) -> None:
     system = System()
     monkeypatch.setattr(rlimits, "resource", system)
-    limits = Limits()
+    limits = SavedLimits()
     system.limits[resource.RLIMIT_AS] = (5, 10)
-    assert limits.raise_again() == ["RLIMIT_AS"]
-    assert limits.are_lost
+    assert limits.restore() == ["RLIMIT_AS"]
+    assert limits.is_unrestorable
     assert system.limits[resource.RLIMIT_AS] == (10, 10)
-    assert limits.raise_again() == []
+    assert limits.restore() == []

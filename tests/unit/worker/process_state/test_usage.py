@@ -8,24 +8,24 @@ import sys
 import psutil
 import pytest
 
-from tests.unit.worker.rig import Rig, grant
+from tests.unit.worker.rig import CoreRig, create_grant
 from tq.protocol import messages as m
 from tq.protocol.codec import decode, encode
-from tq.worker.process_state.usage import Usage
+from tq.worker.process_state.usage import UsageReporter
 
 
 def test_it_counts_the_worker_and_its_children() -> None:
-    rig = Rig()
-    rig.granted(rig.open(), grant(1), grant(2))
+    rig = CoreRig()
+    rig.reply_with_grants(rig.open(), create_grant(1), create_grant(2))
     child = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
     pids = [child.pid]
     try:
-        usage = Usage(rig.core, 4, lambda: pids, lambda: False, rig.clock)
-        alone = Usage(rig.core, 4, list, lambda: False, rig.clock)()
+        usage = UsageReporter(rig.core, 4, lambda: pids, lambda: False, rig.clock)
+        alone = UsageReporter(rig.core, 4, list, lambda: False, rig.clock)()
         both = usage()
         assert (both["slots"], both["running"], both["claimed"], both["processes"]) == (4, 2, 2, 2)
         assert both["stuck"] == 0
-        rig.core.jobs.running[1].is_given_up = True
+        rig.core.attempts.running[1].is_abandoned = True
         assert usage()["stuck"] == 1
         assert both["rss_bytes"] > 10_000_000
         assert both["rss_bytes"] > alone["rss_bytes"]
@@ -42,11 +42,11 @@ def test_it_counts_the_worker_and_its_children() -> None:
 
 
 def test_one_that_drains_says_so_and_no_other() -> None:
-    rig = Rig()
-    assert "draining" not in Usage(rig.core, 4, list, lambda: False, rig.clock)()
-    assert Usage(rig.core, 4, list, lambda: True, rig.clock)()["draining"] == 1
+    rig = CoreRig()
+    assert "draining" not in UsageReporter(rig.core, 4, list, lambda: False, rig.clock)()
+    assert UsageReporter(rig.core, 4, list, lambda: True, rig.clock)()["draining"] == 1
     rig.core.drain()
-    assert Usage(rig.core, 4, list, lambda: False, rig.clock)()["draining"] == 1
+    assert UsageReporter(rig.core, 4, list, lambda: False, rig.clock)()["draining"] == 1
 
 
 def test_it_says_what_it_can_where_no_descriptor_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,8 +55,8 @@ def test_it_says_what_it_can_where_no_descriptor_is_left(monkeypatch: pytest.Mon
     def fails(_process: object) -> None:
         raise OSError(24, "Too many open files")
 
-    rig = Rig()
-    usage = Usage(rig.core, 4, list, lambda: True, rig.clock)
+    rig = CoreRig()
+    usage = UsageReporter(rig.core, 4, list, lambda: True, rig.clock)
     monkeypatch.setattr(psutil.Process, "cpu_percent", fails)
     said = usage()
     assert (said["draining"], said["slots"], said["rss_bytes"]) == (1, 4, 0)

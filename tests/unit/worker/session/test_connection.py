@@ -11,14 +11,14 @@ import trio
 from tests.unit.client.fake_broker import CLOSE, FakeBroker
 from tq import limits
 from tq.errors import InvalidRequest, PayloadTooLarge, Unsupported, to_wire
-from tq.net.connect import Way
-from tq.net.options import Access
+from tq.net.connect import ConnectedSocket
+from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
 from tq.protocol.addresses import Address, parse_one
 from tq.protocol.connection import NEED_DATA, BrokerConnection
-from tq.protocol.peer import Lost
-from tq.worker.session.connection import Connection, dial
-from tq.worker.session.dns import Names
+from tq.protocol.peer import ConnectionLost
+from tq.worker.session.connection import Connection, connect
+from tq.worker.session.dns import CachingResolver
 
 
 def pong(request: Any) -> m.Message:
@@ -27,8 +27,8 @@ def pong(request: Any) -> m.Message:
 
 async def test_it_says_hello_and_gets_answers() -> None:
     with FakeBroker(pong) as broker:
-        connection = await dial(parse_one(broker.address), Access(broker.address), Names())
-        hello = await connection.greet("w")
+        connection = await connect(parse_one(broker.address), ConnectionOptions(broker.address), CachingResolver())
+        hello = await connection.handshake("w")
         assert (hello.node, connection.address) == ("n1", broker.address)
         connection.send([m.Ping(1), m.Ping(2)])
         answers: list[m.Message] = []
@@ -40,8 +40,8 @@ async def test_it_says_hello_and_gets_answers() -> None:
 
 async def test_a_message_that_cannot_be_encoded_keeps_no_other_from_leaving() -> None:
     with FakeBroker(pong) as broker:
-        connection = await dial(parse_one(broker.address), Access(broker.address), Names())
-        await connection.greet("w")
+        connection = await connect(parse_one(broker.address), ConnectionOptions(broker.address), CachingResolver())
+        await connection.handshake("w")
         wrong = [
             m.Progress(1, bytes(16), [[bytes(16), 1, 0, None, "\udce9"]]),
             m.TaskResult(2, bytes(16), [[bytes(16), 1, 0, ["", bytes(limits.FRAME_BYTES_MAX)]]]),
@@ -56,16 +56,16 @@ async def test_a_message_that_cannot_be_encoded_keeps_no_other_from_leaving() ->
 async def test_nobody_listens() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address: Address = listener.getsockname()
-    with pytest.raises(Lost, match=r"[Rr]efused"):
-        await dial(address, Access("here"), Names())
+    with pytest.raises(ConnectionLost, match=r"[Rr]efused"):
+        await connect(address, ConnectionOptions("here"), CachingResolver())
 
 
 async def test_the_end_of_the_connection_comes_out_of_read() -> None:
     with FakeBroker(lambda _request: CLOSE) as broker:
-        connection = await dial(parse_one(broker.address), Access(broker.address), Names())
-        await connection.greet("w")
+        connection = await connect(parse_one(broker.address), ConnectionOptions(broker.address), CachingResolver())
+        await connection.handshake("w")
         connection.send([m.Ping(1)])
-        with pytest.raises(Lost):
+        with pytest.raises(ConnectionLost):
             await connection.read()
         connection.send([m.Ping(2)])  # takes nothing, says nothing
         connection.close()
@@ -79,7 +79,7 @@ class Peer:
         ours.setblocking(False)
         self.socket.setblocking(False)
         self.protocol = BrokerConnection()
-        self.connection = Connection(Way(ours, None), ("127.0.0.1", 7379))
+        self.connection = Connection(ConnectedSocket(ours, None), ("127.0.0.1", 7379))
 
     async def receive(self) -> Any:
         while (event := self.protocol.next_event()) is NEED_DATA:
@@ -92,7 +92,7 @@ class Peer:
 
     async def open(self) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.connection.greet, "w")
+            nursery.start_soon(self.connection.handshake, "w")
             hello = await self.receive()
             self.say(m.HelloReply(hello.rid, 1, [], {}, 1_000, b"C" * 16, "n1", None, "tq/test", 0))
 
@@ -112,22 +112,22 @@ async def test_a_refusal_of_hello_is_raised() -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(refuse)
         with pytest.raises(Unsupported, match="too old"):
-            await peer.connection.greet("w")
+            await peer.connection.handshake("w")
     peer.close()
 
 
 async def test_a_broker_that_stops_before_hello_is_no_connection() -> None:
     peer = Peer()
     peer.say(m.GoAway("stopping"))
-    with pytest.raises(Lost):
-        await peer.connection.greet("w")
+    with pytest.raises(ConnectionLost):
+        await peer.connection.handshake("w")
     peer.close()
 
 
 async def test_a_hello_that_is_not_answered_has_an_end(autojump_clock: trio.abc.Clock) -> None:
     peer = Peer()
-    with pytest.raises(Lost, match="handshake"):
-        await peer.connection.greet("w")
+    with pytest.raises(ConnectionLost, match="handshake"):
+        await peer.connection.handshake("w")
     peer.close()
 
 
@@ -170,7 +170,7 @@ async def test_messages_before_the_end_are_read_first() -> None:
     peer.say(m.PingReply(1, 5))
     peer.socket.close()
     assert await peer.connection.read() == [m.PingReply(1, 5)]
-    with pytest.raises(Lost, match="closed the connection"):
+    with pytest.raises(ConnectionLost, match="closed the connection"):
         await peer.connection.read()
     peer.connection.close()
 
@@ -178,6 +178,6 @@ async def test_messages_before_the_end_are_read_first() -> None:
 async def test_another_protocol_is_told_as_such() -> None:
     peer = Peer()
     peer.socket.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
-    with pytest.raises(Lost, match="tq protocol"):
-        await peer.connection.greet("w")
+    with pytest.raises(ConnectionLost, match="tq protocol"):
+        await peer.connection.handshake("w")
     peer.close()

@@ -13,26 +13,26 @@ import structlog.testing
 from tests.unit.client.fake_broker import CLOSE, FakeBroker
 from tq.errors import BrokerUnavailable, NotLeader, SessionLost, to_wire
 from tq.model.enums import UNSTARTED
-from tq.net.options import Access
+from tq.net.options import ConnectionOptions
 from tq.protocol import messages as m
 from tq.sim.clock import VirtualClock
 from tq.sim.random import SeededRandom
 from tq.system import RealClock
-from tq.worker.session.heartbeats import ANSWER_S_MAX, Beat, Heartbeats, answer_seconds
+from tq.worker.session.heartbeats import REQUEST_TIMEOUT_S_MAX, HeartbeatThread, SessionSnapshot, request_timeout_s
 
 SESSION = b"S" * 16
 LONG_MS = 3_600_000
-GOOD = Beat(SESSION, 2 * LONG_MS, LONG_MS, [[b"T" * 16, 5]], ["t"])
+GOOD = SessionSnapshot(SESSION, 2 * LONG_MS, LONG_MS, [[b"T" * 16, 5]], ["t"])
 
 
 @attrs.define
 class Rig:
     """``said`` has what was told to the loop, in order."""
 
-    heartbeats: Heartbeats
+    heartbeats: HeartbeatThread
     said: queue.SimpleQueue[tuple[bytes, Any]]
     clock: VirtualClock
-    beats: list[Beat | None]
+    beats: list[SessionSnapshot | None]
 
     def next_said(self) -> tuple[bytes, Any]:
         return self.said.get(timeout=20)
@@ -45,11 +45,11 @@ Start = Callable[..., Rig]
 def start() -> Any:
     rigs = []
 
-    def start(brokers: str, beat: Beat | None = GOOD) -> Rig:
+    def start(brokers: str, beat: SessionSnapshot | None = GOOD) -> Rig:
         said: queue.SimpleQueue[tuple[bytes, Any]] = queue.SimpleQueue()
         clock, beats = VirtualClock(), [beat]
-        heartbeats = Heartbeats(
-            Access(brokers),
+        heartbeats = HeartbeatThread(
+            ConnectionOptions(brokers),
             "tq-worker/test",
             clock,
             SeededRandom(7),
@@ -83,7 +83,7 @@ def test_it_names_the_leases_and_takes_the_answer_to_the_loop(start: Start) -> N
 
 def test_it_goes_on_beating_on_one_connection(start: Start) -> None:
     with FakeBroker(fine) as broker:
-        rig = start(broker.address, Beat(SESSION, 30_000, 1, [], []))
+        rig = start(broker.address, SessionSnapshot(SESSION, 30_000, 1, [], []))
         for _ in range(5):
             rig.next_said()
         assert broker.connections == 1
@@ -93,9 +93,9 @@ def test_it_waits_for_a_session_and_begins_with_it_at_once(start: Start) -> None
     with FakeBroker(fine) as broker:
         rig = start(broker.address, None)
         rig.beats.append(GOOD)
-        rig.heartbeats.poke()
+        rig.heartbeats.wake()
         assert rig.next_said()[0] == SESSION
-        rig.heartbeats.poke()
+        rig.heartbeats.wake()
         rig.next_said()
         assert broker.connections == 1
 
@@ -113,7 +113,7 @@ def test_what_the_loop_cannot_give_back_leaves_before_the_next_beat(start: Start
     with FakeBroker(answer) as broker:
         rig = start(broker.address)
         rig.next_said()
-        rig.heartbeats.give_back([item])
+        rig.heartbeats.release([item])
         rig.next_said()
         _beat, lost, again, beat = broker.requests
         assert lost.items == again.items == [item]
@@ -142,7 +142,7 @@ def test_heartbeats_never_go_to_another_cluster(start: Start) -> None:
         rig = start(f"{ours.address},{other.address}")
         rig.next_said()
         ours.drop()
-        rig.heartbeats.poke()
+        rig.heartbeats.wake()
         rig.next_said()
         assert (other.connections, other.requests) == (1, [])
 
@@ -171,7 +171,7 @@ def test_goaway_moves_it_to_another_connection(start: Start) -> None:
     with FakeBroker(answer) as broker:
         rig = start(broker.address)
         rig.next_said()
-        rig.heartbeats.poke()
+        rig.heartbeats.wake()
         rig.next_said()
         assert broker.connections == 2
 
@@ -184,13 +184,15 @@ def test_a_broker_that_is_not_there_is_tried_until_it_is(start: Start) -> None:
 
 def test_a_late_heartbeat_names_who_ran() -> None:
     """Without its thread: the time it was due is long past."""
-    beat = Beat(SESSION, 30_000, 15_000, [], ["resize", "scan"])
+    beat = SessionSnapshot(SESSION, 30_000, 15_000, [], ["resize", "scan"])
     clock = VirtualClock()
-    heartbeats = Heartbeats(Access("a:1"), "c", clock, SeededRandom(7), lambda: beat, lambda _s, _a: None, dict)
+    heartbeats = HeartbeatThread(
+        ConnectionOptions("a:1"), "c", clock, SeededRandom(7), lambda: beat, lambda _s, _a: None, dict
+    )
     with structlog.testing.capture_logs() as logs:
-        heartbeats._look_late(clock.monotonic_ms() - 1_000)
+        heartbeats._warn_if_late(clock.monotonic_ms() - 1_000)
         assert logs == []
-        heartbeats._look_late(clock.monotonic_ms() - 5_000)
+        heartbeats._warn_if_late(clock.monotonic_ms() - 5_000)
     (log,) = logs
     assert "late" in log["event"]
     assert (log["late_ms"], log["running"]) == (5_000, ["resize", "scan"])
@@ -202,10 +204,10 @@ def test_a_beat_that_is_due_finds_a_broker_in_time_though_others_are_dead(
     addresses: int, lease_ms: int, heartbeat_ms: int
 ) -> None:
     """The old connection and every other address say nothing, each to the end of its time."""
-    answer_s = answer_seconds(Beat(SESSION, lease_ms, heartbeat_ms, [], []), addresses)
+    answer_s = request_timeout_s(SessionSnapshot(SESSION, lease_ms, heartbeat_ms, [], []), addresses)
     if lease_ms == 30_000 or addresses <= 3:
         assert heartbeat_ms + addresses * answer_s * 1000 < lease_ms
-    assert 0.2 < answer_s <= ANSWER_S_MAX
+    assert 0.2 < answer_s <= REQUEST_TIMEOUT_S_MAX
 
 
 def test_a_dead_address_among_three_costs_a_part_of_the_lease_alone(start: Start) -> None:
@@ -217,7 +219,7 @@ def test_a_dead_address_among_three_costs_a_part_of_the_lease_alone(start: Start
     ):
         brokers = f"{first.address},{second.address},{third.address}"
         begun = RealClock().monotonic_ms()
-        start(brokers, Beat(SESSION, 3_000, 1_000, [], [])).next_said()
+        start(brokers, SessionSnapshot(SESSION, 3_000, 1_000, [], [])).next_said()
         assert RealClock().monotonic_ms() - begun < 2_000
         assert first.requests
         assert second.requests

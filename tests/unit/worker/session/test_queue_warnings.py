@@ -6,21 +6,21 @@ from typing import Any
 
 import pytest
 
-from tests.unit.worker.rig import Rig, only
+from tests.unit.worker.rig import CoreRig, only_message
 from tq.errors import Backpressure
 from tq.protocol import messages as m
-from tq.worker.session.queue_warnings import UNKNOWN, Doubts
+from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT, QueueNameChecker
 
 NEAR = "Did you mean 'mail'?"
 
 
 def said(typed: list[str], known: list[str], theirs: list[str]) -> list[tuple[str, bool]]:
     """Each queue that is said, and whether with the near name."""
-    doubts = Doubts(typed, known)
+    doubts = QueueNameChecker(typed, known)
     if not doubts:
         return []
-    reply = m.QueuesReply(doubts.ask(7).rid, 1, [{"name": name} for name in theirs])
-    return [(values["queue"], NEAR in values["hint"]) for values in doubts.answered(reply)]
+    reply = m.QueuesReply(doubts.create_request(7).rid, 1, [{"name": name} for name in theirs])
+    return [(values["queue"], NEAR in values["hint"]) for values in doubts.on_reply(reply)]
 
 
 @pytest.mark.parametrize(
@@ -43,33 +43,33 @@ def test_a_name_that_neither_the_app_nor_the_cluster_knows_is_said(
     assert said(typed, known, theirs) == wanted
 
 
-def opened(**settings: Any) -> tuple[Rig, list[m.Message]]:
-    rig = Rig(**settings)
+def opened(**settings: Any) -> tuple[CoreRig, list[m.Message]]:
+    rig = CoreRig(**settings)
     rig.connect()
     return rig, rig.step()
 
 
 def test_it_is_asked_with_the_registration_and_said_once() -> None:
-    rig, sent = opened(queues_typed=("mial",), queues_known=("mail",))
-    only(sent, m.RegisterWorker)
-    asked = only(sent, m.Queues)
-    rig.core.received(m.QueuesReply(asked.rid, 1, [{"name": "mail"}]))
+    rig, sent = opened(explicit_queues=("mial",), app_queues=("mail",))
+    only_message(sent, m.RegisterWorker)
+    asked = only_message(sent, m.Queues)
+    rig.core.on_message(m.QueuesReply(asked.rid, 1, [{"name": "mail"}]))
     rig.step()
-    assert [event for event in rig.events() if event == UNKNOWN] == [UNKNOWN]
-    rig.core.disconnected()
+    assert [event for event in rig.events() if event == UNKNOWN_QUEUE_EVENT] == [UNKNOWN_QUEUE_EVENT]
+    rig.core.on_disconnected()
     rig.connect()
     assert [type(message) for message in rig.step()] == [m.RegisterWorker]
 
 
 def test_an_answer_that_was_lost_or_refused_is_asked_for_again() -> None:
-    rig, sent = opened(queues_typed=("mial",))
-    assert rig.refused(only(sent, m.Queues).rid, Backpressure("not now")) == []
-    rig.core.disconnected()
+    rig, sent = opened(explicit_queues=("mial",))
+    assert rig.reject(only_message(sent, m.Queues).rid, Backpressure("not now")) == []
+    rig.core.on_disconnected()
     rig.connect()
     sent = rig.step()
-    only(sent, m.RegisterWorker)
-    only(sent, m.Queues)
+    only_message(sent, m.RegisterWorker)
+    only_message(sent, m.Queues)
 
 
 def test_who_types_no_queue_asks_nothing() -> None:
-    assert [type(message) for message in opened(queues_known=("mail",))[1]] == [m.RegisterWorker]
+    assert [type(message) for message in opened(app_queues=("mail",))[1]] == [m.RegisterWorker]

@@ -10,15 +10,15 @@ import pytest
 from tq.errors import ConfigError
 from tq.protocol import messages as m
 from tq.protocol.codec import decode, encode
-from tq.worker.core import Settings
+from tq.worker.core import WorkerSettings
 from tq.worker.handlers import Handlers
-from tq.worker.session.registration import fitting
+from tq.worker.session.registration import validate_settings
 
-GOOD = Settings("w", ["default"], 4, 1_000, {"host": "caf\udce9", "pid": 1})
+GOOD = WorkerSettings("w", ["default"], 4, 1_000, {"host": "caf\udce9", "pid": 1})
 
 
 def test_what_fits_can_be_sent() -> None:
-    settings = fitting(GOOD, ["t"])
+    settings = validate_settings(GOOD, ["t"])
     message = m.RegisterWorker(1, bytes(16), settings.name, ["t"], settings.queues, settings.info)
     frame = encode(message)
     assert decode(frame[4], frame[5:]) == message
@@ -45,7 +45,7 @@ def test_what_fits_can_be_sent() -> None:
 )
 def test_what_does_not_is_named_with_a_way_out(change: dict[str, Any], types: list[str], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
-        fitting(attrs.evolve(GOOD, **change), types)
+        validate_settings(attrs.evolve(GOOD, **change), types)
 
 
 @pytest.mark.parametrize("content_type", ["x" * 129, "\ud800", None])

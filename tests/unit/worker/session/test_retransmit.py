@@ -10,13 +10,13 @@ from tq import limits
 from tq.model.enums import COMPLETE, RELEASE
 from tq.protocol.codec import encode
 from tq.protocol.messages import TaskResult
-from tq.protocol.outcomes import Item, failed, size_of
-from tq.worker.session.retransmit import IN_FLIGHT_MAX, Outbox
+from tq.protocol.outcomes import OutcomeItem, build_failure, estimate_size
+from tq.worker.session.retransmit import IN_FLIGHT_MAX, RetransmitQueue
 
-Sent = tuple[int, list[Item]]
+Sent = tuple[int, list[OutcomeItem]]
 
 
-def item(number: int, result: bytes = b"") -> Item:
+def item(number: int, result: bytes = b"") -> OutcomeItem:
     return [number.to_bytes(16, "big"), number, COMPLETE, ["", result]]
 
 
@@ -24,13 +24,13 @@ def fences(sent: list[Sent]) -> list[list[int]]:
     return [[item[1] for item in items] for _rid, items in sent]
 
 
-class Outcomes(Outbox[Item]):
+class Outcomes(RetransmitQueue[OutcomeItem]):
     def __init__(self) -> None:
-        super().__init__(size_of, limits.BATCH_TASKS_MAX)
+        super().__init__(estimate_size, limits.BATCH_TASKS_MAX)
         self.rids = count(1)
 
     def sent(self, now_ms: int = 0) -> list[Sent]:
-        return list(self.take(lambda: next(self.rids), now_ms))
+        return list(self.take_batches(lambda: next(self.rids), now_ms))
 
 
 @pytest.fixture
@@ -43,11 +43,11 @@ def test_what_waits_leaves_together_and_in_order(outbox: Outcomes) -> None:
         outbox.add(item(number))
     ((rid, items),) = outbox.sent()
     assert items == [item(0), item(1), item(2)]
-    assert (len(outbox), outbox.has_waiting, outbox.has_in_flight) == (3, False, True)
+    assert (len(outbox), outbox.has_unsent, outbox.has_in_flight) == (3, False, True)
     assert rid in outbox
-    assert outbox.answered(rid) == items
+    assert outbox.acknowledge(rid) == items
     assert len(outbox) == 0
-    assert outbox.answered(rid) == []
+    assert outbox.acknowledge(rid) == []
 
 
 def test_so_many_are_under_way_and_no_more(outbox: Outcomes) -> None:
@@ -56,7 +56,7 @@ def test_so_many_are_under_way_and_no_more(outbox: Outcomes) -> None:
         outbox.add(item(number))
         sent += outbox.sent()
     assert fences(sent) == [[n] for n in range(IN_FLIGHT_MAX)]
-    outbox.answered(sent[0][0])
+    outbox.acknowledge(sent[0][0])
     assert fences(outbox.sent()) == [[IN_FLIGHT_MAX, IN_FLIGHT_MAX + 1, IN_FLIGHT_MAX + 2]]
 
 
@@ -66,8 +66,8 @@ def test_what_was_not_taken_or_lost_goes_first_next_time_in_its_order(outbox: Ou
         outbox.add(item(number))
         sent += outbox.sent()
     outbox.add(item(3))
-    outbox.again(sent[0][0])
-    outbox.disconnected()
+    outbox.requeue(sent[0][0])
+    outbox.on_disconnected()
     assert fences(outbox.sent()) == [[1, 2, 0, 3]]
     assert not any(rid in outbox for rid, _items in sent)
 
@@ -76,10 +76,10 @@ def test_a_refused_item_is_found_and_dropped_and_batches_come_back(outbox: Outco
     for number in range(3):
         outbox.add(item(number))
     ((rid, _items),) = outbox.sent()
-    assert outbox.refused(rid, 0, 50, 1) is None
+    assert outbox.on_rejected(rid, 0, 50, 1) is None
     singles = outbox.sent()
     assert fences(singles) == [[0], [1], [2]]
-    assert outbox.refused(singles[1][0], 0, 50, 1) == item(1)
+    assert outbox.on_rejected(singles[1][0], 0, 50, 1) == item(1)
     for number in (4, 5):
         outbox.add(item(number))
     assert fences(outbox.sent()) == [[4, 5]]
@@ -90,12 +90,12 @@ def test_who_is_refused_again_and_again_waits_longer_each_time_and_holds_up_nobo
     now_ms, waits = 0, []
     for number in range(1, 10):
         ((rid, _items),) = outbox.sent(now_ms)
-        assert outbox.refused(rid, now_ms, 100, 10) is None
-        assert outbox.refused_bytes > len(b"large")
+        assert outbox.on_rejected(rid, now_ms, 100, 10) is None
+        assert outbox.rejected_bytes > len(b"large")
         outbox.add(item(number))
         ((other, _items),) = sent = outbox.sent(now_ms)
         assert fences(sent) == [[number]]
-        outbox.answered(other)
+        outbox.acknowledge(other)
         due_ms = outbox.wake_ms()
         assert due_ms is not None
         assert outbox.sent(due_ms - 1) == []
@@ -103,19 +103,19 @@ def test_who_is_refused_again_and_again_waits_longer_each_time_and_holds_up_nobo
         now_ms = due_ms
     assert waits == [100, 200, 400, 800, 1_600, 3_200, 3_200, 3_200, 3_200]
     ((rid, _items),) = outbox.sent(now_ms)
-    outbox.disconnected()  # which does not give it new tries
+    outbox.on_disconnected()  # which does not give it new tries
     ((rid, _items),) = outbox.sent(now_ms)
-    assert outbox.refused(rid, now_ms, 100, 10) == item(0, b"large")
+    assert outbox.on_rejected(rid, now_ms, 100, 10) == item(0, b"large")
     assert (len(outbox), outbox.wake_ms()) == (0, None)
 
 
 def test_what_is_over_need_not_be_sent(outbox: Outcomes) -> None:
     outbox.add(item(0))
-    outbox.refused(outbox.sent()[0][0], 0, 50, 2)
+    outbox.on_rejected(outbox.sent()[0][0], 0, 50, 2)
     outbox.add(item(1))
-    assert outbox.drop_refused(lambda item: True) == [item(0)]
+    assert outbox.drop_rejected(lambda item: True) == [item(0)]
     assert outbox.drop(lambda item: True) == [item(1)]
-    assert not outbox.has_waiting
+    assert not outbox.has_unsent
 
 
 def test_messages_stay_within_their_bounds(outbox: Outcomes) -> None:
@@ -124,13 +124,13 @@ def test_messages_stay_within_their_bounds(outbox: Outcomes) -> None:
     for number in range(3):
         outbox.add(item(number, b"x" * limits.RESULT_BYTES_MAX))
     for number in range(300):
-        outcome, body = failed("E" * 128, "m" * 4_000, "t" * limits.ERROR_TEXT_BYTES_MAX)
+        outcome, body = build_failure("E" * 128, "m" * 4_000, "t" * limits.ERROR_TEXT_BYTES_MAX)
         outbox.add([bytes(16), number, outcome, body])
     sent = []
-    while outbox.has_waiting:
+    while outbox.has_unsent:
         for rid, items in outbox.sent():
             sent.append(items)
-            outbox.answered(rid)
+            outbox.acknowledge(rid)
     assert sum(map(len, sent)) == 2 * limits.BATCH_TASKS_MAX + 303
     assert max(map(len, sent)) == limits.BATCH_TASKS_MAX
     assert (

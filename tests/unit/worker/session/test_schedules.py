@@ -6,82 +6,84 @@ from typing import Any
 
 import pytest
 
-from tests.unit.worker.rig import Rig
+from tests.unit.worker.rig import CoreRig
 from tq.errors import BrokerUnavailable, InvalidRequest, PermissionDenied, Unsupported, to_wire
 from tq.protocol import messages as m
-from tq.worker.session.schedules import LATER, REFUSED
+from tq.worker.session.schedules import SCHEDULE_REJECTED_EVENT, SCHEDULES_UNSUPPORTED_EVENT
 
 CRONS: list[tuple[str, dict[str, Any]]] = [("nightly", {"expression": "@daily"}), ("hourly", {"expression": "@hourly"})]
 
 
 @pytest.fixture
-def rig() -> Rig:
-    return Rig(crons=CRONS)
+def rig() -> CoreRig:
+    return CoreRig(crons=CRONS)
 
 
 def declared(out: list[m.Message]) -> list[m.DeclareCrons]:
     return [message for message in out if isinstance(message, m.DeclareCrons)]
 
 
-def lived(rig: Rig, ms: int) -> list[m.Message]:
+def lived(rig: CoreRig, ms: int) -> list[m.Message]:
     """Time passes, and the broker shows that it is there."""
     out = []
     for _ in range(ms // 500):
-        out += rig.after(500)
-        rig.core.received(m.PingReply(0, 1))
+        out += rig.advance(500)
+        rig.core.on_message(m.PingReply(0, 1))
     return out
 
 
-def opened(rig: Rig) -> m.DeclareCrons:
+def opened(rig: CoreRig) -> m.DeclareCrons:
     rig.connect()
     rig.register()
     (request,) = declared(rig.step())
     return request
 
 
-def test_each_session_declares_all(rig: Rig) -> None:
+def test_each_session_declares_all(rig: CoreRig) -> None:
     request = opened(rig)
     assert request.session == rig.core.session
     assert request.crons == [list(cron) for cron in CRONS]
-    rig.core.received(m.DeclareCronsReply(request.rid, 1, [None, to_wire(InvalidRequest("no such zone"))]))
-    assert (REFUSED, {"name": "hourly", "error": "no such zone"}) in rig.core.notes
+    rig.core.on_message(m.DeclareCronsReply(request.rid, 1, [None, to_wire(InvalidRequest("no such zone"))]))
+    assert (SCHEDULE_REJECTED_EVENT, {"name": "hourly", "error": "no such zone"}) in rig.core.log_events
     assert declared(lived(rig, 300_000)) == []
     assert rig.core.session is not None
-    rig.core.session_lost(rig.core.session)
+    rig.core.on_session_lost(rig.core.session)
     rig.register()
     assert declared(rig.step())
 
 
-def test_brokers_that_do_not_know_schedules_yet_are_asked_again(rig: Rig) -> None:
+def test_brokers_that_do_not_know_schedules_yet_are_asked_again(rig: CoreRig) -> None:
     request = opened(rig)
-    out = rig.refused(request.rid, Unsupported("upgrade n2"))
+    out = rig.reject(request.rid, Unsupported("upgrade n2"))
     assert declared(out) == []
-    assert [values for event, values in rig.notes if event == LATER] == [{"error": "upgrade n2"}]
+    assert [values for event, values in rig.log_events if event == SCHEDULES_UNSUPPORTED_EVENT] == [
+        {"error": "upgrade n2"}
+    ]
     (again,) = declared(lived(rig, 61_000))
-    rig.refused(again.rid, Unsupported("upgrade n2"))
-    assert [event for event, _values in rig.notes].count(LATER) == 1
+    rig.reject(again.rid, Unsupported("upgrade n2"))
+    assert [event for event, _values in rig.log_events].count(SCHEDULES_UNSUPPORTED_EVENT) == 1
     assert rig.core.session is not None, "it works on meanwhile"
 
 
-def test_what_may_pass_is_tried_again_and_what_will_not_is_told(rig: Rig) -> None:
+def test_what_may_pass_is_tried_again_and_what_will_not_is_told(rig: CoreRig) -> None:
     request = opened(rig)
-    rig.refused(request.rid, BrokerUnavailable("not now"))
+    rig.reject(request.rid, BrokerUnavailable("not now"))
     (again,) = declared(lived(rig, 1_500))
-    rig.refused(again.rid, PermissionDenied("not yours"))
-    assert (REFUSED, {"name": "all", "error": "not yours"}) in rig.notes
+    rig.reject(again.rid, PermissionDenied("not yours"))
+    assert (SCHEDULE_REJECTED_EVENT, {"name": "all", "error": "not yours"}) in rig.log_events
     assert declared(lived(rig, 300_000)) == []
     assert rig.core.session is not None
 
 
-def test_what_was_not_answered_is_said_to_the_next_broker(rig: Rig) -> None:
+def test_what_was_not_answered_is_said_to_the_next_broker(rig: CoreRig) -> None:
     opened(rig)
-    rig.core.disconnected()
+    rig.core.on_disconnected()
     rig.connect()
     assert declared(rig.step())
 
 
 def test_an_app_without_schedules_says_nothing() -> None:
-    rig = Rig()
+    rig = CoreRig()
     rig.connect()
     rig.register()
     assert declared(rig.step()) == []

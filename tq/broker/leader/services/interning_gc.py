@@ -14,86 +14,91 @@ from typing import Any
 
 from tq import limits
 from tq.broker.core.periodic import Propose
-from tq.broker.leader.name_admission import NewNames
+from tq.broker.leader.name_admission import NameAdmission
 from tq.errors import Backpressure, NotLeader, TqError
-from tq.statemachine.apply import Machine
+from tq.statemachine.apply import StateMachine
 from tq.statemachine.commands import NamesForget
 from tq.system import Clock
 
-SLICE = 500  # rows, an entry
+ROWS_PER_COMMAND = 500  # rows, an entry
 COMMAND_BYTES = 16
-REST_MS = 10_000
-REST_TIMES = (
+PAUSE_MS_MIN = 10_000
+PAUSE_FACTOR = (
     20  # as long as the search took: at most a twentieth of the time goes into it, also when all names are in use
 )
-WANTED_REST_TIMES = 4  # the same while something waits for it
-REFUSED_MS = 60_000  # until a cluster with older nodes is asked again
-WARN_AT = limits.NAMES_MAX * 4 // 5
+URGENT_PAUSE_FACTOR = 4  # the same while something waits for it
+REJECTED_PAUSE_MS = 60_000  # until a cluster with older nodes is asked again
+WARNING_THRESHOLD = limits.NAMES_MAX * 4 // 5
 
 
-class ForgetNames:
+class NameCollector:
     def __init__(
-        self, machine: Callable[[], Machine], clock: Clock, propose: Propose, log: Any, wanted: NewNames
+        self, machine: Callable[[], StateMachine], clock: Clock, propose: Propose, log: Any, wanted: NameAdmission
     ) -> None:
         self._machine = machine
         self._clock = clock
         self._propose = propose
         self._log = log
-        self._wanted = wanted
-        self._left = 0  # names behind the last search
-        self._is_under_way = False
-        self._began_ms: int | None = None
-        self._rest_until_ms = self._wanted_rest_until_ms = clock.monotonic_ms()
-        self._is_warned = False
+        self._name_admission = wanted
+        self._names_after_sweep = 0  # names behind the last search
+        self._is_in_flight = False
+        self._sweep_started_ms: int | None = None
+        self._paused_until_ms = self._urgent_paused_until_ms = clock.monotonic_ms()
+        self._has_warned = False
 
     def run_once(self) -> None:
-        self._wanted.look()
-        rest_until_ms = self._wanted_rest_until_ms if self._wanted else self._rest_until_ms
-        if self._is_under_way or self._clock.monotonic_ms() < rest_until_ms:
+        self._name_admission.reject_expired()
+        rest_until_ms = self._urgent_paused_until_ms if self._name_admission else self._paused_until_ms
+        if self._is_in_flight or self._clock.monotonic_ms() < rest_until_ms:
             return
         machine = self._machine()
-        most = max(machine.names.values())
-        self._warn(most)
-        if self._wanted or machine.is_sweeping or most >= (self._left + limits.NAMES_MAX) // 2:
-            self._step()
+        most = max(machine.name_counts.values())
+        self._warn_if_near_limit(most)
+        if self._name_admission or machine.is_sweeping or most >= (self._names_after_sweep + limits.NAMES_MAX) // 2:
+            self._propose_step()
 
-    def _step(self) -> None:
-        if self._began_ms is None:
-            self._began_ms = self._clock.monotonic_ms()
+    def _propose_step(self) -> None:
+        if self._sweep_started_ms is None:
+            self._sweep_started_ms = self._clock.monotonic_ms()
             if not self._machine().is_sweeping:
-                self._wanted.search_begins()
+                self._name_admission.on_sweep_started()
         try:
-            self._propose(NamesForget(SLICE), SLICE, COMMAND_BYTES, lambda answer, _index: self._done(answer))
+            self._propose(
+                NamesForget(ROWS_PER_COMMAND),
+                ROWS_PER_COMMAND,
+                COMMAND_BYTES,
+                lambda answer, _index: self._on_applied(answer),
+            )
         except (Backpressure, NotLeader):
             return  # the next look tries again
-        self._is_under_way = True
+        self._is_in_flight = True
 
-    def _done(self, answer: object) -> None:
-        self._is_under_way = False
+    def _on_applied(self, answer: object) -> None:
+        self._is_in_flight = False
         if answer is False:
-            self._step()
+            self._propose_step()
             return
         now_ms = self._clock.monotonic_ms()
-        began_ms, self._began_ms = self._began_ms, None
+        began_ms, self._sweep_started_ms = self._sweep_started_ms, None
         if isinstance(answer, TqError):  # older nodes, or another leader
-            self._rest_until_ms = self._wanted_rest_until_ms = now_ms + REFUSED_MS
-            self._wanted.search_ended(is_last=True)
+            self._paused_until_ms = self._urgent_paused_until_ms = now_ms + REJECTED_PAUSE_MS
+            self._name_admission.on_sweep_finished(is_last=True)
         else:
             assert began_ms is not None
-            self._left = max(self._machine().names.values())
+            self._names_after_sweep = max(self._machine().name_counts.values())
             took_ms = now_ms - began_ms
-            self._rest_until_ms = now_ms + max(REST_MS, REST_TIMES * took_ms)
-            self._wanted_rest_until_ms = now_ms + WANTED_REST_TIMES * took_ms
-            self._wanted.search_ended()
+            self._paused_until_ms = now_ms + max(PAUSE_MS_MIN, PAUSE_FACTOR * took_ms)
+            self._urgent_paused_until_ms = now_ms + URGENT_PAUSE_FACTOR * took_ms
+            self._name_admission.on_sweep_finished()
 
-    def _warn(self, most: int) -> None:
+    def _warn_if_near_limit(self, most: int) -> None:
         """Once each time that it becomes so."""
-        is_scarce = most >= WARN_AT
-        if is_scarce and not self._is_warned:
+        is_scarce = most >= WARNING_THRESHOLD
+        if is_scarce and not self._has_warned:
             self._log.warning(
                 "the number of queue or task type names is near its limit. At the limit, tasks with new names are "
                 "rejected",
-                **self._machine().names,
+                **self._machine().name_counts,
                 limit=limits.NAMES_MAX,
             )
-        self._is_warned = is_scarce
+        self._has_warned = is_scarce

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.rig import World, cancelled, fail, task, task_id
+from tests.unit.broker.rig import BrokerRig, cancelled, fail, task, task_id
 from tq import limits
-from tq.broker.core.periodic import PERIOD_MS
-from tq.broker.leader.services.advance_timers import KINDS, AdvanceTimers
+from tq.broker.core.periodic import TICK_MS
+from tq.broker.leader.services.advance_timers import TIMER_KINDS, TimerService
 from tq.errors import Backpressure, BrokerUnavailable
 from tq.model.task_spec import Retry
 from tq.protocol import messages as m
@@ -24,7 +24,7 @@ class Rig:
         self.refuse = False
         self.applied_index = 1
         self.looks = 0
-        self.service = AdvanceTimers(
+        self.service = TimerService(
             self._next_due_ms, lambda: self.now_ms, SeededRandom(1), self._propose, lambda: self.applied_index
         )
 
@@ -57,10 +57,10 @@ def test_the_store_is_looked_at_when_something_was_applied_or_is_due(rig):
     rig.due = {Timer.DUE: 1_500, Timer.DEADLINE: 2_000}
     assert rig.service.wait_ms() == 0
     rig.service.run_once()
-    assert (rig.looks, rig.service.wait_ms()) == (len(KINDS), 500)
+    assert (rig.looks, rig.service.wait_ms()) == (len(TIMER_KINDS), 500)
     rig.now_ms = 1_499
     rig.service.run_once()
-    assert (rig.looks, rig.service.wait_ms()) == (len(KINDS), 1)
+    assert (rig.looks, rig.service.wait_ms()) == (len(TIMER_KINDS), 1)
     rig.due[Timer.EXPIRES] = 1_400
     rig.applied_index += 1
     assert rig.service.wait_ms() == 0
@@ -126,20 +126,20 @@ def test_draws_differ(rig):
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def test_a_delay_ends_in_time_and_wakes(world):
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1, delay_ms=1_500))
-    rid = peer.ask_claim(session, 1, 1, 10_000)
+    rid = peer.send_claim(session, 1, 1, 10_000)
     world.advance_ms(1_450)
-    assert not peer.has(rid)
+    assert not peer.has_reply(rid)
     assert peer.state(task_id(1)) == "scheduled"
-    world.advance_ms(50 + 2 * PERIOD_MS)
-    assert len(peer.answer(rid).grants) == 1
+    world.advance_ms(50 + 2 * TICK_MS)
+    assert len(peer.reply(rid).grants) == 1
 
 
 def test_expiry(world):
@@ -193,7 +193,7 @@ def test_many_due_at_once_are_drained_slice_by_slice(world):
     peer = world.connect()
     for start in (0, 1_000):
         peer.submit(*[task(number, delay_ms=1_000) for number in range(start, start + 1_000)])
-    world.advance_ms(1_000 + 3 * PERIOD_MS)
+    world.advance_ms(1_000 + 3 * TICK_MS)
     (queue,) = peer.call(m.Queues).queues
     assert queue["scheduled"] == 0
     assert sum(queue["pending"].values()) == 2_000

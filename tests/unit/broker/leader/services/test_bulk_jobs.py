@@ -4,13 +4,13 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.rig import World, fail, task, task_id
+from tests.unit.broker.rig import BrokerRig, fail, task, task_id
 from tq import limits
 from tq.broker.leader.services import incremental
 from tq.errors import Backpressure, BrokerUnavailable, NotLeader
 from tq.protocol import messages as m
 from tq.statemachine.commands import JobStep
-from tq.statemachine.tasks.bulk_jobs import Job
+from tq.statemachine.tasks.bulk_jobs import BulkJob
 from tq.store.memory import MemoryStore
 from tq.store.tables import Table
 
@@ -21,10 +21,10 @@ class Rig:
     def __init__(self, *operations: bytes) -> None:
         self.txn = MemoryStore().txn
         for index, operation in enumerate(operations):
-            self.txn.put(Table.JOBS, operation, Job(0, [], None, 0, 0, index, []).dump())
+            self.txn.put(Table.JOBS, operation, BulkJob(0, [], None, 0, 0, index, []).encode())
         self.proposed: list[tuple[Any, Any]] = []
         self.refuse: Exception | None = None
-        self.jobs = incremental.Slices(lambda: incremental.bulk_job(self.txn), 1, self._propose)
+        self.jobs = incremental.IncrementalService(lambda: incremental.next_job_step(self.txn), 1, self._propose)
 
     def _propose(self, command, operations, size, done):
         if self.refuse:
@@ -68,7 +68,7 @@ def test_a_lost_step_is_taken_again_at_the_next_look():
 # ---- on a whole broker --------------------------------------------------------------------------------
 
 
-def dead_tasks(world: World, count: int):
+def dead_tasks(world: BrokerRig, count: int):
     peer = world.connect()
     session = peer.register()
     for start in range(0, count, 500):
@@ -88,7 +88,7 @@ def drain(peer, kind, operation, world, filter_=None):
 
 
 def test_a_bulk_retry_drains():
-    world = World()
+    world = BrokerRig()
     peer = dead_tasks(world, 1_500)
     first = peer.call(m.RetryTasks, A, None, {"state": "dead"}).job
     assert not first[4]
@@ -99,11 +99,11 @@ def test_a_bulk_retry_drains():
 
 
 def test_a_bulk_purge_drains_over_a_restart():
-    world = World()
+    world = BrokerRig()
     peer = dead_tasks(world, 1_500)
     peer.ask(m.PurgeTasks, A, None, {"state": "dead"})
     for _ in range(3):
-        world.peers[-1].world._pass()
+        world.peers[-1].rig._pass()
     world.lose_power()
     world.start()
     world.advance_ms(500)
@@ -114,12 +114,12 @@ def test_a_bulk_purge_drains_over_a_restart():
 
 
 def test_others_get_their_turn_while_a_job_runs():
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     register = peer.ask(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
     world.settle()
     world.finish_sync()
-    peer.answer(register)
+    peer.reply(register)
     for start in range(0, 4_000, 1_000):
         peer.ask(m.SubmitTask, [task(number) for number in range(start, start + 1_000)])
         world.settle()
@@ -132,8 +132,8 @@ def test_others_get_their_turn_while_a_job_runs():
     job = peer.ask(m.PurgeTasks, A, None, {"state": "cancelled"})
     world.settle()
     world.finish_sync()
-    peer.answer(job)
-    world.look()
+    peer.reply(job)
+    world.tick()
     other = world.connect()
     submit = other.ask(m.SubmitTask, [task(9_000)])
     for _ in range(3):

@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from tests.unit.broker.rig import LEASES, SESSION, World, complete, lease, task, task_id
-from tq.broker.leader.leases import PROPOSE_AGAIN_MS, Leases
-from tq.broker.leader.services.expire_leases import SLICE, ExpireLeases
+from tests.unit.broker.rig import LEASES, SESSION, BrokerRig, complete, lease, task, task_id
+from tq.broker.leader.leases import REPROPOSE_MS, LeaseTable
+from tq.broker.leader.services.expire_leases import LEASES_PER_COMMAND, LeaseExpiryService
 from tq.errors import Backpressure, SessionLost
 from tq.model.enums import Outcome
 from tq.protocol import messages as m
@@ -19,10 +19,10 @@ A, B = b"A" * 16, b"B" * 16
 class Rig:
     def __init__(self) -> None:
         self.clock = VirtualClock()
-        self.leases = Leases(self.clock, 1_000, 1_000)
+        self.leases = LeaseTable(self.clock, 1_000, 1_000)
         self.proposed: list[tuple[Any, int]] = []
         self.refuse = False
-        self.service = ExpireLeases(self.leases, self._propose)
+        self.service = LeaseExpiryService(self.leases, self._propose)
 
     def _propose(self, command, operations, size, done):
         if self.refuse:
@@ -32,7 +32,7 @@ class Rig:
     def advance_ms(self, by_ms: int) -> None:
         for _ in range(by_ms // 50):
             self.clock.advance_ms(50)
-            self.leases._look()
+            self.leases._advance_time()
 
 
 @pytest.fixture
@@ -41,11 +41,11 @@ def rig() -> Rig:
 
 
 def test_it_proposes_what_ran_out_and_no_more(rig):
-    rig.leases.open(A, "a", [], [])
-    rig.leases.granted(A, 1, [b"1" * 16])
+    rig.leases.open_session(A, "a", [], [])
+    rig.leases.add_leases(A, 1, [b"1" * 16])
     rig.service.run_once()
     assert rig.proposed == []
-    rig.leases.granted(B, 2, [b"2" * 16])
+    rig.leases.add_leases(B, 2, [b"2" * 16])
     rig.advance_ms(1_000)
     rig.service.run_once()
     assert rig.proposed == [(SessionsEnd([A]), 1), (LeasesExpire([[b"2" * 16, 2]]), 1)]
@@ -56,8 +56,8 @@ def test_it_proposes_what_ran_out_and_no_more(rig):
 def test_what_a_worker_holds_that_drains_goes_back(rig):
     """The others with it are crashes, as ever."""
     for session in (A, B):
-        rig.leases.open(session, "a", [], [])
-        rig.leases.granted(session, session[0], [session])
+        rig.leases.open_session(session, "a", [], [])
+        rig.leases.add_leases(session, session[0], [session])
     rig.leases.sessions[A].stats = {"draining": 1}
     rig.advance_ms(900)
     for session in (A, B):
@@ -72,23 +72,23 @@ def test_what_a_worker_holds_that_drains_goes_back(rig):
 
 
 def test_slices_are_bounded(rig):
-    rig.leases.granted(A, 0, [b"1" * 16] * (SLICE + 10))
+    rig.leases.add_leases(A, 0, [b"1" * 16] * (LEASES_PER_COMMAND + 10))
     rig.advance_ms(1_000)
     rig.service.run_once()
     rig.service.run_once()
-    assert [operations for _, operations in rig.proposed] == [SLICE, 10]
-    assert [len(command.items) for command, _ in rig.proposed] == [SLICE, 10]
+    assert [operations for _, operations in rig.proposed] == [LEASES_PER_COMMAND, 10]
+    assert [len(command.items) for command, _ in rig.proposed] == [LEASES_PER_COMMAND, 10]
 
 
 def test_overload_is_borne_and_tried_again(rig):
-    rig.leases.granted(A, 1, [b"1" * 16])
+    rig.leases.add_leases(A, 1, [b"1" * 16])
     rig.advance_ms(1_000)
     rig.refuse = True
     rig.service.run_once()
     rig.refuse = False
     rig.service.run_once()
     assert rig.proposed == [(LeasesExpire([[b"1" * 16, 1]]), 1)]
-    rig.advance_ms(PROPOSE_AGAIN_MS)
+    rig.advance_ms(REPROPOSE_MS)
     rig.service.run_once()
     assert len(rig.proposed) == 2, "the entry was lost"
 
@@ -96,7 +96,7 @@ def test_overload_is_borne_and_tried_again(rig):
 # ---- on a whole broker --------------------------------------------------------------------------------
 
 
-def granted(world: World):
+def granted(world: BrokerRig):
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1))
@@ -105,31 +105,31 @@ def granted(world: World):
 
 
 def test_a_lease_that_is_not_renewed_ends_as_a_crash():
-    world = World()
+    world = BrokerRig()
     peer, session, grant = granted(world)
     world.advance_ms(2_000)
-    peer.beat(session)  # alive, and says nothing of the task
+    peer.heartbeat(session)  # alive, and says nothing of the task
     world.advance_ms(900)
     assert peer.state(task_id(1)) == "running"
     world.advance_ms(300)
     found = peer.get(task_id(1))
     assert (found["state"], found["attempt"], found["crashes"]) == ("pending", 0, 1)
-    assert peer.beat(session, lease(grant)).lost == [lease(grant)]
+    assert peer.heartbeat(session, lease(grant)).lost == [lease(grant)]
     assert peer.report(session, complete(grant)) == [[2, 2]], "stale; the state is pending"
     assert world.broker.statistics.counters.leases_expired == 1
 
 
 def test_heartbeats_keep_a_task_for_ever():
-    world = World()
+    world = BrokerRig()
     peer, session, grant = granted(world)
     for _ in range(20):
         world.advance_ms(1_000)
-        assert peer.beat(session, lease(grant)) == m.HeartbeatReply(peer.rid, [], [], False)
+        assert peer.heartbeat(session, lease(grant)) == m.HeartbeatReply(peer.rid, [], [], False)
     assert peer.report(session, complete(grant)) == [0]
 
 
 def test_three_crashes_are_poison():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1))
@@ -138,13 +138,13 @@ def test_three_crashes_are_poison():
         assert (grant[1], grant[2]) == (1, seq - 1)
         for _ in range(4):
             world.advance_ms(1_000)
-            peer.beat(session)
+            peer.heartbeat(session)
     found = peer.get(task_id(1))
     assert (found["state"], found["reason"], found["crashes"]) == ("dead", "poison", 3)
 
 
 def test_a_silent_session_is_ended_and_its_tasks_are_crashes():
-    world = World()
+    world = BrokerRig()
     peer, session, grant = granted(world)
     for _ in range(5):  # renew the lease, but through the back door: nothing of the session is heard
         world.advance_ms(1_000)
@@ -152,7 +152,7 @@ def test_a_silent_session_is_ended_and_its_tasks_are_crashes():
     found = peer.get(task_id(1))
     assert (found["state"], found["crashes"]) == ("pending", 1)
     with pytest.raises(SessionLost):
-        peer.beat(session)
+        peer.heartbeat(session)
     with pytest.raises(SessionLost):
         peer.claim(session, 2)
     assert peer.call(m.Workers).workers == []
@@ -160,7 +160,7 @@ def test_a_silent_session_is_ended_and_its_tasks_are_crashes():
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_worker_that_is_killed_while_it_drains_costs_its_tasks_nothing(restarts):
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1), task(2))
@@ -180,29 +180,29 @@ def test_a_worker_that_is_killed_while_it_drains_costs_its_tasks_nothing(restart
 
 def test_a_heartbeat_behind_the_end_of_its_lease_is_told_so():
     """The entry that ends it is on its way: another one may have the task in a moment."""
-    world = World(late=True)
+    world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     ask = [peer.ask(m.RegisterWorker, SESSION, "w", ["work"], ["default"]), peer.ask(m.SubmitTask, [task(1)])]
     for _ in range(4):
         world.settle()
         world.finish_sync()
-    claimed = peer.ask_claim(SESSION, 1)
+    claimed = peer.send_claim(SESSION, 1)
     for _ in range(4):
         world.settle()
         world.finish_sync()
-    assert all(map(peer.has, ask))
-    (grant,) = peer.answer(claimed).grants
+    assert all(map(peer.has_reply, ask))
+    (grant,) = peer.reply(claimed).grants
     world.advance_ms(2_000)
-    peer.beat(SESSION)
+    peer.heartbeat(SESSION)
     world.advance_ms(1_100)
     assert peer.state(task_id(1)) == "running"
-    assert peer.beat(SESSION, lease(grant)).lost == [lease(grant)]
+    assert peer.heartbeat(SESSION, lease(grant)).lost == [lease(grant)]
     world.finish_sync()
     assert peer.state(task_id(1)) == "pending"
 
 
 def test_workers_that_vanish_together_are_noticed_together():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     peer.submit(*[task(number) for number in range(200)])
     for number in range(200):
@@ -215,31 +215,31 @@ def test_workers_that_vanish_together_are_noticed_together():
 
 
 def test_a_session_that_is_opened_again_in_the_entry_that_ends_it_lives():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     session = peer.register()
     broker = world.broker
     for command in (SessionsEnd([session]), SessionOpen(session, "worker-1", ["work"], ["default"])):
         broker.leadership.proposer.propose(command, 1, 64, lambda _answer, _index: None)
     world.settle()
-    assert peer.beat(session).lost == []
+    assert peer.heartbeat(session).lost == []
 
 
 def test_after_a_restart_each_lease_has_one_full_term():
-    world = World()
+    world = BrokerRig()
     _peer, session, grant = granted(world)
     world.advance_ms(2_500)
     world.restart()
     peer = world.connect()
     world.advance_ms(LEASES.lease_ms - 200)
     assert peer.state(task_id(1)) == "running"
-    assert peer.beat(session, lease(grant)).lost == []
+    assert peer.heartbeat(session, lease(grant)).lost == []
     world.advance_ms(2_000)
     assert peer.report(session, complete(grant)) == [0]
 
 
 def test_after_a_restart_what_nobody_renews_is_reclaimed():
-    world = World()
+    world = BrokerRig()
     granted(world)
     world.lose_power()
     world.start()
@@ -252,32 +252,32 @@ def test_after_a_restart_what_nobody_renews_is_reclaimed():
 
 def test_a_stopped_broker_gives_the_heartbeats_time_to_come():
     """SIGSTOP for an hour, then SIGCONT: the workers were alive all the time."""
-    world = World()
+    world = BrokerRig()
     peer, session, grant = granted(world)
     world.pause_ms(3_600_000)
     assert peer.state(task_id(1)) == "running"
     world.advance_ms(1_000)
-    assert peer.beat(session, lease(grant)).lost == []
+    assert peer.heartbeat(session, lease(grant)).lost == []
     world.advance_ms(2_500)
     assert peer.report(session, complete(grant)) == [0]
 
 
 @pytest.mark.parametrize("jump_ms", [-86_400_000, 86_400_000])
 def test_the_wall_clock_ends_no_lease(jump_ms):
-    world = World()
+    world = BrokerRig()
     peer, session, grant = granted(world)
     world.clock.jump_wall_ms(jump_ms)
     world.advance_ms(2_000)
     assert peer.state(task_id(1)) == "running"
-    assert peer.beat(session, lease(grant)).lost == []
+    assert peer.heartbeat(session, lease(grant)).lost == []
 
 
 def test_a_claim_is_a_sign_of_life():
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     session = peer.register()
     for seq in range(1, 6):
-        rid = peer.ask_claim(session, seq, 1, 3_000)
+        rid = peer.send_claim(session, seq, 1, 3_000)
         world.advance_ms(3_100)
-        assert peer.answer(rid).grants == []
+        assert peer.reply(rid).grants == []
     assert len(peer.call(m.Workers).workers) == 1

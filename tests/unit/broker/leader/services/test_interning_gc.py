@@ -5,11 +5,11 @@ from typing import Any
 import pytest
 import structlog
 
-from tests.unit.broker.rig import World, task, task_id
+from tests.unit.broker.rig import BrokerRig, task, task_id
 from tq import limits
-from tq.broker.leader.name_admission import NewNames
+from tq.broker.leader.name_admission import NameAdmission
 from tq.broker.leader.services import interning_gc
-from tq.broker.leader.services.interning_gc import REFUSED_MS, REST_MS, ForgetNames
+from tq.broker.leader.services.interning_gc import PAUSE_MS_MIN, REJECTED_PAUSE_MS, NameCollector
 from tq.errors import Backpressure, Unsupported
 from tq.protocol import messages as m
 from tq.sim.clock import VirtualClock
@@ -21,13 +21,13 @@ class Rig:
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
-        self.names = {"queues": 0, "types": 3}
+        self.name_counts = {"queues": 0, "types": 3}
         self.is_sweeping = False
         self.is_full = False
         self.under_way: list[Any] = []
         self.proposed = 0
-        self.wanted = NewNames(lambda: self, self.clock, self._propose)
-        self.service = ForgetNames(lambda: self, self.clock, self._propose, structlog.get_logger(), self.wanted)
+        self.wanted = NameAdmission(lambda: self, self.clock, self._propose)
+        self.service = NameCollector(lambda: self, self.clock, self._propose, structlog.get_logger(), self.wanted)
 
     def _propose(self, command, operations, size, done):
         if self.is_full:
@@ -54,19 +54,19 @@ def rig() -> Rig:
 
 
 def test_it_begins_when_half_of_the_room_is_used_up(rig):
-    rig.names["queues"] = limits.NAMES_MAX // 2 - 1
+    rig.name_counts["queues"] = limits.NAMES_MAX // 2 - 1
     assert rig.looks(50) == 0
-    rig.names["queues"] += 1
+    rig.name_counts["queues"] += 1
     assert rig.looks(50) == 1
     assert rig.looks(50) == 0, "one at a time"
     rig.answer(False)
     assert rig.proposed == 2, "and the next slice at once"
     rig.clock.advance_ms(1_950)  # and 50 before
-    rig.names["queues"] = 100
+    rig.name_counts["queues"] = 100
     rig.answer(True)
-    rig.names["queues"] = limits.NAMES_MAX // 2
+    rig.name_counts["queues"] = limits.NAMES_MAX // 2
     assert rig.looks(50) == 0
-    rig.names["queues"] += 50
+    rig.name_counts["queues"] += 50
     assert rig.looks(39_900) == 0, "it rests twenty times as long as it took"
     assert rig.looks(50) == 1
 
@@ -77,15 +77,15 @@ def test_what_another_leader_began_is_finished(rig):
 
 
 def test_with_older_nodes_it_stays_quiet(rig):
-    rig.names["types"] = limits.NAMES_MAX
+    rig.name_counts["types"] = limits.NAMES_MAX
     assert rig.looks(50) == 1
     rig.answer(Unsupported("upgrade n2"))
-    assert rig.looks(REFUSED_MS - 1) == 0
+    assert rig.looks(REJECTED_PAUSE_MS - 1) == 0
     assert rig.looks(1) == 1
 
 
 def test_an_overloaded_broker_is_asked_again_at_the_next_look(rig):
-    rig.names["types"] = limits.NAMES_MAX
+    rig.name_counts["types"] = limits.NAMES_MAX
     rig.is_full = True
     assert rig.looks(50) == 0
     rig.is_full = False
@@ -93,36 +93,36 @@ def test_an_overloaded_broker_is_asked_again_at_the_next_look(rig):
 
 
 def test_where_all_names_are_in_use_it_is_looked_again_from_time_to_time(rig):
-    rig.names["types"] = limits.NAMES_MAX
+    rig.name_counts["types"] = limits.NAMES_MAX
     assert rig.looks(50) == 1
     rig.answer(True)
-    assert rig.looks(REST_MS - 1) == 0
+    assert rig.looks(PAUSE_MS_MIN - 1) == 0
     assert rig.looks(1) == 1
 
 
 def test_it_warns_once_while_names_are_scarce(rig):
     def warnings() -> int:
         with structlog.testing.capture_logs() as logs:
-            rig.looks(REFUSED_MS)
+            rig.looks(REJECTED_PAUSE_MS)
             if rig.under_way:
                 rig.answer(True)
         return len(logs)
 
     scarce = limits.NAMES_MAX * 4 // 5
     seen = []
-    for rig.names["queues"] in (scarce - 1, scarce, scarce + 1, 10, scarce):
+    for rig.name_counts["queues"] in (scarce - 1, scarce, scarce + 1, 10, scarce):
         seen.append(warnings())
     assert seen == [0, 1, 0, 0, 1]
 
 
 def test_queues_may_come_and_go_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "NAMES_MAX", 8)
-    monkeypatch.setattr(interning_gc, "REST_MS", 50)
-    world = World()
+    monkeypatch.setattr(interning_gc, "PAUSE_MS_MIN", 50)
+    world = BrokerRig()
     peer = world.connect()
     for n in range(40):
         assert peer.submit(task(n, queue=f"queue-{n}")).items == [0]
         peer.call(m.CancelTask, [task_id(n)], 0)
         peer.call(m.PurgeTasks, b"operation%07d" % n, [task_id(n)])
         world.advance_ms(100)
-    assert world.broker.replica.applier.machine.names["queues"] <= 8
+    assert world.broker.replica.applier.machine.name_counts["queues"] <= 8

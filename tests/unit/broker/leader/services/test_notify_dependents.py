@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.unit.broker.rig import World, complete, task, task_id
+from tests.unit.broker.rig import BrokerRig, complete, task, task_id
 from tq.model import task_spec
 from tq.protocol import messages as m
 from tq.statemachine.views import queries
@@ -23,7 +23,7 @@ def states(peer) -> tuple[int, int]:
 
 
 def test_the_children_of_one_task_are_released_in_slices_over_a_restart() -> None:
-    world = World()
+    world = BrokerRig()
     peer = world.connect()
     peer.submit(task(0))
     for start in range(1, CHILDREN, 500):
@@ -36,4 +36,4 @@ def test_the_children_of_one_task_are_released_in_slices_over_a_restart() -> Non
     world.advance_ms(1_000)
     peer = world.connect()
     assert states(peer) == (0, CHILDREN)
-    assert not queries.has_news(world.broker.replica.applier.txn)
+    assert not queries.has_workflow_work(world.broker.replica.applier.txn)

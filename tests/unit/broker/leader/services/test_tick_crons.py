@@ -8,45 +8,45 @@ import attrs
 import pytest
 import structlog
 
-from tests.unit.broker.cost import steps
-from tests.unit.broker.rig import SESSION, Peer, World, blank, complete, task_id
+from tests.unit.broker.cost import count_bytecodes
+from tests.unit.broker.rig import SESSION, BrokerRig, Peer, complete, cron_task, task_id
 from tq import limits
-from tq.auth.permissions import Permission, Queues
+from tq.auth.permissions import Permission, QueueScope
 from tq.broker.handlers import reads
-from tq.broker.leader.services.tick_crons import LATE_SLICE, decide
+from tq.broker.leader.services.tick_crons import DUE_TIMES_PER_COMMAND, next_cron_command
 from tq.errors import Conflict, InvalidRequest, NotFound, PayloadTooLarge, PermissionDenied, Unsupported, from_wire
 from tq.protocol import messages as m
 from tq.statemachine.commands import CronMove, CronTick
-from tq.statemachine.schedules.crons import Cron
-from tq.statemachine.schedules.schedule_spec import Plan
+from tq.statemachine.schedules.crons import Schedule
+from tq.statemachine.schedules.schedule_spec import ScheduleSpec
 
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS
 ID = task_id(9)
 
 
-def cron(expression: str = "* * * * *", next_ms: int | None = 0, **more: Any) -> Cron:
-    return Cron("c", Plan(expression, blank(), **more), 5, next_ms, True, "ana", True, 0, 0)
+def cron(expression: str = "* * * * *", next_ms: int | None = 0, **more: Any) -> Schedule:
+    return Schedule("c", ScheduleSpec(expression, cron_task(), **more), 5, next_ms, True, "ana", True, 0, 0)
 
 
 # ---- what is proposed ----------------------------------------------------------------------------------
 
 
 def test_a_time_that_has_come_runs_and_names_the_next() -> None:
-    assert decide(cron(), 20, ID) == CronTick("c", 5, 0, MINUTE_MS, ID)
-    assert decide(cron(end_ms=MINUTE_MS - 1), 20, ID) == CronTick("c", 5, 0, None, ID)
+    assert next_cron_command(cron(), 20, ID) == CronTick("c", 5, 0, MINUTE_MS, ID)
+    assert next_cron_command(cron(end_ms=MINUTE_MS - 1), 20, ID) == CronTick("c", 5, 0, None, ID)
 
 
 def test_a_new_plan_is_aimed_first() -> None:
-    new = attrs.evolve(cron("0 3 * * *"), is_aimed=False, next_ms=20)
-    assert decide(new, 4 * HOUR_MS, ID) == CronMove("c", 5, 20, 3 * HOUR_MS, 0)
+    new = attrs.evolve(cron("0 3 * * *"), is_next_known=False, next_ms=20)
+    assert next_cron_command(new, 4 * HOUR_MS, ID) == CronMove("c", 5, 20, 3 * HOUR_MS, 0)
 
 
-def missed(one: Cron, now_ms: int) -> tuple[list[int], int]:
+def missed(one: Schedule, now_ms: int) -> tuple[list[int], int]:
     """The times that are run now, one proposal after the other, and how many were left out."""
     ran, left_out = [], 0
     while one.next_ms is not None and one.next_ms <= now_ms:
-        command = decide(one, now_ms, ID)
+        command = next_cron_command(one, now_ms, ID)
         if isinstance(command, CronTick):
             ran.append(command.time)
         else:
@@ -73,7 +73,7 @@ def test_what_is_late_within_its_grace_was_not_missed() -> None:
 def test_all_is_bounded(expression: str) -> None:
     every_second = cron(expression, misfire="all", grace_ms=0)
     assert missed(every_second, 50_500) == ([n * 1_000 for n in range(51)], 0)
-    count = 2 * LATE_SLICE + 7
+    count = 2 * DUE_TIMES_PER_COMMAND + 7
     ran, left_out = missed(every_second, count * 1_000 + 500)
     assert len(ran) == limits.CRON_MISSED_MAX
     assert len(ran) + left_out == count + 1
@@ -89,8 +89,10 @@ def test_a_long_grace_is_bounded_too() -> None:
 def test_a_month_of_seconds_is_passed_over_at_once() -> None:
     month_ms = 30 * 24 * HOUR_MS
     every_second = cron("@every 1s", misfire="skip", grace_ms=0)
-    first = decide(every_second, month_ms, ID)
-    assert first == CronMove("c", 5, 0, month_ms - LATE_SLICE * 1_000, month_ms // 1_000 - LATE_SLICE)
+    first = next_cron_command(every_second, month_ms, ID)
+    assert first == CronMove(
+        "c", 5, 0, month_ms - DUE_TIMES_PER_COMMAND * 1_000, month_ms // 1_000 - DUE_TIMES_PER_COMMAND
+    )
     assert missed(every_second, month_ms) == ([month_ms], month_ms // 1_000)
     ended = attrs.evolve(every_second, plan=attrs.evolve(every_second.plan, end_ms=HOUR_MS))
     assert missed(ended, month_ms) == ([], HOUR_MS // 1_000 + 1)
@@ -100,19 +102,19 @@ def test_a_month_of_seconds_is_passed_over_at_once() -> None:
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> BrokerRig:
+    return BrokerRig()
 
 
 def set_cron(peer: Peer, name: str = "nightly", expression: str = "@every 10s", **more: Any) -> dict[str, Any]:
-    plan = {"expression": expression, "task": blank()} | more
+    plan = {"expression": expression, "task": cron_task()} | more
     reply: m.SetCronReply = peer.call(m.SetCron, new_operation(peer), name, "set", {"plan": plan, "by": "ana"})
     assert reply.cron is not None
     return reply.cron
 
 
 def new_operation(peer: Peer) -> bytes:
-    return peer.world.random.bytes(16)
+    return peer.rig.random.bytes(16)
 
 
 def shown(peer: Peer, name: str = "nightly") -> dict[str, Any]:
@@ -126,7 +128,7 @@ def runs(peer: Peer) -> list[int]:
     return [int(peer.get(task["id"], parts=1)["headers"]["tq-scheduled-at"]) for task in tasks]
 
 
-def test_a_schedule_runs_by_log_time(world: World) -> None:
+def test_a_schedule_runs_by_log_time(world: BrokerRig) -> None:
     peer = world.connect()
     now_ms = world.broker.replica.log_time.now_ms()
     first_ms = now_ms - now_ms % 10_000 + 10_000
@@ -140,18 +142,18 @@ def test_a_schedule_runs_by_log_time(world: World) -> None:
     assert found["next"][0] == found["next_ms"] == found["last_ms"] + 10_000
 
 
-def test_what_a_run_is_for_reaches_its_worker(world: World) -> None:
+def test_what_a_run_is_for_reaches_its_worker(world: BrokerRig) -> None:
     peer = world.connect()
     set_cron(peer, expression="@every 2s")
     session = peer.register()
-    rid = peer.ask_claim(session, 1, wait_ms=20_000)
+    rid = peer.send_claim(session, 1, wait_ms=20_000)
     world.advance_ms(2_100)
-    (grant,) = peer.answer(rid).grants
+    (grant,) = peer.reply(rid).grants
     peer.report(session, complete(grant))
     assert shown(peer)["last_state"] == "completed"
 
 
-def test_each_time_runs_once_over_restarts_and_clocks_that_are_set_back(world: World) -> None:
+def test_each_time_runs_once_over_restarts_and_clocks_that_are_set_back(world: BrokerRig) -> None:
     peer = world.connect()
     set_cron(peer, overlap="allow")
     for n in range(6):
@@ -165,7 +167,7 @@ def test_each_time_runs_once_over_restarts_and_clocks_that_are_set_back(world: W
     assert found == sorted(set(found))
 
 
-def test_an_outage_is_told_once(world: World) -> None:
+def test_an_outage_is_told_once(world: BrokerRig) -> None:
     peer = world.connect()
     set_cron(peer, expression="* * * * * *")
     world.advance_ms(2_000)
@@ -181,7 +183,7 @@ def test_an_outage_is_told_once(world: World) -> None:
     assert shown(peer)["runs"] == ran + 1
 
 
-def test_a_schedule_is_paused_resumed_run_and_removed(world: World) -> None:
+def test_a_schedule_is_paused_resumed_run_and_removed(world: BrokerRig) -> None:
     peer = world.connect()
     set_cron(peer)
 
@@ -202,17 +204,17 @@ def test_a_schedule_is_paused_resumed_run_and_removed(world: World) -> None:
     assert peer.call(m.Crons).crons == []
 
 
-def test_what_is_wrong_is_said_before_it_is_logged(world: World) -> None:
+def test_what_is_wrong_is_said_before_it_is_logged(world: BrokerRig) -> None:
     peer = world.connect()
     index = world.broker.applied_index
     for error, more in (
         (InvalidRequest, {"expression": "61 * * * *"}),
         (InvalidRequest, {"zone": "Europe/Nowhere"}),
         (InvalidRequest, {"overlap": "maybe"}),
-        (PayloadTooLarge, {"task": blank(payload=bytes(70_000))}),
+        (PayloadTooLarge, {"task": cron_task(payload=bytes(70_000))}),
         (Unsupported, {"colour": "red"}),
-        (InvalidRequest, {"task": blank(debounce=("k", 1_000, 0)), "jitter_ms": 1_000}),
-        (InvalidRequest, {"task": blank(debounce=("k", 1_000, 0)), "overlap": "queue"}),
+        (InvalidRequest, {"task": cron_task(debounce=("k", 1_000, 0)), "jitter_ms": 1_000}),
+        (InvalidRequest, {"task": cron_task(debounce=("k", 1_000, 0)), "overlap": "queue"}),
     ):
         with pytest.raises(error):
             set_cron(peer, **more)
@@ -221,10 +223,10 @@ def test_what_is_wrong_is_said_before_it_is_logged(world: World) -> None:
     assert world.broker.applied_index == index
 
 
-def test_apps_declare_theirs_and_one_that_is_wrong_costs_itself(world: World) -> None:
+def test_apps_declare_theirs_and_one_that_is_wrong_costs_itself(world: BrokerRig) -> None:
     peer = world.connect()
     peer.call(m.RegisterWorker, SESSION, "w", ["work"], ["default"])
-    good, bad = {"expression": "@hourly", "task": blank()}, {"expression": "@never", "task": blank()}
+    good, bad = {"expression": "@hourly", "task": cron_task()}, {"expression": "@never", "task": cron_task()}
     items = peer.call(m.DeclareCrons, SESSION, [["a", bad], ["b", good], ["c", {"task": 5}], ["d", good]]).items
     assert [None if item is None else type(from_wire(item)) for item in items] == [
         InvalidRequest,
@@ -238,19 +240,19 @@ def test_apps_declare_theirs_and_one_that_is_wrong_costs_itself(world: World) ->
     ]
 
 
-def test_a_key_sees_the_schedules_of_its_queues(world: World) -> None:
+def test_a_key_sees_the_schedules_of_its_queues(world: BrokerRig) -> None:
     peer, narrow = world.connect(), world.connect()
     set_cron(peer, "all")
-    set_cron(peer, "mail", task=blank(queue="mail"))
+    set_cron(peer, "mail", task=cron_task(queue="mail"))
     old = narrow.connection.principal
     narrow.connection.principal = attrs.evolve(
-        old, key="k" * 12, permissions=Permission.OPERATE | Permission.READ, queues=Queues(("mail",))
+        old, key="k" * 12, permissions=Permission.OPERATE | Permission.READ, queues=QueueScope(("mail",))
     )
     assert [row["name"] for row in narrow.call(m.Crons).crons] == ["mail"]
     with pytest.raises(PermissionDenied, match=r"mail, .* default"):
         set_cron(narrow, "mail")
     with pytest.raises(Conflict):
-        set_cron(narrow, "all", task=blank(queue="mail"))
+        set_cron(narrow, "all", task=cron_task(queue="mail"))
     with pytest.raises(NotFound):
         narrow.call(m.SetCron, new_operation(peer), "all", "remove")
 
@@ -260,8 +262,8 @@ def names(reply):
 
 
 def with_many(count):
-    peer = World().connect()
-    plan = {"expression": "0 3 * * *", "task": blank()}
+    peer = BrokerRig().connect()
+    plan = {"expression": "0 3 * * *", "task": cron_task()}
     session = peer.register()
     peer.call(m.DeclareCrons, session, [[f"cron-{n:03}", plan] for n in range(count)])
     return peer
@@ -282,7 +284,7 @@ def test_a_page_has_what_came_and_went():
     peer = with_many(3)
     assert len(peer.call(m.Crons, None, 0, 50).crons) == 3
     peer.call(m.SetCron, b"a" * 16, "cron-001", "remove")
-    peer.call(m.SetCron, b"b" * 16, "a new one", "set", {"plan": {"expression": "0 3 * * *", "task": blank()}})
+    peer.call(m.SetCron, b"b" * 16, "a new one", "set", {"plan": {"expression": "0 3 * * *", "task": cron_task()}})
     assert names(peer.call(m.Crons, None, 0, 50)) == ["a new one", "cron-000", "cron-002"]
 
 
@@ -293,22 +295,22 @@ def test_a_page_costs_a_page():
         peer = with_many(count)
         peer.call(m.Crons, None, 0, 50)
         rid = peer.ask(m.Crons, None, 0, 50)
-        costs.append(steps(peer.world.settle))
-        assert peer.has(rid)
+        costs.append(count_bytecodes(peer.rig.settle))
+        assert peer.has_reply(rid)
     assert costs[1] < 1.1 * costs[0]
 
 
 def test_a_page_for_who_sees_few_of_them_is_short_and_goes_on(monkeypatch):
-    monkeypatch.setattr(reads, "CRONS_LOOKED", 10)
+    monkeypatch.setattr(reads, "CRONS_SCANNED_MAX", 10)
     peer = with_many(25)
-    peer.connection.principal = attrs.evolve(peer.connection.principal, queues=Queues(("other",)))
+    peer.connection.principal = attrs.evolve(peer.connection.principal, queues=QueueScope(("other",)))
     first = peer.call(m.Crons, None, 0, 50)
     assert (first.crons, first.next) == ([], "cron-009")
 
 
 def test_who_declares_many_holds_up_nobody():
     peer = with_many(0)
-    other, plan = peer.world.connect(), {"expression": "0 3 * * *", "task": blank()}
+    other, plan = peer.rig.connect(), {"expression": "0 3 * * *", "task": cron_task()}
     rid = peer.ask(m.DeclareCrons, peer.register(), [[f"cron-{n}", plan] for n in range(200)])
     waiting = other.ask(m.Ping)
     peer.serve()
@@ -316,5 +318,5 @@ def test_who_declares_many_holds_up_nobody():
     other.connection.flush()
     other.take()
     assert waiting in other.answers
-    assert peer.world.broker.leadership.proposer.is_idle, "it is still being judged"
-    assert peer.answer(rid).items == [None] * 200
+    assert peer.rig.broker.leadership.proposer.is_idle, "it is still being judged"
+    assert peer.reply(rid).items == [None] * 200

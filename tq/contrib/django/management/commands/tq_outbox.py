@@ -8,7 +8,7 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError
 
 from tq.client.sync_client import Client
-from tq.contrib.django.outbox_relay import DjangoDatabase, client_of
+from tq.contrib.django.outbox_relay import DjangoDatabase, get_relay_target
 from tq.contrib.outbox import Relay, admin
 from tq.errors import TqError
 
@@ -41,17 +41,18 @@ class Command(BaseCommand):  # type: ignore[misc]
 
     def _handle(self, options: dict[str, Any]) -> None:
         retry, drop = (
-            admin.row(f"--{name}", None if options[name] is None else str(options[name])) for name in ("retry", "drop")
+            admin.parse_row_option(f"--{name}", None if options[name] is None else str(options[name]))
+            for name in ("retry", "drop")
         )
         actions = {"--once": options["once"], "--status": options["status"]}
         actions |= {"--retry": retry is not None, "--drop": drop is not None}
         admin.check_options(actions, options["log_level"], options["log_format"])
         database = DjangoDatabase(options["database"])
-        target = client_of(options["backend"])
+        target = get_relay_target(options["backend"])
         if options["brokers"] is not None:
             target = Client(options["brokers"])
         if options["status"]:
-            self.stdout.write(admin.report(database).text())
+            self.stdout.write(admin.read_status(database).format())
         elif retry is not None:
             self.stdout.write(f"rows queued for sending: {admin.retry(database, retry)}")
         elif drop is not None:

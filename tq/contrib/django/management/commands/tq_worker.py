@@ -15,13 +15,13 @@ from django.core.management.base import BaseCommand, CommandError
 from tq import limits
 from tq.client.base import brokers_default
 from tq.contrib.django.framework import framework
-from tq.contrib.django.handlers import WORKER, Work
+from tq.contrib.django.handlers import WORKER_NAME_VARIABLE, DjangoApp
 from tq.errors import TqError
 from tq.worker.lifecycle.reload import is_installed
-from tq.worker.run import Options, main, new_name
+from tq.worker.run import WorkerOptions, generate_name, main
 
 
-def whole(least: int, most: int = limits.DURATION_MS_MAX // 1000) -> Callable[[str], int]:
+def build_int_parser(least: int, most: int = limits.DURATION_MS_MAX // 1000) -> Callable[[str], int]:
     def parse(text: str) -> int:
         if not text.isdecimal() or not least <= int(text) <= most:
             raise ArgumentTypeError(f"{text!r} is not an integer from {least} to {most:,}")
@@ -50,25 +50,25 @@ class Command(BaseCommand):  # type: ignore[misc]
         )
         add("--brokers", metavar="HOST:PORT,...", help="Connect to these brokers instead of the backend's brokers.")
         add(
-            "--concurrency", "-c", metavar="N", type=whole(1, limits.SESSION_TASKS_MAX), default=limits.WORKER_CONCURRENCY_DEFAULT,
+            "--concurrency", "-c", metavar="N", type=build_int_parser(1, limits.SESSION_TASKS_MAX), default=limits.WORKER_CONCURRENCY_DEFAULT,
             help="Maximum number of tasks to run concurrently (default: %(default)s).",
         )  # fmt: skip
         add(
-            "--ahead", metavar="N", type=whole(0, limits.SESSION_TASKS_MAX), default=limits.WORKER_AHEAD_DEFAULT,
+            "--ahead", metavar="N", type=build_int_parser(0, limits.SESSION_TASKS_MAX), default=limits.WORKER_PREFETCH_DEFAULT,
             help="Maximum number of short tasks to prefetch (default: %(default)s).",
         )  # fmt: skip
         add("--name", metavar="NAME", help="Name of the worker (default: host-pid-random).")
         add(
-            "--drain", metavar="SECONDS", type=whole(0), default=limits.DRAIN_MS_DEFAULT // 1000,
+            "--drain", metavar="SECONDS", type=build_int_parser(0), default=limits.DRAIN_MS_DEFAULT // 1000,
             help="How long running tasks have to finish after SIGTERM (default: %(default)s).",
         )  # fmt: skip
         add(
             "--max-tasks",
             metavar="N",
-            type=whole(1),
+            type=build_int_parser(1),
             help="Restart the worker after N tasks (for code that leaks memory).",
         )
-        add("--max-memory-mb", metavar="N", type=whole(1), help="Restart the worker above N MiB of memory.")
+        add("--max-memory-mb", metavar="N", type=build_int_parser(1), help="Restart the worker above N MiB of memory.")
         add(
             "--reload", action=BooleanOptionalAction, default=settings.DEBUG,
             help="Restart the worker when your code changes (default: on if the DEBUG setting is true).",
@@ -87,18 +87,18 @@ class Command(BaseCommand):  # type: ignore[misc]
             aliases = ", ".join(framework.task_backends.settings)
             raise CommandError(f"the TASKS setting has no backend {alias!r}. Set `--backend` to one of: {aliases}")
         work = getattr(framework.task_backends[alias], "app", None)
-        if not isinstance(work, Work):
+        if not isinstance(work, DjangoApp):
             raise CommandError(
                 f'TASKS[{alias!r}] is not a tq backend. Set its BACKEND to "tq.contrib.django.TqBackend"'
             )
-        name = options["name"] or new_name(uuid.uuid4().hex[:8])
+        name = options["name"] or generate_name(uuid.uuid4().hex[:8])
         queues, memory_mb = options["queues"], options["max_memory_mb"]
-        os.environ[WORKER] = name
-        _pass_on_path()
-        told = Options(
+        os.environ[WORKER_NAME_VARIABLE] = name
+        _export_python_path()
+        told = WorkerOptions(
             f"tq.contrib.django.worker:{alias}",
             brokers=options["brokers"] or work.brokers or brokers_default(),
-            are_brokers_said=options["brokers"] is not None,
+            has_explicit_brokers=options["brokers"] is not None,
             concurrency=options["concurrency"],
             queues=None if queues is None else list(dict.fromkeys(filter(None, map(str.strip, queues.split(","))))),
             name=name,
@@ -107,8 +107,8 @@ class Command(BaseCommand):  # type: ignore[misc]
             log_format=options["log_format"],
             tasks_max=options["max_tasks"],
             memory_bytes_max=None if memory_mb is None else memory_mb * limits.MIB,
-            is_reloading=options["reload"],
-            ahead=options["ahead"],
+            should_reload=options["reload"],
+            prefetch_max=options["ahead"],
         )
         try:
             code = main(told)
@@ -117,7 +117,7 @@ class Command(BaseCommand):  # type: ignore[misc]
         sys.exit(code)
 
 
-def _pass_on_path() -> None:
+def _export_python_path() -> None:
     """Where ``manage.py`` finds the project, its child processes do."""
     own = [path for path in sys.path if path and not is_installed(os.path.join(path, ""))]
     os.environ["PYTHONPATH"] = os.pathsep.join(own)
