@@ -1,7 +1,7 @@
 """A Griffe extension that makes the API reference show tq's classes as users see them.
 
-Griffe reads the source without importing it. It therefore needs help with the client methods that ``client_method()`` generates
-and with the constructors that attrs generates, and it cannot tell which members are only for tq's own use.
+Griffe reads the source without importing it. It therefore needs help with the methods that ``client_method()``
+generates and with the constructors that attrs generates, and it cannot tell which members are only for tq's own use.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def _classes(module: griffe.Module) -> Iterator[griffe.Class]:
 
 
 def _add_client_methods(cls: griffe.Class) -> None:
-    """Replace each ``name = client_method(Operations.name)`` with a method that has the wrapped method's signature and docstring."""
+    """Replace each ``name = client_method(Operations.name)`` with the wrapped method's signature and docstring."""
     if cls.name.startswith("Async"):
         return  # The page lists these methods once, for the blocking classes.
     for name, member in list(cls.members.items()):
