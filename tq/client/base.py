@@ -127,7 +127,7 @@ class ClientBase(Unpicklable):
             ```
         """
         found = object.__new__(type(self))
-        vars(found).update(vars(self), _verbs=self._operations.once(key))
+        vars(found).update(vars(self), _operations=self._operations.once(key))
         return found
 
     def new_ids(self, count: int) -> list[str]:
