@@ -12,7 +12,6 @@ and docs/configuration.md. Each section's docstring becomes its introduction on 
 
 from __future__ import annotations
 
-import difflib
 import ipaddress
 import os
 import re
@@ -28,6 +27,7 @@ from tq import limits
 from tq.errors import ConfigError
 from tq.util import user_files
 from tq.util.shell_quote import command
+from tq.util.suggest import find_closest
 
 
 def _setting(default: Any, comment: str, more: str = "", **kwargs: Any) -> Any:
@@ -978,7 +978,7 @@ def _convert_value(name: str, value: Any, kind: Any) -> Any:
 
 
 def _suggest(name: str, known: Iterable[str]) -> str:
-    close = difflib.get_close_matches(name.lower(), list(known), 1)
+    close = find_closest(name, known)
     return f". Did you mean {close[0]}?" if close else f". The valid names are {', '.join(sorted(known))}"
 
 

@@ -1,4 +1,4 @@
-"""Names that are near to one that nobody has: mostly it is a slip."""
+"""Suggestions for misspelled names."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Protocol
 
 
 class Worker(Protocol):
-    """As ``WorkerInfo``."""
+    """The part of ``WorkerInfo`` that suggestions need."""
 
     @property
     def queues(self) -> Sequence[str]: ...
@@ -17,21 +17,24 @@ class Worker(Protocol):
 
 
 def describe_similar_work(workers: Iterable[Worker], type: str) -> str:
-    """What these workers do that is near to a type which none of them takes from its queue; empty if nothing is."""
-    found = list(workers)
-    from_queues = sorted({name for worker in found if type in worker.types for name in worker.queues})
-    if from_queues:
-        return f"the workers that can run {type} only serve these queues: {', '.join(from_queues)}"
-    near = find_similar_types(type, sorted({name for worker in found for name in worker.types}))
-    return f"did you mean the task type {' or '.join(near)}?" if near else ""
+    """Explain why no worker takes tasks of ``type``: the workers serve other queues, or run a type with a similar name.
+
+    Returns an empty string if neither applies.
+    """
+    all_workers = list(workers)
+    queues = sorted({name for worker in all_workers if type in worker.types for name in worker.queues})
+    if queues:
+        return f"the workers that can run {type} only serve these queues: {', '.join(queues)}"
+    similar = find_similar_types(type, sorted({name for worker in all_workers for name in worker.types}))
+    return f"did you mean the task type {' or '.join(similar)}?" if similar else ""
 
 
 def find_similar_types(type: str, names: list[str]) -> list[str]:
-    """Those that end so, without their module; else the one that is written nearly so."""
+    """Return the names that equal ``type`` once their module prefix is removed, or else the closest spelling."""
     return [name for name in names if name.endswith(f".{type}")] or find_closest(type, names)
 
 
-def find_closest(name: str, known: Iterable[str]) -> list[str]:
-    """The one that is written nearly so, if there is one."""
-    folded = {other.casefold(): other for other in sorted(known)}
-    return [folded[near] for near in difflib.get_close_matches(name.casefold(), folded, 1)]
+def find_closest(name: str, candidates: Iterable[str]) -> list[str]:
+    """Return the candidate that is spelled most like ``name``, ignoring case, in a list that is empty if none is close."""
+    by_folded_name = {other.casefold(): other for other in sorted(candidates)}
+    return [by_folded_name[match] for match in difflib.get_close_matches(name.casefold(), by_folded_name, 1)]
