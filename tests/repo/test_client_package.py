@@ -26,7 +26,7 @@ sys.meta_path = [finder for finder in sys.meta_path if finder is not PathFinder]
 SUBMITS = """
 import asyncio
 from tq import App, BrokerUnavailable, group
-from tq.model.cron import times
+from tq.model.cron import get_timetable
 
 app = App("127.0.0.1:1", timeout=0.1)
 

@@ -35,6 +35,6 @@ def find_similar_types(type: str, names: list[str]) -> list[str]:
 
 
 def find_closest(name: str, candidates: Iterable[str]) -> list[str]:
-    """Return the candidate that is spelled most like ``name``, ignoring case, in a list that is empty if none is close."""
+    """Return a list with the candidate closest to ``name``, ignoring case, or an empty list if none is close."""
     by_folded_name = {other.casefold(): other for other in sorted(candidates)}
     return [by_folded_name[match] for match in difflib.get_close_matches(name.casefold(), by_folded_name, 1)]

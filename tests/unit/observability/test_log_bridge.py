@@ -13,14 +13,14 @@ import pytest
 BEGIN = """
 import logging, logging.config, sys
 import structlog
-from tq.observability import log_setup as logs, log_bridge as user_logging
+from tq.observability import log_bridge, log_setup
 log = logging.getLogger("shop")  # as at the top of a module
 heard = []
 def hear(values):
     heard.append(values["event"])
     return values["event"] != "too much"
-logs.configure("info", FORMAT, lambda: {"id": "t1"}, heard=hear)
-user_logging.hear("info", hear)
+log_setup.configure("info", FORMAT, lambda: {"id": "t1"}, line_filter=hear)
+log_bridge.install("info", hear)
 """
 END = """
 log.debug("whispered")

@@ -22,7 +22,7 @@ SECRET = "payload-of-a-customer"
 
 def logged(level: str, format_: str, code: str) -> str:
     """Standard error of a process that configures logs and runs ``code``; standard output must stay empty."""
-    program = f"import structlog; from tq.observability import log_setup as logs, log_bridge as user_logging; logs.configure({level!r}, {format_!r})\n{code}"
+    program = f"import structlog; from tq.observability import log_bridge, log_setup; log_setup.configure({level!r}, {format_!r})\n{code}"
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, env={**os.environ, "NO_COLOR": "1"}
     )
@@ -91,7 +91,7 @@ def test_level(level: str, expected: list[str]) -> None:
 
 
 def test_a_logger_made_before_follows() -> None:
-    code = 'logs.configure("error", "json"); log.info("quiet"); log.error("loud")'
+    code = 'log_setup.configure("error", "json"); log.info("quiet"); log.error("loud")'
     program = f'log = structlog.get_logger("early")\n{code}'
     assert [json.loads(line)["event"] for line in logged("info", "json", program).splitlines()] == ["loud"]
 
@@ -129,7 +129,7 @@ import logging, sys, threading, traceback, warnings
 logging.getLogger("library").warning("%s is slow", "disk", extra={"ms": 7})
 logging.getLogger("library").info("chatter")
 warnings.warn("mind the gap")
-user_logging.hear("info", lambda values: True)
+log_bridge.install("info", lambda values: True)
 logging.getLogger("shop").info("order 7")
 try:
     1 / 0
@@ -170,7 +170,7 @@ def test_who_has_set_up_logging_himself_has_it_as_he_wants() -> None:
     code = """
 import logging
 logging.basicConfig(format="mine: %(message)s")
-user_logging.hear("info", lambda values: True)
+log_bridge.install("info", lambda values: True)
 logging.warning("once")
 logging.info("not asked for")
 """
@@ -225,8 +225,8 @@ def test_what_could_not_be_written_is_told_once_it_can(takes: int | OSError, for
 def test_a_process_whose_log_nobody_reads_lives_on() -> None:
     program = """
 import sys, structlog
-from tq.observability import log_setup as logs
-logs.configure("info", "text")
+from tq.observability import log_setup
+log_setup.configure("info", "text")
 log = structlog.get_logger()
 sys.stdin.readline()  # by now the reader has gone
 for n in range(1000):
