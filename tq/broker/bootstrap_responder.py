@@ -1,8 +1,9 @@
-"""The client listener of a node that cannot serve yet: it reports what the node is waiting for.
+"""Responds to clients while a node cannot serve yet, and reports what the node is waiting for.
 
-A node rejects clients before its cluster is formed, or while its peers belong to another one (raft/identity.py). Some
-of these waits end only when an operator acts, so the node answers HELLO and CLUSTER_STATUS with the reason. It rejects
-every other request as retryable and sends GOAWAY, so that a client that knows other nodes moves on.
+A node rejects clients before its cluster is formed, or while its peers belong to another one
+(``raft/membership/bootstrap.py``). Some of these waits end only when an operator acts, so the node responds to HELLO
+and CLUSTER_STATUS with the reason. It rejects every other request as retryable and sends GOAWAY, so that a client that
+knows other nodes moves on.
 """
 
 from __future__ import annotations
@@ -34,16 +35,17 @@ PeerStates = Mapping[str, Mapping[str, Any]]
 
 
 class BootstrapResponder:
-    """Stands at the listener of clients as long as there is no broker (``listen.Owner``).
+    """The ``ConnectionOwner`` of the client listener until the node has a broker.
 
     Args:
-        waits_for: nodes that must be heard of before the group is formed.
-        ways: by node, how this one reaches it; see ``Peers.statistics``.
-        admin_keys: what ``auth.admin_key_file`` has now. There is no state yet that would know any other key.
-        revision: see ``tq/revision.py``.
-        is_new: whether it is to be added to a cluster that is there.
-        leader: where clients find who leads that one, if it is known: so commands can be typed here, too.
-        obstacle: why waiting for the other nodes is not enough, and what the operator must do; or None.
+        waits_for: Returns the nodes that must respond before the cluster is formed.
+        peer_states: Returns the state of each peer connection (``PeerNetwork.statistics``).
+        admin_keys: Returns the keys in ``auth.admin_key_file``. No other key can be validated without a state.
+        revision: Returns the source revision (``tq/revision.py``).
+        is_joining: Returns whether the node is waiting to be added to an existing cluster.
+        leader_address: Returns the client address of that cluster's leader, if known, so that clients can be
+            redirected.
+        obstacle: Returns why waiting is not enough and what the operator must do, or None.
     """
 
     def __init__(
@@ -65,13 +67,13 @@ class BootstrapResponder:
         self._leader_address = leader_address
         self._obstacle = obstacle
 
-    # ---- for the listener --------------------------------------------------------------------------
+    # ---- called by the listener --------------------------------------------------------------------
 
     def receive_data(self, connection: Connection, data: bytes) -> bool:
         return receive_data(self, connection, data)
 
     def handle_request(self, connection: Connection, message: m.Message) -> None:
-        rid: int = message.rid  # type: ignore[attr-defined]  # every request has one
+        rid: int = message.rid  # type: ignore[attr-defined]  # Every request has a rid.
         match message:
             case m.Hello():
                 self._handle_hello(connection, message)
@@ -99,36 +101,36 @@ class BootstrapResponder:
         raise AssertionError("a node without a cluster never grants tasks")
 
     def on_connection_rejected(self) -> None:
-        """There are as many as it takes."""
+        """Do nothing, because this node has no counters yet."""
 
-    # ---- what it knows -----------------------------------------------------------------------------
+    # ---- status ------------------------------------------------------------------------------------
 
     def describe_wait(self) -> str:
         """Return a human-readable description of what this node is waiting for."""
-        me, ways = self.config.node.id, self._peer_states()
+        node_id, peer_states = self.config.node.id, self._peer_states()
         if not self._is_joining():
-            reasons = [f"{id} ({_wait_reason(ways.get(id, {}))})" for id in self._waits_for()]
+            reasons = [f"{id} ({_wait_reason(peer_states.get(id, {}))})" for id in self._waits_for()]
             if (obstacle := self._obstacle()) is not None:
-                return f"{obstacle}. {me} is also waiting for {', '.join(reasons)}" if reasons else obstacle
+                return f"{obstacle}. {node_id} is also waiting for {', '.join(reasons)}" if reasons else obstacle
             if not reasons:
-                return f"{me} is checking that no cluster exists before it forms a new one"
-            return f"{me} is waiting for {', '.join(reasons)} to form the cluster"
-        if any(way.get("reachable") for way in ways.values()):
+                return f"{node_id} is checking that no cluster exists before it forms a new one"
+            return f"{node_id} is waiting for {', '.join(reasons)} to form the cluster"
+        if any(state.get("reachable") for state in peer_states.values()):
             if self._leader_address() is not None:
-                return f"{me} is waiting to be added to the cluster. Run `tq cluster add {me}`"
+                return f"{node_id} is waiting to be added to the cluster. Run `tq cluster add {node_id}`"
             return (
-                f"{me} is waiting to be added to a cluster, but has not found its leader yet. Start that cluster's "
+                f"{node_id} is waiting to be added to a cluster, but has not found its leader yet. Start that cluster's "
                 "nodes. To form a new cluster instead, list 1, 3, 5 or 7 nodes in cluster.peers"
             )
-        reasons = [f"{id} ({_wait_reason(way)})" for id, way in ways.items()]
+        reasons = [f"{id} ({_wait_reason(state)})" for id, state in peer_states.items()]
         return (
-            f"{me} is waiting to be added to a cluster, but cannot reach any of that cluster's nodes: "
+            f"{node_id} is waiting to be added to a cluster, but cannot reach any of that cluster's nodes: "
             f"{', '.join(reasons)}"
         )
 
     def status(self) -> dict[str, Any]:
         config = self.config
-        me = waiting_node(
+        own_report = waiting_node(
             config.node.id,
             config.client_address,
             self.describe_wait(),
@@ -136,16 +138,16 @@ class BootstrapResponder:
             self._clock.monotonic_ms() - self._started_ms,
             self._revision(),
         )
-        return waiting_view(config.cluster.name, me, config.cluster.peers, self._peer_states())
+        return waiting_view(config.cluster.name, own_report, config.cluster.peers, self._peer_states())
 
     def close(self) -> None:
-        """A broker takes over, or the process ends."""
+        """Close all connections, because a broker is taking over or the process is exiting."""
         for connection in list(self.connections):
             connection.send(m.GoAway("this node is starting or stopping. Reconnect", None))
             connection.flush()
             connection.close()
 
-    # ---- inside ------------------------------------------------------------------------------------
+    # ---- internals ---------------------------------------------------------------------------------
 
     def _handle_hello(self, connection: Connection, message: m.Hello) -> None:
         try:
@@ -167,5 +169,5 @@ class BootstrapResponder:
         )  # fmt: skip
 
 
-def _wait_reason(way: Mapping[str, Any]) -> str:
-    return str(way.get("refused") or way.get("reason") or "it has not confirmed yet that it belongs to the cluster")
+def _wait_reason(state: Mapping[str, Any]) -> str:
+    return str(state.get("refused") or state.get("reason") or "it has not confirmed yet that it belongs to the cluster")

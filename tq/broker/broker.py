@@ -1,18 +1,22 @@
-"""The broker as a plain object: the parts of one node, joined. It sees no socket, no task of trio and no clock but
-the one it is given, so the simulator runs the very same object.
+"""The broker: connects the components of one node and routes events between them.
 
-The shell (``run.py``) calls, on the one thread that decides:
-    ``before_turn`` → ``node.turn`` → ``on_committed`` whenever something may have changed (``raft/driver.py``),
-    ``on_role`` when leadership changes, ``look`` every ``services.PERIOD_MS`` or as ``look_wait_ms`` says,
-    ``request`` for each request.
+``Broker`` uses no sockets, no trio tasks and no clock other than the one that it is given, so the simulator runs the
+same object as production. The driver (``run.py``) calls it from a single thread:
 
-The constructor joins the parts, each made with those before it:
-    ``replica``: the state, as the log makes it, with its waits, events and copies,
-    ``statistics``: what this node counts,
-    ``others``: the other nodes, with what is relayed to them and what they report,
-    ``leadership``: what only the leader does,
-    ``authentication``: who asks,
-    ``dispatch``: what answers a request, and where.
+- ``before_turn``, then the Raft node's ``turn``, then ``on_committed``, whenever something may have changed
+  (``raft/driver.py``).
+- ``on_role`` when leadership changes.
+- ``tick`` every ``periodic.TICK_MS``, or less often if ``tick_delay_ms`` allows it.
+- ``handle_request`` for each request.
+
+The constructor builds the components in dependency order:
+
+- ``replica``: the replicated state, with its waits, events, snapshots and backups.
+- ``statistics``: this node's counters and time series.
+- ``remote_nodes``: relayed requests and the other nodes' status reports.
+- ``leadership``: everything that only the leader does.
+- ``authenticator``: the identity of each client.
+- ``dispatcher``: selects the node and the handler for each request.
 """
 
 from __future__ import annotations
@@ -68,11 +72,13 @@ REMOVED_DRAIN_MS: Final = 1_000
 
 
 def send_nowhere(_peer: str, _channel: int, _message: bytes) -> bool:
-    """``Send`` of a node without others."""
+    """Drop a message. This is the ``Send`` of a node without peers."""
     return False
 
 
 class Broker:
+    """One node's broker. See the module docstring for its components and for the calls that drive it."""
+
     def __init__(
         self,
         config: Config,
@@ -87,21 +93,21 @@ class Broker:
         admin_keys: AdminKeys = no_admin_keys,
         secrets: Sequence[bytes] = (),
     ) -> None:
-        """Most of them: see ``NodeContext``.
+        """Build the components. ``NodeContext`` describes most of the arguments.
 
         Args:
-            admin_keys: what ``auth.admin_key_file`` has now.
-            secrets: of the nodes of this cluster, the first to sign with; none: this one signs for itself.
+            admin_keys: Returns the keys that ``auth.admin_key_file`` currently contains.
+            secrets: The cluster secrets, for login tokens (see ``LoginSigner``).
         """
         self.config = config
         self.node = node
         self.clock = clock
-        self.request_tick: Callable[[], None] = _noop  # set by who waits longer for the next look
+        self.request_tick: Callable[[], None] = _noop  # The driver sets this to interrupt an idle wait.
         self.connections: dict[Connection, None] = {}
-        self.unflushed: dict[Connection, None] = {}  # in order, both, so that a simulated run can be repeated
-        self._relayed_with_requests: dict[Connection, None] = {}  # of other nodes, with requests that are not answered
+        self.unflushed: dict[Connection, None] = {}  # Both are ordered so that simulations are reproducible.
+        self._relayed_with_requests: dict[Connection, None] = {}  # Relayed connections with unhandled requests.
         self._was_removed = False
-        self._relay_deadline_s: float | None = None  # they are, in this turn
+        self._relay_deadline_s: float | None = None  # When this turn's time for relayed requests ends.
         self.deadlines = Deadlines(clock, lambda: self.request_tick())
         self.router = Router(config, node, clock)
         log = structlog.get_logger("tq.broker").bind(node=config.node.id)
@@ -110,35 +116,36 @@ class Broker:
         )
         self.replica = replica = Replica(context, self._on_applied, self._on_state_replaced)
         self.statistics = statistics = Statistics(context, replica)
-        self.remote_nodes = others = RemoteNodes(
+        self.remote_nodes = remote_nodes = RemoteNodes(
             context,
             self._open_relayed,
             self._own_status,
             self._on_status_received,
-            lambda what: self.dispatcher.history.local_history(what),
+            lambda query: self.dispatcher.history.local_history(query),
         )
-        self.leadership = leadership = Leadership(context, replica, others)
-        self.authenticator = authentication = Authenticator(context, replica, admin_keys, secrets, self.handle_request)
-        self._key_expiry = KeyExpiryMonitor(context, replica, authentication)
+        self.leadership = leadership = Leadership(context, replica, remote_nodes)
+        self.authenticator = authenticator = Authenticator(context, replica, admin_keys, secrets, self.handle_request)
+        self._key_expiry = KeyExpiryMonitor(context, replica, authenticator)
         self.status = status = StatusReporter(
             context,
             replica,
-            others,
+            remote_nodes,
             leadership,
             statistics.counters,
-            authentication,
+            authenticator,
             self._key_expiry,
             self.connections,
         )
-        self.dispatcher = Dispatcher(context, replica, others, leadership, statistics, status, authentication)
+        self.dispatcher = Dispatcher(context, replica, remote_nodes, leadership, statistics, status, authenticator)
 
-    # ---- called by the shell -----------------------------------------------------------------------
+    # ---- called by the driver ----------------------------------------------------------------------
 
     def before_turn(self) -> None:
+        """Prepare a Raft turn: handle a leader change, continue pending responses, and propose the next entry."""
         if self.router.poll_leader_change() and (leader := self.node.leader_id) is not None:
             self.statistics.add_marker("leader", node=leader, term=self.node.term)
             self.remote_nodes.relay.on_leader_changed(leader)
-            if leader != self.config.node.id:  # else when it serves
+            if leader != self.config.node.id:  # This node redispatches later, when it is ready to serve.
                 self.dispatcher.redispatch_held()
             self.flush()
         self.replica.snapshots.before_turn()
@@ -152,15 +159,16 @@ class Broker:
             self.flush()
 
     def on_committed(self, entries: Sequence[LogEntry]) -> None:
-        """Apply, answer, and send what was answered."""
+        """Apply committed entries and send the resulting responses."""
         self.request_tick()
         self.replica.applier.apply(entries)
         if self.is_serving:
-            self.dispatcher.redispatch_held()  # what came when it did not yet
+            self.dispatcher.redispatch_held()  # Handle requests that arrived before this leader was ready.
         self.leadership.node_replacement.run_once()
         self.flush()
 
     def on_role(self, is_leader: bool) -> None:
+        """Start or stop the leader's duties."""
         self.request_tick()
         if is_leader:
             self.leadership.on_elected()
@@ -169,13 +177,13 @@ class Broker:
             self.dispatcher.pubsub.clear()
             self.flush()
 
-    def on_reads(self, ends: Sequence[ReadResult]) -> None:
-        """Leadership was confirmed for these reads, or is over."""
-        self.leadership.leader_check.on_reads_finished(ends)
+    def on_reads(self, results: Sequence[ReadResult]) -> None:
+        """Continue the linearizable reads for which leadership was confirmed or lost."""
+        self.leadership.leader_check.on_reads_finished(results)
         self.flush()
 
     def on_peer(self, peer: str, is_reachable: bool) -> None:
-        """Whether messages can be sent to another node has changed."""
+        """Handle a change in whether another node is reachable."""
         self.router.on_peer_changed(peer, is_reachable=is_reachable)
         self.remote_nodes.format_gate.on_peer_changed(peer, is_reachable)
         if is_reachable:
@@ -187,6 +195,7 @@ class Broker:
         self.flush()
 
     def on_peer_message(self, peer: str, channel: int, message: bytes) -> None:
+        """Route a message from another node, other than a Raft message, to its component."""
         if channel == CHANNEL_FORWARD:
             connection = self.remote_nodes.relay.on_message(peer, message)
             if connection is not None:
@@ -204,7 +213,7 @@ class Broker:
         self.flush()
 
     def tick(self) -> None:
-        """What is due by time: deadlines, services of the leader, a checkpoint, the disk."""
+        """Run everything that is due: deadlines, monitors, the leader's services and the checkpoint."""
         self.deadlines.run_due()
         self._check_removal()
         self.remote_nodes.relay.resend_closes()
@@ -213,7 +222,8 @@ class Broker:
         self.leadership.membership.tick()
         self.dispatcher.held.reject_expired()
         if self.router.leader_state is LeaderState.LOST:
-            self.remote_nodes.relay.on_leader_changed(None)  # cut off, it may be: the clients can go elsewhere
+            # This node may be partitioned, so let its clients try another one.
+            self.remote_nodes.relay.on_leader_changed(None)
         self.leadership.disk_watch.run_once()
         self.node.limit_log_size(self.leadership.disk_watch.log_bytes_max)
         self.remote_nodes.clock_skew.run_once()
@@ -226,19 +236,24 @@ class Broker:
         self.flush()
 
     def rate_limit_delay_ms(self) -> float:
-        """Until ``open_limits`` has something to do, as it seems now."""
+        """Return the expected time until ``advance_rate_limits`` has work to do."""
         return max(RATE_LIMIT_TICK_MS, self.leadership.timers.rate_limit_delay_ms()) if self.is_serving else math.inf
 
     def advance_rate_limits(self) -> None:
-        """Between two looks: a rate that lets a task start every 10 ms cannot wait for them."""
+        """Run the timers between two ticks.
+
+        A rate limit that allows a task every 10 ms cannot wait for the next tick.
+        """
         if self.is_serving and not self.dispatcher.is_stopping:
             self.leadership.timers.run_once()
             self.flush()
 
     def tick_delay_ms(self) -> float:
-        """Until the next look, if nothing stirs before. With nothing to do by time,
-        a wake is what an idle node costs."""
-        is_at_rest = (
+        """Return the time until the next tick, unless ``request_tick`` is called earlier.
+
+        Wakeups are the main cost of an idle node, so it ticks less often.
+        """
+        is_idle = (
             self.replica.is_idle
             and not len(self.leadership.leases)
             and self.leadership.proposer.is_idle
@@ -247,41 +262,44 @@ class Broker:
             and not self.dispatcher.held
             and not self.authenticator.password_checker.is_busy
         )
-        if not is_at_rest:
+        if not is_idle:
             return TICK_MS
         wait_ms: float = IDLE_TICK_MS
-        deadline_ms = self.deadlines.wait_ms()
-        if deadline_ms is not None:
-            wait_ms = min(wait_ms, deadline_ms)
+        next_deadline_ms = self.deadlines.wait_ms()
+        if next_deadline_ms is not None:
+            wait_ms = min(wait_ms, next_deadline_ms)
         if self.is_serving:
             wait_ms = min(wait_ms, self.leadership.wait_ms())
         return max(TICK_MS, wait_ms)
 
     def receive_data(self, connection: Connection, data: bytes) -> bool:
-        """Of a client that is known. False at the end of the stream."""
+        """Handle bytes from an authenticated client. Return False at the end of the stream."""
         return self.leadership.fast_path.receive_data(self, connection, data)
 
-    def handle_request(self, asker: Requester, message: m.Message) -> None:
+    def handle_request(self, requester: Requester, message: m.Message) -> None:
         self.statistics.counters.requests += 1
-        self.dispatcher.dispatch(asker, message)
+        self.dispatcher.dispatch(requester, message)
 
     def on_connection_rejected(self) -> None:
-        """There are as many as this broker takes."""
+        """Count a connection that was rejected before its HELLO succeeded."""
         self.statistics.counters.connections_rejected += 1
 
     def release_undelivered(self, session: bytes, grants: list[Any]) -> None:
-        """A connection closed before its grants had left, or their claim was given up."""
+        """Release grants whose connection closed before they were sent, or whose claim was abandoned."""
         self.leadership.claims.release_undelivered(session, grants)
 
     def flush(self) -> None:
-        """Hand all queued replies to the kernel."""
+        """Write all queued responses to their sockets."""
         while self.unflushed:
-            for connection in list(self.unflushed):  # to take the first one again and again gets slower with each
+            # Iterate over a copy: repeatedly taking a dict's first key is quadratic.
+            for connection in list(self.unflushed):
                 if self.unflushed.pop(connection, connection) is None:
                     connection.flush()
 
     def stop(self) -> None:
-        """No new work from now on: tell the peers, answer what is only waiting."""
+        """Begin a graceful shutdown: reject new requests, send GOAWAY, and respond to requests that are only
+        waiting.
+        """
         self.dispatcher.is_stopping = True
         for connection in list(self.connections):
             connection.send(m.GoAway("the broker is stopping", self.router.remote_leader_address))
@@ -289,17 +307,17 @@ class Broker:
         self.dispatcher.pubsub.clear()
         self.replica.waits.clear()
         self.dispatcher.key_values.wake_all()
-        self.dispatcher.redispatch_held()  # to be refused
+        self.dispatcher.redispatch_held()  # The held requests are now rejected.
         self.flush()
 
     @property
     def request_count(self) -> int:
-        """How many came since it was started."""
+        """The number of requests received since the broker started."""
         return self.statistics.counters.requests
 
     @property
     def is_idle(self) -> bool:
-        """Nothing in flight, nothing unsent: a stopping broker may close."""
+        """Whether nothing is in flight or unsent, so that a stopping broker can exit."""
         is_written = all(connection.unsent_bytes == 0 for connection in self.connections)
         return (
             is_written
@@ -310,8 +328,11 @@ class Broker:
 
     @property
     def is_ready(self) -> bool:
-        """Clients may be sent here: this node leads and serves, or it follows and has what was accepted before it came.
-        So one node of a cluster may be restarted after the other."""
+        """Whether clients can be sent to this node.
+
+        A leader is ready when it is serving. A follower is ready when it has applied everything that was committed
+        before it started. A rolling restart can therefore proceed to the next node.
+        """
         if self.router.is_removed:
             return False
         if self.dispatcher.is_stopping or self.is_serving:
@@ -319,7 +340,7 @@ class Broker:
         needed_index = self.node.catch_up_index
         return needed_index is not None and self.applied_index >= needed_index
 
-    # ---- to look at --------------------------------------------------------------------------------
+    # ---- state access ------------------------------------------------------------------------------
 
     @property
     def txn(self) -> ReadTxn:
@@ -333,7 +354,7 @@ class Broker:
     def is_serving(self) -> bool:
         return self.router.is_serving
 
-    # ---- inside ------------------------------------------------------------------------------------
+    # ---- internals ---------------------------------------------------------------------------------
 
     def _check_removal(self) -> None:
         """Send clients to a member when this node is removed. Their waits and event streams would never end here."""
@@ -343,13 +364,14 @@ class Broker:
         self._context.log.warning(
             "this node was removed from the cluster and no longer serves requests. Stop its broker"
         )
-        refusal = self.router.not_leader_error()
+        rejection = self.router.not_leader_error()
         for connection in list(self.connections):
             if not connection.is_relayed and connection.protocol.state is State.OPEN:
-                connection.send(m.GoAway(refusal.message, refusal.leader))
-                self.deadlines.call_later(REMOVED_DRAIN_MS, partial(connection.close_with_error, refusal))
+                connection.send(m.GoAway(rejection.message, rejection.leader))
+                self.deadlines.call_later(REMOVED_DRAIN_MS, partial(connection.close_with_error, rejection))
 
     def _own_status(self) -> dict[str, Any]:
+        """Build the status report that this node sends to other nodes."""
         return {
             **self.status.node_status(),
             FORMATS_KEY: self.remote_nodes.format_gate.supported_range(),
@@ -357,6 +379,7 @@ class Broker:
         }
 
     def _on_status_received(self, peer: str, status: dict[str, Any]) -> None:
+        """Pass another node's status report to the components that use it."""
         self.status.peer_reports[peer] = status
         self.remote_nodes.format_gate.on_report(peer, status.pop(FORMATS_KEY, None))
         self.authenticator.merge_last_used(status.pop(KEYS_USED_FIELD, {}))
@@ -364,12 +387,17 @@ class Broker:
         self.leadership.disk_watch.on_peer_report(peer, bool(status["disk_is_low"]), status["disk_free_bytes"])
 
     def _on_state_replaced(self) -> None:
+        """Reset everything that was derived from the state that a snapshot has replaced."""
         self.replica.on_state_replaced()
         self.statistics.on_state_replaced()
         self.dispatcher.key_values.wake_all()
         self.authenticator.on_state_replaced()
 
     def _on_applied(self, entry: LogEntry, applied: ApplyResult | None) -> None:
+        """Send an applied entry's responses and distribute its effects.
+
+        ``applied`` is None if the entry has no commands.
+        """
         if applied is None:
             self.leadership.proposer.on_applied(entry.term, entry.index, [])
             self.replica.waits.on_index_applied(entry.index)
@@ -379,7 +407,7 @@ class Broker:
         if self.is_serving:
             self.leadership.update_leases(applied)
         self.leadership.proposer.on_applied(entry.term, entry.index, applied.responses)
-        self.flush()  # who waits for an answer need not wait for what is left to do here
+        self.flush()  # Send the responses first, so that callers do not wait for the work below.
         self.replica.waits.on_applied(entry.index, applied.events)
         self.replica.events.on_applied(applied)
         self.statistics.on_applied(applied)
@@ -391,19 +419,19 @@ class Broker:
         if self.is_serving:
             self.leadership.notify_workers(applied)
 
-    def _open_relayed(self, way: RelaySink, peer: str, who: PrincipalId | None) -> Connection:
-        """The end here of a client that is connected to another node."""
-        connection = Connection(way, peer, self.unflushed, self.release_undelivered)
+    def _open_relayed(self, sink: RelaySink, peer: str, relayed_id: PrincipalId | None) -> Connection:
+        """Create this node's end of a connection that another node relays."""
+        connection = Connection(sink, peer, self.unflushed, self.release_undelivered)
         connection.is_relayed = True
         connection.now_s = self.clock.monotonic_s
-        self.authenticator.authenticate_relayed(connection, who or ANONYMOUS_ID)
+        self.authenticator.authenticate_relayed(connection, relayed_id or ANONYMOUS_ID)
         connection.protocol.skip_hello()
         self.connections[connection] = None
         connection.on_close[self] = lambda: self.connections.pop(connection, None)
         return connection
 
     def _serve_relayed(self) -> None:
-        """All clients of other nodes together have as long a turn as one that is here."""
+        """Handle buffered relayed requests. All relayed clients together get the time slice of one local client."""
         while self._relayed_with_requests:
             now_s = self.clock.monotonic_s()
             if self._relay_deadline_s is None:
@@ -422,4 +450,4 @@ class Broker:
 
 
 def _noop() -> None:
-    """Nobody waits to be told."""
+    """Do nothing. This is the default ``request_tick``."""

@@ -1,7 +1,6 @@
-"""A member of a formed group, as the others see it: what comes from them goes to
-whoever it is for, and what is for them leaves.
+"""Connects a cluster member's Raft node and broker to its peers: routes their messages and follows membership changes.
 
-``broker/server/peers.py`` carries the messages over TCP, the simulator (``tq/sim/host.py``) over streams of its own.
+``server/peers.py`` carries the messages over TCP. The simulator (``tq/sim/host.py``) uses its own network.
 """
 
 from __future__ import annotations
@@ -31,15 +30,15 @@ ELECTION_MS = {"default": limits.RAFT_ELECTION_MS_DEFAULT, "fast": limits.RAFT_E
 HEARTBEAT_MS = {"default": limits.RAFT_HEARTBEAT_MS_DEFAULT, "fast": limits.RAFT_HEARTBEAT_MS_FAST}
 
 REMOVED_PEER_LINGER_MS: Final = 5_000
-"""So long a node that is no member any more stays connected: it is told when that is committed."""
+"""How long a removed node stays connected, so that it learns when its removal is committed."""
 
 
 def new_node(
     config: Config, identity: Identity, disk: Disk, clock: Clock, random: Random, sync: SyncStrategy, applied_index: int,
-    **others: Any,
+    **overrides: Any,
 ) -> Node:  # fmt: skip
-    """What this member has of Raft. ``others``: arguments of ``Node`` that are not to be as configured."""
-    as_configured: dict[str, Any] = {
+    """Create this member's Raft node. ``overrides`` replaces configured arguments of ``Node``."""
+    configured: dict[str, Any] = {
         "election_ms": ELECTION_MS[config.cluster.profile],
         "heartbeat_ms": HEARTBEAT_MS[config.cluster.profile],
         "segment_bytes": config.storage.segment_bytes,
@@ -48,7 +47,7 @@ def new_node(
     node = Node(
         node_id=config.node.id, peers=list(identity.initial_members), disk=disk, clock=clock,
         random=random, sync=sync, applied_index=applied_index, is_joiner=identity.is_joiner, founders=identity.initial_members,
-        **(as_configured | others),
+        **(configured | overrides),
     )  # fmt: skip
     identity.mark_log_created()
     node.membership.set_removed(is_removed=identity.is_removed)
@@ -57,7 +56,11 @@ def new_node(
 
 
 class Member:
-    """connect: has connections with these nodes from now on."""
+    """Wires the Raft node, the broker and the peer table together.
+
+    Args:
+        connect: Replaces the list of nodes that this node connects to.
+    """
 
     def __init__(
         self,
@@ -93,15 +96,15 @@ class Member:
             broker.on_peer(peer, True)
 
     def on_message(self, ident: Ident, channel: int, message: bytes) -> None:
-        """Raises ProtocolError: no node of ours says that."""
-        if ident.cluster_id is None:  # it is in no cluster yet, and can only say that it waits
+        """Route a peer's message to the Raft node or the broker. Raise ProtocolError if it is malformed."""
+        if ident.cluster_id is None:  # A node without a cluster may send only join requests.
             if channel == CHANNEL_STATUS and notices.is_notice(Notice.JOIN_REQUEST, message):
                 self._join_requests.on_join_request(message)
             return
         if ident.node_id not in self.broker.router.address_book.peer_ids:
-            listens = channel == CHANNEL_STATUS and notices.is_notice(Notice.ADDRESS, message)
+            is_address_notice = channel == CHANNEL_STATUS and notices.is_notice(Notice.ADDRESS, message)
             self._unlisted_peers.record_activity(
-                ident.node_id, parse_address_notice(ident.node_id, message) if listens else None
+                ident.node_id, parse_address_notice(ident.node_id, message) if is_address_notice else None
             )
         if channel == CHANNEL_RAFT:
             self.node.receive(ident.node_id, message, ident.incarnation)
@@ -109,26 +112,27 @@ class Member:
             self.broker.on_peer_message(ident.node_id, channel, message)
 
     def on_peer_gone(self, peer: str) -> None:
-        """No connection with it is left, in either direction."""
+        """Tell the Raft node that all connections to and from a peer have closed."""
         self.node.on_peer_exit(peer)
         if self.node.wake is not None:
             self.node.wake()
 
     def _on_members_changed(self) -> None:
-        """Other data directories may count than before, and other nodes belong to the cluster."""
-        before = self._peer_entries()
+        """Update the connections after a change to the members, their data directories or their addresses."""
+        previous_peers = self._peer_entries()
         self.broker.router.address_book.refresh()
-        for id in sorted(before.keys() - self._peer_entries().keys()):
-            self._leaving[id] = before[id]
+        for id in sorted(previous_peers.keys() - self._peer_entries().keys()):
+            self._leaving[id] = previous_peers[id]
             self.broker.deadlines.call_later(REMOVED_PEER_LINGER_MS, partial(self._disconnect_removed, id))
         self._connect_all()
         self._drop_outdated_peers()
         if self._is_alone and not self.node.membership.is_only_voter:
-            self.broker.deadlines.call_later(0, self.rotate_rollback_token)  # an image from before would lead alone
+            # A VM snapshot from the single-node period would otherwise elect itself.
+            self.broker.deadlines.call_later(0, self.rotate_rollback_token)
         self._is_alone = self.node.membership.is_only_voter
 
     def rotate_rollback_token(self) -> None:
-        """An older copy of the data directory is told from this one by it."""
+        """Create and announce a new rollback token, which lets peers detect an older copy of this data directory."""
         self._identity.generate_token()
         self._table.broadcast_tokens()
 
@@ -138,25 +142,30 @@ class Member:
         self._drop_outdated_peers()
 
     def _drop_outdated_peers(self) -> None:
-        """End connections with directories that count no more."""
+        """Close the connections of peers whose data directory is no longer admitted."""
         self._table.disconnect_rejected(
             lambda ident: ident.node_id not in self._leaving and self._identity.should_disconnect(ident)
         )
 
-    def _on_peer_rejection(self, code: bytes, words: str) -> None:
-        """Raises DataDamaged: this node leads alone, beside its cluster."""
-        if code == REMOVED:  # whoever led may have died before it could say so
+    def _on_peer_rejection(self, code: bytes, reason: str) -> None:
+        """Handle a peer's rejection of this node as removed or outdated.
+
+        Raises:
+            DataDamaged: This node's log makes it the only voter, so it would act as a second leader.
+        """
+        if code == REMOVED:  # The leader may have failed before it could notify this node.
             self.node.membership.set_removed(is_removed=True)
         elif self.node.membership.is_only_voter:
-            raise DataDamaged(describe_rejected_single_voter(words))
+            raise DataDamaged(describe_rejected_single_voter(reason))
 
     def _connect_all(self) -> None:
-        waiting = {entry.id: entry for entry in self._join_requests.entries}
-        self._connect(list((self._unlisted_peers.entries | waiting | self._leaving | self._peer_entries()).values()))
+        """Connect to all members, and to unlisted, joining and recently removed nodes."""
+        joining = {entry.id: entry for entry in self._join_requests.entries}
+        self._connect(list((self._unlisted_peers.entries | joining | self._leaving | self._peer_entries()).values()))
 
     def _peer_entries(self) -> dict[str, PeerEntry]:
-        roster = self.broker.router.address_book
-        return {entry.id: entry for entry in roster.nodes if entry.id in roster.peer_ids}
+        address_book = self.broker.router.address_book
+        return {entry.id: entry for entry in address_book.nodes if entry.id in address_book.peer_ids}
 
     def _send_raft(self, peer: str, message: bytes) -> None:
         self._table.send(peer, CHANNEL_RAFT, message)

@@ -1,7 +1,7 @@
-"""What can be said of one node without its broker: disk, log, limits, certificates. All is left as it was.
+"""The local checks of ``tq doctor``: a node's disk, Raft log, open file limit and certificates.
 
-A broker may run meanwhile. Then the log is read as far as it is written to no more, and the store,
-which has no checksums, is not looked at.
+The checks need no broker and leave the data unchanged. If a broker is running, the log is verified only up to the part
+that is being written, and the store is skipped, because it has no checksums.
 """
 
 from __future__ import annotations
@@ -38,7 +38,12 @@ CORRUPTION_ADVICE: Final = (
 
 @attrs.frozen
 class Finding:
-    """about: one word. text: what was found and, if it is wrong, what to do."""
+    """The result of one check.
+
+    Attributes:
+        subject: A short label, which appears in the JSON output.
+        text: What was found and, for a problem, how to fix it.
+    """
 
     subject: str
     text: str
@@ -46,43 +51,45 @@ class Finding:
 
 
 def check_node(config: Config, clock: Clock, *, is_deep: bool) -> Iterator[Finding]:
-    """One after the other; the slow ones last. is_deep: read the store, too."""
+    """Yield the findings, with the slow checks last. ``is_deep`` also checks the store's structure."""
     yield _check_open_file_limit(config)
     yield from _check_certificates(config, clock)
-    folder = config.node.data_dir
-    if not os.path.isdir(folder):
-        yield Finding("disk", f"{folder} does not exist yet. The broker creates it on its first start")
+    directory = config.node.data_dir
+    if not os.path.isdir(directory):
+        yield Finding("disk", f"{directory} does not exist yet. The broker creates it on its first start")
         return
-    disk = RealDisk(folder, may_be_remote=True)
+    disk = RealDisk(directory, may_be_remote=True)
     yield from _check_owner(disk, config)
     yield _check_file_system(disk)
     yield _check_free_space(disk, config)
     yield _check_sync_latency(disk, config, clock)
-    is_free = _try_lock(disk)
+    is_stopped = _try_lock(disk)
     try:
-        yield _check_log(disk, is_stopped=is_free)
+        yield _check_log(disk, is_stopped=is_stopped)
         if is_deep and disk.exists(STORE_DIRECTORY):
-            yield _check_store(disk, is_stopped=is_free)
+            yield _check_store(disk, is_stopped=is_stopped)
     finally:
         disk.unlock()
 
 
-# ---- limits and files --------------------------------------------------------------------------------------
+# ---- file limit and certificates ---------------------------------------------------------------------------
 
 
 def _check_open_file_limit(config: Config) -> Finding:
-    descriptors, wanted = resource.getrlimit(resource.RLIMIT_NOFILE)[1], config.limits.connections_max
+    descriptors, configured = resource.getrlimit(resource.RLIMIT_NOFILE)[1], config.limits.connections_max
     if descriptors == resource.RLIM_INFINITY:
         return Finding("descriptors", "there is no open file limit")
     try:
-        found = compute_budget(descriptors, wanted, max(0, len(config.cluster.peers) - 1)).clients
+        possible = compute_budget(descriptors, configured, max(0, len(config.cluster.peers) - 1)).clients
     except ConfigError as error:
         return Finding("descriptors", error.message, is_problem=True)
-    text = f"the open file limit is {descriptors}, which is enough for {found} of the {wanted} configured connections"
+    text = f"the open file limit is {descriptors}, which is enough for {possible} of the {configured} configured connections"
     return Finding(
         "descriptors",
-        text if found == wanted else f"{text}. Raise it with `ulimit -Hn`, or with LimitNOFILE= in the systemd unit",
-        found < wanted,
+        text
+        if possible == configured
+        else f"{text}. Raise it with `ulimit -Hn`, or with LimitNOFILE= in the systemd unit",
+        possible < configured,
     )
 
 
@@ -93,18 +100,19 @@ def _check_certificates(config: Config, clock: Clock) -> Iterator[Finding]:
     for warning in (warnings := certificates.warnings()):
         yield Finding("certificates", warning, is_problem=True)
     if not warnings:
-        left_s = min(certificates.expiry_times_s.values()) - clock.wall_ms() / 1000
-        yield Finding("certificates", f"the earliest certificate expiry is in {left_s / DAY_S:.0f} days")
+        remaining_s = min(certificates.expiry_times_s.values()) - clock.wall_ms() / 1000
+        yield Finding("certificates", f"the earliest certificate expiry is in {remaining_s / DAY_S:.0f} days")
 
 
-# ---- the disk ----------------------------------------------------------------------------------------------
+# ---- disk --------------------------------------------------------------------------------------------------
 
 
 def _check_owner(disk: RealDisk, config: Config) -> Iterator[Finding]:
+    """Yield a problem if the data directory belongs to another node."""
     try:
         record = bootstrap.read_identity(disk)
     except OSError:
-        return  # what follows says it
+        return  # The later checks report the unreadable directory.
     if record is not None and record.node_id != config.node.id:
         yield Finding("data", describe_wrong_owner(config.node.id, record.node_id), is_problem=True)
 
@@ -123,39 +131,42 @@ def _check_file_system(disk: RealDisk) -> Finding:
 
 
 def _check_free_space(disk: RealDisk, config: Config) -> Finding:
-    free, least = disk.free_bytes(), config.limits.disk_free_min_bytes
+    free, free_bytes_min = disk.free_bytes(), config.limits.disk_free_min_bytes
     text = f"{free / limits.MIB:,.0f} MiB free"
-    if free >= least:
+    if free >= free_bytes_min:
         return Finding("disk", text)
     text += (
-        f". Submissions are rejected below {least / limits.MIB:,.0f} MiB (limits.disk_free_min_bytes). Free some "
+        f". Submissions are rejected below {free_bytes_min / limits.MIB:,.0f} MiB (limits.disk_free_min_bytes). Free some "
         "space, or run `tq purge`"
     )
     return Finding("disk", text, is_problem=True)
 
 
 def _check_sync_latency(disk: RealDisk, config: Config, clock: Clock) -> Finding:
-    """As the log does them."""
+    """Time small appends and syncs like those of the Raft log.
+
+    They must take at most a tenth of the election timeout.
+    """
     if disk.exists(SYNC_FILE):
         disk.remove(SYNC_FILE)
-    took_ms = []
+    latencies_ms = []
     try:
         file = disk.open(SYNC_FILE, create=True)
         try:
             for _ in range(SYNC_SAMPLES):
-                began_s = clock.monotonic_s()
+                started_s = clock.monotonic_s()
                 file.append(bytes(SYNC_BYTES))
                 file.sync()
-                took_ms.append((clock.monotonic_s() - began_s) * 1000)
+                latencies_ms.append((clock.monotonic_s() - started_s) * 1000)
         finally:
             file.close()
             disk.remove(SYNC_FILE)
     except OSError as error:
         return Finding("syncs", f"cannot write to {disk.root}: {error.strerror}", is_problem=True)
-    took_ms.sort()
-    slow_ms, election_ms = took_ms[-2], ELECTION_MS[config.cluster.profile][0]
-    text = f"disk syncs take {took_ms[SYNC_SAMPLES // 2]:.1f} ms (median) and {slow_ms:.0f} ms (p99)"
-    if slow_ms * 10 <= election_ms:
+    latencies_ms.sort()
+    p99_ms, election_ms = latencies_ms[-2], ELECTION_MS[config.cluster.profile][0]
+    text = f"disk syncs take {latencies_ms[SYNC_SAMPLES // 2]:.1f} ms (median) and {p99_ms:.0f} ms (p99)"
+    if p99_ms * 10 <= election_ms:
         return Finding("syncs", text)
     text += (
         f", which is too slow for the election timeout of {election_ms} ms. Use a faster disk, or check what else is "
@@ -164,13 +175,16 @@ def _check_sync_latency(disk: RealDisk, config: Config, clock: Clock) -> Finding
     return Finding("syncs", text, is_problem=True)
 
 
-# ---- damage ------------------------------------------------------------------------------------------------
+# ---- corruption --------------------------------------------------------------------------------------------
 
 
 def _try_lock(disk: RealDisk) -> bool:
-    """Whether no broker runs there; if so, none can start now."""
+    """Return whether no broker is using the directory.
+
+    If so, keep one from starting, provided that a lock file exists.
+    """
     if not disk.exists(LOCK_NAME):
-        return True  # made here, it might be another user's than the broker's
+        return True  # Do not create the file: it might get an owner other than the broker's user.
     try:
         disk.lock()
     except BlockingIOError:
@@ -179,19 +193,19 @@ def _try_lock(disk: RealDisk) -> bool:
 
 
 def _check_log(disk: RealDisk, *, is_stopped: bool) -> Finding:
-    """is_whole: nobody writes to the last file now."""
+    """Verify the checksums of all log segments. Unless ``is_stopped``, the last segment may end in a partial write."""
     names = [name for name in disk.list(JOURNAL_DIRECTORY) if name.endswith(SEGMENT_SUFFIX)]
-    size, last = 0, ""
+    size, last_entry_text = 0, ""
     for name in names:
         path, is_last = f"{JOURNAL_DIRECTORY}/{name}", name == names[-1]
         try:
             file = disk.open(path)
         except FileNotFoundError:
-            continue  # the broker has cut it off meanwhile
+            continue  # The broker has compacted the log in the meantime.
         try:
             scan = scan_segment(file)
             size += scan.end
-            last = f". The last entry is {scan.last_index} in term {scan.last_term}"
+            last_entry_text = f". The last entry is {scan.last_index} in term {scan.last_term}"
             is_torn = scan.end < scan.size and (
                 not is_last or (is_stopped and scan.last_index < find_synced_index_after(file, scan))
             )
@@ -203,7 +217,7 @@ def _check_log(disk: RealDisk, *, is_stopped: bool) -> Finding:
             file.close()
         if is_torn:
             return Finding("log", f"{path} is corrupt. {CORRUPTION_ADVICE}", is_problem=True)
-    return Finding("log", f"the Raft log has {size / limits.MIB:,.0f} MiB, and all checksums match{last}")
+    return Finding("log", f"the Raft log has {size / limits.MIB:,.0f} MiB, and all checksums match{last_entry_text}")
 
 
 def _check_store(disk: RealDisk, *, is_stopped: bool) -> Finding:

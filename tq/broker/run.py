@@ -1,8 +1,8 @@
-"""The main loop of a broker: its parts, started top to bottom, stopped bottom to top.
+"""The broker process: opens its files and sockets, runs its tasks, and shuts them down in reverse order.
 
-SIGTERM or SIGINT: peers are told (GOAWAY), what is in flight is answered, the store is checkpointed, and the
-process ends with 0. A second one ends the waiting, not the checkpoint. A broken invariant, a failed sync or damaged
-data end it at once with a message and 1; nothing is acknowledged after that.
+On SIGTERM or SIGINT, the broker sends GOAWAY, responds to the requests in flight, checkpoints the store and exits with
+code 0. A second signal skips the waiting, but not the checkpoint. A violated invariant, a failed sync or corrupt data
+stops the broker immediately with a message and exit code 1, and nothing is acknowledged afterwards.
 """
 
 from __future__ import annotations
@@ -63,11 +63,11 @@ STORE_DIRECTORY = "store"
 SIGNALS = (signal.SIGTERM, signal.SIGINT)
 AsyncWait = Callable[[], Awaitable[object]]
 LAST_SIGNALS_S = 0.01
-OBSTACLE_POLL_S = 0.5  # how often a waiting node checks whether it has a new obstacle to log
+OBSTACLE_POLL_S = 0.5  # How often a waiting node checks for a new obstacle to log.
 
 
 def main(config: Config) -> int:
-    """Run a broker until it is told to stop. Returns the exit code; what went wrong is on standard error."""
+    """Run a broker until it is stopped, and return the exit code. Errors are printed to standard error."""
     log_setup.configure(config.log.level, config.log.format)
     raise_open_file_limit()
     failures: list[TqError] = []
@@ -76,21 +76,22 @@ def main(config: Config) -> int:
             reset_removed_node(config)
     except* TqError as group:
         failures = list(_flatten_errors(group))
-    for number in SIGNALS:
-        signal.signal(number, signal.SIG_IGN)  # all is done: whoever is impatient now must not change the exit code
-    for message in dict.fromkeys(
-        error.message for error in failures
-    ):  # each client's request may have met the same one
+    for signal_number in SIGNALS:
+        # The shutdown is complete, so a late signal must not change the exit code.
+        signal.signal(signal_number, signal.SIG_IGN)
+    for message in dict.fromkeys(error.message for error in failures):  # Several requests may have hit the same error.
         print(f"tq broker: {message}", file=sys.stderr)
     return 1 if failures else 0
 
 
 def reset_removed_node(config: Config) -> None:
-    """The node was removed from its cluster: it puts its files aside, and can be added again. Raises StorageFailed."""
+    """Move a removed node's files aside, so that it can be added again. Raise StorageFailed if the disk fails."""
     disk = open_disk(config.node.data_dir, may_be_remote=True)
     try:
         record = identities.read_identity(disk)
-        _, aside = rebuild.begin(disk, RealRandom(), config.node.id, None if record is None else record.cluster_id)
+        _, lost_directory = rebuild.begin(
+            disk, RealRandom(), config.node.id, None if record is None else record.cluster_id
+        )
     except OSError as error:
         raise StorageFailed(
             f'cannot move the old files in node.data_dir = "{config.node.data_dir}" aside: {error.strerror or error}'
@@ -100,31 +101,32 @@ def reset_removed_node(config: Config) -> None:
     structlog.get_logger("tq.broker").warning(
         "this node was removed from the cluster. It moved its old files aside and is restarting as a new node",
         node=config.node.id,
-        files=aside,
+        files=lost_directory,
     )
 
 
 async def serve(config: Config) -> bool:
-    """The broker, from its files to its sockets and back. Returns whether it is to ``begin_anew``.
+    """Run the broker until it stops. Return True if the node was removed from its cluster and must restart as a new
+    node.
 
     Raises:
-        ConfigError: an address or the data directory cannot be used; another broker has it.
-        StorageFailed, DataDamaged: of the disk; nothing that it concerns was acknowledged.
+        ConfigError: An address or the data directory is unusable, or another broker is using it.
+        StorageFailed, DataDamaged: The disk failed. No affected request was acknowledged.
     """
     clock, random = RealClock(), RealRandom()
     config = addresses.resolve_auto_settings(config)
-    for doubt in config_warnings(config):
-        structlog.get_logger("tq.broker").warning("configuration problem", reason=doubt, node=config.node.id)
+    for warning in config_warnings(config):
+        structlog.get_logger("tq.broker").warning("configuration problem", reason=warning, node=config.node.id)
     tls = addresses.load_client_tls(config)
     with ExitStack() as stack:
         disk = open_disk(config.node.data_dir, may_be_remote=config.storage.remote_disk == "allow")
         stack.callback(disk.unlock)
         DiskReserve(disk).adjust(
             disk.free_bytes(), disk.reserved_bytes, is_tight=True
-        )  # a full disk has no room for a mark
+        )  # On a full disk, release the reserve first, so that the rollback token can be written.
         ids = [entry.id for entry in config.cluster.peers]
-        shares = process_budget(config.limits.connections_max, max(0, len(ids) - 1))
-        room = ConnectionLimits(shares.clients, shares.handshakes, config.limits.connections_address_max)
+        budget = process_budget(config.limits.connections_max, max(0, len(ids) - 1))
+        connection_limits = ConnectionLimits(budget.clients, budget.handshakes, config.limits.connections_address_max)
         rebuild.resume(disk, random)
         identity = Identity(
             disk, random, node_id=config.node.id, peers=ids, has_journal=has_journal(disk),
@@ -136,36 +138,38 @@ async def serve(config: Config) -> bool:
 
         clients = listeners("node.listen", config.node.listen)
         metrics = listeners("node.metrics_listen", config.node.metrics_listen)
-        near = addresses.open_unix_listener(disk.root)
-        if near is not None:
-            clients.append(near)
-            stack.callback(addresses.close_unix_listener, near)
-        page = WebLauncher(
+        unix_listener = addresses.open_unix_listener(disk.root)
+        if unix_listener is not None:
+            clients.append(unix_listener)
+            stack.callback(addresses.close_unix_listener, unix_listener)
+        web_launcher = WebLauncher(
             config,
-            None if near is None else str(near.getsockname()),
+            None if unix_listener is None else str(unix_listener.getsockname()),
             lambda: identity.cluster_id,
             structlog.get_logger("tq.broker").bind(node=config.node.id),
         )
-        stack.callback(page.close)
-        peers, others = None, []
+        stack.callback(web_launcher.close)
+        peers, peer_listeners = None, []
         if len(ids) > 1:
             addresses.check_peer_tls(config)
             peers = PeerNetwork(config, identity, read_secret(config.cluster.secret_file), clock, random)
-            others = listeners("node.peer_listen", config.node.peer_listen)
+            peer_listeners = listeners("node.peer_listen", config.node.peer_listen)
         was_removed = False
-        process = BrokerProcess(config, disk, identity, peers, clients, room, tls, clock, random, page)
+        process = BrokerProcess(
+            config, disk, identity, peers, clients, connection_limits, tls, clock, random, web_launcher
+        )
         with trio.open_signal_receiver(*SIGNALS) as signals:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(_handle_stop_signals, signals, process)
                 nursery.start_soon(process.systemd.run)
                 nursery.start_soon(process.certificates.run)
-                nursery.start_soon(page.serve)
+                nursery.start_soon(web_launcher.serve)
                 nursery.start_soon(_handle_sighup, process)
-                visitors = health.HealthConnections(shares.health)
+                health_connections = health.HealthConnections(budget.health)
                 for listener in metrics:
-                    nursery.start_soon(health.serve_health, listener, process.endpoints, visitors)
+                    nursery.start_soon(health.serve_health, listener, process.endpoints, health_connections)
                 if peers is not None:
-                    nursery.start_soon(peers.run, *others)
+                    nursery.start_soon(peers.run, *peer_listeners)
                     await process.wait_for_cluster(peers)
                 while identity.is_formed and not (was_removed or process.stopping.is_set()):
                     was_removed = await process.serve_as_member()
@@ -173,39 +177,39 @@ async def serve(config: Config) -> bool:
             with trio.move_on_after(LAST_SIGNALS_S):
                 await _handle_stop_signals(
                     signals, process
-                )  # those that came with the end: trio would raise them again
+                )  # Consume late signals, which trio would otherwise raise again.
         return was_removed and not process.stopping.is_set()
 
 
 class BrokerProcess:
-    """What stays the same from the first moment of a broker to its last, and what it does one after the other."""
+    """The state that lasts for the whole broker process, and its phases: waiting for the cluster, then serving."""
 
     def __init__(
-        self, config: Config, disk: RealDisk, identity: Identity, peers: PeerNetwork | None, clients: list[socket], room: ConnectionLimits,
-        tls: ClientTls | None, clock: RealClock, random: RealRandom, page: WebLauncher,
+        self, config: Config, disk: RealDisk, identity: Identity, peers: PeerNetwork | None, clients: list[socket], connection_limits: ConnectionLimits,
+        tls: ClientTls | None, clock: RealClock, random: RealRandom, web_launcher: WebLauncher,
     ) -> None:  # fmt: skip
         self.config = config
         self.disk = disk
         self.identity = identity
         self.peers = peers
         self.clients = clients
-        self.connection_limits = room
+        self.connection_limits = connection_limits
         self.tls = tls
         self.clock = clock
         self.random = random
-        self.web_launcher = page
+        self.web_launcher = web_launcher
         self.admin_file = AdminKeyFile(config)
         self.revision = revision.begin()
         self.systemd = SystemdNotifier()
         self.stopping = trio.Event()
-        self.is_stop_forced = False  # somebody does not want to wait for its peers
+        self.is_stop_forced = False  # A second signal has arrived, so the shutdown does not wait.
         self.is_plaintext_exposed = tls is None and addresses.is_exposed("node.listen", config.node.listen)
         self.certificates = CertificateMonitor(config, tls, peers, clock)
         self.endpoints = health.HealthEndpoints(_bootstrap_routes(identity), tls, self._visible_queues_without_broker)
         self._log = structlog.get_logger("tq.broker").bind(node=config.node.id)
 
     def listener_status(self) -> dict[str, Any]:
-        """What operators should know of the ways in: in words, and for metrics."""
+        """Return the listeners' warnings and the related values for the status and the metrics."""
         warnings = self.certificates.warnings()
         if self.is_plaintext_exposed:
             warnings.append(addresses.PLAINTEXT_WARNING)
@@ -218,7 +222,7 @@ class BrokerProcess:
         }
 
     async def wait_for_cluster(self, peers: PeerNetwork) -> None:
-        """Until the group is formed, or it is told to stop. Clients are told how far that is."""
+        """Wait until the cluster is formed or shutdown is requested. In the meantime, tell clients what is missing."""
         if self.identity.is_formed:
             return
         async with trio.open_nursery() as nursery:
@@ -243,6 +247,7 @@ class BrokerProcess:
             await changed.wait()
 
     async def _log_obstacles(self, obstacle: Callable[[], str | None]) -> None:
+        """Log each new reason why this node cannot serve, until cancelled."""
         logged = None
         while True:
             await trio.sleep(OBSTACLE_POLL_S)
@@ -254,7 +259,7 @@ class BrokerProcess:
         self, peers: PeerNetwork, until: AsyncWait, obstacle: Callable[[], str | None]
     ) -> None:
         """Reject clients with the reason until ``until`` returns or shutdown is requested."""
-        waiting = BootstrapResponder(
+        responder = BootstrapResponder(
             self.config,
             self.clock,
             lambda: self.identity.missing_founders,
@@ -266,10 +271,12 @@ class BrokerProcess:
             obstacle,
         )
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(listen.accept_clients, waiting, self.clients, nursery, self.connection_limits, self.tls)
+            nursery.start_soon(
+                listen.accept_clients, responder, self.clients, nursery, self.connection_limits, self.tls
+            )
             nursery.start_soon(self._log_obstacles, obstacle)
             await _wait_for_either(until, self.stopping.wait)
-            waiting.close()
+            responder.close()
             nursery.cancel_scope.cancel()
 
     async def serve_as_member(self) -> bool:
@@ -289,19 +296,21 @@ class BrokerProcess:
                 )
             except DataDamaged:
                 if self.peers is not None and await self.peers.was_removed([]):
-                    return True  # its data do not count any more
+                    return True  # The corrupt data no longer matters.
                 raise
             stack.callback(node.close)
-            others = [id for id in node.membership.members if id != config.node.id]
-            if self.peers is None and others:
+            peer_ids = [id for id in node.membership.members if id != config.node.id]
+            if self.peers is None and peer_ids:
                 raise ConfigError(
-                    f"cluster.peers is empty, but {config.node.id} belongs to a cluster with {join_names(others)}. List "
+                    f"cluster.peers is empty, but {config.node.id} belongs to a cluster with {join_names(peer_ids)}. List "
                     "all members in cluster.peers, including this node, and set cluster.secret_file to the cluster's "
                     "secret"
                 )
             if self.peers is not None:
-                roster = AddressBook(config, node)
-                if await self.peers.was_removed(entry for entry in roster.nodes if entry.id in roster.peer_ids):
+                address_book = AddressBook(config, node)
+                if await self.peers.was_removed(
+                    entry for entry in address_book.nodes if entry.id in address_book.peer_ids
+                ):
                     return True
                 if node.membership.is_only_voter:
                     await self.peers.check_alone()
@@ -382,18 +391,18 @@ class BrokerProcess:
 
 
 async def _finish_installation(disk: RealDisk, store: LmdbStore) -> None:
-    """Of a snapshot that was cut short. What is long runs on a thread: this process must look alive meanwhile."""
+    """Finish an interrupted snapshot installation. The slow parts run on a thread, so that health checks still pass."""
     pending = await trio.to_thread.run_sync(open_pending_snapshot, disk)
-    filling = find_unfinished_load(pending, store)
-    if filling is not None:
-        await trio.to_thread.run_sync(filling.run)
-        store.adopt(filling.intake)
+    loader = find_unfinished_load(pending, store)
+    if loader is not None:
+        await trio.to_thread.run_sync(loader.run)
+        store.adopt(loader.intake)
     if pending is not None:
         pending.close()
 
 
 def open_disk(data_dir: str, *, may_be_remote: bool = False) -> RealDisk:
-    """The data directory, locked for this process."""
+    """Open and lock the data directory. Raise ConfigError if another broker is using it."""
     try:
         disk = RealDisk(data_dir, may_be_remote=may_be_remote)
         disk.lock()
@@ -407,26 +416,27 @@ def open_disk(data_dir: str, *, may_be_remote: bool = False) -> RealDisk:
 
 
 async def _tick_loop(broker: Broker) -> None:
+    """Tick the broker regularly, and less often while it is idle."""
     while True:
         wait_ms = broker.tick_delay_ms()
         if wait_ms > periodic.TICK_MS:
-            stirred = trio.Event()
-            broker.request_tick = stirred.set
+            tick_requested = trio.Event()
+            broker.request_tick = tick_requested.set
             with trio.move_on_after(wait_ms / 1000):
-                await stirred.wait()
-        if wait_ms <= periodic.TICK_MS or stirred.is_set():
+                await tick_requested.wait()
+        if wait_ms <= periodic.TICK_MS or tick_requested.is_set():
             await _sleep_until_tick(broker)
         broker.tick()
 
 
 async def _sleep_until_tick(broker: Broker) -> None:
-    """For PERIOD_MS. Only limits that open meanwhile do not wait for the next look."""
-    left_ms: float = periodic.TICK_MS
-    while (wait_ms := broker.rate_limit_delay_ms()) < left_ms:
+    """Sleep for ``TICK_MS``, waking in between only to advance rate limits that become due."""
+    remaining_ms: float = periodic.TICK_MS
+    while (wait_ms := broker.rate_limit_delay_ms()) < remaining_ms:
         await trio.sleep(wait_ms / 1000)
         broker.advance_rate_limits()
-        left_ms -= wait_ms
-    await trio.sleep(left_ms / 1000)
+        remaining_ms -= wait_ms
+    await trio.sleep(remaining_ms / 1000)
 
 
 async def _accept(
@@ -434,22 +444,24 @@ async def _accept(
     broker: Broker,
     listeners: list[socket],
     nursery: trio.Nursery,
-    room: ConnectionLimits,
+    connection_limits: ConnectionLimits,
     tls: ClientTls | None,
 ) -> None:
     with scope:
-        await listen.accept_clients(broker, listeners, nursery, room, tls)
+        await listen.accept_clients(broker, listeners, nursery, connection_limits, tls)
 
 
 async def _handle_stop_signals(signals: AsyncIterator[int], process: BrokerProcess) -> None:
+    """Request a graceful shutdown on the first signal, and stop waiting on the second."""
     async for _signal in signals:
         process.is_stop_forced = process.stopping.is_set()
         process.stopping.set()
 
 
 async def _handle_sighup(process: BrokerProcess) -> None:
-    """SIGHUP: its terminal was closed, and it stops, unless nohup started it. Else
-    somebody has new certificates for it."""
+    """Handle SIGHUP: reload the certificates, and stop if the terminal was closed and the process was not started by
+    nohup.
+    """
     has_terminal = signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN and _has_terminal()
     with trio.open_signal_receiver(signal.SIGHUP) as signals:
         async for _signal in signals:
@@ -467,7 +479,7 @@ def _has_terminal() -> bool:
 
 
 async def _wait_for_either(first: AsyncWait, second: AsyncWait) -> None:
-    """Until one of them returns."""
+    """Run both functions until one of them returns."""
 
     async def run(wait: AsyncWait) -> None:
         await wait()
@@ -478,59 +490,67 @@ async def _wait_for_either(first: AsyncWait, second: AsyncWait) -> None:
         nursery.start_soon(run, second)
 
 
-async def _shut_down(broker: Broker, is_hurried: Callable[[], bool]) -> None:
-    """Another leads, and nothing is in flight any more; but not longer than an election and GRACEFUL_STOP_MS."""
+async def _shut_down(broker: Broker, is_forced: Callable[[], bool]) -> None:
+    """Transfer leadership, then wait until no request is in flight.
+
+    The first wait lasts at most one election timeout, and the second at most ``GRACEFUL_STOP_MS``.
+    """
     if broker.leadership.transfer.try_start("this broker is stopping"):
         with trio.move_on_after(ELECTION_MS[broker.config.cluster.profile][1] / 1000):
-            # Clients are told whom to ask then. If all others go as well, nobody is waited for.
+            # Wait for the new leader, so that GOAWAY can name it. Do not wait if all other nodes are stopping too.
             while (
-                broker.router.reachable and broker.node.leader_id in (None, broker.config.node.id) and not is_hurried()
+                broker.router.reachable and broker.node.leader_id in (None, broker.config.node.id) and not is_forced()
             ):
                 await trio.sleep(0.005)
     broker.stop()
     with trio.move_on_after(limits.GRACEFUL_STOP_MS / 1000):
-        asked = -1
-        while not is_hurried() and not (
-            broker.is_idle and asked == broker.request_count
-        ):  # more may have been on its way
-            asked = broker.request_count
+        previous_count = -1
+        while not is_forced() and not (
+            broker.is_idle and previous_count == broker.request_count
+        ):  # Requests may still be arriving.
+            previous_count = broker.request_count
             await trio.sleep(0.01)
 
 
 def _flatten_errors(group: BaseExceptionGroup[TqError]) -> list[TqError]:
-    found: list[TqError] = []
+    """Return the individual errors in a nested exception group."""
+    errors: list[TqError] = []
     for error in group.exceptions:
-        found.extend(_flatten_errors(error) if isinstance(error, BaseExceptionGroup) else [error])
-    return found
+        errors.extend(_flatten_errors(error) if isinstance(error, BaseExceptionGroup) else [error])
+    return errors
 
 
 def _freeze_garbage() -> None:
-    """What is alive now lives as long as the process: keep the collector from walking it again and again."""
+    """Exclude all current objects from garbage collection, because they live as long as the process."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 100)
 
 
-def _visible_queues(visitor: Principal) -> QueueScope | None:
-    """As ``Pages.sees`` has it."""
-    return visitor.queues if visitor.permissions & Permission.READ else None
+def _visible_queues(principal: Principal) -> QueueScope | None:
+    """Return the queues that a principal may read from ``/metrics``, or None if it lacks the read permission."""
+    return principal.queues if principal.permissions & Permission.READ else None
 
 
 def _bootstrap_routes(identity: Identity) -> health.Routes:
-    """Until the group is formed."""
+    """Return the health routes of a node that has no broker yet."""
     return {
-        "/health/live": lambda _seen: health.json_response(200, {"live": True}),
-        "/health/ready": lambda _seen: health.json_response(
+        "/health/live": lambda _visible: health.json_response(200, {"live": True}),
+        "/health/ready": lambda _visible: health.json_response(
             503, {"ready": False, "waits_for": identity.missing_founders}
         ),
     }
 
 
 def _broker_routes(broker: Broker) -> health.Routes:
-    def metrics(seen: QueueScope) -> Generator[None, None, health.HttpResponse]:
-        return 200, CONTENT_TYPE, (yield from render_metrics(broker.statistics, broker.status, broker.leadership, seen))
+    def metrics(visible: QueueScope) -> Generator[None, None, health.HttpResponse]:
+        return (
+            200,
+            CONTENT_TYPE,
+            (yield from render_metrics(broker.statistics, broker.status, broker.leadership, visible)),
+        )
 
-    def ready(_seen: QueueScope) -> health.HttpResponse:
+    def ready(_visible: QueueScope) -> health.HttpResponse:
         status = 200 if broker.is_ready else 503
         return health.json_response(
             status, {"ready": status == 200, "role": broker.node.role.name.lower(), "leader": broker.node.leader_id}
@@ -538,6 +558,6 @@ def _broker_routes(broker: Broker) -> health.Routes:
 
     return {
         "/metrics": metrics,
-        "/health/live": lambda _seen: health.json_response(200, {"live": True}),
+        "/health/live": lambda _visible: health.json_response(200, {"live": True}),
         "/health/ready": ready,
     }

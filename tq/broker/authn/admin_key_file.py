@@ -1,5 +1,8 @@
-"""The keys of ``auth.admin_key_file``. It is read again when somebody shows a key that nobody else
-knows, so it may be changed at any time."""
+"""The API keys in ``auth.admin_key_file``.
+
+The file is read again whenever a client presents a key that is not in the replicated state, so an operator can change
+it at any time.
+"""
 
 from __future__ import annotations
 
@@ -15,18 +18,21 @@ from tq.util import user_files
 
 class AdminKeyFile:
     def __init__(self, config: Config) -> None:
-        """Raises ConfigError: it cannot be used."""
+        """Validate the file, and warn if it or the cluster secret is world-readable.
+
+        Raise ConfigError if it is unusable.
+        """
         self._file = config.auth.admin_key_file
         self._log = structlog.get_logger("tq.broker").bind(node=config.node.id)
         read_admin_keys(self._file)
-        secret = config.cluster.secret_file if len(config.cluster.peers) > 1 else ""
+        secret_file = config.cluster.secret_file if len(config.cluster.peers) > 1 else ""
         for file in filter(
-            is_world_accessible, filter(None, (self._file, secret))
-        ):  # on a mount where nobody can change that
+            is_world_accessible, filter(None, (self._file, secret_file))
+        ):  # Such files are accepted only on read-only mounts.
             self._log.warning("secret file is readable by every user on this machine", file=file)
 
     def keys(self) -> Sequence[ApiKey]:
-        """None while it cannot be read: then nobody comes in by it."""
+        """Return the file's current keys. If the file is unusable, log the error and return no keys."""
         try:
             return read_admin_keys(self._file)
         except ConfigError as error:
@@ -35,7 +41,7 @@ class AdminKeyFile:
 
 
 def read_admin_keys(file: str) -> Sequence[ApiKey]:
-    """None without a file. Raises ConfigError."""
+    """Return the keys in ``file``, or no keys if the path is empty. Raise ConfigError if the file is unusable."""
     if not file:
         return ()
     data = read_private_file("auth.admin_key_file", file)

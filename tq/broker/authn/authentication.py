@@ -1,15 +1,15 @@
-"""Who asks: found out once for each connection, when it says HELLO.
+"""Authentication: identifies the client of each connection once, when it sends HELLO.
 
-Theory. Every node has all keys in its state, so it answers by itself. But what it has applied may be old: a key that it
-does not know, or a secret, may have come a moment ago. So it refuses nobody before it has caught up with the leader
-(``broker/replica/follower_read.py``). A connection has its principal until its end, and the end of a key ends its
-connections.
+Every node has all API keys in its replicated state, so it can authenticate clients without the leader. Its state may be
+out of date, however: a key or secret that it does not recognize may have been created a moment ago. A node therefore
+catches up with the leader (``replica/follower_read.py``) before it rejects a credential. A connection keeps its
+principal until it closes. When a key expires or is revoked, its connections are closed.
 
-For a client that is connected to another node, that node has seen the secret. It names the key's id, and the leader
-judges by its own state.
+For a relayed client, the forwarding node has already verified the secret. It sends only the key's ID, and the leader
+looks that up in its own state.
 
-``auth.admin_key_file`` is the way in when there is no key yet, or no leader: it belongs to this node alone, and is read
-each time that somebody shows a key that is in no state.
+``auth.admin_key_file`` provides access when no key exists yet or there is no leader. The file belongs to this node
+only. It is read whenever a client presents a key that is not in the replicated state.
 """
 
 from __future__ import annotations
@@ -42,30 +42,31 @@ KEY_REQUIRED_MESSAGE: Final = (
 )
 LOGIN_EXPIRED_MESSAGE: Final = "this login has expired or is no longer valid. Sign in again"
 AdminKeys = Callable[[], Sequence[ApiKey]]
-"""Those that ``auth.admin_key_file`` has now."""
+"""Returns the keys that ``auth.admin_key_file`` currently contains."""
 
 PrincipalId = str
-"""How nodes name a principal to each other: the id of its key, or one of these."""
+"""How one node identifies a principal to another: an API key ID, or one of the three constants below."""
 FILE_ADMIN_ID: Final = "file-admin"
 ANONYMOUS_ID: Final = "none"
 LOCAL_ID: Final = "local"
 KEYLESS_IDS: Final = frozenset({ANONYMOUS_ID, LOCAL_ID})
 
 KEYS_USED_FIELD: Final = "keys_used"
-"""In the status that nodes tell each other."""
+"""The field of a node's status report that maps key IDs to the time of their last use."""
 REJECTION_LOG_INTERVAL_MS: Final = 1_000
-"""A line about refusals at most so often."""
+"""The minimum interval between two log lines about rejected clients."""
 
 
 def no_admin_keys() -> Sequence[ApiKey]:
-    """There is no such file."""
+    """Return no keys. This is the ``AdminKeys`` of a node without an admin key file."""
     return ()
 
 
 class Authenticator:
-    """
+    """Authenticates connections, and closes them when their credentials become invalid.
+
     Attributes:
-        is_required: nobody is let in without a key.
+        is_required: Whether clients need an API key.
     """
 
     def __init__(
@@ -74,110 +75,126 @@ class Authenticator:
         replica: Replica,
         admin_keys: AdminKeys,
         secrets: Sequence[bytes],
-        ask: Callable[[Requester, m.Message], None],
+        handle_request: Callable[[Requester, m.Message], None],
     ) -> None:
-        """secrets: see ``Signer``. ask: see ``CatchingUp``."""
+        """``secrets`` is passed to ``LoginSigner``, and ``handle_request`` to ``FollowerRead``."""
         clock, random = context.clock, context.random
         self.is_required = context.config.requires_api_keys
         self._config = context.config
         self.password_checker = PasswordChecker(context.new_background(), clock, random)
         self._applier = replica.applier
         self._admin_keys = admin_keys
-        self._follower_read = FollowerRead(replica.applier, replica.waits, ask)
+        self._follower_read = FollowerRead(replica.applier, replica.waits, handle_request)
         self._clock = clock
         self._log = context.log
         self._fingerprint = fingerprint(context.cluster_id)
         self._signer = LoginSigner(context.cluster_id, secrets, clock, random)
-        self._admin_key_users: dict[Requester, ApiKey] = {}  # by who came in by the file
-        self._logins: dict[Requester, Login] = {}  # by who has shown one
-        self._last_used_ms: dict[str, int] = {}  # when each key was shown last to any node; wall time
-        self._unlogged_rejections = 0  # since that was logged
+        self._admin_key_users: dict[Requester, ApiKey] = {}  # Connections that used a key from the admin key file.
+        self._logins: dict[Requester, Login] = {}  # Connections that used a login token.
+        self._last_used_ms: dict[str, int] = {}  # The wall time at which each key was last used on any node.
+        self._unlogged_rejections = 0  # Rejections since the last log line.
         self._next_log_ms = clock.monotonic_ms()
         self._requesters: dict[
             str, dict[Requester, None]
-        ] = {}  # by the id of their key; in order, so that a run can be repeated
+        ] = {}  # By principal ID, and ordered so that simulations are reproducible.
 
     @property
     def _keyring(self) -> Keyring:
         return self._applier.machine.keyring
 
-    def authenticate(self, asker: Requester, rid: int, auth: list[Any] | None, welcome: Callable[[], object]) -> None:
-        """Find out who it is, now or in a moment, and answer. Raises Unauthenticated, Unsupported."""
+    def authenticate(
+        self, requester: Requester, rid: int, auth: list[Any] | None, on_success: Callable[[], object]
+    ) -> None:
+        """Authenticate the credential of a HELLO, now or after catching up, and then call ``on_success``.
+
+        Raises:
+            Unauthenticated: A required key is missing, or the key is malformed.
+            Unsupported: The authentication method is unknown.
+        """
         try:
             key = parse_credential(auth)
-            if key is None and self.is_required and not is_exempt(self._config, asker):
+            if key is None and self.is_required and not is_exempt(self._config, requester):
                 raise Unauthenticated(KEY_REQUIRED_MESSAGE, detail={FINGERPRINT: self._fingerprint})
         except Unauthenticated as error:
-            self.log_rejection(asker, error)
+            self.log_rejection(requester, error)
             raise
         if key is None:
-            self._register(asker, LOCAL if self.is_required else UNRESTRICTED)
-            welcome()
+            self._register(requester, LOCAL if self.is_required else UNRESTRICTED)
+            on_success()
             return
 
         def enter(principal: Principal) -> None:
-            self._register(asker, principal)
-            if isinstance(key, Login) and not asker.is_closed:
-                self._logins[asker] = key
-            welcome()
+            self._register(requester, principal)
+            if isinstance(key, Login) and not requester.is_closed:
+                self._logins[requester] = key
+            on_success()
 
         if isinstance(key, PasswordKey):
-            self._authenticate_password(asker, rid, key, enter)
+            self._authenticate_password(requester, rid, key, enter)
             return
         principal = self._resolve(key)
         if principal is not None:
             enter(principal)
-            if principal is FILE_ADMIN and not asker.is_closed:
-                self._admin_key_users[asker] = self._matching_admin_keys(key)[0]
+            if principal is FILE_ADMIN and not requester.is_closed:
+                self._admin_key_users[requester] = self._matching_admin_keys(key)[0]
             return
 
         def caught_up(error: TqError | None) -> None:
-            run_or_send_error(asker, rid, lambda: enter(self._resolve_after_catch_up(asker, key, error)))
+            run_or_send_error(requester, rid, lambda: enter(self._resolve_after_catch_up(requester, key, error)))
 
         self._follower_read.catch_up(caught_up)
 
     def _authenticate_password(
         self,
-        asker: Requester,
+        requester: Requester,
         rid: int,
         key: PasswordKey,
         enter: Callable[[Principal], None],
-        tried: bytes = b"",
+        failed_hash: bytes = b"",
         *,
         is_caught_up: bool = False,
     ) -> None:
-        """tried: the hash that its secret does not have; there may be another one when this node has caught up."""
-        known = self._keyring.active.get(key.name)
-        hash_ = b"" if known is None else next((one for scheme, one, _ in known.secrets if scheme == "bcrypt"), b"")
+        """Authenticate a name and password. After a failure, catch up with the leader and try once more.
 
-        def judged(answer: bool | TqError) -> None:
-            assert known is not None
-            if isinstance(answer, TqError):
-                asker.send_error(rid, answer)
-            elif answer:
-                principal = _principal_for(known, hash_)
-                run_or_send_error(asker, rid, lambda: enter(principal))
+        ``failed_hash`` is a hash that the password did not match. The key may have another hash after catching up.
+        """
+        stored_key = self._keyring.active.get(key.name)
+        secret_hash = (
+            b""
+            if stored_key is None
+            else next((stored_hash for scheme, stored_hash, _ in stored_key.secrets if scheme == "bcrypt"), b"")
+        )
+
+        def on_checked(result: bool | TqError) -> None:
+            assert stored_key is not None
+            if isinstance(result, TqError):
+                requester.send_error(rid, result)
+            elif result:
+                principal = _principal_for(stored_key, secret_hash)
+                run_or_send_error(requester, rid, lambda: enter(principal))
             else:
-                self._authenticate_password(asker, rid, key, enter, hash_, is_caught_up=is_caught_up)
+                self._authenticate_password(requester, rid, key, enter, secret_hash, is_caught_up=is_caught_up)
 
         def caught_up(error: TqError | None) -> None:
             if error is None:
-                self._authenticate_password(asker, rid, key, enter, tried, is_caught_up=True)
+                self._authenticate_password(requester, rid, key, enter, failed_hash, is_caught_up=True)
             else:
-                asker.send_error(rid, _cannot_validate_error(key.name, error))
+                requester.send_error(rid, _cannot_validate_error(key.name, error))
 
-        if hash_ != tried:
-            self.password_checker.check(key.secret, hash_, judged)
+        if secret_hash != failed_hash:
+            self.password_checker.check(key.secret, secret_hash, on_checked)
         elif not is_caught_up:
             self._follower_read.catch_up(caught_up)
         else:
-            refusal = Unauthenticated(f"authentication failed for {key.name!r}: the name or the password is wrong")
-            self.log_rejection(asker, refusal)
-            asker.send_error(rid, refusal)
+            rejection = Unauthenticated(f"authentication failed for {key.name!r}: the name or the password is wrong")
+            self.log_rejection(requester, rejection)
+            requester.send_error(rid, rejection)
 
     def authenticate_http(self, text: str | None) -> Principal:
-        """Who shows this key without a connection of ours, or none. What is applied
-        here decides: such a visitor comes again."""
+        """Return the principal for an HTTP request with this API key, or without a key if ``text`` is None.
+
+        This uses the local state without catching up, because probes and scrapers repeat their requests anyway.
+        """
         if text is None:
             return UNAUTHENTICATED if self.is_required else UNRESTRICTED
         try:
@@ -185,170 +202,199 @@ class Authenticator:
         except InvalidRequest:
             return UNAUTHENTICATED
 
-    def create_login(self, asker: Requester) -> Login | None:
-        """For who has shown a key. None: nobody has, or a login itself, which would never end."""
-        who, shown = asker.principal, self._admin_key_users.get(asker)
-        if asker in self._logins:
+    def create_login(self, requester: Requester) -> Login | None:
+        """Create a login token for a connection that used an API key.
+
+        Returns None if the connection has no key or used a login token itself, because renewing a token would let it
+        last forever.
+        """
+        principal, admin_key = requester.principal, self._admin_key_users.get(requester)
+        if requester in self._logins:
             return None
-        if shown is not None:
-            return self._signer.sign(shown.id, shown.hash)
-        return self._signer.sign(who.key, who.secret_hash) if who.key and who.secret_hash else None
+        if admin_key is not None:
+            return self._signer.sign(admin_key.id, admin_key.hash)
+        return (
+            self._signer.sign(principal.key, principal.secret_hash) if principal.key and principal.secret_hash else None
+        )
 
     def close_expired_logins(self) -> None:
-        """Part with those whose time is over."""
-        for asker, login in list(self._logins.items()):
+        """Close the connections whose login token has expired."""
+        for requester, login in list(self._logins.items()):
             if self._signer.has_expired(login):
-                asker.close_with_error(Unauthenticated(LOGIN_EXPIRED_MESSAGE))
+                requester.close_with_error(Unauthenticated(LOGIN_EXPIRED_MESSAGE))
 
-    def _resolve_after_catch_up(self, asker: Requester, key: ApiKey | Login, error: TqError | None) -> Principal:
+    def _resolve_after_catch_up(self, requester: Requester, key: ApiKey | Login, error: TqError | None) -> Principal:
+        """Return the principal for ``key`` after an attempt to catch up, which failed if ``error`` is set."""
         if error is not None:
             raise _cannot_validate_error(key.id, error)
         principal = self._resolve(key)
         if principal is None:
-            refusal = (
+            rejection = (
                 Unauthenticated(LOGIN_EXPIRED_MESSAGE)
                 if isinstance(key, Login)
                 else _invalid_key_error(key, self._keyring.keys.get(key.id))
             )
-            self.log_rejection(asker, refusal)
-            raise refusal
+            self.log_rejection(requester, rejection)
+            raise rejection
         return principal
 
-    def log_rejection(self, asker: Requester, error: TqError) -> None:
-        """In this node's own log: strangers must not write to that of the cluster, nor fill a disk."""
+    def log_rejection(self, requester: Requester, error: TqError) -> None:
+        """Log a rejected client in this node's process log, at most once per ``REJECTION_LOG_INTERVAL_MS``.
+
+        Unauthenticated clients must not be able to write to the replicated audit log or to fill a disk.
+        """
         self._unlogged_rejections += 1
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._next_log_ms:
             self._log.warning(
-                "client rejected", peer=asker.peer, reason=error.message, rejected=self._unlogged_rejections
+                "client rejected", peer=requester.peer, reason=error.message, rejected=self._unlogged_rejections
             )
             self._unlogged_rejections, self._next_log_ms = 0, now_ms + REJECTION_LOG_INTERVAL_MS
 
     def _resolve(self, key: ApiKey | Login) -> Principal | None:
-        known = self._keyring.keys.get(key.id)
-        if known is not None:
-            right = [hash_ for _, hash_, _ in known.secrets if self._matches_hash(key, hash_)]
-            return _principal_for(known, right[0]) if right and known.ended_ms is None else None
+        """Return the principal for a credential according to the local state, or None if it is not valid."""
+        stored_key = self._keyring.keys.get(key.id)
+        if stored_key is not None:
+            matching_hashes = [
+                secret_hash for _, secret_hash, _ in stored_key.secrets if self._matches_hash(key, secret_hash)
+            ]
+            return (
+                _principal_for(stored_key, matching_hashes[0])
+                if matching_hashes and stored_key.ended_ms is None
+                else None
+            )
         return FILE_ADMIN if self._matching_admin_keys(key) else None
 
     def _matching_admin_keys(self, key: ApiKey | Login) -> list[ApiKey]:
-        return [one for one in self._admin_keys() if one.id == key.id and self._matches_hash(key, one.hash)]
+        return [
+            admin_key
+            for admin_key in self._admin_keys()
+            if admin_key.id == key.id and self._matches_hash(key, admin_key.hash)
+        ]
 
-    def _matches_hash(self, key: ApiKey | Login, hash_: bytes) -> bool:
-        return self._signer.is_valid(key, hash_) if isinstance(key, Login) else key.matches_hash(hash_)
+    def _matches_hash(self, key: ApiKey | Login, secret_hash: bytes) -> bool:
+        return self._signer.is_valid(key, secret_hash) if isinstance(key, Login) else key.matches_hash(secret_hash)
 
-    # ---- between nodes ----------------------------------------------------------------------------------
+    # ---- relayed clients --------------------------------------------------------------------------------
 
-    def authenticate_relayed(self, asker: Requester, who: PrincipalId) -> None:
-        """A client that is connected to another node."""
-        known = self._keyring.keys.get(who)
-        if who == FILE_ADMIN_ID:
-            asker.principal = FILE_ADMIN
-        elif who == ANONYMOUS_ID and not self.is_required:
-            asker.principal = UNRESTRICTED
-        elif who == LOCAL_ID:
-            asker.principal = LOCAL
-        elif known is None or known.ended_ms is not None:
-            asker.principal = UNAUTHENTICATED
+    def authenticate_relayed(self, requester: Requester, relayed_id: PrincipalId) -> None:
+        """Set the principal of a client that another node has authenticated."""
+        stored_key = self._keyring.keys.get(relayed_id)
+        if relayed_id == FILE_ADMIN_ID:
+            requester.principal = FILE_ADMIN
+        elif relayed_id == ANONYMOUS_ID and not self.is_required:
+            requester.principal = UNRESTRICTED
+        elif relayed_id == LOCAL_ID:
+            requester.principal = LOCAL
+        elif stored_key is None or stored_key.ended_ms is not None:
+            requester.principal = UNAUTHENTICATED
         else:
-            self._register(asker, _principal_for(known, b""))
+            self._register(requester, _principal_for(stored_key, b""))
 
-    # ---- the end of a key ---------------------------------------------------------------------------------
+    # ---- expired and revoked keys -------------------------------------------------------------------------
 
     def on_state_replaced(self) -> None:
-        """The state is that of another node now, and any key may have ended in between."""
-        self.on_keys_changed([who for who in self._requesters if who not in {*KEYLESS_IDS, FILE_ADMIN_ID}])
+        """Check all connections again, because a snapshot may have revoked any key."""
+        self.on_keys_changed([key_id for key_id in self._requesters if key_id not in {*KEYLESS_IDS, FILE_ADMIN_ID}])
 
     def recheck_admin_keys(self) -> None:
-        """Part with those whose key is in the file no more."""
+        """Close the connections whose key was removed from the admin key file."""
         if self._admin_key_users:
             admin_keys = self._admin_keys()
-            for asker, key in list(self._admin_key_users.items()):
+            for requester, key in list(self._admin_key_users.items()):
                 if not is_admin_key(key, admin_keys):
-                    asker.close_with_error(
+                    requester.close_with_error(
                         Unauthenticated(
                             f"API key {key.id} was removed from auth.admin_key_file. Connect with another key"
                         )
                     )
 
-    def on_keys_changed(self, keys: Sequence[str]) -> None:
-        """Part with those whose key, or the secret that they have shown, is good no more."""
-        for id in keys:
-            for asker in list(self._requesters.get(id, ())):
-                principal = asker.principal
+    def on_keys_changed(self, key_ids: Sequence[str]) -> None:
+        """Close the connections of these keys if the key, or the secret that they presented, is no longer valid."""
+        for id in key_ids:
+            for requester in list(self._requesters.get(id, ())):
+                principal = requester.principal
                 if not self._is_valid(id, principal.secret_hash):
-                    asker.close_with_error(
+                    requester.close_with_error(
                         Unauthenticated(
                             f"API key {id} ({principal.name}) is no longer valid: it expired, or was revoked or "
                             "rotated. Connect with a current key"
                         )
                     )
 
-    def _is_valid(self, id: str, secret: bytes) -> bool:
-        known = self._keyring.keys.get(id)
-        if known is None or known.ended_ms is not None:
+    def _is_valid(self, id: str, presented_hash: bytes) -> bool:
+        """Return whether a key is active and still has this secret. An empty hash means that any secret will do."""
+        stored_key = self._keyring.keys.get(id)
+        if stored_key is None or stored_key.ended_ms is not None:
             return False
-        return not secret or secret in [hash_ for _, hash_, _ in known.secrets]
+        return not presented_hash or presented_hash in [secret_hash for _, secret_hash, _ in stored_key.secrets]
 
-    def _register(self, asker: Requester, principal: Principal) -> None:
-        asker.principal = principal
-        who = principal_id(principal)
-        if not asker.is_closed:
-            self._requesters.setdefault(who, {})[asker] = None
-            asker.on_close[self] = lambda: self._unregister(asker, who)
+    def _register(self, requester: Requester, principal: Principal) -> None:
+        """Set a connection's principal, and track the connection until it closes."""
+        requester.principal = principal
+        key_id = principal_id(principal)
+        if not requester.is_closed:
+            self._requesters.setdefault(key_id, {})[requester] = None
+            requester.on_close[self] = lambda: self._unregister(requester, key_id)
 
-    def _unregister(self, asker: Requester, who: PrincipalId) -> None:
-        alike = self._requesters[who]
-        del alike[asker]
-        if not alike:
-            del self._requesters[who]
-        self._admin_key_users.pop(asker, None)
-        self._logins.pop(asker, None)
-        self._last_used_ms[who] = self._clock.wall_ms()
+    def _unregister(self, requester: Requester, key_id: PrincipalId) -> None:
+        connections = self._requesters[key_id]
+        del connections[requester]
+        if not connections:
+            del self._requesters[key_id]
+        self._admin_key_users.pop(requester, None)
+        self._logins.pop(requester, None)
+        self._last_used_ms[key_id] = self._clock.wall_ms()
 
-    # ---- who comes ----------------------------------------------------------------------------------------
+    # ---- key usage ----------------------------------------------------------------------------------------
 
     @property
     def keyless_client_count(self) -> int:
-        """Clients that are connected to this node and have shown none."""
-        return sum(len(self._requesters.get(who, ())) for who in KEYLESS_IDS)
+        """The number of clients that are connected to this node without an API key."""
+        return sum(len(self._requesters.get(keyless_id, ())) for keyless_id in KEYLESS_IDS)
 
     def last_used(self) -> dict[str, int]:
-        """When each key was shown last, as far as this node knows; of a connection that is there, now."""
+        """Return the wall time at which each key was last used. A key with an open connection is in use now."""
         now_ms = self._clock.wall_ms()
         return {
-            who: used_ms
-            for who, used_ms in {**self._last_used_ms, **dict.fromkeys(self._requesters, now_ms)}.items()
-            if who not in {*KEYLESS_IDS, FILE_ADMIN_ID}
+            key_id: used_ms
+            for key_id, used_ms in {**self._last_used_ms, **dict.fromkeys(self._requesters, now_ms)}.items()
+            if key_id not in {*KEYLESS_IDS, FILE_ADMIN_ID}
         }
 
-    def merge_last_used(self, used: dict[str, int]) -> None:
-        """The same, of another node."""
-        for id, used_ms in used.items():
+    def merge_last_used(self, peer_last_used: dict[str, int]) -> None:
+        """Merge the result of another node's ``last_used`` into this node's."""
+        for id, used_ms in peer_last_used.items():
             self._last_used_ms[id] = max(used_ms, self._last_used_ms.get(id, 0))
 
 
 def _cannot_validate_error(key: str, error: TqError) -> BrokerUnavailable:
-    why = (
+    reason = (
         f"cannot validate API key {key}: this node has no matching key and cannot check with the leader now "
         f"({error.message})"
     )
-    return BrokerUnavailable(why, retry_after=error.retry_after)
+    return BrokerUnavailable(reason, retry_after=error.retry_after)
 
 
 def principal_id(principal: Principal) -> PrincipalId:
+    """Return the ID that identifies this principal to other nodes."""
     if principal is FILE_ADMIN:
         return FILE_ADMIN_ID
     return LOCAL_ID if principal is LOCAL else principal.key or ANONYMOUS_ID
 
 
-def is_exempt(config: Config, asker: Requester) -> bool:
-    """It needs no key, though others do."""
-    return config.auth.required == "elsewhere" and asker.is_local
+def is_exempt(config: Config, requester: Requester) -> bool:
+    """Return whether this client needs no key because it is local and ``auth.required`` is "elsewhere"."""
+    return config.auth.required == "elsewhere" and requester.is_local
 
 
 def parse_credential(auth: list[Any] | None) -> ApiKey | PasswordKey | Login | None:
-    """Of HELLO. Raises Unauthenticated, Unsupported."""
+    """Parse the ``auth`` field of HELLO. Return None if the client sent no credential.
+
+    Raises:
+        Unauthenticated: The key is malformed.
+        Unsupported: The authentication method is unknown.
+    """
     match auth:
         case None:
             return None
@@ -362,25 +408,26 @@ def parse_credential(auth: list[Any] | None) -> ApiKey | PasswordKey | Login | N
 
 
 def is_admin_key(key: ApiKey | PasswordKey | Login, admin_keys: Sequence[ApiKey]) -> bool:
-    return isinstance(key, ApiKey) and True in [key.matches_hash(one.hash) for one in admin_keys]
+    """Return whether ``key`` is one of the keys in the admin key file."""
+    return isinstance(key, ApiKey) and True in [key.matches_hash(admin_key.hash) for admin_key in admin_keys]
 
 
-def _has_secret(key: ApiKey, known: Key) -> bool:
-    return True in [key.matches_hash(hash_) for _, hash_, _ in known.secrets]
+def _has_secret(key: ApiKey, stored_key: Key) -> bool:
+    return True in [key.matches_hash(secret_hash) for _, secret_hash, _ in stored_key.secrets]
 
 
 def _principal_for(key: Key, secret: bytes) -> Principal:
     return Principal(key.name, key.id, from_names(key.permissions), QueueScope(key.queues), key.rate, secret)
 
 
-def _invalid_key_error(key: ApiKey, known: Key | None) -> Unauthenticated:
-    """Only who has its secret learns anything of a key."""
-    if known is None or not _has_secret(key, known):
+def _invalid_key_error(key: ApiKey, stored_key: Key | None) -> Unauthenticated:
+    """Build the error for an invalid key. Only a client that has the key's secret learns its name and state."""
+    if stored_key is None or not _has_secret(key, stored_key):
         return Unauthenticated(
             f"API key {key.id} is not valid for this cluster: it was rotated, belongs to another cluster, or was "
             "never created. Create a key with `tq keys create`"
         )
     return Unauthenticated(
-        f"API key {key.id} ({known.name}) {'was revoked' if known.is_revoked else 'has expired'}. Create a new key "
+        f"API key {key.id} ({stored_key.name}) {'was revoked' if stored_key.is_revoked else 'has expired'}. Create a new key "
         "with `tq keys create`"
     )

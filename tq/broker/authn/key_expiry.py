@@ -1,4 +1,4 @@
-"""What people should know of keys before it hurts: those in use that end soon, and clients that come without one."""
+"""Warnings about API keys: keys in use that expire soon, and brokers that accept clients without a key."""
 
 from __future__ import annotations
 
@@ -13,13 +13,18 @@ from tq.statemachine.access.keyring import ApiKey
 CHECK_INTERVAL_MS: Final = 60_000
 NAMES_SHOWN: Final = 5
 EXPIRY_WARNING_PREFIX: Final = "keys in use expire within 14 days: "
-"""So the warning begins that names keys of others."""
+"""The start of the warning that lists key names.
+
+Nodes, including older versions, match it to hide that warning from restricted keys.
+"""
 
 
 class KeyExpiryMonitor:
-    def __init__(self, context: NodeContext, replica: Replica, authentication: Authenticator) -> None:
+    """Periodically logs key warnings and closes connections whose login or admin key has become invalid."""
+
+    def __init__(self, context: NodeContext, replica: Replica, authenticator: Authenticator) -> None:
         self._is_open_to_network = context.config.allows_remote_anonymous
-        self._authenticator = authentication
+        self._authenticator = authenticator
         self._replica = replica
         self._clock = context.clock
         self._log = context.log
@@ -27,7 +32,7 @@ class KeyExpiryMonitor:
         self._logged_warnings: tuple[str, ...] = ()
 
     def run_once(self) -> None:
-        """Say what is new to say, and let the file of the first key count."""
+        """Once per ``CHECK_INTERVAL_MS``, recheck admin keys and logins, and log any new warnings."""
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_check_ms:
             return
@@ -41,35 +46,37 @@ class KeyExpiryMonitor:
         self._logged_warnings = warnings
 
     def expiring_keys(self) -> list[ApiKey]:
-        """Keys that somebody has shown to this node, and that end within KEY_ENDS_SOON_MS."""
-        keys, soon_ms = (
+        """Return the keys that clients have used and that expire within ``KEY_ENDS_SOON_MS``."""
+        keys, horizon_ms = (
             self._replica.applier.machine.keyring.keys,
             self._replica.log_time.now_ms() + limits.KEY_EXPIRY_WARNING_MS,
         )
-        used = [keys[id] for id in self._authenticator.last_used() if id in keys]
+        used_keys = [keys[id] for id in self._authenticator.last_used() if id in keys]
         return [
-            key for key in used if key.ended_ms is None and key.expires_ms is not None and key.expires_ms <= soon_ms
+            key
+            for key in used_keys
+            if key.ended_ms is None and key.expires_ms is not None and key.expires_ms <= horizon_ms
         ]
 
     def warnings(self) -> list[str]:
-        """In words, for status and log."""
-        found = []
+        """Return the current warnings, for the log and the cluster status."""
+        warnings = []
         if self._is_open_to_network:
-            found.append(
+            warnings.append(
                 "auth.required is false, so every machine that can reach this broker has full access without an API key"
             )
-        ending = sorted([key.name for key in self.expiring_keys()])
-        if ending:
-            names = ", ".join(ending[:NAMES_SHOWN]) + (", ..." if len(ending) > NAMES_SHOWN else "")
-            found.append(
+        expiring_names = sorted([key.name for key in self.expiring_keys()])
+        if expiring_names:
+            names = ", ".join(expiring_names[:NAMES_SHOWN]) + (", ..." if len(expiring_names) > NAMES_SHOWN else "")
+            warnings.append(
                 f"{EXPIRY_WARNING_PREFIX}{names}. Replace these API keys before then, or their clients will be rejected"
             )
-        return found
+        return warnings
 
     def statistics(self) -> dict[str, int]:
-        authentication = self._authenticator
+        authenticator = self._authenticator
         return {
-            "required": int(authentication.is_required),
-            "without": authentication.keyless_client_count,
+            "required": int(authenticator.is_required),
+            "without": authenticator.keyless_client_count,
             "ending": len(self.expiring_keys()),
         }

@@ -1,4 +1,4 @@
-"""Makes logins (``tq/auth/logins.py``), and knows those that a node of this cluster has made."""
+"""Creates login tokens (``tq/auth/logins.py``), and verifies those that any node of this cluster has created."""
 
 from __future__ import annotations
 
@@ -13,20 +13,26 @@ RANDOM_SECRET_BYTES = 32
 
 class LoginSigner:
     def __init__(self, cluster_id: bytes, secrets: Sequence[bytes], clock: Clock, random: Random) -> None:
-        """secrets: of the nodes, the first to sign with; none: it makes one, and its logins end with it."""
+        """Sign with the first of the cluster's ``secrets``, and accept all of them.
+
+        Without secrets, the signer generates a random one, so its tokens become invalid when the process exits.
+        """
         self._cluster_id = cluster_id
         self._secrets = secrets
         self._clock = clock
         self._random = random
 
-    def sign(self, id: str, hash_: bytes) -> Login:
-        """For who has shown the key with this id and hash."""
+    def sign(self, key_id: str, secret_hash: bytes) -> Login:
+        """Create a token for a client that has presented the key with this ID and secret hash."""
         self._secrets = self._secrets or (self._random.bytes(RANDOM_SECRET_BYTES),)
-        ends_ms = self._clock.wall_ms() + logins.LOGIN_MS
-        return logins.new(self._cluster_id, id, ends_ms, self._secrets[0], hash_)
+        expires_ms = self._clock.wall_ms() + logins.LOGIN_MS
+        return logins.new(self._cluster_id, key_id, expires_ms, self._secrets[0], secret_hash)
 
-    def is_valid(self, login: Login, hash_: bytes) -> bool:
-        return not self.has_expired(login) and True in [login.is_signed_with(secret, hash_) for secret in self._secrets]
+    def is_valid(self, login: Login, secret_hash: bytes) -> bool:
+        """Return whether the token is unexpired and was signed by this cluster for this secret hash."""
+        return not self.has_expired(login) and True in [
+            login.is_signed_with(secret, secret_hash) for secret in self._secrets
+        ]
 
     def has_expired(self, login: Login) -> bool:
         return login.expires_ms <= self._clock.wall_ms()

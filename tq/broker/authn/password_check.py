@@ -1,8 +1,8 @@
-"""Whether a chosen secret is right (``tq.auth.passwords``): one is looked at a time, beside the loop, and
-each costs half a second of a processor.
+"""Verifies user-chosen passwords (``tq.auth.passwords``) one at a time, outside the event loop.
 
-What was right is remembered by a fingerprint, so a thousand workers that come back cost no more than one. After a wrong
-one the next waits: who guesses gets a tenth of a processor, and keeps out nobody who was here before.
+Each check costs about half a second of CPU time. A correct password is cached as a salted fingerprint, so a thousand
+reconnecting workers cost no more than one. After a wrong password, the next check is delayed. Password guessing
+therefore gets at most a tenth of a CPU, and cannot lock out clients whose password is already cached.
 """
 
 from __future__ import annotations
@@ -18,22 +18,25 @@ from tq.errors import BrokerUnavailable, TqError
 from tq.system import Clock, Random
 
 PENDING_MAX: Final = 20
-FAILURE_DELAY_FACTOR: Final = 9  # as long as a wrong one took
-QUEUE_TIMEOUT_MS: Final = 4_000  # less than a client waits for the answer to HELLO
+FAILURE_DELAY_FACTOR: Final = 9  # After a failure, pause for this multiple of the check's duration.
+QUEUE_TIMEOUT_MS: Final = 4_000  # Shorter than the client's timeout for HELLO.
 
 ResultCallback = Callable[[bool | TqError], None]
+"""Receives whether the password is correct, or an error if it could not be checked."""
 
 
 class PasswordChecker:
+    """A queue of password checks, with a cache of correct passwords."""
+
     def __init__(
-        self, work: BackgroundRunner, clock: Clock, random: Random, verify: Callable[[str, bytes], bool] = verify
+        self, background: BackgroundRunner, clock: Clock, random: Random, verify: Callable[[str, bytes], bool] = verify
     ) -> None:
-        self._background = work
+        self._background = background
         self._clock = clock
         self._verify = verify
         self._random = random
         self._salt = b""
-        self._verified: dict[bytes, bytes] = {}  # hash -> fingerprint
+        self._verified: dict[bytes, bytes] = {}  # Maps a stored hash to the fingerprint of its password.
         self._pending: deque[tuple[str, bytes, ResultCallback, int]] = deque()
         self._current: tuple[str, bytes, ResultCallback, int] | None = None
         self._was_correct = False
@@ -43,40 +46,40 @@ class PasswordChecker:
     def is_busy(self) -> bool:
         return self._current is not None or bool(self._pending)
 
-    def check(self, secret: str, hash_: bytes, done: ResultCallback) -> None:
-        """Call ``done`` once, now or by a later ``look``."""
+    def check(self, secret: str, secret_hash: bytes, done: ResultCallback) -> None:
+        """Check a password against its hash. Call ``done`` once, immediately or from a later ``tick``."""
         self._salt = self._salt or self._random.bytes(32)
-        if hmac.compare_digest(self._verified.get(hash_, b""), self._fingerprint(secret)):
+        if hmac.compare_digest(self._verified.get(secret_hash, b""), self._fingerprint(secret)):
             done(True)
         elif len(self._pending) >= PENDING_MAX:
             done(_overloaded_error())
         else:
-            self._pending.append((secret, hash_, done, self._clock.monotonic_ms()))
+            self._pending.append((secret, secret_hash, done, self._clock.monotonic_ms()))
 
     def tick(self) -> None:
-        has_ended = self._current is not None and self._background.poll()
+        """Deliver the result of a finished check, reject checks that have waited too long, and start the next one."""
+        has_finished = self._current is not None and self._background.poll()
         now_ms = self._clock.monotonic_ms()
-        if self._current is not None and has_ended:
-            secret, hash_, done, began_ms = self._current
+        if self._current is not None and has_finished:
+            secret, secret_hash, done, started_ms = self._current
             self._current = None
             if self._was_correct:
-                self._verified[hash_] = self._fingerprint(secret)
+                self._verified[secret_hash] = self._fingerprint(secret)
             else:
-                self._paused_until_ms = now_ms + FAILURE_DELAY_FACTOR * (now_ms - began_ms)
+                self._paused_until_ms = now_ms + FAILURE_DELAY_FACTOR * (now_ms - started_ms)
             done(self._was_correct)
         while self._pending and now_ms - self._pending[0][3] >= QUEUE_TIMEOUT_MS:
             self._pending.popleft()[2](_overloaded_error())
         if self._current is None and self._pending and now_ms >= self._paused_until_ms:
-            secret, hash_, done, _came_ms = self._pending.popleft()
-            self._current = (secret, hash_, done, now_ms)
-            self._background.start(lambda: self._verify_in_thread(secret, hash_))
+            secret, secret_hash, done, _queued_ms = self._pending.popleft()
+            self._current = (secret, secret_hash, done, now_ms)
+            self._background.start(lambda: self._verify_in_thread(secret, secret_hash))
 
     def close(self) -> None:
         self._background.close()
 
-    def _verify_in_thread(self, secret: str, hash_: bytes) -> None:
-        """On the thread."""
-        self._was_correct = self._verify(secret, hash_)
+    def _verify_in_thread(self, secret: str, secret_hash: bytes) -> None:
+        self._was_correct = self._verify(secret, secret_hash)
 
     def _fingerprint(self, secret: str) -> bytes:
         return hmac.digest(self._salt, secret.encode(), "sha256")

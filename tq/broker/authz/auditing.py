@@ -1,8 +1,8 @@
-"""Changes that are written down: who wanted them, and from where. The line is in the entry with the change itself
-(``tq/statemachine/access/audit.py``).
+"""Audit logging: records who requested each administrative change, and from which address.
 
-In an upgraded cluster it begins with the first entry of a format that has such lines, since that ends the way back to a
-version that does not know them: with whatever needs that format, or when keys are asked for.
+The audit record is stored in the same log entry as the change itself. Older tq versions cannot read such entries, so
+writing one prevents a downgrade. An upgraded cluster therefore starts auditing only when another feature has already
+raised the log format, or when API keys are required.
 """
 
 from __future__ import annotations
@@ -21,12 +21,18 @@ from tq.statemachine.commands import Audited, AuditNote, Command, Purge, Retry, 
 from tq.statemachine.decode import to_array
 
 AUDIT_RECORD_BYTES: Final = 256
+"""The estimated size of an audit record in a log entry."""
 
 
 @attrs.frozen(eq=False)
 class Auditor:
-    """``format``: the highest of an entry that was applied. ``refusal``: why none of a format may be written now
-    (``Formats.refusal``)."""
+    """Proposes commands together with their audit records.
+
+    Attributes:
+        is_required: Whether to start auditing as soon as all nodes support it.
+        _applied_format: Returns the highest format of any applied entry.
+        _check_format: Returns the error that prevents writing a format now, or None (``FormatGate.format_error``).
+    """
 
     is_required: bool
     _propose: Propose
@@ -34,50 +40,62 @@ class Auditor:
     _check_format: Callable[[int], TqError | None]
 
     def propose(
-        self, asker: Requester, command: Command, operations: int, size: int, done: Callable[[object, int], None]
+        self, requester: Requester, command: Command, operations: int, size: int, done: Callable[[object, int], None]
     ) -> None:
         """Propose a command as ``Proposer.propose`` does, and record it in the audit log."""
         if command.format >= Audited.SINCE or self._is_enabled():
             if isinstance(command, Retry | RetryAlone | Purge):
-                done = partial(self._record_rejected_items, asker, command, done)
-            command, size = Audited(_actor_name(asker), asker.peer, to_array(command)), size + AUDIT_RECORD_BYTES
+                done = partial(self._record_rejected_items, requester, command, done)
+            command, size = (
+                Audited(_actor_name(requester), requester.peer, to_array(command)),
+                size + AUDIT_RECORD_BYTES,
+            )
         self._propose(command, operations, size, done)
 
-    def record(self, asker: Requester, what: str, facts: Mapping[str, object], then: Callable[[], None]) -> None:
-        """A change that is no command: written down before it is begun, since the
-        leader may go with it. then: begins it."""
+    def record(
+        self, requester: Requester, action: str, facts: Mapping[str, object], proceed: Callable[[], None]
+    ) -> None:
+        """Record a change that is not a log command, then call ``proceed`` to start the change.
+
+        The record is written first because the change, such as a leadership transfer, may end this node's leadership.
+        """
         if self._is_enabled():
-            note = AuditNote(_actor_name(asker), asker.peer, what, [list(fact) for fact in facts.items()], "")
-            self._propose(note, 1, AUDIT_RECORD_BYTES, lambda _answer, _index: then())
+            note = AuditNote(_actor_name(requester), requester.peer, action, [list(fact) for fact in facts.items()], "")
+            self._propose(note, 1, AUDIT_RECORD_BYTES, lambda _result, _index: proceed())
         else:
-            then()
+            proceed()
 
     def record_rejection(
-        self, asker: Requester, what: str, facts: Mapping[str, object], code: str, then: Callable[[], None]
+        self, requester: Requester, action: str, facts: Mapping[str, object], code: str, proceed: Callable[[], None]
     ) -> None:
-        """Record that an audited change was rejected with error ``code``, then call ``then`` to respond."""
+        """Record that an audited change was rejected with error ``code``, then call ``proceed`` to respond."""
         if not self._is_enabled():
-            then()
+            proceed()
             return
-        note = AuditNote(_actor_name(asker), asker.peer, what, [*map(list, facts.items()), [audit.AMENDS, True]], code)
+        note = AuditNote(
+            _actor_name(requester), requester.peer, action, [*map(list, facts.items()), [audit.AMENDS, True]], code
+        )
         try:
-            self._propose(note, 1, AUDIT_RECORD_BYTES, lambda _answer, _index: then())
+            self._propose(note, 1, AUDIT_RECORD_BYTES, lambda _result, _index: proceed())
         except (Backpressure, NotLeader):
-            then()  # the caller needs its response even if the log cannot accept the note
+            proceed()  # The caller needs its response even if the audit record cannot be proposed.
 
     def _record_rejected_items(
-        self, asker: Requester, command: Command, done: Callable[[object, int], None], answer: object, index: int
+        self, requester: Requester, command: Command, done: Callable[[object, int], None], result: object, index: int
     ) -> None:
         """Record the tasks that a retry or purge rejected. The outcome is an error only if it rejected all of them."""
-        items = answer if isinstance(answer, list) else []
+        items = result if isinstance(result, list) else []
         errors = [from_wire(error) for _state, error in items if error is not None]
-        rejected = [error for error in errors if not error.retryable]  # the client sends the others again
+        # The client resends items with retryable errors.
+        rejected = [error for error in errors if not error.retryable]
         if not rejected:
-            done(answer, index)
+            done(result, index)
             return
-        what, facts = audit.describe(command)
+        action, facts = audit.describe(command)
         code = rejected[0].code if len(rejected) == len(items) else ""
-        self.record_rejection(asker, what, facts | {audit.REJECTED: len(rejected)}, code, partial(done, answer, index))
+        self.record_rejection(
+            requester, action, facts | {audit.REJECTED: len(rejected)}, code, partial(done, result, index)
+        )
 
     def _is_enabled(self) -> bool:
         return self._applied_format() >= Audited.SINCE or (
@@ -85,5 +103,5 @@ class Auditor:
         )
 
 
-def _actor_name(asker: Requester) -> str:
-    return asker.principal.name
+def _actor_name(requester: Requester) -> str:
+    return requester.principal.name

@@ -1,6 +1,7 @@
-"""Whether somebody may do what he asks for. Who needs no key is never judged (``principal.ANYBODY``).
+"""Authorization: checks each request against the permissions, queues and rate limit of its API key.
 
-What a request needs stands in ``policy.py``. Here is that applied, and whose a session is.
+``policy.py`` lists what each request requires. This module applies those rules, and checks that a worker session
+belongs to the caller. Requests from ``UNRESTRICTED`` clients are never checked.
 """
 
 from __future__ import annotations
@@ -20,70 +21,88 @@ from tq.protocol import messages as m
 from tq.system import Clock
 
 BURST_S: Final = 1.0
-"""So much of its rate a key may save."""
+"""The size of a key's token bucket, in seconds of its rate."""
 
 
 class Authorizer:
-    """``ending``: ids of keys whose end is on its way into the log. What they ask for now would be done behind it."""
+    """Decides whether a request is allowed.
+
+    Attributes:
+        revoking_keys: IDs of keys whose revocation is proposed but not yet applied. Their requests are rejected,
+            because they would take effect after the revocation.
+    """
 
     def __init__(self, leases: LeaseTable, clock: Clock) -> None:
         self._rate_limiter = KeyRateLimiter(clock)
         self.revoking_keys: set[str] = set()
         self._leases = leases
 
-    def authorize(self, asker: Requester, message: m.Message) -> None:
-        """Raises PermissionDenied, Unauthenticated, SessionLost, BrokerUnavailable, RateLimited."""
-        principal, right = asker.principal, ACCESS_RULES[type(message)]
-        needed = right.permissions
+    def authorize(self, requester: Requester, message: m.Message) -> None:
+        """Return if the request is allowed.
+
+        Raises:
+            Unauthenticated: The client has no valid API key.
+            PermissionDenied: The key lacks a permission, or access to a queue.
+            SessionLost: The worker session belongs to another key.
+            BrokerUnavailable: The key is being revoked.
+            RateLimited: The key has exceeded its rate.
+        """
+        principal, rule = requester.principal, ACCESS_RULES[type(message)]
+        required = rule.permissions
         if isinstance(message, m.GiveUp) and message.claim is not None:
-            needed = Permission.WORK  # it gives tasks back
-        is_own = _uses_only_own_keys(principal, message)
-        if is_own:
-            needed |= Permission.OPERATE
-        if needed and not principal.permissions & needed:
+            required = Permission.WORK  # Abandoning a claim releases its tasks.
+        uses_own_keys = _uses_only_own_keys(principal, message)
+        if uses_own_keys:
+            required |= Permission.OPERATE
+        if required and not principal.permissions & required:
             if principal is UNAUTHENTICATED:
                 raise Unauthenticated(
                     "this cluster requires an API key, and the client did not send a valid one. Set `api_key=`, "
                     "TQ_API_KEY or TQ_API_KEY_FILE in the client"
                 )
-            raise _permission_denied(principal, right, needed)
-        if not principal.queues.is_unrestricted and not is_own:
-            check_queues(asker, right.queues(message))
+            raise _permission_denied(principal, rule, required)
+        if not principal.queues.is_unrestricted and not uses_own_keys:
+            check_queues(requester, rule.queues(message))
         if principal.key in self.revoking_keys:
             raise BrokerUnavailable(
                 "the request was rejected because its API key is being revoked. Nothing was changed", retry_after=0.1
             )
         if principal.key is None:
             return
-        if needed is Permission.WORK:
-            self._check_session_owner(asker, principal.key, message)
-        elif needed and principal.rate is not None and not asker.is_relayed:
+        if required is Permission.WORK:
+            self._check_session_owner(requester, principal.key, message)
+        elif required and principal.rate is not None and not requester.is_relayed:
             count = len(message.specs) if isinstance(message, m.SubmitTask) else 1
             self._rate_limiter.consume(principal.key, principal.rate, count)
 
-    def _check_session_owner(self, asker: Requester, key: str, message: Any) -> None:
-        """A session is the key's that opened it; ``narrow.held_elsewhere`` has whose its tasks are. Only the leader
-        knows of them."""
+    def _check_session_owner(self, requester: Requester, key_id: str, message: Any) -> None:
+        """Raise SessionLost if the session was opened with another key or uses queues that are hidden from the caller.
+
+        Only the leader tracks sessions. ``queue_filter.find_hidden_leases`` makes the same check for individual tasks.
+        """
         session = message.claim[0] if isinstance(message, m.GiveUp) and message.claim else message.session
-        life = self._leases.sessions.get(session)
-        if life is not None and (life.key not in (None, key) or asker.principal.queues.find_hidden(life.queues)):
+        worker = self._leases.sessions.get(session)
+        if worker is not None and (
+            worker.key not in (None, key_id) or requester.principal.queues.find_hidden(worker.queues)
+        ):
             raise session_lost_error()
 
 
 def _uses_only_own_keys(principal: Principal, message: m.Message) -> bool:
+    """Return whether this is a key-value request that uses only the principal's private key prefix."""
     if not isinstance(message, (m.ChangeNotes, m.ReadNotes)):
         return False
     prefix = note_prefix(principal.name)
     return all(name.startswith(prefix) for name in ACCESS_RULES[type(message)].queues(message))
 
 
-def _permission_denied(principal: Principal, right: AccessRule, needed: Permission) -> PermissionDenied:
-    wanted = " or ".join(names_of(needed))
-    has = ", ".join(names_of(principal.permissions))
+def _permission_denied(principal: Principal, rule: AccessRule, required: Permission) -> PermissionDenied:
+    required_names = " or ".join(names_of(required))
+    granted_names = ", ".join(names_of(principal.permissions))
     return PermissionDenied(
-        f"{right.action} requires the {wanted} permission, but API key {principal.key} ({principal.name}) has only: "
-        f"{has}. Use a key with that permission",
-        detail={"needed": names_of(needed)},
+        f"{rule.action} requires the {required_names} permission, but API key {principal.key} ({principal.name}) has only: "
+        f"{granted_names}. Use a key with that permission",
+        detail={"needed": names_of(required)},
     )
 
 
@@ -94,23 +113,23 @@ class TokenBucket:
 
 
 class KeyRateLimiter:
-    """How much a key may ask of this node, a second: a bucket each, that fills with time.
+    """Limits the request rate of each API key on this node, with one token bucket per key.
 
-    A request is taken while there is anything in the bucket, and may leave it in debt: so a batch of any size passes,
-    and pays for it afterwards.
+    A request is accepted while the bucket has any tokens, and may leave the balance negative. A batch of any size can
+    therefore pass, and delays the key's later requests instead.
     """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._buckets: dict[str, TokenBucket] = {}  # by key, as many as there are
+        self._buckets: dict[str, TokenBucket] = {}  # By key ID, so the number of keys limits its size.
 
-    def consume(self, key: str, rate: int, count: int) -> None:
-        """Raises RateLimited."""
-        now_ms, most = self._clock.monotonic_ms(), rate * BURST_S
-        bucket = self._buckets.get(key)
+    def consume(self, key_id: str, rate: int, count: int) -> None:
+        """Take ``count`` tokens from the key's bucket. Raise RateLimited if it is empty."""
+        now_ms, capacity = self._clock.monotonic_ms(), rate * BURST_S
+        bucket = self._buckets.get(key_id)
         if bucket is None:
-            bucket = self._buckets[key] = TokenBucket(most, now_ms)
-        bucket.tokens = min(most, bucket.tokens + (now_ms - bucket.updated_ms) * rate / 1000)
+            bucket = self._buckets[key_id] = TokenBucket(capacity, now_ms)
+        bucket.tokens = min(capacity, bucket.tokens + (now_ms - bucket.updated_ms) * rate / 1000)
         bucket.updated_ms = now_ms
         if bucket.tokens <= 0:
             wait_s = (1 - bucket.tokens) / rate

@@ -1,8 +1,8 @@
-"""Who may ask what: a row for each request, with the permission that it needs and the queues that it names.
+"""The access policy: for each request, the permission that it requires and the queues that it names.
 
-For a key that is bound to queues the others do not exist. Those that a request names are judged by its row
-(``authorization.py``). Tasks, groups, jobs and schedules are named by ids: what is hidden of them is not there
-(``queue_filter.py``). Lists and numbers leave it out where they are made.
+An API key that is restricted to some queues cannot see any others. ``authorization.py`` checks the queues that a
+request names. Tasks, groups, bulk operations and schedules are named by ID, and ``queue_filter.py`` reports hidden ones
+as missing. Lists and statistics omit hidden queues where they are built.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tq.protocol import messages as m
 
 SUBMIT, READ, WORK, OPERATE, ADMIN = Permission
 ALL_QUEUES_LABEL: Final = "all queues"
-"""What a filter without a queue means, in the words of a refusal."""
+"""Stands for the queues of a filter that has no queue. It appears in the error message."""
 
 
 def _no_queues(_message: Any) -> Sequence[str]:
@@ -28,25 +28,29 @@ def _no_queues(_message: Any) -> Sequence[str]:
 
 
 def _filter_queues(message: Any) -> Sequence[str]:
-    """Of a job, which may mean tasks that nobody has named."""
+    """Return the queue of a bulk operation's filter. A filter without a queue can match tasks in all queues."""
     return () if message.filter is None else (message.filter.get("queue") or ALL_QUEUES_LABEL,)
 
 
 def _promise_queues(message: Any) -> Sequence[str]:
-    """Of one that is named by its id see ``handlers/promises.py``."""
+    """Return the queue of a promise that is given as a spec.
+
+    ``handlers/promises.py`` checks one that is given by ID.
+    """
     try:
         return () if len(message.promise) == limits.ID_BYTES else (task_spec.parse(message.promise).queue,)
     except TqError:
-        return ()  # the log says what is wrong
+        return ()  # The state machine reports the malformed spec.
 
 
 @attrs.frozen
 class AccessRule:
-    """
+    """The access rule for one type of request.
+
     Attributes:
-        needs: who has one of these permissions may ask it; NONE: everybody.
-        action: what a refused client wanted to do, in its user's words.
-        queues: those that a request names.
+        permissions: Any one of these permissions allows the request. ``NONE`` allows it for everyone.
+        action: What the request does, as shown in the error message.
+        queues: Returns the queues that a request names.
     """
 
     permissions: Permission
@@ -62,7 +66,7 @@ ACCESS_RULES: Final[dict[type[m.Message], AccessRule]] = {
     m.WhoAmI: AccessRule(NONE),
     m.LogIn: AccessRule(NONE),
     m.Unsubscribe: AccessRule(NONE),
-    m.GiveUp: AccessRule(NONE, _WORKER_ACTION),  # with a claim it gives tasks back: see ``Authorization.judge``
+    m.GiveUp: AccessRule(NONE, _WORKER_ACTION),  # ``Authorizer.authorize`` requires WORK if it abandons a claim.
     m.SubmitTask: AccessRule(SUBMIT, "submitting tasks"),
     m.Settle: AccessRule(SUBMIT, "completing a promise", _promise_queues),
     m.RunAgain: AccessRule(SUBMIT, "running a task again"),
@@ -110,5 +114,8 @@ ACCESS_RULES: Final[dict[type[m.Message], AccessRule]] = {
     m.Audit: AccessRule(ADMIN, "reading the audit log"),
     m.Backup: AccessRule(ADMIN, "creating a backup"),
 }  # fmt: skip
-"""``operate`` sees the lists of what it changes: who is refused has changed nothing, so nobody may learn only
-afterwards that he cannot look at what he has done."""
+"""The rule for each request.
+
+The ``operate`` permission can also list the things that it changes. Otherwise, a command could make a change and then
+fail when it displays the result, although a permission error must mean that nothing was changed.
+"""

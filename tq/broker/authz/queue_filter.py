@@ -1,6 +1,8 @@
-"""What is asked by somebody for whom some queues do not exist (``Principal.queues``): taken out before it is done, and
-put into the answer as what is not there. Lists leave it out where they are made (``reads.py``,
-``broker/handlers/admin.py``, ``events.py``).
+"""Hides other queues from API keys that are restricted to some queues (``Principal.queues``).
+
+A task in a hidden queue must be indistinguishable from one that does not exist. These functions remove hidden items
+from a request before it is proposed, and insert "not found" results for them into the response. Lists are filtered
+where they are built: in ``handlers/reads.py``, ``handlers/admin.py`` and ``replica/events.py``.
 """
 
 from __future__ import annotations
@@ -24,11 +26,11 @@ from tq.store.txn import ReadTxn
 
 Items = list[Any]
 _TASK_REFERENCE: Final = re.compile(r"((?:task|group) ([0-9a-f]{32})(?:, which [^:;,]*)?)")
-"""In an error: another task, and how that is."""
+"""Matches a reference to another task or group in an error message, including any clause that describes its state."""
 
 
 def queue_denied_error(principal: Principal, queues: Sequence[str]) -> PermissionDenied:
-    """The same, whether there is such a queue or not."""
+    """Build the error for a request that names hidden queues. It does not reveal whether those queues exist."""
     return PermissionDenied(
         f"API key {principal.key} ({principal.name}) is restricted to the "
         f"queues {', '.join(principal.queues.patterns)}, but this request is for {', '.join(queues)}",
@@ -36,92 +38,103 @@ def queue_denied_error(principal: Principal, queues: Sequence[str]) -> Permissio
     )
 
 
-def check_queues(asker: Requester, queues: Sequence[str]) -> None:
-    """Raises PermissionDenied: it names one that does not exist for who asks."""
-    hidden = asker.principal.queues.find_hidden(queues)
+def check_queues(requester: Requester, queues: Sequence[str]) -> None:
+    """Raise PermissionDenied if any of these queues is hidden from the caller."""
+    hidden = requester.principal.queues.find_hidden(queues)
     if hidden:
-        raise queue_denied_error(asker.principal, hidden)
+        raise queue_denied_error(requester.principal, hidden)
 
 
-def scope_operation_id(asker: Requester, operation: bytes) -> bytes:
-    """By which the log knows a change again, if it is asked for twice. People name them (``client.once``), and another
-    one with the same name may be about queues that do not exist for who asks: so he has names of his own."""
-    principal = asker.principal
+def scope_operation_id(requester: Requester, operation: bytes) -> bytes:
+    """Return the operation ID under which the state machine deduplicates this caller's change.
+
+    Users can choose operation IDs (``client.once``), so another caller may have used the same ID for a hidden queue.
+    Each restricted key therefore gets its own namespace.
+    """
+    principal = requester.principal
     if principal.queues.is_unrestricted:
         return operation
     return sha256(operation + str(principal.key).encode()).digest()[: len(operation)]
 
 
-# ---- tasks that are named ------------------------------------------------------------------------------
+# ---- tasks given by ID ---------------------------------------------------------------------------------
 
 
-def find_hidden_tasks(txn: ReadTxn, asker: Requester, ids: Sequence[bytes]) -> dict[int, TqError]:
-    """By place. What is not there yet is hidden as well: nobody may reach a task by
-    being quicker than its submission."""
-    queues = asker.principal.queues
+def find_hidden_tasks(txn: ReadTxn, requester: Requester, ids: Sequence[bytes]) -> dict[int, TqError]:
+    """Return a NotFound error, by position, for each task that the caller may not see.
+
+    For a restricted caller, a task that does not exist yet also counts as hidden. Otherwise, a request could reach a
+    hidden task by racing with its submission.
+    """
+    queues = requester.principal.queues
     if queues.is_unrestricted:
         return {}
-    return {place: _not_found(id) for place, id in enumerate(ids) if not is_task_visible(txn, asker, id)}
+    return {position: _not_found(id) for position, id in enumerate(ids) if not is_task_visible(txn, requester, id)}
 
 
-def is_task_visible(txn: ReadTxn, asker: Requester, id: bytes) -> bool:
-    found = queries.queues_of(txn, id)
-    return found is not None and not asker.principal.queues.find_hidden(found)
+def is_task_visible(txn: ReadTxn, requester: Requester, id: bytes) -> bool:
+    """Return whether the task or group exists, and all its queues are visible to the caller."""
+    queues = queries.queues_of(txn, id)
+    return queues is not None and not requester.principal.queues.find_hidden(queues)
 
 
-def check_task(txn: ReadTxn, asker: Requester, id: bytes) -> None:
+def check_task(txn: ReadTxn, requester: Requester, id: bytes) -> None:
     """Raise NotFound unless the caller may see this task or group.
 
     Call this before reading the task. A hidden task, a purged task and an unknown id then cause the same error.
     """
-    if not asker.principal.queues.is_unrestricted and not is_task_visible(txn, asker, id):
+    if not requester.principal.queues.is_unrestricted and not is_task_visible(txn, requester, id):
         raise _not_found(id)
 
 
-def redact_task(txn: ReadTxn, asker: Requester, task: dict[str, Any]) -> dict[str, Any]:
-    """A task or group as it is shown, without the ids of others that do not exist for who asks."""
-    if asker.principal.queues.is_unrestricted:
+def redact_task(txn: ReadTxn, requester: Requester, task: dict[str, Any]) -> dict[str, Any]:
+    """Remove the IDs of hidden groups and dependencies from a task view, in place, and return the view."""
+    if requester.principal.queues.is_unrestricted:
         return task
-    if task.get("group") is not None and not is_task_visible(txn, asker, task["group"]):
+    if task.get("group") is not None and not is_task_visible(txn, requester, task["group"]):
         task["group"] = None
     if "depends_on" in task:
-        task["depends_on"] = [edge for edge in task["depends_on"] if is_task_visible(txn, asker, edge[0])]
+        task["depends_on"] = [edge for edge in task["depends_on"] if is_task_visible(txn, requester, edge[0])]
     return task
 
 
-def redact_errors(txn: ReadTxn, asker: Requester, items: Items) -> Items:
-    """``[state, error]`` each, where an error may be about another task: that may not exist for who asks."""
-    if asker.principal.queues.is_unrestricted:
+def redact_errors(txn: ReadTxn, requester: Requester, items: Items) -> Items:
+    """Remove references to hidden tasks from the errors in a list of ``[state, error]`` items."""
+    if requester.principal.queues.is_unrestricted:
         return items
     for _state, error in items:
-        if error is None or error[0] == NotFound.code:  # that is about the task itself
+        if error is None or error[0] == NotFound.code:  # NotFound refers only to the item's own task.
             continue
-        for name, id in _TASK_REFERENCE.findall(error[1]):
-            if not is_task_visible(txn, asker, bytes.fromhex(id)):
-                error[1] = error[1].replace(name, HIDDEN_TASK)
+        for reference, id in _TASK_REFERENCE.findall(error[1]):
+            if not is_task_visible(txn, requester, bytes.fromhex(id)):
+                error[1] = error[1].replace(reference, HIDDEN_TASK)
                 error[6] = {}
     return items
 
 
 def merge_hidden(items: Items, hidden: Mapping[int, Any]) -> Items:
-    """``items``: what became of the others, in order. ``hidden``: by place, what is answered."""
+    """Merge the results of the visible items, in order, with the results in ``hidden``, which are keyed by position."""
     if not hidden:
         return items
-    others = iter(items)
-    return [hidden[place] if place in hidden else next(others) for place in range(len(items) + len(hidden))]
+    visible_results = iter(items)
+    return [
+        hidden[position] if position in hidden else next(visible_results)
+        for position in range(len(items) + len(hidden))
+    ]
 
 
 def find_hidden_leases(
-    txn: ReadTxn, leases: LeaseTable, asker: Requester, items: Sequence[Sequence[Any]]
+    txn: ReadTxn, leases: LeaseTable, requester: Requester, items: Sequence[Sequence[Any]]
 ) -> dict[int, Any]:
-    """Of ``[id, fence, …]`` each, those in queues that do not exist for who asks, with the answer of what is not there.
+    """Return a "stale" result, by position, for each ``[id, fence, ...]`` item whose task is hidden from the caller.
 
-    Raises PermissionDenied: a worker with another key holds one.
+    Raises:
+        PermissionDenied: One of the visible tasks is leased to a worker with another API key.
     """
-    key, hidden = asker.principal.key, find_hidden_tasks(txn, asker, [item[0] for item in items])
-    if key is not None:
-        for place, (id, fence, *_) in enumerate(items):
-            if place not in hidden and leases.holder_key(id, fence) not in (None, key):
+    key_id, hidden = requester.principal.key, find_hidden_tasks(txn, requester, [item[0] for item in items])
+    if key_id is not None:
+        for position, (id, fence, *_) in enumerate(items):
+            if position not in hidden and leases.holder_key(id, fence) not in (None, key_id):
                 raise PermissionDenied(
                     f"cannot update the task with fencing token {fence}: it is leased to a worker that uses another "
                     "API key"
@@ -133,10 +146,13 @@ def _not_found(id: bytes) -> NotFound:
     return NotFound(f"there is no task {id.hex()}", detail={"purged": False})
 
 
-def check_new_id(asker: Requester, id: bytes, promise: task_spec.Spec | None = None) -> None:
-    """Raises InvalidRequest: the id is that of a promise with a key, maybe in a queue that does not exist for who asks,
-    whose users would find it taken. promise: what says by its queue, type and key that it may have this id."""
-    if asker.principal.queues.is_unrestricted or not id.startswith(task_spec.PROMISE_ID_PREFIX):
+def check_new_id(requester: Requester, id: bytes, promise: task_spec.Spec | None = None) -> None:
+    """Raise InvalidRequest if a restricted caller tries to create something with the ID of a keyed promise.
+
+    Such IDs are derived from the promise's queue, type and key, so the caller could otherwise occupy an ID that belongs
+    to a hidden queue. The ID is allowed if ``promise`` is the promise from which it is derived.
+    """
+    if requester.principal.queues.is_unrestricted or not id.startswith(task_spec.PROMISE_ID_PREFIX):
         return
     key = None if promise is None else dict(promise.headers).get(PROMISE_KEY_HEADER)
     if promise is None or key is None or id != task_spec.promise_id(promise.queue, promise.type, key):
@@ -145,33 +161,40 @@ def check_new_id(asker: Requester, id: bytes, promise: task_spec.Spec | None = N
         )
 
 
-def check_groups(txn: ReadTxn, asker: Requester, groups: Sequence[Sequence[Any]]) -> None:
-    """Raises NotFound: one that exists has tasks in a queue that does not exist for who asks. InvalidRequest: as of
-    ``check_new``."""
+def check_groups(txn: ReadTxn, requester: Requester, groups: Sequence[Sequence[Any]]) -> None:
+    """Check that the caller may submit these groups.
+
+    Raises:
+        NotFound: A group already exists and has tasks in a hidden queue.
+        InvalidRequest: A group has a reserved ID (see ``check_new_id``).
+    """
     for id, *_ in groups:
-        check_new_id(asker, id)
+        check_new_id(requester, id)
         queues = queries.queues_of(txn, id)
-        if queues is not None and asker.principal.queues.find_hidden(queues):
+        if queues is not None and requester.principal.queues.find_hidden(queues):
             raise _not_found(id)
 
 
-def redact_outcomes(txn: ReadTxn, asker: Requester, outcomes: Items) -> Items:
-    """As reported, but a handler that has left its task to one that does not exist for who asks has failed, and a
-    function that waits for such a one waits for none."""
-    if asker.principal.queues.is_unrestricted:
+def redact_outcomes(txn: ReadTxn, requester: Requester, outcomes: Items) -> Items:
+    """Rewrite a worker's reported outcomes so that they treat hidden tasks as missing.
+
+    A task that delegates to a hidden task fails. A durable task that waits for a hidden task waits for a nonexistent ID
+    instead.
+    """
+    if requester.principal.queues.is_unrestricted:
         return outcomes
-    return [_redact_outcome(txn, asker, item) for item in outcomes]
+    return [_redact_outcome(txn, requester, item) for item in outcomes]
 
 
-def _redact_outcome(txn: ReadTxn, asker: Requester, item: Sequence[Any]) -> Sequence[Any]:
+def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> Sequence[Any]:
     id, fence, outcome, body = item
-    if outcome == FOLLOW and not is_task_visible(txn, asker, body[0]):
+    if outcome == FOLLOW and not is_task_visible(txn, requester, body[0]):
         return [id, fence, FAIL, [[*delegation.missing_target_error(body[0]), ""], True, None]]
     if outcome == WAIT:
-        awaited, until_ms, is_further, *more = body
-        seen = [[other if is_task_visible(txn, asker, other) else NO_ID, is_own] for other, is_own in awaited]
-        own = [[other for other in ids if is_task_visible(txn, asker, other)] for ids in more]
-        return [id, fence, outcome, [seen, until_ms, is_further, *own]]
+        awaited, wake_ms, made_progress, *owned_lists = body
+        visible = [[other if is_task_visible(txn, requester, other) else NO_ID, is_own] for other, is_own in awaited]
+        visible_owned = [[other for other in ids if is_task_visible(txn, requester, other)] for ids in owned_lists]
+        return [id, fence, outcome, [visible, wake_ms, made_progress, *visible_owned]]
     return item
 
 
@@ -179,34 +202,36 @@ def _redact_outcome(txn: ReadTxn, asker: Requester, item: Sequence[Any]) -> Sequ
 
 
 def find_hidden_specs(
-    txn: ReadTxn, asker: Requester, specs: Sequence[bytes], groups: Sequence[bytes] = ()
+    txn: ReadTxn, requester: Requester, specs: Sequence[bytes], group_ids: Sequence[bytes] = ()
 ) -> dict[int, TqError]:
-    """By place, those for queues that do not exist for who asks, or with an id of these (``check_new``), and those that
-    depend on a task in one.
-    ``groups``: ids of those in the same submission."""
+    """Return an error, by position, for each task that a restricted caller may not submit.
+
+    A task is rejected if its queue is hidden, its ID is reserved (see ``check_new_id``), or it depends on a hidden
+    task. ``group_ids`` are the groups in the same submission.
+    """
     hidden: dict[int, TqError] = {}
     parents: dict[int, list[bytes]] = {}
-    ids = set(groups)
-    for place, raw in enumerate(specs):
+    submitted_ids = set(group_ids)
+    for position, raw in enumerate(specs):
         try:
             task = task_spec.parse(raw)
         except TqError:
-            continue  # the log says what is wrong
-        if task.queue not in asker.principal.queues:
-            hidden[place] = queue_denied_error(asker.principal, [task.queue])
+            continue  # The state machine reports the malformed task.
+        if task.queue not in requester.principal.queues:
+            hidden[position] = queue_denied_error(requester.principal, [task.queue])
             continue
         try:
-            check_new_id(asker, task.id, task)
+            check_new_id(requester, task.id, task)
         except InvalidRequest as error:
-            hidden[place] = error
+            hidden[position] = error
             continue
-        ids.add(task.id)
+        submitted_ids.add(task.id)
         if task.depends_on:
-            parents[place] = [parent for parent, _on in task.depends_on]
-    for place, named in parents.items():
-        errors = find_hidden_tasks(txn, asker, [parent for parent in named if parent not in ids])
+            parents[position] = [parent for parent, _on in task.depends_on]
+    for position, parent_ids in parents.items():
+        errors = find_hidden_tasks(txn, requester, [parent for parent in parent_ids if parent not in submitted_ids])
         if errors:
-            hidden[place] = next(iter(errors.values()))
+            hidden[position] = next(iter(errors.values()))
     return hidden
 
 

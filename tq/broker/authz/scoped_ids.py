@@ -25,34 +25,37 @@ from tq.store.txn import ReadTxn
 
 
 def name_conflict() -> Conflict:
+    """Build the error for a name that a hidden task uses. It reveals nothing else about that task."""
     return Conflict(
         "this task ID, idempotency key or unique key is already used by another task. Choose a different one"
     )
 
 
-def is_hidden_id(txn: ReadTxn, asker: Requester, id: bytes) -> bool:
+def is_hidden_id(txn: ReadTxn, requester: Requester, id: bytes) -> bool:
     """Return whether a task or group with this id exists in a hidden queue."""
-    if asker.principal.queues.is_unrestricted:
+    if requester.principal.queues.is_unrestricted:
         return False
     queues = queries.queues_of(txn, id)
-    return queues is not None and bool(asker.principal.queues.find_hidden(queues))
+    return queues is not None and bool(requester.principal.queues.find_hidden(queues))
 
 
-def find_conflicting_specs(txn: ReadTxn, asker: Requester, specs: Sequence[bytes], now_ms: int) -> dict[int, TqError]:
+def find_conflicting_specs(
+    txn: ReadTxn, requester: Requester, specs: Sequence[bytes], now_ms: int
+) -> dict[int, TqError]:
     """Return errors, by position, for the tasks whose id or unique key belongs to a hidden task.
 
     Filtering the response is not enough. The state machine treats such a task as a duplicate, so its dependents in the
     same request would depend on the hidden task and receive its result.
     """
     return {
-        place: name_conflict()
-        for place, task in _parse_valid(specs)
-        if is_hidden_id(txn, asker, queries.unique_holder(txn, task, now_ms) or task.id)
+        position: name_conflict()
+        for position, task in _parse_valid(specs)
+        if is_hidden_id(txn, requester, queries.unique_holder(txn, task, now_ms) or task.id)
     }
 
 
 def find_orphans(
-    txn: ReadTxn, asker: Requester, specs: Sequence[bytes], refused: Collection[int]
+    txn: ReadTxn, requester: Requester, specs: Sequence[bytes], rejected: Collection[int]
 ) -> dict[int, TqError]:
     """Return errors, by position, for the tasks that depend directly or indirectly on a refused task of the request.
 
@@ -60,50 +63,50 @@ def find_orphans(
     """
     tasks = dict(_parse_valid(specs))
     dependents: dict[bytes, list[int]] = {}
-    for place, task in tasks.items():
+    for position, task in tasks.items():
         for parent, _on in task.depends_on:
-            dependents.setdefault(parent, []).append(place)
-    found: dict[int, TqError] = {}
-    left = [tasks[place].id for place in refused if place in tasks]
-    while left:
-        parent = left.pop()
-        error = find_hidden_tasks(txn, asker, [parent]).get(0)
-        for place in dependents.pop(parent, ()):
-            if error is not None and place not in refused and place not in found:
-                found[place] = error
-                left.append(tasks[place].id)
-    return found
+            dependents.setdefault(parent, []).append(position)
+    errors: dict[int, TqError] = {}
+    unvisited = [tasks[position].id for position in rejected if position in tasks]
+    while unvisited:
+        parent = unvisited.pop()
+        error = find_hidden_tasks(txn, requester, [parent]).get(0)
+        for position in dependents.pop(parent, ()):
+            if error is not None and position not in rejected and position not in errors:
+                errors[position] = error
+                unvisited.append(tasks[position].id)
+    return errors
 
 
-def make_submit_filter(txn: ReadTxn, asker: Requester, specs: Sequence[bytes]) -> Callable[[Items], Items]:
+def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes]) -> Callable[[Items], Items]:
     """Return a function that removes hidden tasks and groups from the items of the response to a submission."""
 
     @cache
-    def contents() -> frozenset[bytes]:
+    def content_hashes() -> frozenset[bytes]:
         return frozenset([content_hash(task) for _place, task in _parse_valid(specs)])
 
-    def shown(item: Any) -> Any:
+    def filter_item(item: Any) -> Any:
         if item == 0:
             return item
         outcome, _state, id, error = item
         if id is None:
             # The error for a group whose id or member was purged is the only one that reports a purge.
             is_hidden = error is not None and error[0] == Conflict.code and error[1].endswith("was purged")
-        elif outcome == SubmitOutcome.CREATED or is_task_visible(txn, asker, id):
+        elif outcome == SubmitOutcome.CREATED or is_task_visible(txn, requester, id):
             is_hidden = False
         elif outcome == SubmitOutcome.DUPLICATE and (content := queries.purged_content(txn, id)) is not None:
             # The purged task may be the caller's own, so the submission must remain a duplicate.
-            return item if content in contents() else [outcome, None, None, None]
+            return item if content in content_hashes() else [outcome, None, None, None]
         else:
             is_hidden = True
         return [int(SubmitOutcome.CONFLICT), None, None, to_wire(name_conflict())] if is_hidden else item
 
-    return lambda items: [shown(item) for item in items]
+    return lambda items: [filter_item(item) for item in items]
 
 
-def redact_settle_error(txn: ReadTxn, asker: Requester, promise: task_spec.Spec, error: TqError) -> TqError:
+def redact_settle_error(txn: ReadTxn, requester: Requester, promise: task_spec.Spec, error: TqError) -> TqError:
     """Return the error that the caller may see after it failed to complete the promise that it described."""
-    if asker.principal.queues.is_unrestricted or is_task_visible(txn, asker, promise.id):
+    if requester.principal.queues.is_unrestricted or is_task_visible(txn, requester, promise.id):
         return error
     if isinstance(error, NotFound) and queries.purged_content(txn, promise.id) == content_hash(promise):
         return error
@@ -111,8 +114,9 @@ def redact_settle_error(txn: ReadTxn, asker: Requester, promise: task_spec.Spec,
 
 
 def _parse_valid(specs: Sequence[bytes]) -> Iterator[tuple[int, task_spec.Spec]]:
-    for place, raw in enumerate(specs):
+    """Yield the position and the parsed form of each well-formed spec."""
+    for position, raw in enumerate(specs):
         try:
-            yield place, task_spec.parse(raw)
+            yield position, task_spec.parse(raw)
         except TqError:
             continue  # The state machine reports what is wrong with it.

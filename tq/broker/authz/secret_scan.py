@@ -1,8 +1,8 @@
-"""Secrets that somebody has pasted where none belongs (``tq/util/redact.py``): they would stand in the log, in backups,
-and on the pages of others.
+"""Rejects requests that contain a tq secret where none belongs, for example as a queue name.
 
-What names something is refused before anything is written. What a worker says of an attempt, or of itself, is masked:
-it must not be lost. Payloads and results are the user's.
+Such a secret would end up in the Raft log, in backups and in other users' web UI. Requests are checked before anything
+is written. Text that workers report about an attempt or about themselves is masked instead, because it must not be
+lost. Payloads and results belong to the user and are not scanned. ``util/redact.py`` defines what a secret looks like.
 """
 
 from __future__ import annotations
@@ -33,36 +33,36 @@ EXEMPT_MESSAGES: Final = frozenset(
         m.Settle,
     }
 )
-"""They have a secret where it belongs, are judged by item, or are masked."""
+"""Requests that legitimately contain a secret, or whose handlers check or mask their items individually."""
 WORKER_INFO_FIELD: Final = "info"
-"""What a worker says of itself."""
+"""The field in which a worker describes itself. It is masked instead of checked."""
 NON_TEXT_TYPES: Final = frozenset({int, bool, bytes, type(None)})
 _SECRET_PREFIXES: Final = (b"tq_", b"tql_")
 _SECRET_CANDIDATE: Final = re.compile(rb"tql?_[0-9A-Za-z_]{30,}")
 
 
 def check_message(message: m.Message) -> None:
-    """Raises InvalidRequest: something in it is named by a secret."""
+    """Raise InvalidRequest if a text field of the request contains a secret."""
     for name in _TEXT_FIELDS.get(type(message), ()):
         check_text(getattr(message, name))
 
 
 def check_specs(specs: Sequence[bytes]) -> dict[int, TqError]:
-    """By place, what is wrong with such tasks."""
+    """Return an error, by position, for each encoded task that contains a secret outside its payload."""
     return {
-        place: error
-        for place, raw in enumerate(specs)
+        position: error
+        for position, raw in enumerate(specs)
         if (_SECRET_PREFIXES[0] in raw or _SECRET_PREFIXES[1] in raw) and (error := _scan_spec(raw)) is not None
     }
 
 
 def mask_values(info: Mapping[str, Any]) -> dict[str, Any]:
-    """Of a worker, what it says of itself."""
+    """Return a copy of the mapping with secrets masked in its string values."""
     return {name: mask_secrets(value) if isinstance(value, str) else value for name, value in info.items()}
 
 
 def check_text(value: Any) -> None:
-    """Of a text, or of all that are in it. Raises InvalidRequest."""
+    """Raise InvalidRequest if a string, or any string nested in a collection, contains a secret."""
     if isinstance(value, str):
         check_leak(value)
     elif isinstance(value, dict):
@@ -75,31 +75,33 @@ def check_text(value: Any) -> None:
 
 
 def _scan_spec(raw: bytes) -> TqError | None:
+    """Return the error for an encoded task that contains a secret outside its payload, or None."""
     if not _SECRET_CANDIDATE.search(raw):
         return None
     try:
         payload = task_spec.parse(raw).payload
-        for found in _SECRET_CANDIDATE.findall(
+        for candidate in _SECRET_CANDIDATE.findall(
             b" ".join(raw.split(payload, 1)) if _SECRET_CANDIDATE.search(payload) else raw
         ):
-            check_leak(found.decode())
+            check_leak(candidate.decode())
     except TqError as error:
         return error
     return None
 
 
-def _text_fields(kind: type[m.Message]) -> tuple[str, ...]:
-    hints = get_type_hints(kind)
-    names = [field.name for field in attrs.fields(kind)]
+def _text_fields(message_class: type[m.Message]) -> tuple[str, ...]:
+    """Return the names of a request's fields that can contain text."""
+    hints = get_type_hints(message_class)
+    names = [field.name for field in attrs.fields(message_class)]
     return tuple([name for name in names if name != WORKER_INFO_FIELD and _can_contain_text(hints[name])])
 
 
 def _can_contain_text(hint: Any) -> bool:
-    """``str``, ``dict``, a list of such, or of what is not said."""
+    """Return whether a value with this type hint can contain text. An unspecific hint such as ``Any`` can."""
     if hint in NON_TEXT_TYPES:
         return False
-    inner = get_args(hint)
-    return any(map(_can_contain_text, inner)) if inner else True
+    arguments = get_args(hint)
+    return any(map(_can_contain_text, arguments)) if arguments else True
 
 
 _TEXT_FIELDS: Final = {
@@ -107,4 +109,4 @@ _TEXT_FIELDS: Final = {
     for type_, kind in MESSAGES.items()
     if type_ <= REQUEST_TYPE_MAX and kind not in EXEMPT_MESSAGES
 }
-"""The fields of each request that can have texts."""
+"""The fields to scan, for each request class."""

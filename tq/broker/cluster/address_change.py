@@ -1,13 +1,14 @@
-"""A node listens at another address than before: its own configuration says so, and the others learn it.
+"""Address changes: a node whose configured address has changed announces it, and the leader records it in the log.
 
-Theory
-- The node tells each other one that it reaches. That is how it is found again though nobody else knows its address: it
-  dials the others, which have stayed. It goes on when the log has it: one that is behind would not find it.
-- Whoever leads writes it into the log, with the addresses of all: a list with the same voters, the same directories and
-  the same standings (``raft/log/voter_lists.py``). So all have it after any restart, and tell clients and workers.
-- A cluster whose log has no addresses goes by ``cluster.peers``, and once a list has them there is no way back to older
-  versions. Files may differ there, as for one machine with two names. So a node that has not moved says nothing: what
-  its file said last is noted in its data directory. One whose directory was lost may be on another machine, and does.
+- The node sends its address to every peer that it can reach. The others can therefore find it again, as long as they
+  have not moved too. It keeps announcing the address after the log records it, because a lagging node may not have that
+  entry.
+- The leader writes a member list with the addresses of all nodes, and with unchanged voters, incarnations and
+  membership states. Every node then has the addresses after a restart, and passes them on to clients and workers.
+- A cluster whose log has no addresses uses ``cluster.peers``. Recording addresses prevents a downgrade, and
+  configuration files may legitimately differ, for example if a machine has two names. A node therefore announces
+  nothing unless its own address has changed, which it detects by saving the address in its data directory. A node with
+  a new data directory may be on another machine, so it always announces its address.
 """
 
 from __future__ import annotations
@@ -27,38 +28,44 @@ from tq.raft.transport.frames import CHANNEL_STATUS
 
 FILE_NAME: Final = "address"
 UNKNOWN_ADDRESS: Final = b""
+"""The saved address of a node that started with an empty data directory."""
 ANNOUNCE_INTERVAL_MS: Final = 3_000
-"""It is said again: who was about to start may have missed it."""
+"""How often the address is announced again. A peer that was still starting may have missed it."""
 
 
 class AddressAnnouncer:
-    """refusal: why the log may not say yet what older versions of tq cannot read, or None.
+    """Announces this node's address and handles the announcements of other nodes.
 
-    Raises StorageFailed: of its file."""
+    Args:
+        check_format: Returns the error that prevents writing entries that older versions cannot read, or None.
 
-    def __init__(self, context: NodeContext, refusal: Callable[[], TqError | None]) -> None:
+    Raises:
+        StorageFailed: The address file cannot be read or written.
+    """
+
+    def __init__(self, context: NodeContext, check_format: Callable[[], TqError | None]) -> None:
         self._context = context
         self._address_book = context.router.address_book
-        self._check_format = refusal
+        self._check_format = check_format
         self._next_announce_ms = 0
-        own = self._address_book.own_entry
-        self._own_address = b"" if own is None else cbor.dumps([own.peer, own.client])
-        self._saved_address = UNKNOWN_ADDRESS if own is None else self._load_saved_address()
+        own_entry = self._address_book.own_entry
+        self._own_address = b"" if own_entry is None else cbor.dumps([own_entry.peer, own_entry.client])
+        self._saved_address = UNKNOWN_ADDRESS if own_entry is None else self._load_saved_address()
 
     def announce_to(self, peer: str) -> None:
-        """It can be reached now."""
+        """Send this node's address to a reachable peer, if the address has changed or the log records addresses."""
         if self._has_unlogged_change or self._is_in_log:
             message = notices.encode(Notice.ADDRESS, {"listens": cbor.loads(self._own_address)})
             self._context.send(peer, CHANNEL_STATUS, message)
 
     def on_notice(self, peer: str, message: bytes) -> None:
-        """Raises ProtocolError."""
+        """Handle a peer's address notice. Raise ProtocolError if it is malformed."""
         entry = parse_address_notice(peer, message)
         if self._address_book.update_address(entry):
             self._context.log.warning("peer address changed", peer=peer, address=entry.peer)
 
     def run_once(self) -> None:
-        """Now and then."""
+        """Repeat the announcement when it is due. On the leader, also record changed addresses in the log."""
         context = self._context
         if context.clock.monotonic_ms() >= self._next_announce_ms:
             self._next_announce_ms = context.clock.monotonic_ms() + ANNOUNCE_INTERVAL_MS
@@ -72,41 +79,44 @@ class AddressAnnouncer:
             and is_due
             and (self._address_book.has_logged_addresses or self._check_format() is None)
         ):
-            with suppress(TqError):  # another change is under way
-                where = {entry.id: (entry.peer, entry.client) for entry in self._address_book.nodes}
-                _, index = context.node.update_addresses(where)
+            with suppress(TqError):  # Another membership change is in progress.
+                addresses = {entry.id: (entry.peer, entry.client) for entry in self._address_book.nodes}
+                _, index = context.node.update_addresses(addresses)
                 context.log.warning("recording node addresses in the Raft log", index=index)
                 context.wake()
 
     @property
     def _is_in_log(self) -> bool:
-        """The log says where this node listens, or did."""
+        """Whether the log records an address for this node, even an outdated one."""
         return self._address_book.own_entry is not None and bool(
             self._address_book.logged_addresses(self._address_book.own_entry.id)
         )
 
     @property
     def _has_unlogged_change(self) -> bool:
-        """This node has moved, and the log says nothing of it."""
+        """Whether this node's address has changed and the log records no address for it."""
         return self._own_address != self._saved_address and not self._is_in_log
 
     def _load_saved_address(self) -> bytes:
-        """What the file has. If there is none, this node was there before there were such files, or is new."""
+        """Return the address that is saved in the data directory, creating the file if necessary.
+
+        A missing file means that the node is new, or that an older version created the directory.
+        """
         disk, is_new = self._context.disk, not self._context.node.membership.voters
         try:
-            noted = checksummed_file.read(disk, FILE_NAME)
-            if noted is None:
-                noted = UNKNOWN_ADDRESS if is_new else self._own_address
-                checksummed_file.replace(disk, FILE_NAME, noted)
+            saved = checksummed_file.read(disk, FILE_NAME)
+            if saved is None:
+                saved = UNKNOWN_ADDRESS if is_new else self._own_address
+                checksummed_file.replace(disk, FILE_NAME, saved)
         except OSError as error:
             raise StorageFailed(
                 f'cannot access the file "{FILE_NAME}" in the data directory: {error.strerror or error}'
             ) from error
-        return noted
+        return saved
 
 
 def parse_address_notice(peer: str, message: bytes) -> PeerEntry:
-    """Where it says that it listens. Raises ProtocolError."""
+    """Return the addresses in a peer's notice. Raise ProtocolError if it is malformed."""
     try:
         match notices.decode(message):
             case {"listens": [str(address), str(client), *_]}:

@@ -1,18 +1,21 @@
-"""Which formats of log entries the leader may write: those that every voter reads.
+"""Decides which log entry formats the leader may write: only those that every voter can read.
 
-Theory. A node stops at an entry whose format it does not know (``tq.statemachine.format_version``). So the first
-command of a new format waits until each voter has said that it knows it; until then whoever sends it is refused, and
-told which nodes to upgrade. What a node knows stands in the status that nodes tell each other anyway. One that says
-nothing of formats there is of a version from before they were told, and knows FORMAT_OF_SILENT.
+A node stops when it meets an entry in an unknown format. The first command of a new format is therefore rejected until
+every voter has reported that it supports the format, and the error names the nodes to upgrade. Nodes report their
+formats in the status that they exchange anyway. A node whose status has no formats predates this mechanism, and
+supports ``LEGACY_FORMAT``.
 
-Rules
-- What a node said counts until there is another connection to it: it may have been restarted with an older version.
-  While it is away its last word counts, so that a cluster which lost a node can use what is new.
-- Once the state has entries of a format, that format is open for good: a node that does not know it could
-  not follow any more, whatever is refused.
+Invariants:
 
-Rejected: a vote of the log for the format of all nodes (nobody could go back to the old version from then on, although
-nothing new is used); to forget what a node said when it goes away (each restart would refuse what is new for a moment).
+- A node's report is valid until it reconnects, because it may have been restarted with an older version. While it is
+  unavailable, its last report applies, so a cluster that has lost a node can still use new features.
+- Once the state contains an entry of some format, that format is allowed permanently. A node that cannot read it could
+  not follow the log anyway.
+
+Rejected alternatives:
+
+- Agreeing on a format through the log. That would prevent a downgrade even if no new feature is used.
+- Discarding a node's report when it disconnects. Every restart would briefly reject new features.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from tq.statemachine import format_version
 
 LEGACY_FORMAT: Final = 2
 FORMATS_FIELD: Final = "formats"
-"""In the status: [oldest, newest]."""
+"""The field of a node's status report that holds its ``[oldest, newest]`` supported formats."""
 
 
 def _ignore_no_node(_id: str) -> bool:
@@ -35,40 +38,45 @@ def _ignore_no_node(_id: str) -> bool:
 
 
 class FormatGate:
-    """
+    """Tracks the formats that the other nodes support.
+
     Args:
-        voters: their ids, and of those that are to vote soon.
-        in_state: the highest format that was applied.
+        voters: Returns the IDs of the voters, and of the members that will soon vote.
+        applied_format: Returns the highest format of any applied entry.
     """
 
     def __init__(
-        self, me: str, voters: Callable[[], Collection[str]], in_state: Callable[[], int], ask: RequestStatus
+        self,
+        node_id: str,
+        voters: Callable[[], Collection[str]],
+        applied_format: Callable[[], int],
+        request_status: RequestStatus,
     ) -> None:
         self.allowed_format = LEGACY_FORMAT
-        """What needs no more than this may be written without asking; it only rises."""
+        """The highest format that can be written without checking the other nodes. It never decreases."""
         self._voters = voters
-        self._applied_format = in_state
-        self._request_status = ask
+        self._applied_format = applied_format
+        self._request_status = request_status
         self._is_querying = False
-        self._node_id = me
-        self._newest_formats: dict[str, int] = {}  # the newest format, by node
+        self._node_id = node_id
+        self._newest_formats: dict[str, int] = {}
         self._reachable: set[str] = set()
-        self._responsive: set[str] = set()  # have spoken since they are connected
+        self._responsive: set[str] = set()  # Peers that have sent a message since they connected.
 
     def supported_range(self) -> list[int]:
-        """What this node says of itself."""
+        """Return the oldest and newest format that this node can read."""
         return [format_version.FORMATS[0], format_version.FORMATS[-1]]
 
-    def on_report(self, peer: str, known: object) -> None:
-        """What another one says; None: nothing."""
-        match known:
+    def on_report(self, peer: str, supported: object) -> None:
+        """Record the format range in a peer's status, which is None for a version that does not report it."""
+        match supported:
             case [int(), int(newest)]:
                 self._newest_formats[peer] = newest
             case _:
                 self._newest_formats[peer] = LEGACY_FORMAT
 
     def supports(self, peer: str, format_: int) -> bool | None:
-        """None: it did not say yet."""
+        """Return whether a peer can read a format. If it has not reported yet, query it and return None."""
         newest = self._newest_formats.get(peer)
         if newest is None:
             self._query_peers()
@@ -76,7 +84,7 @@ class FormatGate:
         return newest >= format_
 
     def on_peer_changed(self, peer: str, is_reachable: bool) -> None:
-        """There is another connection to the node, or none any more."""
+        """Handle a new or lost connection. After a new connection, the peer must report its formats again."""
         if not is_reachable:
             self._reachable.discard(peer)
             return
@@ -86,32 +94,35 @@ class FormatGate:
         self._query_peers()
 
     def on_peer_message(self, peer: str) -> None:
-        """Something came of it. A node that had just started may not have heard the first question."""
+        """Query a peer again on its first message, because it may have missed the first query while it was starting."""
         if peer not in self._newest_formats and peer not in self._responsive:
             self._responsive.add(peer)
             self._request_status(self._on_query_finished)
 
-    def format_error(self, format_: int, is_given_up: Callable[[str], bool] = _ignore_no_node) -> TqError | None:
-        """Why no entry of this format may be written now. is_given_up: whether a node that cannot read it may stop."""
+    def format_error(self, format_: int, can_ignore: Callable[[str], bool] = _ignore_no_node) -> TqError | None:
+        """Return the error that prevents writing an entry of this format now, or None if it is allowed.
+
+        ``can_ignore`` returns whether it is acceptable for a node to stop because it cannot read the entry.
+        """
         if format_ > self.allowed_format:
             self.allowed_format = max(self.allowed_format, self._applied_format())
         if format_ <= self.allowed_format:
             return None
-        others = sorted(id for id in self._voters() if id != self._node_id and not is_given_up(id))
-        old = [peer for peer in others if self._newest_formats.get(peer, format_) < format_]
-        if old:
+        peers = sorted(id for id in self._voters() if id != self._node_id and not can_ignore(id))
+        outdated = [peer for peer in peers if self._newest_formats.get(peer, format_) < format_]
+        if outdated:
             return Unsupported(
-                f"this feature requires a newer tq version on every node. Nothing was changed. Upgrade {join_names(old)} "
+                f"this feature requires a newer tq version on every node. Nothing was changed. Upgrade {join_names(outdated)} "
                 "first",
-                detail={"nodes": old},
+                detail={"nodes": outdated},
             )
-        unknown = [peer for peer in others if peer not in self._newest_formats]
-        away = [peer for peer in unknown if peer not in self._reachable]
-        if away:
+        unknown = [peer for peer in peers if peer not in self._newest_formats]
+        unreachable = [peer for peer in unknown if peer not in self._reachable]
+        if unreachable:
             return Unsupported(
                 "the first use of this feature requires every node to confirm that its tq version supports it, but "
-                f"{join_names(away)} cannot be reached. Nothing was changed. Start {join_names(away)}, then try again",
-                detail={"nodes": away},
+                f"{join_names(unreachable)} cannot be reached. Nothing was changed. Start {join_names(unreachable)}, then try again",
+                detail={"nodes": unreachable},
             )
         if unknown:
             self._query_peers()
@@ -123,9 +134,10 @@ class FormatGate:
         return None
 
     def _query_peers(self) -> None:
+        """Request the status of all peers, unless a request is already in progress."""
         if not self._is_querying:
             self._is_querying = True
             self._request_status(self._on_query_finished)
 
-    def _on_query_finished(self, _answers: object) -> None:
+    def _on_query_finished(self, _reports: object) -> None:
         self._is_querying = False

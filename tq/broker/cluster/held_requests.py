@@ -1,8 +1,8 @@
-"""Requests that wait for a leader: there was one a moment ago, and there will be one again soon
-(``broker/core/routing.py``).
+"""Holds requests that need a leader while an election is in progress (see ``core/routing.py``).
 
-They are asked again, in the order they came, when something has changed, or refused after HOLD_MS; what finds no leader
-then is held on, but not for longer. Bounded in number and bytes; above that it is refused at once.
+Held requests are dispatched again, in their original order, whenever the leader or the connection to it changes. A
+request that still finds no leader is held again with its original deadline, and is rejected ``HOLD_MS`` after it
+arrived. The number and total size of held requests are limited. Beyond those limits, requests are rejected immediately.
 """
 
 from __future__ import annotations
@@ -34,48 +34,49 @@ class HeldRequest:
 
 
 class HeldRequests:
-    """
+    """A bounded queue of requests that are waiting for a leader.
+
     Args:
-        refusal: why nobody answers now (``Routing.refusal``).
+        no_leader_error: Builds the error for a request that cannot be held any longer (``Router.not_leader_error``).
     """
 
-    def __init__(self, clock: Clock, refusal: Callable[[], NotLeader]) -> None:
+    def __init__(self, clock: Clock, no_leader_error: Callable[[], NotLeader]) -> None:
         self._clock = clock
-        self._no_leader_error = refusal
+        self._no_leader_error = no_leader_error
         self._held: deque[HeldRequest] = deque()
         self._bytes = 0
-        self._redispatch_deadline_ms: int | None = None  # of the one that is asked for again just now
+        self._redispatch_deadline_ms: int | None = None  # Set while ``release`` dispatches a request.
 
     def __len__(self) -> int:
         return len(self._held)
 
-    def hold(self, asker: Requester, message: m.Message) -> None:
-        """Raises NotLeader: there is no room."""
+    def hold(self, requester: Requester, message: m.Message) -> None:
+        """Hold a request. Raise NotLeader if the queue is full."""
         size = len(encode(message))
         if len(self._held) >= HELD_MAX or self._bytes + size > HELD_BYTES_MAX:
             raise self._no_leader_error()
         self._bytes += size
-        until_ms = (
+        deadline_ms = (
             self._clock.monotonic_ms() + HOLD_MS
             if self._redispatch_deadline_ms is None
             else self._redispatch_deadline_ms
         )
-        self._held.append(HeldRequest(asker, message, size, until_ms))
+        self._held.append(HeldRequest(requester, message, size, deadline_ms))
 
-    def release(self, ask: Callable[[Requester, m.Message], None]) -> None:
-        """Something has changed: ask for all again, as if it came now. What finds no
-        leader still is held anew, or refused."""
+    def release(self, dispatch: Callable[[Requester, m.Message], None]) -> None:
+        """Dispatch all held requests again. ``dispatch`` may hold or reject those that still find no leader."""
         held, self._held, self._bytes = self._held, deque(), 0
-        for one in held:
-            if not one.requester.is_closed:
-                self._redispatch_deadline_ms = one.deadline_ms
-                ask(one.requester, one.message)
+        for request in held:
+            if not request.requester.is_closed:
+                self._redispatch_deadline_ms = request.deadline_ms
+                dispatch(request.requester, request.message)
         self._redispatch_deadline_ms = None
 
     def reject_expired(self) -> None:
-        """Refuse what was held long enough."""
+        """Reject the requests whose deadline has passed."""
         now_ms = self._clock.monotonic_ms()
         while self._held and self._held[0].deadline_ms <= now_ms:
-            one = self._held.popleft()
-            self._bytes -= one.size
-            one.requester.send_error(one.message.rid, self._no_leader_error())  # type: ignore[attr-defined]  # every request has one
+            request = self._held.popleft()
+            self._bytes -= request.size
+            # Every request has a rid.
+            request.requester.send_error(request.message.rid, self._no_leader_error())  # type: ignore[attr-defined]

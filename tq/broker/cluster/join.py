@@ -1,12 +1,11 @@
-"""A new node comes to a cluster that works: what it says to the nodes that it finds, and what it is told.
+"""The messages with which a new node joins a running cluster, and the new node's side of that exchange.
 
-Theory. A node with an empty data directory is let in by the members that it dials, as a guest (``Identity.judge``): it
-may say that it waits, and nothing else. That reaches whoever leads, who keeps a bounded number of them
-(``broker/leader/join_requests.py``), dials the address that the node names, and tells it which cluster that is. The
-node notes it, and from then on founds no other. When it is added (``broker/leader/node_replacement.py``), it is told
-which entry of the log admits it, and begins to follow.
+Members admit a node with an empty data directory as a guest, which may only send join requests. They forward each
+request to the leader (``leader/join_requests.py``). The leader connects to the address in the request and responds with
+the cluster's ID. The new node stores that ID, and from then on never forms another cluster. When the node is added
+(``leader/node_replacement.py``), the leader tells it which log entry admits it, and it becomes a follower.
 
-A node says it again each second, to all that it reaches, so nothing hangs on one leader or one message.
+The new node repeats its request every second to all reachable nodes, so joining depends on no single leader or message.
 
 A founder that lost its disk may list only other founders that lost theirs. Once the cluster has admitted its new
 directory, the members connect to it and send their addresses. The node then connects to those members too, so that its
@@ -34,14 +33,14 @@ from tq.raft.transport.peer_table import PeerTable
 from tq.version import VERSION
 
 JOIN_INTERVAL_MS: Final = 1_000
-"""How often a node says that it waits."""
+"""How often a new node repeats its join request."""
 UNLISTED_PEERS_MAX: Final = 8
 """How many members that ``cluster.peers`` does not list a waiting node connects to. The oldest is dropped first."""
 
 
 @attrs.frozen
 class JoinRequest:
-    """Who waits to be added. is_eager: by itself (``cluster.join``), without an operator."""
+    """A new node's request to be added. ``is_automatic`` means that it joins without an operator (``cluster.join``)."""
 
     entry: PeerEntry
     incarnation: bytes
@@ -49,20 +48,20 @@ class JoinRequest:
     is_automatic: bool
 
     def encode(self) -> bytes:
-        where = [self.entry.id, self.entry.peer, self.entry.client]
+        addresses = [self.entry.id, self.entry.peer, self.entry.client]
         return notices.encode(
-            Notice.JOIN_REQUEST, {"newcomer": [*where, self.incarnation, self.version, self.is_automatic]}
+            Notice.JOIN_REQUEST, {"newcomer": [*addresses, self.incarnation, self.version, self.is_automatic]}
         )
 
     @classmethod
     def decode(cls, message: bytes) -> Self:
-        """Raises ProtocolError."""
+        """Parse a join request. Raise ProtocolError if it is malformed."""
         match notices.decode(message):
-            case {"newcomer": [str(id), str(peer), str(client), bytes(incarnation), str(version), bool(is_eager), *_]} if (
+            case {"newcomer": [str(id), str(peer), str(client), bytes(incarnation), str(version), bool(is_automatic), *_]} if (
                 len(incarnation) == limits.ID_BYTES and len(version) <= limits.NAME_CHARS_MAX
             ):  # fmt: skip
                 try:
-                    return cls(PeerEntry(id, peer, client), incarnation, version, is_eager)
+                    return cls(PeerEntry(id, peer, client), incarnation, version, is_automatic)
                 except ValueError as error:
                     raise ProtocolError(f"a join request has an invalid node ID or address: {error}") from error
         raise ProtocolError("a join request is malformed: it lacks the node's identity or addresses")
@@ -70,8 +69,14 @@ class JoinRequest:
 
 @attrs.frozen
 class JoinResponse:
-    """What it is told: of which cluster, and once it is added the entry that admits it, and the members by then.
-    leader: where clients find who leads."""
+    """The leader's response to a join request.
+
+    Attributes:
+        cluster_id: The cluster that the node is joining.
+        voters: The member list that includes the node, or None if it has not been added yet.
+        index: The log entry that admits the node.
+        leader: The leader's client address, while the node is waiting.
+    """
 
     cluster_id: bytes
     voters: MembershipList | None = None
@@ -84,7 +89,7 @@ class JoinResponse:
 
     @classmethod
     def decode(cls, message: bytes) -> Self:
-        """Raises ProtocolError."""
+        """Parse a join response. Raise ProtocolError if it is malformed."""
         match notices.decode(message):
             case {"cluster": bytes(cluster_id), "added": None, "leader": (str() | None) as leader} if (
                 len(cluster_id) == limits.ID_BYTES
@@ -103,13 +108,13 @@ class JoinResponse:
 
 
 class JoinClient:
-    """A node that is in no cluster yet, for those that are.
+    """Sends join requests for a node that has no cluster yet, and handles the responses.
 
     Args:
-        connect: replaces the list of nodes that this node connects to.
+        connect: Replaces the list of nodes that this node connects to.
 
     Attributes:
-        leader: of the cluster that it waits for, for clients, as far as it was told.
+        leader_address: The client address of the cluster's leader, if a response has included it.
     """
 
     def __init__(
@@ -123,11 +128,11 @@ class JoinClient:
         self.leader_address: str | None = None
 
     def send_join_request(self) -> None:
-        """Say that it waits."""
+        """Send a join request to every reachable peer."""
         ident = self._identity.build_ident()
         assert ident.incarnation is not None
-        is_eager = self._config.cluster.join == "true" and not self._identity.has_set_aside_files
-        message = JoinRequest(self._config.peer_entry, ident.incarnation, VERSION, is_eager).encode()
+        is_automatic = self._config.cluster.join == "true" and not self._identity.has_set_aside_files
+        message = JoinRequest(self._config.peer_entry, ident.incarnation, VERSION, is_automatic).encode()
         for peer in self._table.reachable:
             self._table.send(peer, CHANNEL_STATUS, message)
 
@@ -140,18 +145,19 @@ class JoinClient:
         elif notices.is_notice(Notice.ADDRESS, message) and not self._identity.is_formed:
             self._connect_back(parse_address_notice(peer, message))
 
-    def _connect_back(self, caller: PeerEntry) -> None:
+    def _connect_back(self, member: PeerEntry) -> None:
+        """Connect to a member that has announced its address but is not listed in ``cluster.peers``."""
         configured = {entry.id: entry for entry in self._config.cluster.peers if entry.id != self._config.node.id}
-        if caller.id in configured:
+        if member.id in configured:
             return
-        self._unlisted_peers[caller.id] = caller
+        self._unlisted_peers[member.id] = member
         if len(self._unlisted_peers) > UNLISTED_PEERS_MAX:
             del self._unlisted_peers[next(iter(self._unlisted_peers))]
         self._connect([*configured.values(), *self._unlisted_peers.values()])
 
-    def _on_join_response(self, place: JoinResponse) -> None:
-        if place.voters is None:
-            self.leader_address = place.leader
-            self._identity.wait_for_cluster(place.cluster_id)
+    def _on_join_response(self, response: JoinResponse) -> None:
+        if response.voters is None:
+            self.leader_address = response.leader
+            self._identity.wait_for_cluster(response.cluster_id)
         else:
-            self._identity.join_cluster(place.cluster_id, place.voters, place.index)
+            self._identity.join_cluster(response.cluster_id, response.voters, response.index)

@@ -1,6 +1,6 @@
-"""What a node tells others without being asked: that it waits to be added, where it listens now, and the like.
+"""Notices: unsolicited messages between nodes, such as join requests and address announcements.
 
-These messages have the form of an answer to a question about status that nobody asks: older versions pass over them.
+A notice is encoded as a response to a status query that was never sent, so older versions ignore it.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from tq.model import cbor
 
 
 class Notice(enum.IntEnum):
-    """Numbers of questions that nobody gets to."""
+    """The kinds of notices. Each value is a query ID that is too large for any real query to reach."""
 
-    JOIN_REQUEST = 1 << 62  # of a new node, see ``tq/broker/cluster/join.py``
-    JOIN_RESPONSE = JOIN_REQUEST + 1  # to one
-    ADDRESS = JOIN_REQUEST + 2  # see ``address_change.py``
-    REACHABILITY = JOIN_REQUEST + 3  # a new node, or not; see ``tq/broker/leader/join_requests.py``
+    JOIN_REQUEST = 1 << 62  # From a new node (``join.py``).
+    JOIN_RESPONSE = JOIN_REQUEST + 1  # To a new node.
+    ADDRESS = JOIN_REQUEST + 2  # See ``address_change.py``.
+    REACHABILITY = JOIN_REQUEST + 3  # Whether a member can reach a new node (``leader/join_requests.py``).
 
 
 _PREFIXES: Final = {kind: cbor.dumps([STATUS_RESPONSE, kind.value, None])[:-1] for kind in Notice}
@@ -34,9 +34,9 @@ def is_notice(kind: Notice, message: bytes) -> bool:
 
 
 def decode(message: bytes) -> Any:
-    """Its fields. Raises ProtocolError."""
+    """Return a notice's fields. Raise ProtocolError if it is malformed."""
     try:
-        _answer, _number, fields = cbor.loads(message)
+        _kind, _query_id, fields = cbor.loads(message)
     except (TypeError, ValueError) as error:
         raise ProtocolError(f"cannot decode a notice from another node: {error}") from error
     return fields

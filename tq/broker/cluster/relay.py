@@ -1,22 +1,21 @@
-"""Requests that only the leader answers, sent to another node: carried there, answered there, brought back.
+"""The request relay: a follower forwards leader-only requests to the leader and passes the responses back.
 
-Theory. Each connection of a client at a follower that needs the leader gets a connection of its own at the leader, made
-of messages between the two nodes instead of a socket: the bytes in them are those of the protocol, and the leader's end
-is a ``Connection`` like any other. So parked claims, grants that could not be delivered, pushes and bounds behave as
-they do for a client that is there.
+Each client connection that needs the leader gets its own connection on the leader. That connection consists of messages
+between the two nodes, which carry ordinary protocol bytes, and the leader's end is an ordinary ``Connection``.
+Long-polling claims, undelivered grants, pushed messages and limits therefore behave as they do for a direct client.
 
-Rules
-- A relayed connection has an id that never comes again, not in another life of either node: a late answer finds nobody.
-- Every request that was relayed is answered once: by the leader, or here when the way to the leader is lost or another
-  one leads. Then whether it was done is unknown, and the error says so; requests
-  carry ids, so sending them again is safe.
-- The client's end closes the leader's end, and the other way round. An end that cannot be told now is told later: the
-  way back may be lost while the way there holds, and who waits behind it would not learn that its answer is lost.
-- What is queued here for our clients leaves when the caller flushes the broker.
-- A client that reads slowly is bounded where it always is, at its own connection.
+Invariants:
 
-Rejected: naming the client's requests anew for one shared connection (who waits for what must be kept twice, and a
-client's end could not be told from a quiet one).
+- A relayed connection's ID is never reused, even after either node restarts, so a late response is ignored.
+- Every relayed request gets exactly one response. If the leader changes or becomes unreachable, the follower responds
+  with an error that says that the outcome is unknown. Requests carry IDs, so the client can safely resend them.
+- Closing either end closes the other. A close message that cannot be sent is retried later. The link may fail in only
+  one direction, and the client would otherwise never learn that its response was lost.
+- Responses that are queued for local clients are sent when the caller flushes the broker.
+- A slow client is limited at its own connection on the follower, like any other client.
+
+Rejected alternative: one shared connection with rewritten request IDs. Both nodes would have to track which client
+waits for what, and the leader could not distinguish a disconnected client from a quiet one.
 """
 
 from __future__ import annotations
@@ -38,45 +37,45 @@ from tq.protocol.codec import REPLY_BIT, decode, encode
 from tq.protocol.frames import FrameReader
 from tq.system import Random
 
-REQUEST: Final = 0  # [REQUEST, id, bytes, who?]: from the follower's client. who: [principal, address]
-REPLY: Final = 1  # [REPLY, id, bytes]: of the leader
-CLOSED: Final = 2  # [CLOSED, id]: by the client
-DROPPED: Final = 3  # [DROPPED, id]: by the leader
+REQUEST: Final = 0  # [kind, id, bytes] from the follower, optionally followed by [principal ID, address].
+REPLY: Final = 1  # [kind, id, bytes] from the leader.
+CLOSED: Final = 2  # [kind, id]: the client has disconnected.
+DROPPED: Final = 3  # [kind, id]: the leader has closed its end.
 
 EPOCH_BYTES: Final = 8
 COUNTER_BYTES: Final = 8
 
 Send = Callable[[str, bytes], bool]
-"""(peer, message): queue it for the peer; False if it cannot be."""
+"""Queues a message for a peer. Returns False if it cannot be queued."""
 
 
 @attrs.define(eq=False)
 class OutgoingRelay:
-    """A client of ours, at the leader."""
+    """The follower's end of a relayed connection."""
 
     id: bytes
     leader: str
     requester: Requester
     reader: FrameReader
-    is_identified: bool = False  # the leader has its address
+    is_identified: bool = False  # The leader has received the client's address.
     in_flight: set[int] = attrs.field(factory=set)
     long_polls: set[int] = attrs.field(
         factory=set
-    )  # of those: who waits for tasks or for others, and is owed no more than an end
+    )  # The long polls in ``in_flight``. A shutdown does not wait for them.
 
 
 class RelaySink:
-    """What a ``Connection`` at the leader writes to (``connection.Way``)."""
+    """The ``ByteSink`` of the leader's end of a relayed connection."""
 
-    def __init__(self, send: Send, peer: str, id: bytes, closed: Callable[[], None]) -> None:
+    def __init__(self, send: Send, peer: str, id: bytes, on_close: Callable[[], None]) -> None:
         self._send = send
         self._peer = peer
         self._id = id
-        self._on_close = closed
+        self._on_close = on_close
         self.is_open = True
 
     def send(self, data: bytes | memoryview) -> int:
-        """All or nothing. Raises BrokenPipeError: the peer cannot be reached, or has no room."""
+        """Send all of ``data``. Raise BrokenPipeError if the peer is unreachable or its send queue is full."""
         if not self._send(self._peer, cbor.dumps([REPLY, self._id, bytes(data)])):
             raise BrokenPipeError
         return len(data)
@@ -88,14 +87,13 @@ class RelaySink:
 
 
 class Relay:
-    """Both ends: for our clients towards the leader, and for the clients of others when we lead.
+    """Both ends of the relay: forwards local clients' requests, and accepts other nodes' clients on the leader.
 
     Args:
-        send: see ``Send``.
-        open_connection: makes the leader's end, ready for requests, of a way back
-            to the client, its address, and who it is;
-            None: its node did not say.
-        can_name: whether a node is new enough to be told who asks; None: it did not say yet.
+        send: Queues a message for a peer.
+        open_connection: Creates the leader's end from a sink, the client's address and its principal ID. The ID is None
+            if the follower sent none.
+        supports_principals: Returns whether a node's version accepts principal IDs, or None if that is not known yet.
     """
 
     def __init__(
@@ -113,101 +111,111 @@ class Relay:
         self._outgoing: dict[bytes, OutgoingRelay] = {}
         self._by_requester: dict[Requester, OutgoingRelay] = {}
         self._incoming: dict[tuple[str, bytes], Connection] = {}
-        self._in_flight_count = 0  # requests of our clients in flight, less parked claims
-        self._unsent_closes: dict[tuple[str, int, bytes], None] = {}  # (peer, CLOSED or DROPPED, id), in order
+        self._in_flight_count = 0  # Relayed requests in flight, excluding long polls.
+        self._unsent_closes: dict[tuple[str, int, bytes], None] = {}  # (peer, CLOSED or DROPPED, id), in order.
 
-    # ---- our clients ------------------------------------------------------------------------------
+    # ---- local clients ----------------------------------------------------------------------------
 
-    def forward(self, leader: str, asker: Requester, message: m.Message) -> None:
-        """Have ``leader`` answer it. Raises NotLeader and others: it cannot be reached now, nothing was done."""
-        out = self._by_requester.get(asker)
-        if out is not None and out.leader != leader:
-            self._fail_in_flight(out, "the leader changed during the request")
-            out = None
-        if out is None:
-            out = self._open(leader, asker)
-        rid: int = message.rid  # type: ignore[attr-defined]  # every request has one
-        who = [] if out.is_identified and asker.principal is UNRESTRICTED else self._identity_fields(leader, asker)
-        if not self._send(leader, cbor.dumps([REQUEST, out.id, encode(message), *who])):
+    def forward(self, leader: str, requester: Requester, message: m.Message) -> None:
+        """Send a request to the leader. If this raises NotLeader or BrokerUnavailable, nothing was sent."""
+        outgoing = self._by_requester.get(requester)
+        if outgoing is not None and outgoing.leader != leader:
+            self._fail_in_flight(outgoing, "the leader changed during the request")
+            outgoing = None
+        if outgoing is None:
+            outgoing = self._open(leader, requester)
+        rid: int = message.rid  # type: ignore[attr-defined]  # Every request has a rid.
+        identity = (
+            []
+            if outgoing.is_identified and requester.principal is UNRESTRICTED
+            else self._identity_fields(leader, requester)
+        )
+        if not self._send(leader, cbor.dumps([REQUEST, outgoing.id, encode(message), *identity])):
             raise NotLeader("this node cannot reach the leader. Nothing was changed. Try again", retry_after=0.1)
-        out.is_identified = True
-        out.in_flight.add(rid)
+        outgoing.is_identified = True
+        outgoing.in_flight.add(rid)
         if isinstance(message, m.ClaimTask | m.Hear) and message.wait_ms:
-            out.long_polls.add(rid)
+            outgoing.long_polls.add(rid)
         else:
             self._in_flight_count += 1
 
     def on_leader_changed(self, leader: str | None) -> None:
-        """What is in flight at any other node is answered: that one may never do it. None: nobody is heard to lead."""
-        for out in [out for out in self._outgoing.values() if out.leader != leader]:
-            why = "the leader changed" if leader is not None else "the leader was lost"
-            self._fail_in_flight(out, f"{why} during the request")
+        """Fail the requests in flight at any node other than ``leader``, which is None if there is no leader."""
+        for outgoing in [outgoing for outgoing in self._outgoing.values() if outgoing.leader != leader]:
+            reason = "the leader changed" if leader is not None else "the leader was lost"
+            self._fail_in_flight(outgoing, f"{reason} during the request")
 
     def resend_closes(self) -> None:
-        """Tell the ends that could not be told. Call it now and then, and when a peer can be reached again."""
+        """Retry the close messages that could not be sent. Call this periodically, and when a peer reconnects."""
         if self._unsent_closes:
             unsent, self._unsent_closes = self._unsent_closes, {}
             for peer, kind, id in unsent:
                 self._send_close(peer, kind, id)
 
     def on_peer_lost(self, peer: str) -> None:
-        """Nothing can be sent to the peer now; what comes from it may still come, and finds nobody."""
-        for out in [out for out in self._outgoing.values() if out.leader == peer]:
-            self._fail_in_flight(out, "the connection to the leader was lost during the request")
+        """Close all connections that are relayed to or from an unreachable peer. Its late messages are ignored."""
+        for outgoing in [outgoing for outgoing in self._outgoing.values() if outgoing.leader == peer]:
+            self._fail_in_flight(outgoing, "the connection to the leader was lost during the request")
         for (node, _id), connection in list(self._incoming.items()):
             if node == peer:
                 connection.close()
 
     def on_message(self, peer: str, data: bytes) -> Connection | None:
-        """A message of a peer. Returns the connection whose requests it brought: they wait to be read and answered.
-        What it cannot be is a bug of ours at the other end, and stops the node."""
+        """Handle a relay message. If it carries requests, return the connection that has buffered them.
+
+        A malformed message is a bug in the other node. It raises InternalError, which stops this node.
+        """
         match cbor.loads(data):
             case [int(kind), bytes(id), bytes(body)] if kind == REQUEST:
                 return self._on_request(peer, id, body, f"a client of {peer}", None)
-            case [int(kind), bytes(id), bytes(body), [str(who), str(address)]] if kind == REQUEST:
-                return self._on_request(peer, id, body, f"{address} at {peer}", who)
+            case [int(kind), bytes(id), bytes(body), [str(relayed_id), str(address)]] if kind == REQUEST:
+                return self._on_request(peer, id, body, f"{address} at {peer}", relayed_id)
             case [int(kind), bytes(id), bytes(body)] if kind == REPLY:
                 self._on_reply(peer, id, body)
             case [int(kind), bytes(id)] if kind == CLOSED:
                 connection = self._incoming.get((peer, id))
                 if connection is not None:
                     connection.close()
-                self._unsent_closes.pop((peer, DROPPED, id), None)  # it knows
+                self._unsent_closes.pop((peer, DROPPED, id), None)  # The follower has already closed its end.
             case [int(kind), bytes(id)] if kind == DROPPED:
-                out = self._outgoing.get(id)
-                if out is not None and out.leader == peer:
-                    self._fail_in_flight(out, "the leader closed the connection during the request")
+                outgoing = self._outgoing.get(id)
+                if outgoing is not None and outgoing.leader == peer:
+                    self._fail_in_flight(outgoing, "the leader closed the connection during the request")
             case other:
                 raise InternalError(f"node {peer} sent an unrecognized relay message: {str(other)[:80]!r}")
         return None
 
     @property
     def is_idle(self) -> bool:
-        """No client of ours waits for something that the leader may be doing."""
+        """Whether no relayed request, other than a long poll, is waiting for the leader."""
         return not self._in_flight_count
 
     def statistics(self) -> dict[str, int]:
-        """Clients of ours at the leader, and of other nodes here."""
+        """Return the numbers of connections that are relayed from and to this node."""
         return {"outgoing": len(self._outgoing), "incoming": len(self._incoming)}
 
-    # ---- inside -----------------------------------------------------------------------------------
+    # ---- internals --------------------------------------------------------------------------------
 
-    def _open(self, leader: str, asker: Requester) -> OutgoingRelay:
+    def _open(self, leader: str, requester: Requester) -> OutgoingRelay:
         self._count += 1
         id = self._epoch + self._count.to_bytes(COUNTER_BYTES)
-        out = OutgoingRelay(id, leader, asker, FrameReader(limits.FRAME_BYTES_MAX))
-        self._outgoing[id] = out
-        self._by_requester[asker] = out
-        asker.on_close[out] = lambda: self._on_client_closed(out)
-        return out
+        outgoing = OutgoingRelay(id, leader, requester, FrameReader(limits.FRAME_BYTES_MAX))
+        self._outgoing[id] = outgoing
+        self._by_requester[requester] = outgoing
+        requester.on_close[outgoing] = lambda: self._on_client_closed(outgoing)
+        return outgoing
 
-    def _identity_fields(self, leader: str, asker: Requester) -> list[object]:
-        """Who has shown a key is named with each request: the leader may have parted with him, and would take the next
-        one for that of somebody new. An older leader judges nobody, and stops at a message that it does not know."""
-        can_name = self._supports_principals(leader)
-        if can_name:
-            return [[principal_id(asker.principal), asker.peer]]
-        if asker.principal is UNRESTRICTED or (can_name is False and asker.principal is FILE_ADMIN):
+    def _identity_fields(self, leader: str, requester: Requester) -> list[object]:
+        """Return the optional field that identifies the client to the leader.
+
+        A client with a key is identified in every request, because the leader may have closed its end and would treat
+        the next request as a new client. An older leader does no authorization, and would stop if it received this
+        field.
+        """
+        is_supported = self._supports_principals(leader)
+        if is_supported:
+            return [[principal_id(requester.principal), requester.peer]]
+        if requester.principal is UNRESTRICTED or (is_supported is False and requester.principal is FILE_ADMIN):
             return []
         raise BrokerUnavailable(
             f"cannot forward the request: the leader, {leader}, has not confirmed yet that its tq version supports "
@@ -215,51 +223,56 @@ class Relay:
             retry_after=0.1,
         )
 
-    def _on_client_closed(self, out: OutgoingRelay) -> None:
-        self._remove(out)
-        self._send_close(out.leader, CLOSED, out.id)
+    def _on_client_closed(self, outgoing: OutgoingRelay) -> None:
+        self._remove(outgoing)
+        self._send_close(outgoing.leader, CLOSED, outgoing.id)
 
     def _send_close(self, peer: str, kind: int, id: bytes) -> None:
         if not self._send(peer, cbor.dumps([kind, id])):
             self._unsent_closes[peer, kind, id] = None
 
-    def _remove(self, out: OutgoingRelay) -> None:
-        self._in_flight_count -= len(out.in_flight) - len(out.long_polls)
-        del self._outgoing[out.id]
-        del self._by_requester[out.requester]
-        out.requester.on_close.pop(out, None)
+    def _remove(self, outgoing: OutgoingRelay) -> None:
+        self._in_flight_count -= len(outgoing.in_flight) - len(outgoing.long_polls)
+        del self._outgoing[outgoing.id]
+        del self._by_requester[outgoing.requester]
+        outgoing.requester.on_close.pop(outgoing, None)
 
-    def _fail_in_flight(self, out: OutgoingRelay, why: str) -> None:
-        self._remove(out)
-        self._send_close(out.leader, CLOSED, out.id)
+    def _fail_in_flight(self, outgoing: OutgoingRelay, reason: str) -> None:
+        """Close a relayed connection, and tell the client that the outcome of its requests in flight is unknown."""
+        self._remove(outgoing)
+        self._send_close(outgoing.leader, CLOSED, outgoing.id)
         error = BrokerUnavailable(
-            f"the outcome of the request is unknown: {why}. It is safe to send it again with the same IDs",
+            f"the outcome of the request is unknown: {reason}. It is safe to send it again with the same IDs",
             retry_after=0,
         )
-        for rid in sorted(out.in_flight):
-            out.requester.send_error(rid, error)
+        for rid in sorted(outgoing.in_flight):
+            outgoing.requester.send_error(rid, error)
 
     def _on_reply(self, peer: str, id: bytes, body: bytes) -> None:
-        out = self._outgoing.get(id)
-        if out is None or out.leader != peer:
-            return  # the client has left, or was answered otherwise
-        out.reader.receive(body)
-        while (frame := out.reader.next_frame()) is not None:
+        """Pass the leader's responses on to the client."""
+        outgoing = self._outgoing.get(id)
+        if outgoing is None or outgoing.leader != peer:
+            return  # The client has disconnected, or has already received an error.
+        outgoing.reader.receive(body)
+        while (frame := outgoing.reader.next_frame()) is not None:
             message: Any = decode(*frame)
             if isinstance(message, m.GoAway):
-                continue  # the leader stops, not this node: its other answers and DROPPED say the rest
-            if message.TYPE & REPLY_BIT and message.rid in out.in_flight:
-                out.in_flight.discard(message.rid)
-                self._in_flight_count -= message.rid not in out.long_polls
-                out.long_polls.discard(message.rid)
-            out.requester.send(message)
+                continue  # Only the leader is stopping. Its responses and DROPPED tell the client enough.
+            if message.TYPE & REPLY_BIT and message.rid in outgoing.in_flight:
+                outgoing.in_flight.discard(message.rid)
+                self._in_flight_count -= message.rid not in outgoing.long_polls
+                outgoing.long_polls.discard(message.rid)
+            outgoing.requester.send(message)
 
-    def _on_request(self, peer: str, id: bytes, body: bytes, address: str, who: PrincipalId | None) -> Connection:
+    def _on_request(
+        self, peer: str, id: bytes, body: bytes, address: str, relayed_id: PrincipalId | None
+    ) -> Connection:
+        """Buffer relayed request bytes in the leader's end of the connection, creating it if necessary."""
         connection = self._incoming.get((peer, id))
         if connection is None:
             key = (peer, id)
-            way = RelaySink(self._send, peer, id, lambda: self._on_incoming_closed(key))
-            connection = self._incoming[key] = self._open_connection(way, address, who)
+            sink = RelaySink(self._send, peer, id, lambda: self._on_incoming_closed(key))
+            connection = self._incoming[key] = self._open_connection(sink, address, relayed_id)
         connection.protocol.receive_data(body)
         return connection
 

@@ -1,5 +1,6 @@
-"""The other nodes of the cluster: what is relayed between them, what each reports of itself, and what follows for
-clocks and versions."""
+"""The components that communicate with other nodes: the request relay, status queries, and the clock, format and
+address monitors.
+"""
 
 from __future__ import annotations
 
@@ -28,9 +29,9 @@ class RemoteNodes:
         on_status: Callable[[str, PeerReport], None],
         own_history: Callable[[Any], PeerReport],
     ) -> None:
-        """open_connection: see ``Relay``. The others: see ``Gather``."""
-        node, send, others = context.node, context.send, context.peer_ids
-        self._peer_ids = others
+        """``open_connection`` is passed to ``Relay``. The other callbacks are passed to ``StatusFanout``."""
+        node, send, peer_ids = context.node, context.send, context.peer_ids
+        self._peer_ids = peer_ids
         self._log = context.log
         self.relay = Relay(
             context.random,
@@ -39,11 +40,11 @@ class RemoteNodes:
             self._supports_api_keys,
         )
         self.status_fanout = StatusFanout(
-            others, lambda peer, message: send(peer, CHANNEL_STATUS, message), own_status, context.deadlines, on_status,
+            peer_ids, lambda peer, message: send(peer, CHANNEL_STATUS, message), own_status, context.deadlines, on_status,
             own_history,
         )  # fmt: skip
         self.clock_skew = ClockSkewMonitor(
-            context.clock, others, context.peer_voter_ids, self.status_fanout.request_status, self._log_clock_change
+            context.clock, peer_ids, context.peer_voter_ids, self.status_fanout.request_status, self._log_clock_change
         )  # fmt: skip
         self.format_gate = FormatGate(
             context.id, lambda: node.membership.members, lambda: load(context.store.txn), self.status_fanout.request_status
@@ -51,22 +52,23 @@ class RemoteNodes:
         self.address_announcer = AddressAnnouncer(context, lambda: self.format_gate.format_error(FORMAT))
 
     def peers_with_history(self) -> list[str]:
-        """Those that know such questions."""
+        """Return the peers whose version supports history queries, which were introduced together with API keys."""
         return [peer for peer in self._peer_ids if self._supports_api_keys(peer)]
 
     def _supports_api_keys(self, peer: str) -> bool | None:
+        """Return whether the peer's version supports API keys, or None if it has not reported its version yet."""
         return self.format_gate.supports(peer, KeyCreate.SINCE)
 
     def _log_clock_change(self, before: ClockState) -> None:
-        watch = self.clock_skew
-        if watch.state is ClockState.OK:
-            self._log.info("clock is back in sync with the other nodes", offset_ms=watch.offset_ms)
+        monitor = self.clock_skew
+        if monitor.state is ClockState.OK:
+            self._log.info("clock is back in sync with the other nodes", offset_ms=monitor.offset_ms)
         else:
             self._log.warning(
                 "clock skew is too large for this node to be the leader. Synchronize its clock, for example with "
                 "`chronyc makestep`"
-                if watch.state is ClockState.FAR
+                if monitor.state is ClockState.FAR
                 else "clock differs from the other nodes' clocks",
-                offset_ms=watch.offset_ms,
+                offset_ms=monitor.offset_ms,
                 before=before.value,
             )

@@ -1,7 +1,7 @@
-"""What each node says of itself, asked of all when somebody wants to see the cluster.
+"""Requests status reports or statistics from the other nodes, and responds to their requests.
 
-A node that does not answer in time is shown as such: a status page that waits for a dead node is no help. Answers are
-never kept; questions are numbered, so a late answer finds nobody.
+A node that does not respond in time is reported as such, because a status page that waits for a dead node is useless.
+Responses are not cached here. Each query has an ID, so late responses are ignored.
 """
 
 from __future__ import annotations
@@ -15,20 +15,22 @@ from tq.broker.core.deadlines import Deadline, Deadlines
 from tq.errors import InternalError
 from tq.model import cbor
 
-STATUS_REQUEST: Final = 0  # [ASK, number]
-STATUS_RESPONSE: Final = 1  # [TELL, number, status]
-HISTORY_REQUEST: Final = 2  # [ASK_RECENT, number, what]; goes to nodes that know it
-HISTORY_RESPONSE: Final = 3  # [TELL_RECENT, number, answer]
+STATUS_REQUEST: Final = 0  # [kind, query ID]
+STATUS_RESPONSE: Final = 1  # [kind, query ID, report]
+HISTORY_REQUEST: Final = 2  # [kind, query ID, query]. Sent only to nodes that support it.
+HISTORY_RESPONSE: Final = 3  # [kind, query ID, history]
 RESPONSE_TIMEOUT_MS: Final = 1_000
 
 PeerReport = dict[str, Any]
 ReportsCallback = Callable[[dict[str, PeerReport | None]], None]
-"""Called once, with what each other node said; None for one that did not."""
+"""Called once with each other node's report, or None for a node that did not respond."""
 RequestStatus = Callable[[ReportsCallback], None]
 
 
 @attrs.define(eq=False)
 class PendingQuery:
+    """A query that is waiting for responses from the nodes in ``missing``."""
+
     done: ReportsCallback
     reports: dict[str, PeerReport | None]
     missing: set[str]
@@ -36,20 +38,28 @@ class PendingQuery:
 
 
 class StatusFanout:
+    """Sends a query to several nodes and collects their responses."""
+
     def __init__(
         self,
-        others: Sequence[str],
+        peer_ids: Sequence[str],
         send: Callable[[str, bytes], bool],
-        own: Callable[[], PeerReport],
+        own_status: Callable[[], PeerReport],
         deadlines: Deadlines,
         on_report: Callable[[str, PeerReport], None] = lambda _peer, _status: None,
-        own_history: Callable[[Any], PeerReport] = lambda _what: {},
+        own_history: Callable[[Any], PeerReport] = lambda _query: {},
     ) -> None:
-        """send: (peer, message), False if it cannot be. own: what this node reports of itself. on_report: called
-        with each such answer when it comes. recent: what it has counted."""
-        self._peer_ids = others
+        """Store the callbacks.
+
+        Args:
+            send: Queues a message for a peer, and returns False if it cannot.
+            own_status: Returns this node's status report.
+            on_report: Called with each status report when it arrives.
+            own_history: Returns this node's statistics for a history query.
+        """
+        self._peer_ids = peer_ids
         self._send = send
-        self._own_status = own
+        self._own_status = own_status
         self._deadlines = deadlines
         self._on_report = on_report
         self._own_history = own_history
@@ -57,54 +67,57 @@ class StatusFanout:
         self._queries: dict[int, PendingQuery] = {}
 
     def request_status(self, done: ReportsCallback) -> None:
+        """Request the status of all other nodes."""
         self._broadcast([STATUS_REQUEST], self._peer_ids, done)
 
-    def request_history(self, what: Any, peers: Sequence[str], done: ReportsCallback) -> None:
-        self._broadcast([HISTORY_REQUEST, what], peers, done)
+    def request_history(self, query: Any, peers: Sequence[str], done: ReportsCallback) -> None:
+        """Request the recent statistics of ``peers``."""
+        self._broadcast([HISTORY_REQUEST, query], peers, done)
 
-    def _broadcast(self, words: list[Any], peers: Sequence[str], done: ReportsCallback) -> None:
+    def _broadcast(self, fields: list[Any], peers: Sequence[str], done: ReportsCallback) -> None:
         self._last_query_id += 1
-        number = self._last_query_id
-        kind, *what = words
-        message = cbor.dumps([kind, number, *what])
-        asked = {peer for peer in peers if self._send(peer, message)}
-        question = PendingQuery(done, dict.fromkeys(self._peer_ids), asked)
-        if not asked:
-            done(question.reports)
+        query_id = self._last_query_id
+        kind, *arguments = fields
+        message = cbor.dumps([kind, query_id, *arguments])
+        contacted = {peer for peer in peers if self._send(peer, message)}
+        pending = PendingQuery(done, dict.fromkeys(self._peer_ids), contacted)
+        if not contacted:
+            done(pending.reports)
             return
-        self._queries[number] = question
-        question.deadline = self._deadlines.call_later(RESPONSE_TIMEOUT_MS, lambda: self._finish(number))
+        self._queries[query_id] = pending
+        pending.deadline = self._deadlines.call_later(RESPONSE_TIMEOUT_MS, lambda: self._finish(query_id))
 
     def on_message(self, peer: str, data: bytes) -> None:
+        """Handle a request or response from another node. A malformed message is a bug and raises InternalError."""
         match cbor.loads(data):
-            case [int(kind), int(number)] if kind == STATUS_REQUEST:
-                self._send(peer, cbor.dumps([STATUS_RESPONSE, number, self._own_status()]))
-            case [int(kind), int(number), dict(status)] if kind == STATUS_RESPONSE:
-                self._on_response(peer, number, status, self._on_report)
-            case [int(kind), int(number), what] if kind == HISTORY_REQUEST:
-                self._send(peer, cbor.dumps([HISTORY_RESPONSE, number, self._own_history(what)]))
-            case [int(kind), int(number), dict(answer)] if kind == HISTORY_RESPONSE:
-                self._on_response(peer, number, answer, _ignore_report)
+            case [int(kind), int(query_id)] if kind == STATUS_REQUEST:
+                self._send(peer, cbor.dumps([STATUS_RESPONSE, query_id, self._own_status()]))
+            case [int(kind), int(query_id), dict(status)] if kind == STATUS_RESPONSE:
+                self._on_response(peer, query_id, status, self._on_report)
+            case [int(kind), int(query_id), query] if kind == HISTORY_REQUEST:
+                self._send(peer, cbor.dumps([HISTORY_RESPONSE, query_id, self._own_history(query)]))
+            case [int(kind), int(query_id), dict(history)] if kind == HISTORY_RESPONSE:
+                self._on_response(peer, query_id, history, _ignore_report)
             case other:
                 raise InternalError(f"node {peer} sent an unrecognized status message: {str(other)[:80]!r}")
 
     def _on_response(
-        self, peer: str, number: int, status: PeerReport, on_report: Callable[[str, PeerReport], None]
+        self, peer: str, query_id: int, status: PeerReport, on_report: Callable[[str, PeerReport], None]
     ) -> None:
-        question = self._queries.get(number)
-        if question is None or peer not in question.missing:
+        pending = self._queries.get(query_id)
+        if pending is None or peer not in pending.missing:
             return
         on_report(peer, status)
-        question.reports[peer] = status
-        question.missing.discard(peer)
-        if not question.missing:
-            self._finish(number)
+        pending.reports[peer] = status
+        pending.missing.discard(peer)
+        if not pending.missing:
+            self._finish(query_id)
 
-    def _finish(self, number: int) -> None:
-        question = self._queries.pop(number)
-        if question.deadline is not None:
-            question.deadline.cancel()
-        question.done(question.reports)
+    def _finish(self, query_id: int) -> None:
+        pending = self._queries.pop(query_id)
+        if pending.deadline is not None:
+            pending.deadline.cancel()
+        pending.done(pending.reports)
 
 
-def _ignore_report(_peer: str, _answer: PeerReport) -> None: ...
+def _ignore_report(_peer: str, _report: PeerReport) -> None: ...

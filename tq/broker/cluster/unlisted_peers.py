@@ -1,8 +1,9 @@
-"""Nodes of the cluster that talk to this one, though its log does not name them.
+"""Tracks cluster members that contact this node although its log does not list them.
 
-A node that was down may not know who was added meanwhile, and one with a list that will be cut away may take a member
-for removed. Either of those may lead, or need its vote. Answers leave by connections that a node has dialed itself, so
-it dials them, too, for as long as they talk: else it would never get the entries that tell it better.
+A node that was down may have missed the addition of a member. A node with an uncommitted member list, which will later
+be overwritten, may regard a member as removed. In both cases the unlisted member may be the leader, or may need this
+node's vote. Nodes send only over connections that they opened themselves, so this node connects to an unlisted peer for
+as long as that peer keeps sending. Otherwise, it would never receive the entries that correct its member list.
 """
 
 from __future__ import annotations
@@ -19,9 +20,10 @@ SILENCE_TIMEOUT_MS: Final = 3 * ANNOUNCE_INTERVAL_MS
 
 
 class UnlistedPeers:
-    """
+    """The unlisted peers that have recently sent a message.
+
     Attributes:
-        entries: where they listen: as they say, else as the configuration has it.
+        entries: Each peer's address, as it announced it or else as it is configured.
     """
 
     def __init__(self, config: Config, deadlines: Deadlines, on_change: Callable[[], None]) -> None:
@@ -29,18 +31,18 @@ class UnlistedPeers:
         self._configured = {entry.id: entry for entry in config.cluster.peers}
         self._deadlines = deadlines
         self._on_change = on_change
-        self._active: set[str] = set()  # since the last look
+        self._active: set[str] = set()  # Peers that sent a message since their last check.
 
-    def record_activity(self, id: str, said: PeerEntry | None) -> None:
-        """It has been let in, and has sent something. said: where it listens, if that was it."""
-        known = self.entries.get(id)
-        entry = said or known or self._configured.get(id)
+    def record_activity(self, id: str, announced: PeerEntry | None) -> None:
+        """Record a message from an authenticated peer. ``announced`` is its address, if the message contained one."""
+        current = self.entries.get(id)
+        entry = announced or current or self._configured.get(id)
         if entry is None:
             return
         self._active.add(id)
-        if known is None:
+        if current is None:
             self._deadlines.call_later(SILENCE_TIMEOUT_MS, partial(self._expire_if_silent, id))
-        if entry != known:
+        if entry != current:
             self.entries[id] = entry
             self._on_change()
 

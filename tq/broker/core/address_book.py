@@ -1,5 +1,8 @@
-"""Who belongs to the cluster, as the log has it, and where each listens: as it says itself
-(``broker/cluster/address_change.py``), else as the log, else as the configuration."""
+"""The cluster's members and their addresses.
+
+Membership comes from the Raft log. For each member, an address that it announced itself (``cluster/address_change.py``)
+takes precedence over the log, and the log takes precedence over the configuration.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +15,18 @@ from tq.raft.node import Node
 
 
 def _noop() -> None:
-    """Nobody has connections."""
+    """Do nothing. This is the default ``on_address_change``."""
 
 
 class AddressBook:
-    """
+    """The current members and their addresses. The three lists are updated in place, so keep references, not copies.
+
     Attributes:
-        nodes: all of them; none for a node that never had others.
-        others: their ids without this node's. voters: of those, who votes. All three are always as it is now: hold
-            them, do not copy them.
-        own: where this node listens, for the others; None: there are none.
-        on_move: called when one listens elsewhere; it must ``look``.
+        nodes: All members. It is empty for a node that has never had peers.
+        peer_ids: The IDs of the other members.
+        peer_voter_ids: The IDs of the other voters.
+        own_entry: This node's addresses, or None if it has no peers.
+        on_address_change: Called when a member announces a new address. It must call ``refresh``.
     """
 
     def __init__(self, config: Config, node: Node) -> None:
@@ -33,39 +37,42 @@ class AddressBook:
         self._node = node
         self.own_entry = config.peer_entry if config.cluster.peers else None
         self.on_address_change: Callable[[], None] = _noop
-        self._announced: dict[str, tuple[PeerEntry, tuple[str, ...]]] = {}  # and what the log said before
+        # Each entry is paired with the logged addresses that it overrides.
+        self._announced: dict[str, tuple[PeerEntry, tuple[str, ...]]] = {}
         self._subscribers: dict[Requester, None] = {}
         self._is_multi_node = False
         self.refresh()
 
     def refresh(self) -> None:
-        """The log may say something else than before."""
+        """Rebuild the lists from the Raft log, and notify subscribed clients if the addresses have changed."""
         voting = self._node.membership
-        known = {entry.id: entry for entry in self._config.cluster.peers}
-        ids = voting.members or list(known)  # the log of one that joins is empty at first
+        entries = {entry.id: entry for entry in self._config.cluster.peers}
+        ids = voting.members or list(entries)  # A joining node's log is empty at first.
         for id in ids:
             logged = self.logged_addresses(id)
             if logged:
-                known[id] = PeerEntry(id, *logged)
+                entries[id] = PeerEntry(id, *logged)
             if id in self._announced and self._announced[id][1] == logged:
-                known[id] = self._announced[id][0]
+                entries[id] = self._announced[id][0]
         if self.own_entry is not None:
-            known[self.own_entry.id] = self.own_entry
-        before = self._nodes_message()
-        self.nodes[:] = [known[id] for id in ids if id in known]
+            entries[self.own_entry.id] = self.own_entry
+        previous_message = self._nodes_message()
+        self.nodes[:] = [entries[id] for id in ids if id in entries]
         self.peer_ids[:] = [id for id in ids if id != self._config.node.id]
         self.peer_voter_ids[:] = voting.peers
         self._is_multi_node |= len(voting.voters) > 1 and voting.list_index <= self._node.commit_queue.commit_index
-        if self._nodes_message() != before:
-            for asker in list(self._subscribers):  # one that cannot take it is closed, and leaves
-                self._notify(asker)
+        if self._nodes_message() != previous_message:
+            for requester in list(self._subscribers):  # Copy: a failed send closes and removes the subscriber.
+                self._notify(requester)
 
     def find(self, id: str) -> PeerEntry | None:
         return next((entry for entry in self.nodes if entry.id == id), None)
 
     def update_address(self, entry: PeerEntry) -> bool:
-        """It says that it listens there now, which counts until the log says something new of it. Whether that is
-        news."""
+        """Record the address that a member has announced, and return whether it has changed.
+
+        The address applies until the log records a different one for that member.
+        """
         if self.find(entry.id) in (None, entry):
             return False
         self._announced[entry.id] = entry, self.logged_addresses(entry.id)
@@ -74,7 +81,7 @@ class AddressBook:
 
     @property
     def has_unlogged_change(self) -> bool:
-        """The log does not have yet where one listens now."""
+        """Whether the log lacks the current address of any member."""
         return any(
             (entry.peer, entry.client) != self.logged_addresses(entry.id)
             for entry in self.nodes
@@ -83,24 +90,24 @@ class AddressBook:
 
     @property
     def has_logged_addresses(self) -> bool:
-        """The log has addresses: a node that cannot read them has stopped."""
-        return any(seat.addresses for seat in self._node.membership.records.values())
+        """Whether the log records addresses. If so, any node that is too old to read them has already stopped."""
+        return any(record.addresses for record in self._node.membership.records.values())
 
     def logged_addresses(self, id: str) -> tuple[str, ...]:
-        """Where it listens, by the log: for nodes and for clients; empty: that does not say."""
-        seat = self._node.membership.records.get(id)
-        return () if seat is None else seat.addresses
+        """Return a member's peer address and client address from the log, or an empty tuple if it has none."""
+        record = self._node.membership.records.get(id)
+        return () if record is None else record.addresses
 
-    def subscribe(self, asker: Requester) -> None:
-        """From now on it is told where the nodes are."""
-        if not asker.is_closed:
-            self._subscribers[asker] = None
-            asker.on_close[self] = lambda: self._subscribers.pop(asker, None)
-            self._notify(asker)
+    def subscribe(self, requester: Requester) -> None:
+        """Send the members' addresses to a client, now and whenever they change."""
+        if not requester.is_closed:
+            self._subscribers[requester] = None
+            requester.on_close[self] = lambda: self._subscribers.pop(requester, None)
+            self._notify(requester)
 
-    def _notify(self, asker: Requester) -> None:
+    def _notify(self, requester: Requester) -> None:
         if self.nodes:
-            asker.send(self._nodes_message())
+            requester.send(self._nodes_message())
 
     def _nodes_message(self) -> Nodes:
         return Nodes([entry.client for entry in self.nodes], self._is_multi_node)

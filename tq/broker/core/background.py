@@ -1,4 +1,4 @@
-"""Work that takes longer than the loop may stand still: one job at a time, somewhere else."""
+"""Runners for jobs that would block the event loop. Each runner executes one job at a time."""
 
 from __future__ import annotations
 
@@ -10,21 +10,23 @@ Job = Callable[[], None]
 
 
 class BackgroundRunner(Protocol):
+    """Runs one job at a time outside the event loop."""
+
     def start(self, job: Job) -> None:
-        """Not while another is in flight."""
+        """Start a job. No other job may be running."""
         ...
 
     def poll(self) -> bool:
-        """Whether the job has ended; told once. Raises what the job raised."""
+        """Return True once when the job has finished. If the job raised an exception, raise it instead."""
         ...
 
     def close(self) -> None:
-        """Wait until no job runs: have it end first."""
+        """Wait until no job is running. The caller must abort a long job first."""
         ...
 
 
 class ThreadRunner:
-    """In a thread, which is started with the first job."""
+    """Runs jobs on a thread, which is started with the first job."""
 
     def __init__(self) -> None:
         self._pool: ThreadPoolExecutor | None = None
@@ -50,7 +52,7 @@ class ThreadRunner:
 
 
 class InlineRunner:
-    """When it is asked for: for simulated worlds."""
+    """Runs each job inside ``poll``, which keeps simulations deterministic."""
 
     def __init__(self) -> None:
         self._job: Job | None = None

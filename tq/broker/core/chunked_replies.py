@@ -1,8 +1,8 @@
-"""Answers that take longer than the loop may stand still: made a piece at a time, and all others are served in between.
+"""Computes large responses in chunks, so that other clients are served in between.
 
-Whoever makes one is a generator that yields after about a millisecond of work. The first pieces are done
-at once, and mostly they are all there is; but of a thousand that one event brings, most wait for a later turn. Who has
-much to read yet gets no more made.
+A handler provides a generator that yields after about a millisecond of work. Its first chunks run immediately, and most
+responses need no more. If one event triggers a thousand responses, however, most of them wait for a later turn. No
+further chunks run for a client that has a large backlog of unread responses.
 """
 
 from __future__ import annotations
@@ -21,83 +21,95 @@ from tq.protocol.messages import Message
 from tq.system import Clock
 
 IMMEDIATE_CHUNKS: Final = 3
+"""How many chunks of a new job run immediately."""
 SHORT_REPLIES_PER_TURN: Final = 20
-"""That are made in a turn, if none of them takes a whole piece."""
+"""How many jobs can finish in one turn, if none of them needs a whole chunk."""
 IMMEDIATE_BUDGET: Final = 10 * SHORT_REPLIES_PER_TURN
-"""That are begun at once between two turns; each piece counts as SHORT_MAX."""
+"""The budget for immediate work between two turns.
+
+A short reply costs 1, and a chunk costs ``SHORT_REPLIES_PER_TURN``.
+"""
 REPLIES_MAX: Final = 64
-"""Under way at once: each holds what it has made."""
+"""The limit on unfinished responses, each of which holds its partial result in memory."""
 REPLIES_PER_REQUESTER_MAX: Final = 16
-"""Of these, for one asker: no one takes the places of all others."""
+"""The limit for one client, so that it cannot occupy every slot."""
 BLOCKED_POLL_MS: Final = 50
-"""Until it is looked whether anybody has read what he had."""
+"""How often to check whether clients have read their backlog, while all jobs are blocked."""
 LARGE_BYTES: Final = limits.MIB
 STALLED_READER_MS: Final = 5_000
 
 
 class ChunkedReplies:
+    """Runs generators in round-robin order, one chunk per turn."""
+
     def __init__(self, context: NodeContext) -> None:
         self._wake = context.wake
         self._deadlines = context.deadlines
         self._unread = UnreadReplies(context.clock)
-        self._poll_deadline: Deadline | None = None  # while all have much to read
-        self._budget_used = 0  # since the last turn
+        self._poll_deadline: Deadline | None = None  # Set while all jobs are blocked.
+        self._budget_used = 0  # The immediate work done since the last turn.
         self._jobs: deque[tuple[Requester | None, Iterator[object]]] = (
             deque()
-        )  # and whom it answers, if it ends with him
+        )  # Each job is paired with its client, or with None if it outlives clients.
 
-    def reply(self, asker: Requester, rid: int, pieces: Iterator[object], *, is_admitted: bool = False) -> None:
-        """Have the request answered by ``pieces``, which sends the reply at its end. A long one is refused where too
-        many are under way, unless ``is_owed``: the request was taken before, and is bounded by who holds it."""
-        if not self._start(asker, _until_closed(asker, rid, pieces)) or is_admitted:
+    def reply(self, requester: Requester, rid: int, chunks: Iterator[object], *, is_admitted: bool = False) -> None:
+        """Respond to a request with the generator ``chunks``, which sends the reply when it finishes.
+
+        A long response is rejected if too many are in progress, unless ``is_admitted`` is true. In that case, the
+        caller has already accepted the request and limits the number of such requests itself.
+        """
+        if not self._start(requester, _until_closed(requester, rid, chunks)) or is_admitted:
             return
-        askers = [other for other, _pieces in self._jobs if other is not None]
-        if len(askers) > REPLIES_MAX or askers.count(asker) > REPLIES_PER_REQUESTER_MAX:
+        requesters = [other for other, _chunks in self._jobs if other is not None]
+        if len(requesters) > REPLIES_MAX or requesters.count(requester) > REPLIES_PER_REQUESTER_MAX:
             self._jobs.pop()
-            asker.send_error(
+            requester.send_error(
                 rid,
                 Backpressure("this node is already computing too many large responses. Try again later", retry_after=1),
             )
 
-    def send(self, asker: Requester, rid: int, make: Callable[[], tuple[Message, int]]) -> None:
-        """Answer with a message that may be large. make: returns its size, too, and may be called again."""
-        made = None
-        if self._budget_used < IMMEDIATE_BUDGET and not _is_backlogged(asker):
-            try:
-                made = make()
-            except TqError as error:
-                asker.send_error(rid, error)
-                return
-            if made[1] <= LARGE_BYTES:  # as almost every one
-                self._budget_used += 1
-                asker.send(made[0])
-                return
-        self.reply(asker, rid, self._send_when_possible(asker, make, made), is_admitted=True)
+    def send(self, requester: Requester, rid: int, build: Callable[[], tuple[Message, int]]) -> None:
+        """Respond with a message that may be large.
 
-    def run_job(self, pieces: Iterator[object]) -> None:
-        """Have it done, whoever leaves meanwhile. The caller bounds how much there can be."""
-        self._start(None, pieces)
+        ``build`` returns the message and its size, and may be called again.
+        """
+        built = None
+        if self._budget_used < IMMEDIATE_BUDGET and not _is_backlogged(requester):
+            try:
+                built = build()
+            except TqError as error:
+                requester.send_error(rid, error)
+                return
+            if built[1] <= LARGE_BYTES:  # This is the common case.
+                self._budget_used += 1
+                requester.send(built[0])
+                return
+        self.reply(requester, rid, self._send_when_possible(requester, build, built), is_admitted=True)
+
+    def run_job(self, chunks: Iterator[object]) -> None:
+        """Run a job to completion even if clients disconnect. The caller must limit the number of such jobs."""
+        self._start(None, chunks)
 
     def run_once(self) -> None:
-        """At each turn: a piece of what has waited longest."""
+        """Run one chunk of the job that has waited longest, or finish several short jobs. Called at each turn."""
         self._budget_used = 0
         if self._poll_deadline is not None:
             self._poll_deadline.cancel()
             self._poll_deadline = None
-        short = 0
+        finished_count = 0
         for _ in range(len(self._jobs)):
-            asker, pieces = self._jobs.popleft()
-            if _is_backlogged(asker):
-                self._jobs.append((asker, pieces))
+            requester, chunks = self._jobs.popleft()
+            if _is_backlogged(requester):
+                self._jobs.append((requester, chunks))
                 continue
-            piece = next(pieces, _FINISHED)
-            is_long = piece is not _FINISHED
-            if is_long:
-                self._jobs.append((asker, pieces))
-            if piece is _BLOCKED:
+            chunk = next(chunks, _FINISHED)
+            has_more = chunk is not _FINISHED
+            if has_more:
+                self._jobs.append((requester, chunks))
+            if chunk is _BLOCKED:
                 continue
-            short += 1
-            if is_long or short == SHORT_REPLIES_PER_TURN:
+            finished_count += 1
+            if has_more or finished_count == SHORT_REPLIES_PER_TURN:
                 self._wake()
                 return
         if self._jobs:
@@ -105,7 +117,7 @@ class ChunkedReplies:
 
     @property
     def has_runnable_work(self) -> bool:
-        """Whether there is more to do now."""
+        """Whether any job can make progress now."""
         return bool(self._jobs) and self._poll_deadline is None
 
     def _on_poll_deadline(self) -> None:
@@ -116,61 +128,68 @@ class ChunkedReplies:
         return len(self._jobs)
 
     def _send_when_possible(
-        self, asker: Requester, make: Callable[[], tuple[Message, int]], made: tuple[Message, int] | None
+        self, requester: Requester, build: Callable[[], tuple[Message, int]], built: tuple[Message, int] | None
     ) -> Iterator[object]:
-        made = made or make()
-        if made[1] > LARGE_BYTES and not self._unread.has_capacity():
-            made = None  # else all who wait would hold one
+        """Send a message. If it is large, first wait until other large responses have been read."""
+        built = built or build()
+        if built[1] > LARGE_BYTES and not self._unread.has_capacity():
+            built = None  # Discard it, or every waiting job would hold a large message.
             while not self._unread.has_capacity():
                 yield _BLOCKED
-            made = make()
-        message, size = made
-        del made
-        asker.send(message)
+            built = build()
+        message, size = built
+        del built
+        requester.send(message)
         del message
         if size > LARGE_BYTES:
-            self._unread.add(asker)
-            yield from range(size // LARGE_BYTES)  # it took as long as so many pieces
+            self._unread.add(requester)
+            yield from range(size // LARGE_BYTES)  # Yield once per MiB, to account for the time that it took.
 
-    def _start(self, asker: Requester | None, pieces: Iterator[object]) -> bool:
-        """Whether there is more to do: then it stands last."""
-        if self._budget_used < IMMEDIATE_BUDGET and not _is_backlogged(asker):
+    def _start(self, requester: Requester | None, chunks: Iterator[object]) -> bool:
+        """Run a job's first chunks if the budget allows it. Return True if the job is unfinished and was queued."""
+        if self._budget_used < IMMEDIATE_BUDGET and not _is_backlogged(requester):
             for _ in range(IMMEDIATE_CHUNKS):
-                if not _advance(pieces):
+                if not _advance(chunks):
                     self._budget_used += 1
                     return False
                 self._budget_used += SHORT_REPLIES_PER_TURN
-        self._jobs.append((asker, pieces))
+        self._jobs.append((requester, chunks))
         self._wake()
         return True
 
 
 class UnreadReplies:
-    """Large answers that clients have not read yet: so many bytes of them are held, for all together. Then the next one
-    waits, and who reads nothing meanwhile has to go."""
+    """Limits the total size of large responses that clients have not read yet.
+
+    At the limit, further large responses wait, and clients that have stopped reading are disconnected.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._readers: dict[Requester, tuple[int, int]] = {}  # what was left to read, and since when it is so much
+        # (unread bytes, monotonic time when that number last changed)
+        self._readers: dict[Requester, tuple[int, int]] = {}
 
-    def add(self, asker: Requester) -> None:
-        """It was sent a large answer."""
-        self._readers[asker] = asker.unsent_bytes, self._clock.monotonic_ms()
+    def add(self, requester: Requester) -> None:
+        """Start tracking a client that was sent a large response."""
+        self._readers[requester] = requester.unsent_bytes, self._clock.monotonic_ms()
 
     def has_capacity(self) -> bool:
-        """For another one. Asked again and again by who waits for it."""
+        """Return whether another large response may be sent.
+
+        If not, disconnect stalled readers. Blocked jobs poll this.
+        """
         total, now_ms = 0, self._clock.monotonic_ms()
-        for asker, (left, _since_ms) in list(self._readers.items()):
-            total += asker.unsent_bytes
-            if asker.unsent_bytes <= LARGE_BYTES:
-                del self._readers[asker]
-            elif asker.unsent_bytes != left:
-                self._readers[asker] = asker.unsent_bytes, now_ms
+        for requester, (unread_bytes, _since_ms) in list(self._readers.items()):
+            total += requester.unsent_bytes
+            if requester.unsent_bytes <= LARGE_BYTES:
+                del self._readers[requester]
+            elif requester.unsent_bytes != unread_bytes:
+                self._readers[requester] = requester.unsent_bytes, now_ms
         if total < limits.UNREAD_BYTES_MAX:
             return True
-        for asker, (_left, since_ms) in list(self._readers.items()):
+        for requester, (_unread_bytes, since_ms) in list(self._readers.items()):
             if now_ms - since_ms >= STALLED_READER_MS:
-                asker.close_with_error(
+                requester.close_with_error(
                     Backpressure(
                         "the broker closed this connection because the client stopped reading a large response while "
                         "other clients were waiting",
@@ -180,24 +199,25 @@ class UnreadReplies:
         return False
 
 
-def _is_backlogged(asker: Requester | None) -> bool:
-    return asker is not None and asker.unsent_bytes > READ_PAUSE_BYTES
+def _is_backlogged(requester: Requester | None) -> bool:
+    return requester is not None and requester.unsent_bytes > READ_PAUSE_BYTES
 
 
-def _advance(pieces: Iterator[object]) -> bool:
-    return next(pieces, _FINISHED) is not _FINISHED
+def _advance(chunks: Iterator[object]) -> bool:
+    """Run one chunk, and return whether the job has more."""
+    return next(chunks, _FINISHED) is not _FINISHED
 
 
 _FINISHED: Final = object()
 _BLOCKED: Final = object()
 
 
-def _until_closed(asker: Requester, rid: int, pieces: Iterator[object]) -> Iterator[object]:
-    """Until its asker has left. An error is the answer."""
+def _until_closed(requester: Requester, rid: int, chunks: Iterator[object]) -> Iterator[object]:
+    """Run ``chunks`` until the client disconnects. If the job raises a TqError, send that as the response."""
     try:
-        for piece in pieces:
-            yield piece
-            if asker.is_closed:
+        for chunk in chunks:
+            yield chunk
+            if requester.is_closed:
                 return
     except TqError as error:
-        asker.send_error(rid, error)
+        requester.send_error(rid, error)

@@ -1,15 +1,17 @@
-"""One client or worker that speaks the protocol: bytes out, bounded, and what must be undone when it goes.
+"""A client or worker connection: its bounded output buffer, and the cleanup that runs when it closes.
 
-They go a ``Way``: into a socket, or through the relay to another node. It is written directly: after
-each entry, the replies of all commands it held leave in one system call a connection. Only what is
-not taken at once waits for a writer task.
+Output goes to a ``ByteSink``, which is a socket or a relay to another node. The broker writes to it directly, so all
+responses to one log entry leave in one system call per connection. Only bytes that the sink does not accept immediately
+wait for a writer task.
 
-Rules
-- ``send`` never blocks and never fails; what it cannot deliver is found out at ``close``.
-- A reply of grants that was not handed to it when the connection closed is given to ``undelivered``:
-  those grants go back at once, uncounted.
-- ``on_close`` holds what to call then, by a key under which it is taken out again when it is moot.
-- More than CONNECTION_OUT_BYTES_MAX unread bytes close the connection: a slow reader is cut off, not buffered.
+Invariants:
+
+- ``send`` never blocks or raises. Undelivered output is dealt with in ``close``.
+- If the connection closes before a claim reply was written, its grants are released immediately and do not count as
+  attempts.
+- The callbacks in ``on_close`` run once when the connection closes. Each has a key, so that its owner can remove it.
+- A client with more than ``CONNECTION_OUT_BYTES_MAX`` unread bytes is disconnected, so a slow reader cannot exhaust
+  memory.
 """
 
 from __future__ import annotations
@@ -28,12 +30,12 @@ from tq.protocol.frames import HEADER_BYTES, encode_frame, encode_header
 from tq.protocol.messages import ClaimReply, ErrorReply, Event, HelloReply, Message
 
 WRITE_BYTES = limits.MIB
-"""About how much is given to the kernel at once."""
+"""The approximate maximum size of one write."""
 
 SHARED_BUFFER_MIN_BYTES = 16 * limits.KIB
-"""From there on all who get the same events hold the same bytes."""
+"""Event frames of at least this size are shared between subscribers instead of being copied."""
 REPLY_OVERHEAD_BYTES = 64 * limits.KIB
-"""Of a reply, at most, besides its many items."""
+"""The maximum size of a list reply, excluding its items."""
 _EVENT_HEAD = cbor.array_header(3)
 _EMPTY_LIST = cbor.array_header(0)
 _LIST_HEAD_BYTES = 5
@@ -41,68 +43,73 @@ _NOT_LAST = cbor.dumps(False)
 
 
 class ByteSink(Protocol):
-    """``socket.socket`` is one."""
+    """The destination of a connection's output. ``socket.socket`` implements this protocol."""
 
     def send(self, data: bytes | memoryview, /) -> int:
-        """How much of it is taken now. Raises BlockingIOError: nothing; any other OSError: the other end is gone."""
+        """Write as much as possible without blocking, and return the number of bytes written.
+
+        Raises:
+            BlockingIOError: Nothing can be written now.
+            OSError: The other end has disconnected.
+        """
         ...
 
     def close(self) -> object: ...
 
 
 def _zero_clock() -> float:
-    """For connections whose requests come one at a time."""
+    """Return a constant time, for connections that need no time slice because their requests arrive one at a time."""
     return 0.0
 
 
 class Connection:
-    """An ``Asker``, at the end of a way."""
+    """A ``Requester`` that writes protocol frames to a ``ByteSink``."""
 
     def __init__(
         self,
-        way: ByteSink,
+        sink: ByteSink,
         peer: str,
         unflushed: dict[Connection, None],
-        undelivered: Callable[[bytes, list[Any]], None],
+        release_undelivered: Callable[[bytes, list[Any]], None],
     ) -> None:
         self.peer = peer
-        self.origin = peer  # the other end of its socket: ``peer`` may be who that one speaks for
-        self.principal = UNRESTRICTED  # until HELLO says more
+        self.origin = peer  # The socket's address. ``peer`` may become that of a proxied client.
+        self.principal = UNRESTRICTED  # Replaced during HELLO.
         self.protocol = protocol.BrokerConnection()
         self.is_closed = False
-        self.is_handshaking = False  # nothing can be said yet: the handshake of TLS has not ended
+        self.is_handshaking = False  # Nothing can be sent until the TLS handshake has finished.
         self.is_local = False
-        self.is_relayed = False  # its client is at another node
-        self.has_sent_request = False  # for anything but to be here
-        self.has_buffered_requests = False  # requests that were read, and wait for the next turn
+        self.is_relayed = False  # The client is connected to another node.
+        self.has_sent_request = False  # Any request other than HELLO and PING.
+        self.has_buffered_requests = False  # Requests were read and are waiting for the next turn.
         self.now_s: Callable[[], float] = _zero_clock
         self.on_close: dict[object, Callable[[], object]] = {}
         self.on_write_blocked: Callable[[Connection], None] | None = None
         self.before_close: Callable[[], object] | None = None
-        self.admit: Callable[[], object] | None = None  # when it is welcome; raises Backpressure
-        self._sink = way
+        self.admit: Callable[[], object] | None = None  # Called when HELLO succeeds. May raise Backpressure.
+        self._sink = sink
         self._unflushed = unflushed
-        self._release_undelivered = undelivered
+        self._release_undelivered = release_undelivered
         self._unsent: deque[bytes | memoryview] = deque()
         self._unsent_bytes = 0
-        self._sent_bytes = 0  # in all
+        self._sent_bytes = 0  # The total since the connection opened.
         self._unsent_grants: deque[tuple[int, bytes, list[Any]]] = (
             deque()
-        )  # (sent_bytes when delivered, session, grants)
+        )  # Each item is (value of ``_sent_bytes`` once the reply is written, session, grants).
 
-    # ---- out ---------------------------------------------------------------------------------------
+    # ---- output ------------------------------------------------------------------------------------
 
     def send(self, message: Message) -> bool:
-        """It leaves at the next ``flush``."""
+        """Queue a message for the next ``flush``. Return False if the connection is closed."""
         if self.is_closed:
             return False
         if self._unsent_bytes > limits.CONNECTION_OUT_BYTES_MAX:
-            self.close()  # not only in ``flush``: what one entry answers may be many times the bound
+            self.close()  # Check here too: one entry's responses can far exceed the limit before a flush.
             return False
         try:
             data = self.protocol.send(message)
         except PayloadTooLarge as error:
-            # The request is owed an answer: what it asked for does not fit one frame.
+            # The response does not fit into one frame, but the request still needs one.
             data = self.protocol.send(ErrorReply(message.rid, to_wire(error)))  # type: ignore[attr-defined]
         if not data:
             return False
@@ -111,17 +118,20 @@ class Connection:
 
     def accept_hello(self, reply: HelloReply) -> None:
         if self.is_closed:
-            return  # it left while its key was looked up
+            return  # The client disconnected while its key was being checked.
         if self.admit is not None:
             self.admit()
         self.send(reply)
 
     def send_error(self, rid: int | None, error: TqError) -> None:
-        """Raises what ends this node: it is no answer. Whoever asked finds another
-        node, or this one when it runs again."""
+        """Send an error response.
+
+        DataDamaged and StorageFailed are raised instead, because they must stop this node. The client then retries on
+        another node, or on this one after its restart.
+        """
         if isinstance(error, DataDamaged | StorageFailed):
             raise error
-        if not self.is_handshaking:  # strangers come in thousands, and each word costs
+        if not self.is_handshaking:  # Skip the work for unauthenticated clients, which can arrive in floods.
             self.send(ErrorReply(rid, to_wire(error)))
 
     def send_events(self, subscription: int, events: bytes) -> None:
@@ -160,7 +170,7 @@ class Connection:
         self._unflushed[self] = None
 
     def flush(self) -> None:
-        """Hand to the kernel what it takes now. Closes the connection if the peer is gone or too slow."""
+        """Write as much as the sink accepts now. Close the connection if the client has disconnected or is too slow."""
         if self.is_closed:
             return
         while self._unsent:
@@ -175,7 +185,7 @@ class Connection:
             self._sent_bytes += sent
             self._unsent_bytes -= sent
             if sent < len(data):
-                self._unsent.appendleft(memoryview(data)[sent:])  # else each try would copy the rest
+                self._unsent.appendleft(memoryview(data)[sent:])  # A view avoids copying the rest on every try.
                 break
         while self._unsent_grants and self._unsent_grants[0][0] <= self._sent_bytes:
             self._unsent_grants.popleft()
@@ -185,8 +195,10 @@ class Connection:
             self.on_write_blocked(self)
 
     def _next_write(self) -> bytes | memoryview:
-        """Small messages together, so that a thousand replies cost one system call; but not all that a slow reader has
-        left, or each try would copy it."""
+        """Take the next buffer to write, joining small messages so that a thousand replies cost one system call.
+
+        The size is limited because otherwise every try would copy a slow reader's whole backlog.
+        """
         data = self._unsent.popleft()
         if not self._unsent or len(data) >= WRITE_BYTES:
             return data
@@ -201,10 +213,10 @@ class Connection:
     def unsent_bytes(self) -> int:
         return self._unsent_bytes
 
-    # ---- the end -----------------------------------------------------------------------------------
+    # ---- closing -----------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Close the way, release undelivered grants, tell whoever waits for this connection. Idempotent."""
+        """Close the sink, release undelivered grants, and run the close callbacks. Idempotent."""
         if self.is_closed:
             return
         self.is_closed = True
@@ -215,19 +227,19 @@ class Connection:
         self._unsent.clear()
         self._unsent_bytes = 0
         while self._unsent_grants:
-            _at, session, grants = self._unsent_grants.popleft()
+            _delivered_at, session, grants = self._unsent_grants.popleft()
             self._release_undelivered(session, grants)
         self.run_close_callbacks()
 
     def close_with_error(self, error: TqError) -> None:
-        """Close it, and say why."""
+        """Send an error and close the connection."""
         self.send_error(None, error)
         self.flush()
         self.close()
 
     def run_close_callbacks(self) -> None:
-        """No request will be answered any more: tell whoever waits for this connection."""
-        calls = list(self.on_close.values())
+        """Run and remove the ``on_close`` callbacks, because no further request will get a response."""
+        callbacks = list(self.on_close.values())
         self.on_close.clear()
-        for call in calls:
-            call()
+        for callback in callbacks:
+            callback()

@@ -1,4 +1,4 @@
-"""What the shell gives a broker, and what most parts of a node share."""
+"""The dependencies that the driver gives a broker and that most of its components share."""
 
 from __future__ import annotations
 
@@ -16,16 +16,20 @@ from tq.store.store import Store
 from tq.system import Clock, Disk, Random
 
 Send = Callable[[str, int, bytes], bool]
+"""Queues a message for another node: ``(node_id, channel, message)``. Returns False if it cannot be queued."""
 
 
 @attrs.frozen(eq=False)
 class NodeContext:
-    """
+    """The shared dependencies of one node's components.
+
     Attributes:
-        cluster_id: of the group that this node belongs to (``tq.raft.membership.bootstrap``).
-        send: (node, channel, message) queues a message for another node; False if it cannot be.
-        new_work: where work runs that takes longer than the loop may stand still.
-        id, others, voters: of this node, of the other members, and of those with a vote, always as they are now.
+        cluster_id: The ID of this node's cluster (``raft/membership/bootstrap.py``).
+        send: Queues a message for another node.
+        new_background: Creates a runner for work that would block the event loop.
+        id: This node's ID.
+        peer_ids: The IDs of the other members. This is a live view that follows membership changes.
+        peer_voter_ids: The IDs of the other voters, also as a live view.
     """
 
     config: Config
@@ -57,6 +61,6 @@ class NodeContext:
         return self.router.address_book.peer_voter_ids
 
     def wake(self) -> None:
-        """Ask the shell for a turn."""
+        """Ask the driver to run a Raft turn."""
         if self.node.wake is not None:
             self.node.wake()

@@ -1,4 +1,4 @@
-"""Things that happen at a time unless something else happens first: one heap, cancelled lazily."""
+"""One-shot timers on the monotonic clock, kept in a heap and cancelled lazily."""
 
 from __future__ import annotations
 
@@ -9,28 +9,31 @@ from tq.system import Clock
 
 
 class Deadline:
-    """A pending call; ``cancel`` makes it moot."""
+    """A scheduled callback that can be cancelled."""
 
     __slots__ = ("at_ms", "callback")
 
-    def __init__(self, at_ms: int, call: Callable[[], None]) -> None:
+    def __init__(self, at_ms: int, callback: Callable[[], None]) -> None:
         self.at_ms = at_ms
-        self.callback: Callable[[], None] | None = call
+        self.callback: Callable[[], None] | None = callback
 
     def cancel(self) -> None:
         self.callback = None
 
 
 class Deadlines:
-    def __init__(self, clock: Clock, changed: Callable[[], None] = lambda: None) -> None:
-        """changed: called when the next deadline has become an earlier one."""
+    """The broker's timers. The driver runs them through ``run_due``."""
+
+    def __init__(self, clock: Clock, on_earlier_deadline: Callable[[], None] = lambda: None) -> None:
+        """``on_earlier_deadline`` is called when a new timer becomes the earliest one."""
         self._clock = clock
-        self._on_earlier_deadline = changed
+        self._on_earlier_deadline = on_earlier_deadline
         self._heap: list[tuple[int, int, Deadline]] = []
         self._sequence = 0
 
-    def call_later(self, wait_ms: int, call: Callable[[], None]) -> Deadline:
-        deadline = Deadline(self._clock.monotonic_ms() + wait_ms, call)
+    def call_later(self, wait_ms: int, callback: Callable[[], None]) -> Deadline:
+        """Schedule ``callback`` to run after ``wait_ms``."""
+        deadline = Deadline(self._clock.monotonic_ms() + wait_ms, callback)
         self._sequence += 1
         heapq.heappush(self._heap, (deadline.at_ms, self._sequence, deadline))
         if self._heap[0][2] is deadline:
@@ -40,15 +43,15 @@ class Deadlines:
         return deadline
 
     def run_due(self) -> None:
-        """Call what is due."""
+        """Run the callbacks that are due."""
         now_ms = self._clock.monotonic_ms()
         while self._heap and (self._heap[0][2].callback is None or self._heap[0][0] <= now_ms):
-            call = heapq.heappop(self._heap)[2].callback
-            if call is not None:
-                call()
+            callback = heapq.heappop(self._heap)[2].callback
+            if callback is not None:
+                callback()
 
     def wait_ms(self) -> int | None:
-        """Until the next deadline; None if there is none."""
+        """Return the time until the next deadline, or None if there is none."""
         while self._heap and self._heap[0][2].callback is None:
             heapq.heappop(self._heap)
         if not self._heap:
@@ -59,6 +62,6 @@ class Deadlines:
         return len(self._heap)
 
     def _drop_cancelled(self) -> None:
-        # Cancelled ones far in the future would pile up: claims are parked for 30 s and fed within milliseconds.
+        # Cancelled timers would otherwise accumulate: a claim is parked for 30 s, but often woken within milliseconds.
         self._heap = [item for item in self._heap if item[2].callback is not None]
         heapq.heapify(self._heap)

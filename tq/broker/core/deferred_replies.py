@@ -1,6 +1,7 @@
-"""The one answer of a request that cannot be answered at once: it comes from the log, or from what was waited for.
+"""Helpers for requests that get their response later, from the log or after a wait.
 
-Until its handler returns, ``Dispatch.request`` turns a TqError into the answer. What is called later does it here.
+While a handler is running, ``Dispatcher.dispatch`` turns a TqError into the response. These helpers do the same for
+callbacks that run afterwards.
 """
 
 from __future__ import annotations
@@ -13,29 +14,30 @@ from tq.errors import TqError
 from tq.protocol.messages import Message
 
 ReplyBuilder = Callable[[Any, int], Message]
-"""Makes the reply out of what was decided, and the index of its entry."""
+"""Builds the reply from a command's result and the index of its log entry."""
 
 
 class ResultCallback(Protocol):
-    """Call once: with what was decided, or the TqError because of which nothing
-    was; and the index, if the log did it."""
+    """Called once with a result or a TqError, and with the index of the log entry if there is one."""
 
-    def __call__(self, answer: object, index: int = 0) -> None: ...
+    def __call__(self, result: object, index: int = 0) -> None: ...
 
 
-def make_responder(asker: Requester, rid: int, reply: ReplyBuilder) -> ResultCallback:
-    def decided(answer: object, index: int = 0) -> None:
-        if isinstance(answer, TqError):
-            asker.send_error(rid, answer)
+def make_responder(requester: Requester, rid: int, build_reply: ReplyBuilder) -> ResultCallback:
+    """Return a callback that responds to a request with the reply for a result, or with an error."""
+
+    def respond(result: object, index: int = 0) -> None:
+        if isinstance(result, TqError):
+            requester.send_error(rid, result)
         else:
-            asker.send(reply(answer, index))
+            requester.send(build_reply(result, index))
 
-    return decided
+    return respond
 
 
-def run_or_send_error(asker: Requester, rid: int, go_on: Callable[[], object]) -> None:
-    """``go_on`` answers; if it cannot, its error is the answer."""
+def run_or_send_error(requester: Requester, rid: int, proceed: Callable[[], object]) -> None:
+    """Call ``proceed``, which responds to the request. If it raises a TqError, send that as the response."""
     try:
-        go_on()
+        proceed()
     except TqError as error:
-        asker.send_error(rid, error)
+        requester.send_error(rid, error)

@@ -1,4 +1,4 @@
-"""From bytes that a connection has received to requests that the broker was asked."""
+"""Decodes the bytes that a connection has received into requests, and passes them to the broker."""
 
 from __future__ import annotations
 
@@ -10,34 +10,37 @@ from tq.protocol.connection import NEED_DATA, ConnectionClosed, RejectedRequest
 from tq.protocol.messages import Hello, Message, Ping
 
 READ_PAUSE_BYTES = 8 * limits.MIB
-"""With more than this unread, no further requests are read from the peer."""
+"""While a client has more unread output than this, its requests are not processed."""
 TURN_S = 0.01
-"""So long requests of one connection are answered before others have their turn."""
+"""How long one connection's requests are processed before other connections get a turn."""
 KEEPALIVE_MESSAGES = frozenset({Hello, Ping})
-"""Whoever has said no more is not waited for when others come (``tq.broker.server.connection_limits``)."""
+"""The requests that do not protect a connection from eviction (``server/connection_limits.py``)."""
 
 
 class RequestHandler(Protocol):
-    """What is needed of ``tq.broker.broker.Broker``."""
+    """The part of ``Broker`` that this module uses."""
 
     def handle_request(self, connection: Connection, message: Message) -> None: ...
     def flush(self) -> None: ...
 
 
 def receive_data(broker: RequestHandler, connection: Connection, data: bytes) -> bool:
-    """Take what came, answer what can be answered. False at the end of the stream, which is empty data."""
+    """Buffer received bytes and handle the complete requests.
+
+    Return False at the end of the stream (empty ``data``).
+    """
     connection.protocol.receive_data(data)
     return handle_buffered_requests(broker, connection)
 
 
 def handle_buffered_requests(broker: RequestHandler, connection: Connection) -> bool:
-    """Answer what was read. False at the end of the stream.
+    """Handle a connection's buffered requests. Return False at the end of the stream.
 
-    A few bytes of requests may ask for gigabytes, or for minutes. So it returns with more than READ_PAUSE_BYTES unread
-    by the peer, and is to be called again when they are written; or after TURN_S, with ``has_more``, and is to be
-    called again at the next turn.
+    A few bytes of requests can ask for gigabytes of output or minutes of work, so this returns early in two cases. If
+    the client has more than ``READ_PAUSE_BYTES`` of unread output, call it again when that is written. After
+    ``TURN_S``, it sets ``has_buffered_requests``, and must be called again at the next turn.
     """
-    protocol, until_s = connection.protocol, 0.0
+    protocol, deadline_s = connection.protocol, 0.0
     connection.has_buffered_requests = False
     while True:
         if connection.unsent_bytes > READ_PAUSE_BYTES:
@@ -48,7 +51,7 @@ def handle_buffered_requests(broker: RequestHandler, connection: Connection) -> 
         if event is NEED_DATA:
             break
         if isinstance(event, ConnectionClosed):
-            broker.flush()  # why it ends, if that was our decision
+            broker.flush()  # Send the reason, if the broker is closing the connection.
             return False
         if isinstance(event, RejectedRequest):
             connection.send_error(event.rid, event.error)
@@ -57,8 +60,8 @@ def handle_buffered_requests(broker: RequestHandler, connection: Connection) -> 
             connection.has_sent_request = event.__class__ not in KEEPALIVE_MESSAGES
         broker.handle_request(connection, event)
         now_s = connection.now_s()
-        until_s = until_s or now_s + TURN_S
-        if now_s > until_s:
+        deadline_s = deadline_s or now_s + TURN_S
+        if now_s > deadline_s:
             connection.has_buffered_requests = True
             break
     broker.flush()

@@ -1,4 +1,4 @@
-"""How long things take, in a few numbers: how many were at most so long."""
+"""A latency histogram with fixed buckets, in the cumulative form that Prometheus uses."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ class Histogram:
         self._sum_s += seconds
 
     def as_dict(self) -> dict[str, Any]:
-        """``buckets``: [[bound in seconds, how many took at most that]], the last with None for a bound."""
+        """Return the count, the sum and the cumulative ``[upper limit in seconds, count]`` buckets.
+
+        The last limit is None.
+        """
         total = 0
         buckets: list[list[float | None]] = []
         for bound_s, count in zip((*BOUNDS_S, None), self._counts, strict=True):

@@ -1,6 +1,8 @@
-"""What only the leader does by itself, from time to time. Each service has ``run_once()``, which looks and at most
-proposes commands; what happens is decided when those are applied. So a service may run twice, or at two nodes
-that both believe they lead, and no harm is done.
+"""The tick intervals and interfaces of the leader's periodic services.
+
+A service's ``run_once`` only inspects the state and proposes commands. The state machine decides what happens when it
+applies them. It is therefore harmless if a service runs twice, or on two nodes that both consider themselves the
+leader.
 """
 
 from __future__ import annotations
@@ -11,16 +13,20 @@ from typing import Protocol
 from tq.statemachine.commands import Command
 
 TICK_MS = 50
-"""How often the services look. Timers are late by up to this."""
+"""The interval between two ticks. A timer can fire this much late."""
 IDLE_TICK_MS = 250
-"""The same while nothing happens and no timer is due before."""
+"""The interval between two ticks while the node is idle and no timer is due sooner."""
 RATE_LIMIT_TICK_MS = 5
-"""The same of those that tell when the rate of a queue or key lets tasks start, while one holds some up."""
+"""The minimum interval between two checks of the rate limit timers, while a rate limit is blocking tasks."""
 
 
 class Propose(Protocol):
+    """The signature of ``Proposer.propose``."""
+
     def __call__(self, command: Command, operations: int, size: int, done: Callable[[object, int], None]) -> None: ...
 
 
 class Service(Protocol):
+    """A background job that the leader runs at every tick."""
+
     def run_once(self) -> None: ...

@@ -1,4 +1,4 @@
-"""Who asks, as far as it decides what may be done: the owner of a key, or somebody without one."""
+"""The identity and rights of a client: the owner of an API key, or a client without one."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ from tq.auth.permissions import ALL, ALL_QUEUES, NONE, Permission, QueueScope
 
 @attrs.frozen
 class Principal:
-    """
+    """An authenticated client.
+
     Attributes:
-        name: of the key, for people.
-        key: its id; None: it is in no log.
-        queues: all others do not exist for it.
-        rate: submitted tasks and other requests, a second.
-        secret: hash of what was shown here; empty: another node has seen it.
+        name: The key's human-readable name.
+        key: The key's ID, or None if the principal has no key in the replicated state.
+        permissions: What the client may do.
+        queues: The queues that the client can see. All others are hidden from it.
+        rate: The limit on submitted tasks and other requests per second, or None.
+        secret_hash: The hash of the secret that the client presented. It is empty if another node verified the secret.
     """
 
     name: str
@@ -29,13 +31,13 @@ class Principal:
 
 
 UNRESTRICTED: Final = Principal("", None, ALL)
-"""Without a key, where none is asked for: nothing is judged."""
+"""A client without a key, on a node that does not require keys. Its requests skip authorization."""
 
 UNAUTHENTICATED: Final = Principal("", None, NONE)
-"""Without a key, where one is asked for."""
+"""A client without a valid key, on a node that requires one."""
 
 LOCAL: Final = Principal("", None, ALL)
-"""Without a key, and on the machine of a node that asks others for one."""
+"""A client without a key on the node's own machine, when only remote clients need keys."""
 
 FILE_ADMIN: Final = Principal("file-admin", None, ALL)
-"""Has shown the key of ``auth.admin_key_file``; also a node that asks another one."""
+"""A client that used a key from ``auth.admin_key_file``. Nodes also use this principal for their own requests."""

@@ -1,5 +1,7 @@
-"""How much a request may hold, and what it weighs in the log. Judged before it gets
-there: the machine would be too late."""
+"""Size limits for requests, and estimates of a command's size in the log.
+
+Handlers check these limits before they propose a command, because the state machine sees it only after it was written.
+"""
 
 from __future__ import annotations
 
@@ -11,31 +13,33 @@ from tq.errors import InvalidRequest, PayloadTooLarge
 from tq.model.cbor import check_value_count as check_values
 
 ITEM_BYTES: Final = 40
-"""Of an item in a command, beside its texts and data; roughly."""
+"""The approximate size of an item in a command, excluding its strings and data."""
 
 VALUES_MAX: Final = 200_000
 VALUES_CHECK_MIN_BYTES: Final = 256 * limits.KIB
-"""In less than that there cannot be too many."""
+"""A request of at most this size cannot contain too many values, so they are not counted."""
 
 
-def check_range(field: str, value: int, low: int, high: int) -> None:
-    """Raises InvalidRequest."""
-    if not low <= value <= high:
-        raise InvalidRequest.of(field, value, f"must be between {low} and {high}")
+def check_range(field: str, value: int, minimum: int, maximum: int) -> None:
+    """Raise InvalidRequest unless ``value`` is within the inclusive range."""
+    if not minimum <= value <= maximum:
+        raise InvalidRequest.of(field, value, f"must be between {minimum} and {maximum}")
 
 
-def check_batch_bytes(field: str, size: int, what: str) -> None:
-    """``what`` all together may weigh in one request. Raises PayloadTooLarge."""
+def check_batch_bytes(field: str, size: int, item_name: str) -> None:
+    """Raise PayloadTooLarge if the items of one request total more than ``BATCH_BYTES_MAX``."""
     if size > limits.BATCH_BYTES_MAX:
         raise PayloadTooLarge(
-            f"the {what} in this request total {size:,} bytes, but the limit is {limits.BATCH_BYTES_MAX:,} bytes per "
+            f"the {item_name} in this request total {size:,} bytes, but the limit is {limits.BATCH_BYTES_MAX:,} bytes per "
             "request. Send fewer at a time",
             detail={"field": field, "value": size, "bound": limits.BATCH_BYTES_MAX},
         )
 
 
 def check_value_count(field: str, specs: Sequence[bytes], size: int) -> None:
-    """Tasks of one request, with ``size`` bytes. Each node has to read them. Raises PayloadTooLarge."""
+    """Raise PayloadTooLarge if the tasks, which total ``size`` bytes, contain too many values for every node
+    to decode.
+    """
     if size > VALUES_CHECK_MIN_BYTES:
         try:
             check_values(specs, VALUES_MAX)
@@ -48,5 +52,5 @@ def check_value_count(field: str, specs: Sequence[bytes], size: int) -> None:
 
 
 def text_bytes(texts: Iterable[str]) -> int:
-    """What they weigh in a command, at most."""
+    """Estimate the size of these strings in a command."""
     return sum([len(text.encode()) + 2 for text in texts])

@@ -1,6 +1,6 @@
-"""Who asks, and where the answers go: all that a handler of requests knows of the other end.
+"""The interface through which request handlers identify a client and send it responses.
 
-Behind it is a client's socket here, or one at another node (``connection.py``, ``relay.py``).
+The client may be connected to this node (``connection.py``) or relayed by another one (``cluster/relay.py``).
 """
 
 from __future__ import annotations
@@ -14,13 +14,14 @@ from tq.protocol.messages import HelloReply, Message
 
 
 class Requester(Protocol):
-    """
+    """The sender of a request.
+
     Attributes:
-        peer: where it is, for people.
-        principal: who it is.
-        is_local: it comes from this machine, in plain text.
-        is_relayed: it is connected to another node, which looks for the leader by itself.
-        on_close: what to call when it goes, by a key under which that is taken out again when it is moot.
+        peer: The client's address, for display.
+        principal: The client's identity and rights.
+        is_local: Whether the client connected from this machine without TLS.
+        is_relayed: Whether another node forwards the client's requests. That node finds the leader itself.
+        on_close: Callbacks to run when the client disconnects. Each has a key, so that its owner can remove it.
     """
 
     peer: str
@@ -31,39 +32,42 @@ class Requester(Protocol):
 
     @property
     def is_closed(self) -> bool:
-        """Nobody is there any more."""
+        """Whether the client has disconnected."""
         ...
 
     @property
     def unsent_bytes(self) -> int:
-        """Of answers that it has not taken yet."""
+        """The size of the responses that are queued but not yet sent."""
         ...
 
     def send(self, message: Message) -> bool:
-        """A reply, or what it did not ask for. Never blocks and never fails. False: it
-        is closed, and gets nothing any more."""
+        """Queue a response or a pushed message. Never blocks or raises. Return False if the connection is closed."""
         ...
 
     def accept_hello(self, reply: HelloReply) -> None:
-        """It may stay. Raises Backpressure: there is no room for it."""
+        """Admit the client and send the reply to its HELLO. Raise Backpressure if the connection limit is reached."""
         ...
 
     def send_error(self, rid: int | None, error: TqError) -> None: ...
 
     def close_with_error(self, error: TqError) -> None:
-        """Part with it, and say why."""
+        """Send an error and close the connection."""
         ...
 
     def send_events(self, subscription: int, events: bytes) -> None:
-        """An ``Event`` whose rows are encoded already: many may get the same ones."""
+        """Send an ``Event`` whose rows are already encoded, so that many subscribers can share them."""
         ...
 
     def send_items(self, reply: Message, items: Sequence[bytes]) -> None:
-        """A reply that ends with an empty list, with these items in it. They are encoded already: to
-        do that for many at once would stop the loop. Raises PayloadTooLarge: they are too many, and
-        the request still waits for its answer."""
+        """Send a reply whose last field is an empty list, with these encoded items inserted into that list.
+
+        The caller encodes the items in chunks, because encoding them all at once would block the event loop.
+
+        Raises:
+            PayloadTooLarge: The items do not fit into one frame. The request still needs a response.
+        """
         ...
 
     def send_grants(self, rid: int, index: int, session: bytes, grants: list[Any]) -> None:
-        """Reply to a claim; if that never leaves this node, the grants are released."""
+        """Reply to a claim. If the reply never leaves this node, the grants are released."""
         ...

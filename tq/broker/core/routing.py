@@ -1,8 +1,8 @@
-"""Who answers a request. One function decides it, and ``Routing`` knows what it
-asks for: who leads, as this node sees it.
+"""Request routing: decides whether a request is handled here, relayed to the leader, held, or rejected.
 
-An election takes less time than a client that is refused waits before it asks again, and a client that lost its leader
-comes just then. So what needs a leader that will be there in a moment is held (``broker/cluster/held_requests.py``).
+An election takes less time than a rejected client waits before it retries, and clients that lost their leader arrive
+exactly during an election. Requests that need the leader are therefore held briefly (``cluster/held_requests.py``)
+instead of being rejected.
 """
 
 from __future__ import annotations
@@ -17,13 +17,12 @@ from tq.raft.node import Node
 from tq.system import Clock
 
 HOLD_MS: Final = 1_000
-"""So long without a leader, longer than most elections, a node keeps what needs the next one,
-and what it has relayed to the last one."""
+"""How long a node without a leader holds requests, and waits for those that it relayed. Most elections are shorter."""
 RETRY_AFTER_S: Final = 0.1
 
 
 class LeaderState(enum.Enum):
-    """Who leads, as this node sees it."""
+    """The state of leadership, as this node sees it."""
 
     SERVING = "this node is the leader and is serving"
     STARTING = "this node is the leader but is still applying earlier entries"
@@ -33,40 +32,44 @@ class LeaderState(enum.Enum):
 
 
 class Route(enum.Enum):
+    """What a node does with a request."""
+
     HANDLE = "handle the request on this node"
     HOLD = "hold the request until a leader is available"
     RELAY = "forward the request to the leader"
     REJECT = "reject the request with a leader hint"
 
 
-def choose_route(leader: LeaderState, *, needs_leader: bool, is_relayed: bool) -> Route:
-    """What is done with a request::
+def choose_route(state: LeaderState, *, needs_leader: bool, is_relayed: bool) -> Route:
+    """Choose the route of a request.
 
-        leader  from a client  relayed by another node
-        HERE    ANSWER         ANSWER
-        SOON    HOLD           HOLD
-        THERE   RELAY          REFUSE
-        AWAY    HOLD           REFUSE
-        LOST    REFUSE         REFUSE
+    A request that does not need the leader is handled by the node that received it. For the others::
 
-    What needs no leader is answered by the node that is asked. Whoever relays a request looks for the leader by itself:
-    a second node between would only make that longer.
+        state     direct request  relayed request
+        SERVING   HANDLE          HANDLE
+        STARTING  HOLD            HOLD
+        REMOTE    RELAY           REJECT
+        ELECTING  HOLD            REJECT
+        LOST      REJECT          REJECT
+
+    A request is never relayed twice. The first node finds the leader itself, and another hop would only add latency.
     """
-    if leader is LeaderState.SERVING or not needs_leader:
+    if state is LeaderState.SERVING or not needs_leader:
         return Route.HANDLE
-    if leader is LeaderState.STARTING:
+    if state is LeaderState.STARTING:
         return Route.HOLD
-    if is_relayed or leader is LeaderState.LOST:
+    if is_relayed or state is LeaderState.LOST:
         return Route.REJECT
-    return Route.RELAY if leader is LeaderState.REMOTE else Route.HOLD
+    return Route.RELAY if state is LeaderState.REMOTE else Route.HOLD
 
 
 class Router:
-    """
+    """Tracks which node is the leader and whether it is reachable.
+
     Attributes:
-        is_serving: this node leads, and knows all that was decided before.
-        reachable: nodes to which messages can be sent.
-        roster: all nodes.
+        is_serving: Whether this node is the leader and has applied all entries of earlier terms.
+        reachable: The nodes to which messages can be sent.
+        address_book: All members and their addresses.
     """
 
     def __init__(self, config: Config, node: Node, clock: Clock) -> None:
@@ -77,12 +80,15 @@ class Router:
         self._node_id = config.node.id
         self._node = node
         self._clock = clock
-        self._last_leader_id: str | None = None  # who led at the last turn
-        self._leader_changed_ms = clock.monotonic_ms() - HOLD_MS  # of that
-        self._leader_unreachable_ms = self._leader_changed_ms  # when the way to a leader was lost last
+        self._last_leader_id: str | None = None  # The leader at the previous turn.
+        self._leader_changed_ms = clock.monotonic_ms() - HOLD_MS
+        self._leader_unreachable_ms = self._leader_changed_ms
 
     def poll_leader_change(self) -> bool:
-        """Whether another node leads than at the last turn, or none, or one again."""
+        """Return whether the leader has changed since the previous call.
+
+        Losing or gaining a leader counts as a change.
+        """
         leader = self._node.leader_id
         if leader == self._last_leader_id:
             return False
@@ -107,24 +113,24 @@ class Router:
         if self.is_serving:
             return LeaderState.SERVING
         if self.is_removed:
-            return LeaderState.LOST  # nobody tells it any more who leads
+            return LeaderState.LOST  # A removed node no longer receives the leader's heartbeats.
         if self._node.leader_term:
             return LeaderState.STARTING
         leader = self._node.leader_id
         if leader in self.reachable:
             return LeaderState.REMOTE
         if leader is None and self._last_leader_id is not None:
-            return LeaderState.ELECTING  # just now
+            return LeaderState.ELECTING  # The leader was lost in this turn.
         since_ms = self._leader_changed_ms if leader is None else self._leader_unreachable_ms
         if self._clock.monotonic_ms() - since_ms < HOLD_MS:
             return LeaderState.ELECTING
         return (
             LeaderState.LOST if leader in (None, self._node_id) else LeaderState.REMOTE
-        )  # the relay says that it cannot reach it
+        )  # With REMOTE, the relay reports that the leader is unreachable.
 
     @property
     def without_leader_ms(self) -> int | None:
-        """For how long this node has none, or no way to it, so that what is read here may be old; None: it has one."""
+        """How long this node has had no reachable leader, so that its reads may be stale. None if it has one."""
         leader = self._node.leader_id
         if self.is_serving or self._node.leader_term or leader in self.reachable:
             return None
@@ -132,7 +138,7 @@ class Router:
         return self._clock.monotonic_ms() - since_ms
 
     def not_leader_error(self) -> NotLeader:
-        """Why this node neither answers what needs a leader nor knows who does, or who does."""
+        """Build the error for a request that needs the leader. It names the leader, or explains why there is none."""
         if self.is_removed:
             return NotLeader(
                 f"{self._node_id} was removed from the cluster and no longer serves requests. Nothing was changed. Connect "
@@ -140,19 +146,19 @@ class Router:
                 retry_after=RETRY_AFTER_S,
                 leader=self.leader_address,
             )
-        elsewhere = self.remote_leader_address
-        if elsewhere is not None:
+        leader_address = self.remote_leader_address
+        if leader_address is not None:
             return NotLeader(
-                f"this node is not the leader. The leader is at {elsewhere}",
+                f"this node is not the leader. The leader is at {leader_address}",
                 retry_after=RETRY_AFTER_S,
-                leader=elsewhere,
+                leader=leader_address,
             )
         voters = self._node.membership.voters
-        missing = [voter for voter in voters if voter != self._node_id and voter not in self.reachable]
-        if 2 * len(missing) >= len(voters) > 1:
+        unreachable = [voter for voter in voters if voter != self._node_id and voter not in self.reachable]
+        if 2 * len(unreachable) >= len(voters) > 1:
             text = (
                 f"the cluster has no quorum (a majority of its {len(voters)} voters): {self._node_id} cannot reach "
-                f"{' and '.join(missing)}. Nothing was changed. Start the unavailable nodes, which `tq "
+                f"{' and '.join(unreachable)}. Nothing was changed. Start the unavailable nodes, which `tq "
                 "cluster-status` lists"
             )
             return NotLeader(text, retry_after=RETRY_AFTER_S)
@@ -163,7 +169,7 @@ class Router:
 
     @property
     def leader_id(self) -> str:
-        """Raises AssertionError: nobody leads."""
+        """The leader's ID. Use this only when there is a leader."""
         leader = self._node.leader_id
         assert leader is not None, "the leader is unknown"
         return leader
@@ -182,5 +188,5 @@ class Router:
 
     @property
     def remote_leader_address(self) -> str | None:
-        """The same, for those who are sent away: never this node."""
+        """The ``leader_address`` for redirecting clients, which is None if this node is the leader."""
         return None if self._node.leader_id == self._node_id else self.leader_address

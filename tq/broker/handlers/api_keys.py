@@ -1,4 +1,4 @@
-"""Keys of clients: who has which, and that one is made, changed or revoked; and who changed what."""
+"""Handlers that list, create, rotate and revoke API keys, and that read the audit log."""
 
 from __future__ import annotations
 
@@ -29,79 +29,84 @@ class ApiKeyHandlers:
     _replica: Replica
     _auditor: Auditor
     _confirm_leader: ConfirmLeader
-    _revoking_keys: set[str]  # of ``Authorization``
+    _revoking_keys: set[str]  # Shared with ``Authorizer``.
     _last_used: Callable[[], dict[str, int]]
 
-    def manage_keys(self, asker: Requester, message: m.Keys) -> None:
+    def manage_keys(self, requester: Requester, message: m.Keys) -> None:
+        """Handle a KEYS request. The "index" operation returns only the commit index, for ``FollowerRead``."""
         change = message.change
         if change in ("list", "index"):
-            self._list_keys(asker, message.rid, is_empty=change == "index")
+            self._list_keys(requester, message.rid, is_empty=change == "index")
             return
         if change not in _COMMANDS:
             raise Unsupported(f'this broker does not support the API key operation "{change[:80]}"')
-        given = dict(message.arguments)
-        if isinstance(given.get("key"), str):
-            given["key"] = self._strip_secret(given["key"])
-        check_text(given)
-        command = _build_command(change, given, asker.principal.name or asker.peer)
-        size = COMMAND_BYTES + text_bytes([str(value) for value in given.values()])
-        done = make_responder(asker, message.rid, lambda key, index: m.KeysReply(message.rid, index, [key]))
-        known = self._replica.machine.keyring.find(str(given.get("key")))
-        if change != "revoke" or known is None:
-            self._auditor.propose(asker, command, 1, size, done)
+        arguments = dict(message.arguments)
+        if isinstance(arguments.get("key"), str):
+            arguments["key"] = self._strip_secret(arguments["key"])
+        check_text(arguments)
+        command = _build_command(change, arguments, requester.principal.name or requester.peer)
+        size = COMMAND_BYTES + text_bytes([str(value) for value in arguments.values()])
+        done = make_responder(requester, message.rid, lambda key, index: m.KeysReply(message.rid, index, [key]))
+        stored_key = self._replica.machine.keyring.find(str(arguments.get("key")))
+        if change != "revoke" or stored_key is None:
+            self._auditor.propose(requester, command, 1, size, done)
             return
 
-        def decided(answer: object, index: int) -> None:
-            self._revoking_keys.discard(known.id)
-            done(answer, index)
+        def on_applied(result: object, index: int) -> None:
+            self._revoking_keys.discard(stored_key.id)
+            done(result, index)
 
-        self._auditor.propose(asker, command, 1, size, decided)
-        self._revoking_keys.add(known.id)
+        self._auditor.propose(requester, command, 1, size, on_applied)
+        self._revoking_keys.add(stored_key.id)
 
     def _strip_secret(self, text: str) -> str:
-        """Who has found a leaked key pastes that: its text, or ``NAME:SECRET``. It is written nowhere."""
+        """Return the key ID or name in ``text``, without its secret.
+
+        An operator who revokes a leaked key often pastes the whole key, or ``NAME:SECRET``. The secret must not be
+        written anywhere.
+        """
         key = parse_key_reference(text)
         name, colon, _secret = key.partition(":")
         return name if colon and self._replica.machine.keyring.find(key) is None else key
 
-    def _list_keys(self, asker: Requester, rid: int, *, is_empty: bool) -> None:
-        """Of a leader that is sure to be one: no key is missing, and none that was revoked is shown as good."""
+    def _list_keys(self, requester: Requester, rid: int, *, is_empty: bool) -> None:
+        """List the keys after confirming leadership, so that no key is missing and no revoked key appears valid."""
 
         def confirmed(index: int) -> None:
             used_ms = self._last_used()
-            known = [] if is_empty else self._replica.machine.keyring.keys.values()
-            keys = [{**key.to_view(), "used_ms": used_ms.get(key.id)} for key in known]
+            stored_keys = [] if is_empty else self._replica.machine.keyring.keys.values()
+            keys = [{**key.to_view(), "used_ms": used_ms.get(key.id)} for key in stored_keys]
             keys.sort(key=lambda key: (key["created_ms"], key["id"]))
-            asker.send(m.KeysReply(rid, max(index, self._replica.applied_index), keys))
+            requester.send(m.KeysReply(rid, max(index, self._replica.applied_index), keys))
 
-        self._confirm_leader(asker, rid, confirmed)
+        self._confirm_leader(requester, rid, confirmed)
 
-    def read_audit_log(self, asker: Requester, message: m.Audit) -> None:
-        given = message.filter
-        if not given.keys() <= {"by", "what", "since_ms"}:
-            raise InvalidRequest.of("filter", sorted(given), "must contain only by, what and since_ms")
-        by, what, since_ms = given.get("by"), given.get("what", ""), given.get("since_ms", 0)
-        if not (isinstance(by, str | None) and isinstance(what, str) and isinstance(since_ms, int)):
+    def read_audit_log(self, requester: Requester, message: m.Audit) -> None:
+        fields = message.filter
+        if not fields.keys() <= {"by", "what", "since_ms"}:
+            raise InvalidRequest.of("filter", sorted(fields), "must contain only by, what and since_ms")
+        by, action, since_ms = fields.get("by"), fields.get("what", ""), fields.get("since_ms", 0)
+        if not (isinstance(by, str | None) and isinstance(action, str) and isinstance(since_ms, int)):
             raise InvalidRequest.of(
-                "filter", given, "by and what must be strings, and since_ms must be a time in milliseconds"
+                "filter", fields, "by and what must be strings, and since_ms must be a time in milliseconds"
             )
         replica, now_ms = self._replica, self._replica.log_time.now_ms()
-        rows, before = audit.read_page(replica.txn, now_ms, message.before, audit.AuditFilter(by, what, since_ms))
-        for row in rows:  # an older node may have written down what somebody had pasted
+        rows, before = audit.read_page(replica.txn, now_ms, message.before, audit.AuditFilter(by, action, since_ms))
+        for row in rows:  # An older version may have recorded a pasted secret.
             row["facts"] = mask_values(row["facts"])
-        asker.send(m.AuditReply(message.rid, replica.applied_index, rows, before))
+        requester.send(m.AuditReply(message.rid, replica.applied_index, rows, before))
 
 
-def _build_command(change: str, arguments: dict[str, Any], by: str) -> commands.Command:
-    """Whoever applies it judges the values."""
+def _build_command(change: str, arguments: dict[str, Any], actor: str) -> commands.Command:
+    """Build the command for a key operation. The state machine validates the argument values."""
     cls, defaults = _COMMANDS[change]
     if not arguments.keys() <= defaults.keys():
         raise InvalidRequest.of("arguments", sorted(arguments), f"{change} accepts only {', '.join(defaults)}")
     values = list((defaults | arguments).values())
     if change == "create":
-        values.append(by[: limits.KEY_CHARS_MAX])
-    made: commands.Command = cls(*values)
-    return made
+        values.append(actor[: limits.KEY_CHARS_MAX])
+    command: commands.Command = cls(*values)
+    return command
 
 
 _COMMANDS: Final[dict[str, tuple[Any, dict[str, Any]]]] = {
@@ -120,4 +125,4 @@ _COMMANDS: Final[dict[str, tuple[Any, dict[str, Any]]]] = {
     "revoke": (commands.KeyRevoke, {"key": None}),
     "rotate": (commands.KeyRotate, {"key": None, "secret": None, "keep_ms": 0}),
 }
-"""The arguments are the first fields of the command, in this order."""
+"""The command class and default arguments of each operation. The arguments are the command's first fields, in order."""

@@ -1,5 +1,7 @@
-"""Bulk retry, purge and cancel by filter: begun, looked at, stopped, or only counted. The work itself is done by
-the log, slice by slice (``broker/leader/services/incremental.py``).
+"""Handlers for bulk operations, which retry, purge or cancel all tasks that match a filter.
+
+These handlers start, list, stop and preview bulk operations. The state machine does the work in slices, which
+``leader/services/incremental.py`` proposes.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from tq.store.tables import Table
 from tq.system import Clock
 
 COMMAND_BYTES: Final = 512
-"""Of a filter and what stands around it; roughly."""
+"""The approximate size of a command with a filter."""
 PAGE_SIZE: Final = 100
 
 
@@ -40,120 +42,138 @@ class JobHandlers:
     _auditor: Auditor
     _clock: Clock
 
-    def begin(self, asker: Requester, message: m.BeginJob) -> None:
+    def begin(self, requester: Requester, message: m.BeginJob) -> None:
         rid = message.rid
         command = commands.JobBegin(
             message.operation, _parse_verb(message.verb), queries.filter_to_command(message.filter), message.limit,
-            message.delay_ms, message.as_of_ms, asker.principal.name or message.by or asker.peer,
+            message.delay_ms, message.as_of_ms, requester.principal.name or message.by or requester.peer,
         )  # fmt: skip
-        self.propose_job(asker, command, lambda job, index: m.BeginJobReply(rid, index, _redact_job(asker, job)), rid)
+        self.propose_job(
+            requester, command, lambda job, index: m.BeginJobReply(rid, index, _redact_job(requester, job)), rid
+        )
 
     def propose_job(
         self,
-        asker: Requester,
+        requester: Requester,
         command: commands.JobBegin,
         reply: Callable[[bulk_jobs.Status, int], m.Message],
         rid: int,
     ) -> None:
-        """In a cluster that has nothing new yet, what older nodes can do is done as they know it: nobody loses the
-        way back to their version by a retry."""
-        old = commands.JobStart(command.operation, command.verb, command.filter, command.limit, command.delay_ms)
-        is_old = (
+        """Propose the start of a bulk operation.
+
+        While the log still has the old format, this uses the old command wherever it is sufficient. A bulk retry then
+        does not prevent a downgrade.
+        """
+        legacy_command = commands.JobStart(
+            command.operation, command.verb, command.filter, command.limit, command.delay_ms
+        )
+        use_legacy = (
             command.verb != JOB_CANCEL
             and command.as_of_ms is None
             and self._replica.machine.format < commands.JobBegin.SINCE
         )
-        answer = make_responder(asker, rid, reply)
+        respond = make_responder(requester, rid, reply)
 
-        def decided(job: Any, index: int = 0) -> None:
-            """The same operation again answers as it did the first time, whoever asked then."""
-            is_strange = not isinstance(job, TqError) and not _is_job_visible(asker, job)
-            answer(
+        def on_applied(job: Any, index: int = 0) -> None:
+            """Respond, unless the operation ID belongs to an earlier bulk operation that is hidden from the caller."""
+            is_hidden = not isinstance(job, TqError) and not _is_job_visible(requester, job)
+            respond(
                 Conflict(f"ID {command.operation.hex()} is already used by another bulk operation")
-                if is_strange
+                if is_hidden
                 else job,
                 index,
             )
 
-        self._auditor.propose(asker, old if is_old else command, 1, COMMAND_BYTES, decided)
+        self._auditor.propose(requester, legacy_command if use_legacy else command, 1, COMMAND_BYTES, on_applied)
 
-    def stop(self, asker: Requester, message: m.StopJob) -> None:
+    def stop(self, requester: Requester, message: m.StopJob) -> None:
         rid = message.rid
-        _check_job_visible(asker, bulk_jobs.find(self._replica.txn, message.id), message.id)
+        _check_job_visible(requester, bulk_jobs.find(self._replica.txn, message.id), message.id)
         self._auditor.propose(
-            asker,
-            commands.JobStop(message.id, asker.principal.name or message.by or asker.peer),
+            requester,
+            commands.JobStop(message.id, requester.principal.name or message.by or requester.peer),
             1,
             COMMAND_BYTES,
-            make_responder(asker, rid, lambda job, index: m.StopJobReply(rid, index, _redact_job(asker, job))),
+            make_responder(requester, rid, lambda job, index: m.StopJobReply(rid, index, _redact_job(requester, job))),
         )
 
-    def list_jobs(self, asker: Requester, message: m.Jobs) -> None:
+    def list_jobs(self, requester: Requester, message: m.Jobs) -> None:
+        """Send one bulk operation by ID, or a page of all that the caller may see."""
         rid, id = message.rid, message.id
 
-        def answer() -> None:
+        def respond() -> None:
             if id is None:
-                self._replica.chunked_replies.reply(asker, rid, pieces())
+                self._replica.chunked_replies.reply(requester, rid, build_page())
                 return
             job = bulk_jobs.find(self._replica.txn, id)
-            _check_job_visible(asker, job, id)
-            asker.send(m.JobsReply(rid, self._replica.applied_index, [_redact_job(asker, job)], None))
+            _check_job_visible(requester, job, id)
+            requester.send(m.JobsReply(rid, self._replica.applied_index, [_redact_job(requester, job)], None))
 
-        def pieces() -> Iterator[None]:
-            """A page has as many as it would have if there were no others."""
-            found: list[dict[str, Any]] = []
-            cursor, sees_all = message.cursor, asker.principal.queues.is_unrestricted
+        def build_page() -> Iterator[None]:
+            """Read until the page is as full as it would be if the hidden operations did not exist."""
+            visible_jobs: list[dict[str, Any]] = []
+            cursor, sees_all = message.cursor, requester.principal.queues.is_unrestricted
             while True:
                 page, cursor = bulk_jobs.list_page(self._replica.txn, PAGE_SIZE, cursor)
-                found += [_redact_job(asker, job) for job in page if _is_job_visible(asker, job)]
-                if cursor is None or (len(found) >= PAGE_SIZE and (sees_all or found[-1]["ended_ms"])):
+                visible_jobs += [_redact_job(requester, job) for job in page if _is_job_visible(requester, job)]
+                if cursor is None or (len(visible_jobs) >= PAGE_SIZE and (sees_all or visible_jobs[-1]["ended_ms"])):
                     break
                 yield
             if cursor is not None and not sees_all:
-                cursor = bulk_jobs.cursor_after(found[-1])
-            asker.send(m.JobsReply(rid, self._replica.applied_index, found, cursor))
+                cursor = bulk_jobs.cursor_after(visible_jobs[-1])
+            requester.send(m.JobsReply(rid, self._replica.applied_index, visible_jobs, cursor))
 
-        self._replica.when_applied(asker, rid, message.min_index, answer)
+        self._replica.when_applied(requester, rid, message.min_index, respond)
 
-    def dry_run(self, asker: Requester, message: m.DryRun) -> None:
-        wanted, verb = Filter.from_map(message.filter), _parse_verb(message.verb)
-        self._replica.chunked_replies.reply(asker, message.rid, self._count_matches(asker, message, verb, wanted))
+    def dry_run(self, requester: Requester, message: m.DryRun) -> None:
+        """Count the tasks that a bulk operation would change, without changing them."""
+        task_filter, verb = Filter.from_map(message.filter), _parse_verb(message.verb)
+        self._replica.chunked_replies.reply(
+            requester, message.rid, self._count_matches(requester, message, verb, task_filter)
+        )
 
-    def _count_matches(self, asker: Requester, message: m.DryRun, verb: int, wanted: Filter) -> Iterator[None]:
+    def _count_matches(self, requester: Requester, message: m.DryRun, verb: int, task_filter: Filter) -> Iterator[None]:
+        """Count the matching tasks in chunks, for at most ``DRY_RUN_MS``, and send the count with a few samples."""
         txn, as_of_ms = self._replica.txn, self._replica.log_time.next_cutoff_ms()
-        end_ms = self._clock.monotonic_ms() + limits.DRY_RUN_MS
-        first: list[bytes] = []
-        count, undos, is_whole = 0, 0, True
-        for page in dry_run(txn, verb, wanted, as_of_ms):
+        deadline_ms = self._clock.monotonic_ms() + limits.DRY_RUN_MS
+        sample_ids: list[bytes] = []
+        count, undos, is_complete = 0, 0, True
+        for page in dry_run(txn, verb, task_filter, as_of_ms):
             if message.limit is not None:
                 page = page[: message.limit - count]
             count += len(page)
             undos += queries.count_undos(txn, page) if message.undos and verb == JOB_CANCEL else 0
-            first += [task.id for task in page[: limits.DRY_RUN_SAMPLE_TASKS - len(first)]]
+            sample_ids += [task.id for task in page[: limits.DRY_RUN_SAMPLE_TASKS - len(sample_ids)]]
             if count == message.limit:
                 break
-            if self._clock.monotonic_ms() >= end_ms:
-                is_whole = False
+            if self._clock.monotonic_ms() >= deadline_ms:
+                is_complete = False
                 break
             yield
-        rows = (yield from self._show_samples(asker, first)) if asker.principal.permissions & Permission.READ else []
-        asker.send(m.DryRunReply(message.rid, self._replica.applied_index, count, is_whole, rows, as_of_ms, undos))
+        rows = (
+            (yield from self._show_samples(requester, sample_ids))
+            if requester.principal.permissions & Permission.READ
+            else []
+        )
+        requester.send(
+            m.DryRunReply(message.rid, self._replica.applied_index, count, is_complete, rows, as_of_ms, undos)
+        )
 
-    def _show_samples(self, asker: Requester, ids: list[bytes]) -> Generator[None, None, list[dict[str, Any]]]:
+    def _show_samples(self, requester: Requester, ids: list[bytes]) -> Generator[None, None, list[dict[str, Any]]]:
         """Show the tasks that a dry run has matched, except those that were purged in the meantime."""
         txn, rows = self._replica.txn, []
         for id in ids:
             raw = txn.get(Table.TASKS, id)
             if raw is not None:
                 task = unpack(id, raw)
-                rows.append(redact_task(txn, asker, task_view(txn, task, 0)))
+                rows.append(redact_task(txn, requester, task_view(txn, task, 0)))
                 if task.spec_bytes + view_bytes(rows[-1]) >= PAGE_BYTES // limits.DRY_RUN_SAMPLE_TASKS:
                     yield
         return rows
 
 
 def job_to_dict(job: bulk_jobs.Status) -> dict[str, Any]:
-    """Of a job that an older node began, what is known."""
+    """Return a bulk operation's status as a dictionary. One that an older version started has fewer fields."""
     if isinstance(job, dict):
         return job
     operation, verb, done, matched, is_finished = job
@@ -162,7 +182,7 @@ def job_to_dict(job: bulk_jobs.Status) -> dict[str, Any]:
 
 
 def job_to_array(job: bulk_jobs.Status) -> list[Any]:
-    """As the replies to RETRY_TASKS and PURGE_TASKS have it."""
+    """Return a bulk operation's status in the array form that the replies to RETRY_TASKS and PURGE_TASKS use."""
     if isinstance(job, dict):
         verb = JOB_OPERATIONS.index(job["verb"])
         return [job["operation"], verb, job["done"], job["matched"], job["end"] is not None]
@@ -175,17 +195,19 @@ def _parse_verb(name: str) -> int:
     return JOB_OPERATIONS.index(name)
 
 
-def _is_job_visible(asker: Requester, job: bulk_jobs.Status) -> bool:
-    queues = asker.principal.queues
+def _is_job_visible(requester: Requester, job: bulk_jobs.Status) -> bool:
+    queues = requester.principal.queues
     return queues.is_unrestricted or job_to_dict(job).get("filter", {}).get("queue", "") in queues
 
 
-def _redact_job(asker: Requester, job: bulk_jobs.Status) -> dict[str, Any]:
-    """Without how many tasks it has looked at, where some of them are not there for who asks."""
+def _redact_job(requester: Requester, job: bulk_jobs.Status) -> dict[str, Any]:
+    """Return the status for the caller. For a restricted caller, the scanned count would reveal hidden tasks."""
     row = job_to_dict(job)
-    return row if asker.principal.queues.is_unrestricted or "looked" not in row else row | {"looked": row["matched"]}
+    return (
+        row if requester.principal.queues.is_unrestricted or "looked" not in row else row | {"looked": row["matched"]}
+    )
 
 
-def _check_job_visible(asker: Requester, job: bulk_jobs.Status, id: bytes) -> None:
-    if not _is_job_visible(asker, job):
+def _check_job_visible(requester: Requester, job: bulk_jobs.Status, id: bytes) -> None:
+    if not _is_job_visible(requester, job):
         raise NotFound(f"there is no job {id.hex()}")

@@ -1,16 +1,16 @@
-"""The front desk: each request goes to whoever answers it, here or at the leader.
+"""Dispatches each request to its handler, on this node or on the leader.
 
-- A read is answered here and now, from the open transaction at the applied index (``reads.py``).
-- A write is made a command and given to the proposer, and the log answers (``writes.py``, ``workers.py``).
-- The rest belongs to the memory of this node, or of the leader (``workers.py``, ``admin.py``,
-  ``broker/replica/subscriptions.py``).
+- Reads are served immediately, from the store's open transaction at the applied index (``reads.py``).
+- Writes become commands for the proposer, and get their response when the entry is applied (``writes.py``,
+  ``workers.py``).
+- The remaining requests use the memory of this node or of the leader (``workers.py``, ``admin.py``,
+  ``replica/subscriptions.py``).
 
-Which of them only the leader answers is said here; ``broker/core/routing.py`` says what that means. Who may ask stands
-in ``rights.py``, and is judged before a handler is called.
-Requests are judged only as far as the machine cannot: sizes before they enter the log, who may answer, whether
-there is room.
+This module defines which requests need the leader, and ``core/routing.py`` decides what happens to them on other nodes.
+The rules in ``authz/policy.py`` are checked before any handler runs. Handlers validate only what the state machine
+cannot: sizes before they enter the log, leadership, and capacity.
 
-Every request is answered exactly once, by a reply or an error with its rid.
+Every request gets exactly one response: a reply or an error with its request ID.
 """
 
 from __future__ import annotations
@@ -50,46 +50,53 @@ from tq.errors import BrokerUnavailable, PermissionDenied, TqError, Unsupported
 from tq.protocol import messages as m
 
 HandlerTable = dict[type[m.Message], Callable[[Requester, Any], None]]
-"""Who answers it."""
+"""The handler for each type of request."""
 
 
 class Dispatcher:
+    """Authorizes and routes requests.
+
+    Attributes:
+        is_stopping: Whether the broker is shutting down, and rejects all requests.
+        held: The requests that are waiting for a leader.
+    """
+
     def __init__(
         self,
         context: NodeContext,
         replica: Replica,
-        others: RemoteNodes,
+        remote_nodes: RemoteNodes,
         leadership: Leadership,
         statistics: Statistics,
         status: StatusReporter,
-        authentication: Authenticator,
+        authenticator: Authenticator,
     ) -> None:
-        config, routing, clock, deadlines = context.config, context.router, context.clock, context.deadlines
+        config, router, clock, deadlines = context.config, context.router, context.clock, context.deadlines
         self.is_stopping = False
-        self.held = HeldRequests(clock, routing.not_leader_error)
-        self._router = routing
-        self._relay = others.relay
-        self._log_rejection = authentication.log_rejection
+        self.held = HeldRequests(clock, router.not_leader_error)
+        self._router = router
+        self._relay = remote_nodes.relay
+        self._log_rejection = authenticator.log_rejection
         leases, propose, confirm = leadership.leases, leadership.propose, leadership.leader_check.confirm
-        auditing = Auditor(
-            config.requires_api_keys, propose, lambda: replica.machine.format, others.format_gate.format_error
+        auditor = Auditor(
+            config.requires_api_keys, propose, lambda: replica.machine.format, remote_nodes.format_gate.format_error
         )
         self._authorizer = Authorizer(leases, clock)
-        reads = ReadHandlers(replica, routing, confirm, leases, statistics.queue_summary)
-        jobs = JobHandlers(replica, auditing, clock)
-        writes = WriteHandlers(replica, leadership, auditing, jobs, clock, statistics.counters.submit_latency)
+        reads = ReadHandlers(replica, router, confirm, leases, statistics.queue_summary)
+        jobs = JobHandlers(replica, auditor, clock)
+        writes = WriteHandlers(replica, leadership, auditor, jobs, clock, statistics.counters.submit_latency)
         promises = PromiseHandlers(replica, leadership)
-        workers = WorkerHandlers(replica, leadership, config.leases, context.random, auditing, statistics.add_marker)
-        operators = AdminHandlers(replica, leadership, statistics, status, authentication, auditing, routing)
-        keys = ApiKeyHandlers(replica, auditing, confirm, self._authorizer.revoking_keys, authentication.last_used)
-        schedules = CronHandlers(replica, propose, auditing)
-        subscriptions = SubscriptionHandlers(context.node, replica.applier, replica.events, replica.waits, routing)
+        workers = WorkerHandlers(replica, leadership, config.leases, context.random, auditor, statistics.add_marker)
+        admin = AdminHandlers(replica, leadership, statistics, status, authenticator, auditor, router)
+        keys = ApiKeyHandlers(replica, auditor, confirm, self._authorizer.revoking_keys, authenticator.last_used)
+        schedules = CronHandlers(replica, propose, auditor)
+        subscriptions = SubscriptionHandlers(context.node, replica.applier, replica.events, replica.waits, router)
         failures = FailureHandlers(replica, clock)
-        self.history = HistoryHandlers(replica, statistics, others)
+        self.history = HistoryHandlers(replica, statistics, remote_nodes)
         self.key_values = KeyValueHandlers(replica, propose, deadlines)
         self.pubsub = PubSub(deadlines, replica.chunked_replies)
         self._submit_restricted: Callable[[Requester, Any], None] = writes.submit_restricted
-        leaders: HandlerTable = {
+        leader_handlers: HandlerTable = {
             m.SubmitTask: writes.submit,
             m.RunAgain: writes.run_again,
             m.CancelTask: writes.cancel,
@@ -109,9 +116,9 @@ class Dispatcher:
             m.Checkpoint: workers.checkpoint,
             m.Remember: workers.append_steps,
             m.GetInputs: reads.get_inputs,
-            m.Workers: operators.list_workers,
+            m.Workers: admin.list_workers,
             m.DrainWorker: workers.drain,
-            m.ChangeCluster: operators.change_cluster,
+            m.ChangeCluster: admin.change_cluster,
             m.Keys: keys.manage_keys,
             m.SetCron: schedules.change,
             m.DeclareCrons: schedules.declare,
@@ -119,11 +126,11 @@ class Dispatcher:
             m.Hear: self.pubsub.poll,
             m.ChangeNotes: self.key_values.change,
         }
-        every_nodes: HandlerTable = {
-            m.Hello: operators.hello,
-            m.Ping: operators.ping,
-            m.WhoAmI: operators.who_am_i,
-            m.LogIn: operators.log_in,
+        local_handlers: HandlerTable = {
+            m.Hello: admin.hello,
+            m.Ping: admin.ping,
+            m.WhoAmI: admin.who_am_i,
+            m.LogIn: admin.log_in,
             m.GetTask: reads.get_task,
             m.GetStates: reads.get_states,
             m.GetSteps: reads.get_steps,
@@ -134,10 +141,10 @@ class Dispatcher:
             m.GroupMembers: reads.list_group_members,
             m.Queues: reads.list_queues,
             m.Crons: reads.list_crons,
-            m.Stats: operators.stats,
+            m.Stats: admin.stats,
             m.History: self.history.get_history,
             m.Failures: failures.list_failures,
-            m.ClusterStatus: operators.cluster_status,
+            m.ClusterStatus: admin.cluster_status,
             m.Audit: keys.read_audit_log,
             m.Subscribe: subscriptions.subscribe,
             m.Unsubscribe: subscriptions.unsubscribe,
@@ -145,16 +152,16 @@ class Dispatcher:
             m.Backup: replica.backups.handle_request,
             m.ReadNotes: self.key_values.read,
         }
-        self._leader_only = frozenset(leaders)
-        self._handlers = leaders | every_nodes
+        self._leader_only = frozenset(leader_handlers)
+        self._handlers = leader_handlers | local_handlers
         assert self._handlers.keys() == ACCESS_RULES.keys(), (
             "every request type needs a handler and an authorization rule"
         )
 
-    def dispatch(self, asker: Requester, message: m.Message) -> None:
-        """Answer ``message``, now or later. Raises nothing that the peer can cause."""
+    def dispatch(self, requester: Requester, message: m.Message) -> None:
+        """Respond to a request, now or later. Errors that a client can cause are sent to it, not raised."""
         handler = self._handlers.get(type(message))
-        rid: int = message.rid  # type: ignore[attr-defined]  # every request has one
+        rid: int = message.rid  # type: ignore[attr-defined]  # Every request has a rid.
         try:
             if handler is None:
                 raise Unsupported(f"this broker does not support {type(message).__name__} requests")
@@ -163,30 +170,32 @@ class Dispatcher:
                     "this broker is stopping. Nothing was changed. Try another node", retry_after=0.2
                 )
             if self._router.is_removed and not isinstance(message, m.Hello):
-                raise self._router.not_leader_error()  # older workers follow a hint only after a successful HELLO
+                raise self._router.not_leader_error()  # Older workers follow a hint only after a successful HELLO.
             secret_scan.check_message(message)
-            if asker.principal is not UNRESTRICTED:
-                self._authorizer.authorize(asker, message)
-                if isinstance(message, m.SubmitTask) and not asker.principal.queues.is_unrestricted:
+            if requester.principal is not UNRESTRICTED:
+                self._authorizer.authorize(requester, message)
+                if isinstance(message, m.SubmitTask) and not requester.principal.queues.is_unrestricted:
                     handler = self._submit_restricted
-            leader = self._router.leader_state
-            way = choose_route(leader, needs_leader=self._needs_leader(message), is_relayed=asker.is_relayed)
-            if way is Route.HANDLE:
-                handler(asker, message)
-            elif way is Route.HOLD:
-                self.held.hold(asker, message)
-            elif way is Route.RELAY:
-                self.redispatch_held()  # what came before goes first
-                self._relay.forward(self._router.leader_id, asker, message)
+            leader_state = self._router.leader_state
+            request_route = choose_route(
+                leader_state, needs_leader=self._needs_leader(message), is_relayed=requester.is_relayed
+            )
+            if request_route is Route.HANDLE:
+                handler(requester, message)
+            elif request_route is Route.HOLD:
+                self.held.hold(requester, message)
+            elif request_route is Route.RELAY:
+                self.redispatch_held()  # Held requests go first, to preserve the order.
+                self._relay.forward(self._router.leader_id, requester, message)
             else:
                 raise self._router.not_leader_error()
         except TqError as error:
             if isinstance(error, PermissionDenied):
-                self._log_rejection(asker, error)
-            asker.send_error(rid, error)
+                self._log_rejection(requester, error)
+            requester.send_error(rid, error)
 
     def redispatch_held(self) -> None:
-        """Another leader, or another way to it: what was held for that is answered now, or refused."""
+        """Dispatch the held requests again, after the leader or the connection to it has changed."""
         if self.held:
             self.held.release(self.dispatch)
 

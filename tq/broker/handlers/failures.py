@@ -1,4 +1,4 @@
-"""FAILURES: what failed alike (``tq/statemachine/views/failures.py``). Whoever asks again soon gets the same answer."""
+"""The handler for FAILURES, which groups failed tasks by their error. The result is cached for a few seconds."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.system import Clock
 
 CACHE_MS: Final = 5_000
 TREND_BUCKETS: Final = 12
-"""That are told: of the last hour."""
+"""The number of time buckets in each row's trend. Together they cover the last hour."""
 
 
 class FailureHandlers:
@@ -25,24 +25,31 @@ class FailureHandlers:
         self._cached_search: FailureSearch | None = None
         self._cache_expires_ms = 0
 
-    def list_failures(self, asker: Requester, message: m.Failures) -> None:
-        self._replica.chunked_replies.reply(asker, message.rid, self._build_reply(asker, message))
+    def list_failures(self, requester: Requester, message: m.Failures) -> None:
+        self._replica.chunked_replies.reply(requester, message.rid, self._build_reply(requester, message))
 
-    def _build_reply(self, asker: Requester, message: m.Failures) -> Iterator[None]:
+    def _build_reply(self, requester: Requester, message: m.Failures) -> Iterator[None]:
+        """Search for failures in chunks unless the cache is fresh, then send the rows that the caller may see."""
         if self._cached_search is None or self._clock.monotonic_ms() >= self._cache_expires_ms:
             search = FailureSearch({} if self._cached_search is None else self._cached_search.next_cache)
             yield from search.run(self._replica.txn)
             self._cached_search, self._cache_expires_ms = search, self._clock.monotonic_ms() + CACHE_MS
-        seen = asker.principal.queues
-        now = self._clock.wall_ms() // STEP_MS
-        rows = [_failure_row(one, now, message) for one in self._cached_search.groups.values() if one.queue in seen]
+        visible = requester.principal.queues
+        current_bucket = self._clock.wall_ms() // STEP_MS
+        rows = [
+            _failure_row(group, current_bucket, message)
+            for group in self._cached_search.groups.values()
+            if group.queue in visible
+        ]
         rows.sort(key=lambda row: (-row["dead"], -row["retrying"], row["queue"], row["type"]))
-        asker.send(m.FailuresReply(message.rid, self._replica.applied_index, rows, self._cached_search.is_complete))
+        requester.send(m.FailuresReply(message.rid, self._replica.applied_index, rows, self._cached_search.is_complete))
 
 
-def _failure_row(one: FailureGroup, now: int, request: m.Failures) -> dict[str, Any]:
-    row = attrs.asdict(one)
-    steps = row.pop("steps")
+def _failure_row(group: FailureGroup, current_bucket: int, request: m.Failures) -> dict[str, Any]:
+    row = attrs.asdict(group)
+    counts = row.pop("steps")
     if not request.compensated:
         del row["compensated"]
-    return row | {"lately": [steps.get(step, 0) for step in range(now - TREND_BUCKETS + 1, now + 1)]}
+    return row | {
+        "lately": [counts.get(bucket, 0) for bucket in range(current_bucket - TREND_BUCKETS + 1, current_bucket + 1)]
+    }

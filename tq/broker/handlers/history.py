@@ -1,4 +1,4 @@
-"""HISTORY: what happened lately, as all nodes together know it (``broker/stats/timeseries.py``)."""
+"""The handler for HISTORY, which merges the recent statistics of all nodes (``stats/timeseries.py``)."""
 
 from __future__ import annotations
 
@@ -26,29 +26,35 @@ class HistoryHandlers:
     _statistics: Statistics
     _remote_nodes: RemoteNodes
 
-    def get_history(self, asker: Requester, message: m.History) -> None:
-        queue, rid, seen = message.queue, message.rid, asker.principal.queues
+    def get_history(self, requester: Requester, message: m.History) -> None:
+        """Collect the history of one queue, or of all visible queues, and send it."""
+        queue, rid, visible = message.queue, message.rid, requester.principal.queues
         level = DAY if message.is_day else HOUR
 
-        def answer(known: list[NodeHistory]) -> None:
-            history = merge_histories(level, known)
-            history["run_times"] = run_times.merge_run_times(known, self._statistics.now_ms())
-            history["marks"] = [mark for mark in history["marks"] if _is_mark_visible(mark, seen)]
-            run_or_send_error(asker, rid, lambda: asker.send(m.HistoryReply(rid, history)))
+        def send_merged(histories: list[NodeHistory]) -> None:
+            history = merge_histories(level, histories)
+            history["run_times"] = run_times.merge_run_times(histories, self._statistics.now_ms())
+            history["marks"] = [mark for mark in history["marks"] if _is_mark_visible(mark, visible)]
+            run_or_send_error(requester, rid, lambda: requester.send(m.HistoryReply(rid, history)))
 
-        def received(others: Mapping[str, NodeHistory | None]) -> None:
-            answer([self.local_history([level, queue]), *[one or _NO_HISTORY for one in others.values()]])
-
-        if queue is None and not seen.is_unrestricted:
-            answer([self._local_history_for(level, seen)])  # others can only be asked for all queues, or for one
-        else:
-            self._remote_nodes.status_fanout.request_history(
-                [level, queue], self._remote_nodes.peers_with_history(), received
+        def on_peer_histories(peer_histories: Mapping[str, NodeHistory | None]) -> None:
+            send_merged(
+                [
+                    self.local_history([level, queue]),
+                    *[peer_history or _NO_HISTORY for peer_history in peer_histories.values()],
+                ]
             )
 
-    def local_history(self, what: Any) -> NodeHistory:
-        """What this node knows, for itself and for another one that asks."""
-        level, name = what
+        if queue is None and not visible.is_unrestricted:
+            send_merged([self._local_history_for(level, visible)])  # Peers can report only one queue or all of them.
+        else:
+            self._remote_nodes.status_fanout.request_history(
+                [level, queue], self._remote_nodes.peers_with_history(), on_peer_histories
+            )
+
+    def local_history(self, query: Any) -> NodeHistory:
+        """Return this node's history for a ``[resolution, queue name or None]`` query from this or another node."""
+        level, name = query
         self._statistics.advance_time()
         if name is None:
             return self._statistics.timeseries.history_of(level, TOTAL) | {
@@ -61,17 +67,20 @@ class HistoryHandlers:
         times = [row for row in self._run_times() if row[0] == name]
         return self._statistics.timeseries.history_of(level, queue) | {"run_times": times}
 
-    def _local_history_for(self, level: int, seen: QueueScope) -> NodeHistory:
-        """Of the queues that there are for who asks."""
+    def _local_history_for(self, level: int, visible: QueueScope) -> NodeHistory:
+        """Return this node's combined history of the visible queues."""
         self._statistics.advance_time()
-        lately = {name: counts for name, counts in self._last_minute_counts().items() if name in seen}
-        numbers = {
+        last_minute = {name: counts for name, counts in self._last_minute_counts().items() if name in visible}
+        queue_numbers = {
             number
             for number in self._statistics.timeseries.last_minute_counts()
-            if self._replica.machine.queue_name(number) in seen
+            if self._replica.machine.queue_name(number) in visible
         }
-        times = [row for row in self._run_times() if row[0] in seen]
-        return self._statistics.timeseries.combined_history(level, numbers) | {"lately": lately, "run_times": times}
+        times = [row for row in self._run_times() if row[0] in visible]
+        return self._statistics.timeseries.combined_history(level, queue_numbers) | {
+            "lately": last_minute,
+            "run_times": times,
+        }
 
     def _run_times(self) -> list[list[Any]]:
         machine = self._replica.machine
@@ -85,7 +94,7 @@ class HistoryHandlers:
         }
 
 
-def _is_mark_visible(mark: list[Any], seen: QueueScope) -> bool:
-    """A pause is of a queue, a new leader of none."""
+def _is_mark_visible(mark: list[Any], visible: QueueScope) -> bool:
+    """Return whether the caller may see a chart marker. Some, such as a leader change, belong to no queue."""
     queue = mark[2].get("queue")
-    return queue is None or queue in seen
+    return queue is None or queue in visible

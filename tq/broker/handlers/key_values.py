@@ -1,5 +1,7 @@
-"""Notes: values under keys, each for a time (``tq/statemachine/key_values.py``). They are written by the log, and read
-and waited for on every node."""
+"""Handlers for the key-value store, whose values expire after a set time.
+
+Writes go through the log. Every node serves reads, including reads that wait for a key to be written.
+"""
 
 from __future__ import annotations
 
@@ -21,15 +23,15 @@ from tq.protocol import messages as m
 from tq.statemachine import commands, key_values
 
 WATCHED_KEYS_MAX: Final = 4 * limits.WAITS_MAX
-"""That all who wait have named."""
+"""The limit on the total number of keys that all waiting reads are watching."""
 CHUNK_BYTES: Final = limits.MIB
 KEY_COST_BYTES: Final = 4 * limits.KIB
-"""To look for one takes as long as to read so much."""
+"""Looking up one key takes about as long as reading this many bytes."""
 
 
 @attrs.define(eq=False)
 class KeyWaiter:
-    """Who waits for one of these keys."""
+    """A read that is waiting until one of its keys is written."""
 
     requester: Requester
     message: m.ReadNotes
@@ -45,7 +47,7 @@ class KeyValueHandlers:
         self._waiter_count = 0
         self._watched_key_count = 0
 
-    def change(self, asker: Requester, message: m.ChangeNotes) -> None:
+    def change(self, requester: Requester, message: m.ChangeNotes) -> None:
         items, rid = message.items, message.rid
         check_range("items", len(items), 1, limits.BATCH_TASKS_MAX)
         if message.ranks is not None:
@@ -57,35 +59,38 @@ class KeyValueHandlers:
             commands.NotesChange(items),
             len(items),
             size + len(items) * ITEM_BYTES,
-            make_responder(asker, rid, lambda answers, index: m.ChangeNotesReply(rid, index, answers)),
+            make_responder(requester, rid, lambda results, index: m.ChangeNotesReply(rid, index, results)),
         )
 
-    def read(self, asker: Requester, message: m.ReadNotes) -> None:
+    def read(self, requester: Requester, message: m.ReadNotes) -> None:
         check_range("keys", len(message.keys), 1, limits.BATCH_TASKS_MAX)
-        self._replica.when_applied(asker, message.rid, message.min_index, lambda: self._reply_or_wait(asker, message))
+        self._replica.when_applied(
+            requester, message.rid, message.min_index, lambda: self._reply_or_wait(requester, message)
+        )
 
     def on_keys_written(self, keys: Iterable[str]) -> None:
-        """An entry has written them."""
+        """Wake the reads that are waiting for any of these keys."""
         if self._waiters_by_key:
             for key in keys:
-                for reader in list(self._waiters_by_key.get(key, ())):
-                    self._wake(reader)
+                for waiter in list(self._waiters_by_key.get(key, ())):
+                    self._wake(waiter)
 
     def wake_all(self) -> None:
-        """What is here now may have been written at any time."""
-        for readers in list(self._waiters_by_key.values()):
-            for reader in list(readers):
-                self._wake(reader)
+        """Respond to all waiting reads, because a snapshot may have changed any key or the broker is stopping."""
+        for waiters in list(self._waiters_by_key.values()):
+            for waiter in list(waiters):
+                self._wake(waiter)
 
     def __len__(self) -> int:
         return self._waiter_count
 
-    # ---- who waits ---------------------------------------------------------------------------------
+    # ---- waiting reads -----------------------------------------------------------------------------
 
-    def _reply_or_wait(self, asker: Requester, message: m.ReadNotes) -> None:
+    def _reply_or_wait(self, requester: Requester, message: m.ReadNotes) -> None:
+        """Respond immediately if the read does not wait or a key is already newer. Otherwise, register a waiter."""
         unchecked = deque(message.keys)
         if not message.wait_ms or self._find_newer(unchecked, message.after):
-            self._reply(asker, message)
+            self._reply(requester, message)
             return
         if self._waiter_count >= limits.WAITS_MAX or self._watched_key_count + len(message.keys) > WATCHED_KEYS_MAX:
             raise Backpressure(
@@ -93,16 +98,16 @@ class KeyValueHandlers:
             )
         self._waiter_count += 1
         self._watched_key_count += len(message.keys)
-        reader = KeyWaiter(asker, message)
+        waiter = KeyWaiter(requester, message)
         for key in message.keys:
-            self._waiters_by_key.setdefault(key, {})[reader] = None
-        reader.deadline = self._deadlines.call_later(message.wait_ms, lambda: self._wake(reader))
-        asker.on_close[message.rid] = lambda: self._remove_waiter(reader)
+            self._waiters_by_key.setdefault(key, {})[waiter] = None
+        waiter.deadline = self._deadlines.call_later(message.wait_ms, lambda: self._wake(waiter))
+        requester.on_close[message.rid] = lambda: self._remove_waiter(waiter)
         if unchecked:
-            self._replica.chunked_replies.run_job(self._check_remaining(reader, unchecked))
+            self._replica.chunked_replies.run_job(self._check_remaining(waiter, unchecked))
 
     def _find_newer(self, unchecked: deque[str], after: int) -> bool:
-        """Take keys from ``unchecked`` for one piece of work. Return whether one was written after that index."""
+        """Take one chunk of keys from ``unchecked``. Return whether any of them was written after index ``after``."""
         cost = 0
         while unchecked and cost < CHUNK_BYTES:
             index, value = key_values.read(self._replica.txn, unchecked.popleft()) or (0, b"")
@@ -111,47 +116,51 @@ class KeyValueHandlers:
             cost += len(value) + KEY_COST_BYTES
         return False
 
-    def _check_remaining(self, reader: KeyWaiter, unchecked: deque[str]) -> Iterator[None]:
-        """Check the other keys in pieces. The reader is already registered, so it misses no write in between."""
-        while unchecked and reader in self._waiters_by_key.get(unchecked[0], ()):
-            if self._find_newer(unchecked, reader.message.after):
-                self._wake(reader)
+    def _check_remaining(self, waiter: KeyWaiter, unchecked: deque[str]) -> Iterator[None]:
+        """Check the remaining keys in chunks. The waiter is already registered, so it misses no write in between."""
+        while unchecked and waiter in self._waiters_by_key.get(unchecked[0], ()):
+            if self._find_newer(unchecked, waiter.message.after):
+                self._wake(waiter)
                 return
             yield
 
-    def _wake(self, reader: KeyWaiter) -> None:
-        self._remove_waiter(reader)
-        self._reply(reader.requester, reader.message, is_admitted=True)
+    def _wake(self, waiter: KeyWaiter) -> None:
+        self._remove_waiter(waiter)
+        self._reply(waiter.requester, waiter.message, is_admitted=True)
 
-    def _remove_waiter(self, reader: KeyWaiter) -> None:
+    def _remove_waiter(self, waiter: KeyWaiter) -> None:
         self._waiter_count -= 1
-        self._watched_key_count -= len(reader.message.keys)
-        reader.requester.on_close.pop(reader.message.rid, None)
-        if reader.deadline is not None:
-            reader.deadline.cancel()
-        for key in dict.fromkeys(reader.message.keys):
-            readers = self._waiters_by_key[key]
-            del readers[reader]
-            if not readers:
+        self._watched_key_count -= len(waiter.message.keys)
+        waiter.requester.on_close.pop(waiter.message.rid, None)
+        if waiter.deadline is not None:
+            waiter.deadline.cancel()
+        for key in dict.fromkeys(waiter.message.keys):
+            waiters = self._waiters_by_key[key]
+            del waiters[waiter]
+            if not waiters:
                 del self._waiters_by_key[key]
 
-    def _reply(self, asker: Requester, message: m.ReadNotes, *, is_admitted: bool = False) -> None:
+    def _reply(self, requester: Requester, message: m.ReadNotes, *, is_admitted: bool = False) -> None:
         self._replica.chunked_replies.reply(
-            asker, message.rid, self._read_values(asker, message), is_admitted=is_admitted
+            requester, message.rid, self._read_values(requester, message), is_admitted=is_admitted
         )
 
-    def _read_values(self, asker: Requester, message: m.ReadNotes) -> Iterator[None]:
-        """What is written meanwhile may be in it, and then comes again to who asks for what is behind its index."""
+    def _read_values(self, requester: Requester, message: m.ReadNotes) -> Iterator[None]:
+        """Read the values in chunks and send them.
+
+        The reply carries the index at which reading began. It may already include later writes, which the client's next
+        read then returns again.
+        """
         index, size, cost = self._replica.applied_index, 0, 0
         values: list[bytes | None] = []
         for key in message.keys:
-            note = key_values.read(self._replica.txn, key)
-            length = 0 if note is None else len(note[1])
+            stored = key_values.read(self._replica.txn, key)
+            length = 0 if stored is None else len(stored[1])
             size, cost = size + length, cost + length + KEY_COST_BYTES
             if values and size > limits.BATCH_BYTES_MAX:
                 break
-            values.append(None if note is None else note[1])
+            values.append(None if stored is None else stored[1])
             if cost >= CHUNK_BYTES:
                 cost = 0
                 yield
-        asker.send(m.ReadNotesReply(message.rid, index, values))
+        requester.send(m.ReadNotesReply(message.rid, index, values))

@@ -1,8 +1,10 @@
-"""Whether an answer is of the type that was asked for. The first one counts, so a slip would be for good: the function
-that asked would fail with it at each attempt.
+"""Validates a promise's value against the type that the waiting task expects.
 
-The question has its type with it, as JSON Schema. Looked at is the kind of the whole, and which members it must have.
-Who reads the answer has the last word.
+Only the first completion of a promise counts. A value of the wrong type would therefore be permanent, and the waiting
+task would fail on every attempt.
+
+The promise carries its type as a JSON Schema. The broker checks only the top-level type and the required properties.
+The task validates the value fully when it reads it.
 """
 
 from __future__ import annotations
@@ -27,10 +29,11 @@ JSON_TYPES: Final[Mapping[str, tuple[tuple[type, ...], str]]] = {
     "array": ((list,), "a list"),
     "object": ((dict,), "an object"),
 }
+"""For each JSON Schema type, the Python types that match it and its description in error messages."""
 
 
 def check_promise_value(txn: ReadTxn, id: bytes, content_type: str, data: bytes) -> None:
-    """Raises InvalidRequest."""
+    """Raise InvalidRequest if a JSON value does not match the schema of the promise with this ID."""
     raw = txn.get(Table.SPECS, id)
     if raw is None or content_type != JSON or len(data) > VALIDATED_BYTES_MAX:
         return
@@ -39,22 +42,25 @@ def check_promise_value(txn: ReadTxn, id: bytes, content_type: str, data: bytes)
         return
     try:
         value = json.loads(data)
-        bound = find_violation(json.loads(schema), value)
+        expected = find_violation(json.loads(schema), value)
     except (ValueError, RecursionError):
         return
-    if bound is not None:
-        raise InvalidRequest.of("the answer", value, f"must be {bound}")
+    if expected is not None:
+        raise InvalidRequest.of("the answer", value, f"must be {expected}")
 
 
 def find_violation(schema: Any, value: Any) -> str | None:
-    """What it must be and is not. schema: somebody has submitted it, so it may be anything."""
+    """Describe what ``value`` must be if it violates the schema, or return None if it matches.
+
+    The schema comes from a client, so it may be any JSON value.
+    """
     kind = schema.get("type") if isinstance(schema, dict) else None
     if not isinstance(kind, str) or kind not in JSON_TYPES:
         return None
-    types, words = JSON_TYPES[kind]
+    types, description = JSON_TYPES[kind]
     if type(value) not in types:
-        return words
-    needed = schema.get("required") if kind == "object" else None
-    names = needed if isinstance(needed, list) else []
+        return description
+    required = schema.get("required") if kind == "object" else None
+    names = required if isinstance(required, list) else []
     missing = [name for name in names if isinstance(name, str) and name not in value]
     return f"an object with {', '.join(missing)}" if missing else None

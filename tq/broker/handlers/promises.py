@@ -1,4 +1,4 @@
-"""SETTLE: somebody answers a promise."""
+"""The handler for SETTLE, which completes or fails a promise."""
 
 from __future__ import annotations
 
@@ -24,36 +24,37 @@ class PromiseHandlers:
         self._replica = replica
         self._leadership = leadership
 
-    def settle(self, asker: Requester, message: m.Settle) -> None:
+    def settle(self, requester: Requester, message: m.Settle) -> None:
+        """Validate the promise and its value, then propose the outcome."""
         rid, promise, (outcome, body) = message.rid, message.promise, message.answer
-        described = self._check_promise(asker, promise)
-        id = promise if described is None else described.id
+        promise_spec = self._check_promise(requester, promise)
+        id = promise if promise_spec is None else promise_spec.id
         if outcome == Outcome.COMPLETE:
             check_promise_value(self._replica.txn, id, *body)
         if outcome == FAIL:
             body = [mask_secrets(text) for text in body]
         size = ITEM_BYTES + len(promise) + sum(map(len, body))
-        by = asker.principal.name or asker.peer
-        reply = make_responder(asker, rid, lambda answer, index: m.SettleReply(rid, index, *answer))
+        actor = requester.principal.name or requester.peer
+        reply = make_responder(requester, rid, lambda result, index: m.SettleReply(rid, index, *result))
 
-        def decided(answer: object, index: int = 0) -> None:
-            if described is not None and isinstance(answer, TqError):
-                answer = scoped_ids.redact_settle_error(self._replica.txn, asker, described, answer)
-            reply(answer, index)
+        def on_applied(result: object, index: int = 0) -> None:
+            if promise_spec is not None and isinstance(result, TqError):
+                result = scoped_ids.redact_settle_error(self._replica.txn, requester, promise_spec, result)
+            reply(result, index)
 
-        self._leadership.propose(Settle(promise, [outcome, body], by), 1, size, decided)
+        self._leadership.propose(Settle(promise, [outcome, body], actor), 1, size, on_applied)
 
-    def _check_promise(self, asker: Requester, promise: bytes) -> Spec | None:
+    def _check_promise(self, requester: Requester, promise: bytes) -> Spec | None:
         """Raise TqError unless the caller may complete the promise. Return its spec, or None if it is given by id."""
         txn = self._replica.txn
         if len(promise) == limits.ID_BYTES:
-            check_task(txn, asker, promise)
+            check_task(txn, requester, promise)
             return None
         check_value_count("promise", [promise], len(promise))
-        refused = secret_scan.check_specs([promise]) or find_hidden_specs(txn, asker, [promise])
-        if refused:
-            raise refused[0]
-        described = parse(promise)
-        if scoped_ids.is_hidden_id(txn, asker, described.id):
+        rejected = secret_scan.check_specs([promise]) or find_hidden_specs(txn, requester, [promise])
+        if rejected:
+            raise rejected[0]
+        promise_spec = parse(promise)
+        if scoped_ids.is_hidden_id(txn, requester, promise_spec.id):
             raise scoped_ids.name_conflict()
-        return described
+        return promise_spec

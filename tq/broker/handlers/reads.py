@@ -1,8 +1,7 @@
-"""What is asked of the tasks and queues: answered from the open transaction, at the
-applied index of the node that is asked.
+"""Handlers that read tasks, queues and schedules from the store's open transaction, at this node's applied index.
 
-Two things can be waited for first: an index that the client has seen elsewhere (``min_index``), and the word of a
-majority that no other node leads (``linearizable``). WAIT_TASK waits for the end of its task besides.
+A read can first wait for two things: an index that the client has seen on another node (``min_index``), and a quorum's
+confirmation that this node is still the leader (``linearizable``). WAIT_TASK additionally waits for its task to finish.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from tq.statemachine.views.task_view import view_bytes
 
 CRONS_PER_CHUNK: Final = 50
 CRONS_SCANNED_MAX: Final = 1_000
-"""For a page, of those that do not exist for who asks."""
+"""The maximum number of schedules to examine for one page, including those that are hidden from the caller."""
 
 
 @attrs.frozen(eq=False)
@@ -50,197 +49,229 @@ class ReadHandlers:
     def _new_cron_names(self) -> CronNameIndex:
         return CronNameIndex(self._replica)
 
-    def get_task(self, asker: Requester, message: m.GetTask) -> None:
+    def get_task(self, requester: Requester, message: m.GetTask) -> None:
         def reply() -> tuple[m.Message, int]:
-            task = self._read_task(asker, message.id, message.parts)
+            task = self._read_task(requester, message.id, message.parts)
             return m.GetReply(message.rid, self._replica.applied_index, task), view_bytes(task)
 
         self._when_readable(
-            asker,
+            requester,
             message.rid,
             message.min_index,
-            lambda: self._replica.chunked_replies.send(asker, message.rid, reply),
+            lambda: self._replica.chunked_replies.send(requester, message.rid, reply),
             linearizable=message.linearizable,
         )
 
-    def get_states(self, asker: Requester, message: m.GetStates) -> None:
-        def answer() -> None:
+    def get_states(self, requester: Requester, message: m.GetStates) -> None:
+        def respond() -> None:
             txn = self._replica.txn
-            hidden = find_hidden_tasks(txn, asker, message.ids)
-            found = [None if place in hidden else queries.state_of(txn, id) for place, id in enumerate(message.ids)]
-            asker.send(m.StatesReply(message.rid, self._replica.applied_index, found))
+            hidden = find_hidden_tasks(txn, requester, message.ids)
+            states = [
+                None if position in hidden else queries.state_of(txn, id) for position, id in enumerate(message.ids)
+            ]
+            requester.send(m.StatesReply(message.rid, self._replica.applied_index, states))
 
         check_range("ids", len(message.ids), 1, limits.BATCH_TASKS_MAX)
-        self._when_readable(asker, message.rid, message.min_index, answer)
+        self._when_readable(requester, message.rid, message.min_index, respond)
 
-    def list_tasks(self, asker: Requester, message: m.ListTasks) -> None:
-        rid, seen = message.rid, asker.principal.queues
+    def list_tasks(self, requester: Requester, message: m.ListTasks) -> None:
+        rid, visible = message.rid, requester.principal.queues
         page = message.filter, message.limit, message.cursor
-        shown_so: dict[str, Any] = {"oldest_first": message.oldest_first, "payload_bytes": message.payload_bytes}
+        view_options: dict[str, Any] = {"oldest_first": message.oldest_first, "payload_bytes": message.payload_bytes}
 
         def reply(tasks: Iterable[dict[str, Any]], cursor: bytes | None) -> None:
-            shown = [self._prepare_task(asker, task) for task in tasks]
-            asker.send(m.ListReply(rid, self._replica.applied_index, shown, cursor))
+            views = [self._prepare_task(requester, task) for task in tasks]
+            requester.send(m.ListReply(rid, self._replica.applied_index, views, cursor))
 
-        def pieces() -> Iterator[None]:
-            reply(*(yield from list_visible_tasks(lambda: self._replica.txn, *page, seen, **shown_so)))
+        def list_in_chunks() -> Iterator[None]:
+            reply(*(yield from list_visible_tasks(lambda: self._replica.txn, *page, visible, **view_options)))
 
-        def answer() -> None:
-            if seen.is_unrestricted:
-                reply(*queries.list_tasks(self._replica.txn, *page, **shown_so))
+        def respond() -> None:
+            if visible.is_unrestricted:
+                reply(*queries.list_tasks(self._replica.txn, *page, **view_options))
             else:
-                self._replica.chunked_replies.reply(asker, rid, pieces())
+                self._replica.chunked_replies.reply(requester, rid, list_in_chunks())
 
-        self._when_readable(asker, rid, message.min_index, answer, linearizable=message.linearizable)
+        self._when_readable(requester, rid, message.min_index, respond, linearizable=message.linearizable)
 
-    def wait_task(self, asker: Requester, message: m.WaitTask) -> None:
+    def wait_task(self, requester: Requester, message: m.WaitTask) -> None:
+        """Send the task when it has finished, or when ``wait_ms`` has passed."""
         id, rid = message.id, message.rid
 
         def reply() -> tuple[m.WaitReply, int]:
-            task = self._read_task(asker, id, message.parts)
+            task = self._read_task(requester, id, message.parts)
             ended = task["state"] in FINAL_STATE_NAMES
             return m.WaitReply(rid, self._replica.applied_index, ended, task), view_bytes(task)
 
-        def ended(_in_time: bool) -> None:
-            asker.on_close.pop(rid, None)
-            self._replica.chunked_replies.send(asker, rid, reply)
+        def on_wait_over(_in_time: bool) -> None:
+            requester.on_close.pop(rid, None)
+            self._replica.chunked_replies.send(requester, rid, reply)
 
-        def look() -> None:
-            now = [reply()]
-            if now[0][0].ended or message.wait_ms == 0:
-                self._replica.chunked_replies.send(asker, rid, lambda: now.pop() if now else reply())
+        def reply_or_wait() -> None:
+            first_reply = [reply()]
+            if first_reply[0][0].ended or message.wait_ms == 0:
+                self._replica.chunked_replies.send(
+                    requester, rid, lambda: first_reply.pop() if first_reply else reply()
+                )
             else:
-                asker.on_close[rid] = self._replica.waits.wait_for_task(id, message.wait_ms, ended)
+                requester.on_close[rid] = self._replica.waits.wait_for_task(id, message.wait_ms, on_wait_over)
 
-        self._replica.when_applied(asker, rid, message.min_index, look)
+        self._replica.when_applied(requester, rid, message.min_index, reply_or_wait)
 
-    def get_inputs(self, asker: Requester, message: m.GetInputs) -> None:
+    def get_inputs(self, requester: Requester, message: m.GetInputs) -> None:
+        """Send the next page of a running task's inputs to the worker that holds it."""
         txn = self._replica.txn
-        strange = find_hidden_leases(txn, self._leases, asker, [(message.id, message.fence)])
+        hidden = find_hidden_leases(txn, self._leases, requester, [(message.id, message.fence)])
         rows, cursor = (
-            (None, None) if strange else queries.read_more_inputs(txn, message.id, message.fence, message.cursor)
+            (None, None) if hidden else queries.read_more_inputs(txn, message.id, message.fence, message.cursor)
         )
-        asker.send(m.InputsReply(message.rid, self._replica.applied_index, rows, cursor))
+        requester.send(m.InputsReply(message.rid, self._replica.applied_index, rows, cursor))
 
-    def get_steps(self, asker: Requester, message: m.GetSteps) -> None:
+    def get_steps(self, requester: Requester, message: m.GetSteps) -> None:
         id, rid = message.id, message.rid
 
         def reply() -> tuple[m.Message, int]:
             txn = self._replica.txn
-            is_hidden = find_hidden_tasks(txn, asker, [id])
+            is_hidden = find_hidden_tasks(txn, requester, [id])
             rows, cursor = (None, None) if is_hidden else queries.read_steps(txn, id, message.cursor)
             size = sum([len(row) for _time_ms, row in rows or ()])
             return m.StepsReply(rid, self._replica.applied_index, rows, cursor), size
 
         self._replica.when_applied(
-            asker, rid, message.min_index, lambda: self._replica.chunked_replies.send(asker, rid, reply)
+            requester, rid, message.min_index, lambda: self._replica.chunked_replies.send(requester, rid, reply)
         )
 
-    def explain(self, asker: Requester, message: m.ExplainTask) -> None:
-        def answer() -> None:
+    def explain(self, requester: Requester, message: m.ExplainTask) -> None:
+        def respond() -> None:
             txn = self._replica.txn
-            check_task(txn, asker, message.id)
-            is_seen = None if asker.principal.queues.is_unrestricted else lambda id: is_task_visible(txn, asker, id)
-            why, task = queries.explain(
-                txn, message.id, self._replica.log_time.now_ms(), queries.worker_coverage(txn), is_seen
+            check_task(txn, requester, message.id)
+            is_visible = (
+                None if requester.principal.queues.is_unrestricted else lambda id: is_task_visible(txn, requester, id)
             )
-            asker.send(m.ExplainReply(message.rid, self._replica.applied_index, why, self._prepare_task(asker, task)))
+            explanation, task = queries.explain(
+                txn, message.id, self._replica.log_time.now_ms(), queries.worker_coverage(txn), is_visible
+            )
+            requester.send(
+                m.ExplainReply(
+                    message.rid, self._replica.applied_index, explanation, self._prepare_task(requester, task)
+                )
+            )
 
-        self._replica.when_applied(asker, message.rid, message.min_index, answer)
+        self._replica.when_applied(requester, message.rid, message.min_index, respond)
 
-    def list_group_members(self, asker: Requester, message: m.GroupMembers) -> None:
-        def answer() -> None:
+    def list_group_members(self, requester: Requester, message: m.GroupMembers) -> None:
+        def respond() -> None:
             txn = self._replica.txn
-            check_task(txn, asker, message.id)
+            check_task(txn, requester, message.id)
             queries.get_task(txn, message.id, 0)  # Raises NotFound with the same message as other reads.
-            found, cursor = queries.group_members(txn, message.id, message.parts, message.limit, message.cursor)
-            members = [self._prepare_task(asker, member) for member in found]
-            asker.send(m.GroupMembersReply(message.rid, self._replica.applied_index, members, cursor))
+            rows, cursor = queries.group_members(txn, message.id, message.parts, message.limit, message.cursor)
+            members = [self._prepare_task(requester, member) for member in rows]
+            requester.send(m.GroupMembersReply(message.rid, self._replica.applied_index, members, cursor))
 
-        self._replica.when_applied(asker, message.rid, message.min_index, answer)
+        self._replica.when_applied(requester, message.rid, message.min_index, respond)
 
-    def list_queues(self, asker: Requester, message: m.Queues) -> None:
-        rid, queues = message.rid, asker.principal.queues
+    def list_queues(self, requester: Requester, message: m.Queues) -> None:
+        rid, queues = message.rid, requester.principal.queues
 
-        def pieces() -> Iterator[None]:
-            look = yield from self._queue_summary.get(message.min_index)
-            found = look.encoded_rows
+        def build_reply() -> Iterator[None]:
+            summary = yield from self._queue_summary.get(message.min_index)
+            encoded_rows = summary.encoded_rows
             if not queues.is_unrestricted:
-                found = [data for row, data in zip(look.rows, found, strict=True) if row["name"] in queues]
+                encoded_rows = [
+                    data for row, data in zip(summary.rows, encoded_rows, strict=True) if row["name"] in queues
+                ]
             try:
-                asker.send_items(m.QueuesReply(rid, look.index, []), found)
+                requester.send_items(m.QueuesReply(rid, summary.index, []), encoded_rows)
             except PayloadTooLarge as error:
                 hint = (
-                    f"cannot list {len(found)} queues: they do not fit into one response. The /metrics endpoint "
+                    f"cannot list {len(encoded_rows)} queues: they do not fit into one response. The /metrics endpoint "
                     "reports all queues"
                 )
                 raise PayloadTooLarge(hint, detail=error.detail) from error
 
         self._replica.when_applied(
-            asker, rid, message.min_index, lambda: self._replica.chunked_replies.reply(asker, rid, pieces())
+            requester, rid, message.min_index, lambda: self._replica.chunked_replies.reply(requester, rid, build_reply())
         )  # fmt: skip
 
-    def list_crons(self, asker: Requester, message: m.Crons) -> None:
-        rid, queues = message.rid, asker.principal.queues
+    def list_crons(self, requester: Requester, message: m.Crons) -> None:
+        """Send one page of schedules if the request has a limit, or else all that match its name."""
+        rid, queues = message.rid, requester.principal.queues
 
-        def pieces() -> Iterator[None]:
+        def build_reply() -> Iterator[None]:
             if message.limit is not None:
-                yield from self._build_crons_page(asker, message, message.limit)
+                yield from self._build_crons_page(requester, message, message.limit)
                 return
             rows: list[tuple[str, bytes]] = []
             txn, now_ms = self._replica.txn, self._replica.log_time.now_ms()
-            for one in crons.select(txn, message.name):
-                row = show_cron(txn, one, now_ms)
+            for schedule in crons.select(txn, message.name):
+                row = show_cron(txn, schedule, now_ms)
                 if row["queue"] in queues:
-                    rows.append((one.name, cbor.dumps(row)))
+                    rows.append((schedule.name, cbor.dumps(row)))
                     if len(rows) % CRONS_PER_CHUNK == 0:
                         yield
-            asker.send_items(m.CronsReply(rid, self._replica.applied_index, []), [row for _name, row in sorted(rows)])
+            requester.send_items(
+                m.CronsReply(rid, self._replica.applied_index, []), [row for _name, row in sorted(rows)]
+            )
 
         self._replica.when_applied(
-            asker, rid, message.min_index, lambda: self._replica.chunked_replies.reply(asker, rid, pieces())
+            requester,
+            rid,
+            message.min_index,
+            lambda: self._replica.chunked_replies.reply(requester, rid, build_reply()),
         )
 
-    def _build_crons_page(self, asker: Requester, message: m.Crons, limit: int) -> Iterator[None]:
-        queues, now_ms = asker.principal.queues, self._replica.log_time.now_ms()
+    def _build_crons_page(self, requester: Requester, message: m.Crons, limit: int) -> Iterator[None]:
+        """Send the visible schedules whose names follow ``message.after``, reading them in chunks."""
+        queues, now_ms = requester.principal.queues, self._replica.log_time.now_ms()
         names = yield from self._cron_names.names_after(message.after)
         rows: list[dict[str, Any]] = []
         size, last = 0, ""
-        for looked, last in enumerate(names, 1):
-            one = crons.find(self._replica.txn, last)
-            if one is not None and parse(one.plan.task).queue in queues:
-                rows.append(show_cron(self._replica.txn, one, now_ms))
-                size += len(one.plan.task)
-            if len(rows) == limit or looked == CRONS_SCANNED_MAX or size > limits.LIST_READ_BYTES_MAX:
+        for scanned, last in enumerate(names, 1):
+            schedule = crons.find(self._replica.txn, last)
+            if schedule is not None and parse(schedule.plan.task).queue in queues:
+                rows.append(show_cron(self._replica.txn, schedule, now_ms))
+                size += len(schedule.plan.task)
+            if len(rows) == limit or scanned == CRONS_SCANNED_MAX or size > limits.LIST_READ_BYTES_MAX:
                 break
-            if looked % CRONS_PER_CHUNK == 0:
+            if scanned % CRONS_PER_CHUNK == 0:
                 yield
-        is_all = not names or last == names[-1]
-        asker.send(m.CronsReply(message.rid, self._replica.applied_index, rows, None if is_all else last))
+        is_last_page = not names or last == names[-1]
+        requester.send(m.CronsReply(message.rid, self._replica.applied_index, rows, None if is_last_page else last))
 
-    # ---- what is shown -----------------------------------------------------------------------------
+    # ---- task views --------------------------------------------------------------------------------
 
-    def _read_task(self, asker: Requester, id: bytes, parts: int) -> dict[str, Any]:
-        check_task(self._replica.txn, asker, id)
-        return self._prepare_task(asker, queries.get_task(self._replica.txn, id, parts))
+    def _read_task(self, requester: Requester, id: bytes, parts: int) -> dict[str, Any]:
+        check_task(self._replica.txn, requester, id)
+        return self._prepare_task(requester, queries.get_task(self._replica.txn, id, parts))
 
-    def _prepare_task(self, asker: Requester, task: dict[str, Any]) -> dict[str, Any]:
-        """What a running task's handler said last stands in the leader's memory; any
-        other node says that it does not know."""
+    def _prepare_task(self, requester: Requester, task: dict[str, Any]) -> dict[str, Any]:
+        """Add a running task's progress to its view, and remove references to hidden tasks.
+
+        Progress exists only in the leader's memory, so other nodes set ``progress_known`` to false.
+        """
         if task["state"] == "running" and "members" not in task:
             task["progress_known"] = self._router.is_serving
             task["progress"] = self._leases.progress_of(task["fence"])
-        return redact_task(self._replica.txn, asker, task)
+        return redact_task(self._replica.txn, requester, task)
 
-    # ---- when it is shown --------------------------------------------------------------------------
+    # ---- read consistency --------------------------------------------------------------------------
 
     def _when_readable(
-        self, asker: Requester, rid: int, min_index: int, go_on: Callable[[], object], *, linearizable: bool = False
+        self,
+        requester: Requester,
+        rid: int,
+        min_index: int,
+        proceed: Callable[[], object],
+        *,
+        linearizable: bool = False,
     ) -> None:
-        """Go on once ``min_index`` is applied here; with a linearizable read, once it is known that this node leads."""
+        """Call ``proceed`` once ``min_index`` is applied.
+
+        A linearizable read first confirms that this node is the leader.
+        """
         if linearizable:
             self._confirm_leader(
-                asker, rid, lambda index: self._replica.when_applied(asker, rid, max(min_index, index), go_on)
+                requester, rid, lambda index: self._replica.when_applied(requester, rid, max(min_index, index), proceed)
             )
         else:
-            self._replica.when_applied(asker, rid, min_index, go_on)
+            self._replica.when_applied(requester, rid, min_index, proceed)

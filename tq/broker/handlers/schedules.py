@@ -1,6 +1,8 @@
-"""Schedules: one is made, changed, paused, removed or run by hand, and apps declare theirs.
+"""Handlers that create, change, pause, remove and trigger schedules, and that accept the schedules that workers
+declare.
 
-Whether an expression and a time zone mean something is judged here, before the log has them: the machine cannot tell.
+Cron expressions and time zones are validated here, before they enter the log, because the state machine cannot
+interpret them.
 """
 
 from __future__ import annotations
@@ -34,8 +36,9 @@ from tq.store.txn import ReadTxn
 COMMAND_BYTES: Final = 1_024
 VALIDATED_PER_CHUNK: Final = 20
 NAMES_PER_CHUNK: Final = 200
-NEXT_RUNS_SHOWN: Final = 3  # of the times to come
+NEXT_RUNS_SHOWN: Final = 3
 ARGUMENTS: Final = {"set": {"plan"}, "remove": set(), "pause": {"reason"}, "resume": set(), "run": set()}
+"""The arguments that each operation accepts, in addition to "by"."""
 
 
 @attrs.frozen(eq=False)
@@ -44,93 +47,101 @@ class CronHandlers:
     _propose: Propose
     _auditor: Auditor
     _pending_queues: dict[str, list[str]] = attrs.field(factory=dict)
-    """By name, the queues of schedules that are on their way into the log."""
+    """The queues of the schedules that are proposed but not yet applied, by schedule name."""
 
-    def change(self, asker: Requester, message: m.SetCron) -> None:
-        change, given, name, rid = message.change, message.arguments, message.name, message.rid
+    def change(self, requester: Requester, message: m.SetCron) -> None:
+        """Validate and propose one operation on a schedule, and reply with the schedule's new state."""
+        change, arguments, name, rid = message.change, message.arguments, message.name, message.rid
         if change not in ARGUMENTS:
             raise Unsupported(f'this broker does not support the schedule operation "{change}"')
-        if not given.keys() <= ARGUMENTS[change] | {"by"}:
+        if not arguments.keys() <= ARGUMENTS[change] | {"by"}:
             allowed = ", ".join(sorted(ARGUMENTS[change] | {"by"}))
-            raise InvalidRequest.of("arguments", sorted(given), f"{change} accepts only {allowed}")
-        by = asker.principal.name or str(given.get("by") or asker.peer)
-        if self._is_hidden(asker, name):
+            raise InvalidRequest.of("arguments", sorted(arguments), f"{change} accepts only {allowed}")
+        actor = requester.principal.name or str(arguments.get("by") or requester.peer)
+        if self._is_hidden(requester, name):
             raise _name_conflict() if change == "set" else crons.not_found(name)
-        command, size = _build_command(message, by, asker)
+        command, size = _build_command(message, actor, requester)
 
-        def reply(_answer: Any, index: int) -> m.Message:
+        def reply(_result: Any, index: int) -> m.Message:
             txn = self._replica.txn
-            now = crons.find(txn, name)
-            shown = None if now is None else show_cron(txn, now, self._replica.log_time.now_ms())
-            return m.SetCronReply(rid, index, shown)
+            schedule = crons.find(txn, name)
+            view = None if schedule is None else show_cron(txn, schedule, self._replica.log_time.now_ms())
+            return m.SetCronReply(rid, index, view)
 
-        named = [(name, command.plan)] if isinstance(command, commands.CronSet) else []
+        plans = [(name, command.plan)] if isinstance(command, commands.CronSet) else []
         self._reserve_names(
-            named,
-            lambda done: self._auditor.propose(asker, command, 2, COMMAND_BYTES + size, done),
-            make_responder(asker, rid, reply),
+            plans,
+            lambda done: self._auditor.propose(requester, command, 2, COMMAND_BYTES + size, done),
+            make_responder(requester, rid, reply),
         )
 
-    def declare(self, asker: Requester, message: m.DeclareCrons) -> None:
-        """One that cannot be taken costs itself alone."""
-        self._replica.chunked_replies.reply(asker, message.rid, self._validate_and_propose(asker, message))
+    def declare(self, requester: Requester, message: m.DeclareCrons) -> None:
+        """Declare a worker's schedules. An invalid schedule gets its own error and does not affect the others."""
+        self._replica.chunked_replies.reply(requester, message.rid, self._validate_and_propose(requester, message))
 
-    def _validate_and_propose(self, asker: Requester, message: m.DeclareCrons) -> Iterator[None]:
-        refused: dict[int, TqError] = {}
+    def _validate_and_propose(self, requester: Requester, message: m.DeclareCrons) -> Iterator[None]:
+        """Validate the declared schedules in chunks, and propose the valid ones."""
+        rejected: dict[int, TqError] = {}
         size = 0
-        for place, (name, fields) in enumerate(message.crons):
+        for position, (name, fields) in enumerate(message.crons):
             try:
                 secret_scan.check_text([name, fields])
-                size += len(_validate_plan(fields, asker).task) + COMMAND_BYTES
+                size += len(_validate_plan(fields, requester).task) + COMMAND_BYTES
             except TqError as error:
-                refused[place] = error
-            if place % VALIDATED_PER_CHUNK == VALIDATED_PER_CHUNK - 1:
+                rejected[position] = error
+            if position % VALIDATED_PER_CHUNK == VALIDATED_PER_CHUNK - 1:
                 yield
-        for place, (name, _fields) in enumerate(message.crons):  # at last, and at once: see ``_take``
-            if place not in refused and self._is_hidden(asker, name):
-                refused[place] = _name_conflict()
+        # Check names last and without yielding, so that no other request can reserve one in between.
+        for position, (name, _fields) in enumerate(message.crons):
+            if position not in rejected and self._is_hidden(requester, name):
+                rejected[position] = _name_conflict()
         check_batch_bytes("crons", size, "schedules")
-        taken = [row for place, row in enumerate(message.crons) if place not in refused]
+        accepted = [row for position, row in enumerate(message.crons) if position not in rejected]
 
-        def reply(answers: Any, index: int) -> m.Message:
-            errors = {place: to_wire(error) for place, error in refused.items()}
-            return m.DeclareCronsReply(message.rid, index, merge_hidden(answers, errors))
+        def reply(results: Any, index: int) -> m.Message:
+            errors = {position: to_wire(error) for position, error in rejected.items()}
+            return m.DeclareCronsReply(message.rid, index, merge_hidden(results, errors))
 
-        command = commands.CronsDeclare(message.session, taken)
+        command = commands.CronsDeclare(message.session, accepted)
         self._reserve_names(
-            taken,
-            lambda done: self._propose(command, 1 + len(taken), size, done),
-            make_responder(asker, message.rid, reply),
+            accepted,
+            lambda done: self._propose(command, 1 + len(accepted), size, done),
+            make_responder(requester, message.rid, reply),
         )
 
-    def _is_hidden(self, asker: Requester, name: str) -> bool:
-        """Whether there is one of this name, or will be in a moment, in a queue that does not exist for who asks."""
-        if asker.principal.queues.is_unrestricted:
+    def _is_hidden(self, requester: Requester, name: str) -> bool:
+        """Return whether a schedule with this name exists, or is about to exist, in a queue that is hidden from the
+        caller.
+        """
+        if requester.principal.queues.is_unrestricted:
             return False
-        known = crons.find(self._replica.txn, name)
-        queues = [*self._pending_queues.get(name, ()), *([] if known is None else [parse(known.plan.task).queue])]
-        return bool(asker.principal.queues.find_hidden(queues))
+        schedule = crons.find(self._replica.txn, name)
+        queues = [*self._pending_queues.get(name, ()), *([] if schedule is None else [parse(schedule.plan.task).queue])]
+        return bool(requester.principal.queues.find_hidden(queues))
 
     def _reserve_names(
-        self, named: Sequence[Sequence[Any]], propose: Callable[[ResultCallback], object], done: ResultCallback
+        self, plans: Sequence[Sequence[Any]], propose: Callable[[ResultCallback], object], done: ResultCallback
     ) -> None:
-        """named: ``[name, plan]`` each. Two who take a name at the same time must not get past each other."""
-        coming = [(name, parse(ScheduleSpec.from_map(fields).task).queue) for name, fields in named]
+        """Call ``propose``, and reserve the names of the ``[name, plan]`` pairs until the command is applied.
 
-        def decided(answer: object, index: int = 0) -> None:
-            for name, queue in coming:
+        Without the reservation, two restricted callers could pass the check for the same name concurrently.
+        """
+        reservations = [(name, parse(ScheduleSpec.from_map(fields).task).queue) for name, fields in plans]
+
+        def on_applied(result: object, index: int = 0) -> None:
+            for name, queue in reservations:
                 self._pending_queues[name].remove(queue)
                 if not self._pending_queues[name]:
                     del self._pending_queues[name]
-            done(answer, index)
+            done(result, index)
 
-        propose(decided)
-        for name, queue in coming:
+        propose(on_applied)
+        for name, queue in reservations:
             self._pending_queues.setdefault(name, []).append(queue)
 
 
 class CronNameIndex:
-    """The names of all schedules in order, so that a page of them costs a page: the store has them by a hash."""
+    """A sorted index of schedule names. The store orders them by hash, so each page would otherwise scan them all."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -138,16 +149,19 @@ class CronNameIndex:
         self._version: tuple[StateMachine | None, int] = (None, 0)
 
     def names_after(self, name: str) -> Generator[None, None, Sequence[str]]:
-        """Yields after each piece of work: where a schedule has come or gone, they are all looked up again."""
+        """Return the sorted names that follow ``name``.
+
+        If a schedule was added or removed, rebuild the index in chunks.
+        """
         machine = self._replica.machine
-        seen = machine, machine.cron_changes
-        if seen != self._version:
+        version = machine, machine.cron_changes
+        if version != self._version:
             names: list[str] = []
-            for one in crons.iter_names(self._replica.txn):
-                names.append(one)
+            for schedule_name in crons.iter_names(self._replica.txn):
+                names.append(schedule_name)
                 if len(names) % NAMES_PER_CHUNK == 0:
                     yield
-            self._names, self._version = sorted(names), seen
+            self._names, self._version = sorted(names), version
         return self._names[bisect_right(self._names, name) :]
 
 
@@ -155,31 +169,34 @@ def _name_conflict() -> Conflict:
     return Conflict("this name is already used by another schedule. Choose a different name")
 
 
-def _build_command(message: m.SetCron, by: str, asker: Requester) -> tuple[commands.Command, int]:
-    """And what its values weigh."""
-    name, given = message.name, message.arguments
-    operation = message.operation if message.change == "run" else scope_operation_id(asker, message.operation)
+def _build_command(message: m.SetCron, actor: str, requester: Requester) -> tuple[commands.Command, int]:
+    """Return the command for an operation, and the approximate size of its task."""
+    name, arguments = message.name, message.arguments
+    operation = message.operation if message.change == "run" else scope_operation_id(requester, message.operation)
     match message.change:
         case "set":
-            plan = given.get("plan")
+            plan = arguments.get("plan")
             if not isinstance(plan, dict):
                 raise InvalidRequest.of("plan", plan, "must be a map")
-            return commands.CronSet(operation, name, plan, by), len(_validate_plan(plan, asker).task)
+            return commands.CronSet(operation, name, plan, actor), len(_validate_plan(plan, requester).task)
         case "remove":
             return commands.CronRemove(operation, name), 0
         case "run":
             return commands.CronRun(operation, name), limits.CRON_TASK_BYTES_MAX
         case change:
-            return commands.CronPause(operation, name, by, change == "pause", given.get("reason")), 0
+            return commands.CronPause(operation, name, actor, change == "pause", arguments.get("reason")), 0
 
 
-def _validate_plan(fields: Mapping[str, Any], asker: Requester) -> ScheduleSpec:
-    """Judged as a whole. Raises what is wrong with it."""
+def _validate_plan(fields: Mapping[str, Any], requester: Requester) -> ScheduleSpec:
+    """Parse and fully validate a schedule's definition.
+
+    Raise a TqError if it is invalid or the caller may not use it.
+    """
     plan = ScheduleSpec.from_map(fields)
     _run_times(plan)
     for error in secret_scan.check_specs([plan.task]).values():
         raise error
-    check_queues(asker, [parse(plan.task).queue])
+    check_queues(requester, [parse(plan.task).queue])
     return plan
 
 
@@ -187,22 +204,23 @@ def _run_times(plan: ScheduleSpec) -> cron.Timetable:
     return cron.get_timetable(plan.expression, plan.zone, plan.start_ms, plan.end_ms)
 
 
-def show_cron(txn: ReadTxn, one: Schedule, now_ms: int) -> dict[str, Any]:
-    """``next``: the times to come, as this node reckons them; none while it is paused."""
-    return {**crons.to_view(txn, one), "next": list(_next_runs(one, now_ms))}
+def show_cron(txn: ReadTxn, schedule: Schedule, now_ms: int) -> dict[str, Any]:
+    """Return a schedule's view, including its next run times as this node computes them."""
+    return {**crons.to_view(txn, schedule), "next": list(_next_runs(schedule, now_ms))}
 
 
-def _next_runs(one: Schedule, now_ms: int) -> Sequence[int]:
-    if one.paused is not None or (one.is_next_known and one.next_ms is None):
+def _next_runs(schedule: Schedule, now_ms: int) -> Sequence[int]:
+    """Return the next ``NEXT_RUNS_SHOWN`` run times. A paused or finished schedule has none."""
+    if schedule.paused is not None or (schedule.is_next_known and schedule.next_ms is None):
         return []
     try:
-        times = _run_times(one.plan)
-    except InvalidRequest:  # this node has older time zones than the one that took it
+        times = _run_times(schedule.plan)
+    except InvalidRequest:  # This node's time zone data is older than that of the node that accepted the schedule.
         return []
-    found = [one.next_ms] if one.is_next_known and one.next_ms is not None else []
-    while len(found) < NEXT_RUNS_SHOWN:
-        after_ms = times.next_after(found[-1] if found else now_ms)
+    next_times = [schedule.next_ms] if schedule.is_next_known and schedule.next_ms is not None else []
+    while len(next_times) < NEXT_RUNS_SHOWN:
+        after_ms = times.next_after(next_times[-1] if next_times else now_ms)
         if after_ms is None:
             break
-        found.append(after_ms)
-    return found
+        next_times.append(after_ms)
+    return next_times

@@ -1,6 +1,7 @@
-"""What workers say: that they are there and alive, that they want tasks, and how far those are or how they ended.
+"""Handlers for worker requests: sessions, heartbeats, claims, progress, checkpoints, step records and outcomes.
 
-Sessions, claims, results, checkpoints and memories are commands; signs of life and progress are the leader's memory.
+Sessions, claims, outcomes, checkpoints and step records are log commands. Heartbeats and progress exist only in the
+leader's memory.
 """
 
 from __future__ import annotations
@@ -37,162 +38,174 @@ JITTER_SEED_MAX = 1 << 32
 class WorkerHandlers:
     _replica: Replica
     _leadership: Leadership
-    _lease_config: LeasesSection  # what a worker is told when it registers
+    _lease_config: LeasesSection  # Sent to each worker when it registers.
     _random: Random
     _auditor: Auditor
-    _add_marker: Callable[..., None]  # in the history
+    _add_marker: Callable[..., None]  # Adds a marker to the history charts.
 
     # ---- sessions ----------------------------------------------------------------------------------
 
-    def register(self, asker: Requester, message: m.RegisterWorker) -> None:
+    def register(self, requester: Requester, message: m.RegisterWorker) -> None:
+        """Open a worker session, and reply with its lease, heartbeat and session intervals."""
         types, queues = message.types, message.queues
         check_range("types", len(types), 1, limits.SESSION_TYPES_MAX)
         check_range("queues", len(queues), 1, limits.SESSION_QUEUES_MAX)
 
-        def reply(_answer: Any, index: int) -> m.Message:
-            life = self._leadership.leases.sessions.get(message.session)
-            if life is not None:
-                life.info = secret_scan.mask_values(message.info)
-                self._mark_new_version(life)
-            times = self._lease_config
-            return m.RegisterReply(message.rid, index, times.lease_ms, times.heartbeat_ms, times.session_ms)
+        def reply(_result: Any, index: int) -> m.Message:
+            worker = self._leadership.leases.sessions.get(message.session)
+            if worker is not None:
+                worker.info = secret_scan.mask_values(message.info)
+                self._mark_new_version(worker)
+            lease_config = self._lease_config
+            return m.RegisterReply(
+                message.rid, index, lease_config.lease_ms, lease_config.heartbeat_ms, lease_config.session_ms
+            )
 
-        opened, key = (message.session, message.name, types, queues), asker.principal.key
+        fields, key_id = (message.session, message.name, types, queues), requester.principal.key
         self._leadership.propose(
-            commands.SessionOpen(*opened) if key is None else commands.KeySessionOpen(*opened, key),
+            commands.SessionOpen(*fields) if key_id is None else commands.KeySessionOpen(*fields, key_id),
             1,
             64 + text_bytes(types) + text_bytes(queues),
-            make_responder(asker, message.rid, reply),
+            make_responder(requester, message.rid, reply),
         )
 
-    def _mark_new_version(self, life: WorkerSession) -> None:
-        """A version of tq, or one of the user's code, that no other worker runs, explains a bend in the history."""
-        version, app_version = runs = life.versions
-        if any(runs) and all(
-            other is life or other.versions != runs for other in self._leadership.leases.sessions.values()
+    def _mark_new_version(self, worker: WorkerSession) -> None:
+        """Add a chart marker if no other worker runs this version of tq and of the user's code.
+
+        It may explain a trend.
+        """
+        version, app_version = versions = worker.versions
+        if any(versions) and all(
+            other is worker or other.versions != versions for other in self._leadership.leases.sessions.values()
         ):
             self._add_marker("workers", version=version, app_version=app_version)
 
-    def deregister(self, asker: Requester, message: m.DeregisterWorker) -> None:
+    def deregister(self, requester: Requester, message: m.DeregisterWorker) -> None:
         rid = message.rid
         self._leadership.propose(
             commands.SessionClose(message.session),
             limits.SESSION_TASKS_MAX,
             32,
-            make_responder(asker, rid, lambda _answer, index: m.DeregisterReply(rid, index)),
+            make_responder(requester, rid, lambda _result, index: m.DeregisterReply(rid, index)),
         )
 
-    def heartbeat(self, asker: Requester, message: m.Heartbeat) -> None:
-        life = self._touch_session(message.session)
-        life.stats = secret_scan.mask_values(message.stats)
+    def heartbeat(self, requester: Requester, message: m.Heartbeat) -> None:
+        worker = self._touch_session(message.session)
+        worker.stats = secret_scan.mask_values(message.stats)
         cancel, lost = self._leadership.leases.heartbeat(message.session, message.tasks)
-        asker.send(m.HeartbeatReply(message.rid, cancel, lost, self._replica.machine.should_drain(message.session)))
+        requester.send(m.HeartbeatReply(message.rid, cancel, lost, self._replica.machine.should_drain(message.session)))
 
-    def drain(self, asker: Requester, message: m.DrainWorker) -> None:
-        """Names are of people, so two sessions may have one."""
-        wanted, seen, rid = message.worker, asker.principal.queues, message.rid
-        session_id = wanted.replace("-", "").lower()
+    def drain(self, requester: Requester, message: m.DrainWorker) -> None:
+        """Start the graceful shutdown of the workers with a given name or session ID.
+
+        Several sessions can share a name.
+        """
+        target, visible, rid = message.worker, requester.principal.queues, message.rid
+        session_id = target.replace("-", "").lower()
         sessions = [
             session
-            for session, life in self._leadership.leases.sessions.items()
-            if (wanted == life.name or session_id == session.hex()) and not seen.find_hidden(life.queues)
+            for session, worker in self._leadership.leases.sessions.items()
+            if (target == worker.name or session_id == session.hex()) and not visible.find_hidden(worker.queues)
         ]
-        left = list(sessions)
+        remaining = list(sessions)
 
-        def go_on(answer: object = None, index: int = 0) -> None:
-            """One after the other, so that there is one answer."""
-            if isinstance(answer, TqError) and not isinstance(answer, NotFound):  # else it has ended meanwhile
-                asker.send_error(rid, answer)
-            elif left:
-                command = commands.SessionDrain(left.pop())
-                run_or_send_error(asker, rid, lambda: self._auditor.propose(asker, command, 1, 32, go_on))
+        def drain_next(result: object = None, index: int = 0) -> None:
+            """Drain the sessions one after another, so that the request gets one response."""
+            # NotFound means that the session has already ended.
+            if isinstance(result, TqError) and not isinstance(result, NotFound):
+                requester.send_error(rid, result)
+            elif remaining:
+                command = commands.SessionDrain(remaining.pop())
+                run_or_send_error(requester, rid, lambda: self._auditor.propose(requester, command, 1, 32, drain_next))
             else:
-                asker.send(m.DrainWorkerReply(rid, index, sessions))
+                requester.send(m.DrainWorkerReply(rid, index, sessions))
 
-        go_on()
+        drain_next()
 
     # ---- tasks -------------------------------------------------------------------------------------
 
-    def claim(self, asker: Requester, message: m.ClaimTask) -> None:
+    def claim(self, requester: Requester, message: m.ClaimTask) -> None:
         session = message.session
-        life = self._touch_session(session)
-        self._leadership.lease_holders.set_connection(session, asker)
-        queues = tuple(message.queues) or life.queues
+        worker = self._touch_session(session)
+        self._leadership.lease_holders.set_connection(session, requester)
+        queues = tuple(message.queues) or worker.queues
         fields, slots = (session, message.seq, list(queues), message.max_n), message.slots
         claim = commands.Claim(*fields) if slots is None else commands.ClaimAhead(*fields, slots)
-        self._leadership.claims.claim(asker, message.rid, claim, queues, life.types, message.wait_ms)
+        self._leadership.claims.claim(requester, message.rid, claim, queues, worker.types, message.wait_ms)
 
-    def give_up(self, asker: Requester, message: m.GiveUp) -> None:
-        """Nobody waits for that request any more: it is answered, and what a claim was granted goes back."""
-        forget = asker.on_close.pop(message.request, None)
-        if forget is not None:
-            forget()
-            asker.send_error(message.request, BrokerUnavailable("the client abandoned this request"))
+    def give_up(self, requester: Requester, message: m.GiveUp) -> None:
+        """Abandon an earlier request: respond to it now, and release any tasks that were granted if it was a claim."""
+        cancel_wait = requester.on_close.pop(message.request, None)
+        if cancel_wait is not None:
+            cancel_wait()
+            requester.send_error(message.request, BrokerUnavailable("the client abandoned this request"))
         elif message.claim is not None:
             session, seq = message.claim
-            self._leadership.claims.give_up(asker, message.request, session, seq)
-        asker.send(m.GiveUpReply(message.rid))
+            self._leadership.claims.give_up(requester, message.request, session, seq)
+        requester.send(m.GiveUpReply(message.rid))
 
-    def report(self, asker: Requester, message: m.TaskResult) -> None:
+    def report(self, requester: Requester, message: m.TaskResult) -> None:
+        """Propose the outcomes of a worker's attempts, after masking secrets in their errors."""
         rid = message.rid
         check_range("items", len(message.items), 1, limits.BATCH_TASKS_MAX)
         self._leadership.leases.touch(message.session)
-        items, strange = self._split_hidden(asker, message.items)
+        items, hidden = self._split_hidden(requester, message.items)
         if not items:
-            asker.send(m.ResultReply(rid, self._replica.applied_index, merge_hidden(items, strange)))
+            requester.send(m.ResultReply(rid, self._replica.applied_index, merge_hidden(items, hidden)))
             return
-        items = redact_outcomes(self._replica.txn, asker, items)
-        size = awaited = 0
+        items = redact_outcomes(self._replica.txn, requester, items)
+        size = awaited_count = 0
         for item in items:
             body = item[3]
             if item[2] == WAIT:
-                awaited += len(body[0])
+                awaited_count += len(body[0])
                 size += limits.ID_BYTES * sum(map(len, body[3:]))
             elif item[2] == COMPLETE:
                 size += len(body[1])
             elif item[2] == FAIL:
                 body[0] = [mask_secrets(text) for text in body[0]]
                 size += sum([len(text.encode()) for text in body[0]])
-        size += awaited * AWAITED_BYTES
+        size += awaited_count * AWAITED_BYTES
         check_batch_bytes("items", size, "results")
         self._leadership.propose(
             commands.Report(message.session, items, self._random.below(JITTER_SEED_MAX)),
-            len(items) + awaited,
+            len(items) + awaited_count,
             size + len(items) * ITEM_BYTES,
             make_responder(
-                asker, rid, lambda answers, index: m.ResultReply(rid, index, merge_hidden(answers, strange))
+                requester, rid, lambda results, index: m.ResultReply(rid, index, merge_hidden(results, hidden))
             ),
         )
 
-    def progress(self, asker: Requester, message: m.Progress) -> None:
+    def progress(self, requester: Requester, message: m.Progress) -> None:
         self._touch_session(message.session)
         items = [[*rest, note and mask_secrets(note)] for *rest, note in message.items]
         self._leadership.leases.record_progress(message.session, items)
         if message.last_lines:
-            self._store_last_lines(asker, message.last_lines)
-        asker.send(m.ProgressReply(message.rid))
+            self._store_last_lines(requester, message.last_lines)
+        requester.send(m.ProgressReply(message.rid))
 
-    def _store_last_lines(self, asker: Requester, items: list[Any]) -> None:
+    def _store_last_lines(self, requester: Requester, items: list[Any]) -> None:
+        """Store the last log lines of running tasks in the key-value store."""
         machine, txn = self._replica.machine, self._replica.txn
         if machine.format < commands.NotesChange.SINCE:
             return  # Log lines are no reason to raise the format, which would prevent a rollback.
         keep_ms = min(last_log_lines.KEEP_MS_MAX, machine.settings.dead_keep_ms)
         notes: list[Any] = [
             [int(commands.NoteAction.SET), key, value, keep_ms]
-            for id, fence, text in self._split_hidden(asker, items)[0]
+            for id, fence, text in self._split_hidden(requester, items)[0]
             for key, value in last_log_lines.notes_for(txn, id, fence, mask_secrets(text)).items()
         ]
         if notes:
             size = sum([len(note[1]) + len(note[2]) + ITEM_BYTES for note in notes])
-            self._leadership.propose(commands.NotesChange(notes), len(notes), size, lambda _answer, _index: None)
+            self._leadership.propose(commands.NotesChange(notes), len(notes), size, lambda _result, _index: None)
 
-    def checkpoint(self, asker: Requester, message: m.Checkpoint) -> None:
+    def checkpoint(self, requester: Requester, message: m.Checkpoint) -> None:
         rid = message.rid
         check_range("items", len(message.items), 1, limits.SESSION_TASKS_MAX)
         self._leadership.leases.touch(message.session)
-        items, strange = self._split_hidden(asker, message.items)
+        items, hidden = self._split_hidden(requester, message.items)
         if not items:
-            asker.send(m.CheckpointReply(rid, self._replica.applied_index, merge_hidden(items, strange)))
+            requester.send(m.CheckpointReply(rid, self._replica.applied_index, merge_hidden(items, hidden)))
             return
         size = sum([len(data or b"") for _id, _fence, _number, data in items])
         check_batch_bytes("items", size, "checkpoints")
@@ -201,47 +214,49 @@ class WorkerHandlers:
             len(items),
             size + len(items) * ITEM_BYTES,
             make_responder(
-                asker, rid, lambda answers, index: m.CheckpointReply(rid, index, merge_hidden(answers, strange))
+                requester, rid, lambda results, index: m.CheckpointReply(rid, index, merge_hidden(results, hidden))
             ),
         )
 
-    def append_steps(self, asker: Requester, message: m.Remember) -> None:
+    def append_steps(self, requester: Requester, message: m.Remember) -> None:
+        """Propose new records for the step logs of durable tasks, together with their compensation tasks."""
         rid, items = message.rid, message.items
         check_range("items", len(items), 1, limits.BATCH_TASKS_MAX)
         self._leadership.leases.touch(message.session)
         undos = [item[4] for item in items if item[4] is not None]
         if undos:
-            for refused in (
+            for rejected in (
                 *secret_scan.check_specs(undos).values(),
-                *find_hidden_specs(self._replica.txn, asker, undos).values(),
+                *find_hidden_specs(self._replica.txn, requester, undos).values(),
             ):
-                raise refused
+                raise rejected
         size = sum([len(item[3]) for item in items]) + sum(map(len, undos))
         check_batch_bytes("items", size, "step records")
-        items, strange = self._split_hidden(asker, items)
+        items, hidden = self._split_hidden(requester, items)
         if not items:
             machine = self._replica.machine
-            asker.send(m.RememberReply(rid, machine.index, machine.time_ms, merge_hidden(items, strange)))
+            requester.send(m.RememberReply(rid, machine.index, machine.time_ms, merge_hidden(items, hidden)))
             return
 
-        def reply(answer: Any, index: int) -> m.Message:
-            time_ms, answers = answer
-            return m.RememberReply(rid, index, time_ms, merge_hidden(answers, strange))
+        def reply(result: Any, index: int) -> m.Message:
+            time_ms, results = result
+            return m.RememberReply(rid, index, time_ms, merge_hidden(results, hidden))
 
         self._leadership.propose(
-            commands.Remember(items), len(items), size + len(items) * ITEM_BYTES, make_responder(asker, rid, reply)
+            commands.Remember(items), len(items), size + len(items) * ITEM_BYTES, make_responder(requester, rid, reply)
         )
 
-    def _split_hidden(self, asker: Requester, items: list[Any]) -> tuple[list[Any], dict[int, Any]]:
-        """Those of tasks that exist for who asks, and by place what the others are answered.
+    def _split_hidden(self, requester: Requester, items: list[Any]) -> tuple[list[Any], dict[int, Any]]:
+        """Return the items whose tasks the caller may see, and the results for the hidden items by position.
 
-        Raises PermissionDenied: a worker with another key has one.
+        Raises:
+            PermissionDenied: One of the tasks is leased to a worker with another API key.
         """
-        strange = find_hidden_leases(self._replica.txn, self._leadership.leases, asker, items)
-        return [item for place, item in enumerate(items) if place not in strange] if strange else items, strange
+        hidden = find_hidden_leases(self._replica.txn, self._leadership.leases, requester, items)
+        return [item for position, item in enumerate(items) if position not in hidden] if hidden else items, hidden
 
     def _touch_session(self, session: bytes) -> WorkerSession:
-        """It has shown life. Raises SessionLost."""
+        """Extend a session's lifetime and return it. Raise SessionLost if it has ended."""
         if not self._leadership.leases.touch(session):
             raise session_lost_error()
         return self._leadership.leases.sessions[session]

@@ -1,18 +1,22 @@
-"""Free disk: below the watermark submissions are refused, and the last of it is kept for what makes room again.
+"""Disk space protection: rejects submissions below a watermark, and reserves the last space for operations that free
+some.
 
-Theory
-- What the store has in its file and does not use counts as free, because the next changes go there; so does the log
-  that can be cut. While the disk is ``tight`` the log keeps, for members that are behind, as much as is still free
-  above the watermark, and nothing below it: a member that lacks what was cut needs a copy of the state, and for that
-  there may be no room. What is on its way to the disk does not count.
-- Results go on below the watermark, but none of them gets at the **reserve**, however they are batched: what has no
-  room above it is refused, and reported again. Short ones are no burden. The reserve is for claims, cancels and purges:
-  LMDB writes to new places before it frees old ones, so on a full disk nothing could be deleted.
-- Nothing is taken that the disk itself has no room for, be the store as empty as it may: first it stands in the log.
-- A leader may have room and still must not take more: if the followers that have room are too few to commit anything,
-  the next entries would fill the disks of the others, and those nodes stop. A follower that is away counts as one
-  without room while another has none; if all that is wrong is that some are away, this is not the disk's affair.
-- Between two looks it is reckoned what was taken since, so that a burst does not pass the mark unseen.
+- Unused space in the store's file counts as free, because new data goes there. So does the part of the log that can be
+  compacted. Data that is accepted but not yet written counts as used.
+- While the disk is *tight* (near the watermark), the log retained for lagging followers is limited to the space above
+  the watermark. The log is not compacted further than necessary, because a follower that misses entries needs a
+  snapshot, for which there may be no space.
+- Results are still accepted below the watermark, but they can never use the *reserve*, however they are batched. A
+  result that does not fit is rejected, and the worker reports it again. Small results are always accepted. The reserve
+  is for claims, cancellations and purges: LMDB writes new pages before it frees old ones, so nothing could be deleted
+  on a full disk.
+- A command is rejected if the disk itself cannot hold it, even if the store has unused space, because it is written to
+  the log first.
+- A leader with free space also rejects submissions if too few followers have space to commit them. Further entries
+  would fill the other followers' disks and stop those nodes. An unreachable follower counts as full, but only while
+  another follower is actually low on space.
+- Between two measurements, the size of accepted commands is added up, so that a burst cannot cross the watermark
+  unnoticed.
 """
 
 from __future__ import annotations
@@ -33,71 +37,76 @@ from tq.statemachine.commands import Checkpoint, Command, Remember, Report, Sett
 from tq.system import Clock, Disk, RealDisk
 
 CHECK_INTERVAL_MS = 1_000
-COPIES = 2  # what is taken stands in the log, and then in the store
+COPIES = 2  # Accepted data is written twice: to the log and to the store.
 RESERVE_BYTES_MAX = 64 * limits.MIB
-TIGHT_BYTES = 64 * limits.MIB  # above the watermark: the log is cut before anything is refused
-DATA_COMMANDS = (Submit, Report, Checkpoint, Remember, Settle)  # of what users want to keep
-SMALL_ITEM_BYTES = 1 * limits.KIB  # what a task is that is no burden
+TIGHT_BYTES = 64 * limits.MIB  # This far above the watermark, the log shrinks before anything is rejected.
+DATA_COMMANDS = (Submit, Report, Checkpoint, Remember, Settle)  # Commands that carry user data.
+SMALL_ITEM_BYTES = 1 * limits.KIB  # Commands with at most this size per task are always accepted.
 SAMPLE_INTERVAL_MS: Final = 600_000
 SAMPLES_MAX: Final = 144
 SAMPLES_MIN: Final = 18
-"""Three hours: a cluster that was just started fills its disk, and then does not."""
+"""A forecast needs three hours of samples, because a new cluster's disk usage grows at first and then levels off."""
 FORECAST_HORIZON_MS: Final = 90 * 86_400_000
 
 
 class DiskUsage:
-    """What of the disk is taken only for the moment, and what is about to be taken."""
+    """Reports the disk space that can be reclaimed, and the space that pending writes will need."""
 
     def __init__(self, context: NodeContext, proposer: Proposer) -> None:
         self._store = context.store
         self._journal = context.node.journal
         self._proposer = proposer
-        self._accepted_since_idle_bytes = 0  # taken since all was done last
+        self._accepted_since_idle_bytes = 0
 
     @property
     def compactable_log_bytes(self) -> int:
-        """Of the log, that go when it is cut."""
+        """The space that compacting the log would free."""
         return max(0, self._journal.statistics().bytes - LOW_DISK_SEGMENT_BYTES)
 
     @property
     def reusable_bytes(self) -> int:
-        """That the store has and does not use."""
+        """The unused space in the store's file."""
         store = self._store.statistics()
         return max(0, store.file_bytes - store.used_bytes)
 
     @property
     def dirty_bytes(self) -> int:
-        """That the store will write."""
+        """The size of the changes that the store's next checkpoint will write."""
         return self._store.dirty_bytes
 
-    def pending_bytes(self, taken_bytes: int) -> int:
-        """What the log will write, and then the store; ``taken_bytes`` were taken since this was asked last."""
+    def pending_bytes(self, accepted_bytes: int) -> int:
+        """Estimate the bytes that the log, and later the store, still have to write.
+
+        ``accepted_bytes`` is the size of the commands accepted since the previous call.
+        """
         proposer = self._proposer
-        self._accepted_since_idle_bytes = 0 if proposer.is_idle else self._accepted_since_idle_bytes + taken_bytes
+        self._accepted_since_idle_bytes = 0 if proposer.is_idle else self._accepted_since_idle_bytes + accepted_bytes
         queued_bytes = proposer.statistics().queued_bytes
         return queued_bytes + min(max(0, self._accepted_since_idle_bytes - queued_bytes), limits.BATCH_BYTES_MAX)
 
 
 class DiskWatch:
-    """
+    """Measures free disk space and decides which commands still fit.
+
     Attributes:
-        free_bytes: of the disk.
-        is_tight: the watermark is near.
-        log_bytes_max: what the log may keep for members that are behind; None: as much as was configured.
+        free_bytes: The free space at the last measurement.
+        is_tight: Whether the free space is near or below the watermark.
+        log_bytes_max: How much log may be retained for lagging followers. None means the configured amount.
     """
 
-    def __init__(self, disk: Disk, clock: Clock, free_bytes_min: int, use: DiskUsage) -> None:
+    def __init__(self, disk: Disk, clock: Clock, free_bytes_min: int, usage: DiskUsage) -> None:
         self._disk = disk
         self._clock = clock
-        self._usage = use
+        self._usage = usage
         self._free_bytes_min = free_bytes_min
         self._reserve_bytes = min(free_bytes_min // 2, RESERVE_BYTES_MAX)
         self._next_check_ms = 0
-        self._accepted_bytes = 0  # since the last look
-        self._slack_bytes = 0  # may be taken before the next one
-        self._disk_bytes: float = inf  # free on the disk itself; without end while that is far from the mark
-        self._available_bytes: float = inf  # with what can be used again, less the reserve; likewise
-        self._low_peers: dict[str, int] = {}  # their free bytes
+        self._accepted_bytes = 0  # Since the last measurement.
+        self._slack_bytes = 0  # How much can be accepted before measuring again.
+        self._disk_bytes: float = inf  # Free space on the disk itself, or infinity while it is not tight.
+        # Including reclaimable space, excluding the reserve. Infinity while not low.
+        self._available_bytes: float = inf
+        self._low_peers: dict[str, int] = {}  # The free bytes of peers that are low on space.
         self._is_low = False
         self.free_bytes = 0
         self.is_tight = False
@@ -107,7 +116,7 @@ class DiskWatch:
         self._measure()
 
     def set_reserve(self, disk_reserve: DiskReserve) -> None:
-        """Room for a disk that others fill. Call it before anything is written."""
+        """Start managing a reserve against other programs that fill the disk. Call this before anything is written."""
         self._reserve = disk_reserve
         self._measure()
 
@@ -117,80 +126,85 @@ class DiskWatch:
 
     @property
     def is_low(self) -> bool:
-        """From the look that found too little until one finds a twentieth more than the watermark. While it is low each
-        question is a look: others remember the answer for longer."""
+        """Whether submissions must be rejected. Once true, it stays true until free space is 5% above the watermark.
+
+        While it is true, every access measures again, because other nodes and clients act on the value for some time.
+        """
         if self._is_low or self._accepted_bytes > self._slack_bytes:
             self._measure()
         return self._is_low
 
     @property
     def full_in_ms(self) -> int | None:
-        """When submissions will be refused, if it goes on so; None: not soon."""
+        """The time until submissions will be rejected at the current trend, or None if that is not expected soon."""
         return self._trend.full_in_ms(self._clock.monotonic_ms())
 
     def _measure(self) -> None:
+        """Measure the free space, and recompute every limit that is derived from it."""
         self._next_check_ms = self._clock.monotonic_ms() + CHECK_INTERVAL_MS
-        taken_bytes, self._accepted_bytes = self._accepted_bytes, 0
-        mark = self._free_bytes_min
-        bound = mark * 21 // 20 if self._is_low else mark
+        accepted_bytes, self._accepted_bytes = self._accepted_bytes, 0
+        watermark = self._free_bytes_min
+        low_threshold = watermark * 21 // 20 if self._is_low else watermark
         self.free_bytes = self._disk.free_bytes()
         if self._reserve is not None and self._reserve.adjust(
-            self.free_bytes, self._reserve_bytes, is_tight=self.free_bytes < 2 * mark + TIGHT_BYTES
+            self.free_bytes, self._reserve_bytes, is_tight=self.free_bytes < 2 * watermark + TIGHT_BYTES
         ):
             self.free_bytes = self._disk.free_bytes()
-        self._trend.add_sample(self._clock.monotonic_ms(), self.free_bytes - mark)
-        coming_bytes = self._usage.pending_bytes(taken_bytes)
-        log_bytes, store_bytes = self.free_bytes - coming_bytes, self._usage.dirty_bytes + coming_bytes
-        left_bytes = log_bytes - store_bytes - mark
-        self.is_tight = left_bytes < TIGHT_BYTES
-        self.log_bytes_max = max(0, left_bytes) if self.is_tight else None
+        self._trend.add_sample(self._clock.monotonic_ms(), self.free_bytes - watermark)
+        pending_bytes = self._usage.pending_bytes(accepted_bytes)
+        free_after_log_bytes, store_bytes = self.free_bytes - pending_bytes, self._usage.dirty_bytes + pending_bytes
+        headroom_bytes = free_after_log_bytes - store_bytes - watermark
+        self.is_tight = headroom_bytes < TIGHT_BYTES
+        self.log_bytes_max = max(0, headroom_bytes) if self.is_tight else None
         self._is_low = False
         self._disk_bytes = self._available_bytes = inf
-        if mark and self.is_tight:
+        if watermark and self.is_tight:
             reusable_bytes = self._usage.reusable_bytes
-            self._disk_bytes = log_bytes - max(0, store_bytes - reusable_bytes)
-            room_bytes = log_bytes - store_bytes + reusable_bytes + self._usage.compactable_log_bytes
-            self._is_low = room_bytes < bound or self._disk_bytes < self._reserve_bytes // 2
+            self._disk_bytes = free_after_log_bytes - max(0, store_bytes - reusable_bytes)
+            available_bytes = free_after_log_bytes - store_bytes + reusable_bytes + self._usage.compactable_log_bytes
+            self._is_low = available_bytes < low_threshold or self._disk_bytes < self._reserve_bytes // 2
             if self._is_low:
-                self._available_bytes = room_bytes - self._reserve_bytes
-            left_bytes = min(room_bytes - mark, self._disk_bytes)
-        self._slack_bytes = max(0, left_bytes) // (2 * COPIES)
+                self._available_bytes = available_bytes - self._reserve_bytes
+            headroom_bytes = min(available_bytes - watermark, self._disk_bytes)
+        self._slack_bytes = max(0, headroom_bytes) // (2 * COPIES)
 
-    # ---- the others -------------------------------------------------------------------------------------
+    # ---- follower disks ---------------------------------------------------------------------------------
 
     def on_peer_report(self, peer: str, is_low: bool, free_bytes: int = 0) -> None:
-        """What another node said of its own disk."""
+        """Record the disk state from a peer's status report."""
         if is_low:
             self._low_peers[peer] = free_bytes
         else:
             self._low_peers.pop(peer, None)
 
     def are_followers_low(self, followers: Collection[str], reachable: Collection[str]) -> bool:
-        """Whether those that are there and have room are too few for a majority, and disks are among the reasons."""
+        """Return whether too few reachable followers have space for a quorum, and at least one follower is low on
+        space.
+        """
         return self._followers_bytes(followers, reachable) < inf
 
     def _followers_bytes(self, followers: Collection[str], reachable: Collection[str]) -> float:
-        """What is free at as many of them as a majority needs; without end if that is not low."""
+        """Return the free space of the fullest follower that a quorum needs, or infinity if that one is not low."""
         if self._low_peers.keys().isdisjoint(followers):
             return inf
         free = [self._low_peers.get(peer, inf) if peer in reachable else 0 for peer in followers]
         return sorted(free, reverse=True)[(len(free) + 1) // 2 - 1]
 
-    # ---- what is taken ----------------------------------------------------------------------------------
+    # ---- command admission ------------------------------------------------------------------------------
 
     def guard(self, propose: Propose, followers: Collection[str], reachable: Collection[str]) -> Propose:
-        """``propose``, but what has no room raises DiskFull."""
+        """Wrap ``propose`` so that it raises DiskFull for commands that do not fit."""
 
         def guarded(command: Command, operations: int, size: int, done: Callable[[object, int], None]) -> None:
             self._accepted_bytes += size
             if size > operations * SMALL_ITEM_BYTES and isinstance(command, DATA_COMMANDS):
                 is_low = self.is_low
-                room_bytes = self._disk_bytes
+                available_bytes = self._disk_bytes
                 if not isinstance(command, Submit) and (is_low or self._low_peers):
-                    others_bytes = self._followers_bytes(followers, reachable) - self._reserve_bytes
-                    room_bytes = min(room_bytes, self._available_bytes, others_bytes)
-                if COPIES * size > room_bytes:
-                    raise _disk_full_error(size, max(0, int(room_bytes) // COPIES))
+                    follower_bytes = self._followers_bytes(followers, reachable) - self._reserve_bytes
+                    available_bytes = min(available_bytes, self._available_bytes, follower_bytes)
+                if COPIES * size > available_bytes:
+                    raise _disk_full_error(size, max(0, int(available_bytes) // COPIES))
             propose(command, operations, size, done)
 
         return guarded
@@ -206,33 +220,33 @@ def _disk_full_error(size: int, bound: int) -> DiskFull:
 
 
 class DiskTrend:
-    """When the disk will be full, if it goes on filling up as in the last day."""
+    """Forecasts when the disk will reach its watermark, by linear regression over the last day."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[int, int]] = deque(maxlen=SAMPLES_MAX)
 
-    def add_sample(self, now_ms: int, left_bytes: int) -> None:
-        """So much may still be taken. Call it as often as you like."""
+    def add_sample(self, now_ms: int, headroom_bytes: int) -> None:
+        """Record the space above the watermark. At most one sample per ``SAMPLE_INTERVAL_MS`` is kept."""
         if not self._samples or now_ms - self._samples[-1][0] >= SAMPLE_INTERVAL_MS:
-            self._samples.append((now_ms, left_bytes))
+            self._samples.append((now_ms, headroom_bytes))
 
     def full_in_ms(self, now_ms: int) -> int | None:
-        """None: not within SOON_MS, or nobody can tell yet."""
+        """Return the time until the watermark, or None if it is beyond the horizon or there are too few samples."""
         if len(self._samples) < SAMPLES_MIN:
             return None
-        slope, start = linear_regression(*zip(*self._samples, strict=True))
+        slope, intercept = linear_regression(*zip(*self._samples, strict=True))
         if slope >= 0:
             return None
-        left_ms = max(0, round(-start / slope) - now_ms)
-        return left_ms if left_ms <= FORECAST_HORIZON_MS else None
+        remaining_ms = max(0, round(-intercept / slope) - now_ms)
+        return remaining_ms if remaining_ms <= FORECAST_HORIZON_MS else None
 
 
 class DiskReserve:
-    """Room that is held back for a broker that finds the disk full: given up then, and taken again when there is more.
+    """Preallocated disk space that is released when the disk is full, and reclaimed when there is space again.
 
-    What others write there does not ask for the watermark. Without room of its own a broker could be started, but not
-    write the first entry of its log, and so nobody could purge anything. The room is taken by the lock file: that has
-    no other content. ``disk`` must be locked by this process.
+    Other programs do not respect the watermark. Without this reserve, a broker on a full disk could start but not write
+    its first log entry, so an operator could not purge anything. The space is allocated in the lock file, which has no
+    other content. This process must have locked ``disk``.
     """
 
     def __init__(self, disk: RealDisk) -> None:
@@ -240,7 +254,10 @@ class DiskReserve:
         self._is_supported = True
 
     def adjust(self, free_bytes: int, size: int, *, is_tight: bool) -> bool:
-        """Hold ``size`` bytes back, or give them up. Whether what is free has changed. Raises OSError."""
+        """Allocate or release a reserve of ``size`` bytes as needed.
+
+        Return whether to measure again. Raises OSError.
+        """
         if self._disk.reserved_bytes:
             if free_bytes >= size:
                 return False
@@ -250,6 +267,6 @@ class DiskReserve:
         else:
             try:
                 self._disk.reserve(size)
-            except OSError:  # it is a wish: there are file systems that cannot
+            except OSError:  # The reserve is optional, and some file systems cannot preallocate.
                 self._is_supported = False
         return True

@@ -1,7 +1,7 @@
-"""Who calls alone does not wait for others: what it asked for goes into the log at once, on the task that has read it.
+"""A latency optimization for a single client: its request is proposed immediately, by the task that read it.
 
-A turn of the loop later, all that came with it would share an entry, and that makes many clients fast. Who asked for
-the last entry, too, has nobody to share with, and the turn would be a part of its time.
+Normally, a proposal waits for the next turn of the event loop, so that concurrent requests share an entry. A client
+that also caused the previous entry probably has no one to share with, and the extra turn would only add latency.
 """
 
 from __future__ import annotations
@@ -15,30 +15,36 @@ from tq.raft.node import Node
 
 class FastPath:
     def __init__(self, node: Node, wake: Callable[[], None]) -> None:
-        """wake: asks the shell for a turn."""
+        """``wake`` asks the driver to run a Raft turn."""
         self._node = node
         self._wake = wake
         self._is_reading = False
         self._wants_turn = False
-        self._last_connection: Connection | None = None  # whose requests were the last that wanted a turn
+        self._last_connection: Connection | None = None  # The last connection whose requests needed a turn.
 
     def request_turn(self) -> None:
-        """There is something to propose."""
+        """Request a Raft turn for a proposal.
+
+        During ``receive_data``, the decision is deferred until the read is done.
+        """
         if self._is_reading:
             self._wants_turn = True
         else:
             self._wake()
 
     def receive_data(self, broker: RequestHandler, connection: Connection, data: bytes) -> bool:
-        """``take_requests``, and perhaps a turn."""
+        """Handle a client's bytes, and run a Raft turn immediately if the same client needed the previous one.
+
+        Returns False at the end of the stream.
+        """
         self._is_reading = True
-        is_lone = False
+        is_same_client = False
         try:
-            goes_on = receive_data(broker, connection, data)
-            is_lone = connection is self._last_connection
+            is_open = receive_data(broker, connection, data)
+            is_same_client = connection is self._last_connection
         finally:
             self._is_reading = False
-            if self._wants_turn and not is_lone:
+            if self._wants_turn and not is_same_client:
                 self._wants_turn = False
                 self._last_connection = connection
                 self._wake()
@@ -46,4 +52,4 @@ class FastPath:
             self._wants_turn = False
             run_now = self._node.run_now or self._wake
             run_now()
-        return goes_on
+        return is_open

@@ -1,11 +1,12 @@
-"""Who waits to be added to the cluster: kept by whoever leads, from what those nodes say each second
-(``broker/cluster/join.py``).
+"""Tracks the nodes that are waiting to be added, from the join requests that they send every second
+(``cluster/join.py``).
 
-All members have to reach a new one, or it could not vote with them. So the leader passes on what it says, and each
-member dials it and tells the leader what came of that. Who is down, or of a version that does not answer, is not waited
-for.
+All members must be able to reach a new node, or it could not form a quorum with them. The leader therefore forwards
+each request to the members, which connect to the new node and report the result. Members that are down, or too old to
+report, are not waited for.
 
-Whoever has the secret may come, with any name: so there is a bound, and who is not heard any more is forgotten.
+Any node with the cluster secret can send requests under any name, so the number of requests is limited, and a node that
+stops sending is forgotten.
 """
 
 from __future__ import annotations
@@ -27,21 +28,22 @@ from tq.raft.transport.frames import CHANNEL_STATUS
 JOIN_REQUESTS_MAX: Final = 16
 JOIN_TIMEOUT_MS: Final = 5 * JOIN_INTERVAL_MS
 REACHABILITY_TIMEOUT_MS: Final = 3 * JOIN_INTERVAL_MS
-"""Who has not said by then whether it reaches a new node is not asked for it."""
+"""How long to wait for a member's first report on whether it can reach a new node."""
 
 
 def _noop() -> None:
-    """Until somebody has connections."""
+    """Do nothing. This is the default ``on_change``."""
 
 
 @attrs.define
 class PendingJoin:
-    """
+    """A node that is waiting to be added. All times are monotonic.
+
     Attributes:
-        since_ms, heard_ms, passed_on_ms: when it came, was heard last, and was told to the other members last, by the
-            monotonic clock.
-        asked: the members when it came. Who became one since, perhaps by the same command, has yet to dial it.
-        ways: why other members do not reach it, as they said last; None: they do.
+        forwarded_ms: When the request was last forwarded to the other members.
+        initial_members: The other members when the node first appeared. A member that was added since then, perhaps by
+            the same command, has not tried to connect to it yet.
+        unreachable_reasons: Each member's latest report: why it cannot reach the node, or None if it can.
     """
 
     request: JoinRequest
@@ -53,10 +55,11 @@ class PendingJoin:
 
 
 class JoinRequests:
-    """
+    """The pending join requests.
+
     Attributes:
-        on_change: called when there are others to be connected with.
-        ways: returns the state of each connection; see ``PeerTable.report``.
+        on_change: Called when the set of nodes to connect to has changed.
+        peer_states: Returns the state of each peer connection (``PeerTable.report``).
     """
 
     def __init__(self, context: NodeContext) -> None:
@@ -68,138 +71,147 @@ class JoinRequests:
 
     @property
     def requests(self) -> list[JoinRequest]:
-        return [waiting.request for waiting in self._pending.values()]
+        return [pending.request for pending in self._pending.values()]
 
     @property
     def entries(self) -> list[PeerEntry]:
-        """Whom to dial, to see whether the others can."""
-        return [newcomer.entry for newcomer in self.requests]
+        """The addresses of the waiting nodes. This node connects to them to check that they are reachable."""
+        return [request.entry for request in self.requests]
 
     def find(self, name: str) -> JoinRequest | None:
-        found = self._pending.get(name)
-        return None if found is None else found.request
+        pending = self._pending.get(name)
+        return None if pending is None else pending.request
 
     def find_unreachable_from(self, name: str) -> tuple[str, str] | None:
-        """A member that is there and cannot reach it, and why; None: as far as they say, all can."""
-        why = self._unreachable_reason(name)
-        if why is not None:
-            return self._context.id, why
-        waiting = self._pending.get(name)
-        if waiting is None:
+        """Return a running member that cannot reach the new node, with the reason, or None if there is none."""
+        reason = self._unreachable_reason(name)
+        if reason is not None:
+            return self._context.id, reason
+        pending = self._pending.get(name)
+        if pending is None:
             return None
-        is_new = self._context.clock.monotonic_ms() < waiting.first_seen_ms + REACHABILITY_TIMEOUT_MS
+        is_new = self._context.clock.monotonic_ms() < pending.first_seen_ms + REACHABILITY_TIMEOUT_MS
         for member in self._context.peer_ids:
             if member in self._context.router.reachable:
-                why = waiting.unreachable_reasons.get(member, NOT_TRIED if is_new else None)
-                if why is not None and (member in waiting.initial_members or why != NOT_TRIED):
-                    return member, why
+                reason = pending.unreachable_reasons.get(member, NOT_TRIED if is_new else None)
+                if reason is not None and (member in pending.initial_members or reason != NOT_TRIED):
+                    return member, reason
         return None
 
     def on_join_request(self, message: bytes, member: str | None = None) -> None:
-        """A node says that it waits. member: who has passed it on. Raises ProtocolError."""
-        newcomer = JoinRequest.decode(message)
+        """Handle a join request, which ``member`` has forwarded if it is not None.
+
+        The leader tracks the request. A follower forwards a direct request to the leader, and reports its connectivity
+        for a forwarded one. Raises ProtocolError if the message is malformed.
+        """
+        request = JoinRequest.decode(message)
         leader = self._node.leader_id
         if self._node.is_leader:
-            self._handle_as_leader(newcomer)
+            self._handle_as_leader(request)
         elif member is not None:
-            self._report_reachability(newcomer, member)
+            self._report_reachability(request, member)
         elif leader is not None:
             self._context.send(leader, CHANNEL_STATUS, message)
 
     def on_reachability(self, member: str, message: bytes) -> None:
-        """Whether it reaches a new node. Raises ProtocolError."""
+        """Record whether a member can reach a new node. Raise ProtocolError if the message is malformed."""
         match notices.decode(message):
-            case {"reaches": [str(name), (str() | None) as why, *_]}:
+            case {"reaches": [str(name), (str() | None) as reason, *_]}:
                 if name in self._pending:
-                    self._pending[name].unreachable_reasons[member] = why
+                    self._pending[name].unreachable_reasons[member] = reason
             case _:
                 raise ProtocolError(f"node {member} sent a malformed report on whether it can reach a joining node")
 
     def run_once(self) -> None:
-        """Who went away, or was added, waits no more."""
+        """Forget the nodes that have stopped sending requests or have become members."""
         if not self._pending:
             return
-        since_ms = self._context.clock.monotonic_ms() - JOIN_TIMEOUT_MS
+        cutoff_ms = self._context.clock.monotonic_ms() - JOIN_TIMEOUT_MS
         members = self._node.membership.members
-        gone = [name for name, waiting in self._pending.items() if waiting.last_seen_ms < since_ms or name in members]
-        for name in gone:
+        finished = [
+            name for name, pending in self._pending.items() if pending.last_seen_ms < cutoff_ms or name in members
+        ]
+        for name in finished:
             del self._pending[name]
-        if gone:
+        if finished:
             self.on_change()
 
     def status(self) -> list[dict[str, Any]] | None:
-        """For whoever asks for the cluster; None: another node would know."""
+        """Describe the waiting nodes for the cluster status. Return None on a follower, which may not know them all."""
         if not self._node.is_leader:
             return None
-        return [self._describe(newcomer) for newcomer in self.requests]
+        return [self._describe(request) for request in self.requests]
 
-    # ---- inside -----------------------------------------------------------------------------------
+    # ---- internals --------------------------------------------------------------------------------
 
-    def _describe(self, newcomer: JoinRequest) -> dict[str, Any]:
-        entry, obstacle, reason = newcomer.entry, self.find_unreachable_from(newcomer.entry.id), None
+    def _describe(self, request: JoinRequest) -> dict[str, Any]:
+        entry, obstacle, reason = request.entry, self.find_unreachable_from(request.entry.id), None
         if obstacle is not None:
-            member, why = obstacle
-            reason = why if member == self._context.id else f"{why} (from {member})"
+            member, member_reason = obstacle
+            reason = member_reason if member == self._context.id else f"{member_reason} (from {member})"
         return {
             "id": entry.id,
             "address": entry.client,
             "peer": entry.peer,
-            "version": newcomer.version,
+            "version": request.version,
             "reachable": obstacle is None,
             "reason": reason,
         }
 
     def _unreachable_reason(self, name: str) -> str | None:
-        """This node cannot reach it."""
+        """Return why this node cannot reach a new node, or None if it can."""
         if name in self._context.router.reachable:
             return None
         return str(self.peer_states().get(name, {}).get("reason") or NOT_TRIED)
 
-    def _handle_as_leader(self, newcomer: JoinRequest) -> None:
-        name, cluster_id = newcomer.entry.id, self._context.cluster_id
+    def _handle_as_leader(self, request: JoinRequest) -> None:
+        """Respond to a join request: with the admitting entry if that is committed, or else with the cluster's ID."""
+        name, cluster_id = request.entry.id, self._context.cluster_id
         if name in self._node.membership.members:
-            listed = self._node.journal.membership.at(self._node.commit_queue.commit_index)
-            seat = None if listed is None else listed.records.get(name)
-            if seat is not None and seat.incarnation == newcomer.incarnation and seat.index:
-                self._context.router.address_book.update_address(newcomer.entry)
-                self._context.send(name, CHANNEL_STATUS, JoinResponse(cluster_id, listed, seat.index).encode())
+            committed_members = self._node.journal.membership.at(self._node.commit_queue.commit_index)
+            record = None if committed_members is None else committed_members.records.get(name)
+            if record is not None and record.incarnation == request.incarnation and record.index:
+                self._context.router.address_book.update_address(request.entry)
+                self._context.send(
+                    name, CHANNEL_STATUS, JoinResponse(cluster_id, committed_members, record.index).encode()
+                )
             return
-        if self._track(newcomer):
-            self._context.log.info("new node is waiting to be added", peer=name, address=newcomer.entry.peer)
+        if self._track(request):
+            self._context.log.info("new node is waiting to be added", peer=name, address=request.entry.peer)
         if name not in self._pending:
             return
         self._forward_to_members(self._pending[name])
-        place = JoinResponse(cluster_id, leader=self._context.router.leader_address)
-        self._context.send(name, CHANNEL_STATUS, place.encode())
+        response = JoinResponse(cluster_id, leader=self._context.router.leader_address)
+        self._context.send(name, CHANNEL_STATUS, response.encode())
 
-    def _track(self, newcomer: JoinRequest) -> bool:
-        """Whether it is new, or listens elsewhere than before."""
-        name, now_ms = newcomer.entry.id, self._context.clock.monotonic_ms()
-        known = self._pending.get(name)
-        if known is not None and known.request.entry == newcomer.entry:
-            known.request, known.last_seen_ms = newcomer, now_ms
+    def _track(self, request: JoinRequest) -> bool:
+        """Record a join request if there is capacity. Return whether the node is new or has changed its address."""
+        name, now_ms = request.entry.id, self._context.clock.monotonic_ms()
+        pending = self._pending.get(name)
+        if pending is not None and pending.request.entry == request.entry:
+            pending.request, pending.last_seen_ms = request, now_ms
             return False
-        if known is None and len(self._pending) >= JOIN_REQUESTS_MAX:
+        if pending is None and len(self._pending) >= JOIN_REQUESTS_MAX:
             return False
         self._pending[name] = PendingJoin(
-            newcomer, now_ms, now_ms, now_ms - JOIN_INTERVAL_MS, frozenset(self._context.peer_ids)
+            request, now_ms, now_ms, now_ms - JOIN_INTERVAL_MS, frozenset(self._context.peer_ids)
         )
         self.on_change()
         return True
 
-    def _forward_to_members(self, waiting: PendingJoin) -> None:
-        """It says the same to all members that it reaches: once a round is enough."""
-        if waiting.last_seen_ms - waiting.forwarded_ms >= JOIN_INTERVAL_MS // 2:
-            waiting.forwarded_ms = waiting.last_seen_ms
-            message = waiting.request.encode()
+    def _forward_to_members(self, pending: PendingJoin) -> None:
+        """Forward a request to the other members, at most once per round, although it arrives through each of them."""
+        if pending.last_seen_ms - pending.forwarded_ms >= JOIN_INTERVAL_MS // 2:
+            pending.forwarded_ms = pending.last_seen_ms
+            message = pending.request.encode()
             for member in self._context.peer_ids:
                 self._context.send(member, CHANNEL_STATUS, message)
 
-    def _report_reachability(self, newcomer: JoinRequest, leader: str) -> None:
-        """Dial it, and say what came of it so far."""
-        name = newcomer.entry.id
+    def _report_reachability(self, request: JoinRequest, leader: str) -> None:
+        """Start connecting to a new node, and tell the leader the result so far."""
+        name = request.entry.id
         if name in self._node.membership.members:
             return
-        self._track(newcomer)
-        answer = notices.encode(Notice.REACHABILITY, {"reaches": [name, self._unreachable_reason(name)]})
-        self._context.send(leader, CHANNEL_STATUS, answer)
+        self._track(request)
+        report = notices.encode(Notice.REACHABILITY, {"reaches": [name, self._unreachable_reason(name)]})
+        self._context.send(leader, CHANNEL_STATUS, report)

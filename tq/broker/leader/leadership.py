@@ -1,9 +1,9 @@
-"""This node as the leader, from the first entry of its term to the last one.
+"""The leader's lifecycle, and the components that run only on the leader.
 
-A new leader proposes an entry of its own term, which also forms the cluster if it is the first. When that entry is
-applied here, it knows all that was decided before: then it serves. It takes the leases and sessions from the store and
-gives each one full term. From then on its memory follows the log, and services propose what is due. All of that ends
-with its leadership.
+A new leader first proposes an entry in its own term, which also forms the cluster if the log is empty. Once that entry
+is applied, the leader has applied everything that was committed earlier, and it starts serving. It loads the sessions
+and leases from the store and gives each a full timeout. From then on, it updates them from each applied entry, and its
+services propose whatever is due. All of this ends when the node loses leadership.
 """
 
 from __future__ import annotations
@@ -45,32 +45,38 @@ from tq.statemachine.views import queries
 
 
 class Leadership:
-    def __init__(self, context: NodeContext, replica: Replica, others: RemoteNodes) -> None:
+    """Owns the leader-only components. They exist on every node, but are active only while it is the leader.
+
+    Attributes:
+        propose: Proposes a client's command, after checking the name limit and the free disk space.
+    """
+
+    def __init__(self, context: NodeContext, replica: Replica, remote_nodes: RemoteNodes) -> None:
         config, node, clock = context.config, context.node, context.clock
-        routing, log, log_time, formats = context.router, context.log, replica.log_time, others.format_gate
+        router, log, log_time, format_gate = context.router, context.log, replica.log_time, remote_nodes.format_gate
         self._context = context
         self._replica = replica
 
-        # What goes into the log.
+        # The path of commands into the log.
         self.fast_path = FastPath(node, context.wake)
-        self.proposer = Proposer(node, log_time, formats, self.fast_path.request_turn)
+        self.proposer = Proposer(node, log_time, format_gate, self.fast_path.request_turn)
         propose = self.proposer.propose
         self.disk_watch = DiskWatch(
             context.disk, clock, config.limits.disk_free_min_bytes, DiskUsage(context, self.proposer)
         )
         self.name_admission = NameAdmission(
-            lambda: replica.machine, clock, self.disk_watch.guard(propose, context.peer_voter_ids, routing.reachable)
+            lambda: replica.machine, clock, self.disk_watch.guard(propose, context.peer_voter_ids, router.reachable)
         )
 
-        self.propose: Propose = self.name_admission  # what users want
+        self.propose: Propose = self.name_admission
 
-        # What it knows of workers, in memory.
+        # The in-memory state of workers.
         self.leader_check = LeaderCheck(context, replica.applier)
         self.leases = leases = LeaseTable(clock, config.leases.lease_ms, config.leases.session_ms)
-        self.lease_holders = LeaseHolders(leases, propose, routing)
+        self.lease_holders = LeaseHolders(leases, propose, router)
         self.claims = ClaimManager(context, replica.applier, propose, self.leader_check.confirm, self.lease_holders)
 
-        # What it does by itself.
+        # Background services.
         self.timers = TimerService(
             lambda kind: queries.next_due_ms(replica.txn, kind, replica.machine.settings),
             log_time.now_ms,
@@ -81,7 +87,7 @@ class Leadership:
         self._crons = CronService(context, replica, propose)
         self.session_revoker = SessionRevoker(replica, leases, propose)
         self._format_upgrade = IncrementalService(
-            lambda: incremental.next_format_upgrade(replica.machine, replica.txn, formats.format_error),
+            lambda: incremental.next_format_upgrade(replica.machine, replica.txn, format_gate.format_error),
             1,
             propose,
             is_single_step=True,
@@ -101,17 +107,21 @@ class Leadership:
             self.session_revoker,
             self._format_upgrade,
         )
-        self.transfer = LeadershipTransfer(context, others.clock_skew)
+        self.transfer = LeadershipTransfer(context, remote_nodes.clock_skew)
         self.replication_progress = ReplicationProgress(node, clock)
         self.node_replacement = NodeReplacement(
-            node, context.id, context.cluster_id, routing.reachable, context.wake, log
+            node, context.id, context.cluster_id, router.reachable, context.wake, log
         )
         self.membership = MembershipManager(
-            context, self.node_replacement, lambda: formats.format_error(FORMAT, node.is_unavailable)
-        )  # who is dead does not hinder its own replacement
+            context, self.node_replacement, lambda: format_gate.format_error(FORMAT, node.is_unavailable)
+        )  # A dead node must not block its own replacement.
 
     def on_elected(self) -> None:
-        """Its settings count for all, or each node would apply the log by its own."""
+        """Propose the first commands of a new term.
+
+        They include this node's settings. All nodes must apply the log with the same settings, so the leader's are
+        replicated.
+        """
         context, propose = self._context, self.proposer.propose
         context.log.info("became leader", term=context.node.term)
         propose(
@@ -121,10 +131,10 @@ class Leadership:
         self._format_upgrade.run_once()
 
     def on_stepped_down(self) -> None:
-        """Answer all who wait for what only the leader does."""
-        routing, node = self._context.router, self._context.node
-        routing.is_serving = False
-        leader = routing.remote_leader_address
+        """Stop serving, and fail all requests that are waiting for the leader."""
+        router, node = self._context.router, self._context.node
+        router.is_serving = False
+        leader = router.remote_leader_address
         self.proposer.on_leadership_lost(leader)
         self.claims.clear(NotLeader("this node is no longer the leader", retry_after=0.1, leader=leader))
         self.leases.clear()
@@ -144,17 +154,19 @@ class Leadership:
             service.run_once()
 
     def wait_ms(self) -> float:
-        """Until the services have something to do by the log's time."""
+        """Return the time until the next timer or schedule is due."""
         return min(self.timers.wait_ms(), self._crons.wait_ms())
 
     def is_disk_full(self) -> bool:
-        """The disks have no room for what is new."""
-        context, watch = self._context, self.disk_watch
-        return watch.is_low or watch.are_followers_low(context.peer_voter_ids, context.router.reachable)
+        """Return whether the leader, or too many followers, lack the disk space for new tasks."""
+        context, disk_watch = self._context, self.disk_watch
+        return disk_watch.is_low or disk_watch.are_followers_low(context.peer_voter_ids, context.router.reachable)
 
     def update_leases(self, applied: ApplyResult) -> None:
-        """Before an entry is answered. A session that ended may have been opened again by the same entry, or
-        the other way round: the store knows."""
+        """Update the sessions and leases from an applied entry, before its responses are sent.
+
+        One entry can both end and reopen a session, in either order, so the store determines the final state.
+        """
         leases = self.leases
         for session in applied.sessions_ended:
             leases.close_session(session)
@@ -169,7 +181,9 @@ class Leadership:
         leases.remove_leases(applied.released)
 
     def notify_workers(self, applied: ApplyResult) -> None:
-        """After it is answered: tell workers what to stop, and feed them what is ready."""
+        """After an entry's responses are sent, push its cancellations, wake claims, and delete the log lines of purged
+        tasks.
+        """
         if applied.cancels:
             self.lease_holders.push_cancels(applied.cancels)
         if applied.ready:
@@ -178,9 +192,10 @@ class Leadership:
         purged = [id for run in applied.events.runs if run.kind == EventKind.PURGED for id in run.ids]
         purged_log_cleanup.remove_purged_lines(self._replica.applier.txn, purged, self.proposer.propose)
 
-    def _on_first_entry_applied(self, answer: object, index: int) -> None:
-        if isinstance(answer, Exception):
-            self._context.log.warning("leader failed to commit its first entry", error=str(answer))
+    def _on_first_entry_applied(self, result: object, index: int) -> None:
+        """Load the sessions and leases from the store and start serving, unless the term's first entry failed."""
+        if isinstance(result, Exception):
+            self._context.log.warning("leader failed to commit its first entry", error=str(result))
             return
         leases, txn = self.leases, self._replica.applier.txn
         leases.clear()
@@ -194,5 +209,5 @@ class Leadership:
         self._context.log.info("leader is ready", index=index, sessions=len(leases.sessions), leases=len(leases))
 
 
-def _ignore_result(_answer: object, _index: int) -> None:
-    """What was lost is proposed by the next leader."""
+def _ignore_result(_result: object, _index: int) -> None:
+    """Ignore a result. If the command was lost, the next leader proposes its own."""

@@ -1,7 +1,6 @@
-"""Who holds tasks, as a connection: cancels are pushed to where a session claims from, and grants that do not get there
-go back.
+"""Maps worker sessions to their connections, to push cancellations and to release undelivered grants.
 
-Both only make faster what happens without them: each heartbeat's reply repeats a cancel, and a lease runs out.
+Both are only optimizations. Every heartbeat reply repeats pending cancellations, and an undelivered lease expires.
 """
 
 from __future__ import annotations
@@ -21,48 +20,50 @@ from tq.statemachine import commands
 
 
 class LeaseHolders:
-    def __init__(self, leases: LeaseTable, propose: Propose, routing: Router) -> None:
+    def __init__(self, leases: LeaseTable, propose: Propose, router: Router) -> None:
         self._leases = leases
         self._propose = propose
-        self._router = routing
-        self._connections: dict[bytes, Requester] = {}  # session -> where its claims come from
+        self._router = router
+        self._connections: dict[bytes, Requester] = {}  # The connection of each session's latest claim.
 
-    def set_connection(self, session: bytes, asker: Requester) -> None:
-        """The session claims over this connection now."""
-        if self._connections.get(session) is not asker:
-            self._connections[session] = asker
-            asker.on_close[session] = lambda: self._on_connection_closed(session, asker)
+    def set_connection(self, session: bytes, requester: Requester) -> None:
+        """Record the connection on which a session sends its claims."""
+        if self._connections.get(session) is not requester:
+            self._connections[session] = requester
+            requester.on_close[session] = lambda: self._on_connection_closed(session, requester)
 
     def on_session_ended(self, session: bytes) -> None:
-        asker = self._connections.pop(session, None)
-        if asker is not None:
-            asker.on_close.pop(session, None)
+        requester = self._connections.pop(session, None)
+        if requester is not None:
+            requester.on_close.pop(session, None)
 
     def push_cancels(self, cancels: list[tuple[bytes, int, bytes, int]]) -> None:
-        """``(id, fence, session, grace_ms)`` of running tasks that were cancelled: tell who holds them."""
+        """Notify workers that their running tasks were cancelled. Each item is ``(id, fence, session, grace_ms)``."""
         for id, fence, session, grace_ms in cancels:
             self._leases.mark_cancelled(fence, grace_ms)
-            asker = self._connections.get(session)
-            if asker is not None:
-                asker.send(m.CancelRunning(session, [[id, fence, grace_ms]]))
+            requester = self._connections.get(session)
+            if requester is not None:
+                requester.send(m.CancelRunning(session, [[id, fence, grace_ms]]))
 
     def release(self, session: bytes, held: list[tuple[bytes, int]]) -> None:
-        """``(id, fence)`` of tasks that nobody has begun: no attempt, no crash. If
-        that is refused, their leases run out."""
+        """Release the ``(id, fence)`` leases of tasks that never started, without counting an attempt or a crash.
+
+        If the command cannot be proposed, the leases expire instead.
+        """
         if not held or not self._router.is_serving:
             return
         try:
             self._propose(
-                release_command(session, held), len(held), len(held) * ITEM_BYTES, lambda _answer, _index: None
+                release_command(session, held), len(held), len(held) * ITEM_BYTES, lambda _result, _index: None
             )  # fmt: skip
         except (NotLeader, Backpressure):
             return
 
-    def _on_connection_closed(self, session: bytes, asker: Requester) -> None:
-        if self._connections.get(session) is asker:
+    def _on_connection_closed(self, session: bytes, requester: Requester) -> None:
+        if self._connections.get(session) is requester:
             del self._connections[session]
 
 
 def release_command(session: bytes, held: Iterable[Sequence[Any]]) -> commands.Report:
-    """Gives back what the session holds, ``(id, fence)`` each: no attempt, no crash."""
+    """Build the command that releases a session's ``(id, fence)`` leases without counting an attempt or a crash."""
     return commands.Report(session, [[id, fence, RELEASE, None] for id, fence in held], 0)

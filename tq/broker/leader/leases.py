@@ -1,17 +1,20 @@
-"""Leases and sessions as the leader sees them: who has shown life, and when.
+"""The leader's in-memory table of worker sessions and leases, with their expiry times.
 
-Heartbeats are not logged. This object is the leader's memory of them; what it concludes (a lease ran out, a
-session is lost) is proposed by ``expire_leases`` and happens only when the log says so. A new leader knows
-nothing of the past and gives every lease and session one full term.
+Heartbeats are not written to the log, so only this table records them. When it finds an expired lease or session,
+``services/expire_leases.py`` proposes the expiry, which takes effect only when it is applied. A new leader has no
+heartbeat history and gives every lease and session a full timeout.
 
-Rules
-- Lease time passes only while this node looks: a broker that was stopped (SIGSTOP, a suspended machine) does
-  not find all leases expired at once, because its workers' heartbeats could not be heard meanwhile.
-- All leases have the same length, so the order of renewal is the order of expiry: the order of a dict is the queue.
-- Claims and results are signs of life of a session; only a heartbeat renews leases, by name.
-- What was proposed to end is lost, whatever is heard of it afterwards: the entry takes it all the same, so a worker
-  that were told to go on would do what another one does too.
-- Every task has a lease and few have more to say: a lease is a tuple, and what is rare stands beside, by fence.
+Invariants:
+
+- Expiry uses *lease time*, which advances only while this process runs. A broker that was paused (SIGSTOP, a suspended
+  machine) could not receive heartbeats, so it must not find all leases expired when it resumes.
+- All leases have the same duration, so they expire in the order in which they were renewed. The dictionary's insertion
+  order therefore serves as the expiry queue.
+- Claims and results keep a session alive. Only a heartbeat renews leases, and only those that it lists.
+- Once its expiry is proposed, a lease or session is lost, even if a heartbeat arrives later. The entry will end it
+  regardless, so a worker that was told to continue would run the task concurrently with another worker.
+- Every running task has a lease, but few have progress or a cancellation. A lease is therefore a small tuple, and the
+  optional data is in separate tables, keyed by fencing token.
 """
 
 from __future__ import annotations
@@ -25,27 +28,34 @@ import attrs
 from tq.errors import SessionLost
 from tq.system import Clock
 
-CLOCK_STEP_MS_MAX = 1_000  # a longer gap between two looks is taken as this
+CLOCK_STEP_MS_MAX = 1_000  # Lease time advances by at most this much between two readings.
 REPROPOSE_MS = 2_000
 
 
 class Lease(NamedTuple):
     id: bytes
     session: bytes
-    expires_ms: int  # in lease time
+    expires_ms: int  # In lease time.
 
 
 VERSION_CHARS: Final = 100
 
-_new_tuple = tuple.__new__  # a third of the time of calling the class
+_new_tuple = tuple.__new__  # Three times faster than calling the class.
 
 
 @attrs.define
 class WorkerSession:
-    """A worker session. ``types``: with its features, see ``Feature``. ``key``: id of the key whose it is. ``stats`` is
-    what its last heartbeat said; ``info`` what it said of itself when it registered.
-    ``opened_wall_ms``: when it began, as far as this leader knows. ``ending_until_ms``: its end is proposed; not again
-    before this."""
+    """A worker session.
+
+    Attributes:
+        types: The worker's task types, and the features that it supports (see ``Feature``).
+        expires_ms: When the session expires, in lease time.
+        opened_wall_ms: When the session started, as far as this leader can tell.
+        key: The ID of the API key that opened the session, or None.
+        ending_until_ms: Nonzero once the session's expiry is proposed. It is not proposed again before this time.
+        stats: The statistics in the worker's latest heartbeat.
+        info: The description that the worker sent when it registered.
+    """
 
     name: str
     types: tuple[str, ...]
@@ -60,37 +70,42 @@ class WorkerSession:
 
     @property
     def is_draining(self) -> bool:
-        """It ends, and may be killed before it has: that is no crash of what it holds."""
+        """Whether the worker is shutting down.
+
+        If it is killed before it finishes, its tasks do not count as crashed.
+        """
         return bool(self.stats.get("draining"))
 
     @property
     def versions(self) -> tuple[str, str]:
-        """Versions of tq and of the user's code; empty: it has not said them."""
+        """The worker's tq version and application version. Each is empty if the worker has not reported it."""
         info = self.info or self.stats
         return str(info.get("version", ""))[:VERSION_CHARS], str(info.get("app_version", ""))[:VERSION_CHARS]
 
 
 class LeaseTable:
+    """The sessions and leases of all workers. Its length is the number of leases."""
+
     def __init__(self, clock: Clock, lease_ms: int, session_ms: int) -> None:
         self._clock = clock
         self.lease_ms = lease_ms
         self.session_ms = session_ms
         self._time_ms = 0
         self._last_monotonic_ms = clock.monotonic_ms()
-        self._leases: dict[int, Lease] = {}  # by fence, the next to run out first
-        self._ending_until_ms: dict[int, int] = {}  # its end is proposed; not again before this
-        self._progress: dict[int, dict[str, Any]] = {}  # what its handler said last
+        self._leases: dict[int, Lease] = {}  # By fencing token, in order of expiry.
+        self._ending_until_ms: dict[int, int] = {}  # The expiry is proposed. Retry after this time.
+        self._progress: dict[int, dict[str, Any]] = {}  # The latest progress report of each lease.
         self._optional_tables: tuple[dict[int, Any], ...] = (self._ending_until_ms, self._progress)
-        self._cancel_grace_ms: dict[bytes, dict[int, int]] = {}  # by session and fence
-        self._lease_counts: dict[bytes, int] = {}  # leases of each session
+        self._cancel_grace_ms: dict[bytes, dict[int, int]] = {}  # By session, then by fencing token.
+        self._lease_counts: dict[bytes, int] = {}
         self.sessions: OrderedDict[bytes, WorkerSession] = OrderedDict()
 
-    # ---- the leader's term -------------------------------------------------------------------------
+    # ---- updates from the log ----------------------------------------------------------------------
 
     def clear(self) -> None:
         self._leases.clear()
-        for rare in self._optional_tables:
-            rare.clear()
+        for table in self._optional_tables:
+            table.clear()
         self._cancel_grace_ms.clear()
         self._lease_counts.clear()
         self.sessions.clear()
@@ -98,6 +113,7 @@ class LeaseTable:
     def open_session(
         self, session: bytes, name: str, types: Iterable[str], queues: Iterable[str], key: str | None = None
     ) -> None:
+        """Add a session, or extend it if it already exists."""
         now_ms = self._advance_time()
         if session in self.sessions:
             self.touch(session)
@@ -110,26 +126,27 @@ class LeaseTable:
     def close_session(self, session: bytes) -> None:
         self.sessions.pop(session, None)
 
-    def add_leases(self, session: bytes, fence_first: int, ids: Sequence[bytes]) -> None:
-        """Leases of these tasks, under this fence and the next ones."""
-        due_ms = self._advance_time() + self.lease_ms
+    def add_leases(self, session: bytes, first_fence: int, ids: Sequence[bytes]) -> None:
+        """Add leases for these tasks, with consecutive fencing tokens that start at ``first_fence``."""
+        expires_ms = self._advance_time() + self.lease_ms
         self._leases.update(
-            {fence: _new_tuple(Lease, (id, session, due_ms)) for fence, id in enumerate(ids, fence_first)}
+            {fence: _new_tuple(Lease, (id, session, expires_ms)) for fence, id in enumerate(ids, first_fence)}
         )
         self._lease_counts[session] = self._lease_counts.get(session, 0) + len(ids)
 
     def remove_leases(self, leases: Iterable[tuple[bytes, int]]) -> None:
+        """Remove these ``(id, fence)`` leases. Unknown ones are ignored."""
         fences = [fence for _id, fence in leases]
         if self._cancel_grace_ms:
             self._forget_cancels(fences)
-        for rare in self._optional_tables:
-            if rare:
+        for table in self._optional_tables:
+            if table:
                 for fence in fences:
-                    rare.pop(fence, None)
-        take = self._leases.pop
-        holder, count = b"", 0  # most of them are one session's
+                    table.pop(fence, None)
+        pop_lease = self._leases.pop
+        holder, count = b"", 0  # Count runs, because consecutive leases usually have the same holder.
         for fence in fences:
-            lease = take(fence, None)
+            lease = pop_lease(fence, None)
             if lease is None:
                 continue
             if lease[1] is not holder:
@@ -139,36 +156,40 @@ class LeaseTable:
         self._decrement_count(holder, count)
 
     def mark_cancelled(self, fence: int, grace_ms: int) -> None:
-        """From now on each heartbeat of the holder is answered with this cancel, until the lease is over."""
+        """Include a cancellation in every heartbeat reply to this lease's holder, until the lease ends."""
         lease = self._leases.get(fence)
         if lease is not None:
             self._cancel_grace_ms.setdefault(lease.session, {})[fence] = grace_ms
 
     def holder_key(self, id: bytes, fence: int) -> str | None:
-        """Whose the session is that holds this task under this fence; None: nobody's, or there is no such lease."""
+        """Return the API key ID of the session that holds this lease, or None if there is no such lease or key."""
         lease = self._leases.get(fence)
-        life = None if lease is None or lease.id != id else self.sessions.get(lease.session)
-        return None if life is None else life.key
+        worker = None if lease is None or lease.id != id else self.sessions.get(lease.session)
+        return None if worker is None else worker.key
 
     def lease_counts(self) -> Mapping[bytes, int]:
-        """How many leases each session has."""
+        """Return the number of leases that each session holds."""
         return self._lease_counts
 
-    # ---- signs of life -----------------------------------------------------------------------------
+    # ---- heartbeats and progress -------------------------------------------------------------------
 
     def touch(self, session: bytes) -> bool:
-        """The session has shown life. False: it is not known (ended, or never was), or its end is proposed."""
-        life = self.sessions.get(session)
-        if life is None or life.ending_until_ms:
+        """Extend a session's lifetime. Return False if the session is unknown or its expiry is already proposed."""
+        worker = self.sessions.get(session)
+        if worker is None or worker.ending_until_ms:
             return False
-        life.expires_ms = self._advance_time() + self.session_ms
-        life.last_seen_wall_ms = self._clock.wall_ms()
+        worker.expires_ms = self._advance_time() + self.session_ms
+        worker.last_seen_wall_ms = self._clock.wall_ms()
         self.sessions.move_to_end(session)
         return True
 
     def heartbeat(self, session: bytes, tasks: list[list[Any]]) -> tuple[list[list[Any]], list[list[Any]]]:
-        """Renew the leases named. Returns (cancel: [id, fence, grace_ms], lost: [id, fence])."""
-        due_ms = self._advance_time() + self.lease_ms
+        """Renew the listed ``[id, fence]`` leases.
+
+        Returns:
+            The session's pending cancellations as ``[id, fence, grace_ms]``, and its lost leases as ``[id, fence]``.
+        """
+        expires_ms = self._advance_time() + self.lease_ms
         leases = self._leases
         lost: list[list[Any]] = []
         for id, fence in tasks:
@@ -176,21 +197,27 @@ class LeaseTable:
             if lease is None or lease.session != session or lease.id != id or fence in self._ending_until_ms:
                 lost.append([id, fence])
                 continue
-            del leases[fence]  # to the end of the queue
-            leases[fence] = lease._replace(expires_ms=due_ms)
+            del leases[fence]  # Reinserting moves it to the end of the expiry order.
+            leases[fence] = lease._replace(expires_ms=expires_ms)
         self._update_start_time(session)
         cancels = sorted(self._cancel_grace_ms.get(session, {}).items())
         return [[leases[fence].id, fence, grace_ms] for fence, grace_ms in cancels], lost
 
     def _update_start_time(self, session: bytes) -> None:
-        """A leader that is new has not seen it begin. What is told late makes it look younger."""
-        life = self.sessions.get(session)
-        uptime_ms = life.stats.get("uptime_ms") if life is not None else None
-        if life is not None and isinstance(uptime_ms, int) and uptime_ms >= 0:
-            life.opened_wall_ms = min(life.opened_wall_ms, max(0, self._clock.wall_ms() - uptime_ms))
+        """Correct a session's start time from its reported uptime, because a new leader did not see it start.
+
+        A delayed heartbeat makes the session look younger, so the earliest estimate is kept.
+        """
+        worker = self.sessions.get(session)
+        uptime_ms = worker.stats.get("uptime_ms") if worker is not None else None
+        if worker is not None and isinstance(uptime_ms, int) and uptime_ms >= 0:
+            worker.opened_wall_ms = min(worker.opened_wall_ms, max(0, self._clock.wall_ms() - uptime_ms))
 
     def record_progress(self, session: bytes, items: list[list[Any]]) -> None:
-        """``[id, fence, done, total, note]`` each: the last word counts. What is no longer held is passed over."""
+        """Store ``[id, fence, done, total, note]`` progress reports.
+
+        Those for leases that the session has lost are ignored.
+        """
         at_ms = self._clock.wall_ms()
         for id, fence, done, total, note in items:
             lease = self._leases.get(fence)
@@ -198,54 +225,61 @@ class LeaseTable:
                 self._progress[fence] = {"done": done, "total": total, "note": note, "at_ms": at_ms}
 
     def progress_of(self, fence: int) -> dict[str, Any] | None:
-        """What the handler of this grant said last; None: nothing, since this node leads."""
+        """Return a lease's latest progress report, or None if this leader has not received one."""
         return self._progress.get(fence)
 
-    # ---- conclusions -------------------------------------------------------------------------------
+    # ---- expiry ------------------------------------------------------------------------------------
 
     def expired_leases(self, limit: int) -> list[list[object]]:
-        """``[id, fence]`` of leases that ran out, and whose end is not proposed, nor that of their session."""
+        """Return up to ``limit`` expired leases as ``[id, fence]``, unless their or their session's expiry is
+        proposed.
+        """
         now_ms = self._advance_time()
-        due: list[list[object]] = []
+        expired: list[list[object]] = []
         for fence, lease in self._leases.items():
-            if lease.expires_ms > now_ms or len(due) == limit:
+            if lease.expires_ms > now_ms or len(expired) == limit:
                 break
             if self._ending_until_ms.get(fence, 0) <= now_ms and not self._is_ending(lease.session, now_ms):
-                due.append([lease.id, fence])
-        return due
+                expired.append([lease.id, fence])
+        return expired
 
     def expired_sessions(self, limit: int) -> list[bytes]:
-        """Sessions without a sign of life for ``session_ms``, and whose end is not proposed: as many as hold ``limit``
-        tasks (one without any counts as one), but one at least."""
+        """Return the expired sessions whose expiry is not proposed yet.
+
+        Their total ``session_weight`` is at most ``limit``, except that the first expired session is always included.
+        """
         now_ms = self._advance_time()
-        due: list[bytes] = []
-        for session, life in self.sessions.items():
-            if life.expires_ms > now_ms:
+        expired: list[bytes] = []
+        for session, worker in self.sessions.items():
+            if worker.expires_ms > now_ms:
                 break
-            if life.ending_until_ms <= now_ms:
+            if worker.ending_until_ms <= now_ms:
                 limit -= self.session_weight(session)
-                if limit < 0 and due:
+                if limit < 0 and expired:
                     break
-                due.append(session)
-        return due
+                expired.append(session)
+        return expired
 
     def draining_session(self, lease: Sequence[Any]) -> bytes | None:
-        """The session of a lease that ``leases_due`` named, if it drains."""
+        """Return the session that holds a lease from ``expired_leases`` if that worker is draining, or else None."""
         session = self._leases[lease[1]].session
-        life = self.sessions.get(session)
-        return session if life is not None and life.is_draining else None
+        worker = self.sessions.get(session)
+        return session if worker is not None and worker.is_draining else None
 
     def session_weight(self, session: bytes) -> int:
-        """What its end costs, in tasks."""
+        """Return the cost of ending a session: its number of leases, but at least 1."""
         return max(1, self._lease_counts.get(session, 0))
 
     def mark_ending(self, leases: Iterable[Sequence[Any]] = (), sessions: Iterable[bytes] = ()) -> None:
-        """Their end is proposed. If they are still there after a while, it was lost, and they are due again."""
-        until_ms = self._time_ms + REPROPOSE_MS
+        """Record that the expiry of these leases and sessions is proposed.
+
+        If they still exist after ``REPROPOSE_MS``, the proposal was lost, and they are reported as expired again.
+        """
+        retry_ms = self._time_ms + REPROPOSE_MS
         for _id, fence in leases:
-            self._ending_until_ms[fence] = until_ms
+            self._ending_until_ms[fence] = retry_ms
         for session in sessions:
-            self.sessions[session].ending_until_ms = until_ms
+            self.sessions[session].ending_until_ms = retry_ms
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -257,8 +291,8 @@ class LeaseTable:
                 del self._lease_counts[session]
 
     def _is_ending(self, session: bytes, now_ms: int) -> bool:
-        life = self.sessions.get(session)
-        return life is not None and life.ending_until_ms > now_ms
+        worker = self.sessions.get(session)
+        return worker is not None and worker.ending_until_ms > now_ms
 
     def _forget_cancels(self, fences: Iterable[int]) -> None:
         for fence in fences:
@@ -270,7 +304,7 @@ class LeaseTable:
                     del self._cancel_grace_ms[lease.session]
 
     def _advance_time(self) -> int:
-        """Lease time now. It never passes faster than the clock, and not while nobody looks."""
+        """Return the current lease time. It follows the monotonic clock, but skips pauses of the process."""
         monotonic_ms = self._clock.monotonic_ms()
         self._time_ms += min(monotonic_ms - self._last_monotonic_ms, CLOCK_STEP_MS_MAX)
         self._last_monotonic_ms = monotonic_ms

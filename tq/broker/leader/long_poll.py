@@ -1,9 +1,8 @@
-"""Parked claims, found by what they could take: who has waited longest for a task of this type in
-that queue, without a look at anybody else.
+"""An index of parked claims, which finds the longest-waiting claim for a queue and type without scanning the others.
 
-Where a claim names few queues and types, it stands in a line for each pair. One of many would pay for
-all of them whenever it is parked; it stands in one line a queue, with those that run the very same
-types, as the workers of one program do.
+A claim with few queues and types is in one wait list for each combination. That would be too expensive for a claim with
+many, so such a claim is in one wait list per queue. It shares that list with the claims that have exactly the same
+types, as the workers of one application do.
 """
 
 from __future__ import annotations
@@ -20,17 +19,24 @@ from tq.statemachine.attempts.feature_queues import parse_name, required_feature
 from tq.statemachine.commands import Claim
 
 PAIRS_MAX: Final = 16
-"""Lines that a claim stands in for queues and types; with more of them, it stands in one a queue."""
+"""The maximum number of queue and type combinations for which a claim gets individual wait lists."""
 INTERNED_TYPE_SETS_MAX: Final = 1_000
 
 QueueAndType = tuple[str, str]
-"""Queue, and type as ``Machine.line_name`` writes it: behind the features that the claim's session must know."""
+"""A queue name and a type name.
+
+The type is prefixed with the features that the worker needs (``Machine.line_name``).
+"""
 
 
 @attrs.define(eq=False)
 class ParkedClaim:
-    """One claim that is not answered yet. ``place``: in the order of those that are parked. ``takes``: how many tasks
-    at most, when it was last proposed."""
+    """A claim that has no response yet.
+
+    Attributes:
+        position: The claim's rank among all parked claims, or None if it was never parked. The lowest goes first.
+        proposed_count: The maximum number of tasks that it could take when it was last proposed.
+    """
 
     requester: Requester
     rid: int
@@ -52,53 +58,53 @@ WaitList = OrderedDict[ParkedClaim, None]
 class ParkedClaims:
     def __init__(self) -> None:
         self._by_pair: dict[QueueAndType, WaitList] = {}
-        self._by_types: dict[str, dict[frozenset[str], WaitList]] = {}  # by queue
+        self._by_types: dict[str, dict[frozenset[str], WaitList]] = {}  # By queue, then by set of types.
         self._interned_types: dict[
             frozenset[str], frozenset[str]
-        ] = {}  # one for all that are equal: to compare them takes long
+        ] = {}  # Equal sets share one object, because comparing large sets is slow.
         self._first_position = self._last_position = 0
 
-    def add(self, waiting: ParkedClaim) -> None:
-        """Behind the others; before them, if it was parked before."""
-        is_back = waiting.position is not None
-        if is_back:
+    def add(self, parked: ParkedClaim) -> None:
+        """Add a claim at the back of its wait lists, or at the front if it was parked before."""
+        was_parked = parked.position is not None
+        if was_parked:
             self._first_position -= 1
-            waiting.position = self._first_position
+            parked.position = self._first_position
         else:
             self._last_position += 1
-            waiting.position = self._last_position
-        if _has_few_pairs(waiting):
-            for queue in waiting.queues:
-                for type_ in waiting.types:
-                    _add_to_list(self._by_pair, (queue, type_), waiting, is_back)
+            parked.position = self._last_position
+        if _has_few_pairs(parked):
+            for queue in parked.queues:
+                for type_ in parked.types:
+                    _add_to_list(self._by_pair, (queue, type_), parked, was_parked)
         else:
             if not self._by_types or len(self._interned_types) > INTERNED_TYPE_SETS_MAX:
                 self._interned_types.clear()
-            waiting.types = self._interned_types.setdefault(waiting.types, waiting.types)
-            for queue in waiting.queues:
-                _add_to_list(self._by_types.setdefault(queue, {}), waiting.types, waiting, is_back)
+            parked.types = self._interned_types.setdefault(parked.types, parked.types)
+            for queue in parked.queues:
+                _add_to_list(self._by_types.setdefault(queue, {}), parked.types, parked, was_parked)
 
-    def remove(self, waiting: ParkedClaim) -> None:
-        if _has_few_pairs(waiting):
-            for queue in waiting.queues:
-                for type_ in waiting.types:
-                    _remove_from_list(self._by_pair, (queue, type_), waiting)
+    def remove(self, parked: ParkedClaim) -> None:
+        if _has_few_pairs(parked):
+            for queue in parked.queues:
+                for type_ in parked.types:
+                    _remove_from_list(self._by_pair, (queue, type_), parked)
         else:
-            for queue in waiting.queues:
-                lines = self._by_types[queue]
-                _remove_from_list(lines, waiting.types, waiting)
-                if not lines:
+            for queue in parked.queues:
+                wait_lists = self._by_types[queue]
+                _remove_from_list(wait_lists, parked.types, parked)
+                if not wait_lists:
                     del self._by_types[queue]
 
     def first(self, pair: QueueAndType) -> ParkedClaim | None:
-        """Of those that could take such a task."""
+        """Return the first parked claim that could take a task of this queue and type, or None."""
         queue, name = pair
         type_, bits = parse_name(name)
         features = required_features(bits)
         first = _first_with_features(self._by_pair.get((queue, type_), _EMPTY_WAIT_LIST), features)
-        for types, line in self._by_types.get(queue, _NO_WAIT_LISTS).items():
+        for types, wait_list in self._by_types.get(queue, _NO_WAIT_LISTS).items():
             if type_ in types:
-                head = _first_with_features(line, features)
+                head = _first_with_features(wait_list, features)
                 if first is None or (head is not None and _position(head) < _position(first)):
                     first = head
         return first
@@ -108,32 +114,33 @@ _NO_WAIT_LISTS: Final[dict[frozenset[str], WaitList]] = {}
 _EMPTY_WAIT_LIST: Final[WaitList] = OrderedDict()
 
 
-def _first_with_features(line: WaitList, features: list[Feature]) -> ParkedClaim | None:
+def _first_with_features(wait_list: WaitList, features: list[Feature]) -> ParkedClaim | None:
+    """Return the first claim in the list whose worker supports all these features, or None."""
     if not features:
-        return next(iter(line), None)
-    return next((waiting for waiting in line if waiting.features.issuperset(features)), None)
+        return next(iter(wait_list), None)
+    return next((parked for parked in wait_list if parked.features.issuperset(features)), None)
 
 
-def _has_few_pairs(waiting: ParkedClaim) -> bool:
-    return len(waiting.queues) * len(waiting.types) <= PAIRS_MAX
+def _has_few_pairs(parked: ParkedClaim) -> bool:
+    return len(parked.queues) * len(parked.types) <= PAIRS_MAX
 
 
-def _add_to_list(lines: dict[Any, WaitList], key: object, waiting: ParkedClaim, is_back: bool) -> None:
-    line = lines.get(key)
-    if line is None:
-        line = lines[key] = OrderedDict()
-    line[waiting] = None
-    if is_back:
-        line.move_to_end(waiting, last=False)
+def _add_to_list(wait_lists: dict[Any, WaitList], key: object, parked: ParkedClaim, was_parked: bool) -> None:
+    wait_list = wait_lists.get(key)
+    if wait_list is None:
+        wait_list = wait_lists[key] = OrderedDict()
+    wait_list[parked] = None
+    if was_parked:
+        wait_list.move_to_end(parked, last=False)
 
 
-def _remove_from_list(lines: dict[Any, WaitList], key: object, waiting: ParkedClaim) -> None:
-    line = lines[key]
-    del line[waiting]
-    if not line:
-        del lines[key]
+def _remove_from_list(wait_lists: dict[Any, WaitList], key: object, parked: ParkedClaim) -> None:
+    wait_list = wait_lists[key]
+    del wait_list[parked]
+    if not wait_list:
+        del wait_lists[key]
 
 
-def _position(waiting: ParkedClaim) -> int:
-    assert waiting.position is not None, "the claim is not parked"
-    return waiting.position
+def _position(parked: ParkedClaim) -> int:
+    assert parked.position is not None, "the claim is not parked"
+    return parked.position

@@ -1,7 +1,10 @@
-"""New names of queues and types: what needs some waits while there is no room for them, and those that nothing has any
-more are given back for it (``broker/leader/services/interning_gc.py``). It is refused only if that made no room.
+"""Delays commands that need new queue or type names while the cluster is at its limit of names.
 
-Rejected: to try again what the log has refused (a batch that was accepted in part is not sent twice).
+In the meantime, ``services/interning_gc.py`` sweeps for unused names. A command is rejected only if a complete sweep
+did not free enough of them.
+
+Rejected alternative: retrying commands that the state machine has rejected. A batch may have been partly accepted, and
+must not be proposed twice.
 """
 
 from __future__ import annotations
@@ -21,17 +24,17 @@ from tq.statemachine.commands import Audited, Command, Op, QueueSet, Submit, Sub
 from tq.system import Clock
 
 WAIT_TIMEOUT_MS: Final = 20_000
-"""Less than clients do."""
+"""How long a command can wait. It is shorter than the clients' request timeout."""
 WAITING_MAX: Final = 1_000
 WAITING_BYTES_MAX: Final = 64 * limits.MIB
 Done = Callable[[object, int], None]
 Name = tuple[str, str]
-"""``queues`` or ``types``, and which."""
+"""The kind of a name, "queues" or "types", and the name itself."""
 
 
 @attrs.frozen(eq=False)
 class WaitingCommand:
-    """search: once that one has ended, the log decides."""
+    """A delayed command. After sweep number ``required_sweep`` has finished, it is proposed even without capacity."""
 
     command: Command
     operations: int
@@ -42,77 +45,86 @@ class WaitingCommand:
 
 
 class NameAdmission:
-    """A ``Propose``."""
+    """A ``Propose`` wrapper that delays commands until there is capacity for their new names."""
 
     def __init__(self, machine: Callable[[], StateMachine], clock: Clock, propose: Propose) -> None:
         self._machine = machine
         self._clock = clock
         self._propose = propose
         self._waiting: list[WaitingCommand] = []
-        self._pending_names: Counter[Name] = Counter()  # in commands that are not decided
-        self._sweeps_started = 0  # that have begun
+        self._pending_names: Counter[Name] = Counter()  # New names in commands that are proposed but not applied.
+        self._sweeps_started = 0
 
     def __call__(self, command: Command, operations: int, size: int, done: Done) -> None:
-        """Raises Backpressure: too many wait."""
+        """Propose or delay a command. Raise Backpressure if too many commands are already waiting."""
         if not self._is_near_limit:
             self._propose(command, operations, size, done)
         elif not self._try_propose(command, operations, size, done):
-            if len(self._waiting) >= WAITING_MAX or size + sum(one.size for one in self._waiting) > WAITING_BYTES_MAX:
+            if (
+                len(self._waiting) >= WAITING_MAX
+                or size + sum(queued.size for queued in self._waiting) > WAITING_BYTES_MAX
+            ):
                 raise _name_limit_error()
-            until_ms = self._clock.monotonic_ms() + WAIT_TIMEOUT_MS
-            self._waiting.append(WaitingCommand(command, operations, size, done, self._sweeps_started + 1, until_ms))
+            deadline_ms = self._clock.monotonic_ms() + WAIT_TIMEOUT_MS
+            self._waiting.append(WaitingCommand(command, operations, size, done, self._sweeps_started + 1, deadline_ms))
 
     def __bool__(self) -> bool:
-        """Whether anything waits."""
+        """Return whether any command is waiting."""
         return bool(self._waiting)
 
     def on_sweep_started(self) -> None:
         self._sweeps_started += 1
 
     def on_sweep_finished(self, *, is_last: bool = False) -> None:
-        """is_last: there will be no other one, or not here."""
+        """Try the waiting commands again.
+
+        ``is_last`` means that this node will run no further sweep, so none may wait.
+        """
         waiting, self._waiting = self._waiting, []
-        for one in waiting:
+        for queued in waiting:
             try:
                 if not self._try_propose(
-                    one.command,
-                    one.operations,
-                    one.size,
-                    one.done,
-                    is_last=is_last or one.required_sweep <= self._sweeps_started,
+                    queued.command,
+                    queued.operations,
+                    queued.size,
+                    queued.done,
+                    is_last=is_last or queued.required_sweep <= self._sweeps_started,
                 ):
-                    self._waiting.append(one)
+                    self._waiting.append(queued)
             except TqError as refusal:
-                one.done(refusal, 0)
+                queued.done(refusal, 0)
 
     def reject_expired(self) -> None:
-        """Who has waited for too long asks again."""
+        """Reject the commands that have waited too long, so that their clients retry."""
         now_ms = self._clock.monotonic_ms()
-        late = [one for one in self._waiting if one.deadline_ms <= now_ms]
-        self._waiting = [one for one in self._waiting if one.deadline_ms > now_ms]
-        for one in late:
-            one.done(_name_limit_error(), 0)
+        expired = [queued for queued in self._waiting if queued.deadline_ms <= now_ms]
+        self._waiting = [queued for queued in self._waiting if queued.deadline_ms > now_ms]
+        for queued in expired:
+            queued.done(_name_limit_error(), 0)
 
     @property
     def _is_near_limit(self) -> bool:
-        """A search takes a while, and so many names may come until its end."""
+        """Whether 80% of the limit is in use. The margin leaves capacity for the names that arrive during a sweep."""
         return max(self._machine().name_counts.values()) >= limits.NAMES_MAX * 4 // 5
 
     def _try_propose(self, command: Command, operations: int, size: int, done: Done, *, is_last: bool = False) -> bool:
-        """False: there is no room for it. is_last: the log shall say so."""
+        """Propose a command, or return False if its new names do not fit.
+
+        With ``is_last``, the command is always proposed, and the state machine rejects it if necessary.
+        """
         machine = self._machine()
-        new = {name for name in _names_in(command) if _is_new(machine, name)}
+        new_names = {name for name in _names_in(command) if _is_new(machine, name)}
         for kind, count in machine.name_counts.items():
-            coming = sum(1 for name in new | self._pending_names.keys() if name[0] == kind)
-            if coming and count + coming > limits.NAMES_MAX and not is_last:
+            pending_count = sum(1 for name in new_names | self._pending_names.keys() if name[0] == kind)
+            if pending_count and count + pending_count > limits.NAMES_MAX and not is_last:
                 return False
 
-        def decided(answer: object, index: int) -> None:
-            self._pending_names -= Counter(new)
-            done(answer, index)
+        def on_applied(result: object, index: int) -> None:
+            self._pending_names -= Counter(new_names)
+            done(result, index)
 
-        self._propose(command, operations, size, decided)
-        self._pending_names.update(new)
+        self._propose(command, operations, size, on_applied)
+        self._pending_names.update(new_names)
         return True
 
 
@@ -122,13 +134,14 @@ def _is_new(machine: StateMachine, name: Name) -> bool:
 
 
 def _names_in(command: Command) -> Iterator[Name]:
+    """Yield the queue and type names that a command uses."""
     match command:
         case Submit(specs=specs) | SubmitGroups(specs=specs):
             for raw in specs:
                 try:
                     task = parse(raw)
                 except TqError:
-                    continue  # the log says what is wrong
+                    continue  # The state machine reports the malformed task.
                 yield "queues", task.queue
                 yield "types", task.type
         case QueueSet(queue=queue):

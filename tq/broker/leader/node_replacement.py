@@ -1,8 +1,10 @@
-"""A member comes back with another data directory: the leader's part. docs/backup.md has the operator's,
-raft/voting.py what the log says of it, and why that is safe.
+"""The leader's handling of a member that returns with a new data directory.
 
-Whoever asks is answered when the entry that admits the directory is committed. All of it may be asked again: for a
-directory that is admitted already, the answer is the same.
+docs/backup.md describes the operator's procedure. ``raft/membership/changes.py`` describes the log entries and why they
+are safe.
+
+The requester gets its response when the entry that admits the directory is committed. Requests are idempotent: a
+directory that is already admitted produces the same response again.
 """
 
 from __future__ import annotations
@@ -15,16 +17,17 @@ from tq.errors import Backpressure, InvalidRequest, NotLeader, TqError
 from tq.raft.log.voter_lists import MemberRecord
 from tq.raft.node import Node
 
-WAITING_MAX: Final = 100  # to be told
+WAITING_MAX: Final = 100  # The limit on requests that are waiting for a commit.
 
 AdmissionCallback = Callable[[dict[str, Any] | TqError], None]
 
 
 class NodeReplacement:
-    """
+    """Admits new data directories, and notifies requesters when a replacement or addition is committed.
+
     Args:
-        reachable: who can be reached, always as it is now.
-        wake: the node has something to do.
+        reachable: A live view of the reachable nodes.
+        wake: Requests a Raft turn.
     """
 
     def __init__(
@@ -40,9 +43,11 @@ class NodeReplacement:
         self._waiting: list[tuple[str, bytes, AdmissionCallback]] = []
 
     def replace(self, name: object, incarnation: object, done: AdmissionCallback) -> None:
-        """Admit ``incarnation`` for ``name``; None: say whether that could be done now, and do nothing.
+        """Admit the data directory ``incarnation`` for member ``name``. With None, only check that this is possible
+        now.
 
-        Raises NotLeader, Backpressure, InvalidRequest: nothing was done, and ``done`` is not called.
+        Raises:
+            NotLeader, Backpressure, InvalidRequest: Nothing was changed, and ``done`` is not called.
         """
         name = parse_node_id(name)
         if incarnation is None:
@@ -52,8 +57,8 @@ class NodeReplacement:
         if not isinstance(incarnation, bytes) or len(incarnation) != limits.ID_BYTES:
             raise InvalidRequest.of("incarnation", incarnation, f"must be {limits.ID_BYTES} bytes long")
         self.check_capacity()
-        seat = self._node.membership.records.get(name)
-        is_admitted = seat is not None and seat.incarnation == incarnation
+        record = self._node.membership.records.get(name)
+        is_admitted = record is not None and record.incarnation == incarnation
         if not (is_admitted or self.is_pending(name, incarnation)):
             self._check_can_replace(name)
             _, index = self._node.replace_voter(name, incarnation)
@@ -61,16 +66,17 @@ class NodeReplacement:
         self.wait_for_admission(name, incarnation, done)
 
     def is_pending(self, name: str, incarnation: bytes) -> bool:
+        """Return whether a request is already waiting for this directory to be admitted."""
         return any(waiting[:2] == (name, incarnation) for waiting in self._waiting)
 
     def wait_for_admission(self, name: str, incarnation: bytes, done: AdmissionCallback) -> None:
-        """``done`` hears when the log admits that directory."""
+        """Call ``done`` when the entry that admits this directory is committed."""
         self._waiting.append((name, incarnation, done))
         self._wake()
         self.run_once()
 
     def check_capacity(self) -> None:
-        """For one more. Raises Backpressure."""
+        """Raise Backpressure if no further request can wait."""
         if len(self._waiting) >= WAITING_MAX:
             raise Backpressure(
                 f"{WAITING_MAX} membership changes are already pending, which is the limit. Try again later",
@@ -78,32 +84,32 @@ class NodeReplacement:
             )
 
     def run_once(self) -> None:
-        """After each turn: who waits for what is committed now is answered."""
+        """Respond to the requests whose entry is now committed."""
         if not self._waiting:
             return
         node = self._node
         waiting, self._waiting = self._waiting, []
         for name, incarnation, done in waiting:
-            seat: MemberRecord | None = node.membership.records.get(name)
-            if seat is None or seat.incarnation != incarnation or seat.index > node.commit_queue.commit_index:
+            record: MemberRecord | None = node.membership.records.get(name)
+            if record is None or record.incarnation != incarnation or record.index > node.commit_queue.commit_index:
                 self._waiting.append((name, incarnation, done))
             else:
-                members = {id: known.incarnation for id, known in node.membership.records.items()}
-                done({"cluster": self._cluster_id, "index": seat.index, "members": members})
+                members = {id: member.incarnation for id, member in node.membership.records.items()}
+                done({"cluster": self._cluster_id, "index": record.index, "members": members})
 
     def on_leadership_lost(self) -> None:
-        """This node leads no more: what was asked for may have been cut away."""
+        """Fail all waiting requests, because the next leader may overwrite their entries."""
         waiting, self._waiting = self._waiting, []
         for _name, _incarnation, done in waiting:
             done(NotLeader("this node is no longer the leader. Try again", retry_after=0.1))
 
     def check_is_leader(self) -> None:
-        """Raises NotLeader."""
+        """Raise NotLeader unless this node is the leader."""
         if not self._node.is_leader:
             raise NotLeader("this node is not the leader", retry_after=0.1)
 
     def _check_can_replace(self, name: str) -> None:
-        """Raises NotLeader, InvalidRequest: it would do harm, or could not come to its end."""
+        """Raise NotLeader or InvalidRequest if replacing this member's directory is unsafe or could not complete."""
         node = self._node
         self.check_is_leader()
         if name == self._node_id:
@@ -115,29 +121,29 @@ class NodeReplacement:
             raise InvalidRequest(
                 f"cannot rebuild {name}: it is still running with its current data directory. Stop its broker first"
             )
-        left = [voter for voter in node.membership.voters if voter != name]
-        self.check_quorum(left, f"cannot rebuild {name}", at_least=2)
+        remaining = [voter for voter in node.membership.voters if voter != name]
+        self.check_quorum(remaining, f"cannot rebuild {name}", at_least=2)
 
-    def check_quorum(self, left: list[str], what: str, *, at_least: int = 1) -> None:
-        """Raises InvalidRequest: those that are left could not go on by themselves."""
-        able = [voter for voter in left if voter == self._node_id or voter in self._reachable]
-        needed = max(len(left) // 2 + 1, at_least)
-        if len(able) < needed:
+    def check_quorum(self, voters: list[str], error_prefix: str, *, at_least: int = 1) -> None:
+        """Raise InvalidRequest unless a majority of ``voters``, and at least ``at_least`` of them, is reachable."""
+        available = [voter for voter in voters if voter == self._node_id or voter in self._reachable]
+        needed = max(len(voters) // 2 + 1, at_least)
+        if len(available) < needed:
             raise InvalidRequest(
-                f"{what}: at least {needed} of the other voters must be reachable to keep a quorum (reachable now: "
-                f"{', '.join(able) or 'none'}). Start the nodes that are down, then try again"
+                f"{error_prefix}: at least {needed} of the other voters must be reachable to keep a quorum (reachable now: "
+                f"{', '.join(available) or 'none'}). Start the nodes that are down, then try again"
             )
 
 
-def parse_node_id(given: object) -> str:
-    """Raises InvalidRequest: it is none."""
-    if not isinstance(given, str):
-        raise InvalidRequest.of("node", given, "must be a node ID")
-    return given
+def parse_node_id(value: object) -> str:
+    """Return ``value`` as a node ID. Raise InvalidRequest if it is not a string."""
+    if not isinstance(value, str):
+        raise InvalidRequest.of("node", value, "must be a node ID")
+    return value
 
 
-def parse_node_ids(field: str, given: object) -> list[str]:
-    """Raises InvalidRequest: they are none."""
-    if not isinstance(given, list) or not all(isinstance(name, str) for name in given):
-        raise InvalidRequest.of(field, given, "must be a list of node IDs")
-    return list(dict.fromkeys(given))
+def parse_node_ids(field: str, value: object) -> list[str]:
+    """Return ``value`` as a list of distinct node IDs. Raise InvalidRequest if it is not a list of strings."""
+    if not isinstance(value, list) or not all(isinstance(name, str) for name in value):
+        raise InvalidRequest.of(field, value, "must be a list of node IDs")
+    return list(dict.fromkeys(value))

@@ -1,17 +1,20 @@
-"""Group commit: what waits becomes one log entry, and each command's answer finds its way back.
+"""Group commit: combines queued commands into one log entry, and delivers each command's result to its callback.
 
-Rules
-- At most one entry of ours is in flight. Commands that arrive meanwhile form the next one, so the load itself
-  sets the size of the group: a lone command leaves at once, a thousand share one sync.
-- An entry is closed at ENTRY_OPERATIONS_MAX tasks or ENTRY_TARGET_BYTES, and holds at least one command.
-- Every command is answered exactly once: with its answer when this node applied the entry at the (term, index)
-  it was proposed at; or with an error when that entry was lost, or leadership is. None hangs.
-- The queue is bounded in commands and bytes; above that the caller gets Backpressure and nothing is kept.
-- No entry has a format that a voter does not know (``broker/cluster/format_gate.py``): commands that need it are
-  refused, each by itself. What only wants one, for its better rules, has it as soon as all know it.
+Invariants:
 
-Rejected: several entries in flight (no gain with one disk; harder answers), one entry a command (an eighth of
-the throughput).
+- At most one entry is in flight. Commands that arrive in the meantime form the next entry, so the load determines the
+  batch size: a single command is proposed immediately, and a thousand share one sync.
+- An entry has at least one command. It is closed at ``ENTRY_OPERATIONS_MAX`` tasks or ``ENTRY_TARGET_BYTES``.
+- Every callback is called exactly once. It gets the command's result when this node applies the entry at the term and
+  index at which it was proposed. It gets an error if that entry or leadership is lost.
+- The queue is limited in commands and bytes. Beyond that, ``propose`` raises Backpressure and stores nothing.
+- No entry has a format that some voter cannot read (``cluster/format_gate.py``). Commands that need such a format are
+  rejected individually. Commands that only benefit from a newer format get it as soon as all voters support it.
+
+Rejected alternatives:
+
+- Several entries in flight. That gains nothing with one disk, and complicates the responses.
+- One entry per command. That reaches an eighth of the throughput.
 """
 
 from __future__ import annotations
@@ -33,14 +36,14 @@ from tq.statemachine.apply import encode_entry
 from tq.statemachine.commands import Command, SubmitGroups
 
 FORMAT_OFFSET: Final = 1
-"""An entry is an array of three, and its format one byte: it begins with 0x83, format."""
+"""The position of the format in an encoded entry, which starts with the array header 0x83 and a one-byte format."""
 
 WORKFLOWS_FORMAT: Final = SubmitGroups.SINCE
 
 Proposal = tuple[Command, int, int, Done]
-"""Command, tasks it touches at most, its bytes roughly, whom to answer.
+"""A command, the maximum number of tasks that it changes, its approximate size in bytes, and its callback.
 
-Done is called once with (answer, index); the answer is a TqError where the command was refused or lost.
+The callback receives ``(result, index)``. The result is a TqError if the command was rejected or lost.
 """
 
 
@@ -54,30 +57,31 @@ class ProposerStatistics:
 
 
 class Proposer:
-    """Collects commands on the leader. ``wake`` is called when there is something to propose."""
+    """Collects commands on the leader. It calls ``wake`` when it has something to propose."""
 
-    def __init__(self, node: Node, log_time: LogTime, formats: FormatGate, wake: Callable[[], None]) -> None:
+    def __init__(self, node: Node, log_time: LogTime, format_gate: FormatGate, wake: Callable[[], None]) -> None:
         self._node = node
-        self._format_gate = formats
+        self._format_gate = format_gate
         self._log_time = log_time
         self._wake = wake
         self._queue: deque[Proposal] = deque()
         self._queued_bytes = 0
-        self._in_flight: tuple[int, int, list[Done]] | None = None  # term, index, one per command
+        self._in_flight: tuple[int, int, list[Done]] | None = None  # (term, index, one callback per command)
         self._entry_count = 0
         self._command_count = 0
         self._rejected_count = 0
 
     def propose(self, command: Command, operations: int, size: int, done: Done) -> None:
-        """Queue a command.
+        """Queue a command for the next entry.
 
         Args:
-            operations: tasks it touches at most.
-            size: its bytes in the entry, roughly.
+            operations: The maximum number of tasks that the command changes.
+            size: The command's approximate size in bytes.
+            done: Called once with the result and the entry's index.
 
         Raises:
-            Backpressure: the queue is at its bound.
-            NotLeader: this node does not lead.
+            Backpressure: The queue is full.
+            NotLeader: This node is not the leader.
         """
         if not self._node.is_leader:
             raise NotLeader("this node is not the leader. Nothing was changed", retry_after=0.1)
@@ -96,114 +100,120 @@ class Proposer:
             self._wake()
 
     def before_turn(self) -> bool:
-        """Propose the next entry if none is in flight. While leadership is handed over, all waits: for the next leader
-        (``leadership_lost``), or for this one if that comes to nothing.
+        """Propose the next entry if none is in flight. Return whether a command was rejected, so that the caller
+        flushes.
 
-        Returns whether somebody was refused, and has an answer that can leave.
+        During a leadership transfer, commands stay queued. They fail if the transfer succeeds, and are proposed if it
+        does not.
         """
         if self._in_flight is not None or not self._queue or not self._node.is_leader:
             return False
         if self._node.transfer_target is not None:
             return False
-        taken = self._take_batch()
-        merged, data = self._encode_entry(taken)
-        has_refused = False
+        batch = self._take_batch()
+        merged, data = self._encode_entry(batch)
+        has_rejected = False
         if data[FORMAT_OFFSET] > self._format_gate.allowed_format:
-            known = self._reject_unsupported(taken)
-            has_refused, taken = len(known) < len(taken), known
-            if not taken:
+            supported = self._reject_unsupported(batch)
+            has_rejected, batch = len(supported) < len(batch), supported
+            if not batch:
                 if self._queue:
                     self._wake()
                 return True
-            merged, data = self._encode_entry(taken)
+            merged, data = self._encode_entry(batch)
         while len(data) > limits.ENTRY_BYTES_MAX:
-            # Sizes are estimates of who proposes. One that was far too low must cost this entry, not the node.
-            half = len(taken) // 2
+            # Sizes are only the callers' estimates. One that was far too low must fail its own command, not stop the
+            # node.
+            half = len(batch) // 2
             if half == 0:
-                taken[0][3](_entry_too_large_error(len(data)), 0)
+                batch[0][3](_entry_too_large_error(len(data)), 0)
                 if self._queue:
                     self._wake()
                 return True
-            self._requeue(taken[half:])
-            del taken[half:]
-            merged, data = self._encode_entry(taken)
+            self._requeue(batch[half:])
+            del batch[half:]
+            merged, data = self._encode_entry(batch)
         self._entry_count += 1
-        self._command_count += len(taken)
+        self._command_count += len(batch)
         term, index = self._node.propose(data)
         self._in_flight = (term, index, [done for _command, done in merged])
-        return has_refused
+        return has_rejected
 
-    def _encode_entry(self, taken: list[Proposal]) -> tuple[list[tuple[Command, Done]], bytes]:
-        merged = merge_submissions([(item[0], item[3]) for item in taken])
+    def _encode_entry(self, batch: list[Proposal]) -> tuple[list[tuple[Command, Done]], bytes]:
+        """Return the merged commands with their callbacks, and the encoded entry."""
+        merged = merge_submissions([(item[0], item[3]) for item in batch])
         commands = [command for command, _done in merged]
         return merged, encode_entry(self._log_time.next_ms(), commands, self._format_for(commands))
 
     def _format_for(self, commands: list[Command]) -> int:
-        least = format_version.required_format(commands)
-        if least < WORKFLOWS_FORMAT or self._format_gate.allowed_format >= format_version.FORMATS[-1]:
-            return least  # there is nothing to be wanted, or the state has it
-        wanted = format_version.preferred_format(commands)
-        return wanted if wanted > least and self._format_gate.format_error(wanted) is None else least
+        """Return the entry's format: the preferred one if all voters support it, or else the lowest that is
+        sufficient.
+        """
+        required = format_version.required_format(commands)
+        if required < WORKFLOWS_FORMAT or self._format_gate.allowed_format >= format_version.FORMATS[-1]:
+            return required  # No newer format would help, or the state already has the newest.
+        preferred = format_version.preferred_format(commands)
+        return preferred if preferred > required and self._format_gate.format_error(preferred) is None else required
 
-    def _reject_unsupported(self, taken: list[Proposal]) -> list[Proposal]:
-        """Those that all voters know. The others are answered."""
-        known: list[Proposal] = []
-        for item in taken:
-            refusal = self._format_gate.format_error(item[0].format)
-            if refusal is None:
-                known.append(item)
+    def _reject_unsupported(self, batch: list[Proposal]) -> list[Proposal]:
+        """Reject the commands whose format some voter cannot read, and return the others."""
+        supported: list[Proposal] = []
+        for item in batch:
+            rejection = self._format_gate.format_error(item[0].format)
+            if rejection is None:
+                supported.append(item)
             else:
-                item[3](refusal, 0)
-        return known
+                item[3](rejection, 0)
+        return supported
 
     def _take_batch(self) -> list[Proposal]:
-        """What goes into the next entry: one command, and those behind it that fit."""
-        taken: list[Proposal] = []
+        """Take the first queued command, and as many following ones as fit into an entry."""
+        batch: list[Proposal] = []
         operations = entry_bytes = 0
         while self._queue:
             item = self._queue[0]
-            if taken and (
+            if batch and (
                 operations + item[1] > limits.ENTRY_OPERATIONS_MAX or entry_bytes + item[2] > limits.ENTRY_TARGET_BYTES
             ):
                 break
             self._queue.popleft()
-            taken.append(item)
+            batch.append(item)
             operations += item[1]
             entry_bytes += item[2]
         self._queued_bytes -= entry_bytes
-        return taken
+        return batch
 
     def _requeue(self, items: list[Proposal]) -> None:
         self._queue.extendleft(reversed(items))
         self._queued_bytes += sum(item[2] for item in items)
 
-    def on_applied(self, term: int, index: int, answers: list[object]) -> None:
-        """This node applied the entry at ``index``: answer whoever proposed it, or tell them that it was lost."""
+    def on_applied(self, term: int, index: int, results: list[object]) -> None:
+        """Deliver the results of an applied entry, or fail the entry in flight if another entry has replaced it."""
         if self._in_flight is None or self._in_flight[1] > index:
             return
-        flight_term, flight_index, dones = self._in_flight
+        flight_term, flight_index, callbacks = self._in_flight
         self._in_flight = None
         if self._queue:
             self._wake()
         if (flight_term, flight_index) != (term, index):
-            raise_for = _outcome_unknown_error("a new leader overwrote its log entry")
-            for done in dones:
-                done(raise_for, index)
+            error = _outcome_unknown_error("a new leader overwrote its log entry")
+            for done in callbacks:
+                done(error, index)
             return
-        for done, answer in zip(dones, answers, strict=True):
-            done(answer, index)
+        for done, result in zip(callbacks, results, strict=True):
+            done(result, index)
 
     def on_leadership_lost(self, leader: str | None) -> None:
-        """Answer all that waits: what is in flight is unknown, what was only queued was not done."""
+        """Fail all commands. The outcome of those in flight is unknown, and the queued ones were not executed."""
         if self._in_flight is not None:
-            dones = self._in_flight[2]
+            callbacks = self._in_flight[2]
             self._in_flight = None
-            for done in dones:
+            for done in callbacks:
                 done(_outcome_unknown_error("the leader changed during the request"), 0)
-        waiting = list(self._queue)
+        queued = list(self._queue)
         self._queue.clear()
         self._queued_bytes = 0
-        for _command, _operations, _size, done in waiting:
+        for _command, _operations, _size, done in queued:
             done(NotLeader("this node is no longer the leader. Nothing was changed", leader=leader), 0)
 
     @property
@@ -212,11 +222,12 @@ class Proposer:
 
     @property
     def has_capacity(self) -> bool:
-        """It is far from refusing anything."""
+        """Whether the queue is less than half full."""
         return len(self._queue) < limits.PROPOSER_QUEUE_COMMANDS_MAX // 2
 
     @property
     def has_work(self) -> bool:
+        """Whether the next turn will propose an entry."""
         return self._in_flight is None and bool(self._queue)
 
     def statistics(self) -> ProposerStatistics:
@@ -225,9 +236,9 @@ class Proposer:
         )  # fmt: skip
 
 
-def _outcome_unknown_error(why: str) -> TqError:
+def _outcome_unknown_error(reason: str) -> TqError:
     return BrokerUnavailable(
-        f"the outcome of the request is unknown: {why}. It is safe to send it again with the same IDs", retry_after=0
+        f"the outcome of the request is unknown: {reason}. It is safe to send it again with the same IDs", retry_after=0
     )
 
 

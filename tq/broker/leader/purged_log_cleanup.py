@@ -1,5 +1,4 @@
-"""Removes the last log lines of purged tasks, which are stored apart from them
-(``statemachine/views/last_log_lines.py``)."""
+"""Deletes the last log lines of purged tasks, which are stored separately in the key-value store."""
 
 from __future__ import annotations
 
@@ -17,6 +16,7 @@ ITEM_BYTES: Final = limits.KEY_CHARS_MAX + 16
 
 
 def remove_purged_lines(txn: ReadTxn, ids: list[bytes], propose: Propose) -> None:
+    """Propose the deletion of the log lines of these purged tasks."""
     if not ids or key_values.next_expiry_ms(txn) is None:
         return
     items: list[Any] = [
@@ -25,6 +25,6 @@ def remove_purged_lines(txn: ReadTxn, ids: list[bytes], propose: Propose) -> Non
     for start in range(0, len(items), limits.BATCH_TASKS_MAX):
         batch = items[start : start + limits.BATCH_TASKS_MAX]
         try:
-            propose(NotesChange(batch), len(batch), len(batch) * ITEM_BYTES, lambda _answer, _index: None)
+            propose(NotesChange(batch), len(batch), len(batch) * ITEM_BYTES, lambda _result, _index: None)
         except (Backpressure, NotLeader):
-            return  # The notes still expire.
+            return  # The lines expire eventually anyway.

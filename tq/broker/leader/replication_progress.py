@@ -1,7 +1,7 @@
-"""How far the nodes are that do not have all yet, such as new ones, and about how long they still need.
+"""Estimates the progress and remaining time of followers that are catching up, such as new nodes.
 
-A leader knows what each lacks, a snapshot and the log behind it alike, and looks at it each second. The log grows
-meanwhile: a node that takes it more slowly than it grows never has all.
+The leader samples how many bytes each follower lacks once per second, counting both the snapshot and the log after it.
+The log grows in the meantime, so a follower that receives data more slowly than the log grows never catches up.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from tq.system import Clock
 
 SAMPLE_INTERVAL_MS: Final = 1_000
 WINDOW_SAMPLES: Final = 30
-"""Speeds are of the time of so many."""
+"""The number of samples over which speeds are averaged."""
 SAMPLES_MIN: Final = 5
-"""After fewer, nothing is said of them."""
+"""No speed is reported until there are more samples than this."""
 
 
 @attrs.frozen
 class ProgressSample:
-    """What was there, what had been written to the log by then, and what had arrived."""
+    """The cumulative bytes that were appended to the log, and received by the follower, at one moment."""
 
     at_ms: int
     log_bytes: int
@@ -32,31 +32,38 @@ class ProgressSample:
 
 @attrs.define
 class FollowerProgress:
-    """here_bytes: what has arrived since it was seen to lack something. missing_bytes: what it lacks; None: its
-    snapshot is still being made."""
+    """The progress of one follower.
+
+    Attributes:
+        received_bytes: The bytes received since the follower was first seen lagging.
+        missing_bytes: The bytes that it still lacks, or None while its snapshot is being created.
+    """
 
     received_bytes: int = 0
     missing_bytes: int | None = None
     samples: deque[ProgressSample] = attrs.field(factory=lambda: deque(maxlen=WINDOW_SAMPLES + 1))
 
     def add_sample(self, missing_bytes: int | None, grown_bytes: int, now_ms: int) -> None:
-        """grown_bytes: by so much the log is longer than at the last look."""
+        """Record a sample. ``grown_bytes`` is the log's growth since the previous one."""
         if self.missing_bytes is not None and missing_bytes is not None:
-            came_bytes = self.missing_bytes + grown_bytes - missing_bytes
-            if came_bytes < 0:  # it needs another snapshot, and begins again
-                self.received_bytes = came_bytes = 0
+            arrived_bytes = self.missing_bytes + grown_bytes - missing_bytes
+            if arrived_bytes < 0:  # The follower needs another snapshot, so it starts over.
+                self.received_bytes = arrived_bytes = 0
                 self.samples.clear()
-            self.received_bytes += came_bytes
+            self.received_bytes += arrived_bytes
         self.missing_bytes = missing_bytes
         if missing_bytes is not None:
             log_bytes = self.samples[-1].log_bytes + grown_bytes if self.samples else 0
             self.samples.append(ProgressSample(now_ms, log_bytes, self.received_bytes))
 
     def as_dict(self) -> dict[str, Any]:
-        """left_ms: null while the speeds are, and for one that is slower than the log grows. is_slow: it has been so
-        for all the time that is looked at."""
+        """Return the progress for the cluster status.
+
+        ``left_ms`` is None until the speeds are known, and if the follower is slower than the log grows. ``is_slow``
+        means that it has been that slow for a whole sampling window.
+        """
         missing_bytes = self.missing_bytes
-        found: dict[str, Any] = {
+        progress: dict[str, Any] = {
             "bytes": self.received_bytes,
             "of_bytes": None if missing_bytes is None else self.received_bytes + missing_bytes,
             "bytes_per_s": None,
@@ -66,40 +73,42 @@ class FollowerProgress:
         }
         if missing_bytes is not None and len(self.samples) > SAMPLES_MIN:
             first, last = self.samples[0], self.samples[-1]
-            length_ms = last.at_ms - first.at_ms
-            came_bytes, grown_bytes = last.received_bytes - first.received_bytes, last.log_bytes - first.log_bytes
-            found["bytes_per_s"] = came_bytes * 1000 // length_ms
-            found["log_bytes_per_s"] = grown_bytes * 1000 // length_ms
-            if came_bytes > grown_bytes:
-                found["left_ms"] = missing_bytes * length_ms // (came_bytes - grown_bytes)
-            found["is_slow"] = came_bytes <= grown_bytes and len(self.samples) > WINDOW_SAMPLES
-        return found
+            window_ms = last.at_ms - first.at_ms
+            arrived_bytes, grown_bytes = last.received_bytes - first.received_bytes, last.log_bytes - first.log_bytes
+            progress["bytes_per_s"] = arrived_bytes * 1000 // window_ms
+            progress["log_bytes_per_s"] = grown_bytes * 1000 // window_ms
+            if arrived_bytes > grown_bytes:
+                progress["left_ms"] = missing_bytes * window_ms // (arrived_bytes - grown_bytes)
+            progress["is_slow"] = arrived_bytes <= grown_bytes and len(self.samples) > WINDOW_SAMPLES
+        return progress
 
 
 class ReplicationProgress:
+    """Tracks every lagging follower while this node is the leader."""
+
     def __init__(self, node: Node, clock: Clock) -> None:
         self._node = node
         self._clock = clock
         self._followers: dict[str, FollowerProgress] = {}
         self._next_sample_ms = 0
-        self._sampled_index = 0  # of the log at the last look
+        self._sampled_index = 0  # The log's durable index at the previous sample.
 
     def run_once(self) -> None:
-        """While this node leads."""
+        """Sample all lagging followers if a sample is due."""
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_sample_ms:
             return
         self._next_sample_ms = now_ms + SAMPLE_INTERVAL_MS
         journal = self._node.journal
         grown_bytes, self._sampled_index = journal.bytes_after(self._sampled_index), journal.durable_index
-        found = self._node.missing_bytes()
-        self._followers = {peer: self._followers.get(peer) or FollowerProgress() for peer in found}
-        for peer, missing_bytes in found.items():
+        missing_by_peer = self._node.missing_bytes()
+        self._followers = {peer: self._followers.get(peer) or FollowerProgress() for peer in missing_by_peer}
+        for peer, missing_bytes in missing_by_peer.items():
             self._followers[peer].add_sample(missing_bytes, grown_bytes, now_ms)
 
     def clear(self) -> None:
-        """The next leader knows it."""
+        """Discard all samples when leadership ends. The next leader takes its own."""
         self._followers = {}
 
     def by_node(self) -> dict[str, dict[str, Any]]:
-        return {peer: copy.as_dict() for peer, copy in self._followers.items()}
+        return {peer: progress.as_dict() for peer, progress in self._followers.items()}

@@ -1,17 +1,19 @@
-"""Small submissions of many clients, waiting for the same entry, become one command.
+"""Merges small submissions from different clients into one command.
 
-A command costs the machine several times what a task costs it: names, templates, one write a table. Sixty-four
-clients that each submit one task would pay that for every task. Submissions that stand side by side are joined,
-and the answer, an item a task in order, is cut again, so nobody can tell.
+A command costs the state machine several times as much as a task, because of name lookups, templates and one write per
+table. Sixty-four clients that each submit one task would pay that for every task. Adjacent submissions are therefore
+merged, and the per-task results are split again afterwards, so clients see no difference.
 
-Rules
-- Only submissions that are not atomic, and only neighbours: the order of commands stays.
-- Only small ones: a large one gains nothing, and an item with a key or a delay sends the whole command down the
-  machine's slower path.
-- None with options that came later: tasks that depend on each other are judged by the request.
-- Joined, they are still a submission that the machine takes (BATCH_TASKS_MAX).
+Rules:
 
-Rejected: joining in the machine (the log would keep the many commands, and every node would join them again).
+- Only adjacent submissions are merged, so the order of commands is preserved. Atomic submissions are never merged.
+- Only small submissions are merged. A large one gains nothing, and one task with a key or a delay would send the whole
+  command down the state machine's slower path.
+- Submissions that need a newer log format are not merged, because dependencies between tasks are validated per request.
+- A merged command stays within ``BATCH_TASKS_MAX``.
+
+Rejected alternative: merging in the state machine. The log would still contain all the commands, and every node would
+have to merge them.
 """
 
 from __future__ import annotations
@@ -29,12 +31,12 @@ SMALL_TASKS_MAX: Final = 16
 
 
 def merge_submissions(commands: Iterable[tuple[Command, Done]]) -> list[tuple[Command, Done]]:
-    """The same work in fewer commands."""
+    """Return equivalent commands and callbacks, with each run of small submissions merged into one."""
     merged: list[tuple[Command, Done]] = []
-    specs: list[bytes] = []  # of the submissions being joined
+    specs: list[bytes] = []  # The tasks of the current run of submissions.
     parts: list[tuple[int, Done]] = []
 
-    def close() -> None:
+    def finish_run() -> None:
         if len(parts) == 1:
             merged.append((Submit(specs), parts[0][1]))
         elif parts:
@@ -42,17 +44,17 @@ def merge_submissions(commands: Iterable[tuple[Command, Done]]) -> list[tuple[Co
 
     for command, done in commands:
         if command.__class__ is Submit and _can_merge(command):
-            more: list[bytes] = command.specs
-            if len(specs) + len(more) > limits.BATCH_TASKS_MAX:
-                close()
+            new_specs: list[bytes] = command.specs
+            if len(specs) + len(new_specs) > limits.BATCH_TASKS_MAX:
+                finish_run()
                 specs, parts = [], []
-            specs.extend(more)
-            parts.append((len(more), done))
+            specs.extend(new_specs)
+            parts.append((len(new_specs), done))
         else:
-            close()
+            finish_run()
             specs, parts = [], []
             merged.append((command, done))
-    close()
+    finish_run()
     return merged
 
 
@@ -61,23 +63,23 @@ def _can_merge(command: Submit) -> bool:
 
 
 class _ResultSplitter:
-    """Gives everybody the answers to its own tasks; an error is everybody's."""
+    """A callback that gives each merged submission the results of its own tasks. An error goes to all of them."""
 
     __slots__ = ("_parts",)
 
     def __init__(self, parts: list[tuple[int, Done]]) -> None:
         self._parts = parts
 
-    def __call__(self, answer: object, index: int) -> None:
-        if isinstance(answer, TqError):
+    def __call__(self, result: object, index: int) -> None:
+        if isinstance(result, TqError):
             for _count, done in self._parts:
-                done(answer, index)
+                done(result, index)
             return
-        assert isinstance(answer, list)
-        assert len(answer) == sum([count for count, _done in self._parts]), (
+        assert isinstance(result, list)
+        assert len(result) == sum([count for count, _done in self._parts]), (
             "expected one result for each submitted task"
         )
-        at = 0
+        offset = 0
         for count, done in self._parts:
-            done(answer[at : at + count], index)
-            at += count
+            done(result[offset : offset + count], index)
+            offset += count

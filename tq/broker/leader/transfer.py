@@ -1,4 +1,4 @@
-"""Leadership given to another node: when this one stops, when its clock is wrong, or when somebody asks for it."""
+"""Leadership transfer: when the leader stops, when its clock is too far off, or on an operator's request."""
 
 from __future__ import annotations
 
@@ -7,15 +7,17 @@ from tq.broker.core.context import NodeContext
 from tq.errors import Backpressure, InvalidRequest
 
 RETRY_INTERVAL_MS = 5_000
-"""Between two tries of a leader that should not lead."""
+"""The interval between two transfer attempts by a leader whose clock is too far off."""
 
 
 class LeadershipTransfer:
-    def __init__(self, context: NodeContext, watch: ClockSkewMonitor) -> None:
+    """Chooses the next leader and starts the Raft leadership transfer."""
+
+    def __init__(self, context: NodeContext, clock_skew: ClockSkewMonitor) -> None:
         self._node = context.node
         self._node_id = context.id
         self._clock = context.clock
-        self._clock_skew = watch
+        self._clock_skew = clock_skew
         self._reachable = context.router.reachable
         self._wake = context.wake
         self._log = context.log
@@ -25,41 +27,49 @@ class LeadershipTransfer:
     def is_in_progress(self) -> bool:
         return self._node.transfer_target is not None
 
-    def try_start(self, why: str) -> bool:
-        """To whoever has most, of those that can be reached and whose clock is right. False if there is none, or this
-        node does not lead. Role and leader tell how it ended; it is over after the longest election time-out."""
-        able = self._eligible_peers()
-        if not self._node.is_leader or not able:
+    def try_start(self, reason: str) -> bool:
+        """Start a transfer to the most up-to-date eligible voter. Return False if there is none or this node is not the
+        leader.
+
+        The node's role shows the outcome. The transfer ends after the longest election timeout at the latest.
+        """
+        eligible = self._eligible_peers()
+        if not self._node.is_leader or not eligible:
             return False
-        self._start(None, able, why)
+        self._start(None, eligible, reason)
         return True
 
-    def handle_request(self, leader: str | None, to: str | None) -> dict[str, str | None]:
-        """Let another node lead: ``to``, or the fittest. Where another than ``leader`` leads it is
-        done already. Raises as ``begin_to``."""
-        me = self._node_id
-        if to == me or leader not in (None, me):
-            return {"leader": me, "to": None}
-        return {"leader": me, "to": self.start_to(to)}
+    def handle_request(self, expected_leader: str | None, target: str | None) -> dict[str, str | None]:
+        """Handle a request to transfer leadership from ``expected_leader`` to ``target``, or to any eligible voter.
+
+        Nothing happens if the target, or any node other than ``expected_leader``, is already the leader. Raises the
+        same errors as ``start_to``.
+        """
+        node_id = self._node_id
+        if target == node_id or expected_leader not in (None, node_id):
+            return {"leader": node_id, "to": None}
+        return {"leader": node_id, "to": self.start_to(target)}
 
     def start_to(self, target: str | None) -> str:
-        """Because somebody asks for it: to this node, or to whom ``begin`` would choose. Returns who is to lead.
+        """Start a requested transfer to ``target``, or to the best eligible voter if it is None. Return the chosen
+        node.
 
         Raises:
-            NotLeader: this node does not lead.
-            InvalidRequest: there is no such node, or it should not lead now; the message says why.
-            Backpressure: another one is to lead, which is under way.
+            NotLeader: This node is not the leader.
+            InvalidRequest: The target is not a voter or is not eligible.
+            Backpressure: A transfer to another node is in progress.
         """
         node = self._node
-        if (under_way := node.transfer_target) is not None:
-            if target not in (None, under_way):
+        if (current_target := node.transfer_target) is not None:
+            if target not in (None, current_target):
                 raise Backpressure(
-                    f"a leadership transfer to {under_way} is already in progress. Nothing was changed", retry_after=1
+                    f"a leadership transfer to {current_target} is already in progress. Nothing was changed",
+                    retry_after=1,
                 )
-            return under_way
-        able = self._eligible_peers()
+            return current_target
+        eligible = self._eligible_peers()
         if target is None:
-            if not able:
+            if not eligible:
                 raise InvalidRequest(
                     "cannot transfer leadership: no other voter is reachable and has a correct clock. Run `tq "
                     "cluster-status` for details"
@@ -69,28 +79,31 @@ class LeadershipTransfer:
             raise InvalidRequest.of(
                 "to", target, f"must be one of the other voters: {', '.join(others) or 'there are none'}"
             )
-        elif target not in able:
-            why = "its clock is out of sync" if target in self._reachable else "it is unreachable"
-            raise InvalidRequest(f"cannot transfer leadership to {target}: {why}. Run `tq cluster-status` for details")
-        return self._start(target, able, "requested by an operator")
+        elif target not in eligible:
+            reason = "its clock is out of sync" if target in self._reachable else "it is unreachable"
+            raise InvalidRequest(
+                f"cannot transfer leadership to {target}: {reason}. Run `tq cluster-status` for details"
+            )
+        return self._start(target, eligible, "requested by an operator")
 
     def run_once(self) -> None:
-        """For a leader: one with a wrong clock gives way, if another can lead."""
+        """Transfer leadership if this leader's clock is too far off and another voter is eligible."""
         now_ms = self._clock.monotonic_ms()
-        is_wrong = self._clock_skew.state is ClockState.FAR
-        if is_wrong and now_ms >= self._next_attempt_ms and not self.is_in_progress:
+        is_too_skewed = self._clock_skew.state is ClockState.FAR
+        if is_too_skewed and now_ms >= self._next_attempt_ms and not self.is_in_progress:
             self._next_attempt_ms = now_ms + RETRY_INTERVAL_MS
             self.try_start("this node's clock is out of sync")
 
     def _eligible_peers(self) -> list[str]:
+        """Return the other voters that are reachable and whose clocks are not too far off."""
         return [
             peer
             for peer in self._node.membership.peers
             if peer in self._reachable and not self._clock_skew.is_too_skewed(peer)
         ]
 
-    def _start(self, target: str | None, able: list[str], why: str) -> str:
-        target = self._node.transfer_leadership(target, among=able)
-        self._log.info("transferring leadership", to=target, reason=why)
+    def _start(self, target: str | None, eligible: list[str], reason: str) -> str:
+        target = self._node.transfer_leadership(target, among=eligible)
+        self._log.info("transferring leadership", to=target, reason=reason)
         self._wake()
         return target

@@ -1,10 +1,16 @@
-"""A backup as a file, or as what goes through a pipe: a head, and the state behind it.
+"""The backup file format: a header followed by a copy of the store. It can be streamed through a pipe.
 
-    0   8  "tqbackup"                12  4  length of the head
-    8   4  number of the format      16  4  CRC-32C of the head      20  the head, CBOR; then the state
+The layout is as follows, with big-endian integers::
 
-The head has the length of the state and its digest, so what was cut off is no backup, wherever it ends. The state is a
-file of the store, as one node sends it to another (``tq/store/lmdb_copy.py``). All numbers are big-endian.
+    offset  size  content
+    0       8     "tqbackup"
+    8       4     format number
+    12      4     length of the header
+    16      4     CRC-32C of the header
+    20            the header as CBOR, then the state
+
+The header contains the state's size and digest, so truncation at any point is detected. The state is a store file in
+the form that nodes send as a snapshot (``tq/store/lmdb_copy.py``).
 """
 
 from __future__ import annotations
@@ -33,14 +39,17 @@ class Stream(Protocol):
 
 @attrs.frozen
 class BackupHeader:
-    """
+    """The metadata of a backup. The field names are part of the file format.
+
     Attributes:
-        index: of the last entry that is in the state.
-        size, digest: of the state.
-        time_ms: when it was begun, by the clock of who wrote it.
-        cluster, name: id and name of the cluster.
-        version: of tq that wrote it.
-        members: of the cluster, each as [id, address for nodes, address for clients]. Older versions leave it out.
+        index: The last log entry that the state includes.
+        size: The state's size in bytes.
+        digest: The state's digest.
+        time_ms: When the backup was started, by the clock of the machine that wrote it.
+        cluster: The cluster's ID.
+        name: The cluster's name.
+        version: The tq version that wrote the backup.
+        members: ``[id, peer address, client address]`` for each member. Older versions omit this.
     """
 
     index: int
@@ -53,44 +62,55 @@ class BackupHeader:
     members: Sequence[Sequence[str]] = ()
 
     def encode(self) -> bytes:
-        """All before the state."""
+        """Return all the bytes that precede the state."""
         body = cbor.dumps(attrs.asdict(self))
         return _PREFIX.pack(MAGIC, FORMAT, len(body), crc32c(body)) + body
 
 
 def read_header(stream: Stream) -> BackupHeader:
-    """Raises DataDamaged, Unsupported, OSError."""
-    start = stream.read(_PREFIX.size)
-    if start[: len(MAGIC)] != MAGIC:
+    """Read and verify the header, ignoring fields that newer versions have added.
+
+    Raises:
+        DataDamaged: The stream is not a backup, or its header is truncated or corrupt.
+        Unsupported: The backup has another format.
+        OSError: Reading failed.
+    """
+    prefix = stream.read(_PREFIX.size)
+    if prefix[: len(MAGIC)] != MAGIC:
         raise DataDamaged("this file is not a tq backup")
-    if len(start) < _PREFIX.size:
+    if len(prefix) < _PREFIX.size:
         raise DataDamaged("the backup is incomplete: the file ends inside its header. Use another backup")
-    _, number, size, check = _PREFIX.unpack(start)
-    if number != FORMAT:
+    _, file_format, size, checksum = _PREFIX.unpack(prefix)
+    if file_format != FORMAT:
         raise Unsupported(
-            f"the backup has format {number}, but this tq version reads only format {FORMAT}. Restore it with the "
+            f"the backup has format {file_format}, but this tq version reads only format {FORMAT}. Restore it with the "
             "version that created it"
         )
     body = stream.read(min(size, HEADER_BYTES_MAX))
-    if len(body) != size or crc32c(body) != check:
+    if len(body) != size or crc32c(body) != checksum:
         raise DataDamaged("the backup's header is corrupt. Use another backup")
-    known = {field.name for field in attrs.fields(BackupHeader)}
-    return BackupHeader(**{name: value for name, value in cbor.loads(body).items() if name in known})
+    field_names = {field.name for field in attrs.fields(BackupHeader)}
+    return BackupHeader(**{name: value for name, value in cbor.loads(body).items() if name in field_names})
 
 
-def read_state(stream: Stream, head: BackupHeader) -> Iterator[bytes]:
-    """What is behind the head. Raises DataDamaged at its end, if it is not whole; OSError."""
-    return verify_chunks(iter(lambda: stream.read(limits.MIB), b""), head)
+def read_state(stream: Stream, header: BackupHeader) -> Iterator[bytes]:
+    """Yield the state that follows the header, and raise DataDamaged at the end if it is truncated or corrupt."""
+    return verify_chunks(iter(lambda: stream.read(limits.MIB), b""), header)
 
 
-def verify_chunks(parts: Iterable[bytes], head: BackupHeader) -> Iterator[bytes]:
-    """The same parts. Raises DataDamaged behind the last, if they are not the state that ``head`` speaks of."""
+def verify_chunks(chunks: Iterable[bytes], header: BackupHeader) -> Iterator[bytes]:
+    """Yield the chunks unchanged.
+
+    After the last one, raise DataDamaged unless they match the header's size and digest.
+    """
     digest, size = new_digest(), 0
-    for data in parts:
+    for data in chunks:
         size += len(data)
         digest.update(data)
         yield data
-    if size < head.size:
-        raise DataDamaged(f"the backup is incomplete: it has only {size:,} of {head.size:,} bytes. Use another backup")
-    if size > head.size or digest.digest() != head.digest:
+    if size < header.size:
+        raise DataDamaged(
+            f"the backup is incomplete: it has only {size:,} of {header.size:,} bytes. Use another backup"
+        )
+    if size > header.size or digest.digest() != header.digest:
         raise DataDamaged("the backup is corrupt: its checksum does not match. Use another backup")

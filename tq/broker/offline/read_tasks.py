@@ -1,8 +1,8 @@
-"""The tasks of a data directory that no broker runs on, such as one that was put aside when its node was rebuilt.
+"""Reads the tasks in a data directory without a broker, such as one that was moved aside during a rebuild.
 
-It is opened as a broker would open its store, and what stands in the log behind the last checkpoint is
-applied to a transaction that is never committed. So all is shown that this directory knows, also what only
-its own node had, and it stays as it is.
+The store is opened as a broker would open it. Log entries after its last checkpoint are applied in a transaction that
+is never committed. This shows everything that the directory contains, including entries that no other node had, and
+leaves it unchanged.
 """
 
 from __future__ import annotations
@@ -28,8 +28,12 @@ STORE_DIRECTORY = "store"
 
 @contextmanager
 def lock_data_dir(root: str) -> Iterator[RealDisk]:
-    """The data directory ``root``, and no broker starts on it meanwhile. Raises ConfigError: there is none, or one
-    runs; StorageFailed."""
+    """Lock a data directory, so that no broker can start on it.
+
+    Raises:
+        ConfigError: ``root`` is not a data directory, or a broker is using it.
+        StorageFailed: The directory cannot be locked.
+    """
     if not os.path.isdir(os.path.join(root, STORE_DIRECTORY)):
         raise ConfigError(f'"{root}" is not a tq data directory: it has no "{STORE_DIRECTORY}" subdirectory')
     disk = RealDisk(root, may_be_remote=True)
@@ -49,11 +53,12 @@ def lock_data_dir(root: str) -> Iterator[RealDisk]:
 
 @contextmanager
 def open_state(root: str) -> Iterator[ReadTxn]:
-    """The state that ``root`` holds, for ``tq.statemachine.views.queries``.
+    """Yield a read-only view of the state in a data directory, for the state machine's queries.
 
     Raises:
-        ConfigError: there is no data directory, or a broker runs on it.
-        DataDamaged: what came after its store is missing. Of its store, too, as StorageFailed and Unsupported.
+        ConfigError: ``root`` is not a data directory, or a broker is using it.
+        DataDamaged: The store is corrupt, or entries between the store and the log are missing.
+        StorageFailed, Unsupported: The store cannot be opened.
     """
     with lock_data_dir(root) as disk, closing(LmdbStore.open(disk, STORE_DIRECTORY, RealClock())) as store:
         log = OfflineLogReader(disk)
@@ -64,7 +69,7 @@ def open_state(root: str) -> Iterator[ReadTxn]:
 
 
 def describe_gap(root: str, state_index: int, log: OfflineLogReader) -> str | None:
-    """What is missing between its state and its log; None: nothing."""
+    """Describe the entries that are missing between the store and the log, or return None if there is no gap."""
     if log.base_index <= max(state_index, FIRST_BASE_INDEX):
         return None
     return (
@@ -74,7 +79,10 @@ def describe_gap(root: str, state_index: int, log: OfflineLogReader) -> str | No
 
 
 def iter_tasks(txn: ReadTxn, filter: dict[str, Any], parts: int = 0) -> Iterator[dict[str, Any]]:
-    """All that match, as GET_TASK shows them; filter and parts as on the wire. Raises InvalidRequest."""
+    """Yield the tasks that match ``filter``, in the form that GET_TASK returns.
+
+    ``filter`` and ``parts`` have their wire format. Raises InvalidRequest if the filter is invalid.
+    """
     cursor: bytes | None = None
     while True:
         rows, cursor = queries.list_tasks(txn, filter, limits.LIST_TASKS_MAX, cursor)
@@ -85,24 +93,27 @@ def iter_tasks(txn: ReadTxn, filter: dict[str, Any], parts: int = 0) -> Iterator
 
 
 def apply_log(log: OfflineLogReader, store: LmdbStore, *, persist: bool = False) -> None:
-    """What came after the store's checkpoint. is_kept: make it durable."""
+    """Apply the log entries after the store's checkpoint, growing the store as needed.
+
+    ``persist`` makes them durable.
+    """
     while not _try_apply_log(log, store, persist=persist):
         store.rollback()
         store.grow()
 
 
 def _try_apply_log(log: OfflineLogReader, store: LmdbStore, *, persist: bool) -> bool:
-    """False: the map of the store is too small."""
-    machine, last = StateMachine(store.txn, Settings()), store.checkpointed_index
+    """Apply the log entries after the store's checkpoint. Return False if the store's map is too small."""
+    machine, last_index = StateMachine(store.txn, Settings()), store.checkpointed_index
     try:
-        for index, data in log.read_entries(last):
+        for index, data in log.read_entries(last_index):
             if data:
                 machine.apply(index, data)
-            last = index
+            last_index = index
             if persist and store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:
-                store.checkpoint(last)
+                store.checkpoint(last_index)
         if persist:
-            store.checkpoint(last)
+            store.checkpoint(last_index)
     except StoreFull:
         return False
     return True

@@ -1,15 +1,15 @@
-"""The data directory of a node that is rebuilt, or added again after it was removed: what was there is put aside, and
-another identity takes its place.
+"""Prepares the data directory of a node that is rebuilt or added again: moves the old files aside and creates a new
+identity.
 
-Theory
-- Nothing is removed. What was there goes to ``lost-N`` inside the data directory: a rename always works there, and
-  takes no room, even if the directory is a disk of its own.
-- **The new identity is written before anything moves**, in the place of the old one by one rename, after a copy of
-  that. From then on no broker starts on the directory (``identity.py``) until the cluster has admitted it. The other
-  way round, a stop in between would leave a formed identity without its log: the very node that forgot its votes.
-- So a stop at any point is made good by the same call again. The incarnation stays
-  the same, and the cluster answers the same.
-- **A node that was removed** does so by itself when it starts and one of the others says so. It then waits to be added.
+- Nothing is deleted. The old files move to ``lost-N`` inside the data directory. A rename always works there and needs
+  no space, even if the directory is a separate file system.
+- The new identity is written before anything moves. The old identity is copied first, and then replaced atomically.
+  From then on, no broker starts on the directory until the cluster has admitted it (``raft/membership/bootstrap.py``).
+  In the opposite order, an interruption would leave a valid identity without its log: a node that has forgotten its
+  votes.
+- After an interruption at any point, repeating the call completes the work. The incarnation stays the same, so the
+  cluster gives the same response.
+- A removed node does all this automatically when it starts and a peer reports its removal. It then waits to be added.
 """
 
 from __future__ import annotations
@@ -30,10 +30,11 @@ LOST_AND_FOUND: Final = "lost+found"
 
 
 def is_rebuilt(disk: Disk, node_id: str) -> bool:
-    """Whether the directory is rebuilt, and no broker has been started on it since.
+    """Return whether the directory was rebuilt and no broker has started on it since.
 
     Raises:
-        ConfigError: it is another node's. OSError.
+        ConfigError: The directory belongs to another node.
+        OSError: The disk failed.
     """
     record = bootstrap.read_identity(disk)
     if record is not None and record.node_id != node_id:
@@ -45,34 +46,43 @@ def is_rebuilt(disk: Disk, node_id: str) -> bool:
 
 
 def begin(disk: Disk, random: Random, node_id: str, cluster_id: bytes | None = None) -> tuple[bytes, str | None]:
-    """Put aside what is there. Returns the new incarnation, and the directory below the data directory that has the old
-    files, if there were any. cluster_id: a broker may start, and waits to be added there. Raises OSError."""
+    """Move the old files aside and write a new identity. Raise OSError if the disk fails.
+
+    With a ``cluster_id``, a broker can start on the directory and waits to be added to that cluster.
+
+    Returns:
+        The new incarnation, and the subdirectory with the old files, or None if there were none.
+    """
     record = bootstrap.read_identity(disk)
-    is_begun = record is not None and record.is_joiner and not record.is_formed
-    numbers = [int(found[1]) for name in disk.list() if (found := SET_ASIDE_PATTERN.fullmatch(name))]
-    number = max(numbers, default=0) + (0 if is_begun and numbers else 1)
-    aside = f"lost-{number}"
-    to_move = _files_to_move(disk, is_resuming=is_begun)
-    if to_move or (not is_begun and disk.exists(bootstrap.FILE_NAME)):
-        disk.make_directory(aside)
+    is_resuming = record is not None and record.is_joiner and not record.is_formed
+    numbers = [int(match[1]) for name in disk.list() if (match := SET_ASIDE_PATTERN.fullmatch(name))]
+    number = max(numbers, default=0) + (0 if is_resuming and numbers else 1)
+    lost_directory = f"lost-{number}"
+    to_move = _files_to_move(disk, is_resuming=is_resuming)
+    if to_move or (not is_resuming and disk.exists(bootstrap.FILE_NAME)):
+        disk.make_directory(lost_directory)
         disk.sync_directory()
-        if not is_begun:
-            _copy_file(disk, bootstrap.FILE_NAME, f"{aside}/{bootstrap.FILE_NAME}")
-            disk.sync_directory(aside)
+        if not is_resuming:
+            _copy_file(disk, bootstrap.FILE_NAME, f"{lost_directory}/{bootstrap.FILE_NAME}")
+            disk.sync_directory(lost_directory)
     incarnation = bootstrap.begin_joining(disk, random, node_id, cluster_id)
     for name in to_move:
-        place = f"{aside}/{name}"
-        while disk.exists(place):
-            place += "~"
-        disk.rename(name, place)
-    if disk.exists(aside):
-        disk.sync_directory(aside)
+        destination = f"{lost_directory}/{name}"
+        while disk.exists(destination):
+            destination += "~"
+        disk.rename(name, destination)
+    if disk.exists(lost_directory):
+        disk.sync_directory(lost_directory)
     disk.sync_directory()
-    return incarnation, aside if disk.exists(aside) else None
+    return incarnation, lost_directory if disk.exists(lost_directory) else None
 
 
 def resume(disk: Disk, random: Random) -> None:
-    """Who waits to be added has no data: what a stop has left there follows the rest. Raises StorageFailed."""
+    """Finish moving the old files aside if that was interrupted. A node that is waiting to be added must have no data.
+
+    Raises:
+        StorageFailed: The disk failed.
+    """
     try:
         record = bootstrap.read_identity(disk)
         if record is not None and record.is_waiting and any(map(disk.exists, DATA_DIRECTORIES)):
@@ -84,24 +94,31 @@ def resume(disk: Disk, random: Random) -> None:
 
 
 def finish(disk: Disk, cluster_id: bytes, members: dict[str, bytes], admitted_index: int) -> None:
-    """The cluster has admitted it: a broker may start. Raises OSError."""
+    """Record that the cluster has admitted the directory, so that a broker can start.
+
+    Raise OSError if the disk fails.
+    """
     bootstrap.finish_joining(disk, cluster_id=cluster_id, members=members, admitted_index=admitted_index)
 
 
 def _files_to_move(disk: Disk, *, is_resuming: bool) -> list[str]:
-    """is_begun: it has its new identity. The others may have heard the marks of that: without them they would take it
-    for an older copy."""
-    stays = {LOCK_NAME, LOST_AND_FOUND, bootstrap.FILE_NAME, bootstrap.TEMPORARY_NAME}
+    """Return the files and directories to move aside.
+
+    With ``is_resuming``, the directory already has its new identity, and its rollback tokens stay. Peers may have seen
+    them, and would otherwise mistake the directory for an older copy.
+    """
+    excluded = {LOCK_NAME, LOST_AND_FOUND, bootstrap.FILE_NAME, bootstrap.TEMPORARY_NAME}
     if is_resuming:
-        stays.add(rollback_detection.FILE_NAME)
-    return [name for name in disk.list() if name not in stays and not SET_ASIDE_PATTERN.fullmatch(name)]
+        excluded.add(rollback_detection.FILE_NAME)
+    return [name for name in disk.list() if name not in excluded and not SET_ASIDE_PATTERN.fullmatch(name)]
 
 
-def _copy_file(disk: Disk, old: str, new: str) -> None:
-    data = checksummed_file.read(disk, old)
+def _copy_file(disk: Disk, source: str, destination: str) -> None:
+    """Durably copy a checksummed file, if it exists."""
+    data = checksummed_file.read(disk, source)
     if data is None:
         return
-    copy = disk.open(new, create=True)
+    copy = disk.open(destination, create=True)
     try:
         copy.append(data)
         copy.sync()

@@ -1,14 +1,14 @@
-"""A state that was backed up, or that a stopped node has, begins another cluster.
+"""Starts a new cluster from a backup or from the data directory of a stopped node.
 
-Theory
-- What the old cluster decided after the backup is not known here, but its workers may still act on it. So the new log
-  begins behind an index that the old one cannot have reached: microseconds of the wall clock, where an old one has
-  counted entries. A fence follows from the index of its entry, so each new one is above all old ones.
-- Nobody who held a task speaks to this cluster. Their sessions are closed as they would close them themselves, by
-  entries of the log that are applied here, once: tasks go back in line, and nothing is counted.
-- One node is restored; those that form the cluster with it get its state (``raft/membership/bootstrap.py``).
-- The directory is marked before anything is put there, and the mark goes last. A stop in between leaves one that no
-  broker starts on, and that the next restore makes anew.
+- The old cluster may have committed entries after the backup, and its workers may still be acting on them. The new log
+  therefore starts at an index that the old one cannot have reached: the wall clock in microseconds. Fencing tokens are
+  derived from log indexes, so every new token is higher than all old ones.
+- The old workers' sessions are closed by entries that are applied here, once, as if the workers had deregistered. Their
+  tasks are queued again, without counting an attempt or a crash.
+- Only one node is restored. The nodes that form the new cluster with it receive its state
+  (``raft/membership/bootstrap.py``).
+- The directory is marked before anything is written, and the mark is removed last. No broker starts on an interrupted
+  restore, and the next restore starts it from scratch.
 """
 
 from __future__ import annotations
@@ -43,8 +43,14 @@ DIRECTORIES = ("raft", "store", "store.new", "store.next")
 
 @attrs.frozen
 class RestoreResult:
-    """tasks: by state. keys: names of those that are good. Of a stopped node, missing: what it lacks, for people; last:
-    up to which entry it has all."""
+    """The result of a restore.
+
+    Attributes:
+        tasks: The number of tasks in each state.
+        keys: The names of the valid API keys.
+        data_loss: For a stopped node, a description of the data that its directory has lost, or None.
+        last_entry: For a stopped node, the last entry up to which its data is complete.
+    """
 
     header: BackupHeader
     tasks: dict[str, int]
@@ -86,7 +92,7 @@ def check_not_restored(disk: Disk) -> None:
 
 
 def prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool = True) -> int:
-    """Make the state that of a new cluster, durably. Returns the index behind which its log begins."""
+    """Durably turn the state into that of a new cluster. Return the index after which the new log starts."""
     while True:
         try:
             return _try_prepare_new_cluster(store, wall_ms, with_keys=with_keys)
@@ -98,31 +104,32 @@ def prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool = True) -
 def restore(
     disk: RealDisk, clock: Clock, random: Random, node_id: str, stream: Stream, *, with_keys: bool = True
 ) -> RestoreResult:
-    """All of it, from a backup to a directory that a broker may be started on. If
-    anything fails the directory is as it was.
+    """Restore a backup into a data directory, so that a broker can start on it. A failure leaves the directory
+    unchanged.
 
-    Raises ConfigError, DataDamaged, StorageFailed, Unsupported, OSError.
+    Raises:
+        ConfigError, DataDamaged, StorageFailed, Unsupported, OSError: The restore failed.
     """
-    head = read_header(stream)
+    header = read_header(stream)
 
     def fill(store: LmdbStore) -> BackupHeader:
         intake = store.intake()
-        for data in read_state(stream, head):
+        for data in read_state(stream, header):
             intake.write(data)
-        intake.finish(head.index)
+        intake.finish(header.index)
         store.adopt(intake)
-        return head
+        return header
 
-    return _restore(disk, clock, random, node_id, head, fill, with_keys=with_keys)
+    return _restore(disk, clock, random, node_id, header, fill, with_keys=with_keys)
 
 
 def restore_node(
     disk: RealDisk, clock: Clock, random: Random, node_id: str, root: str, *, with_keys: bool = True
 ) -> RestoreResult:
-    """As ``restore``, from the data directory ``root`` of a node that does not run."""
+    """Restore the data directory ``root`` of a stopped node. Otherwise, this is the same as ``restore``."""
     with open_stopped_node(root, clock) as node:
-        done = _restore(disk, clock, random, node_id, node.header, node.copy_into, with_keys=with_keys)
-        return attrs.evolve(done, data_loss=node.data_loss, last_entry=node.last_entry)
+        result = _restore(disk, clock, random, node_id, node.header, node.copy_into, with_keys=with_keys)
+        return attrs.evolve(result, data_loss=node.data_loss, last_entry=node.last_entry)
 
 
 @contextmanager
@@ -139,15 +146,17 @@ def move_aside(disk: Disk, random: Random, node_id: str) -> Iterator[str]:
     record, names = bootstrap.read_identity(disk), disk.list()
     with ExitStack() as undo:
         if _is_interrupted(record):
-            place = max(filter(SET_ASIDE_PATTERN.fullmatch, names), key=lambda name: (len(name), name), default=None)
+            subdirectory = max(
+                filter(SET_ASIDE_PATTERN.fullmatch, names), key=lambda name: (len(name), name), default=None
+            )
         elif record is not None or STORE_DIRECTORY in names:
             undo.callback(_move_back, disk, names, checksummed_file.read(disk, bootstrap.FILE_NAME))
-            _, place = rebuild.begin(disk, random, node_id)
+            _, subdirectory = rebuild.begin(disk, random, node_id)
         else:
-            place = None
-        if place is None:
+            subdirectory = None
+        if subdirectory is None:
             raise ConfigError("the data directory contains no data to restore. Check that its disk is mounted")
-        yield place
+        yield subdirectory
         undo.pop_all()
 
 
@@ -156,20 +165,21 @@ def _move_back(disk: Disk, names: Collection[str], old_identity: bytes | None) -
     if _is_interrupted(bootstrap.read_identity(disk)):
         return  # The partial restore could not be removed, and the next one would delete whatever is moved back.
     created = [name for name in disk.list() if SET_ASIDE_PATTERN.fullmatch(name) and name not in names]
-    for aside in created:
-        for name in disk.list(aside):
+    for subdirectory in created:
+        for name in disk.list(subdirectory):
             if name != bootstrap.FILE_NAME:
-                disk.rename(f"{aside}/{name}", name)
-        disk.sync_directory(aside)
+                disk.rename(f"{subdirectory}/{name}", name)
+        disk.sync_directory(subdirectory)
     disk.sync_directory()
     _reset_identity(disk, old_identity)
-    for aside in created:
-        for name in disk.list(aside):
-            disk.remove(f"{aside}/{name}")
-        disk.remove(aside)
+    for subdirectory in created:
+        for name in disk.list(subdirectory):
+            disk.remove(f"{subdirectory}/{name}")
+        disk.remove(subdirectory)
 
 
 def _is_interrupted(record: bootstrap.IdentityRecord | None) -> bool:
+    """Return whether the identity record marks a restore that was started but not finished."""
     return record is not None and record.is_restored and not record.admitted_index
 
 
@@ -199,48 +209,54 @@ def _reset_identity(disk: Disk, data: bytes | None) -> None:
 
 
 def _restore(
-    disk: RealDisk, clock: Clock, random: Random, node_id: str, head: BackupHeader, fill: Callable[[LmdbStore], BackupHeader], *, with_keys: bool
+    disk: RealDisk, clock: Clock, random: Random, node_id: str, header: BackupHeader, fill: Callable[[LmdbStore], BackupHeader], *, with_keys: bool
 ) -> RestoreResult:  # fmt: skip
-    if clock.wall_ms() < head.time_ms - limits.CLOCK_OFFSET_LEAD_MS_MAX:
+    """Mark the directory, let ``fill`` populate the store, and finish the restore.
+
+    Undo everything if any step fails.
+    """
+    if clock.wall_ms() < header.time_ms - limits.CLOCK_OFFSET_LEAD_MS_MAX:
         raise ConfigError(
             "cannot restore: this machine's clock is earlier than the time when the backup was created. Correct the "
             "clock, and run this command again"
         )
     with ExitStack() as undo:
-        before = checksummed_file.read(disk, bootstrap.FILE_NAME)
+        old_identity = checksummed_file.read(disk, bootstrap.FILE_NAME)
         begin(disk, random, node_id)
-        undo.callback(_abandon, disk, before)
+        undo.callback(_abandon, disk, old_identity)
         with closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
-            head = fill(store)
+            header = fill(store)
             index = prepare_new_cluster(store, clock.wall_ms(), with_keys=with_keys)
             tasks, names = StateMachine(store.txn).task_counts, sorted(Keyring(store.txn).active)
         finish(disk, random, index)
         undo.pop_all()
-    return RestoreResult(head, tasks, names)
+    return RestoreResult(header, tasks, names)
 
 
 def finish(disk: Disk, random: Random, index: int) -> None:
-    """The store is in its place: a broker may start. Raises OSError."""
+    """Create the empty log and remove the mark, so that a broker can start. Raise OSError if the disk fails."""
     create_restored_journal(disk, random, index)
     bootstrap.finish_restoring(disk, index)
 
 
 def _data_files(disk: Disk) -> list[str]:
-    stays = (LOCK_NAME, rebuild.LOST_AND_FOUND)
-    return [name for name in disk.list() if name not in stays and not SET_ASIDE_PATTERN.fullmatch(name)]
+    """Return the directory's entries, except for the lock file and the directories of files that were moved aside."""
+    excluded = (LOCK_NAME, rebuild.LOST_AND_FOUND)
+    return [name for name in disk.list() if name not in excluded and not SET_ASIDE_PATTERN.fullmatch(name)]
 
 
 def _try_prepare_new_cluster(store: Store, wall_ms: int, *, with_keys: bool) -> int:
+    """Close all sessions, forget the old cluster's ID, and checkpoint at the new index. May raise StoreFull."""
     txn = store.txn
     if not with_keys:
         Keyring(txn).delete_all(txn)
     sessions = sorted(load_sessions(txn))
-    last = max(store.checkpointed_index + len(sessions) + 1, wall_ms * 1000)
+    last_index = max(store.checkpointed_index + len(sessions) + 1, wall_ms * 1000)
     machine = StateMachine(txn)
-    for index, session in enumerate(sessions, last - len(sessions)):
+    for index, session in enumerate(sessions, last_index - len(sessions)):
         machine.apply(index, encode_entry(wall_ms, [SessionClose(session)]))
         if store.dirty_bytes >= limits.CHECKPOINT_DIRTY_BYTES_MAX:
             store.checkpoint(index)
     txn.delete(Table.META, keys.CLUSTER)
-    store.checkpoint(last)
-    return last
+    store.checkpoint(last_index)
+    return last_index

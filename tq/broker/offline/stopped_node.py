@@ -1,12 +1,13 @@
-"""The state of a node that does not run, for a new cluster to begin with: all that was synced there, whether it was
-committed or not. Who has only this one directory left cannot know what was, and an accepted task must not be missing.
+"""Reads the state of a stopped node, as the starting point for a new cluster.
 
-Theory. Its store is as of a checkpoint, its log has what came then. A snapshot that it was about to take counts in the
-place of the store. The directory stays as it is.
+The state includes every entry that the node had synced, whether or not it was committed. A single directory cannot show
+which entries were committed, and no accepted task may be lost. The store provides the state up to its checkpoint, and
+the log provides the rest. A received snapshot that was not yet installed replaces the store. The directory is not
+modified.
 
-Of several directories of a cluster that lost its majority, one has all accepted tasks that any of them has: the one
-whose last entry is of the latest term, and of those the one with the most entries. Whoever led that term had them, or
-could not have been elected, and up to its last entry this log is a copy of that leader's.
+Among several directories of a cluster that has lost its quorum, one contains every accepted task that any of them has.
+It is the one whose last entry has the highest term, and among those the highest index. The leader of that term had all
+those tasks, or it could not have been elected, and this log matches that leader's up to its last entry.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from tq.version import VERSION
 
 @attrs.frozen(order=True)
 class LogPosition:
-    """An entry of the log; the highest one is the newest. term: 0 if nobody knows it."""
+    """The position of a log entry. A greater position is newer. The term is 0 if it is unknown."""
 
     term: int
     index: int
@@ -49,12 +50,13 @@ class LogPosition:
 
 @attrs.frozen
 class StoppedNode:
-    """
+    """The opened data directory of a stopped node.
+
     Attributes:
-        last: up to which entry it has all.
-        cluster_id: as it was when it last ran; None: that cannot be read.
-        head: as a backup of its store would say; without size and digest.
-        missing: what was synced and is not whole any more, for people; None: nothing.
+        header: The header that a backup of its store would have, without the size and digest.
+        last_entry: The last entry up to which its data is complete.
+        cluster_id: The ID of its cluster, or None if that cannot be read.
+        data_loss: A description of synced data that is now missing or corrupt, or None.
     """
 
     header: BackupHeader
@@ -66,14 +68,18 @@ class StoppedNode:
     _log: OfflineLogReader
 
     def copy_into(self, store: LmdbStore) -> BackupHeader:
-        """``store`` has all of it, durably. Returns ``head`` as of then: the log may know a later time, and the name of
-        the cluster. Raises ConfigError, DataDamaged, StorageFailed, Unsupported, OSError."""
+        """Durably copy the node's whole state into ``store``.
+
+        Returns the header, updated with the time and the cluster name from the log. Raises ConfigError, DataDamaged,
+        StorageFailed, Unsupported or OSError.
+        """
         self._copy_state(store)
         apply_log(self._log, store, persist=True)
         cluster, name = _read_cluster(store.txn)
         return attrs.evolve(self.header, time_ms=queries.log_time_ms(store.txn), cluster=cluster, name=name)
 
     def _copy_state(self, store: LmdbStore) -> None:
+        """Copy the node's store, or its pending snapshot if that is newer, into ``store``."""
         intake = store.intake()
         pending = open_pending_snapshot(self._disk)
         if pending is not None:
@@ -94,11 +100,11 @@ class StoppedNode:
 
 @contextmanager
 def open_stopped_node(root: str, clock: Clock) -> Iterator[StoppedNode]:
-    """The node whose data directory is ``root``.
+    """Lock and open the data directory ``root``.
 
     Raises:
-        ConfigError: there is no data directory, or a broker runs on it.
-        DataDamaged, StorageFailed, Unsupported: of its store. OSError.
+        ConfigError: ``root`` is not a data directory, or a broker is using it.
+        DataDamaged, StorageFailed, Unsupported, OSError: The store cannot be opened.
     """
     with lock_data_dir(root) as disk, closing(LmdbStore.open(disk, STORE_DIRECTORY, clock)) as store:
         pending = find_pending_id(disk)
@@ -106,29 +112,34 @@ def open_stopped_node(root: str, clock: Clock) -> Iterator[StoppedNode]:
         cluster, name = _read_cluster(store.txn)
         index = max(log.last_index, store.checkpointed_index)
         members = _read_members(disk, log.read_membership())
-        head = BackupHeader(index, 0, b"", queries.log_time_ms(store.txn), cluster, name, VERSION, members)
-        state = LogPosition(0, store.checkpointed_index)
-        if pending is not None and pending.index > state.index:
-            state = LogPosition(pending.term, pending.index)
-        last = max(state, LogPosition(log.last_term, max(log.last_index, store.checkpointed_index)))
-        missing = describe_gap(root, state.index, log)
-        if missing is not None:
-            last = state
+        header = BackupHeader(index, 0, b"", queries.log_time_ms(store.txn), cluster, name, VERSION, members)
+        state_position = LogPosition(0, store.checkpointed_index)
+        if pending is not None and pending.index > state_position.index:
+            state_position = LogPosition(pending.term, pending.index)
+        last_entry = max(state_position, LogPosition(log.last_term, max(log.last_index, store.checkpointed_index)))
+        data_loss = describe_gap(root, state_position.index, log)
+        if data_loss is not None:
+            last_entry = state_position
         elif not log.is_intact or log.last_index < store.checkpointed_index:
-            missing = (
+            data_loss = (
                 f"the Raft log in {root} is corrupt after entry {log.last_index}, so all later changes are missing"
             )
         record = bootstrap.read_identity(disk)
-        yield StoppedNode(head, last, None if record is None else record.cluster_id, missing, disk, store, log)
+        yield StoppedNode(
+            header, last_entry, None if record is None else record.cluster_id, data_loss, disk, store, log
+        )
 
 
 def rank_by_last_entry(roots: Sequence[str], clock: Clock) -> dict[str, LogPosition]:
-    """How far each has all, the newest first. Raises as ``stopped``; ConfigError: they are of different clusters."""
-    found: dict[str, LogPosition] = {}
+    """Return the last complete entry of each data directory, newest first.
+
+    Raises the same errors as ``open_stopped_node``, and ConfigError if the directories belong to different clusters.
+    """
+    positions: dict[str, LogPosition] = {}
     clusters: dict[bytes, str] = {}
     for root in roots:
         with open_stopped_node(root, clock) as node:
-            found[root] = node.last_entry
+            positions[root] = node.last_entry
             if node.cluster_id is not None:
                 clusters[node.cluster_id] = root
     if len(clusters) > 1:
@@ -136,18 +147,18 @@ def rank_by_last_entry(roots: Sequence[str], clock: Clock) -> dict[str, LogPosit
         raise ConfigError(
             f"{first} and {second} belong to different clusters. Pass only data directories from one cluster"
         )
-    return dict(sorted(found.items(), key=lambda item: item[1], reverse=True))
+    return dict(sorted(positions.items(), key=lambda item: item[1], reverse=True))
 
 
 def _read_cluster(txn: ReadTxn) -> tuple[str, str]:
-    """Its id and name."""
+    """Return the cluster's ID and name."""
     id, name = cbor.loads(txn.get(Table.META, keys.CLUSTER) or cbor.dumps([b"", "?"]))
     return id.hex(), name
 
 
 def _read_members(disk: RealDisk, voters: MembershipList | None) -> list[list[str]]:
-    """As ``Head`` has them; without addresses where the log has none."""
+    """Return the members in the form of ``BackupHeader.members``. Addresses are empty if the log has none."""
     if voters is not None and voters.records:
-        return [[id, *(seat.addresses or ("", ""))] for id, seat in sorted(voters.records.items())]
+        return [[id, *(record.addresses or ("", ""))] for id, record in sorted(voters.records.items())]
     record = bootstrap.read_identity(disk)
     return [[id, "", ""] for id in sorted((record and record.members) or {})]

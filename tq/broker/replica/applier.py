@@ -1,13 +1,15 @@
-"""Committed entries become state, answers and effects, in the order of the log.
+"""Applies committed log entries to the state machine in order, and checkpoints the store.
 
-Rules
-- Every node, the leader too, applies the bytes of the entry. Nothing is answered before the entry is applied here.
-- The applied index is what reads see; the checkpointed index is what the store has made durable. They are moved
-  apart by entries and together by a checkpoint.
-- An exception out of the machine is a bug or damage: it leaves this object and stops the node, before anybody is
-  answered for that entry.
-- A full map of the store is not an error of the entry: the store falls back to its checkpoint, grows, and the
-  entries since then are applied again with their effects muted, because they were answered already.
+Invariants:
+
+- Every node, including the leader, applies the entry's encoded bytes. No response is sent before its entry is applied
+  on this node.
+- Reads see the applied index. The checkpointed index is the last one that the store has made durable. Entries advance
+  the former, and a checkpoint brings the latter up to it.
+- An exception from the state machine indicates a bug or corruption. It propagates and stops the node before any
+  response to that entry is sent.
+- A full LMDB map is not the entry's fault. The store rolls back to its checkpoint and grows, and the entries since then
+  are replayed. Their results are discarded, because they were already delivered.
 """
 
 from __future__ import annotations
@@ -45,6 +47,8 @@ class ApplierStatistics:
 
 
 class Applier:
+    """Owns the state machine and advances it through the log."""
+
     def __init__(
         self,
         store: Store,
@@ -53,11 +57,12 @@ class Applier:
         monotonic_s: Callable[[], float],
         on_applied: Callable[[LogEntry, ApplyResult | None], None],
     ) -> None:
-        """
+        """Create the state machine at the store's checkpoint.
+
         Args:
-            new_machine: a machine on the store's open transaction.
-            read_log: entries from the first to before the second index.
-            on_applied: called after each entry; with None for one that carries no commands of ours.
+            new_machine: Creates a state machine on the store's open transaction.
+            read_log: Returns the entries from the first index up to, but excluding, the second.
+            on_applied: Called after each entry, with None as the result of an entry that has no commands.
         """
         self.store = store
         self.machine = new_machine()
@@ -78,6 +83,7 @@ class Applier:
         return self.store.txn
 
     def apply(self, entries: Iterable[LogEntry]) -> None:
+        """Apply the entries that are not applied yet, and checkpoint if the open transaction has grown too large."""
         for entry in entries:
             index = entry.index
             if index <= self.applied_index:
@@ -93,23 +99,23 @@ class Applier:
                 self.checkpoint()
 
     def checkpoint(self) -> bool:
-        """Make the store durable at the applied index. False if it already is."""
+        """Make the store durable at the applied index. Return False if it already was."""
         if self.applied_index == self.store.checkpointed_index:
             return False
-        began_s = self._monotonic_s()
+        started_s = self._monotonic_s()
         try:
             self.store.checkpoint(self.applied_index)
-        except StoreFull:  # a commit needs pages of its own
+        except StoreFull:  # The commit itself needs free pages.
             self._grow_and_replay()
             self.store.checkpoint(self.applied_index)
-        took_ms = (self._monotonic_s() - began_s) * 1000
+        duration_ms = (self._monotonic_s() - started_s) * 1000
         self._checkpoint_count += 1
-        self._checkpoint_last_ms = took_ms
-        self._checkpoint_max_ms = max(self._checkpoint_max_ms, took_ms)
+        self._checkpoint_last_ms = duration_ms
+        self._checkpoint_max_ms = max(self._checkpoint_max_ms, duration_ms)
         return True
 
     def on_state_replaced(self) -> None:
-        """The store holds another state, which is of a later index than was applied here."""
+        """Continue from the snapshot that has replaced the store's state."""
         assert self.store.checkpointed_index >= self.applied_index, "the snapshot is older than the applied state"
         self.machine = self._new_machine()
         self.applied_index = self.store.checkpointed_index
@@ -135,7 +141,7 @@ class Applier:
             return self.machine.apply(entry.index, entry.data)
 
     def _grow_and_replay(self) -> None:
-        """Back to the checkpoint, a larger map, and forward again to where we were."""
+        """Roll the store back to its checkpoint, enlarge its map, and replay the entries up to the applied index."""
         self._replay_count += 1
         self.store.rollback()
         self.store.grow()

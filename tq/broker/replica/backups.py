@@ -1,12 +1,12 @@
-"""Backups: copies of this node's state for whoever asks, on any node.
+"""Online backups: any node can copy its state and stream the copy to a client.
 
-Theory
-- As a snapshot for another node, one is a copy of a checkpoint in a file of its own
-  (``snapshot_making.Making``), written beside the loop. So it is of one index, and however slowly it is read,
-  the store is not held up: what waits is a file.
-- It is read part by part, each asked for when the one before has arrived: bounded memory at both ends.
-- Whoever asks for a new one gets all that was applied here before, and what he has seen elsewhere (``min_index``).
-- A file goes when its reader is gone, or the disk is nearly full.
+Like a snapshot, a backup is a copy of a store checkpoint that a background thread writes to its own file
+(``SnapshotWriter``). It therefore reflects exactly one log index, and a slow reader occupies only a file and never
+blocks the store.
+
+The client requests each chunk after it has received the previous one, which limits memory use at both ends. A new
+backup contains everything that this node had applied when it was requested, and everything that the client has seen on
+other nodes (``min_index``). The file is deleted when its reader disappears or the disk is nearly full.
 """
 
 from __future__ import annotations
@@ -25,30 +25,34 @@ from tq.raft.snapshots import DIRECTORY, FileSource
 from tq.store.store import CopyAborted, CopyFailed
 
 COPY_ATTEMPTS_MAX: Final = 3
-"""A store that must grow ends its copies."""
+"""How often a copy is attempted. Growing the store aborts all copies in progress."""
 
 
 class Backup:
-    """One of them, from the wish to the last part."""
+    """The state of one backup, from the first request to the last chunk."""
 
-    def __init__(self, id: bytes, index: int, began_ms: int, work: BackgroundRunner, *, includes_members: bool) -> None:
+    def __init__(
+        self, id: bytes, index: int, started_ms: int, background: BackgroundRunner, *, includes_members: bool
+    ) -> None:
         self.id = id
-        self.includes_members = includes_members  # clients of older versions cannot read that
-        self.started_ms = began_ms
-        self.index = index  # at least
-        self.background = work
+        self.includes_members = includes_members  # Older clients cannot parse the member list.
+        self.started_ms = started_ms
+        self.index = index  # The minimum log index, and the actual one once the copy exists.
+        self.background = background
         self.copy_attempts = 0
-        self.path: str | None = None  # of its file
+        self.path: str | None = None  # The path of the copy.
         self.writer: SnapshotWriter | None = None
         self.source: FileSource | None = None
-        self.reader: Requester | None = None  # who asked last
-        self.pending_request: tuple[int, int] | None = None  # his rid, since when
+        self.reader: Requester | None = None  # The sender of the latest request.
+        self.pending_request: tuple[int, int] | None = None  # (request ID, monotonic time of the request)
         self.expires_ms = 0
 
 
 class BackupManager:
+    """Creates backups and serves their chunks."""
+
     def __init__(self, context: NodeContext, applied_index: Callable[[], int]) -> None:
-        """applied_index: of this node, now."""
+        """``applied_index`` returns this node's current applied index."""
         self._store, self._disk, self._clock = context.store, context.disk, context.clock
         self._random = context.random
         self._nodes = context.router.address_book.nodes
@@ -62,8 +66,14 @@ class BackupManager:
     def is_busy(self) -> bool:
         return bool(self._backups)
 
-    def handle_request(self, asker: Requester, message: m.Backup) -> None:
-        """Raises Backpressure, BrokerUnavailable, NotFound."""
+    def handle_request(self, requester: Requester, message: m.Backup) -> None:
+        """Start a backup, or send the requested chunk of an existing one.
+
+        Raises:
+            Backpressure: Too many backups are in progress.
+            BrokerUnavailable: The backup file cannot be read.
+            NotFound: The backup does not exist on this node.
+        """
         now_ms = self._clock.monotonic_ms()
         if message.backup is None:
             backup = self._create(max(message.min_index, self._applied_index()), includes_members=message.members)
@@ -74,8 +84,8 @@ class BackupManager:
         else:
             backup = self._backups[message.backup]
         self._reply_not_ready(backup)
-        backup.reader, backup.expires_ms = asker, now_ms + limits.BACKUP_KEEP_MS
-        asker.on_close[backup] = lambda: self._on_reader_closed(backup, asker)
+        backup.reader, backup.expires_ms = requester, now_ms + limits.BACKUP_KEEP_MS
+        requester.on_close[backup] = lambda: self._on_reader_closed(backup, requester)
         if backup.source is None:
             backup.pending_request = (message.rid, now_ms)
             if message.backup is None:
@@ -84,16 +94,16 @@ class BackupManager:
             self._send_chunk(backup, backup.source, message.rid, message.offset)
 
     def tick(self) -> None:
-        """Go on with each. Raises DataDamaged, StorageFailed."""
+        """Advance every backup. DataDamaged and StorageFailed propagate and stop the node."""
         for backup in list(self._backups.values()):
             self._advance(backup)
 
     def close(self) -> None:
-        """The process ends."""
+        """Discard all backups at shutdown."""
         for backup in list(self._backups.values()):
             self._discard(backup)
 
-    # ---- inside -----------------------------------------------------------------------------------
+    # ---- internals --------------------------------------------------------------------------------
 
     def _create(self, index: int, *, includes_members: bool) -> Backup:
         if len(self._backups) >= limits.BACKUPS_MAX:
@@ -102,18 +112,19 @@ class BackupManager:
                 "limit. Try again later, or use another node",
                 retry_after=5,
             )
-        id, work = self._random.bytes(limits.ID_BYTES), self._new_background()
-        backup = Backup(id, index, self._clock.monotonic_ms(), work, includes_members=includes_members)
+        id, background = self._random.bytes(limits.ID_BYTES), self._new_background()
+        backup = Backup(id, index, self._clock.monotonic_ms(), background, includes_members=includes_members)
         self._backups[backup.id] = backup
         return backup
 
-    def _on_reader_closed(self, backup: Backup, asker: Requester) -> None:
-        """Its reader may come again, on another connection."""
-        if backup.reader is asker:
+    def _on_reader_closed(self, backup: Backup, requester: Requester) -> None:
+        """Keep the backup for a short time, because its reader may reconnect."""
+        if backup.reader is requester:
             backup.reader = backup.pending_request = None
             backup.expires_ms = self._clock.monotonic_ms() + limits.BACKUP_ORPHAN_KEEP_MS
 
     def _advance(self, backup: Backup) -> None:
+        """Take a backup's next step: start or poll its copy, or discard it if it has expired or failed."""
         now_ms = self._clock.monotonic_ms()
         try:
             if now_ms >= backup.expires_ms:
@@ -125,11 +136,11 @@ class BackupManager:
             elif self._store.checkpointed_index >= backup.index:
                 self._start_copy(backup)
             elif now_ms - backup.started_ms >= limits.CLAIM_WAIT_MS_MAX:
-                late = (
+                message = (
                     f"cannot create a backup: this node is lagging and did not apply log entry {backup.index} in "
                     "time. Use another node"
                 )
-                self._fail(backup, BrokerUnavailable(late, retry_after=1))
+                self._fail(backup, BrokerUnavailable(message, retry_after=1))
         except LowDiskSpace:
             self._fail(
                 backup,
@@ -141,24 +152,25 @@ class BackupManager:
                 BrokerUnavailable(f"cannot create a backup on this node: {error}. Use another node", retry_after=5),
             )
         except OSError as error:
-            why = error.strerror or error
+            reason = error.strerror or error
             self._fail(
                 backup,
                 BrokerUnavailable(
-                    f"cannot write the backup to this node's disk: {why}. Use another node", retry_after=5
+                    f"cannot write the backup to this node's disk: {reason}. Use another node", retry_after=5
                 ),
             )
         if backup.pending_request is not None and now_ms - backup.pending_request[1] >= limits.BACKUP_REPLY_MS:
             self._reply_not_ready(backup)
 
     def _reply_not_ready(self, backup: Backup) -> None:
-        """It is still being made."""
+        """Tell a waiting reader that the backup is still being created, so that it asks again."""
         if backup.pending_request is not None and backup.reader is not None:
             (rid, _), backup.pending_request = backup.pending_request, None
             backup.reader.send(m.BackupReply(rid, backup.index, backup.id, None, b"", b""))
 
-    def _check_disk_space(self, bytes_more: int) -> None:
-        if self._disk.free_bytes() - bytes_more < self._free_bytes_min:
+    def _check_disk_space(self, extra_bytes: int) -> None:
+        """Raise LowDiskSpace if writing ``extra_bytes`` would take the disk below its watermark."""
+        if self._disk.free_bytes() - extra_bytes < self._free_bytes_min:
             raise LowDiskSpace
 
     def _start_copy(self, backup: Backup) -> None:
@@ -167,18 +179,19 @@ class BackupManager:
         try:
             copy = self._store.copy(limits.SNAPSHOT_CREATE_MS_MAX)
         except Backpressure:
-            return  # at the next look
+            return  # The next tick tries again.
         backup.copy_attempts += 1
         path = backup.path = f"{DIRECTORY}/{backup.id.hex()}-{backup.copy_attempts}{COPY_SUFFIX}"
         try:
-            making = SnapshotWriter(copy, 0, self._disk, path, self._free_bytes_min, self._clock.monotonic_ms())
+            writer = SnapshotWriter(copy, 0, self._disk, path, self._free_bytes_min, self._clock.monotonic_ms())
         except OSError:
             copy.close()
             raise
-        backup.writer = making
-        backup.background.start(making.run)
+        backup.writer = writer
+        backup.background.start(writer.run)
 
-    def _poll_copy(self, backup: Backup, making: SnapshotWriter) -> None:
+    def _poll_copy(self, backup: Backup, writer: SnapshotWriter) -> None:
+        """If the copy has finished, make it readable and send the first chunk to a waiting reader."""
         try:
             if not backup.background.poll():
                 return
@@ -193,10 +206,10 @@ class BackupManager:
                 self._fail(backup, error)
             return
         backup.writer = None
-        making.close()
-        backup.index = making.id.index
-        backup.source = FileSource(self._disk, making.path, making.id)
-        self._log.info("backup created", index=backup.index, bytes=making.size)
+        writer.close()
+        backup.index = writer.id.index
+        backup.source = FileSource(self._disk, writer.path, writer.id)
+        self._log.info("backup created", index=backup.index, bytes=writer.size)
         if backup.pending_request is not None:
             (rid, _), backup.pending_request = backup.pending_request, None
             self._send_chunk(backup, backup.source, rid, 0)
@@ -205,9 +218,9 @@ class BackupManager:
         try:
             data = source.read(offset, limits.SNAPSHOT_PART_BYTES)
         except OSError as error:
-            why = error.strerror or error
+            reason = error.strerror or error
             raise BrokerUnavailable(
-                f"cannot read the backup from this node's disk: {why}. Use another node", retry_after=5
+                f"cannot read the backup from this node's disk: {reason}. Use another node", retry_after=5
             ) from error
         assert backup.reader is not None
         members = None
@@ -215,7 +228,7 @@ class BackupManager:
             members = [[node.id, node.peer, node.client] for node in self._nodes]
         backup.reader.send(m.BackupReply(rid, backup.index, backup.id, source.id.size, source.id.digest, data, members))
         if not data:
-            backup.expires_ms = 0  # he has all of it
+            backup.expires_ms = 0  # The reader has everything, so the next tick discards the backup.
 
     def _fail(self, backup: Backup, error: TqError) -> None:
         self._log.warning("backup failed", reason=error.message)
@@ -227,14 +240,14 @@ class BackupManager:
     def _discard(self, backup: Backup) -> None:
         del self._backups[backup.id]
         if backup.writer is not None:
-            backup.writer.copy.close()  # ends the job
+            backup.writer.copy.close()  # This aborts the background job.
         backup.background.close()
         if backup.source is not None:
             backup.source.close()
         self._remove_file(backup)
 
     def _remove_file(self, backup: Backup) -> None:
-        """What there is of its file. Raises StorageFailed."""
+        """Delete the backup's file, even if it is incomplete. Raise StorageFailed if the disk fails."""
         if backup.writer is not None:
             backup.writer.close()
             backup.writer = None

@@ -1,8 +1,8 @@
-"""How this node learns that it has applied all that was decided before it was asked: it asks the leader, as one of its
-own clients would.
+"""Lets a node wait until it has applied everything that was committed before a given moment.
 
-One question is under way at a time. Who comes meanwhile waits for the next one, as its answer may be older than they
-are: so a thousand clients with keys that nobody knows cost the leader no more than one.
+The node requests the commit index from the leader, as one of its own clients would, and waits until it has applied that
+index. Only one request is in flight at a time. Callers that arrive in the meantime wait for the next request, because
+the current response may predate them. A thousand clients with unknown keys therefore cost the leader no more than one.
 """
 
 from __future__ import annotations
@@ -18,16 +18,18 @@ from tq.errors import BrokerUnavailable, TqError, Unsupported, from_wire
 from tq.protocol import messages as m
 
 CATCH_UP_TIMEOUT_MS: Final = 3_000
-"""To apply what the leader has. Less than a client waits for the answer to HELLO."""
+"""How long to wait for the leader's index to be applied. It is shorter than the client's timeout for HELLO."""
 
 CatchUpCallback = Callable[[TqError | None], None]
-"""Called once; with the reason, if it could not be found out."""
+"""Called once: with None when the node has caught up, or with the error that prevented it."""
 
 
 class FollowerRead:
-    """An ``Asker``."""
+    """Catches up with the leader. It implements ``Requester`` to receive the response to its own request."""
 
-    def __init__(self, applier: Applier, waits: WaitRegistry, ask: Callable[[Requester, m.Message], None]) -> None:
+    def __init__(
+        self, applier: Applier, waits: WaitRegistry, handle_request: Callable[[Requester, m.Message], None]
+    ) -> None:
         self.peer = "this node"
         self.principal = FILE_ADMIN
         self.is_local = False
@@ -37,12 +39,13 @@ class FollowerRead:
         self.on_close: dict[object, Callable[[], object]] = {}
         self._applier = applier
         self._waits = waits
-        self._handle_request = ask
+        self._handle_request = handle_request
         self._rid = 0
         self._in_flight: list[CatchUpCallback] = []
-        self._queued: list[CatchUpCallback] = []  # for the next question
+        self._queued: list[CatchUpCallback] = []  # Callbacks that wait for the next request.
 
     def catch_up(self, done: CatchUpCallback) -> None:
+        """Call ``done`` when this node has applied everything that is committed now."""
         self._queued.append(done)
         if not self._in_flight:
             self._send_next()
@@ -54,14 +57,16 @@ class FollowerRead:
             self._handle_request(self, m.Keys(self._rid, "index"))
 
     def _finish(self, error: TqError | None) -> None:
-        asked, self._in_flight = self._in_flight, []
-        for done in asked:
+        """Call the callbacks of the finished request, and send the next request if any caller is queued."""
+        callbacks, self._in_flight = self._in_flight, []
+        for done in callbacks:
             done(error)
         self._send_next()
 
-    # ---- the answer -------------------------------------------------------------------------------------
+    # ---- the Requester interface ------------------------------------------------------------------------
 
     def send(self, message: m.Message) -> bool:
+        """Receive the leader's response."""
         if isinstance(message, m.ErrorReply):
             error = from_wire(message.error)
             # An older leader has no keys, so there is nothing to catch up with.
@@ -73,8 +78,8 @@ class FollowerRead:
         return True
 
     def _on_wait_finished(self, in_time: bool) -> None:
-        late = BrokerUnavailable("this node did not catch up with the leader in time", retry_after=0.1)
-        self._finish(None if in_time else late)
+        timeout_error = BrokerUnavailable("this node did not catch up with the leader in time", retry_after=0.1)
+        self._finish(None if in_time else timeout_error)
 
     def send_error(self, rid: int | None, error: TqError) -> None:
         self._finish(error)

@@ -1,4 +1,6 @@
-"""Whether this node still leads, asked of the others: before it says what no older leader may say."""
+"""Confirms with a quorum that this node is still the leader, before it sends a response that a stale leader must not
+send.
+"""
 
 from __future__ import annotations
 
@@ -13,28 +15,34 @@ from tq.errors import NotLeader
 from tq.raft.read_index import ReadResult
 
 ConfirmLeader = Callable[[Requester, int, Callable[[int], object]], None]
-"""See ``Confirming.ask``."""
+"""The signature of ``LeaderCheck.confirm``."""
 
 
 class LeaderCheck:
+    """Tracks requests that are waiting for Raft's read index."""
+
     def __init__(self, context: NodeContext, applier: Applier) -> None:
         self._context = context
         self._applier = applier
-        self._pending: dict[int, tuple[Requester, int, Callable[[int], object]]] = {}  # by ticket
+        self._pending: dict[int, tuple[Requester, int, Callable[[int], object]]] = {}  # By read index ticket.
 
-    def confirm(self, asker: Requester, rid: int, go_on: Callable[[int], object]) -> None:
-        """Go on with the index that was committed when leadership was confirmed, or answer that it is over.
-        Raises NotLeader."""
-        if self._context.node.membership.is_only_voter:  # it is its own majority
-            go_on(self._applier.applied_index)
+    def confirm(self, requester: Requester, rid: int, proceed: Callable[[int], object]) -> None:
+        """Call ``proceed`` with the commit index once leadership is confirmed, or respond with NotLeader if it is lost.
+
+        Raises:
+            NotLeader: This node is not the leader now.
+        """
+        if self._context.node.membership.is_only_voter:  # A single voter is a quorum.
+            proceed(self._applier.applied_index)
             return
-        self._pending[self._context.node.start_read()] = asker, rid, go_on
+        self._pending[self._context.node.start_read()] = requester, rid, proceed
         self._context.wake()
 
-    def on_reads_finished(self, ends: Sequence[ReadResult]) -> None:
-        for end in ends:
-            asker, rid, go_on = self._pending.pop(end.ticket)
-            if end.index is None:
-                asker.send_error(rid, NotLeader("this node is no longer the leader. Try again", retry_after=0.1))
+    def on_reads_finished(self, results: Sequence[ReadResult]) -> None:
+        """Continue or fail the requests whose leadership check has finished."""
+        for result in results:
+            requester, rid, proceed = self._pending.pop(result.ticket)
+            if result.index is None:
+                requester.send_error(rid, NotLeader("this node is no longer the leader. Try again", retry_after=0.1))
             else:
-                run_or_send_error(asker, rid, partial(go_on, end.index))
+                run_or_send_error(requester, rid, partial(proceed, result.index))

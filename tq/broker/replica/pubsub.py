@@ -1,15 +1,18 @@
-"""Publish/subscribe: *words* go to whoever listens now, and are written down by nobody. They are how programs that have
-tq as their broker control each other, answer, and give signs of life.
+"""Publish/subscribe: transient messages that go to the current subscribers and are never stored on disk.
 
-The leader alone knows who subscribes. A subscriber asks again and again for what came since. What comes between two of
-its questions is kept for it, within bounds, and for as long as it may ask again. A change of leader loses what was not
-fetched; the subscriber registers itself at the next one, since each question says all that there is to know of it.
+Programs that use tq as their broker, such as Celery, use these messages for remote control, replies and heartbeats.
 
-A thousand words for ten thousand subscribers are published in pieces: a subscriber gets at once all that is for it, and
-what one publisher says comes in order.
+Only the leader tracks subscribers. A subscriber repeatedly polls for new messages. Messages that arrive between two
+polls are buffered, within size limits, until the subscriber times out. A leader change loses the messages that were not
+fetched. Every poll contains the whole subscription, so the next poll registers the subscriber with the new leader.
 
-Rejected: events pushed over a subscription (those are the log's, and each node has them by itself); a task for each
-word and subscriber (a sync for what is worth nothing a moment later).
+Publishing runs in chunks, because a thousand messages may go to ten thousand subscribers. Each subscriber receives its
+part of a request all at once, and one publisher's messages stay in order.
+
+Rejected alternatives:
+
+- Pushing messages over event subscriptions. Events come from the log, and each node produces them independently.
+- Creating a task per message and subscriber. That would cost a disk sync for data that is worthless a moment later.
 """
 
 from __future__ import annotations
@@ -30,25 +33,27 @@ from tq.model import cbor
 from tq.protocol import messages as m
 
 CHUNK_BYTES: Final = limits.MIB
-"""That are moved, or what takes as long, before others have their turn."""
+"""The work per chunk, in bytes sent or the equivalent time."""
 SUBSCRIBER_COST: Final = 8 * limits.KIB
 MESSAGE_COST: Final = 64
 
 PubSubMessage = list[object]
-"""[topic, key, data]"""
+"""A published message: ``[topic, key, data]``."""
 EncodedMessage = tuple[int, bytes]
-"""What a word counts, and its CBOR: one for all who get it."""
+"""A message's accounted size and its CBOR, which all its subscribers share."""
 Topic = tuple[str, str | None]
-"""Where a word is published, and its key; None: whatever key it has."""
+"""A topic and a key. The key None matches every key."""
 
 
 @attrs.define(eq=False)
 class Subscriber:
-    """
+    """One subscriber and its buffered messages.
+
     Attributes:
-        last: number of the last word that was for it; ``words`` are those up to there that it has not confirmed.
-        parked: who is answered when something comes, and to which request.
-        deadline: when that one is answered at the latest, or else when it is forgotten.
+        last_sequence: The sequence number of its newest message.
+        messages: The messages up to that number that it has not acknowledged.
+        pending_poll: The client and request ID of its waiting poll, if any.
+        deadline: Ends the waiting poll, or removes the subscriber if it has none.
     """
 
     id: bytes
@@ -61,41 +66,48 @@ class Subscriber:
 
 
 class PubSub:
-    def __init__(self, deadlines: Deadlines, pieces: ChunkedReplies) -> None:
+    """Handles publish and poll requests on the leader. Its length is the number of subscribers."""
+
+    def __init__(self, deadlines: Deadlines, chunked_replies: ChunkedReplies) -> None:
         self._deadlines = deadlines
-        self._chunked_replies = pieces
+        self._chunked_replies = chunked_replies
         self._subscribers: dict[bytes, Subscriber] = {}
         self._by_topic: dict[Topic, dict[Subscriber, None]] = {}
         self._with_backlog: OrderedDict[Subscriber, None] = (
             OrderedDict()
-        )  # those with words; who has asked last stands last
-        self._size = 0  # of all that is kept
-        self._publish_queues: dict[Requester, deque[m.Tell]] = {}  # of each publisher, what is not published yet
+        )  # Subscribers with messages. The one that polled most recently is last.
+        self._size = 0  # The total size of all buffered messages.
+        self._publish_queues: dict[Requester, deque[m.Tell]] = {}  # Each publisher's unfinished requests.
         self._queued_bytes = 0
 
-    def publish(self, asker: Requester, message: m.Tell) -> None:
-        """Answered when all have it."""
+    def publish(self, requester: Requester, message: m.Tell) -> None:
+        """Queue a publish request. It gets its reply when all subscribers have been given the messages."""
         size = sum(map(_message_size, message.words))
         if self._publish_queues and self._queued_bytes + size > limits.PUBSUB_TOTAL_BYTES_MAX:
             raise Backpressure(
                 "too many published messages are waiting to be delivered. Try again later", retry_after=1
             )
         self._queued_bytes += size
-        if asker in self._publish_queues:
-            self._publish_queues[asker].append(message)
+        if requester in self._publish_queues:
+            self._publish_queues[requester].append(message)
         else:
-            self._publish_queues[asker] = deque([message])
-            self._chunked_replies.run_job(self._drain_publish_queue(asker))
+            self._publish_queues[requester] = deque([message])
+            self._chunked_replies.run_job(self._drain_publish_queue(requester))
 
-    def poll(self, asker: Requester, message: m.Hear) -> None:
+    def poll(self, requester: Requester, message: m.Hear) -> None:
+        """Create or update a subscription, drop the messages that the poll acknowledges, and reply or wait for new
+        ones.
+
+        A poll without topics unsubscribes.
+        """
         topics = tuple((topic, key) for topic, key in message.topics)
         subscriber = self._subscribers.get(message.ear)
         if subscriber is not None:
-            self._reply(subscriber)  # nobody waits for the former question any more
+            self._reply(subscriber)  # The new poll supersedes any waiting one.
             if subscriber.topics != topics:
                 self._remove_subscriber(subscriber)
         if not topics:
-            asker.send(m.HearReply(message.rid, message.after, []))
+            requester.send(m.HearReply(message.rid, message.after, []))
             return
         if message.ear not in self._subscribers:
             subscriber = self._add_subscriber(
@@ -108,15 +120,15 @@ class PubSub:
             self._drop_oldest(subscriber)
         if subscriber.messages:
             self._with_backlog.move_to_end(subscriber)
-        subscriber.pending_poll = asker, message.rid
+        subscriber.pending_poll = requester, message.rid
         if subscriber.messages or not message.wait_ms:
             self._reply(subscriber)
         else:
-            asker.on_close[subscriber] = lambda: self._await_next_poll(subscriber)
+            requester.on_close[subscriber] = lambda: self._await_next_poll(subscriber)
             self._set_deadline(subscriber, message.wait_ms, self._reply)
 
     def clear(self) -> None:
-        """This node leads no more, or stops: they ask the next one."""
+        """Respond to all polls and remove all subscribers, when this node stops or loses leadership."""
         for subscriber in list(self._subscribers.values()):
             self._reply(subscriber)
             self._remove_subscriber(subscriber)
@@ -124,45 +136,53 @@ class PubSub:
     def __len__(self) -> int:
         return len(self._subscribers)
 
-    # ---- to all of them -------------------------------------------------------------------------
+    # ---- publishing -----------------------------------------------------------------------------
 
-    def _drain_publish_queue(self, asker: Requester) -> Iterator[None]:
-        line = self._publish_queues[asker]
-        while line:
-            reached = yield from self._publish(line[0].words)
-            asker.send(m.TellReply(line[0].rid, reached))
-            self._queued_bytes -= sum(map(_message_size, line.popleft().words))
-        del self._publish_queues[asker]
+    def _drain_publish_queue(self, requester: Requester) -> Iterator[None]:
+        """Publish one client's queued requests in order."""
+        queue = self._publish_queues[requester]
+        while queue:
+            reached = yield from self._publish(queue[0].words)
+            requester.send(m.TellReply(queue[0].rid, reached))
+            self._queued_bytes -= sum(map(_message_size, queue.popleft().words))
+        del self._publish_queues[requester]
 
-    def _publish(self, words: Sequence[PubSubMessage]) -> Generator[None, None, int]:
-        """Returns how many listeners it reached, counted for each word."""
-        places: dict[Topic, list[int]] = {}  # of the words, by what is listened to
-        for place, (topic, key, _data) in enumerate(words):
-            for one in (key, None):
-                target: Any = (topic, one)
+    def _publish(self, items: Sequence[PubSubMessage]) -> Generator[None, None, int]:
+        """Deliver messages to their subscribers in chunks.
+
+        Return the number of deliveries, counting each message separately.
+        """
+        positions_by_topic: dict[Topic, list[int]] = {}
+        for position, (topic, key, _data) in enumerate(items):
+            for matching_key in (key, None):
+                target: Any = (topic, matching_key)
                 if target in self._by_topic:
-                    places.setdefault(target, []).append(place)
-        encoded = [(_message_size(word), cbor.dumps(word)) for word in words]
-        reached = moved = 0
+                    positions_by_topic.setdefault(target, []).append(position)
+        encoded = [(_message_size(item), cbor.dumps(item)) for item in items]
+        deliveries = chunk_cost = 0
         served: set[bytes] = set()
-        for target in places:
+        for target in positions_by_topic:
             for id in [subscriber.id for subscriber in self._by_topic.get(target, ())]:
                 subscriber = self._subscribers.get(id)
                 if subscriber is not None and id not in served:
                     served.add(id)
-                    found = dict.fromkeys(chain(*[places[topic] for topic in subscriber.topics if topic in places]))
-                    moved += (
-                        SUBSCRIBER_COST
-                        + len(found) * MESSAGE_COST
-                        + self._deliver(subscriber, [encoded[at] for at in sorted(found)])
+                    positions = dict.fromkeys(
+                        chain(
+                            *[positions_by_topic[topic] for topic in subscriber.topics if topic in positions_by_topic]
+                        )
                     )
-                    reached += len(found)
-                if moved > CHUNK_BYTES:
-                    moved = 0
+                    chunk_cost += (
+                        SUBSCRIBER_COST
+                        + len(positions) * MESSAGE_COST
+                        + self._deliver(subscriber, [encoded[item_position] for item_position in sorted(positions)])
+                    )
+                    deliveries += len(positions)
+                if chunk_cost > CHUNK_BYTES:
+                    chunk_cost = 0
                     yield
-        return reached
+        return deliveries
 
-    # ---- one subscriber -----------------------------------------------------------------------------------
+    # ---- subscribers --------------------------------------------------------------------------------------
 
     def _add_subscriber(self, subscriber: Subscriber) -> Subscriber:
         if len(self._subscribers) >= limits.PUBSUB_SUBSCRIBERS_MAX:
@@ -190,13 +210,16 @@ class PubSub:
             if not self._by_topic[topic]:
                 del self._by_topic[topic]
 
-    def _deliver(self, subscriber: Subscriber, words: Sequence[EncodedMessage]) -> int:
-        """Returns how much was sent. Where all together have too much, who has not asked for longest loses first."""
-        if not words:
+    def _deliver(self, subscriber: Subscriber, items: Sequence[EncodedMessage]) -> int:
+        """Buffer messages for a subscriber, reply to its waiting poll, and return the bytes sent.
+
+        If all buffers together are too large, the subscriber that polled least recently loses its messages first.
+        """
+        if not items:
             return 0
-        size = sum([word[0] for word in words])
-        subscriber.last_sequence += len(words)
-        subscriber.messages.extend(words)
+        size = sum([item[0] for item in items])
+        subscriber.last_sequence += len(items)
+        subscriber.messages.extend(items)
         subscriber.size += size
         self._size += size
         self._with_backlog[subscriber] = None
@@ -215,45 +238,50 @@ class PubSub:
             del self._with_backlog[subscriber]
 
     def _reply(self, subscriber: Subscriber) -> int:
-        """With what is there, if somebody waits. Returns how much that is. It stays until it is confirmed: the answer
-        may be lost."""
+        """Reply to a subscriber's waiting poll, if it has one, and return the bytes sent.
+
+        The messages stay buffered until the next poll acknowledges them, because the reply may be lost.
+        """
         if subscriber.pending_poll is None:
             return 0
-        asker, rid = subscriber.pending_poll
-        asker.on_close.pop(subscriber, None)
+        requester, rid = subscriber.pending_poll
+        requester.on_close.pop(subscriber, None)
         self._await_next_poll(subscriber)
-        words, size = _take_reply_batch(subscriber.messages)
-        asker.send_items(m.HearReply(rid, subscriber.last_sequence - len(subscriber.messages) + len(words), []), words)
+        items, size = _take_reply_batch(subscriber.messages)
+        requester.send_items(
+            m.HearReply(rid, subscriber.last_sequence - len(subscriber.messages) + len(items), []), items
+        )
         return size
 
     def _await_next_poll(self, subscriber: Subscriber) -> None:
-        """Nobody waits. It may ask again."""
+        """Mark a subscriber as not polling, and remove it unless it polls again within ``EAR_KEEP_MS``."""
         subscriber.pending_poll = None
         self._set_deadline(subscriber, limits.PUBSUB_SUBSCRIBER_KEEP_MS, self._remove_subscriber)
 
-    def _set_deadline(self, subscriber: Subscriber, wait_ms: int, call: Callable[[Subscriber], object]) -> None:
+    def _set_deadline(self, subscriber: Subscriber, wait_ms: int, callback: Callable[[Subscriber], object]) -> None:
+        """Replace a subscriber's deadline with one that passes it to ``callback`` after ``wait_ms``."""
         if subscriber.deadline is not None:
             subscriber.deadline.cancel()
 
         def due() -> None:
-            call(subscriber)
+            callback(subscriber)
 
         subscriber.deadline = self._deadlines.call_later(wait_ms, due)
 
 
-def _message_size(word: PubSubMessage) -> int:
-    data = word[2]
+def _message_size(item: PubSubMessage) -> int:
+    data = item[2]
     assert isinstance(data, bytes)
     return limits.PUBSUB_MESSAGE_OVERHEAD_BYTES + len(data)
 
 
-def _take_reply_batch(words: deque[EncodedMessage]) -> tuple[list[bytes], int]:
-    """The first ones, as many as one reply takes, and their size."""
+def _take_reply_batch(items: deque[EncodedMessage]) -> tuple[list[bytes], int]:
+    """Return the oldest messages that fit into one reply, and their total size."""
     total = 0
-    fitting: list[bytes] = []
-    for size, data in words:
-        if fitting and total + size > limits.PUBSUB_REPLY_BYTES_MAX:
+    batch: list[bytes] = []
+    for size, data in items:
+        if batch and total + size > limits.PUBSUB_REPLY_BYTES_MAX:
             break
         total += size
-        fitting.append(data)
-    return fitting, total
+        batch.append(data)
+    return batch, total

@@ -1,4 +1,4 @@
-"""This node's copy of the state: the log makes it, waits and events follow it, others get copies of it."""
+"""This node's replica of the state, with the components that follow it: waits, events, snapshots and backups."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ class Replica:
         on_applied: Callable[[LogEntry, ApplyResult | None], None],
         on_replaced: Callable[[], None],
     ) -> None:
-        """on_applied: see ``Applier``. on_replaced: the store has the state of another node now."""
+        """``on_applied`` is passed to ``Applier``.
+
+        ``on_replaced`` is called after a snapshot has replaced the state.
+        """
         config, store, node, clock = context.config, context.store, context.node, context.clock
         self._context = context
         self.own_settings = settings = _settings_from_config(config)
@@ -63,7 +66,7 @@ class Replica:
         return self.applier.machine
 
     def run_once(self) -> None:
-        """What is due by time: a checkpoint, and the next part of a copy."""
+        """Checkpoint the store if that is due, and advance snapshots and backups."""
         now_ms = self._context.clock.monotonic_ms()
         if now_ms >= self._checkpoint_due_ms:
             self._checkpoint_due_ms = now_ms + self._context.config.storage.checkpoint_ms
@@ -72,38 +75,40 @@ class Replica:
         self.backups.tick()
 
     def checkpoint(self) -> None:
+        """Make the store durable, and compact the log entries that it no longer needs."""
         if self.applier.checkpoint():
             self._context.node.compact(self.snapshots.compactable_index(self._context.store.checkpointed_index))
 
     @property
     def is_idle(self) -> bool:
-        """All of it is durable, and nobody gets a copy."""
+        """Whether the whole state is durable and no snapshot or backup is in progress."""
         is_durable = self.applier.applied_index == self._context.store.checkpointed_index
         return is_durable and not self.snapshots.is_busy and not self.backups.is_busy
 
-    def when_applied(self, asker: Requester, rid: int, min_index: int, go_on: Callable[[], object]) -> None:
-        """Go on now, or once ``min_index`` is applied here. The wait dies with its connection."""
+    def when_applied(self, requester: Requester, rid: int, min_index: int, proceed: Callable[[], object]) -> None:
+        """Call ``proceed`` as soon as ``min_index`` is applied. The wait is cancelled if the client disconnects."""
         if min_index <= self.applied_index:
-            go_on()
+            proceed()
             return
 
         def reached(in_time: bool) -> None:
-            asker.on_close.pop(rid, None)
+            requester.on_close.pop(rid, None)
             if in_time:
-                run_or_send_error(asker, rid, go_on)
+                run_or_send_error(requester, rid, proceed)
             else:
-                late = BrokerUnavailable(
+                timeout_error = BrokerUnavailable(
                     f"this node is lagging and did not apply log entry {min_index} in time. Try again, or use another "
                     "node",
                     retry_after=0.1,
                 )
-                asker.send_error(rid, late)
+                requester.send_error(rid, timeout_error)
 
-        asker.on_close[rid] = self.waits.wait_for_index(min_index, limits.CLAIM_WAIT_MS_MAX, reached)
+        requester.on_close[rid] = self.waits.wait_for_index(min_index, limits.CLAIM_WAIT_MS_MAX, reached)
 
     def on_state_replaced(self) -> None:
-        """The store has the state of another node now. What was read from the old one is read anew, who waits for what
-        lies in between is answered, and who listens is told that there is a gap."""
+        """Continue from an installed snapshot: reload derived state, finish the waits that it covers, and end
+        subscriptions.
+        """
         self.applier.on_state_replaced()
         index = self.applier.applied_index
         self.log_time.observe(queries.log_time_ms(self.applier.txn))
@@ -111,16 +116,16 @@ class Replica:
         self.waits.on_state_replaced(index)
 
     def warn_if_settings_differ(self) -> None:
-        """Once for each that the log brings."""
+        """Log a warning if the replicated settings differ from this node's configuration, once for each change."""
         settings = self.applier.machine.settings
         if settings is self._settings_seen:
             return
         self._settings_seen = settings
         own = attrs.asdict(self.own_settings)
-        differs = {name: value for name, value in attrs.asdict(settings).items() if value != own[name]}
-        if differs:
+        differences = {name: value for name, value in attrs.asdict(settings).items() if value != own[name]}
+        if differences:
             self._context.log.warning(
-                "this node's configuration differs from the leader's, whose settings apply", **differs
+                "this node's configuration differs from the leader's, whose settings apply", **differences
             )
 
 

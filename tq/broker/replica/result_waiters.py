@@ -1,6 +1,7 @@
-"""Waits for the end of a task or group, and for an index: answered by push, on every node, at its applied index.
+"""Waits for a task or group to finish, or for a log index to be applied. Every node serves them from its own state.
 
-A wait is bounded in time (the client asks again) and in number; it dies with its connection.
+Waits are limited in number and duration, and the client repeats a wait that times out. A wait is cancelled when its
+connection closes.
 """
 
 from __future__ import annotations
@@ -24,37 +25,45 @@ FINAL_EVENTS = frozenset(
     }
 )  # fmt: skip
 STALE_MAX = 64
+"""How many unused indexes the heap may hold, beyond twice the live ones, before it is rebuilt."""
 
 
 @attrs.define(eq=False)
 class Wait:
-    callback: Callable[[bool], None]  # with True: it happened; False: the time is over
+    callback: Callable[[bool], None]  # Receives True if the event happened, or False on timeout.
     deadline: Deadline | None = None
 
 
 WaitTable = dict[Any, dict[Wait, None]]
-"""Who waits for what, in order."""
+"""The waits for each task ID or index, in the order of their creation."""
 
 
 class WaitRegistry:
+    """All waits on this node. Its length is their number."""
+
     def __init__(self, deadlines: Deadlines) -> None:
         self._deadlines = deadlines
         self._by_task: WaitTable = {}
         self._by_index: WaitTable = {}
-        self._indexes: list[int] = []  # a heap of those, and of some that nobody waits for any more
+        self._indexes: list[int] = []  # A heap of the awaited indexes, including some stale ones.
         self._count = 0
 
-    def wait_for_task(self, id: bytes, wait_ms: int, call: Callable[[bool], None]) -> Callable[[], object]:
-        """Call once: with True when the task ends, with False after ``wait_ms``. Returns what forgets the wait."""
-        wait = self._create(call)
+    def wait_for_task(self, id: bytes, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
+        """Call ``callback`` once: with True when the task finishes, or with False after ``wait_ms``.
+
+        Returns a function that cancels the wait.
+        """
+        wait = self._create(callback)
         self._by_task.setdefault(id, {})[wait] = None
         wait.deadline = self._deadlines.call_later(wait_ms, lambda: self._finish(self._by_task, id, wait, False))
         return lambda: self._remove(self._by_task, id, wait)
 
-    def wait_for_index(self, index: int, wait_ms: int, call: Callable[[bool], None]) -> Callable[[], object]:
-        """Call once: with True when ``index`` is applied here, with False after
-        ``wait_ms``. Returns what forgets it."""
-        wait = self._create(call)
+    def wait_for_index(self, index: int, wait_ms: int, callback: Callable[[bool], None]) -> Callable[[], object]:
+        """Call ``callback`` once: with True when ``index`` is applied, or with False after ``wait_ms``.
+
+        Returns a function that cancels the wait.
+        """
+        wait = self._create(callback)
         if index not in self._by_index:
             self._by_index[index] = {}
             heapq.heappush(self._indexes, index)
@@ -65,6 +74,7 @@ class WaitRegistry:
         return lambda: self._remove(self._by_index, index, wait)
 
     def on_applied(self, index: int, events: EventBatch) -> None:
+        """Finish the waits for an applied entry's index and for the tasks that it finished."""
         if self._by_task:
             by_task = self._by_task
             for run in events.runs:
@@ -74,18 +84,21 @@ class WaitRegistry:
         self.on_index_applied(index)
 
     def on_index_applied(self, index: int) -> None:
-        """All up to there is applied here."""
+        """Finish the waits for all indexes up to ``index``."""
         while self._indexes and self._indexes[0] <= index:
             self._finish_all(self._by_index, heapq.heappop(self._indexes), True)
 
     def on_state_replaced(self, index: int) -> None:
-        """All up to ``index`` is applied here, and nobody saw how. Who waits for a task looks at it, and asks again."""
+        """Handle a snapshot at ``index``.
+
+        Any task may have finished, so all task waits end and their callers check again.
+        """
         for id in list(self._by_task):
             self._finish_all(self._by_task, id, True)
         self.on_index_applied(index)
 
     def clear(self) -> None:
-        """The node stops: all waits are over."""
+        """End all waits as timed out, because the node is stopping."""
         for id in list(self._by_task):
             self._finish_all(self._by_task, id, False)
         for index in list(self._by_index):
@@ -94,16 +107,17 @@ class WaitRegistry:
     def __len__(self) -> int:
         return self._count
 
-    def _create(self, call: Callable[[bool], None]) -> Wait:
+    def _create(self, callback: Callable[[bool], None]) -> Wait:
+        """Create a wait. Raise Backpressure at the limit."""
         if self._count >= limits.WAITS_MAX:
             raise Backpressure(
                 "this node has reached its limit of concurrent wait requests. Try again later", retry_after=1
             )
         self._count += 1
-        return Wait(call)
+        return Wait(callback)
 
     def _remove(self, table: WaitTable, key: object, wait: Wait) -> bool:
-        """False: it is over already."""
+        """Remove a wait without calling it. Return False if it has already ended."""
         waits = table.get(key)
         if waits is None or wait not in waits:
             return False

@@ -1,12 +1,12 @@
-"""The leader's side of a snapshot: made when a member needs one, kept while it is sent, removed when nobody reads it.
+"""Snapshot creation on the leader: creates a snapshot when a follower needs one, and deletes it when it is unused.
 
-Theory
-- It is a copy of the store's last checkpoint in a file of its own, because the store goes on and a snapshot must not
-  change. It is made beside the loop, and not synced: a restart removes what is left of one.
-- While it is made the log is not compacted above it (``hold_index``), or it would be of no use when it is there.
-  From the offer on the node holds the log for as long as it sends. Both are bounded in time.
-- One at a time: one that is no good any more goes before the next is made.
-- It must not be the snapshot that fills the disk: below the watermark none is made, and one under way is given up.
+- A snapshot is a copy of the store's last checkpoint in its own file, because the store keeps changing. A background
+  thread writes it. It is not synced, because a restart deletes all leftover copies.
+- While it is being written, the log is not compacted beyond its index (``hold_index``). Otherwise, the snapshot would
+  be useless when it is finished. Once it is offered, the Raft node retains the log for as long as it is sending. Both
+  periods are limited.
+- There is at most one snapshot. An outdated one is deleted before the next is created.
+- A snapshot must never fill the disk. Below the watermark, none is started, and one in progress is abandoned.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from tq.store.store import CopyAborted, CopyFailed, StoreCopy
 from tq.system import Clock, Disk, File
 
 COPY_SUFFIX = ".copy"
-DISK_CHECK_INTERVAL_BYTES = 32 * limits.MIB  # written between two looks at the free disk
-OFFER_TURNS = 2  # after which the node has let go of what it was offered before
+DISK_CHECK_INTERVAL_BYTES = 32 * limits.MIB
+OFFER_TURNS = 2  # After this many turns, the Raft node no longer uses a withdrawn snapshot.
 
 
 class LowDiskSpace(Exception):
-    """The disk would be below its watermark."""
+    """The copy would take the free disk space below its watermark."""
 
 
 class OfferedSnapshot(FileSource):
-    """A snapshot on offer. Knows when it was last of use."""
+    """A snapshot that the Raft node can send. It records when it was last read."""
 
     def __init__(self, disk: Disk, path: str, snapshot_id: SnapshotId, clock: Clock) -> None:
         super().__init__(disk, path, snapshot_id)
@@ -41,13 +41,13 @@ class OfferedSnapshot(FileSource):
 
 
 class SnapshotWriter:
-    """One that is being written. ``run`` is the only part that runs elsewhere."""
+    """Writes a copy of the store to a file. Only ``run`` may be called from another thread."""
 
-    def __init__(self, copy: StoreCopy, term: int, disk: Disk, path: str, free_bytes_min: int, began_ms: int) -> None:
+    def __init__(self, copy: StoreCopy, term: int, disk: Disk, path: str, free_bytes_min: int, started_ms: int) -> None:
         self.copy = copy
         self.term = term
         self.path = path
-        self.started_ms = began_ms
+        self.started_ms = started_ms
         self.size = 0
         self._disk = disk
         self._free_bytes_min = free_bytes_min
@@ -59,11 +59,16 @@ class SnapshotWriter:
         return SnapshotId(self.copy.applied_index, self.term, self.size, self._digest.digest())
 
     def run(self) -> None:
-        """Raises ReaderEnded, CopyFailed, DataDamaged of the store; NoRoom, OSError of the disk."""
-        look_at = 0
+        """Write the copy.
+
+        Raises:
+            ReaderEnded, CopyFailed, DataDamaged: The store could not provide the copy.
+            LowDiskSpace, OSError: The file could not be written.
+        """
+        next_check_size = 0
         while data := self.copy.read():
-            if self.size >= look_at:
-                look_at = self.size + DISK_CHECK_INTERVAL_BYTES
+            if self.size >= next_check_size:
+                next_check_size = self.size + DISK_CHECK_INTERVAL_BYTES
                 if self._disk.free_bytes() < self._free_bytes_min:
                     raise LowDiskSpace
             self._file.append(data)
@@ -76,6 +81,8 @@ class SnapshotWriter:
 
 
 class SnapshotCreator:
+    """Creates, offers and deletes the leader's snapshot."""
+
     def __init__(self, context: NodeContext) -> None:
         self._node, self._store, self._disk, self._clock = context.node, context.store, context.disk, context.clock
         self._background = context.new_background()
@@ -84,7 +91,7 @@ class SnapshotCreator:
         self._log = context.log
         self._writer: SnapshotWriter | None = None
         self._source: OfferedSnapshot | None = None
-        self._removal_turn: int | None = None  # then the source may go
+        self._removal_turn: int | None = None  # The turn from which a withdrawn snapshot can be deleted.
         self._held_until_ms = 0
         self._retry_at_ms = 0
         self._turns = 0
@@ -97,7 +104,7 @@ class SnapshotCreator:
 
     @property
     def hold_index(self) -> int | None:
-        """Above it the log must not be compacted now."""
+        """The index beyond which the log must not be compacted now, or None if there is no such limit."""
         if self._writer is not None:
             return self._writer.copy.applied_index
         if self._source is not None and self._clock.monotonic_ms() < self._held_until_ms:
@@ -113,7 +120,10 @@ class SnapshotCreator:
         return self._writer is not None
 
     def tick(self) -> None:
-        """Go on with what is under way, or begin. Raises DataDamaged, StorageFailed."""
+        """Advance the current snapshot, or start one if a follower needs it.
+
+        Disk errors propagate and stop the node.
+        """
         if self._writer is not None:
             self._poll_write(self._writer)
         elif self._source is not None:
@@ -122,9 +132,9 @@ class SnapshotCreator:
             self._start_write()
 
     def close(self) -> None:
-        """The process ends."""
+        """Abort the current snapshot at shutdown."""
         if self._writer is not None:
-            self._writer.copy.close()  # ends the job
+            self._writer.copy.close()  # This aborts the background job.
         self._background.close()
         if self._writer is not None:
             self._writer.close()
@@ -133,16 +143,16 @@ class SnapshotCreator:
             self._source.close()
             self._source = None
 
-    # ---- one that is made ---------------------------------------------------------------------------
+    # ---- creating a snapshot ------------------------------------------------------------------------
 
     def _start_write(self) -> None:
         node, store = self._node, self._store
         index, base_index = store.checkpointed_index, node.journal.base_index
         if index < base_index:
-            return  # its own state is not there yet
-        need = store.statistics().used_bytes
-        if self._disk.free_bytes() - need < self._free_bytes_min:
-            self._record_failure("not enough free disk space", need_bytes=need)
+            return  # This node is still installing a snapshot itself.
+        needed_bytes = store.statistics().used_bytes
+        if self._disk.free_bytes() - needed_bytes < self._free_bytes_min:
+            self._record_failure("not enough free disk space", need_bytes=needed_bytes)
             return
         now_ms = self._clock.monotonic_ms()
         term = node.journal.term_at(index)
@@ -153,7 +163,7 @@ class SnapshotCreator:
             self._record_failure(error.message)
             return
         try:
-            self._disk.make_directory(DIRECTORY)  # this node may never have been sent one
+            self._disk.make_directory(DIRECTORY)  # It exists only if this node has handled a snapshot before.
             self._disk.sync_directory()
             self._writer = SnapshotWriter(copy, term, self._disk, path, self._free_bytes_min, now_ms)
         except OSError as error:
@@ -163,54 +173,59 @@ class SnapshotCreator:
         self._log.info("creating snapshot", index=index)
         self._background.start(self._writer.run)
 
-    def _poll_write(self, making: SnapshotWriter) -> None:
-        if not self._node.leader_term:  # not by its role: a leader may have to send one before it can commit anything
-            making.copy.close()  # nobody will ask for it; the job ends
+    def _poll_write(self, writer: SnapshotWriter) -> None:
+        """Offer the snapshot if it is finished, or abandon it if it has failed."""
+        # Check the term, not the role: a leader may have to send a snapshot before it can commit anything.
+        if not self._node.leader_term:
+            writer.copy.close()  # No follower will request it, so abort the background job.
         try:
             if not self._background.poll():
                 return
         except CopyAborted:
-            self._abandon(making, "the copy of the store was interrupted, or this node is no longer the leader")
+            self._abandon(writer, "the copy of the store was interrupted, or this node is no longer the leader")
         except CopyFailed as error:
-            self._abandon(making, str(error))
+            self._abandon(writer, str(error))
         except LowDiskSpace:
-            self._abandon(making, "not enough free disk space")
+            self._abandon(writer, "not enough free disk space")
         except OSError as error:
-            self._abandon(making, f"cannot write {making.path}: {error.strerror}")
+            self._abandon(writer, f"cannot write {writer.path}: {error.strerror}")
         else:
-            self._offer(making)
+            self._offer(writer)
 
-    def _abandon(self, making: SnapshotWriter, why: str) -> None:
+    def _abandon(self, writer: SnapshotWriter, reason: str) -> None:
         self._writer = None
-        making.close()
-        remove_copy(self._disk, making.path)
-        self._record_failure(why, bytes=making.size)
+        writer.close()
+        remove_copy(self._disk, writer.path)
+        self._record_failure(reason, bytes=writer.size)
 
-    def _record_failure(self, why: str, **facts: object) -> None:
+    def _record_failure(self, reason: str, **facts: object) -> None:
+        """Log a failed snapshot and delay the next attempt."""
         self.failed_count += 1
         self._retry_at_ms = self._clock.monotonic_ms() + limits.SNAPSHOT_RETRY_MS
-        self._log.warning("failed to create a snapshot for a lagging node", reason=why, **facts)
+        self._log.warning("failed to create a snapshot for a lagging node", reason=reason, **facts)
 
-    def _offer(self, making: SnapshotWriter) -> None:
+    def _offer(self, writer: SnapshotWriter) -> None:
+        """Hand a finished snapshot to the Raft node."""
         self._writer = None
-        making.close()
-        snapshot_id = making.id
+        writer.close()
+        snapshot_id = writer.id
         now_ms = self._clock.monotonic_ms()
         try:
-            self._source = OfferedSnapshot(self._disk, making.path, snapshot_id, self._clock)
+            self._source = OfferedSnapshot(self._disk, writer.path, snapshot_id, self._clock)
         except OSError as error:
-            raise StorageFailed(f"cannot open snapshot {making.path}: {error.strerror or error}") from error
+            raise StorageFailed(f"cannot open snapshot {writer.path}: {error.strerror or error}") from error
         self._held_until_ms = now_ms + limits.SNAPSHOT_OFFER_HOLD_MS
         self._node.offer_snapshot(self._source)
         self.created_count += 1
         self._log.info(
-            "snapshot ready to send", index=snapshot_id.index, bytes=snapshot_id.size, ms=now_ms - making.started_ms
+            "snapshot ready to send", index=snapshot_id.index, bytes=snapshot_id.size, ms=now_ms - writer.started_ms
         )
         self._wake()
 
-    # ---- one on offer -------------------------------------------------------------------------------
+    # ---- the offered snapshot -----------------------------------------------------------------------
 
     def _retire_if_unused(self, source: OfferedSnapshot) -> None:
+        """Withdraw an outdated or unused snapshot, and delete it once the Raft node has released it."""
         if self._removal_turn is None:
             idle_ms = self._clock.monotonic_ms() - source.last_read_ms
             if not self._node.wants_snapshot and idle_ms < limits.SNAPSHOT_KEEP_MS:
@@ -231,9 +246,9 @@ class SnapshotCreator:
 
 
 def remove_copy(disk: Disk, path: str) -> None:
-    """A copy, if it is still there. Raises StorageFailed: the disk is out of order."""
+    """Delete a copy of the store if it still exists. Raise StorageFailed if the disk fails."""
     try:
-        if disk.exists(path):  # who follows now and installs another's has cleared the place
+        if disk.exists(path):  # Installing another leader's snapshot clears the directory.
             disk.remove(path)
     except OSError as error:
         raise StorageFailed(f"cannot remove {path}: {error.strerror or error}") from error

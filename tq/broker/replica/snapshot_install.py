@@ -1,13 +1,13 @@
-"""A follower's side of a snapshot: its store becomes the state that arrived.
+"""Snapshot installation on a follower: replaces the store with the state that the leader sent.
 
-Theory. The order is: the snapshot is whole and its name says so; the log begins anew behind it (both ``raft/``'s
-doing); the store takes it; the name goes. A crash at any step leaves the name, and the next start does what is left:
-the store takes it if it has not, then the node is made, which does the rest. So each step may be done twice, and none
-is left out.
+Installation has four steps. The Raft layer takes the first two: it renames the file to mark the snapshot as complete,
+and restarts the log after the snapshot's index. Then the store adopts the snapshot, and finally the file is removed. A
+crash at any step leaves the marked file behind, so the next start finishes the job: the store adopts the snapshot if it
+has not yet, and creating the Raft node does the rest. Every step is therefore idempotent, and none can be skipped.
 
-The state is written beside the store, away from the loop, and compared with its digest once more on the way: what was
-compared when it arrived was the bytes, not the file. The store then takes it in one step. Until then this node answers
-reads from its old state, and hands out no entries.
+A background thread copies the state next to the store. It verifies the digest again, because the check on arrival
+covered the received bytes and not the file on disk. The store then switches to the copy atomically. Until then, the
+node serves reads from its old state and applies no entries.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ COMPLETE_SUFFIX = ".whole"
 
 
 class SnapshotLoader:
-    """A state on its way from its file to its place beside the store. ``run`` is what may run elsewhere."""
+    """Copies a snapshot file into a store intake. Only ``run`` may be called from another thread."""
 
     def __init__(self, source: FileSource, intake: StoreIntake) -> None:
         self.intake = intake
@@ -35,7 +35,14 @@ class SnapshotLoader:
         self.is_cancelled = False
 
     def run(self) -> None:
-        """Raises ReaderEnded (cancelled), DataDamaged, StorageFailed, Unsupported."""
+        """Copy the snapshot and verify its digest.
+
+        Raises:
+            ReaderEnded: The load was cancelled.
+            DataDamaged: The snapshot is corrupt.
+            StorageFailed: The disk failed.
+            Unsupported: This version cannot read the snapshot's format.
+        """
         source = self.source
         try:
             self._copy(source)
@@ -45,16 +52,16 @@ class SnapshotLoader:
 
     def _copy(self, source: FileSource) -> None:
         digest = new_digest()
-        at = 0
-        while at < source.id.size:
+        offset = 0
+        while offset < source.id.size:
             if self.is_cancelled:
                 raise CopyAborted
-            data = source.read(at, READ_BYTES)
+            data = source.read(offset, READ_BYTES)
             if not data:
                 break
             digest.update(data)
             self.intake.write(data)
-            at += len(data)
+            offset += len(data)
         if digest.digest() != source.id.digest:
             raise DataDamaged(
                 f"snapshot {source.path} is corrupt, so this node is stopping. Check its disk, then run `tq cluster "
@@ -72,10 +79,10 @@ class SnapshotLoader:
 
 
 def find_unfinished_load(pending: FileSource | None, store: Store) -> SnapshotLoader | None:
-    """What a crash left to be done before the node is made: ``run`` it, then have the store ``adopt`` its intake.
+    """Return a loader for an installation that a crash interrupted, or None if there is none.
 
-    Args:
-        pending: what ``pending_snapshot`` found.
+    Before creating the Raft node, the caller must run the loader and pass its intake to ``store.adopt``. ``pending`` is
+    the result of ``pending_snapshot``.
     """
     if pending is None or store.checkpointed_index >= pending.id.index:
         return None
@@ -83,21 +90,25 @@ def find_unfinished_load(pending: FileSource | None, store: Store) -> SnapshotLo
 
 
 def finish_installation(disk: Disk, store: Store) -> None:
-    """Do what a crash left, at once: for simulated worlds. Raises DataDamaged, StorageFailed, Unsupported."""
+    """Synchronously finish an installation that a crash interrupted, for the simulator.
+
+    Raises as ``SnapshotLoader.run``.
+    """
     pending = open_pending_snapshot(disk)
-    filling = find_unfinished_load(pending, store)
-    if filling is not None:
-        filling.run()
-        store.adopt(filling.intake)
+    loader = find_unfinished_load(pending, store)
+    if loader is not None:
+        loader.run()
+        store.adopt(loader.intake)
     if pending is not None:
         pending.close()
 
 
 class SnapshotInstaller:
-    """
+    """Installs each snapshot that the Raft node has received.
+
     Args:
-        on_installed: the store has another state now: what was made of the old one must be made anew. Called before the
-            node hands out entries again.
+        on_installed: Called when the store has the new state, before any further entry is applied. It must rebuild
+            whatever was derived from the old state.
     """
 
     def __init__(self, context: NodeContext, on_installed: Callable[[], None]) -> None:
@@ -115,21 +126,24 @@ class SnapshotInstaller:
         return self._loader is not None
 
     def tick(self) -> None:
-        """Raises DataDamaged, StorageFailed, Unsupported: the node must stop; the next start goes on."""
+        """Start or finish an installation.
+
+        DataDamaged, StorageFailed and Unsupported propagate and stop the node. The next start resumes the installation.
+        """
         if self._loader is None:
             if (installation := self._node.commit_queue.pending_snapshot) is not None:
                 self._start_load(installation)
             return
         if not self._background.poll():
             return
-        filling, self._loader = self._loader, None
+        loader, self._loader = self._loader, None
         if self._node.commit_queue.pending_snapshot != self._installation:
-            filling.discard()  # a later one has arrived meanwhile
+            loader.discard()  # A newer snapshot has arrived in the meantime.
             return
-        self._install(filling)
+        self._install(loader)
 
     def close(self) -> None:
-        """The process ends. The next one begins again."""
+        """Cancel the installation at shutdown. The next start repeats it."""
         if self._loader is not None:
             self._loader.is_cancelled = True
         self._background.close()
@@ -148,11 +162,11 @@ class SnapshotInstaller:
         self._log.info("installing snapshot", index=installation.index, bytes=source.id.size)
         self._background.start(self._loader.run)
 
-    def _install(self, filling: SnapshotLoader) -> None:
-        filling.source.close()
-        self._store.adopt(filling.intake)
+    def _install(self, loader: SnapshotLoader) -> None:
+        loader.source.close()
+        self._store.adopt(loader.intake)
         self._on_installed()
         self._node.commit_queue.on_snapshot_installed()
         self.installed_count += 1
-        self._log.info("snapshot installed", index=filling.source.id.index)
+        self._log.info("snapshot installed", index=loader.source.id.index)
         self._wake()

@@ -1,4 +1,4 @@
-"""This node's part in snapshots, whichever it has: it makes one for others, or installs the one it was sent."""
+"""Combines snapshot creation and snapshot installation behind one interface."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from tq.broker.replica.snapshot_install import SnapshotInstaller
 
 class SnapshotManager:
     def __init__(self, context: NodeContext, on_installed: Callable[[], None]) -> None:
-        """on_installed: see ``SnapshotInstalling``."""
+        """``on_installed`` is passed to ``SnapshotInstaller``."""
         self._node = context.node
         self._log = context.log
-        self._logged_rejection: str | None = None  # as it was logged last
+        self._logged_rejection: str | None = None
         self._creator = SnapshotCreator(context)
         self._installer = SnapshotInstaller(context, on_installed)
 
@@ -22,20 +22,23 @@ class SnapshotManager:
         self._creator.before_turn()
 
     def tick(self) -> None:
-        """Go on. Raises DataDamaged, StorageFailed, Unsupported: the node must stop."""
+        """Advance creation and installation, and log when this node starts or stops rejecting the leader's snapshot.
+
+        DataDamaged, StorageFailed and Unsupported propagate and stop the node.
+        """
         self._creator.tick()
         self._installer.tick()
-        refusal = self._node.incoming_snapshot.rejection
-        if (refusal is None) is not (self._logged_rejection is None):
-            self._logged_rejection = refusal
-            if refusal is None:
+        rejection = self._node.incoming_snapshot.rejection
+        if (rejection is None) is not (self._logged_rejection is None):
+            self._logged_rejection = rejection
+            if rejection is None:
                 self._log.info("this node can receive the leader's snapshot again")
             else:
-                self._log.warning("this node cannot receive the leader's snapshot and will retry", reason=refusal)
+                self._log.warning("this node cannot receive the leader's snapshot and will retry", reason=rejection)
 
     @property
     def is_busy(self) -> bool:
-        """One is made, kept for others, awaited or installed here, or refused."""
+        """Whether a snapshot is being created, offered, received, installed or rejected."""
         node = self._node
         return (
             self._creator.is_creating
@@ -47,22 +50,25 @@ class SnapshotManager:
         )
 
     def compactable_index(self, index: int) -> int:
-        """Up to where the log may be compacted, of ``index`` at most."""
+        """Return the highest index, at most ``index``, up to which the log may be compacted."""
         held_index = None if self._node.journal.is_disk_low else self._creator.hold_index
         return index if held_index is None else min(index, held_index)
 
     def close(self) -> None:
-        """The process ends: stop what is under way. Call it before store and node are closed."""
+        """Stop all snapshot work. Call this before closing the store and the Raft node."""
         self._creator.close()
         self._installer.close()
 
     @property
     def installed_count(self) -> int:
-        """Snapshots that this node has taken."""
+        """The number of snapshots that this process has installed."""
         return self._installer.installed_count
 
     def activity(self) -> str | None:
-        """What is under way here, for people."""
+        """Return the ``snapshot`` field of the node's status, or None if no snapshot is in progress.
+
+        Older clients parse these values, so they must not change.
+        """
         if self._installer.is_installing:
             return "installs"
         arriving = self._node.incoming_snapshot.progress

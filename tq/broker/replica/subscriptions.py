@@ -1,4 +1,4 @@
-"""Who wants to hear of events (``events.py``), from where on, and who no more."""
+"""Handlers that start and end subscriptions to the event stream (``events.py``)."""
 
 from __future__ import annotations
 
@@ -17,9 +17,11 @@ from tq.protocol.event_filter import EventFilter
 from tq.raft.node import Node
 
 CATCH_UP_TIMEOUT_MS: Final = 2_000
-"""So long a node that has a leader may not have heard of the place from which on somebody wants to
-hear. Then it is a place in the log of another cluster: this one may take years to get there, so what
-happens is told from now on, with a gap."""
+"""How long a node with a leader waits to reach a subscriber's resume position.
+
+After that, the position is assumed to come from another cluster's log, which this one might take years to reach. The
+subscription then starts at the current position and reports a gap.
+"""
 
 
 @attrs.frozen(eq=False)
@@ -30,42 +32,45 @@ class SubscriptionHandlers:
     _waits: WaitRegistry
     _router: Router
 
-    def subscribe(self, asker: Requester, message: m.Subscribe) -> None:
-        if self._events.count(asker) >= CONNECTION_SUBSCRIPTIONS_MAX:
+    def subscribe(self, requester: Requester, message: m.Subscribe) -> None:
+        """Start a subscription. If its resume position is ahead of this node, first wait for the node to catch up."""
+        if self._events.count(requester) >= CONNECTION_SUBSCRIPTIONS_MAX:
             raise Backpressure(f"this connection has reached its limit of {CONNECTION_SUBSCRIPTIONS_MAX} subscriptions")
-        seen = message.after
-        if seen is not None and len(seen) != 2:
-            raise InvalidRequest.of("after", seen, "must be a list of a log index and an ordinal")
-        if seen is None or seen[0] <= self._committed_index:
-            self._subscribe(asker, message, seen)
+        resume_after = message.after
+        if resume_after is not None and len(resume_after) != 2:
+            raise InvalidRequest.of("after", resume_after, "must be a list of a log index and an ordinal")
+        if resume_after is None or resume_after[0] <= self._committed_index:
+            self._subscribe(requester, message, resume_after)
             return
 
-        def waited(in_time: bool) -> None:
-            asker.on_close.pop(message.rid, None)
+        def on_wait_over(in_time: bool) -> None:
+            requester.on_close.pop(message.rid, None)
             has_leader = self._router.leader_state in (LeaderState.SERVING, LeaderState.REMOTE)
-            if in_time or not has_leader or seen[0] <= self._committed_index:
-                self._subscribe(asker, message, seen)
+            if in_time or not has_leader or resume_after[0] <= self._committed_index:
+                self._subscribe(requester, message, resume_after)
             else:
-                self._subscribe(asker, message, None, has_gap=True)
+                self._subscribe(requester, message, None, has_gap=True)
 
-        asker.on_close[message.rid] = self._waits.wait_for_index(seen[0], CATCH_UP_TIMEOUT_MS, waited)
+        requester.on_close[message.rid] = self._waits.wait_for_index(resume_after[0], CATCH_UP_TIMEOUT_MS, on_wait_over)
 
-    def unsubscribe(self, asker: Requester, message: m.Unsubscribe) -> None:
-        self._events.unsubscribe(asker, message.subscription)
-        asker.send(m.UnsubscribeReply(message.rid))
+    def unsubscribe(self, requester: Requester, message: m.Unsubscribe) -> None:
+        self._events.unsubscribe(requester, message.subscription)
+        requester.send(m.UnsubscribeReply(message.rid))
 
     def _subscribe(
-        self, asker: Requester, message: m.Subscribe, seen: list[int] | None, *, has_gap: bool = False
+        self, requester: Requester, message: m.Subscribe, resume_after: list[int] | None, *, has_gap: bool = False
     ) -> None:
-        after, applied_index, committed_index = seen, self._applier.applied_index, self._committed_index
+        after, applied_index, committed_index = resume_after, self._applier.applied_index, self._committed_index
         if after is None and committed_index > applied_index:
-            after = [committed_index, ORDINAL_MAX]  # what this node catches up with is not news
-        is_complete = self._events.subscribe(asker, message.rid, message.id, after, EventFilter.from_row(message.only))
-        asker.send(m.SubscribeReply(message.rid, applied_index, is_complete and not has_gap))
-        if seen is not None:
-            self._events.replay(asker, message.rid, seen)
+            after = [committed_index, ORDINAL_MAX]  # Entries that this node has yet to apply are not new events.
+        is_complete = self._events.subscribe(
+            requester, message.rid, message.id, after, EventFilter.from_row(message.only)
+        )
+        requester.send(m.SubscribeReply(message.rid, applied_index, is_complete and not has_gap))
+        if resume_after is not None:
+            self._events.replay(requester, message.rid, resume_after)
 
     @property
     def _committed_index(self) -> int:
-        """Committed as far as this node has heard, applied here or not."""
+        """The highest index that this node knows to be committed, even if it has not received or applied that entry."""
         return max(self._node.commit_queue.commit_index, self._node.leader_commit or 0)

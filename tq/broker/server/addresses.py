@@ -1,7 +1,8 @@
-"""Where a node listens, who can reach that, and what it asks for then.
+"""Opens a node's listening sockets, and derives its security requirements from their addresses.
 
-What only this machine reaches may be open: then nobody needs a certificate or a key. As soon as others can, the nodes
-talk over TLS or not at all, and clients do unless ``tls.clients`` says otherwise, which is told at each start.
+An address that only this machine can reach needs no certificate or API key. If other machines can reach it, nodes must
+use TLS with each other. Clients must use TLS too, unless ``tls.clients`` disables it, in which case every start logs a
+warning.
 """
 
 from __future__ import annotations
@@ -31,55 +32,60 @@ PLAINTEXT_WARNING: Final = (
     "intercepted. Enable TLS with tls.clients"
 )
 AddressInfo = tuple[int, int, int, str, Any]
-"""As ``socket.getaddrinfo`` has it."""
+"""One result of ``socket.getaddrinfo``."""
 
 
 def open_listeners(field: str, address: str) -> list[socket.socket]:
-    """Listening, non-blocking TCP sockets: one for each address that the name has on this machine.
+    """Open a non-blocking listening TCP socket for each local address that ``address`` resolves to.
 
     Raises:
-        ConfigError: none can be used, or one is taken; says what to do.
+        ConfigError: None of the addresses belongs to this machine, or one of them is in use.
     """
-    found: list[socket.socket] = []
-    absent: OSError | None = None  # /etc/hosts has ::1 for localhost also where there is no IPv6
-    for family, kind, proto, _name, where in resolve(field, address):
+    listeners: list[socket.socket] = []
+    unavailable_error: OSError | None = None  # /etc/hosts lists ::1 for localhost even without IPv6.
+    for family, kind, proto, _name, socket_address in resolve(field, address):
         try:
             listener = socket.socket(family, kind, proto)
         except OSError as error:
-            absent = error
+            unavailable_error = error
             continue
         try:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            listener.bind(where)
+            listener.bind(socket_address)
             listener.listen(limits.BACKLOG)
             listener.setblocking(False)
         except OSError as error:
             listener.close()
             if error.errno == errno.EADDRNOTAVAIL:
-                absent = error
+                unavailable_error = error
                 continue
-            for other in found:
+            for other in listeners:
                 other.close()
             raise ConfigError(
                 f'cannot listen on {field} = "{address}": {error.strerror}. Check whether another broker or program '
                 "is using this port"
             ) from error
-        found.append(listener)
-    if not found:
-        raise ConfigError(f'cannot listen on {field} = "{address}": it is not an address of this machine') from absent
-    return found
+        listeners.append(listener)
+    if not listeners:
+        raise ConfigError(
+            f'cannot listen on {field} = "{address}": it is not an address of this machine'
+        ) from unavailable_error
+    return listeners
 
 
 def open_unix_listener(data_dir: str) -> socket.socket | None:
-    """For the page of this node, which runs beside it: in its directory, which belongs to this process and is open to
-    its owner alone. None: the path is too long for a socket, or has a comma, which stands between addresses."""
+    """Open the Unix socket through which the node's web UI process connects.
+
+    The socket is in the data directory, which this process has locked and which only its owner can access. Returns None
+    if the path is too long for a socket, or contains a comma, which separates addresses.
+    """
     path = os.path.join(os.path.abspath(data_dir), UNIX_SOCKET_NAME)
     if "," in path:
         return None
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         with suppress(FileNotFoundError):
-            os.unlink(path)  # of a process that was killed
+            os.unlink(path)  # A killed process may have left it behind.
         listener.bind(path)
     except OSError:
         listener.close()
@@ -98,51 +104,55 @@ def close_unix_listener(listener: socket.socket) -> None:
 
 @cache
 def resolve(field: str, address: str) -> Sequence[AddressInfo]:
-    """What the name stands for, IPv4 first: clients that are given nothing dial 127.0.0.1. Raises ConfigError.
+    """Resolve an address, with IPv4 first because clients connect to 127.0.0.1 by default.
 
-    Found out once, so that what was judged is what is opened.
+    The result is cached, so that the addresses that were checked are the ones that are opened. Raises ConfigError if
+    the host does not resolve.
     """
     host, port = parse_address(field, address)
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        results = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except socket.gaierror as error:
         raise ConfigError(
             f'cannot resolve {field} = "{address}": {error.strerror}. Use an IP address or a host name that resolves'
         ) from error
-    return tuple(sorted(set(found), key=lambda place: (place[0] != socket.AF_INET, str(place[4]))))
+    return tuple(sorted(set(results), key=lambda info: (info[0] != socket.AF_INET, str(info[4]))))
 
 
 def is_exposed(field: str, address: str) -> bool:
-    """Other machines may reach it. Raises ConfigError: no such host."""
-    return not all(ip_address(str(place[4][0]).partition("%")[0]).is_loopback for place in resolve(field, address))
+    """Return whether other machines may be able to reach an address. Raise ConfigError if it does not resolve."""
+    return not all(ip_address(str(info[4][0]).partition("%")[0]).is_loopback for info in resolve(field, address))
 
 
 def _check_ports(config: Config) -> None:
-    """Raises ConfigError: this node would be in its own way."""
-    asked = {"node.listen": config.node.listen, "node.metrics_listen": config.node.metrics_listen}
+    """Raise ConfigError if two of this node's listeners would use the same address."""
+    configured = {"node.listen": config.node.listen, "node.metrics_listen": config.node.metrics_listen}
     if len(config.cluster.peers) > 1:
-        asked["node.peer_listen"] = config.node.peer_listen
+        configured["node.peer_listen"] = config.node.peer_listen
     if config.http.listen != HTTP_AUTO:
-        asked["http.listen"] = config.http.listen
-    asked["grpc.listen"] = config.grpc.listen
-    places = [(field, text, *parse_address(field, text)) for field, text in asked.items() if text]
-    for (first, _text, host, port), (second, text, other, same) in combinations(places, 2):
-        if port == same and (host == other or {host, other} & {*WILDCARD_HOSTS}):
+        configured["http.listen"] = config.http.listen
+    configured["grpc.listen"] = config.grpc.listen
+    parsed = [(field, text, *parse_address(field, text)) for field, text in configured.items() if text]
+    for (first, _text, host, port), (second, text, other_host, other_port) in combinations(parsed, 2):
+        if port == other_port and (host == other_host or {host, other_host} & {*WILDCARD_HOSTS}):
             raise ConfigError(f'{second} = "{text}" uses the same port as {first}. Choose another port')
 
 
 def resolve_auto_settings(config: Config) -> Config:
-    """With what ``auto`` means here and now. Raises ConfigError: no such host; two of its addresses are one; clients
-    need TLS, and there is no certificate."""
+    """Return the configuration with "auto" resolved for ``tls.clients`` and ``auth.required``.
+
+    Raises:
+        ConfigError: A host does not resolve, two listeners conflict, or clients need TLS but there is no certificate.
+    """
     _check_ports(config)
-    clients_may_be_elsewhere = is_exposed("node.listen", config.node.listen)
-    is_open = clients_may_be_elsewhere or is_exposed("node.metrics_listen", config.node.metrics_listen)
-    is_open |= bool(config.http.listen) and is_exposed("http.listen", config.http.address)
-    is_open |= bool(config.grpc.listen) and is_exposed("grpc.listen", config.grpc.listen)
+    is_client_port_exposed = is_exposed("node.listen", config.node.listen)
+    is_any_port_exposed = is_client_port_exposed or is_exposed("node.metrics_listen", config.node.metrics_listen)
+    is_any_port_exposed |= bool(config.http.listen) and is_exposed("http.listen", config.http.address)
+    is_any_port_exposed |= bool(config.grpc.listen) and is_exposed("grpc.listen", config.grpc.listen)
     tls, auth = config.tls, config.auth
     if tls.clients == "auto":
-        tls = attrs.evolve(tls, clients="true" if clients_may_be_elsewhere else "false")
-    if auth.required == "auto" and is_open:
+        tls = attrs.evolve(tls, clients="true" if is_client_port_exposed else "false")
+    if auth.required == "auto" and is_any_port_exposed:
         auth = attrs.evolve(auth, required="true")
     try:
         return attrs.evolve(config, tls=tls, auth=auth)
@@ -151,8 +161,10 @@ def resolve_auto_settings(config: Config) -> Config:
 
 
 def check_config(config: Config, warn: Warn) -> None:
-    """Whether a broker could listen as it shall, now that perhaps one does, and let in its admin. warn: hears
-    what would be logged. Raises ConfigError."""
+    """Check that a broker could start with this configuration, even if one is currently running on its ports.
+
+    ``warn`` receives the warnings that the broker would log. Raises ConfigError if it could not start.
+    """
     is_alone = len(config.cluster.peers) <= 1
     for name in ("listen", "metrics_listen", "peer_listen"):
         if name == "peer_listen" and is_alone:
@@ -161,7 +173,8 @@ def check_config(config: Config, warn: Warn) -> None:
             for listener in open_listeners(f"node.{name}", getattr(config.node, name)):
                 listener.close()
         except ConfigError as error:
-            if getattr(error.__cause__, "errno", None) != errno.EADDRINUSE:  # by the broker that is to be restarted
+            # The broker that is about to be restarted may be using it.
+            if getattr(error.__cause__, "errno", None) != errno.EADDRINUSE:
                 raise
     if not is_alone:
         check_peer_tls(config)
@@ -171,20 +184,22 @@ def check_config(config: Config, warn: Warn) -> None:
     for warning in exposed_key_warnings(config.tls):
         warn(warning)
     admin_key_file.read_admin_keys(config.auth.admin_key_file)
-    for doubt in config_warnings(config):
-        warn(doubt)
+    for problem in config_warnings(config):
+        warn(problem)
 
 
 def load_client_tls(config: Config, warn: Warn | None = None) -> ClientTls | None:
-    """Of a configuration that is settled. None: clients come in plain text. warn: see ``ClientTls``. Raises
-    ConfigError: the certificate cannot be used."""
+    """Load the TLS settings for clients, or return None if they connect in plaintext.
+
+    ``config`` must come from ``resolve_auto_settings``. Raises ConfigError if the certificate is unusable.
+    """
     if config.tls.clients == "false":
         return None
     return ClientTls(config, allows_plaintext=config.tls.clients == "both", warn=warn)
 
 
 def check_peer_tls(config: Config) -> None:
-    """Raises ConfigError: other machines reach the port of the nodes, and anybody there could read what they say."""
+    """Raise ConfigError if other machines can reach the peer port and TLS is not configured."""
     if not config.tls.is_enabled and is_exposed("node.peer_listen", config.node.peer_listen):
         raise ConfigError(
             f'node.peer_listen = "{config.node.peer_listen}" is reachable from other machines, so connections between '

@@ -1,8 +1,8 @@
-"""The certificates of a node: taken anew when their files change, and told of before they end.
+"""Reloads a node's certificates when their files change, and warns before they expire.
 
-Files are looked at every LOOK_S, and at once on SIGHUP. Whoever is connected stays: only later handshakes use the new
-ones. Files that do not fit each other change nothing, because somebody may be writing them just now; they are tried
-again. Nor do those that would be refused, while the ones in use are good.
+The files are checked every ``POLL_INTERVAL_S``, and immediately on SIGHUP. Existing connections are not affected. Files
+that do not match each other are ignored and checked again later, because they may be in the middle of being replaced.
+Certificates that peers or clients would reject are also ignored, as long as the current ones are valid.
 """
 
 from __future__ import annotations
@@ -27,13 +27,14 @@ WARN_DAYS: Final = 30
 
 
 class CertificateMonitor:
-    """
+    """Watches the files in the ``[tls]`` section.
+
     Args:
-        clients: None: they come in plain text.
-        peers: None: there are none.
+        clients: The TLS settings for clients, or None if they connect in plaintext.
+        peers: The peer network, or None for a single node.
 
     Attributes:
-        ends_s: by key of ``[tls]``, when what its file holds is good no more.
+        expiry_times_s: When each certificate expires, as a Unix time, by the name of its setting.
     """
 
     def __init__(self, config: Config, clients: ClientTls | None, peers: PeerNetwork | None, clock: Clock) -> None:
@@ -47,7 +48,7 @@ class CertificateMonitor:
         _clients, _nodes, self.expiry_times_s, self._problems = self._load()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Log warnings and reload changed files until cancelled."""
         while True:
             for warning in self.warnings():
                 self._warn_once(warning)
@@ -55,39 +56,45 @@ class CertificateMonitor:
             await self.reload_if_changed()
 
     async def reload_if_changed(self) -> None:
-        """If a file has changed."""
-        seen = self._stat_files()
-        if seen == self._file_versions:
+        """Load the certificates if any file has changed, and use them for new connections if they are acceptable."""
+        file_versions = self._stat_files()
+        if file_versions == self._file_versions:
             return
         try:
-            clients, nodes, ends_s, flaws = await trio.to_thread.run_sync(self._load)
-        except (ConfigError, OSError) as error:  # the second: they change while they are read
+            client_context, peer_contexts, expiry_times_s, problems = await trio.to_thread.run_sync(self._load)
+        except (ConfigError, OSError) as error:  # OSError: a file was replaced while it was being read.
             self._warn_once(f"keeping the previous certificates because the new ones are unusable: {error}")
             return
-        if flaws and not self._problems and self._clock.wall_ms() / 1000 < min(self.expiry_times_s.values(), default=0):
-            self._warn_once(f"keeping the previous certificates because the new ones are unusable: {'; '.join(flaws)}")
+        if (
+            problems
+            and not self._problems
+            and self._clock.wall_ms() / 1000 < min(self.expiry_times_s.values(), default=0)
+        ):
+            self._warn_once(
+                f"keeping the previous certificates because the new ones are unusable: {'; '.join(problems)}"
+            )
             return
-        if self._clients is not None and clients is not None:
-            self._clients.context = clients
-        if self._peers is not None and nodes is not None:
-            self._peers.use_tls(*nodes)
-        self._file_versions, self.expiry_times_s, self._problems = seen, ends_s, flaws
+        if self._clients is not None and client_context is not None:
+            self._clients.context = client_context
+        if self._peers is not None and peer_contexts is not None:
+            self._peers.use_tls(*peer_contexts)
+        self._file_versions, self.expiry_times_s, self._problems = file_versions, expiry_times_s, problems
         self._warned.clear()
-        for flaw in flaws:
-            self._warn_once(flaw)
+        for problem in problems:
+            self._warn_once(problem)
         self._log.info("certificates reloaded")
 
     def warnings(self) -> list[str]:
-        """For people: what ends soon, or has ended, and which private key is none."""
-        found = tls.exposed_key_warnings(self._config.tls)
-        for key, ends_s in self.expiry_times_s.items():
-            left_s = ends_s - self._clock.wall_ms() / 1000
-            if left_s < WARN_DAYS * DAY_S:
-                when = "has expired" if left_s <= 0 else f"expires in {left_s / DAY_S:.0f} days"
-                found.append(f"the certificate in tls.{key} {when}. Issue a new one")
-        return found
+        """Return warnings about certificates that have expired or expire soon, and about exposed private keys."""
+        warnings = tls.exposed_key_warnings(self._config.tls)
+        for key, expiry_s in self.expiry_times_s.items():
+            remaining_s = expiry_s - self._clock.wall_ms() / 1000
+            if remaining_s < WARN_DAYS * DAY_S:
+                when = "has expired" if remaining_s <= 0 else f"expires in {remaining_s / DAY_S:.0f} days"
+                warnings.append(f"the certificate in tls.{key} {when}. Issue a new one")
+        return warnings
 
-    # ---- inside --------------------------------------------------------------------------------------
+    # ---- internals -----------------------------------------------------------------------------------
 
     def _warn_once(self, warning: str) -> None:
         if warning not in self._warned:
@@ -95,32 +102,34 @@ class CertificateMonitor:
             self._log.warning(warning)
 
     def _stat_files(self) -> list[tuple[int, int, int] | None]:
-        """What changes with the files, also where a link is set to others, as Kubernetes does."""
-        found: list[tuple[int, int, int] | None] = []
+        """Return values that change whenever a file does, even if only a symlink is retargeted, as on Kubernetes."""
+        versions: list[tuple[int, int, int] | None] = []
         for key in sorted(PATH_SETTINGS):
             section, _, name = key.partition(".")
             if section == "tls" and (path := getattr(self._config.tls, name)):
                 try:
                     stat = os.stat(path)
-                    found.append((stat.st_ino, stat.st_mtime_ns, stat.st_size))
+                    versions.append((stat.st_ino, stat.st_mtime_ns, stat.st_size))
                 except OSError:
-                    found.append(None)  # whoever reads it says so
-        return found
+                    versions.append(None)  # Loading the file reports the error.
+        return versions
 
     def _load(self) -> tuple[SSLContext | None, tuple[SSLContext, SSLContext] | None, dict[str, float], list[str]]:
-        """For clients, for nodes, until when; and why others may refuse them."""
-        flaws: list[str] = []
-        has_nodes = self._peers is not None and self._config.tls.is_enabled
-        clients = None if self._clients is None else tls.client_context(self._config, flaws.append)
-        nodes = tls.peer_contexts(self._config.tls, flaws.append) if has_nodes else None
-        return clients, nodes, self._read_expiry_times(), flaws
+        """Return the client context, the peer contexts, the expiry times, and reasons why others may reject the
+        certificates.
+        """
+        problems: list[str] = []
+        has_peers = self._peers is not None and self._config.tls.is_enabled
+        client_context = None if self._clients is None else tls.client_context(self._config, problems.append)
+        peer_contexts = tls.peer_contexts(self._config.tls, problems.append) if has_peers else None
+        return client_context, peer_contexts, self._read_expiry_times(), problems
 
     def _read_expiry_times(self) -> dict[str, float]:
         files = self._config.tls
-        found = {}
+        expiry_times_s = {}
         if files.ca_file:
-            found["cert_file"] = tls.certificate_expiry_s(CertificateFiles.for_nodes(files))
-            found["ca_file"] = tls.ca_expiry_s(files.ca_file)
+            expiry_times_s["cert_file"] = tls.certificate_expiry_s(CertificateFiles.for_nodes(files))
+            expiry_times_s["ca_file"] = tls.ca_expiry_s(files.ca_file)
         if files.client_cert_file:
-            found["client_cert_file"] = tls.certificate_expiry_s(CertificateFiles.for_clients(files))
-        return {key: ends_s for key, ends_s in found.items() if ends_s is not None}
+            expiry_times_s["client_cert_file"] = tls.certificate_expiry_s(CertificateFiles.for_clients(files))
+        return {key: expiry_s for key, expiry_s in expiry_times_s.items() if expiry_s is not None}

@@ -1,5 +1,7 @@
-"""Settings with which a broker starts, and which cannot do what they say. They are told, not refused: what started
-yesterday starts after an upgrade, too."""
+"""Finds settings that are valid but cannot have their intended effect.
+
+They produce warnings instead of errors, so that a configuration that worked before an upgrade still works afterwards.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +21,15 @@ from tq.config import (
 
 
 def config_warnings(config: Config) -> Iterator[str]:
-    """Each with what to write instead."""
+    """Yield a warning, with a suggested fix, for each ineffective setting."""
     node, cluster, leases = config.node, config.cluster, config.leases
-    dialed = {"node.advertise": node.advertise}
+    advertised = {"node.advertise": node.advertise}
     for entry in cluster.peers:
-        dialed |= {
+        advertised |= {
             f"cluster.peers: client of {entry.id}": entry.client,
             f"cluster.peers: peer of {entry.id}": entry.peer,
         }
-    for field, address in dialed.items():
+    for field, address in advertised.items():
         if address and parse_address(field, address)[0] in WILDCARD_HOSTS:
             yield (
                 f'{field} = "{address}" is a wildcard address that other machines cannot connect to. Use the '
@@ -46,17 +48,17 @@ def config_warnings(config: Config) -> Iterator[str]:
             "Run `tq keys new admin.key`, and set auth.admin_key_file to that file"
         )
     for name in split_commas(config.http.hosts):
-        if fault := describe_invalid_host(name):
-            yield f"http.hosts: {fault}"
+        if problem := describe_invalid_host(name):
+            yield f"http.hosts: {problem}"
     for origin in split_commas(config.http.origins):
-        if fault := describe_invalid_origin(origin):
-            yield f"http.origins: {fault}"
-    folder = node.data_dir
-    while folder and not os.path.isdir(folder):
-        folder = os.path.dirname(folder)
-    size, least = shutil.disk_usage(folder or ".").total, config.limits.disk_free_min_bytes
-    if least >= size:
+        if problem := describe_invalid_origin(origin):
+            yield f"http.origins: {problem}"
+    directory = node.data_dir
+    while directory and not os.path.isdir(directory):
+        directory = os.path.dirname(directory)
+    disk_bytes, free_bytes_min = shutil.disk_usage(directory or ".").total, config.limits.disk_free_min_bytes
+    if free_bytes_min >= disk_bytes:
         yield (
-            f"limits.disk_free_min_bytes = {least} exceeds the size of the disk that holds node.data_dir "
-            f"({size / limits.MIB:,.0f} MiB), so every submission would be rejected. Lower the setting"
+            f"limits.disk_free_min_bytes = {free_bytes_min} exceeds the size of the disk that holds node.data_dir "
+            f"({disk_bytes / limits.MIB:,.0f} MiB), so every submission would be rejected. Lower the setting"
         )

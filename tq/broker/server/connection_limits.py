@@ -1,11 +1,11 @@
-"""How many connections there is room for, and who gives way where there is none.
+"""Limits the number of connections, and decides which one is evicted at the limit.
 
-The journal, the store and snapshots open files while a broker runs, and one that cannot be opened ends it. So
-connections get what is left of the process's descriptors, and no more is accepted, however many come.
+The journal, the store and snapshots open files while the broker is running, and failing to open one stops the node.
+Connections therefore get only the file descriptors that remain after a reserve for those files.
 
-Who only knocks keeps nobody out. Connections that have not said HELLO have a bound of their own, at which the oldest
-goes: to refuse the newest is what would keep clients out. And where clients have no room, the one goes that has asked
-for nothing the longest.
+Connections that never send a request must not lock out real clients. Those that have not completed HELLO have a
+separate limit, at which the oldest is evicted, because rejecting the newest would keep new clients out. At the limit
+for clients, the connection that has been open longest without sending a request is evicted.
 """
 
 from __future__ import annotations
@@ -25,23 +25,23 @@ from tq.protocol.messages import GoAway
 from tq.raft.transport.preauth_throttle import PreauthBudget
 
 FILES_MAX: Final = 48
-"""Descriptors for all but connections, with a snapshot made, another one read and a
-new segment of the log: twice as many."""
+"""The descriptors reserved for files: twice the number needed to write a snapshot, read another and start a log
+segment.
+"""
 RESERVED_DESCRIPTORS: Final = 256
-"""More than is needed, for files and other nodes, where there is plenty."""
+"""The more generous reserve for files and peer connections, which applies if the process's limit is high."""
 PEER_CONNECTIONS: Final = 3
-"""Of another node: dialed, accepted, and the accepted one before that."""
+"""The connections per peer: one outgoing, one incoming, and the incoming one that it replaces."""
 HEALTH_CONNECTIONS_MAX: Final = 32
 HEALTH_CONNECTIONS_MIN: Final = 2
 HANDSHAKES_MIN: Final = 2
 EVICTION_GRACE_S: Final = 1.0
-"""So long a connection may take until it asks for something, whatever happens."""
+"""How long a new connection is safe from eviction before it has sent a request."""
 
 
 @attrs.frozen
 class ConnectionBudget:
-    """Connections of clients and workers, of those who have not said HELLO, and of those who look at the pages of
-    health and metrics."""
+    """The connection limits for clients and workers, for unfinished handshakes, and for the health and metrics port."""
 
     clients: int
     handshakes: int
@@ -49,70 +49,79 @@ class ConnectionBudget:
 
 
 def raise_open_file_limit() -> None:
-    """As many as this process may have. The usual limit is low for the sake of programs that use select()."""
+    """Raise the open file limit to its hard maximum.
+
+    The usual soft limit is low only for programs that use select().
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == hard:
         return
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    except (OSError, ValueError) as error:  # some systems allow less than they say
+    except (OSError, ValueError) as error:  # Some systems allow less than their reported hard limit.
         structlog.get_logger("tq.broker").warning("could not raise the open file limit", soft=soft, error=str(error))
 
 
-def compute_budget(descriptors: int, clients_max: int, others: int) -> ConnectionBudget:
-    """Of so many descriptors. others: nodes of the cluster beside this one.
+def compute_budget(descriptors: int, clients_max: int, peer_count: int) -> ConnectionBudget:
+    """Divide ``descriptors`` among the kinds of connections, for a node with ``peer_count`` peers.
 
     Raises:
-        ConfigError: they are too few for a broker.
+        ConfigError: There are too few descriptors to run a broker.
     """
-    needed = FILES_MAX + (limits.PEER_UNAUTHENTICATED_MAX + PEER_CONNECTIONS * others if others else 0)
-    left = descriptors - max(needed, min(RESERVED_DESCRIPTORS, descriptors // 4))
-    pages = max(HEALTH_CONNECTIONS_MIN, min(HEALTH_CONNECTIONS_MAX, left // 8))
-    knocks = max(HANDSHAKES_MIN, min(limits.HANDSHAKES_MAX, left // 4))
-    if left <= pages + knocks:
+    needed = FILES_MAX + (limits.PEER_UNAUTHENTICATED_MAX + PEER_CONNECTIONS * peer_count if peer_count else 0)
+    available = descriptors - max(needed, min(RESERVED_DESCRIPTORS, descriptors // 4))
+    health = max(HEALTH_CONNECTIONS_MIN, min(HEALTH_CONNECTIONS_MAX, available // 8))
+    handshakes = max(HANDSHAKES_MIN, min(limits.HANDSHAKES_MAX, available // 4))
+    if available <= health + handshakes:
         raise ConfigError(
-            f"the open file limit is {descriptors}, but a broker needs more than {needed + pages + knocks}. Raise it "
+            f"the open file limit is {descriptors}, but a broker needs more than {needed + health + handshakes}. Raise it "
             "with `ulimit -n`, or with LimitNOFILE= in the systemd unit"
         )
-    return ConnectionBudget(min(clients_max, left - pages - knocks), knocks, pages)
+    return ConnectionBudget(min(clients_max, available - health - handshakes), handshakes, health)
 
 
-def process_budget(clients_max: int, others: int) -> ConnectionBudget:
-    """Of this process. Raises ConfigError."""
+def process_budget(clients_max: int, peer_count: int) -> ConnectionBudget:
+    """Return the budget for this process's open file limit. Raise ConfigError if the limit is too low."""
     descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if descriptors == resource.RLIM_INFINITY:
         return ConnectionBudget(clients_max, limits.HANDSHAKES_MAX, HEALTH_CONNECTIONS_MAX)
-    found = compute_budget(descriptors, clients_max, others)
-    if found.clients < clients_max:
+    budget = compute_budget(descriptors, clients_max, peer_count)
+    if budget.clients < clients_max:
         structlog.get_logger("tq.broker").warning(
             "the open file limit allows fewer connections than limits.connections_max. Raise it with `ulimit -n`",
-            connections=found.clients, connections_max=clients_max, descriptors=descriptors,
+            connections=budget.clients, connections_max=clients_max, descriptors=descriptors,
         )  # fmt: skip
-    return found
+    return budget
 
 
 class ConnectionLimits:
-    """For ``most`` connections of clients and workers that have said HELLO, and ``knocks_max`` that have not.
+    """Admits and evicts client connections.
 
-    address_max: of one address; 0: no bound, for there may be many behind one.
+    Args:
+        clients_max: The limit on connections that have completed HELLO.
+        handshakes_max: The limit on connections that have not.
+        address_max: The limit per IP address. 0 means no limit, because many clients can share an address.
     """
 
     def __init__(self, clients_max: int, handshakes_max: int = limits.HANDSHAKES_MAX, address_max: int = 0) -> None:
         self.clients_max = clients_max
         self._handshakes_max = handshakes_max
         self._address_max = address_max
-        self._handshaking: dict[Connection, None] = {}  # the oldest first
+        self._handshaking: dict[Connection, None] = {}  # Oldest first.
         self._admitted: set[Connection] = set()
-        self._idle_since_s: dict[Connection, float] = {}  # since when; the oldest first, and some that have asked since
-        self._counts_by_host: Counter[str] = Counter()  # of all of them
+        # Oldest first. Connections that have since sent a request are removed lazily.
+        self._idle_since_s: dict[Connection, float] = {}
+        self._counts_by_host: Counter[str] = Counter()  # Includes unfinished handshakes.
         self.preauth_throttle = PreauthBudget()
 
     def is_flooded_by(self, peer: str) -> bool:
-        """Its address has so many that not even a word is wasted on another one."""
+        """Return whether this address has twice its allowed connections, so that new ones are closed without a
+        response.
+        """
         return 0 < self._address_max * 2 <= self._counts_by_host[_host_of(peer)]
 
     def add(self, connection: Connection) -> None:
-        """It was accepted, and nothing is known of it."""
+        """Track a newly accepted connection, evicting the oldest unfinished handshake if there are too many."""
         if len(self._handshaking) >= self._handshakes_max:
             oldest = next(iter(self._handshaking))
             self.remove(oldest)
@@ -121,7 +130,11 @@ class ConnectionLimits:
         self._counts_by_host[_host_of(connection.origin)] += 1
 
     def admit(self, connection: Connection, now_s: float) -> None:
-        """It says HELLO. Raises Backpressure: all others are at work, or have just come."""
+        """Admit a connection that has completed HELLO.
+
+        Raises:
+            Backpressure: Its address is at the limit, or the broker is and no connection can be evicted.
+        """
         if 0 < self._address_max < self._counts_by_host[_host_of(connection.origin)]:
             raise Backpressure(
                 f"this broker accepts at most {self._address_max} connections from one address "
@@ -135,7 +148,7 @@ class ConnectionLimits:
         self._idle_since_s[connection] = now_s
 
     def remove(self, connection: Connection) -> None:
-        """Idempotent."""
+        """Stop tracking a connection. Idempotent."""
         if connection not in self._handshaking and connection not in self._admitted:
             return
         self._handshaking.pop(connection, None)
@@ -147,6 +160,7 @@ class ConnectionLimits:
             del self._counts_by_host[address]
 
     def _evict_idle(self, now_s: float) -> bool:
+        """Evict the oldest connection that has never sent a request. Return False if none is old enough."""
         while self._idle_since_s:
             connection, since_s = next(iter(self._idle_since_s.items()))
             if connection.has_sent_request:
@@ -165,10 +179,10 @@ def _host_of(peer: str) -> str:
 
 
 def _evict(connection: Connection) -> None:
-    why = "the broker reached its connection limit and closed this connection because it had not sent a request"
+    reason = "the broker reached its connection limit and closed this connection because it had not sent a request"
     if connection.protocol.state is State.OPEN:
-        connection.send(GoAway(why, None))
+        connection.send(GoAway(reason, None))
     else:
-        connection.send_error(None, Backpressure(why, retry_after=1))
+        connection.send_error(None, Backpressure(reason, retry_after=1))
     connection.flush()
     connection.close()

@@ -1,11 +1,11 @@
-"""A small HTTP listener of its own: ``/metrics``, ``/health/live``, ``/health/ready``.
+"""A small HTTP server for ``/metrics``, ``/health/live`` and ``/health/ready``.
 
-Apart from the clients' port, so that a full broker can still be looked at. live: the loop turns. ready: this node
-knows a leader and serves.
+It has its own port, so that a broker at its connection limit can still be monitored. A node is *live* if its event loop
+is running, and *ready* if it has a leader and can serve requests.
 
-Where clients need a key, a stranger learns yes or no from ``/health``, and nothing else. Where the node has a
-certificate, it speaks HTTP and HTTPS here, told apart by the first byte: probes and scrapers are set up by different
-people.
+If API keys are required, a request without one gets only a yes or no from ``/health``. A node with a certificate
+accepts both HTTP and HTTPS on this port, distinguished by the first byte, because probes and scrapers are often
+configured by different people.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ HEALTH_PREFIX = "/health/"
 UNAUTHORIZED = 401
 READ_BYTES = 16 * limits.KIB
 TQ_FRAME_PREFIX = b"\0"
-"""As each HELLO does, and no request of HTTP."""
+"""The first byte of every HELLO frame. No HTTP request starts with it."""
 WRONG_PORT_REPLY = encode(
     ErrorReply(
         None,
@@ -48,17 +48,18 @@ WRONG_PORT_REPLY = encode(
 )
 
 HttpResponse = tuple[int, str, bytes]
-"""Status, content type, body."""
+"""The status code, content type and body."""
 Routes = dict[str, Callable[[QueueScope], HttpResponse | Generator[None, None, HttpResponse]]]
-"""Path to what answers it, to somebody who sees these queues: at once, or in pieces between which others are served."""
+"""The handler for each path. It receives the caller's visible queues, and returns a response directly or in chunks."""
 
 
 @attrs.define
 class HealthEndpoints:
-    """
+    """The routes and access rules of the health server.
+
     Attributes:
-        tls: None: there is no certificate.
-        sees: which queues who shows this key, or none, may read of; None: he may read nothing.
+        tls: The TLS settings, or None if the node has no certificate.
+        visible_queues: Returns the queues that an API key, or a request without one, may read. None denies access.
     """
 
     routes: Routes
@@ -66,35 +67,36 @@ class HealthEndpoints:
     visible_queues: Callable[[str | None], QueueScope | None] = lambda _key: ALL_QUEUES
 
 
-async def serve_health(listener: socket.socket, pages: HealthEndpoints, visitors: HealthConnections) -> None:
-    """Answer GET and HEAD requests until cancelled; one request a connection."""
+async def serve_health(listener: socket.socket, endpoints: HealthEndpoints, connections: HealthConnections) -> None:
+    """Serve GET and HEAD requests until cancelled. Each connection carries one request."""
     async with trio.open_nursery() as nursery:
         while True:
             for sock, _address in await accept(listener):
-                if not await visitors.make_room():
+                if not await connections.make_room():
                     sock.close()
                     continue
                 scope = trio.CancelScope(deadline=trio.current_time() + IO_TIMEOUT_S)
-                visitors.add(scope)
-                nursery.start_soon(_serve_connection, SocketTransport(sock), pages, visitors, scope)
+                connections.add(scope)
+                nursery.start_soon(_serve_connection, SocketTransport(sock), endpoints, connections, scope)
 
 
 class HealthConnections:
-    """Who is connected, each by the scope of its task. At the bound, who has asked for nothing yet has to go."""
+    """The open connections, each represented by its task's cancel scope."""
 
     def __init__(self, limit: int = CONNECTIONS_MAX) -> None:
         self._limit = limit
-        self._idle: dict[trio.CancelScope, None] = {}  # the oldest first
+        self._idle: dict[trio.CancelScope, None] = {}  # Connections without a request yet, oldest first.
         self._active: set[trio.CancelScope] = set()
 
     async def make_room(self) -> bool:
+        """Return whether another connection fits. At the limit, first evict the oldest one that has sent no request."""
         if len(self._idle) + len(self._active) < self._limit:
             return True
         if not self._idle:
             return False
         next(iter(self._idle)).cancel()
         while len(self._idle) + len(self._active) >= self._limit:
-            await trio.lowlevel.checkpoint()  # until it has closed its socket
+            await trio.lowlevel.checkpoint()  # Wait until the evicted task has closed its socket.
         return True
 
     def add(self, scope: trio.CancelScope) -> None:
@@ -110,42 +112,42 @@ class HealthConnections:
 
 
 async def _serve_connection(
-    way: SocketTransport, pages: HealthEndpoints, visitors: HealthConnections, scope: trio.CancelScope
+    transport: SocketTransport, endpoints: HealthEndpoints, connections: HealthConnections, scope: trio.CancelScope
 ) -> None:
     try:
         with scope:
-            await _handle_request(way, pages, visitors, scope)
+            await _handle_request(transport, endpoints, connections, scope)
     except (OSError, h11.RemoteProtocolError):
-        pass  # a peer that went away or does not speak HTTP is owed nothing
+        pass  # A client that disconnected or sent invalid HTTP needs no response.
     finally:
-        way.close()
-        visitors.remove(scope)
+        transport.close()
+        connections.remove(scope)
 
 
 async def _handle_request(
-    way: SocketTransport, pages: HealthEndpoints, visitors: HealthConnections, scope: trio.CancelScope
+    transport: SocketTransport, endpoints: HealthEndpoints, connections: HealthConnections, scope: trio.CancelScope
 ) -> None:
-    """It has STEP_S for its request, and for each part of the answer that it takes."""
+    """Read one request and send its response. The request, and each part of the response, has ``IO_TIMEOUT_S``."""
     http = h11.Connection(h11.SERVER, max_incomplete_event_size=READ_BYTES)
-    await trio.lowlevel.wait_readable(way.socket)
-    context = None if pages.tls is None else pages.tls.context
-    begun = await way.negotiate(context, READ_BYTES) or await way.receive(READ_BYTES)
-    if begun.startswith(TQ_FRAME_PREFIX):
-        await way.send_all(WRONG_PORT_REPLY)
+    await trio.lowlevel.wait_readable(transport.socket)
+    context = None if endpoints.tls is None else endpoints.tls.context
+    first_bytes = await transport.negotiate(context, READ_BYTES) or await transport.receive(READ_BYTES)
+    if first_bytes.startswith(TQ_FRAME_PREFIX):
+        await transport.send_all(WRONG_PORT_REPLY)
         return
-    http.receive_data(begun)
+    http.receive_data(first_bytes)
     while True:
         event = http.next_event()
         if event is h11.NEED_DATA:
-            http.receive_data(await way.receive(READ_BYTES))
+            http.receive_data(await transport.receive(READ_BYTES))
         elif isinstance(event, h11.Request):
             break
         else:
             return
-    visitors.mark_active(scope)
+    connections.mark_active(scope)
     scope.deadline = math.inf
-    making = _route_request(event, pages)
-    status, content_type, body = making if isinstance(making, tuple) else await _run_chunks(making)
+    response = _route_request(event, endpoints)
+    status, content_type, body = response if isinstance(response, tuple) else await _run_chunks(response)
     headers = [
         ("content-type", content_type),
         ("content-length", str(len(body))),
@@ -161,33 +163,37 @@ async def _handle_request(
     data = memoryview(b"".join(part for part in parts if part))
     for start in range(0, len(data), SEND_BYTES):
         scope.deadline = trio.current_time() + IO_TIMEOUT_S
-        await way.send_all(data[start : start + SEND_BYTES])
-    way.shutdown_write()
+        await transport.send_all(data[start : start + SEND_BYTES])
+    transport.shutdown_write()
 
 
-async def _run_chunks(pieces: Generator[None, None, HttpResponse]) -> HttpResponse:
+async def _run_chunks(chunks: Generator[None, None, HttpResponse]) -> HttpResponse:
+    """Run a chunked handler to completion, letting other tasks run between its chunks."""
     while True:
         try:
-            next(pieces)
+            next(chunks)
         except StopIteration as end:
             return cast("HttpResponse", end.value)
         await trio.lowlevel.checkpoint()
 
 
-def _route_request(request: h11.Request, pages: HealthEndpoints) -> HttpResponse | Generator[None, None, HttpResponse]:
+def _route_request(
+    request: h11.Request, endpoints: HealthEndpoints
+) -> HttpResponse | Generator[None, None, HttpResponse]:
+    """Authorize a request and call its route. Without access, a health route returns only its status as a boolean."""
     if request.method not in (b"GET", b"HEAD"):
         return json_response(405, {"error": "method not allowed. Use GET or HEAD"})
     path = request.target.decode("latin-1").partition("?")[0]
-    route = pages.routes.get(path)
+    route = endpoints.routes.get(path)
     if route is None:
-        return json_response(404, {"error": f"path not found. Available paths: {', '.join(sorted(pages.routes))}"})
-    seen = pages.visible_queues(_bearer_key(request))
-    if seen is not None:
-        return route(seen)
+        return json_response(404, {"error": f"path not found. Available paths: {', '.join(sorted(endpoints.routes))}"})
+    visible = endpoints.visible_queues(_bearer_key(request))
+    if visible is not None:
+        return route(visible)
     if path.startswith(HEALTH_PREFIX):
-        answer = route(ALL_QUEUES)
-        assert isinstance(answer, tuple), "health routes must respond immediately"
-        return json_response(answer[0], {path.removeprefix(HEALTH_PREFIX): answer[0] == 200})
+        response = route(ALL_QUEUES)
+        assert isinstance(response, tuple), "health routes must respond immediately"
+        return json_response(response[0], {path.removeprefix(HEALTH_PREFIX): response[0] == 200})
     return json_response(
         UNAUTHORIZED,
         {

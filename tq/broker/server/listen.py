@@ -1,8 +1,8 @@
-"""The sockets of clients and workers: accept, read, feed requests to the broker, write what it could not write at once.
+"""The sockets of clients and workers: accepts connections, reads their requests and writes delayed output.
 
-One task a connection reads; replies are written where they arise (``Connection.flush``), and a second task lives
-only while the kernel's buffer is full. Plain non-blocking sockets and trio's readiness, not streams: a stream costs
-a task and a checkpoint a message.
+Each connection has one reader task. Responses are written directly by the code that produces them
+(``Connection.flush``), and a writer task exists only while the kernel's buffer is full. This module uses plain
+non-blocking sockets instead of trio's streams, because a stream costs a task and a checkpoint for every message.
 """
 
 from __future__ import annotations
@@ -31,18 +31,18 @@ from tq.raft.transport.accept_loop import accept
 from tq.raft.transport.preauth_throttle import REJECT_PAUSE_S, AcceptLimiter, Metered, PreauthTicket
 from tq.util.receive_budget import SMALL_BYTES, ReceiveBudget
 
-ACCEPTS_MAX = 64  # before the loop goes on
-DEADLINE_UPDATE_S = 1.0  # to move a deadline at each read would cost more than the read
+ACCEPTS_MAX = 64  # Connections accepted before yielding to the event loop.
+DEADLINE_UPDATE_S = 1.0  # Moving the idle deadline after every read would cost more than the read.
 LOG_INTERVAL_S = 1.0
 HTTP_WRONG_PORT_RESPONSE: Final = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n"
     b"This port uses the tq protocol, not HTTP. /metrics and /health are at the address in node.metrics_listen.\n"
 )
-LINGER_S = 2.0  # for the peer to read why a connection ends, and to close its end
+LINGER_S = 2.0  # How long a client has to read the final error and close its end.
 
 
 class ConnectionOwner(framing.RequestHandler, Protocol):
-    """Who answers those that connect: ``Broker``, or ``Unformed`` before there is one."""
+    """The object that handles requests: ``Broker``, or ``BootstrapResponder`` until the cluster is formed."""
 
     config: Config
     connections: dict[Connection, None]
@@ -60,44 +60,44 @@ async def accept_clients(
     connection_limits: ConnectionLimits | None = None,
     tls: ClientTls | None = None,
 ) -> None:
-    """Accept until cancelled. The connections live on in ``nursery``. room: as the
-    configuration says, if it is not given.
+    """Accept connections until cancelled. Their tasks run in ``nursery``, so they outlive the cancellation.
 
-    Who comes by the file system is the page of this node. It needs no TLS, and says for whom it asks.
+    The Unix socket is used by this node's web UI. It needs no TLS, and each connection names the client that it acts
+    for. ``connection_limits`` defaults to the configured limit.
     """
     connection_limits = connection_limits or ConnectionLimits(owner.config.limits.connections_max)
     uploads = ReceiveBudget(trio.Event, trio.current_time)
-    door, near = (
+    tcp, unix = (
         _Listener(owner, nursery, connection_limits, uploads, tls),
         _Listener(owner, nursery, connection_limits, uploads, None, is_unix=True),
     )
     async with trio.open_nursery() as accepting:
         accepting.start_soon(uploads.watch, trio.sleep)
         for listener in listeners:
-            accepting.start_soon((near if listener.family == socket.AF_UNIX else door).accept, listener)
+            accepting.start_soon((unix if listener.family == socket.AF_UNIX else tcp).accept, listener)
 
 
 class _Listener:
-    """What the connections of one listener have in common."""
+    """The state that is shared by all connections of one kind of listener, TCP or Unix."""
 
     def __init__(
         self,
         owner: ConnectionOwner,
         nursery: trio.Nursery,
-        room: ConnectionLimits,
+        connection_limits: ConnectionLimits,
         uploads: ReceiveBudget,
         tls: ClientTls | None,
         *,
         is_unix: bool = False,
     ) -> None:
         self.owner = owner
-        self.connection_limits = room
+        self.connection_limits = connection_limits
         self.uploads = uploads
         self.tls = tls
         self.is_unix = is_unix
         self._count = 0
         self._nursery = nursery
-        self.throttle = AcceptLimiter(room.preauth_throttle, trio.current_time())
+        self.throttle = AcceptLimiter(connection_limits.preauth_throttle, trio.current_time())
         self._next_log_s = 0.0
         self._suppressed = 0
 
@@ -105,7 +105,10 @@ class _Listener:
         self._log_warning(connection.peer, event, error, is_authenticated=connection.protocol.state is State.OPEN)
 
     def _log_warning(self, peer: str, event: str, error: str, *, is_authenticated: bool = False) -> None:
-        """Of strangers once a second: whoever knocks without end must not fill the disk."""
+        """Log a warning.
+
+        For unauthenticated clients, log at most once per second, so that a flood cannot fill the disk.
+        """
         now_s = trio.current_time()
         if not is_authenticated:
             if now_s < self._next_log_s:
@@ -117,29 +120,30 @@ class _Listener:
         self._suppressed = 0
 
     def admit(self, connection: Connection) -> None:
-        """Raises Backpressure."""
+        """Admit a connection after its HELLO. Raise Backpressure at the connection limit."""
         try:
             self.connection_limits.admit(connection, trio.current_time())
-        except TqError as refusal:
-            self.reject(connection, refusal)
+        except TqError as rejection:
+            self.reject(connection, rejection)
             raise
         self.throttle.on_authenticated()
 
-    def reject(self, connection: Connection, refusal: TqError) -> None:
+    def reject(self, connection: Connection, rejection: TqError) -> None:
         self.owner.on_connection_rejected()
-        self.log(connection, "client rejected", refusal.message)
+        self.log(connection, "client rejected", rejection.message)
 
     async def accept(self, listener: socket.socket) -> None:
         while True:
-            came = await accept(listener, ACCEPTS_MAX)
-            opened = [self._open(sock, peer) for sock, peer in came]
+            accepted = await accept(listener, ACCEPTS_MAX)
+            opened = [self._open(sock, peer) for sock, peer in accepted]
             if not all(opened):
                 await trio.sleep(REJECT_PAUSE_S)
 
     def _open(self, sock: socket.socket, peer: str) -> bool:
-        """False: it was closed instead."""
+        """Start serving an accepted socket. Return False if it was closed instead, because of a connection flood."""
         self._count += 1
-        peer = peer or f"page {self._count}:0"  # each an address of its own: they are many callers
+        # Each counts as its own address, because they act for different clients.
+        peer = peer or f"page {self._count}:0"
         if self.connection_limits.is_flooded_by(peer):
             sock.close()
             self._log_warning(
@@ -153,8 +157,8 @@ class _Listener:
             return False
         if not self.is_unix:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        way = SocketTransport(sock, is_plaintext=self.tls is None)
-        connection = Connection(way, peer, self.owner.unflushed, self.owner.release_undelivered)
+        transport = SocketTransport(sock, is_plaintext=self.tls is None)
+        connection = Connection(transport, peer, self.owner.unflushed, self.owner.release_undelivered)
         connection.is_handshaking = self.tls is not None
         connection.now_s = trio.current_time
         writer = _Writer(self._nursery, connection, sock)
@@ -162,24 +166,24 @@ class _Listener:
         connection.before_close = partial(trio.lowlevel.notify_closing, sock)
         self.connection_limits.add(connection)
         self.owner.connections[connection] = None
-        self._nursery.start_soon(_serve_connection, self, connection, way, writer, visit)
+        self._nursery.start_soon(_serve_connection, self, connection, transport, writer, visit)
         return True
 
 
 class _HelloHandler:
-    """Hears a connection until it is let in; then the owner does."""
+    """Handles a connection's requests until it is admitted: enforces TLS, and determines where the client is."""
 
-    def __init__(self, door: _Listener, way: SocketTransport) -> None:
-        self._listener = door
-        self._transport = way
+    def __init__(self, server: _Listener, transport: SocketTransport) -> None:
+        self._listener = server
+        self._transport = transport
 
     def handle_request(self, connection: Connection, message: Message) -> None:
         if self._listener.tls is not None and connection.protocol.state is State.NEGOTIATING:
             try:
                 self._listener.tls.check_transport(is_secure=self._transport.is_secure)
-            except TqError as refusal:
-                self._listener.reject(connection, refusal)
-                connection.send_error(message.rid, refusal)  # type: ignore[attr-defined]  # HELLO has one
+            except TqError as rejection:
+                self._listener.reject(connection, rejection)
+                connection.send_error(message.rid, rejection)  # type: ignore[attr-defined]  # HELLO has a rid.
                 return
         if isinstance(message, Hello):
             if self._listener.is_unix:
@@ -193,110 +197,114 @@ class _HelloHandler:
 
 
 async def _serve_connection(
-    door: _Listener, connection: Connection, way: SocketTransport, writer: _Writer, visit: PreauthTicket
+    server: _Listener, connection: Connection, transport: SocketTransport, writer: _Writer, visit: PreauthTicket
 ) -> None:
+    """Serve one connection, and release all its resources when it ends."""
     try:
-        await Metered(visit, _read_then_close(door, connection, way, writer, visit))
+        await Metered(visit, _read_then_close(server, connection, transport, writer, visit))
     except (trio.ClosedResourceError, OSError):
-        pass  # the peer is gone, or the broker closed this connection; both end it the same way
+        pass  # The client disconnected, or the broker closed the connection.
     finally:
         connection.close()
         connection.protocol.drop_unread()
         visit.close()
-        door.uploads.release(connection)
-        door.connection_limits.remove(connection)
-        door.owner.connections.pop(connection, None)
+        server.uploads.release(connection)
+        server.connection_limits.remove(connection)
+        server.owner.connections.pop(connection, None)
 
 
 async def _read_then_close(
-    door: _Listener, connection: Connection, way: SocketTransport, writer: _Writer, visit: PreauthTicket
+    server: _Listener, connection: Connection, transport: SocketTransport, writer: _Writer, visit: PreauthTicket
 ) -> None:
-    if not connection.is_closed:  # others may have come with it, for which it had to make room
-        await _read_requests(door, connection, way, writer, visit)
-    await _close_gracefully(connection, way, writer)
+    if not connection.is_closed:  # It may have been evicted by others from the same batch.
+        await _read_requests(server, connection, transport, writer, visit)
+    await _close_gracefully(connection, transport, writer)
 
 
 async def _read_requests(
-    door: _Listener, connection: Connection, way: SocketTransport, writer: _Writer, visit: PreauthTicket
+    server: _Listener, connection: Connection, transport: SocketTransport, writer: _Writer, visit: PreauthTicket
 ) -> None:
-    """Until the end of the stream, or until this connection must end: then its last word says why."""
-    owner = door.owner
-    answers: framing.RequestHandler = _HelloHandler(door, way)
-    take: Callable[[Connection, bytes], bool] = partial(framing.receive_data, answers)
-    uploads, next_move_s, is_stalled = door.uploads, 0.0, False
+    """Read and handle requests until the stream ends.
 
-    def enter() -> None:
-        door.admit(connection)
+    After a timeout or an error, queue a final message with the reason.
+    """
+    owner = server.owner
+    handler: framing.RequestHandler = _HelloHandler(server, transport)
+    receive: Callable[[Connection, bytes], bool] = partial(framing.receive_data, handler)
+    uploads, next_update_s, is_stalled = server.uploads, 0.0, False
+
+    def admit() -> None:
+        server.admit(connection)
         visit.on_authenticated()
         deadline.deadline = trio.current_time() + limits.IDLE_TIMEOUT_MS / 1000
 
-    def give_up() -> None:
+    def abort_stalled_upload() -> None:
         nonlocal is_stalled
         is_stalled = True
         deadline.cancel()
 
-    connection.admit = enter
+    connection.admit = admit
     try:
         with trio.move_on_after(limits.HELLO_TIMEOUT_MS / 1000) as deadline:
-            await trio.lowlevel.wait_readable(way.socket)
+            await trio.lowlevel.wait_readable(transport.socket)
             await visit.wait_for_turn()
             if connection.is_closed:
-                return  # it had to make room meanwhile
-            context = None if door.tls is None else door.tls.context
-            early = await way.negotiate(context, limits.SOCKET_READ_BYTES, visit.spend)
+                return  # The connection was evicted in the meantime.
+            context = None if server.tls is None else server.tls.context
+            early = await transport.negotiate(context, limits.SOCKET_READ_BYTES, visit.spend)
             connection.is_handshaking = False
             while not connection.is_closed:
                 if connection.has_buffered_requests or connection.unsent_bytes > framing.READ_PAUSE_BYTES:
                     await (trio.lowlevel.checkpoint() if connection.has_buffered_requests else writer.idle.wait())
-                    if not framing.handle_buffered_requests(answers, connection):
+                    if not framing.handle_buffered_requests(handler, connection):
                         break
                     continue
-                data, early = early or await way.receive(uploads.next_read_size(connection)), b""
-                if not take(connection, data):
+                data, early = early or await transport.receive(uploads.next_read_size(connection)), b""
+                if not receive(connection, data):
                     break
-                came, whole = connection.protocol.partial_frame_bytes
-                if whole > SMALL_BYTES and connection.protocol.state is State.OPEN:
+                received_bytes, frame_bytes = connection.protocol.partial_frame_bytes
+                if frame_bytes > SMALL_BYTES and connection.protocol.state is State.OPEN:
                     deadline.deadline = math.inf
-                    turn = uploads.record_progress(connection, came, whole, give_up)
+                    turn = uploads.record_progress(connection, received_bytes, frame_bytes, abort_stalled_upload)
                     if turn is not None:
                         connection.on_close[uploads] = turn.set
                         await turn.wait()
                         connection.on_close.pop(uploads, None)
-                    next_move_s = 0.0
+                    next_update_s = 0.0
                 elif connection in uploads:
                     uploads.release(connection)
                 now_s = trio.current_time()
-                if now_s >= next_move_s and connection.protocol.state is State.OPEN:
-                    next_move_s = now_s + DEADLINE_UPDATE_S
+                if now_s >= next_update_s and connection.protocol.state is State.OPEN:
+                    next_update_s = now_s + DEADLINE_UPDATE_S
                     deadline.deadline = now_s + limits.IDLE_TIMEOUT_MS / 1000
-                    answers, take = owner, owner.receive_data
+                    handler, receive = owner, owner.receive_data
     except SSLError as error:
-        door.log(connection, "client TLS handshake failed", describe_handshake_error(error))
+        server.log(connection, "client TLS handshake failed", describe_handshake_error(error))
         return
     except Backpressure as error:
-        door.log(connection, "connection closed because of overload", error.message)
+        server.log(connection, "connection closed because of overload", error.message)
         connection.send_error(None, error)
     except ProtocolError as error:
-        door.log(connection, "connection closed after a protocol error", error.message)
+        server.log(connection, "connection closed after a protocol error", error.message)
         if error.detail.get("speaks") == "HTTP":
-            way.send(HTTP_WRONG_PORT_RESPONSE)
+            transport.send(HTTP_WRONG_PORT_RESPONSE)
         else:
             connection.send_error(None, error)
     if deadline.cancelled_caught:
         if connection.protocol.state is State.GREETING:
-            late = connection.protocol.build_hello_timeout_error()
-            door.log(connection, "connection closed because it sent no HELLO", late.message)
-            connection.send_error(None, late)
+            timeout_error = connection.protocol.build_hello_timeout_error()
+            server.log(connection, "connection closed because it sent no HELLO", timeout_error.message)
+            connection.send_error(None, timeout_error)
         elif is_stalled:
             stalled = Backpressure(
                 "the upload of a large request stalled while other clients were waiting to send theirs. Send the "
                 "request again",
                 retry_after=1,
             )
-            door.log(connection, "connection closed after a stalled upload", stalled.message)
+            server.log(connection, "connection closed after a stalled upload", stalled.message)
             connection.send_error(None, stalled)
         else:
-            door.log(connection, "idle connection closed", "no PING received")
+            server.log(connection, "idle connection closed", "no PING received")
             connection.send(
                 GoAway(
                     f"the broker received nothing on this connection for {limits.IDLE_TIMEOUT_MS // 1000} s. Send "
@@ -306,10 +314,14 @@ async def _read_requests(
             )
 
 
-async def _close_gracefully(connection: Connection, way: SocketTransport, writer: _Writer) -> None:
-    """Let the peer read the last word: if the socket were closed with bytes of the
-    peer unread, its kernel would drop it."""
-    connection.protocol.drop_unread()  # megabytes, it may be, and the connection is known to many until it is collected
+async def _close_gracefully(connection: Connection, transport: SocketTransport, writer: _Writer) -> None:
+    """Send the remaining output, and wait for the client to close its end.
+
+    Closing a socket that has unread input resets the connection, and the client's kernel would then discard the final
+    message.
+    """
+    # Free the buffer now. It can be megabytes, and other objects may keep the connection alive.
+    connection.protocol.drop_unread()
     if connection.is_closed or connection.is_handshaking:
         return
     connection.run_close_callbacks()
@@ -318,17 +330,18 @@ async def _close_gracefully(connection: Connection, way: SocketTransport, writer
         if not writer.idle.is_set():
             await writer.idle.wait()
         if not connection.is_closed:
-            way.shutdown_write()
+            transport.shutdown_write()
         while not connection.is_closed:
-            await trio.lowlevel.wait_readable(way.socket)
-            if not way.socket.recv(limits.SOCKET_READ_BYTES):
+            await trio.lowlevel.wait_readable(transport.socket)
+            if not transport.socket.recv(limits.SOCKET_READ_BYTES):
                 return
 
 
 class _Writer:
-    """Writes what the socket did not take at once: one task, which lives only while there is something.
+    """Writes the output that the socket did not accept immediately, in a task that exists only while there is some.
 
-    It alone waits for the socket to be writable; the reader waits for ``idle``. Two tasks cannot wait for one socket.
+    Only this task waits for the socket to become writable, because trio allows one waiter per socket. The reader waits
+    for ``idle`` instead.
     """
 
     def __init__(self, nursery: trio.Nursery, connection: Connection, sock: socket.socket) -> None:

@@ -1,5 +1,7 @@
-"""The other nodes of the group, over TCP. Until the group is formed there is nobody here for what they
-say, and it is dropped: Raft bears that.
+"""The TCP connections to the other nodes.
+
+Until the cluster is formed, there is no Raft node to receive messages, so they are dropped. Raft tolerates lost
+messages.
 """
 
 from __future__ import annotations
@@ -31,14 +33,19 @@ from tq.raft.transport.tcp import PeerTransport
 from tq.system import Clock, Random
 
 TOKEN_ROTATION_S = 600
-"""So much of its life, at most, can be missing from a copy of the data directory that is taken for the latest one."""
+"""How often the rollback token changes.
+
+A copy of the data directory that is less outdated than this may go undetected.
+"""
 STARTUP_CONTACT_S = 2.0
-"""So long the others have to answer before a node leads alone, or takes itself for a member."""
+"""How long a starting node waits for its peers before it serves as a member or as a single node."""
 
 
 class PeerNetwork:
+    """Owns the peer transport, and passes its messages to the join client or, once attached, to the member."""
+
     def __init__(self, config: Config, identity: Identity, secret: bytes, clock: Clock, random: Random) -> None:
-        """Raises ConfigError: the files of [tls] cannot be used."""
+        """Create the transport. Raise ConfigError if the files in the ``[tls]`` section are unusable."""
         self._log = structlog.get_logger("tq.peers").bind(node=config.node.id)
         self._identity = identity
         self._member: Member | None = None
@@ -67,28 +74,31 @@ class PeerNetwork:
 
     @property
     def leader_address(self) -> str | None:
-        """See ``Applicant``."""
+        """The client address of the leader of the cluster that this node is joining, if it is known."""
         return self._join_client.leader_address
 
     def use_tls(self, server: SSLContext, client: SSLContext) -> None:
-        """For connections from now on."""
+        """Use these TLS contexts for new connections."""
         self._transport.use_tls(server, client)
 
     async def run(self, *listeners: socket) -> None:
-        """Until cancelled."""
+        """Accept and maintain peer connections until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._rotate_rollback_tokens)
             nursery.start_soon(self._send_join_requests)
             await self._transport.run(*listeners)
 
     async def _send_join_requests(self) -> None:
-        """As long as it belongs to no cluster."""
+        """Send join requests for as long as this node has no cluster."""
         while not self._identity.is_formed:
             self._join_client.send_join_request()
             await trio.sleep(JOIN_INTERVAL_MS / 1000)
 
     async def _rotate_rollback_tokens(self) -> None:
-        """While the log moves. What does not change can be copied and put back."""
+        """Periodically rotate the rollback token if the log has grown.
+
+        An unchanged directory can safely be copied back.
+        """
         last_index = 0
         while True:
             await trio.sleep(TOKEN_ROTATION_S)
@@ -97,7 +107,7 @@ class PeerNetwork:
                 self._member.rotate_rollback_token()
 
     async def wait_until_formed(self) -> None:
-        """Until all nodes have found each other once, or this one is added to those. Later starts do not wait."""
+        """Wait until the cluster is formed or this node is added to one. This returns immediately on later starts."""
         if self._identity.is_waiting_to_join:
             self._log.info("waiting to be added to a cluster")
         elif not self._identity.is_formed:
@@ -105,20 +115,26 @@ class PeerNetwork:
         while not self._identity.is_formed:
             await self._identity_event.wait()
 
-    async def was_removed(self, logged: Iterable[PeerEntry]) -> bool:
-        """Whether another node says so. Whoever lets this one in, or cannot be reached, is not waited for. logged: the
-        others by the log; those in the configuration may all be gone."""
-        self._connect([*self._configured, *logged])
+    async def was_removed(self, logged_members: Iterable[PeerEntry]) -> bool:
+        """Ask the peers whether this node was removed from the cluster.
+
+        This stops waiting when one peer accepts the connection or all attempts have failed. It also contacts
+        ``logged_members``, because the configured peers may all have been replaced.
+        """
+        self._connect([*self._configured, *logged_members])
         with trio.move_on_after(STARTUP_CONTACT_S):
             while not self.table.reachable and any(
-                way["reason"] == NOT_TRIED for way in self.table.statistics().values()
+                state["reason"] == NOT_TRIED for state in self.table.statistics().values()
             ):
                 await trio.sleep(STARTUP_CONTACT_S / 200)
         return bool(self.table.get_bye_reasons(REMOVED))
 
     async def check_alone(self) -> None:
-        """Whoever is the only voter by its log, but has others in its configuration, may be an older copy, from before
-        the cluster grew: it would lead beside them. So they are asked first. Raises DataDamaged: it is."""
+        """Raise DataDamaged if the configured peers report that this single-voter data directory is outdated.
+
+        A node that is the only voter in its log but has configured peers may be running on a copy from before the
+        cluster grew. It would then act as a second leader.
+        """
         await self.wait_for_first_attempts()
         for reason in self.table.get_bye_reasons(OUTDATED):
             raise DataDamaged(describe_rejected_single_voter(reason))
@@ -126,11 +142,11 @@ class PeerNetwork:
     async def wait_for_first_attempts(self) -> None:
         """Wait until the first connection attempt to every peer has a result, for at most ``ASK_S``."""
         with trio.move_on_after(STARTUP_CONTACT_S):
-            while any(way["reason"] == NOT_TRIED for way in self.table.statistics().values()):
+            while any(state["reason"] == NOT_TRIED for state in self.table.statistics().values()):
                 await trio.sleep(STARTUP_CONTACT_S / 20)
 
     def attach(self, node: Node, broker: Broker) -> None:
-        """From now on they get what is for them."""
+        """Start delivering peer messages to this Raft node and broker."""
         self._member = Member(self._identity, node, broker, self.table, partial(self._connect_member, node))
 
     def detach(self) -> None:
@@ -141,28 +157,36 @@ class PeerNetwork:
         """Return the state of each connection; see ``PeerTable.report``."""
         return self.table.report()
 
-    # ---- inside -----------------------------------------------------------------------------------
+    # ---- internals --------------------------------------------------------------------------------
 
-    def _connect(self, others: list[PeerEntry]) -> None:
-        self._transport.set_peers(_addresses(others))
+    def _connect(self, entries: list[PeerEntry]) -> None:
+        self._transport.set_peers(_addresses(entries))
 
-    def _connect_member(self, node: Node, others: list[PeerEntry]) -> None:
+    def _connect_member(self, node: Node, entries: list[PeerEntry]) -> None:
         """Also connect to configured peers that may turn out to belong to another cluster."""
         unchecked = self._identity.find_peers_to_check(node.membership.members)
-        self._connect([*(entry for entry in self._configured if entry.id in unchecked), *others])
+        self._connect([*(entry for entry in self._configured if entry.id in unchecked), *entries])
 
     def _check_peer(self, ident: Ident) -> Rejection | None:
-        """A rejected node reconnects every second, so only a new rejection or a new reason is logged."""
+        """Return the reason to reject a peer, or None.
+
+        A rejected node reconnects every second, so only a new rejection or a new reason is logged.
+        """
         rejection = self._identity.validate_peer(ident)
         if rejection is not None and self.table.rejections.is_new(ident.node_id, rejection.message):
             self._log.warning("peer rejected", peer=ident.node_id, reason=rejection.message)
         return rejection
 
     def _on_identity_changed(self) -> None:
+        """Log the progress of cluster formation, announce the new identity to the peers, and wake
+        ``wait_until_formed``.
+        """
         identity = self._identity
-        waits = "waiting to be added to a cluster" if identity.is_waiting_to_join else "agreed to form the cluster"
+        waiting_event = (
+            "waiting to be added to a cluster" if identity.is_waiting_to_join else "agreed to form the cluster"
+        )
         self._log.info(
-            "joined the cluster" if identity.is_formed else waits,
+            "joined the cluster" if identity.is_formed else waiting_event,
             cluster=(identity.cluster_id or b"").hex(),
             waits_for=identity.missing_founders,
         )
@@ -177,11 +201,11 @@ class PeerNetwork:
             try:
                 self._member.on_message(ident, channel, message)
             except ProtocolError:
-                self._on_read()  # of what came before it
+                self._on_read()  # Process the valid messages that preceded it.
                 raise
 
     def _on_read(self) -> None:
-        """All that one read brought is with the node."""
+        """Run a Raft turn immediately, after all the messages of one socket read were delivered."""
         node = None if self._member is None else self._member.node
         if node is not None and node.run_now is not None and node.needs_turn:
             node.run_now()
@@ -198,5 +222,5 @@ class PeerNetwork:
             self._member.on_peer_gone(peer)
 
 
-def _addresses(others: Iterable[PeerEntry]) -> dict[str, Address]:
-    return {entry.id: parse_address("cluster.peers", entry.peer) for entry in others}
+def _addresses(entries: Iterable[PeerEntry]) -> dict[str, Address]:
+    return {entry.id: parse_address("cluster.peers", entry.peer) for entry in entries}

@@ -1,10 +1,11 @@
-"""What this node tells the service manager that started it, where that asks: ``Type=notify`` and ``WatchdogSec=`` of
-systemd, whose sd_notify(3) is one datagram.
+"""Readiness and watchdog notifications for systemd (``Type=notify`` and ``WatchdogSec=``, see sd_notify(3)).
 
-READY comes when the listeners are open, not when there is a leader: nodes wait for each other as long as it takes, and
-one that were ended for it would never meet them. A sign of life is more than a loop that turns: Raft has taken a turn
-since the last one, and the disk has finished what it was writing then. Who sends
-none for all of WatchdogSec is started anew.
+READY is sent when the listeners are open, not when there is a leader. Nodes wait for each other indefinitely, and a
+node that systemd killed for waiting would never find its peers.
+
+A watchdog keepalive requires more than a running event loop: Raft must have taken a turn since the previous check, and
+any disk sync that was then in progress must have finished. systemd restarts a node that sends no keepalive for
+``WatchdogSec``.
 """
 
 from __future__ import annotations
@@ -18,9 +19,7 @@ import trio
 
 from tq.raft.node import Node
 
-CHECKS_PER_PERIOD = (
-    4  # within the time that systemd waits: a disk that is slow once costs one sign of life, not the node
-)
+CHECKS_PER_PERIOD = 4  # With several checks per period, one slow sync costs a keepalive and not a restart.
 
 
 class SystemdNotifier:
@@ -29,12 +28,12 @@ class SystemdNotifier:
         is_ours = environ.get("WATCHDOG_PID", str(os.getpid())) == str(os.getpid())
         usec = environ.get("WATCHDOG_USEC", "") if self._address and is_ours else ""
         self._check_interval_s = int(usec) / 1_000_000 / CHECKS_PER_PERIOD if usec.isdecimal() else 0.0
-        self._node: Node | None = None  # before the group is formed, nobody takes turns
+        self._node: Node | None = None  # None until the cluster is formed.
         self._turns = self._turns_seen = 0
-        self._sync_seen: int | None = None  # how many were done before the one that was going on
+        self._sync_seen: int | None = None  # Identifies the sync that was in progress at the last check.
 
     async def run(self) -> None:
-        """To be started when the listeners are open."""
+        """Send READY, and then keepalives until cancelled. Start this once the listeners are open."""
         if self._address:
             self._notify("READY=1")
         while self._check_interval_s:
@@ -43,7 +42,10 @@ class SystemdNotifier:
                 self._notify("WATCHDOG=1")
 
     def watch(self, node: Node, before_turn: Callable[[], None]) -> Callable[[], None]:
-        """From now on signs of life are this node's. Returns what to call before each of its turns."""
+        """Make keepalives depend on this Raft node's progress.
+
+        Return a wrapper of ``before_turn`` that counts its turns.
+        """
         if not self._check_interval_s:
             return before_turn
 
@@ -59,6 +61,7 @@ class SystemdNotifier:
         self._node = None
 
     def _has_progressed(self) -> bool:
+        """Return whether Raft has taken a turn since the last check, and is not still in the same disk sync."""
         if self._node is None:
             return True
         turns, self._turns_seen = self._turns_seen, self._turns
@@ -69,11 +72,11 @@ class SystemdNotifier:
         return turns != self._turns and (sync is None or sync != self._sync_seen)
 
     def _notify(self, state: str) -> None:
-        where = "\0" + self._address[1:] if self._address.startswith("@") else self._address
+        address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
         try:
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as out:
-                out.setblocking(False)
-                out.sendto(state.encode(), where)
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock:
+                sock.setblocking(False)
+                sock.sendto(state.encode(), address)
         except OSError as error:
             structlog.get_logger("tq.broker").warning(
                 "could not notify the service manager", state=state, socket=self._address, error=error.strerror

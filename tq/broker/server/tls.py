@@ -1,12 +1,13 @@
-"""TLS: between the nodes, and for clients.
+"""TLS contexts for connections between nodes and for connections from clients.
 
-**Nodes** show each other a certificate of the cluster's own signer, or there is no connection. Names in it are not
-compared with addresses: whoever has a certificate of this signer is a node of this cluster, and which one it says
-inside (``tq/raft/transport``), together with the secret. A node dials and is dialed with one certificate.
+Nodes authenticate each other with certificates from the cluster's own CA. Host names are not verified: any holder of
+such a certificate is a cluster node, and it proves its identity and the cluster secret inside the connection
+(``tq/raft/transport``). A node uses the same certificate for incoming and outgoing connections.
 
-**Clients** show none, and look whether the one that they see is for the host that they dialed.
+Clients present no certificate. They verify that the broker's certificate matches the host that they connected to.
 
-What is wrong with a certificate would otherwise show at somebody else, so each is tried here first, in memory.
+A bad certificate would otherwise cause errors only on other machines, so each one is first tested here with an
+in-memory handshake.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ OPENSSL_ERRORS: Final = {
     "cadata does not contain a certificate": "ca_file contains no certificate",
     "PEM lib": "{key} contains no PEM private key",
 }
-"""What OpenSSL says, and what to do."""
+"""Explanations for fragments of OpenSSL's error messages."""
 WRONG_PURPOSE: Final = "unsuitable certificate purpose"
 CLIENT_ALERTS: Final = {
     "UNKNOWN_CA": (
@@ -58,23 +59,28 @@ CLIENT_ALERTS: Final = {
         "the client closed the connection during the handshake. It may not trust this broker's certificate"
     ),
 }
-"""What the client says, or does, when it does not come in."""
+"""Explanations for the errors that a client causes during a handshake."""
 NO_ISSUER: Final = (2, 20, 21)
-"""X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT, ..._LOCALLY, and ..._VERIFY_LEAF_SIGNATURE, for which Python has no names."""
+"""X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT, ..._LOCALLY and ..._VERIFY_LEAF_SIGNATURE, which Python does not define."""
 NO_CHECK_TIME: Final = 0x20_0000
-"""X509_V_FLAG_NO_CHECK_TIME, for which Python has no name."""
+"""X509_V_FLAG_NO_CHECK_TIME, which Python does not define."""
 CURVE: Final = "prime256v1"
-"""P-256, which every TLS 1.3 has (RFC 8446, 9.1), and OpenSSL computes fast. Else a stranger may choose P-384, at five
-times the cost."""
+"""P-256, which every TLS 1.3 implementation supports (RFC 8446, section 9.1) and OpenSSL computes quickly.
+
+Without this restriction, an unauthenticated client could choose P-384, which costs five times as much.
+"""
 HYBRIDS_SINCE: Final = (3, 5)
-"""This OpenSSL has exchanges that withstand quantum computers, and prefers them: they are worth more than the time."""
+"""The first OpenSSL version that prefers post-quantum key exchanges.
+
+They are worth their cost, so ``CURVE`` is not forced.
+"""
 FLIGHTS_MAX: Final = 4
-"""A handshake takes two from each side."""
+"""The number of steps per side in an in-memory handshake. A normal handshake needs two."""
 
 
 @attrs.frozen
 class CertificateFiles:
-    """Of one certificate, with the names of their keys in ``[tls]``."""
+    """The paths of a CA, a certificate and its private key, with the names of the settings for the last two."""
 
     ca: str
     cert: str
@@ -93,18 +99,19 @@ class CertificateFiles:
         return cls("", tls.client_cert_file, tls.client_key_file, "client_cert_file", "client_key_file")
 
 
-# ---- nodes ---------------------------------------------------------------------------------------------
+# ---- peer connections ----------------------------------------------------------------------------------
 
 
 def peer_contexts(tls: TlsSection, warn: Warn | None = None) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """Of a node, for accepted and for dialed connections.
+    """Return a node's contexts for incoming and for outgoing peer connections.
 
     Args:
-        warn: hears why other nodes may refuse this one; None: it is logged. It is no error: each node has a ca_file and
-            a clock of its own, and with a certificate for one direction there can be a majority.
+        warn: Receives reasons why other nodes may reject the certificate. By default, they are logged. They are not
+            errors, because each node has its own CA file and clock, and a certificate that works in only one direction
+            can still allow a quorum.
 
     Raises:
-        ConfigError: a file cannot be read, or does not hold what it should.
+        ConfigError: A file is unreadable or has the wrong content.
     """
     files = CertificateFiles.for_nodes(tls)
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -117,12 +124,12 @@ def peer_contexts(tls: TlsSection, warn: Warn | None = None) -> tuple[ssl.SSLCon
     try:
         _handshake_in_memory(server, client)
     except ssl.SSLError as error:
-        purpose = (
+        purpose_hint = (
             "the certificate must allow both server and client authentication, because nodes connect to each other. "
             "Issue one for both purposes, or without an Extended Key Usage"
         )
         (warn or _log_warning)(
-            f"other nodes may reject this node's certificate: {_describe_error(files, error, purpose)}"
+            f"other nodes may reject this node's certificate: {_describe_error(files, error, purpose_hint)}"
         )
     return server, client
 
@@ -131,21 +138,23 @@ def peer_contexts(tls: TlsSection, warn: Warn | None = None) -> tuple[ssl.SSLCon
 
 
 class ClientTls:
-    """How clients come in.
+    """The TLS settings for client connections.
 
     Attributes:
-        context: for those that come from now on.
+        context: The context for new connections. It is replaced when the certificate is reloaded.
     """
 
     def __init__(self, config: Config, *, allows_plaintext: bool, warn: Warn | None = None) -> None:
-        """Raises ConfigError: the files cannot be used. warn: hears why clients may
-        refuse this node; None: it is logged."""
+        """Load the certificate. Raise ConfigError if its files are unusable.
+
+        ``warn`` receives reasons why clients may reject the certificate. By default, they are logged.
+        """
         self._config = config
         self._allows_plaintext = allows_plaintext
         self.context = client_context(config, warn)
 
     def check_transport(self, *, is_secure: bool) -> None:
-        """Raises Unsupported: this client has to come over TLS."""
+        """Raise Unsupported if a client has connected in plaintext although TLS is required."""
         if not is_secure and not self._allows_plaintext:
             raise Unsupported(
                 "this broker accepts only TLS connections. Use an address of the form tqs://HOST:PORT, and set "
@@ -157,42 +166,47 @@ class ClientTls:
 def client_context(
     config: Config, warn: Warn | None = None, *, prefer_fast_curve: bool = ssl.OPENSSL_VERSION_INFO < HYBRIDS_SINCE
 ) -> ssl.SSLContext:
-    """For accepted connections of clients. is_quick: with CURVE, if this machine allows it. Raises ConfigError."""
+    """Return the context for client connections. Raise ConfigError if its files are unusable.
+
+    With ``prefer_fast_curve``, the key exchange is restricted to ``CURVE`` if this machine supports it.
+    """
     tls = config.tls
     files = CertificateFiles.for_clients(tls)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.num_tickets = 0  # who leaves without having read them would reset the connection
+    context.num_tickets = 0  # A client that closes with unread tickets would reset the connection.
     if prefer_fast_curve:
         context.set_ecdh_curve(CURVE)
     _load_files(context, files)
-    dialed = config.connectable_address
+    advertised = config.connectable_address
     client = _test_client_context(files)
-    client.check_hostname = dialed is not None
+    client.check_hostname = advertised is not None
     try:
-        _handshake_in_memory(context, client, None if dialed is None else parse_address("address", dialed)[0])
+        _handshake_in_memory(context, client, None if advertised is None else parse_address("address", advertised)[0])
     except ssl.SSLError as error:
         if prefer_fast_curve and error.reason == "NO_SUITABLE_KEY_SHARE":
             return client_context(config, warn, prefer_fast_curve=False)
-        purpose = "the certificate does not allow server authentication. Issue one that does"
-        why: str | None = _describe_error(files, error, purpose)
+        purpose_hint = "the certificate does not allow server authentication. Issue one that does"
+        problem: str | None = _describe_error(files, error, purpose_hint)
     else:
-        why = _check_chain(context, tls) or _check_strict(context, files)
-    if why is not None:
-        (warn or _log_warning)(f"clients may reject this node's certificate: {why}")
+        problem = _check_chain(context, tls) or _check_strict(context, files)
+    if problem is not None:
+        (warn or _log_warning)(f"clients may reject this node's certificate: {problem}")
     return context
 
 
 def describe_handshake_error(error: ssl.SSLError) -> str:
-    """Why a client did not come in, for people."""
+    """Return a human-readable reason for a client's failed handshake."""
     return next(
-        (text for sign, text in CLIENT_ALERTS.items() if sign in (error.reason or "")), error.reason or str(error)
+        (text for marker, text in CLIENT_ALERTS.items() if marker in (error.reason or "")), error.reason or str(error)
     )
 
 
 def _test_client_context(files: CertificateFiles) -> ssl.SSLContext:
-    """That knows the signer. Who signs for clients only is known to them alone:
-    then the certificate speaks for itself."""
+    """Return a client context that trusts the CA.
+
+    The CA of a separate client-facing certificate is known only to the clients, so that certificate itself is trusted.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if not files.ca:
         context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN
@@ -201,13 +215,16 @@ def _test_client_context(files: CertificateFiles) -> ssl.SSLContext:
 
 
 def _trust_ca(context: ssl.SSLContext, file: str) -> None:
-    """Who signs. Raises SSLError, OSError."""
+    """Trust the certificates in ``file``. Raise SSLError or OSError if they cannot be loaded."""
     context.load_verify_locations(cadata=user_files.to_cadata(user_files.read(file)) or " ")
 
 
 def _check_chain(server: ssl.SSLContext, tls: TlsSection) -> str | None:
-    """Who signed the certificate must be known to clients, or stand behind it in its file: no client knows the
-    intermediate ones that many CAs have."""
+    """Return a warning if clients may be unable to build the certificate's chain, or None.
+
+    The issuer must be trusted by clients or be included in the file. Clients do not have the intermediate certificates
+    that many CAs use.
+    """
     client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     client.load_default_certs()
@@ -226,7 +243,7 @@ def _check_chain(server: ssl.SSLContext, tls: TlsSection) -> str | None:
 
 
 def _check_strict(server: ssl.SSLContext, files: CertificateFiles) -> str | None:
-    """What Python 3.13 and later demand of a certificate and its CA (RFC 5280), and earlier ones do not."""
+    """Return a warning if the certificate or its CA fails the RFC 5280 checks that Python 3.13 enables, or None."""
     client = _test_client_context(files)
     client.check_hostname = False
     client.verify_flags |= ssl.VerifyFlags.VERIFY_X509_STRICT
@@ -242,21 +259,24 @@ def _check_strict(server: ssl.SSLContext, files: CertificateFiles) -> str | None
 
 
 def exposed_key_warnings(tls: TlsSection) -> list[str]:
-    """Which private key is none, and what to do."""
-    found = []
+    """Return a warning for each private key file that other users can read."""
+    warnings = []
     for name in ("key_file", "client_key_file"):
         if file := getattr(tls, name):
-            with suppress(OSError):  # whoever reads it says so
-                found.append(describe_exposure(f"tls.{name}", file))
-    return [warning for warning in found if warning]
+            with suppress(OSError):  # Loading the file reports the error.
+                warnings.append(describe_exposure(f"tls.{name}", file))
+    return [warning for warning in warnings if warning]
 
 
-# ---- until when ----------------------------------------------------------------------------------------
+# ---- expiry times --------------------------------------------------------------------------------------
 
 
 def certificate_expiry_s(files: CertificateFiles) -> float | None:
-    """When a certificate is good no more, in seconds since 1970; None: it is of no use to a server anyway. Raises
-    ConfigError."""
+    """Return when a certificate expires, as a Unix time, or None if a server cannot use it at all.
+
+    Raises:
+        ConfigError: The files are unusable.
+    """
     files = attrs.evolve(files, ca="")
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _load_files(server, files)
@@ -264,14 +284,14 @@ def certificate_expiry_s(files: CertificateFiles) -> float | None:
     client.check_hostname = False
     client.verify_flags |= ssl.VerifyFlags(NO_CHECK_TIME)
     try:
-        shown = _handshake_in_memory(server, client)
+        certificate = _handshake_in_memory(server, client)
     except ssl.SSLError:
         return None
-    return _not_after_s(shown)
+    return _not_after_s(certificate)
 
 
 def ca_expiry_s(ca_file: str) -> float | None:
-    """Of the last of those that the file names: it may have older ones beside it. Raises SSLError, OSError."""
+    """Return the latest expiry time in a CA file, which may also contain older CAs. Raises SSLError or OSError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _trust_ca(context, ca_file)
     return max(map(_not_after_s, context.get_ca_certs()), default=None)
@@ -281,7 +301,7 @@ def _not_after_s(certificate: dict[str, Any]) -> float:
     return ssl.cert_time_to_seconds(certificate["notAfter"])
 
 
-# ---- both ----------------------------------------------------------------------------------------------
+# ---- shared helpers ------------------------------------------------------------------------------------
 
 
 def _log_warning(text: str) -> None:
@@ -289,7 +309,9 @@ def _log_warning(text: str) -> None:
 
 
 def _load_files(context: ssl.SSLContext, files: CertificateFiles) -> None:
-    def no_phrase() -> NoReturn:  # else OpenSSL asks at the terminal, and waits
+    """Load the CA, certificate and private key into a context. Raise ConfigError if any is unusable."""
+
+    def reject_passphrase() -> NoReturn:  # Without this, OpenSSL would prompt on the terminal.
         raise ConfigError(
             f'tls.{files.key_setting} = "{files.key}" is protected by a passphrase, which is not supported. Remove the '
             "passphrase, and make the file readable only by its owner"
@@ -304,7 +326,7 @@ def _load_files(context: ssl.SSLContext, files: CertificateFiles) -> None:
     try:
         if files.ca:
             _trust_ca(context, files.ca)
-        _load_cert_chain(context, files.cert, files.key, no_phrase)
+        _load_cert_chain(context, files.cert, files.key, reject_passphrase)
     except ssl.SSLError as error:
         raise ConfigError(f"cannot use the files in the [tls] section: {_describe_error(files, error)}") from error
 
@@ -312,18 +334,18 @@ def _load_files(context: ssl.SSLContext, files: CertificateFiles) -> None:
 def _load_cert_chain(
     context: ssl.SSLContext, cert: str, key: str, password: Callable[[], NoReturn] | None = None
 ) -> None:
-    """Raises SSLError, OSError."""
+    """Load a certificate and its private key. Raise SSLError or OSError if they are unusable."""
     with user_files.open_pem_path(cert) as cert, user_files.open_pem_path(key) as key:
         context.load_cert_chain(cert, key, password)
 
 
 def _has_certificate(file: str) -> bool:
-    """In PEM, as a server needs it."""
+    """Return whether the file contains a certificate that can be converted to PEM, which a server needs."""
     return b" CERTIFICATE-----" in user_files.normalize_pem(user_files.read(file))
 
 
 def _handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext, host: str | None = None) -> dict[str, Any]:
-    """One with the other. Returns the certificate that the client has seen. Raises SSLError."""
+    """Run a handshake between two contexts, and return the server's certificate. Raise SSLError if it fails."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = [
         client.wrap_bio(to_client, to_server, server_side=False, server_hostname=host),
@@ -335,16 +357,18 @@ def _handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext, host: s
     return dict(ends[0].getpeercert() or {})
 
 
-def _describe_error(files: CertificateFiles, error: ssl.SSLError, purpose: str = "") -> str:
+def _describe_error(files: CertificateFiles, error: ssl.SSLError, purpose_hint: str = "") -> str:
+    """Explain an OpenSSL error and list the files involved. ``purpose_hint`` explains a wrong Extended Key Usage."""
     message = f"{getattr(error, 'verify_message', '')} {error.reason or ''} {error}"
-    why = next(
-        (text for sign, text in {**OPENSSL_ERRORS, WRONG_PURPOSE: purpose}.items() if sign in message),
+    explanation = next(
+        (text for marker, text in {**OPENSSL_ERRORS, WRONG_PURPOSE: purpose_hint}.items() if marker in message),
         error.reason or str(error),
     )
     if "Hostname mismatch" in message or "IP address mismatch" in message:
-        why = f"{getattr(error, 'verify_message', '')} Issue it for the address that clients connect to"
-    if "PEM lib" in message and not _has_certificate(files.cert):  # OpenSSL says the same of both
-        why = "{cert} contains no PEM certificate"
-    why = why.replace("{cert}", files.cert_setting).replace("{key}", files.key_setting)
-    named = {"ca_file": files.ca, files.cert_setting: files.cert, files.key_setting: files.key}
-    return f"{why} ({', '.join(f'{key} {path}' for key, path in named.items() if path)})"
+        explanation = f"{getattr(error, 'verify_message', '')} Issue it for the address that clients connect to"
+    # OpenSSL uses one message for a bad key and a bad certificate.
+    if "PEM lib" in message and not _has_certificate(files.cert):
+        explanation = "{cert} contains no PEM certificate"
+    explanation = explanation.replace("{cert}", files.cert_setting).replace("{key}", files.key_setting)
+    paths = {"ca_file": files.ca, files.cert_setting: files.cert, files.key_setting: files.key}
+    return f"{explanation} ({', '.join(f'{key} {path}' for key, path in paths.items() if path)})"

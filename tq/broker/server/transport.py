@@ -1,5 +1,4 @@
-"""The bytes of one client: as its socket has them, or over TLS. In both cases a ``Way``
-of ``connection.py`` that never blocks."""
+"""A client's socket, with or without TLS, as a non-blocking ``ByteSink``."""
 
 from __future__ import annotations
 
@@ -14,17 +13,18 @@ import trio
 from tq.raft.transport.tls_socket import TlsSocket
 
 TLS_HANDSHAKE_BYTE: Final = b"\x16"
-"""How each connection over TLS begins, and none of ours."""
+"""The first byte of every TLS connection. No plaintext tq connection starts with it."""
 
 
 class SocketTransport:
-    """
+    """Reads from and writes to an accepted socket, through TLS if the client starts a handshake.
+
     Args:
-        sock: accepted, non-blocking.
-        is_open: the client expects plain text. Else nothing can be said to it before ``begin``.
+        sock: An accepted, non-blocking socket.
+        is_plaintext: Whether the client is known to use plaintext. Otherwise, nothing can be sent before ``negotiate``.
 
     Attributes:
-        is_secure: over TLS.
+        is_secure: Whether the connection uses TLS.
     """
 
     def __init__(self, sock: socket.socket, *, is_plaintext: bool = True) -> None:
@@ -33,48 +33,53 @@ class SocketTransport:
         self.send: Callable[[bytes | memoryview], int] = sock.send if is_plaintext else _reject_early_send
         self.recv: Callable[[int], bytes] = sock.recv
         self.shutdown_write: Callable[[], None] = partial(sock.shutdown, socket.SHUT_WR)
-        """Nothing more is sent. Raises OSError."""
+        """Closes the sending direction. Raises OSError if the client has disconnected."""
 
     async def negotiate(
         self, context: ssl.SSLContext | None, size: int, spend: Callable[[float], object] = lambda _seconds: None
     ) -> bytes:
-        """What the client says first, which has arrived: at most ``size`` of its text, or what came with the end of
-        a handshake of TLS. Empty: wait for more.
+        """Detect TLS from the first byte, which must have arrived, and run the handshake if necessary.
 
-        context: None: there is no TLS here. spend: see ``TlsSocket.shake_hands``.
+        Args:
+            context: The TLS context, or None if this listener accepts only plaintext.
+            size: The maximum number of plaintext bytes to read.
+            spend: Passed to the TLS handshake, which reports its CPU time to it.
+
+        Returns:
+            The client's first application data, which is empty if none has arrived yet.
 
         Raises:
-            ssl.SSLError: the handshake failed, and the client was told so.
-            OSError: the client is gone.
+            ssl.SSLError: The handshake failed, and the client was sent an alert.
+            OSError: The client has disconnected.
         """
-        first = TLS_HANDSHAKE_BYTE if context is None else self.socket.recv(1, socket.MSG_PEEK)
-        if not first:
+        first_byte = TLS_HANDSHAKE_BYTE if context is None else self.socket.recv(1, socket.MSG_PEEK)
+        if not first_byte:
             raise ConnectionAbortedError("the client disconnected before sending any data")
-        if context is None or first != TLS_HANDSHAKE_BYTE:
+        if context is None or first_byte != TLS_HANDSHAKE_BYTE:
             self.send = self.socket.send
             return self.socket.recv(size)
         tls = TlsSocket(self.socket, context)
-        early = await tls.handshake(spend)
+        early_data = await tls.handshake(spend)
         self.is_secure = True
         self.send, self.recv, self.shutdown_write = tls.send, tls.recv, tls.shutdown
-        return early
+        return early_data
 
     def close(self) -> None:
         self.socket.close()
 
-    # ---- for who waits ---------------------------------------------------------------------------------
+    # ---- async I/O -------------------------------------------------------------------------------------
 
     async def receive(self, size: int) -> bytes:
-        """What comes next; empty at the end. Raises OSError."""
+        """Wait for data and return up to ``size`` bytes, or no bytes at the end of the stream. Raises OSError."""
         while True:
             await trio.lowlevel.wait_readable(self.socket)
             try:
                 return self.recv(size)
             except BlockingIOError:
-                continue  # a part of a record of TLS
+                continue  # Only part of a TLS record has arrived.
 
     async def send_all(self, data: bytes | memoryview) -> None:
-        """Raises OSError."""
+        """Send all of ``data``, waiting whenever the socket is full. Raises OSError."""
         while data:
             try:
                 data = data[self.send(data) :]

@@ -1,12 +1,11 @@
-"""The page of a node. The broker listens; whoever comes first starts ``tq web``, which answers, and ends when nobody
-has come for long.
+"""Starts a node's web UI on demand. The broker listens, and the first connection starts ``tq web`` as a child process.
 
-Nothing of it runs in the broker's loop: a result of 10 MiB as JSON would hold that for longer than a heartbeat. And a
-page that nobody looks at costs nothing. The child gets the listening socket itself, so that nothing is copied, and the
-end of a pipe that nobody writes to: by that it learns when the broker has ended, however that came about.
+The web UI does not run in the broker's event loop, because encoding a 10 MiB result as JSON would block it for longer
+than a heartbeat. The child exits after a long idle period, so an unused web UI costs nothing. It inherits the listening
+socket, so no data is proxied. It also inherits the read end of a pipe that nothing writes to, which tells it when the
+broker has exited for any reason.
 
-gRPC is answered by the same child. Its library opens the port itself, so with it the
-child runs from the beginning, and always.
+The same child serves gRPC. The gRPC library opens its own port, so with gRPC enabled the child runs permanently.
 """
 
 from __future__ import annotations
@@ -28,25 +27,32 @@ from tq.errors import ConfigError
 
 IDLE_TIMEOUT_S: Final = 600
 RESTART_DELAY_S: Final = 10.0
-"""After a child that failed."""
+"""The delay before restarting a child that has failed."""
 STOP_TIMEOUT_S: Final = 2.0
 
 
 class WebLauncher:
-    """
+    """Owns the web UI's listeners and its child process.
+
     Attributes:
-        address: where browsers find it; None: there is none.
-        said: the same for the log, or why there is none.
+        address: The web UI's URL, or None if it is disabled.
+        description: The URL, or the reason why the web UI is disabled, for the log.
     """
 
-    def __init__(self, config: Config, near: str | None, cluster_id: Callable[[], bytes | None], log: Any) -> None:
-        """near: socket of this node in the file system, if it has one. cluster_id: None before there is one. Raises
-        ConfigError: the address that was asked for cannot be used."""
+    def __init__(
+        self, config: Config, unix_socket: str | None, cluster_id: Callable[[], bytes | None], log: Any
+    ) -> None:
+        """Open the listeners. Raise ConfigError if an explicitly configured address is unusable.
+
+        Args:
+            unix_socket: The path of the node's Unix socket, if it has one.
+            cluster_id: Returns the cluster's ID, or None before the cluster is formed.
+        """
         self.listeners: list[socket] = []
         self.address: str | None = None
         self.description = "disabled (http.listen is empty)"
         self._config = config
-        self._broker_address = broker_address(config) if near is None else f"unix:{near}"
+        self._broker_address = broker_address(config) if unix_socket is None else f"unix:{unix_socket}"
         self._cluster_id = cluster_id
         self._log = log
         if config.grpc.listen:
@@ -70,26 +76,27 @@ class WebLauncher:
             listener.close()
 
     async def serve(self) -> None:
-        """Until cancelled."""
+        """Start the child whenever it is needed, until cancelled."""
         has_grpc = bool(self._config.grpc.listen)
         if not self.listeners and not has_grpc:
             return
         while True:
             if not has_grpc:
                 await self._wait_for_connection()
-            theirs, ours = os.pipe()
+            read_end, write_end = os.pipe()
             try:
-                why = await self._run_child(theirs)
-            except OSError as error:  # no memory, no processes: the broker does without its page
-                why = error.strerror
+                failure = await self._run_child(read_end)
+            # The system is out of memory or processes. The broker continues without a web UI.
+            except OSError as error:
+                failure = error.strerror
             finally:
-                os.close(ours)
-            if why:
-                self._log.warning("web UI process failed", reason=why)
+                os.close(write_end)
+            if failure:
+                self._log.warning("web UI process failed", reason=failure)
                 await trio.sleep(RESTART_DELAY_S)
 
     async def _run_child(self, pipe: int) -> str | None:
-        """One child, to its end. Why it failed. Raises OSError."""
+        """Run one child until it exits. Return the reason if it failed. Raise OSError if it cannot be started."""
         try:
             process = await trio.lowlevel.open_process(
                 self._build_command(pipe), stdin=subprocess.DEVNULL, pass_fds=[pipe, *self._listener_fds()]
@@ -106,7 +113,7 @@ class WebLauncher:
         return f"exit code {code}" if code else None
 
     async def _wait_for_connection(self) -> None:
-        """Until there is a connection to accept, which is the child's to do."""
+        """Wait until a listener has a pending connection, which the child will accept."""
         async with trio.open_nursery() as nursery:
 
             async def wait(listener: socket) -> None:
@@ -125,12 +132,12 @@ class WebLauncher:
             sys.executable, "-P", "-m", "tq", "web", "--brokers", self._broker_address, "--parent", str(pipe), "--listen", "",
             "--log-level", config.log.level, "--log-format", config.log.format,
         ]  # fmt: skip
-        for number in self._listener_fds():
-            command += ["--inherited", str(number)]
+        for descriptor in self._listener_fds():
+            command += ["--inherited", str(descriptor)]
         http = config.http
-        for option, given in (("--host", http.hosts), ("--origin", http.origins), ("--proxy", http.proxies)):
-            for one in split_commas(given):
-                command += [option, one]
+        for option, setting in (("--host", http.hosts), ("--origin", http.origins), ("--proxy", http.proxies)):
+            for item in split_commas(setting):
+                command += [option, item]
         for option, text in (("--path-prefix", http.path_prefix), ("--log-url", http.log_url)):
             if text:
                 command += [option, text]
@@ -147,13 +154,15 @@ class WebLauncher:
         return [*command, "--grpc", config.grpc.listen]
 
     def _certificate_for(self, field: str, address: str) -> tuple[str, str] | None:
-        """Where others can come, over TLS, if there is a certificate for clients."""
+        """Return the certificate and key files for a listener, if other machines can reach it and a
+        certificate exists.
+        """
         cert, key = self._config.tls.client_cert_and_key
         return (cert, key) if cert and addresses.is_exposed(field, address) else None
 
 
 def _check_grpc(address: str) -> None:
-    """Raises ConfigError: the child could not serve it."""
+    """Raise ConfigError if gRPC is not installed or its address is unusable."""
     if find_spec("grpc_reflection") is None:
         raise ConfigError(
             "grpc.listen is set, but gRPC is not installed. Leave grpc.listen empty, or run "
@@ -164,8 +173,10 @@ def _check_grpc(address: str) -> None:
 
 
 def broker_address(config: Config) -> str:
-    """At which the child finds this node where it cannot come by the file system. Over TLS it is what clients
-    dial: that name is in its certificate."""
+    """Return the address at which the child reaches this node if there is no Unix socket.
+
+    With TLS, this is the address that clients use, because the certificate is issued for that name.
+    """
     if config.accepts_client_tls:
         return f"tqs://{config.connectable_address or config.node.listen}"
     _host, port = parse_address("node.listen", config.node.listen)

@@ -1,4 +1,4 @@
-"""What this node counts of what happens, and remembers of it for a while."""
+"""This node's statistics: event counters, time series, run times and the queue summary."""
 
 from __future__ import annotations
 
@@ -20,18 +20,21 @@ from tq.statemachine.views import queries
 REFRESH_INTERVAL_MS: Final = 10_000
 PAGE_QUEUES: Final = 25
 QUEUE_REMOVING_EVENTS: Final = frozenset({EventKind.PURGED, EventKind.QUEUE_SET, EventKind.QUEUE_RESUMED})
-"""After which a queue may be gone."""
+"""The events after which a queue may no longer exist."""
 
 _EVENT_NAMES: Final = {int(kind): kind.name.lower() for kind in EventKind}
 
 
 @attrs.define
 class Counters:
-    """What a node has counted since it started. ``events``: by queue and name, of the entries that were applied while
-    this node led, so that the nodes of a cluster add up to what happened. A queue that is gone takes its own with it.
+    """The counters of a node since it started.
+
+    Attributes:
+        events: Task events by queue and event name. Only the leader counts them, so the sum over all nodes is the
+            cluster's total. A queue's counters are removed with the queue.
     """
 
-    submit_latency: Histogram = attrs.field(factory=Histogram)  # from a submission read to its answer
+    submit_latency: Histogram = attrs.field(factory=Histogram)  # From reading a submission to its response.
     events: dict[str, dict[str, int]] = attrs.field(factory=dict)
     leases_expired: int = 0
     stale_results: int = 0
@@ -40,7 +43,7 @@ class Counters:
 
     def count(self, queue: str, kind: int, count: int) -> None:
         if kind in QUEUE_EVENTS or kind in GROUP_EVENTS:
-            return  # of no task
+            return  # Only task events are counted.
         events = self.events.get(queue)
         if events is None:
             events = self.events[queue] = {}
@@ -52,7 +55,7 @@ class Counters:
             self.stale_results += count
 
     def pages(self) -> Iterator[list[list[object]]]:
-        """``[queue, event, count]`` each, in order; a page takes about a millisecond."""
+        """Yield sorted ``[queue, event, count]`` rows, in pages that take about a millisecond each."""
         names = sorted(self.events)
         for start in range(0, len(names), PAGE_QUEUES):
             yield [
@@ -63,6 +66,8 @@ class Counters:
 
 
 class Statistics:
+    """Updates all statistics from applied entries and periodic measurements."""
+
     def __init__(self, context: NodeContext, replica: Replica) -> None:
         self._clock = context.clock
         self._router = context.router
@@ -76,8 +81,7 @@ class Statistics:
         self._refresh_job: Iterator[None] = iter(())
 
     def run_once(self) -> None:
-        """For how long the first in line has waited. Each queue that an entry has touched is looked at for that, so it
-        is done in pieces, one a turn."""
+        """Run one chunk of the periodic refresh, or start a new refresh when it is due."""
         for _ in self._refresh_job:
             return
         now_ms = self._clock.monotonic_ms()
@@ -86,33 +90,37 @@ class Statistics:
             self._refresh_job = self._refresh()
 
     def _refresh(self) -> Iterator[None]:
-        """Paused queues wait for somebody, and not for workers."""
+        """Measure run times and the age of the oldest ready task, in chunks, because that reads every changed queue.
+
+        Paused queues are excluded, because their tasks are waiting for an operator and not for workers.
+        """
         yield from self.run_times.measure_samples(lambda: self._applier.txn)
-        look = yield from self.queue_summary.get()
-        served = (row["oldest_ready_age_ms"] for row in look.rows if row["settings"]["paused"] is None)
-        self.timeseries.oldest_ms = max(served, default=0)
-        self.advance_time()  # or steps in which nothing was applied would all get the last value
+        summary = yield from self.queue_summary.get()
+        ages_ms = (row["oldest_ready_age_ms"] for row in summary.rows if row["settings"]["paused"] is None)
+        self.timeseries.oldest_ms = max(ages_ms, default=0)
+        self.advance_time()  # Otherwise, all steps without entries would get the latest value.
 
     def now_ms(self) -> int:
-        """Of the log."""
+        """Return the current log time."""
         return self._log_time.now_ms()
 
     def advance_time(self) -> None:
-        """In the history. Without a leader nobody knows what is decided meanwhile."""
+        """Advance the time series to now, unless there is no leader, in which case this node may be missing entries."""
         if self._router.without_leader_ms is None:
             self.timeseries.advance_to(self._log_time.now_ms())
 
-    def add_marker(self, what: str, **facts: str | int | None) -> None:
-        """What explains a bend in the history: another leader, other workers."""
-        self.timeseries.add_marker(self._log_time.now_ms(), what, **facts)
+    def add_marker(self, kind: str, **facts: str | int | None) -> None:
+        """Record an event that may explain a change in the charts, such as a new leader or a new worker version."""
+        self.timeseries.add_marker(self._log_time.now_ms(), kind, **facts)
 
     def on_state_replaced(self) -> None:
-        """The state was replaced."""
+        """Discard the history after a snapshot has replaced the state."""
         self.timeseries.on_state_replaced()
         self.run_times.on_state_replaced()
 
     def on_applied(self, applied: ApplyResult) -> None:
-        machine, gone = self._applier.machine, set()
+        """Count the events of an applied entry, and drop the counters of queues that no longer exist."""
+        machine, maybe_removed = self._applier.machine, set()
         counts = applied.events.count_by_kind_and_queue()
         self.timeseries.record(applied.time_ms, counts)
         self.run_times.sample(applied.events.runs)
@@ -122,13 +130,13 @@ class Statistics:
             if self._router.is_serving:
                 self.counters.count(machine.queue_name(queue), kind, count)
             if kind in QUEUE_REMOVING_EVENTS:
-                gone.add(queue)
-        for queue in gone:
+                maybe_removed.add(queue)
+        for queue in maybe_removed:
             if not queries.has_queue(self._applier.txn, queue):
                 self.counters.events.pop(machine.queue_name(queue), None)
 
     def _mark_queue_changes(self, applied: ApplyResult) -> None:
-        """So does an operator's change."""
+        """Add a chart marker for each change that an operator made to a queue."""
         for kind, _id, queue, _type, _fence, extra in applied.events:
             if kind in QUEUE_EVENTS and isinstance(extra, list):
                 name = self._applier.machine.queue_name(queue)

@@ -1,4 +1,4 @@
-"""What is said of the nodes to whoever asks for the cluster: each speaks for itself, one joins it."""
+"""Node and cluster status. Each node reports on itself, and the node that received the request combines the reports."""
 
 from __future__ import annotations
 
@@ -28,18 +28,21 @@ from tq.version import VERSION
 Report = dict[str, Any]
 NO_RESPONSE: Final = "it did not respond in time"
 REPLICATION_FIELD: Final = "copies"
-"""In what a leader reports of itself: of other nodes, so it is shown with them."""
+"""The field of the leader's report with the followers' catch-up progress.
+
+The cluster view moves it to each follower.
+"""
 _SCALARS = frozenset({int, float, str, bytes, bool, type(None)})
 
 
 @attrs.define(eq=False, slots=False)
 class StatusReporter:
-    """What one node says of itself.
+    """Builds this node's HELLO reply, statistics and status report, and the cluster view.
 
     Attributes:
-        peer_statistics: set by who carries the messages between nodes.
-        door_statistics: set by who opened the listeners.
-        reports: what the others reported of themselves last.
+        peer_statistics: Returns the state of each peer connection. ``Member`` sets it.
+        listener_status: Returns the state of the listeners. ``BrokerProcess`` sets it.
+        peer_reports: The latest status report of each other node.
     """
 
     _context: NodeContext
@@ -50,7 +53,7 @@ class StatusReporter:
     _authenticator: Authenticator
     _key_expiry: KeyExpiryMonitor
     _connections: Collection[Connection]
-    _started_ms: int = attrs.field(init=False)  # monotonic
+    _started_ms: int = attrs.field(init=False)  # On the monotonic clock.
     peer_statistics: Callable[[], dict[str, dict[str, Any]]] = dict
     listener_status: Callable[[], dict[str, Any]] = dict
     peer_reports: dict[str, Report] = attrs.field(factory=dict)
@@ -76,11 +79,17 @@ class StatusReporter:
         )
 
     def _version_gated_features(self) -> list[str]:
-        """What needs a newer version on all nodes. One that has not said its own yet may well have it."""
+        """Return the features that need support from all nodes.
+
+        A node that has not reported yet is assumed to support them.
+        """
         return [] if isinstance(self._remote_nodes.format_gate.format_error(Remember.SINCE), Unsupported) else ["steps"]
 
     def node_stats(self) -> Report:
-        """For people and for metrics, but for what there is of each queue; all since this node started, or of now."""
+        """Return the statistics for STATS and ``/metrics``, except for those of individual queues.
+
+        Counters start at zero when the process starts.
+        """
         context, replica, leadership, counters = self._context, self._replica, self._leadership, self._counters
         return {
             "node": context.id,
@@ -115,9 +124,9 @@ class StatusReporter:
         }
 
     def node_status(self) -> Report:
-        """For whoever asks for the cluster."""
+        """Return this node's report for the cluster status."""
         context, replica, disk_watch = self._context, self._replica, self._leadership.disk_watch
-        node, cluster, doors = context.node, context.config.cluster, self.listener_status()
+        node, cluster, listeners = context.node, context.config.cluster, self.listener_status()
         raft = _to_plain(attrs.asdict(node.statistics()))
         return {
             "id": context.id,
@@ -142,11 +151,11 @@ class StatusReporter:
             "log_time_ahead_ms": replica.log_time.ahead_ms(),
             "uptime_ms": context.clock.monotonic_ms() - self._started_ms,
             "version": VERSION,
-            "revision": doors.get("revision"),
+            "revision": listeners.get("revision"),
             "tzdata": tzdata_version(),
-            "page": doors.get("page"),
-            "certificate_ends_ms": _earliest_expiry_ms(doors.get("certificate_ends_s", {})),
-            "warnings": [*doors.get("warnings", []), *self._key_expiry.warnings()],
+            "page": listeners.get("page"),
+            "certificate_ends_ms": _earliest_expiry_ms(listeners.get("certificate_ends_s", {})),
+            "warnings": [*listeners.get("warnings", []), *self._key_expiry.warnings()],
             "clients_without_key": self._authenticator.keyless_client_count,
             "without_leader_ms": context.router.without_leader_ms,
             "peers": self.peer_statistics(),
@@ -159,30 +168,35 @@ class StatusReporter:
         }
 
     def collect_cluster_status(self, done: Callable[[Report], None]) -> None:
-        """Ask all nodes; ``done`` gets the whole, with those that did not answer shown as such."""
-        self._remote_nodes.status_fanout.request_status(lambda others: done(self.cluster_status(others)))
+        """Query all nodes, and call ``done`` with the cluster view.
+
+        Nodes that do not respond are shown as unreachable.
+        """
+        self._remote_nodes.status_fanout.request_status(lambda peer_reports: done(self.cluster_status(peer_reports)))
 
     def cached_cluster_status(self) -> Report | None:
-        """The whole, without asking: the others are asked every few seconds for
-        their clocks. None: some of them not yet."""
+        """Return the cluster view from the reports that the clock monitor requests every few seconds.
+
+        Returns None until every reachable peer has reported.
+        """
         reachable = [peer for peer in self._context.peer_ids if peer in self._context.router.reachable]
         if not self.peer_reports.keys() >= set(reachable):
             return None
         return self.cluster_status({peer: dict(self.peer_reports[peer]) for peer in reachable})
 
-    def cluster_status(self, others: Mapping[str, Report | None]) -> Report:
-        """``others``: what they said of themselves."""
+    def cluster_status(self, peer_reports: Mapping[str, Report | None]) -> Report:
+        """Combine the peers' reports with this node's current one."""
         context = self._context
-        me, nodes = context.id, context.router.address_book.nodes
-        reports = {**others, me: self.node_status()}
+        node_id, nodes = context.id, context.router.address_book.nodes
+        reports = {**peer_reports, node_id: self.node_status()}
         return cluster_view(
-            context.cluster_id, context.config.cluster.name, me, nodes, reports, self.peer_statistics(), context.node.membership.voters,
+            context.cluster_id, context.config.cluster.name, node_id, nodes, reports, self.peer_statistics(), context.node.membership.voters,
             context.node.membership.get_statuses(),
         )  # fmt: skip
 
 
-def _earliest_expiry_ms(ends_s: Mapping[str, float]) -> int | None:
-    return round(min(ends_s.values()) * 1000) if ends_s else None
+def _earliest_expiry_ms(expiry_times_s: Mapping[str, float]) -> int | None:
+    return round(min(expiry_times_s.values()) * 1000) if expiry_times_s else None
 
 
 HELLO_LIMITS = {
@@ -197,43 +211,44 @@ HELLO_LIMITS = {
     "wait_ms_max": limits.WAIT_MS_MAX,
     "idle_timeout_ms": limits.IDLE_TIMEOUT_MS,
 }
-"""What a client is told in HELLO."""
+"""The limits that the HELLO reply announces to clients."""
 
 
 def cluster_view(
     cluster_id: bytes,
     name: str,
-    me: str,
+    node_id: str,
     peers: Sequence[PeerEntry],
     reports: Mapping[str, Report | None],
     peer_states: Mapping[str, Mapping[str, Any]],
     voters: Collection[str] = (),
     standings: Mapping[str, str] | None = None,
 ) -> Report:
-    """The whole.
+    """Combine the nodes' reports into the cluster status.
 
     Args:
-        me: the node that answers.
-        reports: of each node, this one too; None for one that did not answer.
-        ways: by peer, how this node reaches it: ``reason``, if it does not.
-        voters: as the log of the node that answers has them; empty: all nodes.
-        standings: of all members, as that log has it.
+        node_id: The node that responds.
+        reports: The report of each node, including this one, or None for a node that did not respond.
+        peer_states: The state of this node's connection to each peer, with a ``reason`` if it is down.
+        voters: The voters according to this node's log. If it is empty, all nodes vote.
+        standings: Each member's membership state according to this node's log.
 
-    A node that has no vote, or none yet, gets ``joining``. Each that answered gets ``lag``: entries that the
-    leader has committed and this node has not applied. ``copy``: how far one is that does not keep up, as the leader
-    has it. ``may_lose``: so many more nodes may stop and the rest still accepts work; 0 without a leader, too.
+    Returns:
+        The status. A non-voter has ``joining`` set. ``lag`` is the number of committed entries that a reachable node
+            has not applied, and ``copy`` is the leader's estimate of its catch-up progress. ``may_lose`` is the number
+            of further node failures that the cluster tolerates, which is 0 without a leader.
     """
     nodes = [reports.get(peer.id) or _unreachable_node(peer, peer_states.get(peer.id, {})) for peer in peers]
-    if me not in [node["id"] for node in nodes]:
-        nodes.append(reports[me] or {})
+    if node_id not in [node["id"] for node in nodes]:
+        nodes.append(reports[node_id] or {})
     nodes.sort(key=lambda node: str(node["id"]))
     leader = _find_leader(nodes)
     commit = max((node["commit"] for node in nodes if node["reachable"]), default=0)
-    copies = (leader or {}).get(REPLICATION_FIELD) or {}
-    following = 0
+    progress_by_node = (leader or {}).get(REPLICATION_FIELD) or {}
+    healthy_voters = 0
     for node in nodes:
-        is_lost = not node["reachable"] and node["reason"] != NO_RESPONSE
-        node["copy"] = None if is_lost else copies.get(node["id"])
+        is_disconnected = not node["reachable"] and node["reason"] != NO_RESPONSE
+        node["copy"] = None if is_disconnected else progress_by_node.get(node["id"])
         if node["copy"] and not node["reachable"]:
             node["reason"] = "its connection is busy while it catches up with the leader"
         if standings:
@@ -242,49 +257,64 @@ def cluster_view(
             node["joining"] = True
         if node["reachable"]:
             node["lag"] = max(0, commit - node["applied"])
-            follows = leader is not None and node["leader"] == leader["id"] and node["term"] == leader["term"]
-            following += follows and "joining" not in node
+            follows_leader = leader is not None and node["leader"] == leader["id"] and node["term"] == leader["term"]
+            healthy_voters += follows_leader and "joining" not in node
     return {
         "cluster": {
             "id": cluster_id.hex(),
             "name": name,
             "leader": leader["id"] if leader else None,
             "term": leader["term"] if leader else None,
-            "answered_by": me,
+            "answered_by": node_id,
         },
-        "may_lose": max(0, following - (len(voters or nodes) // 2 + 1)),
+        "may_lose": max(0, healthy_voters - (len(voters or nodes) // 2 + 1)),
         "nodes": [_with_all_keys(node) for node in nodes],
     }
 
 
-def waiting_view(name: str, me: Report, peers: Sequence[PeerEntry], ways: Mapping[str, Mapping[str, Any]]) -> Report:
-    """The whole, of a node (``me``) that is in no cluster yet: it asks nobody."""
+def waiting_view(
+    name: str, own_report: Report, peers: Sequence[PeerEntry], peer_states: Mapping[str, Mapping[str, Any]]
+) -> Report:
+    """Return the cluster status as seen by a node that has no cluster yet, and therefore queries no peers."""
     nodes = [
-        me
-        if peer.id == me["id"]
-        else _unreachable_node(peer, ways.get(peer.id, {}), "this node does not belong to a cluster yet")
+        own_report
+        if peer.id == own_report["id"]
+        else _unreachable_node(peer, peer_states.get(peer.id, {}), "this node does not belong to a cluster yet")
         for peer in peers
     ]
     nodes.sort(key=lambda node: str(node["id"]))
-    cluster = {"id": None, "name": name, "leader": None, "term": None, "answered_by": me["id"], "waits": me["waits"]}
+    cluster = {
+        "id": None,
+        "name": name,
+        "leader": None,
+        "term": None,
+        "answered_by": own_report["id"],
+        "waits": own_report["waits"],
+    }
     return {"cluster": cluster, "may_lose": 0, "nodes": [_with_all_keys(node) for node in nodes]}
 
 
 def _with_all_keys(node: Report) -> Report:
+    """Return a node's row with every status field present. Fields that it did not report are None."""
     return dict.fromkeys(NODE_KEYS) | {key: value for key, value in node.items() if key != REPLICATION_FIELD}
 
 
 def waiting_node(
-    id: str, address: str, waits: str, ways: Mapping[str, Mapping[str, Any]], uptime_ms: int, revision: str | None
+    id: str,
+    address: str,
+    wait_description: str,
+    peer_states: Mapping[str, Mapping[str, Any]],
+    uptime_ms: int,
+    revision: str | None,
 ) -> Report:
-    """What it says of itself. ``waits``: for what, for people."""
+    """Return the report of a node that has no cluster yet."""
     return {
         "id": id,
         "address": address,
         "reachable": True,
         "role": "waiting",
         "serving": False,
-        "waits": waits,
+        "waits": wait_description,
         "term": 0,
         "leader": None,
         "last": 0,
@@ -294,23 +324,24 @@ def waiting_node(
         "uptime_ms": uptime_ms,
         "version": VERSION,
         "revision": revision,
-        "peers": {peer: dict(way) for peer, way in ways.items()},
+        "peers": {peer: dict(state) for peer, state in peer_states.items()},
     }
 
 
 def _find_leader(nodes: Sequence[Report]) -> Report | None:
-    """The one that leads the highest term; an older leader that was cut off may not know yet."""
+    """Return the report of the leader with the highest term. A partitioned former leader may still claim the role."""
     leaders = [node for node in nodes if node["reachable"] and node["role"] == "leader"]
     return max(leaders, key=lambda node: int(node["term"]), default=None)
 
 
-def _unreachable_node(peer: PeerEntry, way: Mapping[str, Any], otherwise: str = NO_RESPONSE) -> Report:
-    reason = way.get("refused") or way.get("reason") or otherwise
+def _unreachable_node(peer: PeerEntry, state: Mapping[str, Any], default_reason: str = NO_RESPONSE) -> Report:
+    """Return the row of a node that sent no report, with the best available reason."""
+    reason = state.get("refused") or state.get("reason") or default_reason
     return {"id": peer.id, "address": peer.client, "reachable": False, "reason": reason}
 
 
 def _to_plain(values: dict[str, Any]) -> dict[str, Any]:
-    """Enums and odd keys to text, for CBOR and JSON."""
+    """Convert enums and non-string keys to strings, recursively, so that CBOR and JSON can encode the values."""
     return {
         str(key): value if isinstance(value, (int, float, str, bytes, type(None))) and type(value) in _SCALARS
         else _to_plain(value) if isinstance(value, dict)

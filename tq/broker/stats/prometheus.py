@@ -1,4 +1,4 @@
-"""What Prometheus reads of a node: its numbers, and what somebody should look after as this node sees it."""
+"""Collects the values for ``/metrics``: this node's statistics, and the problems that it can see."""
 
 from __future__ import annotations
 
@@ -19,48 +19,59 @@ QUEUES_PER_CHUNK: Final = 200
 
 
 def render_metrics(
-    statistics: Statistics, status: StatusReporter, leadership: Leadership, seen: QueueScope = ALL_QUEUES
+    statistics: Statistics, status: StatusReporter, leadership: Leadership, visible: QueueScope = ALL_QUEUES
 ) -> Generator[None, None, bytes]:
-    """Yields after each piece of work. seen: the queues that there are for who asks. Who does not see all of them gets
-    nothing of the node: what it has counted is of all."""
-    look = yield from statistics.queue_summary.get()
+    """Render the metrics, yielding after each chunk of work.
+
+    A caller that is restricted to some queues gets no node-wide statistics, because those include all queues.
+    """
+    summary = yield from statistics.queue_summary.get()
     cluster = status.cached_cluster_status()
-    problems = yield from _count_problems(cluster, leadership, look, seen)
-    if problems.get("removed"):  # the queue and task counts of a removed node never change again
+    problems = yield from _count_problems(cluster, leadership, summary, visible)
+    if problems.get("removed"):  # A removed node's queue and task counts never change again.
         return (yield from render(None, [], [], dict.fromkeys(CODES, 0) | {"removed": 1}, None))
-    may_fail = None if cluster is None else cluster["may_lose"]
-    events, queues = statistics.counters.pages(), look.pages()
-    if seen.is_unrestricted:
-        return (yield from render(status.node_stats(), events, queues, problems, may_fail))
-    of_events = ([row for row in page if str(row[0]) in seen] for page in events)
-    of_queues = ([row for row in page if row["name"] in seen] for page in queues)
-    return (yield from render(None, of_events, of_queues, problems, may_fail))
+    failures_tolerated = None if cluster is None else cluster["may_lose"]
+    events, queues = statistics.counters.pages(), summary.pages()
+    if visible.is_unrestricted:
+        return (yield from render(status.node_stats(), events, queues, problems, failures_tolerated))
+    visible_events = ([row for row in page if str(row[0]) in visible] for page in events)
+    visible_queues = ([row for row in page if row["name"] in visible] for page in queues)
+    return (yield from render(None, visible_events, visible_queues, problems, failures_tolerated))
 
 
 def _count_problems(
-    cluster: Report | None, leadership: Leadership, look: QueueSummary, seen: QueueScope
+    cluster: Report | None, leadership: Leadership, summary: QueueSummary, visible: QueueScope
 ) -> Generator[None, None, Mapping[str, int]]:
-    """How many there are, by code; empty: it cannot be told yet. Only the leader knows the workers."""
+    """Count the current problems by code, or return no counts if the cluster's status is not known yet.
+
+    Only the leader can detect problems with workers.
+    """
     if cluster is None:
         return {}
-    lives = [life for life in leadership.leases.sessions.values() if any(queue in seen for queue in life.queues)]
+    sessions = [
+        worker for worker in leadership.leases.sessions.values() if any(queue in visible for queue in worker.queues)
+    ]
     workers = (
-        [_Worker(life.name, life.queues, life.types, life.stats) for life in lives] if leadership.is_serving else None
+        [_Worker(worker.name, worker.queues, worker.types, worker.stats) for worker in sessions]
+        if leadership.is_serving
+        else None
     )
-    found = dict.fromkeys(CODES, 0)
-    looked_at = 0
+    counts = dict.fromkeys(CODES, 0)
+    checked = 0
     for problem in scan_problems(
-        cluster, (_queue_from_row(row) for row in look.rows if row["name"] in seen), workers, None
+        cluster, (_queue_from_row(row) for row in summary.rows if row["name"] in visible), workers, None
     ):
         if problem is not None:
-            found[problem.code] += 1
-        elif (looked_at := looked_at + 1) % QUEUES_PER_CHUNK == 0:
+            counts[problem.code] += 1
+        elif (checked := checked + 1) % QUEUES_PER_CHUNK == 0:
             yield
-    return found
+    return counts
 
 
 @attrs.frozen
 class _Worker:
+    """The attributes of the client's worker model that the diagnostics use."""
+
     name: str
     queues: Sequence[str]
     types: Sequence[str]
@@ -83,6 +94,8 @@ class _Settings:
 
 @attrs.frozen
 class _Queue:
+    """The attributes of the client's queue model that the diagnostics use."""
+
     name: str
     dead: int
     pending_total: int
@@ -94,7 +107,7 @@ class _Queue:
 
 
 def _queue_from_row(row: Row) -> _Queue:
-    """As clients have it."""
+    """Convert a row of the queue summary to the form that the diagnostics expect."""
     ready, since_ms, settings = sum(row["pending"].values()), row["oldest_ready_ms"], row["settings"]
     paused = settings["paused"]
     pause = None if paused is None else _Pause(paused["by"], paused["since_ms"] / 1000, paused["reason"])

@@ -1,10 +1,10 @@
-"""What stands in the queues of a node: what QUEUES, STATS and ``/metrics`` answer from.
+"""A cached summary of all queues, which serves QUEUES, STATS and ``/metrics``.
 
-Theory. To look at a queue costs some reads, there may be thousands of them, and ten browsers ask each second. So a
-queue is looked at again only when an entry has touched it, and all who ask share one *look*. It is a second old at
-most. Where few queues were touched, and for who has seen a later index, there is a new one at once.
+Reading one queue takes several lookups, there can be thousands of queues, and ten browsers may poll every second. A
+queue is therefore read again only after an entry has changed it, and all callers share one summary that is at most a
+second old. It is refreshed immediately if only a few queues have changed, or if a caller has seen a later index.
 
-A look is made in pieces, and whoever waits for it goes on with it: so nobody waits for an asker that has left.
+A refresh runs in chunks. Every waiting caller advances it, so it never depends on a client that has disconnected.
 """
 
 from __future__ import annotations
@@ -31,12 +31,14 @@ Row = dict[str, Any]
 
 @attrs.frozen
 class QueueSummary:
-    """All queues, by name.
+    """The state of all queues, sorted by name.
 
     Attributes:
-        number: of the looks that were begun.
-        since: what was applied by then is in it. index: nothing later is.
-        rows: as in ``queries.queue_pages``. data: the same as CBOR.
+        generation: The number of the refresh that produced this summary.
+        start_index: The summary includes all entries up to this index.
+        index: The summary includes no entry after this index.
+        rows: One row per queue, as ``queries.queue_pages`` returns them.
+        encoded_rows: The same rows as CBOR.
     """
 
     generation: int
@@ -47,7 +49,7 @@ class QueueSummary:
     encoded_rows: Sequence[bytes]
 
     def pages(self) -> Iterator[Sequence[Row]]:
-        """The rows, so many at a time that a few dozen lines can be written of each."""
+        """Yield the rows in pages that are small enough to render dozens of metric lines for each row in one chunk."""
         for start in range(0, len(self.rows), PAGE_ROWS):
             yield self.rows[start : start + PAGE_ROWS]
 
@@ -60,15 +62,20 @@ class QueueSummaryCache:
         self._machine: StateMachine | None = None
         self._touched = set[int]()
         self._names: dict[int, str] = {}
-        self._queues: SortedDict = SortedDict()  # by name: the row, and its CBOR, of age 0
+        self._queues: SortedDict = SortedDict()  # (row, encoded row) by name, both with an age of 0.
         self._generation = 0
         self._summary = QueueSummary(0, -1, 0, -1, (), ())
         self._refresh_job: Iterator[None] | None = None
 
     def get(self, min_index: int = 0) -> Generator[None, None, QueueSummary]:
-        """Yields after each piece of work. ``min_index``: applied here already."""
-        before = self._generation
-        while self._refresh_job is not None or (self._summary.generation <= before and self._is_stale(min_index)):
+        """Return a sufficiently fresh summary, yielding after each chunk of work.
+
+        ``min_index`` must already be applied.
+        """
+        generation_at_start = self._generation
+        while self._refresh_job is not None or (
+            self._summary.generation <= generation_at_start and self._is_stale(min_index)
+        ):
             if self._refresh_job is None:
                 self._refresh_job = self._refresh()
             try:
@@ -80,17 +87,19 @@ class QueueSummaryCache:
         return self._summary
 
     def _is_stale(self, min_index: int) -> bool:
-        look = self._summary
-        if look.start_index < min_index or self._clock.monotonic_ms() - look.created_ms >= CACHE_MS:
+        """Return whether the summary is too old, lacks ``min_index``, or is outdated and cheap to refresh."""
+        summary = self._summary
+        if summary.start_index < min_index or self._clock.monotonic_ms() - summary.created_ms >= CACHE_MS:
             return True
         return (
-            look.start_index < self._applier.applied_index
+            summary.start_index < self._applier.applied_index
             and len(self._collect_touched()) <= IMMEDIATE_REFRESH_QUEUES_MAX
         )
 
     def _collect_touched(self) -> set[int]:
+        """Return the numbers of the queues that have changed since the last refresh started."""
         machine = self._applier.machine
-        if machine is not self._machine:  # it begins with another state, so all of it was touched
+        if machine is not self._machine:  # A new state machine reports all its queues as changed.
             self._machine = machine
             self._touched.clear()
             self._names.clear()
@@ -99,31 +108,35 @@ class QueueSummaryCache:
         return self._touched
 
     def _refresh(self) -> Iterator[None]:
+        """Read the changed queues again in chunks, update the age of each queue's oldest task, and store the new
+        summary.
+        """
         self._generation += 1
-        number, since, at_ms = self._generation, self._applier.applied_index, self._clock.monotonic_ms()
+        generation, start_index, created_ms = self._generation, self._applier.applied_index, self._clock.monotonic_ms()
         touched = sorted(self._collect_touched())
         self._touched.clear()
         machine = self._machine
-        for gone in touched:
-            self._queues.pop(self._names.pop(gone, None), None)
+        for changed in touched:
+            self._queues.pop(self._names.pop(changed, None), None)
         for page in queries.queue_pages(self._applier.txn, 0, touched):
             if self._applier.machine is not machine:
-                return  # the next look begins with all of them
+                return  # The state was replaced, so the next refresh reads all queues.
             for queue, row in page:
                 self._names[queue] = row["name"]
                 self._queues[row["name"]] = row, cbor.dumps(row)
             yield
         index, now_ms = self._applier.applied_index, self._log_time.now_ms()
         rows: list[Row] = []
-        data: list[bytes] = []
+        encoded_rows: list[bytes] = []
         for row, encoded in self._queues.values():
             since_ms = row["oldest_ready_ms"]
             if since_ms is not None:
                 age_ms = max(0, now_ms - since_ms)
                 row = {**row, "oldest_ready_age_ms": age_ms}
-                encoded = encoded[:-1] + cbor.dumps_uint(age_ms)  # it stands last, and a 0 is one byte
+                # The age is the last field, and 0 is encoded as one byte.
+                encoded = encoded[:-1] + cbor.dumps_uint(age_ms)
             rows.append(row)
-            data.append(encoded)
+            encoded_rows.append(encoded)
             if len(rows) % ROWS_PER_CHUNK == 0:
                 yield
-        self._summary = QueueSummary(number, since, at_ms, index, rows, data)
+        self._summary = QueueSummary(generation, start_index, created_ms, index, rows, encoded_rows)

@@ -1,8 +1,7 @@
-"""Leader only: when a timer of the store is due, propose that the log acts on it.
+"""The leader's timer service: proposes an ``Advance`` command whenever a timer in the store is due.
 
-Delays, backoffs, expiries, time-outs, deadlines, the grace of a cancel, results and finished tasks past their
-time: all are ``Advance(kind, limit)``. One proposal of a kind is under way at a time; a full slice is followed
-by the next at once.
+Timers implement delays, backoff, expiry, timeouts, deadlines, cancellation grace periods and retention. For each kind
+of timer, one command is in flight at a time. If a command processes a full slice, the next one follows immediately.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from tq.statemachine.commands import Advance, Timer
 from tq.system import Random
 
 COMMAND_BYTES = 16
-TIMER_KINDS = [kind for kind in Timer if kind is not Timer.CRON]  # that one is for ``tick_crons.py``
+TIMER_KINDS = [kind for kind in Timer if kind is not Timer.CRON]  # ``tick_crons.py`` handles schedules.
 RATE_LIMIT_TIMERS = (Timer.QUEUE_LIMIT, Timer.KEY_LIMIT)
 
 
@@ -30,18 +29,23 @@ class TimerService:
         propose: Propose,
         applied_index: Callable[[], int],
     ) -> None:
-        """next_due_ms: time of the first timer of a kind in the store, which only an applied entry changes. now_ms: log
-        time."""
+        """Store the dependencies.
+
+        Args:
+            next_due_ms: Returns the time of the earliest timer of a kind. Only an applied entry can change it.
+            now_ms: Returns the current log time.
+        """
         self._next_due_ms = next_due_ms
         self._now_ms = now_ms
         self._random = random
         self._propose = propose
         self._applied_index = applied_index
         self._in_flight: set[Timer] = set()
-        self._checked_index = -1  # applied when all kinds were looked at last
-        self._due_ms: float = 0  # of the first of them, if none is under way
+        self._checked_index = -1  # The applied index for which ``_due_ms`` is valid, or -1.
+        self._due_ms: float = 0  # The time of the earliest timer of any kind.
 
     def run_once(self) -> None:
+        """Propose an ``Advance`` for each kind of timer that is due and has none in flight."""
         now_ms, index = self._now_ms(), self._applied_index()
         if index == self._checked_index and now_ms < self._due_ms:
             return
@@ -57,26 +61,26 @@ class TimerService:
         self._due_ms = first_ms
 
     def wait_ms(self) -> float:
-        """Until the first timer is due; 0 if that must be looked up."""
-        is_known = self._checked_index == self._applied_index()
-        return max(0, self._due_ms - self._now_ms()) if is_known else 0
+        """Return the time until the earliest timer is due, or 0 if the store must be checked again."""
+        is_current = self._checked_index == self._applied_index()
+        return max(0, self._due_ms - self._now_ms()) if is_current else 0
 
     def rate_limit_delay_ms(self) -> float:
-        """Until a rate lets tasks start that it holds up now; below 0: it does, and that is on its way."""
-        due = [at_ms for kind in RATE_LIMIT_TIMERS if (at_ms := self._next_due_ms(kind)) is not None]
-        return min(due) - self._now_ms() if due else math.inf
+        """Return the time until a rate limit lets a blocked task start. It is negative if that is already due."""
+        due_times = [at_ms for kind in RATE_LIMIT_TIMERS if (at_ms := self._next_due_ms(kind)) is not None]
+        return min(due_times) - self._now_ms() if due_times else math.inf
 
     def _advance(self, kind: Timer) -> None:
         command = Advance(int(kind), limits.ADVANCE_SLICE_TASKS, self._random.below(1 << 32))
         try:
             self._propose(
-                command, limits.ADVANCE_SLICE_TASKS, COMMAND_BYTES, lambda answer, _: self._on_applied(kind, answer)
+                command, limits.ADVANCE_SLICE_TASKS, COMMAND_BYTES, lambda result, _: self._on_applied(kind, result)
             )
         except (Backpressure, NotLeader):
-            return  # the next look tries again
+            return  # The next tick tries again.
         self._in_flight.add(kind)
 
-    def _on_applied(self, kind: Timer, answer: object) -> None:
+    def _on_applied(self, kind: Timer, result: object) -> None:
         self._in_flight.discard(kind)
-        if isinstance(answer, int) and answer >= limits.ADVANCE_SLICE_TASKS:
+        if isinstance(result, int) and result >= limits.ADVANCE_SLICE_TASKS:
             self._advance(kind)

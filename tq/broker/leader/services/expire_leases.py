@@ -1,7 +1,8 @@
-"""Leader only: propose the end of leases that ran out and of sessions that fell silent.
+"""The leader's services that expire leases and sessions, and that close the sessions of invalid API keys.
 
-What is lost that way is a crash of its task, which may have brought the worker down. Not so if the worker drains: it
-was stopped by somebody, who may have waited less than its tasks take. Those go back as if it had given them back.
+An expired lease counts as a crash of its task, because the task may have killed the worker. A draining worker is the
+exception: an operator stopped it, and may not have waited for its tasks. Those tasks are released as if the worker had
+returned them.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ ITEM_BYTES = 32
 
 
 class LeaseExpiryService:
+    """Proposes the expiry of leases and sessions whose heartbeats have stopped."""
+
     def __init__(self, leases: LeaseTable, propose: Propose) -> None:
         self._leases = leases
         self._propose = propose
@@ -28,14 +31,14 @@ class LeaseExpiryService:
             self._expire_sessions()
             self._expire_leases()
         except (Backpressure, NotLeader):
-            return  # overloaded: what was not proposed is due at the next look, or shows life before that
+            return  # The next tick tries again, unless a heartbeat arrives first.
 
     def _expire_sessions(self) -> None:
-        """As many as one entry holds."""
+        """Propose the end of as many expired sessions as fit into one entry."""
         leases = self._leases
-        silent = leases.expired_sessions(limits.ENTRY_OPERATIONS_MAX)
-        draining = [session for session in silent if leases.sessions[session].is_draining]
-        lost = [session for session in silent if not leases.sessions[session].is_draining]
+        expired = leases.expired_sessions(limits.ENTRY_OPERATIONS_MAX)
+        draining = [session for session in expired if leases.sessions[session].is_draining]
+        lost = [session for session in expired if not leases.sessions[session].is_draining]
         if lost:
             weight = sum(map(leases.session_weight, lost))
             self._propose(SessionsEnd(lost), weight, len(lost) * ITEM_BYTES, _ignore_result)
@@ -45,7 +48,7 @@ class LeaseExpiryService:
             leases.mark_ending(sessions=[session])
 
     def _expire_leases(self) -> None:
-        """Of sessions that live on."""
+        """Propose the end of expired leases whose sessions are still alive."""
         leases = self._leases
         lost: list[list[object]] = []
         draining: dict[bytes, list[list[object]]] = {}
@@ -61,30 +64,32 @@ class LeaseExpiryService:
 
 
 class SessionRevoker:
-    """Sessions of workers whose key has ended are closed, as by the workers themselves: what they hold goes back, and
-    nothing is counted."""
+    """Closes the sessions whose API key has expired or was revoked.
+
+    Their tasks are released without counting a crash.
+    """
 
     def __init__(self, replica: Replica, leases: LeaseTable, propose: Propose) -> None:
         self._replica = replica
         self._leases = leases
         self._propose = propose
-        self._needs_check = True  # a new leader does not know what its predecessor has left
+        self._needs_check = True  # The previous leader may have left such sessions open.
 
     def on_keys_changed(self) -> None:
         self._needs_check = True
 
     def run_once(self) -> None:
-        """What is lost with an entry, or finds no room, is proposed by a later look."""
+        """Propose closing the affected sessions. A later tick repeats any proposal that is lost or rejected."""
         if not self._needs_check:
             return
         keys = self._replica.machine.keyring.keys
-        ended = [
+        invalid_sessions = [
             session
-            for session, life in self._leases.sessions.items()
-            if life.key is not None and (life.key not in keys or keys[life.key].ended_ms is not None)
+            for session, worker in self._leases.sessions.items()
+            if worker.key is not None and (worker.key not in keys or keys[worker.key].ended_ms is not None)
         ]
-        self._needs_check = bool(ended)
-        for session in ended[: limits.PROPOSER_QUEUE_COMMANDS_MAX // 100]:
+        self._needs_check = bool(invalid_sessions)
+        for session in invalid_sessions[: limits.PROPOSER_QUEUE_COMMANDS_MAX // 100]:
             weight = self._leases.session_weight(session)
             try:
                 self._propose(SessionClose(session), weight, ITEM_BYTES, _ignore_result)
@@ -92,5 +97,5 @@ class SessionRevoker:
                 return
 
 
-def _ignore_result(_answer: object, _index: int) -> None:
-    """What came of it is in the effects of the entry; if it was lost, the next look proposes again."""
+def _ignore_result(_result: object, _index: int) -> None:
+    """Ignore a result. The entry's effects update the lease table, and a later tick repeats a lost proposal."""

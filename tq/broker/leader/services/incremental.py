@@ -1,7 +1,7 @@
-"""Leader only: work of the log that goes in slices, an entry each, until there is none left.
+"""The leader's service for long operations that the state machine performs in slices, one per log entry.
 
-What there is to do stands in the store; here is which command does the next slice of it. So any leader goes on with
-what another one began.
+The remaining work is recorded in the store. The ``next_*`` functions return the command for the next slice, so any
+leader can continue what another one started.
 """
 
 from __future__ import annotations
@@ -22,18 +22,24 @@ COMMAND_BYTES = 32
 
 
 class IncrementalService:
-    """Proposes one at a time, and the next as soon as that is applied."""
+    """Proposes one slice at a time, and the next one as soon as the previous one is applied."""
 
     def __init__(
         self,
-        following: Callable[[], Command | None],
+        next_command: Callable[[], Command | None],
         operations: int,
         propose: Propose,
         *,
         is_single_step: bool = False,
     ) -> None:
-        """operations: tasks that a slice touches at most. is_one: one does it all."""
-        self._next_command = following
+        """Store the dependencies.
+
+        Args:
+            next_command: Returns the command for the next slice, or None if no work remains.
+            operations: The maximum number of tasks that a slice changes.
+            is_single_step: Whether one command completes the work.
+        """
+        self._next_command = next_command
         self._operations = operations
         self._propose = propose
         self._is_single_step = is_single_step
@@ -46,44 +52,46 @@ class IncrementalService:
         try:
             self._propose(command, self._operations, COMMAND_BYTES, self._on_applied)
         except (Backpressure, NotLeader):
-            return  # the next look tries again
+            return  # The next tick tries again.
         self._is_in_flight = True
 
-    def _on_applied(self, answer: object, _index: int) -> None:
+    def _on_applied(self, result: object, _index: int) -> None:
         self._is_in_flight = False
-        if not self._is_single_step and not isinstance(answer, TqError):
-            self.run_once()  # at once; others get their turn, because an entry holds all that waits
+        if not self._is_single_step and not isinstance(result, TqError):
+            self.run_once()  # This starves nothing, because an entry includes all queued commands.
 
 
 def next_job_step(txn: ReadTxn) -> JobStep | None:
-    """Of a retry, purge or cancel of many tasks; the oldest first: slices of several would only slow each other."""
+    """Return the next slice of the oldest unfinished bulk operation. Interleaving several would only slow each down."""
     unfinished = queries.list_unfinished_jobs(txn)
     return JobStep(unfinished[0], slice_limit(txn, unfinished[0])) if unfinished else None
 
 
 def next_dependents_step(txn: ReadTxn) -> DependentsStep | None:
-    """Tasks that wait for one with many behind it get to know what became of it. Never behind a bulk job."""
+    """Return the next slice of notifying a finished task's dependents. This never waits for a bulk operation."""
     return DependentsStep() if queries.has_workflow_work(txn) else None
 
 
 def next_key_value_expiry(txn: ReadTxn, now_ms: int) -> NotesExpire | None:
-    """now_ms: log time."""
-    end_ms = key_values.next_expiry_ms(txn)
-    return NotesExpire(limits.ADVANCE_SLICE_TASKS) if end_ms is not None and end_ms <= now_ms else None
+    """Return a command that deletes expired key-value pairs, if any have expired at log time ``now_ms``."""
+    expiry_ms = key_values.next_expiry_ms(txn)
+    return NotesExpire(limits.ADVANCE_SLICE_TASKS) if expiry_ms is not None and expiry_ms <= now_ms else None
 
 
 def next_format_upgrade(
-    machine: StateMachine, txn: ReadTxn, refusal: Callable[[int], TqError | None]
+    machine: StateMachine, txn: ReadTxn, format_error: Callable[[int], TqError | None]
 ) -> DependentsStep | None:
-    """The newest format of log entries from the start, where that takes nothing from anybody.
+    """Return a command that raises the log to the newest format, if that has no drawback for this cluster.
 
-    What a new version can do better without being asked waits in an upgraded cluster for somebody who uses it, because
-    that ends the way back to the older version. Two clusters need not wait: one that has had no task yet has nothing to
-    go back to; and one that has workflows uses them, so their better rules hold as soon as all voters know them.
+    An upgraded cluster normally keeps its format until a feature needs a newer one, because raising it prevents a
+    downgrade. Two kinds of clusters do not need to wait. One that has never had a task has nothing to preserve. One
+    that uses workflows should get their improved rules as soon as all voters support them.
 
     Args:
-        refusal: why no entry of a format may be written now (``Formats.refusal``).
+        format_error: Returns the error that prevents writing a format now, or None (``FormatGate.format_error``).
     """
     if machine.format >= FORMAT or (any(machine.name_counts.values()) and not queries.has_workflows(txn)):
         return None
-    return DependentsStep() if refusal(FORMAT) is None else None  # it wants that format, and hurts nobody
+    return (
+        DependentsStep() if format_error(FORMAT) is None else None
+    )  # This harmless command prefers the newest format.

@@ -1,10 +1,9 @@
-"""Leader only: propose the search for names of queues and types that nothing has any
-more, so that there is room for new ones.
+"""The leader's service that sweeps for unused queue and type names, to free capacity for new ones.
 
-It begins when half of the room that the last one left is used up. Not sooner: it costs a look at every task,
-and its first entry ends the way back to a version that does not know it. Such a cluster, and one that still
-has older nodes, goes on with what it has. While something waits for room (``broker/leader/name_admission.py``), it
-begins sooner.
+A sweep starts when half of the capacity that the previous sweep left is used up. It does not start earlier, because it
+scans every task, and because its first entry prevents a downgrade to a version without sweeps. A cluster that still has
+older nodes continues with its existing names. While commands are waiting for capacity (``leader/name_admission.py``),
+sweeps start sooner.
 """
 
 from __future__ import annotations
@@ -20,41 +19,49 @@ from tq.statemachine.apply import StateMachine
 from tq.statemachine.commands import NamesForget
 from tq.system import Clock
 
-ROWS_PER_COMMAND = 500  # rows, an entry
+ROWS_PER_COMMAND = 500
 COMMAND_BYTES = 16
 PAUSE_MS_MIN = 10_000
-PAUSE_FACTOR = (
-    20  # as long as the search took: at most a twentieth of the time goes into it, also when all names are in use
-)
-URGENT_PAUSE_FACTOR = 4  # the same while something waits for it
-REJECTED_PAUSE_MS = 60_000  # until a cluster with older nodes is asked again
+PAUSE_FACTOR = 20  # Pause for this multiple of a sweep's duration, so that sweeping takes at most 5% of the time.
+URGENT_PAUSE_FACTOR = 4  # The factor while commands are waiting.
+REJECTED_PAUSE_MS = 60_000  # The pause after a rejected sweep, for example because of older nodes.
 WARNING_THRESHOLD = limits.NAMES_MAX * 4 // 5
 
 
 class NameCollector:
     def __init__(
-        self, machine: Callable[[], StateMachine], clock: Clock, propose: Propose, log: Any, wanted: NameAdmission
+        self,
+        machine: Callable[[], StateMachine],
+        clock: Clock,
+        propose: Propose,
+        log: Any,
+        name_admission: NameAdmission,
     ) -> None:
         self._machine = machine
         self._clock = clock
         self._propose = propose
         self._log = log
-        self._name_admission = wanted
-        self._names_after_sweep = 0  # names behind the last search
+        self._name_admission = name_admission
+        self._names_after_sweep = 0
         self._is_in_flight = False
         self._sweep_started_ms: int | None = None
         self._paused_until_ms = self._urgent_paused_until_ms = clock.monotonic_ms()
         self._has_warned = False
 
     def run_once(self) -> None:
+        """Start or continue a sweep if one is needed and no pause is in effect."""
         self._name_admission.reject_expired()
-        rest_until_ms = self._urgent_paused_until_ms if self._name_admission else self._paused_until_ms
-        if self._is_in_flight or self._clock.monotonic_ms() < rest_until_ms:
+        paused_until_ms = self._urgent_paused_until_ms if self._name_admission else self._paused_until_ms
+        if self._is_in_flight or self._clock.monotonic_ms() < paused_until_ms:
             return
         machine = self._machine()
-        most = max(machine.name_counts.values())
-        self._warn_if_near_limit(most)
-        if self._name_admission or machine.is_sweeping or most >= (self._names_after_sweep + limits.NAMES_MAX) // 2:
+        name_count = max(machine.name_counts.values())
+        self._warn_if_near_limit(name_count)
+        if (
+            self._name_admission
+            or machine.is_sweeping
+            or name_count >= (self._names_after_sweep + limits.NAMES_MAX) // 2
+        ):
             self._propose_step()
 
     def _propose_step(self) -> None:
@@ -67,38 +74,42 @@ class NameCollector:
                 NamesForget(ROWS_PER_COMMAND),
                 ROWS_PER_COMMAND,
                 COMMAND_BYTES,
-                lambda answer, _index: self._on_applied(answer),
+                lambda result, _index: self._on_applied(result),
             )
         except (Backpressure, NotLeader):
-            return  # the next look tries again
+            return  # The next tick tries again.
         self._is_in_flight = True
 
-    def _on_applied(self, answer: object) -> None:
+    def _on_applied(self, result: object) -> None:
+        """Continue the sweep if the result is False.
+
+        Otherwise, the sweep has finished or failed, and a pause begins.
+        """
         self._is_in_flight = False
-        if answer is False:
+        if result is False:
             self._propose_step()
             return
         now_ms = self._clock.monotonic_ms()
-        began_ms, self._sweep_started_ms = self._sweep_started_ms, None
-        if isinstance(answer, TqError):  # older nodes, or another leader
+        started_ms, self._sweep_started_ms = self._sweep_started_ms, None
+        if isinstance(result, TqError):  # Some node is too old, or leadership was lost.
             self._paused_until_ms = self._urgent_paused_until_ms = now_ms + REJECTED_PAUSE_MS
             self._name_admission.on_sweep_finished(is_last=True)
         else:
-            assert began_ms is not None
+            assert started_ms is not None
             self._names_after_sweep = max(self._machine().name_counts.values())
-            took_ms = now_ms - began_ms
-            self._paused_until_ms = now_ms + max(PAUSE_MS_MIN, PAUSE_FACTOR * took_ms)
-            self._urgent_paused_until_ms = now_ms + URGENT_PAUSE_FACTOR * took_ms
+            duration_ms = now_ms - started_ms
+            self._paused_until_ms = now_ms + max(PAUSE_MS_MIN, PAUSE_FACTOR * duration_ms)
+            self._urgent_paused_until_ms = now_ms + URGENT_PAUSE_FACTOR * duration_ms
             self._name_admission.on_sweep_finished()
 
-    def _warn_if_near_limit(self, most: int) -> None:
-        """Once each time that it becomes so."""
-        is_scarce = most >= WARNING_THRESHOLD
-        if is_scarce and not self._has_warned:
+    def _warn_if_near_limit(self, name_count: int) -> None:
+        """Log a warning each time the number of names crosses the warning threshold."""
+        is_near_limit = name_count >= WARNING_THRESHOLD
+        if is_near_limit and not self._has_warned:
             self._log.warning(
                 "the number of queue or task type names is near its limit. At the limit, tasks with new names are "
                 "rejected",
                 **self._machine().name_counts,
                 limit=limits.NAMES_MAX,
             )
-        self._has_warned = is_scarce
+        self._has_warned = is_near_limit

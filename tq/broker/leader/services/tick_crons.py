@@ -1,12 +1,12 @@
-"""Leader only: when the time of a schedule has come, propose its run, with the time after it.
+"""The leader's cron service: when a schedule is due, it proposes the run together with the next run time.
 
-This is the one place that knows what an expression and a time zone mean (``tq/model/cron.py``); the state has numbers
-only, and acts on what is proposed if it means the schedule as it is (``tq/statemachine/schedules/crons.py``). So
-nothing has to be remembered here, and two nodes that both believe they lead do no harm.
+Cron expressions and time zones are interpreted outside the state machine, which stores only timestamps. It accepts a
+command only if that matches the schedule's current revision and due time. This service therefore needs no persistent
+state, and two nodes that both consider themselves the leader do no harm.
 
-*Missed* is a run that is later than the grace of its schedule: nobody led, or the cluster was down. Of those the last
-one is made up for, or none, or all; the others are counted. However late a schedule is, and whatever its grace, no more
-than CRON_MISSED_MAX runs follow each other at once.
+A run is *missed* if it is later than the schedule's grace period, for example because the cluster had no leader. The
+misfire policy catches up on the last missed run, on none, or on all. The others are only counted. However late a
+schedule is, at most ``CRON_MISSED_MAX`` runs are submitted in a row.
 """
 
 from __future__ import annotations
@@ -27,10 +27,11 @@ from tq.statemachine.schedules.crons import MOVED, REJECTED, Schedule, list_due
 from tq.statemachine.views import queries
 from tq.system import Random
 
-COMMAND_BYTES: Final = 512  # beside its task
-OPERATIONS: Final = 2  # a new task, and one that is cancelled
-DUE_TIMES_PER_COMMAND: Final = 500  # times that are looked at for a proposal
+COMMAND_BYTES: Final = 512  # Excluding the schedule's task.
+OPERATIONS: Final = 2  # A run creates one task and may cancel another.
+DUE_TIMES_PER_COMMAND: Final = 500
 CATCH_UP_RUNS: Final = {"once": 1, "skip": 0, "all": limits.CRON_MISSED_MAX}
+"""The maximum number of missed runs that each misfire policy catches up on."""
 
 
 class CronService:
@@ -42,88 +43,97 @@ class CronService:
         self._checked_index = -1
         self._first_due_ms: float = 0
         self._in_flight: set[str] = set()
-        self._unreadable: dict[str, int] = {}  # revisions, by name
-        self._missed_counts: dict[str, int] = {}  # by name, while there are more to be counted
+        self._unreadable: dict[str, int] = {}  # The revision of each schedule that this node cannot parse.
+        self._missed_counts: dict[str, int] = {}  # By schedule, until all its missed runs are counted.
 
     def run_once(self) -> None:
+        """Propose a command for each due schedule that has none in flight."""
         if self.wait_ms() > 0:
             return
         now_ms = self._replica.log_time.now_ms()
-        for one in list_due(self._replica.txn, now_ms, limits.CRON_SLICE + len(self._unreadable)):
-            if one.name in self._in_flight or self._unreadable.get(one.name) == one.revision:
+        for schedule in list_due(self._replica.txn, now_ms, limits.CRON_SLICE + len(self._unreadable)):
+            if schedule.name in self._in_flight or self._unreadable.get(schedule.name) == schedule.revision:
                 continue
             try:
-                command = next_cron_command(one, now_ms, _new_task_id(now_ms, self._random))
-            except InvalidRequest as error:  # another leader could read it
-                self._unreadable[one.name] = one.revision
+                command = next_cron_command(schedule, now_ms, _new_task_id(now_ms, self._random))
+            except InvalidRequest as error:  # An earlier leader accepted it, perhaps with newer time zone data.
+                self._unreadable[schedule.name] = schedule.revision
                 self._log.error(
                     "schedule is not running because this node cannot parse its expression or time zone",
-                    name=one.name,
+                    name=schedule.name,
                     error=error.message,
                 )
                 continue
             try:
-                self._propose(command, OPERATIONS, COMMAND_BYTES + len(one.plan.task), self._make_callback(command))
+                self._propose(
+                    command, OPERATIONS, COMMAND_BYTES + len(schedule.plan.task), self._make_callback(command)
+                )
             except (Backpressure, NotLeader):
-                return  # the next look tries again
-            self._in_flight.add(one.name)
+                return  # The next tick tries again.
+            self._in_flight.add(schedule.name)
 
     def wait_ms(self) -> float:
-        """Until the first time of all."""
+        """Return the time until the earliest schedule is due."""
         index, txn = self._replica.applied_index, self._replica.txn
-        if index != self._checked_index:  # only an applied entry changes it
+        if index != self._checked_index:  # Only an applied entry can change the due time.
             first_ms = queries.next_due_ms(txn, Timer.CRON, self._replica.machine.settings)
             self._first_due_ms = math.inf if first_ms is None else first_ms
             self._checked_index = index
         return max(0, self._first_due_ms - self._replica.log_time.now_ms())
 
     def _make_callback(self, command: CronTick | CronMove) -> Callable[[object, int], None]:
-        def done(answer: object, _index: int) -> None:
+        """Return the callback that logs a command's missed or rejected runs and continues with the next schedules."""
+
+        def done(result: object, _index: int) -> None:
             self._in_flight.discard(command.name)
-            if answer == MOVED and isinstance(command, CronMove):
+            if result == MOVED and isinstance(command, CronMove):
                 self._missed_counts[command.name] = self._missed_counts.get(command.name, 0) + command.missed
             if isinstance(command, CronTick) or command.next is None or command.next > self._replica.log_time.now_ms():
                 missed = self._missed_counts.pop(command.name, 0)
                 if missed:
                     self._log.warning("schedule missed runs", name=command.name, missed=missed)
-            if answer == REJECTED:
+            if result == REJECTED:
                 self._log.warning("scheduled run was rejected. Run `tq cron list` for the reason", name=command.name)
-            if not self._in_flight and not isinstance(answer, TqError):
+            if not self._in_flight and not isinstance(result, TqError):
                 self.run_once()
 
         return done
 
 
-def next_cron_command(one: Schedule, now_ms: int, id: bytes) -> CronTick | CronMove:
-    """What is to happen to a schedule that is due. Raises InvalidRequest: this node does not know its time zone."""
-    plan, time_ms = one.plan, one.next_ms
+def next_cron_command(schedule: Schedule, now_ms: int, id: bytes) -> CronTick | CronMove:
+    """Return the command for a due schedule: a run (``CronTick``), or a skip to a later time (``CronMove``).
+
+    Raises:
+        InvalidRequest: This node cannot parse the schedule's expression or time zone.
+    """
+    plan, time_ms = schedule.plan, schedule.next_ms
     assert time_ms is not None
     times = cron.get_timetable(plan.expression, plan.zone, plan.start_ms, plan.end_ms)
-    if not one.is_next_known:
-        return CronMove(one.name, one.revision, time_ms, times.next_after(time_ms), 0)
+    if not schedule.is_next_known:
+        return CronMove(schedule.name, schedule.revision, time_ms, times.next_after(time_ms), 0)
     leap = times.skip_ahead(time_ms, now_ms, DUE_TIMES_PER_COMMAND)
     if leap is not None:
-        return CronMove(one.name, one.revision, time_ms, *leap)
-    come = [time_ms]
+        return CronMove(schedule.name, schedule.revision, time_ms, *leap)
+    due_times = [time_ms]
     next_ms = times.next_after(time_ms)
-    while next_ms is not None and next_ms <= now_ms and len(come) < DUE_TIMES_PER_COMMAND:
-        come.append(next_ms)
+    while next_ms is not None and next_ms <= now_ms and len(due_times) < DUE_TIMES_PER_COMMAND:
+        due_times.append(next_ms)
         next_ms = times.next_after(next_ms)
-    missed = bisect.bisect_left(come, now_ms - plan.grace_ms)
-    is_one_due = missed < len(come) or (next_ms is not None and next_ms <= now_ms)
-    made_up_for = 0 if plan.misfire == "once" and is_one_due else CATCH_UP_RUNS[plan.misfire]
-    left_out = max(missed - made_up_for, len(come) - limits.CRON_MISSED_MAX)
-    if left_out > 0:
-        return CronMove(one.name, one.revision, time_ms, [*come, next_ms][left_out], left_out)
-    return CronTick(one.name, one.revision, time_ms, [*come, next_ms][1], id)
+    missed = bisect.bisect_left(due_times, now_ms - plan.grace_ms)
+    has_timely_run = missed < len(due_times) or (next_ms is not None and next_ms <= now_ms)
+    catch_up_count = 0 if plan.misfire == "once" and has_timely_run else CATCH_UP_RUNS[plan.misfire]
+    skipped = max(missed - catch_up_count, len(due_times) - limits.CRON_MISSED_MAX)
+    if skipped > 0:
+        return CronMove(schedule.name, schedule.revision, time_ms, [*due_times, next_ms][skipped], skipped)
+    return CronTick(schedule.name, schedule.revision, time_ms, [*due_times, next_ms][1], id)
 
 
 def _new_task_id(now_ms: int, random: Random) -> bytes:
-    """UUIDv7, as clients make them: tasks are listed in the order of their ids."""
-    chance = int.from_bytes(random.bytes(10), "big")
-    return (now_ms << 80 | 7 << 76 | (chance >> 62 & 0xFFF) << 64 | 2 << 62 | chance & (1 << 62) - 1).to_bytes(
-        16, "big"
-    )
+    """Return a UUIDv7, like the IDs that clients generate, because tasks are listed in the order of their IDs."""
+    random_bits = int.from_bytes(random.bytes(10), "big")
+    return (
+        now_ms << 80 | 7 << 76 | (random_bits >> 62 & 0xFFF) << 64 | 2 << 62 | random_bits & (1 << 62) - 1
+    ).to_bytes(16, "big")
 
 
 assert limits.CRON_MISSED_MAX < DUE_TIMES_PER_COMMAND
