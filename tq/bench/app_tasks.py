@@ -1,4 +1,4 @@
-"""The same work through the front door, ``tq worker tq.bench.app_tasks``: arguments by name, JSON, a checked result."""
+"""The benchmark's ``@app.task`` workload, which adds named arguments, JSON serialization and result validation."""
 
 from __future__ import annotations
 

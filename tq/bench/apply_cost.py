@@ -1,8 +1,7 @@
-"""What applying costs: µs a task for submit, claim and report, on each store.
-``python -m tq.bench.apply_cost [tasks]``.
+"""Measures the state machine's time per task on each store: ``python -m tq.bench.apply_cost [TASKS]``.
 
-The budget is 20 µs over the three (LMDB). Each figure is the best of the rounds, because a busy machine only adds.
-``--profile`` prints where the time of one round goes, on LMDB.
+The target for submit, claim and report together is 20 µs on LMDB. Each figure is the best of several rounds, because
+background load can only add time. ``--profile`` profiles one round on LMDB.
 """
 
 from __future__ import annotations
@@ -28,11 +27,11 @@ CLAIM_BATCH = 100
 ROUNDS = 5
 SESSION = b"bench-session-01"
 START_MS = 1_700_000_000_000
-CHECKPOINT_ENTRIES = 40  # a checkpoint now and then, not timed, as in a broker
+CHECKPOINT_ENTRIES = 40  # Checkpoint regularly, as a broker does. Checkpoints are not timed.
 
 
 class ApplyBenchmark:
-    """One store, one machine, and the time spent in ``apply`` by kind of entry."""
+    """Applies commands to a state machine on one store, and times them by kind."""
 
     def __init__(self, store: Store, monotonic_s: Callable[[], float]) -> None:
         self._store = store
@@ -43,12 +42,12 @@ class ApplyBenchmark:
         self._apply("session", c.SessionOpen(SESSION, "bench", ["echo"], ["default"]))
 
     def run_round(self, number: int, tasks: int) -> dict[str, float]:
-        """µs a task, by kind."""
+        """Submit, claim and complete ``tasks`` tasks. Returns the microseconds per task for each kind of command."""
         self.spent_s.clear()
         ids = [START_MS.to_bytes(6, "big") + number.to_bytes(4, "big") + n.to_bytes(6, "big") for n in range(tasks)]
         specs = [encode(Spec(id, "echo", b"x" * 100)) for id in ids]
-        for at in range(0, tasks, SUBMIT_BATCH):
-            self._apply("submit", c.Submit(specs[at : at + SUBMIT_BATCH]))
+        for start in range(0, tasks, SUBMIT_BATCH):
+            self._apply("submit", c.Submit(specs[start : start + SUBMIT_BATCH]))
         while grants := self._apply("claim", c.Claim(SESSION, self._index, [], CLAIM_BATCH)):
             assert isinstance(grants, list)
             items = [[grant[0][2:18], grant[3], 0, ["text/plain", b"ok"]] for grant in grants]
@@ -56,17 +55,19 @@ class ApplyBenchmark:
         return {kind: spent_s * 1e6 / tasks for kind, spent_s in self.spent_s.items()}
 
     def _apply(self, kind: str, command: c.Command) -> object:
+        """Apply one command, add its duration to ``kind``, and return its result."""
         self._index += 1
         data = encode_entry(START_MS + self._index, [command])
-        began_s = self._monotonic_s()
+        started_s = self._monotonic_s()
         applied = self._machine.apply(self._index, data)
-        self.spent_s[kind] = self.spent_s.get(kind, 0) + self._monotonic_s() - began_s
+        self.spent_s[kind] = self.spent_s.get(kind, 0) + self._monotonic_s() - started_s
         if self._index % CHECKPOINT_ENTRIES == 0:
             self._store.checkpoint(self._index)
         return applied.responses[0]
 
 
 def measure_best(bench: ApplyBenchmark, tasks: int) -> dict[str, float]:
+    """Return the lowest time per task for each kind of command over several rounds."""
     rounds = [bench.run_round(number, tasks) for number in range(ROUNDS)]
     return {kind: min(row[kind] for row in rounds) for kind in rounds[0]}
 
@@ -86,17 +87,17 @@ def main(arguments: list[str]) -> None:
     numbers = [argument for argument in arguments if argument.isdigit()]
     tasks = int(numbers[0]) if numbers else TASKS_DEFAULT
     monotonic_s = RealClock().monotonic_s
-    with open_stores() as found:
+    with open_stores() as stores:
         if "--profile" in arguments:
-            bench = ApplyBenchmark(found["lmdb"], monotonic_s)
+            bench = ApplyBenchmark(stores["lmdb"], monotonic_s)
             with cProfile.Profile() as profile:
                 bench.run_round(0, tasks)
             pstats.Stats(profile).sort_stats("tottime").print_stats(25)
             return
-        for name, store in found.items():
+        for name, store in stores.items():
             figures = measure_best(ApplyBenchmark(store, monotonic_s), tasks)
-            shown = "  ".join(f"{kind} {figure:5.2f}" for kind, figure in figures.items())
-            print(f"{name:7} µs per task: {shown}  total {sum(figures.values()):5.2f}")
+            summary = "  ".join(f"{kind} {figure:5.2f}" for kind, figure in figures.items())
+            print(f"{name:7} µs per task: {summary}  total {sum(figures.values()):5.2f}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Facts of this machine that a figure is worth nothing without."""
+"""Describes and measures the host machine, without which benchmark results cannot be interpreted."""
 
 from __future__ import annotations
 
@@ -23,9 +23,13 @@ LIBRARIES = ("tq", "trio", "cbor2", "lmdb", "pysyncobj")
 
 @attrs.frozen
 class HostInfo:
-    """python_step_ns: one step of a fixed loop: what this interpreter makes of this processor just now.
-    sync: times of a small write and fdatasync. busy_before: percent of all cores, by others, over a second.
-    is_realtime: as under ``chrt``, which keeps other work from disturbing.
+    """The hardware and software that a benchmark ran on. The field names appear in ``tq bench --json``.
+
+    Attributes:
+        python_step_ns: The time per iteration of a fixed calibration loop, which reflects interpreter and CPU speed.
+        sync: The latency of a small write followed by fdatasync.
+        busy_before: The percentage of all cores that was in use just before the run.
+        is_realtime: Whether the process has real-time priority (``chrt``), which shields it from other processes.
     """
 
     cores: int
@@ -51,7 +55,7 @@ class HostInfo:
 
 
 def gather(folder: Path, syncs: int = 200, busy_seconds: float = 1.0) -> HostInfo:
-    """Look at this machine; the disk is the one of ``folder``."""
+    """Inspect this machine, measuring the disk that contains ``folder``."""
     return HostInfo(
         cores=len(os.sched_getaffinity(0)),
         memory_gb=psutil.virtual_memory().total / 1e9,
@@ -67,14 +71,17 @@ def gather(folder: Path, syncs: int = 200, busy_seconds: float = 1.0) -> HostInf
 
 
 def _measure_loop_ns() -> float:
-    """The best of some rounds. How an interpreter was built makes a third of its speed, a shared host more."""
+    """Time the calibration loop, best of several rounds.
+
+    An interpreter's build options can change its speed by a third, and a shared host by more.
+    """
     times = []
     for _ in range(CALIBRATION_ROUNDS):
-        kept: dict[int, tuple[int, str]] = {}
-        begun = time.perf_counter()
+        table: dict[int, tuple[int, str]] = {}
+        started = time.perf_counter()
         for number in range(CALIBRATION_LOOPS):
-            kept[number & 7] = (number, str(number))
-        times.append(time.perf_counter() - begun)
+            table[number & 7] = (number, str(number))
+        times.append(time.perf_counter() - started)
     return min(times) / CALIBRATION_LOOPS * 1e9
 
 
@@ -86,15 +93,16 @@ def _read_cpu_model() -> str:
 
 
 def _measure_syncs(path: Path, count: int) -> list[float]:
+    """Return the durations in seconds of ``count`` small synced writes."""
     block = b"\xa5" * SYNC_BYTES
     times = []
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     try:
         for _ in range(count):
-            begun = time.perf_counter()
+            started = time.perf_counter()
             os.write(descriptor, block)
             os.fdatasync(descriptor)
-            times.append(time.perf_counter() - begun)
+            times.append(time.perf_counter() - started)
     finally:
         os.close(descriptor)
         path.unlink()
@@ -102,7 +110,7 @@ def _measure_syncs(path: Path, count: int) -> list[float]:
 
 
 def read_memory_mb(pid: int) -> tuple[float, float]:
-    """Anonymous and resident memory of a process in MB. Mapped pages of the store count in the second alone."""
+    """Return a process's anonymous and resident memory in MB. Only the latter includes the store's mapped pages."""
     fields = {}
     for line in Path(f"/proc/{pid}/status").read_text("ascii").splitlines():
         name, _, value = line.partition(":")
@@ -112,27 +120,29 @@ def read_memory_mb(pid: int) -> tuple[float, float]:
 
 
 class BackgroundLoad:
-    """How much of the machine's processors goes to work that is not ours."""
+    """Measures the share of the machine's CPU that processes outside the benchmark use."""
 
-    def __init__(self, look: Callable[[], tuple[float, float]] | None = None) -> None:
-        self._read_cpu_use = look or read_cpu_use
+    def __init__(self, read_use: Callable[[], tuple[float, float]] | None = None) -> None:
+        self._read_cpu_use = read_use or read_cpu_use
         self._last_sample = self._read_cpu_use()
         self._percent = 0.0
 
     def sample_percent(self) -> float:
-        """Of all cores, since the last call. Called again at once: the same."""
-        total, others = self._read_cpu_use()
+        """Return the percentage of all cores used since the last sample, or the previous value if that was too
+        recent.
+        """
+        total, background = self._read_cpu_use()
         if total - self._last_sample[0] > SAMPLE_SECONDS_MIN:
-            share = (others - self._last_sample[1]) / (total - self._last_sample[0])
+            share = (background - self._last_sample[1]) / (total - self._last_sample[0])
             self._percent = min(100.0, max(0.0, share * 100))
-            self._last_sample = total, others
+            self._last_sample = total, background
         return self._percent
 
 
 def read_cpu_use() -> tuple[float, float]:
-    """Processor seconds of this machine since it started, used or idle; and those that others used.
+    """Return the machine's total CPU seconds since boot (busy and idle), and those used by other processes.
 
-    Ours are this process and those of its children that have ended.
+    This process and its exited children do not count as other processes.
     """
     machine, own = psutil.cpu_times(), os.times()
     used = machine.user + machine.nice + machine.system + machine.irq + machine.softirq + machine.steal
@@ -140,6 +150,6 @@ def read_cpu_use() -> tuple[float, float]:
 
 
 def read_cpu_seconds(pid: int) -> float:
-    """User and system time that a process has used."""
+    """Return a process's user and system CPU time."""
     times = psutil.Process(pid).cpu_times()
     return float(times.user + times.system)

@@ -1,9 +1,9 @@
-"""Load generators: processes of their own that submit for a given time and print one JSON document of what came of it.
+"""Load generator processes, which send requests for a fixed time and print their results as JSON.
 
-``singles`` speaks the protocol by hand over many sockets from one thread, so that what is measured is the broker
-and not 64 client threads. The others use the client as users do. Each says when it is ready and waits for a file
-with the moment of the common start, so that starting Python is in no figure, however busy the machine is; all count
-what was answered inside their time.
+The ``singles`` load speaks the wire protocol directly over many sockets from one thread, so that it measures the broker
+rather than 64 client threads. The other loads use the normal client. Each generator reports that it is ready and then
+waits for a gate file that contains the common start time, so Python's startup is never measured. Every load function
+returns the number of tasks and the duration of each request.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ BACKLOG_POLL_SECONDS = 0.002
 
 @attrs.frozen
 class LoadPlan:
-    """What a generator was asked for."""
+    """A load generator's command-line options."""
 
     address: str
     type: str
@@ -50,7 +50,7 @@ class LoadPlan:
     priority: int
 
     def wait_for_start(self) -> float:
-        """Say that all is ready, wait for the common start (see ``Bed.go``); the moment of the end."""
+        """Report readiness and wait for the start time (see ``BenchCluster.start_load``). Returns the end time."""
         print(READY, flush=True)
         while not self.gate.exists():
             time.sleep(GATE_POLL_SECONDS)
@@ -72,51 +72,61 @@ def main() -> None:
     parser.add_argument("--connections", type=int, default=64)
     parser.add_argument("--payload-bytes", type=int, default=100)
     parser.add_argument("--priority", type=int, default=150)
-    o = parser.parse_args()
-    payload = b"x" * o.payload_bytes
-    plan = LoadPlan(o.address, o.type, o.gate, o.seconds, o.batch, o.connections, payload, o.priority)
-    tasks, times = KINDS[o.kind](plan)
+    options = parser.parse_args()
+    payload = b"x" * options.payload_bytes
+    plan = LoadPlan(
+        options.address,
+        options.type,
+        options.gate,
+        options.seconds,
+        options.batch,
+        options.connections,
+        payload,
+        options.priority,
+    )
+    tasks, times = KINDS[options.kind](plan)
     print(json.dumps({"tasks": tasks, "seconds": plan.seconds, **attrs.asdict(summarize_latencies(times))}))
 
 
 def submit_singly(plan: LoadPlan) -> tuple[int, list[float]]:
-    """One blocking client, one task a call."""
+    """Submit one task per request from one blocking client."""
     with Client(plan.address) as client:
         client.stats()
         return _time_calls(plan, lambda: client.submit(plan.type, plan.payload, priority=plan.priority))
 
 
 def read_singly(plan: LoadPlan) -> tuple[int, list[float]]:
-    """One blocking client that looks at one task again and again."""
+    """Read the same task repeatedly from one blocking client."""
     with Client(plan.address) as client:
         task = client.submit(plan.type, plan.payload)
         return _time_calls(plan, lambda: client.get(task.id, parts=0))
 
 
 def _time_calls(plan: LoadPlan, call: Callable[[], object]) -> tuple[int, list[float]]:
+    """Repeat ``call`` for the planned duration, and return the number of calls and their durations."""
     times = []
     end = plan.wait_for_start()
-    while (begun := time.perf_counter()) and time.monotonic() < end:
+    while (started := time.perf_counter()) and time.monotonic() < end:
         call()
-        times.append(time.perf_counter() - begun)
+        times.append(time.perf_counter() - started)
     return len(times), times
 
 
 def submit_batches(plan: LoadPlan) -> tuple[int, list[float]]:
-    """One blocking client, a batch a call, as fast as it is answered."""
+    """Submit batches from one blocking client as fast as the broker responds."""
     times = []
     with Client(plan.address) as client:
         client.stats()
         end = plan.wait_for_start()
         while time.monotonic() < end:
-            begun = time.perf_counter()
+            started = time.perf_counter()
             client.submit_many(build_specs(plan))
-            times.append(time.perf_counter() - begun)
+            times.append(time.perf_counter() - started)
     return len(times) * plan.batch, times
 
 
 def feed(plan: LoadPlan) -> tuple[int, list[float]]:
-    """As ``many``, but no more than a few thousand tasks wait: what workers do is the measure."""
+    """Submit batches while keeping the backlog below a few thousand tasks, so that the workers set the pace."""
     with Client(plan.address) as client:
         return _feed(plan, client, lambda: client.submit_many(build_specs(plan)))
 
@@ -125,23 +135,23 @@ def _feed(plan: LoadPlan, client: Client, submit: Callable[[], object]) -> tuple
     times = []
     client.stats()
     end = plan.wait_for_start()
-    base = count_pending(client)
+    initial_backlog = count_pending(client)
     while time.monotonic() < end:
-        begun = time.perf_counter()
+        started = time.perf_counter()
         submit()
-        times.append(time.perf_counter() - begun)
-        while len(times) % BACKLOG_CHECK_BATCHES == 0 and count_pending(client) - base > BACKLOG_MAX:
+        times.append(time.perf_counter() - started)
+        while len(times) % BACKLOG_CHECK_BATCHES == 0 and count_pending(client) - initial_backlog > BACKLOG_MAX:
             if time.monotonic() > end:
                 break
-            time.sleep(BACKLOG_POLL_SECONDS)  # to ask without a pause would take a core from what is measured
+            time.sleep(BACKLOG_POLL_SECONDS)  # Polling without a pause would take a core from the benchmark.
     return len(times) * plan.batch, times
 
 
-# ---- through the front door ------------------------------------------------------------------------
+# ---- loads that use @app.task ----------------------------------------------------------------------
 
 
 def submit_singly_with_app(plan: LoadPlan) -> tuple[int, list[float]]:
-    """As ``one``: a task with two arguments, of as many bytes."""
+    """Like ``submit_singly``, but through ``@app.task`` with a payload of similar size."""
     text = plan.payload.decode()
     app.brokers = plan.address
     with app:
@@ -150,7 +160,7 @@ def submit_singly_with_app(plan: LoadPlan) -> tuple[int, list[float]]:
 
 
 def feed_with_app(plan: LoadPlan) -> tuple[int, list[float]]:
-    """As ``feed``."""
+    """Like ``feed``, but through ``@app.task``."""
     text = plan.payload.decode()
     app.brokers = plan.address
     with app:
@@ -162,7 +172,7 @@ def build_specs(plan: LoadPlan) -> list[TaskSpec]:
 
 
 def count_pending(client: Client) -> int:
-    """Tasks of all queues that are ready."""
+    """Return the number of pending tasks in all queues."""
     return sum(queue.pending_total for queue in client.queues())
 
 
@@ -170,6 +180,8 @@ def count_pending(client: Client) -> int:
 
 
 class _Connection:
+    """A minimal non-blocking protocol connection with one request in flight."""
+
     def __init__(self, address: str) -> None:
         host, _, port = address.rpartition(":")
         self.socket = socket.create_connection((host, int(port)))
@@ -180,12 +192,12 @@ class _Connection:
         self.wait_frame(messages.HelloReply.TYPE)
         self.socket.setblocking(False)
 
-    def submit(self, raw: bytes, rid: int) -> None:
+    def submit(self, encoded_spec: bytes, request_id: int) -> None:
         self.sent_at = time.perf_counter()
-        self._send(messages.SubmitTask.TYPE, [rid, [raw], False])
+        self._send(messages.SubmitTask.TYPE, [request_id, [encoded_spec], False])
 
     def receive(self) -> bytes | None:
-        """The next whole frame (type and body), if it is there."""
+        """Read the available data and return the next complete frame (type and body), or None."""
         try:
             data = self.socket.recv(RECEIVE_BYTES)
         except BlockingIOError:
@@ -220,17 +232,17 @@ class _Connection:
 
 
 def submit_over_many_connections(plan: LoadPlan) -> tuple[int, list[float]]:
-    """Many connections, each with one task in flight."""
+    """Keep one single-task submission in flight on each of many connections."""
     connections = [_Connection(plan.address.partition(",")[0]) for _ in range(plan.connections)]
     tasks = iter_encoded_specs(plan)
     times: list[float] = []
-    rids = itertools.count(1)
+    request_ids = itertools.count(1)
     with selectors.DefaultSelector() as selector:
         for connection in connections:
             selector.register(connection.socket, selectors.EVENT_READ, connection)
         end = plan.wait_for_start()
         for connection in connections:
-            connection.submit(next(tasks), next(rids))
+            connection.submit(next(tasks), next(request_ids))
         while time.monotonic() < end:
             for key, _events in selector.select(1.0):
                 connection = key.data
@@ -239,7 +251,7 @@ def submit_over_many_connections(plan: LoadPlan) -> tuple[int, list[float]]:
                     continue
                 times.append(time.perf_counter() - connection.sent_at)
                 _check_created(frame)
-                connection.submit(next(tasks), next(rids))
+                connection.submit(next(tasks), next(request_ids))
     for connection in connections:
         connection.socket.close()
     return len(times), times
@@ -252,7 +264,7 @@ def _check_created(frame: bytes) -> None:
 
 
 def iter_encoded_specs(plan: LoadPlan) -> Iterator[bytes]:
-    """Encoded tasks with ids in order of time, as the client makes them."""
+    """Yield encoded task specs with time-ordered IDs, like those that the client generates."""
     base = uuid.uuid4().int & ((1 << 60) - 1)
     for number in itertools.count():
         value = ((time.time_ns() // 1_000_000) << 80) | (7 << 76) | (2 << 62) | ((base + number) & ((1 << 62) - 1))

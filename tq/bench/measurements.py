@@ -1,4 +1,4 @@
-"""What a scenario measured, and the arithmetic of it."""
+"""Benchmark results, and the statistics and formatting for them."""
 
 from __future__ import annotations
 
@@ -10,11 +10,16 @@ import attrs
 
 @attrs.frozen
 class Measurement:
-    """One measured thing: what, the figure with its unit, the budget in the same words, and what else was seen.
+    """One benchmark result. The field names appear in ``tq bench --json``.
 
-    value: in ``unit``; None: not measured, the note says why. budget: None where none is set. better: which side of
-    the budget is good. without: the same without what the line is about, measured beside it. others: percent of all
-    cores that other work of the machine took meanwhile. is_headline: it stands on the page of figures, too.
+    Attributes:
+        what: The label.
+        value: The result in ``unit``, or None if it was not measured. ``note`` then gives the reason.
+        budget: The target, or None if there is none.
+        better: Whether a ``higher`` or ``lower`` value is better.
+        others: The percentage of all cores that other processes used during the measurement.
+        is_headline: Whether the result is included in docs/performance.md.
+        without: The baseline, measured without the feature under test.
     """
 
     scenario: str
@@ -30,7 +35,7 @@ class Measurement:
 
     @property
     def meets_budget(self) -> bool | None:
-        """Within its budget; None where none is set, or nothing was measured."""
+        """Whether the target was met, or None if there is no target or no value."""
         if self.budget is None or self.value is None:
             return None
         return self.value >= self.budget if self.better == "higher" else self.value <= self.budget
@@ -38,7 +43,7 @@ class Measurement:
 
 @attrs.frozen
 class LatencySummary:
-    """Of a list of times in seconds, in ms."""
+    """The count and percentiles of a list of durations."""
 
     count: int
     p50_ms: float
@@ -47,7 +52,7 @@ class LatencySummary:
 
 
 def summarize_latencies(seconds: Sequence[float]) -> LatencySummary:
-    """Nearest-rank percentiles. ValueError for no times."""
+    """Return the nearest-rank percentiles of durations in seconds. Raises ``ValueError`` if there are none."""
     if not seconds:
         raise ValueError("nothing was measured")
     ordered = sorted(seconds)
@@ -57,12 +62,12 @@ def summarize_latencies(seconds: Sequence[float]) -> LatencySummary:
 
 
 def get_percentile(ordered: Sequence[float], share: float) -> float:
-    """The smallest value that at least ``share`` of all are not above."""
+    """Return the smallest value that is greater than or equal to at least ``share`` of the sorted values."""
     return ordered[max(0, math.ceil(share * len(ordered)) - 1)]
 
 
 def format_figure(value: float) -> str:
-    """Three figures are enough for a person: 43,300 · 62.1 · 0.33."""
+    """Format a value with about three significant digits, such as 43,300, 62.1 or 0.33."""
     if value >= 1_000:
         digits = 3 - len(str(int(value)))
         return f"{round(value, digits):,.0f}"

@@ -1,8 +1,8 @@
-"""A listener that is no broker: what connections cost the machine that holds them
-and those that make them, whoever listens.
+"""A trivial TCP listener that is the baseline for the connection flood benchmark.
 
-It lets in as many strangers as a broker does, for their senders shall have the same to do, and closes the others. Of
-each it reads once and closes; one that says nothing stays until there are too many.
+It admits unauthenticated connections at the same rate as a broker and closes the rest, so that the flood generator does
+the same work in both cases. It closes a connection after one read. A silent connection stays open until the connection
+limit evicts it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ RECEIVE_BYTES: Final = 4_096
 
 
 class NullListener:
-    """Leave its ``with`` block to end it."""
+    """A context manager that serves on a free loopback port in a background thread."""
 
     def __init__(self) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=limits.BACKLOG)
@@ -41,8 +41,9 @@ class NullListener:
         self._listener.close()
 
     def _serve(self) -> None:
-        held: dict[socket.socket, None] = {}  # the oldest first
-        room, seen_s = float(limits.HANDSHAKES_MAX), time.monotonic()
+        """Accept connections at the rate of a token bucket, and close each one as soon as it sends data."""
+        held: dict[socket.socket, None] = {}  # An ordered set, oldest first.
+        tokens, refilled_s = float(limits.HANDSHAKES_MAX), time.monotonic()
         with selectors.DefaultSelector() as selector:
 
             def close(sock: socket.socket) -> None:
@@ -56,13 +57,13 @@ class NullListener:
                     _read(key.fileobj)
                     close(key.fileobj)
                 now_s = time.monotonic()
-                room = min(limits.HANDSHAKES_MAX, room + (now_s - seen_s) * limits.HANDSHAKES_PER_S)
-                seen_s = now_s
+                tokens = min(limits.HANDSHAKES_MAX, tokens + (now_s - refilled_s) * limits.HANDSHAKES_PER_S)
+                refilled_s = now_s
                 while sock := self._accept():
-                    if room < 1:
+                    if tokens < 1:
                         sock.close()
                         continue
-                    room -= 1
+                    tokens -= 1
                     if len(held) == limits.HANDSHAKES_MAX:
                         close(next(iter(held)))
                     held[sock] = None
@@ -83,4 +84,4 @@ def _read(sock: socket.socket) -> None:
     try:
         sock.recv(RECEIVE_BYTES)
     except OSError:
-        pass  # its sender is gone
+        pass  # The peer has already disconnected.

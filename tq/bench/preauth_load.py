@@ -1,8 +1,7 @@
-"""Connections of strangers, beside which a client with a key works: a process of
-its own that opens them at an even pace.
+"""A process that floods the benchmark's broker with unauthenticated connections at a steady rate.
 
-A connection is held until the broker closes it, so of those that come there are soon as many as the broker bears. They
-cost their sender next to nothing, as an attacker would have it; only who guesses keys has to shake hands.
+Each connection stays open until the broker closes it, so the broker's connection limit is soon reached. Like a real
+flood, the connections cost the sender almost nothing. Only key guessing needs a full TLS handshake.
 """
 
 from __future__ import annotations
@@ -27,10 +26,7 @@ GARBAGE_BYTES: Final = 512
 
 
 class PreauthLoad:
-    """
-    Args:
-        address: of a broker on this machine that speaks TLS.
-    """
+    """Opens unauthenticated connections to ``address``, a TLS broker on this machine."""
 
     def __init__(self, address: str) -> None:
         host, _, port = address.rpartition(":")
@@ -42,35 +38,37 @@ class PreauthLoad:
         self._client_hello = self._begin_handshake()
 
     def _begin_handshake(self) -> bytes:
-        """One for all: to make another costs as much as to answer it."""
-        said = ssl.MemoryBIO()
+        """Return a TLS ClientHello.
+
+        All connections reuse it, because creating one costs as much as responding to it.
+        """
+        outgoing = ssl.MemoryBIO()
         try:
-            self._context.wrap_bio(ssl.MemoryBIO(), said).do_handshake()
+            self._context.wrap_bio(ssl.MemoryBIO(), outgoing).do_handshake()
         except ssl.SSLWantReadError:
             pass
-        return said.read()
+        return outgoing.read()
 
     async def run(self, kind: str, count: int, seconds: float) -> None:
-        """``count`` of them, spread over ``seconds``; those that are left then are closed, or do
-        not come where this machine is too slow."""
-        visit = KINDS[kind]
-        begun = trio.current_time()
+        """Open ``count`` connections evenly over ``seconds``, and then close them all. A slow machine opens fewer."""
+        behaviour = KINDS[kind]
+        started = trio.current_time()
         async with trio.open_nursery() as nursery:
             for number in range(count):
-                await trio.sleep_until(begun + seconds * number / count)
-                if trio.current_time() > begun + seconds:
+                await trio.sleep_until(started + seconds * number / count)
+                if trio.current_time() > started + seconds:
                     break
-                nursery.start_soon(self._connect, visit)
-            await trio.sleep_until(begun + seconds)
+                nursery.start_soon(self._connect, behaviour)
+            await trio.sleep_until(started + seconds)
             nursery.cancel_scope.cancel()
 
-    async def _connect(self, visit: Callable[[PreauthLoad, trio.SocketStream], Awaitable[None]]) -> None:
+    async def _connect(self, behaviour: Callable[[PreauthLoad, trio.SocketStream], Awaitable[None]]) -> None:
         try:
             with trio.socket.socket() as sock:
                 await sock.connect(self._address)
-                await visit(self, trio.SocketStream(sock))
+                await behaviour(self, trio.SocketStream(sock))
         except (OSError, ssl.SSLError, trio.BrokenResourceError, trio.ClosedResourceError):
-            pass  # it was thrown out, which is what it came for
+            pass  # The broker is expected to drop these connections.
 
     async def stay_silent(self, stream: trio.SocketStream) -> None:
         await _read_until_closed(stream)
@@ -84,16 +82,15 @@ class PreauthLoad:
         await _read_until_closed(stream)
 
     async def guess_key(self, stream: trio.SocketStream) -> None:
-        inside = trio.SSLStream(stream, self._context, https_compatible=True)
+        tls_stream = trio.SSLStream(stream, self._context, https_compatible=True)
         hello = m.Hello(
             1, m.PROTOCOL_VERSION, m.PROTOCOL_VERSION, "guest", auth=["key", api_keys.new(self._random).text]
         )
-        await inside.send_all(ClientConnection().send(hello))
-        await _read_until_closed(inside)
+        await tls_stream.send_all(ClientConnection().send(hello))
+        await _read_until_closed(tls_stream)
 
 
 async def _read_until_closed(stream: trio.abc.Stream) -> None:
-    """Until the end."""
     while await stream.receive_some(RECEIVE_BYTES):
         pass
 
@@ -107,9 +104,9 @@ KINDS: Final = {
 
 
 def raise_descriptor_limit() -> None:
-    """Each connection needs one."""
+    """Raise the open file limit to its maximum, because each connection needs a descriptor."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    with suppress(OSError, ValueError):  # some systems allow less than they say
+    with suppress(OSError, ValueError):  # Some systems reject their own reported hard limit.
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
@@ -121,9 +118,9 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, required=True)
     options = parser.parse_args()
     raise_descriptor_limit()
-    strangers = PreauthLoad(options.address)
+    load = PreauthLoad(options.address)
     print(READY, flush=True)
-    trio.run(strangers.run, options.kind, options.count, options.seconds)
+    trio.run(load.run, options.kind, options.count, options.seconds)
 
 
 if __name__ == "__main__":

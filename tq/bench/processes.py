@@ -1,8 +1,8 @@
-"""Real processes on this machine: a broker and workers as a user starts them, that always end.
+"""Starts real brokers and workers on this machine, and makes sure that they are stopped.
 
-Used by the benchmark, the demo, the torture run and the tests of real processes. ``Ground`` is one temporary
-folder with all that runs in it; leaving its ``with`` block kills what still runs (each process has a process
-group of its own, so its children go with it) and removes the folder, unless ``keep`` was called.
+The benchmark, the demo, the torture run and the integration tests use this module. A ``Sandbox`` is a temporary
+directory with the processes that run in it. Leaving its ``with`` block kills them and deletes the directory, unless
+``keep`` was called. Each process has its own process group, so its children are killed too.
 """
 
 from __future__ import annotations
@@ -41,14 +41,15 @@ Settings = Mapping[str, Mapping[str, Any]]
 
 
 class ProcessFailed(Exception):
-    """A process ended, or did not become ready; the message has the end of its log."""
+    """A process exited unexpectedly or timed out. The message includes the end of its log."""
 
 
 class Process:
-    """One process that can be started again after its end. Its output goes to one log, over all its lives.
+    """A restartable child process. The output of all its runs goes to one log file.
 
     Attributes:
-        environ: of its next life.
+        environ: The environment for the next start.
+        starts: How often the process has been started.
     """
 
     def __init__(self, name: str, argv: Sequence[str], folder: Path, environ: Mapping[str, str] | None = None) -> None:
@@ -63,7 +64,7 @@ class Process:
 
     @property
     def pid(self) -> int:
-        """Of the present or last life. AssertionError before the first start."""
+        """The process ID of the current or most recent run. The process must have been started."""
         assert self._process is not None, f"{self.name} was never started"
         return self._process.pid
 
@@ -91,7 +92,7 @@ class Process:
         self.starts += 1
 
     def kill(self) -> None:
-        """kill -9, and wait for the end. Its children are left to notice by themselves, as after a real crash."""
+        """Send SIGKILL and wait for the process to exit. Its children are not killed, as in a real crash."""
         if self.alive:
             os.kill(self.pid, signal.SIGKILL)
             self.wait(EXIT_SECONDS_MAX)
@@ -105,11 +106,11 @@ class Process:
         self._paused = False
 
     def terminate(self) -> None:
-        """SIGTERM: ask for a graceful end; does not wait."""
+        """Send SIGTERM without waiting."""
         os.kill(self.pid, signal.SIGTERM)
 
     def wait(self, timeout: float) -> int:
-        """Exit code. Raises ProcessFailed if it still runs after ``timeout`` seconds."""
+        """Wait for the process to exit and return its exit code. Raises ``ProcessFailed`` after ``timeout`` seconds."""
         assert self._process is not None
         try:
             return self._process.wait(timeout)
@@ -119,7 +120,7 @@ class Process:
             ) from None
 
     def stop(self, timeout: float = EXIT_SECONDS_MAX) -> int:
-        """SIGTERM and wait; the exit code."""
+        """Send SIGTERM, wait for the process to exit, and return its exit code."""
         if self._paused:
             self.resume()
         if self.alive:
@@ -127,17 +128,17 @@ class Process:
         return self.wait(timeout)
 
     def kill_group(self) -> None:
-        """Kill it and its children, whatever they do."""
+        """Kill the process and all its children."""
         if self._process is None:
             return
         try:
             os.killpg(self._process.pid, signal.SIGKILL)
         except ProcessLookupError:
-            pass  # the whole group is gone
+            pass  # The process group has already exited.
         self._process.wait(EXIT_SECONDS_MAX)
 
     def tail(self, lines: int = 40) -> str:
-        """The end of its log."""
+        """Return the last lines of the log, each prefixed with the process name."""
         if not self.log.exists():
             return f"({self.name} wrote no log)"
         text = self.log.read_text("utf-8", "replace").splitlines()[-lines:]
@@ -145,12 +146,15 @@ class Process:
 
 
 class Broker(Process):
-    """``tq broker`` on free ports of 127.0.0.1 with a data folder that outlives its processes."""
+    """A ``tq broker`` process on loopback ports, with a data directory that survives restarts."""
 
     def __init__(
         self, folder: Path, settings: Settings, name: str = "broker", ports: tuple[int, int, int] | None = None
     ) -> None:
-        """ports: for clients, other nodes and metrics; free ones if not given."""
+        """Write the broker's configuration.
+
+        ``ports`` are the client, peer and metrics ports, and default to free ones.
+        """
         client, peer, metrics = ports or find_free_ports(3)
         self.address = f"127.0.0.1:{client}"
         self.peer_address = f"127.0.0.1:{peer}"
@@ -169,18 +173,19 @@ class Broker(Process):
         super().__init__(name, [*TQ_COMMAND, "broker", "--config", str(config)], folder)
 
     def start_ready(self, timeout: float = READY_SECONDS_MAX) -> float:
-        """Start and wait until it serves. Returns the seconds that took. Raises ProcessFailed."""
-        begun = time.perf_counter()
+        """Start the broker, wait until it is ready, and return the seconds that took. Raises ``ProcessFailed``."""
+        started = time.perf_counter()
         self.start()
         self.wait_ready(timeout)
-        return time.perf_counter() - begun
+        return time.perf_counter() - started
 
     def wait_ready(self, timeout: float = READY_SECONDS_MAX) -> None:
-        end = time.perf_counter() + timeout
+        """Wait until the readiness check passes. Raises ``ProcessFailed`` if the broker exits or times out."""
+        deadline = time.perf_counter() + timeout
         while not self.is_ready():
             if not self.alive:
                 raise ProcessFailed(f"{self.name} exited with code {self.exit_code} before it was ready\n{self.tail()}")
-            if time.perf_counter() > end:
+            if time.perf_counter() > deadline:
                 raise ProcessFailed(f"{self.name} was not ready within {timeout:g} s\n{self.tail()}")
             pause_while_alive(self)
 
@@ -192,7 +197,7 @@ class Broker(Process):
         return status == 200 and json.loads(body)["role"] == "leader"
 
     def http(self, path: str) -> tuple[int, str]:
-        """Status and body of a GET at the metrics listener; (0, reason) when it cannot be reached."""
+        """Send a GET request to the metrics listener. Returns the status and body, or 0 and the connection error."""
         connection = http.client.HTTPConnection(self.metrics_address, timeout=2)
         try:
             connection.request("GET", path)
@@ -205,15 +210,15 @@ class Broker(Process):
 
 
 def pause_while_alive(process: Process) -> None:
-    """Wait a moment, or less if the process ends."""
+    """Wait for one polling interval, or less if the process exits."""
     try:
         process.wait(POLL_SECONDS)
     except ProcessFailed:
-        pass  # it runs on, which is what the caller hopes for
+        pass  # The process is still running, as expected.
 
 
 class Sandbox:
-    """A temporary folder and the processes in it."""
+    """A temporary directory and the processes that run in it."""
 
     def __init__(self, prefix: str = "tq-") -> None:
         self.folder = Path(tempfile.mkdtemp(prefix=prefix))
@@ -221,7 +226,7 @@ class Sandbox:
         self._keep = False
 
     def broker(self, settings: Settings | None = None, name: str = "broker") -> Broker:
-        """A broker, not yet started. settings: section -> key -> value, over the defaults."""
+        """Create a single broker without starting it. ``settings`` overrides the defaults, by section and key."""
         broker = Broker(self.folder, settings or {}, name)
         self.processes.append(broker)
         return broker
@@ -229,28 +234,28 @@ class Sandbox:
     def brokers(
         self, count: int, settings: Settings | None = None, route: Callable[[str, str, str], str] | None = None
     ) -> list[Broker]:
-        """The nodes n1, n2 ... of one cluster, not yet started.
+        """Create the brokers n1, n2, … of a cluster without starting them.
 
-        way: given (from, to, address of ``to``), says which address ``from`` shall
-        dial; without it they dial each other.
+        ``route(source, target, target address)`` returns the address through which one node connects to another, such
+        as a proxy's. By default, the nodes connect directly.
         """
-        numbers = find_free_ports(3 * count)
-        ports = list(zip(numbers[::3], numbers[1::3], numbers[2::3], strict=True))
+        free_ports = find_free_ports(3 * count)
+        ports = list(zip(free_ports[::3], free_ports[1::3], free_ports[2::3], strict=True))
         names = [f"n{number}" for number in range(1, count + 1)]
         secret = self.folder / "secret"
         secret.touch(0o600)
         secret.write_text(uuid.uuid4().hex + uuid.uuid4().hex)
-        given = settings or {}
+        overrides = settings or {}
         brokers = []
-        for name, own in zip(names, ports, strict=True):
+        for name, own_ports in zip(names, ports, strict=True):
             peers = []
             for peer, (client, port, _metrics) in zip(names, ports, strict=True):
                 address = f"127.0.0.1:{port}"
                 if route is not None and peer != name:
                     address = route(name, peer, address)
                 peers.append({"id": peer, "peer": address, "client": f"127.0.0.1:{client}"})
-            cluster = {"secret_file": str(secret), "peers": peers, **given.get("cluster", {})}
-            brokers.append(Broker(self.folder, {**given, "cluster": cluster}, name, own))
+            cluster = {"secret_file": str(secret), "peers": peers, **overrides.get("cluster", {})}
+            brokers.append(Broker(self.folder, {**overrides, "cluster": cluster}, name, own_ports))
         self.processes.extend(brokers)
         return brokers
 
@@ -263,7 +268,9 @@ class Sandbox:
         path: Sequence[Path] = (),
         environ: Mapping[str, str] | None = None,
     ) -> Process:
-        """``tq worker module ...``, not yet started. broker: or addresses. path: where its modules are found."""
+        """Create a ``tq worker`` process without starting it. ``broker`` may be addresses, and ``path`` extends
+        PYTHONPATH.
+        """
         brokers = broker if isinstance(broker, str) else broker.address
         argv = [*TQ_COMMAND, "worker", module, "--brokers", brokers, *arguments]
         return self.process(name, argv, path, environ)
@@ -271,14 +278,14 @@ class Sandbox:
     def process(
         self, name: str, argv: Sequence[str], path: Sequence[Path] = (), environ: Mapping[str, str] | None = None
     ) -> Process:
-        """Any other process, not yet started."""
+        """Create an arbitrary process without starting it."""
         paths = os.pathsep.join([*map(str, path), *filter(None, [os.environ.get("PYTHONPATH")])])
         process = Process(name, argv, self.folder, {"PYTHONPATH": paths, **(environ or {})})
         self.processes.append(process)
         return process
 
     def keep(self) -> Path:
-        """Leave the folder (logs, data) when the ground is left."""
+        """Keep the directory with its logs and data when the sandbox is closed, and return its path."""
         self._keep = True
         return self.folder
 
@@ -299,24 +306,24 @@ class Sandbox:
 
 @contextmanager
 def defer_signals() -> Iterator[None]:
-    """Ctrl-C and SIGTERM take effect behind the block: a process must be known before an exception lets it be ended."""
+    """Delay SIGINT and SIGTERM until the block ends, so that a new process is recorded before cleanup can run."""
     if threading.current_thread() is not threading.main_thread():
-        yield  # only the main thread is interrupted
+        yield  # Only the main thread receives signals.
         return
-    came: list[int] = []
-    held = (signal.SIGINT, signal.SIGTERM)
-    handlers = [signal.signal(number, lambda number, _frame: came.append(number)) for number in held]
+    received: list[int] = []
+    deferred = (signal.SIGINT, signal.SIGTERM)
+    handlers = [signal.signal(number, lambda number, _frame: received.append(number)) for number in deferred]
     try:
         yield
     finally:
-        for number, handler in zip(held, handlers, strict=True):
+        for number, handler in zip(deferred, handlers, strict=True):
             signal.signal(number, signal.SIG_DFL if handler is None else handler)
-    if came:
-        signal.raise_signal(came[0])
+    if received:
+        signal.raise_signal(received[0])
 
 
 def interrupt_on_sigterm() -> None:
-    """Let SIGTERM do as Ctrl-C does: without this nothing that a ``Ground`` started would be ended."""
+    """Make SIGTERM raise ``KeyboardInterrupt``, so that sandboxes stop their processes."""
 
     def interrupt(_signal: int, _frame: FrameType | None) -> None:
         raise KeyboardInterrupt
@@ -325,11 +332,11 @@ def interrupt_on_sigterm() -> None:
 
 
 def find_free_ports(count: int) -> list[int]:
-    """Ports of 127.0.0.1 that nobody listens on now, all different.
+    """Return distinct loopback ports that are currently free.
 
-    They are drawn below those that kernels give to whoever names none: such a one is free now, and taken by some
-    connection before the process that it was meant for listens on it. The last ones stay reserved, so that others who
-    draw at the same time get other ones.
+    The ports lie below the kernel's ephemeral range, because an outgoing connection could take an ephemeral port before
+    its intended process listens on it. The most recent ports stay reserved, so that concurrent callers get different
+    ones.
     """
     random = RealRandom()
     ports: list[int] = []
@@ -350,7 +357,7 @@ def _release_ports() -> None:
 
 
 def _reserve(port: int) -> bool:
-    """Whether it is free. Who listens there with SO_REUSEADDR may do so all the same; who asks here is told no."""
+    """Reserve a port and return whether it was free. A server that uses SO_REUSEADDR can still listen on it."""
     holder = socket.socket()
     try:
         holder.bind(("127.0.0.1", port))
@@ -367,7 +374,10 @@ def _reserve(port: int) -> bool:
 
 
 def start_all(brokers: Sequence[Broker], timeout: float = READY_SECONDS_MAX) -> None:
-    """Start them at once, and wait until each serves: alone, a node of a cluster does not. Raises ProcessFailed."""
+    """Start all brokers and then wait for each, because a node is not ready without a quorum.
+
+    Raises ``ProcessFailed``.
+    """
     for broker in brokers:
         broker.start()
     for broker in brokers:
@@ -375,7 +385,7 @@ def start_all(brokers: Sequence[Broker], timeout: float = READY_SECONDS_MAX) -> 
 
 
 def render_toml(settings: Settings) -> str:
-    """Sections of numbers, booleans, texts, lists and tables."""
+    """Render sections of numbers, booleans, strings, lists and tables as TOML."""
     lines = []
     for section, values in settings.items():
         lines.append(f"[{section}]")

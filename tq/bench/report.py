@@ -1,4 +1,4 @@
-"""The lines of a run for people, for programs and for docs/performance.md."""
+"""Formats benchmark results as text, JSON and the Markdown tables in docs/performance.md."""
 
 from __future__ import annotations
 
@@ -20,64 +20,72 @@ END_SCENARIO = "<!-- bench {scenario}: end -->"
 HEADER = ("scenario", "measurement", "result", "target", "verdict", "other CPU", "note")
 
 
-def format_row(line: Measurement) -> tuple[str, ...]:
-    mark = {True: "met", False: "MISSED", None: ""}[line.meets_budget]
-    sign = "≥" if line.better == "higher" else "≤"
-    budget = "" if line.budget is None else f"{sign} {format_figure(line.budget)} {line.unit}".rstrip()
-    value = "–" if line.value is None else f"{format_figure(line.value)} {line.unit}".rstrip()
-    if line.without is not None:
-        value += f" (baseline {format_figure(line.without)})"
-    others = "" if line.others is None or line.value is None else f"{line.others:.0f} %"
-    return (line.scenario, line.what, value, budget, mark, others, line.note)
+def format_row(measurement: Measurement) -> tuple[str, ...]:
+    """Return a measurement's cells, in the order of ``HEADER``."""
+    verdict = {True: "met", False: "MISSED", None: ""}[measurement.meets_budget]
+    sign = "≥" if measurement.better == "higher" else "≤"
+    budget = (
+        "" if measurement.budget is None else f"{sign} {format_figure(measurement.budget)} {measurement.unit}".rstrip()
+    )
+    value = "–" if measurement.value is None else f"{format_figure(measurement.value)} {measurement.unit}".rstrip()
+    if measurement.without is not None:
+        value += f" (baseline {format_figure(measurement.without)})"
+    background_load = "" if measurement.others is None or measurement.value is None else f"{measurement.others:.0f} %"
+    return (measurement.scenario, measurement.what, value, budget, verdict, background_load, measurement.note)
 
 
-def format_rows(lines: Sequence[Measurement]) -> list[tuple[str, ...]]:
-    return [format_row(line) for line in lines]
+def format_rows(measurements: Sequence[Measurement]) -> list[tuple[str, ...]]:
+    return [format_row(measurement) for measurement in measurements]
 
 
-def format_text(facts: HostInfo, lines: Sequence[Measurement]) -> str:
-    rows = [HEADER, *format_rows(lines)]
+def format_text(host: HostInfo, measurements: Sequence[Measurement]) -> str:
+    rows = [HEADER, *format_rows(measurements)]
     widths = [max(len(row[column]) for row in rows) for column in range(len(HEADER))]
     body = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
-    return "\n".join([*facts.format_lines(), "", *body])
+    return "\n".join([*host.format_lines(), "", *body])
 
 
-def format_markdown(facts: HostInfo, lines: Sequence[Measurement]) -> str:
-    """The headline figures, for a page; budgets and the state of the machine are for who works on tq."""
+def format_markdown(host: HostInfo, measurements: Sequence[Measurement]) -> str:
+    """Format the headline results for the documentation, without targets and background load."""
     head = ["| Measurement | Result |", "|---|---|"]
-    body = [f"| {line.what} | {format_row(line)[2]} |" for line in lines if line.is_headline and line.value is not None]
-    return "\n".join([*head, *body, "", *facts.format_lines()[::2]])
+    body = [
+        f"| {measurement.what} | {format_row(measurement)[2]} |"
+        for measurement in measurements
+        if measurement.is_headline and measurement.value is not None
+    ]
+    return "\n".join([*head, *body, "", *host.format_lines()[::2]])
 
 
-def format_json(facts: HostInfo, lines: Sequence[Measurement]) -> str:
-    measured = [{**attrs.asdict(line), "kept": line.meets_budget} for line in lines]
-    return json.dumps({"facts": attrs.asdict(facts), "lines": measured}, indent=2)
+def format_json(host: HostInfo, measurements: Sequence[Measurement]) -> str:
+    measured = [{**attrs.asdict(measurement), "kept": measurement.meets_budget} for measurement in measurements]
+    return json.dumps({"facts": attrs.asdict(host), "lines": measured}, indent=2)
 
 
 def get_markers(nodes: int = 1, scenario: str = "") -> tuple[str, str]:
-    """Between which the figures of so many nodes stand, or those of a scenario that has a table of its own."""
+    """Return the begin and end markers of the table for this cluster size, or of a scenario's separate table."""
     if scenario:
         return BEGIN_SCENARIO.format(scenario=scenario), END_SCENARIO.format(scenario=scenario)
     return (BEGIN, END) if nodes == 1 else (BEGIN_NODES.format(nodes=nodes), END_NODES.format(nodes=nodes))
 
 
 def has_markers(path: Path, nodes: int = 1, scenario: str = "") -> bool:
-    """Whether ``write`` can write there."""
+    """Return whether the file exists and contains the markers that ``write`` needs."""
     if not path.is_file():
         return False
     text = path.read_text("utf-8")
-    first, last = get_markers(nodes, scenario)
-    return 0 <= text.find(first) < text.find(last)
+    begin_marker, end_marker = get_markers(nodes, scenario)
+    return 0 <= text.find(begin_marker) < text.find(end_marker)
 
 
 def write(path: Path, markdown: str, nodes: int = 1, scenario: str = "") -> None:
-    """Replace what stands between the markers. ValueError if they are not both there, in order."""
+    """Replace a results table in a Markdown file. Raises ``ValueError`` if its markers are missing."""
     write_between(path, markdown, *get_markers(nodes, scenario))
 
 
-def write_between(path: Path, markdown: str, first: str, last: str) -> None:
+def write_between(path: Path, markdown: str, begin_marker: str, end_marker: str) -> None:
+    """Replace the text between two markers. Raises ``ValueError`` unless both appear in order."""
     text = path.read_text("utf-8")
-    begin, end = text.find(first), text.find(last)
+    begin, end = text.find(begin_marker), text.find(end_marker)
     if begin < 0 or end < begin:
-        raise ValueError(f"{path} lacks the markers {first!r} and {last!r}")
-    path.write_text(text[: begin + len(first)] + "\n" + markdown + "\n" + text[end:], "utf-8")
+        raise ValueError(f"{path} lacks the markers {begin_marker!r} and {end_marker!r}")
+    path.write_text(text[: begin + len(begin_marker)] + "\n" + markdown + "\n" + text[end:], "utf-8")

@@ -1,7 +1,6 @@
 """Run benchmark scenarios on this machine and compare the results with the performance targets.
 
-A figure is of this machine at this time: processors, disk and versions stand above the table, and a run beside
-other work measures the other work, too.
+Results depend on the machine and its current load, so the report starts with the CPU, disk and software versions.
 """
 
 from __future__ import annotations
@@ -25,21 +24,25 @@ ACCESS_VARIABLES = ("TQ_API_KEY", "TQ_API_KEY_FILE", "TQ_CA_FILE")
 
 
 def main(arguments: list[str]) -> int:
-    """Returns the exit code: 0 measured, whatever the figures; 1 something failed; 2 usage."""
+    """Run ``tq bench``. Returns 0 even if targets were missed, 1 on failure, 2 for invalid usage and 130 if
+    interrupted.
+    """
     try:
         options = _build_parser().parse_args(arguments)
     except SystemExit as end:
         return int(end.code or 0)
     interrupt_on_sigterm()
     for variable in ACCESS_VARIABLES:
-        os.environ.pop(variable, None)  # they are for the user's brokers, not for those that are measured
+        os.environ.pop(variable, None)  # These credentials are for the user's cluster, not the benchmark's.
     names = options.scenarios or [name for name in SCENARIOS if options.nodes == 1 or name not in ONE_NODE_ONLY]
     unknown = [name for name in names if name not in SCENARIOS]
     if unknown:
         print(f"tq bench: unknown scenario {', '.join(unknown)}. Choose from {', '.join(SCENARIOS)}", file=sys.stderr)
         return 2
     tables = {name if name in SEPARATE_TABLES else "" for name in names}
-    if options.output is not None and not all(report.has_markers(options.output, options.nodes, own) for own in tables):
+    if options.output is not None and not all(
+        report.has_markers(options.output, options.nodes, table) for table in tables
+    ):
         print(
             f"tq bench: cannot write to {options.output}: it does not exist, or lacks the begin and end markers of "
             f"the results table for --nodes {options.nodes}. See docs/performance.md for an example",
@@ -47,54 +50,58 @@ def main(arguments: list[str]) -> int:
         )
         return 2
     with tempfile.TemporaryDirectory(prefix="tq-bench-") as folder:
-        machine = host_info.gather(Path(folder))
-    print("\n".join(machine.format_lines()), file=sys.stderr, flush=True)
+        host = host_info.gather(Path(folder))
+    print("\n".join(host.format_lines()), file=sys.stderr, flush=True)
     scale = attrs.evolve(QUICK if options.quick else FULL, nodes=options.nodes)
     if options.seconds is not None:
         scale = attrs.evolve(scale, seconds=options.seconds, work_seconds=3 * options.seconds)
     try:
-        lines = measure(names, scale, lambda line: print(line, file=sys.stderr, flush=True), options.rounds)
+        measurements = measure(names, scale, lambda line: print(line, file=sys.stderr, flush=True), options.rounds)
     except (ProcessFailed, TqError) as error:
         print(f"tq bench: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
         print("tq bench: interrupted. The results so far are listed above", file=sys.stderr)
         return 130
-    print(report.format_json(machine, lines) if options.json else report.format_text(machine, lines))
+    print(report.format_json(host, measurements) if options.json else report.format_text(host, measurements))
     if options.output is not None:
-        for own in tables:
-            shown = [line for line in lines if own == (line.scenario if line.scenario in SEPARATE_TABLES else "")]
-            report.write(options.output, report.format_markdown(machine, shown), options.nodes, own)
+        for table in tables:
+            rows = [
+                line for line in measurements if table == (line.scenario if line.scenario in SEPARATE_TABLES else "")
+            ]
+            report.write(options.output, report.format_markdown(host, rows), options.nodes, table)
     return 0
 
 
-def measure(names: Sequence[str], scale: Scale, say: Callable[[str], None], rounds: int = 1) -> list[Measurement]:
-    """Run scenarios by name, in order; ``say`` gets each line as soon as it is there.
+def measure(
+    names: Sequence[str], scale: Scale, report_progress: Callable[[str], None], rounds: int = 1
+) -> list[Measurement]:
+    """Run the named scenarios in order, passing each result to ``report_progress`` as it arrives.
 
-    rounds: of each scenario; the lines of the best are kept, because a busy machine only takes away.
+    Each scenario runs ``rounds`` times and the best round is kept, because background load can only make it worse.
     """
-    lines: list[Measurement] = []
-    others = host_info.BackgroundLoad()
+    measurements: list[Measurement] = []
+    background = host_info.BackgroundLoad()
     for name in names:
-        found: list[list[Measurement]] = []
+        results: list[list[Measurement]] = []
         for _ in range(rounds):
-            found.append([])
-            for line in SCENARIOS[name](scale):
-                found[-1].append(attrs.evolve(line, others=others.sample_percent()))
-                say("  ".join(cell for cell in report.format_row(found[-1][-1]) if cell))
-        lines += pick_best_round(found)
-    return lines
+            results.append([])
+            for measurement in SCENARIOS[name](scale):
+                results[-1].append(attrs.evolve(measurement, others=background.sample_percent()))
+                report_progress("  ".join(cell for cell in report.format_row(results[-1][-1]) if cell))
+        measurements += pick_best_round(results)
+    return measurements
 
 
-def pick_best_round(found: Sequence[list[Measurement]]) -> list[Measurement]:
-    """The round whose first line is the best; its other lines come with it, so that all are of one run."""
+def pick_best_round(rounds: Sequence[list[Measurement]]) -> list[Measurement]:
+    """Return the round with the best first measurement, so that all reported values come from the same run."""
 
-    def goodness(lines: list[Measurement]) -> float:
-        first = lines[0]
+    def score(measurements: list[Measurement]) -> float:
+        first = measurements[0]
         value = first.value or 0.0
         return value if first.better == "higher" else -value
 
-    return max(found, key=goodness)
+    return max(rounds, key=score)
 
 
 def _build_parser() -> argparse.ArgumentParser:

@@ -1,8 +1,7 @@
-"""What is measured: a function a scenario, each on a fresh broker or cluster, and
-their budgets for one and three nodes.
+"""The benchmark scenarios and their targets for one and three nodes. Each scenario runs on a fresh cluster.
 
-Payloads have 100 bytes, handlers do nothing, and every reply comes after the journal's sync, unless said. A time
-runs from before a call to behind its answer.
+Unless stated otherwise, payloads are 100 bytes, handlers do nothing, and every response follows a journal sync. Latency
+is measured from before a call until after its response.
 """
 
 from __future__ import annotations
@@ -37,27 +36,30 @@ BACKLOG_PRIORITY = 10
 DRAIN_TASKS = 10_000
 DRAIN_SECONDS_MAX = 60.0
 SETTLE_SECONDS = 1.0
-TLS_LOAD_SECONDS_MAX = 2.0  # of each load of ``tls``
+TLS_LOAD_SECONDS_MAX = 2.0  # For each load of the TLS scenario.
 FLOOD_PER_SECOND = 1_000
 FLOOD_EXIT_SECONDS_MAX = 60.0
-FLOOD_STARTUP_SECONDS = 2.0  # until they are there
+FLOOD_STARTUP_SECONDS = 2.0  # Time for the flood generator to start.
 ALTERNATIONS = 3
 BROWSERS = 10
 BROWSED_QUEUES = 1_000
 BROWSERS_SECONDS_MAX = 10.0
 ONE_NODE_ONLY = ("apply", "features", "strangers")
-"""What is the same with any number of nodes."""
+"""Scenarios whose results do not depend on the cluster size."""
 SEPARATE_TABLES = ("features",)
-"""Not among the figures of the others."""
+"""Scenarios that have their own table in docs/performance.md."""
 APP_TASKS = "tq.bench.app_tasks"
 
 
 @attrs.frozen
 class Scale:
-    """How long and how much. ``QUICK`` is for trying: its figures are not to be compared with budgets.
+    """The durations and sizes of a benchmark run. ``QUICK`` is a smoke test whose results are not meaningful.
 
-    seconds: of a load of submissions. work_seconds: of one with workers (S5, S9). nodes: of the cluster. kills:
-    of S7. featured: tasks with each feature.
+    Attributes:
+        seconds: The duration of a submission load.
+        work_seconds: The duration of a load with workers (S5, S9).
+        feature_tasks: The number of tasks for each feature.
+        kills: How often S7 kills the leader.
     """
 
     seconds: float = 10.0
@@ -72,9 +74,9 @@ class Scale:
     kills: int = 20
     nodes: int = 1
 
-    def pick_budget(self, one: float | None, three: float | None) -> float | None:
-        """The one for so many nodes; five and seven have none."""
-        return {1: one, 3: three}.get(self.nodes)
+    def pick_budget(self, single_node: float | None, three_nodes: float | None) -> float | None:
+        """Return the target for this cluster size. Five and seven nodes have no targets."""
+        return {1: single_node, 3: three_nodes}.get(self.nodes)
 
 
 FULL = Scale()
@@ -87,11 +89,11 @@ Scenario = Callable[[Scale], Iterator[Measurement]]
 
 
 def measure_single_client(scale: Scale) -> Iterator[Measurement]:
-    """One blocking client, one call after the other."""
-    with BenchCluster(scale.nodes) as bed:
-        (load,) = bed.run_load("one", scale.seconds)
-        syncs = bed.describe_syncs()
-        (read,) = bed.run_load("reads", scale.seconds / 2)
+    """S1: measure sequential submissions and reads from one blocking client."""
+    with BenchCluster(scale.nodes) as cluster:
+        (load,) = cluster.run_load("one", scale.seconds)
+        syncs = cluster.describe_syncs()
+        (read,) = cluster.run_load("reads", scale.seconds / 2)
     yield Measurement(
         "S1",
         "Single submissions, 1 client",
@@ -108,8 +110,8 @@ def measure_single_client(scale: Scale) -> Iterator[Measurement]:
         "S1", "Single reads, 1 client", read.tasks / read.seconds, "/s", None, "higher",
         f"p50 {read.p50_ms:.2f} ms, p99 {read.p99_ms:.2f}", is_headline=True,
     )  # fmt: skip
-    with BenchCluster(scale.nodes) as bed:
-        (load,) = bed.run_load("app-one", scale.seconds)
+    with BenchCluster(scale.nodes) as cluster:
+        (load,) = cluster.run_load("app-one", scale.seconds)
     note = f"p50 {load.p50_ms:.2f} ms, p99 {load.p99_ms:.2f}"
     yield Measurement(
         "S1", "Single submissions, 1 client, @app.task with JSON", load.tasks / load.seconds, "/s", None, "higher", note
@@ -117,10 +119,10 @@ def measure_single_client(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_many_connections(scale: Scale) -> Iterator[Measurement]:
-    """64 connections, one task a call each."""
-    with BenchCluster(scale.nodes) as bed:
-        (load,) = bed.run_load("singles", scale.seconds, connections=64)
-        syncs = bed.describe_syncs()
+    """S1c: measure single submissions over 64 concurrent connections."""
+    with BenchCluster(scale.nodes) as cluster:
+        (load,) = cluster.run_load("singles", scale.seconds, connections=64)
+        syncs = cluster.describe_syncs()
     yield Measurement(
         "S1c",
         "Single submissions, 64 connections",
@@ -135,26 +137,26 @@ def measure_many_connections(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_batches(scale: Scale) -> Iterator[Measurement]:
-    """``submit_many`` of 500."""
+    """S2: measure ``submit_many`` with batches of 500."""
     for processes, budget in ((1, scale.pick_budget(100_000, 60_000)), (4, scale.pick_budget(150_000, 80_000))):
-        with BenchCluster(scale.nodes) as bed:
-            loads = bed.run_load("many", scale.seconds, processes, batch=500)
+        with BenchCluster(scale.nodes) as cluster:
+            loads = cluster.run_load("many", scale.seconds, processes, batch=500)
         note = f"p99 per call {max(load.p99_ms for load in loads):.1f} ms"
-        what = f"Batches of 500, {processes} {'process' if processes == 1 else 'processes'}"
-        yield Measurement("S2", what, sum_rates(loads), "/s", budget, "higher", note, is_headline=True)
+        label = f"Batches of 500, {processes} {'process' if processes == 1 else 'processes'}"
+        yield Measurement("S2", label, sum_rates(loads), "/s", budget, "higher", note, is_headline=True)
 
 
 def measure_drain(scale: Scale) -> Iterator[Measurement]:
-    """Drain with two workers. They are stopped (SIGSTOP) while the tasks are submitted, so they begin together."""
-    with BenchCluster(scale.nodes) as bed:
-        bed.start_workers(WORKERS, SLOTS)
-        for worker in bed.workers:
+    """S3: measure two workers emptying a queue. They are paused while it is filled, so that they start together."""
+    with BenchCluster(scale.nodes) as cluster:
+        cluster.start_workers(WORKERS, SLOTS)
+        for worker in cluster.workers:
             worker.pause()
-        bed.fill(scale.drain_tasks, NOOP)
-        begun = time.monotonic()
-        for worker in bed.workers:
+        cluster.fill(scale.drain_tasks, NOOP)
+        started = time.monotonic()
+        for worker in cluster.workers:
             worker.resume()
-        seconds = bed.wait_completed(scale.drain_tasks, DRAIN_SECONDS_MAX) - begun
+        seconds = cluster.wait_completed(scale.drain_tasks, DRAIN_SECONDS_MAX) - started
     note = f"{scale.drain_tasks / seconds:,.0f}/s"
     yield Measurement(
         "S3",
@@ -168,30 +170,30 @@ def measure_drain(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_latency(scale: Scale) -> Iterator[Measurement]:
-    """Submit a task that takes 1 ms and wait for its result, one after the other; the worker waits for each."""
-    times, starts = [], []
+    """S4 and S8: submit 1 ms tasks one at a time to an idle worker, and measure the time to start and to the result."""
+    times, start_delays = [], []
     payload = b"x" * 100
-    with BenchCluster(scale.nodes) as bed:
-        bed.start_workers(1, 4)
+    with BenchCluster(scale.nodes) as cluster:
+        cluster.start_workers(1, 4)
         for number in range(-scale.samples // 10, scale.samples):
-            begun = time.monotonic()
-            task = bed.client.submit(MILLISECOND, payload)
-            info = bed.client.wait(task.id, 30)
-            ended = time.monotonic()
-            if number >= 0:  # the first ones warm it up
-                times.append(ended - begun)
-                starts.append(float(info.result or b"") - begun)
-    whole, start = summarize_latencies(times), summarize_latencies(starts)
+            submitted_at = time.monotonic()
+            task = cluster.client.submit(MILLISECOND, payload)
+            info = cluster.client.wait(task.id, 30)
+            finished_at = time.monotonic()
+            if number >= 0:  # Negative numbers are warm-up runs.
+                times.append(finished_at - submitted_at)
+                start_delays.append(float(info.result or b"") - submitted_at)
+    to_result, to_start = summarize_latencies(times), summarize_latencies(start_delays)
     yield Measurement(
-        "S4", "Latency from submission to result, 1 ms task, p50", whole.p50_ms, "ms", scale.pick_budget(3, 3.5), "lower",
+        "S4", "Latency from submission to result, 1 ms task, p50", to_result.p50_ms, "ms", scale.pick_budget(3, 3.5), "lower",
         is_headline=True,
     )  # fmt: skip
-    yield Measurement("S4", "p99", whole.p99_ms, "ms", 6, "lower")
-    note = f"p50 {start.p50_ms:.2f} ms; includes the submission's disk sync"
+    yield Measurement("S4", "p99", to_result.p99_ms, "ms", 6, "lower")
+    note = f"p50 {to_start.p50_ms:.2f} ms; includes the submission's disk sync"
     yield Measurement(
         "S8",
         "Latency from submission to start, idle worker, p99",
-        start.p99_ms,
+        to_start.p99_ms,
         "ms",
         scale.pick_budget(5, 10),
         "lower",
@@ -201,36 +203,44 @@ def measure_latency(scale: Scale) -> Iterator[Measurement]:
 
 @attrs.frozen
 class EndToEndResult:
-    """What S5 saw."""
+    """The throughput, the CPU time per task and the worker memory of an end-to-end run."""
 
     per_second: float
     submit: LoadResult
     broker_us: float
     worker_us: float
-    submit_us: float  # of the generators, with their looks at what waits
+    submit_us: float  # The generators' CPU time, including their backlog checks.
     workers_anonymous_mb: float
 
 
-def run_end_to_end(bed: BenchCluster, scale: Scale, type: str, feeders: int = 1, kind: str = "feed") -> EndToEndResult:
-    """Submit in hundreds and process. Counted between two looks, inside the generator's time."""
+def run_end_to_end(
+    cluster: BenchCluster, scale: Scale, type: str, feeders: int = 1, kind: str = "feed"
+) -> EndToEndResult:
+    """Submit batches while workers process them, and measure an interval in the middle of the load."""
     seconds = scale.work_seconds
-    feeding = bed.prepare_load(kind, seconds + SETTLE_SECONDS, feeders, batch=FEED_BATCH, type=type)
-    bed.start_load(feeding)
-    time.sleep(min(SETTLE_SECONDS, seconds / 4))  # let it become even
-    workers = len(bed.workers)
-    pids = [bed.broker.pid, *(worker.pid for worker in bed.workers), *(process.pid for process in feeding)]
-    first, used, begun = bed.count_tasks()["completed"], sample_cpu_seconds(pids), time.monotonic()
-    time.sleep(seconds * 3 / 4)
-    done, spent = (
-        bed.count_tasks()["completed"] - first,
-        [b - a for a, b in zip(used, sample_cpu_seconds(pids), strict=True)],
+    generators = cluster.prepare_load(kind, seconds + SETTLE_SECONDS, feeders, batch=FEED_BATCH, type=type)
+    cluster.start_load(generators)
+    time.sleep(min(SETTLE_SECONDS, seconds / 4))  # Wait for a steady state.
+    workers = len(cluster.workers)
+    pids = [cluster.broker.pid, *(worker.pid for worker in cluster.workers), *(process.pid for process in generators)]
+    completed_before, cpu_before, started = (
+        cluster.count_tasks()["completed"],
+        sample_cpu_seconds(pids),
+        time.monotonic(),
     )
-    took = time.monotonic() - begun
-    memory = max(host_info.read_memory_mb(worker.pid)[0] for worker in bed.workers)
-    loads = bed.finish_load(feeding, seconds)
+    time.sleep(seconds * 3 / 4)
+    completed, cpu_spent = (
+        cluster.count_tasks()["completed"] - completed_before,
+        [after - before for before, after in zip(cpu_before, sample_cpu_seconds(pids), strict=True)],
+    )
+    elapsed_s = time.monotonic() - started
+    memory = max(host_info.read_memory_mb(worker.pid)[0] for worker in cluster.workers)
+    loads = cluster.finish_load(generators, seconds)
     slowest = max(loads, key=lambda load: load.p99_ms)
-    broker_us, *rest_us = [seconds * 1e6 / done for seconds in spent]
-    return EndToEndResult(done / took, slowest, broker_us, sum(rest_us[:workers]), sum(rest_us[workers:]), memory)
+    broker_us, *rest_us = [seconds * 1e6 / completed for seconds in cpu_spent]
+    return EndToEndResult(
+        completed / elapsed_s, slowest, broker_us, sum(rest_us[:workers]), sum(rest_us[workers:]), memory
+    )
 
 
 def sample_cpu_seconds(pids: Sequence[int]) -> list[float]:
@@ -238,12 +248,12 @@ def sample_cpu_seconds(pids: Sequence[int]) -> list[float]:
 
 
 def measure_throughput(scale: Scale) -> Iterator[Measurement]:
-    """Real worker processes under a generator that submits hundreds."""
-    with BenchCluster(scale.nodes) as bed:
-        bed.start_workers(WORKERS, SLOTS)
-        at_rest_mb = host_info.read_memory_mb(bed.workers[0].pid)
-        run = run_end_to_end(bed, scale, NOOP)
-        syncs = bed.describe_syncs()
+    """S5: measure end-to-end throughput with real workers, for several handler types."""
+    with BenchCluster(scale.nodes) as cluster:
+        cluster.start_workers(WORKERS, SLOTS)
+        at_rest_mb = host_info.read_memory_mb(cluster.workers[0].pid)
+        run = run_end_to_end(cluster, scale, NOOP)
+        syncs = cluster.describe_syncs()
     yield Measurement(
         "S5", "End-to-end throughput, async handler", run.per_second, "tasks/s", scale.pick_budget(20_000, 12_000),
         "higher", syncs, is_headline=True,
@@ -263,14 +273,14 @@ def measure_throughput(scale: Scale) -> Iterator[Measurement]:
     yield Measurement(
         "worker", "Idle worker memory (resident)", at_rest_mb[1], "MB", 60, "lower", f"anonymous {at_rest_mb[0]:.0f} MB"
     )
-    with BenchCluster(scale.nodes) as bed:
-        bed.start_workers(WORKERS, SLOTS)
-        run = run_end_to_end(bed, scale, NOOP_THREAD)
+    with BenchCluster(scale.nodes) as cluster:
+        cluster.start_workers(WORKERS, SLOTS)
+        run = run_end_to_end(cluster, scale, NOOP_THREAD)
     note = f"worker {run.worker_us:.0f} µs per task; submission p99 {run.submit.p99_ms:.1f} ms"
     yield Measurement("S5", "End-to-end throughput, thread handler", run.per_second, "tasks/s", None, "higher", note)
-    with BenchCluster(scale.nodes) as bed:
-        bed.start_workers(WORKERS, SLOTS, APP_TASKS)
-        run = run_end_to_end(bed, scale, call.name, kind="app-feed")
+    with BenchCluster(scale.nodes) as cluster:
+        cluster.start_workers(WORKERS, SLOTS, APP_TASKS)
+        run = run_end_to_end(cluster, scale, call.name, kind="app-feed")
     note = (
         f"broker {run.broker_us:.0f}, worker {run.worker_us:.0f}, submit {run.submit_us:.0f} µs per task; "
         f"submission p99 {run.submit.p99_ms:.1f} ms"
@@ -280,9 +290,9 @@ def measure_throughput(scale: Scale) -> Iterator[Measurement]:
         "higher", note, is_headline=True,
     )  # fmt: skip
     for kind, name in (("async", NOOP), ("thread", NOOP_THREAD)):
-        with BenchCluster(scale.nodes) as bed:
-            bed.start_workers(1, limits.WORKER_CONCURRENCY_DEFAULT)
-            run = run_end_to_end(bed, scale, name)
+        with BenchCluster(scale.nodes) as cluster:
+            cluster.start_workers(1, limits.WORKER_CONCURRENCY_DEFAULT)
+            run = run_end_to_end(cluster, scale, name)
         yield Measurement(
             "S5", f"One worker with default settings, {kind} handler", run.per_second, "tasks/s", scale.pick_budget(15_000, 8_000),
             "higher", f"broker {run.broker_us:.0f}, worker {run.worker_us:.0f} µs per task", is_headline=True,
@@ -290,15 +300,15 @@ def measure_throughput(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_memory(scale: Scale) -> Iterator[Measurement]:
-    """Memory of a broker under a number of waiting tasks."""
+    """S6: measure the broker's memory with a growing number of pending tasks."""
     budgets = {0: (50, 60), 100_000: (120, 130), 1_000_000: (450, 480)}
-    with BenchCluster(scale.nodes) as bed:
-        held = 0
+    with BenchCluster(scale.nodes) as cluster:
+        submitted = 0
         for count in scale.memory_backlogs:
-            bed.fill(count - held, NOOP)
-            held = count
-            time.sleep(SETTLE_SECONDS)  # the last checkpoint
-            anonymous, resident = host_info.read_memory_mb(bed.broker.pid)
+            cluster.fill(count - submitted, NOOP)
+            submitted = count
+            time.sleep(SETTLE_SECONDS)  # Wait for the last checkpoint.
+            anonymous, resident = host_info.read_memory_mb(cluster.broker.pid)
             note = f"resident {resident:.0f} MB, including the store's mapped pages"
             yield Measurement(
                 "S6",
@@ -313,38 +323,38 @@ def measure_memory(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_failover(scale: Scale) -> Iterator[Measurement]:
-    """Kill the leader under the load of S5 again and again: how long until another one accepts a task."""
-    what = "Failover time after killing the leader"
+    """S7: repeatedly kill the leader under load, and measure the time until a task is accepted again."""
+    label = "Failover time after killing the leader"
     if scale.nodes == 1:
-        yield Measurement("S7", what, None, "ms", None, "lower", "requires a cluster: run `tq bench --nodes 3 S7`")
+        yield Measurement("S7", label, None, "ms", None, "lower", "requires a cluster: run `tq bench --nodes 3 S7`")
         return
     for profile, median, worst in (("default", 1_000, 2_000), ("fast", 300, 600)):
         times = sorted(failover.measure_failovers_ms(scale.nodes, profile, scale.kills))
         note = " ".join(f"{time_ms:.0f}" for time_ms in times)
         yield Measurement(
-            "S7", f"{what}, profile {profile}, median of {len(times)}", statistics.median(times), "ms",
+            "S7", f"{label}, profile {profile}, median of {len(times)}", statistics.median(times), "ms",
             scale.pick_budget(None, median), "lower", note, is_headline=True,
         )  # fmt: skip
         yield Measurement("S7", "Maximum", times[-1], "ms", scale.pick_budget(None, worst), "lower")
 
 
 def measure_backlog(scale: Scale) -> Iterator[Measurement]:
-    """A million tasks behind: S5 again, compared with S5 without them in the same run; singles beside bulk."""
-    with BenchCluster(scale.nodes) as bed:
-        bed.start_workers(WORKERS, SLOTS)
-        alone = run_end_to_end(bed, scale, NOOP)
-    with BenchCluster(scale.nodes) as bed:
-        bed.fill(scale.backlog_tasks, NOOP, priority=BACKLOG_PRIORITY)
-        singles = bed.prepare_load("singles", scale.seconds, connections=64)
-        bulk = bed.prepare_load("many", scale.seconds, 2, batch=500, priority=BACKLOG_PRIORITY)
-        bed.start_load(singles, bulk)
-        (single,) = bed.finish_load(singles, scale.seconds)
-        bulk_rate = sum_rates(bed.finish_load(bulk, scale.seconds))
-        bed.start_workers(WORKERS, SLOTS)
-        behind = run_end_to_end(bed, scale, NOOP)
-    note = f"{behind.per_second:,.0f}/s, baseline {alone.per_second:,.0f}/s; broker {behind.broker_us:.0f} µs per task"
+    """S9: compare S5 with and without a large backlog, and measure single submissions alongside batch submissions."""
+    with BenchCluster(scale.nodes) as cluster:
+        cluster.start_workers(WORKERS, SLOTS)
+        baseline = run_end_to_end(cluster, scale, NOOP)
+    with BenchCluster(scale.nodes) as cluster:
+        cluster.fill(scale.backlog_tasks, NOOP, priority=BACKLOG_PRIORITY)
+        singles = cluster.prepare_load("singles", scale.seconds, connections=64)
+        bulk = cluster.prepare_load("many", scale.seconds, 2, batch=500, priority=BACKLOG_PRIORITY)
+        cluster.start_load(singles, bulk)
+        (single,) = cluster.finish_load(singles, scale.seconds)
+        bulk_rate = sum_rates(cluster.finish_load(bulk, scale.seconds))
+        cluster.start_workers(WORKERS, SLOTS)
+        with_backlog = run_end_to_end(cluster, scale, NOOP)
+    note = f"{with_backlog.per_second:,.0f}/s, baseline {baseline.per_second:,.0f}/s; broker {with_backlog.broker_us:.0f} µs per task"
     yield Measurement(
-        "S9", f"Throughput with a backlog of {scale.backlog_tasks:,} tasks, relative to S5", behind.per_second / alone.per_second, "",
+        "S9", f"Throughput with a backlog of {scale.backlog_tasks:,} tasks, relative to S5", with_backlog.per_second / baseline.per_second, "",
         0.8, "higher", note,
     )  # fmt: skip
     note = f"{single.tasks / single.seconds:,.0f}/s, alongside {bulk_rate:,.0f}/s in batches"
@@ -360,7 +370,7 @@ def measure_backlog(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_apply(scale: Scale) -> Iterator[Measurement]:
-    """The machine and the store alone, without broker, journal and wire."""
+    """Measure only the state machine and the store, without the broker, journal or network."""
     with bench_apply_cost.open_stores() as stores:
         figures = bench_apply_cost.measure_best(
             bench_apply_cost.ApplyBenchmark(stores["lmdb"], RealClock().monotonic_s), scale.apply_tasks
@@ -371,150 +381,162 @@ def measure_apply(scale: Scale) -> Iterator[Measurement]:
 
 
 def measure_features(scale: Scale) -> Iterator[Measurement]:
-    """The leader's processor time for a task, by what the task has."""
-    for what, us in feature_costs.measure_costs(scale.feature_tasks):
-        yield Measurement("features", what, us, "µs", None, "lower", is_headline=True)
+    """Measure the leader's CPU time per task for each task feature."""
+    for label, cost_us in feature_costs.measure_costs(scale.feature_tasks):
+        yield Measurement("features", label, cost_us, "µs", None, "lower", is_headline=True)
 
 
 def measure_idle(scale: Scale) -> Iterator[Measurement]:
-    """A broker doing nothing; and one with a worker that waits."""
+    """Measure an idle broker's CPU use, without and with a connected worker."""
     for workers, budget in ((0, scale.pick_budget(1.0, 1.5)), (1, None)):
-        with BenchCluster(scale.nodes) as bed:
+        with BenchCluster(scale.nodes) as cluster:
             if workers:
-                bed.start_workers(workers, 4)
-            bed.client.close()
+                cluster.start_workers(workers, 4)
+            cluster.client.close()
             time.sleep(SETTLE_SECONDS)
-            used, begun = sample_cpu_seconds([bed.broker.pid]), time.monotonic()
+            cpu_before, started = sample_cpu_seconds([cluster.broker.pid]), time.monotonic()
             time.sleep(scale.idle_seconds)
-            share = (sample_cpu_seconds([bed.broker.pid])[0] - used[0]) / (time.monotonic() - begun) * 100
-        what = "Idle broker CPU, share of one core" + (", with an idle worker" if workers else "")
-        yield Measurement("idle", what, share, "%", budget, "lower", is_headline=not workers)
+            share = (sample_cpu_seconds([cluster.broker.pid])[0] - cpu_before[0]) / (time.monotonic() - started) * 100
+        label = "Idle broker CPU, share of one core" + (", with an idle worker" if workers else "")
+        yield Measurement("idle", label, share, "%", budget, "lower", is_headline=not workers)
 
 
 def measure_tls(scale: Scale) -> Iterator[Measurement]:
-    """What keys and TLS cost: each load first without and then with them, on two
-    clusters that are at rest otherwise."""
-    about = "TLS and API key"
+    """Measure the cost of TLS and API keys by running each load on a plain and a secured cluster in turn."""
+    prefix = "TLS and API key"
     if not can_make_certificates():
         yield Measurement(
-            "tls", about, None, "/s", None, "higher", "requires certificates: run `pip install cryptography`"
+            "tls", prefix, None, "/s", None, "higher", "requires certificates: run `pip install cryptography`"
         )
         return
     seconds = min(scale.seconds, TLS_LOAD_SECONDS_MAX)
-    short = attrs.evolve(scale, work_seconds=min(scale.work_seconds, TLS_LOAD_SECONDS_MAX))
+    short_scale = attrs.evolve(scale, work_seconds=min(scale.work_seconds, TLS_LOAD_SECONDS_MAX))
     with (
         tempfile.TemporaryDirectory(prefix="tq-bench-") as folder,
         BenchCluster(scale.nodes) as plain,
-        TlsBenchCluster(scale.nodes, Path(folder)) as guarded,
+        TlsBenchCluster(scale.nodes, Path(folder)) as secured,
     ):
-        beds = (plain, guarded)
+        clusters = (plain, secured)
         pairs = {
-            "Single submissions, 1 client": [run_submissions(bed, "one", seconds) for bed in beds],
-            "Batches of 500, 1 process": [run_submissions(bed, "many", seconds, batch=500) for bed in beds],
+            "Single submissions, 1 client": [run_submissions(cluster, "one", seconds) for cluster in clusters],
+            "Batches of 500, 1 process": [run_submissions(cluster, "many", seconds, batch=500) for cluster in clusters],
         }
-        for bed in beds:
-            bed.start_workers(WORKERS, SLOTS)
-        runs = [run_end_to_end(bed, short, NOOP) for bed in beds]
+        for cluster in clusters:
+            cluster.start_workers(WORKERS, SLOTS)
+        runs = [run_end_to_end(cluster, short_scale, NOOP) for cluster in clusters]
         pairs["End-to-end throughput, async handler"] = [(run.per_second, run.broker_us) for run in runs]
-    for what, ((without, without_us), (per_second, broker_us)) in pairs.items():
-        note = f"broker {broker_us:.0f} µs per task, baseline {without_us:.0f}"
+    for label, ((baseline, baseline_us), (per_second, broker_us)) in pairs.items():
+        note = f"broker {broker_us:.0f} µs per task, baseline {baseline_us:.0f}"
         yield Measurement(
-            "tls", f"{about}: {what}", per_second, "/s", None, "higher", note, is_headline=True, without=without
+            "tls", f"{prefix}: {label}", per_second, "/s", None, "higher", note, is_headline=True, without=baseline
         )  # fmt: skip
 
 
 def measure_connection_flood(scale: Scale) -> Iterator[Measurement]:
-    """A client with a key over TLS beside connections that lead to nothing: to its broker, and by turns to a decoy, for
-    those who make them need the same processors."""
-    about = "Batches of 100 during a connection flood"
+    """Measure an authenticated client's throughput while its broker is flooded with unauthenticated connections.
+
+    The baseline sends the same flood to a null listener, because generating the flood uses the same CPUs.
+    """
+    prefix = "Batches of 100 during a connection flood"
     if not can_make_certificates():
         yield Measurement(
-            "strangers", about, None, "/s", None, "higher", "requires certificates: run `pip install cryptography`"
+            "strangers", prefix, None, "/s", None, "higher", "requires certificates: run `pip install cryptography`"
         )
         return
     count = int(FLOOD_PER_SECOND * scale.seconds)
     with (
         tempfile.TemporaryDirectory(prefix="tq-bench-") as folder,
-        TlsBenchCluster(1, Path(folder)) as bed,
-        NullListener() as decoy,
+        TlsBenchCluster(1, Path(folder)) as cluster,
+        NullListener() as null_listener,
     ):
         for kind in KINDS:
-            turns = [
+            rounds = [
                 [
-                    _submit_during_flood(bed, scale.seconds, kind, count, address)
-                    for address in (bed.broker.address, decoy.address)
+                    _submit_during_flood(cluster, scale.seconds, kind, count, address)
+                    for address in (cluster.broker.address, null_listener.address)
                 ]
                 for _ in range(ALTERNATIONS)
             ]
-            (per_second, us), (without, without_us) = (
-                map(statistics.mean, zip(*runs, strict=True)) for runs in zip(*turns, strict=True)
+            (per_second, broker_us), (baseline, baseline_us) = (
+                map(statistics.mean, zip(*runs, strict=True)) for runs in zip(*rounds, strict=True)
             )
-            taken = per_second * (us - without_us) / 1e4
+            flood_cpu_percent = per_second * (broker_us - baseline_us) / 1e4
             yield Measurement(
-                "strangers", f"{about} ({count:,} connections, {kind})", per_second, "/s", None, "higher",
-                f"broker {us:.1f} µs per task, baseline {without_us:.1f}; the flood uses {taken:.0f} % of a core", without=without,
+                "strangers", f"{prefix} ({count:,} connections, {kind})", per_second, "/s", None, "higher",
+                f"broker {broker_us:.1f} µs per task, baseline {baseline_us:.1f}; the flood uses {flood_cpu_percent:.0f} % of a core", without=baseline,
             )  # fmt: skip
 
 
 def measure_web_ui_load(scale: Scale) -> Iterator[Measurement]:
-    """What ten people who look at the overview cost S5, with a thousand queues: by turns without and with them."""
+    """Measure the S5 throughput lost to ten web UI users with a thousand queues, alternating runs with and without
+    them.
+    """
     seconds = min(scale.work_seconds, BROWSERS_SECONDS_MAX)
-    short = attrs.evolve(scale, work_seconds=seconds)
-    with BenchCluster(scale.nodes) as bed:
-        for at in range(0, scale.backlog_tasks, BROWSED_QUEUES):
-            bed.client.submit_many(
+    short_scale = attrs.evolve(scale, work_seconds=seconds)
+    with BenchCluster(scale.nodes) as cluster:
+        for start in range(0, scale.backlog_tasks, BROWSED_QUEUES):
+            cluster.client.submit_many(
                 [
                     TaskSpec(UNHANDLED, b"x" * 100, f"queue-{n:04}")
-                    for n in range(min(BROWSED_QUEUES, scale.backlog_tasks - at))
+                    for n in range(min(BROWSED_QUEUES, scale.backlog_tasks - start))
                 ]
             )
-        bed.start_workers(WORKERS, SLOTS)
+        cluster.start_workers(WORKERS, SLOTS)
         address = f"127.0.0.1:{find_free_ports(1)[0]}"
-        page = bed.sandbox.process("page", [*TQ_COMMAND, "web", "--brokers", bed.addresses, "--listen", address])
-        page.start()
-        term, said = bed.client.stats()["raft"]["term"], ""
+        web_server = cluster.sandbox.process(
+            "page", [*TQ_COMMAND, "web", "--brokers", cluster.addresses, "--listen", address]
+        )
+        web_server.start()
+        term, page_summary = cluster.client.stats()["raft"]["term"], ""
         rates: tuple[list[float], list[float]] = ([], [])
-        for turn in range(2 * ALTERNATIONS):
+        for round_number in range(2 * ALTERNATIONS):
             argv = [sys.executable, "-m", "tq.bench.web_ui_load", "--address", address]
             argv += ["--count", str(BROWSERS), "--seconds", str(seconds + SETTLE_SECONDS)]
-            people = bed.sandbox.process(f"people-{turn}", argv)
-            if turn % 2:
-                people.start()
-            rates[turn % 2].append(run_end_to_end(bed, short, NOOP).per_second)
-            if turn % 2:
-                if people.wait(seconds + OVERTIME_SECONDS):
-                    raise ProcessFailed(f"the web UI load generator failed\n{people.tail()}\n{page.tail()}")
-                said = people.tail(1).partition("| ")[2]
-        elections = bed.client.stats()["raft"]["term"] - term
-    without, beside = map(statistics.mean, rates)
+            browsers = cluster.sandbox.process(f"people-{round_number}", argv)
+            if round_number % 2:
+                browsers.start()
+            rates[round_number % 2].append(run_end_to_end(cluster, short_scale, NOOP).per_second)
+            if round_number % 2:
+                if browsers.wait(seconds + OVERTIME_SECONDS):
+                    raise ProcessFailed(f"the web UI load generator failed\n{browsers.tail()}\n{web_server.tail()}")
+                page_summary = browsers.tail(1).partition("| ")[2]
+        elections = cluster.client.stats()["raft"]["term"] - term
+    baseline, with_browsers = map(statistics.mean, rates)
     yield Measurement(
-        "browsers", f"S5 throughput lost to {BROWSERS} web UI users", 100 * (1 - beside / without), "%", 3, "lower",
-        f"{beside:,.0f} tasks/s, baseline {without:,.0f}; {elections} elections; {said}",
+        "browsers", f"S5 throughput lost to {BROWSERS} web UI users", 100 * (1 - with_browsers / baseline), "%", 3, "lower",
+        f"{with_browsers:,.0f} tasks/s, baseline {baseline:,.0f}; {elections} elections; {page_summary}",
     )  # fmt: skip
 
 
-def _submit_during_flood(bed: BenchCluster, seconds: float, kind: str, count: int, address: str) -> tuple[float, float]:
-    """What is submitted while so many strangers come to ``address``."""
-    loads = bed.prepare_load("many", seconds, batch=100, type=UNHANDLED)
+def _submit_during_flood(
+    cluster: BenchCluster, seconds: float, kind: str, count: int, address: str
+) -> tuple[float, float]:
+    """Call ``run_submissions`` while ``count`` unauthenticated connections are opened to ``address``."""
+    loads = cluster.prepare_load("many", seconds, batch=100, type=UNHANDLED)
     argv = [sys.executable, "-m", "tq.bench.preauth_load", kind, "--address", address]
     argv += ["--count", str(count), "--seconds", str(seconds + FLOOD_STARTUP_SECONDS)]
-    crowd = bed.sandbox.process("strangers", argv)
-    crowd.start()
-    found = run_submissions(bed, "many", seconds, loads=loads)
-    if crowd.wait(seconds + FLOOD_EXIT_SECONDS_MAX):
-        raise ProcessFailed(f"the connection flood generator failed\n{crowd.tail()}")
-    return found
+    flood = cluster.sandbox.process("strangers", argv)
+    flood.start()
+    result = run_submissions(cluster, "many", seconds, loads=loads)
+    if flood.wait(seconds + FLOOD_EXIT_SECONDS_MAX):
+        raise ProcessFailed(f"the connection flood generator failed\n{flood.tail()}")
+    return result
 
 
 def run_submissions(
-    bed: BenchCluster, kind: str, seconds: float, batch: int = 1, loads: Sequence[Process] | None = None
+    cluster: BenchCluster, kind: str, seconds: float, batch: int = 1, loads: Sequence[Process] | None = None
 ) -> tuple[float, float]:
-    """Tasks a second that stay waiting, and the broker's processor time for each in µs. loads: prepared before."""
-    begun = loads or bed.prepare_load(kind, seconds, batch=batch, type=UNHANDLED)
-    bed.start_load(begun)
-    used = sample_cpu_seconds([bed.broker.pid])[0]
-    done = bed.finish_load(begun, seconds)
-    return sum_rates(done), (sample_cpu_seconds([bed.broker.pid])[0] - used) * 1e6 / sum(load.tasks for load in done)
+    """Submit tasks that no worker runs. Returns tasks per second and the broker's CPU microseconds per task.
+
+    Pass ``loads`` to use generators that are already prepared.
+    """
+    generators = loads or cluster.prepare_load(kind, seconds, batch=batch, type=UNHANDLED)
+    cluster.start_load(generators)
+    cpu_before = sample_cpu_seconds([cluster.broker.pid])[0]
+    results = cluster.finish_load(generators, seconds)
+    return sum_rates(results), (sample_cpu_seconds([cluster.broker.pid])[0] - cpu_before) * 1e6 / sum(
+        load.tasks for load in results
+    )
 
 
 def sum_rates(loads: Sequence[LoadResult]) -> float:

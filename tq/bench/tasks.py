@@ -1,4 +1,4 @@
-"""The handlers of the benchmark's workers: ``tq worker tq.bench.tasks``."""
+"""The handlers that the benchmark's workers run: ``tq worker tq.bench.tasks``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ HANDLERS = Handlers()
 NOOP = "bench.noop"
 NOOP_THREAD = "bench.noop-thread"
 MILLISECOND = "bench.millisecond"
-UNHANDLED = "bench.unhandled"  # stays waiting
+UNHANDLED = "bench.unhandled"  # No worker has a handler for this type, so its tasks stay pending.
 
 
 @HANDLERS.handler(NOOP)
@@ -28,7 +28,7 @@ def noop_thread(payload: bytes, ctx: Context) -> None:
 
 @HANDLERS.handler(MILLISECOND, content_type="text/plain")
 async def millisecond(payload: bytes, ctx: Context) -> bytes:
-    """Takes 1 ms; returns when it began, in seconds of the clock that all processes of a machine share."""
-    begun = time.monotonic()
+    """Sleep for 1 ms, and return the start time on the monotonic clock that all local processes share."""
+    started = time.monotonic()
     await trio.sleep(0.001)
-    return repr(begun).encode()
+    return repr(started).encode()

@@ -1,6 +1,7 @@
-"""A test bed for one scenario: a fresh broker or cluster, and what loads it. ``Bed`` ends all it started.
+"""A fresh broker or cluster for one benchmark scenario, with its load generators and workers.
 
-Of several nodes clients and workers know all addresses, the leader's first, so they begin there."""
+Clients and workers get the addresses of all nodes, with the leader's first, so that they connect to the leader.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +19,16 @@ from tq.bench.processes import Broker, Process, ProcessFailed, Sandbox, Settings
 
 HANDLERS = "tq.bench.tasks"
 SETTINGS: Settings = {"limits": {"disk_free_min_bytes": 0}}
-START_DELAY_SECONDS = 0.05  # for all that are ready to see the gate open
+START_DELAY_SECONDS = 0.05  # Time for every generator to notice its gate file.
 READY_SECONDS_MAX = 60.0
-OVERTIME_SECONDS = 60.0  # a generator may wait so long for its last answers
+OVERTIME_SECONDS = 60.0  # How long a generator may wait for its last responses.
 POLL_SECONDS = 0.005
 WORKERS_READY_SECONDS_MAX = 30.0
 
 
 @attrs.frozen
 class LoadResult:
-    """What one generator said: tasks answered in its time, and the spread of its calls."""
+    """One load generator's results: the tasks accepted during its run, and its request latencies."""
 
     tasks: int
     seconds: float
@@ -38,19 +39,21 @@ class LoadResult:
 
 
 class BenchCluster:
-    """Leave its ``with`` block to end everything."""
+    """A context manager that starts a cluster, and on exit stops every process that it started."""
 
     def __init__(self, nodes: int = 1, profile: str = "default", settings: Settings | None = None) -> None:
-        """profile: cluster.profile of several nodes. settings: of the brokers, beside those of every bench."""
+        """Create the brokers. ``profile`` is the ``cluster.profile`` of a multi-node cluster, and ``settings`` adds
+        others.
+        """
         self.sandbox = Sandbox("tq-bench-")
-        given = {**SETTINGS, **(settings or {})}
+        merged = {**SETTINGS, **(settings or {})}
         if nodes == 1:
-            self.brokers = [self.sandbox.broker(given)]
+            self.brokers = [self.sandbox.broker(merged)]
         else:
-            self.brokers = self.sandbox.brokers(nodes, {**given, "cluster": {"profile": profile}})
+            self.brokers = self.sandbox.brokers(nodes, {**merged, "cluster": {"profile": profile}})
         self.workers: list[Process] = []
         self.client: Client
-        self.environ: dict[str, str] = {}  # of generators and workers, besides ours
+        self.environ: dict[str, str] = {}  # Additional variables for generators and workers.
         self._load_count = 0
 
     def __enter__(self) -> BenchCluster:
@@ -71,9 +74,9 @@ class BenchCluster:
         return Client(self.addresses)
 
     def wait_for_leader(self) -> Broker:
-        """The node that leads, once one does. Raises ProcessFailed."""
-        end = time.monotonic() + READY_SECONDS_MAX
-        while time.monotonic() < end:
+        """Wait until a broker is the leader, and return it. Raises ``ProcessFailed`` on timeout."""
+        deadline = time.monotonic() + READY_SECONDS_MAX
+        while time.monotonic() < deadline:
             for broker in self.brokers:
                 if broker.alive and broker.is_leader():
                     return broker
@@ -82,20 +85,20 @@ class BenchCluster:
 
     @property
     def addresses(self) -> str:
-        """Of all nodes; first the one that led at the beginning."""
+        """The comma-separated addresses of all nodes, starting with the initial leader."""
         others = [broker for broker in self.brokers if broker is not self.broker]
         return ",".join(broker.address for broker in (self.broker, *others))
 
     # ---- loads -------------------------------------------------------------------------------------
 
     def run_load(self, kind: str, seconds: float, processes: int = 1, **options: object) -> list[LoadResult]:
-        """Run generators (see load.py) to their end."""
-        begun = self.prepare_load(kind, seconds, processes, **options)
-        self.start_load(begun)
-        return self.finish_load(begun, seconds)
+        """Run load generators to completion and return their results."""
+        generators = self.prepare_load(kind, seconds, processes, **options)
+        self.start_load(generators)
+        return self.finish_load(generators, seconds)
 
     def prepare_load(self, kind: str, seconds: float, processes: int = 1, **options: object) -> list[Process]:
-        """Start generators; they connect and wait for ``go``."""
+        """Start load generators, which connect and then wait for ``start_load``."""
         arguments = [f"--{name.replace('_', '-')}={value}" for name, value in options.items()]
         prepared = []
         for _ in range(processes):
@@ -108,14 +111,14 @@ class BenchCluster:
         return prepared
 
     def start_load(self, *prepared: Sequence[Process]) -> None:
-        """Wait until all are ready, and let them begin at one moment, which is now. Raises ProcessFailed."""
+        """Wait until all generators are ready, and start them simultaneously. Raises ``ProcessFailed``."""
         processes = [process for group in prepared for process in group]
-        end = time.monotonic() + READY_SECONDS_MAX
+        deadline = time.monotonic() + READY_SECONDS_MAX
         for process in processes:
             while not process.tail(1).endswith(READY):
                 if not process.alive:
                     raise ProcessFailed(f"{process.name} exited with code {process.exit_code}\n{process.tail()}")
-                if time.monotonic() > end:
+                if time.monotonic() > deadline:
                     raise ProcessFailed(
                         f"{process.name} was not ready within {READY_SECONDS_MAX:g} s\n{process.tail()}"
                     )
@@ -128,10 +131,10 @@ class BenchCluster:
             draft.rename(gate)
         time.sleep(START_DELAY_SECONDS)
 
-    def finish_load(self, begun: Sequence[Process], seconds: float) -> list[LoadResult]:
-        """What they said. Raises ProcessFailed."""
+    def finish_load(self, generators: Sequence[Process], seconds: float) -> list[LoadResult]:
+        """Wait for the generators to exit and return their results. Raises ``ProcessFailed``."""
         loads = []
-        for process in begun:
+        for process in generators:
             if process.wait(seconds + OVERTIME_SECONDS) != 0:
                 raise ProcessFailed(f"{process.name} failed\n{process.tail()}")
             loads.append(LoadResult(**json.loads(process.tail(1).partition("| ")[2])))
@@ -141,17 +144,17 @@ class BenchCluster:
         return self.sandbox.folder / f"{name}.gate"
 
     def fill(self, count: int, type: str, priority: int = 150, batch: int = 1_000) -> None:
-        """``count`` more waiting tasks."""
+        """Submit ``count`` tasks in batches."""
         payload = b"x" * 100
-        for at in range(0, count, batch):
+        for start in range(0, count, batch):
             self.client.submit_many(
-                [TaskSpec(type=type, payload=payload, priority=priority) for _ in range(min(batch, count - at))]
+                [TaskSpec(type=type, payload=payload, priority=priority) for _ in range(min(batch, count - start))]
             )
 
     # ---- workers -----------------------------------------------------------------------------------
 
     def start_workers(self, count: int, concurrency: int, module: str = HANDLERS) -> None:
-        """Real ``tq worker`` processes; returns when all have a session."""
+        """Start ``tq worker`` processes and wait until all have connected."""
         for number in range(count):
             name = f"worker-{number + 1}"
             worker = self.sandbox.worker(
@@ -166,19 +169,19 @@ class BenchCluster:
             )
             worker.start()
             self.workers.append(worker)
-        end = time.monotonic() + WORKERS_READY_SECONDS_MAX
+        deadline = time.monotonic() + WORKERS_READY_SECONDS_MAX
         while len(self.client.workers()) < len(self.workers):
             for worker in self.workers:
                 if not worker.alive:
                     raise ProcessFailed(f"{worker.name} exited with code {worker.exit_code}\n{worker.tail()}")
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise ProcessFailed(f"the workers were not ready within {WORKERS_READY_SECONDS_MAX:g} s")
             time.sleep(POLL_SECONDS)
 
-    # ---- what is there -----------------------------------------------------------------------------
+    # ---- task counts -------------------------------------------------------------------------------
 
     def count_tasks(self) -> dict[str, int]:
-        """Tasks by state, over all queues."""
+        """Return the number of pending (``waiting``), running and completed tasks in all queues."""
         total: dict[str, int] = {"waiting": 0, "running": 0, "completed": 0}
         for queue in self.client.queues():
             total["waiting"] += queue.pending_total
@@ -187,15 +190,17 @@ class BenchCluster:
         return total
 
     def wait_completed(self, count: int, seconds_max: float) -> float:
-        """When that many are completed, in seconds of the monotonic clock. Raises ProcessFailed."""
-        end = time.monotonic() + seconds_max
+        """Wait until ``count`` tasks have completed, and return the monotonic time. Raises ``ProcessFailed`` on
+        timeout.
+        """
+        deadline = time.monotonic() + seconds_max
         while (completed := self.count_tasks()["completed"]) < count:
-            if time.monotonic() > end:
+            if time.monotonic() > deadline:
                 raise ProcessFailed(f"only {completed} of {count} tasks completed within {seconds_max:g} s")
             time.sleep(POLL_SECONDS)
         return time.monotonic()
 
     def describe_syncs(self) -> str:
-        """How long the broker's last syncs took, in words."""
+        """Describe the broker's recent disk sync latency."""
         raft = self.client.stats()["raft"]
         return f"disk sync p50 {raft['sync_p50_ms']:.2f} ms, p99 {raft['sync_p99_ms']:.2f} ms ({raft['sync_mode']})"

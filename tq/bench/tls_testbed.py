@@ -1,7 +1,6 @@
-"""A test bed as a cluster on several machines has it: nodes, clients and workers
-speak TLS, and each client shows a key.
+"""A benchmark cluster that is secured like a production one: all connections use TLS, and clients use an API key.
 
-The certificates are made by ``tq certs``, as a user makes them.
+The certificates are created with ``tq certs``, as a user would create them.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from tq.bench.processes import TQ_COMMAND, ProcessFailed
 from tq.bench.testbed import BenchCluster
 
 HOST = "127.0.0.1"
-NODE = "node"  # one certificate for all: they are on one machine
+NODE = "node"  # All nodes share one certificate, because they run on the same host.
 PERMISSIONS = ("submit", "read", "work")
 CERTS_SECONDS_MAX = 60.0
 
@@ -26,7 +25,7 @@ def can_make_certificates() -> bool:
 
 class TlsBenchCluster(BenchCluster):
     def __init__(self, nodes: int, folder: Path) -> None:
-        """folder: for the certificates. Raises ProcessFailed."""
+        """Create the certificates in ``folder`` and configure the brokers. Raises ``ProcessFailed``."""
         _run_certs("ca", "--folder", str(folder))
         _run_certs("issue", NODE, "--host", HOST, "--folder", str(folder))
         self._ca_file = folder / "ca.pem"
@@ -36,9 +35,9 @@ class TlsBenchCluster(BenchCluster):
         )
 
     def connect(self) -> Client:
-        """The brokers are on loopback and ask for no key, so the first one can be made without another."""
-        with Client(self.addresses, ca_file=self._ca_file) as first:
-            key = first.create_key("bench", PERMISSIONS).key
+        """Create an API key and return a client that uses it. Loopback brokers allow creating it without a key."""
+        with Client(self.addresses, ca_file=self._ca_file) as anonymous:
+            key = anonymous.create_key("bench", PERMISSIONS).key
         assert key is not None
         file = self.sandbox.folder / "bench.key"
         file.touch(0o600)
@@ -48,6 +47,8 @@ class TlsBenchCluster(BenchCluster):
 
 
 def _run_certs(*arguments: str) -> None:
-    done = subprocess.run([*TQ_COMMAND, "certs", *arguments], capture_output=True, text=True, timeout=CERTS_SECONDS_MAX)
-    if done.returncode != 0:
-        raise ProcessFailed(f"`tq certs {arguments[0]}` exited with code {done.returncode}\n{done.stderr}")
+    result = subprocess.run(
+        [*TQ_COMMAND, "certs", *arguments], capture_output=True, text=True, timeout=CERTS_SECONDS_MAX
+    )
+    if result.returncode != 0:
+        raise ProcessFailed(f"`tq certs {arguments[0]}` exited with code {result.returncode}\n{result.stderr}")

@@ -1,4 +1,4 @@
-"""People who look at the overview: each asks for the page every two seconds, as its script does."""
+"""Simulates web UI users. Each one reloads the overview every two seconds, as the page's script does."""
 
 from __future__ import annotations
 
@@ -12,19 +12,21 @@ REFRESH_INTERVAL_S: Final = 2.0
 TIMEOUT_S: Final = 20.0
 
 
-def poll_overview(address: str, begin_s: float, end_s: float, took_s: list[float]) -> None:
-    """One of them, on one connection. Raises OSError, and AssertionError at any answer but the page."""
+def poll_overview(address: str, begin_s: float, end_s: float, durations_s: list[float]) -> None:
+    """Reload the overview on one connection from ``begin_s`` to ``end_s``, and append each duration to
+    ``durations_s``.
+    """
     time.sleep(max(0.0, begin_s - time.monotonic()))
     connection = http.client.HTTPConnection(address, timeout=TIMEOUT_S)
     while time.monotonic() < end_s:
-        asked_s = time.monotonic()
+        requested_s = time.monotonic()
         connection.request("GET", "/", headers={"X-Refresh": "1"})
-        answer = connection.getresponse()
-        body = answer.read()
-        assert answer.status == 200, f"{answer.status}: {body[:500]!r}"
+        response = connection.getresponse()
+        body = response.read()
+        assert response.status == 200, f"{response.status}: {body[:500]!r}"
         now_s = time.monotonic()
-        took_s.append(now_s - asked_s)
-        time.sleep(max(0.0, asked_s + REFRESH_INTERVAL_S - now_s))
+        durations_s.append(now_s - requested_s)
+        time.sleep(max(0.0, requested_s + REFRESH_INTERVAL_S - now_s))
     connection.close()
 
 
@@ -33,20 +35,25 @@ def main() -> None:
     parser.add_argument("--address", required=True)
     parser.add_argument("--count", type=int, required=True)
     parser.add_argument("--seconds", type=float, required=True)
-    given = parser.parse_args()
-    now_s, took_s = time.monotonic(), list[float]()
+    options = parser.parse_args()
+    now_s, durations_s = time.monotonic(), list[float]()
     threads = [
         threading.Thread(
             target=poll_overview,
-            args=(given.address, now_s + REFRESH_INTERVAL_S * n / given.count, now_s + given.seconds, took_s),
+            args=(
+                options.address,
+                now_s + REFRESH_INTERVAL_S * n / options.count,
+                now_s + options.seconds,
+                durations_s,
+            ),
         )
-        for n in range(given.count)
+        for n in range(options.count)
     ]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    print(f"{len(took_s)} pages, {1000 * sum(took_s) / len(took_s):.0f} ms each")
+    print(f"{len(durations_s)} pages, {1000 * sum(durations_s) / len(durations_s):.0f} ms each")
 
 
 if __name__ == "__main__":

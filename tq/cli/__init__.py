@@ -1,11 +1,14 @@
-"""The command line. ``program`` is what is installed as ``tq``."""
+"""The ``tq`` command line. ``program`` is the installed entry point."""
 
 from __future__ import annotations
 
 
 def program() -> None:
-    """Ctrl-C while its parts are loaded, which takes a moment, is no error. Nor is it one of tq if there are only the
-    packages of a client."""
+    """Run the command line.
+
+    Ctrl-C during the slow imports exits without a traceback. If a dependency is missing because only the client package
+    is installed, the command exits with installation instructions.
+    """
     try:
         from tq.cli.main import main
     except KeyboardInterrupt:
@@ -21,11 +24,11 @@ def program() -> None:
 
 
 def _is_imported_by_tq(error: ModuleNotFoundError) -> bool:
-    """A module of tq asked for it, not one of the user."""
-    at = error.__traceback__
-    while at is not None and at.tb_next is not None:
-        at = at.tb_next
-    return at is not None and str(at.tb_frame.f_globals.get("__name__")).startswith("tq.")
+    """Return whether the failed import was made by a tq module rather than by user code."""
+    frame = error.__traceback__
+    while frame is not None and frame.tb_next is not None:
+        frame = frame.tb_next
+    return frame is not None and str(frame.tb_frame.f_globals.get("__name__")).startswith("tq.")
 
 
 def _format_missing_dependency(error: ModuleNotFoundError) -> str:

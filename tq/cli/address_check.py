@@ -24,17 +24,17 @@ def check_announced_address(
         return None
     try:
         with connect(context, attrs.evolve(common, brokers=address, timeout=TIMEOUT_S)) as client:
-            answer = client.cluster_status()["cluster"]
+            responder = client.cluster_status()["cluster"]
     except (Unauthenticated, PermissionDenied):
         return None  # A broker responded. A new member may not have received the keys yet.
     except TqError as error:
-        why = f"it does not work from this machine ({error.message})"
+        reason = f"it does not work from this machine ({error.message})"
     else:
         # Any member may respond, because the address may be that of a load balancer.
-        if answer.get("id") == status["cluster"].get("id"):
+        if responder.get("id") == status["cluster"].get("id"):
             return None
-        why = "the broker at that address does not belong to this cluster"
+        reason = "the broker at that address does not belong to this cluster"
     return (
-        f"{name} announces the address {address} to clients and workers, but {why}. If the address is wrong, correct "
+        f"{name} announces the address {address} to clients and workers, but {reason}. If the address is wrong, correct "
         f"`client` in the entry for {name} in its own cluster.peers, and restart its broker"
     )

@@ -1,7 +1,7 @@
-"""What all commands share: the options, the exit codes, and how an error is told.
+"""Options, exit codes and error reporting shared by all commands.
 
-Standard output carries the answer alone, so that ``--output json`` can be piped; messages, progress and errors go
-to standard error. Modules behind a command are imported inside of it: ``tq --help`` loads none of them.
+Standard output carries only the command's result, so that ``--output json`` can be piped. Messages, progress and errors
+go to standard error. Commands import heavy modules inside their functions, so that ``tq --help`` starts quickly.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ EXIT_DENIED = 4
 EXIT_INTERRUPTED = 130
 
 CONNECT_TIMEOUT_S = 3.0
-"""So long a command looks for a broker before it says that there is none."""
+"""How long a command tries to reach a broker before it gives up."""
 
 
 WATCH_SECONDS = 1.0
@@ -53,7 +53,7 @@ class Format(enum.StrEnum):
 
 
 def _parse_brokers(text: str) -> str:
-    """With commas, however they were parted."""
+    """Normalize a list of addresses separated by commas, semicolons or white space to a comma-separated one."""
     for scheme in re.findall(r"(\w+)://", text):
         if scheme not in ("tq", "tqs"):
             raise typer.BadParameter(
@@ -76,7 +76,7 @@ Brokers = Annotated[
 
 @attrs.frozen
 class AccessOptions:
-    """Behind ``--brokers``, wherever that is. An attribute is an option."""
+    """The authentication and TLS options of every command that has ``--brokers``. Each attribute is one option."""
 
     api_key_file: Annotated[
         Path | None,
@@ -137,10 +137,10 @@ Verbose = Annotated[bool, typer.Option("--verbose", "-v", help="Print more detai
 
 
 def _parse_timeout(text: str) -> float:
-    found = times.parse_duration("--timeout", str(text)) or 0.0
-    if found < TIMEOUT_SECONDS_MIN:
+    timeout_s = times.parse_duration("--timeout", str(text)) or 0.0
+    if timeout_s < TIMEOUT_SECONDS_MIN:
         raise typer.BadParameter(f"{text!r} is too short. The minimum is {TIMEOUT_SECONDS_MIN:g}s")
-    return found
+    return timeout_s
 
 
 TIMEOUT_SECONDS_MIN = 0.1
@@ -158,7 +158,7 @@ Timeout = Annotated[
 
 @attrs.frozen
 class CommonOptions:
-    """What each command that asks a broker may be told, as it was typed. An attribute is an option."""
+    """The options of every command that contacts a broker. Each attribute is one option."""
 
     brokers: Brokers = None
     output: Output = Format.TABLE
@@ -197,104 +197,111 @@ def _now() -> float:
 
 
 def _run_shell(command: str) -> int:
-    """The exit code. What it prints is no answer of ours, so it goes to standard error."""
+    """Run a shell command and return its exit code.
+
+    Its output goes to standard error, because it is not tq's result.
+    """
     with subprocess.Popen(command, shell=True, stdout=2) as process:
         return process.wait()
 
 
 @attrs.define
 class CliEnv:
-    """What a command gets from outside, so that tests can play it."""
+    """A command's access to the cluster, the terminal and the clock. Tests replace these with fakes."""
 
     client_factory: Callable[..., Any] = new_client
     is_terminal: Callable[[], bool] = lambda: sys.stdout.isatty()
     is_interactive: Callable[[], bool] = lambda: sys.stdin.isatty()
     sleep: Callable[[float], object] = threading.Event().wait
-    """Let so many seconds pass: for ``--watch``."""
+    """Waits for a number of seconds."""
     now: Callable[[], float] = _now
-    """Epoch seconds."""
+    """Returns the current Unix time in seconds."""
     terminal_size: Callable[[], tuple[int, int]] = shutil.get_terminal_size
-    """Columns and lines of the terminal."""
+    """Returns the terminal's columns and lines."""
     environ: Mapping[str, str] = os.environ
     run_shell: Callable[[str], int] = _run_shell
-    """Run a command of the user to its end."""
+    """Runs a shell command and returns its exit code."""
     verbose: bool = False
     access: dict[str, Any] = attrs.field(factory=dict, repr=False)
-    """What was typed of how to reach the brokers: arguments of a client."""
+    """The authentication and TLS options from the command line, as keyword arguments for the client."""
 
     def has_colour(self) -> bool:
-        """Colour is for terminals that have it, and for people who want it (https://no-color.org)."""
+        """Return whether the terminal supports colour and the user has not disabled it (https://no-color.org)."""
         return self.can_redraw() and not self.environ.get("NO_COLOR")
 
     def can_redraw(self) -> bool:
-        """A terminal that can be drawn anew, and not one line below the other only."""
+        """Return whether standard output is a terminal that supports cursor movement."""
         return self.is_terminal() and self.environ.get("TERM") != "dumb"
 
 
 def get_env(context: typer.Context) -> CliEnv:
-    found = context.find_root().obj
-    assert isinstance(found, CliEnv)
-    return found
+    env = context.find_root().obj
+    assert isinstance(env, CliEnv)
+    return env
 
 
 def is_on_command_line(context: typer.Context, option: str) -> bool:
-    """On the command line itself, not by the environment or a default."""
+    """Return whether an option was passed explicitly, rather than taken from the environment or a default."""
     source = context.get_parameter_source(option)
     return source is not None and source.name == "COMMANDLINE"
 
 
 def should_list(context: typer.Context) -> bool:
-    """A noun alone lists. Behind a verb its own options stand, so one before it
-    would be lost: that raises BadParameter."""
-    verb = context.invoked_subcommand
-    if verb is None:
+    """Return whether a command group was run without a subcommand, in which case it lists its items.
+
+    Raises ``BadParameter`` for an option placed before the subcommand. It would otherwise be ignored, so that ``tq
+    queues --brokers PROD pause mail`` would pause the queue on the default broker.
+    """
+    subcommand = context.invoked_subcommand
+    if subcommand is None:
         return True
     for name in context.params:
         if is_on_command_line(context, name):
-            program = f"tq {context.info_name} {verb}"
+            program = f"tq {context.info_name} {subcommand}"
             raise typer.BadParameter(
-                f"this option must come after the subcommand {verb!r}. See `{program} --help`",
+                f"this option must come after the subcommand {subcommand!r}. See `{program} --help`",
                 param_hint=f"--{name.strip('_').replace('_', '-')}",
             )
     return False
 
 
 def connect(context: typer.Context, common: CommonOptions) -> Any:
-    """A client for this command; use it as a context manager."""
-    here = get_env(context)
-    here.verbose = common.verbose
-    return here.client_factory(common.brokers, common.timeout, **here.access)
+    """Create a client for this command. Use it as a context manager."""
+    env = get_env(context)
+    env.verbose = common.verbose
+    return env.client_factory(common.brokers, common.timeout, **env.access)
 
 
 def fail(text: str, code: int = EXIT_FAILED) -> NoReturn:
+    """Print an error message and exit with ``code``."""
     print_message(f"tq: {text}")
     raise typer.Exit(code)
 
 
 def confirm(context: typer.Context, yes: bool, question: str) -> None:
-    """Ask before what cannot be undone; without a terminal, ``--yes`` must say it."""
+    """Ask for confirmation, and exit unless the user agrees. Without a terminal, ``--yes`` is required."""
     if yes:
         return
     if not get_env(context).is_interactive():
-        way_to_look = ", or preview the change with --dry-run" if "dry_run" in context.params else ""
-        fail(f"{question} Cannot prompt without a terminal. Confirm with --yes{way_to_look}.", EXIT_USAGE)
+        dry_run_hint = ", or preview the change with --dry-run" if "dry_run" in context.params else ""
+        fail(f"{question} Cannot prompt without a terminal. Confirm with --yes{dry_run_hint}.", EXIT_USAGE)
     try:
-        is_meant = typer.confirm(sanitize(question), err=True)
-    except typer.Abort:  # Ctrl-C, or the end of the input
+        is_confirmed = typer.confirm(sanitize(question), err=True)
+    except typer.Abort:  # Ctrl-C or end of input
         print_message("")
         fail("aborted. Nothing was changed", EXIT_INTERRUPTED)
-    if not is_meant:
+    if not is_confirmed:
         fail("aborted. Nothing was changed")
 
 
-def build_parameters(record: type[Any]) -> list[inspect.Parameter]:
-    """An option for each attribute."""
-    hints = get_type_hints(record, include_extras=True)
+def build_parameters(options_class: type[Any]) -> list[inspect.Parameter]:
+    """Return a keyword-only parameter for each attribute of an attrs class, so that Typer creates an option for it."""
+    hints = get_type_hints(options_class, include_extras=True)
     return [
         inspect.Parameter(
             field.name, inspect.Parameter.KEYWORD_ONLY, default=field.default, annotation=hints[field.name]
         )
-        for field in attrs.fields(record)
+        for field in attrs.fields(options_class)
     ]
 
 
@@ -303,61 +310,68 @@ _ACCESS_PARAMETERS = build_parameters(AccessOptions)
 
 
 def reports_errors(command: Callable[..., T]) -> Callable[..., T]:
-    """Errors of the product become a message that says what to do next, and an exit code. In place of its parameter
-    ``common``, the command gets the options of ``Common``."""
+    """Decorate a command so that a ``TqError`` becomes a message with advice and an exit code.
+
+    The decorator also expands the command's ``common`` parameter into the options of ``CommonOptions``, and adds those
+    of ``AccessOptions`` after ``--brokers``.
+    """
     signature = inspect.signature(command, eval_str=True)
     has_common = "common" in signature.parameters
 
     @functools.wraps(command)
-    def run(**typed: Any) -> T:
-        typed = {name: _normalize_text(name, value) for name, value in typed.items()}
-        _extract_access_options(typed)
-        given = dict(typed)
+    def run(**arguments: Any) -> T:
+        arguments = {name: _normalize_text(name, value) for name, value in arguments.items()}
+        _extract_access_options(arguments)
+        command_arguments = dict(arguments)
         if has_common:
-            given["common"] = CommonOptions(**{option.name: given.pop(option.name) for option in _COMMON_PARAMETERS})
+            command_arguments["common"] = CommonOptions(
+                **{option.name: command_arguments.pop(option.name) for option in _COMMON_PARAMETERS}
+            )
         try:
-            return command(**given)
+            return command(**command_arguments)
         except errors.TqError as error:
-            print_message(f"tq: {format_error(error, typed)}")
-            raise typer.Exit(EXIT_USAGE if _find_rejected_parameter(error, typed) else get_exit_code(error)) from error
+            print_message(f"tq: {format_error(error, arguments)}")
+            raise typer.Exit(
+                EXIT_USAGE if _find_rejected_parameter(error, arguments) else get_exit_code(error)
+            ) from error
         except KeyboardInterrupt:
             raise typer.Exit(EXIT_INTERRUPTED) from None
         except BrokenPipeError:
-            close_output()  # whoever reads us has enough (``| head``)
+            close_output()  # The reader closed the pipe, as ``head`` does.
             raise typer.Exit(EXIT_OK) from None
 
     parameters: list[inspect.Parameter] = []
     for parameter in signature.parameters.values():
-        own = parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)
-        for option in _COMMON_PARAMETERS if parameter.name == "common" else [own]:
+        keyword_parameter = parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)
+        for option in _COMMON_PARAMETERS if parameter.name == "common" else [keyword_parameter]:
             parameters += [option, *_ACCESS_PARAMETERS] if option.name == "brokers" else [option]
     run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
     return run
 
 
-def _extract_access_options(typed: dict[str, Any]) -> None:
-    """Keep it for ``connect``."""
-    found = AccessOptions(**{option.name: typed.pop(option.name, None) for option in _ACCESS_PARAMETERS})
-    if found.api_key is not None:
+def _extract_access_options(arguments: dict[str, Any]) -> None:
+    """Move the authentication and TLS options from ``arguments`` into the environment, where ``connect`` uses them."""
+    access = AccessOptions(**{option.name: arguments.pop(option.name, None) for option in _ACCESS_PARAMETERS})
+    if access.api_key is not None:
         print_message(
             "tq: other users of this machine can see the value of --api-key in the process list. Use --api-key-file "
             "or TQ_API_KEY_FILE instead"
         )
-    context = typed.get("context")
+    context = arguments.get("context")
     if context is not None:
         get_env(context).access = omit_none(
-            api_key=found.api_key or found.api_key_file, ca_file=found.ca_file, insecure=found.insecure
+            api_key=access.api_key or access.api_key_file, ca_file=access.ca_file, insecure=access.insecure
         )
 
 
 STRIPPED_PARAMETERS = ("type", "queue", "tag", "worker", "node", "error")
-"""Parameters that have no white space at their ends: it was copied along."""
+"""Parameters whose surrounding white space is removed, because it is usually a copy-and-paste accident."""
 BINARY_PARAMETERS = ("payload", "data_dir", "database")
-"""Parameters that may be bytes which are no text. So may all that are a Path."""
+"""Parameters that may contain bytes that are not valid UTF-8. ``Path`` parameters may contain them too."""
 
 
 def _normalize_text(name: str, value: Any) -> Any:
-    """A shell may hand over any bytes; names, ids and the like are text. Raises BadParameter."""
+    """Strip and decode a parameter's value. A shell can pass any bytes, but names and IDs must be valid UTF-8."""
     if isinstance(value, list):
         return [_normalize_text(name, item) for item in value]
     if isinstance(value, str) and name in STRIPPED_PARAMETERS:
@@ -365,15 +379,15 @@ def _normalize_text(name: str, value: Any) -> Any:
     if (
         name in BINARY_PARAMETERS
         or not isinstance(value, str)
-        or not any("\ud800" <= mark <= "\udfff" for mark in value)
+        or not any("\ud800" <= char <= "\udfff" for char in value)
     ):
         return value
-    typed = os.fsencode(value)
+    raw = os.fsencode(value)
     try:
-        return typed.decode()  # as it was meant, in a locale that knows ASCII alone
+        return raw.decode()  # Recovers UTF-8 text that was decoded in an ASCII locale.
     except UnicodeDecodeError:
-        shown = typed.decode("utf-8", "backslashreplace")
-        raise typer.BadParameter(f"{name.replace('_', '-')} '{shown}' is not valid UTF-8") from None
+        printable = raw.decode("utf-8", "backslashreplace")
+        raise typer.BadParameter(f"{name.replace('_', '-')} '{printable}' is not valid UTF-8") from None
 
 
 def get_exit_code(error: errors.TqError) -> int:
@@ -387,7 +401,7 @@ def get_exit_code(error: errors.TqError) -> int:
 
 
 _HEX_ID = re.compile(r"\b([0-9a-f]{8})([0-9a-f]{4})([0-9a-f]{4})([0-9a-f]{4})([0-9a-f]{12})\b")
-"""As brokers write it into their messages; here it is printed as everywhere else."""
+"""An ID as brokers format it in their messages, without hyphens."""
 
 
 def hyphenate_ids(text: str) -> str:
@@ -400,43 +414,45 @@ FIELD_PARAMETERS = {
     "filter.id_prefix": "id", "finished_keep": "keep_finished", "dead_keep": "keep_dead", "to": "node",
     "created_since": "since", "created_until": "until", "ended_until": "older_than",
 }  # fmt: skip
-"""Field of a request -> what was typed for it, where that has another name."""
+"""The command parameter for each request field whose name differs from it."""
 
 
-def _find_rejected_parameter(error: errors.TqError, typed: Mapping[str, Any]) -> str:
-    """The parameter that a refused field comes from; empty: none."""
+def _find_rejected_parameter(error: errors.TqError, arguments: Mapping[str, Any]) -> str:
+    """Return the name of the parameter that supplied the rejected request field, or an empty string."""
     field = str(error.detail.get("field")).removesuffix("_ms")
     name = FIELD_PARAMETERS.get(field, field.rpartition(".")[2])
-    return name if isinstance(error, errors.InvalidRequest) and typed.get(name) is not None else ""
+    return name if isinstance(error, errors.InvalidRequest) and arguments.get(name) is not None else ""
 
 
-def _format_rejection(error: errors.InvalidRequest, typed: Mapping[str, Any]) -> str:
-    """A refused field as the option that it came from."""
-    name, bound = _find_rejected_parameter(error, typed), str(error.detail.get("bound"))
+def _format_rejection(error: errors.InvalidRequest, arguments: Mapping[str, Any]) -> str:
+    """Describe a rejected request field in terms of the option and value that the user typed."""
+    name, requirement = _find_rejected_parameter(error, arguments), str(error.detail.get("bound"))
     if not name:
         return error.message
-    given = typed[name]
+    argument = arguments[name]
     if str(error.detail["field"]).endswith("_ms"):
-        bound = re.sub(r"\d+", lambda found: times.format_duration(int(found[0]) / 1000), _INTEGER.sub("", bound))
-    if "uuid.UUID" in bound:
-        bound = "must be a UUID, such as the output of `uuidgen`"
-    value = str(error.detail.get("value")) if isinstance(given, list) else repr(given)
-    return f"invalid {_get_parameter_label(name, typed)} {value}: {bound.replace(' .. ', ' to ')}"
+        requirement = re.sub(
+            r"\d+", lambda number: times.format_duration(int(number[0]) / 1000), _INTEGER.sub("", requirement)
+        )
+    if "uuid.UUID" in requirement:
+        requirement = "must be a UUID, such as the output of `uuidgen`"
+    value = str(error.detail.get("value")) if isinstance(argument, list) else repr(argument)
+    return f"invalid {_get_parameter_label(name, arguments)} {value}: {requirement.replace(' .. ', ' to ')}"
 
 
-def _get_parameter_label(name: str, typed: Mapping[str, Any]) -> str:
+def _get_parameter_label(name: str, arguments: Mapping[str, Any]) -> str:
     """Return a parameter's name as the usage line shows it: ``NAME`` for an argument, ``--name`` for an option."""
-    context = typed.get("context")
+    context = arguments.get("context")
     for param in () if context is None else context.command.params:
         if param.name == name and param.param_type_name == "argument":
             return str(param.metavar)
     return f"--{name.replace('_', '-')}"
 
 
-def format_error(error: errors.TqError, typed: Mapping[str, Any] | None = None) -> str:
-    """The message, and what to do next where we know it. typed: what the command was given, by parameter."""
+def format_error(error: errors.TqError, arguments: Mapping[str, Any] | None = None) -> str:
+    """Return an error's message, followed by advice on what to do. ``arguments`` holds the command's parameters."""
     text = hyphenate_ids(
-        _format_rejection(error, typed or {}) if isinstance(error, errors.InvalidRequest) else error.message
+        _format_rejection(error, arguments or {}) if isinstance(error, errors.InvalidRequest) else error.message
     )
     if isinstance(error, errors.BatchRefused):
         text += "".join(f"\n  {item.id} {item.outcome}" for item in error.items[:10])
@@ -458,15 +474,15 @@ def format_error(error: errors.TqError, typed: Mapping[str, Any] | None = None) 
 
 
 def parse_watch_interval(watch: bool, every: str | None) -> float | None:
-    """How often to look; None: once. ``--every`` alone is a wish to watch, too."""
+    """Return the refresh interval in seconds, or None to print only once. ``--every`` implies ``--watch``."""
     if every is None:
         return WATCH_SECONDS if watch else None
-    found = times.parse_duration("--every", every)
-    if found is None or found < WATCH_SECONDS_MIN:
+    interval_s = times.parse_duration("--every", every)
+    if interval_s is None or interval_s < WATCH_SECONDS_MIN:
         raise typer.BadParameter(f"{every!r} is too short. The minimum is {WATCH_SECONDS_MIN:g}s", param_hint="--every")
-    return found
+    return interval_s
 
 
 def omit_none(**values: Any) -> dict[str, Any]:
-    """Only those that were given."""
+    """Return the keyword arguments whose value is not None."""
     return {name: value for name, value in values.items() if value is not None}

@@ -1,7 +1,7 @@
-"""Where answers and messages are written, whatever the terminal, the pipe or the locale is like.
+"""Writes results to standard output and messages to standard error, in any terminal, pipe or locale.
 
-A character that the other side lacks is written as its nearest in ASCII, or as its code; it never ends a command. A
-standard stream that was closed (``>&-``) takes what is written, and keeps nothing.
+A character that the output encoding lacks is written as its closest ASCII equivalent or as an escape sequence, and
+never causes an error. Output to a standard stream that was closed (``>&-``) is discarded.
 """
 
 from __future__ import annotations
@@ -21,19 +21,20 @@ from tq.util.redact import mask_secrets
 from tq.util.shell_quote import escape_controls, escape_json_controls
 
 ASCII_FALLBACKS: Final = {"…": "...", "█": "#", "▓": "=", "░": "-", "–": "-", "’": "'", "“": '"', "”": '"', "\xa0": " "}
-"""For encodings without them: of what tq draws itself, and what word processors make of quotes."""
+"""ASCII replacements for the characters that tq draws and for typographic punctuation."""
 ERROR_HANDLER_NAME: Final = "tq.nearest"
 
 sanitize: Final = escape_controls
-"""Applied in pipes too, because they often end on a terminal."""
+"""Escapes control characters. Piped output is escaped too, because it often ends up on a terminal."""
 sanitize_json: Final = escape_json_controls
 
 
 def _replace_unencodable(error: UnicodeError) -> tuple[str | bytes, int]:
+    """Replace characters that the output encoding lacks. This is a codec error handler."""
     assert isinstance(error, UnicodeEncodeError)
-    lacking = error.object[error.start : error.end]
+    unencodable = error.object[error.start : error.end]
     return "".join(
-        ASCII_FALLBACKS.get(mark) or mark.encode("ascii", "backslashreplace").decode() for mark in lacking
+        ASCII_FALLBACKS.get(char) or char.encode("ascii", "backslashreplace").decode() for char in unencodable
     ), error.end
 
 
@@ -41,26 +42,33 @@ codecs.register_error(ERROR_HANDLER_NAME, _replace_unencodable)
 
 
 def prepare_streams() -> None:
-    """Before anything is written, and before a socket can take the place of a stream that was closed."""
-    for number, name in enumerate(("stdin", "stdout", "stderr")):
+    """Reopen closed standard streams, and set up encoding fallbacks and the masking of secrets on standard error.
+
+    Call this before writing anything, and before a socket can take the descriptor of a closed stream.
+    """
+    for descriptor, name in enumerate(("stdin", "stdout", "stderr")):
         if getattr(sys, name) is None:
-            opened = os.open(os.devnull, os.O_WRONLY)  # so that reading fails, and gives no empty payload
-            if opened != number:
-                os.dup2(opened, number)
+            # Write-only, so that reading fails instead of returning an empty payload.
+            opened = os.open(os.devnull, os.O_WRONLY)
+            if opened != descriptor:
+                os.dup2(opened, descriptor)
                 os.close(opened)
-            os.set_inheritable(number, True)
-            setattr(sys, name, os.fdopen(number, "w" if number else "r", encoding="utf-8", closefd=False))
+            os.set_inheritable(descriptor, True)
+            setattr(sys, name, os.fdopen(descriptor, "w" if descriptor else "r", encoding="utf-8", closefd=False))
     for stream in (sys.stdout, sys.stderr):
         reconfigure: Any = getattr(stream, "reconfigure", None)
         if reconfigure is not None:
             reconfigure(errors=ERROR_HANDLER_NAME)
     write = sys.stderr.write
-    sys.stderr.write = lambda text: write(mask_secrets(text))  # type: ignore[method-assign]  # errors repeat what was typed
+    # Error messages can quote a secret that the user typed.
+    sys.stderr.write = lambda text: write(mask_secrets(text))  # type: ignore[method-assign]
 
 
 def echo(text: str = "", *, nl: bool = True, err: bool = False, raw: bool = False) -> None:
-    """A line. It is out when this returns. is_drawn: it has colours, or moves the cursor,
-    and what others said in it is ``safe`` already."""
+    """Write and flush a line, escaping control characters.
+
+    Pass ``raw`` for text with colours or cursor movement. The caller must then sanitize any untrusted parts.
+    """
     stream = sys.stderr if err else sys.stdout
     text = text if raw else sanitize(text)
     stream.write(f"{text}\n" if nl else text)
@@ -78,14 +86,14 @@ def echo_fields(*fields: str) -> None:
 
 
 def echo_bytes(data: bytes) -> None:
-    """As they are: somebody's result."""
+    """Write bytes unchanged, such as a task's result."""
     sys.stdout.flush()
     sys.stdout.buffer.write(data)
     sys.stdout.buffer.flush()
 
 
 def can_encode(text: str) -> bool:
-    """Whether standard output can carry each character as itself."""
+    """Return whether the encoding of standard output supports every character in ``text``."""
     try:
         text.encode(sys.stdout.encoding or "utf-8")
     except UnicodeEncodeError:
@@ -94,11 +102,11 @@ def can_encode(text: str) -> bool:
 
 
 def print_message(text: str) -> None:
-    """A message for the person, never part of the answer."""
+    """Write a message to standard error, wrapped to the terminal's width."""
     text = sanitize(text)
     if sys.stderr.isatty():
         text = wrap_text(text, shutil.get_terminal_size()[0])
-    with suppress(OSError):  # a message that nobody can read is no reason to stop
+    with suppress(OSError):  # A failure to write a message must not abort the command.
         echo(text, err=True)
 
 
@@ -108,7 +116,7 @@ def escape_line(text: str) -> str:
 
 
 def wrap_text(text: str, width: int, indent: int = 0) -> str:
-    """Lines of a terminal, broken between words; an id is a word. indent: of what a line does not hold, in cells."""
+    """Wrap text between words, never inside an ID. Continuation lines are indented by ``indent`` spaces."""
     lines = text.split("\n")
     return "\n".join(_wrap_line(line, max(20, width), indent) if len(line) > width else line for line in lines)
 
@@ -127,7 +135,7 @@ _WRITERS: Final = (echo.__code__, echo_bytes.__code__, typer.echo.__code__)
 
 
 def is_output_error(error: OSError) -> bool:
-    """Whether it was raised where answers are written."""
+    """Return whether an error was raised while writing the command's output."""
     trace = error.__traceback__
     while trace is not None and trace.tb_next is not None:
         trace = trace.tb_next
@@ -135,5 +143,5 @@ def is_output_error(error: OSError) -> bool:
 
 
 def close_output() -> None:
-    """What was not written has nowhere to go, also at exit."""
+    """Redirect standard output to /dev/null, so that flushing it at exit cannot fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), 1)

@@ -39,8 +39,8 @@ def has_filters(command: Any) -> bool:
 def format_argument(param: Any) -> str:
     """Return an argument as a usage line shows it, such as ``ID`` or ``[NODE]...``."""
     name = str(param.metavar or param.name.upper())
-    many = "..." if param.nargs != 1 else ""
-    return f"{name}{many}" if param.required else f"[{name}]{many}"
+    ellipsis = "..." if param.nargs != 1 else ""
+    return f"{name}{ellipsis}" if param.required else f"[{name}]{ellipsis}"
 
 
 def _write_parameters(command: Any, context: Any, formatter: Any) -> None:

@@ -1,4 +1,4 @@
-"""``tq``: the commands, one file per noun."""
+"""Builds the ``tq`` application from the modules in ``tq.cli.commands``, and runs it."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ EPILOG = (
 )
 
 
-def _print_version(asked: bool) -> None:
-    if asked:
+def _print_version(is_requested: bool) -> None:
+    if is_requested:
         from tq.revision import revision
         from tq.version import VERSION
 
@@ -63,8 +63,8 @@ def _print_version(asked: bool) -> None:
         raise typer.Exit
 
 
-def new_app(typed: str = "") -> typer.Typer:
-    """With all commands; with those of one module if ``typed`` is among them, which takes a third less time."""
+def new_app(command_name: str = "") -> typer.Typer:
+    """Build the application. If ``command_name`` is a known command, load only its module, which is a third faster."""
     app = typer.Typer(
         name="tq",
         cls=Root,
@@ -89,32 +89,33 @@ def new_app(typed: str = "") -> typer.Typer:
         if context.obj is None:
             context.obj = CliEnv()
 
-    wanted = [module for module, commands in COMMANDS.items() if typed in commands]
-    for module in wanted or COMMANDS:
-        import_module(f"tq.cli.commands.{module}").add(app)
+    needed_modules = [module for module, commands in COMMANDS.items() if command_name in commands]
+    for module in needed_modules or COMMANDS:
+        import_module(f"tq.cli.commands.{module}").register(app)
     apply_layout(app)
     return app
 
 
 TYPOGRAPHIC_DASHES = ("–", "—", "−")
-"""What word processors make of hyphens."""
+"""The characters that word processors substitute for hyphens."""
 
 
 def main() -> None:
+    """Run the command in ``sys.argv``, and report typographic dashes and output errors without a traceback."""
     prepare_streams()
     warnings.showwarning = lambda message, *_where: print_message(f"tq: {message}")
     try:
         new_app(*sys.argv[1:2])(prog_name="tq")
     except SystemExit as end:
-        typed = next((text for text in sys.argv[1:] if text.startswith(TYPOGRAPHIC_DASHES)), None)
-        if end.code == EXIT_USAGE and typed is not None:
-            name = typed.lstrip("".join(TYPOGRAPHIC_DASHES))
+        argument = next((text for text in sys.argv[1:] if text.startswith(TYPOGRAPHIC_DASHES)), None)
+        if end.code == EXIT_USAGE and argument is not None:
+            name = argument.lstrip("".join(TYPOGRAPHIC_DASHES))
             print_message(
-                f"{typed!r} starts with a typographic dash instead of a hyphen. Retype it as "
+                f"{argument!r} starts with a typographic dash instead of a hyphen. Retype it as "
                 f"{'--' if len(name) > 1 else '-'}{name}"
             )
         raise
-    except KeyboardInterrupt:  # while a shell waited for a completion, or before a command began
+    except KeyboardInterrupt:  # During shell completion, or before the command started.
         raise SystemExit(EXIT_INTERRUPTED) from None
     except OSError as error:
         if not is_output_error(error):

@@ -1,4 +1,4 @@
-"""Whole numbers as people type them, and refused in words."""
+"""Parses integer options, allowing thousands separators."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ _DIGITS = re.compile(r"\d{1,18}", re.ASCII)
 
 
 def make_integer_parser(low: int = 0, high: int | None = None) -> Callable[[str], int]:
-    """A parser for an option. It raises BadParameter."""
+    """Return an option parser that accepts integers from ``low`` to ``high`` and otherwise raises ``BadParameter``."""
     bounds = f"of at least {low:,}" if high is None else f"from {low:,} to {high:,}"
 
-    def read(text: str) -> int:
+    def parse(text: str) -> int:
         digits = _SEPARATOR.sub("", str(text).strip())
         if not _DIGITS.fullmatch(digits) or int(digits) < low or (high is not None and int(digits) > high):
             raise typer.BadParameter(f"{str(text)!r} must be an integer {bounds}")
         return int(digits)
 
-    return read
+    return parse

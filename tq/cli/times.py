@@ -1,4 +1,4 @@
-"""How times are typed and shown: ``10m``, ``1 h 30 min``, a moment in ISO 8601. What is shown can be typed."""
+"""Parses durations (``10m``, ``1 h 30 min``) and ISO 8601 timestamps. Every time that tq prints can be parsed."""
 
 from __future__ import annotations
 
@@ -33,86 +33,92 @@ UNIT_SPELLINGS: Final = {
 }
 UNIT_SECONDS: Final = {word: size for words, size in UNIT_SPELLINGS.items() for word in words}
 EPOCH_MIN: Final = 1e9
-"""A bare number from here on is epoch seconds, as JSON answers have them; a smaller one is a duration."""
+"""Plain numbers from this value up are Unix timestamps, as in JSON output. Smaller ones are durations."""
 EPOCH_MS_MIN: Final = 1e12
-"""From here on they are milliseconds, as JavaScript has them."""
+"""Plain numbers from this value up are Unix timestamps in milliseconds, as in JavaScript."""
 EPOCH_MS_MAX: Final = 1e14
 DURATION_HINT: Final = 'Use a number of seconds, or a value such as "90s", "10m", "1h30m" or "2d"'
 PAST_HINT: Final = 'Use a duration before now, such as "10m" or "2h", or a timestamp such as "2026-11-26T10:00:00Z"'
 FUTURE_HINT: Final = 'Use a duration from now, such as "10m", or a timestamp such as "2026-11-26T10:00:00Z"'
 _PART: Final = re.compile(r"(\d+(?:[.,]\d+)?)\s*([a-z]+)[\s,]*", re.ASCII)
 _THOUSANDS: Final = re.compile(r"\d,\d{3}(?!\d)")
-"""A point to some, and nothing to others."""
+"""A comma that could be either a decimal point or a thousands separator. It is rejected as ambiguous."""
 _MONTHS: Final = re.compile(r"\d\s*M(?![A-Za-z])")
-"""Minutes here, months in other programs."""
+"""A capital M, which means minutes here but months in some other programs."""
 _COMPACT_DATE: Final = re.compile(r"20\d{6}")
-"""``20261126``: a day, and no number of seconds."""
+"""A date such as ``20261126``, which must not be read as a number of seconds."""
 
 
 def parse_duration(option: str, text: str | None) -> float | None:
-    """A duration in seconds. Raises BadParameter, naming the option."""
+    """Parse a duration into seconds, passing None through. Raises ``BadParameter`` for ``option``."""
     if text is None:
         return None
-    found = _try_parse_duration(text)
-    if found is None:
+    seconds = _try_parse_duration(text)
+    if seconds is None:
         raise typer.BadParameter(f"{text!r} is not a duration. {DURATION_HINT}", param_hint=option)
     if _MONTHS.search(text):
         print_message(
-            f"{option} {text} means {format_duration(found)}, because M stands for minutes. For a month, use 30d"
+            f"{option} {text} means {format_duration(seconds)}, because M stands for minutes. For a month, use 30d"
         )
-    return found
+    return seconds
 
 
 def parse_past_time(option: str, text: str | None, now: float) -> float | None:
-    """A moment as epoch seconds: so long before ``now``, or at that time. Raises BadParameter, naming the option."""
+    """Parse a timestamp, or a duration before ``now``, into a Unix time. Raises ``BadParameter`` for ``option``."""
     if text is None:
         return None
     return _parse_time(option, text, re.sub(r"\s+ago\s*$", "", text), -1, now, PAST_HINT)
 
 
 def parse_future_time(option: str, text: str | None, now: float) -> float | None:
-    """As ``past``, but so long behind ``now``."""
+    """Parse a timestamp, or a duration after ``now``, into a Unix time. Raises ``BadParameter`` for ``option``."""
     if text is None:
         return None
     return _parse_time(option, text, re.sub(r"^\s*in\s+", "", text), 1, now, FUTURE_HINT)
 
 
 def _try_parse_duration(text: str) -> float | None:
-    bare = text.strip().lower()
-    if _THOUSANDS.search(bare):
+    """Return a duration in seconds, or None if ``text`` is not a finite, non-negative duration."""
+    normalized = text.strip().lower()
+    if _THOUSANDS.search(normalized):
         return None
     try:
-        value = float(bare.replace(",", "."))
+        value = float(normalized.replace(",", "."))
     except ValueError:
-        parts = _PART.findall(bare)
-        if not parts or _PART.sub("", bare) or any(unit not in UNIT_SECONDS for _number, unit in parts):
+        parts = _PART.findall(normalized)
+        if not parts or _PART.sub("", normalized) or any(unit not in UNIT_SECONDS for _number, unit in parts):
             return None
         value = sum(float(number.replace(",", ".")) * UNIT_SECONDS[unit] for number, unit in parts)
     return value if math.isfinite(value) and value >= 0 else None
 
 
-def _parse_time(option: str, text: str, length: str, sign: int, now: float, form: str) -> float:
-    """length: the text without the words around a duration."""
-    found = None if _COMPACT_DATE.fullmatch(text.strip()) else _try_parse_duration(length)
-    if found is not None and found < EPOCH_MIN:
-        return now + sign * found
-    if found is not None and found < EPOCH_MS_MAX:
-        return found / 1000 if found >= EPOCH_MS_MIN else found
+def _parse_time(option: str, text: str, duration_text: str, sign: int, now: float, hint: str) -> float:
+    """Parse a relative time, a Unix timestamp or an ISO 8601 timestamp.
+
+    ``duration_text`` is ``text`` without a surrounding "in" or "ago". ``sign`` is -1 for the past and 1 for the future.
+    """
+    number = None if _COMPACT_DATE.fullmatch(text.strip()) else _try_parse_duration(duration_text)
+    if number is not None and number < EPOCH_MIN:
+        return now + sign * number
+    if number is not None and number < EPOCH_MS_MAX:
+        return number / 1000 if number >= EPOCH_MS_MIN else number
     try:
         return datetime.datetime.fromisoformat(add_time_zone(option, text).strip()).timestamp()
     except (ValueError, OverflowError):
-        raise typer.BadParameter(f"{text!r} is not a time. {form}", param_hint=option) from None
+        raise typer.BadParameter(f"{text!r} is not a time. {hint}", param_hint=option) from None
 
 
 def add_time_zone(option: str, text: str) -> str:
-    """A moment without a zone is local time, as on the wall of the person who types it: the same with its zone, and
-    that is said. All other texts stay. Raises BadParameter: the clocks change in that hour."""
+    """Add the local UTC offset to a timestamp that has none, and tell the user. Return other text unchanged.
+
+    Raises ``BadParameter`` if a daylight saving time change makes the timestamp ambiguous or nonexistent.
+    """
     try:
-        when = datetime.datetime.fromisoformat(text.strip())
-        if when.tzinfo is not None:
+        parsed = datetime.datetime.fromisoformat(text.strip())
+        if parsed.tzinfo is not None:
             return text
-        first, second = when.timestamp(), when.replace(fold=1).timestamp()
-        local = when.astimezone().isoformat()
+        first, second = parsed.timestamp(), parsed.replace(fold=1).timestamp()
+        local = parsed.astimezone().isoformat()
     except (ValueError, OverflowError):
         return text
     if first != second:
@@ -125,5 +131,5 @@ def add_time_zone(option: str, text: str) -> str:
 
 
 def format_time_of_day(epoch: float) -> str:
-    """``10:00:00.250Z``, of a day that is known."""
+    """Format a Unix time without its date, such as ``10:00:00.250Z``."""
     return format_timestamp(epoch)[11:]

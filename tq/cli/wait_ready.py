@@ -1,4 +1,4 @@
-"""Whether the nodes of a cluster are up to date: looked at again and again, until they are."""
+"""Polls the cluster status until the nodes are up to date."""
 
 from __future__ import annotations
 
@@ -15,61 +15,68 @@ POLL_INTERVAL_S: Final = 0.2
 
 Status = dict[str, Any]
 ReadinessCheck = Callable[[Status, int], str]
-"""What is missing, by a status and how many entries came since the one before; empty: nothing."""
+"""Returns why the cluster is not ready, or an empty string. Takes the status and the entries committed since the last
+poll.
+"""
 
 
-def normalize_status(answer: Any) -> Status:
-    """The same keys in each row, also where an older broker has left some out."""
-    found = render.to_json(answer)
-    nodes = found.get("nodes", [])
+def normalize_status(response: Any) -> Status:
+    """Convert a cluster status to JSON in which every node has the same keys, even if an older broker omits some."""
+    status = render.to_json(response)
+    nodes = status.get("nodes", [])
     keys = dict.fromkeys([*NODE_KEYS, *(key for node in nodes for key in node)])
-    return {**found, "nodes": [{**keys, **node} for node in nodes]}
+    return {**status, "nodes": [{**keys, **node} for node in nodes]}
 
 
 def wait_until_ready(
-    here: CliEnv, client: Any, missing: ReadinessCheck, within_s: float, silent_s: float
+    env: CliEnv, client: Any, check: ReadinessCheck, timeout_s: float, progress_delay_s: float
 ) -> tuple[Status, str]:
-    """The last status, and what is still missing after ``within_s``. silent_s: from then on it is told what is."""
-    begun, told_of = here.now(), ""
-    found: Status = {}
+    """Poll until ``check`` passes or ``timeout_s`` has elapsed, printing progress after ``progress_delay_s``.
+
+    Returns the last status, and why the cluster is not ready (an empty string if it is).
+    """
+    started_at, last_reported = env.now(), ""
+    status: Status = {}
     committed: int | None = None
     while True:
         try:
-            found = normalize_status(client.cluster_status())
-            before, committed = committed, max((node["commit"] or 0 for node in found["nodes"]), default=0)
-            lacking = missing(found, 0 if before is None else committed - before)
+            status = normalize_status(client.cluster_status())
+            previous, committed = committed, max((node["commit"] or 0 for node in status["nodes"]), default=0)
+            obstacle = check(status, 0 if previous is None else committed - previous)
         except (BrokerUnavailable, NotLeader) as error:
-            lacking = error.message
-        waited = here.now() - begun
-        if lacking and lacking != told_of and waited >= silent_s:
-            print_message(lacking)
-            told_of = lacking
-        if not lacking or waited >= within_s:
-            return found, lacking
-        here.sleep(POLL_INTERVAL_S)
+            obstacle = error.message
+        waited = env.now() - started_at
+        if obstacle and obstacle != last_reported and waited >= progress_delay_s:
+            print_message(obstacle)
+            last_reported = obstacle
+        if not obstacle or waited >= timeout_s:
+            return status, obstacle
+        env.sleep(POLL_INTERVAL_S)
 
 
-def describe_unready(found: Status, wanted: int | None, news: int) -> str:
-    """What keeps so many nodes from being up to date. None: all.
+def describe_unready(status: Status, required: int | None, new_entries: int) -> str:
+    """Return why fewer than ``required`` nodes (all, if None) are up to date, or an empty string.
 
-    news: entries that came since the look before. Under load a node always lags by a
-    few; it is up to date if it has those from before.
+    Under load a follower always lags slightly, so a node counts as up to date if it lacks at most the ``new_entries``
+    that were committed since the previous poll.
     """
-    nodes, cluster = found.get("nodes", []), found.get("cluster") or {}
+    nodes, cluster = status.get("nodes", []), status.get("cluster") or {}
     if cluster.get("waits"):
         return str(cluster["waits"])
     if not cluster.get("leader"):
         return "the cluster has no leader"
-    usable = [node for node in nodes if node.get("reachable") and _is_settled(node) and (node.get("lag") or 0) <= news]
-    count = len(nodes) if wanted is None else wanted
-    if len(usable) >= count:
+    ready = [
+        node for node in nodes if node.get("reachable") and _is_settled(node) and (node.get("lag") or 0) <= new_entries
+    ]
+    count = len(nodes) if required is None else required
+    if len(ready) >= count:
         return ""
     if count > len(nodes):
         return f"the cluster has only {len(nodes)} node{'' if len(nodes) == 1 else 's'}, but --nodes is {count}"
-    late = [node["id"] for node in nodes if node not in usable]
-    return f"{len(usable)} of {count} nodes are reachable and up to date. Waiting for {', '.join(late)}"
+    not_ready = [node["id"] for node in nodes if node not in ready]
+    return f"{len(ready)} of {count} nodes are reachable and up to date. Waiting for {', '.join(not_ready)}"
 
 
 def _is_settled(node: dict[str, Any]) -> bool:
-    """It votes, or is not meant to."""
+    """Return whether a node is a voter or a standby, rather than waiting to become a voter."""
     return not node.get("joining") or node.get("standing") == "spare"

@@ -1,9 +1,9 @@
-"""What somebody should look after: one list for the page, HTTP, ``tq doctor``,
-``tq cluster-status`` and the metric ``tq_problems``.
+"""Finds the problems that need an operator's attention.
 
-Out of what any client can read: the status of the cluster, the queues, the workers. A retry within its attempts is no
-problem, nor is a queue that is long and gets served. Clients judge by their records, the broker by its own rows, so
-both have the attributes that are named here.
+The web UI, the HTTP API, ``tq doctor``, ``tq cluster-status`` and the ``tq_problems`` metric all use this list. It is
+derived from data that any client can read: the cluster status, queues and workers. A retry with attempts left is not a
+problem, and neither is a long queue that is being served. The protocols below describe the attributes that both the
+client's records and the broker's own rows provide.
 """
 
 from __future__ import annotations
@@ -13,23 +13,25 @@ from typing import Any, Final, Protocol
 
 from tq.observability import node_diagnostics
 from tq.observability.node_diagnostics import Problem, Urgency
-from tq.util.shell_quote import command as typed
+from tq.util.shell_quote import command as quote_command
 from tq.util.time_format import format_rough_duration
 
 CODES: Final = (
     "not_formed", "no_majority", "no_leader", "node_down", "refused", "cut_off", "disk", "snapshot", "clock", "slow_disk", "joining", "warning",
     "time_zones", "versions", "no_worker", "behind", "queue_full", "paused", "dead", "stuck", "removed", "slow_copy", "even", "peers", "waiting",
 )  # fmt: skip
-"""Of the metric. ``failing`` is found among groups of failures, for which a broker doesn't search at each scrape."""
+"""The problem codes in the metric. ``failing`` is absent, because a broker does not group failures on every scrape."""
 BACKLOG_AGE_MAX_S: Final = 300.0
-"""Tasks that are ready and served, and still wait so long: there are too few workers."""
+"""If a served queue's oldest pending task has waited longer than this, there are too few workers."""
 URGENT_WEIGHT: Final = 100
-"""A task that needs somebody now weighs as much as so many that can wait."""
+"""When ranking problems, a task with an urgent problem counts as this many tasks with a non-urgent one."""
 FAILING_COUNT_MIN: Final = 10
 FAILING_SHARE_MIN: Final = 0.1
-"""MANY tasks that failed alike in LATELY_STEPS, and this share of their queue's attempts, need somebody now."""
+"""A failure group is urgent if it has ``FAILING_COUNT_MIN`` recent failures and this share of its queue's attempts
+fail.
+"""
 RECENT_INTERVALS: Final = 3
-"""Of five minutes."""
+"""The number of five-minute intervals that count as recent."""
 RETRY_ACTION: Final = "find the cause, then retry or delete them"
 RUN_AGAIN_ACTION: Final = "find the cause, then run them again or delete them"
 
@@ -51,7 +53,7 @@ class Settings(Protocol):
 
 
 class Queue(Protocol):
-    """As ``QueueInfo``."""
+    """The attributes of ``QueueInfo`` that the checks use."""
 
     @property
     def name(self) -> str: ...
@@ -72,7 +74,7 @@ class Queue(Protocol):
 
 
 class Worker(Protocol):
-    """As ``WorkerInfo``."""
+    """The attributes of ``WorkerInfo`` that the checks use."""
 
     @property
     def name(self) -> str: ...
@@ -87,7 +89,7 @@ class Worker(Protocol):
 
 
 class Failures(Protocol):
-    """As ``FailureGroup``."""
+    """The attributes of ``FailureGroup`` that the checks use."""
 
     @property
     def queue(self) -> str: ...
@@ -110,7 +112,7 @@ class Failures(Protocol):
 
 
 class History(Protocol):
-    """As ``History`` of the client."""
+    """The attributes of the client's ``History`` that the checks use."""
 
     @property
     def lately(self) -> Mapping[str, tuple[float, float, float]]: ...
@@ -123,14 +125,17 @@ def list_problems(
     failures: Iterable[Failures] | None = None,
     history: History | None = None,
 ) -> list[Problem]:
-    """All there are, the worst first. workers, failures, history: None: they are not known now, as without a leader."""
-    found = [problem for problem in scan_problems(status, queues, workers, failures, history) if problem is not None]
-    return sorted(found, key=_rank)
+    """Return all problems, most severe first. Pass None for data that is unavailable, for example without a leader."""
+    problems = [problem for problem in scan_problems(status, queues, workers, failures, history) if problem is not None]
+    return sorted(problems, key=_rank)
 
 
 def _rank(problem: Problem) -> tuple[int, int, float]:
-    """First what is wrong with the cluster now; then what hurts most tasks, and of equals what began first; then what
-    hurts none."""
+    """Return a problem's sort key.
+
+    Urgent problems of the cluster itself come first. Problems that affect tasks follow, ordered by the weighted number
+    of tasks and then by age. Problems that affect no tasks come last.
+    """
     is_urgent = problem.urgency == "now"
     if not problem.count:
         return 0 if is_urgent else 2, 0, problem.since or 0.0
@@ -144,61 +149,73 @@ def scan_problems(
     failures: Iterable[Failures] | None,
     history: History | None = None,
 ) -> Iterator[Problem | None]:
-    """In no order, and None after each queue: there may be thousands, and the caller may have other things to do."""
+    """Yield all problems in no particular order.
+
+    This also yields None after each queue, so that the broker can do other work while it scans thousands of queues.
+    """
     yield from node_diagnostics.find_node_problems(status)
-    takers = group_by_queue(workers or ())
-    alone: list[tuple[Queue, Problem]] = []  # where no worker is connected at all
+    workers_by_queue = group_by_queue(workers or ())
+    unserved: list[tuple[Queue, Problem]] = []  # Collected only if no worker is connected at all.
     for queue in queues:
-        for problem in check_queue(queue, None if workers is None else takers.get(queue.name, ())):
+        for problem in check_queue(queue, None if workers is None else workers_by_queue.get(queue.name, ())):
             if problem.code == "no_worker" and not workers:
-                alone.append((queue, problem))
+                unserved.append((queue, problem))
             else:
                 yield problem
         if failures is None and queue.dead:
             text = f"{_format_tasks(queue.dead, 'dead')} in queue {queue.name}"
-            command = typed("tq list --state dead --queue {}", queue.name)
+            command = quote_command("tq list --state dead --queue {}", queue.name)
             yield Problem("dead", "today", text, queue.name, None, RETRY_ACTION, command, count=queue.dead)
         yield None
-    if len(alone) == 1:
-        yield alone[0][1]
-    elif alone:
-        yield _merge_no_worker_problems([queue for queue, _problem in alone])
+    if len(unserved) == 1:
+        yield unserved[0][1]
+    elif unserved:
+        yield _merge_no_worker_problems([queue for queue, _problem in unserved])
     for group in failures or ():
         yield _check_failure_group(group, None if history is None else history.lately.get(group.queue))
     yield from _check_workers(workers or ())
 
 
 def _check_failure_group(group: Failures, rates: tuple[float, float, float] | None) -> Problem | None:
-    """rates: of its queue: what came, was completed and failed a second. None: it is not busy."""
-    _came, done, failed = rates or (0.0, 0.0, 0.0)
-    share = failed / (done + failed) if failed else None
-    is_failing = sum(group.lately[-RECENT_INTERVALS:]) >= FAILING_COUNT_MIN and (share or 1.0) >= FAILING_SHARE_MIN
+    """Return the problem for a failure group that has dead tasks or a high failure rate, and otherwise None.
+
+    ``rates`` holds the queue's submitted, completed and failed tasks per second, or None if the queue is not busy.
+    """
+    _submitted, completed, failed = rates or (0.0, 0.0, 0.0)
+    failure_share = failed / (completed + failed) if failed else None
+    is_failing = (
+        sum(group.lately[-RECENT_INTERVALS:]) >= FAILING_COUNT_MIN and (failure_share or 1.0) >= FAILING_SHARE_MIN
+    )
     if not group.dead and not is_failing:
         return None
-    kind = f"{group.error.rpartition('.')[2]} in {group.place or group.type}"
-    rest = f". {share:.0%} of the attempts in queue {group.queue} are failing" if is_failing and share else ""
+    cause = f"{group.error.rpartition('.')[2]} in {group.place or group.type}"
+    share_note = (
+        f". {failure_share:.0%} of the attempts in queue {group.queue} are failing"
+        if is_failing and failure_share
+        else ""
+    )
     urgency: Urgency = "now" if is_failing else "today"
     if not group.dead:
-        text = f"{_format_tasks(group.retrying)} failed and will be retried: {kind}{rest}"
+        text = f"{_format_tasks(group.retrying)} failed and will be retried: {cause}{share_note}"
         return Problem(
             "failing", urgency, text, group.queue, group.first_at, "find the cause", "tq failures", {}, group.retrying
         )
-    found = build_group_filter(group)
-    options = " ".join(f"--{name} {{}}" for name in found)
-    text = f"{_format_tasks(group.dead, 'dead')}: {kind}{rest}"
+    task_filter = build_group_filter(group)
+    options = " ".join(f"--{name} {{}}" for name in task_filter)
+    text = f"{_format_tasks(group.dead, 'dead')}: {cause}{share_note}"
     if group.compensated:
         text += f". {_format_tasks(group.compensated)} cannot be retried after compensation: use `tq run-again ID`"
     if group.compensated == group.dead:
-        command = typed(f"tq list --state dead {options}", *found.values())
+        command = quote_command(f"tq list --state dead {options}", *task_filter.values())
         return Problem("dead", urgency, text, group.queue, group.first_at, RUN_AGAIN_ACTION, command, {}, group.dead)
-    command = typed(f"tq retry --state dead {options}", *found.values())
-    return Problem("dead", urgency, text, group.queue, group.first_at, RETRY_ACTION, command, found, group.dead)
+    command = quote_command(f"tq retry --state dead {options}", *task_filter.values())
+    return Problem("dead", urgency, text, group.queue, group.first_at, RETRY_ACTION, command, task_filter, group.dead)
 
 
 def build_group_filter(group: Failures) -> dict[str, str]:
-    """What finds its tasks."""
-    found = {"queue": group.queue, "type": group.type, "error": group.error, "place": group.place}
-    return {name: value for name, value in found.items() if value}
+    """Return the task filter that matches a failure group."""
+    task_filter = {"queue": group.queue, "type": group.type, "error": group.error, "place": group.place}
+    return {name: value for name, value in task_filter.items() if value}
 
 
 # ---- queues and workers ------------------------------------------------------------------------------
@@ -211,7 +228,7 @@ def advise_on_limit(facts: Mapping[str, Any]) -> tuple[str, str] | None:
         facts: the facts from ``explain``.
     """
     limit, queue = facts.get("limit") or {}, facts["queue"]
-    holder = next((typed("tq explain {}", id) for id in limit.get("held_by", ())), "")
+    holder = next((quote_command("tq explain {}", id) for id in limit.get("held_by", ())), "")
     match limit.get("name"):
         case "concurrency_key":
             return "the task can start when a running task with the same concurrency key finishes", holder
@@ -223,82 +240,85 @@ def advise_on_limit(facts: Mapping[str, Any]) -> tuple[str, str] | None:
             text = (
                 "the task can start when a running task of the queue finishes, or when you raise the concurrency limit"
             )
-            return text, typed("tq queues set {} --concurrency N", queue)
+            return text, quote_command("tq queues set {} --concurrency N", queue)
         case "rate":
             text = "the task can start when the queue's rate limit allows, or when you raise that limit"
-            return text, typed("tq queues set {} --rate RATE", queue)
+            return text, quote_command("tq queues set {} --rate RATE", queue)
     if "ahead" not in facts:  # only a task that has passed its key limits has a position in the queue
         return "the task can start after the earlier tasks with the same keys", ""
     return None
 
 
 def group_by_queue(workers: Iterable[Worker]) -> dict[str, list[Worker]]:
-    """Who takes from it."""
-    found: dict[str, list[Worker]] = {}
+    """Return the workers of each queue."""
+    by_queue: dict[str, list[Worker]] = {}
     for worker in workers:
         for name in worker.queues:
-            found.setdefault(name, []).append(worker)
-    return found
+            by_queue.setdefault(name, []).append(worker)
+    return by_queue
 
 
 def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]:
-    """workers: of this queue."""
-    name, ready, settings = queue.name, queue.pending_total, queue.settings
-    found: list[Problem] = []
+    """Return a queue's problems. ``workers`` are this queue's workers, or None if they are unknown."""
+    name, pending, settings = queue.name, queue.pending_total, queue.settings
+    problems: list[Problem] = []
 
-    def tell(code: str, urgency: Urgency, text: str, action: str, command: str, since: float | None = None) -> None:
-        hurt = 0 if code == "paused" else queue.length
-        found.append(Problem(code, urgency, text, name, since, action, command, count=hurt))
+    def report(code: str, urgency: Urgency, text: str, action: str, command: str, since: float | None = None) -> None:
+        affected = 0 if code == "paused" else queue.length
+        problems.append(Problem(code, urgency, text, name, since, action, command, count=affected))
 
     if settings.max_length is not None and queue.length >= settings.max_length:
         text = f"Queue {name} is full and rejects new tasks (maximum length {settings.max_length:,})"
-        tell(
+        report(
             "queue_full",
             "now",
             text,
             "start more workers, or raise the limit",
-            typed("tq queues set {} --max-length N", name),
+            quote_command("tq queues set {} --max-length N", name),
         )
-    if ready and settings.paused is not None:
+    if pending and settings.paused is not None:
         pause = settings.paused
-        text = f"Queue {name} was paused by {pause.by}{f' ({pause.reason})' if pause.reason else ''}, and {_format_pending(ready)}"
-        tell("paused", "today", text, "resume the queue", typed("tq queues resume {}", name), pause.since)
-    elif ready and workers is not None and not workers:
-        text = f"No worker takes tasks from queue {name}, and {_format_pending(ready)}"
-        tell(
+        text = f"Queue {name} was paused by {pause.by}{f' ({pause.reason})' if pause.reason else ''}, and {_format_pending(pending)}"
+        report("paused", "today", text, "resume the queue", quote_command("tq queues resume {}", name), pause.since)
+    elif pending and workers is not None and not workers:
+        text = f"No worker takes tasks from queue {name}, and {_format_pending(pending)}"
+        report(
             "no_worker",
             "now",
             text,
             "start a worker",
-            typed("tq worker MODULE --queues {}", name),
+            quote_command("tq worker MODULE --queues {}", name),
             queue.oldest_ready_at,
         )
-    elif ready and workers and (alone := _find_unserved_types(queue, workers)):
-        text = f"No worker for queue {name} can run {alone[0]}, and {_format_pending(ready)}"
-        tell(
+    elif pending and workers and (unserved_types := _find_unserved_types(queue, workers)):
+        text = f"No worker for queue {name} can run {unserved_types[0]}, and {_format_pending(pending)}"
+        report(
             "no_worker",
             "now",
             text,
             "start a worker that defines this task",
-            typed("tq worker MODULE --queues {}", name),
+            quote_command("tq worker MODULE --queues {}", name),
             queue.oldest_ready_at,
         )
-    elif ready and queue.oldest_ready_age > BACKLOG_AGE_MAX_S:
-        text = f"Queue {name} is falling behind: {_format_pending(ready)}, the oldest for {format_rough_duration(queue.oldest_ready_age)}"
-        tell("behind", "now", text, "start more workers", "tq workers", queue.oldest_ready_at)
-    return found
+    elif pending and queue.oldest_ready_age > BACKLOG_AGE_MAX_S:
+        text = f"Queue {name} is falling behind: {_format_pending(pending)}, the oldest for {format_rough_duration(queue.oldest_ready_age)}"
+        report("behind", "now", text, "start more workers", "tq workers", queue.oldest_ready_at)
+    return problems
 
 
 def _merge_no_worker_problems(queues: Sequence[Queue]) -> Problem:
-    """Told once, not for each queue."""
-    waiting = sum(queue.pending_total for queue in queues)
-    text = f"No worker is connected, and {_format_pending(waiting)} in {len(queues):,} queues"
+    """Return a single problem for all queues with pending tasks when no worker is connected."""
+    pending = sum(queue.pending_total for queue in queues)
+    text = f"No worker is connected, and {_format_pending(pending)} in {len(queues):,} queues"
     since = min((queue.oldest_ready_at for queue in queues if queue.oldest_ready_at is not None), default=None)
-    return Problem("no_worker", "now", text, "", since, "start a worker", "tq worker MODULE", count=waiting)
+    return Problem("no_worker", "now", text, "", since, "start a worker", "tq worker MODULE", count=pending)
 
 
 def _find_unserved_types(queue: Queue, workers: Sequence[Worker]) -> list[str]:
-    """Types of ready tasks that no worker of the queue runs. Of workers with very many types not all are known."""
+    """Return the pending task types that none of the queue's workers can run.
+
+    Returns none if a worker's type list was truncated, because the answer is then unknown.
+    """
     if any("left_out" in worker.more for worker in workers):
         return []
     return [name for name in queue.ready_types if not any(name in worker.types for worker in workers)]

@@ -12,13 +12,13 @@ import attrs
 
 from tq import limits
 from tq.model.enums import RejectionKind, join_names, strip_errno
-from tq.util.shell_quote import command as typed
+from tq.util.shell_quote import command as quote_command
 from tq.util.time_format import format_rough_duration
 
 Node = Mapping[str, Any]
 Urgency = Literal["now", "today"]
 STATUS_COMMAND: Final = "tq cluster-status"
-"""To type where nothing else helps."""
+"""The command to suggest when there is no specific fix."""
 ADD_COMMAND: Final = "tq cluster add NODE"
 RESTORE_COMMAND: Final = "tq restore --help"
 MEMBERSHIP_LABELS: Final = {
@@ -27,27 +27,30 @@ MEMBERSHIP_LABELS: Final = {
     "leaves": "leaving",
     "removed": "removed",
 }
-"""What a node is to its cluster, where it does not just vote."""
+"""Labels for the membership status of nodes that are not ordinary voters."""
 CONDITIONAL_FIX_CODES: Final = ("node_down", "slow_copy", "even", "peers")
-"""Codes of problems where the command is one way of several: the words beside it say which."""
+"""Problems whose command is only one of several fixes, so it must be shown together with the action text."""
 LOG_TIME_AHEAD_MAX_S: Final = 60.0
-"""Log time goes on at half pace when a clock was set back: a minute more or less is nobody's concern."""
+"""How far log time may be ahead before it is reported. It advances at half speed after a clock is set back."""
 ID_DIGITS: Final = 8
-"""Of the cluster's id, for people."""
+"""The number of digits of the cluster ID to display."""
 _UNITS: Final = ("bytes", "KiB", "MiB", "GiB", "TiB")
 
 
 @attrs.frozen
 class Problem:
-    """
+    """A problem that needs an operator's attention.
+
     Attributes:
-        code: stable, for programs.
-        about: the node, queue or worker; empty: the cluster.
-        text: one sentence that says what is wrong. Of a node without its name.
-        since: epoch seconds, where it is known.
-        action: what to do, in words. command: to type.
-        tasks: the filter that finds those it is about, if they can be retried.
-        count: how many tasks it hurts; 0: it is about a node, or somebody wanted it so.
+        code: A stable identifier for programs.
+        urgency: ``now`` for an urgent problem, and ``today`` for one that can wait.
+        text: A description. For a node's problem, it omits the node's name.
+        about: The affected node, queue or worker, or an empty string for the whole cluster.
+        since: The Unix time at which the problem began, if known.
+        action: The suggested fix.
+        command: The command for that fix.
+        tasks: A filter that matches the affected tasks, if they can be retried.
+        count: The number of affected tasks. It is 0 for a node's problem or a deliberate pause.
     """
 
     code: str
@@ -66,7 +69,7 @@ class Problem:
         )
 
 
-# ---- what they are -----------------------------------------------------------------------------------
+# ---- descriptions ------------------------------------------------------------------------------------
 
 
 def format_headline(status: Mapping[str, Any]) -> str:
@@ -78,8 +81,8 @@ def format_headline(status: Mapping[str, Any]) -> str:
     )
     if cluster.get("waits"):
         return f"Unavailable. {name} has not formed yet: {cluster['waits']}"
-    if (me := get_removed_responder(status)) is not None:
-        return f"Removed. {name} no longer includes {me}. Stop its broker and connect to another node."
+    if (removed_id := get_removed_responder(status)) is not None:
+        return f"Removed. {name} no longer includes {removed_id}. Stop its broker and connect to another node."
     reachable, voters = _count_voters(status)
     if reachable * 2 <= voters:
         return (
@@ -101,28 +104,29 @@ def lacks_redundancy(status: Mapping[str, Any]) -> bool:
 
 
 def describe_tolerance(count: int) -> str:
+    """Describe how many node failures the cluster tolerates, as a phrase that follows "the cluster"."""
     return f"tolerates {count} node failure{'' if count == 1 else 's'}" if count else "cannot tolerate a node failure"
 
 
 def format_reason(reason: object) -> str:
-    """Of a connection; older nodes say more."""
+    """Format why a connection failed, without the error number that older nodes include."""
     return strip_errno(str(reason))
 
 
 def describe_membership(node: Node) -> str:
-    """What it is, and how far; empty of one that votes and has all."""
+    """Describe a node's membership status and copy progress. Returns an empty string for an up-to-date voter."""
     return ": ".join(filter(None, [MEMBERSHIP_LABELS.get(str(node.get("standing")), ""), describe_copy_progress(node)]))
 
 
 def list_newcomers(status: Mapping[str, Any]) -> list[Node]:
-    """Who runs and waits to be added to the cluster, as the leader knows it."""
-    return [found for node in status.get("nodes", []) for found in node.get("newcomers") or ()]
+    """Return the running nodes that are waiting to be added, as reported by the leader."""
+    return [newcomer for node in status.get("nodes", []) for newcomer in node.get("newcomers") or ()]
 
 
 def find_rejection(status: Mapping[str, Any], name: str) -> str | None:
     """Return why any member rejects the broker called ``name``, or None."""
-    ways = ((node.get("peers") or {}).get(name) or {} for node in status.get("nodes", []))
-    return next((str(way["refused"]) for way in ways if way.get("refused")), None)
+    connections = ((node.get("peers") or {}).get(name) or {} for node in status.get("nodes", []))
+    return next((str(connection["refused"]) for connection in connections if connection.get("refused")), None)
 
 
 def is_down(node: Node) -> bool:
@@ -131,21 +135,27 @@ def is_down(node: Node) -> bool:
 
 
 def describe_copy_progress(node: Node) -> str:
-    """How far one is that does not have all yet, and about how long it still needs; empty: it has."""
+    """Describe how much data a node has copied and the time left. Returns an empty string if it is not copying."""
     copy = node.get("copy")
     if not copy:
         return ""
     if copy["of_bytes"] is None:
         return "the leader is preparing a snapshot"
-    found = f"has {_format_fraction(copy['bytes'], copy['of_bytes'])}"
-    return found if copy["left_ms"] is None else f"{found}, about {format_rough_duration(copy['left_ms'] / 1000)} left"
+    progress = f"has {_format_fraction(copy['bytes'], copy['of_bytes'])}"
+    return (
+        progress
+        if copy["left_ms"] is None
+        else f"{progress}, about {format_rough_duration(copy['left_ms'] / 1000)} left"
+    )
 
 
-def _format_fraction(here_bytes: int, whole_bytes: int) -> str:
-    """``1.2 of 3.4 GiB``"""
-    at = next((at for at in range(len(_UNITS)) if whole_bytes < 1024 ** (at + 1)), len(_UNITS) - 1)
-    form = ".1f" if at else ".0f"
-    return f"{here_bytes / 1024**at:{form}} of {whole_bytes / 1024**at:{form}} {_UNITS[at]}"
+def _format_fraction(part_bytes: int, total_bytes: int) -> str:
+    """Format two sizes in the same unit, such as ``1.2 of 3.4 GiB``."""
+    exponent = next(
+        (exponent for exponent in range(len(_UNITS)) if total_bytes < 1024 ** (exponent + 1)), len(_UNITS) - 1
+    )
+    spec = ".1f" if exponent else ".0f"
+    return f"{part_bytes / 1024**exponent:{spec}} of {total_bytes / 1024**exponent:{spec}} {_UNITS[exponent]}"
 
 
 def _format_speed(bytes_per_s: int) -> str:
@@ -153,15 +163,20 @@ def _format_speed(bytes_per_s: int) -> str:
 
 
 def get_removed_responder(status: Mapping[str, Any]) -> str | None:
-    """The node that answers, if it was."""
-    me = (status.get("cluster") or {}).get("answered_by")
+    """Return the ID of the node that sent this status if it has been removed from the cluster, and otherwise None."""
+    responder = (status.get("cluster") or {}).get("answered_by")
     return next(
-        (str(me) for node in status.get("nodes", []) if node["id"] == me and _has_standing(node, "removed")), None
+        (
+            str(responder)
+            for node in status.get("nodes", [])
+            if node["id"] == responder and _has_standing(node, "removed")
+        ),
+        None,
     )
 
 
 def _count_voters(status: Mapping[str, Any]) -> tuple[int, int]:
-    """How many of those that vote can be reached, and how many vote."""
+    """Return the number of reachable voters and the total number of voters."""
     voters = [node for node in status.get("nodes", []) if not node.get("joining")]
     return sum(1 for node in voters if node.get("reachable")), len(voters)
 
@@ -171,17 +186,18 @@ def _has_standing(node: Node, standing: str) -> bool:
 
 
 def _is_learner(node: Node) -> bool:
-    """Without a vote."""
+    """Return whether a node is a non-voting member."""
     return _has_standing(node, "joins") or _has_standing(node, "spare")
 
 
-# ---- what is wrong -----------------------------------------------------------------------------------
+# ---- problems ----------------------------------------------------------------------------------------
 
 
 def find_node_problems(status: Mapping[str, Any]) -> Iterator[Problem]:
+    """Yield the problems of the cluster as a whole and of each node."""
     nodes = status.get("nodes", [])
-    if (me := get_removed_responder(status)) is not None:  # what it knows of the others is old
-        text = f"{me} was removed from the cluster. It accepts no writes, and its data is stale"
+    if (removed_id := get_removed_responder(status)) is not None:  # A removed node's view of the other nodes is stale.
+        text = f"{removed_id} was removed from the cluster. It accepts no writes, and its data is stale"
         yield Problem(
             "removed", "now", text, action="stop its broker and connect to another node", command=STATUS_COMMAND
         )
@@ -189,25 +205,23 @@ def find_node_problems(status: Mapping[str, Any]) -> Iterator[Problem]:
     yield from _check_cluster(status)
     yield from _check_peer_lists(nodes)
     yield from _check_newcomers(status)
-    others = _ClusterView.from_status(status)
+    cluster = _ClusterView.from_status(status)
     for node in nodes:
-        yield from _check_node(node, others)
+        yield from _check_node(node, cluster)
 
 
 @attrs.frozen
 class _ClusterView:
-    """The facts about the rest of the cluster on which the advice for one node depends.
+    """The facts about the whole cluster on which the advice for one node depends.
 
     Attributes:
-        nodes: all nodes.
-        ways: how the node that responded is connected to each peer.
-        are_up: whether each node is reachable.
-        away: the unreachable voters.
-        spares: the nodes that could replace a voter, those that are up to date first.
-        can_spare: whether a voter can be removed without a replacement.
-        add: the command that adds a node.
-        is_alone: whether this is a single node, which holds no contested elections.
-        have_majority: whether there is a quorum, without which no node can be added or removed.
+        connections: The responding node's connection to each peer.
+        is_reachable: Whether each node is reachable, by ID.
+        standbys: The nodes that could replace a voter, with up-to-date ones first.
+        can_remove_voter: Whether a voter can be removed without a replacement.
+        add_command: The command that adds a node.
+        is_single_node: Whether there is only one node, so that elections are never contested.
+        has_quorum: Whether there is a quorum, without which no node can be added or removed.
     """
 
     nodes: Sequence[Node]
@@ -223,16 +237,20 @@ class _ClusterView:
     @classmethod
     def from_status(cls, status: Mapping[str, Any]) -> _ClusterView:
         nodes = status.get("nodes", [])
-        up = [node for node in nodes if node.get("reachable")]
-        follow = sorted((node for node in up if _is_learner(node)), key=lambda node: bool(node.get("copy")))
+        reachable_nodes = [node for node in nodes if node.get("reachable")]
+        learners = sorted(
+            (node for node in reachable_nodes if _is_learner(node)), key=lambda node: bool(node.get("copy"))
+        )
         reachable, voters = _count_voters(status)
-        me = (status.get("cluster") or {}).get("answered_by")
+        responder = (status.get("cluster") or {}).get("answered_by")
         return cls(
             nodes=nodes,
-            connections=next((node.get("peers") or {} for node in nodes if node["id"] == me), {}),
-            is_reachable={node["id"]: node in up for node in nodes},
-            unreachable_voters=[node["id"] for node in nodes if _has_standing(node, "votes") and node not in up],
-            standbys=[node["id"] for node in follow],
+            connections=next((node.get("peers") or {} for node in nodes if node["id"] == responder), {}),
+            is_reachable={node["id"]: node in reachable_nodes for node in nodes},
+            unreachable_voters=[
+                node["id"] for node in nodes if _has_standing(node, "votes") and node not in reachable_nodes
+            ],
+            standbys=[node["id"] for node in learners],
             can_remove_voter=sum(1 for node in nodes if _has_standing(node, "votes")) > limits.RAFT_VOTERS_SAFE_MIN,
             add_command=_format_add_command(status),
             is_single_node=len(nodes) == 1,
@@ -245,14 +263,15 @@ class _ClusterView:
 
     def get_rejection_kind(self, node: Node) -> str | None:
         """Return the ``RefusalKind`` behind the ``reason`` of an unreachable node, or None."""
-        way = self.connections.get(node["id"]) or {}
-        if "refused_kind" in way:
-            return None if way["refused_kind"] is None else str(way["refused_kind"])
+        connection = self.connections.get(node["id"]) or {}
+        if "refused_kind" in connection:
+            return None if connection["refused_kind"] is None else str(connection["refused_kind"])
         # Before 0.4.0, brokers report an empty data directory only in the text of the reason.
         return RejectionKind.EMPTY if "run tq cluster add " + node["id"] + ";" in str(node.get("reason")) else None
 
 
 def _check_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
+    """Yield the cluster-wide problems: availability, voter count, log time and version differences."""
     cluster, nodes = status.get("cluster") or {}, status.get("nodes", [])
     reachable, voters = _count_voters(status)
     if cluster.get("waits"):
@@ -282,14 +301,16 @@ def _check_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
         yield Problem(
             "clock", "today", text, action="synchronize clocks before starting brokers", command=STATUS_COMMAND
         )
-    zones: dict[str, list[str]] = {}
+    nodes_by_tzdata: dict[str, list[str]] = {}
     for node in nodes:
         if node.get("tzdata"):
-            zones.setdefault(node["tzdata"], []).append(node["id"])
-    if len(zones) > 1:
-        found = "; ".join(f"{version} on {', '.join(zones[version])}" for version in sorted(zones))
+            nodes_by_tzdata.setdefault(node["tzdata"], []).append(node["id"])
+    if len(nodes_by_tzdata) > 1:
+        listing = "; ".join(
+            f"{version} on {', '.join(nodes_by_tzdata[version])}" for version in sorted(nodes_by_tzdata)
+        )
         text = (
-            f"The nodes have different time zone databases ({found}), so schedules may run at different times after a "
+            f"The nodes have different time zone databases ({listing}), so schedules may run at different times after a "
             "leader change"
         )
         yield Problem("time_zones", "today", text, action="upgrade tzdata", command="pip install -U tzdata")
@@ -307,10 +328,10 @@ def _check_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
 def _check_peer_lists(nodes: Sequence[Node]) -> Iterator[Problem]:
     """Report where ``cluster.peers`` differs from the membership. It may also list nodes that wait to be added."""
     ids = {node["id"] for node in nodes if not _has_standing(node, "removed")}
-    new = {found["id"] for node in nodes for found in node.get("newcomers") or ()}
-    files = {node["id"]: set(node["listed"]) for node in nodes if node.get("listed")}
-    missing = {name: ids - peers for name, peers in files.items() if ids - peers}
-    extra = {name: peers - ids - new for name, peers in files.items() if peers - ids - new}
+    newcomer_ids = {newcomer["id"] for node in nodes for newcomer in node.get("newcomers") or ()}
+    configured = {node["id"]: set(node["listed"]) for node in nodes if node.get("listed")}
+    missing = {name: ids - peers for name, peers in configured.items() if ids - peers}
+    extra = {name: peers - ids - newcomer_ids for name, peers in configured.items() if peers - ids - newcomer_ids}
     if missing:
         text = (
             f"cluster.peers on {join_names(list(missing))} does not list every member (missing: {_format_union(missing)}). A node "
@@ -328,7 +349,7 @@ def _check_peer_lists(nodes: Sequence[Node]) -> Iterator[Problem]:
 
 
 def _format_union(names: Mapping[str, set[str]]) -> str:
-    return join_names(sorted({name for some in names.values() for name in some}))
+    return join_names(sorted({name for group in names.values() for name in group}))
 
 
 def _check_newcomers(status: Mapping[str, Any]) -> Iterator[Problem]:
@@ -355,32 +376,34 @@ def _check_newcomers(status: Mapping[str, Any]) -> Iterator[Problem]:
 
 
 def _format_add_command(status: Mapping[str, Any]) -> str:
-    """The command that adds who waits, if anybody does."""
+    """Return the command that adds the reachable waiting nodes, or a template if there are none."""
     ready = [node["id"] for node in list_newcomers(status) if node["reachable"]]
-    return typed("tq cluster add" + " {}" * len(ready), *ready) if ready else ADD_COMMAND
+    return quote_command("tq cluster add" + " {}" * len(ready), *ready) if ready else ADD_COMMAND
 
 
-def _advise_on_down_node(node: Node, others: _ClusterView) -> tuple[str, str]:
+def _advise_on_down_node(node: Node, cluster: _ClusterView) -> tuple[str, str]:
     """Return the action and the command for an unreachable node.
 
     Removing, replacing and restoring all give up the node's data directory, so each is offered with its condition.
     """
-    name, kind = node["id"], others.get_rejection_kind(node)
-    remove = typed("tq cluster remove {}", name)
-    if others.list_connected_to(name):
+    name, kind = node["id"], cluster.get_rejection_kind(node)
+    remove = quote_command("tq cluster remove {}", name)
+    if cluster.list_connected_to(name):
         return "check its load and the network", STATUS_COMMAND
     if kind == RejectionKind.DUPLICATE:
         return "stop the duplicate broker and start the original one", STATUS_COMMAND
-    if _has_standing(node, "votes") and not others.has_quorum:
+    if _has_standing(node, "votes") and not cluster.has_quorum:
         return "start it. Only if most disks are permanently lost, restore the cluster", RESTORE_COMMAND
     if kind == RejectionKind.EMPTY:
-        return "mount its disk. Only if the disk is permanently lost, replace it", typed("tq cluster add {}", name)
-    if _has_standing(node, "votes") and others.standbys:
-        return f"start it. If it is permanently lost, remove it so that {others.standbys[0]} replaces it", remove
-    if _is_learner(node) or (_has_standing(node, "votes") and others.can_remove_voter):
+        return "mount its disk. Only if the disk is permanently lost, replace it", quote_command(
+            "tq cluster add {}", name
+        )
+    if _has_standing(node, "votes") and cluster.standbys:
+        return f"start it. If it is permanently lost, remove it so that {cluster.standbys[0]} replaces it", remove
+    if _is_learner(node) or (_has_standing(node, "votes") and cluster.can_remove_voter):
         return "start it. If it is permanently lost, remove it", remove
-    if _has_standing(node, "votes") and not others.is_single_node:
-        return "start it. If it is permanently lost, add a replacement", others.add_command
+    if _has_standing(node, "votes") and not cluster.is_single_node:
+        return "start it. If it is permanently lost, add a replacement", cluster.add_command
     return "start its broker or its machine", STATUS_COMMAND
 
 
@@ -389,12 +412,12 @@ def describe_vote_condition(status: Mapping[str, Any], node: Node) -> str:
     return _describe_vote_condition(node, _ClusterView.from_status(status))
 
 
-def _describe_vote_condition(node: Node, others: _ClusterView) -> str:
-    if others.unreachable_voters:
-        return f"{join_names(others.unreachable_voters)} can be reached again or has been removed"
+def _describe_vote_condition(node: Node, cluster: _ClusterView) -> str:
+    if cluster.unreachable_voters:
+        return f"{join_names(cluster.unreachable_voters)} can be reached again or has been removed"
     if node.get("copy"):
         return f"it is up to date ({describe_copy_progress(node)})"
-    partners = [other for other in others.nodes if _has_standing(other, "joins") and other["id"] != node["id"]]
+    partners = [other for other in cluster.nodes if _has_standing(other, "joins") and other["id"] != node["id"]]
     late = [other["id"] for other in partners if other.get("copy") or not other.get("reachable")]
     if late and len(late) == len(partners):
         verb = "is" if len(late) == 1 else "are"
@@ -402,60 +425,61 @@ def _describe_vote_condition(node: Node, others: _ClusterView) -> str:
     return f"it has stayed up to date for {limits.FOLLOWER_READY_MS // 1000} seconds"
 
 
-def _check_node(node: Node, others: _ClusterView) -> list[Problem]:
-    found: list[Problem] = []
+def _check_node(node: Node, cluster: _ClusterView) -> list[Problem]:
+    """Return one node's problems. For a node that is down, only that is reported."""
+    problems: list[Problem] = []
 
-    def tell(code: str, urgency: Urgency, text: str, action: str = "", command: str = STATUS_COMMAND) -> None:
-        found.append(Problem(code, urgency, text, node["id"], action=action, command=command))
+    def report(code: str, urgency: Urgency, text: str, action: str = "", command: str = STATUS_COMMAND) -> None:
+        problems.append(Problem(code, urgency, text, node["id"], action=action, command=command))
 
     copy = node.get("copy") or {}
     if is_down(node):
         text = f"cannot be reached: {format_reason(node.get('reason'))}"
-        if witnesses := others.list_connected_to(node["id"]):
+        if witnesses := cluster.list_connected_to(node["id"]):
             text += f", although it is still connected to {join_names(witnesses)}"
-        tell("node_down", "today" if _is_learner(node) else "now", text, *_advise_on_down_node(node, others))
-        return found
+        report("node_down", "today" if _is_learner(node) else "now", text, *_advise_on_down_node(node, cluster))
+        return problems
     if copy.get("is_slow") and node.get("snapshot") != "installs":
         text = (
             f"cannot catch up: it receives {_format_speed(copy['bytes_per_s'])}, and the log grows by "
             f"{_format_speed(copy['log_bytes_per_s'])}"
         )
         if _is_learner(node):
-            remove = typed("tq cluster remove {}", node["id"])
-            tell("slow_copy", "today", text, "give it a faster disk or network link, or remove it", remove)
+            remove = quote_command("tq cluster remove {}", node["id"])
+            report("slow_copy", "today", text, "give it a faster disk or network link, or remove it", remove)
         else:
-            tell("slow_copy", "today", text, "give it a faster disk or network link")
+            report("slow_copy", "today", text, "give it a faster disk or network link")
     elif _has_standing(node, "joins") or (node.get("joining") and node.get("standing") is None):
-        text = f"not a voter yet, so it adds no fault tolerance. It becomes a voter when {_describe_vote_condition(node, others)}"
-        tell("joining", "today", text)
+        text = f"not a voter yet, so it adds no fault tolerance. It becomes a voter when {_describe_vote_condition(node, cluster)}"
+        report("joining", "today", text)
     if node.get("disk_is_low"):
         text = (
             "its disk is nearly full. Submissions are rejected if this node is the leader, or if most nodes are low "
             "on disk space"
         )
-        tell("disk", "now", text, "free disk space with `tq purge`, or enlarge the disk")
+        report("disk", "now", text, "free disk space with `tq purge`, or enlarge the disk")
     if node.get("snapshot_refused"):
         text = f"cannot catch up, because it has too little disk space for a snapshot: {node['snapshot_refused']}"
-        tell("snapshot", "now", text, "free space on its disk")
+        report("snapshot", "now", text, "free space on its disk")
     if node.get("clock") == "far":
-        tell("clock", "now", "its clock is too far off, so it cannot be the leader", "synchronize its clock")
+        report("clock", "now", "its clock is too far off, so it cannot be the leader", "synchronize its clock")
     elif node.get("clock") == "warn":
-        tell("clock", "today", "its clock differs from the other nodes' clocks", "synchronize its clock")
-    if (node.get("raft") or {}).get("election_is_short") and not others.is_single_node:
+        report("clock", "today", "its clock differs from the other nodes' clocks", "synchronize its clock")
+    if (node.get("raft") or {}).get("election_is_short") and not cluster.is_single_node:
         text = 'its disk is too slow for the election timeout. Use profile = "default" or a faster disk'
-        tell("slow_disk", "today", text)
+        report("slow_disk", "today", text)
     for warning in node.get("warnings") or []:
-        tell("warning", "today", warning)
-    for peer, way in sorted((node.get("peers") or {}).items()):
-        if others.is_reachable.get(peer) is False:
+        report("warning", "today", warning)
+    for peer, connection in sorted((node.get("peers") or {}).items()):
+        if cluster.is_reachable.get(peer) is False:
             continue
-        if way.get("refused"):
-            tell("refused", "now", f"rejects connections from {peer}: {way['refused']}")
-        elif way.get("reachable") is False and peer in others.is_reachable:
-            tell(
+        if connection.get("refused"):
+            report("refused", "now", f"rejects connections from {peer}: {connection['refused']}")
+        elif connection.get("reachable") is False and peer in cluster.is_reachable:
+            report(
                 "cut_off",
                 "now",
-                f"cannot reach {peer}: {format_reason(way.get('reason'))}",
+                f"cannot reach {peer}: {format_reason(connection.get('reason'))}",
                 "check the network between the two nodes",
             )
-    return found
+    return problems

@@ -1,4 +1,4 @@
-"""``tq backup``: the state of a running cluster, as one file."""
+"""``tq backup``: write the state of a running cluster to one file."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 STANDARD_STREAM: Final = Path("-")
 ATTEMPTS_MAX: Final = 3
-"""A broker that stops meanwhile takes its part of the work with it: another one begins anew."""
+"""How often to start the download. If the broker stops partway through, another one must start from scratch."""
 LEADER_TIMEOUT_S: Final = 5.0
 """How long to wait for a leader to confirm the latest state."""
 
@@ -37,7 +37,7 @@ File = Annotated[
 ]
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("backup", short_help="Back up a running cluster to a file.")(backup)
 
 
@@ -61,16 +61,16 @@ def backup(
 
     Example: tq backup tq.backup
     """
-    here = get_env(context)
+    env = get_env(context)
     if verify:
         head = _verify(file)
     elif file != STANDARD_STREAM:
         _check_target(file)
         with connect(context, common) as client:
             _sync_with_leader(client)
-            head = _write_file(client, here.now, file)
+            head = _write_file(client, env.now, file)
     else:
-        if here.is_terminal():
+        if env.is_terminal():
             fail("cannot write a backup to a terminal. Give a file name, or pipe the output into a program", EXIT_USAGE)
         if common.output is not Format.TABLE:
             fail(
@@ -79,11 +79,11 @@ def backup(
             )
         with connect(context, common) as client:
             _sync_with_leader(client)
-            head = _write_stdout(client, here.now)
+            head = _write_stdout(client, env.now)
     if common.output is Format.TABLE:
-        made = times.format_timestamp(head.time_ms / 1000)
+        created_at = times.format_timestamp(head.time_ms / 1000)
         print_message(
-            f"{'verified' if verify else 'wrote'} a backup of cluster {head.name} from {made} (log index "
+            f"{'verified' if verify else 'wrote'} a backup of cluster {head.name} from {created_at} (log index "
             f"{head.index}, {head.size:,} bytes)"
         )
     else:
@@ -91,7 +91,7 @@ def backup(
 
 
 def open_backup(file: Path) -> IO[bytes]:
-    """To read. Fails with words of its own."""
+    """Open a backup file, or standard input for ``-``. Exits with an error message if it cannot be read."""
     if file == STANDARD_STREAM:
         return sys.stdin.buffer
     try:
@@ -108,6 +108,7 @@ def _header_to_json(head: BackupHeader) -> dict[str, Any]:
 
 
 def _verify(file: Path) -> BackupHeader:
+    """Read a whole backup, which validates its size and digest, and return its header."""
     from tq.broker.offline.backup_file import read_header, read_state
 
     with open_backup(file) as stream:
@@ -117,19 +118,19 @@ def _verify(file: Path) -> BackupHeader:
     return head
 
 
-# ---- where it goes -----------------------------------------------------------------------------------------
+# ---- output ------------------------------------------------------------------------------------------------
 
 
 def _check_target(file: Path) -> None:
-    """Only a backup may be replaced."""
+    """Exit with an error if ``file`` exists and is not a backup, because only a backup may be overwritten."""
     from tq.broker.offline.backup_file import read_header
 
     if file.exists():
         if not file.is_file():
             fail(f"{file} is not a regular file. To write the backup to a pipe, use - as FILE", EXIT_USAGE)
         try:
-            with file.open("rb") as older:
-                read_header(older)
+            with file.open("rb") as existing:
+                read_header(existing)
         except (DataDamaged, OSError):
             fail(
                 f"{file} already exists and is not a backup, so it was not overwritten. Choose another file name",
@@ -138,7 +139,7 @@ def _check_target(file: Path) -> None:
 
 
 def _write_file(client: Any, now: Callable[[], float], file: Path) -> BackupHeader:
-    """Beside its place, and then there."""
+    """Download a backup to a temporary file, and rename it to ``file`` when it is complete."""
     try:
         with open_replacement(file) as target:
             return _download_with_retries(client, now, target)
@@ -147,19 +148,20 @@ def _write_file(client: Any, now: Callable[[], float], file: Path) -> BackupHead
 
 
 def _download_with_retries(client: Any, now: Callable[[], float], target: IO[bytes]) -> BackupHeader:
-    tries = 1
+    attempt = 1
     while True:
         try:
             return _download(client, now, target)
         except (NotFound, BrokerUnavailable):
-            if tries == ATTEMPTS_MAX:
+            if attempt == ATTEMPTS_MAX:
                 raise
-        tries += 1
+        attempt += 1
         target.seek(0)
         target.truncate()
 
 
 def _write_stdout(client: Any, now: Callable[[], float]) -> BackupHeader:
+    """Download a backup to standard output. There is no retry, because a pipe cannot be rewound."""
     sys.stdout.flush()
     try:
         return _download(client, now, sys.stdout.buffer)
@@ -173,15 +175,18 @@ def _write_stdout(client: Any, now: Callable[[], float]) -> BackupHeader:
         fail(f"cannot write the backup to standard output: {error.strerror}. The backup is incomplete.")
 
 
-# ---- where it comes from -----------------------------------------------------------------------------------
+# ---- download ----------------------------------------------------------------------------------------------
 
 
 def _download(client: Any, now: Callable[[], float], target: IO[bytes]) -> BackupHeader:
-    """Raises BrokerUnavailable, NotFound: what was written is no backup."""
+    """Write one backup to ``target`` and return its header.
+
+    Raises ``BrokerUnavailable`` or ``NotFound`` if the broker is lost, in which case the output is incomplete.
+    """
     from tq.broker.offline.backup_file import BackupHeader, verify_chunks
     from tq.version import VERSION
 
-    cluster, began = client.cluster_status()["cluster"], now()
+    cluster, started_at = client.cluster_status()["cluster"], now()
     try:
         part = client.read_backup()
     except Unsupported as error:
@@ -191,9 +196,9 @@ def _download(client: Any, now: Callable[[], float], target: IO[bytes]) -> Backu
         ) from error
     while part.size is None:
         part = client.read_backup(part.backup)
-    made_ms = int(began * 1000)
+    created_ms = int(started_at * 1000)
     head = BackupHeader(
-        part.index, part.size, part.digest, made_ms, cluster["id"], cluster["name"], VERSION, part.members
+        part.index, part.size, part.digest, created_ms, cluster["id"], cluster["name"], VERSION, part.members
     )
     target.write(head.encode())
     for data in verify_chunks(_iter_chunks(client, part), head):

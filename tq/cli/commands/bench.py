@@ -1,4 +1,4 @@
-"""``tq bench``: measure tq on this machine."""
+"""``tq bench``: benchmark tq on this machine."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import typer
 from tq.cli.base import reports_errors
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command(
         "bench",
         short_help="Benchmark tq on this machine.",
-        add_help_option=False,  # the benchmark has its own
+        add_help_option=False,  # The benchmark's own argument parser handles --help.
         context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
     )(run)
 

@@ -13,7 +13,7 @@ from tq.cli.console import print_message
 from tq.cli.options import completion
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("broker", short_help="Run a broker (one node of a cluster).")(run)
 
 

@@ -1,4 +1,4 @@
-"""``tq cancel``: by id, or all of a filter, which is a job of the broker as a retry or purge is."""
+"""``tq cancel``: cancel tasks by ID, or by filter as a bulk operation."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tq.cli.output.changes import print_result_rows
 from tq.model.enums import FINAL_STATE_NAMES, FINAL_STATES, STATE_GROUPS
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("cancel", short_help="Cancel queued or running tasks.")(cancel)
 
 
@@ -26,7 +26,7 @@ def add(app: typer.Typer) -> None:
 def cancel(
     context: typer.Context,
     ids: filters.OptionalIds = None,
-    given: FilterOptions = NO_FILTER,
+    task_filter: FilterOptions = NO_FILTER,
     limit: filters.Limit = None,
     grace: Annotated[
         str | None,
@@ -66,30 +66,36 @@ def cancel(
     with connect(context, common) as client:
         bulk = _CancelCommand(context, common.output, client, "cancel", grace=grace_s)
         bulk.wait_s = wait_s
-        bulk.run(ids, given, limit, as_of, dry_run, yes)
+        bulk.run(ids, task_filter, limit, as_of, dry_run, yes)
 
 
 class _CancelCommand(BulkCommand):
+    """A bulk command that cancels tasks, and can wait for running tasks to stop."""
+
     task_adjective = "unfinished"
     wait_s: float | None = None
 
     def run_for_filter(
-        self, given: FilterOptions, limit: int | None, as_of: float | None, dry_run: bool, yes: bool
+        self, task_filter: FilterOptions, limit: int | None, as_of: float | None, dry_run: bool, yes: bool
     ) -> None:
-        """Ended tasks are left alone, also where they are named beside others."""
-        states = given.to_client_arguments(self.env).get("state", [])
-        named = [states] if isinstance(states, str) else states
-        live = [
+        """Cancel the matching tasks, ignoring any final states in ``--state``, because such tasks cannot be
+        cancelled.
+        """
+        states = task_filter.to_client_arguments(self.env).get("state", [])
+        requested = [states] if isinstance(states, str) else states
+        unfinished = [
             name
-            for name in named
+            for name in requested
             if name not in FINAL_STATE_NAMES and not STATE_GROUPS.get(name, STATE_GROUPS["live"]) <= FINAL_STATES
         ]
-        if live or not named or dry_run:  # a dry run says what is wrong
-            super().run_for_filter(attrs.evolve(given, state=live or given.state), limit, as_of, dry_run, yes)
+        if unfinished or not requested or dry_run:  # A dry run lets the broker report an invalid filter.
+            super().run_for_filter(
+                attrs.evolve(task_filter, state=unfinished or task_filter.state), limit, as_of, dry_run, yes
+            )
             return
         from tq.client.models import Job
 
-        self.print_outcome(given, Job("", "cancel", 0, 0, True))
+        self.print_outcome(task_filter, Job("", "cancel", 0, 0, True))
 
     def apply_to_ids(self, ids: list[str]) -> None:
         rows = [render.to_json(change) for change in self.client.cancel_many(ids, **self.action_options)]
@@ -99,10 +105,10 @@ class _CancelCommand(BulkCommand):
         print_result_rows(self.env, self.output, rows)
 
     def format_summary(self, job: Any) -> str:
-        """Running tasks are asked to stop, and may still complete."""
-        asked = f", asked {format_task_count(job.asked)} to stop" if job.asked else ""
-        return f"{PAST_TENSE[self.action]} {format_task_count(job.done - job.asked)}{asked}"
+        """Count running tasks separately, because they were only asked to stop and may still complete."""
+        stopping = f", asked {format_task_count(job.asked)} to stop" if job.asked else ""
+        return f"{PAST_TENSE[self.action]} {format_task_count(job.done - job.asked)}{stopping}"
 
     def job_to_json(self, job: Any) -> Any:
-        """With the names of the first release."""
+        """Include the field names of tq 0.1.0, which scripts may still read."""
         return {**render.to_json(job), "cancelled": job.done - job.asked, "told": job.asked, "late": 0}

@@ -1,4 +1,4 @@
-"""``tq certs``: the certificates that the nodes of a cluster need, for each other and for clients."""
+"""``tq certs``: create the TLS certificates that nodes present to each other and to clients."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NODE_VALID_DAYS: Final = 730
 DAYS_MAX: Final = 36_500
 HOST_CHARS_MAX: Final = 253
 NAME_CHARS_MAX: Final = 64
-"""Of a common name, by X.509."""
+"""The maximum length of an X.509 common name."""
 
 Folder = Annotated[
     Path,
@@ -41,7 +41,7 @@ Replace = Annotated[
 ]
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     group = typer.Typer(
         help="Create TLS certificates for a cluster.\n\nExample: tq certs ca",
         no_args_is_help=True,
@@ -76,9 +76,9 @@ def ca(
 
     Example: tq certs ca
     """
-    signing = import_certificate_authority()
+    authority = import_certificate_authority()
     _check_name("--name", name)
-    pair = signing.new_signer(name, get_env(context).now(), days)
+    pair = authority.create_ca(name, get_env(context).now(), days)
     _write_key_pair(folder, "ca", pair, replace)
     _print_result(folder, "ca", pair, output)
 
@@ -117,23 +117,23 @@ def issue(
 
     Example: tq certs issue n1 --host broker1.example --host 10.0.0.1
     """
-    signing = import_certificate_authority()
+    authority = import_certificate_authority()
     _check_name("NAME", name)
     if name in ("ca", ".", "..") or "/" in name:
         raise typer.BadParameter(
             f'{name!r} cannot be used as a file name. It must not contain "/" or be "ca", "." or ".."',
             param_hint="NAME",
         )
-    for one in host:
-        check_host(one)
+    for host_name in host:
+        check_host(host_name)
     try:
-        signer, key = (user_files.normalize_pem(user_files.read(folder / name)) for name in ("ca.pem", "ca.key"))
+        ca_cert, ca_key = (user_files.normalize_pem(user_files.read(folder / name)) for name in ("ca.pem", "ca.key"))
     except OSError as error:
         raise ConfigError(
             f"cannot read {error.filename}: {error.strerror}. Create a CA first with `tq certs ca`"
         ) from error
     try:
-        pair = signing.issue(signer, key, name, host, get_env(context).now(), days)
+        pair = authority.issue(ca_cert, ca_key, name, host, get_env(context).now(), days)
     except (ValueError, TypeError) as error:
         raise ConfigError(f"cannot sign a certificate with {folder / 'ca.pem'} and ca.key: {error}") from error
     _write_key_pair(folder, name, pair, replace)
@@ -141,7 +141,7 @@ def issue(
 
 
 def import_certificate_authority() -> ModuleType:
-    """Raises ConfigError: what it stands on is not installed."""
+    """Import the CA module. Raises ``ConfigError`` if the optional ``cryptography`` package is missing."""
     try:
         from tq.cli.provisioning import certificate_authority
     except ImportError as error:
@@ -160,22 +160,23 @@ def _check_name(option: str, name: str) -> None:
 
 
 def check_host(host: str) -> None:
+    """Raise ``BadParameter`` unless ``host`` is a host name or an IP address without a port."""
     from tq.config import parse_address
 
     try:
-        bare, _port = parse_address("host", f"[{host}]:1")
+        parsed_host, _port = parse_address("host", f"[{host}]:1")
     except ValueError:
-        bare = ""
-    if bare != host or len(host) > HOST_CHARS_MAX or "/" in host or host.count(":") == 1:
+        parsed_host = ""
+    if parsed_host != host or len(host) > HOST_CHARS_MAX or "/" in host or host.count(":") == 1:
         raise typer.BadParameter(f"{host!r} must be a host name or an IP address, without a port", param_hint="--host")
 
 
 def _write_key_pair(folder: Path, name: str, pair: KeyPair, replace: bool) -> None:
-    """The key first: a node that looks between the two goes on with what it had."""
+    """Write NAME.key and then NAME.pem. A broker that reloads between the two writes keeps its old certificate."""
     files = {folder / f"{name}.key": (pair.key, 0o600), folder / f"{name}.pem": (pair.certificate, 0o644)}
-    there = [str(file) for file in files if file.exists()]
-    if there and not replace:
-        fail(f"{there[0]} already exists, so nothing was written. Pass --replace to overwrite it", EXIT_USAGE)
+    existing = [str(file) for file in files if file.exists()]
+    if existing and not replace:
+        fail(f"{existing[0]} already exists, so nothing was written. Pass --replace to overwrite it", EXIT_USAGE)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         for file, (data, mode) in files.items():

@@ -1,4 +1,4 @@
-"""``tq cluster-status`` and ``tq cluster``: the nodes."""
+"""``tq cluster-status`` and the ``tq cluster`` command group."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ DIAGNOSTICS_TIMEOUT_S = 5.0
 StatusReport = tuple[dict[str, Any], list["Problem"]]
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("cluster-status", short_help="Show the health of the cluster and its nodes.")(status)
     group = typer.Typer(
         help="Add, remove, upgrade and rebuild cluster nodes, or transfer leadership.\n\nExample: tq cluster "
@@ -95,21 +95,21 @@ def status(
 
     Example: tq cluster-status --watch
     """
-    here = get_env(context)
+    env = get_env(context)
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
 
-        def ask() -> StatusReport:
-            found = normalize_status(client.cluster_status())
-            return found, fetch_problems(client, found)
+        def fetch() -> StatusReport:
+            cluster_status = normalize_status(client.cluster_status())
+            return cluster_status, fetch_problems(client, cluster_status)
 
         fetch_and_print(
-            here,
+            env,
             common.output,
             every_s,
-            ask,
+            fetch,
             _report_to_json,
-            lambda seen, _lines_max: _print_status(here, *seen, wide),
+            lambda report, _lines_max: _print_status(env, *report, wide),
         )
 
 
@@ -136,22 +136,22 @@ def wait_ready(
 
     Example: tq cluster wait-ready --within 30s
     """
-    here = get_env(context)
-    patience = times.parse_duration("--within", within) or 0.0
+    env = get_env(context)
+    timeout_s = times.parse_duration("--within", within) or 0.0
     with connect(context, common) as client:
-        found, missing = cli_wait_ready.wait_until_ready(
-            here,
+        status, obstacle = cli_wait_ready.wait_until_ready(
+            env,
             client,
-            lambda found, news: cli_wait_ready.describe_unready(found, nodes, news),
-            patience,
+            lambda status, new_entries: cli_wait_ready.describe_unready(status, nodes, new_entries),
+            timeout_s,
             0 if common.verbose else float("inf"),
         )
-    if missing:
-        fail(f"the cluster was not ready within {times.format_duration(patience)}: {missing}", EXIT_FAILED)
+    if obstacle:
+        fail(f"the cluster was not ready within {times.format_duration(timeout_s)}: {obstacle}", EXIT_FAILED)
     if common.output is Format.TABLE:
-        print_message(format_headline(found))
+        print_message(format_headline(status))
     else:
-        render.print_document(found, common.output)
+        render.print_document(status, common.output)
 
 
 @reports_errors
@@ -187,24 +187,25 @@ def transfer(
         )
 
 
-def _report_to_json(seen: StatusReport) -> dict[str, Any]:
-    found, wrong = seen
-    return {**found, "problems": render.to_json(wrong)}
+def _report_to_json(report: StatusReport) -> dict[str, Any]:
+    status, problems = report
+    return {**status, "problems": render.to_json(problems)}
 
 
-def _print_status(here: CliEnv, found: dict[str, Any], wrong: list[Problem], wide: bool) -> None:
+def _print_status(env: CliEnv, status: dict[str, Any], problems: list[Problem], wide: bool) -> None:
+    """Print the headline, the node table, and the problems that the headline does not already cover."""
     from tq.observability.node_diagnostics import list_newcomers
 
-    nodes = found.get("nodes", [])
-    print_message(format_headline(found))
-    waiting = [{"role": "waiting", "standing": "waits", **node} for node in list_newcomers(found)]
+    nodes = status.get("nodes", [])
+    print_message(format_headline(status))
+    waiting = [{"role": "waiting", "standing": "waits", **node} for node in list_newcomers(status)]
     rows = [_build_row(node) for node in [*nodes, *waiting]]
-    if here.is_terminal():
+    if env.is_terminal():
         rows = [{**row, "standing": MEMBERSHIP_LABELS.get(row["standing"], row["standing"])} for row in rows]
-    render.print_rows(here, Format.TABLE, rows, PIPE_COLUMNS, WIDE_COLUMNS if wide else TERMINAL_COLUMNS, wide=wide)
-    names = {node["id"] for node in nodes}
-    for problem in wrong:
-        if problem.about in names:
+    render.print_rows(env, Format.TABLE, rows, PIPE_COLUMNS, WIDE_COLUMNS if wide else TERMINAL_COLUMNS, wide=wide)
+    node_ids = {node["id"] for node in nodes}
+    for problem in problems:
+        if problem.about in node_ids:
             print_message(f"{problem.about}: {problem.text}{format_fix(problem)}")
         elif problem.code not in HEADLINE_CODES:
             print_message(f"{problem}{format_fix(problem) if problem.code in ADD_NODE_CODES else ''}")
@@ -221,13 +222,15 @@ def format_fix(problem: Problem) -> str:
 
 
 ADD_NODE_CODES = ("even", "waiting")
+"""Cluster-level problems that are fixed by adding a node. They are printed with that command."""
 
 
 HEADLINE_CODES = ("not_formed", "removed", "no_majority", "no_leader")
+"""Problems that the headline already reports."""
 
 
 def _build_row(node: dict[str, Any]) -> dict[str, Any]:
-    """As a table has it: with units."""
+    """Return a node's table row, with units added to its values."""
     from tq.observability.node_diagnostics import describe_copy_progress
 
     row = {**node, "copy": describe_copy_progress(node)}
@@ -246,24 +249,26 @@ def _build_row(node: dict[str, Any]) -> dict[str, Any]:
     return row
 
 
-def fetch_problems(client: Any, found: dict[str, Any]) -> list[Problem]:
-    """What somebody should look after; without a leader, of the nodes alone."""
+def fetch_problems(client: Any, status: dict[str, Any]) -> list[Problem]:
+    """Return the problems of nodes, queues and workers. Without a leader, only the nodes are checked."""
     from tq.observability.diagnostics import list_problems
 
-    def unless(ask: Callable[..., Any]) -> Any:
-        """None: nobody can tell now, or the key may not."""
+    def try_fetch(request: Callable[..., Any]) -> Any:
+        """Return the response, or None if the cluster cannot respond or the API key lacks permission."""
         try:
-            return ask(timeout=DIAGNOSTICS_TIMEOUT_S)
+            return request(timeout=DIAGNOSTICS_TIMEOUT_S)
         except TqError:
             return None
 
-    if not (found.get("cluster") or {}).get("leader"):
-        return list_problems(found, (), None)
-    queues = unless(client.queues) or ()
-    return list_problems(found, queues, unless(client.workers), unless(client.failures), unless(client.history))
+    if not (status.get("cluster") or {}).get("leader"):
+        return list_problems(status, (), None)
+    queues = try_fetch(client.queues) or ()
+    return list_problems(
+        status, queues, try_fetch(client.workers), try_fetch(client.failures), try_fetch(client.history)
+    )
 
 
-def format_headline(found: dict[str, Any]) -> str:
+def format_headline(status: dict[str, Any]) -> str:
     from tq.observability import node_diagnostics
 
-    return node_diagnostics.format_headline(found)
+    return node_diagnostics.format_headline(status)

@@ -42,7 +42,7 @@ from tq.observability.node_diagnostics import (
     is_down,
     list_newcomers,
 )
-from tq.util.shell_quote import command as typed
+from tq.util.shell_quote import command as quote_command
 
 NEW_NODE_TIMEOUT_S: Final = 5.0
 """How long a broker that has just started may take to contact the cluster."""
@@ -148,50 +148,57 @@ def remove(
         plan = change.fetch_plan(remove=change.nodes)
         if change.print_plan(plan, dry_run):
             return
-        if earlier := [node for node in change.nodes if node not in plan["members"]]:
-            print_message(f"{join_names(earlier)} {'was' if len(earlier) == 1 else 'were'} already removed")
-        if members := [node for node in change.nodes if node not in earlier]:
+        if already_removed := [node for node in change.nodes if node not in plan["members"]]:
+            print_message(
+                f"{join_names(already_removed)} {'was' if len(already_removed) == 1 else 'were'} already removed"
+            )
+        if members := [node for node in change.nodes if node not in already_removed]:
             confirm(context, yes, f"Remove {join_names(members)}?")
         change.request(client.remove_node, members)
         plan, status = change.wait_until(lambda plan, _status: not set(change.nodes) & set(plan["members"]))
-        gone = "is no longer a member. Stop its broker"
+        outcome = "is no longer a member. Stop its broker"
         if len(change.nodes) > 1:
-            gone = "are no longer members. Stop their brokers"
-        until = _list_future_voters(plan)
-        soon = f" until {join_names(until)} can vote. Wait for that with `tq cluster wait-ready`" if until else ""
-        print_message(f"{join_names(change.nodes)} {gone}{_describe_tolerance(plan, status)}{soon}")
+            outcome = "are no longer members. Stop their brokers"
+        future_voters = _list_future_voters(plan)
+        wait_hint = (
+            f" until {join_names(future_voters)} can vote. Wait for that with `tq cluster wait-ready`"
+            if future_voters
+            else ""
+        )
+        print_message(f"{join_names(change.nodes)} {outcome}{_describe_tolerance(plan, status)}{wait_hint}")
 
 
 class MembershipCommand:
     """A membership change that concerns ``nodes``."""
 
-    def __init__(self, here: CliEnv, client: Any, common: CommonOptions, nodes: list[str]) -> None:
+    def __init__(self, env: CliEnv, client: Any, common: CommonOptions, nodes: list[str]) -> None:
         self.nodes = list(dict.fromkeys(nodes))
-        self._env = here
+        self._env = env
         self._client = client
         self._common = common
 
     def wait_for_new_nodes(self) -> Status:
         """Wait briefly until the cluster can reach the nodes or has found that it cannot. Return the last status."""
-        begun = self._env.now()
+        started_at = self._env.now()
         while True:
             status = self._fetch_status()
-            found = [node for node in [*status["nodes"], *list_newcomers(status)] if node["id"] in self.nodes]
-            is_tried = not any(str(node.get("reason")).startswith(NOT_TRIED) for node in found)
-            is_late = self._env.now() >= begun + (NEW_NODE_TIMEOUT_S if is_tried else REACHABILITY_TIMEOUT_S)
-            if is_late or {node["id"] for node in found if not is_down(node)} == set(self.nodes):
+            nodes = [node for node in [*status["nodes"], *list_newcomers(status)] if node["id"] in self.nodes]
+            is_tried = not any(str(node.get("reason")).startswith(NOT_TRIED) for node in nodes)
+            is_late = self._env.now() >= started_at + (NEW_NODE_TIMEOUT_S if is_tried else REACHABILITY_TIMEOUT_S)
+            if is_late or {node["id"] for node in nodes if not is_down(node)} == set(self.nodes):
                 return status
             self._env.sleep(POLL_INTERVAL_S)
 
     def fetch_plan(self, **changes: list[str]) -> Plan:
+        """Ask the leader which voter sets a change would pass through, without changing anything."""
         try:
-            found: Plan = self._retry(partial(self._client.plan_nodes, **changes))
+            plan: Plan = self._retry(partial(self._client.plan_nodes, **changes))
         except Unsupported as error:
             fail(f"{error.message}. Upgrade the nodes first with `tq cluster roll`")
-        return found
+        return plan
 
     def print_plan(self, plan: Plan, dry_run: bool) -> bool:
-        """Show the plan, and return whether the command ends with that."""
+        """Print the plan. Return True if this is a dry run, so that the command should stop."""
         if self._common.output is not Format.TABLE:
             render.print_document(plan, self._common.output)
         else:
@@ -201,19 +208,19 @@ class MembershipCommand:
 
     def request(self, change: Callable[[str], object], nodes: Sequence[str]) -> None:
         """Request the change for each node. If one fails, report which requests have already taken effect."""
-        for at, node in enumerate(nodes):
+        for index, node in enumerate(nodes):
             try:
                 self._retry(partial(change, node))
             except TqError:
-                if at:
+                if index:
                     print_message(
-                        f"the change for {join_names(nodes[:at])} was accepted. Repeat the command for the other nodes"
+                        f"the change for {join_names(nodes[:index])} was accepted. Repeat the command for the other nodes"
                     )
                 raise
 
     def wait_until(self, is_done: Callable[[Plan, Status], bool]) -> tuple[Plan, Status]:
         """Report what the change is waiting for until it is done, and return the final plan and status."""
-        tell_at = self._env.now() + 2 * POLL_INTERVAL_S
+        report_at = self._env.now() + 2 * POLL_INTERVAL_S
         try:
             while True:
                 try:
@@ -223,9 +230,9 @@ class MembershipCommand:
                     progress = _describe_progress(plan, status)
                 except (Backpressure, BrokerUnavailable, NotLeader) as error:
                     progress = f"waiting for the cluster: {error.message}"  # The next leader continues the change.
-                if self._env.now() >= tell_at:
+                if self._env.now() >= report_at:
                     print_message(progress)
-                    tell_at = self._env.now() + PROGRESS_INTERVAL_S
+                    report_at = self._env.now() + PROGRESS_INTERVAL_S
                 self._env.sleep(POLL_INTERVAL_S)
         except KeyboardInterrupt:
             fail("the cluster continues the change. `tq cluster-status` shows its progress", EXIT_INTERRUPTED)
@@ -235,12 +242,12 @@ class MembershipCommand:
 
     def _retry(self, request: Callable[[], Any]) -> Any:
         """Repeat a request while the previous membership change is not yet committed."""
-        end = self._env.now() + self._common.timeout
+        deadline = self._env.now() + self._common.timeout
         while True:
             try:
                 return request()
             except Backpressure as error:
-                if self._env.now() >= end:
+                if self._env.now() >= deadline:
                     raise
                 self._env.sleep(error.retry_after or POLL_INTERVAL_S)
 
@@ -280,16 +287,17 @@ def _list_unreachable(status: Status) -> list[str]:
 
 
 def _list_future_voters(plan: Plan) -> list[str]:
+    """Return the nodes that are not voters yet but become voters in the plan."""
     return sorted({name for voters in plan["steps"] for name in voters} - set(plan["voters"]))
 
 
 def _describe_progress(plan: Plan, status: Status) -> str:
     """Describe what the change is waiting for, as in ``broker4: has 1.2 of 3.4 GiB, about 2 min left``."""
     nodes = [] if get_removed_responder(status) else status["nodes"]
-    found = [f"{node['id']}: {describe_copy_progress(node)}" for node in nodes if node["copy"]]
-    found += [f"{node['id']} cannot be reached: {format_reason(node['reason'])}" for node in nodes if is_down(node)]
-    if found:
-        return "; ".join(found)
+    obstacles = [f"{node['id']}: {describe_copy_progress(node)}" for node in nodes if node["copy"]]
+    obstacles += [f"{node['id']} cannot be reached: {format_reason(node['reason'])}" for node in nodes if is_down(node)]
+    if obstacles:
+        return "; ".join(obstacles)
     for node in nodes:
         if node["id"] in _list_future_voters(plan):
             return f"waiting for {node['id']}, which becomes a voter when {describe_vote_condition(status, node)}"
@@ -298,20 +306,20 @@ def _describe_progress(plan: Plan, status: Status) -> str:
 
 def _describe_added(plan: Plan, status: Status, names: Sequence[str]) -> Iterator[str]:
     """Describe the outcome of ``tq cluster add``."""
-    voting = [name for name in names if name in plan["voters"]]
-    if voting:
-        yield f"{join_names(voting)} {_format_role(voting, 'voter')}{_describe_tolerance(plan, status)}"
-    following = [name for name in names if name not in voting]
-    if not following:
+    voters = [name for name in names if name in plan["voters"]]
+    if voters:
+        yield f"{join_names(voters)} {_format_role(voters, 'voter')}{_describe_tolerance(plan, status)}"
+    non_voters = [name for name in names if name not in voters]
+    if not non_voters:
         return
-    follows = f"{join_names(following)} {_format_role(following, 'non-voting follower')}"
-    away = [name for name in plan["voters"] if name in _list_unreachable(status)]
-    if not away:
-        yield f"{follows}, on standby to replace a removed voter"
+    summary = f"{join_names(non_voters)} {_format_role(non_voters, 'non-voting follower')}"
+    unreachable = [name for name in plan["voters"] if name in _list_unreachable(status)]
+    if not unreachable:
+        yield f"{summary}, on standby to replace a removed voter"
         return
-    command = typed("tq cluster remove" + " {}" * len(away), *away)
+    command = quote_command("tq cluster remove" + " {}" * len(unreachable), *unreachable)
     yield (
-        f"{follows}. No voter is added while {join_names(away)} cannot be reached. To replace {join_names(away)} "
+        f"{summary}. No voter is added while {join_names(unreachable)} cannot be reached. To replace {join_names(unreachable)} "
         f"permanently, run `{command}`"
     )
 
@@ -326,16 +334,16 @@ def _describe_tolerance(plan: Plan, status: Status) -> str:
 def _format_plan(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
     """Show the number of voters at each stage, and how many may fail in addition to those that are down."""
     stay_down = [node for node in down if node not in plan["replaced"]]
-    *between, last = plan["steps"] or [plan["voters"]]
-    worst = min(between, key=lambda voters: (_count_tolerated_failures(voters, down), len(voters)), default=None)
+    *intermediate, last = plan["steps"] or [plan["voters"]]
+    worst = min(intermediate, key=lambda voters: (_count_tolerated_failures(voters, down), len(voters)), default=None)
     yield f"  {'stage':10}{'voters':>6}{'failures tolerated':>20}"
-    for when, voters, away in (
+    for stage, voters, unavailable in (
         ("now", plan["voters"], down),
         ("during", worst, down),
         ("after", last, stay_down),
     ):
         if voters is not None:
-            yield f"  {when:10}{len(voters):>6}{_count_tolerated_failures(voters, away):>20}"
+            yield f"  {stage:10}{len(voters):>6}{_count_tolerated_failures(voters, unavailable):>20}"
     if stay_down:
         yield f"{join_names(stay_down)} cannot be reached"
     if dry_run and plan["replaced"]:
@@ -343,6 +351,7 @@ def _format_plan(plan: Plan, down: list[str], dry_run: bool) -> Iterator[str]:
 
 
 def _count_tolerated_failures(voters: list[str], down: Collection[str]) -> int:
+    """Return how many more voters can fail before the quorum is lost."""
     return max(0, sum(1 for voter in voters if voter not in down) - len(voters) // 2 - 1)
 
 

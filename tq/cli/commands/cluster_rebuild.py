@@ -1,4 +1,4 @@
-"""``tq cluster rebuild``: a node whose data directory is damaged or lost comes back under its old name."""
+"""``tq cluster rebuild``: let a node with a corrupt or lost data directory rejoin under its old ID."""
 
 from __future__ import annotations
 
@@ -82,7 +82,10 @@ def rebuild(
 
 @contextmanager
 def _lock_data_dir(settings: Config) -> Iterator[RealDisk]:
-    """The data directory, while no broker runs on it. Raises ConfigError, StorageFailed."""
+    """Lock the data directory, which ensures that no broker is using it.
+
+    Raises ``ConfigError`` or ``StorageFailed``.
+    """
     from tq.broker.run import open_disk
 
     with as_owner(settings.node.data_dir):
@@ -99,17 +102,20 @@ def _lock_data_dir(settings: Config) -> Iterator[RealDisk]:
 
 
 def _replace_data_dir(disk: RealDisk, node: str, admit: Callable[[bytes], dict[str, Any]]) -> None:
-    """What is there is put aside, and ``admit`` asks the cluster for the new directory. Again: it goes on."""
+    """Move the old files aside, and call ``admit`` to register the new, empty directory with the cluster.
+
+    A repeated call resumes an interrupted one.
+    """
     from tq.broker.offline import rebuild as directory
     from tq.system import RealRandom
 
-    with as_owner(disk.root):  # not around all: the key may be for root alone
-        incarnation, aside = directory.begin(disk, RealRandom(), node)
-    if aside is not None:
+    with as_owner(disk.root):  # This excludes ``admit``, because only root may be able to read the API key.
+        incarnation, old_files_dir = directory.begin(disk, RealRandom(), node)
+    if old_files_dir is not None:
         print_message(
-            f"moved the old files to {disk.root}/{aside}. Delete them once this node is up to date and you have "
+            f"moved the old files to {disk.root}/{old_files_dir}. Delete them once this node is up to date and you have "
             "confirmed that the other nodes lost no data"
         )
-    answer = admit(incarnation)
+    response = admit(incarnation)
     with as_owner(disk.root):
-        directory.finish(disk, answer["cluster"], answer["members"], answer["index"])
+        directory.finish(disk, response["cluster"], response["members"], response["index"])

@@ -1,8 +1,9 @@
-"""``tq cluster roll``: a command of yours restarts one node after the other, while the cluster works.
+"""``tq cluster roll``: restart one node at a time with a user-supplied command while the cluster stays available.
 
-Nothing is kept from run to run: the status of the cluster tells who is left. Who runs another build than the rest, and
-has started after all of them, was upgraded. Otherwise nobody can tell, and all are restarted: once too often harms
-nobody, once too few does. Names on the command line decide it themselves, and a run that stops proposes them.
+No state is stored between runs. The cluster status shows which nodes remain: a node counts as upgraded if it runs a
+different build from the other nodes and started after all of them. If that is ambiguous, every node is restarted,
+because an extra restart is harmless and a missed one is not. Node IDs on the command line override this, and an aborted
+run prints the IDs to resume with.
 """
 
 from __future__ import annotations
@@ -38,16 +39,16 @@ from tq.cli.wait_ready import Status
 from tq.errors import TqError
 from tq.model.enums import join_names
 from tq.protocol.addresses import parse_one
-from tq.util.shell_quote import command as typed
+from tq.util.shell_quote import command as quote_command
 
 Node = dict[str, Any]
 PROGRESS_DELAY_S: Final = 10.0
-"""What a node is waited for is told after so long."""
+"""How long to wait for a node before printing what is being waited for."""
 ELECTION_TIMEOUT_S: Final = 3.0
-"""So long it may take until all have heard of a new leader."""
+"""How long all nodes may take to learn of a new leader."""
 _PLACEHOLDER: Final = re.compile(r"\{(host|id|address)\}")
 _SAFE_WORD: Final = re.compile(r"(?!-)[\w.:%\[\]/+=,-]+", re.ASCII)
-"""No option, and one word however many shells read it: ssh gives what it gets to another one."""
+"""A value that is not an option and stays one word even when ssh passes it to a second shell."""
 
 
 @reports_errors
@@ -87,19 +88,19 @@ def roll(
 
     Example: tq cluster roll 'ssh {host} sudo upgrade-tq'
     """
-    here = get_env(context)
-    patience = times.parse_duration("--within", within) or 0.0
+    env = get_env(context)
+    timeout_s = times.parse_duration("--within", within) or 0.0
     with connect(context, CommonOptions(brokers, verbose=verbose, timeout=timeout)) as client:
-        found = wait_ready.normalize_status(client.cluster_status())
-        if _describe_non_followers(found, 0):
-            found = (
-                wait_ready.wait_until_ready(
-                    here, client, _describe_non_followers, ELECTION_TIMEOUT_S, PROGRESS_DELAY_S
-                )[0]
-                or found
+        status = wait_ready.normalize_status(client.cluster_status())
+        if _describe_non_followers(status, 0):
+            status = (
+                wait_ready.wait_until_ready(env, client, _describe_non_followers, ELECTION_TIMEOUT_S, PROGRESS_DELAY_S)[
+                    0
+                ]
+                or status
             )
         rolling = RollingRestart(
-            here, client, command, nodes or [], patience, 0 if verbose else PROGRESS_DELAY_S, found
+            env, client, command, nodes or [], timeout_s, 0 if verbose else PROGRESS_DELAY_S, status
         )
         rolling.check()
         plan = "\n".join(f"{node['id']}: {expand_command(command, node)}" for node in rolling.list_remaining())
@@ -113,17 +114,20 @@ def roll(
 
 
 class RestartFailed(Exception):
-    """A turn did not end as it must; the message says why."""
+    """A node could not be restarted or did not catch up. The message gives the reason."""
 
 
 @attrs.define
 class RollingRestart:
-    """
+    """The state of one rolling restart.
+
     Attributes:
-        names: of nodes; none: all that are left.
-        found: the last status.
-        done: whose turn is over.
-        upgraded: by a run before, as far as can be told: their turn comes only if the others get another version.
+        command: The shell command, with placeholders.
+        selected_ids: The nodes to restart. If empty, all nodes that are not upgraded yet.
+        status: The most recent cluster status.
+        restarted_ids: The nodes that this run has restarted.
+        upgraded_ids: The nodes that an earlier run appears to have upgraded. They are restarted only if the other nodes
+            end up with a different version.
     """
 
     env: CliEnv
@@ -140,7 +144,7 @@ class RollingRestart:
         self.upgraded_ids = _find_upgraded(self.status["nodes"])
 
     def check(self) -> None:
-        """Fail where nothing can begin, and say what may surprise."""
+        """Exit with an error if the restart cannot begin, and warn about downtime and skipped nodes."""
         nodes = self.status["nodes"]
         ids = _get_ids(nodes)
         for name in self.selected_ids:
@@ -155,13 +159,13 @@ class RollingRestart:
                 "COMMAND would be identical for every node. Include one of the placeholders {host}, {id} or {address}",
                 EXIT_USAGE,
             )
-        left = self.list_remaining()
-        if not self._can_restart(left[0]):
+        remaining = self.list_remaining()
+        if not self._can_restart(remaining[0]):
             down = [node["id"] for node in nodes if not node["reachable"]]
-            way = (
+            advice = (
                 [
                     f"Start {join_names(down)}, or restart the unreachable nodes first with: "
-                    f"{self._format_resume_command([*down, *_get_ids(left)])}"
+                    f"{self._format_resume_command([*down, *_get_ids(remaining)])}"
                 ]
                 if down
                 else []
@@ -172,15 +176,15 @@ class RollingRestart:
                         "cannot start a rolling restart: the cluster would have no quorum while a node restarts. "
                         "Nothing was changed",
                         *_describe_status(self.status),
-                        *way,
+                        *advice,
                     ]
                 )
             )
         if len(self._voters) == 1:
-            only = "the only node" if len(ids) == 1 else "the only voter"
-            print_message(f"{self._voters[0]} is {only}, so clients and workers will wait while it restarts")
+            description = "the only node" if len(ids) == 1 else "the only voter"
+            print_message(f"{self._voters[0]} is {description}, so clients and workers will wait while it restarts")
         for node in nodes:
-            if self.selected_ids or node in left:
+            if self.selected_ids or node in remaining:
                 continue
             if node["reachable"]:
                 print_message(
@@ -191,24 +195,28 @@ class RollingRestart:
                 print_message(f"skipping {node['id']}, because it cannot be reached")
 
     def list_remaining(self) -> list[Node]:
-        """Whose turn is to come: first who is down, for that costs nothing, and the leader last."""
+        """Return the nodes still to restart: unreachable nodes first, because that costs nothing, and the leader
+        last.
+        """
         builds = {node["id"]: _format_build(node) for node in self.status["nodes"]}
 
-        def is_left(node: Node) -> bool:
+        def is_remaining(node: Node) -> bool:
             if self.selected_ids:
                 return node["id"] in self.selected_ids
-            is_old = node["id"] not in self.upgraded_ids or (
+            needs_upgrade = node["id"] not in self.upgraded_ids or (
                 self.restarted_ids and builds[node["id"]] != builds[self.restarted_ids[-1]]
             )
-            return bool(is_old and node["reachable"])
+            return bool(needs_upgrade and node["reachable"])
 
-        left = [node for node in self.status["nodes"] if node["id"] not in self.restarted_ids and is_left(node)]
-        return sorted(left, key=lambda node: (node["reachable"], self._is_leader(node)))
+        remaining = [
+            node for node in self.status["nodes"] if node["id"] not in self.restarted_ids and is_remaining(node)
+        ]
+        return sorted(remaining, key=lambda node: (node["reachable"], self._is_leader(node)))
 
     def run(self) -> None:
-        """All turns. Ends the program where one goes wrong, with what to do then."""
-        while left := self.list_remaining():
-            node = left[0]
+        """Restart all remaining nodes. On a failure, exit with instructions for resuming."""
+        while remaining := self.list_remaining():
+            node = remaining[0]
             try:
                 self._restart(node)
             except (RestartFailed, TqError) as error:
@@ -218,7 +226,8 @@ class RollingRestart:
             self.restarted_ids.append(node["id"])
 
     def _restart(self, node: Node) -> None:
-        id, was = node["id"], _format_build(node)
+        """Restart one node and wait until it has caught up. A leader transfers leadership first."""
+        id, old_build = node["id"], _format_build(node)
         others = _get_ids([other for other in self.status["nodes"] if other["reachable"] and other is not node])
         if not self._can_restart(node):
             raise RestartFailed(f"cannot restart {id}: the cluster would lose its quorum")
@@ -226,42 +235,45 @@ class RollingRestart:
             self.client.transfer_leadership()
         if node["reachable"]:
             self._wait_up_to_date(others)
-        begun = self.env.now()
-        code = self.env.run_shell(expand_command(self.command, node))
-        if code:
-            raise RestartFailed(f"the command for {id} failed with exit code {code}")
-        self._wait_up_to_date([*others, id], id, begun)
-        now = next(_format_build(other) for other in self.status["nodes"] if other["id"] == id)
-        before = "" if not node["reachable"] else " (unchanged)" if was == now else f" (was {was})"
+        started_at = self.env.now()
+        exit_code = self.env.run_shell(expand_command(self.command, node))
+        if exit_code:
+            raise RestartFailed(f"the command for {id} failed with exit code {exit_code}")
+        self._wait_up_to_date([*others, id], id, started_at)
+        new_build = next(_format_build(other) for other in self.status["nodes"] if other["id"] == id)
+        comparison = (
+            "" if not node["reachable"] else " (unchanged)" if old_build == new_build else f" (was {old_build})"
+        )
         print_message(
-            f"{id} restarted with version {now}{before} and was up to date after {times.format_duration(self.env.now() - begun)}"
+            f"{id} restarted with version {new_build}{comparison} and was up to date after {times.format_duration(self.env.now() - started_at)}"
         )
 
-    def _wait_up_to_date(self, ids: list[str], restarted: str = "", begun: float = 0.0) -> None:
-        """Until these are up to date, and this one has started since then."""
+    def _wait_up_to_date(self, ids: list[str], restarted_id: str = "", started_at: float = 0.0) -> None:
+        """Wait until the nodes ``ids`` are up to date, and ``restarted_id`` has restarted since ``started_at``."""
 
-        def missing(found: Status, news: int) -> str:
-            nodes = [node for node in found["nodes"] if node["id"] in ids]
+        def describe_obstacle(status: Status, new_entries: int) -> str:
+            nodes = [node for node in status["nodes"] if node["id"] in ids]
             for node in nodes:
-                if node["id"] == restarted and (lacking := self._describe_restart_wait(found, node, begun)):
-                    return lacking
-            return wait_ready.describe_unready({**found, "nodes": nodes}, None, news)
+                if node["id"] == restarted_id and (obstacle := self._describe_restart_wait(status, node, started_at)):
+                    return obstacle
+            return wait_ready.describe_unready({**status, "nodes": nodes}, None, new_entries)
 
-        found, lacking = wait_ready.wait_until_ready(
-            self.env, self.client, missing, self.timeout_s, self.progress_delay_s
+        status, obstacle = wait_ready.wait_until_ready(
+            self.env, self.client, describe_obstacle, self.timeout_s, self.progress_delay_s
         )
-        self.status = found or self.status
-        if lacking:
+        self.status = status or self.status
+        if obstacle:
             raise RestartFailed(
-                f"the nodes were not up to date within {times.format_duration(self.timeout_s)}: {lacking}"
+                f"the nodes were not up to date within {times.format_duration(self.timeout_s)}: {obstacle}"
             )
 
-    def _describe_restart_wait(self, found: Status, node: Node, begun: float) -> str:
+    def _describe_restart_wait(self, status: Status, node: Node, started_at: float) -> str:
+        """Return why a restarted node is not back yet, or an empty string if it is."""
         if not node["reachable"]:
             return f"{node['id']} cannot be reached: {node['reason']}"
-        if node["uptime_ms"] >= (self.env.now() - begun) * 1000:
+        if node["uptime_ms"] >= (self.env.now() - started_at) * 1000:
             return f"{node['id']} has not restarted since its command was run"
-        if node["leader"] != found["cluster"]["leader"]:
+        if node["leader"] != status["cluster"]["leader"]:
             return f"{node['id']} is not following the leader yet"
         return ""
 
@@ -269,6 +281,7 @@ class RollingRestart:
         return bool(node["id"] == self.status["cluster"]["leader"])
 
     def _can_restart(self, node: Node) -> bool:
+        """Return whether the cluster keeps its quorum without ``node``. A sole voter may always restart."""
         is_needed = node["reachable"] and node["id"] in self._voters
         return not is_needed or len(self._voters) == 1 or self.status["may_lose"] > 0
 
@@ -276,31 +289,31 @@ class RollingRestart:
     def _voters(self) -> list[str]:
         return [node["id"] for node in self.status["nodes"] if not node.get("joining")]
 
-    def _abort(self, node: Node, why: str, code: int) -> NoReturn:
-        """Say how things are, and how to go on."""
+    def _abort(self, node: Node, reason: str, code: int) -> NoReturn:
+        """Exit with the reason, the cluster's status and the command that resumes the restart."""
         try:
             self.status = wait_ready.normalize_status(self.client.cluster_status())
-            state = _describe_status(self.status)
+            status_lines = _describe_status(self.status)
         except TqError as error:
-            state = [error.message]
-        left = list(dict.fromkeys([node["id"], *_get_ids(self.list_remaining())]))
-        done = f"Restarted: {join_names(self.restarted_ids)}. " if self.restarted_ids else ""
-        way = f"{done}Remaining: {join_names(left)}. When {node['id']} is healthy, resume with: {self._format_resume_command(left)}"
-        fail("\n".join([why, *state, way]), code)
+            status_lines = [error.message]
+        remaining = list(dict.fromkeys([node["id"], *_get_ids(self.list_remaining())]))
+        progress = f"Restarted: {join_names(self.restarted_ids)}. " if self.restarted_ids else ""
+        advice = f"{progress}Remaining: {join_names(remaining)}. When {node['id']} is healthy, resume with: {self._format_resume_command(remaining)}"
+        fail("\n".join([reason, *status_lines, advice]), code)
 
     def _format_resume_command(self, names: list[str]) -> str:
-        return typed("tq cluster roll {}" + " {}" * len(names), self.command, *names)
+        return quote_command("tq cluster roll {}" + " {}" * len(names), self.command, *names)
 
 
 def expand_command(command: str, node: Node) -> str:
-    """The command for this node. Fails where what the node is called cannot stand in one."""
+    """Replace the placeholders with a node's values. Exits with an error if a value is not safe in a shell command."""
     from tq.config import WILDCARD_HOSTS
 
     host, _port = parse_one(node["address"])
     values = {"host": host, "id": node["id"], "address": node["address"]}
 
-    def value(place: re.Match[str]) -> str:
-        name, text = place[1], values[place[1]]
+    def substitute(placeholder: re.Match[str]) -> str:
+        name, text = placeholder[1], values[placeholder[1]]
         if not _SAFE_WORD.fullmatch(text) or (name != "id" and host in WILDCARD_HOSTS):
             fail(
                 f"cannot substitute {text!r} for {{{name}}} of {node['id']}: it is a wildcard address or is not safe "
@@ -308,33 +321,37 @@ def expand_command(command: str, node: Node) -> str:
             )
         return shlex.quote(text)
 
-    return _PLACEHOLDER.sub(value, command)
+    return _PLACEHOLDER.sub(substitute, command)
 
 
-def _describe_non_followers(found: Status, _news: int) -> str:
-    """Who runs, and does not follow the leader."""
-    leader = found["cluster"]["leader"]
-    return ", ".join(node["id"] for node in found["nodes"] if node["reachable"] and node["leader"] != leader)
+def _describe_non_followers(status: Status, _new_entries: int) -> str:
+    """List the reachable nodes that are not following the current leader. Returns an empty string if there are none."""
+    leader = status["cluster"]["leader"]
+    return ", ".join(node["id"] for node in status["nodes"] if node["reachable"] and node["leader"] != leader)
 
 
 def _find_upgraded(nodes: list[Node]) -> set[str]:
-    """Who runs another build than the rest, and has started after all of them."""
-    up = sorted((node for node in nodes if node["reachable"]), key=lambda node: int(node["uptime_ms"]))
-    new = [node for node in up if _format_build(node) == _format_build(up[0])]
-    return {node["id"] for node in new} if new == up[: len(new)] and len(new) < len(up) else set()
+    """Return the nodes that run a different build from the others and started after all of them."""
+    newest_first = sorted((node for node in nodes if node["reachable"]), key=lambda node: int(node["uptime_ms"]))
+    with_newest_build = [node for node in newest_first if _format_build(node) == _format_build(newest_first[0])]
+    return (
+        {node["id"] for node in with_newest_build}
+        if with_newest_build == newest_first[: len(with_newest_build)] and len(with_newest_build) < len(newest_first)
+        else set()
+    )
 
 
 def _format_build(node: Node) -> str:
-    """As ``tq --version`` says it."""
+    """Format a node's version and revision as ``tq --version`` does."""
     return f"{node['version']} ({node['revision']})" if node["revision"] else str(node["version"])
 
 
-def _describe_status(found: Status) -> list[str]:
-    """As ``tq cluster-status`` tells it."""
+def _describe_status(status: Status) -> list[str]:
+    """Return the headline and the node problems, as in ``tq cluster-status``."""
     from tq.observability.diagnostics import list_problems
     from tq.observability.node_diagnostics import format_headline
 
-    return [format_headline(found), *(str(problem) for problem in list_problems(found, (), None) if problem.about)]
+    return [format_headline(status), *(str(problem) for problem in list_problems(status, (), None) if problem.about)]
 
 
 def _get_ids(nodes: list[Node]) -> list[str]:

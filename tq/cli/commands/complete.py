@@ -1,4 +1,4 @@
-"""``tq complete``: the answer to a promise, which no worker runs."""
+"""``tq complete``: complete or fail a promise."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tq.cli.options import filters, payload
 from tq.cli.output import render
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("complete", short_help="Complete a promise, such as an approval.")(complete)
 
 
@@ -46,10 +46,14 @@ def complete(
     """
     data = b"" if error is not None else payload.read_json(answer)
     with connect(context, common) as client:
-        full = filters.resolve_id(client, id)
-        is_new = client.complete(full, data, content_type=payload.JSON) if error is None else client.fail(full, error)
+        promise_id = filters.resolve_id(client, id)
+        is_new = (
+            client.complete(promise_id, data, content_type=payload.JSON)
+            if error is None
+            else client.fail(promise_id, error)
+        )
         state = "completed" if error is None else "dead"
         if common.output is Format.TABLE:
             render.print_styled(get_env(context), state if is_new else f"already {state}")
         else:
-            render.print_document({"id": full, "state": state, "new": is_new}, common.output)
+            render.print_document({"id": promise_id, "state": state, "new": is_new}, common.output)

@@ -1,4 +1,4 @@
-"""``tq config``: is a configuration usable, and where does each value come from."""
+"""``tq config``: create, validate and show a broker's configuration."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ PORT_MAX = 65_532
 COLUMNS = ("key", "value", "origin", "what")
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     group = typer.Typer(
         help="Create, validate and show a broker's configuration.\n\nExample: tq config init",
         no_args_is_help=True,
@@ -147,22 +147,22 @@ def init(
         raise typer.BadParameter(
             "this option requires a --host for each node", param_hint="--add" if more else "--from"
         )
-    group = node_files.plan_local_nodes(nodes)
-    there = [node.file for node in group if os.path.exists(folder / node.file)]
-    if there:
-        fail(f"{folder / there[0]} already exists, so nothing was written. Choose another directory", EXIT_USAGE)
+    local_nodes = node_files.plan_local_nodes(nodes)
+    existing = [node.file for node in local_nodes if os.path.exists(folder / node.file)]
+    if existing:
+        fail(f"{folder / existing[0]} already exists, so nothing was written. Choose another directory", EXIT_USAGE)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         if nodes > 1:
             node_files.write_secret(folder, RealRandom().bytes(node_files.SECRET_BYTES).hex())
-        for node in group:
-            (folder / node.file).write_text(node_files.render_config(node, group, name), encoding="utf-8")
+        for node in local_nodes:
+            (folder / node.file).write_text(node_files.render_config(node, local_nodes, name), encoding="utf-8")
     except OSError as error:
         raise ConfigError(f"cannot access {error.filename}: {error.strerror}") from error
-    for node in group:
+    for node in local_nodes:
         load(folder / node.file, {})
         echo(command("tq broker --config {}", folder / node.file))
-    addresses = ",".join(node.listen for node in group)
+    addresses = ",".join(node.listen for node in local_nodes)
     print_message(
         "wrote the configuration. Start "
         f"{'the broker with the command' if nodes == 1 else 'each broker in its own terminal with the commands'} above"
@@ -172,7 +172,7 @@ def init(
 
 
 def _parse_machine(text: str) -> Machine:
-    """``HOST`` or ``HOST:PORT``, and ``[::1]:PORT``."""
+    """Parse ``HOST``, ``HOST:PORT`` or ``[IPV6]:PORT``."""
     from tq.cli.commands import certs
     from tq.cli.commands.config_init import Machine
 
@@ -190,22 +190,32 @@ def _parse_machine(text: str) -> Machine:
 
 
 def _init_machines(
-    context: typer.Context, folder: Path, hosts: list[str], name: str | None, alone: Path | None, later: list[str]
+    context: typer.Context,
+    folder: Path,
+    hosts: list[str],
+    name: str | None,
+    single_node_file: Path | None,
+    future_hosts: list[str],
 ) -> None:
-    """name: of a new cluster; None: they are added to the one that is there. alone: of the node that is the first.
-    later: machines that may come."""
+    """Write a configuration directory for each host, and print the next steps.
+
+    Args:
+        name: The name of a new cluster, or None to add nodes to the cluster in ``folder``.
+        single_node_file: The configuration of an existing single node that becomes the first host.
+        future_hosts: Additional host names to include in the certificates.
+    """
     from tq.cli.commands import certs, config_init
     from tq.cli.provisioning import first_node
     from tq.config import CLUSTER_SIZES, load
     from tq.system import RealRandom
 
     machines = [_parse_machine(host) for host in hosts]
-    for machine in later:
+    for machine in future_hosts:
         certs.check_host(machine)
-    first = None if alone is None else first_node.load_single_node(alone)
-    if first is not None:
-        machines[0] = attrs.evolve(machines[0], existing_config=first)
-        name = first.config.cluster.name
+    first_config = None if single_node_file is None else first_node.load_single_node(single_node_file)
+    if first_config is not None:
+        machines[0] = attrs.evolve(machines[0], existing_config=first_config)
+        name = first_config.config.cluster.name
         if machines[0].port not in (None, machines[0].ports[0]):
             raise typer.BadParameter(
                 f"{hosts[0]!r} must use port {machines[0].ports[0]}, because the existing node's clients connect to "
@@ -217,23 +227,23 @@ def _init_machines(
         raise typer.BadParameter(
             f"a cluster needs 1, 3, 5 or 7 different hosts, but got {', '.join(hosts)}", param_hint="--host"
         )
-    signing = certs.import_certificate_authority()
-    signer_files = () if name is None else (config_init.CA_KEY_FILE, config_init.CA_CERT_FILE)
-    there = [file for file in (*signer_files, *names) if os.path.exists(folder / file)]
-    if there:
+    authority = certs.import_certificate_authority()
+    ca_files = () if name is None else (config_init.CA_KEY_FILE, config_init.CA_CERT_FILE)
+    existing = [file for file in (*ca_files, *names) if os.path.exists(folder / file)]
+    if existing:
         advice = (
             "Choose another directory" if name is not None else "Copy it to its machine, or delete it and try again"
         )
-        fail(f"{folder / there[0]} already exists, so nothing was written. {advice}", EXIT_USAGE)
+        fail(f"{folder / existing[0]} already exists, so nothing was written. {advice}", EXIT_USAGE)
     now_s = get_env(context).now()
     try:
         if name is None:
-            shared = config_init.read_shared_config(folder, signing)
+            shared = config_init.read_shared_config(folder, authority)
         else:
             folder.mkdir(parents=True, exist_ok=True)
-            shared = config_init.create_shared_config(name, signing, RealRandom(), now_s, first)
+            shared = config_init.create_shared_config(name, authority, RealRandom(), now_s, first_config)
             config_init.write_ca(folder, shared.ca)
-        written = config_init.write_node_dirs(folder, machines, shared, signing, now_s, later)
+        written = config_init.write_node_dirs(folder, machines, shared, authority, now_s, future_hosts)
     except OSError as error:
         raise ConfigError(f"cannot access {error.filename}: {error.strerror}") from error
     for file in written:
@@ -241,9 +251,9 @@ def _init_machines(
         echo(str(file))
     if name is None:
         if len(shared.peers) == 1:
-            only = shared.peers[0].id
+            only_id = shared.peers[0].id
             print_message(
-                f"{only} needs the same cluster.peers as the new nodes. Copy the list into its configuration and "
+                f"{only_id} needs the same cluster.peers as the new nodes. Copy the list into its configuration and "
                 "restart it before you continue"
             )
         print_message(
@@ -251,8 +261,8 @@ def _init_machines(
             f"`{_format_add_command(names)}`"
         )
         return
-    if first is not None:
-        _print_first_node_steps(machines[0], alone, written[0])
+    if first_config is not None:
+        _print_first_node_steps(machines[0], single_node_file, written[0])
         print_message(
             f"next, copy the other directories to their machines, start the brokers there, and run `{_format_add_command(names[1:])}`"
         )
@@ -263,13 +273,13 @@ def _init_machines(
         return
     if all(machine.is_loopback for machine in machines):
         brokers = ",".join(f"tqs://{machine.format_address(machine.ports[0])}" for machine in machines)
-        look = command(
+        status_command = command(
             "tq cluster-status --brokers {} --ca-file {} --api-key-file {}",
             brokers, folder / config_init.CA_CERT_FILE, folder / names[0] / config_init.ADMIN_KEY_FILE,
         )  # fmt: skip
         print_message(
             "wrote the configuration. Run `tq broker --config FILE` for each file above, and then check the cluster "
-            f"with `{look}`"
+            f"with `{status_command}`"
         )
         return
     print_message(
@@ -281,18 +291,17 @@ def _init_machines(
     )
 
 
-def _print_first_node_steps(machine: Machine, before: Path | None, now: Path) -> None:
+def _print_first_node_steps(machine: Machine, old_file: Path | None, new_file: Path) -> None:
     assert machine.existing_config is not None
     node = machine.existing_config.config.node
     print_message(
-        f"wrote the configuration. {node.id} keeps its data in {node.data_dir}. On {machine.host}, replace {before} "
-        f"with the files in {now.parent} and restart the broker. Clients on that machine can connect without TLS or "
+        f"wrote the configuration. {node.id} keeps its data in {node.data_dir}. On {machine.host}, replace {old_file} "
+        f"with the files in {new_file.parent} and restart the broker. Clients on that machine can connect without TLS or "
         "an API key until you set tls.clients and auth.required to true"
     )
 
 
 def _format_add_command(names: list[str]) -> str:
-    """To type when they run."""
     return command(f"tq cluster add{' {}' * len(names)}", *names)
 
 
@@ -318,20 +327,22 @@ def check(config: File = None, output: Output = Format.TABLE) -> None:
         render.print_document({"usable": True}, output)
 
 
-def check_broker_files(found: Config, warn: Callable[[str], object] = print_message) -> None:
-    """The other files that a broker reads at its start. Raises ConfigError, as it does. warn: hears what it would
-    log."""
+def check_broker_files(config: Config, warn: Callable[[str], object] = print_message) -> None:
+    """Check the data directory, addresses, TLS files and secret as a starting broker would.
+
+    Raises the same ``ConfigError`` as the broker. ``warn`` receives the warnings that the broker would log.
+    """
     from tq.config import read_secret
 
-    data = Path(found.node.data_dir)
-    if os.path.exists(data) and not os.path.isdir(data):
-        raise ConfigError(f'cannot use node.data_dir = "{data}": it is not a directory')
+    data_dir = Path(config.node.data_dir)
+    if os.path.exists(data_dir) and not os.path.isdir(data_dir):
+        raise ConfigError(f'cannot use node.data_dir = "{data_dir}": it is not a directory')
     from tq.broker.server import addresses
 
-    addresses.check_config(found, warn)
-    if len(found.cluster.peers) > 1 and read_secret(found.cluster.secret_file).startswith(BYTE_ORDER_MARKS):
+    addresses.check_config(config, warn)
+    if len(config.cluster.peers) > 1 and read_secret(config.cluster.secret_file).startswith(BYTE_ORDER_MARKS):
         warn(
-            f"{found.cluster.secret_file} begins with a byte-order mark, which counts as part of the secret. Make "
+            f"{config.cluster.secret_file} begins with a byte-order mark, which counts as part of the secret. Make "
             "sure that every node has an identical copy of the file"
         )
 

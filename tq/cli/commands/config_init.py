@@ -1,4 +1,4 @@
-"""What the nodes of a cluster need on machines of their own: for each a folder to be copied there."""
+"""The per-machine directories that ``tq config init --host`` writes: configuration, certificates and secrets."""
 
 from __future__ import annotations
 
@@ -32,8 +32,12 @@ PUBLIC_MODE: Final = 0o644
 
 @attrs.frozen
 class Machine:
-    """A node on a machine of its own; several on one, with other ports. port: None: the usual ones.
-    alone: what it was before, if it has data already."""
+    """A node to configure.
+
+    Attributes:
+        port: The client port, or None for the default ports. Several nodes can share a host by using different ports.
+        existing_config: The node's previous configuration, if it is a single node that keeps its data.
+    """
 
     host: str
     port: int | None = None
@@ -41,7 +45,7 @@ class Machine:
 
     @property
     def name(self) -> str:
-        """Of its folder, and of the node, if it is new."""
+        """The name of the node's directory, which is also the ID of a new node."""
         return self.host if self.port is None else f"{self.host}-{self.port}"
 
     @property
@@ -50,7 +54,7 @@ class Machine:
 
     @property
     def ports(self) -> tuple[int, int, int]:
-        """For clients, for the other nodes, for metrics."""
+        """The client, peer and metrics ports."""
         if self.existing_config is not None:
             return first_node.get_ports(self.existing_config, self.port)
         if self.port is None:
@@ -62,19 +66,24 @@ class Machine:
 
     @property
     def peer_entry(self) -> PeerEntry:
-        """As the others know it."""
+        """The node's entry in ``cluster.peers``."""
         client, peer, _metrics = self.ports
         return PeerEntry(self.id, self.format_address(peer), self.format_address(client))
 
     @property
     def is_loopback(self) -> bool:
-        """Nobody else can come, as for a trial."""
+        """Whether the node is reachable only from this machine, as in a local trial."""
         return is_strictly_local(self.format_address(1))
 
 
 @attrs.frozen
 class SharedConfig:
-    """What all nodes of a cluster have alike. ``peers``: those that are there. ``settings``: more of the file."""
+    """The settings and secrets that all nodes of a cluster share.
+
+    Attributes:
+        peers: The nodes that already exist.
+        extra_settings: TOML text to append to each new node's configuration.
+    """
 
     name: str
     ca: KeyPair
@@ -85,55 +94,62 @@ class SharedConfig:
 
 
 def create_shared_config(
-    name: str, signing: Any, random: Random, now_s: float, first: LoadedConfig | None = None
+    name: str, authority: Any, random: Random, now_s: float, first_config: LoadedConfig | None = None
 ) -> SharedConfig:
-    """Of a cluster that begins. signing: the module of that name, for it may be missing.
-    first: the node that it begins with, if there is one. Raises OSError."""
+    """Generate the CA, secret and admin key of a new cluster. Raises ``OSError``.
+
+    Args:
+        authority: The ``certificate_authority`` module. It is passed in because its dependency is optional.
+        first_config: The configuration of a single node to expand. Its admin key and shared settings are kept.
+    """
     secret = random.bytes(node_files.SECRET_BYTES).hex()
-    admin = b"" if first is None else first_node.read_admin_key(first.config)
-    settings = "" if first is None else first_node.render_kept_sections(first, shared_only=True)
+    admin_key = b"" if first_config is None else first_node.read_admin_key(first_config.config)
+    settings = "" if first_config is None else first_node.render_kept_sections(first_config, shared_only=True)
     return SharedConfig(
-        name, signing.new_signer(name, now_s, CA_VALID_DAYS), f"{secret}\n".encode(),
-        admin or f"{api_keys.new(random).text}\n".encode(), extra_settings=settings,
+        name, authority.create_ca(name, now_s, CA_VALID_DAYS), f"{secret}\n".encode(),
+        admin_key or f"{api_keys.new(random).text}\n".encode(), extra_settings=settings,
     )  # fmt: skip
 
 
-def read_shared_config(folder: Path, signing: Any) -> SharedConfig:
-    """Of the cluster whose folders are there: each stands for a node. Raises ConfigError, OSError."""
-    found = [load(file, {}).config for file in sorted(folder.glob(f"*/{CONFIG_FILE}"))]
-    if not found:
+def read_shared_config(folder: Path, authority: Any) -> SharedConfig:
+    """Read an existing cluster's shared settings from the node directories in ``folder``.
+
+    Raises ``ConfigError`` or ``OSError``.
+    """
+    configs = [load(file, {}).config for file in sorted(folder.glob(f"*/{CONFIG_FILE}"))]
+    if not configs:
         raise ConfigError(
             f"{folder} contains no node directories. Pass the directory that `tq config init --host` created"
         )
-    peers = tuple(peer for config in found for peer in config.cluster.peers if peer.id == config.node.id)
-    signer = signing.Pair((folder / CA_CERT_FILE).read_bytes(), (folder / CA_KEY_FILE).read_bytes(), 0)
-    cluster = found[0].cluster
-    secret, admin = (Path(file).read_bytes() for file in (cluster.secret_file, found[0].auth.admin_key_file))
-    return SharedConfig(cluster.name, signer, secret, admin, peers)
+    peers = tuple(peer for config in configs for peer in config.cluster.peers if peer.id == config.node.id)
+    ca = authority.KeyPair((folder / CA_CERT_FILE).read_bytes(), (folder / CA_KEY_FILE).read_bytes(), 0)
+    cluster = configs[0].cluster
+    secret, admin_key = (Path(file).read_bytes() for file in (cluster.secret_file, configs[0].auth.admin_key_file))
+    return SharedConfig(cluster.name, ca, secret, admin_key, peers)
 
 
-def write_ca(folder: Path, signer: KeyPair) -> None:
-    """Raises OSError."""
-    _create_file(folder / CA_KEY_FILE, signer.key)
-    _create_file(folder / CA_CERT_FILE, signer.certificate, PUBLIC_MODE)
+def write_ca(folder: Path, ca: KeyPair) -> None:
+    """Write the CA's key and certificate. Raises ``OSError``."""
+    _create_file(folder / CA_KEY_FILE, ca.key)
+    _create_file(folder / CA_CERT_FILE, ca.certificate, PUBLIC_MODE)
 
 
 def write_node_dirs(
     folder: Path,
     machines: Sequence[Machine],
     shared: SharedConfig,
-    signing: Any,
+    authority: Any,
     now_s: float,
-    later: Sequence[str] = (),
+    future_hosts: Sequence[str] = (),
 ) -> list[Path]:
-    """A folder for each machine. Returns the configurations.
+    """Write a directory for each machine, and return the paths of the configuration files.
 
-    Each certificate is good for all hosts, so that one folder serves where machines are given their files alike. later:
-    hosts that may come, for which they are good, too.
+    Every certificate is valid for all hosts, including ``future_hosts``, so that one directory can serve deployments
+    that give every machine the same files.
 
     Raises:
-        ConfigError: they cannot be a cluster with those that are there; nothing was written.
-        OSError
+        ConfigError: The machines cannot form a cluster with the existing nodes. Nothing was written.
+        OSError: A file cannot be written.
     """
     peers = (*shared.peers, *(machine.peer_entry for machine in machines))
     try:
@@ -141,38 +157,42 @@ def write_node_dirs(
     except ValueError as error:
         raise ConfigError(f"{error}. Nothing was written") from error
     hosts = [parse_address("client", peer.client)[0] for peer in peers]
-    names = list(dict.fromkeys([*hosts, *later, *LOOPBACK_HOSTS]))
-    signer = shared.ca
+    certificate_hosts = list(dict.fromkeys([*hosts, *future_hosts, *LOOPBACK_HOSTS]))
+    ca = shared.ca
     is_new = not shared.peers and all(machine.existing_config is None for machine in machines)
     configurations = []
     for machine in machines:
-        pair = signing.issue(
-            signer.certificate, signer.key, machine.name[:NAME_CHARS_MAX], names, now_s, NODE_VALID_DAYS
+        pair = authority.issue(
+            ca.certificate, ca.key, machine.name[:NAME_CHARS_MAX], certificate_hosts, now_s, NODE_VALID_DAYS
         )
-        own = folder / machine.name
-        own.mkdir()
+        node_dir = folder / machine.name
+        node_dir.mkdir()
         settings = "" if machine.existing_config else shared.extra_settings
         _create_file(
-            own / CONFIG_FILE,
+            node_dir / CONFIG_FILE,
             (render_config(machine, peers, shared.name, is_new=is_new) + settings).encode(),
             PUBLIC_MODE,
         )
-        _create_file(own / CA_CERT_FILE, signer.certificate, PUBLIC_MODE)
-        _create_file(own / "node.pem", pair.certificate, PUBLIC_MODE)
-        _create_file(own / "node.key", pair.key)
-        _create_file(own / node_files.SECRET_FILE, shared.secret)
-        _create_file(own / ADMIN_KEY_FILE, shared.admin_key)
-        configurations.append(own / CONFIG_FILE)
+        _create_file(node_dir / CA_CERT_FILE, ca.certificate, PUBLIC_MODE)
+        _create_file(node_dir / "node.pem", pair.certificate, PUBLIC_MODE)
+        _create_file(node_dir / "node.key", pair.key)
+        _create_file(node_dir / node_files.SECRET_FILE, shared.secret)
+        _create_file(node_dir / ADMIN_KEY_FILE, shared.admin_key)
+        configurations.append(node_dir / CONFIG_FILE)
     return configurations
 
 
 def render_config(machine: Machine, nodes: Sequence[PeerEntry], name: str, *, is_new: bool) -> str:
     """Return the node's configuration file. Only the nodes of a new cluster (``is_new``) may bootstrap."""
-    peers = "".join(f'    {{id = "{one.id}", peer = "{one.peer}", client = "{one.client}"}},\n' for one in nodes)
+    peers = "".join(
+        f'    {{id = "{entry.id}", peer = "{entry.peer}", client = "{entry.client}"}},\n' for entry in nodes
+    )
     client, peer, metrics = machine.ports
     listen = machine.format_address if machine.is_loopback else "0.0.0.0:{}".format
-    page = "" if machine.port is None else f'\n[http]\nlisten = "127.0.0.1:{machine.port + 3}"  # Serves the web UI.\n'
-    data = "data" if machine.is_loopback else DATA_DIR
+    extra_sections = (
+        "" if machine.port is None else f'\n[http]\nlisten = "127.0.0.1:{machine.port + 3}"  # Serves the web UI.\n'
+    )
+    data_dir = "data" if machine.is_loopback else DATA_DIR
     clients = (
         "clients = true  # Requires TLS even though the node listens only on this machine.\n"
         if machine.is_loopback
@@ -180,7 +200,7 @@ def render_config(machine: Machine, nodes: Sequence[PeerEntry], name: str, *, is
     )
     required = "required = true\n" if machine.is_loopback else ""
     if machine.existing_config is not None:
-        data, page = (
+        data_dir, extra_sections = (
             machine.existing_config.config.node.data_dir,
             first_node.render_kept_sections(machine.existing_config),
         )
@@ -191,7 +211,7 @@ def render_config(machine: Machine, nodes: Sequence[PeerEntry], name: str, *, is
 
 [node]
 id = {_quote(machine.id)}
-data_dir = {_quote(data)}
+data_dir = {_quote(data_dir)}
 listen = "{listen(client)}"  # Clients and workers connect here.
 peer_listen = "{listen(peer)}"  # The other nodes connect here.
 metrics_listen = "{listen(metrics)}"  # Serves /metrics, /health/live and /health/ready.
@@ -211,7 +231,7 @@ key_file = "node.key"
 {clients}
 [auth]
 admin_key_file = "{ADMIN_KEY_FILE}"
-{required}{page}"""
+{required}{extra_sections}"""
 
 
 def _quote(text: str) -> str:
@@ -219,6 +239,6 @@ def _quote(text: str) -> str:
 
 
 def _create_file(file: Path, content: bytes, mode: int = 0o600) -> None:
-    """Never over another."""
-    with os.fdopen(os.open(file, os.O_CREAT | os.O_EXCL | os.O_WRONLY, mode), "wb") as opened:
-        opened.write(content)
+    """Create a file with the given permissions. Raises ``FileExistsError`` instead of overwriting one."""
+    with os.fdopen(os.open(file, os.O_CREAT | os.O_EXCL | os.O_WRONLY, mode), "wb") as stream:
+        stream.write(content)

@@ -1,4 +1,4 @@
-"""``tq cron``: tasks that the cluster submits on a schedule."""
+"""``tq cron``: list and manage the schedules of periodic tasks."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ TERMINAL_COLUMNS = ("name", "next", "next_utc", "last", "expression", "tz", "typ
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the schedule.")]
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
     group.callback()(cron)
     group.command("list")(list_)
@@ -82,73 +82,74 @@ def list_(context: typer.Context, common: CommonOptions = DEFAULT_OPTIONS) -> No
 
 
 def _print_schedules(context: typer.Context, common: CommonOptions) -> None:
-    here = get_env(context)
+    env = get_env(context)
     with connect(context, common) as client:
-        found = client.crons()
+        schedules = client.crons()
     if common.output is not Format.TABLE:
-        render.print_document([_schedule_to_json(one) for one in found], common.output)
-    elif here.is_terminal():
-        if found:
+        render.print_document([_schedule_to_json(schedule) for schedule in schedules], common.output)
+    elif env.is_terminal():
+        if schedules:
             render.print_rows(
-                here,
+                env,
                 common.output,
-                [row for one in found for row in _build_terminal_rows(here, one)],
+                [row for schedule in schedules for row in _build_terminal_rows(env, schedule)],
                 TERMINAL_COLUMNS,
                 TERMINAL_COLUMNS,
             )
-        for one in found:
-            if one.fault:
-                print_message(f"{one.name}: {one.fault}")
+        for schedule in schedules:
+            if schedule.fault:
+                print_message(f"{schedule.name}: {schedule.fault}")
     else:
-        render.print_rows(here, common.output, [_build_pipe_row(one) for one in found], PIPE_COLUMNS)
-    if not found and common.output is Format.TABLE:
+        render.print_rows(env, common.output, [_build_pipe_row(schedule) for schedule in schedules], PIPE_COLUMNS)
+    if not schedules and common.output is Format.TABLE:
         print_message("there are no schedules. Create one with `tq cron set`, or with @app.cron in your code")
 
 
-def _schedule_to_json(one: Any) -> dict[str, Any]:
-    """As JSON has it. Of the task, what is not its default."""
-    spec = one.task
+def _schedule_to_json(schedule: Any) -> dict[str, Any]:
+    """Convert a schedule to JSON. Task options that have their default value are omitted."""
+    spec = schedule.task
     default = type(spec)(spec.id, spec.type, b"")
     task = {name: value for name, value in spec._asdict().items() if value != getattr(default, name)}
-    return {**render.to_json(one), "task": render.to_json({"type": spec.type, "payload": spec.payload, **task})}
+    return {**render.to_json(schedule), "task": render.to_json({"type": spec.type, "payload": spec.payload, **task})}
 
 
-def _format_local_time(one: Any, epoch: float) -> str:
+def _format_local_time(schedule: Any, epoch: float) -> str:
+    """Format a Unix time in the schedule's time zone."""
     from tq.model.cron import format_local_time as local
 
-    return local(round(epoch * 1000), one.tz)
+    return local(round(epoch * 1000), schedule.tz)
 
 
-def _describe_pause(one: Any) -> str:
-    if one.paused is None:
+def _describe_pause(schedule: Any) -> str:
+    if schedule.paused is None:
         return ""
-    return f"paused by {one.paused.by}" + (f": {one.paused.reason}" if one.paused.reason else "")
+    return f"paused by {schedule.paused.by}" + (f": {schedule.paused.reason}" if schedule.paused.reason else "")
 
 
-def _build_pipe_row(one: Any) -> dict[str, Any]:
-    row = _schedule_to_json(one)
-    row["next"] = [_format_local_time(one, epoch) for epoch in one.next]
-    row["next_utc"] = [times.format_timestamp(epoch) for epoch in one.next]
-    return {**row, "paused": _describe_pause(one)}
+def _build_pipe_row(schedule: Any) -> dict[str, Any]:
+    row = _schedule_to_json(schedule)
+    row["next"] = [_format_local_time(schedule, epoch) for epoch in schedule.next]
+    row["next_utc"] = [times.format_timestamp(epoch) for epoch in schedule.next]
+    return {**row, "paused": _describe_pause(schedule)}
 
 
-def _build_terminal_rows(here: CliEnv, one: Any) -> list[dict[str, Any]]:
-    """On a terminal each run to come has a line."""
-    last = "never"
-    if one.last_at is not None:
-        last = f"{one.last_error or one.last_state or 'purged'} {times.format_age(one.last_at, here.now())} ago"
-    first = {
-        "name": one.name, "next": _describe_pause(one) or ("" if one.next else "no more runs"), "last": last, "expression": one.expression, "tz": one.tz,
-        "type": one.type, "queue": one.queue, "skipped": one.skipped, "missed": one.missed,
+def _build_terminal_rows(env: CliEnv, schedule: Any) -> list[dict[str, Any]]:
+    """Return a schedule's table rows, one for each upcoming run."""
+    last_run = "never"
+    if schedule.last_at is not None:
+        last_run = f"{schedule.last_error or schedule.last_state or 'purged'} {times.format_age(schedule.last_at, env.now())} ago"
+    first_row = {
+        "name": schedule.name, "next": _describe_pause(schedule) or ("" if schedule.next else "no more runs"), "last": last_run, "expression": schedule.expression, "tz": schedule.tz,
+        "type": schedule.type, "queue": schedule.queue, "skipped": schedule.skipped, "missed": schedule.missed,
     }  # fmt: skip
     rows = [
         {
-            "next": _format_local_time(one, epoch),
-            "next_utc": "" if one.tz == "UTC" else times.format_timestamp(epoch)[:16] + "Z",
+            "next": _format_local_time(schedule, epoch),
+            "next_utc": "" if schedule.tz == "UTC" else times.format_timestamp(epoch)[:16] + "Z",
         }
-        for epoch in one.next
+        for epoch in schedule.next
     ]
-    return [{**first, **(rows[0] if rows else {})}, *rows[1:]]
+    return [{**first_row, **(rows[0] if rows else {})}, *rows[1:]]
 
 
 # ---- change --------------------------------------------------------------------------------------------
@@ -200,7 +201,7 @@ def set_(
             autocompletion=completion.make_completer(completion.list_queues),
         ),
     ] = "default",
-    said: Any = None,
+    field_values: Any = None,
     attempt_timeout: Annotated[
         str | None, typer.Option("--attempt-timeout", metavar="DURATION", help="Maximum run time of each attempt.")
     ] = None,
@@ -227,20 +228,27 @@ def set_(
         timeout=times.parse_duration("--attempt-timeout", attempt_timeout),
         expires_in=times.parse_duration("--expires-in", expires_in),
     )
-    sent = payloads.read_payload(payload, type, None)
+    task_payload = payloads.read_payload(payload, type, None)
     with connect(context, common) as client:
-        done = client.set_cron(
-            name, expression, type, sent.data, tz=tz, queue=queue, **parse_fields(SCHEDULE, said, now=now), **fields
+        schedule = client.set_cron(
+            name,
+            expression,
+            type,
+            task_payload.data,
+            tz=tz,
+            queue=queue,
+            **parse_fields(SCHEDULE, field_values, now=now),
+            **fields,
         )
-    following = ", ".join(_format_local_time(done, epoch) for epoch in done.next)
+    next_runs = ", ".join(_format_local_time(schedule, epoch) for epoch in schedule.next)
     _print_change(
         common.output,
-        done,
-        f"schedule {name} runs next at {following}" if following else f"schedule {name} has no more runs",
+        schedule,
+        f"schedule {name} runs next at {next_runs}" if next_runs else f"schedule {name} has no more runs",
     )
-    if done.paused is not None:
+    if schedule.paused is not None:
         print_message(
-            f"schedule {name} is {_describe_pause(done)}. Resume it with `{command('tq cron resume {}', name)}`"
+            f"schedule {name} is {_describe_pause(schedule)}. Resume it with `{command('tq cron resume {}', name)}`"
         )
 
 
@@ -260,12 +268,12 @@ def remove(
     """
     confirm(context, yes, f"Remove the schedule {name}?")
     with connect(context, common) as client:
-        before = client.get_cron(name)
+        schedule = client.get_cron(name)
         client.remove_cron(name)
-    _print_change(common.output, before, f"removed schedule {name}")
-    if before.workers:
+    _print_change(common.output, schedule, f"removed schedule {name}")
+    if schedule.workers:
         print_message(
-            f"schedule {name} is defined in the code of running workers ({before.workers}), so the next worker that "
+            f"schedule {name} is defined in the code of running workers ({schedule.workers}), so the next worker that "
             "starts creates it again. Use `tq cron pause` to keep it from running"
         )
 
@@ -286,8 +294,10 @@ def pause(
     Example: tq cron pause report --reason "holidays"
     """
     with connect(context, common) as client:
-        done = client.pause_cron(name, reason)
-    _print_change(common.output, done, f"paused schedule {name}. Resume it with `{command('tq cron resume {}', name)}`")
+        schedule = client.pause_cron(name, reason)
+    _print_change(
+        common.output, schedule, f"paused schedule {name}. Resume it with `{command('tq cron resume {}', name)}`"
+    )
 
 
 @reports_errors
@@ -299,9 +309,11 @@ def resume(context: typer.Context, name: Name, common: CommonOptions = DEFAULT_O
     Example: tq cron resume report
     """
     with connect(context, common) as client:
-        done = client.resume_cron(name)
-    following = f"It runs next at {_format_local_time(done, done.next[0])}" if done.next else "It has no more runs"
-    _print_change(common.output, done, f"resumed schedule {name}. {following}")
+        schedule = client.resume_cron(name)
+    next_run = (
+        f"It runs next at {_format_local_time(schedule, schedule.next[0])}" if schedule.next else "It has no more runs"
+    )
+    _print_change(common.output, schedule, f"resumed schedule {name}. {next_run}")
 
 
 @reports_errors
@@ -320,14 +332,14 @@ def run(context: typer.Context, name: Name, common: CommonOptions = DEFAULT_OPTI
         render.print_document({"id": id}, common.output)
 
 
-def _print_change(output: Format, done: Any, said: str) -> None:
+def _print_change(output: Format, schedule: Any, message: str) -> None:
     if output is Format.TABLE:
-        echo_line(said)
+        echo_line(message)
     else:
-        render.print_document(_schedule_to_json(done), output)
+        render.print_document(_schedule_to_json(schedule), output)
 
 
-# ---- the code of an app --------------------------------------------------------------------------------
+# ---- schedules defined in code -------------------------------------------------------------------------
 
 
 @reports_errors
@@ -378,14 +390,18 @@ def sync(
             echo_line(f"registered: {', '.join(sorted(names))}")
         if not prune:
             return
-        left = [one.name for one in client.crons() if not one.by_hand and not one.workers and one.name not in names]
-        if dry_run or not left:
-            echo_line(f"would remove: {', '.join(left)}" if left else "no schedules to remove")
+        obsolete = [
+            schedule.name
+            for schedule in client.crons()
+            if not schedule.by_hand and not schedule.workers and schedule.name not in names
+        ]
+        if dry_run or not obsolete:
+            echo_line(f"would remove: {', '.join(obsolete)}" if obsolete else "no schedules to remove")
             return
-        confirm(context, yes, escape_line(f"Remove the schedules {', '.join(left)}?"))
-        for name in left:
+        confirm(context, yes, escape_line(f"Remove the schedules {', '.join(obsolete)}?"))
+        for name in obsolete:
             try:
                 client.remove_cron(name)
             except NotFound:
-                continue  # somebody else was faster
-        echo_line(f"removed: {', '.join(left)}")
+                continue  # Another client already removed it.
+        echo_line(f"removed: {', '.join(obsolete)}")

@@ -1,4 +1,4 @@
-"""``tq dev``: all that is needed to try something, in one command."""
+"""``tq dev``: run brokers and a worker for local development."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ BROKER_COLOUR = typer.colors.MAGENTA
 CLUSTER_SIZES = (1, 3, 5, 7)
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("dev", short_help="Run a broker and a worker for local development.")(run)
 
 
@@ -179,7 +179,7 @@ def run(
         )
 
     for variable in ("TQ_API_KEY", "TQ_API_KEY_FILE", "TQ_CA_FILE"):
-        os.environ.pop(variable, None)  # its brokers know no keys, and speak plain text
+        os.environ.pop(variable, None)  # The development brokers use neither API keys nor TLS.
     log_format = os.environ["TQ_LOG__FORMAT"] = log_format.lower()
     plan = DevOptions(
         app_path.resolve_app_path(module), listen, data, concurrency, queues, reload, log_level.lower(), nodes, metrics, http, log_format
@@ -187,22 +187,25 @@ def run(
     log_setup.configure("info", log_format)
     is_coloured = get_env(context).has_colour()
 
-    def say(who: str, line: str) -> None:
+    def print_line(source: str, line: str) -> None:
         if log_format == "json":
-            log_setup.forward_child_line(who, line)
+            log_setup.forward_child_line(source, line)
             return
-        prefix = f"{who:<6} |"
-        colour = COLOURS.get(who, BROKER_COLOUR)
+        prefix = f"{source:<6} |"
+        colour = COLOURS.get(source, BROKER_COLOUR)
         echo(f"{typer.style(prefix, fg=colour) if is_coloured else prefix} {sanitize(line)}", err=True, raw=True)
 
     helpers = Hooks(
-        write_cluster_config, lambda brokers: start_event_reporter(brokers, lambda line: say("tasks", line))
+        write_cluster_config, lambda brokers: start_event_reporter(brokers, lambda line: print_line("tasks", line))
     )
-    raise typer.Exit(main(plan, os.environ, say, helpers))
+    raise typer.Exit(main(plan, os.environ, print_line, helpers))
 
 
-def write_cluster_config(folder: Path, places: Sequence[NodeAddresses]) -> None:
-    """The files of a cluster. Secret and data of an earlier run in this folder stay. Raises ConfigError."""
+def write_cluster_config(folder: Path, addresses: Sequence[NodeAddresses]) -> None:
+    """Write a configuration file for each node.
+
+    The secret and data of an earlier run are kept. Raises ``ConfigError``.
+    """
     from tq.cli.provisioning import node_files
     from tq.system import RealRandom
 
@@ -210,28 +213,28 @@ def write_cluster_config(folder: Path, places: Sequence[NodeAddresses]) -> None:
         raise ConfigError(
             f"{folder} contains the data of a single broker. Choose another --data directory for a cluster"
         )
-    group = [node_files.Node(place.name, place.listen, place.peer, place.metrics) for place in places]
+    nodes = [node_files.Node(address.name, address.listen, address.peer, address.metrics) for address in addresses]
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         node_files.write_secret(folder, RealRandom().bytes(node_files.SECRET_BYTES).hex())
-        for node in group:
-            (folder / node.file).write_text(node_files.render_config(node, group, "dev"), encoding="utf-8")
+        for node in nodes:
+            (folder / node.file).write_text(node_files.render_config(node, nodes, "dev"), encoding="utf-8")
     except OSError as error:
         raise ConfigError(f"cannot write {error.filename}: {error.strerror}") from error
 
 
-# ---- a line for each task that ends ---------------------------------------------------------------------
+# ---- task event output ------------------------------------------------------------------------------------
 
 LINES_PER_SECOND_MAX = 20
 STARTED_MAX = 10_000
 REPORTED_KINDS = ("completed", "failed", "timed_out", "crashed", "cancelled", "expired", "skipped", "dead")
 
 
-def start_event_reporter(brokers: str, tell: Callable[[str], None]) -> Callable[[], None]:
-    """Tell from now on, on a thread, which tasks end. Returns what stops that."""
+def start_event_reporter(brokers: str, print_line: Callable[[str], None]) -> Callable[[], None]:
+    """Start a thread that prints a line for each finished task or failed attempt. Returns a function that stops it."""
     client = new_client(brokers, REQUEST_TIMEOUT_S)
     thread = threading.Thread(
-        target=_report_events, args=(client, EventReporter(tell)), name="tq-dev-tasks", daemon=True
+        target=_report_events, args=(client, EventReporter(print_line)), name="tq-dev-tasks", daemon=True
     )
     thread.start()
 
@@ -245,48 +248,51 @@ def start_event_reporter(brokers: str, tell: Callable[[str], None]) -> Callable[
 REQUEST_TIMEOUT_S = 2.0
 
 
-def _report_events(client: Client, ends: EventReporter) -> None:
+def _report_events(client: Client, reporter: EventReporter) -> None:
     try:
-        with client.events(timeout=REQUEST_TIMEOUT_S) as happened:
-            while not happened.closed:
-                for event in happened:
-                    ends.add(event)
-                ends.flush()
+        with client.events(timeout=REQUEST_TIMEOUT_S) as events:
+            while not events.closed:
+                for event in events:
+                    reporter.add(event)
+                reporter.flush()
     except TqError:
-        pass  # it was stopped; all that matters is said by others
+        pass  # The client was closed. Broker failures are reported by the supervisor.
 
 
 class EventReporter:
-    """Makes lines of events, and no more than a terminal and its reader bear."""
+    """Turns task events into lines of output, at most ``LINES_PER_SECOND_MAX`` per second."""
 
-    def __init__(self, tell: Callable[[str], None]) -> None:
-        self._print_line = tell
+    def __init__(self, print_line: Callable[[str], None]) -> None:
+        self._print_line = print_line
         self._started_at: dict[str, float] = {}
         self._second = 0
         self._event_count = 0
 
     def add(self, event: TaskEvent) -> None:
+        """Record a task's start time, or print a line if the event ends an attempt or a task."""
         if event.kind == "started":
             self._started_at[event.id] = event.time
             if len(self._started_at) > STARTED_MAX:
                 del self._started_at[next(iter(self._started_at))]
         if event.kind not in REPORTED_KINDS:
             return
-        begun = self._started_at.pop(event.id, None)
+        started_at = self._started_at.pop(event.id, None)
         if int(event.time) != self._second:
             self.flush()
             self._second = int(event.time)
         self._event_count += 1
         if self._event_count <= LINES_PER_SECOND_MAX:
-            took = "" if begun is None else f" after {times.format_duration(event.time - begun)}"
-            more = describe_extra(event, render.format_cell("extra", event.extra))
-            what = event.kind.replace("_", " ")
+            duration = "" if started_at is None else f" after {times.format_duration(event.time - started_at)}"
+            details = describe_extra(event, render.format_cell("extra", event.extra))
+            outcome = event.kind.replace("_", " ")
             self._print_line(
-                sanitize(f"{event.type} {what}{took}{f': {more}' if more else ''}  {event.id}").replace("\n", " ")
+                sanitize(f"{event.type} {outcome}{duration}{f': {details}' if details else ''}  {event.id}").replace(
+                    "\n", " "
+                )
             )
 
     def flush(self) -> None:
-        """Say how many had no line."""
+        """Report how many events of the current second were not printed, and reset the count."""
         if self._event_count > LINES_PER_SECOND_MAX:
             self._print_line(
                 f"and {self._event_count - LINES_PER_SECOND_MAX:,} more task events in that second (not shown)"

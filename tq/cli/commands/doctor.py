@@ -1,4 +1,4 @@
-"""``tq doctor``: what is wrong with a node and its cluster, and what to do."""
+"""``tq doctor``: diagnose problems with a node and its cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tq.cli.output import render
 from tq.cli.provisioning.node_access import use_node_credentials
 from tq.cli.wait_ready import Status, normalize_status
 from tq.errors import BrokerUnavailable, ConfigError, TqError
-from tq.util.shell_quote import command as typed
+from tq.util.shell_quote import command as quote_command
 
 if TYPE_CHECKING:
     from tq.config import Config
@@ -31,7 +31,7 @@ COLUMNS = ("node", "about", "state", "text")
 Row = dict[str, Any]
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("doctor", short_help="Diagnose problems with a node and its cluster.")(doctor)
 
 
@@ -67,45 +67,46 @@ def doctor(
 
     Example: tq doctor --config n1.toml
     """
-    here = get_env(context)
-    found: list[Row] = []
-    me = None
+    env = get_env(context)
+    findings: list[Row] = []
+    node_id = None
     if config is not None:
         settings, rows = _check_node(config, deep)
-        me = None if settings is None else settings.node.id
-        found += rows
+        node_id = None if settings is None else settings.node.id
+        findings += rows
         if settings is not None and common.brokers is None:
             nodes = [peer.client for peer in settings.cluster.peers] or [settings.client_address]
-            common = attrs.evolve(common, brokers=use_node_credentials(here, settings, nodes))
+            common = attrs.evolve(common, brokers=use_node_credentials(env, settings, nodes))
     check_address = partial(check_announced_address, context, common)
-    if config is None or common.brokers or here.environ.get("TQ_BROKERS"):  # else nobody knows where it is
+    # Otherwise the cluster's address is unknown.
+    if config is None or common.brokers or env.environ.get("TQ_BROKERS"):
         with connect(context, common) as client:
-            found += _check_cluster(client, me, check_address)
-    if found[-1]["about"] == "forming":  # each node knows only for whom it waits itself
-        found.pop()
+            findings += _check_cluster(client, node_id, check_address)
+    if findings[-1]["about"] == "forming":  # Each node reports only the peers that it is waiting for, so ask them all.
+        findings.pop()
         for address in (common.brokers or "").split(","):
             with connect(context, attrs.evolve(common, brokers=address or None)) as client:
-                found += _check_cluster(client, me, check_address)
-    wrong = sum(1 for row in found if row["state"] == "wrong")
+                findings += _check_cluster(client, node_id, check_address)
+    problem_count = sum(1 for row in findings if row["state"] == "wrong")
     if common.output is Format.TABLE:
-        for row in found:
-            mark = render.colourize(here, "FAIL", "red", bold=True) if row["state"] == "wrong" else f"{row['state']:<4}"
-            place = f"{row['node']}: {row['about']}: " if row["node"] else ""
-            render.print_wrapped(here, f"{mark} {place}{sanitize(row['text'])}", len("FAIL "))
-        print_message(f"{wrong or 'no'} problem{'' if wrong == 1 else 's'} found")
+        for row in findings:
+            mark = render.colourize(env, "FAIL", "red", bold=True) if row["state"] == "wrong" else f"{row['state']:<4}"
+            prefix = f"{row['node']}: {row['about']}: " if row["node"] else ""
+            render.print_wrapped(env, f"{mark} {prefix}{sanitize(row['text'])}", len("FAIL "))
+        print_message(f"{problem_count or 'no'} problem{'' if problem_count == 1 else 's'} found")
     else:
-        render.print_document({"wrong": wrong, "findings": found}, common.output)
-    if wrong:
+        render.print_document({"wrong": problem_count, "findings": findings}, common.output)
+    if problem_count:
         raise typer.Exit(EXIT_FAILED)
 
 
 def _build_finding(node: str | None, about: str, text: str, *, is_wrong: bool = False, ok_state: str = "ok") -> Row:
-    """well: its state if it is not wrong; ``note`` of what can wait."""
+    """Build one finding. Its state is ``wrong``, or else ``ok_state``: ``ok``, or ``note`` for a non-urgent problem."""
     return {"node": node, "about": about, "state": "wrong" if is_wrong else ok_state, "text": text}
 
 
 def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
-    """Its configuration, if it has a usable one, and what is found here."""
+    """Check the node on this machine. Returns its configuration (None if invalid) and the findings."""
     from tq.broker import doctor as broker_doctor
     from tq.config import load
     from tq.system import RealClock
@@ -126,13 +127,15 @@ def _check_node(file: Path, is_deep: bool) -> tuple[Config | None, list[Row]]:
     return settings, rows
 
 
-def _check_cluster(client: Any, me: str | None, check_address: Callable[[Status, str], str | None]) -> Iterator[Row]:
-    """Examine the cluster, and the membership and the announced address of ``me``, the node on this machine."""
+def _check_cluster(
+    client: Any, node_id: str | None, check_address: Callable[[Status, str], str | None]
+) -> Iterator[Row]:
+    """Check the cluster, and the membership and announced address of ``node_id``, the node on this machine."""
     from tq.observability.node_diagnostics import find_rejection, lacks_redundancy, list_newcomers
 
     try:
         status = normalize_status(client.cluster_status())
-    except TqError as error:  # such as a key that it asks for; what was found on this machine is told all the same
+    except TqError as error:  # Such as a missing API key. The local findings are still reported.
         text = error.message
         if isinstance(error, BrokerUnavailable):
             text += f"{'' if text.endswith('?') else '.'} Start the broker with `tq broker --config FILE`"
@@ -145,26 +148,26 @@ def _check_cluster(client: Any, me: str | None, check_address: Callable[[Status,
     yield _build_finding(
         None, "cluster", format_headline(status), is_wrong=not cluster.get("leader") or lacks_redundancy(status)
     )
-    found = fetch_problems(client, status)
-    troubled = {problem.about for problem in found}
+    problems = fetch_problems(client, status)
+    with_problems = {problem.about for problem in problems}
     for node in nodes:
-        if node["id"] not in troubled:
+        if node["id"] not in with_problems:
             lag = f"log entries behind: {node['lag']:,}" if node.get("lag") else "up to date"
             yield _build_finding(node["id"], "status", f"{node['role']}, {lag}")
-    names = {node["id"] for node in nodes}
-    if me not in (None, *names, *(node["id"] for node in list_newcomers(status))):
-        text = find_rejection(status, str(me)) or (
+    member_ids = {node["id"] for node in nodes}
+    if node_id not in (None, *member_ids, *(node["id"] for node in list_newcomers(status))):
+        text = find_rejection(status, str(node_id)) or (
             "not a member of this cluster, and not waiting to be added. Start its broker and run "
-            f"`{typed('tq cluster add {}', me)}`. If the broker is already running, its log shows why it cannot "
+            f"`{quote_command('tq cluster add {}', node_id)}`. If the broker is already running, its log shows why it cannot "
             "connect, for example because its cluster secret differs"
         )
-        yield _build_finding(me, "status", text, is_wrong=True)
-    if me is not None and (wrong_address := check_address(status, me)):
-        yield _build_finding(me, "address", wrong_address, is_wrong=True)
-    for problem in found:
+        yield _build_finding(node_id, "status", text, is_wrong=True)
+    if node_id is not None and (wrong_address := check_address(status, node_id)):
+        yield _build_finding(node_id, "address", wrong_address, is_wrong=True)
+    for problem in problems:
         if problem.code in HEADLINE_CODES:
             continue
-        about_node = problem.about in names
+        about_node = problem.about in member_ids
         text = (problem.text if about_node else str(problem)) + format_fix(problem)
         yield _build_finding(
             problem.about if about_node else None, "status" if about_node else problem.code.replace("_", " "), text,
@@ -174,13 +177,16 @@ def _check_cluster(client: Any, me: str | None, check_address: Callable[[Status,
 
 
 def _check_schedules(client: Any) -> Iterator[Row]:
-    """Those that an older version took, though they do not do what they say."""
+    """Report schedules that an older version accepted although they do not run as their expression suggests."""
     try:
-        crons = client.crons()
-    except TqError:  # the key may not see them
+        schedules = client.crons()
+    except TqError:  # The API key may lack permission to list schedules.
         return
-    for one in crons:
-        if one.fault is not None:
+    for schedule in schedules:
+        if schedule.fault is not None:
             yield _build_finding(
-                None, "schedule", f"schedule {one.name} ({one.expression!r}): {one.fault}", ok_state="note"
+                None,
+                "schedule",
+                f"schedule {schedule.name} ({schedule.expression!r}): {schedule.fault}",
+                ok_state="note",
             )

@@ -1,4 +1,4 @@
-"""``tq events``: what happens to tasks, live."""
+"""``tq events``: stream task events."""
 
 from __future__ import annotations
 
@@ -21,16 +21,15 @@ KIND_COLOURS = {
 }  # fmt: skip
 
 QUEUE_KINDS = ("queue_paused", "queue_resumed", "queue_set")
-"""Of a queue as a whole: they name no task."""
+"""Event kinds that concern a whole queue and have no task."""
 ID_CELLS = 36
 
 
-def _complete_kind(begun: str) -> list[str]:
-    """For the shell's completion."""
-    return [kind for kind in EVENT_KINDS if kind.startswith(begun)]
+def _complete_kind(prefix: str) -> list[str]:
+    return [kind for kind in EVENT_KINDS if kind.startswith(prefix)]
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("events", short_help="Stream task events as they happen.")(events)
 
 
@@ -76,65 +75,69 @@ def events(
 
     Example: tq events --output json --after 8412.0
     """
-    here = get_env(context)
+    env = get_env(context)
     kinds = _validate_kinds([name.strip().lower() for text in kind or [] for name in text.split(",")])
     position = _parse_position(after)
     with connect(context, common) as client:
-        full = None if id is None else filters.resolve_id(client, id)
-        happened = client.events(full, after=position, timeout=IDLE_CHECK_S, queue=queue, type=type, kind=kinds or None)
-        _print_events(here, common.output, client, happened, queue, type, limit)
+        task_id = None if id is None else filters.resolve_id(client, id)
+        stream = client.events(
+            task_id, after=position, timeout=IDLE_CHECK_S, queue=queue, type=type, kind=kinds or None
+        )
+        _print_events(env, common.output, client, stream, queue, type, limit)
 
 
 def _print_events(
-    here: CliEnv, output: Format, client: Any, events: Any, queue: str | None, type: str | None, left: int | None
+    env: CliEnv, output: Format, client: Any, events: Any, queue: str | None, type: str | None, remaining: int | None
 ) -> None:
-    with events as happened:
+    """Print events until ``remaining`` have been printed, or indefinitely if it is None. Warn once about a gap."""
+    with events as stream:
         filters.warn_unknown_names(client, queue, type)
         print_message("waiting for events. Press Ctrl-C to stop")
         is_complete = True
-        for event in follow_events(happened, lambda: client.list(limit=1)):
-            if is_complete and not happened.complete:
+        for event in follow_events(stream, lambda: client.list(limit=1)):
+            if is_complete and not stream.complete:
                 is_complete = False
                 print_message(
                     f"some events before position {event.index}.{event.ordinal} were missed, because the broker keeps "
                     "only a limited number of recent events"
                 )
-            _print_event(here, output, event)
-            if left is not None:
-                left -= 1
-                if left == 0:
+            _print_event(env, output, event)
+            if remaining is not None:
+                remaining -= 1
+                if remaining == 0:
                     return
 
 
-def _print_event(here: CliEnv, output: Format, event: Any) -> None:
+def _print_event(env: CliEnv, output: Format, event: Any) -> None:
+    """Print an event as JSON, as tab-separated fields for a pipe, or fitted to the terminal."""
     row = render.to_json(event)
     if output is not Format.TABLE:
         render.print_json_line(row)
         return
     extra = "" if row["extra"] is None else render.format_cell("extra", row["extra"])
-    where = f"{event.index}.{event.ordinal}"
-    if not here.is_terminal():
-        echo_fields(times.format_timestamp(event.time), where, event.kind, event.id, event.queue, event.type, extra)
+    position = f"{event.index}.{event.ordinal}"
+    if not env.is_terminal():
+        echo_fields(times.format_timestamp(event.time), position, event.kind, event.id, event.queue, event.type, extra)
         return
     from tq.cli.output.table import shorten
 
     clock, kind = times.format_time_of_day(event.time), f"{event.kind:<10}"
-    of_task = event.kind not in QUEUE_KINDS
-    subject = event.id if of_task else f"{escape_line(f'queue {event.queue}'):<{ID_CELLS}}"
-    name = sanitize(f"{event.type} @{event.queue}") if of_task else ""
-    more = sanitize(describe_extra(event, extra))
-    width = here.terminal_size()[0]
-    room = max(8, width - sum(map(len, (clock, kind, subject))) - 6)
-    is_beside = len(name) + len(more) < room
-    painted = render.colourize(here, kind, KIND_COLOURS.get(event.kind))
-    rest = " ".join(filter(None, (name, more))) if is_beside else name
-    render.print_styled(here, f"{clock}  {painted}  {subject}  {shorten(rest, room)}".rstrip())
-    if not is_beside and more:
-        render.print_styled(here, f"{'':{len(clock)}}  {shorten(more, max(8, width - len(clock) - 2))}")
+    is_task_event = event.kind not in QUEUE_KINDS
+    subject = event.id if is_task_event else f"{escape_line(f'queue {event.queue}'):<{ID_CELLS}}"
+    name = sanitize(f"{event.type} @{event.queue}") if is_task_event else ""
+    details = sanitize(describe_extra(event, extra))
+    width = env.terminal_size()[0]
+    available = max(8, width - sum(map(len, (clock, kind, subject))) - 6)
+    fits_on_line = len(name) + len(details) < available
+    coloured_kind = render.colourize(env, kind, KIND_COLOURS.get(event.kind))
+    rest = " ".join(filter(None, (name, details))) if fits_on_line else name
+    render.print_styled(env, f"{clock}  {coloured_kind}  {subject}  {shorten(rest, available)}".rstrip())
+    if not fits_on_line and details:
+        render.print_styled(env, f"{'':{len(clock)}}  {shorten(details, max(8, width - len(clock) - 2))}")
 
 
-def describe_extra(event: Any, plain: str) -> str:
-    """What an event adds, for people. plain: as a pipe has it."""
+def describe_extra(event: Any, fallback: str) -> str:
+    """Describe an event's ``extra`` field in words. Returns ``fallback`` for kinds without special formatting."""
     extra = event.extra
     match event.kind, extra:
         case (("failed" | "timed_out"), [_kind, _message]):
@@ -153,7 +156,7 @@ def describe_extra(event: Any, plain: str) -> str:
             return f"by {by}: {reason}" if reason else f"by {by}"
         case "queue_resumed", [by]:
             return f"by {by}"
-    return plain
+    return fallback
 
 
 def _validate_kinds(kinds: list[str]) -> list[str]:

@@ -1,4 +1,4 @@
-"""``tq explain``: why a task is where it is, how it came there, and what can be done."""
+"""``tq explain``: show why a task is in its current state, its history, and what to do next."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tq.util.shell_quote import command
 from tq.util.suggest import describe_similar_work
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("explain", short_help="Explain a task's current state and suggest what to do.")(explain)
 
 
@@ -27,87 +27,87 @@ def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFA
 
     Example: tq explain 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
     """
-    here = get_env(context)
+    env = get_env(context)
     with connect(context, common) as client:
-        found = client.explain(filters.resolve_id(client, id))
-        facts = render.to_json(found.facts)
-        nexts = [*suggest_similar_work(client, facts), *suggest_next_steps(facts)]
+        explanation = client.explain(filters.resolve_id(client, id))
+        facts = render.to_json(explanation.facts)
+        next_steps = [*suggest_similar_work(client, facts), *suggest_next_steps(facts)]
     if common.output is not Format.TABLE:
-        render.print_document({"why": found.why, "next": nexts, "facts": facts}, common.output)
+        render.print_document({"why": explanation.why, "next": next_steps, "facts": facts}, common.output)
         return
-    state, colon, rest = escape_line(hyphenate_ids(found.why).replace("\n", " ")).partition(":")
+    state, colon, rest = escape_line(hyphenate_ids(explanation.why).replace("\n", " ")).partition(":")
     colour = render.STATE_COLOURS.get(str(facts.get("state")))
-    said = wrap_text(state + colon + rest, here.terminal_size()[0], 2) if here.is_terminal() else state + colon + rest
-    render.print_styled(here, render.colourize(here, state, colour, bold=True) + said[len(state) :])
+    headline = wrap_text(state + colon + rest, env.terminal_size()[0], 2) if env.is_terminal() else state + colon + rest
+    render.print_styled(env, render.colourize(env, state, colour, bold=True) + headline[len(state) :])
     if facts.get("arguments") or facts.get("celery"):
-        render.print_wrapped(here, f"  {escape_line(_format_call(facts))}", 2)
-    for moment, text in build_timeline(facts):
-        at = f"  {_format_time(here, moment)}  "
-        render.print_wrapped(here, at + sanitize(text.replace("\n", " ")), len(at))
-    if nexts:
-        render.print_styled(here)
-    for text in nexts:
-        render.print_wrapped(here, f"next: {escape_line(text)}", 6)
+        render.print_wrapped(env, f"  {escape_line(_format_call(facts))}", 2)
+    for timestamp, text in build_timeline(facts):
+        prefix = f"  {_format_time(env, timestamp)}  "
+        render.print_wrapped(env, prefix + sanitize(text.replace("\n", " ")), len(prefix))
+    if next_steps:
+        render.print_styled(env)
+    for text in next_steps:
+        render.print_wrapped(env, f"next: {escape_line(text)}", 6)
     if common.verbose:
-        render.print_record(here, common.output, {name: value for name, value in facts.items() if name != "history"})
+        render.print_record(env, common.output, {name: value for name, value in facts.items() if name != "history"})
 
 
 def _format_call(facts: dict[str, Any]) -> str:
-    """As one would write it."""
+    """Format the task as a function call."""
     retries = (facts.get("celery") or {}).get("retries")
     return f"{facts['type']}({facts['arguments']})" + (f", Celery retry {retries}" if retries else "")
 
 
 def suggest_similar_work(client: Any, facts: dict[str, Any]) -> list[str]:
-    """Of a task that no worker takes: what they would take. Mostly it is a slip in a name."""
+    """For a task that no worker takes, name a similar type or queue that workers do take. The cause is often a typo."""
     if facts.get("state") != "pending" or facts.get("has_worker") is not False or facts.get("paused"):
         return []
     try:
         text = describe_similar_work(client.workers(), facts["type"])
-    except (BrokerUnavailable, NotLeader):  # the leader alone knows workers, and has gone meanwhile
+    except (BrokerUnavailable, NotLeader):  # Only the leader can list workers, and it is unavailable.
         return []
     return [text] if text else []
 
 
-def _format_time(here: CliEnv, epoch: float) -> str:
-    if not here.is_terminal():
+def _format_time(env: CliEnv, epoch: float) -> str:
+    if not env.is_terminal():
         return times.format_timestamp(epoch)
-    return f"{times.format_timestamp(epoch)[:19].replace('T', ' ')}Z  {times.format_age(epoch, here.now()):>6}"
+    return f"{times.format_timestamp(epoch)[:19].replace('T', ' ')}Z  {times.format_age(epoch, env.now()):>6}"
 
 
 def build_timeline(facts: dict[str, Any]) -> list[tuple[float, str]]:
-    """What happened when, the oldest first."""
-    found = [(facts["created_at"], "submitted")] if facts.get("created_at") is not None else []
+    """Return the task's history as ``(Unix time, description)`` pairs, oldest first."""
+    timeline = [(facts["created_at"], "submitted")] if facts.get("created_at") is not None else []
     if facts.get("history_dropped"):
-        found.append((facts["created_at"], f"… {facts['history_dropped']} older attempts are no longer stored"))
+        timeline.append((facts["created_at"], f"… {facts['history_dropped']} older attempts are no longer stored"))
     for row in facts.get("history", []):
         if row["ended_at"] is not None:
-            found.append((row["ended_at"], _describe_attempt(row)))
+            timeline.append((row["ended_at"], _describe_attempt(row)))
     if facts.get("state") == "running" and facts.get("started_at") is not None:
-        found.append((facts["started_at"], f"attempt {facts['attempt']} started on {facts['worker']}"))
+        timeline.append((facts["started_at"], f"attempt {facts['attempt']} started on {facts['worker']}"))
     elif facts.get("ended_at") is not None and facts.get("state") != "completed":
         reason = f" ({facts['reason']})" if facts.get("reason") else ""
-        found.append((facts["ended_at"], f"{facts['state']}{reason}"))
-    return found
+        timeline.append((facts["ended_at"], f"{facts['state']}{reason}"))
+    return timeline
 
 
 def _describe_attempt(row: dict[str, Any]) -> str:
-    if not row["attempt"] and row["outcome"] in ("completed", "failed"):  # of a promise, which no worker runs
+    if not row["attempt"] and row["outcome"] in ("completed", "failed"):  # A promise has an outcome but no attempt.
         return f"{row['outcome']} by {row['worker']}" + (f": {row['error'][1]}"[:200] if row["error"] else "")
-    said = row["outcome"].replace("_", " ")
-    where = f" on {row['worker']}" if row["worker"] else ""
-    took = (
+    outcome = row["outcome"].replace("_", " ")
+    on_worker = f" on {row['worker']}" if row["worker"] else ""
+    duration = (
         f" after {times.format_duration(row['ended_at'] - row['started_at'])}" if row["started_at"] is not None else ""
     )
     error = f": {row['error'][0]}: {row['error'][1]}" if row["error"] else ""
     if row["outcome"] == "stale":
         count = f" ({row['times']} times)" if row["times"] > 1 else ""
-        return f"rejected a late result from an earlier attempt{where}{count}"
-    return f"attempt {row['attempt']} {said}{where}{took}{error[:200]}"
+        return f"rejected a late result from an earlier attempt{on_worker}{count}"
+    return f"attempt {row['attempt']} {outcome}{on_worker}{duration}{error[:200]}"
 
 
 def suggest_next_steps(facts: dict[str, Any]) -> list[str]:
-    """What somebody who does not like it can do: commands to type."""
+    """Return advice on what the user can do about the task, with the commands to run."""
     id, queue, type_ = facts["id"], facts["queue"], facts["type"]
     if facts.get("members"):
         return groups.suggest_next_steps(facts)
@@ -118,10 +118,10 @@ def suggest_next_steps(facts: dict[str, Any]) -> list[str]:
             return [*trace, f"the task starts automatically when it is due. To cancel it, run `tq cancel {id}`"]
         case "waiting" if facts.get("reason") == "unanswered":
             return [f"complete this promise with `tq complete {id} JSON`"]
-        case "waiting" if question := facts.get("question"):
+        case "waiting" if promise_id := facts.get("question"):
             return [
-                f"complete the promise with `tq complete {question} JSON`. To see its details, run `tq explain "
-                f"{question}`"
+                f"complete the promise with `tq complete {promise_id} JSON`. To see its details, run `tq explain "
+                f"{promise_id}`"
             ]
         case "waiting" if facts.get("reason") == "asleep":
             return [
@@ -142,18 +142,18 @@ def suggest_next_steps(facts: dict[str, Any]) -> list[str]:
             ]
         case "completed":
             return [f"run `tq status {id}` to see the result"]
-        case "dead" | "cancelled" if heir := facts.get("run_again_by"):
-            return [*trace, f"the task was rerun as a new task. Check that task with `tq explain {heir}`"]
+        case "dead" | "cancelled" if new_task_id := facts.get("run_again_by"):
+            return [*trace, f"the task was rerun as a new task. Check that task with `tq explain {new_task_id}`"]
         case "dead" | "cancelled" if facts.get("is_undone"):
-            by_hand = [
+            manual_steps = [
                 f"the compensation {type_} could not be submitted, so undo its step manually"
-                for _id, type_, _why in facts.get("refused_undos", ())
+                for _id, type_, _reason in facts.get("refused_undos", ())
             ]
-            again = (
+            rerun = (
                 "the task cannot be retried because its steps were compensated. Run it as a new task with `tq "
                 f"run-again {id}`"
             )
-            return [*trace, *dict.fromkeys(by_hand), again]
+            return [*trace, *dict.fromkeys(manual_steps), rerun]
         case "dead":
             return [
                 *trace,

@@ -1,4 +1,4 @@
-"""``tq failures``: what failed alike."""
+"""``tq failures``: summarize failed tasks by error and code location."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ UNSHORTENED_COLUMNS = ("error", "place")
 """The columns that identify a group. Users copy them into --error and --place."""
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("failures", short_help="Summarize failed tasks by error and code location.")(failures)
 
 
@@ -51,28 +51,28 @@ def failures(
 
     Example: tq failures --watch
     """
-    here = get_env(context)
+    env = get_env(context)
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
         fetch_and_print(
-            here, common.output, every_s, client.failures, lambda found: [render.to_json(group) for group in found],
-            lambda found, lines_max: _print_failures(here, [render.to_json(group) for group in found], lines_max, wide),
+            env, common.output, every_s, client.failures, lambda groups: [render.to_json(group) for group in groups],
+            lambda groups, lines_max: _print_failures(env, [render.to_json(group) for group in groups], lines_max, wide),
         )  # fmt: skip
 
 
-def _print_failures(here: CliEnv, found: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
-    if here.is_terminal():  # --error finds a class without its module, too
-        found = [{**group, "error": group["error"].rpartition(".")[2]} for group in found]
-    if found or not here.is_terminal():
+def _print_failures(env: CliEnv, groups: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
+    if env.is_terminal():  # The module is omitted to save space. --error also matches a bare class name.
+        groups = [{**group, "error": group["error"].rpartition(".")[2]} for group in groups]
+    if groups or not env.is_terminal():
         render.print_rows(
-            here,
+            env,
             Format.TABLE,
-            found,
+            groups,
             PIPE_COLUMNS,
             WIDE_COLUMNS if wide else TERMINAL_COLUMNS,
             lines_max,
             wide=wide,
             unshortened=UNSHORTENED_COLUMNS,
         )
-    if not found:
+    if not groups:
         print_message("there are no dead or retrying tasks")

@@ -1,4 +1,4 @@
-"""``tq history``: what happened in the last hour or day, as small charts."""
+"""``tq history``: chart the task activity of the last hour or day."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ if TYPE_CHECKING:
 
 COUNTERS = ("submitted", "completed", "failed", "died")
 GAUGES = ("waiting", "oldest")
-"""Of all queues alone."""
+"""Series that exist only for the whole cluster, not per queue."""
 SERIES_LABELS = {"failed": "failed attempts", "died": "dead", "waiting": "pending", "oldest": "oldest pending"}
 """Terminal labels for the series. Piped output keeps the field names."""
 BAR_CHARS = "▁▂▃▄▅▆▇█"
 NO_DATA_CHAR = "·"
 CHART_CELLS_MAX = 60
 LABEL_CELLS = 30
-"""Of a line, for the name and the total before the chart."""
+"""The width reserved for the name and total in front of a chart."""
 MARKS_SHOWN = 10
 RUN_TIME_INTERVALS = 12
-"""Of run times: five minutes each."""
+"""The number of five-minute intervals in a run time chart."""
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("history", short_help="Chart task throughput and run times.")(history)
 
 
@@ -51,23 +51,21 @@ def history(
 
     Example: tq history --day --queue mail
     """
-    here = get_env(context)
+    env = get_env(context)
     with connect(context, common) as client:
-        found = client.history(day=day, queue=queue)
+        activity = client.history(day=day, queue=queue)
     if common.output is not Format.TABLE:
-        render.print_record(here, common.output, render.to_json(found))
+        render.print_record(env, common.output, render.to_json(activity))
         return
     names = COUNTERS if queue is not None else (*COUNTERS, *GAUGES)
-    cells = (
-        min(CHART_CELLS_MAX, max(1, here.terminal_size()[0] - LABEL_CELLS)) if here.is_terminal() else CHART_CELLS_MAX
-    )
-    rows = [_build_row(name, getattr(found, name), cells) for name in names]
-    if here.is_terminal():
+    cells = min(CHART_CELLS_MAX, max(1, env.terminal_size()[0] - LABEL_CELLS)) if env.is_terminal() else CHART_CELLS_MAX
+    rows = [_build_row(name, getattr(activity, name), cells) for name in names]
+    if env.is_terminal():
         rows = [{**row, "name": SERIES_LABELS.get(name, name)} for name, row in zip(names, rows, strict=True)]
-    render.print_rows(here, Format.TABLE, rows, ("name", "total", "chart"))
-    _print_marks(here, found)
-    _print_run_times(here, found, min(cells, RUN_TIME_INTERVALS))
-    if all(value is None for value in found.submitted):
+    render.print_rows(env, Format.TABLE, rows, ("name", "total", "chart"))
+    _print_marks(env, activity)
+    _print_run_times(env, activity, min(cells, RUN_TIME_INTERVALS))
+    if all(value is None for value in activity.submitted):
         print_message(
             "there is no history yet. Brokers record it only while they are running"
             if queue is None
@@ -76,10 +74,11 @@ def history(
 
 
 def _build_row(name: str, values: Sequence[float | None], cells: int) -> dict[str, object]:
-    known = [value for value in values if value is not None]
+    """Return a series' table row. Its total is the sum for a counter, and the latest value for a gauge."""
+    samples = [value for value in values if value is not None]
     if name not in GAUGES:
-        return {"name": name, "total": sum(known), "chart": draw_sparkline(values, cells)}
-    last = known[-1] if known else 0
+        return {"name": name, "total": sum(samples), "chart": draw_sparkline(values, cells)}
+    last = samples[-1] if samples else 0
     return {
         "name": name,
         "total": times.format_duration(last) if name == "oldest" else last,
@@ -88,37 +87,45 @@ def _build_row(name: str, values: Sequence[float | None], cells: int) -> dict[st
 
 
 def draw_sparkline(values: Sequence[float | None], cells: int = CHART_CELLS_MAX, *, is_gauge: bool = False) -> str:
-    """A cell for several steps each: their sum, or the last one of a gauge; what nobody knows is a dot."""
-    size = max(1, -(-len(values) // cells))
+    """Draw values as a bar chart of at most ``cells`` characters.
+
+    Each character shows the sum of its values, or the last one for a gauge. A dot means that there is no data.
+    """
+    values_per_cell = max(1, -(-len(values) // cells))
     heights: list[float | None] = []
-    for start in range(0, len(values), size):
-        known = [value for value in values[start : start + size] if value is not None]
-        heights.append(None if not known else known[-1] if is_gauge else sum(known))
-    most = max((height for height in heights if height is not None), default=0)
+    for start in range(0, len(values), values_per_cell):
+        samples = [value for value in values[start : start + values_per_cell] if value is not None]
+        heights.append(None if not samples else samples[-1] if is_gauge else sum(samples))
+    maximum = max((height for height in heights if height is not None), default=0)
     return "".join(
-        NO_DATA_CHAR if height is None else " " if height == 0 else BAR_CHARS[ceil(height * len(BAR_CHARS) / most) - 1]
+        NO_DATA_CHAR
+        if height is None
+        else " "
+        if height == 0
+        else BAR_CHARS[ceil(height * len(BAR_CHARS) / maximum) - 1]
         for height in heights
     )
 
 
-def _print_run_times(here: CliEnv, found: History, cells: int) -> None:
+def _print_run_times(env: CliEnv, activity: History, cells: int) -> None:
     rows = [
         {
-            "type": one.type, "queue": one.queue, "median": times.format_duration(one.median),
-            "slow": times.format_duration(one.slow), "last_hour": draw_sparkline(one.trend, cells, is_gauge=True),
+            "type": run_time.type, "queue": run_time.queue, "median": times.format_duration(run_time.median),
+            "slow": times.format_duration(run_time.slow), "last_hour": draw_sparkline(run_time.trend, cells, is_gauge=True),
         }
-        for one in found.run_times
+        for run_time in activity.run_times
     ]  # fmt: skip
     if rows:
-        render.print_styled(here, "")
-        render.print_rows(here, Format.TABLE, rows, ("type", "queue", "median", "slow", "last_hour"))
+        render.print_styled(env, "")
+        render.print_rows(env, Format.TABLE, rows, ("type", "queue", "median", "slow", "last_hour"))
 
 
-def _print_marks(here: CliEnv, found: History) -> None:
+def _print_marks(env: CliEnv, activity: History) -> None:
+    """Print the most recent operational events, such as leader changes and queue pauses."""
     rows = [
         {"at": times.format_timestamp(mark.at), "what": mark.kind.replace("_", " "), **mark.facts}
-        for mark in found.marks[-MARKS_SHOWN:]
+        for mark in activity.marks[-MARKS_SHOWN:]
     ]
     if rows:
-        render.print_styled(here, "")
-        render.print_rows(here, Format.TABLE, rows, ("at", "what", "node", "queue", "by", "version", "app_version"))
+        render.print_styled(env, "")
+        render.print_rows(env, Format.TABLE, rows, ("at", "what", "node", "queue", "by", "version", "app_version"))

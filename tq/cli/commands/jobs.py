@@ -1,4 +1,4 @@
-"""``tq jobs``: retries, purges and cancels of many tasks, as the broker does them in the background."""
+"""``tq jobs``: list and stop bulk retry, purge and cancel operations."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tq.errors import NotFound
 PIPE_COLUMNS = ("operation", "verb", "state", "done", "failed", "looked", "by", "tasks", "started_at", "ended_at")
 TERMINAL_COLUMNS = ("operation", "verb", "state", "done", "tasks", "by", "started_at", "ended_at", "looked")
 TIME_OPTION_NAMES = {name: option.replace("_", "-") for option, name in TIME_FIELDS.items()}
-"""What moments are called on the command line."""
+"""The command-line name of each time field of a filter."""
 Id = Annotated[str, typer.Argument(metavar="JOB", help="Job ID, or a unique prefix of it.")]
 Limit = Annotated[
     int,
@@ -38,7 +38,7 @@ Limit = Annotated[
 ]
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
     group.callback()(jobs)
     group.command("list", hidden=True)(jobs)
@@ -64,12 +64,12 @@ def jobs(
     """
     if not should_list(context):
         return
-    here = get_env(context)
+    env = get_env(context)
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
         fetch_and_print(
-            here, common.output, every_s, lambda: client.jobs(limit=limit), lambda found: [render.to_json(job) for job in found],
-            lambda found, lines_max: _print_jobs(here, [render.to_json(job) for job in found], lines_max),
+            env, common.output, every_s, lambda: client.jobs(limit=limit), lambda operations: [render.to_json(job) for job in operations],
+            lambda operations, lines_max: _print_jobs(env, [render.to_json(job) for job in operations], lines_max),
         )  # fmt: skip
 
 
@@ -81,8 +81,10 @@ def show_job(context: typer.Context, id: Id, common: CommonOptions = DEFAULT_OPT
     """
     with connect(context, common) as client:
         job = client.get_job(_resolve_id(client, id))
-    found = render.to_json(job)
-    render.print_record(get_env(context), common.output, _build_row(found) if common.output is Format.TABLE else found)
+    record = render.to_json(job)
+    render.print_record(
+        get_env(context), common.output, _build_row(record) if common.output is Format.TABLE else record
+    )
 
 
 @reports_errors
@@ -102,12 +104,12 @@ def stop(context: typer.Context, id: Id, common: CommonOptions = DEFAULT_OPTIONS
         render.print_document(render.to_json(job), common.output)
 
 
-def _print_jobs(here: CliEnv, found: list[dict[str, Any]], lines_max: int | None) -> None:
-    if found or not here.is_terminal():
+def _print_jobs(env: CliEnv, operations: list[dict[str, Any]], lines_max: int | None) -> None:
+    if operations or not env.is_terminal():
         render.print_rows(
-            here, Format.TABLE, [_build_row(job) for job in found], PIPE_COLUMNS, TERMINAL_COLUMNS, lines_max
+            env, Format.TABLE, [_build_row(job) for job in operations], PIPE_COLUMNS, TERMINAL_COLUMNS, lines_max
         )
-    if not found:
+    if not operations:
         print_message(
             "there are no bulk operations. `tq retry`, `tq purge` and `tq cancel` start one when you pass a filter"
         )
@@ -117,10 +119,10 @@ def _build_row(job: dict[str, Any]) -> dict[str, Any]:
     return {**job, "state": job["end"] or "running", "tasks": _format_filter(job["filter"])}
 
 
-def _format_filter(asked: dict[str, Any]) -> str:
-    """A filter as one would type it, without the dashes."""
+def _format_filter(task_filter: dict[str, Any]) -> str:
+    """Format a filter like command-line options, without the dashes."""
     parts = []
-    for name, value in asked.items():
+    for name, value in task_filter.items():
         text = (
             times.format_timestamp(value)
             if name in TIME_OPTION_NAMES
@@ -133,12 +135,13 @@ def _format_filter(asked: dict[str, Any]) -> str:
 
 
 def _resolve_id(client: Any, text: str) -> str:
+    """Expand an ID prefix to the ID of a bulk operation. Raises ``NotFound`` unless exactly one matches."""
     digits = strip_id(text).replace("-", "").lower()
     if len(digits) == 32:
         return strip_id(text)
-    found = [job.operation for job in client.jobs() if digits and job.operation.replace("-", "").startswith(digits)]
-    if len(found) != 1:
+    matches = [job.operation for job in client.jobs() if digits and job.operation.replace("-", "").startswith(digits)]
+    if len(matches) != 1:
         raise NotFound(
-            f"the ID prefix {text!r} matches {'several' if found else 'no'} bulk operations. List them with `tq jobs`"
+            f"the ID prefix {text!r} matches {'several' if matches else 'no'} bulk operations. List them with `tq jobs`"
         )
-    return str(found[0])
+    return str(matches[0])

@@ -1,4 +1,4 @@
-"""``tq keys``: who has a key, and what it may do. ``tq audit``: who changed what."""
+"""``tq keys`` and ``tq audit``: manage API keys and show the audit log."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ KeyFile = Annotated[
 ]
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
     group.callback()(keys)
     group.command("list", hidden=True)(keys)
@@ -82,14 +82,14 @@ def keys(
     if not should_list(context):
         return
     with connect(context, common) as client:
-        found = [key for key in client.list_keys() if all_ or key.ended_at is None]
+        api_keys = [key for key in client.list_keys() if all_ or key.ended_at is None]
     if common.output is not Format.TABLE:
-        render.print_document([_key_to_json(key) for key in found], common.output)
+        render.print_document([_key_to_json(key) for key in api_keys], common.output)
         return
-    here = get_env(context)
-    if found or not here.is_terminal():
-        render.print_rows(here, common.output, [_key_to_json(key) for key in found], LIST_COLUMNS, LIST_COLUMNS)
-    if not found:
+    env = get_env(context)
+    if api_keys or not env.is_terminal():
+        render.print_rows(env, common.output, [_key_to_json(key) for key in api_keys], LIST_COLUMNS, LIST_COLUMNS)
+    if not api_keys:
         print_message("there are no API keys. Create one with `tq keys create`")
 
 
@@ -118,7 +118,7 @@ def create(
             "only), operator (app permissions, plus operations such as pausing queues) or admin (everything).",
         ),
     ] = "app",
-    said: Any = None,
+    field_values: Any = None,
     key_file: KeyFile = None,
     common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
@@ -135,18 +135,18 @@ def create(
     completion.check_name("--name", name)
     if role not in ROLES:
         raise typer.BadParameter(f"{role!r} is not a role. Use one of: {', '.join(ROLES)}", param_hint="--role")
-    limits = parse_fields(KEY, said, {"rate": _parse_rate})
+    limits = parse_fields(KEY, field_values, {"rate": _parse_rate})
     with connect(context, common) as client:
-        text = None
+        secret = None
         if key_file is not None:
-            text = _read_password(key_file)
-            written = () if text is not None else _read_keys(key_file)
-            if text is None:
-                text = written[0].text if written else api_keys.new(RealRandom()).text
-                if not written:  # before it is registered: nobody could look it up again
-                    _write_keys(key_file, text)
-        made = client.create_key(name, role, key=text, **limits)
-    _print_new_key(made, key_file, common.output)
+            secret = _read_password(key_file)
+            stored_keys = () if secret is not None else _read_keys(key_file)
+            if secret is None:
+                secret = stored_keys[0].text if stored_keys else api_keys.new(RealRandom()).text
+                if not stored_keys:  # Store the key before registering it, because it cannot be retrieved later.
+                    _write_keys(key_file, secret)
+        created = client.create_key(name, role, key=secret, **limits)
+    _print_new_key(created, key_file, common.output)
 
 
 @reports_errors
@@ -192,34 +192,36 @@ def rotate(
 
     Example: tq keys rotate ci --keep 1d --key-file ci.key
     """
-    kept = times.parse_duration("--keep", keep)
+    keep_s = times.parse_duration("--keep", keep)
     with connect(context, common) as client:
         secret = None if key_file is None else _stage_new_secret(client, key, key_file)
-        made = client.rotate_key(key, keep=kept or 0, secret=secret)
+        rotated = client.rotate_key(key, keep=keep_s or 0, secret=secret)
         if key_file is not None:
-            _write_keys(key_file, made.key)
-    _print_new_key(made, key_file, common.output)
+            _write_keys(key_file, rotated.key)
+    _print_new_key(rotated, key_file, common.output)
 
 
 def _stage_new_secret(client: Any, key: str, file: Path) -> str:
-    """A new secret, written behind the old one before anybody knows it: clients show the first, and
-    nothing is lost if this is interrupted."""
+    """Generate a new secret and append it to the key file before the cluster learns of it.
+
+    Clients use the first key in the file, so an interruption at any point loses nothing.
+    """
     from tq.auth import api_keys
     from tq.client.operations.api_keys import find_valid_key
     from tq.system import RealRandom
 
     id = find_valid_key(client.list_keys(), key).id
-    old = _read_keys(file)
-    if old and old[0].id != id:
+    stored_keys = _read_keys(file)
+    if stored_keys and stored_keys[0].id != id:
         fail(
             f"{file} contains a different API key, so nothing was changed. Pass this key's file or a new file as "
             "--key-file"
         )
-    if len(old) > 1 and old[1].id == id:
-        return old[1].text  # of the last time
-    new = api_keys.new(RealRandom(), id)
-    _write_keys(file, *[one.text for one in old[:1]], new.text)
-    return new.text
+    if len(stored_keys) > 1 and stored_keys[1].id == id:
+        return stored_keys[1].text  # An interrupted rotation left this secret.
+    new_key = api_keys.new(RealRandom(), id)
+    _write_keys(file, *[stored.text for stored in stored_keys[:1]], new_key.text)
+    return new_key.text
 
 
 @reports_errors
@@ -238,25 +240,28 @@ def revoke(
     key = parse_key_reference(key)
     confirm(context, yes, f"Revoke API key {key}? Clients and workers that use it will be disconnected.")
     with connect(context, common) as client:
-        ended = client.revoke_key(key)
+        revoked = client.revoke_key(key)
     if common.output is Format.TABLE:
-        echo_line(f"revoked API key {ended.name} ({ended.id})")
+        echo_line(f"revoked API key {revoked.name} ({revoked.id})")
     else:
-        render.print_document(_key_to_json(ended), common.output)
+        render.print_document(_key_to_json(revoked), common.output)
 
 
-def _print_new_key(made: Any, key_file: Path | None, output: Format) -> None:
-    """The key alone on standard output, so that it can be piped; and only if it is written nowhere else."""
-    row = _key_to_json(made)
+def _print_new_key(key: Any, key_file: Path | None, output: Format) -> None:
+    """Print a new key, unless it was written to a file.
+
+    Only the key goes to standard output, so that it can be piped.
+    """
+    row = _key_to_json(key)
     if key_file is not None:
         del row["key"]
     if output is not Format.TABLE:
         render.print_document(row, output)
     elif key_file is None:
-        print_message(f"store API key {made.name} (role {made.role}) now, because it cannot be shown again")
-        echo(made.key)
+        print_message(f"store API key {key.name} (role {key.role}) now, because it cannot be shown again")
+        echo(key.key)
     else:
-        echo_line(f"API key {made.name} (role {made.role}) is stored in {key_file}")
+        echo_line(f"API key {key.name} (role {key.role}) is stored in {key_file}")
 
 
 def _parse_rate(rate: str | None) -> int | None:
@@ -269,8 +274,7 @@ def _parse_rate(rate: str | None) -> int | None:
 
 
 def _read_password(file: Path) -> str | None:
-    """NAME:SECRET, where a person chose the secret in the file; it is only
-    registered. None: there is no such thing in it."""
+    """Return the file's content if it is a user-chosen ``NAME:SECRET`` pair, and otherwise None."""
     from tq.auth.passwords import parse
 
     text = _read_text(file).strip()
@@ -278,14 +282,14 @@ def _read_password(file: Path) -> str | None:
 
 
 def _read_keys(file: Path) -> tuple[ApiKey, ...]:
-    """The keys in the file; none: there is no file."""
+    """Return the API keys in a file, or none if it does not exist."""
     from tq.auth.api_keys import parse_file
 
     return parse_file(_read_text(file)) if file.exists() else ()
 
 
 def _read_text(file: Path) -> str:
-    """Empty: there is no file."""
+    """Return a file's content, or an empty string if it does not exist."""
     try:
         return user_files.read_text(file)
     except FileNotFoundError:
@@ -337,12 +341,12 @@ def audit(
 
     Example: tq audit --since 2d --what key
     """
-    here = get_env(context)
-    since_s = times.parse_past_time("--since", since, here.now())
+    env = get_env(context)
+    since_s = times.parse_past_time("--since", since, env.now())
     with connect(context, common) as client:
-        found = client.audit(by=by, what=what, since=since_s, limit=limit)
+        changes = client.audit(by=by, what=what, since=since_s, limit=limit)
     if common.output is not Format.TABLE:
-        render.print_document([render.to_json(change) for change in found], common.output)
+        render.print_document([render.to_json(change) for change in changes], common.output)
         return
     rows = [
         {
@@ -351,10 +355,10 @@ def audit(
             "outcome": change.outcome or None,
             "by": change.by or "-",
         }
-        for change in found
+        for change in changes
     ]
-    if rows or not here.is_terminal():
-        render.print_rows(here, common.output, rows, AUDIT_COLUMNS, AUDIT_COLUMNS)
+    if rows or not env.is_terminal():
+        render.print_rows(env, common.output, rows, AUDIT_COLUMNS, AUDIT_COLUMNS)
     if not rows:
         print_message("no audit log entries match")
 

@@ -1,4 +1,4 @@
-"""``tq outbox``: the relay between a table of a database and the brokers."""
+"""``tq outbox``: relay tasks from a database's outbox table to the brokers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tq.cli.output import render
 from tq.errors import ConfigError
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     # The command rejects extra arguments itself, because the parser's message would quote a password in them.
     settings = {"allow_extra_args": True}
     app.command(
@@ -79,25 +79,25 @@ def outbox(
     retry_row, drop_row = admin.parse_row_option("--retry", retry), admin.parse_row_option("--drop", drop)
     actions = {"--create": create, "--once": once, "--status": status}
     admin.check_options(actions | {"--retry": retry is not None, "--drop": drop is not None}, log_level, log_format)
-    found = open_database(database)
+    opened_database = open_database(database)
     if create:
         create_tables(database)
         echo(f"the outbox tables are ready in {redact_url(database)}")
     elif status:
-        report = admin.read_status(found)
+        report = admin.read_status(opened_database)
         if common.output is Format.TABLE:
             echo(report.format())
         else:
             render.print_document(render.to_json(report), common.output)
     elif retry_row is not None:
-        echo(f"rows queued for sending: {admin.retry(found, retry_row)}")
+        echo(f"rows queued for sending: {admin.retry(opened_database, retry_row)}")
     elif drop_row is not None:
-        which = "all rejected rows" if drop_row == admin.ALL else f"row {drop_row}"
-        confirm(context, yes, f"Delete {which}? The tasks will never run.")
-        echo(f"rows deleted: {admin.drop(found, drop_row)}")
+        rows_description = "all rejected rows" if drop_row == admin.ALL else f"row {drop_row}"
+        confirm(context, yes, f"Delete {rows_description}? The tasks will never run.")
+        echo(f"rows deleted: {admin.drop(opened_database, drop_row)}")
     else:
         with connect(context, common) as client:
-            relay = Relay(found, client)
+            relay = Relay(opened_database, client)
             if once:
                 relay.send()
             else:

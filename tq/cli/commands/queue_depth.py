@@ -1,4 +1,4 @@
-"""``tq queue-depth``: what waits where, as bars."""
+"""``tq queue-depth``: chart the pending tasks of each queue."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ RANGE_CHARS = {"high": "█", "normal": "▓", "low": "░"}
 RANGE_COLOURS = {"high": "red", "normal": "blue", "low": "cyan"}
 PIPE_COLUMNS = ("name", *PRIORITY_RANGES, "pending_total", "scheduled", "waiting", "running", "oldest_ready_age")
 TERMINAL_COLUMNS = ("pending_total", *PRIORITY_RANGES, "running", "oldest", "scheduled", "waiting")
-"""Behind the name and before the bar."""
+"""The columns between the queue name and the bar."""
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("queue-depth", short_help="Chart the pending tasks in each queue by priority.")(depth)
 
 
@@ -47,41 +47,42 @@ def depth(
 
     Example: tq queue-depth --watch --every 2s
     """
-    here = get_env(context)
+    env = get_env(context)
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
         fetch_and_print(
-            here, common.output, every_s, client.queues, lambda found: [queue_to_json(queue) for queue in found],
-            lambda found, lines_max: _print_depths(here, found, lines_max),
+            env, common.output, every_s, client.queues, lambda queues: [queue_to_json(queue) for queue in queues],
+            lambda queues, lines_max: _print_depths(env, queues, lines_max),
         )  # fmt: skip
 
 
-def _print_depths(here: CliEnv, found: list[Any], lines_max: int | None) -> None:
-    rows = [queue_to_json(queue) for queue in found]
-    for row, queue in zip(rows, found, strict=True):
-        row.update({band: queue.pending.get(band, 0) for band in PRIORITY_RANGES})
-    if not here.is_terminal():
-        render.print_rows(here, Format.TABLE, rows, PIPE_COLUMNS)
+def _print_depths(env: CliEnv, queues: list[Any], lines_max: int | None) -> None:
+    rows = [queue_to_json(queue) for queue in queues]
+    for row, queue in zip(rows, queues, strict=True):
+        row.update({priority_range: queue.pending.get(priority_range, 0) for priority_range in PRIORITY_RANGES})
+    if not env.is_terminal():
+        render.print_rows(env, Format.TABLE, rows, PIPE_COLUMNS)
     elif rows:
-        _print_chart(here, rows, lines_max)
+        _print_chart(env, rows, lines_max)
     if not rows:
         print_message(NO_QUEUES)
 
 
 BAR_CELLS_MIN = 16
-"""With less room there are numbers only."""
+"""The minimum width of the bars. On a narrower terminal, only the numbers are shown."""
 NAME_CELLS_MAX = 24
 LEGEND_CELLS = 22
 
 
-def _print_chart(here: CliEnv, rows: list[dict[str, Any]], lines_max: int | None) -> None:
+def _print_chart(env: CliEnv, rows: list[dict[str, Any]], lines_max: int | None) -> None:
+    """Print the table with a bar for each queue, or without bars if the terminal is too narrow."""
     from rich.cells import cell_len
 
     from tq.cli.output.table import Cell, Column, lay_out, shorten
 
-    cut = rows if lines_max is None else rows[: max(1, lines_max - 2)]
-    width = here.terminal_size()[0]
-    for row in cut:
+    visible_rows = rows if lines_max is None else rows[: max(1, lines_max - 2)]
+    width = env.terminal_size()[0]
+    for row in visible_rows:
         row["oldest"] = times.format_duration(row["oldest_ready_age"]) if row["pending_total"] else ""
     columns = [Column("queue")] + [
         Column(name.replace("_total", ""), is_right_aligned=True) for name in TERMINAL_COLUMNS
@@ -91,47 +92,52 @@ def _print_chart(here: CliEnv, rows: list[dict[str, Any]], lines_max: int | None
             Cell(shorten(sanitize(row["name"]), min(NAME_CELLS_MAX, width // 3))),
             *(Cell("" if row[name] in (0, "") else render.format_cell(name, row[name])) for name in TERMINAL_COLUMNS),
         ]
-        for row in cut
+        for row in visible_rows
     ]
-    drawn = lay_out(columns, cells, max(1, width - BAR_CELLS_MIN - 2))
-    if drawn.hidden:  # a number says more than a bar
-        _print_table(here, lay_out(columns, cells, width), len(rows) - len(cut))
+    layout = lay_out(columns, cells, max(1, width - BAR_CELLS_MIN - 2))
+    if layout.hidden:  # Drop the bars rather than a column of numbers.
+        _print_table(env, lay_out(columns, cells, width), len(rows) - len(visible_rows))
         return
-    used = sum(cell_len(piece.text) for piece in drawn.lines[0])
-    largest = max(row["pending_total"] for row in cut)
-    room = max(1, width - used - 2 - len(PRIORITY_RANGES))
+    used = sum(cell_len(piece.text) for piece in layout.lines[0])
+    largest = max(row["pending_total"] for row in visible_rows)
+    bar_cells = max(1, width - used - 2 - len(PRIORITY_RANGES))
     legend = " ".join(
-        f"{render.colourize(here, RANGE_CHARS[band], RANGE_COLOURS[band])} {band}" for band in PRIORITY_RANGES
+        f"{render.colourize(env, RANGE_CHARS[priority_range], RANGE_COLOURS[priority_range])} {priority_range}"
+        for priority_range in PRIORITY_RANGES
     )
-    is_beside = room >= LEGEND_CELLS
-    for at, line in enumerate(drawn.lines):
-        text = "".join(render.colourize(here, piece.text, None, bold=piece.style == "bold") for piece in line)
-        if at == 0:
-            render.print_styled(here, f"{text}  {legend}" if is_beside else text.rstrip())
+    is_legend_in_header = bar_cells >= LEGEND_CELLS
+    for index, line in enumerate(layout.lines):
+        text = "".join(render.colourize(env, piece.text, None, bold=piece.style == "bold") for piece in line)
+        if index == 0:
+            render.print_styled(env, f"{text}  {legend}" if is_legend_in_header else text.rstrip())
             continue
-        bar = build_bar(cut[at - 1]["pending"], largest, room)
-        drawn_bar = "".join(render.colourize(here, part, RANGE_COLOURS[band]) for band, part in bar)
-        render.print_styled(here, f"{text}  {drawn_bar}".rstrip())
-    if not is_beside:
-        render.print_styled(here, legend)
-    render.report_hidden(len(rows) - len(cut), [])
+        bar = build_bar(visible_rows[index - 1]["pending"], largest, bar_cells)
+        coloured_bar = "".join(
+            render.colourize(env, part, RANGE_COLOURS[priority_range]) for priority_range, part in bar
+        )
+        render.print_styled(env, f"{text}  {coloured_bar}".rstrip())
+    if not is_legend_in_header:
+        render.print_styled(env, legend)
+    render.report_hidden(len(rows) - len(visible_rows), [])
 
 
-def _print_table(here: CliEnv, drawn: TableLayout, more: int) -> None:
-    for line in drawn.lines:
-        text = "".join(render.colourize(here, piece.text, None, bold=piece.style == "bold") for piece in line)
-        render.print_styled(here, text.rstrip())
-    render.report_hidden(more, drawn.hidden)
+def _print_table(env: CliEnv, layout: TableLayout, hidden_rows: int) -> None:
+    for line in layout.lines:
+        text = "".join(render.colourize(env, piece.text, None, bold=piece.style == "bold") for piece in line)
+        render.print_styled(env, text.rstrip())
+    render.report_hidden(hidden_rows, layout.hidden)
 
 
 def build_bar(pending: dict[str, int], largest: int, cells: int) -> list[tuple[str, str]]:
-    """Waiting tasks by band, high first, as (band, marks); the longest bar has
-    ``cells``, what is not zero at least one."""
+    """Return a queue's bar as ``(priority range, characters)`` segments, highest priority first.
+
+    A queue with ``largest`` tasks fills ``cells`` characters. Every non-empty range gets at least one.
+    """
     if largest <= 0:
         return []
     parts = []
-    for band in PRIORITY_RANGES:
-        count = pending.get(band, 0)
+    for priority_range in PRIORITY_RANGES:
+        count = pending.get(priority_range, 0)
         if count:
-            parts.append((band, RANGE_CHARS[band] * max(1, round(cells * count / largest))))
+            parts.append((priority_range, RANGE_CHARS[priority_range] * max(1, round(cells * count / largest))))
     return parts

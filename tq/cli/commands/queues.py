@@ -1,4 +1,4 @@
-"""``tq queues``, and what can be set of a queue."""
+"""``tq queues``: list, pause, resume and configure queues."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tq.util.shell_quote import command
 
 NO_QUEUES = "there are no queues yet. A queue is created when you submit its first task"
 RESET_VALUE = "default"
-"""In place of a value: what holds without a setting."""
+"""The option value that resets a setting to its default."""
 
 Name = Annotated[
     str,
@@ -42,7 +42,7 @@ Name = Annotated[
 ]
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
     group.callback()(queues)
     group.command("list", hidden=True)(queues)
@@ -80,12 +80,12 @@ def queues(
     """
     if not should_list(context):
         return
-    here = get_env(context)
+    env = get_env(context)
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
         fetch_and_print(
-            here, common.output, every_s, client.queues, lambda found: [queue_to_json(queue) for queue in found],
-            lambda found, lines_max: _print_queues(here, found, lines_max),
+            env, common.output, every_s, client.queues, lambda queue_infos: [queue_to_json(queue) for queue in queue_infos],
+            lambda queue_infos, lines_max: _print_queues(env, queue_infos, lines_max),
         )  # fmt: skip
 
 
@@ -93,32 +93,32 @@ def queue_to_json(queue: Any) -> dict[str, Any]:
     return {**render.to_json(queue), "pending_total": queue.pending_total}
 
 
-def _print_queues(here: CliEnv, found: list[Any], lines_max: int | None) -> None:
-    rows = [{**queue_to_json(queue), **_format_settings(queue.settings)} for queue in found]
-    if rows or not here.is_terminal():
-        render.print_rows(here, Format.TABLE, rows, PIPE_COLUMNS, TERMINAL_COLUMNS, lines_max)
+def _print_queues(env: CliEnv, queue_infos: list[Any], lines_max: int | None) -> None:
+    rows = [{**queue_to_json(queue), **_format_settings(queue.settings)} for queue in queue_infos]
+    if rows or not env.is_terminal():
+        render.print_rows(env, Format.TABLE, rows, PIPE_COLUMNS, TERMINAL_COLUMNS, lines_max)
     if not rows:
         print_message(NO_QUEUES)
 
 
 def _format_settings(settings: Any) -> dict[str, str]:
-    """In words; what has its default is left out."""
-    found = {}
+    """Format the settings that differ from their defaults."""
+    formatted = {}
     for name in DURATION_SETTINGS:
         value = getattr(settings, name)
         if value is not None:
-            found[name] = times.format_duration(value)
-    found |= {name: f"{value}" for name in VERBATIM_SETTINGS if (value := getattr(settings, name)) is not None}
+            formatted[name] = times.format_duration(value)
+    formatted |= {name: f"{value}" for name in VERBATIM_SETTINGS if (value := getattr(settings, name)) is not None}
     if settings.paused is not None:
         reason = f": {settings.paused.reason}" if settings.paused.reason else ""
-        found["paused"] = f"by {settings.paused.by}{reason}"
+        formatted["paused"] = f"by {settings.paused.by}{reason}"
     retry = settings.retry
     if retry is not None:
-        waits = (
+        backoff = (
             f"{times.format_duration(retry.backoff_base)} x{retry.factor:g} up to {times.format_duration(retry.cap)}"
         )
-        found["retry"] = f"{retry.max_attempts} attempts, {waits}"
-    return found
+        formatted["retry"] = f"{retry.max_attempts} attempts, {backoff}"
+    return formatted
 
 
 # ---- change --------------------------------------------------------------------------------------------
@@ -142,15 +142,15 @@ def pause(
     """
     completion.check_name("QUEUE", queue)
     with connect(context, common) as client:
-        doubt = completion.check_queue_known(client, queue)
-        done = client.pause(queue, reason=reason)
+        warning = completion.check_queue_known(client, queue)
+        settings = client.pause(queue, reason=reason)
     _print_change(
         get_env(context),
         common.output,
-        done,
+        settings,
         f"paused queue {queue}. Resume it with `{command('tq queues resume {}', queue)}`",
     )
-    _warn_unknown_queue(doubt, "paused it anyway")
+    _warn_unknown_queue(warning, "paused it anyway")
 
 
 @reports_errors
@@ -161,17 +161,17 @@ def resume(context: typer.Context, queue: Name, common: CommonOptions = DEFAULT_
     """
     completion.check_name("QUEUE", queue)
     with connect(context, common) as client:
-        before = next((found for found in client.queues() if found.name == queue), None)
+        before = next((info for info in client.queues() if info.name == queue), None)
         was_paused = before is not None and before.settings.paused is not None
-        doubt = "" if was_paused else completion.check_queue_known(client, queue)
-        done = client.resume(queue)
+        warning = "" if was_paused else completion.check_queue_known(client, queue)
+        settings = client.resume(queue)
     _print_change(
         get_env(context),
         common.output,
-        done,
+        settings,
         f"resumed queue {queue}" if was_paused else f"queue {queue} was not paused",
     )
-    _warn_unknown_queue(doubt, "nothing was changed")
+    _warn_unknown_queue(warning, "nothing was changed")
 
 
 @reports_errors
@@ -179,7 +179,7 @@ def resume(context: typer.Context, queue: Name, common: CommonOptions = DEFAULT_
 def set_queue(
     context: typer.Context,
     queue: Name,
-    said: Any = None,
+    field_values: Any = None,
     common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Change a queue's limits and task defaults.
@@ -193,24 +193,30 @@ def set_queue(
 
     Example: tq queues set mail --max-length default
     """
-    settings = {field.name: _parse_setting(field, said[field.name]) for field in QUEUE if said[field.name] is not None}
+    settings = {
+        field.name: _parse_setting(field, field_values[field.name])
+        for field in QUEUE
+        if field_values[field.name] is not None
+    }
     if not settings:
         raise typer.BadParameter(
             "pass at least one setting, such as --max-length 10000. Run `tq queues` to see the current settings"
         )
     completion.check_name("QUEUE", queue)
     with connect(context, common) as client:
-        doubt = completion.check_queue_known(client, queue)
-        done = client.set_queue(queue, **settings)
-    words = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in _format_settings(done).items())
-    _print_change(get_env(context), common.output, done, f"{queue}: {words or 'all settings are at their defaults'}")
-    _warn_unknown_queue(doubt, "saved the settings anyway")
+        warning = completion.check_queue_known(client, queue)
+        updated = client.set_queue(queue, **settings)
+    summary = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in _format_settings(updated).items())
+    _print_change(
+        get_env(context), common.output, updated, f"{queue}: {summary or 'all settings are at their defaults'}"
+    )
+    _warn_unknown_queue(warning, "saved the settings anyway")
     if settings.get("max_length") == 0:
         print_message(f"queue {queue} now rejects all new tasks. To remove the limit, use --max-length default")
 
 
 def _parse_setting(field: Field, text: str) -> Any:
-    """As the client takes it. Raises BadParameter."""
+    """Parse a setting for ``Client.set_queue``. Returns None to reset it. Raises ``BadParameter``."""
     from tq.client.specs import Retry
 
     if text.strip().lower() == RESET_VALUE:
@@ -226,15 +232,15 @@ def _parse_setting(field: Field, text: str) -> Any:
     return Retry(max_attempts=count) if field.name == "retry" else count
 
 
-def _warn_unknown_queue(doubt: str, what: str) -> None:
-    """A queue that nobody knows may be meant, or a slip."""
-    if doubt:
-        head, mark, hint = doubt.partition(". Did you mean")
-        print_message(f"{head} ({what}){mark}{hint}")
+def _warn_unknown_queue(warning: str, outcome: str) -> None:
+    """Print the warning about an unknown queue, if any, with the command's outcome. The name may be a typo."""
+    if warning:
+        head, separator, hint = warning.partition(". Did you mean")
+        print_message(f"{head} ({outcome}){separator}{hint}")
 
 
-def _print_change(here: CliEnv, output: Format, done: Any, said: str) -> None:
+def _print_change(env: CliEnv, output: Format, settings: Any, message: str) -> None:
     if output is Format.TABLE:
-        echo_line(said)
+        echo_line(message)
     else:
-        render.print_document(render.to_json(done), output)
+        render.print_document(render.to_json(settings), output)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from tq.system import RealDisk
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("restore", short_help="Create a new cluster from a backup.")(restore)
 
 
@@ -73,24 +73,29 @@ def restore(
 
     settings = load(config, os.environ).config
     data_dir = settings.node.data_dir
-    if len(files) > 1 and (others := [file for file in files if not file.is_dir()]):
+    if len(files) > 1 and (non_directories := [file for file in files if not file.is_dir()]):
         fail(
-            f"{others[0]} is not a directory. Pass either one backup file, or one or more data directories", EXIT_USAGE
+            f"{non_directories[0]} is not a directory. Pass either one backup file, or one or more data directories",
+            EXIT_USAGE,
         )
     with nullcontext() if files[0].is_dir() else open_backup(files[0]) as stream, as_owner(data_dir):
         disk = open_disk(data_dir, may_be_remote=settings.storage.remote_disk == "allow")
         try:
-            done = _restore(stream or files, disk, settings.node.id, with_keys=not without_keys)
+            restored = _restore(stream or files, disk, settings.node.id, with_keys=not without_keys)
         except OSError as error:
             raise StorageFailed(
                 f"cannot access {error.filename or disk.root}: {error.strerror or error}. Nothing was restored"
             ) from error
         finally:
             disk.unlock()
-    _print_summary(done, settings)
+    _print_summary(restored, settings)
 
 
 def _restore(source: IO[bytes] | list[Path], disk: RealDisk, node: str, *, with_keys: bool) -> RestoreResult:
+    """Restore from a backup stream, or from the newest of several data directories.
+
+    If the target directory is one of the sources, its contents are first moved to a subdirectory.
+    """
     from tq.broker.offline import restore as offline_restore
     from tq.broker.offline import stopped_node
     from tq.system import RealClock, RealRandom
@@ -100,64 +105,64 @@ def _restore(source: IO[bytes] | list[Path], disk: RealDisk, node: str, *, with_
         print_message(f"restoring the backup into {disk.root}")
         return offline_restore.restore(disk, clock, random, node, source, with_keys=with_keys)
     roots = [str(root) for root in source if not root.samefile(disk.root)]
-    own = None
+    old_files_dir = None
     with ExitStack() as stack:
         if len(roots) < len(source):
             if roots:
                 # A restored log has no term that could be compared with those of the old cluster.
                 offline_restore.check_not_restored(disk)
                 stopped_node.rank_by_last_entry(roots, clock)  # Reject a wrong argument before any file is moved.
-            own = f"{disk.root}/{stack.enter_context(offline_restore.move_aside(disk, random, node))}"
-            roots.append(own)
+            old_files_dir = f"{disk.root}/{stack.enter_context(offline_restore.move_aside(disk, random, node))}"
+            roots.append(old_files_dir)
         if len(roots) > 1:
-            found = stopped_node.rank_by_last_entry(roots, clock)
+            last_entries = stopped_node.rank_by_last_entry(roots, clock)
             print_message(
                 "data directories, newest first: "
-                f"{'; '.join(f'{root} is complete up to {last}' for root, last in found.items())}"
+                f"{'; '.join(f'{root} is complete up to {last}' for root, last in last_entries.items())}"
             )
-            roots = list(found)
+            roots = list(last_entries)
         print_message(f"restoring {roots[0]} into {disk.root}")
-        done = offline_restore.restore_node(disk, clock, random, node, roots[0], with_keys=with_keys)
-    if own is not None:
-        written = max((path.stat().st_mtime for path in Path(own, "raft").glob("*.seg")), default=None)
-        until = "" if written is None else f" (last written at {times.format_timestamp(written)})"
+        restored = offline_restore.restore_node(disk, clock, random, node, roots[0], with_keys=with_keys)
+    if old_files_dir is not None:
+        last_write = max((path.stat().st_mtime for path in Path(old_files_dir, "raft").glob("*.seg")), default=None)
+        written_note = "" if last_write is None else f" (last written at {times.format_timestamp(last_write)})"
         print_message(
-            f"moved the previous contents of {disk.root}{until} to {own}. Delete them once the new cluster works"
+            f"moved the previous contents of {disk.root}{written_note} to {old_files_dir}. Delete them once the new cluster works"
         )
-    return done
+    return restored
 
 
-def _print_summary(done: RestoreResult, settings: Config) -> None:
+def _print_summary(restored: RestoreResult, settings: Config) -> None:
     node, peers = settings.node.id, settings.cluster.peers
-    counts = ", ".join(f"{count} {state}" for state, count in done.tasks.items() if count)
-    moment = times.format_timestamp(done.header.time_ms / 1000)
-    if done.last_entry is not None:
-        moment += f", up to {done.last_entry}"
-    print_message(f"restored cluster {done.header.name} on {node} as of {moment}, with {counts or 'no'} tasks")
-    if done.data_loss is not None:
-        print_message(done.data_loss)
-    if done.keys:
+    counts = ", ".join(f"{count} {state}" for state, count in restored.tasks.items() if count)
+    restored_to = times.format_timestamp(restored.header.time_ms / 1000)
+    if restored.last_entry is not None:
+        restored_to += f", up to {restored.last_entry}"
+    print_message(f"restored cluster {restored.header.name} on {node} as of {restored_to}, with {counts or 'no'} tasks")
+    if restored.data_loss is not None:
+        print_message(restored.data_loss)
+    if restored.keys:
         print_message(
-            f"These API keys were restored and are valid: {', '.join(done.keys)}. If you revoked any of them after "
+            f"These API keys were restored and are valid: {', '.join(restored.keys)}. If you revoked any of them after "
             "that time, revoke them again"
         )
-    _print_next_steps(node, _list_old_peers(node, done.header.members, peers), peers)
+    _print_next_steps(node, _list_old_peers(node, restored.header.members, peers), peers)
 
 
-def _print_next_steps(node: str, old: Sequence[PeerEntry], peers: Sequence[PeerEntry]) -> None:
+def _print_next_steps(node: str, old_peers: Sequence[PeerEntry], peers: Sequence[PeerEntry]) -> None:
     """Tell the operator which brokers to start, but only if the configuration is known to list the right nodes."""
     from tq.cli.provisioning import node_files
     from tq.config import CLUSTER_SIZES
 
     others = [peer.id for peer in peers if peer.id != node]
-    differs = bool(old) and set(old) != set(peers) and (len(old) > 1 or bool(peers))
+    differs = bool(old_peers) and set(old_peers) != set(peers) and (len(old_peers) > 1 or bool(peers))
     if differs:
         print_message(
             f"The configuration lists {join_names([node, *others])}, but the old cluster had other nodes or addresses. To "
             "use "
             "the old ones, put this under [cluster] on each node before you start any broker:"
         )
-        echo(node_files.render_peers(old))
+        echo(node_files.render_peers(old_peers))
     if len(peers) not in CLUSTER_SIZES:
         print_message(
             f"A cluster cannot be created with the {len(peers)} nodes in cluster.peers. List 1, 3, 5 or 7 on each "
@@ -167,9 +172,9 @@ def _print_next_steps(node: str, old: Sequence[PeerEntry], peers: Sequence[PeerE
     if not others:
         print_message(f"Start the broker of {node}")
         return
-    is_settled = not differs and len(peers) in CLUSTER_SIZES
+    are_peers_final = not differs and len(peers) in CLUSTER_SIZES
     print_message(
-        f"Start the broker of {node}, and start {join_names(others) if is_settled else 'the other nodes'} with empty "
+        f"Start the broker of {node}, and start {join_names(others) if are_peers_final else 'the other nodes'} with empty "
         "data directories. The cluster forms only when every node in cluster.peers is running. Then run "
         "`tq cluster wait-ready`"
     )
@@ -183,8 +188,8 @@ def _list_old_peers(node: str, members: Sequence[Sequence[str]], peers: Sequence
     from tq.config import PeerEntry
 
     configured = {peer.id: peer for peer in peers}
-    known = [PeerEntry(id, peer, client) if peer else configured.get(id) for id, peer, client in members]
-    found = [entry for entry in known if entry is not None]
-    if found and len(found) % 2 == 0:
-        found.remove(max(found, key=lambda entry: (entry.id != node, entry.id)))
-    return found
+    candidates = [PeerEntry(id, peer, client) if peer else configured.get(id) for id, peer, client in members]
+    entries = [entry for entry in candidates if entry is not None]
+    if entries and len(entries) % 2 == 0:
+        entries.remove(max(entries, key=lambda entry: (entry.id != node, entry.id)))
+    return entries

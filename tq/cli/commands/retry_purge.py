@@ -1,7 +1,8 @@
-"""``tq retry`` and ``tq purge``: by id, or all of a filter.
+"""``tq retry`` and ``tq purge``, and the bulk command logic that they share with ``tq cancel``.
 
-By filter the broker does the work in the background, as one job; this waits for it and says how far it is. Before that
-it says how many tasks it will be, and asks; the job then touches nothing that came since.
+With a filter, the broker does the work as a background bulk operation, and the command waits and shows its progress.
+Before that, the command counts the matching tasks and asks for confirmation. The operation then leaves out tasks that
+are newer than that count.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ AsOf = Annotated[
 ]
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("retry", short_help="Retry dead, cancelled, expired or skipped tasks.")(retry)
     app.command("purge", short_help="Permanently delete finished tasks.")(purge)
 
@@ -62,7 +63,7 @@ def add(app: typer.Typer) -> None:
 def retry(
     context: typer.Context,
     ids: filters.OptionalIds = None,
-    given: FilterOptions = NO_FILTER,
+    task_filter: FilterOptions = NO_FILTER,
     limit: filters.Limit = None,
     delay: Annotated[
         str | None,
@@ -95,10 +96,10 @@ def retry(
         raise typer.BadParameter(
             "this option requires task IDs and cannot be used with filter options", param_hint="--alone"
         )
-    more = {"alone": True} if alone else {}
+    action_options = {"alone": True} if alone else {}
     with connect(context, common) as client:
-        BulkCommand(context, common.output, client, "retry", delay=delay_s, **more).run(
-            ids, given, limit, as_of, dry_run, yes
+        BulkCommand(context, common.output, client, "retry", delay=delay_s, **action_options).run(
+            ids, task_filter, limit, as_of, dry_run, yes
         )
 
 
@@ -107,7 +108,7 @@ def retry(
 def purge(
     context: typer.Context,
     ids: filters.OptionalIds = None,
-    given: FilterOptions = NO_FILTER,
+    task_filter: FilterOptions = NO_FILTER,
     limit: filters.Limit = None,
     as_of: AsOf = None,
     dry_run: DryRun = False,
@@ -121,44 +122,46 @@ def purge(
     Example: tq purge --state completed --older-than 1h --dry-run
     """
     with connect(context, common) as client:
-        BulkCommand(context, common.output, client, "purge").run(ids, given, limit, as_of, dry_run, yes)
+        BulkCommand(context, common.output, client, "purge").run(ids, task_filter, limit, as_of, dry_run, yes)
 
 
 class BulkCommand:
-    """A change of many tasks, and what is told of it."""
+    """Applies an action to tasks selected by ID or by filter, with a preview, confirmation and summary."""
 
     task_adjective = "finished"
-    """The tasks that it may touch, in a word."""
+    """Describes the tasks that the action applies to, for the confirmation prompt."""
 
-    def __init__(self, context: typer.Context, output: Format, client: Any, verb: str, **more: Any) -> None:
-        """verb: "retry" or "purge", as the client has it too. more: what it takes beside the tasks."""
+    def __init__(self, context: typer.Context, output: Format, client: Any, action: str, **action_options: Any) -> None:
+        """Prepare ``action``, which is the prefix of the client's ``*_many`` and ``*_where`` methods."""
         self.context = context
         self.env = get_env(context)
         self.output = output
         self.client = client
-        self.action = verb
-        self.action_options = more
+        self.action = action
+        self.action_options = action_options
 
     def run(
         self,
         ids: list[str] | None,
-        given: FilterOptions,
+        task_filter: FilterOptions,
         limit: int | None,
         as_of: str | None,
         dry_run: bool,
         yes: bool,
     ) -> None:
-        """By ids, or all of a filter: whichever was given."""
+        """Apply the action to ``ids`` if there are any, and otherwise to the tasks that match the filter."""
         if as_of is not None and (ids or dry_run):
             raise typer.BadParameter(
                 f"this option cannot be combined with {'task IDs' if ids else '--dry-run'}", param_hint="--as-of"
             )
         if ids:
-            filters.reject_filter(given, limit)
+            filters.reject_filter(task_filter, limit)
             self._run_for_ids(filters.resolve_ids(self.client, ids), dry_run, yes)
         else:
-            filters.require_filter(given)
-            self.run_for_filter(given, limit, times.parse_past_time("--as-of", as_of, self.env.now()), dry_run, yes)
+            filters.require_filter(task_filter)
+            self.run_for_filter(
+                task_filter, limit, times.parse_past_time("--as-of", as_of, self.env.now()), dry_run, yes
+            )
 
     def _run_for_ids(self, ids: list[str], dry_run: bool, yes: bool) -> None:
         if dry_run:
@@ -183,28 +186,29 @@ class BulkCommand:
         return " and ".join([*others, *([_describe_groups(self.client, groups)] if groups else [])])
 
     def apply_to_ids(self, ids: list[str]) -> None:
-        """Do it to each of these, and say what became of them."""
-        verb = getattr(self.client, f"{self.action}_many")
-        print_results(self.env, self.output, verb(ids, **self.action_options))
+        """Apply the action to each ID and print the resulting states."""
+        method = getattr(self.client, f"{self.action}_many")
+        print_results(self.env, self.output, method(ids, **self.action_options))
 
     def run_for_filter(
-        self, given: FilterOptions, limit: int | None, as_of: float | None, dry_run: bool, yes: bool
+        self, task_filter: FilterOptions, limit: int | None, as_of: float | None, dry_run: bool, yes: bool
     ) -> None:
-        fields = given.to_client_arguments(self.env)
+        """Preview the action, or confirm it, start the bulk operation and wait for it."""
+        fields = task_filter.to_client_arguments(self.env)
         if dry_run:
-            self._preview_filter(given, fields, limit)
+            self._preview_filter(task_filter, fields, limit)
             return
-        seen_at = self._confirm(given, fields, limit, yes)
-        as_of = seen_at if as_of is None else as_of
+        counted_at = self._confirm(task_filter, fields, limit, yes)
+        as_of = counted_at if as_of is None else as_of
         if as_of is not None:
             fields["as_of"] = as_of
-        verb = getattr(self.client, f"{self.action}_where")
-        with _JobProgress(PAST_TENSE[self.action], self.env) as tell:
-            job = verb(limit=limit, progress=tell, **self.action_options, **fields)
-        self.print_outcome(given, job)
+        method = getattr(self.client, f"{self.action}_where")
+        with _JobProgress(PAST_TENSE[self.action], self.env) as progress:
+            job = method(limit=limit, progress=progress, **self.action_options, **fields)
+        self.print_outcome(task_filter, job)
 
     def preview_ids(self, ids: list[str]) -> None:
-        """What a change by ids would touch."""
+        """Print the tasks that the action would apply to, without changing them."""
         rows, groups = [], []
         for id in ids:
             try:
@@ -220,44 +224,54 @@ class BulkCommand:
             print_message(f"the {self.action} would apply to {_describe_groups(self.client, groups)}")
         print_message("dry run: nothing was changed")
 
-    def _preview_filter(self, given: FilterOptions, fields: dict[str, Any], limit: int | None) -> None:
-        """What a change by filter would touch: count it, show the first."""
-        found = self.client.dry_run(self.action, limit=limit, **fields)
-        shown = [render.to_json(info) for info in found.first]
+    def _preview_filter(self, task_filter: FilterOptions, fields: dict[str, Any], limit: int | None) -> None:
+        """Count the tasks that match the filter and print the first few, without changing them."""
+        preview = self.client.dry_run(self.action, limit=limit, **fields)
+        rows = [render.to_json(info) for info in preview.first]
         if self.output is not Format.TABLE:
-            told = {"would": self.action, "count": found.count, "undos": found.undos, "first": shown}
-            render.print_document({**told, "at_least": found.at_least, "as_of": found.as_of}, self.output)
-        elif shown:
-            render.print_rows(self.env, self.output, shown, LIST_PIPE_COLUMNS, LIST_TERMINAL_COLUMNS)
-        more = f", of which the first {len(shown)} are shown" if found.count > len(shown) else ""
+            document = {"would": self.action, "count": preview.count, "undos": preview.undos, "first": rows}
+            render.print_document({**document, "at_least": preview.at_least, "as_of": preview.as_of}, self.output)
+        elif rows:
+            render.print_rows(self.env, self.output, rows, LIST_PIPE_COLUMNS, LIST_TERMINAL_COLUMNS)
+        truncation_note = f", of which the first {len(rows)} are shown" if preview.count > len(rows) else ""
         print_message(
-            f"would {self.action} {_describe_matches(found)}{more}{_describe_compensations(found)}. Dry run: nothing was changed"
+            f"would {self.action} {_describe_matches(preview)}{truncation_note}{_describe_compensations(preview)}. Dry run: nothing was changed"
         )
-        if found.count == 0:
-            filters.warn_unknown_names(self.client, given.queue, given.type)
-        elif found.as_of is not None:
+        if preview.count == 0:
+            filters.warn_unknown_names(self.client, task_filter.queue, task_filter.type)
+        elif preview.as_of is not None:
             print_message(
-                f"to exclude tasks that are newer than this preview, add --as-of {times.format_timestamp(found.as_of)}"
+                f"to exclude tasks that are newer than this preview, add --as-of {times.format_timestamp(preview.as_of)}"
             )
 
-    def _confirm(self, given: FilterOptions, fields: dict[str, Any], limit: int | None, yes: bool) -> float | None:
-        """Whether it may be done; of how many tasks, if somebody is there to read it.
-        Returns as of when these were counted."""
+    def _confirm(
+        self, task_filter: FilterOptions, fields: dict[str, Any], limit: int | None, yes: bool
+    ) -> float | None:
+        """Ask for confirmation, including the number of matching tasks if the session is interactive.
+
+        Returns the time at which the tasks were counted, or None if they were not counted.
+        """
         if yes or not self.env.is_interactive():
-            confirm(self.context, yes, f"{self.action.capitalize()} all {self.task_adjective} tasks with {given}?")
+            confirm(
+                self.context, yes, f"{self.action.capitalize()} all {self.task_adjective} tasks with {task_filter}?"
+            )
             return None
-        found = self.client.dry_run(self.action, limit=limit, **fields)
-        if found.count == 0:
-            print_message(f"no task with {given} can be {PAST_TENSE[self.action]}")
+        preview = self.client.dry_run(self.action, limit=limit, **fields)
+        if preview.count == 0:
+            print_message(f"no task with {task_filter} can be {PAST_TENSE[self.action]}")
             self._suggest_run_again()
-            filters.warn_unknown_names(self.client, given.queue, given.type)
+            filters.warn_unknown_names(self.client, task_filter.queue, task_filter.type)
             raise typer.Exit
-        many = f"the first {limit:,} tasks" if found.count == limit else _describe_matches(found)
-        confirm(self.context, yes, f"{self.action.capitalize()} {many} with {given}{_describe_compensations(found)}?")
-        as_of: float | None = found.as_of
+        description = f"the first {limit:,} tasks" if preview.count == limit else _describe_matches(preview)
+        confirm(
+            self.context,
+            yes,
+            f"{self.action.capitalize()} {description} with {task_filter}{_describe_compensations(preview)}?",
+        )
+        as_of: float | None = preview.as_of
         return as_of
 
-    def print_outcome(self, given: FilterOptions, job: Any) -> None:
+    def print_outcome(self, task_filter: FilterOptions, job: Any) -> None:
         if self.output is Format.TABLE:
             echo(self.format_summary(job))
         else:
@@ -268,7 +282,7 @@ class BulkCommand:
             )
             self._suggest_run_again()
         elif job.done == 0:
-            filters.warn_unknown_names(self.client, given.queue, given.type)
+            filters.warn_unknown_names(self.client, task_filter.queue, task_filter.type)
         if job.stopped_by is not None:
             fail(f"the bulk operation was stopped by {job.stopped_by}. The remaining tasks are unchanged")
 
@@ -288,11 +302,12 @@ class BulkCommand:
 def _describe_groups(client: Any, groups: list[str]) -> str:
     """Describe groups by the number of tasks in them, including the tasks of nested groups."""
     count = sum(1 for _ in islice(_iter_member_ids(client, groups, set()), MEMBERS_COUNTED_MAX))
-    many = f"{'at least ' if count == MEMBERS_COUNTED_MAX else ''}{count:,} member task{'' if count == 1 else 's'}"
-    return f"{len(groups):,} group{'' if len(groups) == 1 else 's'} with {many}"
+    members = f"{'at least ' if count == MEMBERS_COUNTED_MAX else ''}{count:,} member task{'' if count == 1 else 's'}"
+    return f"{len(groups):,} group{'' if len(groups) == 1 else 's'} with {members}"
 
 
 def _iter_member_ids(client: Any, groups: list[str], seen: set[str]) -> Iterator[str]:
+    """Yield the ID of each task in the groups and their nested groups once, skipping purged tasks."""
     for group in groups:
         cursor = None
         while True:
@@ -306,31 +321,33 @@ def _iter_member_ids(client: Any, groups: list[str], seen: set[str]) -> Iterator
                 break
 
 
-def _describe_compensations(found: Any) -> str:
-    return f", and submit {format_task_count(found.undos)} to compensate their steps" if found.undos else ""
+def _describe_compensations(preview: Any) -> str:
+    return f", and submit {format_task_count(preview.undos)} to compensate their steps" if preview.undos else ""
 
 
-def _describe_matches(found: Any) -> str:
-    return f"{'at least ' if found.at_least else ''}{format_task_count(found.count)}"
+def _describe_matches(preview: Any) -> str:
+    return f"{'at least ' if preview.at_least else ''}{format_task_count(preview.count)}"
 
 
 class _JobProgress:
-    """Which job it is, and how far it is when there is something new to tell: on standard error, on a terminal always
-    on one line. Left by Ctrl-C, the job goes on."""
+    """Reports a bulk operation's ID and progress on standard error, overwriting one line on a terminal.
 
-    def __init__(self, verb: str, world: CliEnv) -> None:
-        self._past_tense = verb
-        self._job: Any = None  # nothing was answered yet
-        self._can_overwrite = world.is_interactive() and world.is_terminal()
+    As a context manager, it turns Ctrl-C into a message that explains whether the operation continues.
+    """
+
+    def __init__(self, past_tense: str, env: CliEnv) -> None:
+        self._past_tense = past_tense
+        self._job: Any = None  # None until the broker first responds.
+        self._can_overwrite = env.is_interactive() and env.is_terminal()
         self._is_drawn = False
 
     def __call__(self, job: Any) -> None:
-        known, self._job = self._job, job
+        previous, self._job = self._job, job
         if job.finished:
             return
-        if known is None and is_tracked_by_broker(job):
+        if previous is None and is_tracked_by_broker(job):
             print_message(f"started bulk operation {job.operation}")
-        if job.done == (0 if known is None else known.done):
+        if job.done == (0 if previous is None else previous.done):
             return
         text = f"{self._past_tense} {job.done:,} so far"
         if self._can_overwrite:
@@ -368,7 +385,7 @@ class _JobProgress:
 
 
 def is_tracked_by_broker(job: Any) -> bool:
-    """It is listed there. Older ones do part of the work, or leave it to the client."""
+    """Return whether ``tq jobs`` lists the operation. Older brokers leave some or all of the work to the client."""
     return job.started_at is not None
 
 

@@ -1,4 +1,4 @@
-"""``tq run-again``: an ended task once more, as a new one."""
+"""``tq run-again``: rerun a finished task as a new task."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.cli.output.steps import fetch_steps
 POSITIONS_SHOWN: Final = 10
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("run-again", short_help="Rerun a finished task as a new task.")(run_again)
 
 
@@ -41,29 +41,39 @@ def run_again(
     Example: tq run-again 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90 --from send
     """
     with connect(context, common) as client:
-        full = filters.resolve_id(client, id)
-        made = client.run_again(full, None if step is None else _resolve_step_key(fetch_steps(client, full), step))
+        task_id = filters.resolve_id(client, id)
+        new_task = client.run_again(
+            task_id, None if step is None else _resolve_step_key(fetch_steps(client, task_id), step)
+        )
         if common.output is Format.TABLE:
-            echo(made.id)
+            echo(new_task.id)
         else:
-            render.print_document(render.to_json(made), common.output)
+            render.print_document(render.to_json(new_task), common.output)
 
 
-def _resolve_step_key(steps: list[Any], said: str) -> str:
-    """A place counts before a name: ``gpt-4.1`` is known as ``1``, too. Raises BadParameter."""
-    found = [place for place in range(1, len(steps) + 1) if said == str(place)]
-    found = found or [place for place, step in enumerate(steps, 1) if said in (*_get_step_names(step), step.key)]
-    if len(found) == 1:
-        return str(steps[found[0] - 1].key)
-    if found:
-        places = ", ".join(map(str, found[:POSITIONS_SHOWN])) + (" …" if len(found) > POSITIONS_SHOWN else "")
+def _resolve_step_key(steps: list[Any], selector: str) -> str:
+    """Return the key of the step with this position, name or key. Raises ``BadParameter`` unless exactly one matches.
+
+    A position takes precedence, because the short name of a step such as ``gpt-4.1`` is also a number.
+    """
+    matches = [position for position in range(1, len(steps) + 1) if selector == str(position)]
+    matches = matches or [
+        position for position, step in enumerate(steps, 1) if selector in (*_get_step_names(step), step.key)
+    ]
+    if len(matches) == 1:
+        return str(steps[matches[0] - 1].key)
+    if matches:
+        positions = ", ".join(map(str, matches[:POSITIONS_SHOWN])) + (" …" if len(matches) > POSITIONS_SHOWN else "")
         raise typer.BadParameter(
-            f"the task has {len(found)} steps named {said!r}. Select one by its position: {places}", param_hint="--from"
+            f"the task has {len(matches)} steps named {selector!r}. Select one by its position: {positions}",
+            param_hint="--from",
         )
     names = ", ".join(dict.fromkeys(step.name for step in steps))
-    raise typer.BadParameter(f"the task has no step {said!r}. Its steps are: {names or 'none'}", param_hint="--from")
+    raise typer.BadParameter(
+        f"the task has no step {selector!r}. Its steps are: {names or 'none'}", param_hint="--from"
+    )
 
 
 def _get_step_names(step: Any) -> tuple[str, str]:
-    """``Shop.send`` is known as ``send``, too."""
+    """Return a step's full and short names, such as ``Shop.send`` and ``send``."""
     return step.name, step.name.rpartition(".")[2]

@@ -1,4 +1,4 @@
-"""``tq stats``: what a node has counted."""
+"""``tq stats``: show a node's counters and metrics."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tq.cli.output import render
 from tq.cli.output.watch import fetch_and_print
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("stats", short_help="Show a node's counters and metrics.")(stats)
 
 
@@ -38,26 +38,26 @@ def stats(
 
     Example: tq stats --output json
     """
-    here = get_env(context)
+    env = get_env(context)
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
         fetch_and_print(
-            here, common.output, every_s, client.stats, render.to_json,
-            lambda found, lines_max: _print_stats(here, flatten(render.to_json(found)), lines_max),
+            env, common.output, every_s, client.stats, render.to_json,
+            lambda values, lines_max: _print_stats(env, flatten(render.to_json(values)), lines_max),
         )  # fmt: skip
 
 
-def _print_stats(here: CliEnv, found: dict[str, Any], lines_max: int | None) -> None:
-    if not here.is_terminal():
-        render.print_record(here, Format.TABLE, found)
+def _print_stats(env: CliEnv, values: dict[str, Any], lines_max: int | None) -> None:
+    if not env.is_terminal():
+        render.print_record(env, Format.TABLE, values)
         return
     from tq.cli.output.stats_help import describe_stat
 
     rows = [
         {"name": name, "value": _format_value(name, value), "description": describe_stat(name)}
-        for name, value in found.items()
+        for name, value in values.items()
     ]
-    render.print_rows(here, Format.TABLE, rows, ("name", "value", "description"), lines_max=lines_max)
+    render.print_rows(env, Format.TABLE, rows, ("name", "value", "description"), lines_max=lines_max)
 
 
 def _format_value(name: str, value: Any) -> str:
@@ -69,16 +69,18 @@ def _format_value(name: str, value: Any) -> str:
 
 
 def flatten(value: dict[str, Any], prefix: str = "") -> dict[str, Any]:
-    """``{"a": {"b": 1}}`` as ``{"a.b": 1}``; so are the counts of events, ``["a", "b", 1]``.
-    Buckets are left out: they are for programs."""
-    found: dict[str, Any] = {}
+    """Flatten nested statistics to dotted names, such as ``{"a": {"b": 1}}`` to ``{"a.b": 1}``.
+
+    Event counts become ``events.QUEUE.KIND``. Histogram buckets are omitted, and appear only in JSON and YAML.
+    """
+    flat: dict[str, Any] = {}
     for name, item in value.items():
         if isinstance(item, dict):
-            found.update(flatten(item, f"{prefix}{name}."))
+            flat.update(flatten(item, f"{prefix}{name}."))
         elif name == "events":
-            found.update({f"events.{queue}.{kind}": count for queue, kind, count in item})
+            flat.update({f"events.{queue}.{kind}": count for queue, kind, count in item})
         elif name == "buckets":
             continue
         else:
-            found[prefix + name] = item
-    return found
+            flat[prefix + name] = item
+    return flat

@@ -1,4 +1,4 @@
-"""``tq stream``: what a task hands out while it runs."""
+"""``tq stream``: print the partial results of a running task."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tq.client.operations.streams import Part
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("stream", short_help="Stream the partial results of a running task.")(stream)
 
 
@@ -30,25 +30,26 @@ def stream(context: typer.Context, id: filters.Id, common: CommonOptions = DEFAU
     Example: tq stream 0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90
     """
     with connect(context, common) as client:
-        full = filters.resolve_id(client, id)
-        page, last = None, "\n"
+        task_id = filters.resolve_id(client, id)
+        page, last_text = None, "\n"
         while page is None or page.end is None:
-            page = client.streamed(full, page)
+            page = client.streamed(task_id, page)
             for part in page.parts:
                 if common.output is not Format.TABLE:
                     render.print_json_line(render.to_json(part))
                 elif text := _format_part(part):
-                    echo(last := text, nl=False)
-    if not last.endswith("\n"):
+                    echo(last_text := text, nl=False)
+    if not last_text.endswith("\n"):
         echo()
     print_message(f"the task finished: {page.end}")
 
 
 def _format_part(part: Part) -> str:
+    """Return a JSON string's content unchanged, and any other value as a line of its own."""
     if part.content_type == payload.JSON:
         try:
             value = json.loads(part.data)
-        except (ValueError, RecursionError):  # it is not what it says
+        except (ValueError, RecursionError):  # The content type is wrong, so show the raw data.
             value = None
         if isinstance(value, str):
             return value

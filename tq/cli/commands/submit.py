@@ -1,4 +1,4 @@
-"""``tq submit``."""
+"""``tq submit``: submit a task and optionally wait for its result."""
 
 from __future__ import annotations
 
@@ -35,9 +35,10 @@ if TYPE_CHECKING:
     from tq.client.specs import After
 
 EXPLAIN_AFTER_S = 3.0
+"""How long ``--wait`` waits before it prints why the task has not finished."""
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("submit", short_help="Submit a task.")(submit)
 
 
@@ -94,7 +95,7 @@ def submit(
             autocompletion=completion.make_choice_completer("high", "normal", "low"),
         ),
     ] = None,
-    said: Any = None,
+    field_values: Any = None,
     wait: Annotated[
         bool,
         typer.Option(
@@ -121,14 +122,14 @@ def submit(
 
     Example: tq submit --type report --delay 10m --payload @month.json
     """
-    if said["delay"] is not None and said["not_before"] is not None:
+    if field_values["delay"] is not None and field_values["not_before"] is not None:
         raise typer.BadParameter("--delay and --not-before cannot be combined")
     now = get_env(context).now()
     fields = {
         "tags": [],
         "headers": {},
         **omit_none(priority=_parse_priority(priority)),
-        **parse_fields(FIELDS, said, _build_parsers(now)),
+        **parse_fields(FIELDS, field_values, _build_parsers(now)),
     }
     completion.check_name("--type", type)
     if queue is not None:
@@ -136,59 +137,63 @@ def submit(
     wait_s = times.parse_duration("--wait-timeout", wait_timeout)
     if fields.get("not_before", now) < now:
         print_message("--not-before is in the past, so the task can start immediately")
-    sent = payloads.read_payload(payload, type, said["content_type"])
-    declared = None if app is None else app_lookup.validate_submission(app, type, sent.data, said["content_type"] or "")
-    ends_s = min(filter(None, (fields.get("deadline"), fields.get("expires_in"))), default=None)
-    if ends_s is not None and ends_s <= fields.get("delay", 0.0):
+    task_payload = payloads.read_payload(payload, type, field_values["content_type"])
+    declared_queue = (
+        None
+        if app is None
+        else app_lookup.validate_submission(app, type, task_payload.data, field_values["content_type"] or "")
+    )
+    time_limit_s = min(filter(None, (fields.get("deadline"), fields.get("expires_in"))), default=None)
+    if time_limit_s is not None and time_limit_s <= fields.get("delay", 0.0):
         print_message(
             "the task will never start, because --delay is at least as long as its --deadline or --expires-in"
         )
-    has_key = bool(said["id"] or said["idempotency_key"])
+    has_key = bool(field_values["id"] or field_values["idempotency_key"])
     with connect(context, common) as client:
         try:
-            # A repeat must be the same task, whoever works at that moment.
-            place = completion.choose_queue(client, type, queue or declared, can_reroute=not has_key)
-            done = client.submit(type, sent.data, queue=place.queue, **fields)
+            # A repeated submission with a key must use the same queue, whichever workers are connected.
+            choice = completion.choose_queue(client, type, queue or declared_queue, can_reroute=not has_key)
+            submitted = client.submit(type, task_payload.data, queue=choice.queue, **fields)
         except KeyboardInterrupt:
-            key = (
+            repeat_advice = (
                 "It is safe to run the same command again"
                 if has_key
                 else "Running the command again may create a duplicate. Use --id or --idempotency-key to prevent that"
             )
             print_message(
-                f"interrupted before a broker responded, so the task may or may not have been submitted. {key}"
+                f"interrupted before a broker responded, so the task may or may not have been submitted. {repeat_advice}"
             )
             raise typer.Exit(EXIT_INTERRUPTED) from None
-        if done.outcome != "created":
-            print_message(f"{done.outcome}: task {done.id} is {done.state}")
-        elif place.notice and not said["promise"]:
-            print_message(place.notice)
-        if sent.warning and declared is None:
-            print_message(sent.warning)
+        if submitted.outcome != "created":
+            print_message(f"{submitted.outcome}: task {submitted.id} is {submitted.state}")
+        elif choice.notice and not field_values["promise"]:
+            print_message(choice.notice)
+        if task_payload.warning and declared_queue is None:
+            print_message(task_payload.warning)
         if wait or wait_s is not None:
             if common.verbose:
-                print_message(f"submitted {done.id}. Waiting for it to finish")
+                print_message(f"submitted {submitted.id}. Waiting for it to finish")
             try:
-                info = _wait(client, done.id, wait_s)
+                info = _wait(client, submitted.id, wait_s)
             except KeyboardInterrupt:
                 print_message(
-                    f"stopped waiting. The task was not cancelled. Follow it with `tq status {done.id} --watch`"
+                    f"stopped waiting. The task was not cancelled. Follow it with `tq status {submitted.id} --watch`"
                 )
                 raise typer.Exit(EXIT_INTERRUPTED) from None
             _print_outcome(context, common.output, info)
             return
         try:
             if common.output is Format.TABLE:
-                echo(done.id)
+                echo(submitted.id)
             else:
-                render.print_document(render.to_json(done), common.output)
-        except OSError:  # whoever runs this again should know
-            print_message(f"the task was submitted with ID {done.id}")
+                render.print_document(render.to_json(submitted), common.output)
+        except OSError:  # Report the submission, so that the user does not repeat it.
+            print_message(f"the task was submitted with ID {submitted.id}")
             raise
 
 
 def _parse_priority(text: str | None) -> int | None:
-    """A number, or the name of a band. Raises BadParameter."""
+    """Parse a number, or ``high``, ``normal`` or ``low``. Raises ``BadParameter``."""
     from tq.client.specs import Priority
 
     if text is None:
@@ -205,7 +210,7 @@ def _parse_priority(text: str | None) -> int | None:
 
 
 def _build_parsers(now: float) -> dict[str, Callable[[Any], Any]]:
-    """Of fields that are more than one text or duration."""
+    """Return the parsers for the task options that are not plain strings or durations."""
     from tq.client.specs import Retry
 
     return {
@@ -219,45 +224,45 @@ def _build_parsers(now: float) -> dict[str, Callable[[Any], Any]]:
 
 
 def _parse_dependencies(texts: list[str]) -> list[After]:
-    """Raises BadParameter."""
+    """Parse ``--after`` values of the form ``ID`` or ``ID:CONDITION``."""
     from tq.client.specs import After
 
-    found = []
+    dependencies = []
     for text in texts:
         id, _, on = text.partition(":")
         if on not in ("", "success", "failure", "done"):
             raise typer.BadParameter(f"{text!r} must have the form ID, ID:failure or ID:done", param_hint="--after")
-        found.append(After(strip_id(id), on or "success"))  # type: ignore[arg-type]
-    return found
+        dependencies.append(After(strip_id(id), on or "success"))  # type: ignore[arg-type]
+    return dependencies
 
 
 def _parse_headers(texts: list[str]) -> dict[str, str]:
-    """Raises BadParameter."""
-    found: dict[str, str] = {}
+    """Parse ``--header`` values of the form ``NAME=VALUE``."""
+    headers: dict[str, str] = {}
     for text in texts:
         name, equals, value = text.partition("=")
         if not equals or not name:
             raise typer.BadParameter(f"{text!r} must have the form NAME=VALUE", param_hint="--header")
-        if name in found:
+        if name in headers:
             raise typer.BadParameter(
                 f"the header {name!r} is given twice, but can have only one value", param_hint="--header"
             )
-        found[name] = value
-    return found
+        headers[name] = value
+    return headers
 
 
 def _wait(client: Any, id: str, wait_s: float | None) -> Any:
-    """Who waits for longer than a moment is told what for: it may be for a worker that nobody has started.
+    """Wait for a task to finish. Raises ``WaitTimeout`` after ``wait_s`` seconds.
 
-    Raises WaitTimeout.
+    After a few seconds, this prints why the task has not finished, because no worker may have been started.
     """
     if wait_s is not None and wait_s <= EXPLAIN_AFTER_S:
         return client.wait(id, wait_s)
     try:
         return client.wait(id, EXPLAIN_AFTER_S)
     except WaitTimeout:
-        found = client.explain(id)
-        print_message(hyphenate_ids(found.why))
+        explanation = client.explain(id)
+        print_message(hyphenate_ids(explanation.why))
     if wait_s is None:
         return client.wait(id, None)
     try:
@@ -269,7 +274,7 @@ def _wait(client: Any, id: str, wait_s: float | None) -> Any:
 
 
 def _print_outcome(context: typer.Context, output: Format, info: Any) -> None:
-    """Print the end of a task that was waited for. The result alone is the answer, so that it can be piped."""
+    """Print a finished task's result, or exit with its error. Only the result goes to standard output."""
     if output is not Format.TABLE:
         render.print_document(render.to_json(info), output)
     elif info.state == "completed" and info.result:

@@ -1,4 +1,4 @@
-"""``tq status``, ``tq list``: tasks."""
+"""``tq status`` and ``tq list``: show tasks."""
 
 from __future__ import annotations
 
@@ -61,12 +61,12 @@ STATUS_FIELDS = (
     "payload", "result", "error",
 )  # fmt: skip
 CELERY_FIELDS = ("arguments", "celery_state", "retries", "eta", "sent_by", "celery_group", "chord", "chain")
-"""In place of the message that Celery has sent."""
+"""The fields that replace the raw payload of a Celery task."""
 LEADER_TIMEOUT_S = 2.0
 ATTEMPT_COLUMNS = ("attempt", "outcome", "ended_at", "took", "error", "worker", "fence")
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("status", short_help="Show a task's state, result and attempts.")(status)
     app.command("list", short_help="List and filter tasks.")(list_tasks)
 
@@ -94,18 +94,18 @@ def status(
         if watch:
             _watch(get_env(context), client, filters.resolve_id(client, id), common.output)
         else:
-            full = filters.resolve_id(client, id)
+            task_id = filters.resolve_id(client, id)
             _print_task(
                 get_env(context),
                 common.output,
-                _fetch_task(client, full),
-                steps.fetch_steps(client, full),
+                _fetch_task(client, task_id),
+                steps.fetch_steps(client, task_id),
                 common.verbose,
             )
 
 
 def _fetch_task(client: Any, id: str) -> Any:
-    """With its progress, which the leader alone knows; without, if there is none that answers soon."""
+    """Fetch a task with its progress, which only the leader has. Omit the progress if no leader responds soon."""
     info = client.get(id)
     if info.state == "running" and not info.progress_known:
         try:
@@ -115,75 +115,76 @@ def _fetch_task(client: Any, id: str) -> Any:
     return info
 
 
-def _watch(here: CliEnv, client: Any, id: str, output: Format) -> None:
-    """The task as it is, then its events, until it ends."""
-    with client.events(id, timeout=IDLE_CHECK_S) as happened:
-        info = client.get(id)  # behind the subscription, so that no change falls between
-        _print_state_change(here, output, info)
+def _watch(env: CliEnv, client: Any, id: str, output: Format) -> None:
+    """Print the task's current state and each change, until it finishes."""
+    with client.events(id, timeout=IDLE_CHECK_S) as events:
+        info = client.get(id)  # Read after subscribing, so that no change is missed.
+        _print_state_change(env, output, info)
         if info.ended:
             return
-        for event in follow_events(happened, lambda: client.get(id, parts=0)):
+        for event in follow_events(events, lambda: client.get(id, parts=0)):
             if event.index <= info.index:
                 continue
             info = client.get(id, min_index=event.index)
-            _print_state_change(here, output, info)
+            _print_state_change(env, output, info)
             if info.ended:
                 return
 
 
-def _print_state_change(here: CliEnv, output: Format, info: Any) -> None:
+def _print_state_change(env: CliEnv, output: Format, info: Any) -> None:
     row = render.to_json(info)
     if output is not Format.TABLE:
         render.print_json_line(row)
         return
-    when = info.ended_at or info.started_at or info.created_at
-    at = "" if when is None else times.format_timestamp(when)
+    changed_at = info.ended_at or info.started_at or info.created_at
+    timestamp = "" if changed_at is None else times.format_timestamp(changed_at)
     error = f"{info.error[0]}: {info.error[1]}" if info.error and info.state != "completed" else ""
-    state = render.colourize(here, f"{info.state:<9}", render.STATE_COLOURS.get(info.state))
-    far = f"attempt {info.attempt}" if info.members is None else groups.format_members(info.members)
-    told_of = [at, state, far, *map(escape_line, (info.reason or "", info.worker or "", error))]
-    render.print_styled(here, "  ".join(part for part in told_of if part))
+    state = render.colourize(env, f"{info.state:<9}", render.STATE_COLOURS.get(info.state))
+    progress = f"attempt {info.attempt}" if info.members is None else groups.format_members(info.members)
+    parts = [timestamp, state, progress, *map(escape_line, (info.reason or "", info.worker or "", error))]
+    render.print_styled(env, "  ".join(part for part in parts if part))
 
 
-def _print_task(here: CliEnv, output: Format, info: Any, remembered: list[Any], verbose: bool) -> None:
+def _print_task(env: CliEnv, output: Format, info: Any, task_steps: list[Any], verbose: bool) -> None:
+    """Print a task or group with its attempts and steps, in the format for the current output."""
     row = render.to_json(info)
-    if remembered:
-        row["steps"] = render.to_json(remembered)
+    if task_steps:
+        row["steps"] = render.to_json(task_steps)
     if output is not Format.TABLE:
         render.print_document(row, output)
         return
     if info.members is not None:
-        groups.print_group(here, info, row)
+        groups.print_group(env, info, row)
         return
     row["error"] = None if not info.error else ": ".join(part for part in info.error[:2] if part)
     if info.celery is not None:
         row |= _build_celery_fields(info)
-    if here.is_terminal():
-        _print_for_terminal(here, info, row, verbose)
-        steps.print_steps(here, remembered, info.ended_at)
+    if env.is_terminal():
+        _print_for_terminal(env, info, row, verbose)
+        steps.print_steps(env, task_steps, info.ended_at)
         return
-    render.print_record(here, output, row, _select_fields(info))
+    render.print_record(env, output, row, _select_fields(info))
     for attempt in row["history"]:
         parts = [
             f"{name} {render.format_cell(name, attempt[name])}" for name in attempt if name != "error" and attempt[name]
         ]
         echo_fields("past", *parts)
     _print_errors(info, verbose)
-    steps.print_steps(here, remembered, info.ended_at)
+    steps.print_steps(env, task_steps, info.ended_at)
 
 
 def _select_fields(info: Any) -> tuple[str, ...]:
     if info.celery is None:
         return STATUS_FIELDS
-    at = STATUS_FIELDS.index("payload")
-    return (*STATUS_FIELDS[:at], *CELERY_FIELDS, *STATUS_FIELDS[at + 1 :])
+    index = STATUS_FIELDS.index("payload")
+    return (*STATUS_FIELDS[:index], *CELERY_FIELDS, *STATUS_FIELDS[index + 1 :])
 
 
 def _build_celery_fields(info: Any) -> dict[str, Any]:
-    """Its words and numbers, where tq has others."""
+    """Return the fields that show a Celery task with Celery's own state and retry count."""
     celery = info.celery
     return {
-        "attempt": info.attempt if info.attempt > 1 else None,  # its worker was lost, or gave it back
+        "attempt": info.attempt if info.attempt > 1 else None,  # Above 1 only if a worker lost or released the task.
         "attempts_max": None,
         "celery_state": celery.state,
         "retries": celery.retries,
@@ -205,32 +206,32 @@ def _print_errors(info: Any, verbose: bool) -> None:
                     echo_line(f"  | {line}")
 
 
-def _print_for_terminal(here: CliEnv, info: Any, row: dict[str, Any], verbose: bool) -> None:
-    """For people: what goes together stands together."""
+def _print_for_terminal(env: CliEnv, info: Any, row: dict[str, Any], verbose: bool) -> None:
+    """Print a task's fields, a table of its attempts and, if ``verbose``, their tracebacks."""
     if info.attempt and info.attempts_max and info.celery is None:
         row["attempt"] = f"{info.attempt} of {info.attempts_max}"
     row["attempts_max"] = None
     if not verbose:
-        row["fence"] = None  # for who writes handlers or looks into a log
+        row["fence"] = None  # The fencing token matters only for debugging.
     if info.progress is not None:
         row["progress"] = format_progress(info.progress)
-    render.print_record(here, Format.TABLE, row, _select_fields(info))
+    render.print_record(env, Format.TABLE, row, _select_fields(info))
     if not info.history:
         return
-    render.print_styled(here)
-    past = [
+    render.print_styled(env)
+    attempt_rows = [
         {**render.to_json(attempt), "took": _format_duration(attempt), "error": _format_error(attempt)}
         for attempt in info.history
     ]
-    render.print_rows(here, Format.TABLE, past, ATTEMPT_COLUMNS if verbose else ATTEMPT_COLUMNS[:-1])
+    render.print_rows(env, Format.TABLE, attempt_rows, ATTEMPT_COLUMNS if verbose else ATTEMPT_COLUMNS[:-1])
     for attempt in info.history:
         if verbose and attempt.error and len(attempt.error) > 2 and attempt.error[2]:
-            render.print_styled(here, f"\nattempt {attempt.attempt}:\n{sanitize(attempt.error[2].rstrip())}")
+            render.print_styled(env, f"\nattempt {attempt.attempt}:\n{sanitize(attempt.error[2].rstrip())}")
 
 
 def _format_duration(attempt: Any) -> str:
-    known = attempt.started_at is not None and attempt.ended_at is not None
-    return times.format_duration(attempt.ended_at - attempt.started_at) if known else ""
+    has_times = attempt.started_at is not None and attempt.ended_at is not None
+    return times.format_duration(attempt.ended_at - attempt.started_at) if has_times else ""
 
 
 def _format_error(attempt: Any) -> str:
@@ -238,7 +239,7 @@ def _format_error(attempt: Any) -> str:
 
 
 def format_progress(progress: Any) -> str:
-    """``3 of 10 (30 %): resizing``"""
+    """Format a progress report, such as ``3 of 10 (30 %): resizing``."""
     text = f"{progress.done:g}"
     if progress.total:
         text += f" of {progress.total:g} ({100 * progress.done / progress.total:.0f} %)"
@@ -252,7 +253,7 @@ def format_progress(progress: Any) -> str:
 @filters.with_filter_options
 def list_tasks(
     context: typer.Context,
-    given: filters.FilterOptions = filters.NO_FILTER,
+    task_filter: filters.FilterOptions = filters.NO_FILTER,
     oldest: Annotated[bool, typer.Option("--oldest", help="List the oldest tasks first.")] = False,
     limit: filters.Limit = 100,
     cursor: Annotated[
@@ -277,33 +278,35 @@ def list_tasks(
 
     Example: tq list --payload ana --since 7d
     """
-    here = get_env(context)
+    env = get_env(context)
     every_s = parse_watch_interval(watch, every)
-    place = _decode_cursor(cursor)
+    start_cursor = _decode_cursor(cursor)
     count = limit or 100
-    more = {"oldest_first": True} if oldest else {}
-    if here.is_terminal() or common.output is not Format.TABLE:
-        more["arguments"] = True
+    extra_arguments = {"oldest_first": True} if oldest else {}
+    if env.is_terminal() or common.output is not Format.TABLE:
+        extra_arguments["arguments"] = True
     with connect(context, common) as client:
 
-        def ask() -> _TaskList:
-            return _fetch_tasks(client, given.to_client_arguments(here) | more, count, place, common.timeout)
+        def fetch() -> _TaskList:
+            return _fetch_tasks(
+                client, task_filter.to_client_arguments(env) | extra_arguments, count, start_cursor, common.timeout
+            )
 
-        def draw(found: _TaskList, lines_max: int | None) -> None:
-            if here.is_terminal():
-                _add_errors(client, found.rows[: lines_max or ERRORS_MAX])
-            _print_list(here, given, found, lines_max)
+        def draw(task_list: _TaskList, lines_max: int | None) -> None:
+            if env.is_terminal():
+                _add_errors(client, task_list.rows[: lines_max or ERRORS_MAX])
+            _print_list(env, task_filter, task_list, lines_max)
 
-        found = fetch_and_print(here, common.output, every_s, ask, lambda found: found.rows, draw)
-        if not found.rows:
-            filters.warn_unknown_names(client, given.queue, given.type)
-    if found.cursor is not None:
-        cursor = base64.urlsafe_b64encode(found.cursor).decode().rstrip("=")
-        print_message(f"showing the first {len(found.rows)}. To see more, raise --limit or pass --cursor {cursor}")
+        task_list = fetch_and_print(env, common.output, every_s, fetch, lambda task_list: task_list.rows, draw)
+        if not task_list.rows:
+            filters.warn_unknown_names(client, task_filter.queue, task_filter.type)
+    if task_list.cursor is not None:
+        cursor = base64.urlsafe_b64encode(task_list.cursor).decode().rstrip("=")
+        print_message(f"showing the first {len(task_list.rows)}. To see more, raise --limit or pass --cursor {cursor}")
 
 
 class _TaskList:
-    """rows: as JSON has them. cursor: there may be more."""
+    """The tasks to list, as JSON rows, and the cursor of the next page if there may be one."""
 
     def __init__(self, rows: list[dict[str, Any]], cursor: bytes | None) -> None:
         self.rows = rows
@@ -311,7 +314,7 @@ class _TaskList:
 
 
 def _fetch_tasks(client: Any, fields: dict[str, Any], limit: int, cursor: bytes | None, timeout: float) -> _TaskList:
-    """Pages may be short, so on until there are enough."""
+    """Fetch up to ``limit`` tasks. This may take several requests, because the broker can return short pages."""
     rows: list[dict[str, Any]] = []
     while True:
         page = client.list(limit=min(limit - len(rows), PAGE_MAX), cursor=cursor, timeout=timeout, **fields)
@@ -323,30 +326,32 @@ def _fetch_tasks(client: Any, fields: dict[str, Any], limit: int, cursor: bytes 
 
 PAGE_MAX = 1_000
 ERRORS_MAX = 1_000
-"""Each is a request."""
+"""The maximum number of rows to fetch an error for. Each one costs a request."""
 PART_RESULT = 2
-"""What has the last error, and for a dead task nothing else."""
+"""The ``parts`` flag that selects a task's result and last error."""
 
 
 def _add_errors(client: Any, rows: list[dict[str, Any]]) -> None:
-    """Lists come without errors, and of dead tasks that is what one wants to see."""
+    """Fetch the last error of each dead task, because list responses do not include errors."""
     for row in rows:
         if row["state"] == "dead" and not row["error"]:
             try:
                 error = client.get(row["id"], parts=PART_RESULT).error
-            except NotFound:  # purged meanwhile
+            except NotFound:  # The task was purged after it was listed.
                 continue
             row["error"] = render.format_short_error(error)
 
 
-def _print_list(here: CliEnv, given: filters.FilterOptions, found: _TaskList, lines_max: int | None) -> None:
-    if not found.rows:
-        if not here.is_terminal():
-            render.print_rows(here, Format.TABLE, [], LIST_PIPE_COLUMNS)
-        what = f" with {given}" if str(given) else ""
-        print_message(f"there are no tasks{what}" + ("" if what else ". Submit one with `tq submit --type TYPE`"))
+def _print_list(env: CliEnv, task_filter: filters.FilterOptions, task_list: _TaskList, lines_max: int | None) -> None:
+    if not task_list.rows:
+        if not env.is_terminal():
+            render.print_rows(env, Format.TABLE, [], LIST_PIPE_COLUMNS)
+        filter_note = f" with {task_filter}" if str(task_filter) else ""
+        print_message(
+            f"there are no tasks{filter_note}" + ("" if filter_note else ". Submit one with `tq submit --type TYPE`")
+        )
         return
-    render.print_rows(here, Format.TABLE, found.rows, LIST_PIPE_COLUMNS, LIST_TERMINAL_COLUMNS, lines_max)
+    render.print_rows(env, Format.TABLE, task_list.rows, LIST_PIPE_COLUMNS, LIST_TERMINAL_COLUMNS, lines_max)
 
 
 def _decode_cursor(text: str | None) -> bytes | None:

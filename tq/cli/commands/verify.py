@@ -1,4 +1,4 @@
-"""``tq verify``: does this tq keep its promises in a bad world?"""
+"""``tq verify``: check tq's guarantees on simulated clusters with random faults."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ RUNS_DEFAULT = 20
 CLUSTER_SIZES = (3, 5, 7)
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("verify", short_help="Test tq's guarantees on simulated clusters.")(run)
 
 
@@ -114,6 +114,7 @@ def run(
 
 
 def _iter_seeds(first: int, runs: int | None, minutes: float | None, clock: Clock) -> Iterator[int]:
+    """Yield consecutive seeds, for a number of runs or until ``minutes`` have passed. At least one is yielded."""
     if minutes is None:
         yield from range(first, first + (runs or RUNS_DEFAULT))
         return
@@ -125,10 +126,10 @@ def _iter_seeds(first: int, runs: int | None, minutes: float | None, clock: Cloc
 
 
 class _Progress:
-    """One line that counts, where somebody looks."""
+    """A progress line that is updated after each run, if the output is a terminal."""
 
-    def __init__(self, world: CliEnv) -> None:
-        self._is_terminal = world.is_terminal()
+    def __init__(self, env: CliEnv) -> None:
+        self._is_terminal = env.is_terminal()
         self._is_drawn = False
 
     def __call__(self, tally: Tally) -> None:
@@ -146,36 +147,34 @@ class _Progress:
             print_message("")
 
 
-def _print_report(here: CliEnv, tally: Tally) -> None:
+def _print_report(env: CliEnv, tally: Tally) -> None:
     from tq.sim.verify import CHECKS
 
-    last = tally.first_seed + max(0, tally.runs - 1)
+    last_seed = tally.first_seed + max(0, tally.runs - 1)
     clusters = f"{tally.runs} cluster{'' if tally.runs == 1 else 's'} of {tally.nodes} nodes"
-    took = f"{times.format_duration(tally.wall_ms / 1000)} ({times.format_duration(tally.simulated_ms / 1000)} of simulated time)"
-    _print_row(here, "runs", f"{clusters}, seeds {tally.first_seed} to {last}, in {took}")
+    duration = f"{times.format_duration(tally.wall_ms / 1000)} ({times.format_duration(tally.simulated_ms / 1000)} of simulated time)"
+    _print_row(env, "runs", f"{clusters}, seeds {tally.first_seed} to {last_seed}, in {duration}")
     _print_row(
-        here, "work", f"{tally.tasks:,} tasks submitted, {tally.answers:,} responses, {tally.events:,} events received"
+        env, "work", f"{tally.tasks:,} tasks submitted, {tally.answers:,} responses, {tally.events:,} events received"
     )
     faults = sorted(tally.faults.items(), key=lambda item: -item[1])
-    _print_row(here, "faults", ", ".join(f"{count} {name}" for name, count in faults) or "none")
-    _print_row(here, "recovery", f"{tally.leaders:,} leaders elected, {tally.snapshots:,} snapshots installed")
-    for at, check in enumerate(CHECKS):
-        _print_row(here, "" if at else "checked", check)
+    _print_row(env, "faults", ", ".join(f"{count} {name}" for name, count in faults) or "none")
+    _print_row(env, "recovery", f"{tally.leaders:,} leaders elected, {tally.snapshots:,} snapshots installed")
+    for index, check in enumerate(CHECKS):
+        _print_row(env, "" if index else "checked", check)
     failure = tally.failure
     if failure is None:
-        _print_row(
-            here, "verdict", f"{render.colourize(here, 'passed', 'green', bold=True)}: no guarantee was violated"
-        )
-        _print_row(here, "repeat", tally.repeat)
+        _print_row(env, "verdict", f"{render.colourize(env, 'passed', 'green', bold=True)}: no guarantee was violated")
+        _print_row(env, "repeat", tally.repeat)
         return
-    _print_row(here, "verdict", f"{render.colourize(here, 'FAILED', 'red', bold=True)} with seed {failure.seed}:")
+    _print_row(env, "verdict", f"{render.colourize(env, 'FAILED', 'red', bold=True)} with seed {failure.seed}:")
     for line in f"{failure.message}\n{failure.log}".splitlines():
-        _print_row(here, "", line)
-    _print_row(here, "repeat", failure.repeat)
+        _print_row(env, "", line)
+    _print_row(env, "repeat", failure.repeat)
 
 
 TITLE_CELLS = 10
 
 
-def _print_row(here: CliEnv, title: str, text: str) -> None:
-    render.print_wrapped(here, f"{title:<{TITLE_CELLS}}{text}", TITLE_CELLS)
+def _print_row(env: CliEnv, title: str, text: str) -> None:
+    render.print_wrapped(env, f"{title:<{TITLE_CELLS}}{text}", TITLE_CELLS)

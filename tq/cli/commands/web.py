@@ -1,4 +1,4 @@
-"""``tq web``: the web UI and the HTTP API, as a process of their own."""
+"""``tq web``: serve the web UI and the HTTP API in a separate process."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tq.errors import ConfigError
 DEFAULT_ADDRESS = f"127.0.0.1:{limits.PORT_HTTP}"
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("web", short_help="Serve the web UI and the HTTP API.")(web)
 
 
@@ -161,7 +161,7 @@ def web(
         split_commas(http.origins),
         split_commas(http.proxies),
     )
-    if inherited:  # by the broker that has started this, whose they stay
+    if inherited:  # The parent broker opened these sockets and keeps them open.
         listeners = [socket.socket(fileno=number) for number in inherited]
     elif listen:
         listeners = [_open_listener(listen)]
@@ -172,6 +172,7 @@ def web(
 
 
 def _check_tls_files(cert_file: Path | None, key_file: Path | None, options: str) -> tuple[str, str] | None:
+    """Return the certificate and key paths, or None if neither is set. Raises ``BadParameter`` if only one is."""
     if cert_file is None and key_file is None:
         return None
     if cert_file is None or key_file is None:
@@ -180,7 +181,7 @@ def _check_tls_files(cert_file: Path | None, key_file: Path | None, options: str
 
 
 def _open_listener(address: str) -> socket.socket:
-    """Raises ConfigError: it cannot be used."""
+    """Listen on ``address``. Raises ``ConfigError`` if it is invalid or unavailable."""
     from tq.config import parse_address
 
     try:

@@ -1,4 +1,4 @@
-"""``tq worker``: run handlers."""
+"""``tq worker``: run a worker."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.cli.numbers import make_integer_parser
 from tq.cli.options import app_path, completion
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     app.command("worker", short_help="Run a worker that executes your tasks.")(run)
 
 
@@ -127,10 +127,10 @@ def run(
     if log_format.lower() == "json":
         log_setup.redirect_output_to_json()
     addresses = brokers or brokers_default()
-    parse(addresses)  # a slip is told before the module is loaded
-    are_said = is_on_command_line(context, "brokers")
-    if are_said:
-        os.environ["TQ_BROKERS"] = addresses  # for apps that have none of their own, in child processes too
+    parse(addresses)  # Report an invalid address before the slow import of the app.
+    are_brokers_explicit = is_on_command_line(context, "brokers")
+    if are_brokers_explicit:
+        os.environ["TQ_BROKERS"] = addresses  # For apps without their own address, also in child processes.
     access = get_env(context).access
     _export_access_options(access)
     target = app_path.resolve_app_path(module)
@@ -140,7 +140,7 @@ def run(
     options = WorkerOptions(
         target,
         brokers=addresses,
-        has_explicit_brokers=are_said,
+        has_explicit_brokers=are_brokers_explicit,
         concurrency=concurrency,
         queues=None if queues is None else list(dict.fromkeys(filter(None, map(str.strip, queues.split(","))))),
         name=name,
@@ -157,7 +157,7 @@ def run(
 
 
 def _export_access_options(access: Mapping[str, Any]) -> None:
-    """To child processes, whose apps look into the environment."""
+    """Put the API key and CA file in the environment, so that apps in child processes use them too."""
     key = access.get("api_key")
     if key is not None:
         os.environ.pop("TQ_API_KEY", None)

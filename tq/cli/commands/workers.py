@@ -1,4 +1,4 @@
-"""``tq workers``: who works."""
+"""``tq workers``: list connected workers, or shut one down."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TERMINAL_COLUMNS = ("name", "busy", "queues", "types", "heard_at", "draining", "
 WIDE_COLUMNS = (*TERMINAL_COLUMNS, "opened_at", "version", "revision", "app_version")
 
 
-def add(app: typer.Typer) -> None:
+def register(app: typer.Typer) -> None:
     group = typer.Typer(rich_markup_mode=None, invoke_without_command=True)
     group.callback()(workers)
     group.command("list", hidden=True)(workers)
@@ -55,12 +55,12 @@ def workers(
     """
     if not should_list(context):
         return
-    here = get_env(context)
+    env = get_env(context)
     every_s = parse_watch_interval(watch, every)
     with connect(context, common) as client:
         fetch_and_print(
-            here, common.output, every_s, client.workers, lambda found: [render.to_json(worker) for worker in found],
-            lambda found, lines_max: _print_workers(here, [render.to_json(worker) for worker in found], lines_max, wide),
+            env, common.output, every_s, client.workers, lambda worker_infos: [render.to_json(worker) for worker in worker_infos],
+            lambda worker_infos, lines_max: _print_workers(env, [render.to_json(worker) for worker in worker_infos], lines_max, wide),
         )  # fmt: skip
 
 
@@ -84,18 +84,18 @@ def drain(
         render.print_document({"name": name, "sessions": sessions}, common.output)
 
 
-def _print_workers(here: CliEnv, found: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
-    rows = [_build_row(row) for row in found]
-    if rows or not here.is_terminal():
+def _print_workers(env: CliEnv, worker_infos: list[dict[str, Any]], lines_max: int | None, wide: bool) -> None:
+    rows = [_build_row(row) for row in worker_infos]
+    if rows or not env.is_terminal():
         render.print_rows(
-            here, Format.TABLE, rows, PIPE_COLUMNS, WIDE_COLUMNS if wide else TERMINAL_COLUMNS, lines_max, wide=wide
+            env, Format.TABLE, rows, PIPE_COLUMNS, WIDE_COLUMNS if wide else TERMINAL_COLUMNS, lines_max, wide=wide
         )
     if not rows:
         print_message("no workers are connected. Start one with `tq worker MODULE`")
 
 
 def _build_row(worker: dict[str, Any]) -> dict[str, Any]:
-    """What it says of itself beside what the broker knows, and both in words."""
+    """Merge the broker's record of a worker with the worker's own reports, and format the values."""
     row = {**worker.get("info", {}), **worker.get("stats", {}), **worker}
     slots = row.get("slots")
     row["busy"] = f"{row['running']}/{slots}" if slots is not None else str(row["running"])

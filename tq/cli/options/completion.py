@@ -1,7 +1,7 @@
-"""Names that the cluster knows: what the shell completes, and what is near to a name that nobody has.
+"""Looks up names in the cluster, for shell completion, typo warnings and choosing a task's queue.
 
-A queue needs no birth: it may be paused, set or served before its first task. So a name that nobody knows is no error,
-but it is said, with the nearest one that somebody knows: mostly it is a slip.
+Queues are created implicitly: one can be paused, configured or served before its first task. An unknown name is
+therefore not an error. It is usually a typo, though, so commands warn about it and suggest the closest known name.
 """
 
 from __future__ import annotations
@@ -18,27 +18,27 @@ from tq.errors import BrokerUnavailable, TqError
 from tq.util.suggest import describe_similar_work, find_closest, find_similar_types
 
 LOOKUP_TIMEOUT_S = 2.0
-"""So long a submit waits to learn who would take its task."""
+"""How long ``tq submit`` waits for the list of workers."""
 COMPLETION_TIMEOUT_S = 0.4
-"""So long a request for the shell's completion may take; it makes two at most, and a person waits for them."""
+"""The timeout of each completion request. A completion makes at most two, while the user waits."""
 RECENT_TASKS_MAX = 200
-"""The newest: their types are offered beside those that workers have."""
+"""The number of recent tasks whose types are offered in addition to the workers' types."""
 DEFAULT_QUEUE = "default"
 
 Names = Iterable[str]
 
 
-# ---- who knows what ------------------------------------------------------------------------------------
+# ---- name lookups --------------------------------------------------------------------------------------
 
 
 def list_queues(client: Any) -> Names:
-    """Those with tasks or settings, and those that workers serve."""
+    """Yield the names of queues that have tasks, settings or workers."""
     yield from (queue.name for queue in client.queues())
     yield from (name for worker in client.workers() for name in worker.queues)
 
 
 def list_types(client: Any) -> Names:
-    """Those that workers have handlers for, and those of the newest tasks."""
+    """Yield the task types of connected workers and of recent tasks."""
     yield from (name for worker in client.workers() for name in worker.types)
     yield from (info.type for info in client.list(limit=RECENT_TASKS_MAX).tasks)
 
@@ -52,70 +52,73 @@ def list_nodes(client: Any) -> Names:
 
 
 def list_new_nodes(client: Any) -> Names:
-    """That wait to be added."""
-    return (new["id"] for node in client.cluster_status()["nodes"] for new in node.get("newcomers") or ())
+    """Return the IDs of nodes that are waiting to be added."""
+    return (newcomer["id"] for node in client.cluster_status()["nodes"] for newcomer in node.get("newcomers") or ())
 
 
-# ---- a name that nobody has ----------------------------------------------------------------------------
+# ---- unknown names -------------------------------------------------------------------------------------
 
 
 def check_queue_known(client: Any, queue: str) -> str:
-    """What to say of a queue without tasks, settings and workers; nothing where somebody knows it."""
-    known = {DEFAULT_QUEUE}
+    """Return a warning if a queue has no tasks, settings or workers, and otherwise an empty string."""
+    known_names = {DEFAULT_QUEUE}
     for name in list_queues(client):
         if name == queue:
             return ""
-        known.add(name)
-    if queue in known:
+        known_names.add(name)
+    if queue in known_names:
         return ""
-    near = find_closest(queue, known)
-    hint = f". Did you mean {near[0]!r}?" if near else ""
+    similar = find_closest(queue, known_names)
+    hint = f". Did you mean {similar[0]!r}?" if similar else ""
     return f"queue {queue!r} has no tasks, settings or workers{hint}"
 
 
 def check_type_known(client: Any, type: str) -> str:
-    """The same for a type."""
+    """Return a warning if no worker or recent task has this type, and otherwise an empty string."""
     names = sorted(set(list_types(client)))
     if type in names:
         return ""
-    near = find_similar_types(type, names)
+    similar = find_similar_types(type, names)
     return f"no connected worker or recent task has the task type {type!r}" + (
-        f". Did you mean {near[0]!r}?" if near else ""
+        f". Did you mean {similar[0]!r}?" if similar else ""
     )
 
 
 @attrs.frozen
 class QueueChoice:
-    """The queue that a task goes to, and what the person should know of it; empty: a worker takes it from there."""
+    """The queue to submit a task to, and a notice for the user if it was rerouted or has no worker."""
 
     queue: str
     notice: str = ""
 
 
 def choose_queue(client: Any, type: str, queue: str | None, *, can_reroute: bool) -> QueueChoice:
-    """Where workers look for this type. queue: the one that was named, if one was.
-    is_free: another than ``default`` may be taken.
+    """Choose the queue for a submission, preferring one from which a worker takes this task type.
 
-    Workers that cannot be asked now are no reason to submit nothing.
+    If the workers cannot be listed, the task still goes to the requested or default queue.
+
+    Args:
+        queue: The queue that the user requested, if any. It is always used.
+        can_reroute: Whether a queue other than ``default`` may be chosen if none was requested.
     """
     chosen = queue or DEFAULT_QUEUE
     try:
-        found = client.workers(timeout=LOOKUP_TIMEOUT_S)
+        workers = client.workers(timeout=LOOKUP_TIMEOUT_S)
     except BrokerUnavailable as error:
         if not error.detail.get("sent"):
             raise
         return QueueChoice(chosen)
     except TqError:
         return QueueChoice(chosen)
-    served = list(dict.fromkeys(name for worker in found if type in worker.types for name in worker.queues))
-    if chosen in served:
+    served_queues = list(dict.fromkeys(name for worker in workers if type in worker.types for name in worker.queues))
+    if chosen in served_queues:
         return QueueChoice(chosen)
-    if queue is None and served and can_reroute:
-        chosen = served[0] if len(served) == 1 else _find_recent_queue(client, type, served)
+    if queue is None and served_queues and can_reroute:
+        chosen = served_queues[0] if len(served_queues) == 1 else _find_recent_queue(client, type, served_queues)
         return QueueChoice(
             chosen, f"submitted to queue {chosen}, because the workers that run {type} take tasks from that queue"
         )
-    hint = describe_similar_work(found, type)
+    hint = describe_similar_work(workers, type)
     return QueueChoice(
         chosen,
         f"the task will stay pending, because no connected worker takes {type} from queue {chosen}"
@@ -123,17 +126,17 @@ def choose_queue(client: Any, type: str, queue: str | None, *, can_reroute: bool
     )
 
 
-def _find_recent_queue(client: Any, type: str, served: list[str]) -> str:
-    """Where the newest task of this type went, if workers look there; else the first that they look at."""
+def _find_recent_queue(client: Any, type: str, served_queues: list[str]) -> str:
+    """Return the queue of the newest task of this type if it is served, and otherwise the first served queue."""
     try:
         newest = [info.queue for info in client.list(type=type, limit=1, timeout=LOOKUP_TIMEOUT_S).tasks]
     except TqError:
         newest = []
-    return next((name for name in newest if name in served), served[0])
+    return next((name for name in newest if name in served_queues), served_queues[0])
 
 
 def check_name(option: str, text: str) -> None:
-    """Of a queue or a type that may be new. Raises BadParameter, naming the option."""
+    """Raise ``BadParameter`` for ``option`` if a name is empty or too long."""
     if not 1 <= len(text) <= limits.NAME_CHARS_MAX:
         raise typer.BadParameter(
             f"the name {text[:20]!r} has {len(text)} characters, but must have 1 to {limits.NAME_CHARS_MAX}",
@@ -145,44 +148,45 @@ def check_name(option: str, text: str) -> None:
 
 
 def make_completer(
-    names: Callable[[Any], Names], *, is_list: bool = False
+    list_names: Callable[[Any], Names], *, is_list: bool = False
 ) -> Callable[[typer.Context, str], list[str]]:
-    """For ``autocompletion``: the names that begin so; none, and no word, if no broker answers soon.
+    """Return a Typer ``autocompletion`` callback for names in the cluster.
 
-    is_list: they may follow each other, with commas.
+    The callback silently offers nothing if no broker responds quickly. With ``is_list``, it completes the last item of
+    a comma-separated list.
     """
 
     def complete(context: typer.Context, incomplete: str) -> list[str]:
-        head, comma, begun = incomplete.rpartition(",") if is_list else ("", "", incomplete)
-        here = context.find_root().obj or CliEnv()
+        head, comma, prefix = incomplete.rpartition(",") if is_list else ("", "", incomplete)
+        env = context.find_root().obj or CliEnv()
         try:
-            with here.client_factory(_get_brokers(context), COMPLETION_TIMEOUT_S) as client:
-                found = sorted(set(names(client)))
+            with env.client_factory(_get_brokers(context), COMPLETION_TIMEOUT_S) as client:
+                candidates = sorted(set(list_names(client)))
         except TqError:
             return []
-        given = set(head.split(","))
+        already_listed = set(head.split(","))
         return [
             head + comma + name
-            for name in found
-            if name.startswith(begun) and name not in given and _is_shell_safe(name)
+            for name in candidates
+            if name.startswith(prefix) and name not in already_listed and _is_shell_safe(name)
         ]
 
     return complete
 
 
 def _get_brokers(context: typer.Context) -> str | None:
-    """As they are typed on this line, or of the environment."""
-    found = context.params.get("brokers")
-    return None if found is None else str(found)
+    """Return the broker addresses from the command line being completed, or from the environment."""
+    brokers = context.params.get("brokers")
+    return None if brokers is None else str(brokers)
 
 
 def _is_shell_safe(name: str) -> bool:
-    """A shell would take others apart."""
-    return name.isprintable() and not any(mark in name for mark in " \"'`$\\;&|<>()*?!#~")
+    """Return whether a shell would treat ``name`` as one literal word."""
+    return name.isprintable() and not any(char in name for char in " \"'`$\\;&|<>()*?!#~")
 
 
 def make_choice_completer(*names: str) -> Callable[[str], list[str]]:
-    """For ``autocompletion``: of a few words that are known by themselves."""
+    """Return a Typer ``autocompletion`` callback for a fixed set of words."""
 
     def complete(incomplete: str) -> list[str]:
         return [name for name in names if name.startswith(incomplete)]
@@ -195,5 +199,5 @@ LOG_FORMATS = make_choice_completer("text", "json")
 
 
 def complete_files(incomplete: str) -> list[str]:
-    """For ``autocompletion``: nothing of ours, and then shells complete names of files."""
+    """Offer no completions, which makes the shell fall back to file names."""
     return []

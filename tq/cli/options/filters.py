@@ -1,7 +1,7 @@
-"""Which tasks a command means: by id, or by a filter. The same options for ``list``, ``retry`` and ``purge``.
+"""Selects tasks by ID or by filter options, for ``tq list``, ``retry``, ``purge`` and ``cancel``.
 
-All that is given must be met; ``--state`` may be repeated, and names groups too. What is asked of the end of a task
-(``--ended-since``, ``--older-than`` ...) is met by ended tasks only.
+A task must match all given options. ``--state`` can be repeated and also accepts state groups. Options about the finish
+time (``--ended-since``, ``--older-than``) match only finished tasks.
 """
 
 from __future__ import annotations
@@ -32,9 +32,8 @@ AMBIGUOUS_SHOWN_MAX = 5
 STATES_AND_GROUPS = (*STATE_NAMES, *STATE_GROUPS)
 
 
-def _complete_state(begun: str) -> list[str]:
-    """For the shell's completion."""
-    return [name for name in STATES_AND_GROUPS if name.startswith(begun)]
+def _complete_state(prefix: str) -> list[str]:
+    return [name for name in STATES_AND_GROUPS if name.startswith(prefix)]
 
 
 Ids = Annotated[list[str], typer.Argument(metavar="ID", help="Task IDs, or unique ID prefixes.")]
@@ -147,7 +146,7 @@ Limit = Annotated[
 TIME_FIELDS = {
     "since": "created_since", "until": "created_until", "ended_since": "ended_since", "older_than": "ended_until",
 }  # fmt: skip
-"""Options that are moments, and what the client calls them."""
+"""The client's filter argument for each time option."""
 
 
 def _format_flag(name: str) -> str:
@@ -156,7 +155,7 @@ def _format_flag(name: str) -> str:
 
 @attrs.frozen
 class FilterOptions:
-    """The filter as it was typed. An attribute is an option of each command that is ``filtered``."""
+    """The filter options as the user typed them. Each attribute is one option."""
 
     state: States = None
     type: Type = None
@@ -172,9 +171,12 @@ class FilterOptions:
     ended_since: EndedSince = None
     older_than: OlderThan = None
 
-    def to_client_arguments(self, world: CliEnv) -> dict[str, Any]:
-        """As the client takes it. Raises BadParameter: a time or a state is none."""
-        now = world.now()
+    def to_client_arguments(self, env: CliEnv) -> dict[str, Any]:
+        """Convert the options to the client's filter arguments.
+
+        Raises ``BadParameter`` for an invalid time or state.
+        """
+        now = env.now()
         states = [name.strip().lower() for text in self.state or [] for name in text.split(",") if name.strip()]
         for name in states:
             if name not in STATES_AND_GROUPS:
@@ -201,13 +203,17 @@ class FilterOptions:
         return {name: value for name, value in values.items() if value is not None}
 
     def with_time_zones(self) -> FilterOptions:
-        """With its zone in each moment, so that it is the same one whenever it is looked at. Raises BadParameter."""
-        given = {name: getattr(self, name) for name in TIME_FIELDS if getattr(self, name) is not None}
-        zoned: dict[str, Any] = {name: times.add_time_zone(_format_flag(name), text) for name, text in given.items()}
+        """Return a copy whose local timestamps have an explicit UTC offset, so that ``--watch`` interprets them only
+        once.
+        """
+        time_options = {name: getattr(self, name) for name in TIME_FIELDS if getattr(self, name) is not None}
+        zoned: dict[str, Any] = {
+            name: times.add_time_zone(_format_flag(name), text) for name, text in time_options.items()
+        }
         return attrs.evolve(self, **zoned)
 
     def __str__(self) -> str:
-        """As one would type it, without the dashes."""
+        """Format the filter like command-line options, without the dashes."""
         parts = []
         for field in attrs.fields(FilterOptions):
             value = getattr(self, field.name)
@@ -220,24 +226,26 @@ NO_FILTER = FilterOptions()
 
 
 def with_filter_options(command: Callable[..., T]) -> Callable[..., T]:
-    """In place of its parameter ``given``, the command gets the options of ``Given``, and hands it what was typed."""
+    """Decorate a command so that its ``task_filter`` parameter is built from the options of ``FilterOptions``."""
     signature = inspect.signature(command, eval_str=True)
     options = build_parameters(FilterOptions)
     parameters: list[inspect.Parameter] = []
     for parameter in signature.parameters.values():
-        parameters += options if parameter.name == "given" else [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)]
+        parameters += (
+            options if parameter.name == "task_filter" else [parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)]
+        )
 
     @functools.wraps(command)
     def run(**values: Any) -> T:
-        given = FilterOptions(**{option.name: values.pop(option.name) for option in options})
-        return command(given=given.with_time_zones(), **values)
+        task_filter = FilterOptions(**{option.name: values.pop(option.name) for option in options})
+        return command(task_filter=task_filter.with_time_zones(), **values)
 
     run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
     return run
 
 
 def warn_unknown_names(client: Any, queue: str | None, type: str | None = None) -> None:
-    """Behind an answer without tasks: that nobody knows this queue or type, if that is so."""
+    """Warn if the queue or task type is unknown to the cluster. Call this when a filter matched no tasks."""
     for text in (
         completion.check_queue_known(client, queue) if queue else "",
         completion.check_type_known(client, type) if type else "",
@@ -247,20 +255,21 @@ def warn_unknown_names(client: Any, queue: str | None, type: str | None = None) 
 
 
 def resolve_ids(client: Any, texts: list[str]) -> list[str]:
-    """Several may stand in one text, as a list in JSON or a column has them."""
+    """Resolve task IDs and prefixes. One argument may contain several, such as a pasted JSON list or column."""
     parts = [(text, [part for part in re.split(r"[\s,;]+", text) if strip_id(part)]) for text in texts]
-    return [resolve_id(client, part) for text, found in parts for part in found or [text]]
+    return [resolve_id(client, part) for text, items in parts for part in items or [text]]
 
 
 def strip_id(text: str) -> str:
-    """Without what is copied along with an id: blanks, quotes, commas, brackets."""
+    """Remove the white space, quotes, commas and brackets that are often copied along with an ID."""
     return text.strip(" \t\r\n\xa0\"'`,;()[]{}<>“”‘’")
 
 
 def resolve_id(client: Any, text: str) -> str:
-    """The id that begins so, if there is one alone. Raises NotFound.
+    """Expand a unique ID prefix to a full task ID. A full ID is returned without a lookup.
 
-    A whole id is not looked up. Raises BadParameter: it is no id at all.
+    Raises ``BadParameter`` if ``text`` is malformed and ``NotFound`` if no task matches. Exits with a list of
+    candidates if several match.
     """
     text = strip_id(text)
     digits = text.replace("-", "").lower()
@@ -270,31 +279,34 @@ def resolve_id(client: Any, text: str) -> str:
         )
     if len(digits) == ID_DIGITS:
         return text
-    found = client.list(id_prefix=text, limit=AMBIGUOUS_SHOWN_MAX + 1).tasks
-    if len(found) > 1:
-        shown = "".join(f"\n  {info.id}  {info.state}  {info.type}" for info in found[:AMBIGUOUS_SHOWN_MAX])
-        more = "\n  ..." if len(found) > AMBIGUOUS_SHOWN_MAX else ""
-        fail(f"the prefix {text!r} matches several tasks. Use a longer prefix:{shown}{more}")
-    if not found:
+    matches = client.list(id_prefix=text, limit=AMBIGUOUS_SHOWN_MAX + 1).tasks
+    if len(matches) > 1:
+        listing = "".join(f"\n  {info.id}  {info.state}  {info.type}" for info in matches[:AMBIGUOUS_SHOWN_MAX])
+        ellipsis = "\n  ..." if len(matches) > AMBIGUOUS_SHOWN_MAX else ""
+        fail(f"the prefix {text!r} matches several tasks. Use a longer prefix:{listing}{ellipsis}")
+    if not matches:
         raise NotFound(f"no task ID starts with {text}. The task was purged or never existed")
-    return str(found[0].id)
+    return str(matches[0].id)
 
 
-def reject_filter(given: FilterOptions, limit: int | None) -> None:
-    if str(given) or limit is not None:
+def reject_filter(task_filter: FilterOptions, limit: int | None) -> None:
+    """Raise ``BadParameter`` if filter options or ``--limit`` were passed together with task IDs."""
+    if str(task_filter) or limit is not None:
         raise typer.BadParameter("task IDs cannot be combined with filter options or --limit")
 
 
-def require_filter(given: FilterOptions) -> None:
-    """Raises BadParameter: there is none, or one that would be met by more than was
-    meant, as with a variable that is not set."""
+def require_filter(task_filter: FilterOptions) -> None:
+    """Raise ``BadParameter`` if there is no filter, or if an option is empty.
+
+    An empty value usually comes from an unset shell variable, and would match more tasks than intended.
+    """
     for field in attrs.fields(FilterOptions):
-        value = getattr(given, field.name)
+        value = getattr(task_filter, field.name)
         if value is not None and not "".join(value).strip(" ,"):
             raise typer.BadParameter(
                 "the value is empty. To match any value, omit the option", param_hint=_format_flag(field.name)
             )
-    if not str(given):
+    if not str(task_filter):
         raise typer.BadParameter(
             "no tasks were selected. Pass task IDs, or filter options such as --state dead --queue NAME"
         )

@@ -1,5 +1,4 @@
-"""Options of the command line out of the records of what may be said (``task_options.py``,
-``model/admin_options.py``)."""
+"""Generates command-line options from the field definitions in ``task_options.py`` and ``admin_options.py``."""
 
 from __future__ import annotations
 
@@ -20,38 +19,41 @@ def format_flag(field: Field) -> str:
 
 
 def _build_parameter(field: Field) -> inspect.Parameter:
+    """Return the function parameter from which Typer creates the option for ``field``."""
     name = format_flag(field)[2:].replace("-", "_")
     if isinstance(field.form, Flag):
         annotation = Annotated[bool, typer.Option(format_flag(field), help=field.help)]
         return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=False, annotation=annotation)
-    value, default, is_whole = field.metavar, field.default, field.metavar == "N"
+    metavar, default, is_integer = field.metavar, field.default, field.metavar == "N"
     if isinstance(field.form, Choice):
-        value, default = "|".join(field.form.choices), field.form.choices[0]
-    kind = int if is_whole else list[str] if field.is_repeatable else str
+        metavar, default = "|".join(field.form.choices), field.form.choices[0]
+    value_type = int if is_integer else list[str] if field.is_repeatable else str
     option = typer.Option(
-        format_flag(field), metavar=value, help=field.help, parser=make_integer_parser(1) if is_whole else None
+        format_flag(field), metavar=metavar, help=field.help, parser=make_integer_parser(1) if is_integer else None
     )
     return inspect.Parameter(
-        name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind | None, option]
+        name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[value_type | None, option]
     )
 
 
 def with_fields(fields: Iterable[Field]) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """In place of its parameter ``said``, a command gets an option for each of ``fields``, and what was typed by the
-    name of its field."""
+    """Decorate a command so that it has an option for each field.
+
+    The command receives their values in its ``field_values`` parameter, keyed by field name.
+    """
     options = {field.name: _build_parameter(field) for field in fields}
 
     def wrap(command: Callable[..., None]) -> Callable[..., None]:
         signature = inspect.signature(command, eval_str=True)
         parameters: list[inspect.Parameter] = []
         for parameter in signature.parameters.values():
-            own = parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)
-            parameters += options.values() if parameter.name == "said" else [own]
+            keyword_parameter = parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)
+            parameters += options.values() if parameter.name == "field_values" else [keyword_parameter]
 
         @functools.wraps(command)
         def run(**values: Any) -> None:
-            said = {name: values.pop(option.name) for name, option in options.items()}
-            command(said=said, **values)
+            field_values = {name: values.pop(option.name) for name, option in options.items()}
+            command(field_values=field_values, **values)
 
         run.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
         return run
@@ -60,20 +62,25 @@ def with_fields(fields: Iterable[Field]) -> Callable[[Callable[..., None]], Call
 
 
 def parse_fields(
-    fields: Iterable[Field], said: Mapping[str, Any], readers: Mapping[str, Callable[[Any], Any]] = {}, now: float = 0.0
+    fields: Iterable[Field],
+    field_values: Mapping[str, Any],
+    parsers: Mapping[str, Callable[[Any], Any]] = {},
+    now: float = 0.0,
 ) -> dict[str, Any]:
-    """What was typed, as the client takes it. readers: of fields that are more than one text or time. Raises
-    BadParameter."""
-    found = {}
+    """Convert the options that were set to keyword arguments for the client. Raises ``BadParameter``.
+
+    ``parsers`` holds custom parsers by field name. Other durations and times are parsed according to the field's type.
+    """
+    arguments = {}
     for field in fields:
-        value = said[field.name]
+        value = field_values[field.name]
         if value is None or value is False or value == []:
             continue
-        if field.name in readers:
-            value = readers[field.name](value)
+        if field.name in parsers:
+            value = parsers[field.name](value)
         elif isinstance(field.form, Duration):
             value = times.parse_duration(format_flag(field), value)
         elif isinstance(field.form, Timestamp):
             value = times.parse_future_time(format_flag(field), value, now)
-        found[field.name] = value
-    return found
+        arguments[field.name] = value
+    return arguments

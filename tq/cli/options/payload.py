@@ -1,7 +1,7 @@
-"""The payload of ``tq submit``: where it comes from, and what is wrong with it for the task that it is meant for.
+"""Reads a payload from an argument, a file or standard input, and warns if its task is likely to reject it.
 
-Handlers of other languages take any bytes, so nothing is refused here for its content; it is said. Tasks of
-``@app.task`` take a JSON object with their arguments, and have a name with a point in it, ``module.function``.
+Handlers can accept any bytes, so a payload is never rejected for its content. Tasks defined with ``@app.task`` expect a
+JSON object of arguments, and are recognized by the dot in their name (``module.function``).
 """
 
 from __future__ import annotations
@@ -18,31 +18,31 @@ from tq.cli.console import print_message
 
 JSON = "application/json"
 BYTE_ORDER_MARKS = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
-"""Byte-order marks: of UTF-8, as Windows writes it, and of UTF-16."""
+"""The byte-order marks of UTF-8 (which Windows programs write) and UTF-16."""
 
 
 @attrs.frozen
 class Payload:
-    """data: as it is sent. doubt: why its task may refuse it; empty: nothing is known against it."""
+    """The bytes to send, and a warning if the task is likely to reject them."""
 
     data: bytes
     warning: str = ""
 
 
 def read_payload(text: str, type: str, content_type: str | None) -> Payload:
-    """TEXT, @FILE or -, as it was typed: bytes that are no text are sent as they are."""
+    """Read a payload given as ``TEXT``, ``@FILE`` or ``-``. Bytes that are not valid text are sent unchanged."""
     data = _read_bytes(text)
     if text.startswith("@") and not data:
         return Payload(data, f"{text[1:]} is empty, so the task has an empty payload")
     if content_type is not None and content_type.partition(";")[0].strip().lower() != JSON:
         return Payload(data)
     data = _strip_bom(data)
-    wrong = _describe_json_error(data)
-    if not wrong:
+    problem = _describe_json_error(data)
+    if not problem:
         is_object = data.lstrip().startswith(b"{") or not data
         if is_object or not _is_python_task(type):
             return Payload(data)
-        wrong = "is valid JSON, but not an object of arguments"
+        problem = "is valid JSON, but not an object of arguments"
     if text[:1] not in ("@", "-") and os.path.isfile(text):
         return Payload(
             data,
@@ -51,15 +51,15 @@ def read_payload(text: str, type: str, content_type: str | None) -> Payload:
     if content_type is None and not _is_python_task(type) and data.lstrip()[:1] not in (b"{", b"["):
         return Payload(data)
     example = """ such as '{"name": "value"}'""" if _is_python_task(type) else ""
-    return Payload(data, f"the payload {wrong}, so {type} may reject it. Pass JSON{example}, or set --content-type")
+    return Payload(data, f"the payload {problem}, so {type} may reject it. Pass JSON{example}, or set --content-type")
 
 
 def read_json(text: str) -> bytes:
-    """TEXT, @FILE or -, as it was typed, which must be JSON. The same value gives the same bytes."""
+    """Read JSON given as ``TEXT``, ``@FILE`` or ``-``, and re-encode it without white space. Exits if it is invalid."""
     data = _strip_bom(_read_bytes(text))
-    wrong = _describe_json_error(data) if data else "is empty"
-    if wrong:
-        fail(f"the promise's value {wrong}. Pass JSON, with strings in double quotes, such as '\"yes\"'", EXIT_USAGE)
+    problem = _describe_json_error(data) if data else "is empty"
+    if problem:
+        fail(f"the promise's value {problem}. Pass JSON, with strings in double quotes, such as '\"yes\"'", EXIT_USAGE)
     return json.dumps(json.loads(data), ensure_ascii=False, separators=(",", ":")).encode()
 
 
@@ -73,19 +73,19 @@ def _read_bytes(text: str) -> bytes:
     if text != "-" and not text.startswith("@"):
         try:
             return text.encode()
-        except UnicodeEncodeError:  # the shell had bytes that are no text
+        except UnicodeEncodeError:  # The shell passed bytes that are not valid text.
             return os.fsencode(text)
     if text == "-" and sys.stdin.isatty():
         print_message("reading the payload from standard input. Press Ctrl-D on an empty line to finish")
     try:
         return sys.stdin.buffer.read() if text == "-" else Path(text[1:]).expanduser().read_bytes()
-    except (OSError, ValueError, RuntimeError) as error:  # RuntimeError: ~nobody
+    except (OSError, ValueError, RuntimeError) as error:  # RuntimeError means an unknown ~user.
         source = "standard input" if text == "-" else text[1:]
         fail(f"cannot read the payload from {source}: {getattr(error, 'strerror', None) or error}")
 
 
 def _strip_bom(data: bytes) -> bytes:
-    """JSON that a program of Windows has saved, as readers of JSON want it; all else stays as it is."""
+    """Convert JSON with a byte-order mark to plain UTF-8. Return any other data unchanged."""
     if not data.startswith(BYTE_ORDER_MARKS):
         return data
     from tq.util.user_files import decode_text
@@ -99,11 +99,11 @@ def _strip_bom(data: bytes) -> bytes:
 
 
 def _reject_constant(name: str) -> None:
-    raise ValueError(name)  # NaN and Infinity are Python's own
+    raise ValueError(name)  # Python accepts NaN and Infinity, but JSON does not.
 
 
 def _describe_json_error(data: bytes) -> str:
-    """What is wrong; empty: it is JSON, or nothing."""
+    """Return why ``data`` is not valid JSON, or an empty string if it is valid or empty."""
     if not data:
         return ""
     try:
@@ -113,8 +113,8 @@ def _describe_json_error(data: bytes) -> str:
     except json.JSONDecodeError as error:
         from tq.config import find_confusable
 
-        if found := find_confusable(data.decode()[error.pos : error.pos + 1]):
-            return f"is not valid JSON (it contains {found})"
+        if character := find_confusable(data.decode()[error.pos : error.pos + 1]):
+            return f"is not valid JSON (it contains {character})"
         return f"is not valid JSON ({error.msg}, line {error.lineno}, column {error.colno})"
     except (ValueError, RecursionError):
         return "cannot be parsed as JSON"

@@ -1,4 +1,4 @@
-"""What became of tasks that were changed by their ids."""
+"""Prints the outcome of retrying, purging or cancelling tasks by ID."""
 
 from __future__ import annotations
 
@@ -12,22 +12,23 @@ from tq.cli.console import print_message
 from tq.cli.output import render
 
 
-def print_results(world: CliEnv, output: Format, changed: Iterable[Any]) -> None:
-    """State of each id; exit code 1 if one was refused."""
-    rows = [render.to_json(change) for change in changed]
-    print_result_rows(world, output, rows)
+def print_results(env: CliEnv, output: Format, results: Iterable[Any]) -> None:
+    """Print each task's new state. Exits with code 1 if any change was rejected."""
+    rows = [render.to_json(change) for change in results]
+    print_result_rows(env, output, rows)
 
 
-def print_result_rows(world: CliEnv, output: Format, rows: list[dict[str, Any]]) -> None:
-    failed = [row for row in rows if row["error"] is not None]
-    done = rows if output is not Format.TABLE else [row for row in rows if row["error"] is None]
-    if done or not world.is_terminal():
-        render.print_rows(world, output, done, ("id", "state"))
-    for row in failed:
+def print_result_rows(env: CliEnv, output: Format, rows: list[dict[str, Any]]) -> None:
+    """Print the rows as results, and the rejections as messages. Exits with code 1 if there are any rejections."""
+    rejected = [row for row in rows if row["error"] is not None]
+    printed = rows if output is not Format.TABLE else [row for row in rows if row["error"] is None]
+    if printed or not env.is_terminal():
+        render.print_rows(env, output, printed, ("id", "state"))
+    for row in rejected:
         print_rejection(row["id"], row["error"]["message"])
-    if failed:
+    if rejected:
         raise typer.Exit(EXIT_FAILED)
 
 
-def print_rejection(id: str, why: str) -> None:
-    print_message(f"tq: {id}: {hyphenate_ids(why)}")
+def print_rejection(id: str, reason: str) -> None:
+    print_message(f"tq: {id}: {hyphenate_ids(reason)}")

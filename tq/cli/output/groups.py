@@ -1,4 +1,4 @@
-"""A group where a task may stand, as ``tq status`` shows it."""
+"""Shows a group in ``tq status`` and ``tq explain``, which accept group IDs as well as task IDs."""
 
 from __future__ import annotations
 
@@ -12,15 +12,16 @@ FIELDS = (
     "id", "name", "state", "cancelling", "reason", "members", "open", "group", "queues", "created_at", "ended_at"
 )  # fmt: skip
 SUMMARY_COUNTS = frozenset({"total", "failed"})
+"""The entries of a group's member counts that are totals rather than states."""
 
 
-def print_group(here: CliEnv, info: Any, row: dict[str, Any]) -> None:
-    shown = {**row, **row["more"], "name": info.type, "members": format_members(info.members)}
-    render.print_record(here, Format.TABLE, shown, FIELDS)
+def print_group(env: CliEnv, info: Any, row: dict[str, Any]) -> None:
+    record = {**row, **row["more"], "name": info.type, "members": format_members(info.members)}
+    render.print_record(env, Format.TABLE, record, FIELDS)
 
 
 def format_members(members: dict[str, int]) -> str:
-    """``10: 7 completed, 2 pending, 1 dead``"""
+    """Format member counts by state, such as ``10: 7 completed, 2 pending, 1 dead``."""
     names = [
         *reversed(STATE_NAMES),
         *[name for name in members if name not in STATE_NAMES and name not in SUMMARY_COUNTS],
@@ -30,19 +31,20 @@ def format_members(members: dict[str, int]) -> str:
 
 
 def suggest_next_steps(facts: dict[str, Any]) -> list[str]:
+    """Return advice on what the user can do about the group, with the commands to run."""
     id = facts["id"]
     match facts["state"]:
         case "running":
-            first = facts.get("waits_for")
+            members = facts.get("waits_for")
             return [
-                *([f"run `tq explain {first[0][0]}` to check the first unfinished member"] if first else []),
+                *([f"run `tq explain {members[0][0]}` to check the first unfinished member"] if members else []),
                 f"to cancel all members, run `tq cancel {id}`",
             ]
         case "completed":
             return []
-    first = facts.get("failed_members")
+    members = facts.get("failed_members")
     return [
-        *([f"run `tq explain {first[0][0]}` to check the first member that did not complete"] if first else []),
+        *([f"run `tq explain {members[0][0]}` to check the first member that did not complete"] if members else []),
         f"run `tq retry {id}` to retry the members that did not complete, followed by the tasks that depend on the "
         "group",
     ]

@@ -1,4 +1,4 @@
-"""What each number of ``tq stats`` counts, in a few words. ``*`` is a name: of a queue, a node or a table."""
+"""Short descriptions of the values that ``tq stats`` shows."""
 
 from __future__ import annotations
 
@@ -94,10 +94,10 @@ DESCRIPTIONS = {
     "store.readers": "open read transactions, such as for snapshots",
     "store.readers_ended": "read transactions aborted by a store resize",
 }  # fmt: skip
-"""The first that fits."""
+"""Descriptions by name pattern. ``*`` matches a queue, node or table name, and the first match wins."""
 _PATTERNS = [(re.compile(re.escape(pattern).replace(r"\*", ".*")), text) for pattern, text in DESCRIPTIONS.items()]
 
 
 def describe_stat(name: str) -> str:
-    """Empty for what a newer node has."""
+    """Return a statistic's description, or an empty string for an unknown one from a newer broker."""
     return next((text for pattern, text in _PATTERNS if pattern.fullmatch(name)), "")

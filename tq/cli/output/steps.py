@@ -1,4 +1,4 @@
-"""``tq status``: what a task remembers of its run."""
+"""Fetches and prints a durable task's step history for ``tq status``."""
 
 from __future__ import annotations
 
@@ -14,34 +14,34 @@ STEP_COLUMNS: Final = ("step", "result", "took", "started_at", "tasks", "undo")
 
 
 def fetch_steps(client: Any, id: str) -> list[Any]:
-    """Empty of most tasks, and where the broker is too old to remember any."""
+    """Fetch all of a task's steps. Returns none for a task without steps, or from a broker too old to store them."""
     from tq.client.operations.steps import merge_by_key
 
-    found: list[Any] = []
+    steps: list[Any] = []
     cursor = None
     while True:
         try:
             page = client.steps(id, cursor=cursor)
-        except (NotFound, Unsupported):  # of a group; purged meanwhile
-            return merge_by_key(found)
-        found += page.steps
+        except (NotFound, Unsupported):  # The ID is a group's, the task was purged, or the broker is too old.
+            return merge_by_key(steps)
+        steps += page.steps
         cursor = page.cursor
         if cursor is None:
-            return merge_by_key(found)
+            return merge_by_key(steps)
 
 
-def print_steps(here: CliEnv, steps: list[Any], ended_at: float | None) -> None:
-    """Those of a task, if there are any. ended_at: of the task."""
+def print_steps(env: CliEnv, steps: list[Any], ended_at: float | None) -> None:
+    """Print a task's steps, if it has any. ``ended_at`` is when the task finished."""
     if not steps:
         return
-    rows = [_build_row(step, ended_at or here.now(), here.is_terminal()) for step in steps]
-    if here.is_terminal():
-        render.print_styled(here)
-        render.print_rows(here, Format.TABLE, rows, [name for name in STEP_COLUMNS if any(row[name] for row in rows)])
+    rows = [_build_row(step, ended_at or env.now(), env.is_terminal()) for step in steps]
+    if env.is_terminal():
+        render.print_styled(env)
+        render.print_rows(env, Format.TABLE, rows, [name for name in STEP_COLUMNS if any(row[name] for row in rows)])
         return
     for row in rows:
-        told = [f"{name} {render.format_cell(name, row[name])}" for name in STEP_COLUMNS[1:] if row[name]]
-        echo_fields("step", row["step"], *told)
+        fields = [f"{name} {render.format_cell(name, row[name])}" for name in STEP_COLUMNS[1:] if row[name]]
+        echo_fields("step", row["step"], *fields)
 
 
 def _build_row(step: Any, now: float, is_terminal: bool) -> dict[str, Any]:
@@ -50,7 +50,9 @@ def _build_row(step: Any, now: float, is_terminal: bool) -> dict[str, Any]:
         if step.error
         else render.format_cell("result", render.bytes_to_json(step.result))
     )
-    took = "" if step.ended_at is None else times.format_duration(max(0.0, min(now, step.ended_at) - step.started_at))
+    duration = (
+        "" if step.ended_at is None else times.format_duration(max(0.0, min(now, step.ended_at) - step.started_at))
+    )
     if step.outcome == "cut_off":
         result = "interrupted by a timeout" if is_terminal else "cut off by a time-out"  # Piped output is stable.
     elif step.has_timed_out(now):
@@ -60,7 +62,7 @@ def _build_row(step: Any, now: float, is_terminal: bool) -> dict[str, Any]:
     return {
         "step": step.name,
         "result": result,
-        "took": took,
+        "took": duration,
         "started_at": step.started_at,
         "tasks": step.tasks,
         "undo": step.undo,

@@ -1,8 +1,8 @@
-"""Tables on a terminal: whole columns or none, never a line that breaks.
+"""Lays out a table so that no line is wider than the terminal.
 
-Columns stand in the order of their weight. Where the terminal is too narrow, long texts are shortened first, with an
-ellipsis; then columns are left out, the last one first, and whoever looks is told which. The first column (an id, a
-name) is what one copies: it is never shortened here and never left out.
+Columns are ordered by importance. If the terminal is too narrow, long text is first shortened with an ellipsis. Then
+columns are hidden, starting with the last one. The first column holds an ID or name that users copy, so it is never
+shortened or hidden here.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from rich.cells import cell_len, set_cell_size
 
 GAP: Final = 2
 TEXT_CELLS_MIN: Final = 12
-"""No text is shortened below this."""
+"""The minimum width of a shortened column."""
 ELLIPSIS: Final = "…"
 
 
 @attrs.frozen
 class Cell:
-    """style: a colour's name of the terminal, or None."""
+    """A cell's text and its style, which is a colour name, ``bold`` or None."""
 
     text: str
     style: str | None = None
@@ -29,8 +29,7 @@ class Cell:
 
 @attrs.frozen
 class Column:
-    """title: as it stands above. is_text: may be shortened. to_right: numbers. ends_matter: it is shortened at its
-    front."""
+    """A table column. If ``keeps_end`` is set, its text is shortened at the front."""
 
     title: str
     can_shorten: bool = False
@@ -40,36 +39,39 @@ class Column:
 
 @attrs.frozen
 class TableLayout:
-    """lines: of (text, style) pieces, the header first. hidden: titles of the columns that had no room."""
+    """The padded cells of each line, starting with the header, and the titles of the columns that did not fit."""
 
     lines: list[list[Cell]]
     hidden: list[str]
 
 
 def lay_out(columns: Sequence[Column], rows: Sequence[Sequence[Cell]], width: int) -> TableLayout:
-    """As much of the table as ``width`` cells hold. What is empty in each row is left out without a word."""
-    used = [at for at in range(len(columns)) if at == 0 or any(row[at].text for row in rows)]
-    natural = {at: max([cell_len(columns[at].title), *(cell_len(row[at].text) for row in rows)]) for at in used}
-    shown = list(used)
-    widths = _fit_widths(columns, shown, natural, width)
+    """Fit as much of a table as possible into ``width`` cells. Columns that are empty in every row are omitted."""
+    non_empty = [index for index in range(len(columns)) if index == 0 or any(row[index].text for row in rows)]
+    full_widths = {
+        index: max([cell_len(columns[index].title), *(cell_len(row[index].text) for row in rows)])
+        for index in non_empty
+    }
+    visible = list(non_empty)
+    widths = _fit_widths(columns, visible, full_widths, width)
     while widths is None:
-        shown.pop()
-        widths = natural if len(shown) == 1 else _fit_widths(columns, shown, natural, width)
-    header = [Cell(columns[at].title, "bold") for at in shown]
-    lines = [_build_line(columns, shown, widths, header)]
-    lines += [_build_line(columns, shown, widths, [row[at] for at in shown]) for row in rows]
-    return TableLayout(lines, [columns[at].title for at in used if at not in shown])
+        visible.pop()
+        widths = full_widths if len(visible) == 1 else _fit_widths(columns, visible, full_widths, width)
+    header = [Cell(columns[index].title, "bold") for index in visible]
+    lines = [_build_line(columns, visible, widths, header)]
+    lines += [_build_line(columns, visible, widths, [row[index] for index in visible]) for row in rows]
+    return TableLayout(lines, [columns[index].title for index in non_empty if index not in visible])
 
 
 def _fit_widths(
-    columns: Sequence[Column], shown: Sequence[int], natural: dict[int, int], width: int
+    columns: Sequence[Column], visible: Sequence[int], full_widths: dict[int, int], width: int
 ) -> dict[int, int] | None:
-    """Widths that fit; None if even shortened texts do not. The longest text gives first."""
-    widths = {at: natural[at] for at in shown}
-    excess = sum(widths.values()) + GAP * (len(shown) - 1) - width
-    texts = [at for at in shown[1:] if columns[at].can_shorten]
+    """Return column widths that fit, narrowing the widest column first, or None if the columns cannot fit."""
+    widths = {index: full_widths[index] for index in visible}
+    excess = sum(widths.values()) + GAP * (len(visible) - 1) - width
+    shortenable = [index for index in visible[1:] if columns[index].can_shorten]
     while excess > 0:
-        longest = max(texts, key=lambda at: widths[at], default=None)
+        longest = max(shortenable, key=lambda index: widths[index], default=None)
         if longest is None or widths[longest] <= max(TEXT_CELLS_MIN, cell_len(columns[longest].title)):
             return None
         widths[longest] -= 1
@@ -78,24 +80,24 @@ def _fit_widths(
 
 
 def _build_line(
-    columns: Sequence[Column], shown: Sequence[int], widths: dict[int, int], cells: Sequence[Cell]
+    columns: Sequence[Column], visible: Sequence[int], widths: dict[int, int], cells: Sequence[Cell]
 ) -> list[Cell]:
     line: list[Cell] = []
-    for at, cell in zip(shown, cells, strict=True):
-        text = shorten(cell.text, widths[at], at_front=columns[at].keeps_end)
-        pad = " " * (widths[at] - cell_len(text))
-        padded = pad + text if columns[at].is_right_aligned else text + pad
-        line.append(Cell(padded if at == shown[-1] else padded + " " * GAP, cell.style))
+    for index, cell in zip(visible, cells, strict=True):
+        text = shorten(cell.text, widths[index], at_front=columns[index].keeps_end)
+        pad = " " * (widths[index] - cell_len(text))
+        padded = pad + text if columns[index].is_right_aligned else text + pad
+        line.append(Cell(padded if index == visible[-1] else padded + " " * GAP, cell.style))
     return line
 
 
 def shorten(text: str, cells: int, *, at_front: bool = False) -> str:
-    """At most so many cells wide, on one line."""
-    flat = text.replace("\n", " ").replace("\t", " ")
-    if cell_len(flat) <= cells:
-        return flat
+    """Return ``text`` on one line of at most ``cells`` terminal cells, with an ellipsis if it was shortened."""
+    line = text.replace("\n", " ").replace("\t", " ")
+    if cell_len(line) <= cells:
+        return line
     if at_front:
-        while cell_len(flat) >= cells:
-            flat = flat[1:]
-        return ELLIPSIS + flat
-    return set_cell_size(flat, max(0, cells - 1)).rstrip() + ELLIPSIS
+        while cell_len(line) >= cells:
+            line = line[1:]
+        return ELLIPSIS + line
+    return set_cell_size(line, max(0, cells - 1)).rstrip() + ELLIPSIS

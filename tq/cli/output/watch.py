@@ -1,8 +1,8 @@
-"""``--watch``: look again and again. One way for all commands that have it.
+"""Implements ``--watch`` for all commands that have it.
 
-On a terminal the screen is drawn anew; in a pipe, and where TERM is dumb, a table follows a table, behind an empty
-line. JSON is a line a look, YAML a document a look. To see a cluster come back is what one watches for, so a broker
-that cannot be reached is said, and looked for again.
+A terminal is cleared and redrawn. In a pipe or a dumb terminal, successive tables are separated by an empty line. JSON
+output is one line per refresh, and YAML one document. An unreachable broker is reported and retried, because users
+often watch in order to see a cluster recover.
 """
 
 from __future__ import annotations
@@ -18,85 +18,89 @@ from tq.errors import BrokerUnavailable, NotLeader
 
 T = TypeVar("T")
 IDLE_CHECK_S = 5.0
-"""After so long without an event it is asked whether there is a broker at all."""
+"""How long to wait without an event before checking that a broker is still reachable."""
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
 LINES_RESERVED = 4
-"""Of the terminal: what is said above and below a table."""
+"""The terminal lines reserved for messages above and below a table."""
 
 
 def fetch_and_print(
-    world: CliEnv,
+    env: CliEnv,
     output: Format,
-    every: float | None,
-    ask: Callable[[], T],
-    plain: Callable[[T], Any],
-    draw: Callable[[T, int | None], None],
+    interval_s: float | None,
+    fetch: Callable[[], T],
+    to_json: Callable[[T], Any],
+    print_table: Callable[[T, int | None], None],
 ) -> T:
-    """Ask and print, once, or each ``every`` seconds until Ctrl-C. Returns what was answered.
+    """Fetch and print a result once and return it, or repeat every ``interval_s`` seconds until Ctrl-C.
 
-    plain: what JSON has of an answer. draw: print all else of it; the second argument is how many lines it may take.
+    Args:
+        to_json: Converts the result for JSON and YAML output.
+        print_table: Prints the result as a table. Its second argument is the maximum number of lines, or None.
     """
-    if every is None:
-        found = ask()
+    if interval_s is None:
+        result = fetch()
         if output is Format.TABLE:
-            draw(found, None)
+            print_table(result, None)
         else:
-            render.print_document(plain(found), output)
-        return found
+            render.print_document(to_json(result), output)
+        return result
     is_first = True
     while True:
         try:
-            found = ask()
+            result = fetch()
         except (BrokerUnavailable, NotLeader) as error:
             print_message(f"tq: {error.message}")
         else:
-            _print_refresh(world, output, every, found, plain, draw, is_first)
+            _print_refresh(env, output, interval_s, result, to_json, print_table, is_first)
             is_first = False
-        world.sleep(every)
+        env.sleep(interval_s)
 
 
 def _print_refresh(
-    world: CliEnv,
+    env: CliEnv,
     output: Format,
-    every: float,
-    found: T,
-    plain: Callable[[T], Any],
-    draw: Callable[[T, int | None], None],
+    interval_s: float,
+    result: T,
+    to_json: Callable[[T], Any],
+    print_table: Callable[[T, int | None], None],
     is_first: bool,
 ) -> None:
     if output is Format.JSON:
-        render.print_json_line(plain(found))
+        render.print_json_line(to_json(result))
     elif output is Format.YAML:
         echo("---")
-        render.print_document(plain(found), output)
-    elif world.can_redraw():
-        echo(CLEAR_SCREEN, nl=False, raw=world.is_terminal())
+        render.print_document(to_json(result), output)
+    elif env.can_redraw():
+        echo(CLEAR_SCREEN, nl=False, raw=env.is_terminal())
         render.print_styled(
-            world,
-            f"every {times.format_duration(every)}, at {times.format_time_of_day(world.now())[:8]} UTC (Ctrl-C to stop)",
+            env,
+            f"every {times.format_duration(interval_s)}, at {times.format_time_of_day(env.now())[:8]} UTC (Ctrl-C to stop)",
         )
-        draw(found, world.terminal_size()[1] - LINES_RESERVED)
+        print_table(result, env.terminal_size()[1] - LINES_RESERVED)
     else:
         if not is_first:
             echo()
-        draw(found, None)
+        print_table(result, None)
 
 
-def follow_events(happened: Any, ask: Callable[[], object]) -> Iterator[Any]:
-    """Events, for as long as it takes. They come again by themselves when a broker was lost; here that is said.
+def follow_events(events: Any, ping: Callable[[], object]) -> Iterator[Any]:
+    """Yield events until the stream is closed, and report when the broker connection is lost or restored.
 
-    happened: events of the client, which end after ``QUIET_S`` without one and may
-    be iterated again. ask: a small request.
+    Args:
+        events: The client's event stream. It reconnects automatically. Iteration stops after ``IDLE_CHECK_S`` without
+            an event, and can then be resumed.
+        ping: Makes a cheap request to check the connection.
     """
     is_lost = False
     while True:
-        for event in happened:
+        for event in events:
             is_lost = False
             yield event
-        if happened.closed:
+        if events.closed:
             return
         try:
-            ask()
+            ping()
         except (BrokerUnavailable, NotLeader) as error:
             if not is_lost:
                 print_message(f"tq: {error.message}. Waiting for a broker")

@@ -1,6 +1,6 @@
-"""YAML that says the same to readers of YAML 1.1 (PyYAML) and of YAML 1.2 (yq, Go, JavaScript).
+"""Writes YAML that means the same in YAML 1.1 (PyYAML) and YAML 1.2 (yq, Go, JavaScript).
 
-PyYAML quotes a text that 1.1 would take for a number. 1.2 takes others for one, too: ``1e5``, ``08``, ``0o17``.
+PyYAML quotes strings that 1.1 would read as numbers. 1.2 also reads ``1e5``, ``08`` and ``0o17`` as numbers.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ _NUMBER = re.compile(r"[-+]?(?:\.[0-9]+|[0-9]+(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?
 
 
 class _Dumper(yaml.SafeDumper):
-    """Quotes a text that either version reads as something else."""
+    """A dumper that quotes every string that either YAML version would read as another type."""
 
 
 _Dumper.add_implicit_resolver("tag:yaml.org,2002:float", re.compile(f"(?:{_NUMBER.pattern})$"), list("-+.0123456789"))
 
 
 def _represent_string(dumper: _Dumper, text: str) -> yaml.ScalarNode:
-    """In quotes where it needs codes, which nothing else has."""
+    """Use double quotes for strings with control characters, because only that style supports escapes."""
     return dumper.represent_scalar(
         "tag:yaml.org,2002:str", text, '"' if INVISIBLE.search(text.replace("\n", "")) else None
     )
@@ -34,6 +34,6 @@ _Dumper.add_representer(str, _represent_string)
 
 
 def dump(value: Any, *, ascii: bool = False) -> str:
-    """One document. ascii: with codes in place of other characters."""
+    """Return one YAML document. With ``ascii``, non-ASCII characters are escaped."""
     text: str = yaml.dump(value, Dumper=_Dumper, sort_keys=False, allow_unicode=not ascii)
     return sanitize_json(text)

@@ -1,5 +1,4 @@
-"""Certificates for a cluster: a signer of its own, and what it signs. ECDSA on P-256, which
-everything speaks and which is quick to check."""
+"""Creates a cluster's CA and issues node certificates. Keys use ECDSA P-256, which is widely supported and fast."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 CLOCK_SKEW_ALLOWANCE: Final = datetime.timedelta(hours=1)
-"""By so much a certificate is good before it was made."""
+"""How far a certificate is backdated, so that machines with a slow clock accept it."""
 KEY_USAGES: Final = (
     "digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement", "key_cert_sign",
     "crl_sign", "encipher_only", "decipher_only",
@@ -24,7 +23,7 @@ KEY_USAGES: Final = (
 
 @attrs.frozen
 class KeyPair:
-    """A certificate and its key, PEM."""
+    """A certificate and its private key in PEM format, and the Unix time at which the certificate expires."""
 
     certificate: bytes
     key: bytes = attrs.field(repr=False)
@@ -32,9 +31,9 @@ class KeyPair:
 
 
 def create_ca(name: str, now_s: float, days: int) -> KeyPair:
-    """It signs for nodes and clients, and for no other signer."""
+    """Create a self-signed CA that can sign node and client certificates, but no intermediate CAs."""
     key = ec.generate_private_key(ec.SECP256R1())
-    subject = _build_name(f"{name} CA")  # never the name of a node: it would look self-signed
+    subject = _build_name(f"{name} CA")  # A node with the CA's name would look self-signed.
     builder = (
         _start_certificate(subject, subject, key.public_key(), now_s, days)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
@@ -43,24 +42,27 @@ def create_ca(name: str, now_s: float, days: int) -> KeyPair:
     return _sign(builder, key, key)
 
 
-def issue(signer: bytes, signer_key: bytes, name: str, hosts: list[str], now_s: float, days: int) -> KeyPair:
-    """For a node, which dials and is dialed. Raises ValueError: the files are no signer, or do not fit each other."""
-    parent = x509.load_pem_x509_certificate(signer)
-    parent_key = load_pem_private_key(signer_key, None)
-    if not isinstance(parent_key, ec.EllipticCurvePrivateKey) or parent_key.public_key() != parent.public_key():
+def issue(ca_cert_pem: bytes, ca_key_pem: bytes, name: str, hosts: list[str], now_s: float, days: int) -> KeyPair:
+    """Issue a node certificate for both server and client authentication.
+
+    Raises ``ValueError`` if the CA certificate or key is invalid, or if they do not match.
+    """
+    ca_cert = x509.load_pem_x509_certificate(ca_cert_pem)
+    ca_key = load_pem_private_key(ca_key_pem, None)
+    if not isinstance(ca_key, ec.EllipticCurvePrivateKey) or ca_key.public_key() != ca_cert.public_key():
         raise ValueError("the private key does not match the CA certificate")
     key = ec.generate_private_key(ec.SECP256R1())
-    both = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-    parent_id = parent.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
+    ca_key_id = ca_cert.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
     builder = (
-        _start_certificate(_build_name(name), parent.subject, key.public_key(), now_s, days)
+        _start_certificate(_build_name(name), ca_cert.subject, key.public_key(), now_s, days)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_build_key_usage("digital_signature"), critical=True)
-        .add_extension(x509.ExtendedKeyUsage(both), critical=False)
+        .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(x509.SubjectAlternativeName([_build_alt_name(host) for host in hosts]), critical=False)
-        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(parent_id), critical=False)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(ca_key_id), critical=False)
     )
-    return _sign(builder, key, parent_key)
+    return _sign(builder, key, ca_key)
 
 
 def _start_certificate(
@@ -76,9 +78,9 @@ def _start_certificate(
 
 
 def _sign(
-    builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, signer_key: ec.EllipticCurvePrivateKey
+    builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, ca_key: ec.EllipticCurvePrivateKey
 ) -> KeyPair:
-    certificate = builder.sign(signer_key, hashes.SHA256())
+    certificate = builder.sign(ca_key, hashes.SHA256())
     return KeyPair(
         certificate.public_bytes(Encoding.PEM),
         key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()),

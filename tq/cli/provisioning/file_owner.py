@@ -1,4 +1,4 @@
-"""What root writes for a broker is for the broker's user."""
+"""Lets root write files as the broker's user."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from contextlib import contextmanager
 
 @contextmanager
 def as_owner(folder: str) -> Iterator[None]:
-    """Root is the user and group of ``folder`` meanwhile, if it is there. Others stay who they are.
+    """If running as root, switch to the user and group that own ``folder`` for the duration of the block.
 
-    Not: write as root, and give it away afterwards. A stop in between would leave files that the broker cannot read,
-    and a link in the folder would have root give away what it points at.
+    Writing as root and changing the owner afterwards would be unsafe. A crash in between would leave files that the
+    broker cannot read, and a symbolic link in the directory could make root give away the link's target.
     """
     if os.geteuid() != 0 or not os.path.isdir(folder):
         yield
         return
-    facts, group = os.stat(folder), os.getegid()
-    os.setegid(facts.st_gid)
-    os.seteuid(facts.st_uid)
+    stat, group = os.stat(folder), os.getegid()
+    os.setegid(stat.st_gid)
+    os.seteuid(stat.st_uid)
     try:
         yield
     finally:

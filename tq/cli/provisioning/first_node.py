@@ -1,4 +1,4 @@
-"""A node that was alone goes on as the first of a cluster, with its name, data and settings."""
+"""Converts a single node into the first node of a cluster, keeping its ID, data and settings."""
 
 from __future__ import annotations
 
@@ -10,19 +10,20 @@ from tq.config import Config, LoadedConfig, as_tree, load, parse_address
 from tq.errors import ConfigError
 
 REPLACED_SECTIONS: Final = ("node", "cluster", "tls", "auth")
-"""Sections that are written anew."""
+"""The sections that are generated from scratch."""
 SHARED_SECTIONS: Final = ("leases", "retention")
+"""The sections that are copied to every node, because they should be identical."""
 TRANSITION_SETTINGS: Final = (
     'clients = "both"  # Accepts clients with and without TLS. Set to true when all clients use TLS.\n',
     'required = "elsewhere"  # Only remote clients need an API key. Set to true when all clients have one.\n',
 )
-"""Keys of [tls] and [auth]: who came in before still does."""
+"""Lines for [tls] and [auth] that let the node's existing clients keep connecting."""
 
 
 def load_single_node(file: Path) -> LoadedConfig:
-    """Raises ConfigError: it is no such node."""
-    alone = load(file, {})
-    config = alone.config
+    """Load a single node's configuration. Raises ``ConfigError`` if the node cannot be expanded into a cluster."""
+    loaded = load(file, {})
+    config = loaded.config
     if len(config.cluster.peers) > 1:
         raise ConfigError(
             f"{file} already configures a multi-node cluster. To add nodes to it, use `tq config init --add`"
@@ -37,33 +38,35 @@ def load_single_node(file: Path) -> LoadedConfig:
             f"{file} accepts remote clients without an API key, which a multi-node cluster does not allow. Give the "
             "clients API keys and set auth.required = true first"
         )
-    return alone
+    return loaded
 
 
 def read_admin_key(config: Config) -> bytes:
-    """That it has; empty: none. Raises OSError."""
+    """Return the content of the admin key file, or empty bytes if none is configured. Raises ``OSError``."""
     return Path(config.auth.admin_key_file).read_bytes() if config.auth.admin_key_file else b""
 
 
-def get_ports(alone: LoadedConfig, typed: int | None) -> tuple[int, int, int]:
-    """For clients, for the other nodes, for metrics. typed: with the host."""
-    node = alone.config.node
-    client, peer, metrics = (parse_address("", at)[1] for at in (node.listen, node.peer_listen, node.metrics_listen))
-    if typed is not None and alone.origins["node.peer_listen"] == "default":
-        peer = typed + 1
+def get_ports(loaded: LoadedConfig, requested_port: int | None) -> tuple[int, int, int]:
+    """Return the client, peer and metrics ports. ``requested_port`` is the port given with ``--host``, if any."""
+    node = loaded.config.node
+    client, peer, metrics = (
+        parse_address("", address)[1] for address in (node.listen, node.peer_listen, node.metrics_listen)
+    )
+    if requested_port is not None and loaded.origins["node.peer_listen"] == "default":
+        peer = requested_port + 1
     return client, peer, metrics
 
 
-def render_kept_sections(alone: LoadedConfig, *, shared_only: bool = False) -> str:
-    """The other sections, as far as its file had them. for_all: those that should be equal on all nodes."""
+def render_kept_sections(loaded: LoadedConfig, *, shared_only: bool = False) -> str:
+    """Render the settings from the old file that are carried over, or only those in ``SHARED_SECTIONS``."""
     text = ""
-    for section, values in as_tree(alone.config).items():
-        given = [name for name in values if alone.origins[f"{section}.{name}"] == "file"]
-        if given and (section in SHARED_SECTIONS if shared_only else section not in REPLACED_SECTIONS):
-            text += f"\n[{section}]\n" + "".join(f"{name} = {_format_toml_value(values[name])}\n" for name in given)
+    for section, values in as_tree(loaded.config).items():
+        names = [name for name in values if loaded.origins[f"{section}.{name}"] == "file"]
+        if names and (section in SHARED_SECTIONS if shared_only else section not in REPLACED_SECTIONS):
+            text += f"\n[{section}]\n" + "".join(f"{name} = {_format_toml_value(values[name])}\n" for name in names)
     return text
 
 
 def _format_toml_value(value: Any) -> str:
-    """Of a text, number or truth value."""
+    """Format a string, number or boolean. Their JSON form is also valid TOML."""
     return json.dumps(value, ensure_ascii=False)

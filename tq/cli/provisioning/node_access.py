@@ -1,4 +1,4 @@
-"""The files of a node let in who works on its machine: a certificate's signer, and the key of an administrator."""
+"""Authenticates commands that run on a node's machine with that node's CA certificate and admin key."""
 
 from __future__ import annotations
 
@@ -11,28 +11,29 @@ if TYPE_CHECKING:
     from tq.config import Config
 
 
-def use_node_credentials(here: CliEnv, settings: Config, addresses: list[str]) -> str:
-    """From now on commands show brokers what ``settings`` name, but for what was typed or stands in the environment.
+def use_node_credentials(env: CliEnv, settings: Config, addresses: list[str]) -> str:
+    """Make later connections use the node's credentials, and return ``addresses`` as a comma-separated list.
 
-    addresses: that ``settings`` have, too; the key must go nowhere else. Returns them as a client takes them.
+    Command-line options and environment variables take precedence. ``addresses`` must come from ``settings``, so that
+    the admin key is never sent anywhere else.
     """
-    here.access = {**_build_access_options(settings, addresses, here), **here.access}
+    env.access = {**_build_access_options(settings, addresses, env), **env.access}
     return ",".join(addresses)
 
 
-def _build_access_options(settings: Config, addresses: list[str], here: CliEnv) -> dict[str, Any]:
+def _build_access_options(settings: Config, addresses: list[str], env: CliEnv) -> dict[str, Any]:
     from tq.config import is_strictly_local
 
-    found: dict[str, Any] = {}
-    if settings.accepts_client_tls and not here.environ.get("TQ_CA_FILE"):
-        if settings.tls.client_cert_file:  # somebody else may have signed it
-            found["tls"] = True
+    options: dict[str, Any] = {}
+    if settings.accepts_client_tls and not env.environ.get("TQ_CA_FILE"):
+        if settings.tls.client_cert_file:  # A public CA may have signed this certificate.
+            options["tls"] = True
         else:
-            found["ca_file"] = settings.tls.ca_file
-    is_said = here.environ.get("TQ_API_KEY") or here.environ.get("TQ_API_KEY_FILE")
+            options["ca_file"] = settings.tls.ca_file
+    has_key_in_environ = env.environ.get("TQ_API_KEY") or env.environ.get("TQ_API_KEY_FILE")
     is_private = settings.accepts_client_tls or all(
         map(is_strictly_local, addresses)
-    )  # else anybody on the way could read the key
-    if settings.auth.admin_key_file and is_private and not is_said:
-        found["api_key"] = Path(settings.auth.admin_key_file)
-    return found
+    )  # Otherwise the key would cross the network unencrypted.
+    if settings.auth.admin_key_file and is_private and not has_key_in_environ:
+        options["api_key"] = Path(settings.auth.admin_key_file)
+    return options

@@ -1,4 +1,4 @@
-"""Configurations to begin with: of one node, or of a cluster on this machine with the secret that its nodes share."""
+"""Writes starter configurations for a single node or a cluster on this machine."""
 
 from __future__ import annotations
 
@@ -34,21 +34,21 @@ class Node:
 
 
 def plan_local_nodes(count: int) -> list[Node]:
-    """On the usual ports: 7379, 7389, 7399 for clients."""
+    """Return nodes n1, n2, … on the default ports. Their client ports are 7379, 7389, 7399 and so on."""
     return [
         Node(
-            f"n{at + 1}",
-            f"{HOST}:{limits.PORT_CLIENT + at * PORT_STRIDE}",
-            f"{HOST}:{limits.PORT_PEER + at * PORT_STRIDE}",
-            f"{HOST}:{limits.PORT_METRICS + at}",
+            f"n{index + 1}",
+            f"{HOST}:{limits.PORT_CLIENT + index * PORT_STRIDE}",
+            f"{HOST}:{limits.PORT_PEER + index * PORT_STRIDE}",
+            f"{HOST}:{limits.PORT_METRICS + index}",
         )
-        for at in range(count)
+        for index in range(count)
     ]
 
 
-def render_config(node: Node, group: Sequence[Node], name: str = "tq") -> str:
-    """The file of a node. group: all nodes, this one too."""
-    file = f"""\
+def render_config(node: Node, all_nodes: Sequence[Node], name: str = "tq") -> str:
+    """Return a node's configuration file. ``all_nodes`` includes ``node``."""
+    text = f"""\
 # To list all settings with their values and descriptions, run `tq config show --config {node.file} -v`.
 
 [node]
@@ -57,10 +57,10 @@ data_dir = "{node.id}-data"  # Relative to this file.
 listen = "{node.listen}"  # Clients and workers connect here.
 metrics_listen = "{node.metrics_listen}"  # Serves /metrics, /health/live and /health/ready.
 """
-    if len(group) == 1:
-        return file
-    entries = [PeerEntry(peer.id, peer.peer_listen, peer.listen) for peer in group]
-    return f"""{file}peer_listen = "{node.peer_listen}"  # The other nodes connect here.
+    if len(all_nodes) == 1:
+        return text
+    entries = [PeerEntry(peer.id, peer.peer_listen, peer.listen) for peer in all_nodes]
+    return f"""{text}peer_listen = "{node.peer_listen}"  # The other nodes connect here.
 
 [cluster]
 name = {json.dumps(name, ensure_ascii=False)}
@@ -70,16 +70,16 @@ secret_file = "{SECRET_FILE}"  # Must be identical on every node, and readable o
 
 
 def render_peers(entries: Iterable[PeerEntry]) -> str:
-    """As a key of [cluster]."""
-    lines = [f'  {{ id = "{one.id}", peer = "{one.peer}", client = "{one.client}" }},\n' for one in entries]
+    """Return the ``peers`` setting for the [cluster] section."""
+    lines = [f'  {{ id = "{entry.id}", peer = "{entry.peer}", client = "{entry.client}" }},\n' for entry in entries]
     return f"peers = [  # Use the same list on every node.\n{''.join(lines)}]"
 
 
 def write_secret(folder: Path, secret: str) -> None:
-    """Unless there is one. Raises OSError."""
+    """Write the cluster secret, unless the file already exists. Raises ``OSError``."""
     try:
-        file = os.open(folder / SECRET_FILE, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
+        descriptor = os.open(folder / SECRET_FILE, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
     except FileExistsError:
         return
-    with os.fdopen(file, "w") as opened:
-        opened.write(f"{secret}\n")
+    with os.fdopen(descriptor, "w") as stream:
+        stream.write(f"{secret}\n")
