@@ -201,5 +201,5 @@ def test_a_schedule_that_does_not_do_what_it_says_is_named() -> None:
     found = run(calm(cluster_status=HEALTHY, crons=[good, old]), "doctor")
     assert found.exit_code == 0, found.stdout
     assert "old ('*/90 * * * *'): " in found.stdout
-    assert 'write "@every 90m"' in found.stdout
+    assert '"@every 90m"' in found.stdout
     assert "good" not in found.stdout

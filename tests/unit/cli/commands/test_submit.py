@@ -308,7 +308,7 @@ def test_an_id_that_cannot_be_written_is_a_message(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr("tq.cli.commands.submit.echo", full)
     said: list[str] = []
-    monkeypatch.setattr("tq.cli.commands.submit.say", said.append)
+    monkeypatch.setattr("tq.cli.commands.submit.print_message", said.append)
     with pytest.raises(OSError, match="No space"):
         run(FakeClient(), "submit", "-t", "echo")
     assert said == [f"the task was submitted with ID {ID}"]
