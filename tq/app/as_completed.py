@@ -16,9 +16,10 @@ from typing import Any, Final, Generic, Self, TypeVar
 from tq.app.async_bridge import call_in_thread
 from tq.app.durable.await_tasks import current_durable_context
 from tq.app.durable.context import SUSPEND_POLL_MS, has_loop_timeout, record_seen_errors, replay_outcome, to_timeout_ms
-from tq.app.durable.effects import Effect, Effects, arun_effects, flush_step_log, run_effects
+from tq.app.durable.effects import flush_step_log
 from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
+from tq.app.effects import Effect, Effects, arun_effects, run_effects
 from tq.app.handle import TaskHandle
 from tq.client.clock import SteadyClock
 from tq.client.ids import to_bytes, to_text

@@ -1,71 +1,64 @@
-"""Several requests to the broker as one call, written once for threads and coroutines.
+"""Effects, which let one generator implement both the blocking and the asynchronous form of a method.
 
-Such a call is a generator: it yields a ``Request`` for each, gets its answer, or its error, and returns its own.
+The generator yields an ``Effect`` whenever it needs I/O. ``run_effects`` or ``arun_effects`` performs the effect, and
+sends its result back into the generator or raises its exception there.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
-from typing import TYPE_CHECKING, Any, TypeVar
-
-import attrs
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 if TYPE_CHECKING:
     from tq.app.app import App
 
-S = TypeVar("S")
 T = TypeVar("T")
 
 
-@attrs.frozen(init=False)
-class Request:
-    """A method of the client, and what it is called with."""
+class Effect(NamedTuple):
+    """One action in two forms: ``run`` blocks the calling thread, and ``arun`` returns an awaitable."""
 
-    method: str
-    args: tuple[Any, ...]
-    kwargs: dict[str, Any]
-
-    def __init__(self, verb: str, *args: Any, **kwargs: Any) -> None:
-        self.__attrs_init__(verb, args, kwargs)
+    run: Callable[[], Any]
+    arun: Callable[[], Awaitable[Any]]
 
 
-Requests = Generator[Request, Any, T]
+Effects = Generator[Effect, Any, T]
+"""A generator that yields effects and finally returns a ``T``."""
 
 
-def run_requests(app: App, requests: Requests[T]) -> T:
-    return drive(requests, lambda one: getattr(app.client, one.method)(*one.args, **one.kwargs))
+def client_call(app: App, method: str, /, *args: Any, **kwargs: Any) -> Effect:
+    """Return an effect that calls the named method of the app's client."""
+    return Effect(lambda: getattr(app.client, method)(*args, **kwargs), partial(app.ask, method, *args, **kwargs))
 
 
-async def arun_requests(app: App, requests: Requests[T]) -> T:
-    return await adrive(requests, lambda one: app.ask(one.method, *one.args, **one.kwargs))
-
-
-def drive(steps: Generator[S, Any, T], do: Callable[[S], Any]) -> T:
-    """What the generator returns, which gets what becomes of each of its steps."""
+def run_effects(effects: Effects[T]) -> T:
+    """Perform a generator's effects in the calling thread, and return the generator's result."""
     try:
-        step = next(steps)
+        effect = next(effects)
         while True:
             try:
-                answer = do(step)
-            except BaseException as error:  # noqa: BLE001 - for the generator, which lets it pass
-                step = steps.throw(error)
+                result = effect.run()
+            except BaseException as error:  # noqa: BLE001 - the generator handles or propagates it
+                effect = effects.throw(error)
             else:
-                step = steps.send(answer)
-    except StopIteration as done:
-        value: T = done.value
+                effect = effects.send(result)
+    except StopIteration as stop:
+        value: T = stop.value
         return value
 
 
-async def adrive(steps: Generator[S, Any, T], do: Callable[[S], Awaitable[Any]]) -> T:
+async def arun_effects(effects: Effects[T]) -> T:
+    """Await a generator's effects, and return the generator's result."""
     try:
-        step = next(steps)
+        effect = next(effects)
         while True:
             try:
-                answer = await do(step)
-            except BaseException as error:  # noqa: BLE001 - as above
-                step = steps.throw(error)
+                result = await effect.arun()
+            except BaseException as error:  # noqa: BLE001 - the generator handles or propagates it
+                effect = effects.throw(error)
             else:
-                step = steps.send(answer)
-    except StopIteration as done:
-        value: T = done.value
+                effect = effects.send(result)
+    except StopIteration as stop:
+        value: T = stop.value
         return value

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from tq.app.effects import Request, Requests, arun_requests, run_requests
+from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.import_paths import CopiedByReference
 from tq.app.streams import Stream
 from tq.client.models import Explanation, Submitted, TaskInfo
@@ -117,7 +117,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
             try:
                 return self.result_here(timeout)
             except WaitTimeout as error:
-                run_requests(self._app, self._add_explanation(error, timeout))
+                run_effects(self._add_explanation(error, timeout))
                 raise
         self._raise_if_rejected()
         found: T = await_tasks.wait_for_handle(function, self, timeout)
@@ -255,7 +255,7 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
             try:
                 return await self.aresult_here(timeout)
             except WaitTimeout as error:
-                await arun_requests(self._app, self._add_explanation(error, timeout))
+                await arun_effects(self._add_explanation(error, timeout))
                 raise
         self._raise_if_rejected()
         found: T = await await_tasks.await_handle(function, self, timeout)
@@ -349,12 +349,14 @@ class TaskHandle(CopiedByReference, AttributeHints, Generic[T]):
         """Return a copy of this handle with the given submission outcome."""
         return TaskHandle(self._app, submitted, self._decode)
 
-    def _add_explanation(self, error: WaitTimeout, timeout: float | None) -> Requests[None]:
+    def _add_explanation(self, error: WaitTimeout, timeout: float | None) -> Effects[None]:
         """Append the broker's explanation of the task's state to the error's message, if it is available in time."""
         if timeout is None or timeout <= 0:  # Polling with timeout=0 must stay a single request.
             return
         try:
-            explanation: Explanation = yield Request("explain", self._submitted.raw_id, timeout=EXPLAIN_TIMEOUT_S)
+            explanation: Explanation = yield client_call(
+                self._app, "explain", self._submitted.raw_id, timeout=EXPLAIN_TIMEOUT_S
+            )
         except TqError as failure:
             error.add_note(f"tq could not fetch the reason: {failure.message}")
             return

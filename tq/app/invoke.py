@@ -13,9 +13,9 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
-from tq.app import effects
 from tq.app.definition import BadArguments, BadResult, Definition
 from tq.app.durable.undo import find_compensated_step, is_undo
+from tq.app.effects import arun_effects
 from tq.app.serialization.codecs import invalid_result_message
 from tq.app.serialization.compatibility import find_mismatch
 from tq.app.serialization.typed_json import materialize
@@ -108,7 +108,7 @@ class _TaskInvoker:
         args, kwargs = self._decode_arguments(payload, context, taken)
         context.codec, context.teller = self._definition.codec, self._publisher
         if self._app is not None and is_undo(context):  # charge.result() must not block the event loop
-            context.undone = await effects.arun_requests(self._app, find_compensated_step(context))
+            context.undone = await arun_effects(find_compensated_step(self._app, context))
         enter_async_handler()
         try:
             value = await self._definition.function(*args, **kwargs, **resources)

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 from tq import limits
-from tq.app.effects import Request, Requests, arun_requests, run_requests
+from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.client.fork_safety import register_for_fork
 from tq.client.operations.streams import END, Part, StreamPage, decode_part, encode_part
 from tq.errors import PayloadTooLarge, TqError
@@ -123,12 +123,12 @@ class Stream:
     def __iter__(self) -> Iterator[Any]:
         listener = _Subscriber(self._app, self._id)
         while not listener.is_finished:
-            yield from run_requests(self._app, listener.fetch_parts())
+            yield from run_effects(listener.fetch_parts())
 
     async def __aiter__(self) -> AsyncIterator[Any]:
         listener = _Subscriber(self._app, self._id)
         while not listener.is_finished:
-            for part in await arun_requests(self._app, listener.fetch_parts()):
+            for part in await arun_effects(listener.fetch_parts()):
                 yield part
 
 
@@ -141,16 +141,16 @@ class _Subscriber:
         self._received = 0
         self.is_finished = False
 
-    def fetch_parts(self) -> Requests[list[Any]]:
+    def fetch_parts(self) -> Effects[list[Any]]:
         """The next parts; maybe none."""
         if self._codec is None:
-            task = self._app.tasks.get((yield Request("get", self._task_id, parts=0)).type)
+            task = self._app.tasks.get((yield client_call(self._app, "get", self._task_id, parts=0)).type)
             self._codec = self._app.codec if task is None else task.definition.codec
         if _simulated_client(self._app) is not None:
-            words, self.is_finished = yield Request("handed_out", self._task_id, self._received)
+            words, self.is_finished = yield client_call(self._app, "handed_out", self._task_id, self._received)
             self._received += len(words)
             parts = [decode_part(word) for word in words]
         else:
-            page = self._page = yield Request("streamed", self._task_id, self._page)
+            page = self._page = yield client_call(self._app, "streamed", self._task_id, self._page)
             parts, self.is_finished = page.parts, page.end is not None
         return [self._codec.decode(part.data, part.content_type, Any) for part in parts]

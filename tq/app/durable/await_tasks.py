@@ -22,10 +22,11 @@ from tq.app.durable.context import (
     replay_outcome,
     to_timeout_ms,
 )
-from tq.app.durable.effects import Effect, Effects, arun_effects, client_call, flush_step_log, pause, run_effects
+from tq.app.durable.effects import flush_step_log, pause
 from tq.app.durable.step_call import DurableOperation, StepFailed
 from tq.app.durable.step_keys import digest
 from tq.app.durable.submits import owned_ids, record_undos, restore_handle, submit_and_record, task_keys
+from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effects
 from tq.app.serialization.list_types import GroupResults, distinct
 from tq.app.workflows.handles import GroupHandle
 from tq.client.ids import to_bytes

@@ -7,8 +7,9 @@ import sys
 from typing import Any, Final
 
 from tq import limits
-from tq.app.durable.effects import WAIT_FOREVER, YIELD_TO_LOOP, Effects
+from tq.app.durable.effects import WAIT_FOREVER, YIELD_TO_LOOP
 from tq.app.durable.step_call import DurableOperation
+from tq.app.effects import Effects
 from tq.client.validation import to_ms
 from tq.errors import InvalidState
 from tq.util.event_loop import current_loop_library

@@ -4,43 +4,14 @@ to be done next, in both ways, and gets the answer, or the error."""
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable, Generator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final
 
-from tq.app.effects import adrive, drive
+from tq.app.effects import Effect
 from tq.util.event_loop import current_loop_library
 from tq.worker.attempts.checkpoints import create_loop_event
 from tq.worker.durable.flush import aflush, flush
 from tq.worker.durable.step_log import StepLog
-
-if TYPE_CHECKING:
-    from tq.app.app import App
-
-T = TypeVar("T")
-
-
-class Effect(NamedTuple):
-    """``do`` blocks its thread, ``ado`` is awaited."""
-
-    run: Callable[[], Any]
-    arun: Callable[[], Awaitable[Any]]
-
-
-Effects = Generator[Effect, Any, T]
-
-
-def run_effects(acts: Effects[T]) -> T:
-    return drive(acts, lambda act: act.run())
-
-
-async def arun_effects(acts: Effects[T]) -> T:
-    return await adrive(acts, lambda act: act.arun())
-
-
-def client_call(app: App, verb: str, *args: Any, **kwargs: Any) -> Effect:
-    """A verb of the client."""
-    return Effect(lambda: getattr(app.client, verb)(*args, **kwargs), partial(app.ask, verb, *args, **kwargs))
 
 
 def flush_step_log(memory: StepLog) -> Effect:

@@ -13,9 +13,10 @@ from tq.app.durable.context import (
     record_seen_errors,
     replay_outcome,
 )
-from tq.app.durable.effects import Effects, arun_effects, async_sleep, flush_step_log, pause, run_effects
+from tq.app.durable.effects import async_sleep, flush_step_log, pause
 from tq.app.durable.step_call import DurableOperation
 from tq.app.durable.step_keys import digest
+from tq.app.effects import Effects, arun_effects, run_effects
 from tq.errors import InvalidRequest
 from tq.model import step_record
 from tq.system import RealClock

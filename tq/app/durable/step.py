@@ -18,7 +18,7 @@ from tq.app.durable.serialization import decode
 from tq.app.durable.step_call import StepCall
 from tq.app.durable.step_identity import JSON_CODEC, StepIdentity, StepKey
 from tq.app.durable.undo import find_compensated_step, is_undo
-from tq.app.effects import run_requests
+from tq.app.effects import run_effects
 from tq.app.task import BoundTask
 from tq.errors import InvalidRequest, InvalidState, NotInHandler
 from tq.system import RealRandom
@@ -92,7 +92,7 @@ class _BaseStep(Generic[P, R]):
                 "`undo` task"
             )
         if context.undone is None:
-            context.undone = run_requests(self.undo.app, find_compensated_step(context))
+            context.undone = run_effects(find_compensated_step(self.undo.app, context))
         for one in context.undone:
             hint = self.identity.definition.result_hint
             found: R = decode(context.codec or JSON_CODEC, one.result_content_type or "", one.result or b"", hint)

@@ -19,10 +19,10 @@ import attrs
 from tq import limits
 from tq.app.durable.context import context_outside_step, record_seen_errors
 from tq.app.durable.early_submits import note_submission
-from tq.app.durable.effects import Effect, Effects, arun_effects, client_call, flush_step_log, run_effects
+from tq.app.durable.effects import flush_step_log
 from tq.app.durable.step_call import DurableOperation, id_with_same_time
 from tq.app.durable.step_keys import batch_key, digest, group_key, submit_key, task_key
-from tq.app.effects import Request, Requests
+from tq.app.effects import Effect, Effects, arun_effects, client_call, run_effects
 from tq.app.options import Undo
 from tq.app.workflows.nodes import GROUP_MARKERS, GroupNode, Role, TaskNode
 from tq.client.ids import TaskId, to_bytes, to_text
@@ -105,26 +105,26 @@ def submit_and_record(
     return handle
 
 
-def _was_submitted_before(flow: Workflow[Any], ids: list[str], refused: Conflict, groups: list[str]) -> Requests[bool]:
+def _was_submitted_before(flow: Workflow[Any], ids: list[str], refused: Conflict, groups: list[str]) -> Effects[bool]:
     """An earlier run has submitted what is there, with other headers perhaps; not if another task has the idempotency
     key, or the id that the user has given."""
     there = refused.detail.get("id")
     if there is None:
-        return bool(groups) and (yield from _has_group_existed(groups[0]))
+        return bool(groups) and (yield from _has_group_existed(flow.app, groups[0]))
     numbers = [number for number, id in enumerate(ids) if to_bytes("id", id) == to_bytes("id", there)]
     if not numbers:
         return False
     node = flow.nodes[numbers[0]]
     if not isinstance(node, TaskNode) or node.task.chosen.get("id") is None or node.task.chosen.get("promise"):
         return True
-    task = yield Request("get", there, parts=PARTS_PAYLOAD)
+    task = yield client_call(flow.app, "get", there, parts=PARTS_PAYLOAD)
     return task_key(task.type, task.payload, str(node.after or "")) == task_keys(flow)[numbers[0]]
 
 
-def _has_group_existed(group: str) -> Requests[bool]:
+def _has_group_existed(app: App, group: str) -> Effects[bool]:
     """Or was."""
     try:
-        yield Request("group", group)
+        yield client_call(app, "group", group)
     except NotFound as error:
         return bool(error.detail.get("purged"))
     return True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, get_args, overload
 
-from tq.app.effects import Request, Requests, arun_requests, run_requests
+from tq.app.effects import Effects, arun_effects, client_call, run_effects
 from tq.app.handle import ResultDecoder, TaskHandle, outcome_error, remote_error
 from tq.client.models import Page, Submitted, TaskInfo
 from tq.client.operations.groups import GroupInfo
@@ -101,26 +101,26 @@ class WorkflowHandle(TaskHandle[R]):
             InvalidState: The workflow has no task that can be retried.
             NotFound: The workflow is no longer retained.
         """
-        return run_requests(self.app, self._retry_steps(delay))
+        return run_effects(self._retry_steps(delay))
 
     async def aretry(self, *, delay: float = 0) -> str:
         """Resume a failed or cancelled workflow from a coroutine. See ``retry``."""
-        return await arun_requests(self.app, self._retry_steps(delay))
+        return await arun_effects(self._retry_steps(delay))
 
-    def _retry_steps(self, delay: float) -> Requests[str]:
+    def _retry_steps(self, delay: float) -> Effects[str]:
         """One after the other: a step can go on when the one before it does."""
         self._raise_if_rejected()
         refusal: TqError | None = None
         is_retried = False
         for step in self.steps or [self]:
             try:
-                yield Request("retry", step.id, delay=0 if is_retried else delay)
+                yield client_call(self.app, "retry", step.id, delay=0 if is_retried else delay)
                 is_retried = True
             except (InvalidState, NotFound) as error:  # it has completed, or came back with one before
                 refusal = error
         if refusal is not None and not is_retried:
             raise refusal
-        info: TaskInfo = yield Request("get", self.id)
+        info: TaskInfo = yield client_call(self.app, "get", self.id)
         return info.state
 
     def result(self, timeout: float | None = None) -> R:
@@ -138,24 +138,24 @@ class WorkflowHandle(TaskHandle[R]):
 
     def result_here(self, timeout: float | None) -> R:
         with waiting_for_tasks():
-            return run_requests(self.app, self._fetch_result(timeout))
+            return run_effects(self._fetch_result(timeout))
 
     async def aresult_here(self, timeout: float | None) -> R:
         with waiting_for_tasks():
-            return await arun_requests(self.app, self._fetch_result(timeout))
+            return await arun_effects(self._fetch_result(timeout))
 
-    def _fetch_result(self, timeout: float | None) -> Requests[R]:
+    def _fetch_result(self, timeout: float | None) -> Effects[R]:
         self._raise_if_rejected()
-        info = yield Request("wait", self.id, timeout)
+        info = yield client_call(self.app, "wait", self.id, timeout)
         if info.state == "skipped":
             yield from self._raise_first_failure()
         return self._extract_result(info)
 
-    def _raise_first_failure(self) -> Requests[None]:
+    def _raise_first_failure(self) -> Effects[None]:
         """Raises the error of the first step that has failed."""
         for step in self.steps:
             try:
-                info = yield Request("get", step.id)
+                info = yield client_call(self.app, "get", step.id)
             except NotFound:  # purged meanwhile
                 continue
             if isinstance(step, GroupHandle):
@@ -271,9 +271,9 @@ class GroupHandle(WorkflowHandle[list[T]]):
         """Retry the members that did not complete, from a coroutine. See ``retry_failed``."""
         return await self.aretry(delay=delay)
 
-    def _fetch_result(self, timeout: float | None) -> Requests[list[T]]:
+    def _fetch_result(self, timeout: float | None) -> Effects[list[T]]:
         self._raise_if_rejected()
-        info = yield Request("wait", self.id, timeout)
+        info = yield client_call(self.app, "wait", self.id, timeout)
         if not info.ended:
             raise WaitTimeout(f"group {self.id} has not finished yet")
         if info.state != "completed" and self._failed == "stop":
@@ -285,12 +285,12 @@ class GroupHandle(WorkflowHandle[list[T]]):
             )
         return (yield from self._collect_results(self.id, timeout))
 
-    def _collect_results(self, group: str, timeout: float | None) -> Requests[list[Any]]:
+    def _collect_results(self, group: str, timeout: float | None) -> Effects[list[Any]]:
         """One for each call, in their order; calls that are one task have one result."""
         values: list[Any] = []
         cursor = None
         while True:
-            page: Page = yield Request("group_members", group, limit=PAGE_SIZE, cursor=cursor)
+            page: Page = yield client_call(self.app, "group_members", group, limit=PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
                 if info.step or info.reason == UNNEEDED:
                     continue
@@ -298,7 +298,7 @@ class GroupHandle(WorkflowHandle[list[T]]):
                     values.append((yield from self._collect_results(info.id, timeout)))
                     continue
                 if info.replaced_by is not None:  # by one of another group, which may still run
-                    info = yield Request("wait", info.replaced_by, timeout)
+                    info = yield client_call(self.app, "wait", info.replaced_by, timeout)
                 if info.state == "completed":
                     values.append(self._extract_result(info))
                 elif self._failed == "keep":
@@ -311,11 +311,11 @@ class GroupHandle(WorkflowHandle[list[T]]):
             if cursor is None:
                 return values
 
-    def blaming_member(self, group: str | None = None) -> Requests[None]:
+    def blaming_member(self, group: str | None = None) -> Effects[None]:
         """Raise the error of the first failed member of this group, or of the nested group with the ID ``group``."""
         cursor = None
         while True:
-            page: Page = yield Request("group_members", group or self.id, limit=PAGE_SIZE, cursor=cursor)
+            page: Page = yield client_call(self.app, "group_members", group or self.id, limit=PAGE_SIZE, cursor=cursor)
             for info in page.tasks:
                 if not info.ended or info.state in ("completed", "skipped") or info.reason in _NON_FAILURE_REASONS:
                     continue

@@ -8,11 +8,11 @@ until it is sent whole; and a part ends where the next node would go to another 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from tq import limits
 from tq.app.durable.step_keys import group_key, task_key
-from tq.app.effects import Request, Requests
+from tq.app.effects import Effects, client_call
 from tq.app.workflows.nodes import GroupNode, Nodes, Role, TaskNode
 from tq.client.ids import to_bytes, to_text
 from tq.client.models import Submitted
@@ -24,23 +24,27 @@ from tq.errors import BatchRefused, Conflict, TqError
 from tq.verdicts import Stopped
 from tq.worker.attempts.own_group import AttemptRef
 
+if TYPE_CHECKING:
+    from tq.app.app import App
+
 GROUP_OPEN_S: Final = 3_600
 """A group that is sent in parts is given up if the next one does not come for so long."""
 BATCH_BYTES_MAX: Final = 8 * limits.MIB
 Memberships = dict[int, tuple[int, bool]]
 """Of members: the group, and whether they are steps of it."""
-DuplicateCheck = Callable[[Conflict, list[str]], Requests[bool]]
+DuplicateCheck = Callable[[Conflict, list[str]], Effects[bool]]
 """Gets also the groups that the part would make."""
 
 
 def submit_nodes(
+    app: App,
     nodes: Nodes,
     ids: Sequence[str],
     by: AttemptRef | None = None,
     *,
     keys: list[bytes] | None = None,
     is_duplicate: DuplicateCheck | None = None,
-) -> Requests[list[Submitted]]:
+) -> Effects[list[Submitted]]:
     """Answers what became of each. by: all of it joins the group that this task is in. keys: gets what each node is
     known by. is_in: for who submits it under the same ids until all is in: whether a part that is refused is there
     already. Raises the error of the task that is to blame."""
@@ -64,13 +68,13 @@ def submit_nodes(
         while len(done) + len(part) < own and part.try_add(len(done) + len(part)):
             pass
         try:
-            found = yield from part.submit(by if own in part.groups else None)
+            found = yield from part.submit(app, by if own in part.groups else None)
         except (TqError, Stopped) as error:
             if is_duplicate is None:
                 # In an outbox, ``all_or_nothing`` discards the earlier parts.
                 if (done or isinstance(error, Stopped)) and current_outbox() is None:
                     yield from _cancel_partial_submission(
-                        nodes, ids, {*range(len(done) + len(part)), *made, *part.groups} - {own}
+                        app, nodes, ids, {*range(len(done) + len(part)), *made, *part.groups} - {own}
                     )
                 raise
             new = [ids[number] for number in part.groups if number not in made]
@@ -82,7 +86,7 @@ def submit_nodes(
     return done
 
 
-def _cancel_partial_submission(nodes: Nodes, ids: Sequence[str], numbers: set[int]) -> Requests[None]:
+def _cancel_partial_submission(app: App, nodes: Nodes, ids: Sequence[str], numbers: set[int]) -> Effects[None]:
     """Cancel what is in, or may be: who is told of an error submits all of it again. The last ones first, so that none
     begins because of another; members go with their group. An id that the user gave may be of an older task."""
     mine = [
@@ -92,7 +96,7 @@ def _cancel_partial_submission(nodes: Nodes, ids: Sequence[str], numbers: set[in
         and not (isinstance(node := nodes[number], TaskNode) and node.task.chosen.get("id"))
     ]
     try:
-        yield Request("cancel_many", mine)
+        yield client_call(app, "cancel_many", mine)
     except TqError:  # the first error is the one to tell
         return
 
@@ -153,12 +157,14 @@ class _Batch:
                 break
         return joins
 
-    def submit(self, by: AttemptRef | None) -> Requests[dict[int, Submitted]]:
+    def submit(self, app: App, by: AttemptRef | None) -> Effects[dict[int, Submitted]]:
         specs = list(self.specs.values())
         try:
             if not self.groups:
-                return dict(zip(self.specs, (yield Request("submit_many", specs, atomic=True)), strict=True))
-            answer = yield Request("submit_groups", specs, [self._group_spec(number) for number in self.groups], by=by)
+                return dict(zip(self.specs, (yield client_call(app, "submit_many", specs, atomic=True)), strict=True))
+            answer = yield client_call(
+                app, "submit_groups", specs, [self._group_spec(number) for number in self.groups], by=by
+            )
         except BatchRefused as error:
             raise self._rejection_cause(error) from error
         return dict(zip([*self.specs, *self.groups], [*answer.tasks, *answer.groups], strict=True))

@@ -30,7 +30,7 @@ from typing import (
 
 import attrs
 
-from tq.app.effects import arun_requests, run_requests
+from tq.app.effects import arun_effects, run_effects
 from tq.app.options import Options
 from tq.app.serialization.compatibility import find_mismatch
 from tq.app.serialization.list_types import group_result_type
@@ -284,7 +284,7 @@ class Workflow(AttributeHints, Generic[R_co]):
     ) -> WorkflowHandle[R_co]:
         """Submit the workflow with the given task IDs. See ``submitting`` for the other arguments."""
         return self._make_handle(
-            run_requests(self.app, submit_nodes(self.nodes, ids, by, keys=keys, is_duplicate=is_in))
+            run_effects(submit_nodes(self.app, self.nodes, ids, by, keys=keys, is_duplicate=is_in))
         )
 
     async def asubmit_as(
@@ -295,7 +295,7 @@ class Workflow(AttributeHints, Generic[R_co]):
         is_in: DuplicateCheck | None = None,
     ) -> WorkflowHandle[R_co]:
         return self._make_handle(
-            await arun_requests(self.app, submit_nodes(self.nodes, ids, by, keys=keys, is_duplicate=is_in))
+            await arun_effects(submit_nodes(self.app, self.nodes, ids, by, keys=keys, is_duplicate=is_in))
         )
 
     def known_as(self, ids: list[str]) -> WorkflowHandle[R_co]:
