@@ -1,11 +1,11 @@
-"""How a function waits for tasks, groups and promises: here for a moment, then without a worker.
+"""Durable waits for tasks, groups and promises.
 
-Theory. A wait that is short costs nothing but itself. When nothing but waits has gone on for a while, the function is
-*put aside*: its waits raise Stopped, and the worker says what they are for. The first of these to end has the function
-run again, which passes what it did and asks here anew.
+A wait first polls the broker while the task keeps its worker slot, so a short wait costs nothing extra. Once the task
+has done nothing but wait for a while, it is suspended: its waits raise ``Stopped``, and the worker reports what they
+were waiting for. As soon as one of those finishes, the task is replayed, reaches the wait again and resumes polling.
 
-How a wait ended is remembered like a step's error, once the function goes on after it: a task that failed may be
-retried, and one that came too late may have come since.
+A wait that fails or times out is recorded like a step's error, once the task function continues past it. Replays need
+that record, because the awaited task may have been retried or may have finished in the meantime.
 """
 
 from __future__ import annotations
@@ -53,179 +53,209 @@ if TYPE_CHECKING:
     from tq.app.handle import TaskHandle
     from tq.app.workflows.workflow import Workflow
 
-PARTS_HISTORY: Final = 4  # of the parts of a task
-CONCURRENT_POLLS_MAX: Final = 10  # waits that ask a broker at the same time; each may take a thread
+PARTS_HISTORY: Final = 4  # The bit in `parts=` that requests a task's attempt history.
+CONCURRENT_POLLS_MAX: Final = 10  # Limited because each poll may occupy a thread.
 _DEFINITIVE_REASONS: Final = frozenset(reason.name.lower() for reason in IMMEDIATE_UNDO_REASONS)
 
 
-# ---- submitted here ----------------------------------------------------------------------------------------
+# ---- Submitting and waiting --------------------------------------------------------------------------
 
 
-def submit_and_wait(flow: Workflow[Any], timeout: float | None) -> Any:
-    """Submit it and wait for its result."""
+def submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Any:
+    """Submit a workflow and block until its result is available. This implements ``Workflow.result``."""
     if context_for_wait("wait for a task") is not None and current_loop_library():
         raise InvalidState(
             "cannot call `result()` in an `async def` task, because it would block the event loop. Await the "
             "workflow, or use `await workflow.aresult(timeout=...)`."
         )
-    return run_effects(_submit_and_wait(flow, timeout))
+    return run_effects(_submit_and_wait(workflow, timeout))
 
 
-async def asubmit_and_wait(flow: Workflow[Any], timeout: float | None) -> Any:
-    return await arun_effects(_submit_and_wait(flow, timeout))
+async def asubmit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Any:
+    """Submit a workflow and await its result. This implements ``Workflow.aresult``."""
+    return await arun_effects(_submit_and_wait(workflow, timeout))
 
 
-def _submit_and_wait(flow: Workflow[Any], timeout: float | None) -> Effects[Any]:
+def _submit_and_wait(workflow: Workflow[Any], timeout: float | None) -> Effects[Any]:
+    """Submit a workflow and return its result. Inside a task, a replay reuses the recorded submission or outcome."""
     if current_outbox() is not None:
         raise InvalidState(
-            f"cannot submit {flow.name} and wait for it inside a transaction with an outbox, because it starts only "
+            f"cannot submit {workflow.name} and wait for it inside a transaction with an outbox, because it starts only "
             "after the commit. Call submit() here, and wait for the handle after the relay has delivered the task."
         )
     context = context_for_wait("wait for a task")
     if context is None:
-        handle = yield Effect(flow.submit, flow.asubmit)
+        handle = yield Effect(workflow.submit, workflow.asubmit)
         return (yield Effect(partial(handle.result, timeout), partial(handle.aresult, timeout)))
-    hint = _runtime_result_hint(flow.nodes[flow.last].result_hint)
-    one = DurableOperation(context, flow.name, digest(b"result\0", *task_keys(flow)), hint)
-    yield from record_seen_errors(one)
-    is_known = one.find_record()
-    record_undos(one, flow, is_known=is_known)
-    if one.has_outcome:
-        return (yield from replay_outcome(one))
-    own = owned_ids(one, flow)
-    with one, one.step_log.waits.owning(*own):
+    hint = _runtime_result_hint(workflow.nodes[workflow.last].result_hint)
+    operation = DurableOperation(context, workflow.name, digest(b"result\0", *task_keys(workflow)), hint)
+    yield from record_seen_errors(operation)
+    is_known = operation.find_record()
+    record_undos(operation, workflow, is_known=is_known)
+    if operation.has_outcome:
+        return (yield from replay_outcome(operation))
+    child_ids = owned_ids(operation, workflow)
+    with operation, operation.step_log.waits.owning(*child_ids):
         if is_known:
-            handle = restore_handle(one, flow)
+            handle = restore_handle(operation, workflow)
         else:
-            handle = yield from submit_and_record(one, flow, for_ms=to_timeout_ms(timeout), is_awaited=True)
-        value = yield from _wait_durably(one, handle, timeout, is_own=to_bytes("id", handle.id) in own)
-        return _record_result(one, handle, value)
+            handle = yield from submit_and_record(
+                operation, workflow, timeout_ms=to_timeout_ms(timeout), is_awaited=True
+            )
+        value = yield from _wait_durably(operation, handle, timeout, is_own=to_bytes("id", handle.id) in child_ids)
+        return _record_result(operation, handle, value)
 
 
-# ---- submitted before --------------------------------------------------------------------------------------
+# ---- Waiting for an existing handle ------------------------------------------------------------------
 
 
 def current_durable_context() -> Context | None:
-    """Of the function that runs here, if it remembers: only such a one may run again because it waits."""
+    """Return the running task's context if the task already has a step log, otherwise None.
+
+    Only such a task is written to be replayed, so only such a task may be suspended while it waits for a handle.
+    """
     context = context_outside_step()
     return None if context is None or context.channel is None or context.memory is None else context
 
 
 def wait_for_handle(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Any:
+    """Block until an already submitted task or group finishes, allowing the calling task to be suspended."""
     return run_effects(_wait_for_handle(context, handle, timeout))
 
 
 async def await_handle(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Any:
+    """Await the result of an already submitted task or group, allowing the calling task to be suspended."""
     return await arun_effects(_wait_for_handle(context, handle, timeout))
 
 
 def _wait_for_handle(context: Context, handle: TaskHandle[Any], timeout: float | None) -> Effects[Any]:
+    """Return a handle's result, either by replaying the recorded outcome or by recording a wait and waiting."""
     name, *hint = _name_and_result_hint(handle)
-    one = DurableOperation(context, name, digest(b"handle\0", to_bytes("id", handle.id)), *hint)
-    yield from record_seen_errors(one)
-    is_known = one.find_record()
-    if one.has_outcome:
-        return (yield from replay_outcome(one))
-    with one:
+    operation = DurableOperation(context, name, digest(b"handle\0", to_bytes("id", handle.id)), *hint)
+    yield from record_seen_errors(operation)
+    is_known = operation.find_record()
+    if operation.has_outcome:
+        return (yield from replay_outcome(operation))
+    with operation:
         if not is_known:
             ids = [to_bytes("id", handle.id)]
-            one.step_log.append(step_record.encode_tasks(one.key, one.name, ids, to_timeout_ms(timeout), is_open=True))
-        value = yield from _wait_durably(one, handle, timeout, is_own=False)
-        return _record_result(one, handle, value, is_typed=bool(hint))
+            operation.step_log.append(
+                step_record.encode_tasks(operation.key, operation.name, ids, to_timeout_ms(timeout), is_open=True)
+            )
+        value = yield from _wait_durably(operation, handle, timeout, is_own=False)
+        return _record_result(operation, handle, value, is_typed=bool(hint))
 
 
 def _name_and_result_hint(handle: TaskHandle[Any]) -> list[Any]:
-    """Its name, and the type of its result if that is known here."""
+    """Return ``[name]`` for the wait's step record, or ``[name, result type]`` if the handle has a result type."""
     if isinstance(handle, GroupHandle):
         return ["group", *([] if handle.returns is None else [_runtime_result_hint(handle.returns)])]
     return ["task"] if handle.definition is None else [handle.definition.name, handle.definition.result_hint]
 
 
-# ---- both --------------------------------------------------------------------------------------------------
+# ---- Shared helpers ----------------------------------------------------------------------------------
 
 
 def _wait_durably(
-    one: DurableOperation, handle: TaskHandle[Any], timeout: float | None, *, is_own: bool
+    operation: DurableOperation, handle: TaskHandle[Any], timeout: float | None, *, is_own: bool
 ) -> Effects[Any]:
-    """Its result. The time-out counts from when the wait was remembered; anew if what had failed it is retried."""
-    memory, id, for_ms = one.step_log, to_bytes("id", handle.id), to_timeout_ms(timeout)
-    is_anew = one.has_failed and (yield from _retry_awaited_task(one, handle))
-    if is_anew:
-        memory.append(step_record.encode_tasks(one.key, one.name, [id], for_ms, is_open=True))
-    if one.kind is Kind.TASKS and not is_anew:
-        ends_ms = one.ends_ms
+    """Poll for the handle's result until it arrives, the timeout elapses or the calling task is suspended.
+
+    The timeout counts from when the wait was first recorded, so it survives replays. It restarts if the awaited task
+    had failed and is now retried. ``is_own`` marks a task that the caller submitted, which is cancelled with the
+    caller.
+    """
+    step_log, id, timeout_ms = operation.step_log, to_bytes("id", handle.id), to_timeout_ms(timeout)
+    is_retried = operation.has_failed and (yield from _retry_awaited_task(operation, handle))
+    if is_retried:
+        step_log.append(step_record.encode_tasks(operation.key, operation.name, [id], timeout_ms, is_open=True))
+    if operation.kind is Kind.TASKS and not is_retried:
+        deadline_ms = operation.ends_ms
     else:
-        yield flush_step_log(memory)
-        ends_ms = None if for_ms is None else memory.stored_ms + for_ms
-    with memory.waits.awaiting(ActiveWait({id: is_own}, ends_ms, has_loop_timeout())):
+        yield flush_step_log(step_log)
+        deadline_ms = None if timeout_ms is None else step_log.stored_ms + timeout_ms
+    with step_log.waits.awaiting(ActiveWait({id: is_own}, deadline_ms, has_loop_timeout())):
         while True:
-            left_ms = SUSPEND_POLL_MS if ends_ms is None else max(0, ends_ms - memory.log_ms)
-            look_ms = min(
+            left_ms = SUSPEND_POLL_MS if deadline_ms is None else max(0, deadline_ms - step_log.log_ms)
+            poll_ms = min(
                 SUSPEND_POLL_MS,
                 left_ms,
-                SUSPEND_POLL_MS if memory.waits.suspend_in_ms is None else memory.waits.suspend_in_ms,
+                SUSPEND_POLL_MS if step_log.waits.suspend_in_ms is None else step_log.waits.suspend_in_ms,
             )
-            if memory.waits.active_polls >= CONCURRENT_POLLS_MAX and look_ms:
-                yield pause(memory, look_ms / 1000)
-                memory.waits.suspend_if_idle()
+            if step_log.waits.active_polls >= CONCURRENT_POLLS_MAX and poll_ms:
+                yield pause(step_log, poll_ms / 1000)
+                step_log.waits.suspend_if_idle()
                 continue
-            memory.waits.active_polls += 1
+            step_log.waits.active_polls += 1
             try:
-                seconds = look_ms / 1000
+                seconds = poll_ms / 1000
                 return (yield Effect(partial(handle.result_here, seconds), partial(handle.aresult_here, seconds)))
             except (TaskFailed, TaskCancelled, TaskExpired, TaskSkipped) as error:
-                row = step_record.encode_tasks(one.key, one.name, [id], None, ends_ms, has_failed=True, is_open=True)
-                memory.waits.failures.append(WaitFailure(error, row, _is_definitive(error)))
+                record = step_record.encode_tasks(
+                    operation.key, operation.name, [id], None, deadline_ms, has_failed=True, is_open=True
+                )
+                step_log.waits.failures.append(WaitFailure(error, record, _is_definitive(error)))
                 raise
             except WaitTimeout:
                 if not left_ms:
                     raise WaitTimeout(
-                        f"timed out after {timeout:.10g} s waiting for {one.name}, which was not cancelled. Run `tq "
+                        f"timed out after {timeout:.10g} s waiting for {operation.name}, which was not cancelled. Run `tq "
                         f"explain {handle.id}` to see why it has not finished.",
                         detail={"id": handle.id},
                     ) from None
             finally:
-                memory.waits.active_polls -= 1
-            memory.waits.suspend_if_idle()
+                step_log.waits.active_polls -= 1
+            step_log.waits.suspend_if_idle()
 
 
-def _record_result(one: DurableOperation, handle: TaskHandle[Any], value: Any, *, is_typed: bool = True) -> Any:
-    """Its result is remembered. If it cannot be, as errors of a group whose types nobody has declared, that it has
-    ended is: each run asks for it again."""
+def _record_result(operation: DurableOperation, handle: TaskHandle[Any], value: Any, *, is_typed: bool = True) -> Any:
+    """Record that a wait has finished, together with its result if possible, and return the result.
+
+    Some results cannot be serialized, such as the errors in a group whose result type is not declared. In that case
+    only the end of the wait is recorded, and each replay fetches the result again.
+    """
     if is_typed:
         try:
-            return one.record_result(value)
+            return operation.record_result(value)
         except StepFailed:
             pass
-    if one.is_open:
-        one.step_log.append(step_record.encode_tasks(one.key, one.name, [to_bytes("id", handle.id)]))
+    if operation.is_open:
+        operation.step_log.append(step_record.encode_tasks(operation.key, operation.name, [to_bytes("id", handle.id)]))
     return value
 
 
 def _is_definitive(error: TqError) -> bool:
-    """Somebody has said so of what was waited for."""
+    """Return whether the awaited task ended in a way that is meant to be final: a cancellation, ``Fatal`` or a
+    deadline.
+
+    Other failures, such as running out of attempts, can still be fixed and retried.
+    """
     if isinstance(error, TaskCancelled):
         return True
     return error.detail.get("reason") in _DEFINITIVE_REASONS and not is_futile(str(error.detail.get("error_type")))
 
 
-def _retry_awaited_task(one: DurableOperation, handle: TaskHandle[Any]) -> Effects[bool]:
-    """It had failed the function. Whether that was retried since, and so is this now: not if its worker died before it
-    could say so."""
-    task = yield client_call(handle.app, "get", one.step_log.context.id, parts=PARTS_HISTORY, linearizable=True)
-    ends = [attempt.ended_at or 0 for attempt in task.history if attempt.outcome == "failed"]
-    if all(round(end * 1000) < one.recorded_ms for end in ends):
+def _retry_awaited_task(operation: DurableOperation, handle: TaskHandle[Any]) -> Effects[bool]:
+    """Retry the awaited task whose failure failed the calling task, and return whether the wait should restart.
+
+    This applies only if the calling task was itself retried after that failure. If its worker died before reporting the
+    failure, the history has no later failed attempt, and the awaited task is left alone.
+    """
+    task = yield client_call(handle.app, "get", operation.step_log.context.id, parts=PARTS_HISTORY, linearizable=True)
+    failure_times = [attempt.ended_at or 0 for attempt in task.history if attempt.outcome == "failed"]
+    if all(round(failed_at * 1000) < operation.recorded_ms for failed_at in failure_times):
         return False
     try:
         yield Effect(handle.retry, handle.aretry)
-    except (InvalidState, NotFound):  # somebody did it already, or it is gone
+    except (InvalidState, NotFound):  # It was already retried, or it was purged.
         pass
     return True
 
 
 def _runtime_result_hint(hint: Any) -> Any:
-    """As results come: those of a group as a list."""
+    """Replace the ``GroupResults`` placeholder in a type hint with the list type that the caller receives."""
     if get_origin(hint) is not GroupResults:
         return hint
     types = distinct(_runtime_result_hint(part) for part in get_args(hint) if part is not Ellipsis)
-    return list[Union[tuple(types)]] if types else list  # type: ignore[misc]  # noqa: UP007 - of any objects
+    # The members are computed.
+    return list[Union[tuple(types)]] if types else list  # type: ignore[misc]  # noqa: UP007

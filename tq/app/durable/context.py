@@ -1,4 +1,4 @@
-"""The function that runs here: whether it may submit and wait, and what becomes of it before it does so."""
+"""Helpers that durable sleeps, waits and submissions share: finding the running task and replaying outcomes."""
 
 from __future__ import annotations
 
@@ -16,65 +16,84 @@ from tq.util.event_loop import current_loop_library
 from tq.worker.context import CURRENT, Context
 from tq.worker.durable.branches import CURRENT_STEP
 
-SUSPEND_POLL_MS: Final = 1_000  # between two looks at whether the function may be put aside
+SUSPEND_POLL_MS: Final = 1_000  # How often a wait checks whether the task should be suspended.
 
 
 def context_outside_step() -> Context | None:
-    """Of the function that runs here, if it is not in a step, which does all again or nothing."""
+    """Return the running task's context, or None outside a task or inside a step.
+
+    A step reruns entirely or not at all, so nothing inside a step is recorded separately.
+    """
     return None if CURRENT_STEP.get() is not None else CURRENT.get(None)
 
 
-def context_for_wait(what: str) -> Context | None:
-    """None: no handler runs here. Raises InvalidState."""
+def context_for_wait(action: str) -> Context | None:
+    """Return the context in which to record a wait, or None if no worker is running this code.
+
+    Raises ``InvalidState`` inside a step. ``action`` names the wait in that error's message.
+    """
     context = CURRENT.get(None)
     if CURRENT_STEP.get() is not None and context is not None and context.channel is not None:
         raise InvalidState(
-            f"cannot {what} inside a step, because a step cannot be suspended. Move the wait into the task function."
+            f"cannot {action} inside a step, because a step cannot be suspended. Move the wait into the task function."
         )
     return None if context is None or context.channel is None else context
 
 
-def record_seen_errors(one: DurableOperation) -> Effects[None]:
-    """To this operation. What it has seen of those before is remembered, unless that is about to end it."""
-    if one.has_seen_errors():
+def record_seen_errors(operation: DurableOperation) -> Effects[None]:
+    """Record the errors of earlier steps that the task function has handled on its way to this operation.
+
+    The event loop gets one turn first, because those errors may be about to cancel this branch.
+    """
+    if operation.has_seen_errors():
         yield YIELD_TO_LOOP
-        one.record_seen_errors()
+        operation.record_seen_errors()
 
 
-def replay_outcome(one: DurableOperation) -> Effects[Any]:
-    """What has ended in an earlier run ends so again."""
-    if one.was_interrupted:
+def replay_outcome(operation: DurableOperation) -> Effects[Any]:
+    """Reproduce the recorded outcome: return its result, raise its error, or wait to be cancelled."""
+    if operation.was_interrupted:
         yield WAIT_FOREVER
-    for _ in one.catch_up_turns():
+    for _ in operation.catch_up_turns():
         yield YIELD_TO_LOOP
-    return one.replay()
+    return operation.replay()
 
 
 def to_timeout_ms(timeout: float | None) -> int | None:
-    """Raises InvalidRequest."""
+    """Convert an optional timeout from seconds to milliseconds. Raises ``InvalidRequest``."""
     return None if timeout is None else min(to_ms("timeout", timeout), limits.DURATION_MS_MAX)
 
 
 def has_loop_timeout() -> bool:
-    """Something of the event loop cuts this wait off at a time, which would begin anew with each run."""
-    loop = current_loop_library()
-    if loop is None:
+    """Return whether a trio, anyio or asyncio timeout applies to the current wait.
+
+    Such a timeout would restart on every replay, so the task must not be suspended while it is active.
+    """
+    library = current_loop_library()
+    if library is None:
         return False
-    scopes: Any = sys.modules.get("trio" if loop == "trio" else "anyio")
-    if scopes is not None and scopes.current_effective_deadline() < math.inf:
+    scope_module: Any = sys.modules.get("trio" if library == "trio" else "anyio")
+    if scope_module is not None and scope_module.current_effective_deadline() < math.inf:
         return True
-    return loop == "asyncio" and _has_asyncio_timeout()
+    return library == "asyncio" and _has_asyncio_timeout()
 
 
 def _has_asyncio_timeout() -> bool:
+    """Search asyncio's private timer heap for a timeout that belongs to the running task."""
     asyncio: Any = sys.modules["asyncio"]
     timers = getattr(asyncio.get_running_loop(), "_scheduled", ())
     return any(_is_own_timeout(asyncio, timer) for timer in timers if not timer.cancelled())
 
 
 def _is_own_timeout(asyncio: Any, timer: Any) -> bool:
-    """It is a time-out, and of this function, which shares the loop with others; not of a step, which keeps its own."""
-    call, variables = getattr(timer, "_callback", None), getattr(timer, "_context", {})
-    is_of_wait = getattr(call, "__name__", "") == "_release_waiter"  # of asyncio.wait, and wait_for of Python 3.11
-    is_timeout = is_of_wait or isinstance(getattr(call, "__self__", None), asyncio.Timeout)
-    return is_timeout and variables.get(CURRENT) is CURRENT.get() and variables.get(CURRENT_STEP) is None
+    """Return whether an asyncio timer is a timeout that the running task set outside any step.
+
+    Other tasks share the event loop and have their own timers. A timeout inside a step affects only that step.
+    """
+    callback, context_variables = getattr(timer, "_callback", None), getattr(timer, "_context", {})
+    # `asyncio.wait` uses this callback, and so does `wait_for` on Python 3.11.
+    is_wait_timeout = getattr(callback, "__name__", "") == "_release_waiter"
+    is_timeout = is_wait_timeout or isinstance(getattr(callback, "__self__", None), asyncio.Timeout)
+    return (
+        is_timeout and context_variables.get(CURRENT) is CURRENT.get() and context_variables.get(CURRENT_STEP) is None
+    )

@@ -1,5 +1,8 @@
-"""What a function has submitted before it remembers anything: noted, and remembered with its first step. So is what was
-on its way when another branch had that step."""
+"""Submissions that a task makes before it has a step log.
+
+Most tasks never call a step, so such submissions are only noted in memory. The first step moves them into the step log.
+The same path records a submission that was in flight while another branch called the first step.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +11,16 @@ from tq.model import step_record
 from tq.worker.context import Context, EarlySubmission
 
 
-def note_submission(context: Context, noted: EarlySubmission) -> None:
-    context.has_submitted(noted)
+def note_submission(context: Context, submission: EarlySubmission) -> None:
+    """Note a submission in the context, and record it immediately if the task has gained a step log meanwhile."""
+    context.has_submitted(submission)
     if context.memory is not None:
         record_early_submissions(context)
 
 
 def record_early_submissions(context: Context) -> None:
-    memory = context.remembering()
-    for name, what, ids in context.take_submitted():
-        key = what if isinstance(what, bytes) else submit_key([task_key(name, what[0])])
-        memory.append(step_record.encode_tasks(occurrence_key(key, memory.count_call(key, None)), name, ids))
+    """Append all noted submissions to the task's step log, so that a replay does not submit them again."""
+    step_log = context.remembering()
+    for name, key_or_payload, ids in context.take_submitted():
+        key = key_or_payload if isinstance(key_or_payload, bytes) else submit_key([task_key(name, key_or_payload[0])])
+        step_log.append(step_record.encode_tasks(occurrence_key(key, step_log.count_call(key, None)), name, ids))

@@ -1,5 +1,4 @@
-"""How a function that remembers submits and waits, written once for threads and coroutines: a generator yields what is
-to be done next, in both ways, and gets the answer, or the error."""
+"""The effects that durable tasks need besides client calls: flushing the step log, sleeping and yielding."""
 
 from __future__ import annotations
 
@@ -14,25 +13,27 @@ from tq.worker.durable.flush import aflush, flush
 from tq.worker.durable.step_log import StepLog
 
 
-def flush_step_log(memory: StepLog) -> Effect:
-    """Until all is stored."""
-    return Effect(partial(flush, memory), partial(aflush, memory))
+def flush_step_log(step_log: StepLog) -> Effect:
+    """Return an effect that waits until the cluster has stored all appended step records."""
+    return Effect(partial(flush, step_log), partial(aflush, step_log))
 
 
-def pause(memory: StepLog, seconds: float) -> Effect:
-    return Effect(partial(memory.context.wait_cancelled, seconds), partial(async_sleep, seconds))
+def pause(step_log: StepLog, seconds: float) -> Effect:
+    """Return an effect that sleeps for ``seconds``, or until the task is cancelled."""
+    return Effect(partial(step_log.context.wait_cancelled, seconds), partial(async_sleep, seconds))
 
 
-# ---- on event loops -----------------------------------------------------------------------------------------
+# ---- Primitives for trio and asyncio -----------------------------------------------------------------
 
 
 async def async_sleep(seconds: float) -> None:
-    module: Any = sys.modules[current_loop_library() or "asyncio"]
-    await module.sleep(seconds)
+    """Sleep on whichever event loop is running."""
+    library: Any = sys.modules[current_loop_library() or "asyncio"]
+    await library.sleep(seconds)
 
 
 async def yield_to_loop() -> None:
-    """Let the event loop cut this off, if it is about to."""
+    """Give the event loop one turn, so that it can deliver a pending cancellation."""
     if current_loop_library() == "trio":
         await sys.modules["trio"].lowlevel.checkpoint()
     else:
@@ -40,7 +41,7 @@ async def yield_to_loop() -> None:
 
 
 async def wait_forever() -> None:
-    """Until what cut it off does so again."""
+    """Wait until cancelled. A replay uses this for an operation that was cancelled in an earlier run."""
     event, _post = create_loop_event()
     await event.wait()
 

@@ -1,8 +1,10 @@
-"""Values whose type nobody has declared, as a task remembers them: with the name of their class, and errors with what
-makes them again.
+"""Serialization of step results and errors whose types are not declared.
 
-A class is looked for among the modules that are imported, and never imported for it: what a broker keeps must not
-decide which code runs. So an error whose module nobody has imported yet comes back as a ``RemoteError``.
+Such a value is stored with the path of its class. An error is stored with the arguments and attributes that are needed
+to rebuild it.
+
+A class is looked up only in modules that are already imported, because data stored in a broker must never decide which
+code runs. An error whose module is not imported is therefore restored as a ``RemoteError``.
 """
 
 from __future__ import annotations
@@ -20,53 +22,59 @@ from tq.worker.attempts.outcomes import error_message
 _TYPE_MARKER: Final = "; type="
 _VALUE, _ERROR, _ERRORS = range(3)
 PackedValue = list[Any]
+"""A tag (``_VALUE``, ``_ERROR`` or ``_ERRORS``) followed by the serialized data."""
 
 
 def encode(codec: Codec, value: Any, hint: Any = Any) -> tuple[str, bytes]:
-    """(content type, bytes). Raises what the codec does."""
+    """Serialize a value, and return ``(content type, data)``.
+
+    If the value has no type hint and is not plain JSON, its own class serves as the hint, and the class path is
+    appended to the content type. The codec's errors propagate.
+    """
     try:
         return codec.encode(value, hint)
     except InvalidRequest:
-        kind = type(value)
-        name = _class_path(kind)
-        if hint is not Any or find_class(name) is not kind:
+        cls = type(value)
+        class_path = _class_path(cls)
+        if hint is not Any or find_class(class_path) is not cls:
             raise
-        content_type, data = codec.encode(value, kind)
-        return f"{content_type}{_TYPE_MARKER}{name}", data
+        content_type, data = codec.encode(value, cls)
+        return f"{content_type}{_TYPE_MARKER}{class_path}", data
 
 
 def decode(codec: Codec, content_type: str, data: bytes, hint: Any = Any) -> Any:
-    """Raises InvalidRequest."""
-    content_type, _type, name = content_type.partition(_TYPE_MARKER)
-    if name and hint is Any:
-        hint = find_class(name)
+    """Deserialize a value that ``encode`` serialized. Raises ``InvalidRequest`` if its class cannot be found."""
+    content_type, _marker, class_path = content_type.partition(_TYPE_MARKER)
+    if class_path and hint is Any:
+        hint = find_class(class_path)
         if hint is None:
             raise InvalidRequest(
-                f"cannot deserialize a stored step result: its class {name} no longer exists, or its module has not "
+                f"cannot deserialize a stored step result: its class {class_path} no longer exists, or its module has not "
                 "been imported"
             )
     return codec.decode(data, content_type, hint)
 
 
-def find_class(name: str) -> Any:
-    """None: nobody has imported one of this name."""
-    module, _colon, path = name.partition(":")
+def find_class(class_path: str) -> Any:
+    """Return the class at ``module:qualname``, or None if it does not exist or its module is not imported."""
+    module, _colon, qualname = class_path.partition(":")
     try:
-        found = attrgetter(path)(sys.modules[current_path(module)])
+        candidate = attrgetter(qualname)(sys.modules[current_path(module)])
     except (KeyError, AttributeError):
         return None
-    return found if isinstance(found, type) else None
+    return candidate if isinstance(candidate, type) else None
 
 
-def _class_path(kind: type) -> str:
-    return f"{stored_path(kind.__module__)}:{kind.__qualname__}"
+def _class_path(cls: type) -> str:
+    """Return ``module:qualname`` in the form that step records store."""
+    return f"{stored_path(cls.__module__)}:{cls.__qualname__}"
 
 
-# ---- errors ----------------------------------------------------------------------------------------------
+# ---- Errors ------------------------------------------------------------------------------------------
 
 
 def pack_error(codec: Codec, error: BaseException) -> list[Any]:
-    """``[class, arguments, attributes]``, as its base class among Python's own would be made again."""
+    """Serialize an exception as ``[class path, arguments, attributes]``."""
     args, attributes = _args_and_attributes(error)
     return [
         _class_path(type(error)),
@@ -75,12 +83,15 @@ def pack_error(codec: Codec, error: BaseException) -> list[Any]:
     ]
 
 
-def restore_error(codec: Codec, step: StepRecord) -> BaseException:
-    """What the step raised, with what it was then as its cause."""
-    remote = RemoteError(*(step.error or ("Exception", "", "")))
+def restore_error(codec: Codec, record: StepRecord) -> BaseException:
+    """Rebuild the exception that a step raised, with a ``RemoteError`` for the original traceback as its cause.
+
+    If the exception cannot be rebuilt, return just the ``RemoteError``.
+    """
+    remote = RemoteError(*(record.error or ("Exception", "", "")))
     try:
-        error = _unpack_error(codec, step.raises)
-    except Exception:  # noqa: BLE001 - users' classes, which may have changed
+        error = _unpack_error(codec, record.raises)
+    except Exception:  # noqa: BLE001  # The user's class may have changed.
         error = None
     if error is None:
         return remote
@@ -88,46 +99,54 @@ def restore_error(codec: Codec, step: StepRecord) -> BaseException:
     return error
 
 
-def _unpack_error(codec: Codec, raises: list[Any]) -> BaseException | None:
-    """Without its own ``__init__``, whose arguments may be others than those that it kept."""
-    name, values, attributes = raises
-    kind = find_class(name)
-    if kind is None or not issubclass(kind, BaseException):
+def _unpack_error(codec: Codec, packed: list[Any]) -> BaseException | None:
+    """Rebuild an exception from ``pack_error``, or return None if its class cannot be found.
+
+    The class's own ``__init__`` is bypassed, because its parameters may differ from the stored ``args``.
+    """
+    class_path, values, attributes = packed
+    cls = find_class(class_path)
+    if cls is None or not issubclass(cls, BaseException):
         return None
     args = [_unpack_value(codec, value) for value in values]
-    error: BaseException = kind.__new__(kind, *args)
-    _builtin_base(kind).__init__(error, *args)
+    error: BaseException = cls.__new__(cls, *args)
+    _builtin_base(cls).__init__(error, *args)
     for attribute, value in attributes.items():
         setattr(error, attribute, _unpack_value(codec, value))
     return error
 
 
 def _args_and_attributes(error: BaseException) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return an exception's arguments and attributes, as its built-in base class would pickle them."""
     reduced: Any = _builtin_base(type(error)).__reduce__(error)
-    _kind, args, *more = reduced
-    return args, dict(more[0]) if more and isinstance(more[0], dict) else {}
+    _cls, args, *state = reduced
+    return args, dict(state[0]) if state and isinstance(state[0], dict) else {}
 
 
-def _builtin_base(kind: type[BaseException]) -> type[BaseException]:
-    """The first class above it that is Python's own."""
-    return next(base for base in kind.__mro__ if base.__module__ == "builtins")
+def _builtin_base(cls: type[BaseException]) -> type[BaseException]:
+    """Return the closest built-in exception class that ``cls`` inherits from."""
+    return next(base for base in cls.__mro__ if base.__module__ == "builtins")
 
 
 def _pack_value(codec: Codec, value: Any) -> PackedValue:
-    """What cannot be carried is there as a text."""
+    """Serialize one argument or attribute of an exception. A value that cannot be serialized is stored as a string."""
     if isinstance(value, BaseException):
         return [_ERROR, pack_error(codec, value)]
     if isinstance(value, (list, tuple)) and value and all(isinstance(item, BaseException) for item in value):
         return [_ERRORS, *(pack_error(codec, item) for item in value)]
     try:
         return [_VALUE, *encode(codec, value)]
-    except Exception:  # noqa: BLE001 - users' codecs and values
+    except Exception:  # noqa: BLE001  # Custom codecs and values can raise anything.
         return [_VALUE, *codec.encode(error_message(value), Any)]
 
 
-def _unpack_value(codec: Codec, value: PackedValue) -> Any:
-    kind, *rest = value
-    if kind == _VALUE:
-        return decode(codec, *rest)
-    errors = [_unpack_error(codec, raises) or RemoteError(raises[0].replace(":", "."), "", "") for raises in rest]
-    return errors if kind == _ERRORS else errors[0]
+def _unpack_value(codec: Codec, packed: PackedValue) -> Any:
+    """Deserialize a value that ``_pack_value`` serialized."""
+    tag, *fields = packed
+    if tag == _VALUE:
+        return decode(codec, *fields)
+    errors = [
+        _unpack_error(codec, packed_error) or RemoteError(packed_error[0].replace(":", "."), "", "")
+        for packed_error in fields
+    ]
+    return errors if tag == _ERRORS else errors[0]

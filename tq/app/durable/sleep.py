@@ -59,36 +59,38 @@ def sleep(until: float | timedelta | datetime) -> Awaitable[None]:
         return _CompletedAwaitable()
     if current_loop_library():
         return _asleep_durably(context, for_ms, until_ms)
-    one = DurableOperation(context, "sleep", _sleep_key(for_ms, until_ms))
-    run_effects(_sleep_durably(one, for_ms, until_ms))
+    operation = DurableOperation(context, "sleep", _sleep_key(for_ms, until_ms))
+    run_effects(_sleep_durably(operation, for_ms, until_ms))
     return _CompletedAwaitable()
 
 
 async def _asleep_durably(context: Context, for_ms: int | None, until_ms: int | None) -> None:
-    one = DurableOperation(context, "sleep", _sleep_key(for_ms, until_ms))
-    await arun_effects(_sleep_durably(one, for_ms, until_ms))
+    """Run a durable sleep in a coroutine. The step key is computed only when the sleep is awaited."""
+    operation = DurableOperation(context, "sleep", _sleep_key(for_ms, until_ms))
+    await arun_effects(_sleep_durably(operation, for_ms, until_ms))
 
 
-def _sleep_durably(one: DurableOperation, for_ms: int | None, until_ms: int | None) -> Effects[None]:
-    memory = one.step_log
-    yield from record_seen_errors(one)
-    is_known = one.find_record()
-    if one.has_outcome:  # only a time-out ends it before its time
-        yield from replay_outcome(one)
+def _sleep_durably(operation: DurableOperation, for_ms: int | None, until_ms: int | None) -> Effects[None]:
+    """Record the sleep on the first run, then wait for its wake-up time. The task may be suspended meanwhile."""
+    step_log = operation.step_log
+    yield from record_seen_errors(operation)
+    is_known = operation.find_record()
+    if operation.has_outcome:  # A sleep has an outcome only if a timeout interrupted it.
+        yield from replay_outcome(operation)
     if is_known:
-        ends_ms = one.ends_ms or 0
+        wake_ms = operation.ends_ms or 0
     else:
-        memory.append(step_record.encode_sleep(one.key, for_ms, until_ms))
-        yield flush_step_log(memory)
-        ends_ms = memory.stored_ms + (for_ms or 0) if until_ms is None else until_ms
-    with one, memory.waits.awaiting(ActiveWait({}, ends_ms, has_loop_timeout())):
-        while (left_ms := ends_ms - memory.log_ms) > 0:
-            memory.waits.suspend_if_idle()
-            yield pause(memory, min(left_ms, SUSPEND_POLL_MS) / 1000)
+        step_log.append(step_record.encode_sleep(operation.key, for_ms, until_ms))
+        yield flush_step_log(step_log)
+        wake_ms = step_log.stored_ms + (for_ms or 0) if until_ms is None else until_ms
+    with operation, step_log.waits.awaiting(ActiveWait({}, wake_ms, has_loop_timeout())):
+        while (left_ms := wake_ms - step_log.log_ms) > 0:
+            step_log.waits.suspend_if_idle()
+            yield pause(step_log, min(left_ms, SUSPEND_POLL_MS) / 1000)
 
 
 def _parse_until(until: float | timedelta | datetime) -> tuple[int | None, int | None]:
-    """(so long, until when) in ms. Raises InvalidRequest."""
+    """Convert the argument of ``sleep`` to ``(duration_ms, None)`` or ``(None, wake_up_time_ms)``."""
     if isinstance(until, datetime):
         if until.tzinfo is None:
             raise InvalidRequest.of("until", until, "must have a time zone, as in `datetime.now(UTC)`")
@@ -97,15 +99,21 @@ def _parse_until(until: float | timedelta | datetime) -> tuple[int | None, int |
         until = until.total_seconds()
     if not isinstance(until, (int, float)) or not -1e9 < until < 1e9:
         raise InvalidRequest.of("seconds", until, "must be a number of seconds, a timedelta, or a datetime")
-    return max(0, round(until * 1000)), None  # what is left until a time may be over when the function runs again
+    # A negative duration is allowed, because a time remaining until some deadline can be negative in a replay.
+    return max(0, round(until * 1000)), None
 
 
 def _sleep_key(for_ms: int | None, until_ms: int | None) -> bytes:
-    """Also by the step before it. Not by a time, which may be reckoned from now."""
+    """Return the step key of a sleep, which consists of its duration and the previous step's key.
+
+    A wake-up time is left out, because the task may compute it from the current time, which differs in each replay.
+    """
     return digest(b"sleep\0", str(for_ms).encode(), b"\0", DurableOperation.previous_key())
 
 
 class _CompletedAwaitable:
+    """An awaitable that finishes immediately, so that a ``def`` function can ignore what ``sleep`` returns."""
+
     def __await__(self) -> Generator[Any, None, None]:
         return
         yield

@@ -33,7 +33,11 @@ R = TypeVar("R")
 
 
 class _BaseStep(Generic[P, R]):
-    """What both kinds have in common."""
+    """The base class of ``Step`` and ``AsyncStep``.
+
+    A step that is created inside a task keeps that task's branch and context variables. This lets threads that the task
+    starts call the step, although they do not inherit the context.
+    """
 
     def __init__(
         self, function: Callable[..., Any], key: StepKey | None, undo: BoundTask[..., Any] | None = None
@@ -54,11 +58,14 @@ class _BaseStep(Generic[P, R]):
         return f"<step {self.identity.name}>"
 
     def __get__(self, instance: object, owner: type | None = None) -> Any:
-        """As a method."""
+        """Bind the step to an instance, so that ``@step`` works on methods."""
         return self if instance is None else type(self)(self.function.__get__(instance, owner), self.key, self.undo)
 
     def _recording_context(self) -> Context | None:
-        """Of the task whose step this is. None: of none, or it is a plain call within another step."""
+        """Return the context of the task that records this call, or None if the call is not recorded.
+
+        Calls outside a worker and calls inside another step are ordinary function calls.
+        """
         context = CURRENT.get(None)
         if context is None and is_worker():
             raise NotInHandler(
@@ -93,10 +100,12 @@ class _BaseStep(Generic[P, R]):
             )
         if context.undone is None:
             context.undone = run_effects(find_compensated_step(self.undo.app, context))
-        for one in context.undone:
+        for step_info in context.undone:
             hint = self.identity.definition.result_hint
-            found: R = decode(context.codec or JSON_CODEC, one.result_content_type or "", one.result or b"", hint)
-            return found
+            value: R = decode(
+                context.codec or JSON_CODEC, step_info.result_content_type or "", step_info.result or b"", hint
+            )
+            return value
         return None
 
 
@@ -104,7 +113,8 @@ class Step(_BaseStep[P, R]):
     """A step that wraps a ``def`` function. Call it with the function's arguments."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        if self._creator_variables is not None and CURRENT.get(None) is None:  # in a thread of the handler's own
+        # The task started this thread without passing on its context.
+        if self._creator_variables is not None and CURRENT.get(None) is None:
             return self._creator_variables.copy().run(self._call_from_thread, *args, **kwargs)
         context = self._recording_context()
         if context is None:
@@ -129,6 +139,7 @@ class Step(_BaseStep[P, R]):
             return call.record_result(self.function(*args, **kwargs))  # type: ignore[no-any-return]
 
     def _call_from_thread(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the step as a new branch of the task that created it."""
         enter_thread(self._creator_branch)
         return self(*args, **kwargs)
 
@@ -138,17 +149,20 @@ class AsyncStep(_BaseStep[P, R]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         if CURRENT.get(None) is not None:
-            current_branch()  # so that a task which is made of this call knows who has started it
+            # Register the caller's branch now, so that an asyncio or trio task created from this coroutine finds its
+            # parent.
+            current_branch()
         return self._run(*args, **kwargs)
 
     async def _run(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Replay the recorded outcome if there is one. Otherwise run the function and record its result."""
         context = self._recording_context()
         if context is None:
             with standalone_context(self.identity.name):
                 return await self.function(*args, **kwargs)  # type: ignore[no-any-return]
         call = StepCall(self.identity, context, args, kwargs)
         if call.has_seen_errors():
-            await yield_to_loop()  # a nursery may be about to hand them on, and to end this
+            await yield_to_loop()  # A nursery may be about to propagate these errors and cancel this branch.
             call.record_seen_errors()
         if call.find_record():
             if call.was_interrupted:
@@ -253,23 +267,24 @@ def step(
 
 @contextmanager
 def standalone_context(name: str) -> Iterator[None]:
-    """Round a step outside of a worker, where ``current()`` works and leads nowhere."""
+    """Provide a placeholder context for a step outside a worker, so that ``current()`` works and has no effect."""
     if CURRENT.get(None) is not None:
         yield
         return
     id = RealRandom().bytes(16)
-    context, step = CURRENT.set(Context(id, name, "", 1, 0, 0, None, {})), CURRENT_STEP.set(lambda: id)
+    context_token, step_token = CURRENT.set(Context(id, name, "", 1, 0, 0, None, {})), CURRENT_STEP.set(lambda: id)
     try:
         yield
     finally:
-        CURRENT_STEP.reset(step)
-        CURRENT.reset(context)
+        CURRENT_STEP.reset(step_token)
+        CURRENT.reset(context_token)
 
 
 def _check_transaction(name: str) -> None:
-    """Raises InvalidState within one of Django, but for those that its tests are in."""
+    """Raise ``InvalidState`` inside a Django transaction, except one that Django's ``TestCase`` opened."""
     django: Any = sys.modules.get("django.db")
-    if django is None or not sys.modules["django.conf"].settings.configured:  # a library may have imported it
+    # A library may import Django without using it.
+    if django is None or not sys.modules["django.conf"].settings.configured:
         return
     for connection in django.connections.all(initialized_only=True):
         if any(not getattr(block, "_from_testcase", False) for block in connection.atomic_blocks):
@@ -280,7 +295,10 @@ def _check_transaction(name: str) -> None:
 
 
 def _step_name(function: Any, key: StepKey | None) -> str:
-    """Without its module, so that it may move. Raises InvalidRequest."""
+    """Return the name that identifies a step. It omits the module, so that the function can move.
+
+    Raises ``InvalidRequest`` if the function has no stable name and there is no ``key``.
+    """
     name = getattr(function, "__qualname__", None) or getattr(function, "__name__", None)
     if key is None and (name is None or "<" in name):
         raise InvalidRequest(

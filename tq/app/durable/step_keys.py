@@ -1,4 +1,7 @@
-"""What steps, and what is submitted, are known by in their task: hashes."""
+"""The hashes that identify steps and submissions within a durable task.
+
+These keys are stored in step records. If their inputs changed, unfinished tasks would repeat their steps.
+"""
 
 from __future__ import annotations
 
@@ -11,40 +14,46 @@ from tq.model.step_record import KEY_BYTES
 
 
 def digest(*parts: bytes) -> bytes:
+    """Hash the concatenated parts into a step key."""
     return blake2b(b"".join(parts), digest_size=KEY_BYTES).digest()
 
 
 def occurrence_key(key: bytes, count: int) -> bytes:
-    """Of an equal call, behind so many others."""
+    """Return the key of a call that follows ``count`` equal calls in the same run."""
     return digest(key, count.to_bytes(4)) if count else key
 
 
 def task_key(type: str, payload: bytes, after: str = "") -> bytes:
-    """Of a call of a task; dicts in any order. after: what it waits for in its workflow."""
+    """Return the key of one task call, ignoring dict order in a JSON payload.
+
+    ``after`` describes the call's dependency within its workflow.
+    """
     try:
         payload = dump_canonical_json(json.loads(payload))
-    except ValueError:  # of another codec
+    except ValueError:  # The payload is not JSON.
         pass
     return digest(*[len(part).to_bytes(4) + part for part in (type.encode(), payload, after.encode())])
 
 
 def group_key(name: str) -> bytes:
+    """Return the key of a group node in a workflow."""
     return digest(name.encode())
 
 
 def batch_key(type: str, payloads: Iterable[bytes]) -> bytes:
-    """Of calls of one task, which may be many: as they are."""
-    made = blake2b(b"many\0" + type.encode() + b"\0", digest_size=KEY_BYTES)
+    """Return the key of a ``submit_many`` call. The payloads are not normalized, because there can be very many."""
+    hasher = blake2b(b"many\0" + type.encode() + b"\0", digest_size=KEY_BYTES)
     for payload in payloads:
-        made.update(len(payload).to_bytes(4))
-        made.update(payload)
-    return made.digest()
+        hasher.update(len(payload).to_bytes(4))
+        hasher.update(payload)
+    return hasher.digest()
 
 
-def submit_key(tasks: Iterable[bytes]) -> bytes:
-    return digest(b"submit\0", *tasks)
+def submit_key(node_keys: Iterable[bytes]) -> bytes:
+    """Return the key of a submission from the keys of its tasks and groups."""
+    return digest(b"submit\0", *node_keys)
 
 
-def dump_canonical_json(plain: Any) -> bytes:
-    """JSON in one order."""
-    return json.dumps(plain, sort_keys=True, ensure_ascii=False, separators=(",", ":")).encode()
+def dump_canonical_json(value: Any) -> bytes:
+    """Serialize a JSON value compactly and with sorted keys, so that equal values give equal bytes."""
+    return json.dumps(value, sort_keys=True, ensure_ascii=False, separators=(",", ":")).encode()

@@ -38,101 +38,124 @@ if TYPE_CHECKING:
     from tq.app.app import App
     from tq.app.workflows.workflow import Workflow
 
-PARTS_PAYLOAD: Final = 1  # of the parts of a task
+PARTS_PAYLOAD: Final = 1  # The bit in `parts=` that requests a task's payload.
 
 
-# ---- workflows -------------------------------------------------------------------------------------------
+# ---- Workflows ---------------------------------------------------------------------------------------
 
 
-def submit(flow: Workflow[Any], by: AttemptRef | None = None) -> Any:
-    """by: into the group that this task is in."""
-    return run_effects(_submit_workflow(flow, by))
+def submit(workflow: Workflow[Any], by: AttemptRef | None = None) -> Any:
+    """Submit a workflow and return its handle. With ``by``, the workflow joins that running task's group."""
+    return run_effects(_submit_workflow(workflow, by))
 
 
-async def asubmit(flow: Workflow[Any], by: AttemptRef | None = None) -> Any:
-    return await arun_effects(_submit_workflow(flow, by))
+async def asubmit(workflow: Workflow[Any], by: AttemptRef | None = None) -> Any:
+    """Submit a workflow from a coroutine. See ``submit``."""
+    return await arun_effects(_submit_workflow(workflow, by))
 
 
-def _submit_workflow(flow: Workflow[Any], by: AttemptRef | None) -> Effects[Any]:
+def _submit_workflow(workflow: Workflow[Any], by: AttemptRef | None) -> Effects[Any]:
+    """Submit a workflow and return its handle, in the way that the calling code requires.
+
+    Outside a task or inside a step, nothing is recorded. In a task without a step log, the submission is only noted. In
+    a durable task, it is recorded, and a replay gets the same handle back.
+    """
     context = context_outside_step()
     if context is None:
-        _check_no_undo_in_step(flow)
-        return (yield _send_workflow(flow, flow.new_ids(), by))
-    if context.memory is None and not any(map(_get_undo, flow.nodes)):
-        ids, keys = flow.new_ids(), list[bytes]()
-        handle = yield _send_workflow(flow, ids, by, keys)
+        _check_no_undo_in_step(workflow)
+        return (yield _send_workflow(workflow, workflow.new_ids(), by))
+    if context.memory is None and not any(map(_get_undo, workflow.nodes)):
+        ids, keys = workflow.new_ids(), list[bytes]()
+        handle = yield _send_workflow(workflow, ids, by, keys)
         note_submission(
-            context, (flow.name, submit_key(keys), _handle_ids(flow, handle, ids) + _random_member_ids(flow, ids))
+            context,
+            (workflow.name, submit_key(keys), _handle_ids(workflow, handle, ids) + _random_member_ids(workflow, ids)),
         )
         return handle
-    one = DurableOperation(context, flow.name, submit_key(task_keys(flow)))
-    yield from record_seen_errors(one)
-    is_known = one.find_record(is_step=False)
-    record_undos(one, flow, is_known=is_known)
+    operation = DurableOperation(context, workflow.name, submit_key(task_keys(workflow)))
+    yield from record_seen_errors(operation)
+    is_known = operation.find_record(is_step=False)
+    record_undos(operation, workflow, is_known=is_known)
     if current_outbox() is not None:
-        yield flush_step_log(one.step_log)
-        one.step_log.check_open()
-        return (yield _send_workflow(flow, _stored_ids(one, flow) if is_known else _derive_ids(one, flow), by))
-    return restore_handle(one, flow) if is_known else (yield from submit_and_record(one, flow, by))
+        yield flush_step_log(operation.step_log)
+        operation.step_log.check_open()
+        return (
+            yield _send_workflow(
+                workflow, _stored_ids(operation, workflow) if is_known else _derive_ids(operation, workflow), by
+            )
+        )
+    return restore_handle(operation, workflow) if is_known else (yield from submit_and_record(operation, workflow, by))
 
 
-def _send_workflow(flow: Workflow[Any], *args: Any) -> Effect:
+def _send_workflow(workflow: Workflow[Any], *args: Any) -> Effect:
+    """Return an effect that calls ``Workflow.submit_as``. An active outbox gets either all of the requests or none."""
+
     def send() -> Any:
         with all_or_nothing():
-            return flow.submit_as(*args)
+            return workflow.submit_as(*args)
 
     async def asend() -> Any:
         with all_or_nothing():
-            return await flow.asubmit_as(*args)
+            return await workflow.asubmit_as(*args)
 
     return Effect(send, partial(call_and_await_writes, asend))
 
 
 def submit_and_record(
-    one: DurableOperation,
-    flow: Workflow[Any],
+    operation: DurableOperation,
+    workflow: Workflow[Any],
     by: AttemptRef | None = None,
-    for_ms: int | None = None,
+    timeout_ms: int | None = None,
     *,
     is_awaited: bool = False,
 ) -> Effects[Any]:
-    ids = _derive_ids(one, flow)
-    yield flush_step_log(one.step_log)
-    one.step_log.check_open()
-    handle = yield _send_workflow(flow, ids, by, None, partial(_was_submitted_before, flow, ids))
-    named = [to_bytes("id", handle.id)] if is_awaited else _handle_ids(flow, handle, ids)
-    one.step_log.append(step_record.encode_tasks(one.key, flow.name, named, for_ms, is_open=is_awaited))
+    """Submit a workflow under IDs that every replay derives alike, record the submission, and return its handle.
+
+    With ``is_awaited``, the record also opens a wait that times out after ``timeout_ms``.
+    """
+    ids = _derive_ids(operation, workflow)
+    yield flush_step_log(operation.step_log)
+    operation.step_log.check_open()
+    handle = yield _send_workflow(workflow, ids, by, None, partial(_was_submitted_before, workflow, ids))
+    recorded_ids = [to_bytes("id", handle.id)] if is_awaited else _handle_ids(workflow, handle, ids)
+    operation.step_log.append(
+        step_record.encode_tasks(operation.key, workflow.name, recorded_ids, timeout_ms, is_open=is_awaited)
+    )
     return handle
 
 
-def _was_submitted_before(flow: Workflow[Any], ids: list[str], refused: Conflict, groups: list[str]) -> Effects[bool]:
-    """An earlier run has submitted what is there, with other headers perhaps; not if another task has the idempotency
-    key, or the id that the user has given."""
-    there = refused.detail.get("id")
-    if there is None:
-        return bool(groups) and (yield from _has_group_existed(flow.app, groups[0]))
-    numbers = [number for number, id in enumerate(ids) if to_bytes("id", id) == to_bytes("id", there)]
-    if not numbers:
+def _was_submitted_before(
+    workflow: Workflow[Any], ids: list[str], conflict: Conflict, new_group_ids: list[str]
+) -> Effects[bool]:
+    """Return whether a conflict only means that an earlier run submitted this workflow, perhaps with other headers.
+
+    The conflict is real if a different task has the idempotency key or the ID that the user chose.
+    """
+    existing_id = conflict.detail.get("id")
+    if existing_id is None:
+        return bool(new_group_ids) and (yield from _has_group_existed(workflow.app, new_group_ids[0]))
+    indexes = [index for index, id in enumerate(ids) if to_bytes("id", id) == to_bytes("id", existing_id)]
+    if not indexes:
         return False
-    node = flow.nodes[numbers[0]]
+    node = workflow.nodes[indexes[0]]
     if not isinstance(node, TaskNode) or node.task.chosen.get("id") is None or node.task.chosen.get("promise"):
         return True
-    task = yield client_call(flow.app, "get", there, parts=PARTS_PAYLOAD)
-    return task_key(task.type, task.payload, str(node.after or "")) == task_keys(flow)[numbers[0]]
+    task = yield client_call(workflow.app, "get", existing_id, parts=PARTS_PAYLOAD)
+    return task_key(task.type, task.payload, str(node.after or "")) == task_keys(workflow)[indexes[0]]
 
 
-def _has_group_existed(app: App, group: str) -> Effects[bool]:
-    """Or was."""
+def _has_group_existed(app: App, group_id: str) -> Effects[bool]:
+    """Return whether a group exists or was recently purged."""
     try:
-        yield client_call(app, "group", group)
+        yield client_call(app, "group", group_id)
     except NotFound as error:
         return bool(error.detail.get("purged"))
     return True
 
 
-def record_undos(one: DurableOperation, flow: Workflow[Any], *, is_known: bool) -> None:
-    """Have what undoes its tasks remembered before they are submitted. Raises InvalidRequest."""
-    for number, node in enumerate(flow.nodes):
+def record_undos(operation: DurableOperation, workflow: Workflow[Any], *, is_known: bool) -> None:
+    """Record the compensations of a workflow's tasks before the tasks are submitted. Raises ``InvalidRequest``."""
+    for index, node in enumerate(workflow.nodes):
         undo = _get_undo(node)
         if undo is None or not isinstance(node, TaskNode):
             continue
@@ -141,21 +164,21 @@ def record_undos(one: DurableOperation, flow: Workflow[Any], *, is_known: bool) 
                 f"{node.name} cannot both have an `undo` and take another task's result, because the compensation's "
                 "arguments must be known at submission. Await the earlier task, and pass its result as an argument."
             )
-        key = digest(one.key, number.to_bytes(4), b"undo")
-        if one.step_log.look_up(key) is None and not is_known:
-            id = _derive_ids(one, flow)[number]
+        key = digest(operation.key, index.to_bytes(4), b"undo")
+        if operation.step_log.look_up(key) is None and not is_known:
+            task_id = _derive_ids(operation, workflow)[index]
             spec = undo.spec(*node.args, **node.kwargs)
-            one.record_start(
-                key, node.name, id, attrs.evolve(spec, depends_on=[After(id, "done")])
-            )  # it may run for longer
+            operation.record_start(
+                key, node.name, task_id, attrs.evolve(spec, depends_on=[After(task_id, "done")])
+            )  # The task may outlive its parent, so the compensation waits for it.
 
 
-def _check_no_undo_in_step(flow: Workflow[Any]) -> None:
-    """Raises InvalidState for an undo that nobody would remember."""
+def _check_no_undo_in_step(workflow: Workflow[Any]) -> None:
+    """Raise ``InvalidState`` if a step submits a task with an ``undo``, because nothing would record it."""
     context = CURRENT.get(None)
-    if context is not None and context.channel is not None and any(map(_get_undo, flow.nodes)):
+    if context is not None and context.channel is not None and any(map(_get_undo, workflow.nodes)):
         raise InvalidState(
-            f"cannot submit {flow.name} inside a step because it has an `undo`. Submit it from the task function."
+            f"cannot submit {workflow.name} inside a step because it has an `undo`. Submit it from the task function."
         )
 
 
@@ -163,57 +186,68 @@ def _get_undo(node: TaskNode | GroupNode) -> Undo | None:
     return node.task.chosen.get("undo") if isinstance(node, TaskNode) else None
 
 
-def restore_handle(one: DurableOperation, flow: Workflow[Any]) -> Any:
+def restore_handle(operation: DurableOperation, workflow: Workflow[Any]) -> Any:
     """Return the handle of a workflow that an earlier run submitted."""
-    return flow.known_as(_stored_ids(one, flow))
+    return workflow.known_as(_stored_ids(operation, workflow))
 
 
-def _stored_ids(one: DurableOperation, flow: Workflow[Any]) -> list[str]:
+def _stored_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[str]:
     """Return the IDs that an earlier run used.
 
     The first stored ID is that of the last node, or of an existing task with the same unique key. IDs that are not
     stored are derived.
     """
-    ids = _derive_ids(one, flow)
-    for number, id in zip([flow.last, *_other_handle_indexes(flow), *_member_indexes(flow)], one.ids, strict=False):
-        ids[number] = to_text(id)
+    ids = _derive_ids(operation, workflow)
+    for index, id in zip(
+        [workflow.last, *_other_handle_indexes(workflow), *_member_indexes(workflow)], operation.ids, strict=False
+    ):
+        ids[index] = to_text(id)
     return ids
 
 
-def _random_member_ids(flow: Workflow[Any], ids: list[str]) -> list[bytes]:
+def _random_member_ids(workflow: Workflow[Any], ids: list[str]) -> list[bytes]:
     """Return the IDs of group members that a replay needs in order to write the same outbox row.
 
     A workflow of several rows would not fit into the history. Its repeated rows are rejected and reported instead.
     """
     if current_outbox() is None or len(ids) > limits.BATCH_TASKS_MAX:
         return []
-    return [to_bytes("id", ids[number]) for number in _member_indexes(flow)]
+    return [to_bytes("id", ids[index]) for index in _member_indexes(workflow)]
 
 
-def _member_indexes(flow: Workflow[Any]) -> list[int]:
-    return [number for number, node in enumerate(flow.nodes) if node.role is Role.MEMBER]
+def _member_indexes(workflow: Workflow[Any]) -> list[int]:
+    return [index for index, node in enumerate(workflow.nodes) if node.role is Role.MEMBER]
 
 
-def owned_ids(one: DurableOperation, flow: Workflow[Any]) -> list[bytes]:
-    """Of the last one, if the function submits it for itself: not if the user has named it. If one is there with the
-    same unique key, no task has this id."""
-    return [] if flow.has_own_id else [to_bytes("id", _derive_ids(one, flow)[flow.last])]
+def owned_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[bytes]:
+    """Return the ID of the workflow's last task in a list if the calling task owns it, otherwise an empty list.
+
+    Owned tasks are cancelled with their caller. A task with a user-chosen ID may be shared, so it is not owned. If the
+    submission is deduplicated by a unique key, no task has the returned ID.
+    """
+    return [] if workflow.has_own_id else [to_bytes("id", _derive_ids(operation, workflow)[workflow.last])]
 
 
-def _handle_ids(flow: Workflow[Any], handle: Any, ids: list[str]) -> list[bytes]:
-    """Ids that make its handle again, in another task, too, which takes over what this one has done."""
-    return [to_bytes("id", id) for id in (handle.id, *(ids[number] for number in _other_handle_indexes(flow)))]
+def _handle_ids(workflow: Workflow[Any], handle: Any, ids: list[str]) -> list[bytes]:
+    """Return the IDs from which the handle can be restored, starting with the handle's own ID.
+
+    They are stored rather than derived, because a task created by ``run_again`` inherits the record but derives other
+    IDs.
+    """
+    return [to_bytes("id", id) for id in (handle.id, *(ids[index] for index in _other_handle_indexes(workflow)))]
 
 
-def _other_handle_indexes(flow: Workflow[Any]) -> list[int]:
-    """Numbers of those that its handle names beside the last one."""
-    return [number for number, node in enumerate(flow.nodes) if node.role is not Role.MEMBER and number != flow.last]
+def _other_handle_indexes(workflow: Workflow[Any]) -> list[int]:
+    """Return the indexes of the nodes that the workflow's handle refers to, except the last node."""
+    return [
+        index for index, node in enumerate(workflow.nodes) if node.role is not Role.MEMBER and index != workflow.last
+    ]
 
 
-def task_keys(flow: Workflow[Any]) -> list[bytes]:
-    """By its tasks and their arguments."""
+def task_keys(workflow: Workflow[Any]) -> list[bytes]:
+    """Return one key per node, computed from a task's type, arguments and dependency, or from a group's name."""
     keys = []
-    for node in flow.nodes:
+    for node in workflow.nodes:
         if isinstance(node, TaskNode):
             spec = node.task.call(node.args, node.kwargs, (node.result_to or "").lstrip(GROUP_MARKERS) or None)
             keys.append(task_key(spec.type, spec.payload, str(node.after or "")))
@@ -222,62 +256,72 @@ def task_keys(flow: Workflow[Any]) -> list[bytes]:
     return keys
 
 
-def _derive_ids(one: DurableOperation, flow: Workflow[Any]) -> list[str]:
-    """Near the function's own in time. Those that the user gave stay."""
-    given = [node.task.chosen.get("id") if isinstance(node, TaskNode) else None for node in flow.nodes]
-    return [id or _derive_id(one, number) for number, id in enumerate(given)]
+def _derive_ids(operation: DurableOperation, workflow: Workflow[Any]) -> list[str]:
+    """Return an ID for each node that is the same in every replay. IDs that the user chose are kept."""
+    explicit_ids = [node.task.chosen.get("id") if isinstance(node, TaskNode) else None for node in workflow.nodes]
+    return [id or _derive_id(operation, index) for index, id in enumerate(explicit_ids)]
 
 
-def _derive_id(one: DurableOperation, number: int) -> str:
-    return to_text(id_with_same_time(one.step_log.context.id_bytes, digest(one.step_id(), number.to_bytes(4))))
+def _derive_id(operation: DurableOperation, index: int) -> str:
+    """Derive the ID of the submission's task at ``index`` from the operation's step ID."""
+    return to_text(
+        id_with_same_time(operation.step_log.context.id_bytes, digest(operation.step_id(), index.to_bytes(4)))
+    )
 
 
-# ---- many tasks ------------------------------------------------------------------------------------------
+# ---- Batches -----------------------------------------------------------------------------------------
 
 
 def submit_many(app: App, specs: list[TaskSpec], *, atomic: bool) -> list[Submitted]:
-    """Of one type."""
+    """Submit a batch of tasks of one type. In a durable task, a replay does not duplicate them."""
     return run_effects(_submit_batch(app, specs, atomic))
 
 
 async def asubmit_many(app: App, specs: list[TaskSpec], *, atomic: bool) -> list[Submitted]:
+    """Submit a batch of tasks of one type from a coroutine. See ``submit_many``."""
     return await arun_effects(_submit_batch(app, specs, atomic))
 
 
 def _submit_batch(app: App, specs: list[TaskSpec], atomic: bool) -> Effects[list[Submitted]]:
-    """If some are refused, a later run submits all again: those that are in stay as they are."""
+    """Submit a batch and return each task's outcome.
+
+    A durable task records the batch only if every task was accepted. Otherwise a replay submits the whole batch again
+    under the same IDs, and the broker deduplicates the tasks that it already has.
+    """
     context = context_outside_step() if specs else None
     if context is None or context.memory is None:
-        done: list[Submitted] = yield client_call(app, "submit_many", specs, atomic=atomic)
-        if context is not None and _are_all_accepted(done):
-            note_submission(context, (specs[0].type, _key_for_batch(specs), [item.raw_id for item in done]))
-        return done
-    one = DurableOperation(context, specs[0].type, _key_for_batch(specs))
-    yield from record_seen_errors(one)
-    is_known, has_outbox = one.find_record(is_step=False), current_outbox() is not None
+        outcomes: list[Submitted] = yield client_call(app, "submit_many", specs, atomic=atomic)
+        if context is not None and _are_all_accepted(outcomes):
+            note_submission(context, (specs[0].type, _key_for_batch(specs), [item.raw_id for item in outcomes]))
+        return outcomes
+    operation = DurableOperation(context, specs[0].type, _key_for_batch(specs))
+    yield from record_seen_errors(operation)
+    is_known, has_outbox = operation.find_record(is_step=False), current_outbox() is not None
     if is_known and not has_outbox:
-        return [Submitted(id, "", None) for id in one.ids]
-    given = {spec.id for spec in specs}
-    ids = map(to_text, one.ids) if is_known else (_derive_id(one, number) for number in range(len(specs)))
+        return [Submitted(id, "", None) for id in operation.ids]
+    explicit_ids = {spec.id for spec in specs}
+    ids = map(to_text, operation.ids) if is_known else (_derive_id(operation, index) for index in range(len(specs)))
     specs = [spec if spec.id else attrs.evolve(spec, id=id) for spec, id in zip(specs, ids, strict=True)]
-    yield flush_step_log(one.step_log)
-    one.step_log.check_open()
+    yield flush_step_log(operation.step_log)
+    operation.step_log.check_open()
     if has_outbox:
         written: list[Submitted] = yield client_call(app, "submit_many", specs, atomic=atomic)
         return written
     try:
-        done = yield client_call(app, "submit_many", specs, atomic=atomic)
+        outcomes = yield client_call(app, "submit_many", specs, atomic=atomic)
     except BatchRefused as error:
-        done = yield from _resolve_own_conflicts(app, specs, error.items, given)
-        if any(item.outcome not in ("duplicate", "not_done") for item in done):
+        outcomes = yield from _resolve_own_conflicts(app, specs, error.items, explicit_ids)
+        if any(item.outcome not in ("duplicate", "not_done") for item in outcomes):
             raise
-        rest = [spec for spec, item in zip(specs, done, strict=True) if item.outcome == "not_done"]
-        new = iter((yield client_call(app, "submit_many", rest, atomic=True)))
-        done = [next(new) if item.outcome == "not_done" else item for item in done]
-    done = yield from _resolve_own_conflicts(app, specs, done, given)
-    if _are_all_accepted(done):
-        one.step_log.append(step_record.encode_tasks(one.key, one.name, [item.raw_id for item in done]))
-    return done
+        remaining_specs = [spec for spec, item in zip(specs, outcomes, strict=True) if item.outcome == "not_done"]
+        remaining_outcomes = iter((yield client_call(app, "submit_many", remaining_specs, atomic=True)))
+        outcomes = [next(remaining_outcomes) if item.outcome == "not_done" else item for item in outcomes]
+    outcomes = yield from _resolve_own_conflicts(app, specs, outcomes, explicit_ids)
+    if _are_all_accepted(outcomes):
+        operation.step_log.append(
+            step_record.encode_tasks(operation.key, operation.name, [item.raw_id for item in outcomes])
+        )
+    return outcomes
 
 
 def _key_for_batch(specs: list[TaskSpec]) -> bytes:
@@ -285,19 +329,23 @@ def _key_for_batch(specs: list[TaskSpec]) -> bytes:
 
 
 def _resolve_own_conflicts(
-    app: App, specs: Sequence[TaskSpec], done: Sequence[Submitted], given: set[TaskId | None]
+    app: App, specs: Sequence[TaskSpec], outcomes: Sequence[Submitted], explicit_ids: set[TaskId | None]
 ) -> Effects[list[Submitted]]:
-    """One that conflicts with itself was submitted by an earlier run, with other headers perhaps. given: ids that the
-    user gave, which other tasks may have."""
-    judged = []
-    for spec, item in zip(specs, done, strict=True):
+    """Report a conflict as a duplicate if an earlier run submitted the same task, perhaps with other headers.
+
+    An unrelated task may have one of the ``explicit_ids`` that the user chose, so those tasks are fetched and compared.
+    """
+    resolved = []
+    for spec, item in zip(specs, outcomes, strict=True):
         if item.outcome == "conflict" and spec.id and item.raw_id == to_bytes("id", spec.id):
-            there = (yield client_call(app, "get", spec.id, parts=PARTS_PAYLOAD)) if spec.id in given else spec
-            if task_key(there.type, there.payload) == task_key(spec.type, spec.payload):
+            existing = (
+                (yield client_call(app, "get", spec.id, parts=PARTS_PAYLOAD)) if spec.id in explicit_ids else spec
+            )
+            if task_key(existing.type, existing.payload) == task_key(spec.type, spec.payload):
                 item = Submitted(item.raw_id, "duplicate", item.state)
-        judged.append(item)
-    return judged
+        resolved.append(item)
+    return resolved
 
 
-def _are_all_accepted(done: Sequence[Submitted]) -> bool:
-    return all(item.error is None for item in done)
+def _are_all_accepted(outcomes: Sequence[Submitted]) -> bool:
+    return all(item.error is None for item in outcomes)

@@ -1,4 +1,4 @@
-"""What an undo may know of the step that it undoes, which another task remembers."""
+"""Lets a compensation (undo) task read the result of its step, which is stored in another task's step log."""
 
 from __future__ import annotations
 
@@ -15,20 +15,22 @@ if TYPE_CHECKING:
 
 
 def is_undo(context: Context) -> bool:
+    """Return whether the running task is the compensation of a step."""
     return context.inputs is not None and STEP_HEADER in context.headers
 
 
 def find_compensated_step(app: App, context: Context) -> Effects[list[StepInfo]]:
-    """The step, if it has returned. context: of its undo."""
+    """Return a list with the step that the running task compensates, or an empty list if that step has no result."""
     assert context.inputs is not None
-    id, cursor, key = context.inputs.rows[0][1], None, None
-    undos = yield from _find_undo_ids(app, context)
+    parent_id, cursor, step_key = context.inputs.rows[0][1], None, None
+    undo_ids = yield from _find_undo_ids(app, context)
     while True:
-        page = yield client_call(app, "steps", id, cursor=cursor)
+        page = yield client_call(app, "steps", parent_id, cursor=cursor)
         for step in page.steps:
-            if step.undo in undos:
-                key = step.key
-            if step.key == key and step.result is not None:  # on a later page, perhaps
+            if step.undo in undo_ids:
+                step_key = step.key
+            # The result can be on a later page than the step's start.
+            if step.key == step_key and step.result is not None:
                 return [step]
         if page.cursor is None:
             return []
@@ -36,13 +38,13 @@ def find_compensated_step(app: App, context: Context) -> Effects[list[StepInfo]]
 
 
 def _find_undo_ids(app: App, context: Context) -> Effects[set[str]]:
-    """Ids of this undo, and of those that it runs again: the first one is the step's."""
-    ids, before = {context.id}, context.headers.get(RUN_AGAIN_HEADER)
-    while before is not None and before not in ids:
-        ids.add(before)
+    """Return the IDs of this compensation and of the earlier ones that it reruns. The step refers to the earliest."""
+    ids, previous_id = {context.id}, context.headers.get(RUN_AGAIN_HEADER)
+    while previous_id is not None and previous_id not in ids:
+        ids.add(previous_id)
         try:
-            task = yield client_call(app, "get", before)
+            task = yield client_call(app, "get", previous_id)
         except NotFound:
             break
-        before = task.headers.get(RUN_AGAIN_HEADER)
+        previous_id = task.headers.get(RUN_AGAIN_HEADER)
     return ids
