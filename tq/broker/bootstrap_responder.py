@@ -24,14 +24,13 @@ from tq.broker.core.framing import receive_data
 from tq.broker.stats.node_status import HELLO_LIMITS, waiting_node, waiting_view
 from tq.config import Config
 from tq.errors import BrokerUnavailable, TqError, Unauthenticated
+from tq.model.status import ClusterStatus, PeerStates
 from tq.protocol import messages as m
 from tq.system import Clock
 from tq.version import VERSION
 
 NO_CLUSTER = bytes(16)
 RETRY_AFTER_S = 0.5
-
-PeerStates = Mapping[str, Mapping[str, Any]]
 
 
 class BootstrapResponder:
@@ -80,7 +79,7 @@ class BootstrapResponder:
             case m.Ping():
                 connection.send(m.PingReply(rid, 0))
             case m.ClusterStatus():
-                connection.send(m.ClusterStatusReply(rid, self.status()))
+                connection.send(m.ClusterStatusReply(rid, dict(self.status())))
             case _:
                 connection.send_error(
                     rid,
@@ -128,7 +127,7 @@ class BootstrapResponder:
             f"{', '.join(reasons)}"
         )
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ClusterStatus:
         config = self.config
         own_report = waiting_node(
             config.node.id,

@@ -24,7 +24,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import structlog
 
@@ -57,6 +57,7 @@ from tq.broker.replica.replica import Replica
 from tq.broker.stats.counters import Statistics
 from tq.broker.stats.node_status import StatusReporter
 from tq.config import Config
+from tq.model.status import NodeStatus
 from tq.protocol import messages as m
 from tq.protocol.connection import State
 from tq.raft.node import Node
@@ -380,7 +381,7 @@ class Broker:
 
     def _on_status_received(self, peer: str, status: dict[str, Any]) -> None:
         """Pass another node's status report to the components that use it."""
-        self.status.peer_reports[peer] = status
+        self.status.peer_reports[peer] = cast("NodeStatus", status)
         self.remote_nodes.format_gate.on_report(peer, status.pop(FORMATS_KEY, None))
         self.authenticator.merge_last_used(status.pop(KEYS_USED_FIELD, {}))
         self.remote_nodes.clock_skew.on_report(peer, status["wall_ms"])

@@ -15,7 +15,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from contextlib import ExitStack
 from functools import partial
 from socket import socket
-from typing import Any
 
 import structlog
 import trio
@@ -45,6 +44,7 @@ from tq.broker.stats.prometheus import render_metrics
 from tq.config import Config, read_secret
 from tq.errors import ConfigError, DataDamaged, StorageFailed, TqError
 from tq.model.enums import join_names
+from tq.model.status import ListenerStatus
 from tq.observability import log_setup
 from tq.observability.metrics import CONTENT_TYPE
 from tq.raft import driver
@@ -208,7 +208,7 @@ class BrokerProcess:
         self.endpoints = health.HealthEndpoints(_bootstrap_routes(identity), tls, self._visible_queues_without_broker)
         self._log = structlog.get_logger("tq.broker").bind(node=config.node.id)
 
-    def listener_status(self) -> dict[str, Any]:
+    def listener_status(self) -> ListenerStatus:
         """Return the listeners' warnings and the related values for the status and the metrics."""
         warnings = self.certificates.warnings()
         if self.is_plaintext_exposed:

@@ -46,7 +46,7 @@ class KeyExpiryMonitor:
         self._logged_warnings = warnings
 
     def expiring_keys(self) -> list[ApiKey]:
-        """Return the keys that clients have used and that expire within ``KEY_ENDS_SOON_MS``."""
+        """Return the keys that clients have used and that expire within ``KEY_EXPIRY_WARNING_MS``."""
         keys, horizon_ms = (
             self._replica.applier.machine.keyring.keys,
             self._replica.log_time.now_ms() + limits.KEY_EXPIRY_WARNING_MS,

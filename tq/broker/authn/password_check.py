@@ -10,7 +10,7 @@ from __future__ import annotations
 import hmac
 from collections import deque
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from tq.auth.passwords import verify
 from tq.broker.core.background import BackgroundRunner
@@ -25,6 +25,13 @@ ResultCallback = Callable[[bool | TqError], None]
 """Receives whether the password is correct, or an error if it could not be checked."""
 
 
+class _Check(NamedTuple):
+    secret: str
+    secret_hash: bytes
+    done: ResultCallback
+    since_ms: int  # When it was queued or, once it is running, when it started.
+
+
 class PasswordChecker:
     """A queue of password checks, with a cache of correct passwords."""
 
@@ -37,8 +44,8 @@ class PasswordChecker:
         self._random = random
         self._salt = b""
         self._verified: dict[bytes, bytes] = {}  # Maps a stored hash to the fingerprint of its password.
-        self._pending: deque[tuple[str, bytes, ResultCallback, int]] = deque()
-        self._current: tuple[str, bytes, ResultCallback, int] | None = None
+        self._pending: deque[_Check] = deque()
+        self._current: _Check | None = None
         self._was_correct = False
         self._paused_until_ms = 0
 
@@ -54,7 +61,7 @@ class PasswordChecker:
         elif len(self._pending) >= PENDING_MAX:
             done(_overloaded_error())
         else:
-            self._pending.append((secret, secret_hash, done, self._clock.monotonic_ms()))
+            self._pending.append(_Check(secret, secret_hash, done, self._clock.monotonic_ms()))
 
     def tick(self) -> None:
         """Deliver the result of a finished check, reject checks that have waited too long, and start the next one."""
@@ -68,11 +75,11 @@ class PasswordChecker:
             else:
                 self._paused_until_ms = now_ms + FAILURE_DELAY_FACTOR * (now_ms - started_ms)
             done(self._was_correct)
-        while self._pending and now_ms - self._pending[0][3] >= QUEUE_TIMEOUT_MS:
-            self._pending.popleft()[2](_overloaded_error())
+        while self._pending and now_ms - self._pending[0].since_ms >= QUEUE_TIMEOUT_MS:
+            self._pending.popleft().done(_overloaded_error())
         if self._current is None and self._pending and now_ms >= self._paused_until_ms:
             secret, secret_hash, done, _queued_ms = self._pending.popleft()
-            self._current = (secret, secret_hash, done, now_ms)
+            self._current = _Check(secret, secret_hash, done, now_ms)
             self._background.start(lambda: self._verify_in_thread(secret, secret_hash))
 
     def close(self) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from typing import Any, Final
+from typing import Final
+
+from tq.model.status import HistogramValues
 
 BOUNDS_S: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0)
 
@@ -17,7 +19,7 @@ class Histogram:
         self._counts[bisect_left(BOUNDS_S, seconds)] += 1
         self._sum_s += seconds
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> HistogramValues:
         """Return the count, the sum and the cumulative ``[upper limit in seconds, count]`` buckets.
 
         The last limit is None.

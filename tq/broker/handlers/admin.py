@@ -26,6 +26,7 @@ from tq.broker.stats.node_status import StatusReporter
 from tq.errors import InvalidRequest, TqError, Unsupported
 from tq.model import cbor
 from tq.model.enums import FEATURES
+from tq.model.status import ClusterStatus
 from tq.protocol import messages as m
 from tq.protocol.peer import NODES, REMOVED, RESTORED, RESTORED_INDEX_MIN
 from tq.statemachine.attempts.session_state import read_leases
@@ -140,29 +141,28 @@ class AdminHandlers:
             yield
         node_stats = self._status.node_stats()
         if not self._router.is_serving:  # Only the leader tracks leases, but every node has the replicated counts.
-            node_stats |= {
-                "workers": self._replica.applier.machine.session_count,
-                "leases": node_stats["tasks"]["running"],
-            }
+            node_stats["workers"] = self._replica.applier.machine.session_count
+            node_stats["leases"] = node_stats["tasks"]["running"]
+        fields: dict[str, object] = dict(node_stats)
         if not visible.is_unrestricted:
             tasks = dict.fromkeys(node_stats["tasks"], 0)
             summary = yield from self._statistics.queue_summary.get()
             for queue in [queue for queue in summary.rows if queue["name"] in visible]:
                 for state in tasks:
                     tasks[state] += sum(queue[state].values()) if state == "pending" else queue[state]
-            node_stats = {"tasks": tasks, **{name: node_stats[name] for name in NODE_STATS}}
-        requester.send_items(m.StatsReply(rid, self._replica.applied_index, node_stats | {"events": []}), events)
+            fields = {"tasks": tasks, **{name: fields[name] for name in NODE_STATS}}
+        requester.send_items(m.StatsReply(rid, self._replica.applied_index, fields | {"events": []}), events)
 
     def cluster_status(self, requester: Requester, message: m.ClusterStatus) -> None:
         """Send the status of all nodes. Restricted callers do not get the warning that lists API key names."""
         rid, sees_all = message.rid, requester.principal.queues.is_unrestricted
 
-        def reply(status: dict[str, Any], _index: int) -> m.Message:
+        def reply(status: ClusterStatus, _index: int) -> m.Message:
             for node in () if sees_all else status["nodes"]:
                 node["warnings"] = [
                     text for text in node["warnings"] or () if not text.startswith(EXPIRY_WARNING_PREFIX)
                 ]
-            return m.ClusterStatusReply(rid, status)
+            return m.ClusterStatusReply(rid, dict(status))
 
         self._status.collect_cluster_status(make_responder(requester, rid, reply))
 

@@ -155,14 +155,15 @@ class WorkerHandlers:
             return
         items = redact_outcomes(self._replica.txn, requester, items)
         size = awaited_count = 0
-        for item in items:
-            body = item[3]
-            if item[2] == WAIT:
-                awaited_count += len(body[0])
-                size += limits.ID_BYTES * sum(map(len, body[3:]))
-            elif item[2] == COMPLETE:
-                size += len(body[1])
-            elif item[2] == FAIL:
+        for _id, _fence, outcome, body in items:
+            if outcome == WAIT:
+                awaited, _wake_ms, _made_progress, *owned_lists = body
+                awaited_count += len(awaited)
+                size += limits.ID_BYTES * sum(map(len, owned_lists))
+            elif outcome == COMPLETE:
+                _content_type, data = body
+                size += len(data)
+            elif outcome == FAIL:
                 body[0] = [mask_secrets(text) for text in body[0]]
                 size += sum([len(text.encode()) for text in body[0]])
         size += awaited_count * AWAITED_BYTES

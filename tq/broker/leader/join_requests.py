@@ -11,8 +11,8 @@ stops sending is forgotten.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Final
 
 import attrs
 
@@ -23,6 +23,7 @@ from tq.broker.core.context import NodeContext
 from tq.config import PeerEntry
 from tq.errors import ProtocolError
 from tq.model.enums import NOT_TRIED
+from tq.model.status import JoiningNode, PeerStates
 from tq.raft.transport.frames import CHANNEL_STATUS
 
 JOIN_REQUESTS_MAX: Final = 16
@@ -64,7 +65,7 @@ class JoinRequests:
 
     def __init__(self, context: NodeContext) -> None:
         self.on_change: Callable[[], None] = _noop
-        self.peer_states: Callable[[], Mapping[str, Mapping[str, Any]]] = dict
+        self.peer_states: Callable[[], PeerStates] = dict
         self._context = context
         self._node = context.node
         self._pending: dict[str, PendingJoin] = {}
@@ -136,7 +137,7 @@ class JoinRequests:
         if finished:
             self.on_change()
 
-    def status(self) -> list[dict[str, Any]] | None:
+    def status(self) -> list[JoiningNode] | None:
         """Describe the waiting nodes for the cluster status. Return None on a follower, which may not know them all."""
         if not self._node.is_leader:
             return None
@@ -144,7 +145,7 @@ class JoinRequests:
 
     # ---- internals --------------------------------------------------------------------------------
 
-    def _describe(self, request: JoinRequest) -> dict[str, Any]:
+    def _describe(self, request: JoinRequest) -> JoiningNode:
         entry, obstacle, reason = request.entry, self.find_unreachable_from(request.entry.id), None
         if obstacle is not None:
             member, member_reason = obstacle

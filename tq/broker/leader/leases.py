@@ -149,9 +149,9 @@ class LeaseTable:
             lease = pop_lease(fence, None)
             if lease is None:
                 continue
-            if lease[1] is not holder:
+            if lease.session is not holder:
                 self._decrement_count(holder, count)
-                holder, count = lease[1], 0
+                holder, count = lease.session, 0
             count += 1
         self._decrement_count(holder, count)
 
@@ -262,7 +262,8 @@ class LeaseTable:
 
     def draining_session(self, lease: Sequence[Any]) -> bytes | None:
         """Return the session that holds a lease from ``expired_leases`` if that worker is draining, or else None."""
-        session = self._leases[lease[1]].session
+        _id, fence = lease
+        session = self._leases[fence].session
         worker = self.sessions.get(session)
         return session if worker is not None and worker.is_draining else None
 

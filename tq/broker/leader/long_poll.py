@@ -25,7 +25,7 @@ INTERNED_TYPE_SETS_MAX: Final = 1_000
 QueueAndType = tuple[str, str]
 """A queue name and a type name.
 
-The type is prefixed with the features that the worker needs (``Machine.line_name``).
+The type is prefixed with the features that the worker needs (``Machine.lane_name``).
 """
 
 

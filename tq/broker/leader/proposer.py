@@ -126,7 +126,8 @@ class Proposer:
             # node.
             half = len(batch) // 2
             if half == 0:
-                batch[0][3](_entry_too_large_error(len(data)), 0)
+                _command, _operations, _size, done = batch[0]
+                done(_entry_too_large_error(len(data)), 0)
                 if self._queue:
                     self._wake()
                 return True
@@ -141,7 +142,7 @@ class Proposer:
 
     def _encode_entry(self, batch: list[Proposal]) -> tuple[list[tuple[Command, Done]], bytes]:
         """Return the merged commands with their callbacks, and the encoded entry."""
-        merged = merge_submissions([(item[0], item[3]) for item in batch])
+        merged = merge_submissions([(command, done) for command, _operations, _size, done in batch])
         commands = [command for command, _done in merged]
         return merged, encode_entry(self._log_time.next_ms(), commands, self._format_for(commands))
 
@@ -159,11 +160,12 @@ class Proposer:
         """Reject the commands whose format some voter cannot read, and return the others."""
         supported: list[Proposal] = []
         for item in batch:
-            rejection = self._format_gate.format_error(item[0].format)
+            command, _operations, _size, done = item
+            rejection = self._format_gate.format_error(command.format)
             if rejection is None:
                 supported.append(item)
             else:
-                item[3](rejection, 0)
+                done(rejection, 0)
         return supported
 
     def _take_batch(self) -> list[Proposal]:
@@ -171,27 +173,30 @@ class Proposer:
         batch: list[Proposal] = []
         operations = entry_bytes = 0
         while self._queue:
-            item = self._queue[0]
+            _command, item_operations, item_bytes, _done = item = self._queue[0]
             if batch and (
-                operations + item[1] > limits.ENTRY_OPERATIONS_MAX or entry_bytes + item[2] > limits.ENTRY_TARGET_BYTES
+                operations + item_operations > limits.ENTRY_OPERATIONS_MAX
+                or entry_bytes + item_bytes > limits.ENTRY_TARGET_BYTES
             ):
                 break
             self._queue.popleft()
             batch.append(item)
-            operations += item[1]
-            entry_bytes += item[2]
+            operations += item_operations
+            entry_bytes += item_bytes
         self._queued_bytes -= entry_bytes
         return batch
 
     def _requeue(self, items: list[Proposal]) -> None:
         self._queue.extendleft(reversed(items))
-        self._queued_bytes += sum(item[2] for item in items)
+        self._queued_bytes += sum(size for _command, _operations, size, _done in items)
 
     def on_applied(self, term: int, index: int, results: list[object]) -> None:
         """Deliver the results of an applied entry, or fail the entry in flight if another entry has replaced it."""
-        if self._in_flight is None or self._in_flight[1] > index:
+        if self._in_flight is None:
             return
         flight_term, flight_index, callbacks = self._in_flight
+        if flight_index > index:
+            return
         self._in_flight = None
         if self._queue:
             self._wake()
@@ -206,7 +211,7 @@ class Proposer:
     def on_leadership_lost(self, leader: str | None) -> None:
         """Fail all commands. The outcome of those in flight is unknown, and the queued ones were not executed."""
         if self._in_flight is not None:
-            callbacks = self._in_flight[2]
+            _term, _index, callbacks = self._in_flight
             self._in_flight = None
             for done in callbacks:
                 done(_outcome_unknown_error("the leader changed during the request"), 0)

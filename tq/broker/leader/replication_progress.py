@@ -7,10 +7,11 @@ The log grows in the meantime, so a follower that receives data more slowly than
 from __future__ import annotations
 
 from collections import deque
-from typing import Any, Final
+from typing import Final
 
 import attrs
 
+from tq.model.status import CatchUpProgress
 from tq.raft.node import Node
 from tq.system import Clock
 
@@ -56,14 +57,14 @@ class FollowerProgress:
             log_bytes = self.samples[-1].log_bytes + grown_bytes if self.samples else 0
             self.samples.append(ProgressSample(now_ms, log_bytes, self.received_bytes))
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self) -> CatchUpProgress:
         """Return the progress for the cluster status.
 
         ``left_ms`` is None until the speeds are known, and if the follower is slower than the log grows. ``is_slow``
         means that it has been that slow for a whole sampling window.
         """
         missing_bytes = self.missing_bytes
-        progress: dict[str, Any] = {
+        progress: CatchUpProgress = {
             "bytes": self.received_bytes,
             "of_bytes": None if missing_bytes is None else self.received_bytes + missing_bytes,
             "bytes_per_s": None,
@@ -110,5 +111,5 @@ class ReplicationProgress:
         """Discard all samples when leadership ends. The next leader takes its own."""
         self._followers = {}
 
-    def by_node(self) -> dict[str, dict[str, Any]]:
+    def by_node(self) -> dict[str, CatchUpProgress]:
         return {peer: progress.as_dict() for peer, progress in self._followers.items()}

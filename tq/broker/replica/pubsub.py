@@ -217,7 +217,7 @@ class PubSub:
         """
         if not items:
             return 0
-        size = sum([item[0] for item in items])
+        size = sum([item_size for item_size, _data in items])
         subscriber.last_sequence += len(items)
         subscriber.messages.extend(items)
         subscriber.size += size
@@ -254,7 +254,9 @@ class PubSub:
         return size
 
     def _await_next_poll(self, subscriber: Subscriber) -> None:
-        """Mark a subscriber as not polling, and remove it unless it polls again within ``EAR_KEEP_MS``."""
+        """Mark a subscriber as not polling, and remove it unless it polls again within
+        ``PUBSUB_SUBSCRIBER_KEEP_MS``.
+        """
         subscriber.pending_poll = None
         self._set_deadline(subscriber, limits.PUBSUB_SUBSCRIBER_KEEP_MS, self._remove_subscriber)
 
@@ -270,7 +272,7 @@ class PubSub:
 
 
 def _message_size(item: PubSubMessage) -> int:
-    data = item[2]
+    _topic, _key, data = item
     assert isinstance(data, bytes)
     return limits.PUBSUB_MESSAGE_OVERHEAD_BYTES + len(data)
 

@@ -140,7 +140,7 @@ class PeerNetwork:
             raise DataDamaged(describe_rejected_single_voter(reason))
 
     async def wait_for_first_attempts(self) -> None:
-        """Wait until the first connection attempt to every peer has a result, for at most ``ASK_S``."""
+        """Wait until the first connection attempt to every peer has a result, for at most ``STARTUP_CONTACT_S``."""
         with trio.move_on_after(STARTUP_CONTACT_S):
             while any(state["reason"] == NOT_TRIED for state in self.table.statistics().values()):
                 await trio.sleep(STARTUP_CONTACT_S / 20)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import attrs
 
@@ -20,18 +20,13 @@ from tq.config import PeerEntry
 from tq.errors import Unsupported
 from tq.model.cron import tzdata_version
 from tq.model.enums import NODE_KEYS, MemberState
+from tq.model.status import ClusterInfo, ClusterStatus, ListenerStatus, NodeStats, NodeStatus, PeerStates
 from tq.protocol import messages as m
 from tq.protocol.peer import ALONE
 from tq.statemachine.commands import Remember
 from tq.version import VERSION
 
-Report = dict[str, Any]
 NO_RESPONSE: Final = "it did not respond in time"
-REPLICATION_FIELD: Final = "copies"
-"""The field of the leader's report with the followers' catch-up progress.
-
-The cluster view moves it to each follower.
-"""
 _SCALARS = frozenset({int, float, str, bytes, bool, type(None)})
 
 
@@ -54,9 +49,9 @@ class StatusReporter:
     _key_expiry: KeyExpiryMonitor
     _connections: Collection[Connection]
     _started_ms: int = attrs.field(init=False)  # On the monotonic clock.
-    peer_statistics: Callable[[], dict[str, dict[str, Any]]] = dict
-    listener_status: Callable[[], dict[str, Any]] = dict
-    peer_reports: dict[str, Report] = attrs.field(factory=dict)
+    peer_statistics: Callable[[], PeerStates] = dict
+    listener_status: Callable[[], ListenerStatus] = ListenerStatus
+    peer_reports: dict[str, NodeStatus] = attrs.field(factory=dict)
 
     @_started_ms.default
     def _now_ms(self) -> int:
@@ -85,7 +80,7 @@ class StatusReporter:
         """
         return [] if isinstance(self._remote_nodes.format_gate.format_error(Remember.SINCE), Unsupported) else ["steps"]
 
-    def node_stats(self) -> Report:
+    def node_stats(self) -> NodeStats:
         """Return the statistics for STATS and ``/metrics``, except for those of individual queues.
 
         Counters start at zero when the process starts.
@@ -123,7 +118,7 @@ class StatusReporter:
             "store": _to_plain(attrs.asdict(context.store.statistics())),
         }
 
-    def node_status(self) -> Report:
+    def node_status(self) -> NodeStatus:
         """Return this node's report for the cluster status."""
         context, replica, disk_watch = self._context, self._replica, self._leadership.disk_watch
         node, cluster, listeners = context.node, context.config.cluster, self.listener_status()
@@ -163,18 +158,20 @@ class StatusReporter:
             "snapshot_refused": node.incoming_snapshot.rejection,
             "raft": raft,
             "listed": sorted(peer.id for peer in cluster.peers) if cluster.join == "false" else [],
-            REPLICATION_FIELD: self._leadership.replication_progress.by_node(),
+            "copies": self._leadership.replication_progress.by_node(),
             "newcomers": self._leadership.membership.join_requests.status(),
         }
 
-    def collect_cluster_status(self, done: Callable[[Report], None]) -> None:
+    def collect_cluster_status(self, done: Callable[[ClusterStatus], None]) -> None:
         """Query all nodes, and call ``done`` with the cluster view.
 
         Nodes that do not respond are shown as unreachable.
         """
-        self._remote_nodes.status_fanout.request_status(lambda peer_reports: done(self.cluster_status(peer_reports)))
+        self._remote_nodes.status_fanout.request_status(
+            lambda reports: done(self.cluster_status(cast("dict[str, NodeStatus | None]", reports)))
+        )
 
-    def cached_cluster_status(self) -> Report | None:
+    def cached_cluster_status(self) -> ClusterStatus | None:
         """Return the cluster view from the reports that the clock monitor requests every few seconds.
 
         Returns None until every reachable peer has reported.
@@ -182,9 +179,9 @@ class StatusReporter:
         reachable = [peer for peer in self._context.peer_ids if peer in self._context.router.reachable]
         if not self.peer_reports.keys() >= set(reachable):
             return None
-        return self.cluster_status({peer: dict(self.peer_reports[peer]) for peer in reachable})
+        return self.cluster_status({peer: self.peer_reports[peer].copy() for peer in reachable})
 
-    def cluster_status(self, peer_reports: Mapping[str, Report | None]) -> Report:
+    def cluster_status(self, peer_reports: Mapping[str, NodeStatus | None]) -> ClusterStatus:
         """Combine the peers' reports with this node's current one."""
         context = self._context
         node_id, nodes = context.id, context.router.address_book.nodes
@@ -219,11 +216,11 @@ def cluster_view(
     name: str,
     node_id: str,
     peers: Sequence[PeerEntry],
-    reports: Mapping[str, Report | None],
-    peer_states: Mapping[str, Mapping[str, Any]],
+    reports: Mapping[str, NodeStatus | None],
+    peer_states: PeerStates,
     voters: Collection[str] = (),
     standings: Mapping[str, str] | None = None,
-) -> Report:
+) -> ClusterStatus:
     """Combine the nodes' reports into the cluster status.
 
     Args:
@@ -235,8 +232,8 @@ def cluster_view(
 
     Returns:
         The status. A non-voter has ``joining`` set. ``lag`` is the number of committed entries that a reachable node
-            has not applied, and ``copy`` is the leader's estimate of its catch-up progress. ``may_lose`` is the number
-            of further node failures that the cluster tolerates, which is 0 without a leader.
+        has not applied, and ``copy`` is the leader's estimate of its catch-up progress. ``may_lose`` is the number
+        of further node failures that the cluster tolerates, which is 0 without a leader.
     """
     nodes = [reports.get(peer.id) or _unreachable_node(peer, peer_states.get(peer.id, {})) for peer in peers]
     if node_id not in [node["id"] for node in nodes]:
@@ -244,7 +241,7 @@ def cluster_view(
     nodes.sort(key=lambda node: str(node["id"]))
     leader = _find_leader(nodes)
     commit = max((node["commit"] for node in nodes if node["reachable"]), default=0)
-    progress_by_node = (leader or {}).get(REPLICATION_FIELD) or {}
+    progress_by_node = {} if leader is None else leader.get("copies") or {}
     healthy_voters = 0
     for node in nodes:
         is_disconnected = not node["reachable"] and node["reason"] != NO_RESPONSE
@@ -273,8 +270,8 @@ def cluster_view(
 
 
 def waiting_view(
-    name: str, own_report: Report, peers: Sequence[PeerEntry], peer_states: Mapping[str, Mapping[str, Any]]
-) -> Report:
+    name: str, own_report: NodeStatus, peers: Sequence[PeerEntry], peer_states: PeerStates
+) -> ClusterStatus:
     """Return the cluster status as seen by a node that has no cluster yet, and therefore queries no peers."""
     nodes = [
         own_report
@@ -283,7 +280,7 @@ def waiting_view(
         for peer in peers
     ]
     nodes.sort(key=lambda node: str(node["id"]))
-    cluster = {
+    cluster: ClusterInfo = {
         "id": None,
         "name": name,
         "leader": None,
@@ -294,19 +291,20 @@ def waiting_view(
     return {"cluster": cluster, "may_lose": 0, "nodes": [_with_all_keys(node) for node in nodes]}
 
 
-def _with_all_keys(node: Report) -> Report:
+def _with_all_keys(node: NodeStatus) -> NodeStatus:
     """Return a node's row with every status field present. Fields that it did not report are None."""
-    return dict.fromkeys(NODE_KEYS) | {key: value for key, value in node.items() if key != REPLICATION_FIELD}
+    row = dict.fromkeys(NODE_KEYS) | {key: value for key, value in node.items() if key != "copies"}
+    return cast("NodeStatus", row)
 
 
 def waiting_node(
     id: str,
     address: str,
     wait_description: str,
-    peer_states: Mapping[str, Mapping[str, Any]],
+    peer_states: PeerStates,
     uptime_ms: int,
     revision: str | None,
-) -> Report:
+) -> NodeStatus:
     """Return the report of a node that has no cluster yet."""
     return {
         "id": id,
@@ -328,13 +326,13 @@ def waiting_node(
     }
 
 
-def _find_leader(nodes: Sequence[Report]) -> Report | None:
+def _find_leader(nodes: Sequence[NodeStatus]) -> NodeStatus | None:
     """Return the report of the leader with the highest term. A partitioned former leader may still claim the role."""
     leaders = [node for node in nodes if node["reachable"] and node["role"] == "leader"]
     return max(leaders, key=lambda node: int(node["term"]), default=None)
 
 
-def _unreachable_node(peer: PeerEntry, state: Mapping[str, Any], default_reason: str = NO_RESPONSE) -> Report:
+def _unreachable_node(peer: PeerEntry, state: Mapping[str, Any], default_reason: str = NO_RESPONSE) -> NodeStatus:
     """Return the row of a node that sent no report, with the best available reason."""
     reason = state.get("refused") or state.get("reason") or default_reason
     return {"id": peer.id, "address": peer.client, "reachable": False, "reason": reason}

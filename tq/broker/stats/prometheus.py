@@ -10,8 +10,9 @@ import attrs
 from tq.auth.permissions import ALL_QUEUES, QueueScope
 from tq.broker.leader.leadership import Leadership
 from tq.broker.stats.counters import Statistics
-from tq.broker.stats.node_status import Report, StatusReporter
+from tq.broker.stats.node_status import StatusReporter
 from tq.broker.stats.queue_summary import QueueSummary, Row
+from tq.model.status import ClusterStatus
 from tq.observability.diagnostics import CODES, scan_problems
 from tq.observability.metrics import render
 
@@ -33,14 +34,14 @@ def render_metrics(
     failures_tolerated = None if cluster is None else cluster["may_lose"]
     events, queues = statistics.counters.pages(), summary.pages()
     if visible.is_unrestricted:
-        return (yield from render(status.node_stats(), events, queues, problems, failures_tolerated))
+        return (yield from render(dict(status.node_stats()), events, queues, problems, failures_tolerated))
     visible_events = ([row for row in page if str(row[0]) in visible] for page in events)
     visible_queues = ([row for row in page if row["name"] in visible] for page in queues)
     return (yield from render(None, visible_events, visible_queues, problems, failures_tolerated))
 
 
 def _count_problems(
-    cluster: Report | None, leadership: Leadership, summary: QueueSummary, visible: QueueScope
+    cluster: ClusterStatus | None, leadership: Leadership, summary: QueueSummary, visible: QueueScope
 ) -> Generator[None, None, Mapping[str, int]]:
     """Count the current problems by code, or return no counts if the cluster's status is not known yet.
 

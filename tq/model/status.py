@@ -1,0 +1,163 @@
+"""The fields of the cluster status and of a node's statistics, as brokers send them.
+
+The field names are part of the wire protocol and of the JSON output. A node of another version may send more fields or
+fewer, so code that reads a peer's or a broker's report must tolerate missing ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NotRequired, TypedDict
+
+PeerStates = Mapping[str, Mapping[str, Any]]
+"""The state of a node's connection to each peer, by the peer's ID (``PeerTable.report``)."""
+
+
+class CatchUpProgress(TypedDict):
+    """The leader's estimate of how far a lagging follower has caught up."""
+
+    bytes: int
+    of_bytes: int | None  # None while the follower's snapshot is being created.
+    bytes_per_s: int | None
+    log_bytes_per_s: int | None
+    left_ms: int | None
+    is_slow: bool
+
+
+class JoiningNode(TypedDict):
+    """A node that is waiting to be added to the cluster."""
+
+    id: str
+    address: str
+    peer: str
+    version: str
+    reachable: bool
+    reason: str | None
+
+
+class ListenerStatus(TypedDict, total=False):
+    """The state of a broker process's listeners. It is empty in the simulator."""
+
+    warnings: list[str]
+    is_overheard: bool  # Other machines can connect without TLS.
+    certificate_ends_s: dict[str, float]
+    page: str | None  # The web UI's URL.
+    revision: str | None
+
+
+class NodeStatus(TypedDict, total=False):
+    """One node's row in the cluster status.
+
+    ``id``, ``address`` and ``reachable`` always have a value. In a ``ClusterStatus``, every other field that the node
+    did not report is None, which applies to most fields of an unreachable node.
+    """
+
+    id: str
+    address: str
+    reachable: bool
+
+    # Reported by the node itself.
+    role: str
+    waits: str  # What a node without a cluster is waiting for.
+    term: int
+    leader: str | None
+    last: int
+    last_term: int
+    commit: int
+    applied: int
+    checkpointed: int
+    serving: bool
+    disk_free_bytes: int
+    disk_is_low: bool
+    disk_full_in_ms: int | None
+    sync_p99_ms: float
+    wall_ms: int
+    clock_offset_ms: int
+    clock: str
+    log_time_ahead_ms: int
+    uptime_ms: int
+    version: str
+    revision: str | None
+    tzdata: str | None
+    page: str | None
+    certificate_ends_ms: int | None
+    warnings: list[str]
+    clients_without_key: int
+    without_leader_ms: int | None
+    peers: PeerStates
+    snapshot: str | None
+    snapshot_refused: str | None
+    raft: dict[str, Any]
+    listed: list[str]  # The IDs in the node's ``cluster.peers``.
+    newcomers: list[JoiningNode] | None
+    copies: dict[str, CatchUpProgress]  # Only between nodes. Each value becomes that follower's ``copy``.
+
+    # Added by the node that combines the reports.
+    reason: str  # Why the node is unreachable.
+    lag: int
+    joining: bool
+    standing: str  # A ``MemberState``.
+    copy: CatchUpProgress | None
+
+
+class ClusterInfo(TypedDict):
+    """The identity and the leader of a cluster."""
+
+    id: str | None  # None until the cluster is formed.
+    name: str
+    leader: str | None
+    term: int | None
+    answered_by: str
+    waits: NotRequired[str]
+
+
+class ClusterStatus(TypedDict):
+    """The response to CLUSTER_STATUS."""
+
+    cluster: ClusterInfo
+    may_lose: int  # The number of further node failures that the cluster tolerates.
+    nodes: list[NodeStatus]
+
+
+class HistogramValues(TypedDict):
+    """A latency histogram. Each bucket is ``[upper limit in seconds or None, cumulative count]``."""
+
+    count: int
+    sum: float
+    buckets: list[list[float | None]]
+
+
+class NodeStats(TypedDict):
+    """A node's statistics, for STATS and ``/metrics``. A key that is restricted to some queues gets only a subset."""
+
+    node: str
+    version: str
+    uptime_ms: int
+    tasks: dict[str, int]  # By state.
+    names: dict[str, int]
+    workers: int
+    leases: int
+    claims_parked: int
+    waits: int
+    subscriptions: int
+    connections: int
+    requests: int
+    leases_expired: int
+    stale_results: int
+    submit_seconds: HistogramValues
+    claim_wait_seconds: HistogramValues
+    disk_free_bytes: int
+    disk_is_low: bool
+    clock_offset_ms: int
+    clock: str
+    relay: dict[str, int]
+    peers: PeerStates
+    doors: ListenerStatus
+    keys: dict[str, int]
+    snapshots: dict[str, int | bool | None]
+
+    # The fields of each component's statistics class.
+    proposer: dict[str, Any]
+    applier: dict[str, Any]
+    raft: dict[str, Any]
+    store: dict[str, Any]
