@@ -1,4 +1,4 @@
-"""What a call costs, on any machine the same: the bytecodes of the product that it executes."""
+"""Measures the cost of a call as the number of tq bytecodes that it executes, which is the same on every machine."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SIMULATOR = str(Path(PRODUCT, "sim"))
 
 
 def count_bytecodes(call: Callable[[], object]) -> int:
-    """Those of the simulated clients do not count."""
+    """Return the number of tq bytecodes that ``call`` executes, excluding those of the simulator."""
     count = 0
 
     def trace(frame: FrameType, event: str, _arg: Any) -> Any:

@@ -1,12 +1,11 @@
-"""A whole broker on a simulated world: real bytes, a virtual clock, a disk that loses power, sockets that fill up.
+"""A complete broker in a simulated environment: real protocol bytes, a virtual clock, a disk that can lose power, and
+sockets that fill up.
 
-``World`` is what outlives a process: clock, disk, store. ``start`` makes a broker on it, driven by the same passes as
-the real one (``tq.raft.driver.Passes``) and read by the same function (``requests.take_requests``). ``Peer`` is the
-other end of a connection: it speaks through ``ClientConnection``, so whoever answers a request twice, or with the
-wrong reply, is found out by the protocol itself.
+``BrokerRig`` holds what outlives a process: the clock, the disk and the store. ``start`` creates a broker on them,
+which is driven and fed by the same code as in production. ``Peer`` is the client end of a connection. It uses the real
+client protocol, which detects duplicate or mismatched responses.
 
-Nothing happens until ``settle`` (all that can be done at this moment) or ``advance_ms`` (time passes, in steps as the
-broker's own loop takes them).
+Nothing happens until a test calls ``settle``, which does all pending work, or ``advance_ms``, which lets time pass.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ TICKS_MAX = 5_000
 
 
 class Peer(SimClient):
-    """A client or worker that lets the world settle until it is answered."""
+    """A client or worker that lets the broker settle until its request has a response."""
 
     def __init__(self, world: BrokerRig, room: int = KERNEL_BYTES) -> None:
         super().__init__(world.broker, "n1", world.disk.check_power, room)
@@ -56,11 +55,11 @@ class Peer(SimClient):
         self.socket.to_broker += data
 
     def call(self, kind: type[m.Message], *fields: Any, **more: Any) -> Any:
-        """Ask, let it be answered now, and return the reply. Raises what the broker says."""
+        """Send a request and return its reply, or raise the broker's error."""
         return self.reply(self.ask(kind, *fields, **more))
 
     def reply(self, rid: int) -> Any:
-        """The reply to a request. Raises its error; AssertionError if it is not answered yet."""
+        """Return the reply to a request or raise its error. Raise AssertionError if it has no response yet."""
         self.rig.settle()
         assert rid in self.answers, f"request {rid} is not answered"
         reply = self.answers[rid]
@@ -69,7 +68,7 @@ class Peer(SimClient):
         return reply
 
     def error(self, rid: int) -> TqError:
-        """The error that a request is answered with."""
+        """Return the error with which a request has failed."""
         self.rig.settle()
         reply = self.answers[rid]
         assert isinstance(reply, m.ErrorReply), reply
@@ -120,7 +119,7 @@ class Peer(SimClient):
 
 
 class BrokerRig:
-    """See the module. ``late``: the journal's sync ends only in ``finish_sync``."""
+    """A broker and its environment. With ``has_late_sync``, journal syncs finish only in ``finish_sync``."""
 
     def __init__(
         self,
@@ -138,13 +137,13 @@ class BrokerRig:
         self.disk = SimDisk()
         self.store = MemoryStore(self.disk.step, self.clock)
         self.peers: list[Peer] = []
-        self.on_broker: Callable[[Broker], None] = lambda broker: None  # sees each new one before it applies anything
+        self.on_broker: Callable[[Broker], None] = lambda broker: None  # Called before a new broker applies anything.
         self.start()
 
     # ---- the process -------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """A new process on what is there, until it serves."""
+        """Start a new broker on the existing disk and store, and run it until it is serving."""
         self.disk.lock()
         self.sync = LateSync() if self.has_late_sync else InlineSync(self.clock)
         self.node = Node(
@@ -174,13 +173,13 @@ class BrokerRig:
             self.settle()
 
     def crash(self) -> None:
-        """kill -9: what the kernel has stays, all else of the process is gone."""
+        """Simulate ``kill -9``. Data that was written to the kernel survives."""
         self._disconnect_peers()
         self.disk.crash()
         self.store.power_loss()
 
     def lose_power(self) -> None:
-        """What was not synced is kept, torn or gone."""
+        """Simulate a power loss. Unsynced data is randomly kept, torn or lost."""
         self._disconnect_peers()
         self.disk.power_loss(self.random)
         self.store.power_loss()
@@ -198,18 +197,18 @@ class BrokerRig:
     # ---- what happens ------------------------------------------------------------------------------
 
     def connect(self, room: int = KERNEL_BYTES) -> Peer:
-        """A connection that has said HELLO."""
+        """Return a new connection that has completed HELLO."""
         return Peer(self, room).hello()
 
     def settle(self) -> None:
-        """Until nothing moves: requests are read, entries committed, replies written and read."""
+        """Read requests, commit entries and deliver responses until nothing changes."""
         for _ in range(PASSES_MAX):
             if not self._pass():
                 return
         raise AssertionError("the broker does not come to rest")
 
     def advance_ms(self, by_ms: int) -> None:
-        """Time passes; the broker looks as often as its own loop would, in hours less often."""
+        """Let time pass, ticking as often as the real loop does, or less often over long periods."""
         self.settle()
         period_ms = max(periodic.TICK_MS, by_ms // TICKS_MAX)
         while by_ms > 0:
@@ -223,12 +222,12 @@ class BrokerRig:
         self.settle()
 
     def pause_ms(self, by_ms: int) -> None:
-        """SIGSTOP and SIGCONT: time passes, the broker does not notice."""
+        """Let time pass without ticks, as between SIGSTOP and SIGCONT."""
         self.clock.advance_ms(by_ms)
         self.tick()
 
     def stop(self) -> None:
-        """What SIGTERM does, up to the end of the process."""
+        """Run the graceful shutdown that SIGTERM starts."""
         self.settle()
         self.broker.stop()
         self.settle()
@@ -247,7 +246,7 @@ class BrokerRig:
         return moved
 
     def _serve(self, peer: Peer) -> bool:
-        """What the shell does for one connection, without waiting."""
+        """Do the driver's work for one connection without blocking. Return whether anything happened."""
         if peer.is_closed:
             self.broker.connections.pop(peer.connection, None)
             self.peers.remove(peer)
@@ -264,7 +263,7 @@ class BrokerRig:
 
 
 def connect_with_task(world: BrokerRig) -> Peer:
-    """A client that has submitted task 1."""
+    """Return a client that has submitted task 1."""
     peer = world.connect()
     peer.submit(task(1))
     return peer
@@ -279,7 +278,7 @@ def task(number: int, type: str = "work", payload: bytes = b"x", **more: Any) ->
 
 
 def cron_task(type: str = "work", payload: bytes = b"x", **more: Any) -> bytes:
-    """The task of a schedule."""
+    """Return the encoded task template of a schedule."""
     return encode(Spec(bytes(16), type, payload, **more))
 
 
@@ -300,12 +299,12 @@ def cancelled(grant: list[Any]) -> list[Any]:
 
 
 def event_counts(broker: Broker) -> list[list[object]]:
-    """``[queue, event, count]`` each."""
+    """Return the broker's counters as ``[queue, event, count]`` rows."""
     return [row for page in broker.statistics.counters.pages() for row in page]
 
 
 def lease(grant: list[Any]) -> list[Any]:
-    """As a heartbeat names it."""
+    """Return a grant's ``[id, fence]``, as a heartbeat lists it."""
     return [id_of(grant), grant[3]]
 
 

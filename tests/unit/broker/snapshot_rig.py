@@ -1,5 +1,4 @@
-"""What the tests of snapshots share: a node that is only what they see of one, and
-work that ends when it is told to."""
+"""Shared fakes for the snapshot tests: a minimal Raft node, and a background runner that finishes on demand."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ from tq.store.tables import Table
 
 
 class HeldRunner:
-    """A job runs within ``take``, once it is let go."""
+    """Runs its job inside ``poll``, unless ``is_held`` is set."""
 
     def __init__(self) -> None:
         self.is_held = False
@@ -39,7 +38,7 @@ class HeldRunner:
 
 
 class FakeNode:
-    """It is its own parts, too."""
+    """A fake Raft node that also stands in for its own journal, commit queue and snapshot receiver."""
 
     def __init__(self) -> None:
         self.journal = self.commit_queue = self.incoming_snapshot = self

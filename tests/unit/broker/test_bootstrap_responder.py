@@ -1,4 +1,4 @@
-"""A node that is in no cluster yet says so to whoever asks, on real sockets."""
+"""Tests for the responses of a node that has no cluster yet, on real sockets."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Node:
         return client
 
 
-async def test_it_shows_whom_it_waits_for_and_why():
+async def test_status_lists_the_awaited_nodes_with_reasons():
     node = Node()
     node.clock.advance_ms(1_500)
     async with node.running():
@@ -83,7 +83,7 @@ async def test_it_shows_whom_it_waits_for_and_why():
     ]
 
 
-async def test_a_refusal_is_the_reason():
+async def test_peer_rejection_is_shown_as_the_reason():
     node = Node()
     node.ways["n2"] = {"reachable": False, "reason": "closed", "refused": "n2 has another data directory"}
     async with node.running():
@@ -91,20 +91,20 @@ async def test_a_refusal_is_the_reason():
         assert "n2 (n2 has another data directory)" in (await client.call(m.ClusterStatus)).status["cluster"]["waits"]
 
 
-async def test_other_requests_are_refused_and_the_connection_is_left():
-    """A client that knows other nodes goes there, and one that does not tries again."""
+async def test_other_requests_are_rejected_with_goaway():
+    """A client that knows other nodes moves on, and one that does not retries."""
     node = Node()
     async with node.running():
         client = await node.connect()
         with pytest.raises(BrokerUnavailable, match=r"waiting for n2.*Nothing was changed") as caught:
             await client.call(m.SubmitTask, [task(1)], False)
         assert caught.value.retryable
-        while -1 not in client.answers:  # pushes have no rid
+        while -1 not in client.answers:  # Pushed messages have no rid.
             await client.receive()
         assert isinstance(client.answers[-1], m.GoAway)
 
 
-async def test_it_takes_as_many_connections_as_a_broker():
+async def test_connection_limit_matches_the_broker():
     node = Node()
     async with node.running():
         assert [await node.connect(), await node.connect()]
@@ -112,7 +112,7 @@ async def test_it_takes_as_many_connections_as_a_broker():
             await node.connect()
 
 
-async def test_clients_are_let_go_when_a_broker_takes_over():
+async def test_clients_are_disconnected_when_a_broker_takes_over():
     node = Node()
     async with node.running():
         client = await node.connect()
@@ -123,7 +123,7 @@ async def test_clients_are_let_go_when_a_broker_takes_over():
         assert not node.waiting.connections
 
 
-async def test_before_there_is_a_state_only_the_key_of_the_file_is_known() -> None:
+async def test_only_the_admin_file_key_is_accepted() -> None:
     node, key = Node(), api_keys.new(SeededRandom(1))
     node.waiting = BootstrapResponder(CONFIG, node.clock, lambda: ["n2"], lambda: node.ways, lambda: (key,))
     async with node.running():
@@ -135,7 +135,7 @@ async def test_before_there_is_a_state_only_the_key_of_the_file_is_known() -> No
             await other.call(m.Hello, 1, 1, "ci", [], ["key", api_keys.new(SeededRandom(2)).text])
 
 
-async def test_who_needs_no_key_on_this_machine_is_asked_to_wait_as_others_are() -> None:
+async def test_exempt_local_client_is_told_to_wait() -> None:
     node = Node()
     config = attrs.evolve(CONFIG, auth=attrs.evolve(CONFIG.auth, required="elsewhere"))
     node.waiting = BootstrapResponder(config, node.clock, lambda: ["n2"], lambda: node.ways)
@@ -144,7 +144,7 @@ async def test_who_needs_no_key_on_this_machine_is_asked_to_wait_as_others_are()
             await (await node.connect()).call(m.Queues)
 
 
-async def test_a_new_node_says_how_it_is_added_and_sends_clients_to_the_cluster():
+async def test_new_node_explains_how_to_add_it_and_redirects_clients():
     node = Node()
     leader: str | None = "127.0.0.1:7001"
     node.waiting = BootstrapResponder(
@@ -154,7 +154,7 @@ async def test_a_new_node_says_how_it_is_added_and_sends_clients_to_the_cluster(
         client = await node.connect()
         with pytest.raises(BrokerUnavailable, match="`tq cluster add n1`"):
             await client.call(m.ChangeCluster, "plan", {})
-        while -1 not in client.answers:  # pushes have no rid
+        while -1 not in client.answers:  # Pushed messages have no rid.
             await client.receive()
         assert client.answers[-1].leader == leader
     leader = None

@@ -1,4 +1,4 @@
-"""The whole broker: from the wire to the disk and back, over restarts, and against clients that mean harm."""
+"""Tests for the whole broker, from the wire to the disk, across restarts and with misbehaving clients."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tq.sim.disk import PowerLoss
 from tq.sim.random import SeededRandom
 
 
-def test_a_task_goes_through():
+def test_task_round_trip():
     world = BrokerRig()
     peer = world.connect()
     assert peer.submit(task(1)).items == [0]
@@ -26,7 +26,7 @@ def test_a_task_goes_through():
     assert peer.state(task_id(1)) == "completed"
 
 
-def test_it_looks_less_often_while_nothing_is_to_be_done():
+def test_idle_broker_ticks_less_often():
     world = BrokerRig()
     peer = world.connect()
     broker = world.broker
@@ -61,7 +61,7 @@ def test_it_looks_less_often_while_nothing_is_to_be_done():
 # ---- durable before visible ---------------------------------------------------------------------------
 
 
-def test_nothing_is_answered_before_its_sync():
+def test_no_response_is_sent_before_its_sync():
     world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     rid = peer.ask(m.SubmitTask, [task(1)])
@@ -88,7 +88,7 @@ def test_many_clients_share_one_sync():
     assert world.node.statistics().syncs - before == 2
 
 
-def test_a_failed_sync_stops_the_node_and_answers_nobody():
+def test_failed_sync_stops_the_node_without_responses():
     world = BrokerRig()
     peer = world.connect()
     world.disk.fail_sync()
@@ -101,7 +101,7 @@ def test_a_failed_sync_stops_the_node_and_answers_nobody():
 
 
 @pytest.mark.parametrize("error", [StorageFailed, DataDamaged])
-def test_a_store_that_cannot_be_read_stops_the_node_and_answers_nobody(monkeypatch, error):
+def test_unreadable_store_stops_the_node_without_responses(monkeypatch, error):
     world = BrokerRig()
     peer = world.connect()
 
@@ -115,7 +115,7 @@ def test_a_store_that_cannot_be_read_stops_the_node_and_answers_nobody(monkeypat
     assert rid not in peer.answers
 
 
-def test_a_full_disk_stops_the_node_and_answers_nobody():
+def test_full_disk_stops_the_node_without_responses():
     world = BrokerRig()
     peer = world.connect()
     peer.submit(task(1))
@@ -131,7 +131,7 @@ def test_a_full_disk_stops_the_node_and_answers_nobody():
 
 
 @pytest.mark.parametrize("seed", range(15))
-def test_power_goes_anywhere_and_what_was_answered_is_there(seed):
+def test_acknowledged_writes_survive_power_loss_at_any_point(seed):
     random = SeededRandom(seed)
     world = BrokerRig(seed)
     peer = world.connect()
@@ -182,7 +182,7 @@ def test_sessions_and_leases_survive_a_restart():
     assert worker["name"] == "worker-1"
 
 
-def test_a_claim_whose_reply_the_crash_took_is_repeated():
+def test_claim_whose_reply_was_lost_in_a_crash_is_repeated():
     world = BrokerRig()
     peer = world.connect()
     session = peer.register()
@@ -195,7 +195,7 @@ def test_a_claim_whose_reply_the_crash_took_is_repeated():
     assert (id_of(grant), grant[1]) == (task_id(1), 1)
 
 
-def test_nothing_but_reads_before_it_serves():
+def test_only_reads_are_served_before_the_leader_is_ready():
     world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     rid = peer.ask(m.SubmitTask, [task(1)])
@@ -213,7 +213,7 @@ def test_nothing_but_reads_before_it_serves():
     assert isinstance(peer.answers[rid], m.ErrorReply)
 
 
-def test_log_time_goes_on_over_a_restart_with_the_clock_set_back():
+def test_log_time_continues_across_a_restart_with_the_clock_set_back():
     world = BrokerRig()
     peer = world.connect()
     peer.submit(task(1, delay_ms=60_000))
@@ -228,7 +228,7 @@ def test_log_time_goes_on_over_a_restart_with_the_clock_set_back():
     assert node["log_time_ahead_ms"] > 3_000_000
 
 
-def test_a_running_worker_is_not_harmed_by_checkpoints():
+def test_checkpoints_do_not_disturb_a_running_worker():
     world = BrokerRig()
     peer = world.connect()
     for number in range(1, 40):
@@ -245,7 +245,7 @@ def test_a_running_worker_is_not_harmed_by_checkpoints():
 # ---- stopping -----------------------------------------------------------------------------------------
 
 
-def test_graceful_stop_answers_what_is_in_flight():
+def test_graceful_stop_responds_to_requests_in_flight():
     world = BrokerRig(has_late_sync=True)
     peer, idle = world.connect(), world.connect()
     rid = peer.ask(m.SubmitTask, [task(1)])
@@ -266,11 +266,11 @@ def test_graceful_stop_answers_what_is_in_flight():
     assert world.broker.is_idle
 
 
-def test_requests_behind_goaway_are_refused_not_lost():
+def test_requests_after_goaway_are_rejected_not_lost():
     world = BrokerRig()
     peer = world.connect()
     rid = peer.ask(m.Ping)
-    world.broker.stop()  # the ping is on its way
+    world.broker.stop()  # The ping is in flight.
     world.settle()
     reply = peer.answers[rid]
     assert isinstance(reply, m.ErrorReply)
@@ -278,7 +278,7 @@ def test_requests_behind_goaway_are_refused_not_lost():
     assert reply.error[2] is True
 
 
-def test_it_is_not_idle_while_somebody_has_not_taken_its_answer():
+def test_broker_is_not_idle_while_a_response_is_unread():
     world = BrokerRig()
     peer = world.connect(room=2_000)
     peer.submit(task(1, payload=bytes(10_000)))
@@ -291,7 +291,7 @@ def test_it_is_not_idle_while_somebody_has_not_taken_its_answer():
     assert world.broker.is_idle
 
 
-def test_stopping_with_strangers_connected():
+def test_stop_with_unauthenticated_connections():
     world = BrokerRig()
     mute = Peer(world)
     half = Peer(world)
@@ -326,7 +326,7 @@ def test_statistics_and_status():
     assert status["cluster"]["name"] == "tq"
 
 
-def test_the_same_seed_gives_the_same_run():
+def test_same_seed_gives_the_same_run():
     def run() -> tuple[bytes, int]:
         world = BrokerRig(5)
         peers = [world.connect() for _ in range(5)]
@@ -359,7 +359,7 @@ GARBAGE = {
 
 @pytest.mark.parametrize("name", GARBAGE)
 @pytest.mark.parametrize("after_hello", [False, True], ids=["first", "after hello"])
-def test_garbage_ends_its_connection_only(name, after_hello):
+def test_garbage_closes_only_its_connection(name, after_hello):
     world = BrokerRig()
     good = world.connect()
     bad = world.connect() if after_hello else Peer(world)
@@ -367,7 +367,7 @@ def test_garbage_ends_its_connection_only(name, after_hello):
     bad.send_bytes(GARBAGE[name])
     world.settle()
     if name == "sixteen megabytes" and after_hello:
-        assert not bad.is_closed  # as long as a frame may be: it waits for the rest
+        assert not bad.is_closed  # A frame of the maximum length, so the broker waits for the rest.
     else:
         assert bad.is_closed
         assert bad.fatal is not None
@@ -376,7 +376,7 @@ def test_garbage_ends_its_connection_only(name, after_hello):
     assert rid is None or rid not in bad.answers
 
 
-def test_a_request_id_in_flight_twice():
+def test_duplicate_request_id_in_flight():
     world = BrokerRig(has_late_sync=True)
     bad = world.connect()
     data = encode(m.SubmitTask(77, [task(1)]))
@@ -398,7 +398,7 @@ def test_requests_before_hello():
     assert bad.is_closed
 
 
-def test_a_client_that_leaves_with_a_thousand_in_flight():
+def test_client_disconnects_with_a_thousand_requests_in_flight():
     world = BrokerRig(has_late_sync=True)
     good = world.connect()
     bad = world.connect()
@@ -415,7 +415,7 @@ def test_a_client_that_leaves_with_a_thousand_in_flight():
     assert len(world.broker.connections) == 1
 
 
-def test_a_crowd_that_claims_and_leaves():
+def test_many_workers_claim_and_disconnect():
     world = BrokerRig()
     good = world.connect()
     for number in range(1, 40):
@@ -431,8 +431,8 @@ def test_a_crowd_that_claims_and_leaves():
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_mangled_conversations(seed):
-    """Sound requests with flipped bytes, cut, doubled and thrown together, in pieces of any size."""
+def test_mangled_requests_are_harmless(seed):
+    """Valid requests are corrupted, truncated, duplicated and mixed, and arrive in pieces of any size."""
     random = SeededRandom(seed)
     world = BrokerRig(seed)
     good = world.connect()
@@ -496,7 +496,7 @@ def _request(random: SeededRandom, rid: int, session: bytes) -> m.Message:
     return requests[random.below(len(requests))]
 
 
-def test_how_long_submissions_and_claims_took_is_counted() -> None:
+def test_submit_and_claim_latencies_are_recorded() -> None:
     world = BrokerRig(has_late_sync=True)
     client, worker = world.connect(), world.connect()
     rid = worker.ask(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
@@ -520,9 +520,8 @@ def test_how_long_submissions_and_claims_took_is_counted() -> None:
         assert dict(told["buckets"])[0.5] == 1, name
 
 
-def test_connections_have_an_order():
-    """Who is told first that the broker stops must not differ from run to run, or a
-    seed would not tell the same story."""
+def test_connections_are_ordered():
+    """The order of GOAWAY messages must not vary, or a seed would not reproduce its run."""
     world = BrokerRig()
     peers = [world.connect() for _ in range(30)]
     assert list(world.broker.connections) == [peer.connection for peer in peers]

@@ -1,4 +1,4 @@
-"""What is said of a node that does not run, or does: of real files, by a clock that is told how fast the disk is."""
+"""Tests for the local checks of ``tq doctor``, with real files and a clock that simulates the disk's speed."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tq.system import RealClock, RealDisk, RealRandom
 
 @pytest.fixture
 def disk(tmp_path: Path) -> Iterator[RealDisk]:
-    """A node's, with some entries in its log."""
+    """Return a node's data directory with some log entries."""
     disk = RealDisk(str(tmp_path / "data"))
     disk.lock()
     with closing(LmdbStore.open(disk, "store", RealClock())):
@@ -55,14 +55,14 @@ def flip(path: Path, at: int) -> None:
     path.write_bytes(data)
 
 
-def test_the_directory_of_another_node_is_named(disk: RealDisk) -> None:
+def test_directory_of_another_node_is_reported(disk: RealDisk) -> None:
     Identity(disk, RealRandom(), node_id="n9", peers=[], has_journal=False)
     found = look(disk)["data"]
     assert found.is_problem
     assert 'belongs to "n9"' in found.text
 
 
-def test_a_healthy_node_is_left_as_it_was(disk: RealDisk) -> None:
+def test_healthy_node_is_left_unchanged(disk: RealDisk) -> None:
     before = disk.list()
     found = look(disk, clock=VirtualClock(), limits=config.LimitsSection(disk_free_min_bytes=0))
     assert wrong(found) == []
@@ -71,7 +71,7 @@ def test_a_healthy_node_is_left_as_it_was(disk: RealDisk) -> None:
     assert "39 in term 1" in found["log"].text
 
 
-def test_damage_of_the_log_is_found_and_a_torn_end_is_none(disk: RealDisk) -> None:
+def test_log_corruption_is_found_but_a_torn_tail_is_accepted(disk: RealDisk) -> None:
     first, *_, last = sorted(Path(disk.root, "raft").glob("*.seg"))
     with last.open("ab") as file:
         file.write(b"half a record")
@@ -83,14 +83,14 @@ def test_damage_of_the_log_is_found_and_a_torn_end_is_none(disk: RealDisk) -> No
     assert "restore a backup" in found.text
 
 
-def test_of_a_running_broker_the_store_is_not_read(disk: RealDisk) -> None:
+def test_store_of_a_running_broker_is_not_read(disk: RealDisk) -> None:
     disk.lock()
     found = look(disk)["store"]
     assert not found.is_problem
     assert "not checked" in found.text
 
 
-def test_damage_of_the_store_is_found_by_who_reads_it(disk: RealDisk) -> None:
+def test_deep_check_finds_store_corruption(disk: RealDisk) -> None:
     path = Path(disk.root, "store", "data.mdb")
     path.write_bytes(path.read_bytes()[: 3 * 4096])
     assert "store" not in look(disk, deep=False)
@@ -98,14 +98,14 @@ def test_damage_of_the_store_is_found_by_who_reads_it(disk: RealDisk) -> None:
 
 
 class SlowClock(VirtualClock):
-    """Time passes with each look at it: as if each sync took so long."""
+    """A clock that advances on every reading, as if each sync took that long."""
 
     def monotonic_s(self) -> float:
         self.advance_ms(70)
         return super().monotonic_s()
 
 
-def test_a_slow_or_full_disk_is_named_with_what_to_do(disk: RealDisk) -> None:
+def test_slow_or_full_disk_is_reported_with_advice(disk: RealDisk) -> None:
     found = look(disk, clock=SlowClock(), limits=config.LimitsSection(disk_free_min_bytes=1 << 60))
     assert wrong(found) == ["disk", "syncs"]
     assert "tq purge" in found["disk"].text
@@ -113,7 +113,7 @@ def test_a_slow_or_full_disk_is_named_with_what_to_do(disk: RealDisk) -> None:
 
 
 @pytest.mark.parametrize(("days", "words"), [(90, "in 90 days"), (10, "expires in 10 days"), (-1, "has expired")])
-def test_the_end_of_a_certificate(disk: RealDisk, tmp_path: Path, days: int, words: str) -> None:
+def test_certificate_expiry_is_reported(disk: RealDisk, tmp_path: Path, days: int, words: str) -> None:
     now = datetime.datetime.now(datetime.UTC)
     ca = trustme.CA()
     leaf = ca.issue_cert(
@@ -128,7 +128,7 @@ def test_the_end_of_a_certificate(disk: RealDisk, tmp_path: Path, days: int, wor
     assert found.is_problem == (days < 30)
 
 
-def test_a_restored_directory_is_healthy(tmp_path: Path) -> None:
+def test_restored_directory_is_healthy(tmp_path: Path) -> None:
     disk = RealDisk(str(tmp_path / "data"))
     restore.begin(disk, RealRandom(), "n1")
     restore.finish(disk, RealRandom(), 1_000)

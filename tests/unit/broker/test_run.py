@@ -1,4 +1,4 @@
-"""The process: real files, real sockets, real signals, in this process; and what it says when it cannot run."""
+"""Tests for the broker process with real files, sockets and signals, and for its startup errors."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tq.raft.membership import bootstrap
 
 @pytest.fixture(autouse=True)
 def tidy() -> Iterator[None]:
-    """What a broker sets for its process is set back for the tests behind it."""
+    """Restore the process-wide settings that a broker changes, for the following tests."""
     threshold = gc.get_threshold()
     handlers = {number: signal.getsignal(number) for number in run.SIGNALS}
     yield
@@ -77,7 +77,7 @@ async def connect(settings: config.Config) -> Client:
 
 @asynccontextmanager
 async def running(settings: config.Config) -> AsyncIterator[Client]:
-    """A broker, and a client of it. Left with SIGTERM, it must come to its end by itself."""
+    """Run a broker and yield a client. On exit, SIGTERM must stop the broker."""
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve, settings)
@@ -88,7 +88,7 @@ async def running(settings: config.Config) -> AsyncIterator[Client]:
                 await client.until_closed()
 
 
-async def test_it_serves_stops_and_goes_on_where_it_was(settings):
+async def test_broker_serves_stops_and_resumes(settings):
     async with running(settings) as client:
         assert (await client.call(m.SubmitTask, [task(1)])).items == [0]
         await client.call(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
@@ -99,7 +99,7 @@ async def test_it_serves_stops_and_goes_on_where_it_was(settings):
         assert (found["state"], found["crashes"]) == ("running", 0)
 
 
-async def test_sigterm_tells_and_answers(settings):
+async def test_sigterm_sends_goaway_and_responses(settings):
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(serve, settings)
@@ -116,10 +116,10 @@ async def test_sigterm_tells_and_answers(settings):
                 await client.until_closed()
 
 
-async def test_sighup_ends_it_only_when_its_terminal_was_closed(settings, monkeypatch, request):
+async def test_sighup_stops_only_after_the_terminal_closed(settings, monkeypatch, request):
     terminal = [True]
     monkeypatch.setattr(run, "_has_terminal", lambda: terminal[0])
-    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # nohup has it ignored
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # nohup makes the process ignore it.
     request.addfinalizer(lambda: signal.signal(signal.SIGHUP, before))
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
@@ -134,7 +134,7 @@ async def test_sighup_ends_it_only_when_its_terminal_was_closed(settings, monkey
                 await client.until_closed()
 
 
-async def test_metrics_are_for_who_may_read(settings, tmp_path):
+async def test_metrics_require_the_read_permission(settings, tmp_path):
     key = api_keys.new(system.RealRandom()).text
     file = tmp_path / "admin"
     file.touch(0o600)
@@ -151,14 +151,14 @@ async def test_metrics_are_for_who_may_read(settings, tmp_path):
                 try:
                     ready = await exchange(port, get("/health/ready"))
                 except OSError:
-                    pass  # it does not listen yet
+                    pass  # It is not listening yet.
             shown = f"GET /metrics HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {key}\r\n\r\n".encode()
             assert b"tq_raft_is_leader 1.0" in await exchange(port, shown)
             assert (await exchange(port, get("/metrics"))).startswith(b"HTTP/1.1 401")
             os.kill(os.getpid(), signal.SIGTERM)
 
 
-async def test_a_stopped_store_is_at_the_end_of_the_log(settings):
+async def test_stopped_store_is_checkpointed_at_the_end_of_the_log(settings):
     async with running(settings) as client:
         for number in range(20):
             await client.call(m.SubmitTask, [task(number)])
@@ -182,7 +182,7 @@ async def test_health_and_metrics(settings):
             assert name in metrics
 
 
-async def test_garbage_does_not_stop_it(settings):
+async def test_garbage_does_not_stop_the_broker(settings):
     async with running(settings) as client:
         for data in (b"\xff" * 100, b"GET / HTTP/1.1\r\n\r\n", b"\x00\x00\x00\x05"):
             stream = await trio.open_tcp_stream("127.0.0.1", port_of(settings.node.listen))
@@ -191,7 +191,7 @@ async def test_garbage_does_not_stop_it(settings):
         assert (await client.call(m.Ping)).index
 
 
-async def test_a_failed_sync_ends_it_and_nothing_more_is_acknowledged(settings, monkeypatch):
+async def test_failed_sync_stops_the_broker_without_acknowledgements(settings, monkeypatch):
     accepted = []
     with trio.fail_after(30):
         with pytest.RaisesGroup(StorageFailed, flatten_subgroups=True):
@@ -222,7 +222,7 @@ def main(settings: config.Config, capsys: pytest.CaptureFixture[str]) -> str:
     return capsys.readouterr().err
 
 
-def test_another_broker_on_the_data(settings, capsys):
+def test_data_directory_in_use_is_an_error(settings, capsys):
     disk = system.RealDisk(settings.node.data_dir)
     disk.lock()
     said = main(settings, capsys)
@@ -232,22 +232,22 @@ def test_another_broker_on_the_data(settings, capsys):
 
 
 @pytest.mark.parametrize("field", ["listen", "metrics_listen"])
-def test_another_program_on_the_address(settings, capsys, field):
+def test_address_in_use_is_an_error(settings, capsys, field):
     with run.addresses.open_listeners("x", getattr(settings.node, field))[0]:
         said = main(settings, capsys)
     assert f"node.{field}" in said
     assert "another broker" in said
-    system.RealDisk(settings.node.data_dir).lock()  # it was let go
+    system.RealDisk(settings.node.data_dir).lock()  # The lock was released.
 
 
-def test_a_folder_that_cannot_be_made(settings, capsys, tmp_path):
+def test_uncreatable_data_directory_is_an_error(settings, capsys, tmp_path):
     (tmp_path / "data").write_text("a file")
     said = main(settings, capsys)
     assert "data_dir" in said
     assert "Traceback" not in said
 
 
-def test_a_node_of_several_whose_file_names_no_other(settings, capsys):
+def test_cluster_member_without_configured_peers_is_an_error(settings, capsys):
     members = {name: name.encode() * 8 for name in ("n1", "n2", "n3")}
     record = bootstrap.IdentityRecord("n1", members["n1"], b"c" * 16, members, is_formed=True)
     bootstrap._write(system.RealDisk(settings.node.data_dir), record)
@@ -255,7 +255,7 @@ def test_a_node_of_several_whose_file_names_no_other(settings, capsys):
     assert "cluster.peers is empty, but n1 belongs to a cluster with n2 and n3" in said
 
 
-def test_a_damaged_store(settings, capsys):
+def test_corrupt_store_is_an_error(settings, capsys):
     folder = Path(settings.node.data_dir)
     trio.run(_once, settings)
     (data,) = folder.glob("store/data.mdb")
@@ -270,7 +270,7 @@ async def _once(settings: config.Config) -> None:
         await client.call(m.SubmitTask, [task(1)])
 
 
-async def test_a_look_waits_long_while_nothing_happens_and_comes_soon_after_something_did(autojump_clock, nursery):
+async def test_idle_tick_is_slow_and_activity_speeds_it_up(autojump_clock, nursery):
     looks: list[float] = []
     broker: Any = SimpleNamespace(
         look=lambda: looks.append(trio.current_time()), look_wait_ms=lambda: IDLE_TICK_MS, stir=lambda: None,
@@ -292,7 +292,7 @@ async def test_a_look_waits_long_while_nothing_happens_and_comes_soon_after_some
 
 
 @pytest.mark.parametrize(("opens_ms", "times"), [(10, 4), (60, 0)])
-async def test_limits_that_open_between_two_looks_do_not_wait_for_the_next(
+async def test_rate_limits_advance_between_ticks(
     opens_ms: float, times: int, autojump_clock: trio.abc.Clock, nursery: trio.Nursery
 ) -> None:
     seen: list[str] = []
@@ -309,7 +309,7 @@ async def test_limits_that_open_between_two_looks_do_not_wait_for_the_next(
 
 
 @pytest.mark.parametrize("is_removed", [True, False])
-async def test_who_was_removed_hears_that_and_not_that_its_log_is_damaged(
+async def test_removed_node_reports_removal_instead_of_log_corruption(
     settings: config.Config, tmp_path: Path, is_removed: bool
 ) -> None:
     disk = system.RealDisk(str(tmp_path))

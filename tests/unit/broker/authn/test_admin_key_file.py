@@ -1,4 +1,4 @@
-"""The file with the key that may do everything."""
+"""Tests for reading ``auth.admin_key_file``."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ def written(path: Path, text: str, mode: int = 0o600) -> Path:
     return path
 
 
-def test_without_a_file_there_is_no_such_key() -> None:
+def test_no_file_gives_no_keys() -> None:
     assert AdminKeyFile(named("")).keys() == ()
 
 
-def test_it_is_read_again_and_may_hold_two_while_it_changes(tmp_path: Path) -> None:
+def test_file_is_reread_and_can_hold_two_keys(tmp_path: Path) -> None:
     path = written(tmp_path / "admin", KEY.text + "\n", 0o440)
     file = AdminKeyFile(named(path))
     assert file.keys() == (KEY,)
@@ -45,9 +45,7 @@ def test_it_is_read_again_and_may_hold_two_while_it_changes(tmp_path: Path) -> N
     assert file.keys() == ()
 
 
-def test_what_everybody_can_read_is_taken_where_that_cannot_be_changed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_world_readable_file_is_accepted_on_read_only_mount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = written(tmp_path / "admin", KEY.text, 0o444)
     monkeypatch.setattr(os, "statvfs", lambda _path: SimpleNamespace(f_flag=os.ST_RDONLY))
     with structlog.testing.capture_logs() as logs:
@@ -55,7 +53,7 @@ def test_what_everybody_can_read_is_taken_where_that_cannot_be_changed(
     assert [line["file"] for line in logs] == [str(path)]
 
 
-def test_what_cannot_be_used_is_told_at_the_start(tmp_path: Path) -> None:
+def test_unusable_file_is_rejected_at_startup(tmp_path: Path) -> None:
     for path, why in (
         (tmp_path / "missing", "cannot be read"),
         (written(tmp_path / "words", "password"), "malformed"),

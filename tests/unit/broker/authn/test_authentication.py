@@ -1,4 +1,4 @@
-"""Who is let in, as whom, and until when: one node. Three of them are in ``tests/simulation/cluster/test_keys.py``."""
+"""Tests for authentication on one node. ``tests/simulation/cluster/test_keys.py`` covers three nodes."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ADMIN = api_keys.new(SeededRandom(99))
 
 
 class Guarded(BrokerRig):
-    """A node that asks for keys, or takes them."""
+    """A node that requires or accepts API keys."""
 
     def __init__(self, required: str = "true") -> None:
         super().__init__(settings=attrs.evolve(CONFIG, auth=config.AuthSection(required=required)))  # type: ignore[arg-type]
@@ -51,19 +51,19 @@ def create(peer: Peer, key: ApiKey, name: str, *permissions: str, **more: Any) -
     return reply.keys[0]
 
 
-def test_without_keys_nobody_is_asked_for_one() -> None:
+def test_open_node_requires_no_key() -> None:
     world = BrokerRig()
     assert world.connect().connection.principal is UNRESTRICTED
 
 
-def test_where_keys_are_asked_for_nobody_comes_without() -> None:
+def test_required_key_rejects_keyless_clients() -> None:
     world = Guarded()
     with pytest.raises(Unauthenticated, match="api_key="):
         world.come(None)
 
 
-def test_elsewhere_is_not_here() -> None:
-    """Who is let in without a key at another node may do here what it did there."""
+def test_required_elsewhere_exempts_local_clients() -> None:
+    """A keyless client that another node has admitted keeps its rights when it is relayed."""
     world = Guarded("elsewhere")
     with pytest.raises(Unauthenticated):
         world.come(None)
@@ -74,12 +74,12 @@ def test_elsewhere_is_not_here() -> None:
 
 
 @pytest.mark.parametrize("auth", [["key"], ["password", "x"], ["key", 5], []])
-def test_other_ways_to_say_who_one_is_are_refused(auth: list[Any]) -> None:
+def test_unknown_auth_method_is_rejected(auth: list[Any]) -> None:
     with pytest.raises(Unsupported):
         Peer(BrokerRig()).call(m.Hello, 1, 1, "test", [], auth)
 
 
-def test_a_key_that_is_none_is_refused_also_where_none_is_asked_for() -> None:
+def test_invalid_key_is_rejected_even_if_keys_are_optional() -> None:
     world = BrokerRig()
     for text, why in (
         ("secret", "malformed"),
@@ -90,7 +90,7 @@ def test_a_key_that_is_none_is_refused_also_where_none_is_asked_for() -> None:
             Peer(world).call(m.Hello, 1, 1, "test", [], ["key", text])
 
 
-def test_the_key_of_the_file_is_the_way_to_the_first_one() -> None:
+def test_admin_file_key_can_create_the_first_key() -> None:
     world = Guarded()
     admin = world.come(ADMIN)
     assert admin.connection.principal is FILE_ADMIN
@@ -107,7 +107,7 @@ def test_the_key_of_the_file_is_the_way_to_the_first_one() -> None:
         client.call(m.SetQueue, b"o" * 16, "default", {"paused": True}, "ci")
 
 
-def test_a_key_that_ends_takes_its_connections_along() -> None:
+def test_revoking_a_key_closes_its_connections() -> None:
     world = Guarded()
     admin = world.come(ADMIN)
     key = make_key(admin, "ci", "submit")
@@ -119,12 +119,12 @@ def test_a_key_that_ends_takes_its_connections_along() -> None:
         assert peer.is_closed
     with pytest.raises(Unauthenticated, match="was revoked"):
         world.come(key)
-    with pytest.raises(Unauthenticated, match="never created"):  # who does not have the secret learns nothing
+    with pytest.raises(Unauthenticated, match="never created"):  # A client without the secret learns nothing.
         world.come(api_keys.new(SeededRandom(7), key.id))
     assert not admin.is_closed
 
 
-def test_an_old_secret_is_good_for_as_long_as_was_said() -> None:
+def test_rotated_secret_stays_valid_for_its_grace_period() -> None:
     world = Guarded()
     admin = world.come(ADMIN)
     old = make_key(admin, "ci", "submit")
@@ -141,7 +141,7 @@ def test_an_old_secret_is_good_for_as_long_as_was_said() -> None:
         world.come(old)
 
 
-def test_who_came_by_a_key_that_is_taken_from_the_file_goes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removing_an_admin_key_closes_its_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     keys = [ADMIN, api_keys.new(SeededRandom(98))]
     monkeypatch.setattr(Guarded, "admin_keys", lambda _self: tuple(keys))
     world = Guarded()
@@ -156,7 +156,7 @@ def test_who_came_by_a_key_that_is_taken_from_the_file_goes(monkeypatch: pytest.
     assert not second.is_closed
 
 
-def test_a_login_stands_for_its_key_for_half_a_day() -> None:
+def test_login_replaces_its_key_for_twelve_hours() -> None:
     world = Guarded()
     admin = world.come(ADMIN)
     client = world.come(make_key(admin, "ci", "submit"))
@@ -176,7 +176,7 @@ def test_a_login_stands_for_its_key_for_half_a_day() -> None:
         world.come_with(login)
 
 
-def test_a_login_ends_with_its_key() -> None:
+def test_login_ends_with_its_key() -> None:
     world = Guarded()
     admin = world.come(ADMIN)
     old = make_key(admin, "ci", "submit")
@@ -195,11 +195,11 @@ def test_a_login_ends_with_its_key() -> None:
         world.come_with(again)
 
 
-def test_who_has_shown_no_key_has_nothing_to_log_in_with() -> None:
+def test_keyless_client_gets_no_login() -> None:
     assert BrokerRig().connect().call(m.LogIn).login is None
 
 
-def test_a_key_expires_by_itself() -> None:
+def test_key_expires_automatically() -> None:
     world = Guarded()
     key = make_key(world.come(ADMIN), "ci", "submit", expires_in_ms=2_000)
     client = world.come(key)
@@ -209,7 +209,7 @@ def test_a_key_expires_by_itself() -> None:
         world.come(key)
 
 
-def test_a_worker_has_its_own_session_and_loses_it_with_its_key() -> None:
+def test_worker_session_belongs_to_its_key() -> None:
     world = Guarded()
     admin = world.come(ADMIN)
     worker = world.come(make_key(admin, "w", "work"))
@@ -235,7 +235,7 @@ def test_a_worker_has_its_own_session_and_loses_it_with_its_key() -> None:
     assert [life.name for life in world.broker.leadership.leases.sessions.values()] == ["worker-2"]
 
 
-def test_sessions_of_a_key_that_ended_are_closed_by_the_next_leader() -> None:
+def test_next_leader_closes_sessions_of_revoked_keys() -> None:
     world = Guarded()
     admin = world.come(ADMIN)
     worker = world.come(make_key(admin, "w", "work"))
@@ -248,8 +248,8 @@ def test_sessions_of_a_key_that_ended_are_closed_by_the_next_leader() -> None:
     assert not world.broker.leadership.leases.sessions
 
 
-def test_what_is_asked_behind_a_revocation_is_not_done() -> None:
-    """In the same turn: the log has the end of the key before it."""
+def test_request_after_a_pending_revocation_is_rejected() -> None:
+    """The request arrives in the same turn, so it would follow the revocation in the log."""
     world = Guarded()
     admin = world.come(ADMIN)
     client = world.come(make_key(admin, "ci", "submit"))
@@ -261,7 +261,7 @@ def test_what_is_asked_behind_a_revocation_is_not_done() -> None:
     assert admin.call(m.ListTasks, {}).tasks == []
 
 
-def test_changes_are_written_down_with_who_wanted_them() -> None:
+def test_audit_log_records_changes_with_their_actor() -> None:
     world = Guarded()
     admin = world.come(ADMIN)
     operator = world.come(make_key(admin, "ana", "operate"))
@@ -277,8 +277,8 @@ def test_changes_are_written_down_with_who_wanted_them() -> None:
         admin.call(m.Audit, None, {"who": "ben"})
 
 
-def test_without_keys_the_log_of_an_upgraded_cluster_has_nothing_new(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So that it can go back to the version before."""
+def test_upgraded_cluster_without_keys_writes_no_audit_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This keeps a downgrade possible."""
     monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)
     world = BrokerRig()
     peer = world.connect()
@@ -291,7 +291,7 @@ def test_without_keys_the_log_of_an_upgraded_cluster_has_nothing_new(monkeypatch
     assert [row["what"] for row in peer.call(m.Audit).rows] == ["queue.set", "key.create"]
 
 
-def test_a_new_cluster_writes_changes_down_before_it_has_keys() -> None:
+def test_new_cluster_audits_changes_before_it_has_keys() -> None:
     world = BrokerRig()
     peer = world.connect()
     peer.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "ana")

@@ -1,4 +1,4 @@
-"""What is said of keys before it hurts."""
+"""Tests for API key warnings, usage tracking and the logging of rejections."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def own_status(peer: Any) -> dict[str, Any]:
     return node
 
 
-def test_a_key_in_use_that_ends_soon_is_named() -> None:
+def test_expiring_key_in_use_causes_a_warning() -> None:
     world = Guarded()
     admin = world.come(ADMIN)
     key = make_key(admin, "ci", "submit", expires_in_ms=limits.KEY_EXPIRY_WARNING_MS + 30_000)
@@ -41,7 +41,7 @@ def test_a_key_in_use_that_ends_soon_is_named() -> None:
     assert world.broker.status.node_stats()["keys"] == {"required": 1, "without": 0, "ending": 1}
 
 
-def test_who_comes_without_a_key_is_counted() -> None:
+def test_keyless_clients_are_counted() -> None:
     world = Guarded("false")
     first, _second = world.connect(), world.connect()
     world.come(make_key(first, "ci", "submit"))
@@ -51,7 +51,7 @@ def test_who_comes_without_a_key_is_counted() -> None:
     assert world.broker.authenticator.keyless_client_count == 1
 
 
-def test_when_a_key_was_used_last() -> None:
+def test_last_use_of_a_key_is_reported() -> None:
     world = Guarded()
     admin = world.come(ADMIN)
     client = world.come(make_key(admin, "ci", "submit"))
@@ -64,7 +64,7 @@ def test_when_a_key_was_used_last() -> None:
     assert {key["name"]: key["used_ms"] for key in admin.call(m.Keys, "list").keys} == {"ci": left_ms, "idle": None}
 
 
-def test_refusals_are_logged_here_and_do_not_fill_the_disk() -> None:
+def test_rejection_logging_is_rate_limited() -> None:
     world = Guarded()
     with structlog.testing.capture_logs() as logs:
         for second in range(3):
@@ -76,7 +76,7 @@ def test_refusals_are_logged_here_and_do_not_fill_the_disk() -> None:
     assert [line["rejected"] for line in refusals] == [1, 100, 100]
 
 
-def test_what_a_key_may_not_do_is_logged_where_it_was_asked() -> None:
+def test_permission_error_is_logged_on_the_receiving_node() -> None:
     world = Guarded()
     client = world.come(make_key(world.come(ADMIN), "ci", "submit"))
     with structlog.testing.capture_logs() as logs, pytest.raises(PermissionDenied):
@@ -84,7 +84,7 @@ def test_what_a_key_may_not_do_is_logged_where_it_was_asked() -> None:
     assert "listing tasks" in next(line["reason"] for line in logs if line["event"] == "client rejected")
 
 
-def test_a_cluster_that_is_open_to_strangers_says_so() -> None:
+def test_exposed_node_without_keys_causes_a_warning() -> None:
     peers = (config.PeerEntry("n1", "127.0.0.1:1", "broker1:2"),)
     settings = config.Config(cluster=config.ClusterSection(peers=peers), auth=config.AuthSection(required="false"))
     assert not settings.requires_api_keys

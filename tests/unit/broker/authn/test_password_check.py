@@ -1,4 +1,4 @@
-"""Chosen secrets are checked beside the loop, and who guesses waits."""
+"""Tests for password checks, which run in the background and slow down guessing."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tq.sim.random import SeededRandom
 
 
 class Slow:
-    """A secret is right if it is its hash; each look takes 500 ms."""
+    """A checker for which a password is correct if it equals its hash. Each check takes 500 ms."""
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
@@ -37,7 +37,7 @@ class Slow:
             self.password_check.tick()
 
 
-def test_what_was_right_is_not_computed_again() -> None:
+def test_correct_password_is_cached() -> None:
     slow = Slow()
     slow.check("right")
     assert slow.heard == []
@@ -48,7 +48,7 @@ def test_what_was_right_is_not_computed_again() -> None:
     assert slow.judged == ["right"]
 
 
-def test_after_a_wrong_one_the_next_waits() -> None:
+def test_wrong_password_delays_the_next_check() -> None:
     slow = Slow()
     slow.check("wrong")
     slow.look()
@@ -65,7 +65,7 @@ def test_after_a_wrong_one_the_next_waits() -> None:
     assert not slow.judged[1:]
 
 
-def test_somebody_comes_with_a_name_and_a_secret(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_authenticates_with_name_and_password(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "ROUNDS", 4)
     world = Guarded()
     admin = world.come(ADMIN)

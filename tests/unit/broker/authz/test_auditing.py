@@ -34,7 +34,7 @@ def changes(admin: Peer) -> list[tuple[str, Any, str]]:
 
 @pytest.mark.parametrize("page_rows", [1, limits.AUDIT_PAGE_MAX])
 @pytest.mark.parametrize(("request_type", "what"), [(m.RetryTasks, "tasks.retry"), (m.PurgeTasks, "tasks.purge")])
-def test_a_rejection_replaces_only_its_own_row(
+def test_rejection_replaces_only_its_own_row(
     admin: Peer, request_type: type[m.Message], what: str, page_rows: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "AUDIT_PAGE_MAX", page_rows)
@@ -43,12 +43,12 @@ def test_a_rejection_replaces_only_its_own_row(
     assert changes(admin) == [(what, {"tasks": 1, "rejected": 1}, "INVALID_STATE"), (what, {"tasks": 1}, "")]
 
 
-def test_a_partly_rejected_retry_is_counted_but_has_not_failed(admin: Peer) -> None:
+def test_partly_rejected_retry_is_counted_but_has_not_failed(admin: Peer) -> None:
     admin.call(m.RetryTasks, b"a" * 16, [task_id(1), task_id(2)])
     assert changes(admin) == [("tasks.retry", {"tasks": 2, "rejected": 1}, "")]
 
 
-def test_a_rejected_cluster_change_has_its_error_code(admin: Peer) -> None:
+def test_rejected_cluster_change_has_its_error_code(admin: Peer) -> None:
     with pytest.raises(TqError) as rejected:
         admin.call(m.ChangeCluster, "transfer", {"to": "n9"})
     assert changes(admin) == [("cluster.transfer", {"to": "n9"}, rejected.value.code)]

@@ -1,4 +1,4 @@
-"""Each request needs the permission that the page says, and nobody gets it answered with any other."""
+"""Tests that each request requires exactly the permission that the documentation lists."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def of_the_page() -> dict[str, Permission]:
     }
 
 
-def test_the_page_names_each_request() -> None:
+def test_documentation_lists_every_request() -> None:
     assert set(of_the_page()) == {message_name(MESSAGES[kind.TYPE]) for kind in REQUESTS}
 
 
 @pytest.mark.parametrize("permission", [*Permission, NONE])
-def test_who_has_a_permission_is_answered_just_what_it_is_for(permission: Permission) -> None:
+def test_permission_allows_only_its_documented_requests(permission: Permission) -> None:
     world = Guarded("false")
     peer = connect_with_task(world)
     peer.connection.principal = Principal("ci", None, ALL if permission is Permission.ADMIN else permission)

@@ -1,4 +1,4 @@
-"""How much a key may ask."""
+"""Tests for the request rate limit of API keys."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tq.protocol import messages as m
 from tq.sim.clock import VirtualClock
 
 
-def test_a_bucket_fills_with_time() -> None:
+def test_bucket_refills_over_time() -> None:
     clock = VirtualClock()
     rates = KeyRateLimiter(clock)
     for _ in range(10):
@@ -27,7 +27,7 @@ def test_a_bucket_fills_with_time() -> None:
         rates.consume("k", 10, 1)
 
 
-def test_a_batch_is_taken_whole_and_paid_for_afterwards() -> None:
+def test_large_batch_passes_and_delays_later_requests() -> None:
     clock = VirtualClock()
     rates = KeyRateLimiter(clock)
     rates.consume("k", 100, 1_000)
@@ -38,7 +38,7 @@ def test_a_batch_is_taken_whole_and_paid_for_afterwards() -> None:
     rates.consume("k", 100, 1)
 
 
-def test_submissions_and_looks_are_counted_and_work_is_not() -> None:
+def test_submissions_and_reads_count_but_worker_requests_do_not() -> None:
     world = Guarded()
     peer = world.come(make_key(world.come(ADMIN), "ci", "submit", "read", "work", rate=5))
     session = peer.register()

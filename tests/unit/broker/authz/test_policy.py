@@ -1,7 +1,8 @@
-"""For a key that is bound to queues, the others do not exist.
+"""Tests that a restricted API key can neither observe nor change other queues.
 
-Two clusters that differ only in what is in other queues answer it the same, whatever it asks; and whatever it asks
-changes nothing there. ``ROWS`` has each request of the protocol, so a new one fails until it has said what it shows.
+Two clusters that differ only in their hidden queues must respond identically to every request, and no request may
+change those queues. ``ROWS`` lists every request of the protocol, so a new request fails these tests until it is added
+there.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ THEIR_PLAN = {**PLAN, "task": cron_task("fire", queue="salaries")}
 
 Fields = tuple[Any, ...]
 ROWS: dict[type[m.Message], Sequence[Fields]] = {
-    m.Hello: [],  # it is before any key
+    m.Hello: [],  # HELLO precedes authentication.
     m.Ping: [()],
     m.SubmitTask: [
         ([task(7, queue="salaries")],),
@@ -79,7 +80,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.Stats: [()],
     m.History: [(), (True,), (False, "mail"), (False, "salaries")],
     m.WhoAmI: [()],
-    m.LogIn: [],  # it has a signature of its own each time
+    m.LogIn: [],  # Every login has a different signature.
     m.Failures: [()],
     m.ClusterStatus: [()],
     m.ChangeCluster: [("transfer", {"from": "n2", "to": None})],
@@ -112,13 +113,16 @@ TAKEN: dict[type[m.Message], Sequence[Fields]] = {
 """Names are of the whole cluster: who takes one learns that it is taken, and no more."""
 
 
-def test_each_request_has_its_row() -> None:
+def test_every_request_has_a_row() -> None:
     assert set(ROWS) == {kind for type_, kind in MESSAGES.items() if type_ <= REQUEST_TYPE_MAX}
 
 
 class Cluster:
-    """Ana sees ``mail`` alone. count: of what there is of each kind in the queue ``salaries``. is_linked: tasks of both
-    queues depend on each other."""
+    """A node on which Ana can see only ``mail``.
+
+    ``count`` is the number of objects of each kind in the queue ``salaries``. ``is_linked`` makes tasks in the two
+    queues depend on each other.
+    """
 
     def __init__(self, count: int, *, is_linked: bool = False) -> None:
         self.world = Guarded()
@@ -141,7 +145,7 @@ class Cluster:
             admin.call(m.SetQueue, b"t" * 16, "salaries", {"max_length": 1_000, "paused": True}, "eva")
         if is_linked:
             self._link(count)
-        for _ in range(12):  # jobs end, and what happened is in the history
+        for _ in range(12):  # Let bulk operations finish and the history catch up.
             self.world.advance_ms(1_000)
             self.ana.heartbeat(SESSION)
             admin.heartbeat(self.theirs, *[[row["id"], row["fence"]] for row in self._running()])
@@ -151,7 +155,7 @@ class Cluster:
         return found.tasks
 
     def _hide(self, number: int) -> None:
-        """One of each kind."""
+        """Create one hidden object of each kind."""
         admin, id = self.admin, task_id(90 + number)
         more = {"queue": "salaries", "tags": ("dismissal",), "retry": ONCE}
         admin.submit(*[task(51 + 10 * kind + number, "fire", **more) for kind in range(4)])
@@ -174,7 +178,7 @@ class Cluster:
         assert self.admin.state(SKIPPED) == "skipped"
 
     def answers(self, kind: type[m.Message], fields: Fields) -> Any:
-        """And what it was told besides, without what the log alone decides."""
+        """Return the responses and pushed messages, without the values that depend only on the log position."""
         before = len(self.ana.pushes)
         rid = self.ana.ask(kind, *fields)
         self.world.settle()
@@ -189,7 +193,7 @@ class Cluster:
         return found, events
 
     def hidden(self) -> Any:
-        """All that somebody else sees of the other queue."""
+        """Return everything that an unrestricted client can see of the hidden queue."""
         admin = self.admin
         tasks = [row["id"] for row in admin.call(m.ListTasks, {"queue": "salaries"}).tasks]
         ages = {"oldest_ready_age_ms": 0}
@@ -214,13 +218,13 @@ def walk(one: Cluster, other: Cluster, rows: Mapping[type[m.Message], Sequence[F
         assert (one.hidden(), other.hidden()) == hidden, f"{kind.__name__} has changed what is hidden"
 
 
-def test_nothing_tells_whether_there_are_other_queues() -> None:
+def test_responses_do_not_reveal_whether_other_queues_exist() -> None:
     walk(Cluster(0), Cluster(3), ROWS)
 
 
-def test_nothing_tells_what_is_in_them() -> None:
+def test_responses_do_not_reveal_the_content_of_other_queues() -> None:
     walk(Cluster(1, is_linked=True), Cluster(3, is_linked=True), ROWS)
 
 
-def test_a_name_that_is_taken_tells_no_more() -> None:
+def test_name_conflict_reveals_nothing_else() -> None:
     walk(Cluster(1), Cluster(3), TAKEN)

@@ -1,4 +1,4 @@
-"""For a key that is bound to queues, the others do not exist: whatever it asks for, and whatever others do there."""
+"""Tests that other queues do not exist for a restricted API key, whatever happens in them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MINE, OTHER = task_id(1), task_id(2)
 
 
 class Both:
-    """Task 1 is in mail.a, task 2 in secret."""
+    """Task 1 is in the queue mail.a, and task 2 is in the queue secret."""
 
     def __init__(self) -> None:
         self.world = Guarded()
@@ -33,7 +33,7 @@ def both() -> Both:
 
 
 @pytest.mark.parametrize("kind", [m.GetTask, m.ExplainTask, m.WaitTask])
-def test_a_task_in_another_queue_is_not_there(both: Both, kind: type[m.Message]) -> None:
+def test_hidden_task_is_not_found(both: Both, kind: type[m.Message]) -> None:
     more = (0,) if kind is m.WaitTask else ()
     assert both.ana.call(kind, MINE, *more)
     with pytest.raises(NotFound) as hidden:
@@ -44,7 +44,7 @@ def test_a_task_in_another_queue_is_not_there(both: Both, kind: type[m.Message])
     assert hidden.value.detail == missing.value.detail
 
 
-def test_lists_and_numbers_leave_them_out(both: Both) -> None:
+def test_lists_and_statistics_omit_hidden_queues(both: Both) -> None:
     both.admin.register(1, queues=("secret",))
     both.admin.register(2, queues=("secret", "mail.a"))
     assert [row["id"] for row in both.ana.call(m.ListTasks, {}).tasks] == [MINE]
@@ -56,7 +56,7 @@ def test_lists_and_numbers_leave_them_out(both: Both) -> None:
     assert both.admin.call(m.Stats).stats["tasks"]["pending"] == 2
 
 
-def test_events_of_them_are_not_told(both: Both) -> None:
+def test_events_of_hidden_queues_are_not_sent(both: Both) -> None:
     first = both.ana.ask(m.Subscribe, None, [0, 0])
     of_one = both.ana.ask(m.Subscribe, OTHER)
     both.admin.submit(task(3, queue="secret"), task(4, queue="mail.b"))
@@ -70,7 +70,7 @@ def items(reply: Any) -> list[tuple[Any, str | None]]:
     return [(state, error and error[0]) for state, error in reply.items]
 
 
-def test_what_is_done_to_tasks_passes_them_over(both: Both) -> None:
+def test_task_operations_skip_hidden_tasks(both: Both) -> None:
     cancelled = both.ana.call(m.CancelTask, [OTHER, MINE, task_id(9)], 0)
     assert items(cancelled) == [(None, "NOT_FOUND"), (5, None), (None, "NOT_FOUND")]
     assert both.admin.state(OTHER) == "pending"
@@ -84,7 +84,7 @@ def test_what_is_done_to_tasks_passes_them_over(both: Both) -> None:
     assert both.ana.call(m.PurgeTasks, b"g" * 16, None, {"queue": "mail.a"}).job
 
 
-def test_submissions_to_them_are_refused_and_the_others_are_taken(both: Both) -> None:
+def test_submission_rejects_only_tasks_for_hidden_queues(both: Both) -> None:
     reply = both.ana.submit(task(5, queue="secret"), task(6, queue="mail.a"))
     refused, taken = reply.items
     assert (refused[0], from_wire(refused[3]).code, taken) == (SubmitOutcome.INVALID, "PERMISSION_DENIED", 0)
@@ -92,7 +92,7 @@ def test_submissions_to_them_are_refused_and_the_others_are_taken(both: Both) ->
     assert [item[0] for item in reply.items] == [SubmitOutcome.NOT_DONE, SubmitOutcome.INVALID]
 
 
-def test_a_key_that_is_held_there_is_a_conflict_without_a_name(both: Both) -> None:
+def test_key_held_by_a_hidden_task_is_an_anonymous_conflict(both: Both) -> None:
     for spec in (
         task(5, queue="mail.a", unique=("u", 1)),
         task(5, queue="mail.a", idempotency_key="k"),
@@ -107,7 +107,7 @@ def test_a_key_that_is_held_there_is_a_conflict_without_a_name(both: Both) -> No
     ]
 
 
-def test_a_worker_gets_nothing_from_them(both: Both) -> None:
+def test_worker_cannot_claim_from_hidden_queues(both: Both) -> None:
     with pytest.raises(PermissionDenied, match="for secret"):
         both.ana.register(1, queues=("mail.a", "secret"))
     session = both.ana.register(1, queues=("mail.a",))
@@ -119,14 +119,14 @@ def test_a_worker_gets_nothing_from_them(both: Both) -> None:
     assert len(both.ana.claim(session, 1, 5)) == 1
 
 
-def test_they_cannot_be_set(both: Both) -> None:
+def test_hidden_queue_settings_cannot_be_changed(both: Both) -> None:
     both.ana.call(m.SetQueue, b"o" * 16, "mail.a", {"paused": True}, "x")
     with pytest.raises(PermissionDenied):
         both.ana.call(m.SetQueue, b"q" * 16, "secret", {"paused": True}, "x")
 
 
-def test_nothing_of_theirs_can_be_depended_on(both: Both) -> None:
-    """Not even to learn whether it is there."""
+def test_task_cannot_depend_on_a_hidden_task(both: Both) -> None:
+    """The error does not reveal whether the hidden task exists."""
 
     def after(number: int, parent: bytes) -> bytes:
         return task(number, queue="mail.a", depends_on=((parent, ON_DONE),))
@@ -136,7 +136,7 @@ def test_nothing_of_theirs_can_be_depended_on(both: Both) -> None:
     assert codes == ["NOT_FOUND", "NOT_FOUND", 0, 0]
 
 
-def test_a_group_with_one_of_theirs_is_not_there(both: Both) -> None:
+def test_group_with_a_hidden_member_is_not_found(both: Both) -> None:
     theirs, mine = b"t" * 16, b"m" * 16
     member = task(20, queue="secret", unique=("held", 1))
     both.admin.call(m.SubmitTask, [member], True, [[theirs, "g", 60_000, [task_id(20)], []]])
@@ -160,8 +160,7 @@ def test_a_group_with_one_of_theirs_is_not_there(both: Both) -> None:
         both.ana.call(m.GetTask, mine)
 
 
-def test_no_handler_gets_the_result_of_one(both: Both) -> None:
-    """By leaving its task to it."""
+def test_delegating_to_a_hidden_task_does_not_reveal_its_result(both: Both) -> None:
     session = both.ana.register(types=("work", Feature.INPUTS), queues=("mail.a",))
     (grant,) = both.ana.claim(session, 1)
     assert both.ana.report(session, [MINE, grant[3], int(Outcome.FOLLOW), [OTHER, "="]]) == [0]
@@ -173,8 +172,8 @@ def test_no_handler_gets_the_result_of_one(both: Both) -> None:
     assert both.admin.state(task_id(5)) == "waiting"
 
 
-def test_no_function_learns_when_one_ends(both: Both) -> None:
-    """It waits as for a task that is not there."""
+def test_waiting_for_a_hidden_task_does_not_reveal_its_end(both: Both) -> None:
+    """The durable task waits as if the hidden task did not exist."""
     session = both.ana.register(queues=("mail.a",))
     (grant,) = both.ana.claim(session, 1)
     both.admin.submit(task(5, queue="mail.a"))
@@ -183,8 +182,8 @@ def test_no_function_learns_when_one_ends(both: Both) -> None:
     assert both.admin.state(MINE) == "pending"
 
 
-def test_no_function_takes_one_along_when_it_is_cancelled(both: Both) -> None:
-    """It names that as its own."""
+def test_cancellation_does_not_cascade_to_a_hidden_task(both: Both) -> None:
+    """The durable task claims to own the hidden task."""
     session = both.ana.register(queues=("mail.a",))
     (grant,) = both.ana.claim(session, 1)
     both.admin.submit(task(5, queue="mail.a"), task(6, queue="mail.a"))
@@ -194,8 +193,8 @@ def test_no_function_takes_one_along_when_it_is_cancelled(both: Both) -> None:
     assert [both.admin.state(id) for id in (MINE, OTHER, task_id(6))] == ["cancelled", "pending", "cancelled"]
 
 
-def test_nobody_takes_the_id_of_their_promise(both: Both) -> None:
-    """Else who asks there, or answers, would find it taken."""
+def test_id_of_a_hidden_promise_cannot_be_occupied(both: Both) -> None:
+    """Otherwise, the promise's real users would find its ID taken."""
     theirs = promise_id("secret", "allowed", "order-17")
     fields = {"queue": "mail.a", "type": "allowed", "headers": (("tq-key", "order-17"),), "promise": True}
     yes = [0, ["text/plain", b"yes"]]
@@ -214,7 +213,7 @@ def test_nobody_takes_the_id_of_their_promise(both: Both) -> None:
     assert both.admin.submit(encode(Spec(theirs, "t", b"", "mail.a"))).items == [0]
 
 
-def test_who_may_submit_to_its_queue_answers_a_promise(both: Both) -> None:
+def test_submit_permission_on_its_queue_allows_completing_a_promise(both: Both) -> None:
     theirs, mine = task(7, queue="secret", promise=True), task(8, queue="mail.a", promise=True)
     both.admin.submit(theirs, mine)
     yes = [0, ["text/plain", b"yes"]]

@@ -51,7 +51,7 @@ def taken(both: Both) -> Any:
 
 @pytest.mark.parametrize("id", [OTHER, GROUP])
 @pytest.mark.parametrize("kind", [m.GetTask, m.WaitTask, m.ExplainTask, m.GroupMembers])
-def test_a_purged_task_or_group_looks_like_an_unknown_id(both: Both, kind: type[m.Message], id: bytes) -> None:
+def test_purged_task_or_group_looks_like_an_unknown_id(both: Both, kind: type[m.Message], id: bytes) -> None:
     more = (0,) if kind is m.WaitTask else ()
     hidden_group(both)
     purge(both, id)
@@ -59,7 +59,7 @@ def test_a_purged_task_or_group_looks_like_an_unknown_id(both: Both, kind: type[
     assert str(refusal(both, kind, id, *more)) == unknown.replace(UNKNOWN.hex(), id.hex())
 
 
-def test_an_answer_is_not_checked_against_a_hidden_promise(both: Both) -> None:
+def test_value_is_not_validated_against_a_hidden_promise(both: Both) -> None:
     headers = ((PROMISE_SCHEMA_HEADER, '{"type": "object", "required": ["salary"]}'),)
     both.admin.submit(
         task(7, queue="secret", promise=True, headers=headers), task(8, queue="mail.a", promise=True, headers=headers)
@@ -79,7 +79,7 @@ def test_completing_a_promise_reveals_only_that_a_name_is_taken(both: Both) -> N
     assert refusal(both, m.Settle, task(2, queue="mail.a", promise=True), YES) == live
 
 
-def test_a_purged_promise_of_the_callers_queue_is_reported_as_purged(both: Both) -> None:
+def test_purged_promise_of_the_callers_queue_is_reported_as_purged(both: Both) -> None:
     promise = task(7, queue="mail.a", promise=True)
     both.ana.submit(promise)
     purge(both, task_id(7))
@@ -87,7 +87,7 @@ def test_a_purged_promise_of_the_callers_queue_is_reported_as_purged(both: Both)
 
 
 @pytest.mark.parametrize("atomic", [False, True])
-def test_a_unique_key_does_not_lead_to_the_result_of_a_hidden_task(both: Both, atomic: bool) -> None:
+def test_unique_key_does_not_reveal_the_result_of_a_hidden_task(both: Both, atomic: bool) -> None:
     parent = task(5, queue="mail.a", unique=("u", 1))
     child = task(6, queue="mail.a", depends_on=((task_id(5), ON_DONE),))
     assert both.ana.submit(parent, child, atomic=atomic).items[0] == taken(both)
@@ -96,7 +96,7 @@ def test_a_unique_key_does_not_lead_to_the_result_of_a_hidden_task(both: Both, a
 
 
 @pytest.mark.parametrize("is_purged", [False, True])
-def test_a_refused_task_does_not_stand_in_for_a_hidden_one(both: Both, is_purged: bool) -> None:
+def test_rejected_task_does_not_stand_in_for_a_hidden_one(both: Both, is_purged: bool) -> None:
     if is_purged:
         purge(both, OTHER)
     decoy = task(2, queue="mail.a", depends_on=((UNKNOWN, ON_DONE),))
@@ -107,7 +107,7 @@ def test_a_refused_task_does_not_stand_in_for_a_hidden_one(both: Both, is_purged
         both.admin.get(task_id(6))
 
 
-def test_a_resubmission_is_a_duplicate_after_a_hidden_task_has_taken_its_unique_key(both: Both) -> None:
+def test_resubmission_is_a_duplicate_after_a_hidden_task_has_taken_its_unique_key(both: Both) -> None:
     mine = task(5, queue="mail.a", unique=("shared", 1))
     both.ana.submit(mine)
     both.ana.call(m.CancelTask, [task_id(5)], 0)
@@ -115,7 +115,7 @@ def test_a_resubmission_is_a_duplicate_after_a_hidden_task_has_taken_its_unique_
     assert both.ana.submit(mine).items[0][0] == SubmitOutcome.DUPLICATE
 
 
-def test_a_duplicate_of_a_purged_task_names_it_only_if_the_content_is_the_same(both: Both) -> None:
+def test_duplicate_of_a_purged_task_is_identified_only_if_the_content_matches(both: Both) -> None:
     for number, queue in ((5, "secret"), (6, "mail.a")):
         both.admin.submit(task(number, queue=queue, unique=(queue, 1), unique_ms=600_000))
         purge(both, task_id(number))
@@ -127,7 +127,7 @@ def test_a_duplicate_of_a_purged_task_names_it_only_if_the_content_is_the_same(b
     assert (mine[0], mine[2]) == (SubmitOutcome.DUPLICATE, task_id(6))
 
 
-def test_the_id_of_a_purged_group_reveals_no_state(both: Both) -> None:
+def test_id_of_a_purged_group_reveals_no_state(both: Both) -> None:
     hidden_group(both)
     purge(both, GROUP)
     new = both.ana.call(m.SubmitTask, [task(21, queue="mail.a")], True, [[GROUP, "g", None, [task_id(21)], []]])
@@ -141,7 +141,7 @@ def test_running_a_task_again_under_a_hidden_id_is_a_conflict(both: Both) -> Non
     assert refusal(both, m.RunAgain, task_id(7), MINE, [])[0] is Conflict
 
 
-def test_a_key_may_use_its_own_notes_but_not_those_of_other_keys(both: Both) -> None:
+def test_key_can_use_only_its_own_key_value_prefix(both: Both) -> None:
     operator = both.world.come(make_key(both.admin, "bob", "operate", seed=2, queues=["mail"]))
     viewer = both.world.come(make_key(both.admin, "eve", "read", seed=3))
     own, other = note_prefix("bob") + "1", note_prefix("ana") + "1"

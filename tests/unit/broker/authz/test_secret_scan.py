@@ -1,4 +1,4 @@
-"""A secret that is pasted in the wrong place is written nowhere, and one that has leaked is ended by pasting it."""
+"""Tests that a misplaced secret is never stored, and that a leaked one can be revoked by pasting it."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def world() -> Guarded:
 
 
 @pytest.mark.parametrize(("kind", "fields"), PLACES)
-def test_nothing_is_named_by_a_secret(world: Guarded, kind: type[m.Message], fields: tuple[Any, ...]) -> None:
+def test_names_containing_a_secret_are_rejected(world: Guarded, kind: type[m.Message], fields: tuple[Any, ...]) -> None:
     admin = world.come(ADMIN)
     index = world.broker.applied_index
     with pytest.raises(InvalidRequest, match=f"tq keys revoke {KEY.id}") as refusal:
@@ -57,7 +57,7 @@ def test_nothing_is_named_by_a_secret(world: Guarded, kind: type[m.Message], fie
 @pytest.mark.parametrize(
     "more", [{"queue": KEY.text}, {"type": KEY.text}, {"tags": (KEY.text,)}, {"idempotency_key": KEY.text}, {"headers": (("k", KEY.text),)}]
 )  # fmt: skip
-def test_a_task_may_have_one_in_its_payload_alone(world: Guarded, more: dict[str, Any]) -> None:
+def test_task_may_contain_a_secret_only_in_its_payload(world: Guarded, more: dict[str, Any]) -> None:
     admin = world.come(ADMIN)
     fields = {"type": "work", "payload": b"about " + KEY.text.encode()}
     mine, other = [
@@ -69,7 +69,7 @@ def test_a_task_may_have_one_in_its_payload_alone(world: Guarded, more: dict[str
     assert admin.get(task_id(1))["payload"] == fields["payload"]
 
 
-def test_what_a_handler_says_is_kept_without_it(world: Guarded) -> None:
+def test_secrets_in_worker_reports_are_masked(world: Guarded) -> None:
     admin = world.come(ADMIN)
     admin.submit(task(1))
     session = admin.register()
@@ -82,7 +82,7 @@ def test_what_a_handler_says_is_kept_without_it(world: Guarded) -> None:
 
 
 @pytest.mark.parametrize("change", ["revoke", "rotate"])
-def test_a_leaked_key_is_ended_by_pasting_it(world: Guarded, change: str) -> None:
+def test_leaked_key_is_revoked_by_pasting_it(world: Guarded, change: str) -> None:
     admin = world.come(ADMIN)
     key = make_key(admin, "ci", "read")
     asked = {"key": f" {key.text}\n"}
@@ -94,7 +94,7 @@ def test_a_leaked_key_is_ended_by_pasting_it(world: Guarded, change: str) -> Non
     assert (rows[0]["what"], rows[0]["facts"]["key"]) == (f"key.{change}", key.id)
 
 
-def test_a_leaked_password_is_ended_by_pasting_it(world: Guarded) -> None:
+def test_leaked_password_is_revoked_by_pasting_it(world: Guarded) -> None:
     admin = world.come(ADMIN)
     create(admin, KEY, "ana", "read", secret=["bcrypt", b"hash"])
     assert admin.call(m.Keys, "revoke", {"key": "ana:correct horse battery"}).keys[0]["revoked"]
@@ -103,7 +103,7 @@ def test_a_leaked_password_is_ended_by_pasting_it(world: Guarded) -> None:
     assert "battery" not in str(admin.call(m.Audit).rows)
 
 
-def test_what_an_older_node_has_written_down_is_not_shown(world: Guarded) -> None:
+def test_secrets_in_old_audit_records_are_masked(world: Guarded) -> None:
     admin = world.come(ADMIN)
     make_key(admin, "ci", "read")
     note = commands.AuditNote("", "client", "key.revoke", [["key", KEY.text]], "NOT_FOUND")

@@ -1,4 +1,4 @@
-"""One wrong clock among three or more is found out by itself; of two that differ nobody knows which it is."""
+"""Tests for clock skew detection. With three or more clocks, the wrong one is identified. With two, it cannot be."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ FAR_MS = limits.CLOCK_OFFSET_LEAD_MS_MAX
 
 
 class Rig:
-    """n1, whose others answer at once with their own clocks."""
+    """Node n1, whose peers immediately respond with their own clocks."""
 
     def __init__(self, **others_ms: int | None) -> None:
-        """others_ms: by node, its clock less true time; None: it is down."""
+        """``others_ms`` is each peer's clock error, or None if the peer is down."""
         self.clock = VirtualClock()
         self.others_ms = others_ms
         self.answer_ms = 0
@@ -52,7 +52,7 @@ class Rig:
         self.jumped_ms += by_ms
 
 
-def test_it_asks_every_few_seconds() -> None:
+def test_peers_are_polled_every_few_seconds() -> None:
     rig = Rig(n2=0, n3=0)
     rig.watch.run_once()
     rig.watch.run_once()
@@ -75,7 +75,7 @@ def test_it_asks_every_few_seconds() -> None:
         (FAR_MS + 1, ClockState.FAR),
     ],
 )
-def test_how_far_ours_is_off(sign: int, off_ms: int, state: ClockState) -> None:
+def test_own_offset_is_measured(sign: int, off_ms: int, state: ClockState) -> None:
     rig = Rig(n2=0, n3=0)
     rig.jump(sign * off_ms)
     assert rig.look() is state
@@ -83,16 +83,16 @@ def test_how_far_ours_is_off(sign: int, off_ms: int, state: ClockState) -> None:
     assert rig.changes == ([] if state is ClockState.OK else [(ClockState.OK, state)])
 
 
-def test_a_wrong_clock_elsewhere_is_theirs() -> None:
+def test_wrong_peer_clock_is_attributed_to_the_peer() -> None:
     rig = Rig(n2=2 * FAR_MS, n3=10)
     assert rig.look() is ClockState.OK
-    assert rig.watch.offset_ms == -10  # the median is that of n3
+    assert rig.watch.offset_ms == -10  # The clock of n3 is the median.
     assert rig.watch.is_too_skewed("n2")
     assert not rig.watch.is_too_skewed("n3")
     assert not rig.watch.is_too_skewed("n9")
 
 
-def test_a_change_is_told_once_and_so_is_its_end() -> None:
+def test_state_changes_are_reported_once() -> None:
     rig = Rig(n2=0, n3=0)
     rig.jump(-FAR_MS - 1)
     assert [rig.look() for _ in range(3)] == [ClockState.FAR] * 3
@@ -101,13 +101,13 @@ def test_a_change_is_told_once_and_so_is_its_end() -> None:
     assert rig.changes == [(ClockState.OK, ClockState.FAR), (ClockState.FAR, ClockState.OK)]
 
 
-def test_two_clocks_that_differ_only_warn() -> None:
+def test_two_differing_clocks_only_warn() -> None:
     rig = Rig(n2=10 * FAR_MS, n3=None)
     assert rig.look() is ClockState.WARN
     assert not rig.watch.is_too_skewed("n2")
 
 
-def test_a_node_that_is_down_now_still_counts_with_what_it_said() -> None:
+def test_unavailable_peer_counts_with_its_last_report() -> None:
     rig = Rig(n2=0, n3=0)
     assert rig.look() is ClockState.OK
     rig.others_ms["n3"] = None
@@ -117,23 +117,23 @@ def test_a_node_that_is_down_now_still_counts_with_what_it_said() -> None:
     assert rig.look() is ClockState.FAR
 
 
-def test_a_node_without_a_vote_does_not_count() -> None:
+def test_non_voter_is_ignored() -> None:
     rig = Rig(n2=0, n3=0, **{f"n{number}": 2 * FAR_MS for number in range(4, 8)})
     assert rig.look() is ClockState.FAR
     rig.voters[:] = ["n2", "n3"]
     assert rig.look() is ClockState.OK
 
 
-def test_an_answer_that_comes_late_is_no_time() -> None:
+def test_late_response_is_ignored() -> None:
     rig = Rig(n2=0, n3=0)
     rig.look()
-    rig.answer_ms = RESPONSE_AGE_MS_MAX + 90_000  # this process stood still
+    rig.answer_ms = RESPONSE_AGE_MS_MAX + 90_000  # This process was paused.
     rig.look()
     assert rig.watch.state is ClockState.OK
     assert abs(rig.watch.offset_ms) < 10
 
 
-def test_a_node_alone_asks_nobody() -> None:
+def test_single_node_polls_no_peers() -> None:
     rig = Rig()
     assert rig.look() is ClockState.OK
     assert (rig.asked, rig.watch.offset_ms) == (0, 0)

@@ -1,4 +1,4 @@
-"""When something new may be written to the log: all voters know it, as they said themselves."""
+"""Tests that a log format is written only after every voter has reported support for it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NEXT = format_version.FORMATS[-1] + 1
 
 
 class Rig:
-    """n1 leads n2 and n3."""
+    """Node n1, which is the leader of n2 and n3."""
 
     def __init__(self) -> None:
         self.voters = ["n1", "n2", "n3"]
@@ -40,7 +40,7 @@ def rig() -> Rig:
     return rig
 
 
-def test_all_have_said_that_they_know_it(rig: Rig) -> None:
+def test_format_is_allowed_when_all_voters_support_it(rig: Rig) -> None:
     rig.formats.on_report("n2", [1, NEXT])
     rig.formats.on_report("n3", [1, NEXT + 1])
     assert rig.refusal() is None
@@ -50,7 +50,7 @@ def test_all_have_said_that_they_know_it(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("told", [None, [1, 2], "3", [1], {"a": 1}])
-def test_who_says_nothing_of_it_is_to_be_upgraded(rig: Rig, told: object) -> None:
+def test_node_without_a_format_report_must_be_upgraded(rig: Rig, told: object) -> None:
     rig.formats.on_report("n2", told)
     rig.formats.on_report("n3", told)
     refusal = rig.refusal()
@@ -60,39 +60,39 @@ def test_who_says_nothing_of_it_is_to_be_upgraded(rig: Rig, told: object) -> Non
     assert rig.refusal(LEGACY_FORMAT) is None
 
 
-def test_who_was_not_asked_yet_is_asked_and_the_client_comes_again(rig: Rig) -> None:
+def test_unqueried_node_is_queried_and_the_error_is_retryable(rig: Rig) -> None:
     rig.formats.on_report("n2", [1, NEXT])
-    assert len(rig.asked) == 1  # one question is on its way
+    assert len(rig.asked) == 1  # One query is already in flight.
     refusal = rig.refusal()
     assert isinstance(refusal, BrokerUnavailable)
     assert refusal.retryable
     assert "n3" in refusal.message
     assert len(rig.asked) == 1
-    rig.asked[0]({})  # it is over, and n3 said nothing
+    rig.asked[0]({})  # The query has ended without a response from n3.
     rig.refusal()
     assert len(rig.asked) == 2
 
 
-def test_a_node_that_is_away_counts_as_it_was(rig: Rig) -> None:
+def test_unavailable_node_counts_with_its_last_report(rig: Rig) -> None:
     rig.formats.on_report("n2", [1, NEXT])
     rig.formats.on_report("n3", [1, NEXT])
     rig.formats.on_peer_changed("n3", False)
     assert rig.refusal() is None
 
 
-def test_a_node_that_comes_back_may_be_an_older_one(rig: Rig) -> None:
+def test_reconnected_node_must_report_again(rig: Rig) -> None:
     rig.formats.on_report("n2", [1, NEXT])
     rig.formats.on_report("n3", [1, NEXT])
     rig.formats.on_peer_changed("n3", False)
     rig.formats.on_peer_changed("n3", True)
-    assert isinstance(rig.refusal(), BrokerUnavailable)  # it is not known yet
+    assert isinstance(rig.refusal(), BrokerUnavailable)  # Its formats are unknown again.
     rig.formats.on_report("n3", None)
     refusal = rig.refusal()
     assert isinstance(refusal, Unsupported)
     assert "Upgrade n3" in refusal.message
 
 
-def test_a_node_that_this_leader_never_saw_must_be_started(rig: Rig) -> None:
+def test_node_that_the_leader_never_saw_must_be_started(rig: Rig) -> None:
     rig.formats.on_report("n2", [1, NEXT])
     rig.formats.on_peer_changed("n3", False)
     refusal = rig.refusal()
@@ -100,13 +100,13 @@ def test_a_node_that_this_leader_never_saw_must_be_started(rig: Rig) -> None:
     assert "Start n3" in refusal.message
 
 
-def test_what_the_state_has_already_is_refused_to_nobody(rig: Rig) -> None:
+def test_format_in_the_state_is_always_allowed(rig: Rig) -> None:
     rig.in_state = NEXT
     assert rig.refusal() is None
     assert rig.formats.allowed_format == NEXT
 
 
-def test_a_node_alone_asks_nobody() -> None:
+def test_single_node_queries_no_peers() -> None:
     rig = Rig()
     rig.voters = ["n1"]
     assert rig.refusal() is None
@@ -118,8 +118,7 @@ def test_a_node_alone_asks_nobody() -> None:
 
 @pytest.fixture
 def next_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All code here knows one format more, and the settings of the queue "later"
-    need it. The cluster is not a new one."""
+    """Add one format to all nodes, which the settings of the queue "later" need. The cluster is an upgraded one."""
     monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)
     monkeypatch.setattr(format_version, "FORMATS", range(1, NEXT + 1))
     monkeypatch.setitem(decode._COMMANDS_BY_FORMAT, NEXT, decode._COMMANDS_BY_FORMAT[NEXT - 1])  # type: ignore[index]
@@ -127,7 +126,7 @@ def next_version(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def pause(brokers: Brokers, number: int, queue: str) -> m.Message:
-    """What the leader answers to whoever pauses it."""
+    """Pause a queue and return the leader's response."""
     replies: list[m.Message] = []
     peer = brokers.peer(brokers.elect())
     peer.ask(lambda rid: m.SetQueue(rid, b"%016d" % number, queue, {"paused": True}, "ana"), replies.append)
@@ -135,7 +134,7 @@ def pause(brokers: Brokers, number: int, queue: str) -> m.Message:
     return replies[0]
 
 
-def test_a_cluster_uses_what_is_new_when_its_last_node_is_upgraded(next_version: None) -> None:
+def test_new_format_is_usable_after_the_last_node_is_upgraded(next_version: None) -> None:
     brokers = Brokers(1)
     for name in NAMES:
         brokers.start(name)
@@ -145,7 +144,7 @@ def test_a_cluster_uses_what_is_new_when_its_last_node_is_upgraded(next_version:
     assert broker is not None
     broker.remote_nodes.status_fanout._own_status = (
         broker.status.node_status
-    )  # as the version before the first that says it
+    )  # Report like a version that predates format reports.
     for other in brokers.members.values():
         if other.broker is not None and other.broker is not broker:
             other.broker.on_peer(old, True)
@@ -157,7 +156,7 @@ def test_a_cluster_uses_what_is_new_when_its_last_node_is_upgraded(next_version:
     error = from_wire(refused.error)
     assert isinstance(error, Unsupported)
     assert f"Upgrade {old}" in error.message
-    assert isinstance(pause(brokers, 2, "mail"), m.SetQueueReply)  # what is old goes on
+    assert isinstance(pause(brokers, 2, "mail"), m.SetQueueReply)  # Commands in the old format still work.
 
     brokers.lose_power(old)
     brokers.start(old)

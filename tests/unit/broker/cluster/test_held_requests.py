@@ -1,3 +1,5 @@
+"""Tests for holding requests while there is no leader."""
+
 from __future__ import annotations
 
 from typing import Any
@@ -13,7 +15,7 @@ from tq.sim.clock import VirtualClock
 
 
 class Wire:
-    """Stands for a connection."""
+    """A fake connection."""
 
     def __init__(self) -> None:
         self.is_closed = False
@@ -50,7 +52,7 @@ def rig() -> Rig:
     return Rig()
 
 
-def test_what_is_held_is_asked_for_again_once_and_in_order(rig):
+def test_held_requests_are_dispatched_once_in_order(rig):
     other = Wire()
     rig.hold(1, 2)
     rig.hold(3, wire=other)
@@ -62,7 +64,7 @@ def test_what_is_held_is_asked_for_again_once_and_in_order(rig):
     assert rig.wire.errors == other.errors == []
 
 
-def test_it_is_refused_when_no_leader_comes(rig):
+def test_request_is_rejected_if_no_leader_appears(rig):
     rig.hold(1)
     rig.clock.advance_ms(HOLD_MS - 1)
     rig.hold(2)
@@ -75,14 +77,14 @@ def test_it_is_refused_when_no_leader_comes(rig):
     assert len(rig.holding) == 1
 
 
-def test_a_client_that_left_is_not_asked_for(rig):
+def test_request_of_a_closed_connection_is_dropped(rig):
     rig.hold(1)
     rig.wire.is_closed = True
     rig.release()
     assert (rig.asked, len(rig.holding)) == ([], 0)
 
 
-def test_what_finds_no_leader_again_is_held_again(rig):
+def test_request_without_a_leader_is_held_again(rig):
     rig.hold(1, 2)
     rig.has_leader = False
     rig.release()
@@ -92,7 +94,7 @@ def test_what_finds_no_leader_again_is_held_again(rig):
     assert [rid for _wire, rid in rig.asked] == [1, 2]
 
 
-def test_nothing_is_held_for_longer_because_it_was_asked_for_again(rig):
+def test_redispatch_does_not_extend_the_deadline(rig):
     rig.hold(1)
     rig.has_leader = False
     rig.clock.advance_ms(HOLD_MS - 1)
@@ -104,7 +106,7 @@ def test_nothing_is_held_for_longer_because_it_was_asked_for_again(rig):
     assert len(rig.holding) == 1
 
 
-def test_it_is_bounded_in_number(rig, monkeypatch):
+def test_number_of_requests_is_limited(rig, monkeypatch):
     monkeypatch.setattr(held_requests, "HELD_MAX", 2)
     rig.hold(1, 2)
     with pytest.raises(NotLeader):
@@ -113,7 +115,7 @@ def test_it_is_bounded_in_number(rig, monkeypatch):
     rig.hold(4)
 
 
-def test_it_is_bounded_in_bytes_and_room_comes_back(rig, monkeypatch):
+def test_size_of_requests_is_limited_and_capacity_is_freed(rig, monkeypatch):
     monkeypatch.setattr(held_requests, "HELD_BYTES_MAX", 10_000)
     for _ in range(3):
         rig.hold(1, size=9_000)

@@ -1,5 +1,7 @@
-"""Two whole brokers: ``far`` leads, ``near`` has the clients and relays all they ask for. Messages between them are
-carried by hand, so each may be late or lost."""
+"""Tests for the relay between two brokers. ``far`` is the leader, and ``near`` relays its clients' requests.
+
+The tests deliver the messages between the brokers explicitly, so any of them can be delayed or lost.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,7 @@ class Two:
             connection.send_error(message.rid, error)  # type: ignore[attr-defined]
 
     def carry(self) -> None:
-        """Until no message is under way and both brokers rest."""
+        """Deliver messages until none is in transit and both brokers are idle."""
         while True:
             self.near.settle()
             self.far.settle()
@@ -89,7 +91,7 @@ class Two:
         return session
 
 
-def test_the_leader_answers_as_if_the_client_were_there() -> None:
+def test_leader_responds_as_to_a_direct_client() -> None:
     two = Two()
     client = two.near.connect()
     submitted = two.call(client, m.SubmitTask, [task(1), task(2)])
@@ -101,10 +103,10 @@ def test_the_leader_answers_as_if_the_client_were_there() -> None:
     items = [complete(grant) for grant in claimed.grants]
     assert two.call(client, m.TaskResult, session, items).items == [0, 0]  # type: ignore[attr-defined]
     assert two.far.connect().state(task_id(1)) == "completed"
-    assert len(two.far.broker.connections) == 3  # the relayed one and the two of this test
+    assert len(two.far.broker.connections) == 3  # The relayed connection, and the two of this test.
 
 
-def test_many_requests_of_many_clients_find_their_own_answers() -> None:
+def test_concurrent_clients_get_their_own_responses() -> None:
     two = Two()
     clients = [two.near.connect() for _ in range(5)]
     asked = []
@@ -117,7 +119,7 @@ def test_many_requests_of_many_clients_find_their_own_answers() -> None:
         assert two.far.connect().state(task_id(number)) == "pending"
 
 
-def test_a_refusal_of_the_leader_comes_back_as_it_is() -> None:
+def test_leader_error_is_passed_through() -> None:
     two = Two()
     client = two.near.connect()
     from tq.errors import SessionLost
@@ -126,7 +128,7 @@ def test_a_refusal_of_the_leader_comes_back_as_it_is() -> None:
         two.call(client, m.ClaimTask, b"s" * 16, 1, [], 1, 0)
 
 
-def test_a_parked_claim_is_fed_and_a_cancel_is_pushed_through() -> None:
+def test_parked_claim_is_woken_and_cancellation_is_pushed() -> None:
     two = Two()
     worker = two.near.connect()
     session = two.register(worker)
@@ -141,7 +143,7 @@ def test_a_parked_claim_is_fed_and_a_cancel_is_pushed_through() -> None:
     assert [type(push) for push in worker.pushes] == [m.CancelRunning]
 
 
-def test_a_parked_claim_dies_with_its_client() -> None:
+def test_parked_claim_ends_with_its_client() -> None:
     two = Two()
     worker = two.near.connect()
     session = two.register(worker)
@@ -153,7 +155,7 @@ def test_a_parked_claim_dies_with_its_client() -> None:
     assert two.near_relay.statistics() == two.far_relay.statistics() == {"outgoing": 0, "incoming": 0}
 
 
-def test_a_claim_is_given_up_through_the_other_node() -> None:
+def test_claim_is_abandoned_through_the_relay() -> None:
     two = Two()
     worker = two.near.connect()
     session = two.register(worker)
@@ -167,7 +169,7 @@ def test_a_claim_is_given_up_through_the_other_node() -> None:
     assert other.get(task_id(7))["state"] == "pending"
 
 
-def test_grants_that_cannot_be_carried_go_back_at_once() -> None:
+def test_undeliverable_grants_are_released_immediately() -> None:
     two = Two()
     worker = two.near.connect()
     session = two.register(worker)
@@ -180,7 +182,7 @@ def test_grants_that_cannot_be_carried_go_back_at_once() -> None:
     assert (found["state"], found["attempt"], found["crashes"]) == ("pending", 0, 0)
 
 
-def test_what_is_in_flight_when_the_way_is_lost_is_answered_once() -> None:
+def test_requests_in_flight_fail_once_when_the_link_is_lost() -> None:
     two = Two()
     client = two.near.connect()
     rids = [client.ask(m.SubmitTask, [task(number)]) for number in range(3)]
@@ -196,7 +198,7 @@ def test_what_is_in_flight_when_the_way_is_lost_is_answered_once() -> None:
     two.call(client, m.SubmitTask, [task(1)])
 
 
-def test_an_answer_that_comes_after_the_way_was_lost_finds_nobody() -> None:
+def test_response_after_link_loss_is_ignored() -> None:
     two = Two()
     client = two.near.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
@@ -215,7 +217,7 @@ def test_an_answer_that_comes_after_the_way_was_lost_finds_nobody() -> None:
         client.reply(rid)
 
 
-def test_without_a_way_nothing_is_done_and_the_client_may_go_elsewhere() -> None:
+def test_unreachable_leader_rejects_without_effect() -> None:
     two = Two()
     client = two.near.connect()
     two.reaches = False
@@ -223,7 +225,7 @@ def test_without_a_way_nothing_is_done_and_the_client_may_go_elsewhere() -> None
         two.call(client, m.SubmitTask, [task(1)])
 
 
-def test_a_new_leader_is_asked_and_what_was_in_flight_is_answered() -> None:
+def test_leader_change_fails_requests_in_flight_and_uses_the_new_leader() -> None:
     two = Two()
     client = two.near.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
@@ -237,8 +239,8 @@ def test_a_new_leader_is_asked_and_what_was_in_flight_is_answered() -> None:
     assert not client.has_reply(later)
 
 
-def test_what_is_in_flight_at_another_node_is_answered_when_a_leader_is_known() -> None:
-    """Else it would wait for a way that is still there, to a node that stands still or cannot be heard."""
+def test_requests_at_another_node_fail_when_a_leader_is_known() -> None:
+    """Otherwise, they would wait forever on a working link to a paused or unresponsive node."""
     two = Two()
     client = two.near.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
@@ -252,7 +254,7 @@ def test_what_is_in_flight_at_another_node_is_answered_when_a_leader_is_known() 
         client.reply(rid)
 
 
-def test_what_is_in_flight_is_answered_when_nobody_leads() -> None:
+def test_requests_in_flight_fail_without_a_leader() -> None:
     two = Two()
     client = two.near.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
@@ -263,8 +265,8 @@ def test_what_is_in_flight_is_answered_when_nobody_leads() -> None:
         client.reply(rid)
 
 
-def test_an_answer_that_could_not_be_carried_is_an_end_that_is_told_later() -> None:
-    """The way there holds and the way back does not: the client may not wait for ever."""
+def test_undeliverable_response_causes_a_later_close() -> None:
+    """The link fails only in the return direction, and the client must not wait forever."""
     two = Two()
     client = two.near.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
@@ -284,7 +286,7 @@ def test_an_answer_that_could_not_be_carried_is_an_end_that_is_told_later() -> N
     assert not two.to_near
 
 
-def test_what_was_on_the_way_back_when_it_was_lost_is_an_end_that_is_told_later() -> None:
+def test_response_lost_in_transit_causes_a_later_close() -> None:
     two = Two()
     client = two.near.connect()
     rid = client.ask(m.SubmitTask, [task(1)])
@@ -302,7 +304,7 @@ def test_what_was_on_the_way_back_when_it_was_lost_is_an_end_that_is_told_later(
         client.reply(rid)
 
 
-def test_a_client_that_leaves_while_the_way_is_lost_is_closed_at_the_leader_later() -> None:
+def test_client_closed_during_link_loss_is_closed_on_the_leader_later() -> None:
     two = Two()
     worker = two.near.connect()
     session = two.register(worker)
@@ -317,10 +319,10 @@ def test_a_client_that_leaves_while_the_way_is_lost_is_closed_at_the_leader_late
     other = two.far.connect()
     other.submit(task(7))
     two.far.settle()
-    assert other.get(task_id(7))["state"] == "pending"  # no dead client's claim has swallowed it
+    assert other.get(task_id(7))["state"] == "pending"  # The claim of a disconnected client has not taken it.
 
 
-def test_a_leader_that_stops_answers_what_is_in_flight_and_says_no_good_bye_to_our_clients() -> None:
+def test_stopping_leader_responds_and_its_goaway_is_not_forwarded() -> None:
     two = Two()
     worker = two.near.connect()
     session = two.register(worker)
@@ -331,7 +333,7 @@ def test_a_leader_that_stops_answers_what_is_in_flight_and_says_no_good_bye_to_o
     assert worker.pushes == []
 
 
-def test_ids_do_not_come_again_in_another_life() -> None:
+def test_connection_ids_are_not_reused_after_a_restart() -> None:
     two = Two()
     client = two.near.connect()
     two.call(client, m.SubmitTask, [task(1)])
@@ -342,13 +344,13 @@ def test_ids_do_not_come_again_in_another_life() -> None:
 
 
 @pytest.mark.parametrize("message", [None, [], [9, b"x"], [0, b"x"], [2, "x"]])
-def test_what_is_no_relay_message_stops_the_node(message: object) -> None:
+def test_malformed_relay_message_stops_the_node(message: object) -> None:
     with pytest.raises(InternalError, match="relay message"):
         Two().near_relay.on_message("far", cbor.dumps(message))
 
 
-def test_a_relay_rests_when_nobody_waits_for_what_may_be_done() -> None:
-    """Parked claims are no reason to wait: they end with their connection, and what they were granted is released."""
+def test_relay_is_idle_when_only_long_polls_are_pending() -> None:
+    """Parked claims end with their connection, and their grants are released, so shutdown need not wait for them."""
     two = Two()
     client = two.near.connect()
     session = two.register(client)
@@ -366,8 +368,8 @@ def test_a_relay_rests_when_nobody_waits_for_what_may_be_done() -> None:
     assert not two.near_relay.is_idle
 
 
-def test_whether_a_relay_rests_does_not_depend_on_how_many_clients_wait() -> None:
-    """It is asked at each look."""
+def test_idle_check_cost_is_independent_of_client_count() -> None:
+    """The check runs at every tick."""
     two = Two()
     costs = []
     for count in (5, 50):
@@ -397,10 +399,13 @@ KEYED = Principal("ci", "0123456789ab", Permission.SUBMIT)
         (False, KEYED, None),
     ],
 )
-def test_only_a_leader_that_knows_keys_is_told_who_asks(
+def test_principal_is_sent_only_to_a_leader_that_supports_keys(
     can_name: bool | None, principal: Principal, told: list[list[object]] | None
 ) -> None:
-    """An older one stops at a message that has more than it knows. None: it waits until that is known."""
+    """An older leader would stop at the extra field.
+
+    While its version is unknown (None), the request must be retried.
+    """
     sent: list[list[object]] = []
     client = BrokerRig().connect()
     client.connection.principal = principal

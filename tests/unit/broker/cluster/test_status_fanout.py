@@ -1,3 +1,5 @@
+"""Tests for collecting status reports from the other nodes."""
+
 from __future__ import annotations
 
 import pytest
@@ -16,7 +18,7 @@ from tq.sim.clock import VirtualClock
 
 
 class Ring:
-    """Three nodes; messages arrive when ``carry`` says so."""
+    """Three nodes whose messages are delivered by ``carry``."""
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
@@ -47,7 +49,7 @@ class Ring:
         self.deadlines["n1"].run_due()
 
 
-def test_all_are_asked_and_each_is_shown_with_its_own_words() -> None:
+def test_every_peer_is_queried_and_reported() -> None:
     ring = Ring()
     ring.nodes["n1"].request_status(ring.done.append)
     assert ring.done == []
@@ -57,7 +59,7 @@ def test_all_are_asked_and_each_is_shown_with_its_own_words() -> None:
     assert len(ring.done) == 1
 
 
-def test_one_that_cannot_be_reached_or_does_not_answer_is_none() -> None:
+def test_unreachable_or_silent_peer_is_none() -> None:
     ring = Ring()
     ring.down.add("n3")
     ring.nodes["n1"].request_status(ring.done.append)
@@ -65,14 +67,14 @@ def test_one_that_cannot_be_reached_or_does_not_answer_is_none() -> None:
     assert ring.done == [{"n2": {"id": "n2"}, "n3": None}]
     ring.down = set()
     ring.nodes["n1"].request_status(ring.done.append)
-    ring.wire.pop()  # to n3
+    ring.wire.pop()  # The query to n3.
     ring.carry()
     assert len(ring.done) == 1
     ring.wait()
     assert ring.done[1] == {"n2": {"id": "n2"}, "n3": None}
 
 
-def test_late_double_and_foreign_answers_find_nobody() -> None:
+def test_late_duplicate_and_foreign_responses_are_ignored() -> None:
     ring = Ring()
     ring.nodes["n1"].request_status(ring.done.append)
     ring.wait()
@@ -82,19 +84,19 @@ def test_late_double_and_foreign_answers_find_nobody() -> None:
     assert len(ring.done) == 1
 
 
-def test_alone_it_answers_at_once() -> None:
+def test_single_node_completes_immediately() -> None:
     done: list[dict[str, PeerReport | None]] = []
     StatusFanout([], lambda _peer, _message: False, dict, Deadlines(VirtualClock())).request_status(done.append)
     assert done == [{}]
 
 
 @pytest.mark.parametrize("message", [[STATUS_REQUEST], [STATUS_RESPONSE, 1], [7, 1], "x"])
-def test_what_is_no_message_of_ours_stops_the_node(message: object) -> None:
+def test_malformed_message_stops_the_node(message: object) -> None:
     with pytest.raises(InternalError, match=r"n2 .* status message"):
         Ring().nodes["n1"].on_message("n2", cbor.dumps(message))
 
 
-def test_each_answer_is_heard_when_it_comes_and_late_ones_are_not() -> None:
+def test_only_timely_reports_reach_the_callback() -> None:
     ring = Ring()
     heard: list[tuple[str, PeerReport]] = []
     deadlines = ring.deadlines["n1"]

@@ -1,3 +1,5 @@
+"""Tests for the background job runners."""
+
 from __future__ import annotations
 
 import threading
@@ -16,7 +18,7 @@ def work(request) -> Iterator[BackgroundRunner]:
 
 
 def until_taken(work: BackgroundRunner) -> None:
-    """A thread ends when it ends."""
+    """Poll until the job has finished."""
     waiter = threading.Event()
     for _ in range(10_000):
         if work.poll():
@@ -25,7 +27,7 @@ def until_taken(work: BackgroundRunner) -> None:
     raise AssertionError("the job never ends")
 
 
-def test_a_job_is_done_and_told_once(work):
+def test_finished_job_is_reported_once(work):
     done: list[int] = []
     assert not work.poll()
     for number in range(3):
@@ -35,7 +37,7 @@ def test_a_job_is_done_and_told_once(work):
     assert done == [0, 1, 2]
 
 
-def test_what_the_job_raised_is_raised_once(work):
+def test_job_exception_is_raised_once(work):
     def fail() -> None:
         raise OSError(28, "no space left on device")
 
@@ -47,13 +49,13 @@ def test_what_the_job_raised_is_raised_once(work):
     until_taken(work)
 
 
-def test_one_at_a_time(work):
+def test_only_one_job_runs_at_a_time(work):
     work.start(lambda: None)
     with pytest.raises(AssertionError, match="still running"):
         work.start(lambda: None)
 
 
-def test_the_loop_goes_on_while_a_thread_works():
+def test_polling_does_not_block_while_a_thread_runs():
     work = ThreadRunner()
     gate = threading.Event()
     seen: list[int] = []

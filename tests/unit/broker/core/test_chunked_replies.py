@@ -1,4 +1,4 @@
-"""Long answers: others are served while they are made."""
+"""Tests that large responses are computed in chunks, without blocking other clients."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def many_queues(world, count=600):
 
 
 @pytest.mark.parametrize("kind", [m.Queues, m.Workers, m.Stats])
-def test_no_turn_does_all_of_it(world, kind):
+def test_large_response_spans_several_turns(world, kind):
     client = many_queues(world)
     for number in range(300):
         client.register(number + 1, types=tuple(f"type-{n}" for n in range(20)))
@@ -50,7 +50,7 @@ def test_no_turn_does_all_of_it(world, kind):
     assert max(costs) < sum(costs) / 2 or kind is m.Stats
 
 
-def test_the_whole_is_what_it_was(world):
+def test_chunked_response_is_complete(world):
     client = many_queues(world)
     broker = world.broker
     rows = [row for page in queries.queue_pages(broker.txn, broker.replica.log_time.now_ms()) for _number, row in page]
@@ -60,7 +60,7 @@ def test_the_whole_is_what_it_was(world):
     assert stats["tasks"]["pending"] == 600
 
 
-def test_what_outgrows_a_message_names_a_way_out(world, monkeypatch):
+def test_oversized_response_suggests_an_alternative(world, monkeypatch):
     client = many_queues(world)
     monkeypatch.setattr("tq.broker.core.connection.REPLY_BYTES", (16 << 20) - 10_000)
     with pytest.raises(PayloadTooLarge, match=r"600 queues.*/metrics"):
@@ -68,7 +68,7 @@ def test_what_outgrows_a_message_names_a_way_out(world, monkeypatch):
     assert client.call(m.Ping).index
 
 
-def test_what_one_worker_says_of_itself_hides_no_other(world, monkeypatch):
+def test_large_worker_description_hides_no_other_worker(world, monkeypatch):
     monkeypatch.setattr(admin, "WORKERS_REPLY_BYTES", 3 * 1_000)
     peer = world.connect()
     peer.register(1)
@@ -87,7 +87,7 @@ def test_what_one_worker_says_of_itself_hides_no_other(world, monkeypatch):
     assert (talks["info"], talks["types"]) == ({}, ["work"])
 
 
-def test_long_answers_are_bounded_and_end_with_their_connection(world, monkeypatch):
+def test_long_responses_are_limited_and_end_with_their_connection(world, monkeypatch):
     many_queues(world)
     monkeypatch.setattr(chunked_replies, "REPLIES_MAX", 2)
     peers = [world.connect() for _ in range(3)]
@@ -105,8 +105,8 @@ def test_long_answers_are_bounded_and_end_with_their_connection(world, monkeypat
     assert rid not in peers[0].answers
 
 
-def test_who_reads_slowly_is_made_no_more_and_cut_off_from_nothing(world, monkeypatch):
-    """All that it asks for together is above what may stand unread."""
+def test_slow_reader_is_paused_but_not_disconnected(world, monkeypatch):
+    """Its responses together exceed the limit on unread output."""
     client = many_queues(world)
     size = len(encode(client.call(m.Queues)))
     monkeypatch.setattr(chunked_replies, "IMMEDIATE_CHUNKS", 0)
@@ -122,7 +122,7 @@ def test_who_reads_slowly_is_made_no_more_and_cut_off_from_nothing(world, monkey
     assert all(len(client.reply(rid).queues) == 600 for rid in rids)
 
 
-def test_what_one_event_brings_a_thousand_comes_in_turns(world):
+def test_responses_to_one_event_are_spread_over_turns(world):
     peer, made = world.connect(), []
 
     def endless():
@@ -137,13 +137,13 @@ def test_what_one_event_brings_a_thousand_comes_in_turns(world):
 
 
 def lazy_reader(world):
-    """Has asked for 1.5 MB, and reads none of it."""
+    """Return a client that has requested 1.5 MB and reads none of it."""
     peer = world.connect(room=10_000)
     peer.reads = False
     return peer, peer.ask(m.GetTask, task_id(1))
 
 
-def test_large_answers_that_nobody_reads_are_bounded_in_sum(monkeypatch):
+def test_unread_large_responses_are_limited_in_total(monkeypatch):
     monkeypatch.setattr(limits, "UNREAD_BYTES_MAX", 4 * limits.MIB)
     world = BrokerRig()
     peer = world.connect()
@@ -161,14 +161,14 @@ def test_large_answers_that_nobody_reads_are_bounded_in_sum(monkeypatch):
     assert any(peer.is_closed for peer, _rid in lazy)
 
 
-def test_who_reads_slowly_stays(monkeypatch):
+def test_slow_reader_stays_connected(monkeypatch):
     monkeypatch.setattr(limits, "UNREAD_BYTES_MAX", 3 * limits.MIB)
     world = BrokerRig()
     world.connect().submit(task(1, payload=bytes(1_500_000)))
     slow = [lazy_reader(world) for _ in range(6)]
     for _ in range(60):
         for peer, _rid in slow:
-            peer.socket.room += 100_000  # a second's share of a slow link
+            peer.socket.room += 100_000  # One second of a slow link.
             peer.connection.flush()
         world.advance_ms(1_000)
     for peer, rid in slow:

@@ -1,3 +1,5 @@
+"""Tests for a connection's output buffer and its cleanup."""
+
 from __future__ import annotations
 
 from typing import Any
@@ -18,7 +20,7 @@ GRANT = [task(1), 1, 0, 11, 3_000, None, None]
 
 
 class Rig:
-    """A connection by itself, with HELLO said."""
+    """A connection without a broker, after HELLO."""
 
     def __init__(self, room: int = 1 << 20) -> None:
         self.socket = SimSocket()
@@ -48,7 +50,7 @@ class Rig:
         self.connection.flush()
 
     def read(self, count: int | None = None) -> list[Any]:
-        """The peer reads ``count`` bytes of what the kernel holds."""
+        """Let the client read ``count`` bytes from the kernel's buffer."""
         data = bytes(self.socket.to_peer[:count])
         del self.socket.to_peer[:count]
         if data:
@@ -63,7 +65,7 @@ def claim(rig):
     return rig.request(m.ClaimTask, SESSION, 1, [], 1, 0)
 
 
-def test_nothing_leaves_before_the_flush():
+def test_nothing_is_written_before_flush():
     rig = Rig()
     rids = [rig.request(m.Ping) for _ in range(3)]
     for rid in rids:
@@ -75,7 +77,7 @@ def test_nothing_leaves_before_the_flush():
     assert rig.connection.unsent_bytes == 0
 
 
-def test_what_the_kernel_does_not_take_waits_in_order():
+def test_unwritten_output_stays_in_order():
     rig = Rig(room=100)
     waits = []
     rig.connection.on_write_blocked = waits.append
@@ -91,7 +93,7 @@ def test_what_the_kernel_does_not_take_waits_in_order():
     assert [reply.rid for reply in got] == rids
 
 
-def test_a_reply_that_fits_no_frame_is_an_error_of_its_request():
+def test_oversized_reply_becomes_an_error_response():
     rig = Rig(room=1 << 30)
     rid = rig.request(m.GetTask, task_id(1))
     rig.connection.send(m.GetReply(rid, 5, {"payload": bytes(limits.FRAME_BYTES_MAX)}))
@@ -104,7 +106,7 @@ def test_a_reply_that_fits_no_frame_is_an_error_of_its_request():
     assert rig.read() == [m.PingReply(rid, 1)]
 
 
-def test_grants_that_never_left_go_back():
+def test_unsent_grants_are_released():
     rig = Rig(room=0)
     rig.connection.send_grants(claim(rig), 5, SESSION, [GRANT])
     rig.flush()
@@ -112,7 +114,7 @@ def test_grants_that_never_left_go_back():
     assert rig.returned == [(SESSION, [GRANT])]
 
 
-def test_grants_whose_reply_left_in_part_go_back():
+def test_partly_sent_grants_are_released():
     rig = Rig(room=20)
     rig.connection.send_grants(claim(rig), 5, SESSION, [GRANT])
     rig.flush()
@@ -122,7 +124,7 @@ def test_grants_whose_reply_left_in_part_go_back():
     assert rig.returned == [(SESSION, [GRANT])]
 
 
-def test_grants_that_the_kernel_took_do_not_go_back():
+def test_sent_grants_are_not_released():
     rig = Rig()
     rig.connection.send_grants(claim(rig), 5, SESSION, [GRANT])
     rig.flush()
@@ -131,7 +133,7 @@ def test_grants_that_the_kernel_took_do_not_go_back():
     assert [grants[0][3] for _, grants in rig.returned] == [12]
 
 
-def test_grants_for_a_closed_connection_go_back_at_once():
+def test_grants_for_a_closed_connection_are_released_immediately():
     rig = Rig()
     rid = claim(rig)
     rig.connection.close()
@@ -140,7 +142,7 @@ def test_grants_for_a_closed_connection_go_back_at_once():
     assert rig.returned == [(SESSION, [GRANT])]
 
 
-def test_grants_behind_a_full_buffer_go_back(monkeypatch):
+def test_grants_behind_a_full_buffer_are_released(monkeypatch):
     monkeypatch.setattr(limits, "CONNECTION_OUT_BYTES_MAX", 500)
     rig = Rig(room=0)
     for _ in range(3):
@@ -150,7 +152,7 @@ def test_grants_behind_a_full_buffer_go_back(monkeypatch):
     assert rig.returned == [(SESSION, [GRANT])]
 
 
-def test_a_broken_pipe_closes():
+def test_broken_pipe_closes_the_connection():
     rig = Rig()
     rid = claim(rig)
     told = []
@@ -169,7 +171,7 @@ def test_a_broken_pipe_closes():
     assert rig.connection not in rig.dirty
 
 
-def test_a_slow_reader_is_cut_off(monkeypatch):
+def test_slow_reader_is_disconnected(monkeypatch):
     monkeypatch.setattr(limits, "CONNECTION_OUT_BYTES_MAX", 1_000)
     rig = Rig(room=100)
     rig.connection.send(m.GetReply(rig.request(m.GetTask, task_id(1)), 1, {"payload": bytes(900)}))
@@ -181,8 +183,8 @@ def test_a_slow_reader_is_cut_off(monkeypatch):
     assert rig.connection.unsent_bytes == 0
 
 
-def test_what_one_entry_answers_is_bounded_too(monkeypatch):
-    """Between two flushes a connection may be sent far more than its bound."""
+def test_output_limit_applies_between_flushes(monkeypatch):
+    """One entry's responses can far exceed the limit."""
     monkeypatch.setattr(limits, "CONNECTION_OUT_BYTES_MAX", 10_000)
     rig = Rig()
     most = 0
@@ -195,7 +197,7 @@ def test_what_one_entry_answers_is_bounded_too(monkeypatch):
     assert most < 12_000
 
 
-def test_a_blocked_connection_is_not_copied_at_each_try():
+def test_blocked_output_is_not_copied_on_each_try():
     rig = Rig(room=0)
     for _ in range(20):
         rig.connection.send(m.GetReply(rig.request(m.GetTask, task_id(1)), 1, {"payload": bytes(limits.MIB)}))
@@ -210,7 +212,7 @@ def test_a_blocked_connection_is_not_copied_at_each_try():
 # ---- on a whole broker --------------------------------------------------------------------------------
 
 
-def test_a_connection_that_vanishes_gives_back_what_it_did_not_get():
+def test_vanished_connection_releases_its_undelivered_grants():
     world = BrokerRig()
     submitter = world.connect()
     submitter.submit(task(1))
@@ -229,8 +231,8 @@ def test_a_connection_that_vanishes_gives_back_what_it_did_not_get():
     assert (id_of(grant), grant[1], grant[2]) == (task_id(1), 1, 0)
 
 
-def test_few_bytes_of_requests_may_ask_for_gigabytes(monkeypatch):
-    """Answers are made only as far as somebody takes them."""
+def test_requests_pause_while_output_is_unread(monkeypatch):
+    """A few bytes of requests can ask for gigabytes, so responses are produced only as fast as they are read."""
     monkeypatch.setattr(framing, "READ_PAUSE_BYTES", 80_000)
     world = BrokerRig()
     peer = world.connect(room=30_000)
@@ -247,7 +249,7 @@ def test_few_bytes_of_requests_may_ask_for_gigabytes(monkeypatch):
     assert all(rid in peer.answers for rid in rids)
 
 
-def test_a_reply_in_many_pieces():
+def test_reply_is_written_in_many_parts():
     world = BrokerRig()
     peer = world.connect(room=1_000)
     peer.submit(task(1, payload=bytes(50_000)))
@@ -255,7 +257,7 @@ def test_a_reply_in_many_pieces():
 
 
 @pytest.mark.parametrize("cut", [1, 3, 5, 20])
-def test_half_a_frame_waits_for_the_other_half(cut):
+def test_partial_frame_waits_for_the_rest(cut):
     world = BrokerRig()
     peer = world.connect()
     peer.rid += 1
@@ -267,8 +269,8 @@ def test_half_a_frame_waits_for_the_other_half(cut):
     assert peer.reply(peer.rid).items == [0]
 
 
-def test_who_left_while_its_key_was_looked_up_is_not_let_in():
-    """Its place in the room is gone, too."""
+def test_client_that_closed_during_authentication_is_not_admitted():
+    """Its connection slot is freed too."""
     rig = Rig()
     entered: list[bool] = []
     rig.connection.admit = lambda: entered.append(True)

@@ -1,3 +1,5 @@
+"""Tests for the timer heap."""
+
 from __future__ import annotations
 
 import pytest
@@ -12,7 +14,7 @@ def clock() -> VirtualClock:
     return VirtualClock()
 
 
-def test_what_is_due_is_called_in_its_order(clock):
+def test_due_callbacks_run_in_order(clock):
     deadlines = Deadlines(clock)
     called: list[str] = []
     deadlines.call_later(300, lambda: called.append("late"))
@@ -32,7 +34,7 @@ def test_what_is_due_is_called_in_its_order(clock):
     assert deadlines.wait_ms() is None
 
 
-def test_a_cancelled_one_is_not_called(clock):
+def test_cancelled_callback_does_not_run(clock):
     deadlines = Deadlines(clock)
     called: list[int] = []
     first = deadlines.call_later(10, lambda: called.append(1))
@@ -47,7 +49,7 @@ def test_a_cancelled_one_is_not_called(clock):
     assert deadlines.wait_ms() is None
 
 
-def test_a_call_may_set_and_cancel_others(clock):
+def test_callback_can_schedule_and_cancel_others(clock):
     deadlines = Deadlines(clock)
     called: list[str] = []
     other = deadlines.call_later(10, lambda: called.append("other"))
@@ -67,7 +69,7 @@ def test_a_call_may_set_and_cancel_others(clock):
     assert called == ["call", "now", "later"]
 
 
-def test_an_earlier_one_is_told(clock):
+def test_earlier_deadline_is_reported(clock):
     told: list[int | None] = []
     deadlines = Deadlines(clock, lambda: told.append(1))
     deadlines.call_later(100, lambda: None)
@@ -77,17 +79,17 @@ def test_an_earlier_one_is_told(clock):
     assert len(told) == 2
 
 
-def test_cancelled_ones_do_not_pile_up(clock):
-    """Claims are parked for 30 s and fed within milliseconds, thousands a second."""
+def test_cancelled_deadlines_do_not_accumulate(clock):
+    """Thousands of claims per second are parked for 30 s and woken within milliseconds."""
     deadlines = Deadlines(clock)
-    deadlines.call_later(1, lambda: None)  # an early one that stays, so that the others are not at the head
+    deadlines.call_later(1, lambda: None)  # An early deadline keeps the others away from the top of the heap.
     for _ in range(50_000):
         deadlines.call_later(30_000, lambda: None).cancel()
     assert len(deadlines) < 10_000
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_each_is_called_once_and_not_early(clock, seed):
+def test_every_callback_runs_once_and_never_early(clock, seed):
     random = SeededRandom(seed)
     deadlines = Deadlines(clock)
     due: dict[int, int] = {}

@@ -1,4 +1,4 @@
-"""What is answered later is answered by a reply, or by the error that came of it."""
+"""Tests for responses that are sent after the handler has returned."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tq.protocol import messages as m
 
 
 class Recorder:
-    """As a connection: what is sent over it."""
+    """A fake connection that records what is sent."""
 
     def __init__(self) -> None:
         self.sent: list[object] = []
@@ -27,20 +27,20 @@ def connection():
     return Recorder()
 
 
-def test_an_answer_becomes_the_reply(connection):
+def test_result_becomes_a_reply(connection):
     decided = make_responder(connection, 5, lambda answer, index: m.SubmitReply(5, index, answer))
     decided([0], 77)
     decided([1])
     assert connection.sent == [m.SubmitReply(5, 77, [0]), m.SubmitReply(5, 0, [1])]
 
 
-def test_an_error_is_the_answer_and_no_reply_is_made(connection):
+def test_error_is_sent_without_building_a_reply(connection):
     error = NotFound("gone")
     make_responder(connection, 5, lambda answer, index: pytest.fail("a reply"))(error, 77)
     assert connection.sent == [(5, error)]
 
 
-def test_what_is_attempted_answers_or_fails(connection):
+def test_deferred_step_responds_or_sends_its_error(connection):
     error = NotFound("gone")
 
     def fail() -> None:
@@ -51,7 +51,7 @@ def test_what_is_attempted_answers_or_fails(connection):
     assert connection.sent == [m.PingReply(5, 1), (6, error)]
 
 
-def test_a_bug_is_no_answer(connection):
+def test_unexpected_exception_propagates(connection):
     with pytest.raises(ZeroDivisionError):
         run_or_send_error(connection, 5, lambda: 1 // 0)
     assert connection.sent == []

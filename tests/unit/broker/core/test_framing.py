@@ -1,4 +1,4 @@
-"""Requests that came together: one connection does not keep the loop."""
+"""Tests that one connection's buffered requests cannot monopolize the event loop."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tq.protocol.frames import FrameReader
 from tq.raft.transport.frames import CHANNEL_FORWARD
 
 
-def test_many_requests_are_answered_in_turns():
-    """Each takes 3 ms, and 10 ms are a turn."""
+def test_buffered_requests_are_handled_in_time_slices():
+    """Each request takes 3 ms, and a time slice is 10 ms."""
     world = BrokerRig()
     peer = world.connect()
     connection, now_ms = peer.connection, 0
@@ -37,7 +37,7 @@ def test_many_requests_are_answered_in_turns():
     assert answered == [5, 10, 15, 20, 20]
 
 
-async def test_the_shell_goes_on_where_it_stopped(monkeypatch):
+async def test_driver_resumes_buffered_requests(monkeypatch):
     from tests.unit.broker.server.test_listen import running
 
     monkeypatch.setattr(framing, "TURN_S", 0.0)
@@ -48,8 +48,8 @@ async def test_the_shell_goes_on_where_it_stopped(monkeypatch):
             await client.answer(rid)
 
 
-def test_clients_of_other_nodes_have_one_turn_together(monkeypatch):
-    """Each of their requests takes 3 ms."""
+def test_relayed_clients_share_one_time_slice(monkeypatch):
+    """Each request takes 3 ms."""
     world, sent = BrokerRig(), []
     broker = world.broker
     monkeypatch.setattr(broker.remote_nodes.relay, "_send", lambda _peer, data: sent.append(data) or True)

@@ -1,9 +1,11 @@
+"""Tests for the latency histogram."""
+
 from __future__ import annotations
 
 from tq.broker.core.histogram import BOUNDS_S, Histogram
 
 
-def test_a_bound_counts_what_is_at_most_that() -> None:
+def test_buckets_are_cumulative_and_inclusive() -> None:
     histogram = Histogram()
     for seconds in (0.0, 0.0005, 0.0006, 30.0, 31.0):
         histogram.observe(seconds)
@@ -14,7 +16,7 @@ def test_a_bound_counts_what_is_at_most_that() -> None:
     assert (found["count"], found["sum"]) == (5, 0.0005 + 0.0006 + 30.0 + 31.0)
 
 
-def test_nothing_yet() -> None:
+def test_empty_histogram() -> None:
     found = Histogram().as_dict()
     assert {count for _, count in found["buckets"]} == {0}
     assert (found["count"], found["sum"]) == (0, 0)

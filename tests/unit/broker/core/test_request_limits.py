@@ -1,4 +1,4 @@
-"""What a request may hold, and that what it weighs is counted."""
+"""Tests for request size limits and command size estimates."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def world() -> BrokerRig:
     return BrokerRig()
 
 
-def test_both_ends_are_within():
+def test_range_includes_both_ends():
     for value in (2, 5):
         check_range("n", value, 2, 5)
     for value in (1, 6):
@@ -53,7 +53,7 @@ def test_both_ends_are_within():
         (m.Subscribe, (None, [-1, 0])),
     ],
 )
-def test_what_is_out_of_bounds_is_named(world, kind, fields):
+def test_out_of_range_error_names_the_field(world, kind, fields):
     peer = connect_with_task(world)
     with pytest.raises(InvalidRequest) as refused:
         peer.call(kind, *fields)
@@ -61,7 +61,7 @@ def test_what_is_out_of_bounds_is_named(world, kind, fields):
     assert peer.call(m.Ping).index, "the connection lives on"
 
 
-def test_a_batch_is_bounded(world):
+def test_batch_size_is_limited(world):
     peer = connect_with_task(world)
     with pytest.raises(InvalidRequest):
         peer.call(m.SubmitTask, [], False)
@@ -75,7 +75,7 @@ def test_a_batch_is_bounded(world):
 
 
 @pytest.mark.parametrize("outcome", [0, 1], ids=["results", "errors"])
-def test_results_are_bounded_in_bytes(world, outcome):
+def test_result_bytes_are_limited(world, outcome):
     peer = connect_with_task(world)
     session = peer.register()
     half = limits.BATCH_BYTES_MAX // 2 + 1
@@ -84,7 +84,7 @@ def test_results_are_bounded_in_bytes(world, outcome):
         peer.report(session, *[[task_id(1), 1, outcome, body]] * 2)
 
 
-def test_checkpoints_are_bounded_in_bytes(world):
+def test_checkpoint_bytes_are_limited(world):
     peer = connect_with_task(world)
     data = bytes(limits.CHECKPOINT_BYTES_MAX)
     n = limits.BATCH_BYTES_MAX // limits.CHECKPOINT_BYTES_MAX
@@ -93,15 +93,15 @@ def test_checkpoints_are_bounded_in_bytes(world):
         peer.call(m.Checkpoint, SESSION, [[task_id(1), 1, number, data] for number in range(n + 1)])
 
 
-def test_texts_count_as_what_they_weigh():
-    """Sizes are in bytes, of all that a command carries: the proposer's bounds and groups go by them."""
+def test_strings_count_towards_command_size():
+    """The proposer's limits and batching depend on the size in bytes of everything in a command."""
     world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     peer.ask(m.SubmitTask, [task(1)])
     world.settle()
 
     def weight(kind, *fields):
-        """What it adds to what waits for the entry that is in flight."""
+        """Return how many bytes a request adds to the proposer's queue."""
         before = world.broker.leadership.proposer.statistics().queued_bytes
         peer.ask(kind, *fields)
         world.settle()
@@ -114,8 +114,8 @@ def test_texts_count_as_what_they_weigh():
     assert 3_000 < weight(m.SetQueue, b"q" * 16, "mail", {"paused": True, "reason": wide}, "ana") < 3_600
 
 
-def test_a_flood_of_error_texts_does_not_stop_the_node(monkeypatch):
-    """Each is within its bound; together they are more than an entry takes."""
+def test_many_large_errors_do_not_stop_the_node(monkeypatch):
+    """Each is within its limit, but together they exceed one entry."""
     monkeypatch.setattr(limits, "ENTRY_BYTES_MAX", 100_000)
     world = BrokerRig(has_late_sync=True)
     peers = [world.connect() for _ in range(8)]
@@ -129,7 +129,7 @@ def test_a_flood_of_error_texts_does_not_stop_the_node(monkeypatch):
     assert [peer.reply(rid).items for peer, rid in zip(peers, rids, strict=True)] == [[[2, None]]] * 8
 
 
-def test_a_flood_of_queue_names_does_not_stop_the_node(world, monkeypatch):
+def test_many_queue_names_do_not_stop_the_node(world, monkeypatch):
     monkeypatch.setattr(limits, "ENTRY_BYTES_MAX", 200_000)
     peer = connect_with_task(world)
     session = peer.register()

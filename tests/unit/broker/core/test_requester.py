@@ -1,4 +1,4 @@
-"""Handlers need no more of who asks than ``Asker`` says: any other way to ask can stand in for a connection."""
+"""Tests that handlers use only the ``Requester`` protocol, so that any implementation can replace a connection."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.protocol import messages as m
 
 
 class Plain:
-    """Keeps what it is answered, as messages."""
+    """A requester that stores its responses as messages."""
 
     def __init__(self) -> None:
         self.peer = "a test"
@@ -49,19 +49,20 @@ class Plain:
         self.send(m.ClaimReply(rid, index, grants))
 
 
-def test_every_request_is_answered_to_it() -> None:
+def test_every_request_gets_a_response() -> None:
     world = BrokerRig()
     with_group(world)
     plain = Plain()
     asker: Requester = plain
     for rid, (kind, fields) in enumerate(REQUESTS.items()):
-        world.broker.handle_request(asker, kind(rid, *fields))  # type: ignore[call-arg]  # every request begins with its id
+        # Every request starts with its rid.
+        world.broker.handle_request(asker, kind(rid, *fields))  # type: ignore[call-arg]
         world.settle()
         answers = [message for message in plain.got if getattr(message, "rid", None) == rid]
         assert [message.TYPE for message in answers] == [kind.TYPE | 0x80], kind
 
 
-def test_it_is_pushed_what_it_did_not_ask_for() -> None:
+def test_pushed_messages_are_delivered() -> None:
     world = BrokerRig()
     plain = Plain()
     world.broker.handle_request(plain, m.Subscribe(1))

@@ -1,3 +1,5 @@
+"""Tests for request routing and for tracking the leader."""
+
 from __future__ import annotations
 
 from types import SimpleNamespace
@@ -12,25 +14,25 @@ PEERS = tuple(config.PeerEntry(f"n{n}", f"127.0.0.1:{7400 + n}", f"127.0.0.1:{75
 
 
 def table() -> list[tuple[str, str, str]]:
-    """That of the docstring, which readers go by."""
+    """Parse the routing table in the docstring of ``choose_route``, so that the documentation is tested."""
     lines = (choose_route.__doc__ or "").partition("::")[2].splitlines()
     rows = [line.split() for line in lines if line.split() and line.split()[0] in LeaderState.__members__]
     return [(leader, client, relayed) for leader, client, relayed in rows]
 
 
-def test_the_table_names_each_case() -> None:
+def test_table_covers_every_case() -> None:
     assert [row[0] for row in table()] == list(LeaderState.__members__)
 
 
 @pytest.mark.parametrize(("leader", "client", "relayed"), table())
-def test_what_needs_the_leader_goes_where_the_table_says(leader: str, client: str, relayed: str) -> None:
+def test_leader_requests_follow_the_table(leader: str, client: str, relayed: str) -> None:
     assert choose_route(LeaderState[leader], needs_leader=True, is_relayed=False) is Route[client]
     assert choose_route(LeaderState[leader], needs_leader=True, is_relayed=True) is Route[relayed]
 
 
 @pytest.mark.parametrize("leader", LeaderState)
 @pytest.mark.parametrize("is_relayed", [True, False])
-def test_what_needs_no_leader_is_answered_here(leader: LeaderState, is_relayed: bool) -> None:
+def test_other_requests_are_handled_locally(leader: LeaderState, is_relayed: bool) -> None:
     assert choose_route(leader, needs_leader=False, is_relayed=is_relayed) is Route.HANDLE
 
 
@@ -53,7 +55,7 @@ class Node:
 
 
 class Rig:
-    """Node n1 of three."""
+    """Node n1 in a cluster of three."""
 
     def __init__(self) -> None:
         self.node = Node()
@@ -72,12 +74,12 @@ def rig() -> Rig:
     return Rig()
 
 
-def test_a_node_that_starts_has_no_leader_to_wait_for(rig):
+def test_starting_node_does_not_wait_for_a_leader(rig):
     assert rig.routing.leader_state is LeaderState.LOST
     assert rig.routing.leader_address is None
 
 
-def test_its_own_term(rig):
+def test_leader_state_in_its_own_term(rig):
     rig.node.leader_term = 5
     rig.led_by("n1")
     assert rig.routing.leader_state is LeaderState.STARTING
@@ -87,14 +89,14 @@ def test_its_own_term(rig):
     assert rig.routing.remote_leader_address is None
 
 
-def test_another_one_that_can_be_reached(rig):
+def test_reachable_remote_leader(rig):
     rig.led_by("n2")
     rig.routing.on_peer_changed("n2", is_reachable=True)
     assert rig.routing.leader_state is LeaderState.REMOTE
     assert rig.routing.leader_address == rig.routing.remote_leader_address == "127.0.0.1:7502"
 
 
-def test_a_leader_that_is_lost_is_waited_for_as_long_as_an_election_takes(rig):
+def test_lost_leader_is_awaited_for_one_election(rig):
     rig.led_by("n2")
     rig.routing.on_peer_changed("n2", is_reachable=True)
     rig.node.leader_id = None
@@ -107,8 +109,8 @@ def test_a_leader_that_is_lost_is_waited_for_as_long_as_an_election_takes(rig):
     assert rig.routing.leader_state is LeaderState.LOST
 
 
-def test_a_way_that_is_lost_is_waited_for_as_long(rig):
-    """Then the relay is asked all the same, and says that it cannot reach the leader."""
+def test_lost_link_is_awaited_for_one_election(rig):
+    """After that, requests go to the relay, which reports that the leader is unreachable."""
     rig.led_by("n2")
     rig.routing.on_peer_changed("n2", is_reachable=True)
     rig.clock.advance_ms(60_000)
@@ -119,8 +121,8 @@ def test_a_way_that_is_lost_is_waited_for_as_long(rig):
     assert rig.routing.leader_state is LeaderState.REMOTE
 
 
-def test_who_is_refused_hears_the_reason(rig):
-    """Not that this node does not lead, where no node can."""
+def test_error_explains_why_there_is_no_leader(rig):
+    """Without a quorum, "not the leader" would be misleading."""
     assert "3 voters): n1 cannot reach n2 and n3" in rig.routing.not_leader_error().message
     rig.routing.on_peer_changed("n3", is_reachable=True)
     assert "has no leader" in rig.routing.not_leader_error().message
@@ -130,7 +132,7 @@ def test_who_is_refused_hears_the_reason(rig):
     assert "not the leader" in refusal.message
 
 
-def test_who_was_removed_refuses_at_once(rig: Rig) -> None:
+def test_removed_node_rejects_immediately(rig: Rig) -> None:
     rig.led_by("n2")
     rig.routing.on_peer_changed("n2", is_reachable=True)
     assert rig.routing.leader_state is LeaderState.REMOTE

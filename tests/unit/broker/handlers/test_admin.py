@@ -1,4 +1,4 @@
-"""What operators ask."""
+"""Tests for the administrative request handlers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def world() -> BrokerRig:
     return BrokerRig()
 
 
-def test_workers_are_shown(world):
+def test_workers_are_listed(world):
     peer = connect_with_task(world)
     peer.call(m.RegisterWorker, SESSION, "host-1-abc", ["work", Feature.INPUTS], ["default", "low"], {"version": "1"})
     peer.claim(SESSION, 1)
@@ -35,14 +35,14 @@ def test_workers_are_shown(world):
         ("replace", {"node": "n1", "incarnation": bytes(16)}, InvalidRequest),
     ],
 )
-def test_changes_that_cannot_be_are_refused(world, change, arguments, error):
+def test_invalid_cluster_changes_are_rejected(world, change, arguments, error):
     peer = world.connect()
     with pytest.raises(error):
         peer.call(m.ChangeCluster, change, arguments)
     assert peer.call(m.Ping).index, "the connection lives on"
 
 
-def test_who_leads_already_leads_on(world):
+def test_transfer_to_the_current_leader_does_nothing(world):
     peer = world.connect()
     for arguments in ({"from": "n2"}, {"to": "n1"}):
         assert peer.call(m.ChangeCluster, "transfer", arguments).answer == {"leader": "n1", "to": None}

@@ -1,4 +1,4 @@
-"""Bulk jobs as clients ask for them: begun, followed, stopped, counted, and by whom."""
+"""Tests for the requests that start, list, stop and preview bulk operations."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def ended(peer: Peer, id: bytes = JOB) -> dict[str, Any]:
     raise AssertionError(job)
 
 
-def test_a_cancel_of_many_is_a_job(world: BrokerRig) -> None:
+def test_bulk_cancel_creates_a_job(world: BrokerRig) -> None:
     peer = world.connect()
     peer.submit(*[task(n, queue="mail") for n in range(5)], task(5))
     job = peer.call(m.BeginJob, JOB, "cancel", {"queue": "mail"}, by="ana@here").job
@@ -40,7 +40,7 @@ def test_a_cancel_of_many_is_a_job(world: BrokerRig) -> None:
     assert peer.call(m.BeginJob, JOB, "cancel", {"queue": "mail"}).job == ended(peer)
 
 
-def test_a_retry_as_old_clients_ask_for_it_is_the_same_job(world: BrokerRig) -> None:
+def test_legacy_retry_request_creates_the_same_job(world: BrokerRig) -> None:
     peer = world.connect()
     peer.submit(task(1))
     peer.call(m.CancelTask, [task_id(1)], 0)
@@ -50,7 +50,7 @@ def test_a_retry_as_old_clients_ask_for_it_is_the_same_job(world: BrokerRig) -> 
     assert peer.call(m.RetryTasks, JOB, None, {"state": "cancelled"}).job == [JOB, 0, 1, 1, True]
 
 
-def test_nothing_new_enters_the_log_of_an_upgraded_cluster_by_a_retry(
+def test_bulk_retry_keeps_the_log_format_of_an_upgraded_cluster(
     world: BrokerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     peer = world.connect()
@@ -61,7 +61,7 @@ def test_nothing_new_enters_the_log_of_an_upgraded_cluster_by_a_retry(
     assert ended(peer)["end"] == "finished"
 
 
-def test_a_job_is_stopped(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_job_can_be_stopped(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
     peer = world.connect()
     monkeypatch.setattr(world.broker.leadership.services[3], "run_once", lambda: None)
     peer.submit(task(1))
@@ -73,18 +73,18 @@ def test_a_job_is_stopped(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> 
         peer.call(m.StopJob, b"x" * 16)
 
 
-def test_a_dry_run_touches_nothing_and_its_job_nothing_newer(world: BrokerRig) -> None:
+def test_dry_run_changes_nothing_and_its_cutoff_excludes_newer_tasks(world: BrokerRig) -> None:
     peer = world.connect()
     peer.submit(*[task(n) for n in range(30)])
     told = peer.call(m.DryRun, "cancel", {})
     assert (told.count, told.is_whole, len(told.tasks), peer.state(task_id(1))) == (30, True, 20, "pending")
-    peer.submit(task(50))  # in the same millisecond
+    peer.submit(task(50))  # In the same millisecond.
     peer.call(m.BeginJob, JOB, "cancel", {}, as_of_ms=told.as_of_ms)
     assert (ended(peer)["done"], peer.state(task_id(50))) == (30, "pending")
     assert peer.call(m.DryRun, "cancel", {}, 5).count == 1
 
 
-def test_a_dry_run_says_what_a_cancel_would_undo(world: BrokerRig) -> None:
+def test_dry_run_counts_the_compensations_of_a_cancel(world: BrokerRig) -> None:
     peer = connect_with_task(world)
     session = peer.register(types=("work", Feature.STEPS))
     (grant,) = peer.claim(session, 1)
@@ -93,7 +93,7 @@ def test_a_dry_run_says_what_a_cancel_would_undo(world: BrokerRig) -> None:
     assert peer.call(m.DryRun, "cancel", {}).undos == 0, "clients of 0.2.0 refuse a reply with more fields"
 
 
-def test_a_dry_run_of_very_many_says_at_least(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dry_run_that_times_out_reports_a_lower_limit(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DRY_RUN_MS", 0)
     peer = world.connect()
     peer.submit(*[task(n) for n in range(600)])
@@ -101,7 +101,7 @@ def test_a_dry_run_of_very_many_says_at_least(world: BrokerRig, monkeypatch: pyt
     assert (told.count, told.is_whole) == (500, False)
 
 
-def test_what_makes_no_sense_is_refused(world: BrokerRig) -> None:
+def test_invalid_requests_are_rejected(world: BrokerRig) -> None:
     peer = world.connect()
     for kind, first in ((m.BeginJob, (JOB,)), (m.DryRun, ())):
         with pytest.raises(InvalidRequest, match="retry, purge, cancel"):
@@ -110,7 +110,7 @@ def test_what_makes_no_sense_is_refused(world: BrokerRig) -> None:
             peer.call(kind, *first, "cancel", {"state": "dead"})
 
 
-def test_who_has_some_queues_has_the_jobs_of_those() -> None:
+def test_restricted_key_sees_only_jobs_of_its_queues() -> None:
     world = Guarded()
     admin = world.come(ADMIN)
     ana = world.come(make_key(admin, "ana", "submit", "read", "operate", queues=["mail.*"]))
@@ -128,7 +128,7 @@ def test_who_has_some_queues_has_the_jobs_of_those() -> None:
     assert admin.call(m.Audit).rows[0]["what"] == "tasks.cancel"
 
 
-def test_a_dry_run_omits_a_task_that_is_purged_while_it_counts(world, monkeypatch):
+def test_dry_run_omits_a_task_that_is_purged_while_it_counts(world, monkeypatch):
     peer = world.connect()
     monkeypatch.setattr("tq.statemachine.views.dry_run.ENDED_PAGE", 1)
     ids = [task_id(n) for n in range(100)]

@@ -1,4 +1,4 @@
-"""Who answers each request, and that each is answered once, whatever happens."""
+"""Tests that every request reaches the right handler and gets exactly one response."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ REQUESTS = {
     m.ListTasks: ({}, 10),
     m.WaitTask: (task_id(1), 0),
     m.CancelTask: ([task_id(1)], 0),
-    m.RunAgain: (b"n" * 16, task_id(1), []),  # it was cancelled
+    m.RunAgain: (b"n" * 16, task_id(1), []),  # The task was cancelled.
     m.RetryTasks: (b"o" * 16, [task_id(1)]),
     m.PurgeTasks: (b"p" * 16, [task_id(1)]),
     m.BeginJob: (b"j" * 16, "cancel", {"queue": "default"}),
@@ -98,28 +98,28 @@ def ask(peer, kind):
 
 
 def with_group(world):
-    """And with task 1."""
+    """Create a group, and task 1."""
     peer = connect_with_task(world)
     peer.call(m.SubmitTask, [], True, [[GROUP, "group", None, [], []]])
     return peer
 
 
-def test_every_request_of_the_protocol_is_handled(world):
+def test_every_request_type_has_a_handler(world):
     known = {cls for type_, cls in MESSAGES.items() if type_ <= REQUEST_TYPE_MAX}
     assert known == set(REQUESTS)
     assert set(world.broker.dispatcher._handlers) == known
 
 
-def test_each_is_answered_by_its_reply(world):
+def test_every_request_gets_its_reply(world):
     peer = with_group(world)
     for kind in REQUESTS:
         if kind is m.Hello:
-            continue  # the second one is against the protocol
+            continue  # A second HELLO violates the protocol.
         reply = peer.reply(ask(peer, kind))
         assert type(reply).TYPE == kind.TYPE | 0x80
 
 
-def test_all_at_once_are_each_answered_once(world):
+def test_concurrent_requests_each_get_one_response(world):
     peer = with_group(world)
     rids = [ask(peer, kind) for kind in REQUESTS if kind is not m.Hello for _ in range(5)]
     world.settle()
@@ -129,7 +129,7 @@ def test_all_at_once_are_each_answered_once(world):
 
 
 @pytest.mark.parametrize("kind", sorted(set(REQUESTS) - {m.Hello}, key=lambda kind: kind.TYPE))
-def test_who_does_not_lead_says_so(world, kind):
+def test_follower_responds_with_not_leader(world, kind):
     peer = with_group(world)
     peer.call(m.RegisterWorker, SESSION, "w", ["work"], ["default"])
     world.broker.on_role(False)
@@ -142,7 +142,7 @@ def test_who_does_not_lead_says_so(world, kind):
 
 
 def refused_at_last(world, peer, rid):
-    """What needs the leader is held for a while, for there may be one soon."""
+    """Wait for the rejection of a leader-only request, which is first held in case a leader appears."""
     assert rid not in peer.answers
     world.clock.advance_ms(HOLD_MS)
     world.broker.tick()
@@ -162,7 +162,7 @@ def test_linearizable_reads_need_the_leader(world):
 
 @pytest.mark.parametrize("kind", sorted(WRITES | {m.ClaimTask}, key=lambda kind: kind.TYPE))
 @pytest.mark.parametrize("is_in_flight", [True, False], ids=["in flight", "queued"])
-def test_lost_leadership_answers_once(kind, is_in_flight):
+def test_lost_leadership_responds_once(kind, is_in_flight):
     world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     for first in (m.SubmitTask, m.RegisterWorker):
@@ -186,7 +186,7 @@ def test_lost_leadership_answers_once(kind, is_in_flight):
 
 
 @pytest.mark.parametrize("kind", sorted(WRITES, key=lambda kind: kind.TYPE))
-def test_backpressure_answers_each(kind, monkeypatch):
+def test_backpressure_responds_to_every_request(kind, monkeypatch):
     world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     monkeypatch.setattr(limits, "PROPOSER_QUEUE_COMMANDS_MAX", 1)
@@ -203,8 +203,8 @@ def test_backpressure_answers_each(kind, monkeypatch):
     assert peer.reply(queued).items == [0]
 
 
-def test_stopping_answers_all_that_comes_late(world):
-    """What was read before GOAWAY was sent; what the protocol lets through afterwards."""
+def test_stopping_broker_responds_to_late_requests(world):
+    """This covers requests that were read before GOAWAY, and those that the protocol allows afterwards."""
     peer = with_group(world)
     world.broker.dispatcher.is_stopping = True
     for kind in set(REQUESTS) - {m.Hello}:
@@ -213,7 +213,7 @@ def test_stopping_answers_all_that_comes_late(world):
         assert error.retry_after
 
 
-def test_requests_in_flight_are_bounded():
+def test_requests_in_flight_are_limited():
     world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     rids = [peer.ask(m.SubmitTask, [task(number)]) for number in range(limits.REQUESTS_IN_FLIGHT_MAX + 3)]
@@ -226,9 +226,9 @@ def test_requests_in_flight_are_bounded():
     assert all(peer.answers[rid].items == [0] for rid in rids[: limits.REQUESTS_IN_FLIGHT_MAX])
 
 
-def test_an_unknown_request_is_unsupported(world):
+def test_unknown_request_is_unsupported(world):
     peer = with_group(world)
-    peer.send_bytes(bytes.fromhex("00000003" + "3f" + "8118"))  # not even a good body
+    peer.send_bytes(bytes.fromhex("00000003" + "3f" + "8118"))  # The body is malformed too.
     world.settle()
     assert peer.fatal is not None
     assert peer.fatal.code == "PROTOCOL"
@@ -255,7 +255,7 @@ def test_an_unknown_request_is_unsupported(world):
     assert isinstance(sent[0][1], Unsupported)
 
 
-def test_hello_names_limits_window_and_cluster(world):
+def test_hello_reports_limits_window_and_cluster(world):
     peer = world.connect()
     hello = peer.answers[1]
     assert hello.limits["payload_bytes_max"] == 10 * limits.MIB
@@ -269,7 +269,7 @@ def test_hello_names_limits_window_and_cluster(world):
 # ---- giving up ---------------------------------------------------------------------------------------
 
 
-def test_a_wait_that_is_given_up_ends_at_once(world):
+def test_abandoned_wait_ends_immediately(world):
     peer = with_group(world)
     kept, rid = peer.ask(m.WaitTask, task_id(1), 20_000), peer.ask(m.WaitTask, task_id(1), 20_000)
     world.settle()
@@ -282,7 +282,7 @@ def test_a_wait_that_is_given_up_ends_at_once(world):
     assert peer.reply(kept).ended
 
 
-def test_a_wait_for_an_index_can_be_given_up(world):
+def test_index_wait_can_be_abandoned(world):
     peer = with_group(world)
     rid = peer.ask(m.GetTask, task_id(1), 7, 1_000_000)
     world.settle()
@@ -292,7 +292,7 @@ def test_a_wait_for_an_index_can_be_given_up(world):
         peer.reply(rid)
 
 
-def test_giving_up_what_is_answered_or_of_another_connection_does_nothing(world):
+def test_abandoning_a_finished_or_foreign_request_does_nothing(world):
     peer, other = connect_with_task(world), world.connect()
     rid = peer.ask(m.WaitTask, task_id(1), 20_000)
     assert not peer.has_reply(rid)

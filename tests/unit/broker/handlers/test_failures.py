@@ -1,4 +1,4 @@
-"""Failures that are alike, joined."""
+"""Tests for grouping failed tasks by their error."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def failed(grant, kind="Refused", name="send", message="no", *, permanent=True):
         ("", ""),
     ],
 )
-def test_the_place_is_the_innermost_line_of_users_code(text, place):
+def test_location_is_the_innermost_line_of_user_code(text, place):
     assert error_location(text) == place
 
 
@@ -52,7 +52,7 @@ def run(world: BrokerRig, peer, outcomes) -> None:
         world.advance_ms(1_000)
 
 
-def test_what_failed_alike_is_one_group():
+def test_similar_failures_form_one_group():
     world = BrokerRig()
     peer = world.connect()
     run(
@@ -96,7 +96,7 @@ def test_tasks_are_counted_as_compensated_once_their_compensation_starts():
     assert "compensated" not in peer.call(m.Failures).failures[0], "released clients reject unknown keys"
 
 
-def test_what_failed_more_than_an_hour_ago_is_not_late():
+def test_failures_older_than_an_hour_are_not_in_the_trend():
     world = BrokerRig()
     peer = world.connect()
     run(world, peer, [(1, failed)])
@@ -105,7 +105,7 @@ def test_what_failed_more_than_an_hour_ago_is_not_late():
     assert (group["dead"], sum(group["lately"])) == (1, 0)
 
 
-def test_just_such_a_group_is_retried():
+def test_retry_can_select_exactly_one_group():
     world = BrokerRig()
     peer = world.connect()
     run(world, peer, [(1, failed), (2, lambda grant: failed(grant, name="receive"))])
@@ -116,7 +116,7 @@ def test_just_such_a_group_is_retried():
     assert (peer.state(task_id(1)), peer.state(task_id(2))) == ("dead", "pending")
 
 
-def test_of_very_many_the_latest_are_looked_at(monkeypatch):
+def test_only_the_latest_failures_are_scanned(monkeypatch):
     monkeypatch.setattr(failures, "SCANNED_MAX", 2)
     world = BrokerRig()
     peer = world.connect()
@@ -125,7 +125,7 @@ def test_of_very_many_the_latest_are_looked_at(monkeypatch):
     assert ([row["dead"] for row in reply.failures], reply.is_whole) == ([2], False)
 
 
-def test_what_was_read_is_not_read_again():
+def test_scanned_failures_are_cached():
     world = BrokerRig()
     peer = world.connect()
     run(world, peer, [(number, failed) for number in range(1, 41)])

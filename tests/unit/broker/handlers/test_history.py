@@ -1,4 +1,4 @@
-"""What happened lately: counted by each node, joined by the one that is asked."""
+"""Tests for the time series that each node records and that the responding node merges."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def known(row):
     return [value for value in row if value is not None]
 
 
-def test_tasks_are_counted_in_the_step_in_which_it_happened():
+def test_tasks_are_counted_in_the_step_of_their_event():
     world = BrokerRig()
     peer = connect_with_task(world)
     world.advance_ms(22_000)
@@ -41,7 +41,7 @@ def test_tasks_are_counted_in_the_step_in_which_it_happened():
     assert (day["step_ms"], sum(known(day["submitted"]))) == (60_000, 1)
 
 
-def test_what_waits_stands_at_the_end_of_each_step():
+def test_pending_count_is_sampled_at_the_end_of_each_step():
     world = BrokerRig()
     peer = connect_with_task(world)
     world.advance_ms(12_000)
@@ -51,14 +51,14 @@ def test_what_waits_stands_at_the_end_of_each_step():
     assert known(peer.call(m.History).history["waiting"]) == [1, 0]
 
 
-def test_a_queue_has_a_history_of_its_own():
+def test_queue_has_its_own_history():
     world = BrokerRig()
     peer = connect_with_task(world)
     assert known(peer.call(m.History, False, "default").history["submitted"]) == [1]
     assert known(peer.call(m.History, False, "nothing").history["submitted"]) == []
 
 
-def test_the_last_minute_of_each_busy_queue():
+def test_last_minute_counts_of_busy_queues():
     world = BrokerRig()
     peer = connect_with_task(world)
     world.advance_ms(12_000)
@@ -68,7 +68,7 @@ def test_the_last_minute_of_each_busy_queue():
     assert peer.call(m.History, False, "default").history["lately"] == {}
 
 
-def test_how_long_tasks_of_each_type_run():
+def test_run_times_are_reported_by_type():
     world = BrokerRig()
     peer = connect_with_task(world)
     session = peer.register()
@@ -88,8 +88,8 @@ def test_how_long_tasks_of_each_type_run():
     assert peer.call(m.History).history["run_times"] == []
 
 
-def test_run_times_of_several_nodes_are_one():
-    """Who was off, or is too old to know any, adds nothing."""
+def test_run_times_of_several_nodes_are_merged():
+    """A node that was down, or is too old to record run times, contributes nothing."""
     much = {"run_times": [["mail", "send", [[11, [[0, 10], [41, 90]]], [3, [[21, 4]]]]]]}
     little = {"run_times": [["mail", "send", [[11, [[0, 1]]]]]]}
     (row,) = run_times.merge_run_times([{}, little, much], 11 * run_times.STEP_MS)
@@ -97,7 +97,7 @@ def test_run_times_of_several_nodes_are_one():
     assert [value for value in row["trend_ms"] if value is not None] == [32, 1_024]
 
 
-def test_run_times_are_bounded():
+def test_run_time_types_are_limited():
     times = run_times.RunTimes()
     for type_ in range(run_times.TYPES_MAX + 5):
         times.sample([EventRun(int(EventKind.COMPLETED), 0, type_, None, [bytes(16)] * 1_000, None)])
@@ -108,7 +108,7 @@ def test_run_times_are_bounded():
     assert times.export(str) == [], "they are deleted by now"
 
 
-def test_the_busiest_queues_are_kept():
+def test_busiest_queues_are_tracked():
     recent = TimeSeries(lambda: 0)
     for queue in range(QUEUES_MAX + 5):
         recent.record(0, {(CREATED, queue): 1 + queue})
@@ -122,7 +122,7 @@ def test_the_busiest_queues_are_kept():
     assert len(known(late)) < 12, "what was before it was counted is not known, rather than zero"
 
 
-def test_what_one_node_does_not_know_another_one_does():
+def test_other_nodes_fill_gaps():
     step_ms, steps = LEVELS[HOUR]
     old, new = TimeSeries(lambda: 0), TimeSeries(lambda: 0)
     for step in range(6):
@@ -138,7 +138,7 @@ def test_what_one_node_does_not_know_another_one_does():
     assert found["marks"] == [[5, "leader", {"node": "n1", "term": 1}]], "both saw it"
 
 
-def test_a_hole_that_nobody_knows_is_no_zero():
+def test_step_without_data_is_null():
     step_ms, _steps = LEVELS[HOUR]
     recent = TimeSeries(lambda: 0)
     recent.record(0, {(CREATED, 0): 1})
@@ -148,7 +148,7 @@ def test_a_hole_that_nobody_knows_is_no_zero():
     assert merge_histories(HOUR, [before, recent.history_of(HOUR, TOTAL)])["submitted"][-4:] == [1, None, None, 4]
 
 
-def test_old_steps_are_forgotten():
+def test_old_steps_are_discarded():
     step_ms, steps = LEVELS[HOUR]
     recent = TimeSeries(lambda: 0)
     recent.record(0, {(CREATED, 0): 7})
@@ -156,7 +156,7 @@ def test_old_steps_are_forgotten():
     assert set(merge_histories(HOUR, [recent.history_of(HOUR, TOTAL)])["submitted"]) == {0}
 
 
-def test_changes_by_operators_are_marked():
+def test_operator_changes_are_marked():
     world = BrokerRig()
     peer = connect_with_task(world)
     peer.call(m.SetQueue, b"q" * 16, "default", {"paused": True}, "ana")
@@ -167,7 +167,7 @@ def test_changes_by_operators_are_marked():
     ]
 
 
-def test_a_node_that_was_off_asks_the_others():
+def test_restarted_node_queries_its_peers():
     brokers = Brokers(1)
     for name in ("n1", "n2", "n3"):
         brokers.start(name)
@@ -188,7 +188,7 @@ def test_a_node_that_was_off_asks_the_others():
     )
 
 
-def test_how_long_the_first_in_line_has_waited():
+def test_age_of_the_oldest_ready_task_is_recorded():
     world = BrokerRig()
     peer = connect_with_task(world)
     world.advance_ms(25_000)
@@ -198,7 +198,7 @@ def test_how_long_the_first_in_line_has_waited():
     assert known(peer.call(m.History).history["oldest_ms"])[-1] == 0, "a paused queue waits for somebody"
 
 
-def test_a_new_version_of_the_workers_is_marked_once():
+def test_new_worker_version_is_marked_once():
     world = BrokerRig()
     peer = connect_with_task(world)
 

@@ -1,4 +1,4 @@
-"""Notes: read and waited for on every node, written by the log, gone at their end."""
+"""Tests for the key-value store: writes, reads, waiting reads and expiry."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_write_and_read(peer):
     assert peer.call(m.ReadNotes, ["a", "b"]).notes == [b"two", None]
 
 
-def test_who_waits_gets_what_is_written_later(peer):
+def test_waiting_read_gets_a_later_write(peer):
     put(peer, "a", "one")
     seen = peer.call(m.ReadNotes, ["a"]).index
     assert peer.call(m.ReadNotes, ["a"], 0, 10_000).notes == [b"one"], "it is there already"
@@ -36,7 +36,7 @@ def test_who_waits_gets_what_is_written_later(peer):
     assert len(peer.rig.broker.dispatcher.key_values) == 0
 
 
-def test_a_wait_ends_at_its_time_and_with_its_connection(peer):
+def test_wait_ends_on_timeout_and_on_disconnect(peer):
     rid = peer.ask(m.ReadNotes, ["a"], 0, 1_000)
     peer.rig.advance_ms(1_100)
     assert peer.reply(rid).notes == [None]
@@ -48,22 +48,22 @@ def test_a_wait_ends_at_its_time_and_with_its_connection(peer):
     assert len(peer.rig.broker.dispatcher.key_values) == 0
 
 
-def test_they_go_at_their_end(peer):
+def test_values_expire(peer):
     put(peer, "a", "one", 1_000)
     put(peer, "b", "one", 5_000)
     peer.rig.advance_ms(2_000)
     assert peer.call(m.ReadNotes, ["a", "b"]).notes == [None, b"one"]
 
 
-def test_what_makes_no_sense_is_refused(peer):
+def test_invalid_requests_are_rejected(peer):
     with pytest.raises(InvalidRequest, match="items"):
         peer.call(m.ChangeNotes, [[0, "a", "text", 1_000]])
     with pytest.raises(InvalidRequest, match="keys"):
         peer.call(m.ReadNotes, [])
 
 
-def test_a_higher_rank_stays_whoever_comes_last(peer):
-    """As the end of a task does, when its first run is still telling that it will be tried again."""
+def test_higher_rank_wins_regardless_of_order(peer):
+    """For example, a task's final state must survive a late "retrying" update from its first attempt."""
 
     def put(value: bytes, rank: int | None) -> int:
         return peer.call(m.ChangeNotes, [[0, "a", value, 60_000]], [rank]).items[0]
@@ -84,14 +84,14 @@ def test_a_higher_rank_stays_whoever_comes_last(peer):
     assert rid not in peer.answers, "nobody is told of what was not written"
 
 
-def test_only_what_is_set_has_a_rank(peer):
+def test_only_set_operations_can_have_a_rank(peer):
     with pytest.raises(InvalidRequest, match="ranks"):
         peer.call(m.ChangeNotes, [[0, "a", b"", 1_000]], [])
     with pytest.raises(InvalidRequest, match="items"):
         peer.call(m.ChangeNotes, [[1, "a", None, 1_000]], [1])
 
 
-def test_a_large_answer_is_read_in_pieces(peer, monkeypatch):
+def test_large_response_is_read_in_chunks(peer, monkeypatch):
     monkeypatch.setattr(key_values, "CHUNK_BYTES", 1)
     keys = [f"note-{n}" for n in range(50)]
     for key in keys:
@@ -106,7 +106,7 @@ def test_a_large_answer_is_read_in_pieces(peer, monkeypatch):
     assert peer.reply(rid).notes == [key.encode() for key in keys]
 
 
-def test_who_waits_for_many_is_counted_for_all_of_them(peer, monkeypatch):
+def test_every_watched_key_counts_towards_the_limit(peer, monkeypatch):
     monkeypatch.setattr(key_values, "WATCHED_KEYS_MAX", 15)
     keys = [f"note-{n}" for n in range(10)]
     first = peer.ask(m.ReadNotes, keys, 0, 1_000)
@@ -118,7 +118,7 @@ def test_who_waits_for_many_is_counted_for_all_of_them(peer, monkeypatch):
 
 
 @pytest.mark.parametrize("newer", [None, "last"])
-def test_a_wait_checks_large_notes_in_pieces(peer, monkeypatch, newer):
+def test_wait_checks_large_values_in_chunks(peer, monkeypatch, newer):
     names = [*(f"large-{n}" for n in range(10)), "last"]
     for name in names:
         put(peer, name, "x" * key_values.CHUNK_BYTES)

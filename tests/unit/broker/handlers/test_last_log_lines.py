@@ -31,7 +31,7 @@ def traces(peer: Peer) -> list[str | None]:
     return [error and error[2] for error in (shown["error"], *(row["error"] for row in shown["history"]))]
 
 
-def test_a_timeout_shows_the_latest_lines_and_survives_a_restart() -> None:
+def test_timeout_shows_the_latest_lines_and_survives_a_restart() -> None:
     world, peer, session, grant = running(timeout_ms=1_000)
     peer.call(m.Progress, session, [], [[ID, grant[3], "early"]])
     world.advance_ms(1_100)
@@ -44,7 +44,7 @@ def test_a_timeout_shows_the_latest_lines_and_survives_a_restart() -> None:
     assert peer.get(ID)["error"][0] == "TimedOut"
 
 
-def test_a_crash_shows_them_in_its_attempt() -> None:
+def test_crash_shows_the_lines_in_its_attempt() -> None:
     world, peer, session, grant = running()
     peer.call(m.Progress, session, [], [[ID, grant[3], "about to crash"]])
     world.advance_ms(grant[4] + 5_000)
@@ -52,20 +52,20 @@ def test_a_crash_shows_them_in_its_attempt() -> None:
     assert (attempt["outcome"], attempt["error"][2]) == ("crashed", "about to crash")
 
 
-def test_an_attempt_that_completes_after_all_shows_none() -> None:
+def test_completed_attempt_shows_no_lines() -> None:
     _world, peer, session, grant = running(timeout_ms=1_000)
     peer.call(m.Progress, session, [], [[ID, grant[3], "early"]])
     peer.report(session, complete(grant))
     assert traces(peer) == [None, None]
 
 
-def test_clients_cannot_read_them_as_a_note() -> None:
+def test_clients_cannot_read_the_lines_as_key_values() -> None:
     _world, peer, _session, grant = running()
     with pytest.raises(TqError):
         peer.call(m.ReadNotes, [note_key(ID, grant[3])])
 
 
-def test_a_purge_removes_the_lines_of_every_attempt() -> None:
+def test_purge_removes_the_lines_of_every_attempt() -> None:
     world, peer, session, grant = running(timeout_ms=1_000)
     for seq in (2, 3):
         peer.call(m.Progress, session, [], [[ID, grant[3], "private"]])

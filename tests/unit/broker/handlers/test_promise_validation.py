@@ -1,4 +1,4 @@
-"""An answer of another type than was asked for is refused, for the first one counts."""
+"""Tests that a promise value of the wrong type is rejected, because only the first completion counts."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ DELIVERY = {"type": "object", "properties": {"by": {"type": "string"}}, "require
         (DELIVERY, {"of": "ana"}, "an object with by"),
     ],
 )
-def test_what_does_not_fit_is_said(schema: Any, value: Any, bound: str) -> None:
+def test_violation_describes_the_expected_type(schema: Any, value: Any, bound: str) -> None:
     assert find_violation(schema, value) == bound
 
 
 @pytest.mark.parametrize(
     "schema", [None, 7, [], {}, {"type": 7}, {"type": ["a"]}, {"type": "date"}, {"anyOf": [YES_NO]}, {"type": "object", "required": 7}, {"type": "object", "required": [7, ["a"]]}]
 )  # fmt: skip
-def test_what_is_no_type_refuses_nothing(schema: Any) -> None:
+def test_invalid_schema_rejects_nothing(schema: Any) -> None:
     assert find_violation(schema, {"of": "ana"}) is None
 
 
@@ -60,13 +60,13 @@ def test_what_is_no_type_refuses_nothing(schema: Any) -> None:
         (shapes.Page[int], shapes.Page(rows=[1])),
     ],
 )
-def test_what_a_program_answers_fits(hint: Any, value: Any) -> None:
+def test_serialized_values_match_their_schema(hint: Any, value: Any) -> None:
     promise = App().promise("said", hint)
     schema = dict(promise.question("key").spec().headers or {})[PROMISE_SCHEMA_HEADER]
     assert find_violation(json.loads(schema), json.loads(promise.encoded(value)[1])) is None
 
 
-def test_the_question_is_open_after_a_slip() -> None:
+def test_promise_stays_open_after_a_rejected_value() -> None:
     peer = BrokerRig().connect()
     asked = encode(
         Spec(b"a" * 16, "allowed", b"", promise=True, headers=((PROMISE_SCHEMA_HEADER, json.dumps(YES_NO)),))

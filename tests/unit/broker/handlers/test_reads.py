@@ -1,4 +1,4 @@
-"""What is read of tasks and queues, and at which index."""
+"""Tests for reading tasks and queues, and for the index at which reads are served."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def world() -> BrokerRig:
     return BrokerRig()
 
 
-def test_the_last_word_of_a_handler_is_shown_while_it_runs(world):
+def test_running_task_shows_its_latest_progress(world):
     peer = connect_with_task(world)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
@@ -25,7 +25,7 @@ def test_the_last_word_of_a_handler_is_shown_while_it_runs(world):
     assert (shown["progress_known"], shown["progress"]) == (True, None)
     for words in ([1, 10, "begins"], [2.5, 10, None]):
         peer.call(m.Progress, session, [[task_id(1), fence, *words]])
-    # What is not held under that fence, by that session, of that task, is passed over.
+    # Progress with the wrong fencing token, session or task is ignored.
     other = peer.register(2)
     for item in ([task_id(1), fence + 1], [task_id(2), fence], [task_id(9), 5]):
         peer.call(m.Progress, session, [[*item, 9, None, None]])
@@ -46,21 +46,21 @@ def test_the_last_word_of_a_handler_is_shown_while_it_runs(world):
     assert peer.call(m.GetTask, task_id(1)).task["progress"] is None, "of an attempt that is over"
 
 
-def test_states_of_many(world):
+def test_states_of_several_tasks(world):
     peer = connect_with_task(world)
     peer.claim(peer.register(), 1)
     peer.submit(task(2))
     assert peer.call(m.GetStates, [task_id(2), task_id(9), task_id(1)]).states == ["pending", None, "running"]
 
 
-def test_explain_names_what_is_missing(world):
+def test_explain_reports_what_is_missing(world):
     peer = connect_with_task(world)
     assert "worker" in peer.call(m.ExplainTask, task_id(1)).why
     with pytest.raises(NotFound):
         peer.call(m.ExplainTask, task_id(99))
 
 
-def test_a_reply_that_fits_no_frame_is_answered_with_an_error(world):
+def test_oversized_reply_becomes_an_error(world):
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1, payload=bytes(9 * limits.MIB)))
@@ -75,7 +75,7 @@ def test_a_reply_that_fits_no_frame_is_answered_with_an_error(world):
 # ---- what is waited for ---------------------------------------------------------------------------------
 
 
-def test_what_has_ended_is_answered_at_once(world):
+def test_wait_for_a_finished_task_returns_immediately(world):
     peer = world.connect()
     peer.submit(task(1))
     peer.call(m.CancelTask, [task_id(1)], 0)
@@ -83,14 +83,14 @@ def test_what_has_ended_is_answered_at_once(world):
     assert peer.call(m.WaitTask, task_id(1), 0, 4).task["state"] == "cancelled"
 
 
-def test_an_unknown_task_is_not_waited_for(world):
+def test_wait_for_an_unknown_task_fails(world):
     peer = world.connect()
     with pytest.raises(NotFound):
         peer.call(m.WaitTask, task_id(1), 30_000)
 
 
-def test_a_task_purged_while_somebody_waits(world):
-    """It ends and goes in one entry: the wait is answered, with an error."""
+def test_wait_for_a_purged_task_fails(world):
+    """The task finishes and is purged in one entry."""
     peer = world.connect()
     other = world.connect()
     peer.submit(task(1))
@@ -103,7 +103,7 @@ def test_a_task_purged_while_somebody_waits(world):
     assert isinstance(peer.answers[rid], m.WaitReply | m.ErrorReply)
 
 
-def test_a_read_waits_for_its_index(world):
+def test_read_waits_for_its_min_index(world):
     peer = world.connect()
     index = peer.submit(task(1)).index
     rids = [
@@ -120,7 +120,7 @@ def test_a_read_waits_for_its_index(world):
         assert peer.reply(rid).index >= index + 1
 
 
-def test_an_index_that_does_not_come_is_an_error_in_time(world):
+def test_unreached_min_index_times_out(world):
     peer = world.connect()
     rids = [peer.ask(m.GetTask, task_id(1), 7, 1_000_000), peer.ask(m.WaitTask, task_id(1), 0, 2, 1_000_000)]
     world.advance_ms(limits.CLAIM_WAIT_MS_MAX + 100)
@@ -129,8 +129,8 @@ def test_an_index_that_does_not_come_is_an_error_in_time(world):
             peer.reply(rid)
 
 
-def test_large_results_come_as_fast_as_they_are_read(monkeypatch):
-    """Of many waits that end at once: more than may stand unread, and nobody is cut off."""
+def test_large_results_are_sent_as_fast_as_they_are_read(monkeypatch):
+    """Many waits end together, and their results exceed the unread limit. No client may be disconnected."""
     monkeypatch.setattr(limits, "CONNECTION_OUT_BYTES_MAX", 1_000_000)
     monkeypatch.setattr(chunked_replies, "READ_PAUSE_BYTES", 100_000)
     world = BrokerRig()

@@ -1,4 +1,4 @@
-"""What workers say, and what they are answered."""
+"""Tests for the worker request handlers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def world() -> BrokerRig:
     return BrokerRig()
 
 
-def test_a_checkpoint_goes_to_the_next_grant(world):
+def test_checkpoint_is_included_in_the_next_grant(world):
     peer = connect_with_task(world)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
@@ -34,7 +34,7 @@ def test_a_checkpoint_goes_to_the_next_grant(world):
     assert peer.call(m.Checkpoint, session, [[task_id(1), grant[3], 9, b"stale"]]).items == [[2, 3]]
 
 
-def test_what_a_task_remembers_goes_to_the_next_grant(world):
+def test_step_records_are_included_in_the_next_grant(world):
     peer = connect_with_task(world)
     session = peer.register(types=("work", Feature.STEPS))
     (grant,) = peer.claim(session, 1)
@@ -55,7 +55,7 @@ def test_what_a_task_remembers_goes_to_the_next_grant(world):
     assert world.broker.txn.count(Table.HISTORY) == 0
 
 
-def test_a_release_is_not_counted(world):
+def test_release_does_not_count_as_an_attempt(world):
     peer = connect_with_task(world)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
@@ -78,7 +78,7 @@ def test_retries_go_through_backoff(world):
     assert peer.state(task_id(1)) == "dead"
 
 
-def test_the_same_again_is_answered_the_same(world):
+def test_repeated_request_gets_the_same_response(world):
     peer = connect_with_task(world)
     session = peer.register()
     peer.register()
@@ -91,8 +91,8 @@ def test_the_same_again_is_answered_the_same(world):
     assert peer.call(m.DeregisterWorker, session)
 
 
-def test_of_strangers_only_the_log_takes_anything(world):
-    """Their results and checkpoints: it says what became of the task."""
+def test_unknown_session_can_only_report_to_the_log(world):
+    """For results and checkpoints, the state machine determines the task's outcome."""
     peer = connect_with_task(world)
     for kind, fields in ((m.Heartbeat, ([],)), (m.Progress, ([],)), (m.ClaimTask, (1, [], 1, 0))):
         with pytest.raises(SessionLost):
@@ -101,7 +101,7 @@ def test_of_strangers_only_the_log_takes_anything(world):
     assert peer.call(m.Checkpoint, SESSION, [[task_id(1), 1, 1, b"x"]]).items[0][0] == 2
 
 
-def test_a_worker_is_told_to_drain_also_by_the_next_leader(world):
+def test_drain_request_survives_a_leader_change(world):
     peer = connect_with_task(world)
     session = peer.register()
     other = peer.register(2)

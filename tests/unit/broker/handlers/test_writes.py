@@ -1,4 +1,4 @@
-"""What clients write, and what the log answers."""
+"""Tests for the client write handlers."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def world() -> BrokerRig:
     return BrokerRig()
 
 
-def test_writes_answer_with_the_index_of_their_entry(world):
+def test_writes_respond_with_the_index_of_their_entry(world):
     peer = world.connect()
     before = peer.call(m.Ping).index
     reply = peer.submit(task(1))
@@ -26,7 +26,7 @@ def test_writes_answer_with_the_index_of_their_entry(world):
     assert peer.call(m.CancelTask, [task_id(1)], 0).index == reply.index + 1
 
 
-def test_the_same_again_is_answered_the_same(world):
+def test_repeated_request_gets_the_same_response(world):
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1))
@@ -39,7 +39,7 @@ def test_the_same_again_is_answered_the_same(world):
     assert first.items == again.items == [[2, None]]
 
 
-def test_two_who_ask_the_same_in_one_entry():
+def test_duplicate_requests_in_one_entry():
     world = BrokerRig(has_late_sync=True)
     peer, other = world.connect(), world.connect()
     warm = peer.ask(m.SubmitTask, [task(9)])
@@ -54,7 +54,7 @@ def test_two_who_ask_the_same_in_one_entry():
     assert other.reply(conflict).items[0][0] == 2
 
 
-def test_the_proposer_is_bounded_in_bytes(monkeypatch):
+def test_proposer_is_limited_in_bytes(monkeypatch):
     world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     monkeypatch.setattr(limits, "PROPOSER_QUEUE_BYTES_MAX", 10_000)
@@ -70,7 +70,7 @@ def test_the_proposer_is_bounded_in_bytes(monkeypatch):
 # ---- queues -----------------------------------------------------------------------------------------------
 
 
-def test_settings_of_a_queue_are_set_told_and_kept(world):
+def test_queue_settings_are_stored_and_reported(world):
     peer = world.connect()
     changes = {"paused": True, "reason": "deploy", "retry": [1, 0, 1_000, 0, 0]}
     reply = peer.call(m.SetQueue, b"a" * 16, "mail", changes, "ana")
@@ -89,7 +89,7 @@ def test_settings_of_a_queue_are_set_told_and_kept(world):
     ("changes", "error"),
     [({"rate": "often"}, InvalidRequest), ({"colour": None}, Unsupported), ({"max_length": -1}, InvalidRequest), ({"retry": []}, InvalidRequest)],
 )  # fmt: skip
-def test_settings_that_cannot_be_are_refused_by_name(world, changes, error):
+def test_invalid_queue_settings_are_rejected_by_name(world, changes, error):
     peer = world.connect()
     with pytest.raises(error) as refused:
         peer.call(m.SetQueue, b"a" * 16, "mail", changes, "ana")
@@ -97,7 +97,7 @@ def test_settings_that_cannot_be_are_refused_by_name(world, changes, error):
     assert peer.call(m.Queues).queues == []
 
 
-def test_a_full_queue_refuses_what_is_new(world):
+def test_full_queue_rejects_new_tasks(world):
     peer = world.connect()
     peer.call(m.SetQueue, b"a" * 16, "default", {"max_length": 1}, "ana")
     assert peer.submit(task(1)).items == [0]
@@ -105,8 +105,8 @@ def test_a_full_queue_refuses_what_is_new(world):
     assert (one[0], two[0], two[3][0]) == (1, 3, "QUEUE_FULL")
 
 
-def test_a_payload_above_the_bound_is_refused_before_it_is_written(world):
-    """The log would refuse it, too: after it was synced, and sent to all other nodes."""
+def test_oversized_payload_is_rejected_before_it_is_logged(world):
+    """The state machine would reject it too, but only after it was synced and replicated."""
     peer = world.connect()
     large = task(1, payload=bytes(limits.PAYLOAD_BYTES_MAX + 1))
     index = world.node.last_index
@@ -122,8 +122,8 @@ def test_a_payload_above_the_bound_is_refused_before_it_is_written(world):
     assert peer.submit(at_the_bound).items == [0]
 
 
-def test_tasks_of_millions_of_values_are_refused_before_they_are_read():
-    """Each node would stand still for seconds. Payloads are bytes, and count as one."""
+def test_tasks_with_too_many_values_are_rejected_before_parsing():
+    """Parsing would block every node for seconds. A payload is bytes, and counts as one value."""
     peer = BrokerRig().connect()
     strange = cbor.dumps([task_id(1), "work", b"", "default", 150, {7: [[]] * 300_000}])
     with pytest.raises(PayloadTooLarge, match="more than 200,000 tags"):

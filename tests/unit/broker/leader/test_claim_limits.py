@@ -1,4 +1,4 @@
-"""Limits as workers feel them: they sleep while one holds, wake when it opens, and nothing is written meanwhile."""
+"""Tests that workers wait while a limit is reached, wake when it opens, and cause no log entries in between."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def limit(peer, **changes):
 
 
 @pytest.mark.parametrize("is_of_queue", [True, False])
-def test_as_many_workers_wake_as_may_start(world, is_of_queue):
+def test_only_as_many_workers_wake_as_can_start(world, is_of_queue):
     peer = world.connect()
     if is_of_queue:
         limit(peer, concurrency=2)
@@ -39,7 +39,7 @@ def test_as_many_workers_wake_as_may_start(world, is_of_queue):
 
 
 @pytest.mark.parametrize("is_of_queue", [True, False])
-def test_a_rate_wakes_workers_by_time(world, is_of_queue):
+def test_rate_limit_wakes_workers_on_time(world, is_of_queue):
     peer = world.connect()
     if is_of_queue:
         limit(peer, rate="1/s")
@@ -56,7 +56,7 @@ def test_a_rate_wakes_workers_by_time(world, is_of_queue):
     assert len(fed(members)) == 3
 
 
-def test_a_worker_that_dies_frees_its_slots(world):
+def test_dead_worker_frees_its_slots(world):
     peer = world.connect()
     peer.submit(task(1, concurrency_key=("k", 1)), task(2, concurrency_key=("k", 1)))
     lost, other = world.connect(), world.connect()

@@ -1,3 +1,5 @@
+"""Tests for proposing, parking and waking claims."""
+
 from __future__ import annotations
 
 import pytest
@@ -19,7 +21,7 @@ def world() -> BrokerRig:
 
 
 def crowd(world, count, n=1, wait_ms=20_000, types=("work",), queues=("default",), first=101):
-    """Workers with a parked claim each: (peer, session, rid)."""
+    """Return workers with one parked claim each, as ``(peer, session, rid)``."""
     members = []
     for number in range(first, first + count):
         peer = world.connect()
@@ -33,7 +35,7 @@ def fed(members):
     return [number for number, (peer, _, rid) in enumerate(members) if peer.has_reply(rid)]
 
 
-def test_what_is_ready_is_granted_at_once(world):
+def test_ready_task_is_granted_immediately(world):
     peer = world.connect()
     peer.submit(task(1), task(2), task(3))
     grants = peer.claim(peer.register(), 1, n=2, wait_ms=20_000)
@@ -43,14 +45,14 @@ def test_what_is_ready_is_granted_at_once(world):
     assert grants[1][3] == fence + 1
 
 
-def test_without_a_wait_nothing_is_answered_at_once(world):
+def test_claim_without_a_wait_gets_an_immediate_empty_reply(world):
     peer = world.connect()
     assert peer.claim(peer.register(), 1) == []
     assert len(world.broker.leadership.claims) == 0
 
 
-def test_a_claim_that_gets_nothing_names_the_index_too(world):
-    """A client remembers the highest index that it saw: a reply without one would take it back in time."""
+def test_empty_reply_includes_the_index(world):
+    """Clients track the highest index that they have seen, so every reply needs one."""
     peer = world.connect()
     session = peer.register()
     index = peer.submit(task(1, queue="elsewhere")).index
@@ -63,8 +65,8 @@ def test_a_claim_that_gets_nothing_names_the_index_too(world):
     assert peer.reply(replaced).index >= index
 
 
-def test_a_parked_claim_goes_along_with_what_is_submitted(world):
-    """One entry and one sync for both."""
+def test_parked_claim_joins_the_entry_of_a_submission(world):
+    """Both share one entry and one sync."""
     ((peer, _, rid),) = crowd(world, 1, n=5)
     client = world.connect()
     first, second = (client.ask(m.SubmitTask, [task(number)]) for number in (1, 2))
@@ -72,17 +74,17 @@ def test_a_parked_claim_goes_along_with_what_is_submitted(world):
     assert client.reply(second).index == index
     claimed = peer.reply(rid)
     assert claimed.index == index
-    assert [id_of(grant) for grant in claimed.grants] == [task_id(1), task_id(2)]  # it came behind both
+    assert [id_of(grant) for grant in claimed.grants] == [task_id(1), task_id(2)]  # It arrived after both.
 
 
-def test_claims_that_went_along_in_vain_are_the_first_in_line_again(world):
+def test_unsuccessful_joined_claims_return_to_the_front(world):
     client = world.connect()
     worker = world.connect()
     client.submit(task(1))
     held = worker.register(99)
     assert len(worker.claim(held, 1)) == 1
     members = crowd(world, 3)
-    client.submit(task(1))  # there already: nothing is ready
+    client.submit(task(1))  # A duplicate, so no task becomes ready.
     world.settle()
     assert fed(members) == []
     assert len(world.broker.leadership.claims) == 3
@@ -91,7 +93,7 @@ def test_claims_that_went_along_in_vain_are_the_first_in_line_again(world):
     assert fed(members) == [0]
 
 
-def test_what_the_first_of_a_batch_does_not_tell_wakes_claims_when_it_is_ready(world):
+def test_other_tasks_of_a_batch_wake_claims_when_ready(world):
     work, other = crowd(world, 1), crowd(world, 1, types=("other",), first=201)
     world.connect().submit(task(1), task(2, type="other"))
     world.settle()
@@ -104,7 +106,7 @@ def test_what_the_first_of_a_batch_does_not_tell_wakes_claims_when_it_is_ready(w
     assert fed(later) == [0, 1]
 
 
-def test_no_more_claims_go_along_than_the_tasks_can_feed_and_none_for_a_paused_queue(world):
+def test_joined_claims_are_limited_by_tasks_and_skip_paused_queues(world):
     members = crowd(world, 4, n=2)
     commands = world.broker.leadership.proposer.statistics().commands
     world.connect().submit(task(1), task(2), task(3))
@@ -120,7 +122,7 @@ def test_no_more_claims_go_along_than_the_tasks_can_feed_and_none_for_a_paused_q
     assert world.broker.leadership.proposer.statistics().commands == commands + 1
 
 
-def test_a_wait_costs_no_log_entry_and_no_polling(world):
+def test_parked_claim_costs_no_entries_or_polling(world):
     members = crowd(world, 3)
     index = world.node.last_index
     world.advance_ms(2_000)
@@ -129,7 +131,7 @@ def test_a_wait_costs_no_log_entry_and_no_polling(world):
     assert len(world.broker.leadership.claims) == 3
 
 
-def test_a_ready_task_wakes_one_waiter_in_order(world):
+def test_ready_task_wakes_the_oldest_claim(world):
     members = crowd(world, 3)
     submitter = world.connect()
     submitter.submit(task(1))
@@ -139,7 +141,7 @@ def test_a_ready_task_wakes_one_waiter_in_order(world):
     assert len(world.broker.leadership.claims) == 1
 
 
-def test_a_batch_wakes_exactly_as_many_as_it_can_feed(world):
+def test_batch_wakes_exactly_enough_claims(world):
     members = crowd(world, 5, n=2)
     before = world.broker.leadership.proposer.statistics().commands
     world.connect().submit(*[task(number) for number in range(5)])
@@ -149,7 +151,7 @@ def test_a_batch_wakes_exactly_as_many_as_it_can_feed(world):
     assert world.broker.leadership.proposer.statistics().commands == before + 1 + 3, "one submit, three claims"
 
 
-def test_only_waiters_of_that_queue_and_type_are_woken(world):
+def test_only_claims_for_the_queue_and_type_are_woken(world):
     other_type = crowd(world, 1, types=("other",))
     other_queue = [(peer := world.connect(), peer.register(8, queues=("elsewhere",)), 0)]
     rid = other_queue[0][0].send_claim(other_queue[0][1], 1, 1, 20_000)
@@ -163,7 +165,7 @@ def test_only_waiters_of_that_queue_and_type_are_woken(world):
 
 
 @pytest.mark.parametrize("more", [(), tuple(f"t{number}" for number in range(20))], ids=["few types", "many types"])
-def test_what_takes_results_wakes_the_first_who_can_hand_them_over(world, more):
+def test_task_with_inputs_wakes_the_first_capable_worker(world, more):
     other = world.connect()
     other.submit(task(1, queue="elsewhere"))
     session = other.register(1, queues=("elsewhere",))
@@ -181,7 +183,7 @@ def test_what_takes_results_wakes_the_first_who_can_hand_them_over(world, more):
     assert (names, parent, state, cursor) == ([""], task_id(1), "completed", None)
 
 
-def test_a_wait_ends_with_nothing_at_its_time(world):
+def test_claim_times_out_with_an_empty_reply(world):
     ((peer, _, rid),) = crowd(world, 1, wait_ms=1_000)
     world.advance_ms(900)
     assert not peer.has_reply(rid)
@@ -190,7 +192,7 @@ def test_a_wait_ends_with_nothing_at_its_time(world):
     assert len(world.broker.leadership.claims) == 0
 
 
-def test_a_parked_claim_dies_with_its_connection(world):
+def test_parked_claim_ends_with_its_connection(world):
     members = crowd(world, 2)
     members[0][0].close()
     world.settle()
@@ -199,11 +201,11 @@ def test_a_parked_claim_dies_with_its_connection(world):
     assert fed(members[1:]) == [0], "the task is not spent on a waiter that is gone"
 
 
-def test_a_reset_is_noticed_with_the_claim_in_flight(world):
-    """The grant goes back at once: no attempt, no crash; and the next waiter gets it."""
+def test_connection_reset_releases_a_claim_in_flight(world):
+    """The grant is released immediately, without an attempt or a crash, and the next claim gets it."""
     members = crowd(world, 2)
     first = members[0][0]
-    first.socket.is_broken = True  # the broker does not know yet
+    first.socket.is_broken = True  # The broker has not noticed yet.
     world.peers.remove(first)
     world.connect().submit(task(1))
     assert fed(members[1:]) == [0]
@@ -213,7 +215,7 @@ def test_a_reset_is_noticed_with_the_claim_in_flight(world):
     assert (history["attempt"], history["crashes"]) == (1, 0)
 
 
-def test_a_second_claim_of_a_session_takes_the_place_of_the_first(world):
+def test_second_claim_of_a_session_replaces_the_first(world):
     peer = world.connect()
     session = peer.register()
     first = peer.send_claim(session, 1, 1, 20_000)
@@ -226,7 +228,7 @@ def test_a_second_claim_of_a_session_takes_the_place_of_the_first(world):
     assert len(other.reply(second).grants) == 1
 
 
-def test_the_same_number_again_is_answered_with_what_is_still_held(world):
+def test_repeated_seq_returns_the_tasks_still_held(world):
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1), task(2))
@@ -236,8 +238,8 @@ def test_the_same_number_again_is_answered_with_what_is_still_held(world):
     assert again.claim(session, 1, n=2, wait_ms=20_000) == [grants[1]]
 
 
-def test_a_number_whose_reply_was_lost_is_not_parked(world):
-    """The reply went to the kernel and was never read: the repetition gets the grant."""
+def test_repeated_seq_after_a_lost_reply_is_not_parked(world):
+    """The reply was written but never read, so the repeated claim gets the grant."""
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1))
@@ -252,13 +254,13 @@ def test_a_number_whose_reply_was_lost_is_not_parked(world):
     assert again.get(task_id(1))["attempt"] == 1
 
 
-def test_an_unknown_session_is_told(world):
+def test_unknown_session_is_rejected(world):
     peer = world.connect()
     with pytest.raises(SessionLost):
         peer.claim(b"nobody".ljust(16), 1)
 
 
-def test_the_end_of_a_session_ends_its_wait(world):
+def test_session_end_fails_its_parked_claim(world):
     ((peer, session, rid),) = crowd(world, 1)
     world.connect().call(m.DeregisterWorker, session)
     with pytest.raises(SessionLost):
@@ -267,14 +269,14 @@ def test_the_end_of_a_session_ends_its_wait(world):
 
 
 @pytest.mark.parametrize(("n", "wait_ms"), [(1_001, 0), (1, 30_001), (0, 0)])
-def test_bounds_are_typed(world, n, wait_ms):
+def test_out_of_range_arguments_get_typed_errors(world, n, wait_ms):
     peer = world.connect()
     session = peer.register()
     with pytest.raises(InvalidRequest):
         peer.call(m.ClaimTask, session, 1, [], n, wait_ms)
 
 
-def test_a_queue_named_twice(world):
+def test_duplicate_queue_name_is_tolerated(world):
     peer = world.connect()
     session = peer.register()
     rid = peer.send_claim(session, 1, 1, 20_000, queues=("default", "default"))
@@ -288,7 +290,7 @@ def test_a_queue_named_twice(world):
     assert peer.reply(rid).grants == []
 
 
-def test_over_several_queues_a_waiter_is_woken_once(world):
+def test_claim_on_several_queues_is_woken_once(world):
     peer = world.connect()
     session = peer.register(1, queues=("a", "b"))
     rid = peer.send_claim(session, 1, 10, 20_000)
@@ -298,8 +300,8 @@ def test_over_several_queues_a_waiter_is_woken_once(world):
     assert [id_of(grant) for grant in peer.reply(rid).grants] == [task_id(3), task_id(2), task_id(1)]
 
 
-def test_overload_is_told_to_the_waiter_and_stops_nobody(monkeypatch):
-    """A task becomes ready while the proposer is full: the parked claim gets a typed answer."""
+def test_backpressure_is_sent_to_the_woken_claim(monkeypatch):
+    """A task becomes ready while the proposer is full. The parked claim gets an error, and the node keeps running."""
     world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     register = peer.ask(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
@@ -311,7 +313,7 @@ def test_overload_is_told_to_the_waiter_and_stops_nobody(monkeypatch):
     assert len(world.broker.leadership.claims) == 1
     monkeypatch.setattr(limits, "PROPOSER_QUEUE_COMMANDS_MAX", 2)
     submits = [peer.ask(m.SubmitTask, [task(1)])]
-    world.settle()  # in flight, the sync has not come
+    world.settle()  # In flight, because the sync has not finished.
     submits += [peer.ask(m.SubmitTask, [task(number)]) for number in (2, 3, 4)]
     world.settle()
     for _ in range(4):
@@ -323,12 +325,12 @@ def test_overload_is_told_to_the_waiter_and_stops_nobody(monkeypatch):
     assert len(world.broker.leadership.claims) == 0
 
 
-def test_what_a_lost_session_leaves_wakes_the_next(world):
-    """A claim was woken for a task, and its session closed in the same entry: the task must not wait for the next."""
+def test_task_left_by_a_lost_session_wakes_the_next_claim(world):
+    """The woken claim's session closes in the same entry. The task must not wait for another event."""
     members = crowd(world, 2)
     submitter = world.connect()
     closer = world.connect()
-    # Both reach the proposer in one pass: the close stands before the claim that the submission wakes.
+    # Both reach the proposer in one pass, so the close precedes the claim that the submission wakes.
     submitter.ask(m.SubmitTask, [task(1)])
     for _ in range(3):
         world._serve(submitter)
@@ -339,7 +341,7 @@ def test_what_a_lost_session_leaves_wakes_the_next(world):
     assert fed(members[1:]) == [0]
 
 
-def test_what_a_full_session_leaves_wakes_the_next(world):
+def test_task_left_by_a_full_session_wakes_the_next_claim(world):
     peer = world.connect()
     session = peer.register(1)
     for start in (0, 500):
@@ -357,9 +359,8 @@ def test_what_a_full_session_leaves_wakes_the_next(world):
     assert len(other.reply(waiting).grants) == 1
 
 
-def test_what_a_claim_leaves_for_a_better_task_wakes_the_next(world):
-    """Woken for a task of one queue it takes another's, which has a higher
-    priority; somebody sleeps who could take it."""
+def test_task_left_for_a_higher_priority_one_wakes_the_next_claim(world):
+    """The woken claim takes a task from another queue, while a parked claim could take the original one."""
     peer = world.connect()
     both = peer.register(1, types=("work", "toil"), queues=("a", "b"))
     rid = peer.send_claim(both, 1, 1, 20_000)
@@ -374,10 +375,10 @@ def test_what_a_claim_leaves_for_a_better_task_wakes_the_next(world):
     assert not toiler.has_reply(toil_rid)
 
 
-def test_a_beaten_claim_keeps_its_time(world):
+def test_beaten_claim_keeps_its_deadline(world):
     members = crowd(world, 1, wait_ms=2_000)
     world.advance_ms(1_500)
-    # A task comes and goes within one entry's reach: another claim is already queued for it.
+    # The task is taken within one entry, because another claim is already queued for it.
     rival = world.connect()
     session = rival.register(7)
     submitter = world.connect()
@@ -393,7 +394,7 @@ def test_a_beaten_claim_keeps_its_time(world):
     assert total == 1
 
 
-def test_given_back_tasks_wake_again(world):
+def test_released_tasks_wake_claims(world):
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1))
@@ -407,7 +408,7 @@ def test_given_back_tasks_wake_again(world):
     assert fed(members) + ([9] if peer2.has_reply(rid) else []) == [0]
 
 
-def test_all_waiters_are_told_when_leadership_is_lost(world):
+def test_lost_leadership_fails_all_parked_claims(world):
     members = crowd(world, 3)
     world.broker.on_role(False)
     world.settle()
@@ -417,8 +418,8 @@ def test_all_waiters_are_told_when_leadership_is_lost(world):
     assert len(world.broker.leadership.claims) == 0
 
 
-def test_a_grant_that_cannot_be_given_back_runs_out(monkeypatch):
-    """The worker is gone and the proposer is full: its lease ends the grant."""
+def test_unreleasable_grant_expires(monkeypatch):
+    """The worker has disconnected and the proposer is full, so the lease has to expire."""
     world, peer = late_world(b"a" * 16)
     gone = world.connect()
     gone.send_claim(b"a" * 16, 1, 1, 0)
@@ -440,14 +441,14 @@ def test_a_grant_that_cannot_be_given_back_runs_out(monkeypatch):
     assert (found["state"], found["crashes"]) == ("pending", 1)
 
 
-def test_all_waiters_are_answered_when_it_stops(world):
+def test_shutdown_replies_to_all_parked_claims(world):
     members = crowd(world, 4)
     world.stop()
     assert [peer.answers[rid].grants for peer, _, rid in members] == [[]] * 4
 
 
 def late_world(*sessions: bytes):
-    """The sync ends when the test says so, so claims can meet in flight."""
+    """Return a broker whose syncs finish on demand, so that claims can be in flight together."""
     world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     for session in sessions:
@@ -462,8 +463,8 @@ def late_world(*sessions: bytes):
     return world, peer
 
 
-def test_a_worker_that_is_back_before_its_grant_keeps_it():
-    """The first connection broke with the claim in flight; the repetition is answered with a grant that holds."""
+def test_worker_that_reconnects_before_its_grant_keeps_it():
+    """The first connection broke with the claim in flight. The repeated claim gets a valid grant."""
     world, peer = late_world(b"a" * 16)
     broken = world.connect()
     broken.send_claim(b"a" * 16, 1, 1, 0)
@@ -481,7 +482,7 @@ def test_a_worker_that_is_back_before_its_grant_keeps_it():
     assert peer.answers[report].items == [0]
 
 
-def test_a_grant_nobody_asks_for_again_goes_back():
+def test_grant_that_is_not_claimed_again_is_released():
     world, peer = late_world(b"a" * 16)
     broken = world.connect()
     broken.send_claim(b"a" * 16, 1, 1, 0)
@@ -498,7 +499,7 @@ def test_a_grant_nobody_asks_for_again_goes_back():
     assert (grant[1], grant[2]) == (1, 0), "no attempt, no crash"
 
 
-def test_a_beaten_claim_without_a_wait_is_answered_at_once():
+def test_beaten_claim_without_a_wait_replies_immediately():
     world, peer = late_world(b"a" * 16, b"b" * 16)
     first = peer.send_claim(b"a" * 16, 1, 1, 0)
     second = peer.send_claim(b"b" * 16, 1, 1, 0)
@@ -510,13 +511,13 @@ def test_a_beaten_claim_without_a_wait_is_answered_at_once():
     assert len(world.broker.leadership.claims) == 0
 
 
-def test_a_beaten_claim_gives_way_to_a_later_one_of_its_session():
+def test_beaten_claim_yields_to_a_later_claim_of_its_session():
     world, peer = late_world(b"a" * 16, b"b" * 16)
     rival = peer.send_claim(b"b" * 16, 1, 1, 0)
     world.settle()
     first = peer.send_claim(b"a" * 16, 1, 1, 20_000)
     world.settle()
-    world.finish_sync()  # the rival has the task; the first claim is on its way all the same
+    world.finish_sync()  # The rival has the task, but the first claim is already proposed.
     second = peer.send_claim(b"a" * 16, 2, 1, 20_000)
     world.settle()
     assert len(world.broker.leadership.claims) == 1
@@ -531,8 +532,8 @@ def test_a_beaten_claim_gives_way_to_a_later_one_of_its_session():
     assert len(peer.answers[second].grants) == 1
 
 
-def test_a_claim_in_flight_is_answered_when_it_stops(world):
-    """It is granted nothing, would be parked, and nobody would ever answer it."""
+def test_shutdown_replies_to_a_claim_in_flight(world):
+    """The claim gets no task. If it were parked, it would never get a response."""
     late = BrokerRig(has_late_sync=True)
     peer = late.connect()
     rid = peer.ask(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
@@ -562,7 +563,7 @@ def set_queue(world, queue="default", **changes):
     return world.connect().call(m.SetQueue, operation, queue, changes, "ana").settings
 
 
-def test_a_paused_queue_wakes_nobody_and_costs_no_entries(world):
+def test_paused_queue_wakes_no_claim_and_costs_no_entries(world):
     set_queue(world, paused=True)
     members = crowd(world, 2)
     world.connect().submit(task(1), task(2))
@@ -573,7 +574,7 @@ def test_a_paused_queue_wakes_nobody_and_costs_no_entries(world):
     assert world.broker.leadership.proposer.statistics().commands == before
 
 
-def test_resuming_wakes_exactly_as_many_as_can_be_fed(world):
+def test_resuming_wakes_exactly_enough_claims(world):
     set_queue(world, paused=True)
     members = crowd(world, 5, n=2)
     world.connect().submit(*[task(number) for number in range(5)])
@@ -583,7 +584,7 @@ def test_resuming_wakes_exactly_as_many_as_can_be_fed(world):
     assert world.broker.leadership.proposer.statistics().commands == before + 1 + 3, "one resume, three claims"
 
 
-def test_a_claim_over_two_queues_waits_for_the_other_one(world):
+def test_claim_on_two_queues_waits_for_the_unpaused_one(world):
     set_queue(world, "mail", paused=True)
     ((peer, session, rid),) = crowd(world, 1, n=5, queues=("mail", "default"))
     world.connect().submit(task(1, queue="mail"))
@@ -597,7 +598,7 @@ def test_a_claim_over_two_queues_waits_for_the_other_one(world):
     assert [id_of(grant) for grant in peer.claim(session, 3, 5)] == [task_id(1)]
 
 
-def test_what_waits_in_a_paused_queue_wakes_nobody_when_a_claim_comes_back(world):
+def test_paused_tasks_wake_no_claim_on_recheck(world):
     set_queue(world, "mail", paused=True)
     world.connect().submit(task(1, queue="mail"))
     members = crowd(world, 2, queues=("mail", "default"))
@@ -607,8 +608,8 @@ def test_what_waits_in_a_paused_queue_wakes_nobody_when_a_claim_comes_back(world
     assert world.broker.leadership.proposer.statistics().commands == before + 2, "one submit, one claim"
 
 
-def test_a_pause_that_comes_first_leaves_the_claim_waiting(world):
-    """A claim was proposed for a ready task, and the pause stands before it in the log."""
+def test_earlier_pause_leaves_the_claim_parked(world):
+    """The claim was proposed for a ready task, but the pause precedes it in the log."""
     submitter, peer = world.connect(), world.connect()
     session = peer.register()
     submitter.submit(task(1))
@@ -624,7 +625,7 @@ def test_a_pause_that_comes_first_leaves_the_claim_waiting(world):
 
 
 def granted_twice(world):
-    """A session whose last grant is number 2, with a task still ready."""
+    """Set up a session whose last grant has sequence number 2, with one more task ready."""
     peer = world.connect()
     peer.submit(task(1), task(2), task(3))
     session = peer.register()
@@ -632,7 +633,7 @@ def granted_twice(world):
     return peer, session, peer.claim(session, 2)[0]
 
 
-def test_an_old_number_is_refused_at_once(world):
+def test_old_seq_is_rejected_immediately(world):
     peer, session, _grant = granted_twice(world)
     before = world.broker.leadership.proposer.statistics().commands
     error = peer.error(peer.send_claim(session, 1, 1, 20_000))
@@ -642,13 +643,13 @@ def test_an_old_number_is_refused_at_once(world):
     assert world.broker.leadership.proposer.statistics().commands == before
 
 
-def test_a_repeated_number_brings_what_is_left_of_its_grant(world):
+def test_repeated_seq_returns_the_rest_of_its_grant(world):
     peer, session, grant = granted_twice(world)
     assert peer.claim(session, 2, 1, 20_000) == [grant]
 
 
-def test_a_repeated_number_with_nothing_left_waits_and_writes_nothing(world):
-    """Who never raises the number would else ask hundreds of times a second, each time with an entry of the log."""
+def test_exhausted_seq_waits_without_log_entries(world):
+    """A worker that never increments the number would otherwise cause hundreds of entries per second."""
     peer, session, grant = granted_twice(world)
     peer.report(session, complete(grant))
     before = world.broker.leadership.proposer.statistics().commands
@@ -669,12 +670,12 @@ def give_up(peer, rid, session, seq):
 
 
 def untouched(peer, number=1):
-    """Whether the task waits as if it had never been granted."""
+    """Return whether the task is pending as if it had never been granted."""
     found = peer.get(task_id(number))
     return (found["state"], found["attempt"], found["crashes"]) == ("pending", 0, 0)
 
 
-def test_a_parked_claim_that_is_given_up_gets_nothing_any_more(world):
+def test_abandoned_parked_claim_gets_no_tasks(world):
     (_, _, _), (peer, session, rid) = crowd(world, 2)
     peer.reply(give_up(peer, rid, session, 1))
     assert peer.reply(rid).grants == []
@@ -684,7 +685,7 @@ def test_a_parked_claim_that_is_given_up_gets_nothing_any_more(world):
     assert untouched(peer, 2)
 
 
-def test_a_claim_given_up_while_it_is_in_the_log_gives_back_what_it_gets():
+def test_claim_abandoned_in_flight_releases_its_grant():
     world, peer = late_world(b"a" * 16)
     rid = peer.send_claim(b"a" * 16, 1, 1, 20_000)
     world.settle()
@@ -698,8 +699,8 @@ def test_a_claim_given_up_while_it_is_in_the_log_gives_back_what_it_gets():
     assert world.broker.statistics.counters.leases_expired == 0
 
 
-def test_a_claim_given_up_in_the_log_and_made_again_keeps_what_it_gets():
-    """It has the same number: the grant is that of the second one, and must not go back."""
+def test_claim_abandoned_in_flight_and_repeated_keeps_its_grant():
+    """Both have the same number, so the grant belongs to the second one."""
     world, peer = late_world(b"a" * 16)
     rid = peer.send_claim(b"a" * 16, 1, 1, 20_000)
     world.settle()
@@ -716,7 +717,7 @@ def test_a_claim_given_up_in_the_log_and_made_again_keeps_what_it_gets():
     assert peer.answers[report].items == [0]
 
 
-def test_what_was_granted_when_the_claim_is_given_up_goes_back(world):
+def test_abandoning_a_granted_claim_releases_its_tasks(world):
     peer = world.connect()
     peer.submit(task(1), task(2))
     session = peer.register()
@@ -731,7 +732,7 @@ def test_what_was_granted_when_the_claim_is_given_up_goes_back(world):
     assert [id_of(grant) for grant in peer.claim(session, 2)] == [task_id(1)]
 
 
-def test_giving_up_an_old_claim_takes_nothing_from_a_later_one(world):
+def test_abandoning_an_old_claim_does_not_affect_a_later_one(world):
     peer = world.connect()
     peer.submit(task(1), task(2))
     session = peer.register()
@@ -742,7 +743,7 @@ def test_giving_up_an_old_claim_takes_nothing_from_a_later_one(world):
     assert peer.state(task_id(1)) == peer.state(task_id(2)) == "running"
 
 
-def test_what_is_given_back_wakes_the_next(world):
+def test_released_task_wakes_the_next_claim(world):
     peer = world.connect()
     peer.submit(task(1))
     session = peer.register()
@@ -757,7 +758,7 @@ def test_what_is_given_back_wakes_the_next(world):
 
 
 def types_of(kind: str, number: int) -> tuple[str, ...]:
-    """What a worker runs that has nothing to do with the tasks below."""
+    """Return task types that are unrelated to the tasks in these tests."""
     return {
         "the same": ("idle",),
         "each its own": (f"idle-{number}",),
@@ -766,7 +767,7 @@ def types_of(kind: str, number: int) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("kind", ["the same", "each its own", "many"])
-def test_who_waits_for_other_tasks_costs_an_entry_nothing(kind):
+def test_unrelated_parked_claims_add_no_cost_to_an_entry(kind):
     costs = []
     for count in (10, 100):
         world = BrokerRig()
@@ -786,7 +787,7 @@ def test_who_waits_for_other_tasks_costs_an_entry_nothing(kind):
     assert costs[1] < costs[0] * 1.05
 
 
-def test_what_waits_for_other_workers_costs_an_entry_nothing():
+def test_unrelated_ready_tasks_add_no_cost_to_an_entry():
     costs = []
     for count in (10, 500):
         world = BrokerRig()
@@ -807,7 +808,7 @@ def test_what_waits_for_other_workers_costs_an_entry_nothing():
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_no_task_is_ready_while_a_claim_sleeps_that_could_take_it(seed):
+def test_no_task_stays_ready_while_a_matching_claim_is_parked(seed):
     world = BrokerRig(seed)
     random = SeededRandom(seed)
     queues, types = ("a", "b", "c"), [f"t{number}" for number in range(12)]
@@ -869,7 +870,7 @@ def test_no_task_is_ready_while_a_claim_sleeps_that_could_take_it(seed):
 # ---- more than a worker can begin --------------------------------------------------------------------
 
 
-def test_a_worker_has_more_than_it_can_begin_where_nobody_else_could(world):
+def test_worker_prefetches_when_no_other_can_start_the_tasks(world):
     peer, submitter = world.connect(), world.connect()
     rid = peer.ask(m.ClaimTask, peer.register(1), 1, [], 10, 20_000, 2)
     world.settle()
@@ -877,7 +878,7 @@ def test_a_worker_has_more_than_it_can_begin_where_nobody_else_could(world):
     assert len(peer.reply(rid).grants) == 5
 
 
-def test_beside_another_waiter_it_has_what_it_can_begin(world):
+def test_worker_gets_only_its_free_slots_if_another_is_waiting(world):
     peer, other, submitter = world.connect(), world.connect(), world.connect()
     first = peer.ask(m.ClaimTask, peer.register(1), 1, [], 10, 20_000, 2)
     second = other.ask(m.ClaimTask, other.register(2), 1, [], 10, 20_000, 2)
@@ -887,7 +888,7 @@ def test_beside_another_waiter_it_has_what_it_can_begin(world):
     assert len(other.reply(second).grants) == 3
 
 
-def test_a_claim_without_a_slot_is_never_parked(world):
+def test_claim_without_a_free_slot_is_never_parked(world):
     peer = world.connect()
     session = peer.register(1)
     rid = peer.ask(m.ClaimTask, session, 1, [], 10, 20_000, 0)
@@ -900,8 +901,8 @@ def test_a_claim_without_a_slot_is_never_parked(world):
     assert world.node.last_index == index + 2
 
 
-def test_an_upgraded_cluster_grants_free_slots_alone_until_something_new_is_used(world, monkeypatch):
-    """Whoever goes back to the version before must find a log that it can read."""
+def test_upgraded_cluster_does_not_prefetch_until_its_format_is_raised(world, monkeypatch):
+    """After a downgrade, the older version must be able to read the log."""
     monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)
     world = BrokerRig()
     peer = world.connect()

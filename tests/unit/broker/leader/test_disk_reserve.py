@@ -1,3 +1,5 @@
+"""Tests for the preallocated disk reserve."""
+
 from __future__ import annotations
 
 import errno
@@ -26,7 +28,7 @@ def taken(disk: RealDisk) -> int:
     return os.stat(disk.real_path(LOCK_NAME)).st_blocks * 512
 
 
-def test_room_is_held_back_until_the_disk_is_full(disk: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reserve_is_held_until_the_disk_is_full(disk: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     free = 2 * MARK + TIGHT_BYTES
     monkeypatch.setattr(disk, "free_bytes", lambda: free)
     clock = VirtualClock()
@@ -53,12 +55,12 @@ def test_room_is_held_back_until_the_disk_is_full(disk: RealDisk, monkeypatch: p
     assert taken(disk) == 0, "what an earlier process held back is given up at the start"
 
 
-def test_without_a_watermark_nothing_is_held_back(disk: RealDisk) -> None:
+def test_no_reserve_without_a_watermark(disk: RealDisk) -> None:
     DiskWatch(disk, VirtualClock(), 0, Use()).set_reserve(DiskReserve(disk))
     assert taken(disk) == 0
 
 
-def test_a_file_system_that_cannot_hold_room_is_asked_once(disk: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_preallocation_is_tried_once(disk: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     asked = []
 
     def refuse(*_args: object) -> None:

@@ -1,3 +1,5 @@
+"""Tests for the free space watermark and the reserve."""
+
 from __future__ import annotations
 
 import pytest
@@ -28,7 +30,7 @@ def look(watch, clock, disk, free):
     return watch.is_low
 
 
-def test_the_watermark_and_its_way_back():
+def test_watermark_has_hysteresis():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use())
     assert not watch.is_low
@@ -40,13 +42,13 @@ def test_the_watermark_and_its_way_back():
     assert not look(watch, clock, disk, 1_000)
 
 
-def test_a_node_that_starts_full_knows_it_at_once():
+def test_full_disk_is_detected_at_startup():
     disk = SimDisk()
     disk.fill_after(10)
     assert DiskWatch(disk, VirtualClock(), 1_000, Use()).is_low
 
 
-def test_it_looks_once_a_second():
+def test_disk_is_measured_once_per_second():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use())
     disk.fill_after(0)
@@ -58,7 +60,7 @@ def test_it_looks_once_a_second():
     assert watch.is_low
 
 
-def test_it_is_told_at_once_that_there_is_room_again():
+def test_freed_space_is_detected_immediately():
     disk = SimDisk()
     disk.fill_after(0)
     watch = DiskWatch(disk, VirtualClock(), 1_000, Use())
@@ -67,13 +69,13 @@ def test_it_is_told_at_once_that_there_is_room_again():
     assert not watch.is_low
 
 
-def test_zero_is_no_watermark():
+def test_zero_disables_the_watermark():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 0, Use())
     assert not look(watch, clock, disk, 0)
 
 
-def test_what_the_store_does_not_use_counts_as_free():
+def test_unused_store_space_counts_as_free():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use(reusable=300))
     assert not look(watch, clock, disk, 700)
@@ -82,15 +84,15 @@ def test_what_the_store_does_not_use_counts_as_free():
     assert not look(watch, clock, disk, 750)
 
 
-def test_the_log_that_can_be_cut_counts_as_free_and_what_is_on_its_way_does_not():
+def test_compactable_log_counts_as_free_and_pending_writes_do_not():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use(log=300, coming=40, dirty=20))
     assert not look(watch, clock, disk, 800)
     assert look(watch, clock, disk, 799)
 
 
-def test_the_log_keeps_as_much_as_is_free_above_the_mark():
-    """A member that lacks what was cut needs a copy of the state, and there may be no room for one."""
+def test_log_retention_is_limited_to_the_space_above_the_watermark():
+    """A follower that misses entries needs a snapshot, for which there may be no space."""
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use(log=300))
     for free, kept in ((1_000 + TIGHT_BYTES, None), (999 + TIGHT_BYTES, TIGHT_BYTES - 1), (1_001, 1), (999, 0), (1, 0)):
@@ -98,7 +100,7 @@ def test_the_log_keeps_as_much_as_is_free_above_the_mark():
         assert watch.log_bytes_max == kept
 
 
-def test_the_log_needs_real_disk():
+def test_log_needs_real_disk_space():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use(reusable=1 << 30))
     assert not look(watch, clock, disk, 250)
@@ -106,7 +108,7 @@ def test_the_log_needs_real_disk():
     assert not look(watch, clock, disk, 250)
 
 
-def test_what_the_store_writes_goes_where_it_has_room():
+def test_store_writes_reuse_its_free_pages():
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use(reusable=1_500, dirty=400))
     assert not look(watch, clock, disk, 300)
@@ -114,8 +116,8 @@ def test_what_the_store_writes_goes_where_it_has_room():
     assert look(watch, clock, disk, 549)
 
 
-def test_a_burst_does_not_pass_the_mark_unseen():
-    """Nobody waits for the next second."""
+def test_burst_cannot_cross_the_watermark_unnoticed():
+    """The disk is measured again before the next regular check."""
     clock, disk = VirtualClock(), SimDisk()
     disk.fill_after(TIGHT_BYTES + 1_000)
     watch = DiskWatch(disk, clock, 1_000, Use())
@@ -144,7 +146,7 @@ REPORT, SUBMIT, PURGE = Report(b"", [], 0), Submit([], False), Purge(b"", [])
 MARK = 64 * MIB
 
 
-def test_reports_never_get_at_the_reserve():
+def test_results_never_use_the_reserve():
     disk = SimDisk()
     disk.fill_after(MARK - 1)
     watch = DiskWatch(disk, VirtualClock(), MARK, Use())
@@ -164,8 +166,8 @@ def test_reports_never_get_at_the_reserve():
     assert takes(watch, REPORT, 10 * MIB)
 
 
-def test_nothing_is_taken_that_the_disk_itself_has_no_room_for():
-    """The store may be as empty as it likes: first it stands in the log."""
+def test_command_is_rejected_if_the_disk_cannot_hold_it():
+    """Unused space in the store does not help, because the command is written to the log first."""
     disk = SimDisk()
     disk.fill_after(20 * MIB)
     watch = DiskWatch(disk, VirtualClock(), MARK, Use(reusable=1 << 40))
@@ -178,7 +180,7 @@ def test_nothing_is_taken_that_the_disk_itself_has_no_room_for():
 @pytest.mark.parametrize(
     ("low", "away", "takes_it"), [("", "", True), ("b", "", True), ("bc", "", False), ("b", "c", False)]
 )
-def test_a_report_must_have_room_at_a_majority(low, away, takes_it):
+def test_result_needs_space_on_a_quorum(low, away, takes_it):
     watch = DiskWatch(SimDisk(), VirtualClock(), MARK, Use())
     for peer in low:
         watch.on_peer_report(peer, True, 33 * MIB)
@@ -193,7 +195,7 @@ def test_a_report_must_have_room_at_a_majority(low, away, takes_it):
         ("b", "b", False),
     ],
 )  # fmt: skip
-def test_too_few_followers_with_room(low, away, refuses):
+def test_too_few_followers_with_space_is_detected(low, away, refuses):
     watch = DiskWatch(SimDisk(), VirtualClock(), 1_000, Use())
     for peer in "bc":
         watch.on_peer_report(peer, True)
@@ -201,7 +203,7 @@ def test_too_few_followers_with_room(low, away, refuses):
     assert watch.are_followers_low("bc", set("bc") - set(away)) == refuses
 
 
-def test_a_leader_of_five_may_have_two_without_room():
+def test_five_nodes_tolerate_two_full_disks():
     watch = DiskWatch(SimDisk(), VirtualClock(), 1_000, Use())
     for peer in "bc":
         watch.on_peer_report(peer, True)
@@ -216,7 +218,7 @@ def test_a_leader_of_five_may_have_two_without_room():
 # ---- on a whole broker --------------------------------------------------------------------------------
 
 
-def test_below_the_mark_submissions_are_refused_and_work_goes_on():
+def test_low_disk_rejects_submissions_but_not_worker_requests():
     world = BrokerRig(settings=with_limits(disk_free_min_bytes=1_000_000))
     peer = world.connect()
     session = peer.register()
@@ -242,8 +244,8 @@ def test_below_the_mark_submissions_are_refused_and_work_goes_on():
 # ---- on a leader and its followers --------------------------------------------------------------------
 
 
-def test_a_leader_refuses_when_too_few_followers_have_room():
-    """Two full disks of three: the next entries would stop both nodes."""
+def test_leader_rejects_submissions_if_too_few_followers_have_space():
+    """With two of three disks full, further entries would stop both nodes."""
     brokers = Brokers(1)
     for name in brokers.members:
         brokers.start(name)

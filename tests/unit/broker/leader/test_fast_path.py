@@ -1,3 +1,5 @@
+"""Tests for the fast path of a single client."""
+
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -13,7 +15,7 @@ from tq.protocol.frames import encode_frame
 
 
 class Desk:
-    """Each PING wants an entry; what happened stands in ``did``."""
+    """A fake broker for which every PING needs an entry. It records what happens in ``did``."""
 
     def __init__(self) -> None:
         self.did: list[str] = []
@@ -45,21 +47,21 @@ def desk() -> Desk:
     return Desk()
 
 
-def test_who_calls_alone_has_a_turn_at_once(desk):
+def test_single_client_gets_an_immediate_turn(desk):
     client = desk.connect()
     assert desk.read(client, 1) == ["asked", "answered", "wake"]
     assert desk.read(client, 2) == ["asked", "answered", "turn"]
     assert desk.read(client, 3, 4) == ["asked", "asked", "answered", "turn"]
 
 
-def test_who_calls_among_others_shares_the_next_turn(desk):
+def test_concurrent_clients_share_the_next_turn(desk):
     first, second = desk.connect(), desk.connect()
     for rid in range(1, 4):
         assert desk.read(first, rid) == ["asked", "answered", "wake"]
         assert desk.read(second, rid) == ["asked", "answered", "wake"]
 
 
-def test_who_wants_no_entry_has_no_turn_and_does_not_count(desk):
+def test_request_without_an_entry_is_ignored(desk):
     first, second = desk.connect(), desk.connect()
     desk.read(first, 1)
     desk.on_request = lambda: None
@@ -68,18 +70,18 @@ def test_who_wants_no_entry_has_no_turn_and_does_not_count(desk):
     assert desk.read(first, 2)[-1] == "turn"
 
 
-def test_outside_of_a_read_the_shell_is_woken(desk):
+def test_proposal_outside_a_read_wakes_the_driver(desk):
     desk.calls.request_turn()
     assert desk.did == ["wake"]
 
 
-def test_without_a_shell_that_lets_turns_run_now_it_is_woken(desk):
+def test_driver_without_run_now_is_woken(desk):
     desk.node.run_now = None
     client = desk.connect()
     assert [desk.read(client, rid)[-1] for rid in (1, 2)] == ["wake", "wake"]
 
 
-def test_after_a_failure_no_turn_runs_on_top_of_it(desk):
+def test_no_turn_runs_after_a_failure(desk):
     client = desk.connect()
     desk.read(client, 1)
 

@@ -1,4 +1,4 @@
-"""Cancels reach who holds the task, and grants that reach nobody go back."""
+"""Tests that cancellations reach the task's worker, and that undelivered grants are released."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def test_cancel_is_pushed_and_repeated(world):
     assert peer.state(task_id(1)) == "cancelled"
 
 
-def test_cancel_goes_to_where_the_session_claims_now(world):
+def test_cancel_goes_to_the_latest_claim_connection(world):
     old, new = world.connect(), world.connect()
     session = old.register()
     peer = connect_with_task(world)
@@ -40,7 +40,7 @@ def test_cancel_goes_to_where_the_session_claims_now(world):
     assert old.pushes == []
 
 
-def test_a_connection_keeps_nothing_of_sessions_that_ended(world):
+def test_connection_forgets_ended_sessions(world):
     peer = connect_with_task(world)
     before = len(peer.connection.on_close)
     for number in range(1, 20):
@@ -65,7 +65,7 @@ def test_cancel_survives_a_restart(world):
     assert 0 < grace_ms <= 10_000
 
 
-def test_what_cannot_go_back_waits_for_its_lease(world, monkeypatch):
+def test_unreleasable_grant_waits_for_its_lease(world, monkeypatch):
     peer = connect_with_task(world)
     session = peer.register()
     (grant,) = peer.claim(session, 1)

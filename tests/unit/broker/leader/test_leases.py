@@ -1,3 +1,5 @@
+"""Tests for the leader's table of sessions and leases."""
+
 from __future__ import annotations
 
 import pytest
@@ -20,7 +22,7 @@ class Rig:
         self.leases.open_session(B, "b", ["work"], ["default"])
 
     def advance_ms(self, by_ms: int) -> None:
-        """Looked at all the time, as a running broker does."""
+        """Advance the time in small steps, reading lease time as a running broker does."""
         while by_ms > 0:
             step = min(by_ms, 50)
             self.clock.advance_ms(step)
@@ -28,13 +30,13 @@ class Rig:
             by_ms -= step
 
     def due(self, limit: int = 100) -> list[int]:
-        """Which leases are due; their end is proposed."""
+        """Return the expired leases, and mark their expiry as proposed."""
         due = self.leases.expired_leases(limit)
         self.leases.mark_ending(due)
         return [fence for _id, fence in due]
 
     def silent(self, limit: int = 10) -> list[bytes]:
-        """The same of sessions."""
+        """Return the expired sessions, and mark their expiry as proposed."""
         due = self.leases.expired_sessions(limit)
         self.leases.mark_ending(sessions=due)
         return due
@@ -45,7 +47,7 @@ def rig() -> Rig:
     return Rig()
 
 
-def test_a_lease_runs_out_after_its_time(rig):
+def test_lease_expires_after_its_duration(rig):
     rig.leases.add_leases(A, 11, [T1])
     rig.advance_ms(LEASE_MS - 1)
     assert rig.due() == []
@@ -53,7 +55,7 @@ def test_a_lease_runs_out_after_its_time(rig):
     assert rig.leases.expired_leases(100) == [[T1, 11]]
 
 
-def test_a_heartbeat_renews_what_it_names(rig):
+def test_heartbeat_renews_the_listed_leases(rig):
     rig.leases.add_leases(A, 11, [T1])
     rig.leases.add_leases(A, 12, [T2])
     rig.advance_ms(2_000)
@@ -74,7 +76,7 @@ def test_claims_and_results_renew_no_lease(rig):
     assert rig.due() == [11]
 
 
-def test_a_heartbeat_is_told_what_it_no_longer_holds(rig):
+def test_heartbeat_reports_lost_leases(rig):
     rig.leases.add_leases(A, 11, [T1])
     rig.leases.add_leases(B, 12, [T2])
     rig.leases.remove_leases([(T1, 11)])
@@ -83,12 +85,12 @@ def test_a_heartbeat_is_told_what_it_no_longer_holds(rig):
     assert lost == [[T1, 11], [T2, 12], [T3, 99], [T1, 12]]
 
 
-def test_a_fence_belongs_to_its_task(rig):
+def test_fence_must_match_its_task(rig):
     rig.leases.add_leases(A, 11, [T1])
     assert rig.leases.heartbeat(A, [[T2, 11]])[1] == [[T2, 11]]
 
 
-def test_the_lease_of_another_is_not_renewed(rig):
+def test_lease_of_another_session_is_not_renewed(rig):
     rig.leases.add_leases(A, 11, [T1])
     rig.advance_ms(2_900)
     rig.leases.heartbeat(B, [[T1, 11]])
@@ -96,7 +98,7 @@ def test_the_lease_of_another_is_not_renewed(rig):
     assert rig.due() == [11]
 
 
-def test_a_cancel_is_repeated_until_the_lease_is_over(rig):
+def test_cancel_is_repeated_until_the_lease_ends(rig):
     rig.leases.add_leases(A, 11, [T1])
     rig.leases.add_leases(A, 12, [T2])
     rig.leases.mark_cancelled(12, 500)
@@ -104,10 +106,10 @@ def test_a_cancel_is_repeated_until_the_lease_is_over(rig):
     assert rig.leases.heartbeat(A, [])[0] == [[T2, 12, 500]], "it may not have heard it"
     rig.leases.remove_leases([(T2, 12)])
     assert rig.leases.heartbeat(A, [[T1, 11]])[0] == []
-    rig.leases.mark_cancelled(12, 500)  # a late one: nothing
+    rig.leases.mark_cancelled(12, 500)  # A late one has no effect.
 
 
-def test_an_end_that_was_proposed_is_named_again_only_after_a_while(rig):
+def test_proposed_expiry_is_repeated_only_after_a_delay(rig):
     rig.leases.add_leases(A, 11, [T1])
     rig.advance_ms(LEASE_MS)
     assert rig.due() == [11]
@@ -120,7 +122,7 @@ def test_an_end_that_was_proposed_is_named_again_only_after_a_while(rig):
     assert rig.due() == []
 
 
-def test_due_leases_come_in_slices(rig):
+def test_expired_leases_are_returned_in_slices(rig):
     rig.leases.add_leases(A, 0, [T1] * 10)
     rig.advance_ms(LEASE_MS)
     assert rig.due(4) == [0, 1, 2, 3]
@@ -128,7 +130,7 @@ def test_due_leases_come_in_slices(rig):
     assert rig.due(4) == [8, 9]
 
 
-def test_a_session_ends_without_a_sign_of_life(rig):
+def test_session_expires_without_activity(rig):
     rig.advance_ms(2_000)
     rig.leases.heartbeat(A, [])
     assert rig.leases.touch(B)
@@ -138,7 +140,7 @@ def test_a_session_ends_without_a_sign_of_life(rig):
     assert rig.silent() == [A, B]
 
 
-def test_as_many_sessions_are_named_as_hold_so_much(rig):
+def test_expired_sessions_are_limited_by_their_weight(rig):
     more = [bytes([number]) * 16 for number in range(4)]
     for session in more:
         rig.leases.open_session(session, "c", [], [])
@@ -150,8 +152,8 @@ def test_as_many_sessions_are_named_as_hold_so_much(rig):
     assert [rig.silent(5) for _ in range(4)] == [[A], [B, more[0], more[1]], more[2:], []]
 
 
-def test_what_was_proposed_to_end_is_lost(rig):
-    """The entry takes it all the same: who goes on would do what another one does, too."""
+def test_lease_is_lost_once_its_expiry_is_proposed(rig):
+    """The entry ends it regardless, so a worker that continued would duplicate another's work."""
     rig.leases.add_leases(A, 11, [T1])
     rig.advance_ms(LEASE_MS)
     assert rig.leases.expired_leases(100) == [[T1, 11]]
@@ -163,7 +165,7 @@ def test_what_was_proposed_to_end_is_lost(rig):
     assert not rig.leases.touch(A)
 
 
-def test_the_count_of_leases_goes_down_as_it_went_up(rig):
+def test_lease_counts_follow_grants_and_releases(rig):
     rig.leases.add_leases(A, 11, [T1, T2])
     rig.leases.add_leases(B, 13, [T3])
     assert rig.leases.lease_counts() == {A: 2, B: 1}
@@ -172,20 +174,20 @@ def test_the_count_of_leases_goes_down_as_it_went_up(rig):
     assert dict(rig.leases.lease_counts()) == {A: 1}
 
 
-def test_an_unknown_session_cannot_be_touched(rig):
+def test_unknown_session_cannot_be_touched(rig):
     rig.leases.close_session(A)
     assert not rig.leases.touch(A)
     assert rig.leases.heartbeat(A, [[T1, 11]]) == ([], [[T1, 11]])
 
 
-def test_opened_again_it_lives_on(rig):
+def test_reopening_extends_a_session(rig):
     rig.advance_ms(2_000)
     rig.leases.open_session(A, "a", ["work"], ["default"])
     rig.advance_ms(2_000)
     assert rig.silent() == [B]
 
 
-def test_who_has_worked_for_long_does_not_look_young_to_a_new_leader(rig):
+def test_new_leader_derives_session_age_from_uptime(rig):
     life, now_ms = rig.leases.sessions[A], rig.clock.wall_ms()
     for uptime_ms in (60_000, 59_000, "long", -1, True):
         life.stats = {"uptime_ms": uptime_ms}
@@ -193,7 +195,7 @@ def test_who_has_worked_for_long_does_not_look_young_to_a_new_leader(rig):
         assert life.opened_wall_ms == now_ms - 60_000
 
 
-def test_a_stopped_broker_does_not_find_all_leases_expired(rig):
+def test_paused_broker_does_not_expire_all_leases(rig):
     rig.leases.add_leases(A, 11, [T1])
     rig.advance_ms(500)
     rig.clock.advance_ms(3_600_000)
@@ -205,7 +207,7 @@ def test_a_stopped_broker_does_not_find_all_leases_expired(rig):
     assert rig.due() == [11]
 
 
-def test_what_a_handler_said_goes_with_its_lease(rig):
+def test_progress_is_removed_with_its_lease(rig):
     rig.leases.open_session(b"s" * 16, "w", ["t"], ["q"])
     rig.leases.add_leases(b"s" * 16, 7, [b"t" * 16])
     rig.leases.record_progress(b"s" * 16, [[b"t" * 16, 7, 1, 2, "note"], [b"u" * 16, 8, 1, 2, None]])
@@ -216,7 +218,7 @@ def test_what_a_handler_said_goes_with_its_lease(rig):
     assert rig.leases.progress_of(7) is None
 
 
-def test_a_new_leader_begins_with_nothing(rig):
+def test_new_leader_starts_empty(rig):
     rig.leases.add_leases(A, 11, [T1])
     rig.leases.clear()
     rig.advance_ms(10_000)
@@ -226,9 +228,8 @@ def test_a_new_leader_begins_with_nothing(rig):
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_against_a_plain_table(seed):
-    """The ordered dict is the queue: after any mix of grants, renewals and
-    releases, what is due is what a table says."""
+def test_expiry_matches_a_reference_model(seed):
+    """After any mix of grants, renewals and releases, the ordered dictionary must agree with a plain table."""
     random = SeededRandom(seed)
     rig = Rig()
     table: dict[int, int] = {}

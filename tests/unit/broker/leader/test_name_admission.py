@@ -1,4 +1,4 @@
-"""New names where there is no room for them: they wait for those that nothing has any more."""
+"""Tests that commands with new names wait at the name limit until unused names are reclaimed."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ MOST = 10
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> BrokerRig:
-    """With MOST queues, each with a task."""
+    """Return a broker with ``MOST`` queues, each of which has a task."""
     monkeypatch.setattr(limits, "NAMES_MAX", MOST)
     world = BrokerRig()
     world.connect().submit(*[task(n, queue=f"queue-{n}") for n in range(MOST)])
-    world.advance_ms(60_000)  # a search has found that all are in use, and rests
+    world.advance_ms(60_000)  # A sweep has found all names in use, and the service is pausing.
     return world
 
 
@@ -30,7 +30,7 @@ def end(peer: Peer, *numbers: int) -> None:
     peer.call(m.PurgeTasks, b"operation%07d" % numbers[0], ids)
 
 
-def test_names_that_nothing_has_are_given_back_first(world):
+def test_unused_names_are_reclaimed_first(world):
     peer = world.connect()
     end(peer, *range(4))
     rids = [peer.ask(m.SubmitTask, [task(100 + n, queue=f"new-{n}")]) for n in range(4)]
@@ -39,7 +39,7 @@ def test_names_that_nothing_has_are_given_back_first(world):
     assert peer.call(m.SubmitTask, [task(200, queue="new-1")]).items == [0], "it is known"
 
 
-def test_settings_of_a_new_queue_wait_too(world):
+def test_settings_of_a_new_queue_also_wait(world):
     peer = world.connect()
     end(peer, 0)
     rid = peer.ask(m.SetQueue, bytes(16), "new", {"concurrency": 5}, "ann")
@@ -47,7 +47,7 @@ def test_settings_of_a_new_queue_wait_too(world):
     assert peer.reply(rid).settings["concurrency"] == 5
 
 
-def test_it_is_refused_only_when_a_search_has_found_none(world):
+def test_command_is_rejected_only_after_a_fruitless_sweep(world):
     peer = world.connect()
     rid = peer.ask(m.SubmitTask, [task(100, queue="new"), task(101, queue="queue-1")])
     world.settle()
@@ -60,14 +60,14 @@ def test_it_is_refused_only_when_a_search_has_found_none(world):
     assert f"{MOST} queue names" in error.message
 
 
-def test_others_do_not_wait_for_it(world):
+def test_other_commands_do_not_wait(world):
     peer, other = world.connect(), world.connect()
     rid = peer.ask(m.SubmitTask, [task(100, queue="new")])
     assert other.submit(task(101, queue="queue-1")).items == [0]
     assert rid not in peer.answers
 
 
-def test_too_many_that_wait_are_sent_back(world, monkeypatch):
+def test_too_many_waiting_commands_get_backpressure(world, monkeypatch):
     monkeypatch.setattr(name_admission, "WAITING_MAX", 1)
     peer = world.connect()
     first = peer.ask(m.SubmitTask, [task(100, queue="new")])
@@ -77,7 +77,7 @@ def test_too_many_that_wait_are_sent_back(world, monkeypatch):
     assert first in peer.answers
 
 
-def test_who_waits_when_another_node_leads_is_told(world):
+def test_waiting_command_fails_on_leader_change(world):
     peer = world.connect()
     rid = peer.ask(m.SubmitTask, [task(100, queue="new")])
     world.settle()
@@ -85,7 +85,7 @@ def test_who_waits_when_another_node_leads_is_told(world):
     assert peer.has_reply(rid)
 
 
-def test_who_has_waited_for_too_long_asks_again(world, monkeypatch):
+def test_waiting_command_times_out_as_retryable(world, monkeypatch):
     peer = world.connect()
     monkeypatch.setattr(world.broker.leadership.name_admission, "on_sweep_finished", lambda **_more: None)
     rid = peer.ask(m.SubmitTask, [task(100, queue="new")])

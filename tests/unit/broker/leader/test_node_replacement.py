@@ -1,4 +1,4 @@
-"""The leader's part, played by a simulated group: who is asked is its leader."""
+"""Tests for replacing a member's data directory, on the leader of a simulated Raft group."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ class Asked:
         self.replacing.replace(name, incarnation, self.answers.append)
 
 
-def test_it_is_answered_when_the_admission_is_committed_and_again_the_same() -> None:
+def test_response_waits_for_the_commit_and_is_idempotent() -> None:
     asked = Asked()
     lost, other = asked.others
     asked.lose(lost)
     asked.ask(lost, None)
     assert asked.answers.pop() == {}
     asked.ask(lost)
-    asked.ask(lost)  # another connection, after a time-out
+    asked.ask(lost)  # From another connection, after a timeout.
     assert asked.answers == []
     asked.group._ends.clear()
     node = asked.group.node(asked.leader)
@@ -66,7 +66,7 @@ def test_it_is_answered_when_the_admission_is_committed_and_again_the_same() -> 
     assert len(asked.answers) == 3
 
 
-def test_those_who_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_requests_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_replacement, "WAITING_MAX", 1)
     asked = Asked()
     asked.lose(asked.others[0])
@@ -77,7 +77,7 @@ def test_those_who_wait_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("incarnation", [None, NEW])
-def test_what_would_do_harm_is_refused_and_told_why(incarnation: bytes | None) -> None:
+def test_unsafe_replacement_is_rejected_with_a_reason(incarnation: bytes | None) -> None:
     asked = Asked()
     lost, other = asked.others
     last_index = asked.group.node(asked.leader).last_index
@@ -99,12 +99,12 @@ def test_what_would_do_harm_is_refused_and_told_why(incarnation: bytes | None) -
 
 
 @pytest.mark.parametrize(("name", "incarnation"), [(1, NEW), (None, NEW), ("n2", b"short"), ("n2", "text")])
-def test_arguments_of_another_kind_are_refused(name: object, incarnation: object) -> None:
+def test_invalid_argument_types_are_rejected(name: object, incarnation: object) -> None:
     with pytest.raises(InvalidRequest):
         Asked().ask(name, incarnation)
 
 
-def test_another_change_that_is_under_way_comes_first() -> None:
+def test_change_in_progress_takes_precedence() -> None:
     asked = Asked(5)
     first, second, *_ = asked.others
     asked.lose(first)
@@ -114,7 +114,7 @@ def test_another_change_that_is_under_way_comes_first() -> None:
         asked.ask(second)
 
 
-def test_who_waits_for_a_leader_that_leads_no_more_is_told() -> None:
+def test_waiting_requests_fail_on_lost_leadership() -> None:
     asked = Asked()
     lost, _ = asked.others
     asked.lose(lost)

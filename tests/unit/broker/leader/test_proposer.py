@@ -1,3 +1,5 @@
+"""Tests for group commit."""
+
 from __future__ import annotations
 
 from typing import Any
@@ -12,7 +14,7 @@ from tq.statemachine.commands import FORMAT, Checkpoint, Op, SessionClose, Sessi
 
 
 class Log:
-    """Plays the node: takes entries, never commits by itself."""
+    """A fake Raft node that accepts entries and never commits them by itself."""
 
     def __init__(self) -> None:
         self.is_leader = True
@@ -36,7 +38,7 @@ class Time:
 
 
 class Gate:
-    """Lets in what needs no more than format 1. known: what all nodes know."""
+    """A format gate that allows format 1, and the formats that all nodes are set to support."""
 
     allowed_format = 1
     known = 1
@@ -68,7 +70,7 @@ def rig() -> Rig:
     return Rig()
 
 
-def test_what_waits_is_one_entry(rig):
+def test_queued_commands_form_one_entry(rig):
     for number in range(5):
         rig.give(number)
     rig.proposer.before_turn()
@@ -96,15 +98,15 @@ def test_one_entry_is_in_flight_at_a_time(rig):
     assert len(rig.log.commands(1)) == 2
 
 
-def test_nobody_is_answered_before_the_entry_is_applied(rig):
+def test_no_callback_runs_before_the_entry_is_applied(rig):
     rig.give(0)
     rig.proposer.before_turn()
-    rig.proposer.on_applied(3, 10, [])  # an entry before ours
+    rig.proposer.on_applied(3, 10, [])  # An earlier entry.
     assert rig.answers == []
     assert not rig.proposer.is_idle
 
 
-def test_answers_go_to_those_who_asked_in_order(rig):
+def test_results_go_to_their_callbacks_in_order(rig):
     for number in range(3):
         rig.give(number)
     rig.proposer.before_turn()
@@ -113,7 +115,7 @@ def test_answers_go_to_those_who_asked_in_order(rig):
     assert rig.proposer.is_idle
 
 
-def test_it_asks_for_a_turn_when_there_is_something_and_when_more_waits(rig):
+def test_turn_is_requested_whenever_commands_are_waiting(rig):
     rig.give(0)
     assert rig.wakes >= 1
     rig.proposer.before_turn()
@@ -123,7 +125,7 @@ def test_it_asks_for_a_turn_when_there_is_something_and_when_more_waits(rig):
     assert rig.wakes > before or rig.proposer.has_work
 
 
-def test_an_entry_is_closed_at_its_bound_of_tasks(rig):
+def test_entry_is_closed_at_its_task_limit(rig):
     for number in range(5):
         rig.give(number, operations=400)
     sizes = []
@@ -135,7 +137,7 @@ def test_an_entry_is_closed_at_its_bound_of_tasks(rig):
     assert limits.ENTRY_OPERATIONS_MAX == 1_000
 
 
-def test_an_entry_is_closed_at_its_bound_of_bytes(rig):
+def test_entry_is_closed_at_its_byte_limit(rig):
     half = limits.ENTRY_TARGET_BYTES // 2
     for number in range(3):
         rig.give(number, size=half)
@@ -143,7 +145,7 @@ def test_an_entry_is_closed_at_its_bound_of_bytes(rig):
     assert len(rig.log.commands(0)) == 2
 
 
-def test_a_command_above_the_bounds_goes_alone(rig):
+def test_command_above_the_limits_gets_its_own_entry(rig):
     rig.give(0)
     rig.give(1, operations=5_000, size=limits.ENTRY_TARGET_BYTES * 3)
     rig.give(2)
@@ -156,7 +158,7 @@ def test_a_command_above_the_bounds_goes_alone(rig):
     assert [number for number, _, _ in rig.answers] == [0, 1, 2]
 
 
-def test_another_leader_wrote_at_our_index(rig):
+def test_entry_overwritten_by_another_leader_fails(rig):
     rig.give(0)
     rig.give(1)
     rig.proposer.before_turn()
@@ -166,22 +168,22 @@ def test_another_leader_wrote_at_our_index(rig):
     assert "unknown" in str(rig.answers[0][1])
 
 
-def test_another_leaders_entry_beyond_our_index(rig):
-    """A snapshot may skip ours: whoever waits is told that the outcome is unknown."""
+def test_entry_skipped_by_a_later_index_fails(rig):
+    """A snapshot may skip the entry, so its outcome is unknown."""
     rig.give(0)
     rig.proposer.before_turn()
     rig.proposer.on_applied(5, 40, [])
     assert isinstance(rig.answers[0][1], BrokerUnavailable)
 
 
-def test_lost_leadership_answers_all_that_waits_once(rig):
+def test_lost_leadership_fails_every_command_once(rig):
     rig.give(0)
     rig.proposer.before_turn()
     rig.give(1)
     rig.proposer.on_leadership_lost("127.0.0.1:7389")
     (first, second) = rig.answers
-    assert isinstance(first[1], BrokerUnavailable)  # in the log: unknown
-    assert isinstance(second[1], NotLeader)  # never left: not done
+    assert isinstance(first[1], BrokerUnavailable)  # Already in the log, so its outcome is unknown.
+    assert isinstance(second[1], NotLeader)  # Never proposed, so it had no effect.
     assert second[1].leader == "127.0.0.1:7389"
     rig.proposer.on_leadership_lost(None)
     rig.proposer.on_applied(3, 11, ["late"])
@@ -190,14 +192,14 @@ def test_lost_leadership_answers_all_that_waits_once(rig):
     assert rig.proposer.statistics().queued_bytes == 0
 
 
-def test_a_follower_takes_nothing(rig):
+def test_follower_rejects_proposals(rig):
     rig.log.is_leader = False
     with pytest.raises(NotLeader):
         rig.give(0)
     assert rig.proposer.is_idle
 
 
-def test_what_waits_is_not_proposed_by_a_follower(rig):
+def test_follower_does_not_propose_queued_commands(rig):
     rig.give(0)
     rig.log.is_leader = False
     rig.proposer.before_turn()
@@ -206,7 +208,7 @@ def test_what_waits_is_not_proposed_by_a_follower(rig):
     assert isinstance(rig.answers[0][1], NotLeader)
 
 
-def test_the_queue_is_bounded_in_commands(rig):
+def test_queue_is_limited_in_commands(rig):
     for number in range(limits.PROPOSER_QUEUE_COMMANDS_MAX):
         rig.give(number)
     with pytest.raises(Backpressure) as refused:
@@ -218,7 +220,7 @@ def test_the_queue_is_bounded_in_commands(rig):
     rig.give(0)
 
 
-def test_the_queue_is_bounded_in_bytes(rig):
+def test_queue_is_limited_in_bytes(rig):
     most = limits.PROPOSER_QUEUE_BYTES_MAX
     rig.give(0, size=most // 2)
     rig.give(1, size=most // 2)
@@ -229,8 +231,7 @@ def test_the_queue_is_bounded_in_bytes(rig):
     assert rig.proposer.statistics().queued_bytes == most // 2
 
 
-def test_an_answer_may_ask_for_more(rig):
-    """What is called with an answer may propose again, at once."""
+def test_callback_can_propose_another_command(rig):
     rig.proposer.propose(SessionClose(b"a" * 16), 1, 10, lambda answer, index: rig.give(7))
     rig.proposer.before_turn()
     rig.proposer.on_applied(3, 11, ["ok"])
@@ -238,8 +239,8 @@ def test_an_answer_may_ask_for_more(rig):
     assert rig.log.commands(1)[0][1] == b"\x07" * 16
 
 
-def test_an_entry_never_exceeds_what_the_log_takes(rig):
-    """Sizes are said by the caller; should they be wrong, the entry is cut, and nobody is left without an answer."""
+def test_entry_never_exceeds_the_log_limit(rig):
+    """If callers underestimate sizes, the entry is split, and every command still gets a result."""
     big = "x" * (limits.ENTRY_BYTES_MAX // 3 + 1)
     answers: list[object] = []
     for _ in range(4):
@@ -253,7 +254,7 @@ def test_an_entry_never_exceeds_what_the_log_takes(rig):
     assert answers == ["ok"] * 4
 
 
-def test_a_command_that_fits_no_entry_is_refused(rig):
+def test_command_too_large_for_any_entry_is_rejected(rig):
     answers: list[object] = []
     huge = "x" * (limits.ENTRY_BYTES_MAX + 1)
     rig.proposer.propose(SessionOpen(b"s" * 16, huge, [], []), 1, 10, lambda answer, index: answers.append(answer))
@@ -268,12 +269,12 @@ def test_a_command_that_fits_no_entry_is_refused(rig):
     assert rig.answers == [(1, "ok", 11)]
 
 
-def test_while_leadership_is_handed_over_all_waits_for_how_that_ends(rig):
+def test_commands_wait_during_a_leadership_transfer(rig):
     rig.log.transfer_target = "n2"
     rig.give(1)
     rig.proposer.before_turn()
     assert (rig.log.entries, rig.answers) == ([], [])
-    rig.log.transfer_target = None  # it came to nothing
+    rig.log.transfer_target = None  # The transfer has failed.
     rig.proposer.before_turn()
     assert len(rig.log.entries) == 1
     rig.log.transfer_target = "n3"
@@ -287,11 +288,11 @@ def test_while_leadership_is_handed_over_all_waits_for_how_that_ends(rig):
 
 
 def give_newer(rig: Rig, number: int) -> None:
-    """A command of format 2."""
+    """Propose a command of format 2."""
     rig.proposer.propose(Checkpoint([]), 1, 10, lambda answer, index: rig.answers.append((number, answer, index)))
 
 
-def test_a_command_that_a_node_does_not_know_is_refused_alone(rig):
+def test_unsupported_command_is_rejected_individually(rig):
     rig.give(0)
     give_newer(rig, 1)
     rig.give(2)
@@ -299,12 +300,12 @@ def test_a_command_that_a_node_does_not_know_is_refused_alone(rig):
     [(number, refusal, index)] = rig.answers
     assert (number, index) == (1, 0)
     assert isinstance(refusal, Unsupported)
-    assert [command[0] for command in rig.log.commands(0)] == [Op.SESSION_CLOSE] * 2  # and the entry has format 1
+    assert [command[0] for command in rig.log.commands(0)] == [Op.SESSION_CLOSE] * 2  # The entry has format 1.
     rig.proposer.on_applied(3, 11, ["a", "c"])
     assert rig.answers[1:] == [(0, "a", 11), (2, "c", 11)]
 
 
-def test_nothing_is_proposed_if_all_are_refused(rig):
+def test_nothing_is_proposed_if_all_commands_are_rejected(rig):
     give_newer(rig, 0)
     assert rig.proposer.before_turn()
     assert rig.log.entries == []
@@ -312,15 +313,15 @@ def test_nothing_is_proposed_if_all_are_refused(rig):
     assert not rig.proposer.before_turn()
 
 
-def test_what_all_nodes_know_is_written(rig):
+def test_format_supported_by_all_nodes_is_written(rig):
     rig.gate.allowed_format = 2
     give_newer(rig, 0)
     assert not rig.proposer.before_turn()
     assert cbor.loads_entry(rig.log.entries[0])[0] == 2
 
 
-def test_better_rules_hold_as_soon_as_all_nodes_know_them(rig):
-    """What makes a workflow is refused by no node that knows workflows, and has their newest rules where it can."""
+def test_preferred_format_is_used_once_all_nodes_support_it(rig):
+    """A workflow command is accepted if all nodes support workflows, and uses the newest rules if it can."""
     for known, written in ((3, 3), (FORMAT, FORMAT)):
         rig.gate.known = known
         rig.proposer.propose(SubmitGroups([], []), 1, 10, lambda *answer: None)
@@ -328,6 +329,6 @@ def test_better_rules_hold_as_soon_as_all_nodes_know_them(rig):
         rig.proposer.before_turn()
         assert cbor.loads_entry(rig.log.entries[-1])[0] == written
         rig.proposer.on_applied(3, 10 + len(rig.log.entries), [None, None])
-    rig.give(0)  # has nothing to do with them
+    rig.give(0)  # This command is unrelated to workflows.
     rig.proposer.before_turn()
     assert cbor.loads_entry(rig.log.entries[-1])[0] == 1

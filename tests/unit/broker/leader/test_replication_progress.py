@@ -1,4 +1,4 @@
-"""How far a node's copy is, and how long it still needs, by what it lacks from second to second."""
+"""Tests for estimating a lagging follower's progress from the bytes that it lacks each second."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ MIB = 1 << 20
 
 @attrs.define
 class Leader:
-    """A log that grows, and what others lack of it. Entries are a MiB each."""
+    """A fake leader with a growing log of 1 MiB entries and lagging followers."""
 
     durable_index: int = 1
     lacks: dict[str, int | None] = attrs.field(factory=dict)
@@ -31,7 +31,7 @@ class Leader:
 
 
 def told(*lacks_mib: int | None, grows: int = 0) -> dict[str, Any]:
-    """Of n4 after as many looks. grows: by so many MiB a second."""
+    """Return the progress of n4 after these samples. The log grows by ``grows`` MiB per second."""
     clock, leader = VirtualClock(), Leader()
     copies = ReplicationProgress(leader, clock)  # type: ignore[arg-type]
     for mib in lacks_mib:
@@ -42,13 +42,13 @@ def told(*lacks_mib: int | None, grows: int = 0) -> dict[str, Any]:
     return copies.by_node()["n4"]
 
 
-def test_how_much_has_come_and_when_the_rest_will_have() -> None:
+def test_progress_reports_received_bytes_and_remaining_time() -> None:
     assert told(*range(1000, 900, -10)) == {
         "bytes": 90 * MIB, "of_bytes": 1000 * MIB, "bytes_per_s": 10 * MIB, "log_bytes_per_s": 0, "left_ms": 91_000, "is_slow": False,
     }  # fmt: skip
 
 
-def test_what_the_log_grows_by_must_come_too() -> None:
+def test_log_growth_extends_the_remaining_time() -> None:
     found = told(*range(1000, 900, -10), grows=5)
     assert (found["bytes_per_s"], found["log_bytes_per_s"], found["left_ms"]) == (15 * MIB, 5 * MIB, 91_000)
     assert found["of_bytes"] - found["bytes"] == 910 * MIB
@@ -58,18 +58,18 @@ def test_what_the_log_grows_by_must_come_too() -> None:
     assert told(*range(1000, 1310, 10), grows=15)["is_slow"]
 
 
-def test_nothing_is_said_of_speeds_too_early() -> None:
+def test_speeds_are_omitted_with_too_few_samples() -> None:
     assert told(None)["of_bytes"] is None
     assert told(None, None, 100, 90) == {
         "bytes": 10 * MIB, "of_bytes": 100 * MIB, "bytes_per_s": None, "log_bytes_per_s": None, "left_ms": None, "is_slow": False,
     }  # fmt: skip
 
 
-def test_it_begins_again_with_another_snapshot() -> None:
+def test_progress_restarts_with_a_new_snapshot() -> None:
     assert told(100, 50, 500, 490)["bytes"] == 10 * MIB
 
 
-def test_who_has_all_is_not_named() -> None:
+def test_caught_up_follower_is_omitted() -> None:
     clock, leader = VirtualClock(), Leader(lacks={"n4": 5})
     copies = ReplicationProgress(leader, clock)  # type: ignore[arg-type]
     copies.run_once()

@@ -1,3 +1,5 @@
+"""Tests for merging small submissions."""
+
 from __future__ import annotations
 
 from typing import Any
@@ -13,7 +15,7 @@ CLOSE = SessionClose(bytes(16))
 
 
 class Asked:
-    """Commands by name, and what each was answered."""
+    """Named commands, and the result that each received."""
 
     def __init__(self) -> None:
         self.commands: list[tuple[Any, Any]] = []
@@ -32,7 +34,7 @@ def asked() -> Asked:
     return Asked()
 
 
-def test_neighbours_become_one_and_each_gets_its_own_answers(asked):
+def test_adjacent_submissions_merge_and_get_their_own_results(asked):
     asked.submit("a", 1)
     asked.submit("b", 3)
     asked.submit("c", 1)
@@ -42,7 +44,7 @@ def test_neighbours_become_one_and_each_gets_its_own_answers(asked):
     assert asked.answers == {"a": [([1], 7)], "b": [([2, 3, 4], 7)], "c": [([5], 7)]}
 
 
-def test_the_order_of_commands_stays(asked):
+def test_command_order_is_preserved(asked):
     asked.submit("a", 1)
     asked.ask("close", CLOSE)
     asked.submit("b", 1)
@@ -54,7 +56,7 @@ def test_the_order_of_commands_stays(asked):
     ]
 
 
-def test_an_error_is_everybodys(asked):
+def test_error_goes_to_every_submission(asked):
     asked.submit("a", 1)
     asked.submit("b", 2)
     error = BrokerUnavailable("lost")
@@ -62,7 +64,7 @@ def test_an_error_is_everybodys(asked):
     assert asked.answers == {"a": [(error, 0)], "b": [(error, 0)]}
 
 
-def test_atomic_and_large_ones_stay_alone(asked):
+def test_atomic_and_large_submissions_are_not_merged(asked):
     asked.submit("a", 2)
     asked.submit("atomic", 2, atomic=True)
     asked.submit("large", SMALL_TASKS_MAX + 1)
@@ -74,7 +76,7 @@ def test_atomic_and_large_ones_stay_alone(asked):
     assert asked.answers["atomic"] == [([0, 0], 3)]
 
 
-def test_what_is_joined_is_a_submission_that_the_machine_takes(asked):
+def test_merged_submission_respects_the_batch_limit(asked):
     clients = limits.BATCH_TASKS_MAX // SMALL_TASKS_MAX + 2
     for number in range(clients):
         asked.submit(str(number), SMALL_TASKS_MAX)
@@ -89,14 +91,14 @@ def test_what_is_joined_is_a_submission_that_the_machine_takes(asked):
         assert answer == [f"{number}{item}".encode() for item in range(SMALL_TASKS_MAX)]
 
 
-def test_the_callers_lists_are_left_alone(asked):
+def test_original_lists_are_not_modified(asked):
     asked.submit("a", 1)
     asked.submit("b", 1)
     merge_submissions(asked.commands)
     assert [command.specs for command, _ in asked.commands] == [[b"a0"], [b"b0"]]
 
 
-def test_an_answer_of_another_length_stops_the_node(asked):
+def test_wrong_result_count_stops_the_node(asked):
     asked.submit("a", 1)
     asked.submit("b", 1)
     with pytest.raises(AssertionError, match="one result for each"):

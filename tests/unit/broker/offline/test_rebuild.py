@@ -1,3 +1,5 @@
+"""Tests for preparing a data directory for a rebuild."""
+
 from __future__ import annotations
 
 import pytest
@@ -12,7 +14,7 @@ IDS = ["n1", "n2", "n3"]
 
 
 def used() -> SimDisk:
-    """The directory of a member."""
+    """Return the data directory of a cluster member."""
     disk = SimDisk()
     Identity(disk, SeededRandom(1), node_id="n2", peers=IDS, has_journal=False)
     disk.make_directory("raft")
@@ -33,7 +35,7 @@ def finish(disk: SimDisk, incarnation: bytes) -> None:
     rebuild.finish(disk, b"c" * 16, members, 9)
 
 
-def test_what_was_there_is_put_aside_and_the_directory_joins_when_it_is_admitted() -> None:
+def test_old_files_are_moved_and_the_directory_joins_when_admitted() -> None:
     disk = used()
     before = start(disk).build_ident().incarnation
     incarnation, aside = rebuild.begin(disk, SeededRandom(3), "n2")
@@ -50,14 +52,14 @@ def test_what_was_there_is_put_aside_and_the_directory_joins_when_it_is_admitted
     assert (identity.build_ident().incarnation, identity.cluster_id) == (incarnation, b"c" * 16)
 
 
-def test_an_empty_disk_has_nothing_to_put_aside() -> None:
+def test_empty_directory_has_nothing_to_move() -> None:
     disk = SimDisk()
     incarnation, aside = rebuild.begin(disk, SeededRandom(3), "n2")
     assert aside is None
     assert rebuild.begin(disk, SeededRandom(4), "n2") == (incarnation, None)
 
 
-def test_it_may_be_lost_again_and_each_time_has_a_place_of_its_own() -> None:
+def test_each_rebuild_uses_its_own_subdirectory() -> None:
     disk = used()
     first, _ = rebuild.begin(disk, SeededRandom(3), "n2")
     finish(disk, first)
@@ -68,7 +70,7 @@ def test_it_may_be_lost_again_and_each_time_has_a_place_of_its_own() -> None:
     assert disk.list() == [FILE_NAME, "lost-1", "lost-2"]
 
 
-def test_another_nodes_directory_and_one_that_was_not_admitted_are_refused() -> None:
+def test_foreign_and_unadmitted_directories_are_rejected() -> None:
     disk = used()
     with pytest.raises(ConfigError, match='belongs to "n2"'):
         rebuild.is_rebuilt(disk, "n3")
@@ -76,8 +78,8 @@ def test_another_nodes_directory_and_one_that_was_not_admitted_are_refused() -> 
         finish(disk, b"x" * 16)
 
 
-def test_the_power_may_go_at_any_step() -> None:
-    """A broker then starts on what was there, or not at all; and the same call makes it good."""
+def test_power_loss_at_any_step_is_recoverable() -> None:
+    """A broker then starts on the old data or not at all, and repeating the call completes the rebuild."""
     step = 0
     while True:
         step += 1
@@ -100,7 +102,7 @@ def test_the_power_may_go_at_any_step() -> None:
         incarnation, aside = rebuild.begin(disk, SeededRandom(4), "n2")
         assert aside is not None
         assert disk.list(aside)[0] == FILE_NAME
-        assert not disk.exists("raft")  # this disk may tear a rename from one directory to another, and lose it
+        assert not disk.exists("raft")  # This disk can lose a file that is renamed between directories.
         assert incarnation != before
         assert rebuild.begin(disk, SeededRandom(5), "n2") == (incarnation, aside)
         finish(disk, incarnation)
@@ -110,7 +112,7 @@ def test_the_power_may_go_at_any_step() -> None:
     assert step > 5
 
 
-def test_who_was_removed_waits_to_be_added_wherever_the_power_went() -> None:
+def test_removed_node_waits_to_be_added_after_any_power_loss() -> None:
     step, done = 0, False
     while not done:
         step += 1
@@ -136,7 +138,7 @@ def test_who_was_removed_waits_to_be_added_wherever_the_power_went() -> None:
     assert step > 5
 
 
-def test_a_disk_that_fails_at_the_start_is_told_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_failure_at_startup_raises_storage_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(_disk: SimDisk) -> None:
         raise OSError(5, "Input/output error")
 

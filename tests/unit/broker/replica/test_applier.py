@@ -1,3 +1,5 @@
+"""Tests for applying entries and checkpointing the store."""
+
 from __future__ import annotations
 
 from typing import Any
@@ -56,20 +58,20 @@ def rig() -> Rig:
     return Rig()
 
 
-def test_entries_in_order_with_their_answers(rig):
+def test_entries_are_applied_in_order_with_their_results(rig):
     rig.applier.apply([rig.entry(), rig.submit(1), rig.submit(1)])
     assert rig.applied == [(1, None), (2, [[0]]), (3, [[[1, 2, task_id(1), None]]])]
     assert rig.applier.applied_index == 3
 
 
-def test_what_was_applied_is_skipped(rig):
+def test_applied_entries_are_skipped(rig):
     entries = [rig.submit(1), rig.submit(2)]
     rig.applier.apply(entries)
     rig.applier.apply(entries)
     assert len(rig.applied) == 2
 
 
-def test_a_gap_stops_the_node(rig):
+def test_log_gap_stops_the_node(rig):
     rig.applier.apply([rig.submit(1)])
     rig.submit(2)
     with pytest.raises(AssertionError, match=r"entry 3 .* entry 1"):
@@ -77,7 +79,7 @@ def test_a_gap_stops_the_node(rig):
     assert len(rig.applied) == 1
 
 
-def test_applied_and_checkpointed_are_two(rig):
+def test_applied_and_checkpointed_indexes_are_separate(rig):
     rig.applier.apply([rig.submit(1), rig.submit(2)])
     assert (rig.applier.applied_index, rig.store.checkpointed_index) == (2, 0)
     assert rig.applier.checkpoint() is True
@@ -86,7 +88,7 @@ def test_applied_and_checkpointed_are_two(rig):
     assert rig.applier.statistics().checkpoints == 1
 
 
-def test_a_checkpoint_comes_sooner_when_much_is_dirty(rig, monkeypatch):
+def test_large_transaction_is_checkpointed_early(rig, monkeypatch):
     monkeypatch.setattr(limits, "CHECKPOINT_DIRTY_BYTES_MAX", 5_000)
     rig.applier.apply([rig.entry(Submit([task(1, payload=bytes(10_000))]))])
     assert rig.store.checkpointed_index == 1
@@ -94,17 +96,17 @@ def test_a_checkpoint_comes_sooner_when_much_is_dirty(rig, monkeypatch):
     assert rig.store.checkpointed_index == 1
 
 
-def test_a_bug_in_the_machine_leaves_and_answers_nobody(rig):
+def test_state_machine_bug_propagates_without_responses(rig):
     rig.log.append(Entry(1, 1, b"\xff"))
-    with pytest.raises(Exception):  # noqa: B017 - whatever it is, it must come out
+    with pytest.raises(Exception):  # noqa: B017  # Any exception must propagate.
         rig.applier.apply(rig.log)
     assert rig.applied == []
     assert rig.applier.applied_index == 0
 
 
 @pytest.mark.parametrize("puts", range(0, 40, 3))
-def test_a_full_map_is_not_an_error_of_the_entry(puts):
-    """Back to the checkpoint, larger, and forward again: the state is the same, and no effect comes twice."""
+def test_full_map_is_recovered_by_replay(puts):
+    """The store rolls back, grows and replays. The state is the same, and no effect is delivered twice."""
     plain, full = Rig(), Rig()
     for rig in (plain, full):
         rig.applier.apply([rig.entry(SessionOpen(b"s" * 16, "w", ["work"], ["default"])), rig.submit(1)])
@@ -119,7 +121,7 @@ def test_a_full_map_is_not_an_error_of_the_entry(puts):
     assert statistics.applied_index == 8
 
 
-def test_a_map_that_stays_full_stops_the_node(rig, monkeypatch):
+def test_map_that_stays_full_stops_the_node(rig, monkeypatch):
     rig.applier.apply([rig.submit(1)])
     rig.store.full_after(0)
     monkeypatch.setattr(rig.store, "grow", lambda: None)
@@ -132,7 +134,7 @@ def test_a_map_that_stays_full_stops_the_node(rig, monkeypatch):
 
 
 @pytest.mark.parametrize("puts", [0, 1, 2, 5, 9])
-def test_a_full_map_under_a_running_broker(puts):
+def test_running_broker_survives_a_full_map(puts):
     world = BrokerRig()
     peer = world.connect()
     session = peer.register()
@@ -153,7 +155,7 @@ def test_a_full_map_under_a_running_broker(puts):
     assert world.connect().state(task_id(1)) == "completed"
 
 
-def test_a_checkpoint_that_fails_stops_the_node():
+def test_failed_checkpoint_stops_the_node():
     world = BrokerRig()
     peer = world.connect()
     peer.submit(task(1))
@@ -162,7 +164,7 @@ def test_a_checkpoint_that_fails_stops_the_node():
         world.advance_ms(500)
 
 
-def test_the_log_is_cut_behind_checkpoints_only():
+def test_log_is_compacted_only_up_to_checkpoints():
     world = BrokerRig(segment_bytes=1_000)
     peer = world.connect()
     for number in range(1, 30):
@@ -176,7 +178,7 @@ def test_the_log_is_cut_behind_checkpoints_only():
     assert all(peer.state(task_id(number)) == "pending" for number in range(1, 30))
 
 
-def test_another_state_begins_it_anew(rig):
+def test_replaced_state_resets_the_applier(rig):
     other = Rig()
     for number in range(1, 6):
         other.applier.apply([other.submit(number)])

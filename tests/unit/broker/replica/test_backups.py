@@ -1,4 +1,4 @@
-"""A copy of a node's state, read part by part by whoever asks."""
+"""Tests for creating a backup and reading it in chunks."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tq.store.memory import MemoryStore
 
 
 def read(world: BrokerRig, peer: Peer, **more: Any) -> tuple[bytes, m.BackupReply]:
-    """All of a new one."""
+    """Create a backup and read all of it."""
     reply = peer.call(m.Backup, **more)
     assert reply.size is None
     data = b""
@@ -34,7 +34,7 @@ def read(world: BrokerRig, peer: Peer, **more: Any) -> tuple[bytes, m.BackupRepl
     return data, reply
 
 
-def test_it_holds_all_that_was_applied_before(monkeypatch):
+def test_backup_contains_everything_applied_before(monkeypatch):
     monkeypatch.setattr(limits, "SNAPSHOT_PART_BYTES", 100)
     world = BrokerRig()
     peer = world.connect()
@@ -51,15 +51,15 @@ def test_it_holds_all_that_was_applied_before(monkeypatch):
     assert queries.get_task(other.txn, task_id(2), 0)["state"] == "pending"
 
 
-def test_it_names_the_members_to_who_asks_for_them():
-    """Clients of 0.2.0 refuse a reply with more fields."""
+def test_members_are_included_only_on_request():
+    """Clients of 0.2.0 reject a reply with more fields."""
     world = BrokerRig()
     peer = world.connect()
     assert read(world, peer)[1].members is None
     assert read(world, peer, members=True)[1].members == []
 
 
-def test_it_waits_for_what_its_reader_has_seen_elsewhere():
+def test_backup_waits_for_min_index():
     world = BrokerRig()
     peer = world.connect()
     first = peer.call(m.Backup, min_index=world.broker.applied_index + 1)
@@ -74,7 +74,7 @@ def test_it_waits_for_what_its_reader_has_seen_elsewhere():
     assert peer.reply(rid).size is not None
 
 
-def test_its_file_goes_with_its_reader():
+def test_file_is_removed_after_its_reader_disappears():
     world = BrokerRig()
     peer, other = world.connect(), world.connect()
     _, reply = read(world, peer)
@@ -90,7 +90,7 @@ def test_its_file_goes_with_its_reader():
         world.connect().call(m.Backup, reply.backup, 0)
 
 
-def test_there_are_only_so_many():
+def test_number_of_backups_is_limited():
     world = BrokerRig()
     peer = world.connect()
     for _ in range(limits.BACKUPS_MAX):
@@ -100,7 +100,7 @@ def test_there_are_only_so_many():
 
 
 @pytest.mark.parametrize("is_made", [False, True])
-def test_a_nearly_full_disk_has_none(is_made):
+def test_nearly_full_disk_rejects_a_backup(is_made):
     world = BrokerRig(settings=config.Config())
     peer = world.connect()
     if is_made:
@@ -115,7 +115,7 @@ def test_a_nearly_full_disk_has_none(is_made):
     assert world.disk.list(DIRECTORY) == []
 
 
-def test_a_store_that_must_grow_ends_a_copy_and_another_is_made():
+def test_copy_is_repeated_after_the_store_grows():
     world = BrokerRig()
     peer = world.connect()
     backup = peer.call(m.Backup).backup
@@ -132,7 +132,7 @@ def test_a_store_that_must_grow_ends_a_copy_and_another_is_made():
     assert len(copies) == 2
 
 
-def test_one_that_cannot_be_read_again_leaves_no_file():
+def test_unreadable_copy_leaves_no_file():
     world = BrokerRig()
     peer = world.connect()
     rid = peer.ask(m.Backup, peer.call(m.Backup).backup)
@@ -150,7 +150,7 @@ def test_one_that_cannot_be_read_again_leaves_no_file():
     assert not world.broker.replica.backups.is_busy
 
 
-def test_who_has_all_of_it_makes_room_for_the_next():
+def test_finished_backup_frees_its_slot():
     world = BrokerRig()
     peer = world.connect()
     for _ in range(limits.BACKUPS_MAX + 1):
@@ -160,7 +160,7 @@ def test_who_has_all_of_it_makes_room_for_the_next():
     assert world.disk.list(DIRECTORY) == []
 
 
-def test_a_reader_that_came_again_is_answered_though_its_old_connection_ends_late():
+def test_reconnected_reader_survives_the_late_close_of_its_old_connection():
     world = BrokerRig()
     old, new = world.connect(), world.connect()
     backup = old.call(m.Backup, min_index=world.broker.applied_index + 1).backup
@@ -173,7 +173,7 @@ def test_a_reader_that_came_again_is_answered_though_its_old_connection_ends_lat
     assert new.reply(rid).size is not None
 
 
-def test_who_has_seen_more_than_this_node_will_ever_have_is_told():
+def test_unreachable_min_index_fails():
     world = BrokerRig()
     peer = world.connect()
     rid = peer.ask(m.Backup, peer.call(m.Backup, min_index=1_000).backup)

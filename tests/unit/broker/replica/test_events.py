@@ -1,3 +1,5 @@
+"""Tests for the event stream."""
+
 from __future__ import annotations
 
 import itertools
@@ -41,7 +43,7 @@ def life(world, number=1):
     return grant
 
 
-def test_the_life_of_a_task(world):
+def test_events_cover_the_lifecycle_of_a_task(world):
     peer = world.connect()
     rid, is_complete = subscribe(peer)
     assert is_complete
@@ -54,7 +56,7 @@ def test_the_life_of_a_task(world):
     assert row[5:8] == ["default", "work", grant[3]]
 
 
-def test_of_one_task_only(world):
+def test_subscription_to_one_task(world):
     peer = world.connect()
     rid, _ = subscribe(peer, task_id(2))
     life(world, 1)
@@ -71,7 +73,7 @@ def test_of_one_task_only(world):
         ([None, "other", []], lambda row: False),
     ],
 )
-def test_only_those_that_are_wanted_are_sent(world, only, taken):
+def test_filter_selects_events(world, only, taken):
     peer, other = world.connect(), world.connect()
     all_rid, _ = subscribe(peer)
     life(world, 1)
@@ -84,7 +86,7 @@ def test_only_those_that_are_wanted_are_sent(world, only, taken):
     assert rows(other, of_task) == [row for row in wanted if row[3] == task_id(2)]
 
 
-def test_every_event_comes_once_to_each_subscriber(world):
+def test_every_subscriber_gets_every_event_once(world):
     peer, other = world.connect(), world.connect()
     rid, _ = subscribe(peer)
     other_rid, _ = subscribe(other)
@@ -93,7 +95,7 @@ def test_every_event_comes_once_to_each_subscriber(world):
     assert rows(peer, rid) == rows(other, other_rid) == rows(other, second) != []
 
 
-def test_a_subscription_dies_with_its_connection(world):
+def test_subscription_ends_with_its_connection(world):
     peer = world.connect()
     subscribe(peer)
     peer.close()
@@ -102,7 +104,7 @@ def test_a_subscription_dies_with_its_connection(world):
     life(world)
 
 
-def test_who_returns_misses_nothing(world):
+def test_resumed_subscriber_misses_nothing(world):
     peer = world.connect()
     rid, _ = subscribe(peer)
     life(world, 1)
@@ -116,8 +118,8 @@ def test_who_returns_misses_nothing(world):
         assert rows(again, again_rid) == everything[everything.index(row) + 1 :]
 
 
-def test_who_comes_from_a_node_that_was_ahead_hears_nothing_twice(world):
-    """The other node had applied what comes here only now."""
+def test_subscriber_from_a_node_that_was_ahead_gets_no_duplicates(world):
+    """The other node had already applied the entries that arrive here only now."""
     peer = world.connect()
     rid, _ = subscribe(peer)
     life(world, 1)
@@ -132,7 +134,7 @@ def test_who_comes_from_a_node_that_was_ahead_hears_nothing_twice(world):
     assert rows(again, again_rid) == [row for row in everything if row[:2] > ahead] != everything[len(seen) :]
 
 
-def test_memory_is_bounded_and_says_so(world, monkeypatch):
+def test_replay_buffer_is_limited_and_reports_gaps(world, monkeypatch):
     monkeypatch.setattr(limits, "EVENTS_REPLAY_MAX", 20)
     peer = world.connect()
     rid, _ = subscribe(peer)
@@ -154,7 +156,7 @@ def test_memory_is_bounded_and_says_so(world, monkeypatch):
     assert [key for key, _ in itertools.groupby(verdicts)] == [False, True]
 
 
-def test_after_a_restart_the_past_is_not_promised(world):
+def test_restart_reports_a_gap(world):
     peer = world.connect()
     rid, _ = subscribe(peer)
     life(world, 1)
@@ -165,7 +167,7 @@ def test_after_a_restart_the_past_is_not_promised(world):
     assert subscribe(peer, after=[first[0], first[1]])[1] is False
 
 
-def test_a_slow_reader_is_cut_off_and_told(world, monkeypatch):
+def test_slow_subscriber_is_ended_with_a_final_message(world, monkeypatch):
     monkeypatch.setattr(events_module, "SUBSCRIBER_OUT_BYTES_MAX", 2_000)
     slow = world.connect(room=500)
     rid, _ = subscribe(slow)
@@ -181,7 +183,7 @@ def test_a_slow_reader_is_cut_off_and_told(world, monkeypatch):
     frames = [push for push in slow.pushes if push.subscription == rid]
     assert [frame.last for frame in frames[-2:]] == [False, True]
     assert not any(frame.last for frame in frames[:-1])
-    for _ in range(100):  # what it missed may itself be more than it may leave unread
+    for _ in range(100):  # The missed events may themselves exceed the unread limit.
         if not frames[-1].last:
             break
         again, is_complete = subscribe(slow, after=[got[-1][0], got[-1][1]])
@@ -194,8 +196,8 @@ def test_a_slow_reader_is_cut_off_and_told(world, monkeypatch):
     assert got == rows(fast, fast_rid)
 
 
-def test_large_errors_do_not_outgrow_a_frame(world):
-    """A thousand attempts fail in one entry, each with as much text as it may have."""
+def test_large_errors_fit_into_frames(world):
+    """A thousand attempts fail in one entry, each with the longest allowed error."""
     peer = world.connect()
     rid, _ = subscribe(peer)
     worker = world.connect()
@@ -212,7 +214,7 @@ def test_large_errors_do_not_outgrow_a_frame(world):
     assert kinds(peer, rid).count("failed") == 1_000
 
 
-def test_a_state_that_came_by_a_snapshot_leaves_a_gap_that_is_told(world):
+def test_snapshot_causes_a_reported_gap(world):
     peer, other = world.connect(), world.connect()
     rid, _ = subscribe(peer)
     life(world)
@@ -227,8 +229,8 @@ def test_a_state_that_came_by_a_snapshot_leaves_a_gap_that_is_told(world):
     assert is_complete, "who comes from a node that is ahead has missed nothing"
 
 
-def test_who_follows_one_task_costs_the_others_nothing(world):
-    """That is a web site with a page open for each of its tasks."""
+def test_single_task_subscribers_add_no_cost_to_other_events(world):
+    """This models a website with an open page for each of its tasks."""
     costs = []
     peers = [world.connect() for _ in range(20)]
     client = world.connect()
@@ -243,7 +245,7 @@ def test_who_follows_one_task_costs_the_others_nothing(world):
     assert costs[1] < costs[0] * 1.05
 
 
-def test_what_goes_to_many_is_made_once(world):
+def test_shared_frames_are_encoded_once(world):
     costs, listeners = [], []
     client = world.connect()
     for number in (1, 2):
@@ -258,7 +260,7 @@ def test_what_goes_to_many_is_made_once(world):
     assert costs[1] < costs[0] * 1.2
 
 
-def test_what_is_counted_goes_with_its_connection(world):
+def test_subscription_count_is_removed_with_its_connection(world):
     peer, other = world.connect(), world.connect()
     for id in (None, task_id(1), task_id(1)):
         subscribe(peer, id)
@@ -273,8 +275,8 @@ def test_what_is_counted_goes_with_its_connection(world):
     assert not any([events._subscriptions, events._by_id, events._counts])
 
 
-def test_what_many_want_of_one_queue_is_looked_for_once(world, monkeypatch):
-    """As people do who look at one page."""
+def test_shared_filter_is_evaluated_once(world, monkeypatch):
+    """This models many users who view the same page."""
     looked = []
     rows_of = events_module.EventBatch.rows
     monkeypatch.setattr(events_module.EventBatch, "rows", lambda *asked: looked.append(1) or rows_of(*asked))
@@ -285,8 +287,8 @@ def test_what_many_want_of_one_queue_is_looked_for_once(world, monkeypatch):
     assert all(len(rows(peer, rid)) == 2 for peer, rid in zip(peers, rids, strict=True))
 
 
-def test_they_are_told_in_pieces_and_in_order(world):
-    """What comes while the last entry is being told waits for its turn."""
+def test_events_are_sent_in_chunks_and_in_order(world):
+    """A new entry waits until the previous one has been sent."""
     work = []
     events = world.broker.replica.events
     events._run_job = work.append
@@ -306,7 +308,7 @@ def test_they_are_told_in_pieces_and_in_order(world):
     assert rows(late, late_rid) == [row for row in everything if row[3] == task_id(2)]
 
 
-def test_who_cannot_be_told_as_fast_as_it_happens_comes_again(world, monkeypatch):
+def test_subscriptions_end_if_sending_falls_behind(world, monkeypatch):
     monkeypatch.setattr(limits, "EVENTS_REPLAY_MAX", 10)
     world.broker.replica.events._run_job = lambda _telling: None
     peer = world.connect()
@@ -316,8 +318,8 @@ def test_who_cannot_be_told_as_fast_as_it_happens_comes_again(world, monkeypatch
     assert [push.last for push in peer.pushes if isinstance(push, m.Event) and push.subscription == rid] == [True]
 
 
-def test_who_comes_again_then_hears_nothing_twice(world, monkeypatch):
-    """The telling that was given up may go on with what comes later."""
+def test_resubscribing_after_falling_behind_gets_no_duplicates(world, monkeypatch):
+    """The abandoned send job may continue with later entries."""
     monkeypatch.setattr(limits, "EVENTS_REPLAY_MAX", 10)
     monkeypatch.setattr(events_module, "CHUNK_COST", 1)
     work = []
@@ -331,7 +333,7 @@ def test_who_comes_again_then_hears_nothing_twice(world, monkeypatch):
         life(world, number)
     rids = [subscribe(peer)[0] for peer in peers]
     life(world, 10)
-    while work:  # in turns, as the broker does
+    while work:  # In turns, as the broker does.
         work = [telling for telling in work if next(telling, work) is not work]
     world.broker.flush()
     heard = [rows(peer, rid) for peer, rid in zip(peers, rids, strict=True)]

@@ -1,3 +1,5 @@
+"""Tests for log time."""
+
 from __future__ import annotations
 
 import pytest
@@ -12,7 +14,7 @@ def clock() -> VirtualClock:
     return VirtualClock(1_000_000)
 
 
-def test_it_follows_the_wall_clock(clock):
+def test_log_time_follows_the_wall_clock(clock):
     time = LogTime(clock, 0)
     assert time.now_ms() == 1_000_000
     clock.advance_ms(250)
@@ -20,13 +22,13 @@ def test_it_follows_the_wall_clock(clock):
     assert time.offset_ms() == 0
 
 
-def test_a_cluster_that_slept_wakes_up(clock):
+def test_log_time_jumps_forward_after_a_pause(clock):
     time = LogTime(clock, 0)
     clock.jump_wall_ms(86_400_000)
     assert time.now_ms() == 87_400_000
 
 
-def test_it_never_runs_backwards_and_never_stands_still(clock):
+def test_log_time_never_reverses_or_stops(clock):
     time = LogTime(clock, 0)
     before = time.next_ms()
     clock.jump_wall_ms(-10_000)
@@ -37,7 +39,7 @@ def test_it_never_runs_backwards_and_never_stands_still(clock):
     assert time.offset_ms() == 0
 
 
-def test_it_meets_the_wall_clock_again(clock):
+def test_wall_clock_catches_up_with_log_time(clock):
     time = LogTime(clock, 0)
     before = time.next_ms()
     clock.jump_wall_ms(-10_000)
@@ -47,7 +49,7 @@ def test_it_meets_the_wall_clock_again(clock):
     assert time.now_ms() == clock.wall_ms() == before + 20_000
 
 
-def test_small_steps_at_half_pace_add_up(clock):
+def test_small_steps_at_half_speed_add_up(clock):
     time = LogTime(clock, 0)
     before = time.next_ms()
     clock.jump_wall_ms(-10_000)
@@ -57,7 +59,7 @@ def test_small_steps_at_half_pace_add_up(clock):
     assert time.now_ms() == before + 500
 
 
-def test_it_is_not_behind_what_was_applied(clock):
+def test_log_time_is_never_behind_applied_entries(clock):
     time = LogTime(clock, 5_000_000)
     assert time.now_ms() == 5_000_000
     time.observe(6_000_000)
@@ -66,8 +68,8 @@ def test_it_is_not_behind_what_was_applied(clock):
     assert time.now_ms() == 6_000_000
 
 
-def test_who_only_looks_does_not_move_it(clock):
-    """A node whose clock was wrong before it heard of the others must not keep that for its time as leader."""
+def test_reading_log_time_does_not_advance_it(clock):
+    """A node whose clock was wrong before it knew the other clocks must not carry that error into its term."""
     offsets: list[int] = []
     time = LogTime(clock, 0, lambda: offsets)
     right = time.now_ms()
@@ -78,7 +80,7 @@ def test_who_only_looks_does_not_move_it(clock):
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_the_wall_clock_does(seed):
+def test_log_time_is_monotonic_for_any_wall_clock(seed):
     random = SeededRandom(seed)
     clock = VirtualClock(1_000_000)
     time = LogTime(clock, random.below(3_000_000))
@@ -98,23 +100,23 @@ def test_whatever_the_wall_clock_does(seed):
         last_ms = now_ms
 
 
-def test_it_follows_the_median_of_all_voters_so_one_wrong_clock_moves_nothing(clock):
+def test_median_ignores_one_wrong_clock(clock):
     offsets = [0, 5]
     time = LogTime(clock, 0, lambda: offsets)
     right = time.now_ms()
-    clock.jump_wall_ms(86_400_000)  # ours goes wrong: to it, the others are a day behind
+    clock.jump_wall_ms(86_400_000)  # This node's clock jumps, so the others appear a day behind.
     offsets[:] = [-86_400_000, -86_399_995]
     clock.advance_ms(100)
     assert right + 100 <= time.now_ms() <= right + 105
     assert 86_399_990 <= time.offset_ms() <= 86_400_000
     clock.jump_wall_ms(-86_400_000)
-    offsets[:] = [86_400_000, 3]  # another's goes wrong
+    offsets[:] = [86_400_000, 3]  # Another node's clock jumps.
     clock.advance_ms(100)
     assert right + 200 <= time.now_ms() <= right + 205
     assert time.offset_ms() == -3
 
 
-def test_with_one_other_voter_the_one_behind_counts(clock):
-    """Two clocks have no median: early is worse than late."""
+def test_earlier_of_two_clocks_is_used(clock):
+    """Two clocks have no true median, and firing early is worse than firing late."""
     assert LogTime(clock, 0, lambda: [60_000]).now_ms() == 1_000_000
     assert LogTime(clock, 0, lambda: [-60_000]).now_ms() == 940_000

@@ -1,4 +1,4 @@
-"""Words in passing: who hears what, what is kept between two questions, and for how long."""
+"""Tests for publish/subscribe: delivery, buffering between polls, and limits."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def tell(peer: Peer, *words: str, topic: str = "news", key: str = "") -> int:
     return peer.call(m.Tell, [[topic, key, word.encode()] for word in words]).reached
 
 
-def test_who_waits_hears_it_at_once(world):
+def test_waiting_poll_gets_a_message_immediately(world):
     peer, other = world.connect(), world.connect()
     rid = listen(peer)
     world.settle()
@@ -41,12 +41,12 @@ def test_who_waits_hears_it_at_once(world):
     assert heard(peer, rid) == (1, ["hello"])
 
 
-def test_nobody_listens(world):
+def test_publish_without_subscribers(world):
     assert tell(world.connect(), "hello") == 0
     assert len(world.broker.dispatcher.pubsub) == 0
 
 
-def test_what_came_between_two_questions_is_there_until_it_is_confirmed(world):
+def test_messages_are_buffered_until_acknowledged(world):
     peer = world.connect()
     assert heard(peer, listen(peer, wait_ms=0)) == (0, [])
     tell(peer, "a", "b")
@@ -56,7 +56,7 @@ def test_what_came_between_two_questions_is_there_until_it_is_confirmed(world):
     assert heard(peer, listen(peer, after=2)) == (3, ["c"])
 
 
-def test_a_key_or_all_of_them(world):
+def test_subscription_matches_one_key_or_all(world):
     peer = world.connect()
     for subscriber, topics in ((EAR, [("reply", "me")]), (OTHER, [("reply", None), ("news", None)])):
         peer.reply(listen(peer, wait_ms=0, subscriber=subscriber, topics=topics))
@@ -69,7 +69,7 @@ def test_a_key_or_all_of_them(world):
     )
 
 
-def test_topics_may_change(world):
+def test_topics_can_change(world):
     peer = world.connect()
     peer.reply(listen(peer, wait_ms=0))
     tell(peer, "a")
@@ -78,7 +78,7 @@ def test_topics_may_change(world):
     assert heard(peer, listen(peer, after=1, topics=[("news", None), ("more", None)])) == (2, ["b"])
 
 
-def test_the_last_question_counts(world):
+def test_latest_poll_supersedes_earlier_ones(world):
     peer = world.connect()
     first = listen(peer)
     second = listen(peer)
@@ -87,7 +87,7 @@ def test_the_last_question_counts(world):
     assert heard(peer, second) == (1, ["a"])
 
 
-def test_no_topics_end_it(world):
+def test_poll_without_topics_unsubscribes(world):
     peer = world.connect()
     waiting = listen(peer)
     assert heard(peer, listen(peer, topics=[])) == (0, [])
@@ -95,7 +95,7 @@ def test_no_topics_end_it(world):
     assert len(world.broker.dispatcher.pubsub) == 0
 
 
-def test_who_does_not_ask_again_is_forgotten(world):
+def test_idle_subscriber_is_removed(world):
     peer = world.connect()
     rid = listen(peer, wait_ms=1_000)
     world.advance_ms(1_100)
@@ -106,7 +106,7 @@ def test_who_does_not_ask_again_is_forgotten(world):
     assert len(world.broker.dispatcher.pubsub) == 0
 
 
-def test_a_lost_connection_keeps_the_ear(world):
+def test_subscriber_survives_a_lost_connection(world):
     peer, other = world.connect(), world.connect()
     listen(peer)
     world.settle()
@@ -116,7 +116,7 @@ def test_a_lost_connection_keeps_the_ear(world):
     assert heard(other, listen(other)) == (1, ["a"])
 
 
-def test_who_does_not_fetch_loses_the_oldest(world):
+def test_full_buffer_drops_the_oldest_messages(world):
     peer = world.connect()
     peer.reply(listen(peer, wait_ms=0))
     large = "x" * (limits.PUBSUB_MESSAGE_BYTES_MAX - 1)
@@ -126,7 +126,7 @@ def test_who_does_not_fetch_loses_the_oldest(world):
     assert (last, [word[-1] for word in words]) == (3, ["c"]), "one at least in each answer, and gaps can be seen"
 
 
-def test_a_new_leader_is_asked_again(world):
+def test_subscriber_registers_with_a_new_leader(world):
     peer = world.connect()
     rid = listen(peer, after=7)
     world.settle()
@@ -139,7 +139,7 @@ def many_words(count: int) -> list[list[object]]:
     return [["news", "", b"%d" % n] for n in range(count)]
 
 
-def test_many_words_for_many_hold_up_nobody(world):
+def test_large_fanout_blocks_no_client(world):
     hosts = [world.connect() for _ in range(4)]
     for n in range(600):
         listen(hosts[n % 4], subscriber=b"%016d" % n)
@@ -160,7 +160,7 @@ def test_many_words_for_many_hold_up_nobody(world):
     assert max(costs) < sum(costs) / 2
 
 
-def test_what_one_says_comes_in_order_and_others_do_not_wait(world, monkeypatch):
+def test_publisher_order_is_kept_without_blocking_others(world, monkeypatch):
     monkeypatch.setattr(pubsub, "CHUNK_BYTES", 1)
     host, teller, other = (world.connect() for _ in range(3))
     for n in range(20):
@@ -173,13 +173,13 @@ def test_what_one_says_comes_in_order_and_others_do_not_wait(world, monkeypatch)
     other.take()
     assert third in other.answers
     assert not teller.answers.keys() & {first, second}
-    teller.close()  # it goes on for those who listen
+    teller.close()  # Publishing continues for the subscribers.
     world.settle()
     for n in range(20):
         assert heard(host, listen(host, subscriber=b"%016d" % n)) == (3, ["0", "1", "last"])
 
 
-def test_too_much_to_tell_is_refused(world, monkeypatch):
+def test_publish_backlog_is_limited(world, monkeypatch):
     monkeypatch.setattr(pubsub, "CHUNK_BYTES", 1)
     monkeypatch.setattr(limits, "PUBSUB_TOTAL_BYTES_MAX", 10_000)
     host, teller = world.connect(), world.connect()
@@ -191,7 +191,7 @@ def test_too_much_to_tell_is_refused(world, monkeypatch):
     assert tell(teller, "again") == 20
 
 
-def test_who_does_not_ask_loses_first(world, monkeypatch):
+def test_least_recently_polling_subscriber_loses_messages_first(world, monkeypatch):
     monkeypatch.setattr(limits, "PUBSUB_TOTAL_BYTES_MAX", 10 * limits.PUBSUB_MESSAGE_OVERHEAD_BYTES)
     lazy, eager = world.connect(), world.connect()
     lazy.reply(listen(lazy, wait_ms=0))

@@ -1,3 +1,5 @@
+"""Tests for waiting on tasks and log indexes."""
+
 from __future__ import annotations
 
 import pytest
@@ -37,15 +39,15 @@ def rig() -> Rig:
     return Rig()
 
 
-def test_who_waits_again_and_again_leaves_nothing_behind(rig):
+def test_repeated_waits_leak_nothing(rig):
     for _ in range(1_000):
         rig.waits.wait_for_index(1 << 60, 10, rig.call("late"))()
     assert len(rig.waits) == 0
     assert len(rig.waits._indexes) < 100
 
 
-def test_who_waits_for_something_else_costs_an_entry_nothing(rig):
-    """A node that was away is asked by many for what it has not applied yet."""
+def test_unrelated_waits_add_no_cost_to_an_entry(rig):
+    """After a node was unavailable, many clients wait for indexes that it has not applied yet."""
     costs = []
     for count in (10, 1_000):
         for number in range(count):
@@ -69,7 +71,7 @@ ENDS = {
 
 
 @pytest.mark.parametrize("kind", list(EventKind), ids=lambda kind: kind.name.lower())
-def test_the_end_of_a_task_and_nothing_else(rig, kind):
+def test_only_final_events_end_a_task_wait(rig, kind):
     rig.waits.wait_for_task(A, 1_000, rig.call("a"))
     rig.waits.wait_for_task(B, 1_000, rig.call("b"))
     rig.event(5, kind, A)
@@ -77,7 +79,7 @@ def test_the_end_of_a_task_and_nothing_else(rig, kind):
     assert len(rig.waits) == (1 if kind in ENDS else 2)
 
 
-def test_all_who_wait_for_it_in_order(rig):
+def test_waiters_are_called_in_order(rig):
     for name in "xyz":
         rig.waits.wait_for_task(A, 1_000, rig.call(name))
     rig.event(5, EventKind.COMPLETED, A)
@@ -88,7 +90,7 @@ def test_all_who_wait_for_it_in_order(rig):
     assert len(rig.called) == 3
 
 
-def test_its_time_is_over(rig):
+def test_wait_times_out(rig):
     rig.waits.wait_for_task(A, 1_000, rig.call("a"))
     rig.waits.wait_for_index(9, 500, rig.call("index"))
     rig.clock.advance_ms(500)
@@ -102,7 +104,7 @@ def test_its_time_is_over(rig):
     assert len(rig.called) == 2
 
 
-def test_an_index_is_reached(rig):
+def test_index_wait_ends_when_applied(rig):
     rig.waits.wait_for_index(7, 1_000, rig.call("seven"))
     rig.waits.wait_for_index(5, 1_000, rig.call("five"))
     rig.waits.wait_for_index(9, 1_000, rig.call("nine"))
@@ -113,7 +115,7 @@ def test_an_index_is_reached(rig):
     assert len(rig.waits) == 1
 
 
-def test_what_was_forgotten_is_not_called(rig):
+def test_cancelled_wait_is_not_called(rig):
     forget_end = rig.waits.wait_for_task(A, 1_000, rig.call("a"))
     forget_index = rig.waits.wait_for_index(5, 1_000, rig.call("i"))
     forget_end()
@@ -126,7 +128,7 @@ def test_what_was_forgotten_is_not_called(rig):
     assert rig.called == []
 
 
-def test_a_call_may_forget_another(rig):
+def test_callback_can_cancel_another_wait(rig):
     forgets = []
     rig.waits.wait_for_task(A, 1_000, lambda _: [forget() for forget in forgets])
     forgets.append(rig.waits.wait_for_task(A, 1_000, rig.call("second")))
@@ -136,7 +138,7 @@ def test_a_call_may_forget_another(rig):
     assert len(rig.waits) == 0
 
 
-def test_the_number_is_bounded(rig, monkeypatch):
+def test_number_of_waits_is_limited(rig, monkeypatch):
     monkeypatch.setattr(limits, "WAITS_MAX", 2)
     forget = rig.waits.wait_for_task(A, 1_000, rig.call("a"))
     rig.waits.wait_for_index(5, 1_000, rig.call("i"))
@@ -147,7 +149,7 @@ def test_the_number_is_bounded(rig, monkeypatch):
     rig.waits.wait_for_task(B, 1_000, rig.call("b"))
 
 
-def test_the_node_stops(rig):
+def test_clear_ends_all_waits(rig):
     rig.waits.wait_for_task(A, 1_000, rig.call("a"))
     rig.waits.wait_for_index(5, 1_000, rig.call("i"))
     rig.waits.clear()
@@ -163,7 +165,7 @@ def world() -> BrokerRig:
     return BrokerRig()
 
 
-def test_a_wait_is_answered_when_the_task_ends(world):
+def test_wait_responds_when_the_task_finishes(world):
     peer = world.connect()
     worker = world.connect()
     session = worker.register()
@@ -178,7 +180,7 @@ def test_a_wait_is_answered_when_the_task_ends(world):
     assert len(world.broker.replica.waits) == 0
 
 
-def test_a_failed_attempt_is_no_end(world):
+def test_failed_attempt_does_not_end_a_wait(world):
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1))
@@ -188,7 +190,7 @@ def test_a_failed_attempt_is_no_end(world):
     assert not peer.has_reply(rid)
 
 
-def test_at_its_time_it_is_answered_with_the_state(world):
+def test_timed_out_wait_returns_the_state(world):
     peer = world.connect()
     peer.submit(task(1))
     rid = peer.ask(m.WaitTask, task_id(1), 1_000)
@@ -199,7 +201,7 @@ def test_at_its_time_it_is_answered_with_the_state(world):
     assert (reply.ended, reply.task["state"]) == (False, "pending")
 
 
-def test_waits_die_with_their_connection(world):
+def test_waits_end_with_their_connection(world):
     peer = world.connect()
     other = world.connect()
     other.submit(task(1))
@@ -214,7 +216,7 @@ def test_waits_die_with_their_connection(world):
     other.call(m.CancelTask, [task_id(1)], 0)
 
 
-def test_bounds(world, monkeypatch):
+def test_wait_limits(world, monkeypatch):
     peer = world.connect()
     peer.submit(task(1))
     with pytest.raises(InvalidRequest):
@@ -229,7 +231,7 @@ def test_bounds(world, monkeypatch):
         peer.call(m.WaitTask, task_id(1), 0, 2, 1_000_000)
 
 
-def test_stop_answers_all_waits(world):
+def test_stop_responds_to_all_waits(world):
     peer = world.connect()
     peer.submit(task(1))
     waits = peer.ask(m.WaitTask, task_id(1), 30_000)
@@ -239,8 +241,8 @@ def test_stop_answers_all_waits(world):
     assert isinstance(peer.answers[late], m.ErrorReply)
 
 
-def test_a_state_that_came_by_a_snapshot_answers_who_waits(rig):
-    """What happened on the way to it was not seen: whoever waits for a task looks for itself."""
+def test_snapshot_ends_task_waits(rig):
+    """The node did not see the skipped entries, so each waiter must check its task again."""
     rig.waits.wait_for_task(A, 1_000, rig.call("a"))
     rig.waits.wait_for_index(40, 1_000, rig.call("index 40"))
     rig.waits.wait_for_index(41, 1_000, rig.call("index 41"))

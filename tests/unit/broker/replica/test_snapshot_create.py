@@ -1,3 +1,5 @@
+"""Tests for creating snapshots on the leader."""
+
 from __future__ import annotations
 
 from typing import Any
@@ -28,7 +30,7 @@ class MakingRig(SnapshotRig):
         return SnapshotCreator(self.context)
 
     def make(self) -> Any:
-        """Have one made; it is returned."""
+        """Create a snapshot and return it."""
         self.node.wants_snapshot = True
         self.making.tick()
         self.making.tick()
@@ -44,17 +46,17 @@ def rig() -> MakingRig:
     return MakingRig()
 
 
-def test_nothing_is_made_while_nobody_needs_one(rig):
+def test_no_snapshot_is_created_unless_needed(rig):
     rig.making.tick()
     assert (rig.background.job, rig.files(), rig.making.hold_index) == (None, [], None)
 
 
-def test_it_is_the_last_checkpoint_and_says_so(rig):
+def test_snapshot_is_the_last_checkpoint(rig):
     digest = state_digest(rig.store.txn)
     rig.node.wants_snapshot = True
     rig.background.is_held = True
     rig.making.tick()
-    rig.fill(12)  # the store goes on
+    rig.fill(12)  # The store keeps changing.
     rig.background.is_held = False
     rig.making.tick()
     source = rig.node.offers[-1]
@@ -71,7 +73,7 @@ def test_it_is_the_last_checkpoint_and_says_so(rig):
     assert rig.store.statistics().readers == 0
 
 
-def test_the_log_is_held_while_it_is_made_and_until_it_is_sent(rig):
+def test_log_is_retained_during_creation_and_until_sent(rig):
     rig.node.wants_snapshot = True
     rig.background.is_held = True
     rig.making.tick()
@@ -85,7 +87,7 @@ def test_the_log_is_held_while_it_is_made_and_until_it_is_sent(rig):
     assert rig.making.hold_index is None
 
 
-def test_it_is_kept_while_it_is_read_and_removed_after_a_turn(rig):
+def test_snapshot_is_kept_while_read_and_then_removed(rig):
     source = rig.make()
     for _ in range(5):
         rig.clock.advance_ms(limits.SNAPSHOT_KEEP_MS - 1)
@@ -107,7 +109,7 @@ def test_it_is_kept_while_it_is_read_and_removed_after_a_turn(rig):
     assert rig.background.job is None
 
 
-def test_one_that_is_no_good_any_more_goes_before_the_next_is_made(rig):
+def test_outdated_snapshot_is_removed_before_the_next(rig):
     first = rig.make()
     rig.fill(20)
     rig.node.base_index = 15
@@ -123,14 +125,14 @@ def test_one_that_is_no_good_any_more_goes_before_the_next_is_made(rig):
     assert len(rig.files()) == 1
 
 
-def test_none_is_made_of_a_state_that_the_log_is_ahead_of(rig):
+def test_no_snapshot_of_a_state_behind_the_log(rig):
     rig.node.base_index = 10
     rig.node.wants_snapshot = True
     rig.making.tick()
     assert rig.background.job is None
 
 
-def test_none_is_made_that_would_fill_the_disk(rig):
+def test_no_snapshot_that_would_fill_the_disk(rig):
     rig.disk.fill_after(rig.store.statistics().used_bytes + FREE_BYTES_MIN - 1)
     rig.node.wants_snapshot = True
     rig.making.tick()
@@ -142,7 +144,7 @@ def test_none_is_made_that_would_fill_the_disk(rig):
     assert rig.make().id.index == 9
 
 
-def test_one_under_way_is_given_up_when_the_disk_fills(rig, monkeypatch):
+def test_snapshot_is_abandoned_when_the_disk_fills(rig, monkeypatch):
     monkeypatch.setattr(snapshot_create, "DISK_CHECK_INTERVAL_BYTES", 1)
     rig.node.wants_snapshot = True
     rig.making.tick()
@@ -153,15 +155,15 @@ def test_one_under_way_is_given_up_when_the_disk_fills(rig, monkeypatch):
     assert rig.store.statistics().readers == 0
 
 
-def test_a_write_that_fails_gives_it_up_and_nothing_else(rig):
+def test_write_failure_abandons_only_the_snapshot(rig):
     rig.node.wants_snapshot = True
     rig.making.tick()
-    rig.disk.fill_after(FREE_BYTES_MIN)  # it is looked at before, and full within a write
+    rig.disk.fill_after(FREE_BYTES_MIN)  # The disk passes the check, and then fills during a write.
     rig.making.tick()
     assert (rig.files(), rig.making.failed_count) == ([], 1)
 
 
-def test_a_store_that_must_grow_ends_it(rig):
+def test_store_growth_aborts_the_snapshot(rig):
     rig.node.wants_snapshot = True
     rig.making.tick()
     rig.store.grow()
@@ -171,18 +173,18 @@ def test_a_store_that_must_grow_ends_it(rig):
     assert rig.make().id.index == 9
 
 
-def test_one_that_takes_too_long_is_ended(rig):
+def test_slow_snapshot_is_aborted(rig):
     rig.node.wants_snapshot = True
     rig.background.is_held = True
     rig.making.tick()
     rig.clock.advance_ms(limits.SNAPSHOT_CREATE_MS_MAX)
-    rig.fill(10)  # the next checkpoint looks at its readers
+    rig.fill(10)  # The next checkpoint checks its readers.
     rig.background.is_held = False
     rig.making.tick()
     assert rig.making.failed_count == 1
 
 
-def test_who_leads_no_more_gives_it_up(rig):
+def test_lost_leadership_aborts_the_snapshot(rig):
     rig.node.wants_snapshot = True
     rig.making.tick()
     rig.node.leader_term = 0
@@ -190,7 +192,7 @@ def test_who_leads_no_more_gives_it_up(rig):
     assert (rig.files(), rig.making.failed_count, rig.node.offers) == ([], 1, [])
 
 
-def test_a_store_that_cannot_be_copied_goes_on(rig, monkeypatch):
+def test_copy_failure_does_not_affect_the_store(rig, monkeypatch):
     class Copy:
         applied_index = 9
         error: Exception = CopyFailed("pages are lost")
@@ -214,7 +216,7 @@ def test_a_store_that_cannot_be_copied_goes_on(rig, monkeypatch):
         rig.making.tick()
 
 
-def test_many_long_reads_are_waited_for(rig):
+def test_creation_waits_if_the_store_has_too_many_readers(rig):
     copies = [rig.store.copy(1 << 30) for _ in range(READERS_MAX)]
     rig.node.wants_snapshot = True
     rig.making.tick()
@@ -224,7 +226,7 @@ def test_many_long_reads_are_waited_for(rig):
     assert rig.make().id.index == 9
 
 
-def test_a_start_removes_what_an_end_left(rig):
+def test_startup_removes_leftover_copies(rig):
     rig.make()
     rig.disk.open(f"{DIRECTORY}/1-1-1-aa.part", create=True).close()
     rig.disk.crash()
@@ -234,7 +236,7 @@ def test_a_start_removes_what_an_end_left(rig):
     assert making.offered is None
 
 
-def test_the_end_of_the_process_ends_one_under_way(rig):
+def test_shutdown_aborts_the_snapshot(rig):
     rig.node.wants_snapshot = True
     rig.making.tick()
     rig.making.close()

@@ -1,3 +1,5 @@
+"""Tests for installing snapshots on a follower."""
+
 from __future__ import annotations
 
 import pytest
@@ -22,7 +24,7 @@ class InstallingRig(SnapshotRig):
         self.replaced.append((self.store.checkpointed_index, list(self.node.log)))
 
     def arrive(self, index: int, *, spoil: bool = False) -> bytes:
-        """One that is whole. Returns the digest of its state."""
+        """Deliver a complete snapshot, and return the digest of its state."""
         other = MemoryStore()
         self.fill(index, store=other)
         copy = other.copy(1000)
@@ -45,9 +47,9 @@ def rig() -> InstallingRig:
     return InstallingRig()
 
 
-def test_the_store_takes_it_then_the_rest_is_made_anew_then_the_mark_goes(rig):
+def test_store_adopts_before_callback_and_marker_removal(rig):
     digest = rig.arrive(30)
-    rig.store.txn.put(0, b"machine.open", b"1")  # a change that is not checkpointed goes with the old state
+    rig.store.txn.put(0, b"machine.open", b"1")  # An uncheckpointed change is discarded with the old state.
     rig.installing.tick()
     assert rig.installing.is_installing
     assert rig.store.checkpointed_index == 4
@@ -60,7 +62,7 @@ def test_the_store_takes_it_then_the_rest_is_made_anew_then_the_mark_goes(rig):
     assert rig.background.job is None
 
 
-def test_a_later_one_takes_the_place_of_one_that_is_written(rig):
+def test_newer_snapshot_replaces_one_being_loaded(rig):
     rig.arrive(30)
     rig.background.is_held = True
     rig.installing.tick()
@@ -73,9 +75,8 @@ def test_a_later_one_takes_the_place_of_one_that_is_written(rig):
     assert (state_digest(rig.store.txn), rig.node.log) == (later, ["installed"])
 
 
-def test_a_later_one_that_is_not_begun_yet_is_waited_for(rig):
-    """The log waits for a sync before it begins behind the later one: there is none
-    to install, and the node is not told."""
+def test_newer_snapshot_that_has_not_started_is_awaited(rig):
+    """The log must sync before it restarts after the newer snapshot. Until then, nothing is installed or reported."""
     rig.arrive(30)
     rig.background.is_held = True
     rig.installing.tick()
@@ -85,7 +86,7 @@ def test_a_later_one_that_is_not_begun_yet_is_waited_for(rig):
     assert (rig.store.checkpointed_index, rig.node.log) == (4, [])
 
 
-def test_one_that_rotted_is_not_taken(rig):
+def test_corrupt_snapshot_is_not_installed(rig):
     before = state_digest(rig.store.txn)
     rig.arrive(30, spoil=True)
     rig.installing.tick()
@@ -94,15 +95,15 @@ def test_one_that_rotted_is_not_taken(rig):
     assert (state_digest(rig.store.txn), rig.store.checkpointed_index, rig.node.log) == (before, 4, [])
 
 
-def test_a_disk_that_fails_stops_the_node(rig):
+def test_disk_failure_stops_the_node(rig):
     rig.arrive(30)
     rig.installing.tick()
-    rig.disk.crash()  # the file's handle is dead
+    rig.disk.crash()  # The file handle is now invalid.
     with pytest.raises(StorageFailed, match="cannot install"):
         rig.installing.tick()
 
 
-def test_the_end_of_the_process_leaves_it_to_the_next(rig):
+def test_shutdown_leaves_the_installation_for_the_next_start(rig):
     rig.arrive(30)
     rig.installing.tick()
     rig.installing.close()
@@ -111,7 +112,7 @@ def test_the_end_of_the_process_leaves_it_to_the_next(rig):
     rig.installing.close()
 
 
-def test_a_start_finishes_it(rig):
+def test_startup_finishes_an_interrupted_installation(rig):
     digest = rig.arrive(30)
     finish_installation(rig.disk, rig.store)
     assert (state_digest(rig.store.txn), rig.store.checkpointed_index) == (digest, 30)
@@ -120,6 +121,6 @@ def test_a_start_finishes_it(rig):
     assert rig.store.checkpointed_index == 31, "it has taken it before: not again"
 
 
-def test_a_start_without_one_does_nothing(rig):
+def test_startup_without_a_snapshot_does_nothing(rig):
     finish_installation(rig.disk, rig.store)
     assert rig.store.checkpointed_index == 4

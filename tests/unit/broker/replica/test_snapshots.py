@@ -1,3 +1,5 @@
+"""Tests for the combination of snapshot creation and installation."""
+
 from __future__ import annotations
 
 import pytest
@@ -24,7 +26,7 @@ def rig() -> BothRig:
     return BothRig()
 
 
-def test_the_log_may_be_cut_up_to_one_that_is_made(rig):
+def test_compaction_stops_at_a_snapshot_in_progress(rig):
     assert rig.snapshots.compactable_index(20) == 20
     rig.node.wants_snapshot = True
     rig.snapshots.tick()
@@ -34,7 +36,7 @@ def test_the_log_may_be_cut_up_to_one_that_is_made(rig):
     assert rig.snapshots.compactable_index(20) == 20, "room is worth more than a snapshot"
 
 
-def test_what_is_told_of_them(rig):
+def test_statistics(rig):
     assert rig.snapshots.statistics() == {
         "made": 0, "given_up": 0, "installed": 0, "is_making": False, "is_installing": False, "offered_index": None,
         "offered_bytes": 0,
@@ -47,7 +49,7 @@ def test_what_is_told_of_them(rig):
     assert told["offered_bytes"] == rig.disk.open("snapshot/" + rig.files()[0]).size()
 
 
-def test_what_is_under_way_is_told_in_a_word(rig):
+def test_activity_describes_the_current_phase(rig):
     assert rig.snapshots.activity() is None
     rig.node.wants_snapshot = True
     rig.works[0].is_held = True
@@ -61,7 +63,7 @@ def test_what_is_under_way_is_told_in_a_word(rig):
     assert rig.snapshots.activity() == "sends"
 
 
-def test_a_refusal_is_logged_when_it_begins_and_when_it_is_over(rig):
+def test_rejection_is_logged_when_it_starts_and_ends(rig):
     for refusal in (None, "4 bytes are free", "3 bytes are free", None, None):
         rig.node.incoming_snapshot.rejection = refusal
         rig.snapshots.tick()
@@ -72,7 +74,7 @@ def test_a_refusal_is_logged_when_it_begins_and_when_it_is_over(rig):
     ]
 
 
-def test_a_leader_that_was_making_one_can_be_sent_one(rig):
+def test_former_leader_can_receive_a_snapshot_during_creation(rig):
     rig.node.wants_snapshot = True
     rig.works[0].is_held = True
     rig.snapshots.tick()
@@ -85,6 +87,6 @@ def test_a_leader_that_was_making_one_can_be_sent_one(rig):
     assert all(work.job is not None for work in rig.works)
 
 
-def test_close_ends_both(rig):
+def test_close_stops_creation_and_installation(rig):
     rig.snapshots.close()
     assert [work.closed for work in rig.works] == [True, True]

@@ -1,4 +1,4 @@
-"""Who hears of events, and from where on."""
+"""Tests for starting event subscriptions at the right position."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_unsubscribe(world):
     peer.call(m.Unsubscribe, 12_345)
 
 
-def test_the_reply_comes_before_the_replay(world):
+def test_reply_precedes_the_replay(world):
     peer = connect_with_task(world)
     order = []
     peer.reads = False
@@ -59,7 +59,7 @@ def test_the_reply_comes_before_the_replay(world):
     assert heard(peer, rid)
 
 
-def test_subscriptions_of_a_connection_are_bounded(world):
+def test_subscriptions_per_connection_are_limited(world):
     peer = world.connect()
     for _ in range(CONNECTION_SUBSCRIPTIONS_MAX):
         peer.call(m.Subscribe)
@@ -70,7 +70,7 @@ def test_subscriptions_of_a_connection_are_bounded(world):
 
 @attrs.frozen
 class Behind:
-    """A node that has heard of more than it has applied; and its applier."""
+    """A fake node and applier whose commit index is ahead of their applied index."""
 
     applied_index: int
     leader_commit: int
@@ -82,7 +82,7 @@ class Behind:
 
 
 class Listener:
-    """As a connection: whose events it is sent."""
+    """A fake connection that records the tasks whose events it receives."""
 
     unsent_bytes = 0
     principal = UNRESTRICTED
@@ -99,8 +99,8 @@ class Listener:
         self.ids += [row[3] for row in cbor.loads(events)]
 
 
-def test_a_place_that_the_log_never_reaches_is_a_gap(world):
-    """It is of another cluster, or of one that began anew. Who waited for it would hear nothing for years."""
+def test_unreachable_position_is_reported_as_a_gap(world):
+    """The position is from another or a restored cluster. Waiting for it could take years."""
     peer = connect_with_task(world)
     rid = peer.ask(m.Subscribe, None, [1_000_000, 0])
     world.advance_ms(2_100)
@@ -114,8 +114,8 @@ def subscriptions_at(world: BrokerRig, node: Any) -> Any:
     return SubscriptionHandlers(node, node, broker.replica.events, broker.replica.waits, broker.router)
 
 
-def test_a_node_that_is_behind_a_place_answers_when_it_is_there(world):
-    """The place was read at a node that is further: the events between come from this one as well."""
+def test_lagging_node_replies_when_it_reaches_the_position(world):
+    """The position comes from a node that is further ahead. This node must still send all later events."""
     peer = connect_with_task(world)
     index = world.broker.applied_index
     subscriptions = subscriptions_at(world, Behind(index, index))
@@ -127,8 +127,8 @@ def test_a_node_that_is_behind_a_place_answers_when_it_is_there(world):
     assert listener.ids == [task_id(3)], "it has had the first event of that index"
 
 
-def test_what_a_node_catches_up_with_is_not_news(world):
-    """Who names a place hears all from there on; who names none, only what is new."""
+def test_catch_up_entries_are_not_new_events(world):
+    """A subscriber with a position gets everything after it. One without gets only new events."""
     peer = connect_with_task(world)
     index = world.broker.applied_index
     subscriptions = subscriptions_at(world, Behind(index, index + 2))
@@ -141,7 +141,7 @@ def test_what_a_node_catches_up_with_is_not_news(world):
     assert set(then.ids) == {task_id(2), task_id(3), task_id(4)}
 
 
-def test_events_of_a_queue_reach_who_listens_to_all(world):
+def test_queue_events_reach_unfiltered_subscribers(world):
     peer, all_of_it, of_one = world.connect(), world.connect(), world.connect()
     all_of_it.call(m.Subscribe)
     of_one.call(m.Subscribe, task_id(1))

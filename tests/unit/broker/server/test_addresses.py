@@ -1,4 +1,4 @@
-"""Where a node listens, and what it asks for when others can reach that."""
+"""Tests for a node's listening addresses, and for the security that exposed ones require."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def looked_up_anew() -> None:
 
 
 def places(*ips: str, port: int) -> list[addresses.AddressInfo]:
-    """As /etc/hosts may have them."""
+    """Return resolver results like those that /etc/hosts can produce."""
     return [
         (socket.AF_INET6, socket.SOCK_STREAM, 6, "", (ip, port, 0, 0)) if ":" in ip
         else (socket.AF_INET, socket.SOCK_STREAM, 6, "", (ip, port))
@@ -27,20 +27,20 @@ def places(*ips: str, port: int) -> list[addresses.AddressInfo]:
     ]  # fmt: skip
 
 
-def test_an_address_in_use() -> None:
+def test_address_in_use_is_rejected() -> None:
     address = f"127.0.0.1:{free_port()}"
     (listener,) = addresses.open_listeners("node.listen", address)
     with listener, pytest.raises(ConfigError, match=r"node\.listen.* another broker"):
         addresses.open_listeners("node.listen", address)
 
 
-def test_an_unknown_host() -> None:
+def test_unknown_host_is_rejected() -> None:
     with pytest.raises(ConfigError, match=r"node\.listen"):
         addresses.open_listeners("node.listen", "no-such-host.invalid:7379")
 
 
-def test_all_addresses_of_a_name_that_this_machine_has(monkeypatch: pytest.MonkeyPatch) -> None:
-    """127.0.0.1 first, where clients dial; 192.0.2.1 is nobody's."""
+def test_all_local_addresses_of_a_name_are_opened(monkeypatch: pytest.MonkeyPatch) -> None:
+    """127.0.0.1 comes first, because clients use it by default. 192.0.2.1 belongs to no machine."""
     port = free_port()
     found = places("192.0.2.1", "127.0.0.2", "127.0.0.1", "127.0.0.1", port=port)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: list(found))
@@ -57,11 +57,11 @@ def test_all_addresses_of_a_name_that_this_machine_has(monkeypatch: pytest.Monke
     ("address", "is_exposed"),
     [("127.0.0.1:1", False), ("127.9.9.9:1", False), ("[::1]:1", False), ("0.0.0.0:1", True), ("[::]:1", True), ("192.0.2.1:1", True)],
 )  # fmt: skip
-def test_who_can_reach_it(address: str, is_exposed: bool) -> None:
+def test_exposure_depends_on_the_address(address: str, is_exposed: bool) -> None:
     assert addresses.is_exposed("node.listen", address) is is_exposed
 
 
-def test_a_name_is_exposed_if_one_of_its_addresses_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_name_is_exposed_if_any_address_is(monkeypatch: pytest.MonkeyPatch) -> None:
     found = places("127.0.1.1", port=1)
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: list(found))
     assert not addresses.is_exposed("node.listen", "n1:1")
@@ -79,7 +79,7 @@ def at(listen: str, **tls: Any) -> Config:
     return Config(node=NodeSection(listen=listen), tls=TlsSection(**files, **tls))
 
 
-def test_what_others_can_reach_asks_for_tls_and_a_key() -> None:
+def test_exposed_address_requires_tls_and_a_key() -> None:
     def asks(config: Config) -> tuple[str, bool]:
         found = addresses.resolve_auto_settings(config)
         return found.tls.clients, found.requires_api_keys
@@ -91,15 +91,15 @@ def test_what_others_can_reach_asks_for_tls_and_a_key() -> None:
     assert asks(metrics) == ("false", True)
 
 
-def test_without_a_certificate_clients_cannot_come_over_tls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a name stands for is seen at the start."""
+def test_exposed_client_port_requires_a_certificate(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The host name is resolved at startup."""
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: places("192.0.2.1", port=1))
     with pytest.raises(ConfigError, match=r"tls.cert_file is not set"):
         addresses.load_client_tls(addresses.resolve_auto_settings(Config(node=NodeSection(listen="n1:7379"))))
 
 
-def test_nodes_without_tls_stay_on_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A name is seen through when the node starts."""
+def test_peers_without_tls_must_be_local(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The host name is resolved at startup."""
     addresses.check_peer_tls(Config())
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: places("192.0.2.1", port=1))
     with pytest.raises(ConfigError, match=r"node\.peer_listen.*`tq certs issue`"):

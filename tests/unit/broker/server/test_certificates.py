@@ -1,4 +1,4 @@
-"""Certificates that change under a running node, and that end."""
+"""Tests for reloading certificates on a running node, and for expiry warnings."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tq.sim.clock import VirtualClock
 
 
 class Files:
-    """Of one node, whatever stands in them."""
+    """The certificate files of one node."""
 
     def __init__(self, folder: Path) -> None:
         self.cert, self.key = folder / "node.pem", folder / "node.key"
@@ -32,7 +32,7 @@ class Files:
         shutil.copy(pair[1], self.key)
 
     def put_certificate(self, cert: str) -> None:
-        """And who signed it: no client knows him otherwise."""
+        """Write a certificate followed by its CA, which clients would otherwise not have."""
         signers = sorted(self.cert.parent.glob("*-ca.pem"))
         self.cert.write_bytes(b"".join(file.read_bytes() for file in (Path(cert), *signers)))
 
@@ -41,7 +41,7 @@ class Files:
         return attrs.evolve(CONFIG, tls=TlsSection(client_cert_file=str(self.cert), client_key_file=str(self.key)))
 
 
-async def test_new_files_are_taken_and_nobody_is_dropped(tmp_path: Path) -> None:
+async def test_new_files_are_loaded_without_dropping_connections(tmp_path: Path) -> None:
     old, new, files = Signer(tmp_path, "old"), Signer(tmp_path, "new"), Files(tmp_path)
     files.put(old.pair("127.0.0.1"))
     tls = ClientTls(files.config, allows_plaintext=False)
@@ -54,7 +54,7 @@ async def test_new_files_are_taken_and_nobody_is_dropped(tmp_path: Path) -> None
         assert (await before.call(m.Ping)).index
 
 
-async def test_files_that_do_not_fit_each_other_change_nothing_until_they_do(tmp_path: Path) -> None:
+async def test_mismatched_files_are_ignored_until_they_match(tmp_path: Path) -> None:
     signer, files = Signer(tmp_path), Files(tmp_path)
     files.put(signer.pair("127.0.0.1"))
     tls = ClientTls(files.config, allows_plaintext=False)
@@ -78,7 +78,7 @@ async def test_files_that_do_not_fit_each_other_change_nothing_until_they_do(tmp
 @pytest.mark.parametrize(
     ("host", "days", "why"), [("127.0.0.1", -1, "has expired"), ("elsewhere.example", 90, "is not valid for")]
 )
-async def test_what_clients_would_refuse_does_not_replace_what_they_take(
+async def test_unacceptable_certificate_does_not_replace_a_valid_one(
     tmp_path: Path, host: str, days: int, why: str
 ) -> None:
     now = datetime.now(UTC)
@@ -97,13 +97,13 @@ async def test_what_clients_would_refuse_does_not_replace_what_they_take(
     assert "clients may reject" in told
     assert why in told
 
-    clock.jump_wall_ms(2 * 86_400_000)  # the first one has ended, too: there is nothing left to protect
+    clock.jump_wall_ms(2 * 86_400_000)  # The first certificate has expired too, so there is no reason to keep it.
     await certificates.reload_if_changed()
     assert tls.context is not first
 
 
 @pytest.mark.parametrize(("days", "told"), [(90, None), (12, "expires in 12 days"), (-1, "has expired")])
-def test_the_end_of_a_certificate_is_told_before_it_comes(tmp_path: Path, days: int, told: str | None) -> None:
+def test_expiry_is_reported_in_advance(tmp_path: Path, days: int, told: str | None) -> None:
     now = datetime.now(UTC)
     files = Files(tmp_path)
     files.put(Signer(tmp_path).pair("127.0.0.1", not_after=now + timedelta(days=days)))
@@ -112,11 +112,11 @@ def test_the_end_of_a_certificate_is_told_before_it_comes(tmp_path: Path, days: 
     assert warnings == ([f"the certificate in tls.client_cert_file {told}. Issue a new one"] if told else [])
 
 
-def test_a_private_key_that_every_user_can_read_is_told(tmp_path: Path) -> None:
+def test_world_readable_private_key_is_reported(tmp_path: Path) -> None:
     files = Files(tmp_path)
     files.put(Signer(tmp_path).pair("127.0.0.1"))
     certificates = CertificateMonitor(files.config, None, None, VirtualClock())
-    files.key.chmod(0o640)  # as Kubernetes writes it
+    files.key.chmod(0o640)  # Kubernetes mounts secrets with this mode.
     assert certificates.warnings() == []
     files.key.chmod(0o644)
     assert certificates.warnings() == [

@@ -1,4 +1,4 @@
-"""Settings that cannot do what they say are told; a node in its own way is refused."""
+"""Tests that ineffective settings cause warnings, and that conflicting listeners are rejected."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def told(folder: Path, text: str) -> list[str]:
     return list(config_warnings(load(file, {}).config))
 
 
-def test_defaults_are_beyond_doubt(tmp_path: Path) -> None:
+def test_defaults_cause_no_warnings(tmp_path: Path) -> None:
     assert told(tmp_path, "") == []
 
 
@@ -34,12 +34,12 @@ def test_defaults_are_beyond_doubt(tmp_path: Path) -> None:
         ("[limits]\ndisk_free_min_bytes = 1_000_000_000_000_000", "limits.disk_free_min_bytes"),
     ],
 )
-def test_what_has_no_effect_is_told(tmp_path: Path, text: str, words: str) -> None:
+def test_ineffective_setting_causes_a_warning(tmp_path: Path, text: str, words: str) -> None:
     assert any(words in doubt for doubt in told(tmp_path, text))
 
 
 @pytest.mark.parametrize("field", ["http", "grpc"])
-def test_two_addresses_of_one_node_that_are_one(tmp_path: Path, field: str) -> None:
+def test_conflicting_listeners_are_rejected(tmp_path: Path, field: str) -> None:
     file = tmp_path / "n1.toml"
     file.write_text(f'[node]\nlisten = "127.0.0.1:21379"\n[{field}]\nlisten = "0.0.0.0:21379"\n')
     with pytest.raises(ConfigError, match=rf"^{field}.listen = .* same port as node.listen"):
@@ -62,7 +62,7 @@ def test_two_addresses_of_one_node_that_are_one(tmp_path: Path, field: str) -> N
         ("origins", "https://münchen.example", "xn--"),
     ],
 )
-def test_what_no_browser_sends_is_told(tmp_path: Path, key: str, value: str, words: str) -> None:
-    """And not refused: it was taken in 0.2.0."""
+def test_invalid_hosts_and_origins_cause_a_warning(tmp_path: Path, key: str, value: str, words: str) -> None:
+    """They are not rejected, because 0.2.0 accepted them."""
     (doubt,) = told(tmp_path, f'[http]\n{key} = "{value}"')
     assert words in doubt

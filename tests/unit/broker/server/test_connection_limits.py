@@ -1,3 +1,5 @@
+"""Tests for the descriptor budget and for evicting connections."""
+
 from __future__ import annotations
 
 import resource
@@ -19,7 +21,7 @@ from tq.protocol import messages as m
 
 
 @pytest.mark.parametrize(("others", "peers"), [(0, 0), (2, limits.PEER_UNAUTHENTICATED_MAX + 6)])
-def test_files_come_before_connections(others, peers):
+def test_files_take_precedence_over_connections(others, peers):
     assert compute_budget(100_000, 10_000, others) == ConnectionBudget(
         10_000, limits.HANDSHAKES_MAX, HEALTH_CONNECTIONS_MAX
     )
@@ -32,12 +34,12 @@ def test_files_come_before_connections(others, peers):
 
 
 @pytest.mark.parametrize(("descriptors", "others"), [(50, 0), (115, 2)])
-def test_a_process_that_may_open_too_few_files_says_so(descriptors, others):
+def test_too_low_open_file_limit_is_rejected(descriptors, others):
     with pytest.raises(ConfigError, match=f"limit is {descriptors},.*ulimit -n"):
         compute_budget(descriptors, 10_000, others)
 
 
-def test_the_soft_limit_is_raised_to_the_hard_one(monkeypatch):
+def test_soft_limit_is_raised_to_the_hard_limit(monkeypatch):
     told = []
     monkeypatch.setattr(resource, "getrlimit", lambda _which: (1_024, 4_096))
     monkeypatch.setattr(resource, "setrlimit", lambda _which, both: told.append(both))
@@ -45,21 +47,21 @@ def test_the_soft_limit_is_raised_to_the_hard_one(monkeypatch):
     assert told == [(4_096, 4_096)]
 
 
-def test_the_oldest_that_has_not_said_hello_gives_way():
+def test_oldest_unfinished_handshake_is_evicted():
     world = BrokerRig()
     here = ConnectionLimits(1, handshakes_max=2)
     first, second, third, fourth = (world.connect().connection for _ in range(4))
     here.add(first)
     here.add(second)
-    here.admit(first, 0)  # said HELLO: it is none of them any more
+    here.admit(first, 0)  # After HELLO, it no longer counts as a handshake.
     here.add(third)
     assert not any(one.is_closed for one in (first, second, third))
     here.add(fourth)
     assert [one.is_closed for one in (first, second, third, fourth)] == [False, True, False, False]
 
 
-def test_who_left_before_hello_was_answered_does_not_come_in():
-    """Its key was looked up elsewhere meanwhile."""
+def test_client_that_closed_before_the_hello_reply_is_not_admitted():
+    """It disconnected while its key was being checked with the leader."""
     here = ConnectionLimits(1)
     connection = BrokerRig().connect().connection
     connection.admit = lambda: here.admit(connection, 0)
@@ -69,7 +71,7 @@ def test_who_left_before_hello_was_answered_does_not_come_in():
     connection.accept_hello(m.HelloReply(1, 1, [], {}, 0, bytes(16), "n1", None, "tq", 0))
 
 
-def test_who_has_asked_for_nothing_the_longest_gives_way():
+def test_oldest_idle_connection_is_evicted():
     world = BrokerRig()
     here = ConnectionLimits(3)
     peers = [world.connect() for _ in range(5)]
@@ -79,10 +81,10 @@ def test_who_has_asked_for_nothing_the_longest_gives_way():
     for at, connection in enumerate((first, second, third)):
         here.admit(connection, at / 10)
     peers[0].call(m.Workers)
-    peers[1].call(m.Ping)  # only says that it lives
+    peers[1].call(m.Ping)  # A PING does not count as a request.
     world.settle()
     with pytest.raises(Backpressure, match="connection limit"):
-        here.admit(fourth, EVICTION_GRACE_S)  # all have just come
+        here.admit(fourth, EVICTION_GRACE_S)  # All connections are too new to evict.
     here.admit(fourth, EVICTION_GRACE_S + 0.1)
     world.settle()
     assert [peer.is_closed for peer in peers] == [False, True, False, False, False]
@@ -94,7 +96,7 @@ def test_who_has_asked_for_nothing_the_longest_gives_way():
     assert not any([here._admitted, here._idle_since_s, here._handshaking, here._counts_by_host])
 
 
-def test_one_address_may_have_a_bound():
+def test_connections_per_address_can_be_limited():
     world = BrokerRig()
     here = ConnectionLimits(100, address_max=2)
     near = [world.connect().connection for _ in range(4)]

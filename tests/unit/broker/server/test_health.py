@@ -1,3 +1,5 @@
+"""Tests for the health and metrics server."""
+
 from __future__ import annotations
 
 import errno
@@ -68,7 +70,7 @@ def get(path: str, method: str = "GET") -> bytes:
         ("/health/live?verbose=1", 200, {"live": True}),
     ],
 )
-async def test_pages(path, status, body):
+async def test_health_endpoints(path, status, body):
     async with serving() as port:
         answer = await exchange(port, get(path))
     head, _, content = answer.partition(b"\r\n\r\n")
@@ -92,7 +94,7 @@ async def test_head_has_no_body():
     assert answer.endswith(b"\r\n\r\n")
 
 
-async def test_other_pages_and_methods():
+async def test_unknown_paths_and_methods_are_rejected():
     async with serving() as port:
         missing = await exchange(port, get("/nothing"))
         posted = await exchange(port, get("/metrics", "POST"))
@@ -105,13 +107,13 @@ async def test_other_pages_and_methods():
     "data",
     [b"\x00\x01\x02\xff" * 10, b"GET\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n", b"A" * 40_000, b"GET /" + b"x" * 40_000],
 )
-async def test_strangers_harm_nobody(data):
+async def test_invalid_requests_are_harmless(data):
     async with serving() as port:
         await exchange(port, data)
         assert (await exchange(port, get("/health/live"))).startswith(b"HTTP/1.1 200")
 
 
-async def test_who_says_nothing_is_closed(autojump_clock):
+async def test_silent_connection_is_closed(autojump_clock):
     async with serving() as port:
         stream = await trio.open_tcp_stream("127.0.0.1", port)
         began = trio.current_time()
@@ -121,7 +123,7 @@ async def test_who_says_nothing_is_closed(autojump_clock):
         assert trio.current_time() - began == pytest.approx(health.IO_TIMEOUT_S, abs=1)
 
 
-async def test_who_leaves_before_the_answer_harms_nobody():
+async def test_early_disconnect_is_harmless():
     async with serving() as port:
         for _ in range(20):
             stream = await trio.open_tcp_stream("127.0.0.1", port)
@@ -130,8 +132,8 @@ async def test_who_leaves_before_the_answer_harms_nobody():
         assert (await exchange(port, get("/health/live"))).startswith(b"HTTP/1.1 200")
 
 
-async def test_who_asks_gets_in_though_the_silent_fill_the_room():
-    """At once: none of them is waited for."""
+async def test_request_is_served_although_silent_connections_fill_the_limit():
+    """It is served immediately, without waiting for their timeout."""
     async with serving() as port:
         silent = [await trio.open_tcp_stream("127.0.0.1", port) for _ in range(3 * health.CONNECTIONS_MAX)]
         with trio.fail_after(health.IO_TIMEOUT_S / 2):
@@ -140,8 +142,8 @@ async def test_who_asks_gets_in_though_the_silent_fill_the_room():
             await stream.aclose()
 
 
-async def test_an_answer_that_takes_long_is_made_beside_others_and_sent_whole(autojump_clock):
-    """Its reader has time as long as it reads."""
+async def test_slow_response_is_chunked_and_sent_completely(autojump_clock):
+    """The connection stays open for as long as the client keeps reading."""
     size, turns = 4_000_000, []
 
     def long(_seen: Any) -> Any:
@@ -167,8 +169,8 @@ async def test_an_answer_that_takes_long_is_made_beside_others_and_sent_whole(au
     assert got > size
 
 
-async def test_many_at_once(autojump_clock):
-    """The silent ones fill the room; the others get their turn when those are closed."""
+async def test_many_concurrent_connections(autojump_clock):
+    """Silent connections fill the limit, and the others are served when those are closed."""
     async with serving() as port:
         silent = [await trio.open_tcp_stream("127.0.0.1", port) for _ in range(health.CONNECTIONS_MAX)]
         await trio.sleep(0.1)
@@ -178,7 +180,7 @@ async def test_many_at_once(autojump_clock):
 
 
 @pytest.mark.parametrize("number", [errno.EMFILE, errno.ENFILE, errno.ECONNABORTED])
-async def test_without_descriptors_the_broker_lives(number, autojump_clock):
+async def test_server_survives_descriptor_exhaustion(number, autojump_clock):
     class Poor:
         def __init__(self, inner: Any) -> None:
             self.inner = inner
@@ -205,7 +207,7 @@ def closed(knows: str = "tq_key") -> health.HealthEndpoints:
 
 
 @pytest.mark.parametrize(("path", "status", "body"), [("live", 200, {"live": True}), ("ready", 503, {"ready": False})])
-async def test_a_stranger_learns_yes_or_no_where_keys_are_asked_for(path, status, body, monkeypatch):
+async def test_health_without_a_required_key_is_only_a_boolean(path, status, body, monkeypatch):
     monkeypatch.setitem(
         ROUTES, "/health/ready", lambda _seen: health.json_response(503, {"ready": False, "leader": "n1"})
     )
@@ -215,7 +217,7 @@ async def test_a_stranger_learns_yes_or_no_where_keys_are_asked_for(path, status
     assert json.loads(answer.partition(b"\r\n\r\n")[2]) == body
 
 
-async def test_metrics_need_a_key_where_keys_are_asked_for():
+async def test_metrics_require_a_key_if_keys_are_required():
     async with serving(pages=closed()) as port:
         refused = await exchange(port, get("/metrics"))
         wrong = await exchange(port, b"GET /metrics HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer other\r\n\r\n")
@@ -227,7 +229,7 @@ async def test_metrics_need_a_key_where_keys_are_asked_for():
     assert given.endswith(b"tq_up 1\n")
 
 
-async def test_http_and_https_at_one_port(tmp_path):
+async def test_http_and_https_share_one_port(tmp_path):
     signer = Signer(tmp_path)
     cert, key = signer.pair("127.0.0.1")
     settings = config.Config(tls=config.TlsSection(client_cert_file=cert, client_key_file=key))
@@ -239,7 +241,7 @@ async def test_http_and_https_at_one_port(tmp_path):
     assert read == b"tq_up 1\n"
 
 
-async def test_a_client_is_told_that_this_is_not_its_port() -> None:
+async def test_tq_client_gets_a_wrong_port_error() -> None:
     client = ClientConnection()
     async with serving() as port:
         client.receive_data(await exchange(port, client.send(Hello(1, 1, 1, "lost"))))

@@ -1,4 +1,4 @@
-"""The sockets' shell, on loopback, with trio's own clock where nothing but time has to pass."""
+"""Tests for the client listener on loopback sockets. Tests that only wait use trio's virtual clock."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def open_listener(port: int) -> socket.socket:
 
 
 class Client:
-    """A blocking caller's view, in trio: one request, one reply."""
+    """A simple trio client that sends one request and waits for its reply."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
         self.stream: Any = stream
@@ -53,7 +53,7 @@ class Client:
         return self.rid
 
     async def receive(self) -> bool:
-        """Take what comes next. False at the end of the stream."""
+        """Receive the next data. Return False at the end of the stream."""
         data = await self.stream.receive_some(65_536)
         self.protocol.receive_data(data)
         while (event := self.protocol.next_event()) is not NEED_DATA:
@@ -129,7 +129,7 @@ async def eventually(is_so: Callable[[], bool]) -> None:
 # ---- talking ----------------------------------------------------------------------------------------
 
 
-async def test_a_task_over_a_socket():
+async def test_task_round_trip_over_a_socket():
     async with running() as run:
         client = await run.connect()
         reply = await client.call(m.SubmitTask, [task(1)])
@@ -146,7 +146,7 @@ async def test_many_requests_in_flight():
         assert run.world.broker.leadership.proposer.statistics().entries < 200, "grouped"
 
 
-async def test_a_reply_that_the_kernel_does_not_take_at_once():
+async def test_large_reply_is_written_in_parts():
     async with running() as run:
         client = await run.connect()
         payload = bytes(8 * limits.MIB)
@@ -157,9 +157,8 @@ async def test_a_reply_that_the_kernel_does_not_take_at_once():
             assert (await client.answer(rid)).task["payload"] == payload
 
 
-async def test_a_slow_reader_is_not_read_and_harms_nobody():
-    """More than READ_PAUSE_BYTES unread, and requests go on coming: they wait,
-    others are served, then all is answered."""
+async def test_slow_reader_is_paused_without_blocking_others():
+    """With more than READ_PAUSE_BYTES unread, its further requests wait. All get their response in the end."""
     async with running() as run:
         client = await run.connect()
         payload = bytes(9 * limits.MIB)
@@ -174,7 +173,7 @@ async def test_a_slow_reader_is_not_read_and_harms_nobody():
             await client.answer(rid)
 
 
-async def test_the_end_of_the_stream_ends_the_connection():
+async def test_end_of_stream_closes_the_connection():
     async with running() as run:
         client = await run.connect()
         await client.stream.send_eof()
@@ -182,8 +181,8 @@ async def test_the_end_of_the_stream_ends_the_connection():
         await eventually(lambda: not run.world.broker.connections)
 
 
-async def test_requests_before_the_end_of_the_stream_are_done():
-    """They were read; whether the caller hears of it is its own affair."""
+async def test_requests_before_the_end_of_stream_are_executed():
+    """They were received, even if the client never reads the responses."""
     async with running() as run:
         client = await run.connect()
         await client.send(m.SubmitTask, [task(1)])
@@ -193,7 +192,7 @@ async def test_requests_before_the_end_of_the_stream_are_done():
         assert (await other.call(m.GetTask, task_id(1))).task["state"] == "pending"
 
 
-async def test_a_reset_while_a_claim_waits():
+async def test_reset_during_a_parked_claim():
     async with running() as run:
         client = await run.connect()
         await client.call(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
@@ -208,7 +207,7 @@ async def test_a_reset_while_a_claim_waits():
 # ---- bounds -----------------------------------------------------------------------------------------
 
 
-async def test_above_the_bound_a_connection_is_refused_with_a_reason():
+async def test_connection_above_the_limit_is_rejected_with_a_reason():
     async with running(with_limits(connections_max=2)) as run:
         first, _second = await run.connect(), await run.connect()
         with pytest.raises(Backpressure) as refused:
@@ -220,7 +219,7 @@ async def test_above_the_bound_a_connection_is_refused_with_a_reason():
         assert await run.connect()
 
 
-async def test_an_address_that_has_far_too_many_is_not_listened_to():
+async def test_flooding_address_is_closed_without_a_response():
     with structlog.testing.capture_logs() as logs:
         async with running(room=ConnectionLimits(100, address_max=1)) as run:
             assert await run.connect()
@@ -233,7 +232,7 @@ async def test_an_address_that_has_far_too_many_is_not_listened_to():
     assert any("connections_address_max" in line.get("error", "") for line in logs)
 
 
-async def test_without_hello_a_connection_ends(autojump_clock):
+async def test_connection_without_hello_times_out(autojump_clock):
     async with running() as run:
         client = await run.connect(hello=False)
         began = trio.current_time()
@@ -245,7 +244,7 @@ async def test_without_hello_a_connection_ends(autojump_clock):
         assert not run.world.broker.connections
 
 
-async def test_a_hello_that_never_ends_does_not_count_as_one(autojump_clock):
+async def test_incomplete_hello_times_out(autojump_clock):
     async with running() as run:
         client = await run.connect(hello=False)
         data = ClientConnection().send(m.Hello(1, 1, 1, "slow"))
@@ -267,7 +266,7 @@ async def test_a_hello_that_never_ends_does_not_count_as_one(autojump_clock):
         assert trio.current_time() - began < 2 * limits.HELLO_TIMEOUT_MS / 1000
 
 
-async def test_an_idle_connection_ends_and_a_ping_keeps_it(autojump_clock):
+async def test_idle_connection_is_closed_unless_it_pings(autojump_clock):
     async with running() as run:
         client = await run.connect()
         for _ in range(3):
@@ -294,7 +293,7 @@ async def test_an_idle_connection_ends_and_a_ping_keeps_it(autojump_clock):
     ],
     ids=["http", "ones", "empty frame", "bad body", "huge length", "zeros"],
 )
-async def test_strangers_are_told_and_closed(data):
+async def test_other_protocols_get_an_error_and_are_closed(data):
     async with running() as run:
         stranger = await run.connect(hello=False)
         await stranger.stream.send_all(data)
@@ -306,9 +305,11 @@ async def test_strangers_are_told_and_closed(data):
 
 
 @pytest.mark.parametrize("is_greeted", [False, True])
-async def test_who_sends_too_much_can_read_why(is_greeted):
-    """All of it has been written when the broker has judged the first bytes: the
-    answer must outlive what it does not read."""
+async def test_oversized_sender_can_read_its_error(is_greeted):
+    """The client writes everything before the broker checks the first bytes.
+
+    The error must survive the unread input.
+    """
     async with running() as run:
         stranger = await run.connect(hello=is_greeted)
         await stranger.stream.send_all((limits.FRAME_BYTES_MAX + 1).to_bytes(4) + bytes(limits.FRAME_BYTES_MAX + 1))
@@ -317,10 +318,10 @@ async def test_who_sends_too_much_can_read_why(is_greeted):
         assert not await stranger.receive(), "an end, not a reset"
 
 
-async def test_who_guesses_a_key_takes_no_place_from_a_client(mock_clock: trio.testing.MockClock):
+async def test_failed_authentication_takes_no_client_slot(mock_clock: trio.testing.MockClock):
     async with running(room=ConnectionLimits(1)) as run:
         client = await run.connect()
-        mock_clock.jump(2)  # it has been quiet for long enough to make room
+        mock_clock.jump(2)  # It has now been idle long enough to be evicted.
         stranger = await run.connect(hello=False)
         key = api_keys.new(SeededRandom(1))
         with pytest.raises(Unauthenticated):
@@ -328,8 +329,8 @@ async def test_who_guesses_a_key_takes_no_place_from_a_client(mock_clock: trio.t
         await client.call(m.Ping)
 
 
-async def test_who_has_to_make_room_as_soon_as_it_comes_harms_nobody():
-    """All are accepted at once, before anything is done for the first."""
+async def test_immediate_eviction_is_harmless():
+    """All connections are accepted together, before any is served."""
     async with running(room=ConnectionLimits(10, handshakes_max=1)) as run:
         silent = [socket.create_connection(("127.0.0.1", run.port)) for _ in range(5)]
         assert await run.connect()
@@ -337,7 +338,7 @@ async def test_who_has_to_make_room_as_soon_as_it_comes_harms_nobody():
             sock.close()
 
 
-async def test_what_waits_on_a_broken_connection_is_forgotten_at_once():
+async def test_waits_of_a_broken_connection_are_cancelled_immediately():
     async with running() as run:
         client = await run.connect()
         await client.call(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
@@ -349,7 +350,7 @@ async def test_what_waits_on_a_broken_connection_is_forgotten_at_once():
         assert len(run.world.broker.leadership.claims) == 0
 
 
-async def test_a_version_that_nobody_speaks_is_refused_with_a_reason():
+async def test_unsupported_protocol_version_is_rejected_with_a_reason():
     async with running() as run:
         client = await run.connect(hello=False)
         rid = await client.send(m.Hello, 7, 9, "future")
@@ -358,7 +359,7 @@ async def test_a_version_that_nobody_speaks_is_refused_with_a_reason():
         await client.until_closed()
 
 
-async def test_without_descriptors_it_waits_and_goes_on(monkeypatch):
+async def test_listener_recovers_from_descriptor_exhaustion(monkeypatch):
     async with running() as run:
         await run.connect()
         refusals = [0]

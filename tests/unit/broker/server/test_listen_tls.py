@@ -1,4 +1,4 @@
-"""Clients over TLS, on real sockets: everything as in the clear; and what each side is told when it does not fit."""
+"""Tests for TLS clients on real sockets, including the errors that each side sees after a mismatch."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def serving(signer: Signer, *, takes_plain: bool = False) -> AsyncIterator
 
 
 def shake_hands(port: int, context: ssl.SSLContext, host: str) -> None:
-    """As most programs do it, which say why they leave."""
+    """Run a handshake as most clients do, sending an alert if it fails."""
     with socket.create_connection(("127.0.0.1", port)) as sock:
         context.wrap_socket(sock, server_hostname=host)
 
@@ -59,7 +59,7 @@ async def connect(run: Running, context: ssl.SSLContext) -> Client:
     return client
 
 
-async def test_a_task_over_tls(signer: Signer) -> None:
+async def test_task_round_trip_over_tls(signer: Signer) -> None:
     async with serving(signer) as run:
         client = await connect(run, signer.client())
         assert (await client.call(m.SubmitTask, [task(1)])).items == [0]
@@ -69,8 +69,8 @@ async def test_a_task_over_tls(signer: Signer) -> None:
             await client.answer(rid)
 
 
-async def test_replies_that_the_kernel_does_not_take_at_once(signer: Signer) -> None:
-    """Small ones behind large ones, to a client that reads late."""
+async def test_large_replies_are_written_in_parts(signer: Signer) -> None:
+    """Small replies follow large ones, and the client reads late."""
     async with serving(signer) as run:
         client = await connect(run, signer.client())
         payload = bytes(range(256)) * (8 * limits.MIB // 256)
@@ -85,7 +85,7 @@ async def test_replies_that_the_kernel_does_not_take_at_once(signer: Signer) -> 
         assert not any(c.unsent_bytes for c in run.world.broker.connections)
 
 
-async def test_what_comes_with_the_end_of_the_handshake_is_heard(
+async def test_data_sent_with_the_end_of_the_handshake_is_read(
     signer: Signer, mock_clock: trio.testing.MockClock
 ) -> None:
     async with serving(signer) as run:
@@ -109,9 +109,7 @@ async def test_what_comes_with_the_end_of_the_handshake_is_heard(
         got.write(await stream.receive_some(65_536))
         hello.receive_data(tls.read(65_536))
         assert isinstance(hello.next_event(), m.HelloReply)
-        mock_clock.jump(
-            limits.HELLO_TIMEOUT_MS / 1000 + 1
-        )  # it has said HELLO: that time-out is not its affair any more
+        mock_clock.jump(limits.HELLO_TIMEOUT_MS / 1000 + 1)  # The HELLO timeout no longer applies.
         await trio.testing.wait_all_tasks_blocked()
         tls.write(hello.send(m.Ping(2)))
         await stream.send_all(said.read())
@@ -119,8 +117,8 @@ async def test_what_comes_with_the_end_of_the_handshake_is_heard(
         assert tls.read(65_536)[4] == m.PingReply.TYPE
 
 
-async def test_the_end_is_said_inside(signer: Signer) -> None:
-    """What follows a broken frame is not read, but the client hears why, then an end that nobody else can have made."""
+async def test_close_is_announced_inside_tls(signer: Signer) -> None:
+    """After a malformed frame, the client gets the error and then an authenticated close."""
     async with serving(signer) as run:
         client = await connect(run, signer.client())
         await client.stream.send_all(bytes(4))
@@ -131,7 +129,7 @@ async def test_the_end_is_said_inside(signer: Signer) -> None:
 # ---- what does not fit ---------------------------------------------------------------------------------
 
 
-async def test_plain_text_at_a_port_for_tls(signer: Signer) -> None:
+async def test_plaintext_at_a_tls_port_is_rejected(signer: Signer) -> None:
     with structlog.testing.capture_logs() as logs:
         async with serving(signer) as run:
             client = await run.connect(hello=False)
@@ -142,14 +140,14 @@ async def test_plain_text_at_a_port_for_tls(signer: Signer) -> None:
     assert any("only TLS" in line.get("error", "") for line in logs)
 
 
-async def test_a_port_for_both(signer: Signer) -> None:
+async def test_port_accepts_both_tls_and_plaintext(signer: Signer) -> None:
     async with serving(signer, takes_plain=True) as run:
         assert (await (await run.connect()).call(m.Ping)).index
         assert (await (await connect(run, signer.client())).call(m.Ping)).index
 
 
-async def test_without_a_key_only_who_comes_from_this_machine_in_plain_text(signer: Signer) -> None:
-    """So that the clients of a node that was alone go on when it is the first of several."""
+async def test_only_local_plaintext_clients_are_exempt_from_keys(signer: Signer) -> None:
+    """A single node's local clients keep working when it becomes part of a cluster."""
     config = attrs.evolve(settings(signer.pair("127.0.0.1")), auth=AuthSection(required="elsewhere"))
     async with running(config, ClientTls(config, allows_plaintext=True)) as run:
         assert (await (await run.connect()).call(m.SubmitTask, [task(1)])).items == [0]
@@ -157,7 +155,7 @@ async def test_without_a_key_only_who_comes_from_this_machine_in_plain_text(sign
             await connect(run, signer.client())
 
 
-async def test_http_is_answered_in_http(signer: Signer) -> None:
+async def test_http_request_gets_an_http_response(signer: Signer) -> None:
     async with serving(signer) as run, await trio.open_tcp_stream("127.0.0.1", run.port) as stream:
         await stream.send_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
         with trio.fail_after(5):
@@ -166,7 +164,7 @@ async def test_http_is_answered_in_http(signer: Signer) -> None:
     assert b"node.metrics_listen" in answer
 
 
-async def test_tls_at_a_port_for_plain_text(signer: Signer) -> None:
+async def test_tls_at_a_plaintext_port_is_rejected(signer: Signer) -> None:
     with structlog.testing.capture_logs() as logs:
         async with running() as run:
             with pytest.raises(trio.BrokenResourceError) as caught:
@@ -176,7 +174,7 @@ async def test_tls_at_a_port_for_plain_text(signer: Signer) -> None:
 
 
 @pytest.mark.parametrize("case", ["signer", "expired", "host"])
-async def test_who_refuses_the_certificate_is_understood(signer: Signer, tmp_path: Path, case: str) -> None:
+async def test_certificate_rejection_by_a_client_is_explained(signer: Signer, tmp_path: Path, case: str) -> None:
     old = {"not_after": datetime(2020, 1, 1, tzinfo=UTC)} if case == "expired" else {}
     config = settings(signer.pair("127.0.0.1", **old))
     client = Signer(tmp_path).client() if case == "signer" else signer.client()
@@ -191,7 +189,7 @@ async def test_who_refuses_the_certificate_is_understood(signer: Signer, tmp_pat
     assert {"signer": "TQ_CA_FILE", "expired": "has expired", "host": "host name"}[case] in told
 
 
-async def test_who_leaves_amid_the_handshake_harms_nobody(signer: Signer) -> None:
+async def test_disconnect_during_the_handshake_is_harmless(signer: Signer) -> None:
     async with serving(signer) as run:
         for data in (b"", b"\x16", b"\x16\x03\x01\x02\x00" + bytes(100), b"\x16" * 5_000):
             with socket.create_connection(("127.0.0.1", run.port)) as sock:
@@ -200,10 +198,8 @@ async def test_who_leaves_amid_the_handshake_harms_nobody(signer: Signer) -> Non
         assert await connect(run, signer.client())
 
 
-async def test_who_has_to_make_room_amid_the_handshake_harms_nobody(
-    signer: Signer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Its socket is closed while a thread works for it."""
+async def test_eviction_during_the_handshake_is_harmless(signer: Signer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its socket is closed while a thread is running its handshake."""
     works, goes_on = threading.Event(), threading.Event()
     step = TlsSocket._handshake_step
 

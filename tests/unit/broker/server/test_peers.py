@@ -1,4 +1,4 @@
-"""Three nodes find each other on real sockets, and what they say reaches whom it is for."""
+"""Tests in which three nodes connect over real sockets and exchange messages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tq.system import RealClock, RealRandom
 
 
 class Here:
-    """One node: its identity, its peers, and what its Raft and its broker were given."""
+    """One node's identity and peer network, and the messages that its Raft node and broker received."""
 
     def __init__(self, id: str, config: Config, listener: socket.socket, disk: SimDisk | None = None) -> None:
         self.disk = disk or SimDisk()
@@ -32,7 +32,7 @@ class Here:
         self.config = config
         self.raft: list[tuple[str, bytes]] = []
         self.broker: list[tuple[str, int, bytes]] = []
-        self.passes: list[int] = []  # how many messages each of them found
+        self.passes: list[int] = []  # The number of messages that each turn found.
         self.changes: list[tuple[str, bool]] = []
         ids = [entry.id for entry in config.cluster.peers]
         self.identity = Identity(self.disk, RealRandom(), node_id=id, peers=ids, has_journal=False)
@@ -105,7 +105,7 @@ async def until(look: Any) -> None:
             await trio.sleep(0.005)
 
 
-async def test_three_form_a_cluster_and_talk(three: list[Here], nursery: trio.Nursery) -> None:
+async def test_three_nodes_form_a_cluster_and_exchange_messages(three: list[Here], nursery: trio.Nursery) -> None:
     for here in three:
         nursery.start_soon(here.peers.run, here.listener)
     with trio.fail_after(60):
@@ -129,7 +129,7 @@ async def test_three_form_a_cluster_and_talk(three: list[Here], nursery: trio.Nu
     # Nodes introduce themselves again when the cluster is formed.
     await until(lambda: n1.peers.statistics()["n2"]["reachable"])
     n1.node.send("n2", b"nonsense")
-    await until(lambda: ("n2", False) in n1.changes)  # the connection is given up, and made again
+    await until(lambda: ("n2", False) in n1.changes)  # The connection is closed and opened again.
     passes = len(n2.passes)
     with pytest.raises(ProtocolError):
         n2.peers._on_message(n1.identity.build_ident(), CHANNEL_RAFT, b"nonsense")
@@ -137,7 +137,7 @@ async def test_three_form_a_cluster_and_talk(three: list[Here], nursery: trio.Nu
     await until(lambda: said(b"again"))
 
 
-async def test_without_the_third_the_others_wait(three: list[Here], nursery: trio.Nursery) -> None:
+async def test_two_nodes_wait_for_the_third(three: list[Here], nursery: trio.Nursery) -> None:
     for here in three[:2]:
         nursery.start_soon(here.peers.run, here.listener)
     await until(lambda: three[0].identity.missing_founders == ["n3"])
@@ -146,7 +146,7 @@ async def test_without_the_third_the_others_wait(three: list[Here], nursery: tri
     assert waiting.cancelled_caught
 
 
-async def test_a_node_on_another_disk_is_refused_and_that_can_be_seen(three: list[Here], nursery: trio.Nursery) -> None:
+async def test_node_with_another_data_directory_is_visibly_rejected(three: list[Here], nursery: trio.Nursery) -> None:
     for here in three:
         nursery.start_soon(here.peers.run, here.listener)
     with trio.fail_after(60):
@@ -165,10 +165,10 @@ async def test_a_node_on_another_disk_is_refused_and_that_can_be_seen(three: lis
             await wiped.peers.check_alone()
 
 
-async def test_a_node_alone_goes_on_though_one_in_its_file_has_data_of_another_cluster(
+async def test_single_node_continues_if_a_configured_peer_has_another_cluster(
     three: list[Here], nursery: trio.Nursery
 ) -> None:
-    """As when it is to grow, and another machine has been tried out before."""
+    """This happens when a cluster is about to grow onto a machine that was tried out before."""
     disks = [SimDisk(), SimDisk()]
     for disk, here in zip(disks, three, strict=False):
         Identity(disk, RealRandom(), node_id=here.config.node.id, peers=[], has_journal=False)
@@ -182,8 +182,8 @@ async def test_a_node_alone_goes_on_though_one_in_its_file_has_data_of_another_c
     await alone.peers.check_alone()
 
 
-async def test_who_leads_alone_stops_when_it_hears_that_its_cluster_has_grown(three: list[Here]) -> None:
-    """None of the others could be reached when it started."""
+async def test_sole_voter_stops_on_learning_that_its_cluster_has_grown(three: list[Here]) -> None:
+    """None of the other nodes was reachable when it started."""
     here = three[0]
     here.attach()
     here.peers.table.on_bye(OUTDATED, "of several it is one of those that are refused")
@@ -192,9 +192,7 @@ async def test_who_leads_alone_stops_when_it_hears_that_its_cluster_has_grown(th
         here.peers.table.on_bye(OUTDATED, "n1 runs on an older copy")
 
 
-async def test_who_was_removed_hears_it_from_nodes_that_only_the_log_names(
-    three: list[Here], nursery: trio.Nursery
-) -> None:
+async def test_removed_node_learns_of_its_removal_from_logged_members(three: list[Here], nursery: trio.Nursery) -> None:
     for here in three:
         nursery.start_soon(here.peers.run, here.listener)
     with trio.fail_after(60):
@@ -212,7 +210,7 @@ async def test_who_was_removed_hears_it_from_nodes_that_only_the_log_names(
         assert await again.peers.was_removed([n1.config.peer_entry])
 
 
-async def test_a_copy_of_a_running_node_is_told_from_it_when_its_log_has_moved(
+async def test_copy_of_a_running_node_is_detected_after_its_log_grows(
     three: list[Here], nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tq.broker.server.peers.MARK_S", 0.01)

@@ -1,4 +1,4 @@
-"""What the service manager hears: played by a datagram socket, with the times of a virtual clock."""
+"""Tests for systemd notifications, with a datagram socket as systemd and a virtual clock."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Journal:
 
 
 class Node:
-    """As far as it is looked at."""
+    """The parts of a Raft node that the notifier reads."""
 
     def __init__(self) -> None:
         self.journal = Journal()
@@ -49,7 +49,7 @@ def told(heard: socket.socket) -> list[str]:
             return found
 
 
-async def test_ready_comes_at_once_and_signs_of_life_before_there_is_a_group(manager, autojump_clock):
+async def test_ready_and_keepalives_are_sent_before_the_cluster_forms(manager, autojump_clock):
     heard, environ = manager
     with trio.move_on_after(WATCHDOG_S + 1):
         await SystemdNotifier(environ).run()
@@ -57,13 +57,13 @@ async def test_ready_comes_at_once_and_signs_of_life_before_there_is_a_group(man
 
 
 async def lives(supervisor: SystemdNotifier, heard: socket.socket, seconds: float = WATCHDOG_S * 2) -> int:
-    """Signs of life within that time."""
+    """Return the number of keepalives within this time."""
     with trio.move_on_after(seconds):
         await supervisor.run()
     return told(heard).count("WATCHDOG=1")
 
 
-async def test_a_node_that_takes_no_turns_gives_no_sign_of_life(manager, autojump_clock, nursery):
+async def test_node_without_turns_sends_no_keepalive(manager, autojump_clock, nursery):
     heard, environ = manager
     supervisor, turns = SystemdNotifier(environ), []
     before_turn = supervisor.watch(Node(), lambda: turns.append(1))
@@ -80,7 +80,7 @@ async def test_a_node_that_takes_no_turns_gives_no_sign_of_life(manager, autojum
     nursery.cancel_scope.cancel()
 
 
-async def test_a_sync_that_does_not_end_is_no_life_and_slow_ones_are(manager, autojump_clock, nursery):
+async def test_stuck_sync_stops_keepalives_but_slow_syncs_do_not(manager, autojump_clock, nursery):
     heard, environ = manager
     supervisor, node = SystemdNotifier(environ), Node()
     before_turn = supervisor.watch(node, lambda: None)
@@ -101,20 +101,20 @@ async def test_a_sync_that_does_not_end_is_no_life_and_slow_ones_are(manager, au
     nursery.cancel_scope.cancel()
 
 
-async def test_nobody_asked():
+async def test_nothing_is_sent_without_a_notify_socket():
     supervisor = SystemdNotifier({})
     before_turn = print
     assert supervisor.watch(Node(), before_turn) is before_turn
     await supervisor.run()
 
 
-async def test_a_watchdog_of_another_process_is_not_ours(manager):
+async def test_watchdog_of_another_process_is_ignored(manager):
     heard, environ = manager
     await SystemdNotifier({**environ, "WATCHDOG_PID": str(os.getppid())}).run()
     assert told(heard) == ["READY=1"]
 
 
-async def test_a_manager_that_is_gone_stops_nobody(tmp_path):
+async def test_missing_service_manager_is_only_logged(tmp_path):
     with capture_logs() as logs:
         await SystemdNotifier({"NOTIFY_SOCKET": str(tmp_path / "gone")}).run()
     assert [line["event"] for line in logs] == ["could not notify the service manager"]

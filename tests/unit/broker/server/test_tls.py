@@ -1,4 +1,4 @@
-"""Nodes over TLS, on real sockets: each needs a certificate of the cluster's own signer."""
+"""Tests for TLS between nodes, which need certificates from the cluster's CA, and for certificate warnings."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def others(tmp_path_factory: pytest.TempPathFactory) -> Signer:
 
 
 async def exchange(server: ssl.SSLContext, client: ssl.SSLContext | None) -> tuple[Any, Any]:
-    """What each end received of the other, or the error that it met."""
+    """Return what each end received from the other, or the error that it raised."""
     got: dict[str, Any] = {}
     ends = trio.testing.memory_stream_pair()
 
@@ -70,13 +70,13 @@ async def exchange(server: ssl.SSLContext, client: ssl.SSLContext | None) -> tup
     return got["server"], got["client"]
 
 
-async def test_two_nodes_of_one_signer_talk(ours: Signer) -> None:
+async def test_nodes_with_the_same_ca_can_connect(ours: Signer) -> None:
     server, _ = tls.peer_contexts(node(ours))
     _, client = tls.peer_contexts(node(ours))
     assert await exchange(server, client) == (b"from the client", b"from the server")
 
 
-async def test_a_certificate_of_another_signer_is_refused_by_both(ours: Signer, others: Signer) -> None:
+async def test_certificate_of_another_ca_is_rejected_by_both_sides(ours: Signer, others: Signer) -> None:
     server, client = tls.peer_contexts(node(ours))
     strange_server, strange_client = tls.peer_contexts(node(others))
     heard, _ = await exchange(server, strange_client)
@@ -85,7 +85,7 @@ async def test_a_certificate_of_another_signer_is_refused_by_both(ours: Signer, 
     assert isinstance(heard, trio.BrokenResourceError)
 
 
-async def test_who_shows_no_certificate_is_refused(ours: Signer) -> None:
+async def test_peer_without_a_certificate_is_rejected(ours: Signer) -> None:
     server, _ = tls.peer_contexts(node(ours))
     bare = ssl.create_default_context(cafile=ours.ca_file)
     bare.check_hostname = False
@@ -93,13 +93,13 @@ async def test_who_shows_no_certificate_is_refused(ours: Signer) -> None:
     assert isinstance(heard, trio.BrokenResourceError)
 
 
-async def test_who_speaks_in_the_clear_is_refused(ours: Signer) -> None:
+async def test_plaintext_peer_is_rejected(ours: Signer) -> None:
     server, _ = tls.peer_contexts(node(ours))
     heard, _ = await exchange(server, None)
     assert isinstance(heard, trio.BrokenResourceError)
 
 
-def test_files_that_cannot_be_used_are_named(ours: Signer, tmp_path: Path) -> None:
+def test_unusable_files_are_named_in_the_error(ours: Signer, tmp_path: Path) -> None:
     good = node(ours)
     with pytest.raises(ConfigError, match=r"tls.cert_file = .*nowhere.*: No such file"):
         tls.peer_contexts(TlsSection(good.ca_file, str(tmp_path / "nowhere"), good.key_file))
@@ -112,7 +112,7 @@ def test_files_that_cannot_be_used_are_named(ours: Signer, tmp_path: Path) -> No
         tls.peer_contexts(TlsSection(good.ca_file, good.cert_file, other.key_file))
     with pytest.raises(ConfigError, match="cert_file contains no PEM certificate"):
         tls.peer_contexts(TlsSection(good.ca_file, good.key_file, good.cert_file))
-    binary = tmp_path / "binary.cer"  # as Windows exports it
+    binary = tmp_path / "binary.cer"  # Windows exports certificates in this form.
     binary.write_bytes(ssl.PEM_cert_to_DER_cert(Path(good.cert_file).read_text()))
     with pytest.raises(ConfigError, match="cert_file contains no PEM certificate"):
         tls.peer_contexts(TlsSection(good.ca_file, str(binary), good.key_file))
@@ -123,15 +123,15 @@ def test_files_that_cannot_be_used_are_named(ours: Signer, tmp_path: Path) -> No
 
 
 def for_clients(cert: str, key: str) -> list[str]:
-    """What is told of a certificate for clients."""
+    """Return the warnings about a certificate for clients."""
     found: list[str] = []
     config = attrs.evolve(CONFIG, tls=TlsSection(client_cert_file=cert, client_key_file=key))
     tls.client_context(config, found.append)
     return found
 
 
-def test_an_intermediate_certificate_that_is_missing_is_told(tmp_path: Path) -> None:
-    """certbot writes cert.pem beside fullchain.pem."""
+def test_missing_intermediate_certificate_causes_a_warning(tmp_path: Path) -> None:
+    """certbot writes cert.pem next to fullchain.pem."""
     root = Signer(tmp_path)
     root.ca = root.ca.create_child_ca()
     cert, key = root.pair("127.0.0.1")
@@ -145,8 +145,8 @@ def test_an_intermediate_certificate_that_is_missing_is_told(tmp_path: Path) -> 
     assert for_clients(cert, key) == []
 
 
-def test_a_signer_that_later_clients_refuse_is_told_before_they_are_upgraded(tmp_path: Path) -> None:
-    """Python 3.13 wants the key usage of a CA, which a plain ``openssl req -x509`` leaves out."""
+def test_ca_that_newer_python_rejects_causes_a_warning(tmp_path: Path) -> None:
+    """Python 3.13 requires a key usage in CA certificates, which a plain ``openssl req -x509`` omits."""
     ca_key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "old CA")])
     now = datetime.now(UTC)
@@ -180,25 +180,25 @@ def test_a_signer_that_later_clients_refuse_is_told_before_they_are_upgraded(tmp
 
 
 def warnings(files: TlsSection) -> list[str]:
-    """What a broker logs with such files at its start."""
+    """Return the warnings that a broker logs at startup with these files."""
     with structlog.testing.capture_logs() as logs:
         tls.peer_contexts(files)
     return [line["event"] for line in logs if line["log_level"] == "warning"]
 
 
-def test_good_files_bring_no_warning(ours: Signer) -> None:
+def test_valid_files_cause_no_warning(ours: Signer) -> None:
     assert warnings(node(ours)) == []
 
 
-def test_another_signer_is_a_warning(ours: Signer, others: Signer) -> None:
-    """The other nodes may know the signer: each has a ca_file of its own."""
+def test_another_ca_causes_only_a_warning(ours: Signer, others: Signer) -> None:
+    """The other nodes may trust that CA, because each has its own ca_file."""
     own = node(ours)
     (warning,) = warnings(TlsSection(others.ca_file, own.cert_file, own.key_file))
     assert warning.startswith("other nodes may reject")
     assert "cert_file is not signed by a CA in ca_file" in warning
 
 
-def test_a_certificate_that_has_expired_is_a_warning(ours: Signer, tmp_path: Path) -> None:
+def test_expired_certificate_causes_a_warning(ours: Signer, tmp_path: Path) -> None:
     leaf = ours.ca.issue_cert("old.cluster", not_after=datetime(2020, 1, 1, tzinfo=UTC))
     leaf.private_key_and_cert_chain_pem.write_to_path(str(tmp_path / "old.pem"))
     (warning,) = warnings(TlsSection(ours.ca_file, str(tmp_path / "old.pem"), str(tmp_path / "old.pem")))
@@ -206,9 +206,8 @@ def test_a_certificate_that_has_expired_is_a_warning(ours: Signer, tmp_path: Pat
 
 
 @pytest.mark.parametrize("purpose", [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH])
-def test_a_certificate_for_one_direction_is_a_warning(tmp_path: Path, purpose: x509.ObjectIdentifier) -> None:
-    """As public signers issue them, and as some tools do by default. A cluster of
-    which one node has it has a majority."""
+def test_certificate_for_one_direction_causes_a_warning(tmp_path: Path, purpose: x509.ObjectIdentifier) -> None:
+    """Public CAs and some tools issue these. A cluster in which one node has one still has a quorum."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "n1")])
     now = datetime.now(UTC)
@@ -225,7 +224,7 @@ def test_a_certificate_for_one_direction_is_a_warning(tmp_path: Path, purpose: x
     assert "both server and client authentication" in warning
 
 
-def test_a_key_with_a_pass_phrase_is_refused_and_nobody_is_asked(ours: Signer, tmp_path: Path) -> None:
+def test_key_with_a_passphrase_is_rejected_without_a_prompt(ours: Signer, tmp_path: Path) -> None:
     own = node(ours)
     key = load_pem_private_key(Path(own.key_file).read_bytes(), None)
     locked = tmp_path / "locked.pem"
@@ -241,7 +240,7 @@ def shake(server: ssl.SSLContext, client: ssl.SSLContext) -> None:
     tls._handshake_in_memory(server, client, "127.0.0.1")
 
 
-def test_a_stranger_cannot_choose_a_slow_curve(ours: Signer) -> None:
+def test_client_cannot_choose_a_slow_curve(ours: Signer) -> None:
     cert, key = ours.pair("127.0.0.1")
     server = tls.client_context(
         Config(tls=TlsSection(client_cert_file=cert, client_key_file=key)), prefer_fast_curve=True
@@ -253,7 +252,7 @@ def test_a_stranger_cannot_choose_a_slow_curve(ours: Signer) -> None:
         shake(server, client)
 
 
-def test_where_the_quick_curve_is_forbidden_another_one_is_used(ours: Signer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_curve_is_used_if_the_fast_one_is_forbidden(ours: Signer, monkeypatch: pytest.MonkeyPatch) -> None:
     cert, key = ours.pair("127.0.0.1")
     as_client = tls._test_client_context
 

@@ -1,4 +1,4 @@
-"""Who leads, who lags, and how many may be lost, out of what the nodes say of themselves."""
+"""Tests for deriving the leader, the lag and the failure tolerance from the nodes' reports."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def view(*told: dict[str, Any], size: int = 3, me: str = "n1", ways: dict[str, A
     return cluster_view(b"c" * 16, "tq", me, PEERS[:size], {one["id"]: one for one in told}, ways or {})
 
 
-def test_all_follow_one_leader() -> None:
+def test_all_nodes_follow_one_leader() -> None:
     shown = view(node("n1", "leader"), node("n2"), node("n3", commit=80, applied=70))
     assert shown["cluster"] == {"id": "63" * 16, "name": "tq", "leader": "n1", "term": 3, "answered_by": "n1"}
     assert shown["may_lose"] == 1
     assert [one["lag"] for one in shown["nodes"]] == [0, 0, 20]
 
 
-def test_five_may_lose_two() -> None:
+def test_five_nodes_tolerate_two_failures() -> None:
     nodes = [node("n1", "leader"), *(node(f"n{n}") for n in range(2, 6))]
     assert view(*nodes, size=5)["may_lose"] == 2
     assert view(*nodes[:4], size=5)["may_lose"] == 1
@@ -38,7 +38,7 @@ def test_five_may_lose_two() -> None:
     assert view(*nodes[:2], size=5)["may_lose"] == 0
 
 
-def test_a_node_that_is_being_rebuilt_counts_for_nothing() -> None:
+def test_node_being_rebuilt_does_not_count() -> None:
     peers = [PeerEntry(id, "127.0.0.1:1", "127.0.0.1:2") for id in ("n1", "n2", "n3")]
 
     def shown(*voters: str) -> dict[str, Any]:
@@ -50,7 +50,7 @@ def test_a_node_that_is_being_rebuilt_counts_for_nothing() -> None:
     assert shown("n1", "n2", "n3")["may_lose"] == 1
 
 
-def test_a_node_that_does_not_answer_is_shown_with_the_reason() -> None:
+def test_silent_node_is_shown_with_a_reason() -> None:
     ways = {"n2": {"reason": "Connection refused", "refused": None}, "n3": {"reason": "x", "refused": "another disk"}}
     shown = view(node("n1", "leader"), ways=ways)
     assert shown["may_lose"] == 0
@@ -62,7 +62,7 @@ def test_a_node_that_does_not_answer_is_shown_with_the_reason() -> None:
     assert view(node("n1"))["nodes"][1]["reason"] == "it did not respond in time"
 
 
-def test_only_who_is_silent_may_be_busy_with_its_copy() -> None:
+def test_only_a_silent_node_is_shown_as_catching_up() -> None:
     copy = {"bytes": 1, "of_bytes": 2}
     leader = node("n1", "leader", copies={"n2": copy, "n3": copy})
     _, lost, busy = view(leader, ways={"n2": {"refused": "an older copy"}})["nodes"]
@@ -70,28 +70,28 @@ def test_only_who_is_silent_may_be_busy_with_its_copy() -> None:
     assert (busy["copy"], busy["reason"]) == (copy, "its connection is busy while it catches up with the leader")
 
 
-def test_without_a_leader_nothing_may_be_lost() -> None:
+def test_no_failure_is_tolerated_without_a_leader() -> None:
     shown = view(node("n1", "candidate", None), node("n2", leader=None), node("n3", leader=None))
     assert shown["cluster"]["leader"] is None
     assert shown["may_lose"] == 0
 
 
-def test_an_old_leader_that_does_not_know_yet_counts_for_nothing() -> None:
+def test_stale_leader_does_not_count() -> None:
     shown = view(
         node("n1", "leader", term=3), node("n2", "leader", leader="n2", term=4), node("n3", leader="n2", term=4)
     )
     assert (shown["cluster"]["leader"], shown["cluster"]["term"], shown["may_lose"]) == ("n2", 4, 0)
 
 
-def test_a_node_that_has_not_heard_of_the_new_term_counts_for_nothing() -> None:
+def test_node_in_an_old_term_does_not_count() -> None:
     assert view(node("n1", "leader", term=5), node("n2", term=5), node("n3", term=4))["may_lose"] == 0
 
 
-def test_a_node_alone() -> None:
+def test_single_node() -> None:
     shown = cluster_view(b"c" * 16, "tq", "n1", (), {"n1": node("n1", "leader")}, {})
     assert (shown["may_lose"], len(shown["nodes"])) == (0, 1)
 
 
-def test_a_broker_says_nothing_of_itself_that_the_others_lack() -> None:
+def test_node_report_has_only_the_known_fields() -> None:
     (row,) = BrokerRig().connect().call(m.ClusterStatus).status["nodes"]
     assert set(row) == set(NODE_KEYS)

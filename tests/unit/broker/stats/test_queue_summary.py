@@ -1,4 +1,4 @@
-"""The look at all queues that those who ask share: it is true, it is not old, and it costs what has changed."""
+"""Tests that the shared queue summary is correct and fresh, and that its cost depends on what has changed."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def fill(world: BrokerRig, n: int = MANY) -> Any:
     return client
 
 
-def test_whatever_happens_it_has_what_a_scan_finds(world: BrokerRig) -> None:
+def test_summary_always_matches_a_full_scan(world: BrokerRig) -> None:
     client, random = world.connect(), SeededRandom(7)
     session = client.register(types=("work", "other"), queues=("a", "b", "c"))
     held: list[list[Any]] = []
@@ -69,7 +69,7 @@ def test_whatever_happens_it_has_what_a_scan_finds(world: BrokerRig) -> None:
         assert client.call(m.Queues).queues == scanned(world), step
 
 
-def test_a_queue_that_is_gone_is_gone(world: BrokerRig) -> None:
+def test_removed_queue_disappears(world: BrokerRig) -> None:
     client = fill(world, 2)
     assert len(looked_at(world).rows) == 2
     client.call(m.CancelTask, [task_id(0)], 0)
@@ -77,7 +77,7 @@ def test_a_queue_that_is_gone_is_gone(world: BrokerRig) -> None:
     assert [row["name"] for row in looked_at(world).rows] == ["queue-001"]
 
 
-def test_who_asks_within_a_second_gets_the_same_unless_it_has_seen_more(world: BrokerRig) -> None:
+def test_summary_is_cached_for_a_second_unless_min_index_is_newer(world: BrokerRig) -> None:
     client = fill(world)
     first = looked_at(world)
     assert looked_at(world) is first
@@ -88,14 +88,14 @@ def test_who_asks_within_a_second_gets_the_same_unless_it_has_seen_more(world: B
     assert looked_at(world).rows[0]["oldest_ready_age_ms"] == queue_summary.CACHE_MS
 
 
-def test_what_nothing_has_touched_is_not_looked_at_again(world: BrokerRig) -> None:
+def test_unchanged_queues_are_not_read_again(world: BrokerRig) -> None:
     client = fill(world)
     whole = count_bytecodes(lambda: looked_at(world))
     client.submit(task(MANY, queue="queue-007"))
     assert count_bytecodes(lambda: looked_at(world)) < whole / 5
 
 
-def test_an_asker_that_leaves_holds_up_nobody(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disconnected_caller_does_not_block_a_refresh(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queries, "PAGE_READS", 20)
     fill(world)
     leaves = world.broker.statistics.queue_summary.get()
@@ -104,7 +104,7 @@ def test_an_asker_that_leaves_holds_up_nobody(world: BrokerRig, monkeypatch: pyt
     assert len(looked_at(world).rows) == MANY
 
 
-def test_many_who_ask_at_once_pay_for_one_look(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_callers_share_one_refresh(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queries, "PAGE_READS", 20)
     fill(world)
     askers = [world.broker.statistics.queue_summary.get() for _ in range(10)]
@@ -123,7 +123,7 @@ def test_many_who_ask_at_once_pay_for_one_look(world: BrokerRig, monkeypatch: py
     assert pieces < 2 * MANY * queries.QUEUE_COST / 20 + 10
 
 
-def test_after_another_state_all_is_looked_at(world: BrokerRig) -> None:
+def test_replaced_state_refreshes_all_queues(world: BrokerRig) -> None:
     fill(world)
     looked_at(world)
     world.broker.replica.applier.checkpoint()

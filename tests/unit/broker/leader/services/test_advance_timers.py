@@ -1,3 +1,5 @@
+"""Tests for the leader's timer service."""
+
 from __future__ import annotations
 
 import math
@@ -46,14 +48,14 @@ def rig() -> Rig:
     return Rig()
 
 
-def test_only_what_is_due(rig):
+def test_only_due_timers_are_proposed(rig):
     rig.due = {Timer.DUE: 1_000, Timer.DEADLINE: 1_001}
     rig.service.run_once()
     assert rig.kinds() == [Timer.DUE]
     assert rig.proposed[0][0].limit == limits.ADVANCE_SLICE_TASKS
 
 
-def test_the_store_is_looked_at_when_something_was_applied_or_is_due(rig):
+def test_store_is_checked_only_after_an_entry_or_when_due(rig):
     rig.due = {Timer.DUE: 1_500, Timer.DEADLINE: 2_000}
     assert rig.service.wait_ms() == 0
     rig.service.run_once()
@@ -73,12 +75,12 @@ def test_the_store_is_looked_at_when_something_was_applied_or_is_due(rig):
     assert rig.kinds() == [Timer.EXPIRES, Timer.DUE]
 
 
-def test_with_nothing_to_come_it_waits_for_an_entry(rig):
+def test_service_without_timers_waits_for_an_entry(rig):
     rig.service.run_once()
     assert rig.service.wait_ms() == math.inf
 
 
-def test_one_of_a_kind_is_under_way(rig):
+def test_one_command_per_kind_is_in_flight(rig):
     rig.due[Timer.DUE] = 0
     rig.service.run_once()
     rig.service.run_once()
@@ -88,7 +90,7 @@ def test_one_of_a_kind_is_under_way(rig):
     assert len(rig.proposed) == 2
 
 
-def test_a_full_slice_is_followed_at_once(rig):
+def test_full_slice_is_followed_immediately(rig):
     rig.due[Timer.EXPIRES] = 0
     rig.service.run_once()
     rig.proposed[0][1](limits.ADVANCE_SLICE_TASKS, 10)
@@ -97,7 +99,7 @@ def test_a_full_slice_is_followed_at_once(rig):
     assert len(rig.proposed) == 2
 
 
-def test_a_lost_one_is_proposed_again(rig):
+def test_lost_command_is_proposed_again(rig):
     rig.due[Timer.DUE] = 0
     rig.service.run_once()
     rig.proposed[0][1](BrokerUnavailable("lost"), 0)
@@ -105,7 +107,7 @@ def test_a_lost_one_is_proposed_again(rig):
     assert len(rig.proposed) == 2
 
 
-def test_overload_is_borne(rig):
+def test_backpressure_is_tolerated(rig):
     rig.due[Timer.DUE] = 0
     rig.refuse = True
     rig.service.run_once()
@@ -114,7 +116,7 @@ def test_overload_is_borne(rig):
     assert rig.kinds() == [Timer.DUE]
 
 
-def test_draws_differ(rig):
+def test_random_seeds_differ(rig):
     rig.due[Timer.TIMEOUT] = 0
     for _ in range(3):
         rig.service.run_once()
@@ -130,7 +132,7 @@ def world() -> BrokerRig:
     return BrokerRig()
 
 
-def test_a_delay_ends_in_time_and_wakes(world):
+def test_delay_ends_on_time_and_wakes_a_claim(world):
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1, delay_ms=1_500))
@@ -142,7 +144,7 @@ def test_a_delay_ends_in_time_and_wakes(world):
     assert len(peer.reply(rid).grants) == 1
 
 
-def test_expiry(world):
+def test_pending_task_expires(world):
     peer = world.connect()
     peer.submit(task(1, expires_in_ms=1_000))
     world.advance_ms(950)
@@ -175,7 +177,7 @@ def test_timeout_and_backoff(world):
     assert peer.state(task_id(1)) == "pending"
 
 
-def test_the_grace_of_a_cancel(world):
+def test_cancellation_grace_period(world):
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1))
@@ -189,7 +191,7 @@ def test_the_grace_of_a_cancel(world):
     assert peer.report(session, cancelled(grant))[0] in (1, [2, 5])
 
 
-def test_many_due_at_once_are_drained_slice_by_slice(world):
+def test_many_due_timers_are_processed_in_slices(world):
     peer = world.connect()
     for start in (0, 1_000):
         peer.submit(*[task(number, delay_ms=1_000) for number in range(start, start + 1_000)])
@@ -199,7 +201,7 @@ def test_many_due_at_once_are_drained_slice_by_slice(world):
     assert sum(queue["pending"].values()) == 2_000
 
 
-def test_a_cluster_that_slept_catches_up(world):
+def test_paused_cluster_catches_up(world):
     peer = world.connect()
     peer.submit(task(1, delay_ms=3_600_000), task(2, expires_in_ms=3_600_000))
     world.crash()
@@ -211,19 +213,19 @@ def test_a_cluster_that_slept_catches_up(world):
     assert peer.state(task_id(2)) == "expired"
 
 
-def test_a_wall_clock_set_back_fires_nothing_early_and_nothing_twice(world):
+def test_clock_set_back_fires_nothing_early_or_twice(world):
     peer = world.connect()
     peer.submit(task(1, delay_ms=2_000))
     world.clock.jump_wall_ms(-3_600_000)
     world.advance_ms(1_900)
     assert peer.state(task_id(1)) == "scheduled"
-    world.advance_ms(2_300)  # at half pace
+    world.advance_ms(2_300)  # Log time runs at half speed.
     assert peer.state(task_id(1)) == "pending"
     world.advance_ms(1_000)
     assert peer.get(task_id(1))["history"] == []
 
 
-def test_results_and_finished_tasks_go_after_their_time(world):
+def test_results_and_finished_tasks_are_removed_after_retention(world):
     peer = world.connect()
     session = peer.register()
     peer.submit(task(1, result_ttl_ms=1_000))

@@ -1,3 +1,5 @@
+"""Tests for the service that runs bulk operations in slices."""
+
 from __future__ import annotations
 
 from typing import Any
@@ -32,7 +34,7 @@ class Rig:
         self.proposed.append((command, done))
 
 
-def test_one_job_at_a_time_the_oldest_first():
+def test_oldest_job_runs_first_and_alone():
     rig = Rig(A, B)
     rig.jobs.run_once()
     rig.jobs.run_once()
@@ -47,7 +49,7 @@ def test_one_job_at_a_time_the_oldest_first():
 
 
 @pytest.mark.parametrize("error", [Backpressure("full"), NotLeader("no")])
-def test_refusals_are_borne(error):
+def test_rejected_proposals_are_tolerated(error):
     rig = Rig(A)
     rig.refuse = error
     rig.jobs.run_once()
@@ -56,7 +58,7 @@ def test_refusals_are_borne(error):
     assert len(rig.proposed) == 1
 
 
-def test_a_lost_step_is_taken_again_at_the_next_look():
+def test_lost_step_is_repeated_at_the_next_tick():
     rig = Rig(A)
     rig.jobs.run_once()
     rig.proposed[0][1](BrokerUnavailable("lost"), 0)
@@ -87,7 +89,7 @@ def drain(peer, kind, operation, world, filter_=None):
     raise AssertionError("the job does not end")
 
 
-def test_a_bulk_retry_drains():
+def test_bulk_retry_completes():
     world = BrokerRig()
     peer = dead_tasks(world, 1_500)
     first = peer.call(m.RetryTasks, A, None, {"state": "dead"}).job
@@ -98,7 +100,7 @@ def test_a_bulk_retry_drains():
     assert (queue["dead"], sum(queue["pending"].values())) == (0, 1_500)
 
 
-def test_a_bulk_purge_drains_over_a_restart():
+def test_bulk_purge_completes_across_a_restart():
     world = BrokerRig()
     peer = dead_tasks(world, 1_500)
     peer.ask(m.PurgeTasks, A, None, {"state": "dead"})
@@ -113,7 +115,7 @@ def test_a_bulk_purge_drains_over_a_restart():
     assert peer.call(m.Queues).queues == [], "a queue is there while it has tasks"
 
 
-def test_others_get_their_turn_while_a_job_runs():
+def test_other_requests_are_served_while_a_job_runs():
     world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     register = peer.ask(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])

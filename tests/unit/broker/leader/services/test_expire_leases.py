@@ -1,3 +1,5 @@
+"""Tests for the expiry of leases and sessions."""
+
 from __future__ import annotations
 
 from typing import Any
@@ -40,7 +42,7 @@ def rig() -> Rig:
     return Rig()
 
 
-def test_it_proposes_what_ran_out_and_no_more(rig):
+def test_only_expired_leases_are_proposed(rig):
     rig.leases.open_session(A, "a", [], [])
     rig.leases.add_leases(A, 1, [b"1" * 16])
     rig.service.run_once()
@@ -53,8 +55,8 @@ def test_it_proposes_what_ran_out_and_no_more(rig):
     assert len(rig.proposed) == 2
 
 
-def test_what_a_worker_holds_that_drains_goes_back(rig):
-    """The others with it are crashes, as ever."""
+def test_leases_of_a_draining_worker_are_released(rig):
+    """Other leases that expire at the same time still count as crashes."""
     for session in (A, B):
         rig.leases.open_session(session, "a", [], [])
         rig.leases.add_leases(session, session[0], [session])
@@ -71,7 +73,7 @@ def test_what_a_worker_holds_that_drains_goes_back(rig):
     assert rig.proposed == [(SessionsEnd([B]), 1), (SessionClose(A), 1)]
 
 
-def test_slices_are_bounded(rig):
+def test_slices_are_limited(rig):
     rig.leases.add_leases(A, 0, [b"1" * 16] * (LEASES_PER_COMMAND + 10))
     rig.advance_ms(1_000)
     rig.service.run_once()
@@ -80,7 +82,7 @@ def test_slices_are_bounded(rig):
     assert [len(command.items) for command, _ in rig.proposed] == [LEASES_PER_COMMAND, 10]
 
 
-def test_overload_is_borne_and_tried_again(rig):
+def test_backpressure_is_tolerated_and_retried(rig):
     rig.leases.add_leases(A, 1, [b"1" * 16])
     rig.advance_ms(1_000)
     rig.refuse = True
@@ -104,11 +106,11 @@ def granted(world: BrokerRig):
     return peer, session, grant
 
 
-def test_a_lease_that_is_not_renewed_ends_as_a_crash():
+def test_unrenewed_lease_ends_as_a_crash():
     world = BrokerRig()
     peer, session, grant = granted(world)
     world.advance_ms(2_000)
-    peer.heartbeat(session)  # alive, and says nothing of the task
+    peer.heartbeat(session)  # The session is alive but does not list the task.
     world.advance_ms(900)
     assert peer.state(task_id(1)) == "running"
     world.advance_ms(300)
@@ -119,7 +121,7 @@ def test_a_lease_that_is_not_renewed_ends_as_a_crash():
     assert world.broker.statistics.counters.leases_expired == 1
 
 
-def test_heartbeats_keep_a_task_for_ever():
+def test_heartbeats_keep_a_lease_indefinitely():
     world = BrokerRig()
     peer, session, grant = granted(world)
     for _ in range(20):
@@ -128,7 +130,7 @@ def test_heartbeats_keep_a_task_for_ever():
     assert peer.report(session, complete(grant)) == [0]
 
 
-def test_three_crashes_are_poison():
+def test_three_crashes_make_a_task_poison():
     world = BrokerRig()
     peer = world.connect()
     session = peer.register()
@@ -143,10 +145,10 @@ def test_three_crashes_are_poison():
     assert (found["state"], found["reason"], found["crashes"]) == ("dead", "poison", 3)
 
 
-def test_a_silent_session_is_ended_and_its_tasks_are_crashes():
+def test_silent_session_expires_and_its_tasks_crash():
     world = BrokerRig()
     peer, session, grant = granted(world)
-    for _ in range(5):  # renew the lease, but through the back door: nothing of the session is heard
+    for _ in range(5):  # Renew the lease directly, without keeping the session alive.
         world.advance_ms(1_000)
         world.broker.leadership.leases.heartbeat(session, [lease(grant)])
     found = peer.get(task_id(1))
@@ -159,7 +161,7 @@ def test_a_silent_session_is_ended_and_its_tasks_are_crashes():
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_worker_that_is_killed_while_it_drains_costs_its_tasks_nothing(restarts):
+def test_worker_killed_while_draining_causes_no_crashes(restarts):
     world = BrokerRig()
     peer = world.connect()
     session = peer.register()
@@ -178,8 +180,8 @@ def test_a_worker_that_is_killed_while_it_drains_costs_its_tasks_nothing(restart
     assert peer.call(m.Workers).workers == []
 
 
-def test_a_heartbeat_behind_the_end_of_its_lease_is_told_so():
-    """The entry that ends it is on its way: another one may have the task in a moment."""
+def test_heartbeat_after_a_proposed_expiry_reports_the_lease_as_lost():
+    """The expiry is in flight, so another worker may get the task at any moment."""
     world = BrokerRig(has_late_sync=True)
     peer = world.connect()
     ask = [peer.ask(m.RegisterWorker, SESSION, "w", ["work"], ["default"]), peer.ask(m.SubmitTask, [task(1)])]
@@ -201,7 +203,7 @@ def test_a_heartbeat_behind_the_end_of_its_lease_is_told_so():
     assert peer.state(task_id(1)) == "pending"
 
 
-def test_workers_that_vanish_together_are_noticed_together():
+def test_simultaneously_lost_workers_expire_together():
     world = BrokerRig()
     peer = world.connect()
     peer.submit(*[task(number) for number in range(200)])
@@ -214,7 +216,7 @@ def test_workers_that_vanish_together_are_noticed_together():
     assert world.broker.applied_index <= index + 3
 
 
-def test_a_session_that_is_opened_again_in_the_entry_that_ends_it_lives():
+def test_session_reopened_in_the_entry_that_ends_it_survives():
     world = BrokerRig()
     peer = world.connect()
     session = peer.register()
@@ -225,7 +227,7 @@ def test_a_session_that_is_opened_again_in_the_entry_that_ends_it_lives():
     assert peer.heartbeat(session).lost == []
 
 
-def test_after_a_restart_each_lease_has_one_full_term():
+def test_restart_gives_each_lease_a_full_timeout():
     world = BrokerRig()
     _peer, session, grant = granted(world)
     world.advance_ms(2_500)
@@ -238,7 +240,7 @@ def test_after_a_restart_each_lease_has_one_full_term():
     assert peer.report(session, complete(grant)) == [0]
 
 
-def test_after_a_restart_what_nobody_renews_is_reclaimed():
+def test_unrenewed_leases_expire_after_a_restart():
     world = BrokerRig()
     granted(world)
     world.lose_power()
@@ -250,8 +252,8 @@ def test_after_a_restart_what_nobody_renews_is_reclaimed():
     assert peer.call(m.Workers).workers == []
 
 
-def test_a_stopped_broker_gives_the_heartbeats_time_to_come():
-    """SIGSTOP for an hour, then SIGCONT: the workers were alive all the time."""
+def test_paused_broker_gives_heartbeats_time_to_arrive():
+    """The broker gets SIGSTOP for an hour and then SIGCONT. The workers were alive all the time."""
     world = BrokerRig()
     peer, session, grant = granted(world)
     world.pause_ms(3_600_000)
@@ -263,7 +265,7 @@ def test_a_stopped_broker_gives_the_heartbeats_time_to_come():
 
 
 @pytest.mark.parametrize("jump_ms", [-86_400_000, 86_400_000])
-def test_the_wall_clock_ends_no_lease(jump_ms):
+def test_wall_clock_change_expires_no_lease(jump_ms):
     world = BrokerRig()
     peer, session, grant = granted(world)
     world.clock.jump_wall_ms(jump_ms)
@@ -272,7 +274,7 @@ def test_the_wall_clock_ends_no_lease(jump_ms):
     assert peer.heartbeat(session, lease(grant)).lost == []
 
 
-def test_a_claim_is_a_sign_of_life():
+def test_claim_keeps_a_session_alive():
     world = BrokerRig()
     peer = world.connect()
     session = peer.register()

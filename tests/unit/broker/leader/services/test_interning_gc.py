@@ -1,3 +1,5 @@
+"""Tests for the service that reclaims unused queue and type names."""
+
 from __future__ import annotations
 
 from typing import Any
@@ -17,7 +19,7 @@ from tq.statemachine.commands import NamesForget
 
 
 class Rig:
-    """A machine with names, and a log that answers when it is told to."""
+    """A fake state machine with names, and a fake proposer that responds on demand."""
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
@@ -41,7 +43,7 @@ class Rig:
         self.under_way.pop()(answer, 1)
 
     def looks(self, by_ms: int) -> int:
-        """How often it proposed at a look after this time."""
+        """Advance the time, run a tick, and return the number of proposals."""
         before = self.proposed
         self.clock.advance_ms(by_ms)
         self.service.run_once()
@@ -53,7 +55,7 @@ def rig() -> Rig:
     return Rig()
 
 
-def test_it_begins_when_half_of_the_room_is_used_up(rig):
+def test_sweep_starts_when_half_the_capacity_is_used(rig):
     rig.name_counts["queues"] = limits.NAMES_MAX // 2 - 1
     assert rig.looks(50) == 0
     rig.name_counts["queues"] += 1
@@ -61,7 +63,7 @@ def test_it_begins_when_half_of_the_room_is_used_up(rig):
     assert rig.looks(50) == 0, "one at a time"
     rig.answer(False)
     assert rig.proposed == 2, "and the next slice at once"
-    rig.clock.advance_ms(1_950)  # and 50 before
+    rig.clock.advance_ms(1_950)  # Plus the earlier 50.
     rig.name_counts["queues"] = 100
     rig.answer(True)
     rig.name_counts["queues"] = limits.NAMES_MAX // 2
@@ -71,12 +73,12 @@ def test_it_begins_when_half_of_the_room_is_used_up(rig):
     assert rig.looks(50) == 1
 
 
-def test_what_another_leader_began_is_finished(rig):
+def test_sweep_of_a_previous_leader_is_finished(rig):
     rig.is_sweeping = True
     assert rig.looks(50) == 1
 
 
-def test_with_older_nodes_it_stays_quiet(rig):
+def test_sweep_pauses_while_older_nodes_exist(rig):
     rig.name_counts["types"] = limits.NAMES_MAX
     assert rig.looks(50) == 1
     rig.answer(Unsupported("upgrade n2"))
@@ -84,7 +86,7 @@ def test_with_older_nodes_it_stays_quiet(rig):
     assert rig.looks(1) == 1
 
 
-def test_an_overloaded_broker_is_asked_again_at_the_next_look(rig):
+def test_backpressure_is_retried_at_the_next_tick(rig):
     rig.name_counts["types"] = limits.NAMES_MAX
     rig.is_full = True
     assert rig.looks(50) == 0
@@ -92,7 +94,7 @@ def test_an_overloaded_broker_is_asked_again_at_the_next_look(rig):
     assert rig.looks(50) == 1
 
 
-def test_where_all_names_are_in_use_it_is_looked_again_from_time_to_time(rig):
+def test_sweep_repeats_periodically_while_all_names_are_used(rig):
     rig.name_counts["types"] = limits.NAMES_MAX
     assert rig.looks(50) == 1
     rig.answer(True)
@@ -100,7 +102,7 @@ def test_where_all_names_are_in_use_it_is_looked_again_from_time_to_time(rig):
     assert rig.looks(1) == 1
 
 
-def test_it_warns_once_while_names_are_scarce(rig):
+def test_warning_is_logged_once_near_the_limit(rig):
     def warnings() -> int:
         with structlog.testing.capture_logs() as logs:
             rig.looks(REJECTED_PAUSE_MS)
@@ -115,7 +117,7 @@ def test_it_warns_once_while_names_are_scarce(rig):
     assert seen == [0, 1, 0, 0, 1]
 
 
-def test_queues_may_come_and_go_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_queues_can_be_created_and_removed_indefinitely(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "NAMES_MAX", 8)
     monkeypatch.setattr(interning_gc, "PAUSE_MS_MIN", 50)
     world = BrokerRig()

@@ -1,3 +1,5 @@
+"""Tests for when a cluster raises its log format without being asked."""
+
 from __future__ import annotations
 
 import pytest
@@ -8,11 +10,11 @@ from tq.statemachine import format_version
 from tq.statemachine.commands import FORMAT
 
 
-def test_a_new_cluster_has_the_newest_format_before_anybody_comes() -> None:
+def test_new_cluster_starts_with_the_newest_format() -> None:
     assert BrokerRig().broker.replica.applier.machine.format == FORMAT
 
 
-def test_one_that_worked_with_the_version_before_can_go_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_upgraded_cluster_can_still_be_downgraded(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as before:
         before.setattr(incremental, "next_format_upgrade", lambda *_: None)
         world = BrokerRig()
@@ -22,8 +24,8 @@ def test_one_that_worked_with_the_version_before_can_go_back(monkeypatch: pytest
     assert world.broker.replica.applier.machine.format == 1
 
 
-def test_one_that_has_workflows_gets_their_rules(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They were submitted to the version before, and may have to be kept from now on."""
+def test_cluster_with_workflows_gets_the_newest_format(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The workflows were submitted to the previous version, and may need the newer rules from now on."""
     with monkeypatch.context() as before:
         before.setattr(incremental, "next_format_upgrade", lambda *_: None)
         before.setattr(format_version, "preferred_format", format_version.required_format)

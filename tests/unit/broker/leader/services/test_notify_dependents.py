@@ -1,4 +1,4 @@
-"""What many tasks wait for is told to them in slices, also by the next leader."""
+"""Tests that a task's many dependents are notified in slices, even across a leader change."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ def child(number: int, parent: int) -> bytes:
 
 
 def states(peer) -> tuple[int, int]:
-    """Waiting, pending."""
+    """Return the numbers of waiting and pending tasks."""
     (queue,) = peer.call(m.Queues).queues
     return queue["waiting"], sum(queue["pending"].values())
 
 
-def test_the_children_of_one_task_are_released_in_slices_over_a_restart() -> None:
+def test_dependents_are_released_in_slices_across_a_restart() -> None:
     world = BrokerRig()
     peer = world.connect()
     peer.submit(task(0))

@@ -1,3 +1,5 @@
+"""Tests for the properties that all leader services share."""
+
 from __future__ import annotations
 
 import typing
@@ -13,7 +15,7 @@ from tq.errors import BrokerUnavailable
 from tq.statemachine.commands import Advance
 
 
-def test_all_services_are_run_by_the_broker():
+def test_broker_runs_every_service():
     world = BrokerRig()
     assert [type(service) for service in world.broker.leadership.services] == [
         LeaseExpiryService,
@@ -28,7 +30,7 @@ def test_all_services_are_run_by_the_broker():
     ]
 
 
-def test_timers_are_late_by_the_period_at_most():
+def test_timers_are_late_by_at_most_one_tick():
     world = BrokerRig()
     peer = world.connect()
     peer.submit(task(1, delay_ms=1_000))
@@ -44,7 +46,7 @@ class Counting:
         self.runs += 1
 
 
-def test_they_run_on_a_leader_that_serves_and_on_nobody_else():
+def test_services_run_only_on_a_serving_leader():
     world = BrokerRig()
     service = Counting()
     world.broker.leadership.services = [service]
@@ -62,8 +64,8 @@ def test_they_run_on_a_leader_that_serves_and_on_nobody_else():
     assert service.runs == 2
 
 
-def test_a_service_may_run_twice_and_no_harm_is_done():
-    """Two nodes may both believe that they lead: what is proposed twice happens once."""
+def test_running_a_service_twice_is_harmless():
+    """Two nodes may both consider themselves the leader. A command that is proposed twice takes effect once."""
     world = BrokerRig()
     peer = world.connect()
     session = peer.register()
@@ -86,8 +88,8 @@ def test_a_service_may_run_twice_and_no_harm_is_done():
     assert peer.state(task_id(2)) == "pending"
 
 
-def test_what_a_service_proposed_is_not_lost_with_leadership():
-    """The answer says so, and the next leader looks again."""
+def test_proposal_lost_with_leadership_is_repeated():
+    """The service receives an error, and the next leader checks again."""
     world = BrokerRig(has_late_sync=True)
     answers: list[object] = []
 
@@ -99,6 +101,6 @@ def test_what_a_service_proposed_is_not_lost_with_leadership():
     assert len(answers) == 1
 
 
-def test_the_protocols_are_met():
+def test_services_implement_their_protocols():
     propose: periodic.Propose = BrokerRig().broker.leadership.proposer.propose
     assert callable(propose)

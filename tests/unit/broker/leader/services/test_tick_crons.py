@@ -1,4 +1,6 @@
-"""Schedules run by a real broker on a simulated clock: each time once, and what is late as its plan says."""
+"""Tests for schedules on a broker with a virtual clock: each time runs once, and late runs follow the misfire
+policy.
+"""
 
 from __future__ import annotations
 
@@ -32,18 +34,18 @@ def cron(expression: str = "* * * * *", next_ms: int | None = 0, **more: Any) ->
 # ---- what is proposed ----------------------------------------------------------------------------------
 
 
-def test_a_time_that_has_come_runs_and_names_the_next() -> None:
+def test_due_time_runs_and_sets_the_next() -> None:
     assert next_cron_command(cron(), 20, ID) == CronTick("c", 5, 0, MINUTE_MS, ID)
     assert next_cron_command(cron(end_ms=MINUTE_MS - 1), 20, ID) == CronTick("c", 5, 0, None, ID)
 
 
-def test_a_new_plan_is_aimed_first() -> None:
+def test_new_schedule_first_computes_its_next_time() -> None:
     new = attrs.evolve(cron("0 3 * * *"), is_next_known=False, next_ms=20)
     assert next_cron_command(new, 4 * HOUR_MS, ID) == CronMove("c", 5, 20, 3 * HOUR_MS, 0)
 
 
 def missed(one: Schedule, now_ms: int) -> tuple[list[int], int]:
-    """The times that are run now, one proposal after the other, and how many were left out."""
+    """Return the times that run now, over consecutive proposals, and the number of skipped times."""
     ran, left_out = [], 0
     while one.next_ms is not None and one.next_ms <= now_ms:
         command = next_cron_command(one, now_ms, ID)
@@ -55,22 +57,22 @@ def missed(one: Schedule, now_ms: int) -> tuple[list[int], int]:
     return ran, left_out
 
 
-def test_of_what_was_missed_the_last_is_made_up_for() -> None:
+def test_last_missed_run_is_caught_up() -> None:
     hourly = cron("0 * * * *")
     assert missed(hourly, 5 * HOUR_MS + 30 * MINUTE_MS) == ([5 * HOUR_MS], 5)
-    assert missed(hourly, 5 * HOUR_MS + 20) == ([5 * HOUR_MS], 5)  # that one is not late
+    assert missed(hourly, 5 * HOUR_MS + 20) == ([5 * HOUR_MS], 5)  # That run is not late.
     assert missed(
         attrs.evolve(hourly, plan=attrs.evolve(hourly.plan, misfire="skip")), 5 * HOUR_MS + 30 * MINUTE_MS
     ) == ([], 6)
 
 
-def test_what_is_late_within_its_grace_was_not_missed() -> None:
+def test_run_within_the_grace_period_is_not_missed() -> None:
     assert missed(cron("*/20 * * * * *", misfire="skip"), MINUTE_MS) == ([0, 20_000, 40_000, MINUTE_MS], 0)
     assert missed(cron(misfire="skip", grace_ms=HOUR_MS), 2 * MINUTE_MS) == ([0, MINUTE_MS, 2 * MINUTE_MS], 0)
 
 
 @pytest.mark.parametrize("expression", ["@every 1s", "* * * * * *"])
-def test_all_is_bounded(expression: str) -> None:
+def test_catching_up_all_runs_is_limited(expression: str) -> None:
     every_second = cron(expression, misfire="all", grace_ms=0)
     assert missed(every_second, 50_500) == ([n * 1_000 for n in range(51)], 0)
     count = 2 * DUE_TIMES_PER_COMMAND + 7
@@ -80,13 +82,13 @@ def test_all_is_bounded(expression: str) -> None:
     assert ran[-1] == count * 1_000
 
 
-def test_a_long_grace_is_bounded_too() -> None:
+def test_long_grace_period_is_limited_too() -> None:
     for misfire in ("once", "skip", "all"):
         ran, left_out = missed(cron("@every 1s", misfire=misfire, grace_ms=HOUR_MS), 1_000_000)
         assert (len(ran), ran[-1], left_out) == (limits.CRON_MISSED_MAX, 1_000_000, 901)
 
 
-def test_a_month_of_seconds_is_passed_over_at_once() -> None:
+def test_month_of_missed_seconds_is_skipped_in_one_command() -> None:
     month_ms = 30 * 24 * HOUR_MS
     every_second = cron("@every 1s", misfire="skip", grace_ms=0)
     first = next_cron_command(every_second, month_ms, ID)
@@ -123,12 +125,12 @@ def shown(peer: Peer, name: str = "nightly") -> dict[str, Any]:
 
 
 def runs(peer: Peer) -> list[int]:
-    """For which times there are tasks, the first one first."""
+    """Return the scheduled times for which tasks exist, earliest first."""
     tasks = peer.call(m.ListTasks, {}, 100, None, 0, False, True).tasks
     return [int(peer.get(task["id"], parts=1)["headers"]["tq-scheduled-at"]) for task in tasks]
 
 
-def test_a_schedule_runs_by_log_time(world: BrokerRig) -> None:
+def test_schedule_runs_by_log_time(world: BrokerRig) -> None:
     peer = world.connect()
     now_ms = world.broker.replica.log_time.now_ms()
     first_ms = now_ms - now_ms % 10_000 + 10_000
@@ -142,7 +144,7 @@ def test_a_schedule_runs_by_log_time(world: BrokerRig) -> None:
     assert found["next"][0] == found["next_ms"] == found["last_ms"] + 10_000
 
 
-def test_what_a_run_is_for_reaches_its_worker(world: BrokerRig) -> None:
+def test_worker_receives_the_scheduled_time(world: BrokerRig) -> None:
     peer = world.connect()
     set_cron(peer, expression="@every 2s")
     session = peer.register()
@@ -153,7 +155,7 @@ def test_what_a_run_is_for_reaches_its_worker(world: BrokerRig) -> None:
     assert shown(peer)["last_state"] == "completed"
 
 
-def test_each_time_runs_once_over_restarts_and_clocks_that_are_set_back(world: BrokerRig) -> None:
+def test_each_time_runs_once_across_restarts_and_clock_changes(world: BrokerRig) -> None:
     peer = world.connect()
     set_cron(peer, overlap="allow")
     for n in range(6):
@@ -167,7 +169,7 @@ def test_each_time_runs_once_over_restarts_and_clocks_that_are_set_back(world: B
     assert found == sorted(set(found))
 
 
-def test_an_outage_is_told_once(world: BrokerRig) -> None:
+def test_outage_is_logged_once(world: BrokerRig) -> None:
     peer = world.connect()
     set_cron(peer, expression="* * * * * *")
     world.advance_ms(2_000)
@@ -183,7 +185,7 @@ def test_an_outage_is_told_once(world: BrokerRig) -> None:
     assert shown(peer)["runs"] == ran + 1
 
 
-def test_a_schedule_is_paused_resumed_run_and_removed(world: BrokerRig) -> None:
+def test_schedule_can_be_paused_resumed_run_and_removed(world: BrokerRig) -> None:
     peer = world.connect()
     set_cron(peer)
 
@@ -204,7 +206,7 @@ def test_a_schedule_is_paused_resumed_run_and_removed(world: BrokerRig) -> None:
     assert peer.call(m.Crons).crons == []
 
 
-def test_what_is_wrong_is_said_before_it_is_logged(world: BrokerRig) -> None:
+def test_invalid_schedule_is_rejected_before_it_is_logged(world: BrokerRig) -> None:
     peer = world.connect()
     index = world.broker.applied_index
     for error, more in (
@@ -223,7 +225,7 @@ def test_what_is_wrong_is_said_before_it_is_logged(world: BrokerRig) -> None:
     assert world.broker.applied_index == index
 
 
-def test_apps_declare_theirs_and_one_that_is_wrong_costs_itself(world: BrokerRig) -> None:
+def test_invalid_declared_schedule_fails_individually(world: BrokerRig) -> None:
     peer = world.connect()
     peer.call(m.RegisterWorker, SESSION, "w", ["work"], ["default"])
     good, bad = {"expression": "@hourly", "task": cron_task()}, {"expression": "@never", "task": cron_task()}
@@ -240,7 +242,7 @@ def test_apps_declare_theirs_and_one_that_is_wrong_costs_itself(world: BrokerRig
     ]
 
 
-def test_a_key_sees_the_schedules_of_its_queues(world: BrokerRig) -> None:
+def test_restricted_key_sees_only_schedules_of_its_queues(world: BrokerRig) -> None:
     peer, narrow = world.connect(), world.connect()
     set_cron(peer, "all")
     set_cron(peer, "mail", task=cron_task(queue="mail"))
@@ -269,7 +271,7 @@ def with_many(count):
     return peer
 
 
-def test_pages_by_name():
+def test_schedules_are_paged_by_name():
     peer = with_many(120)
     first = peer.call(m.Crons, None, 0, 50)
     assert (names(first), first.next) == ([f"cron-{n:03}" for n in range(50)], "cron-049")
@@ -280,7 +282,7 @@ def test_pages_by_name():
     assert len(peer.call(m.Crons).crons) == 120
 
 
-def test_a_page_has_what_came_and_went():
+def test_pages_reflect_added_and_removed_schedules():
     peer = with_many(3)
     assert len(peer.call(m.Crons, None, 0, 50).crons) == 3
     peer.call(m.SetCron, b"a" * 16, "cron-001", "remove")
@@ -288,8 +290,7 @@ def test_a_page_has_what_came_and_went():
     assert names(peer.call(m.Crons, None, 0, 50)) == ["a new one", "cron-000", "cron-002"]
 
 
-def test_a_page_costs_a_page():
-    """However many schedules there are."""
+def test_page_cost_is_independent_of_schedule_count():
     costs = []
     for count in (60, 600):
         peer = with_many(count)
@@ -300,7 +301,7 @@ def test_a_page_costs_a_page():
     assert costs[1] < 1.1 * costs[0]
 
 
-def test_a_page_for_who_sees_few_of_them_is_short_and_goes_on(monkeypatch):
+def test_page_for_a_restricted_key_is_short_and_continues(monkeypatch):
     monkeypatch.setattr(reads, "CRONS_SCANNED_MAX", 10)
     peer = with_many(25)
     peer.connection.principal = attrs.evolve(peer.connection.principal, queues=QueueScope(("other",)))
@@ -308,7 +309,7 @@ def test_a_page_for_who_sees_few_of_them_is_short_and_goes_on(monkeypatch):
     assert (first.crons, first.next) == ([], "cron-009")
 
 
-def test_who_declares_many_holds_up_nobody():
+def test_declaring_many_schedules_blocks_no_client():
     peer = with_many(0)
     other, plan = peer.rig.connect(), {"expression": "0 3 * * *", "task": cron_task()}
     rid = peer.ask(m.DeclareCrons, peer.register(), [[f"cron-{n}", plan] for n in range(200)])
