@@ -44,12 +44,12 @@ TICKS_MAX = 5_000
 class Peer(SimClient):
     """A client or worker that lets the broker settle until its request has a response."""
 
-    def __init__(self, world: BrokerRig, room: int = KERNEL_BYTES) -> None:
-        super().__init__(world.broker, "n1", world.disk.check_power, room)
-        self.rig = world
-        world.peers.append(self)
+    def __init__(self, rig: BrokerRig, room: int = KERNEL_BYTES) -> None:
+        super().__init__(rig.broker, "n1", rig.disk.check_power, room)
+        self.rig = rig
+        rig.peers.append(self)
 
-    # ---- talking -----------------------------------------------------------------------------------
+    # ---- requests and responses --------------------------------------------------------------------
 
     def send_bytes(self, data: bytes) -> None:
         self.socket.to_broker += data
@@ -82,7 +82,7 @@ class Peer(SimClient):
         self.call(m.Hello, 1, 1, "rig")
         return self
 
-    # ---- verbs -------------------------------------------------------------------------------------
+    # ---- operations --------------------------------------------------------------------------------
 
     def submit(self, *specs: bytes, atomic: bool = False) -> m.SubmitReply:
         reply: m.SubmitReply = self.call(m.SubmitTask, list(specs), atomic)
@@ -194,7 +194,7 @@ class BrokerRig:
             peer.socket.is_broken = True
         self.peers.clear()
 
-    # ---- what happens ------------------------------------------------------------------------------
+    # ---- running the simulation --------------------------------------------------------------------
 
     def connect(self, room: int = KERNEL_BYTES) -> Peer:
         """Return a new connection that has completed HELLO."""
@@ -259,12 +259,12 @@ class BrokerRig:
         return True
 
 
-# ---- words -----------------------------------------------------------------------------------------
+# ---- test data -------------------------------------------------------------------------------------
 
 
-def connect_with_task(world: BrokerRig) -> Peer:
+def connect_with_task(rig: BrokerRig) -> Peer:
     """Return a client that has submitted task 1."""
-    peer = world.connect()
+    peer = rig.connect()
     peer.submit(task(1))
     return peer
 

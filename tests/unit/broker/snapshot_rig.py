@@ -53,7 +53,7 @@ class FakeNode:
         self.log: list[str] = []
 
     def term_at(self, index: int) -> int:
-        assert index >= self.base_index, "the log does not know it any more"
+        assert index >= self.base_index, "the index is already compacted"
         return 5
 
     def offer_snapshot(self, source: SnapshotSource | None) -> None:
@@ -91,7 +91,7 @@ class SnapshotRig:
     def context(self) -> Any:
         config = SimpleNamespace(limits=SimpleNamespace(disk_free_min_bytes=self.free_bytes_min))
         return SimpleNamespace(
-            config=config, node=self.node, store=self.store, disk=self.disk, clock=self.clock, new_work=self.new_background,
+            config=config, node=self.node, store=self.store, disk=self.disk, clock=self.clock, new_background=self.new_background,
             wake=self.wake, log=self.log,
         )  # fmt: skip
 

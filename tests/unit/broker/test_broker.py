@@ -17,8 +17,8 @@ from tq.sim.random import SeededRandom
 
 
 def test_task_round_trip():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     assert peer.submit(task(1)).items == [0]
     session = peer.register()
     (grant,) = peer.claim(session, 1)
@@ -27,34 +27,34 @@ def test_task_round_trip():
 
 
 def test_idle_broker_ticks_less_often():
-    world = BrokerRig()
-    peer = world.connect()
-    broker = world.broker
+    rig = BrokerRig()
+    peer = rig.connect()
+    broker = rig.broker
     stirs = []
     broker.request_tick = lambda: stirs.append(broker.applied_index)
-    world.advance_ms(1_000)
+    rig.advance_ms(1_000)
     assert broker.tick_delay_ms() == IDLE_TICK_MS
     assert not stirs
     peer.submit(task(1, delay_ms=1_100))
     assert stirs
     assert broker.tick_delay_ms() == TICK_MS, "a checkpoint is due"
-    world.advance_ms(1_000)
-    assert TICK_MS <= broker.tick_delay_ms() <= 100, "its timer is not late for that"
-    world.advance_ms(1_000)
+    rig.advance_ms(1_000)
+    assert TICK_MS <= broker.tick_delay_ms() <= 100, "the idle interval does not delay a timer"
+    rig.advance_ms(1_000)
     assert broker.tick_delay_ms() == IDLE_TICK_MS
     session = peer.register()
     (grant,) = peer.claim(session, 1)
-    world.advance_ms(1_000)
-    assert broker.tick_delay_ms() == TICK_MS, "a lease may run out"
+    rig.advance_ms(1_000)
+    assert broker.tick_delay_ms() == TICK_MS, "a lease may expire"
     peer.report(session, complete(grant))
-    world.advance_ms(1_000)
+    rig.advance_ms(1_000)
     assert broker.tick_delay_ms() == IDLE_TICK_MS
     peer.submit(task(2))
-    world.advance_ms(1_000)
+    rig.advance_ms(1_000)
     stirs.clear()
     peer.ask(m.WaitTask, task_id(2), 100)
-    world.settle()
-    assert stirs, "it ends at a time that was not known before"
+    rig.settle()
+    assert stirs, "the new wait adds an earlier deadline"
     assert broker.tick_delay_ms() <= 100
 
 
@@ -62,81 +62,81 @@ def test_idle_broker_ticks_less_often():
 
 
 def test_no_response_is_sent_before_its_sync():
-    world = BrokerRig(has_late_sync=True)
-    peer = world.connect()
+    rig = BrokerRig(has_late_sync=True)
+    peer = rig.connect()
     rid = peer.ask(m.SubmitTask, [task(1)])
-    world.advance_ms(2_000)
+    rig.advance_ms(2_000)
     assert rid not in peer.answers
     ping = peer.ask(m.Ping)
-    world.settle()
-    assert ping in peer.answers, "the loop goes on while the disk works"
-    world.finish_sync()
+    rig.settle()
+    assert ping in peer.answers, "the event loop keeps running during a sync"
+    rig.finish_sync()
     assert peer.reply(rid).items == [0]
 
 
 def test_many_clients_share_one_sync():
-    world = BrokerRig(has_late_sync=True)
-    peers = [world.connect() for _ in range(50)]
+    rig = BrokerRig(has_late_sync=True)
+    peers = [rig.connect() for _ in range(50)]
     peers[0].ask(m.SubmitTask, [task(0)])
-    world.settle()
-    before = world.node.statistics().syncs
+    rig.settle()
+    before = rig.node.statistics().syncs
     rids = [peer.ask(m.SubmitTask, [task(number)]) for number, peer in enumerate(peers, 1)]
-    world.settle()
-    world.finish_sync()
-    world.finish_sync()
+    rig.settle()
+    rig.finish_sync()
+    rig.finish_sync()
     assert all(peer.reply(rid).items == [0] for peer, rid in zip(peers, rids, strict=True))
-    assert world.node.statistics().syncs - before == 2
+    assert rig.node.statistics().syncs - before == 2
 
 
 def test_failed_sync_stops_the_node_without_responses():
-    world = BrokerRig()
-    peer = world.connect()
-    world.disk.fail_sync()
+    rig = BrokerRig()
+    peer = rig.connect()
+    rig.disk.fail_sync()
     rid = peer.ask(m.SubmitTask, [task(1)])
     with pytest.raises(StorageFailed):
-        world.settle()
+        rig.settle()
     assert rid not in peer.answers
     with pytest.raises(StorageFailed):
-        world.passes.run_once()
+        rig.passes.run_once()
 
 
 @pytest.mark.parametrize("error", [StorageFailed, DataDamaged])
 def test_unreadable_store_stops_the_node_without_responses(monkeypatch, error):
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
 
     def fail(_table, _key):
         raise error("the store is closed")
 
-    monkeypatch.setattr(world.store.txn, "get", fail)
+    monkeypatch.setattr(rig.store.txn, "get", fail)
     rid = peer.ask(m.GetTask, task_id(1))
     with pytest.raises(error):
-        world.settle()
+        rig.settle()
     assert rid not in peer.answers
 
 
 def test_full_disk_stops_the_node_without_responses():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     peer.submit(task(1))
-    world.disk.fill_after(50)
+    rig.disk.fill_after(50)
     rid = peer.ask(m.SubmitTask, [task(2, payload=bytes(1_000))])
     with pytest.raises(StorageFailed):
-        world.settle()
+        rig.settle()
     assert rid not in peer.answers
-    world.disk.fill_after(1 << 40)
-    world.lose_power()
-    world.start()
-    assert world.connect().state(task_id(1)) == "pending"
+    rig.disk.fill_after(1 << 40)
+    rig.lose_power()
+    rig.start()
+    assert rig.connect().state(task_id(1)) == "pending"
 
 
 @pytest.mark.parametrize("seed", range(15))
 def test_acknowledged_writes_survive_power_loss_at_any_point(seed):
     random = SeededRandom(seed)
-    world = BrokerRig(seed)
-    peer = world.connect()
+    rig = BrokerRig(seed)
+    peer = rig.connect()
     session = peer.register()
-    world.disk.stop_at(world.disk.steps + 1 + random.below(60))
+    rig.disk.stop_at(rig.disk.steps + 1 + random.below(60))
     accepted, done, fences = [], [], []
     try:
         for number in range(1, 200):
@@ -146,18 +146,18 @@ def test_acknowledged_writes_survive_power_loss_at_any_point(seed):
             fences.append(grant[3])
             peer.report(session, complete(grant, b"%d" % number))
             done.append(number)
-            world.advance_ms(20)
+            rig.advance_ms(20)
     except PowerLoss:
         pass
     else:
         raise AssertionError(f"seed {seed}: the power did not go")
-    world.lose_power()
-    world.start()
-    peer = world.connect()
+    rig.lose_power()
+    rig.start()
+    peer = rig.connect()
     for number in accepted:
-        found = peer.get(task_id(number))
+        actual = peer.get(task_id(number))
         if number in done:
-            assert (found["state"], found["result"]) == ("completed", b"%d" % number), f"seed {seed}"
+            assert (actual["state"], actual["result"]) == ("completed", b"%d" % number), f"seed {seed}"
     peer.submit(task(1_000, priority=255))
     (grant,) = peer.claim(peer.register(2), 1)
     assert id_of(grant) == task_id(1_000)
@@ -168,13 +168,13 @@ def test_acknowledged_writes_survive_power_loss_at_any_point(seed):
 
 
 def test_sessions_and_leases_survive_a_restart():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     session = peer.register()
     peer.submit(task(1), task(2))
     (grant,) = peer.claim(session, 1)
-    world.restart()
-    peer = world.connect()
+    rig.restart()
+    peer = rig.connect()
     assert peer.heartbeat(session, lease(grant)).lost == []
     assert peer.report(session, complete(grant)) == [0]
     assert [id_of(grant) for grant in peer.claim(session, 2)] == [task_id(2)]
@@ -183,44 +183,44 @@ def test_sessions_and_leases_survive_a_restart():
 
 
 def test_claim_whose_reply_was_lost_in_a_crash_is_repeated():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     session = peer.register()
     peer.submit(task(1))
     peer.reads = False
     peer.send_claim(session, 1)
-    world.settle()
-    world.restart()
-    (grant,) = world.connect().claim(session, 1)
+    rig.settle()
+    rig.restart()
+    (grant,) = rig.connect().claim(session, 1)
     assert (id_of(grant), grant[1]) == (task_id(1), 1)
 
 
 def test_only_reads_are_served_before_the_leader_is_ready():
-    world = BrokerRig(has_late_sync=True)
-    peer = world.connect()
+    rig = BrokerRig(has_late_sync=True)
+    peer = rig.connect()
     rid = peer.ask(m.SubmitTask, [task(1)])
-    world.settle()
-    world.finish_sync()
+    rig.settle()
+    rig.finish_sync()
     assert peer.reply(rid)
-    world.broker.router.is_serving = False
+    rig.broker.router.is_serving = False
     rid = peer.ask(m.SubmitTask, [task(2)])
-    world.settle()
+    rig.settle()
     assert peer.call(m.GetTask, task_id(1))
-    assert rid not in peer.answers, "it leads, so it serves soon"
-    world.clock.advance_ms(HOLD_MS)
-    world.broker.tick()
-    world.settle()
+    assert rid not in peer.answers, "it is the leader and will serve soon"
+    rig.clock.advance_ms(HOLD_MS)
+    rig.broker.tick()
+    rig.settle()
     assert isinstance(peer.answers[rid], m.ErrorReply)
 
 
 def test_log_time_continues_across_a_restart_with_the_clock_set_back():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     peer.submit(task(1, delay_ms=60_000))
     created = peer.get(task_id(1))["created_ms"]
-    world.clock.jump_wall_ms(-3_600_000)
-    world.restart()
-    peer = world.connect()
+    rig.clock.jump_wall_ms(-3_600_000)
+    rig.restart()
+    peer = rig.connect()
     peer.submit(task(2))
     assert peer.get(task_id(2))["created_ms"] >= created
     assert peer.state(task_id(1)) == "scheduled"
@@ -229,49 +229,49 @@ def test_log_time_continues_across_a_restart_with_the_clock_set_back():
 
 
 def test_checkpoints_do_not_disturb_a_running_worker():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     for number in range(1, 40):
         peer.submit(task(number))
-        world.advance_ms(60)
-    before = world.store.checkpointed_index
+        rig.advance_ms(60)
+    before = rig.store.checkpointed_index
     assert before > 10
-    world.crash()
-    assert world.store.checkpointed_index == before
-    world.start()
-    assert world.broker.applied_index >= before
+    rig.crash()
+    assert rig.store.checkpointed_index == before
+    rig.start()
+    assert rig.broker.applied_index >= before
 
 
 # ---- stopping -----------------------------------------------------------------------------------------
 
 
 def test_graceful_stop_responds_to_requests_in_flight():
-    world = BrokerRig(has_late_sync=True)
-    peer, idle = world.connect(), world.connect()
+    rig = BrokerRig(has_late_sync=True)
+    peer, idle = rig.connect(), rig.connect()
     rid = peer.ask(m.SubmitTask, [task(1)])
-    world.settle()
+    rig.settle()
     queued = peer.ask(m.SubmitTask, [task(2)])
-    world.settle()
-    world.stop()
-    assert not world.broker.is_idle
+    rig.settle()
+    rig.stop()
+    assert not rig.broker.is_idle
     for peer_ in (peer, idle):
         (goaway,) = peer_.pushes
         assert isinstance(goaway, m.GoAway)
-        assert goaway.leader is None, "it led, and whoever is sent away must not come back to it"
+        assert goaway.leader is None, "GOAWAY must not redirect clients to the stopping leader"
     assert rid not in peer.answers
     for _ in range(3):
-        world.finish_sync()
+        rig.finish_sync()
     assert peer.answers[rid].items == [0]
     assert peer.answers[queued].items == [0]
-    assert world.broker.is_idle
+    assert rig.broker.is_idle
 
 
 def test_requests_after_goaway_are_rejected_not_lost():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     rid = peer.ask(m.Ping)
-    world.broker.stop()  # The ping is in flight.
-    world.settle()
+    rig.broker.stop()  # The ping is in flight.
+    rig.settle()
     reply = peer.answers[rid]
     assert isinstance(reply, m.ErrorReply)
     assert reply.error[0] == "UNAVAILABLE"
@@ -279,39 +279,39 @@ def test_requests_after_goaway_are_rejected_not_lost():
 
 
 def test_broker_is_not_idle_while_a_response_is_unread():
-    world = BrokerRig()
-    peer = world.connect(room=2_000)
+    rig = BrokerRig()
+    peer = rig.connect(room=2_000)
     peer.submit(task(1, payload=bytes(10_000)))
     peer.reads = False
     peer.ask(m.GetTask, task_id(1))
-    world.stop()
-    assert not world.broker.is_idle
+    rig.stop()
+    assert not rig.broker.is_idle
     peer.reads = True
-    world.settle()
-    assert world.broker.is_idle
+    rig.settle()
+    assert rig.broker.is_idle
 
 
 def test_stop_with_unauthenticated_connections():
-    world = BrokerRig()
-    mute = Peer(world)
-    half = Peer(world)
+    rig = BrokerRig()
+    mute = Peer(rig)
+    half = Peer(rig)
     half.send_bytes(b"\x00\x00")
-    world.settle()
-    world.stop()
-    assert world.broker.is_idle
+    rig.settle()
+    rig.stop()
+    assert rig.broker.is_idle
     assert mute.is_closed or mute.pushes
 
 
-# ---- numbers ------------------------------------------------------------------------------------------
+# ---- statistics ---------------------------------------------------------------------------------------
 
 
 def test_statistics_and_status():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     session = peer.register()
     peer.submit(task(1), task(2))
     peer.claim(session, 1)
-    world.advance_ms(500)
+    rig.advance_ms(500)
     stats = peer.call(m.Stats).stats
     assert stats["tasks"]["running"] == 1
     assert stats["tasks"]["pending"] == 1
@@ -328,18 +328,18 @@ def test_statistics_and_status():
 
 def test_same_seed_gives_the_same_run():
     def run() -> tuple[bytes, int]:
-        world = BrokerRig(5)
-        peers = [world.connect() for _ in range(5)]
+        rig = BrokerRig(5)
+        peers = [rig.connect() for _ in range(5)]
         for number, peer in enumerate(peers):
             peer.ask(m.SubmitTask, [task(number)])
             peer.ask(m.WaitTask, task_id(0), 100)
-        world.advance_ms(300)
-        return world.node.commit_queue.read(world.node.last_index, world.node.last_index + 1)[0].data, world.disk.steps
+        rig.advance_ms(300)
+        return rig.node.commit_queue.read(rig.node.last_index, rig.node.last_index + 1)[0].data, rig.disk.steps
 
     assert run() == run()
 
 
-# ---- clients that mean harm ---------------------------------------------------------------------------
+# ---- misbehaving clients ------------------------------------------------------------------------------
 
 
 GARBAGE = {
@@ -360,12 +360,12 @@ GARBAGE = {
 @pytest.mark.parametrize("name", GARBAGE)
 @pytest.mark.parametrize("after_hello", [False, True], ids=["first", "after hello"])
 def test_garbage_closes_only_its_connection(name, after_hello):
-    world = BrokerRig()
-    good = world.connect()
-    bad = world.connect() if after_hello else Peer(world)
+    rig = BrokerRig()
+    good = rig.connect()
+    bad = rig.connect() if after_hello else Peer(rig)
     rid = bad.ask(m.GetTask, task_id(1), 7, 1_000_000) if after_hello else None
     bad.send_bytes(GARBAGE[name])
-    world.settle()
+    rig.settle()
     if name == "sixteen megabytes" and after_hello:
         assert not bad.is_closed  # A frame of the maximum length, so the broker waits for the rest.
     else:
@@ -377,55 +377,55 @@ def test_garbage_closes_only_its_connection(name, after_hello):
 
 
 def test_duplicate_request_id_in_flight():
-    world = BrokerRig(has_late_sync=True)
-    bad = world.connect()
+    rig = BrokerRig(has_late_sync=True)
+    bad = rig.connect()
     data = encode(m.SubmitTask(77, [task(1)]))
     bad.send_bytes(data + data)
-    world.settle()
+    rig.settle()
     assert bad.is_closed
-    world.finish_sync()
-    world.finish_sync()
-    good = world.connect()
+    rig.finish_sync()
+    rig.finish_sync()
+    good = rig.connect()
     rid = good.ask(m.GetTask, task_id(1))
-    assert good.reply(rid).task["state"] == "pending", "what was sound was done"
+    assert good.reply(rid).task["state"] == "pending", "the valid request was executed"
 
 
 def test_requests_before_hello():
-    world = BrokerRig()
-    bad = Peer(world)
+    rig = BrokerRig()
+    bad = Peer(rig)
     bad.send_bytes(encode(m.Ping(1)))
-    world.settle()
+    rig.settle()
     assert bad.is_closed
 
 
 def test_client_disconnects_with_a_thousand_requests_in_flight():
-    world = BrokerRig(has_late_sync=True)
-    good = world.connect()
-    bad = world.connect()
+    rig = BrokerRig(has_late_sync=True)
+    good = rig.connect()
+    bad = rig.connect()
     for number in range(limits.REQUESTS_IN_FLIGHT_MAX):
         bad.ask(m.SubmitTask, [task(number)])
-    world.settle()
+    rig.settle()
     bad.vanish()
-    world.settle()
+    rig.settle()
     for _ in range(4):
-        world.finish_sync()
+        rig.finish_sync()
     assert bad.is_closed
     rid = good.ask(m.Ping)
     assert good.reply(rid)
-    assert len(world.broker.connections) == 1
+    assert len(rig.broker.connections) == 1
 
 
 def test_many_workers_claim_and_disconnect():
-    world = BrokerRig()
-    good = world.connect()
+    rig = BrokerRig()
+    good = rig.connect()
     for number in range(1, 40):
-        bad = world.connect()
+        bad = rig.connect()
         session = bad.register(number)
         bad.send_claim(session, 1, 1_000, 30_000)
-        world.settle()
+        rig.settle()
         bad.vanish() if number % 2 else bad.close()
-    world.settle()
-    assert len(world.broker.leadership.claims) == 0
+    rig.settle()
+    assert len(rig.broker.leadership.claims) == 0
     assert good.submit(task(1)).items == [0]
     assert good.state(task_id(1)) == "pending"
 
@@ -434,12 +434,12 @@ def test_many_workers_claim_and_disconnect():
 def test_mangled_requests_are_harmless(seed):
     """Valid requests are corrupted, truncated, duplicated and mixed, and arrive in pieces of any size."""
     random = SeededRandom(seed)
-    world = BrokerRig(seed)
-    good = world.connect()
+    rig = BrokerRig(seed)
+    good = rig.connect()
     good.submit(task(1))
     session = good.register()
     for _ in range(20):
-        bad = Peer(world)
+        bad = Peer(rig)
         bad.reads = False
         talk = ClientConnection()
         data = bytearray(talk.send(m.Hello(0, 1, 1, "bad")))
@@ -458,12 +458,12 @@ def test_mangled_requests_are_harmless(seed):
             size = 1 + random.below(200)
             bad.send_bytes(bytes(data[:size]))
             del data[:size]
-            world.settle()
+            rig.settle()
             if bad.is_closed:
                 break
         if random.below(2):
             bad.close()
-        world.advance_ms(random.below(100))
+        rig.advance_ms(random.below(100))
     assert good.call(m.Ping).index, f"seed {seed}"
     assert good.submit(task(99)).items == [0], f"seed {seed}"
 
@@ -497,31 +497,31 @@ def _request(random: SeededRandom, rid: int, session: bytes) -> m.Message:
 
 
 def test_submit_and_claim_latencies_are_recorded() -> None:
-    world = BrokerRig(has_late_sync=True)
-    client, worker = world.connect(), world.connect()
+    rig = BrokerRig(has_late_sync=True)
+    client, worker = rig.connect(), rig.connect()
     rid = worker.ask(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
-    world.settle()
-    world.finish_sync()
+    rig.settle()
+    rig.finish_sync()
     worker.reply(rid)
     claim = worker.send_claim(b"s" * 16, 1, wait_ms=30_000)
-    world.settle()
+    rig.settle()
     submit = client.ask(m.SubmitTask, [task(1)])
-    world.settle()
-    world.clock.advance_ms(300)
+    rig.settle()
+    rig.clock.advance_ms(300)
     for _ in range(4):
-        world.finish_sync()
+        rig.finish_sync()
     client.reply(submit)
     worker.reply(claim)
-    stats = world.broker.status.node_stats()
+    stats = rig.broker.status.node_stats()
     for name in ("submit_seconds", "claim_wait_seconds"):
-        told = stats[name]
-        assert (told["count"], told["sum"]) == (1, pytest.approx(0.3)), name
-        assert dict(told["buckets"])[0.2] == 0, name
-        assert dict(told["buckets"])[0.5] == 1, name
+        reported = stats[name]
+        assert (reported["count"], reported["sum"]) == (1, pytest.approx(0.3)), name
+        assert dict(reported["buckets"])[0.2] == 0, name
+        assert dict(reported["buckets"])[0.5] == 1, name
 
 
 def test_connections_are_ordered():
     """The order of GOAWAY messages must not vary, or a seed would not reproduce its run."""
-    world = BrokerRig()
-    peers = [world.connect() for _ in range(30)]
-    assert list(world.broker.connections) == [peer.connection for peer in peers]
+    rig = BrokerRig()
+    peers = [rig.connect() for _ in range(30)]
+    assert list(rig.broker.connections) == [peer.connection for peer in peers]

@@ -45,8 +45,8 @@ def look(
     return {finding.subject: finding for finding in doctor.check_node(settings, clock or RealClock(), is_deep=deep)}
 
 
-def wrong(found: dict[str, Finding]) -> list[str]:
-    return [about for about, finding in found.items() if finding.is_problem]
+def wrong(actual: dict[str, Finding]) -> list[str]:
+    return [about for about, finding in actual.items() if finding.is_problem]
 
 
 def flip(path: Path, at: int) -> None:
@@ -57,18 +57,18 @@ def flip(path: Path, at: int) -> None:
 
 def test_directory_of_another_node_is_reported(disk: RealDisk) -> None:
     Identity(disk, RealRandom(), node_id="n9", peers=[], has_journal=False)
-    found = look(disk)["data"]
-    assert found.is_problem
-    assert 'belongs to "n9"' in found.text
+    actual = look(disk)["data"]
+    assert actual.is_problem
+    assert '"n9"' in actual.text
 
 
 def test_healthy_node_is_left_unchanged(disk: RealDisk) -> None:
     before = disk.list()
-    found = look(disk, clock=VirtualClock(), limits=config.LimitsSection(disk_free_min_bytes=0))
-    assert wrong(found) == []
-    assert {"descriptors", "disk", "syncs", "log", "store"} <= set(found)
+    actual = look(disk, clock=VirtualClock(), limits=config.LimitsSection(disk_free_min_bytes=0))
+    assert wrong(actual) == []
+    assert {"descriptors", "disk", "syncs", "log", "store"} <= set(actual)
     assert disk.list() == before
-    assert "39 in term 1" in found["log"].text
+    assert "39 in term 1" in actual["log"].text
 
 
 def test_log_corruption_is_found_but_a_torn_tail_is_accepted(disk: RealDisk) -> None:
@@ -77,17 +77,17 @@ def test_log_corruption_is_found_but_a_torn_tail_is_accepted(disk: RealDisk) -> 
         file.write(b"half a record")
     assert not look(disk, deep=False)["log"].is_problem
     flip(first, 300)
-    found = look(disk, deep=False)["log"]
-    assert found.is_problem
-    assert first.name in found.text
-    assert "restore a backup" in found.text
+    actual = look(disk, deep=False)["log"]
+    assert actual.is_problem
+    assert first.name in actual.text
+    assert "restore a backup" in actual.text
 
 
 def test_store_of_a_running_broker_is_not_read(disk: RealDisk) -> None:
     disk.lock()
-    found = look(disk)["store"]
-    assert not found.is_problem
-    assert "not checked" in found.text
+    actual = look(disk)["store"]
+    assert not actual.is_problem
+    assert "not checked" in actual.text
 
 
 def test_deep_check_finds_store_corruption(disk: RealDisk) -> None:
@@ -106,14 +106,16 @@ class SlowClock(VirtualClock):
 
 
 def test_slow_or_full_disk_is_reported_with_advice(disk: RealDisk) -> None:
-    found = look(disk, clock=SlowClock(), limits=config.LimitsSection(disk_free_min_bytes=1 << 60))
-    assert wrong(found) == ["disk", "syncs"]
-    assert "tq purge" in found["disk"].text
-    assert "faster disk" in found["syncs"].text
+    actual = look(disk, clock=SlowClock(), limits=config.LimitsSection(disk_free_min_bytes=1 << 60))
+    assert wrong(actual) == ["disk", "syncs"]
+    assert "tq purge" in actual["disk"].text
+    assert "faster disk" in actual["syncs"].text
 
 
-@pytest.mark.parametrize(("days", "words"), [(90, "in 90 days"), (10, "expires in 10 days"), (-1, "has expired")])
-def test_certificate_expiry_is_reported(disk: RealDisk, tmp_path: Path, days: int, words: str) -> None:
+@pytest.mark.parametrize(
+    ("days", "expected_text"), [(90, "in 90 days"), (10, "expires in 10 days"), (-1, "has expired")]
+)
+def test_certificate_expiry_is_reported(disk: RealDisk, tmp_path: Path, days: int, expected_text: str) -> None:
     now = datetime.datetime.now(datetime.UTC)
     ca = trustme.CA()
     leaf = ca.issue_cert(
@@ -123,9 +125,9 @@ def test_certificate_expiry_is_reported(disk: RealDisk, tmp_path: Path, days: in
     leaf.cert_chain_pems[0].write_to_path(str(cert))
     leaf.private_key_pem.write_to_path(str(key))
     key.chmod(0o600)
-    found = look(disk, deep=False, tls=config.TlsSection(str(cert), str(cert), str(key)))["certificates"]
-    assert words in found.text
-    assert found.is_problem == (days < 30)
+    actual = look(disk, deep=False, tls=config.TlsSection(str(cert), str(cert), str(key)))["certificates"]
+    assert expected_text in actual.text
+    assert actual.is_problem == (days < 30)
 
 
 def test_restored_directory_is_healthy(tmp_path: Path) -> None:

@@ -32,8 +32,8 @@ INVALID_REQUESTS = {
 
 
 def test_request_errors(snapshot: SnapshotAssertion) -> None:
-    world = BrokerRig()
-    client = world.connect()
+    rig = BrokerRig()
+    client = rig.connect()
     errors = {case: client.error(client.ask(*request)) for case, request in INVALID_REQUESTS.items()}
     assert {case: f"{error.code}: {error.message}" for case, error in errors.items()} == snapshot
 

@@ -95,8 +95,8 @@ async def test_broker_serves_stops_and_resumes(settings):
         parked = await client.send(m.ClaimTask, b"s" * 16, 1, [], 5, 0)
         assert len((await client.answer(parked)).grants) == 1
     async with running(settings) as client:
-        found = (await client.call(m.GetTask, task_id(1))).task
-        assert (found["state"], found["crashes"]) == ("running", 0)
+        actual = (await client.call(m.GetTask, task_id(1))).task
+        assert (actual["state"], actual["crashes"]) == ("running", 0)
 
 
 async def test_sigterm_sends_goaway_and_responses(settings):
@@ -214,7 +214,7 @@ async def test_failed_sync_stops_the_broker_without_acknowledgements(settings, m
         assert (await client.call(m.GetTask, task_id(1))).task["state"] == "pending"
 
 
-# ---- what it says when it cannot run ------------------------------------------------------------------
+# ---- startup errors -----------------------------------------------------------------------------------
 
 
 def main(settings: config.Config, capsys: pytest.CaptureFixture[str]) -> str:
@@ -225,34 +225,34 @@ def main(settings: config.Config, capsys: pytest.CaptureFixture[str]) -> str:
 def test_data_directory_in_use_is_an_error(settings, capsys):
     disk = system.RealDisk(settings.node.data_dir)
     disk.lock()
-    said = main(settings, capsys)
+    output = main(settings, capsys)
     disk.unlock()
-    assert "in use" in said
-    assert settings.node.data_dir in said
+    assert "in use" in output
+    assert settings.node.data_dir in output
 
 
 @pytest.mark.parametrize("field", ["listen", "metrics_listen"])
 def test_address_in_use_is_an_error(settings, capsys, field):
     with run.addresses.open_listeners("x", getattr(settings.node, field))[0]:
-        said = main(settings, capsys)
-    assert f"node.{field}" in said
-    assert "another broker" in said
+        output = main(settings, capsys)
+    assert f"node.{field}" in output
+    assert "another broker" in output
     system.RealDisk(settings.node.data_dir).lock()  # The lock was released.
 
 
 def test_uncreatable_data_directory_is_an_error(settings, capsys, tmp_path):
     (tmp_path / "data").write_text("a file")
-    said = main(settings, capsys)
-    assert "data_dir" in said
-    assert "Traceback" not in said
+    output = main(settings, capsys)
+    assert "data_dir" in output
+    assert "Traceback" not in output
 
 
 def test_cluster_member_without_configured_peers_is_an_error(settings, capsys):
     members = {name: name.encode() * 8 for name in ("n1", "n2", "n3")}
     record = bootstrap.IdentityRecord("n1", members["n1"], b"c" * 16, members, is_formed=True)
     bootstrap._write(system.RealDisk(settings.node.data_dir), record)
-    said = main(settings, capsys)
-    assert "cluster.peers is empty, but n1 belongs to a cluster with n2 and n3" in said
+    output = main(settings, capsys)
+    assert "cluster.peers is empty, but n1 belongs to a cluster with n2 and n3" in output
 
 
 def test_corrupt_store_is_an_error(settings, capsys):
@@ -260,9 +260,9 @@ def test_corrupt_store_is_an_error(settings, capsys):
     trio.run(_once, settings)
     (data,) = folder.glob("store/data.mdb")
     data.write_bytes(b"\x5a" * data.stat().st_size)
-    said = main(settings, capsys)
-    assert "data.mdb" in said or "store" in said
-    assert "Traceback" not in said
+    output = main(settings, capsys)
+    assert "data.mdb" in output or "store" in output
+    assert "Traceback" not in output
 
 
 async def _once(settings: config.Config) -> None:
@@ -271,24 +271,24 @@ async def _once(settings: config.Config) -> None:
 
 
 async def test_idle_tick_is_slow_and_activity_speeds_it_up(autojump_clock, nursery):
-    looks: list[float] = []
+    ticks: list[float] = []
     broker: Any = SimpleNamespace(
-        look=lambda: looks.append(trio.current_time()), look_wait_ms=lambda: IDLE_TICK_MS, stir=lambda: None,
-        limits_wait_ms=lambda: TICK_MS,
+        tick=lambda: ticks.append(trio.current_time()), tick_delay_ms=lambda: IDLE_TICK_MS, request_tick=lambda: None,
+        rate_limit_delay_ms=lambda: TICK_MS,
     )  # fmt: skip
-    began_s = trio.current_time()
+    started_s = trio.current_time()
     nursery.start_soon(run._tick_loop, broker)
     await trio.sleep(0.6)
-    assert looks == pytest.approx([began_s + 0.25, began_s + 0.5])
-    broker.stir()
-    broker.stir()
+    assert ticks == pytest.approx([started_s + 0.25, started_s + 0.5])
+    broker.request_tick()
+    broker.request_tick()
     await trio.sleep(0.1)
-    assert looks[2:] == pytest.approx([began_s + 0.65])
-    broker.look_wait_ms = lambda: TICK_MS
+    assert ticks[2:] == pytest.approx([started_s + 0.65])
+    broker.tick_delay_ms = lambda: TICK_MS
     await trio.sleep(0.22)
-    assert len(looks) == 4, "it waits as it was told before"
+    assert len(ticks) == 4, "the current wait keeps its original length"
     await trio.sleep(0.5)
-    assert len(looks) == 14
+    assert len(ticks) == 14
 
 
 @pytest.mark.parametrize(("opens_ms", "times"), [(10, 4), (60, 0)])
@@ -297,15 +297,15 @@ async def test_rate_limits_advance_between_ticks(
 ) -> None:
     seen: list[str] = []
     broker: Any = SimpleNamespace(
-        look_wait_ms=lambda: TICK_MS,
-        limits_wait_ms=lambda: opens_ms,
-        open_limits=lambda: seen.append("limits"),
-        look=lambda: seen.append("look"),
+        tick_delay_ms=lambda: TICK_MS,
+        rate_limit_delay_ms=lambda: opens_ms,
+        advance_rate_limits=lambda: seen.append("limits"),
+        tick=lambda: seen.append("tick"),
     )
     nursery.start_soon(run._tick_loop, broker)
     await trio.sleep(1.5 * TICK_MS / 1000)
     nursery.cancel_scope.cancel()
-    assert seen[: times + 1] == ["limits"] * times + ["look"]
+    assert seen[: times + 1] == ["limits"] * times + ["tick"]
 
 
 @pytest.mark.parametrize("is_removed", [True, False])
@@ -322,7 +322,7 @@ async def test_removed_node_reports_removal_instead_of_log_corruption(
 
     process: Any = SimpleNamespace(
         config=settings, disk=disk, clock=system.RealClock(), random=system.RealRandom(),
-        identity=SimpleNamespace(members={}, joins=False), peers=SimpleNamespace(was_removed=was_removed),
+        identity=SimpleNamespace(initial_members={}, is_joiner=False), peers=SimpleNamespace(was_removed=was_removed),
     )  # fmt: skip
     with nullcontext() if is_removed else pytest.raises(DataDamaged, match="term and vote"):
         assert await run.BrokerProcess.serve_as_member(process)

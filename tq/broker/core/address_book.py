@@ -45,9 +45,9 @@ class AddressBook:
 
     def refresh(self) -> None:
         """Rebuild the lists from the Raft log, and notify subscribed clients if the addresses have changed."""
-        voting = self._node.membership
+        membership = self._node.membership
         entries = {entry.id: entry for entry in self._config.cluster.peers}
-        ids = voting.members or list(entries)  # A joining node's log is empty at first.
+        ids = membership.members or list(entries)  # A joining node's log is empty at first.
         for id in ids:
             logged = self.logged_addresses(id)
             if logged:
@@ -59,8 +59,10 @@ class AddressBook:
         previous_message = self._nodes_message()
         self.nodes[:] = [entries[id] for id in ids if id in entries]
         self.peer_ids[:] = [id for id in ids if id != self._config.node.id]
-        self.peer_voter_ids[:] = voting.peers
-        self._is_multi_node |= len(voting.voters) > 1 and voting.list_index <= self._node.commit_queue.commit_index
+        self.peer_voter_ids[:] = membership.peers
+        self._is_multi_node |= (
+            len(membership.voters) > 1 and membership.list_index <= self._node.commit_queue.commit_index
+        )
         if self._nodes_message() != previous_message:
             for requester in list(self._subscribers):  # Copy: a failed send closes and removes the subscriber.
                 self._notify(requester)

@@ -54,12 +54,12 @@ def test_world_readable_file_is_accepted_on_read_only_mount(tmp_path: Path, monk
 
 
 def test_unusable_file_is_rejected_at_startup(tmp_path: Path) -> None:
-    for path, why in (
+    for path, reason in (
         (tmp_path / "missing", "cannot be read"),
         (written(tmp_path / "words", "password"), "malformed"),
         (written(tmp_path / "open", KEY.text, 0o644), "chmod 600"),
     ):
-        with pytest.raises(ConfigError, match=why) as told:
+        with pytest.raises(ConfigError, match=reason) as reported:
             AdminKeyFile(named(path))
-        assert "auth.admin_key_file" in told.value.message
-        assert KEY.text not in told.value.message
+        assert "auth.admin_key_file" in reported.value.message
+        assert KEY.text not in reported.value.message

@@ -46,30 +46,30 @@ def make_key(peer: Peer, name: str, *permissions: str, seed: int = 1, **more: An
 
 
 def create(peer: Peer, key: ApiKey, name: str, *permissions: str, **more: Any) -> dict[str, Any]:
-    asked = {"id": key.id, "name": name, "secret": ["sha256", key.hash], "permissions": list(permissions), **more}
-    reply: m.KeysReply = peer.call(m.Keys, "create", asked)
+    requests = {"id": key.id, "name": name, "secret": ["sha256", key.hash], "permissions": list(permissions), **more}
+    reply: m.KeysReply = peer.call(m.Keys, "create", requests)
     return reply.keys[0]
 
 
 def test_open_node_requires_no_key() -> None:
-    world = BrokerRig()
-    assert world.connect().connection.principal is UNRESTRICTED
+    rig = BrokerRig()
+    assert rig.connect().connection.principal is UNRESTRICTED
 
 
 def test_required_key_rejects_keyless_clients() -> None:
-    world = Guarded()
+    rig = Guarded()
     with pytest.raises(Unauthenticated, match="api_key="):
-        world.come(None)
+        rig.come(None)
 
 
 def test_required_elsewhere_exempts_local_clients() -> None:
     """A keyless client that another node has admitted keeps its rights when it is relayed."""
-    world = Guarded("elsewhere")
+    rig = Guarded("elsewhere")
     with pytest.raises(Unauthenticated):
-        world.come(None)
-    peer = Peer(world)
-    for who, principal in {"local": LOCAL, "none": UNAUTHENTICATED}.items():
-        world.broker.authenticator.authenticate_relayed(peer.connection, who)
+        rig.come(None)
+    peer = Peer(rig)
+    for identity, principal in {"local": LOCAL, "none": UNAUTHENTICATED}.items():
+        rig.broker.authenticator.authenticate_relayed(peer.connection, identity)
         assert peer.connection.principal is principal
 
 
@@ -80,22 +80,22 @@ def test_unknown_auth_method_is_rejected(auth: list[Any]) -> None:
 
 
 def test_invalid_key_is_rejected_even_if_keys_are_optional() -> None:
-    world = BrokerRig()
-    for text, why in (
+    rig = BrokerRig()
+    for text, reason in (
         ("secret", "malformed"),
         (ADMIN.text[:-1] + "x", "wrong or missing character"),
         (ADMIN.text, "never created"),
     ):
-        with pytest.raises(Unauthenticated, match=why):
-            Peer(world).call(m.Hello, 1, 1, "test", [], ["key", text])
+        with pytest.raises(Unauthenticated, match=reason):
+            Peer(rig).call(m.Hello, 1, 1, "test", [], ["key", text])
 
 
 def test_admin_file_key_can_create_the_first_key() -> None:
-    world = Guarded()
-    admin = world.come(ADMIN)
+    rig = Guarded()
+    admin = rig.come(ADMIN)
     assert admin.connection.principal is FILE_ADMIN
     key = make_key(admin, "ci", "submit")
-    client = world.come(key)
+    client = rig.come(key)
     assert client.connection.principal.name == "ci"
     assert client.submit(task(1)).items == [0]
     assert client.get(task_id(1))["state"] == "pending"
@@ -108,91 +108,91 @@ def test_admin_file_key_can_create_the_first_key() -> None:
 
 
 def test_revoking_a_key_closes_its_connections() -> None:
-    world = Guarded()
-    admin = world.come(ADMIN)
+    rig = Guarded()
+    admin = rig.come(ADMIN)
     key = make_key(admin, "ci", "submit")
-    first, second = world.come(key), world.come(key)
+    first, second = rig.come(key), rig.come(key)
     admin.call(m.Keys, "revoke", {"key": "ci"})
-    world.settle()
+    rig.settle()
     for peer in (first, second):
         assert isinstance(peer.fatal, Unauthenticated)
         assert peer.is_closed
     with pytest.raises(Unauthenticated, match="was revoked"):
-        world.come(key)
+        rig.come(key)
     with pytest.raises(Unauthenticated, match="never created"):  # A client without the secret learns nothing.
-        world.come(api_keys.new(SeededRandom(7), key.id))
+        rig.come(api_keys.new(SeededRandom(7), key.id))
     assert not admin.is_closed
 
 
 def test_rotated_secret_stays_valid_for_its_grace_period() -> None:
-    world = Guarded()
-    admin = world.come(ADMIN)
+    rig = Guarded()
+    admin = rig.come(ADMIN)
     old = make_key(admin, "ci", "submit")
     new = api_keys.new(SeededRandom(2), old.id)
-    client = world.come(old)
+    client = rig.come(old)
     admin.call(m.Keys, "rotate", {"key": "ci", "secret": ["sha256", new.hash], "keep_ms": 5_000})
-    world.come(new)
-    world.come(old)
+    rig.come(new)
+    rig.come(old)
     assert not client.is_closed
-    world.advance_ms(5_100)
+    rig.advance_ms(5_100)
     assert isinstance(client.fatal, Unauthenticated)
-    assert not world.come(new).is_closed
+    assert not rig.come(new).is_closed
     with pytest.raises(Unauthenticated):
-        world.come(old)
+        rig.come(old)
 
 
 def test_removing_an_admin_key_closes_its_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     keys = [ADMIN, api_keys.new(SeededRandom(98))]
     monkeypatch.setattr(Guarded, "admin_keys", lambda _self: tuple(keys))
-    world = Guarded()
-    first, second = [world.come(key) for key in keys]
-    world.clock.advance_ms(61_000)
-    world.tick()
+    rig = Guarded()
+    first, second = [rig.come(key) for key in keys]
+    rig.clock.advance_ms(61_000)
+    rig.tick()
     assert not first.is_closed
     del keys[0]
-    world.clock.advance_ms(61_000)
-    world.tick()
+    rig.clock.advance_ms(61_000)
+    rig.tick()
     assert isinstance(first.fatal, Unauthenticated)
     assert not second.is_closed
 
 
 def test_login_replaces_its_key_for_twelve_hours() -> None:
-    world = Guarded()
-    admin = world.come(ADMIN)
-    client = world.come(make_key(admin, "ci", "submit"))
+    rig = Guarded()
+    admin = rig.come(ADMIN)
+    client = rig.come(make_key(admin, "ci", "submit"))
     login = client.call(m.LogIn).login
-    visitor = world.come_with(login)
+    visitor = rig.come_with(login)
     assert visitor.connection.principal.name == "ci"
-    assert visitor.call(m.LogIn).login is None, "it cannot be made longer"
+    assert visitor.call(m.LogIn).login is None, "a login cannot be renewed"
     with pytest.raises(Unauthenticated, match="login has expired"):
-        world.come_with(login[:-1] + ("0" if login[-1] != "0" else "1"))
+        rig.come_with(login[:-1] + ("0" if login[-1] != "0" else "1"))
     with pytest.raises(Unauthenticated, match="login has expired"):
-        world.come_with(login.replace("_17", "_18"))
-    world.clock.advance_ms(LOGIN_MS)
-    world.tick()
+        rig.come_with(login.replace("_17", "_18"))
+    rig.clock.advance_ms(LOGIN_MS)
+    rig.tick()
     assert isinstance(visitor.fatal, Unauthenticated)
     assert not client.is_closed
     with pytest.raises(Unauthenticated, match="login has expired"):
-        world.come_with(login)
+        rig.come_with(login)
 
 
 def test_login_ends_with_its_key() -> None:
-    world = Guarded()
-    admin = world.come(ADMIN)
+    rig = Guarded()
+    admin = rig.come(ADMIN)
     old = make_key(admin, "ci", "submit")
-    of_file, of_key = admin.call(m.LogIn).login, world.come(old).call(m.LogIn).login
-    assert world.come_with(of_file).connection.principal is FILE_ADMIN
-    visitor = world.come_with(of_key)
+    of_file, of_key = admin.call(m.LogIn).login, rig.come(old).call(m.LogIn).login
+    assert rig.come_with(of_file).connection.principal is FILE_ADMIN
+    visitor = rig.come_with(of_key)
     new = api_keys.new(SeededRandom(2), old.id)
     admin.call(m.Keys, "rotate", {"key": "ci", "secret": ["sha256", new.hash]})
-    world.settle()
+    rig.settle()
     assert isinstance(visitor.fatal, Unauthenticated)
     with pytest.raises(Unauthenticated):
-        world.come_with(of_key)
-    again = world.come(new).call(m.LogIn).login
+        rig.come_with(of_key)
+    again = rig.come(new).call(m.LogIn).login
     admin.call(m.Keys, "revoke", {"key": "ci"})
     with pytest.raises(Unauthenticated):
-        world.come_with(again)
+        rig.come_with(again)
 
 
 def test_keyless_client_gets_no_login() -> None:
@@ -200,20 +200,20 @@ def test_keyless_client_gets_no_login() -> None:
 
 
 def test_key_expires_automatically() -> None:
-    world = Guarded()
-    key = make_key(world.come(ADMIN), "ci", "submit", expires_in_ms=2_000)
-    client = world.come(key)
-    world.advance_ms(2_100)
+    rig = Guarded()
+    key = make_key(rig.come(ADMIN), "ci", "submit", expires_in_ms=2_000)
+    client = rig.come(key)
+    rig.advance_ms(2_100)
     assert isinstance(client.fatal, Unauthenticated)
     with pytest.raises(Unauthenticated, match="has expired"):
-        world.come(key)
+        rig.come(key)
 
 
 def test_worker_session_belongs_to_its_key() -> None:
-    world = Guarded()
-    admin = world.come(ADMIN)
-    worker = world.come(make_key(admin, "w", "work"))
-    other = world.come(make_key(admin, "x", "work", seed=2))
+    rig = Guarded()
+    admin = rig.come(ADMIN)
+    worker = rig.come(make_key(admin, "w", "work"))
+    other = rig.come(make_key(admin, "x", "work", seed=2))
     session = worker.register()
     admin.submit(task(1))
     (grant,) = worker.claim(session, 1)
@@ -226,45 +226,45 @@ def test_worker_session_belongs_to_its_key() -> None:
     with pytest.raises(SessionLost):
         other.call(m.GiveUp, 99, [session, 1])
     with pytest.raises(PermissionDenied):
-        world.come(make_key(admin, "app", "submit", seed=3)).call(m.GiveUp, 99, [session, 1])
+        rig.come(make_key(admin, "app", "submit", seed=3)).call(m.GiveUp, 99, [session, 1])
     assert admin.get(task_id(1))["state"] == "running"
     admin.call(m.Keys, "revoke", {"key": "w"})
-    world.advance_ms(100)
+    rig.advance_ms(100)
     shown = admin.get(task_id(1))
     assert (shown["state"], shown["attempt"], shown["crashes"]) == ("pending", 0, 0)
-    assert [life.name for life in world.broker.leadership.leases.sessions.values()] == ["worker-2"]
+    assert [lifecycle.name for lifecycle in rig.broker.leadership.leases.sessions.values()] == ["worker-2"]
 
 
 def test_next_leader_closes_sessions_of_revoked_keys() -> None:
-    world = Guarded()
-    admin = world.come(ADMIN)
-    worker = world.come(make_key(admin, "w", "work"))
+    rig = Guarded()
+    admin = rig.come(ADMIN)
+    worker = rig.come(make_key(admin, "w", "work"))
     worker.register()
     admin.call(m.Keys, "revoke", {"key": "w"})
-    assert world.broker.leadership.leases.sessions
-    world.broker.replica.checkpoint()
-    world.restart()
-    world.advance_ms(100)
-    assert not world.broker.leadership.leases.sessions
+    assert rig.broker.leadership.leases.sessions
+    rig.broker.replica.checkpoint()
+    rig.restart()
+    rig.advance_ms(100)
+    assert not rig.broker.leadership.leases.sessions
 
 
 def test_request_after_a_pending_revocation_is_rejected() -> None:
     """The request arrives in the same turn, so it would follow the revocation in the log."""
-    world = Guarded()
-    admin = world.come(ADMIN)
-    client = world.come(make_key(admin, "ci", "submit"))
+    rig = Guarded()
+    admin = rig.come(ADMIN)
+    client = rig.come(make_key(admin, "ci", "submit"))
     admin.ask(m.Keys, "revoke", {"key": "ci"})
-    world.broker.flush()
+    rig.broker.flush()
     admin.serve()
     client.ask(m.SubmitTask, [task(1)])
-    world.settle()
+    rig.settle()
     assert admin.call(m.ListTasks, {}).tasks == []
 
 
 def test_audit_log_records_changes_with_their_actor() -> None:
-    world = Guarded()
-    admin = world.come(ADMIN)
-    operator = world.come(make_key(admin, "ana", "operate"))
+    rig = Guarded()
+    admin = rig.come(ADMIN)
+    operator = rig.come(make_key(admin, "ana", "operate"))
     settings = operator.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "somebody else").settings
     assert settings["paused"]["by"] == "ana"
     rows = admin.call(m.Audit).rows
@@ -280,19 +280,19 @@ def test_audit_log_records_changes_with_their_actor() -> None:
 def test_upgraded_cluster_without_keys_writes_no_audit_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """This keeps a downgrade possible."""
     monkeypatch.setattr(incremental, "next_format_upgrade", lambda *_: None)
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     peer.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "ana")
     peer.call(m.PurgeTasks, b"p" * 16, [task_id(1)])
     peer.call(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
-    assert world.broker.replica.applier.machine.format == 2
+    assert rig.broker.replica.applier.machine.format == 2
     make_key(peer, "ci", "submit")
     peer.call(m.SetQueue, b"q" * 16, "mail", {"paused": False}, "ana")
     assert [row["what"] for row in peer.call(m.Audit).rows] == ["queue.set", "key.create"]
 
 
 def test_new_cluster_audits_changes_before_it_has_keys() -> None:
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     peer.call(m.SetQueue, b"o" * 16, "mail", {"paused": True}, "ana")
     assert [row["what"] for row in peer.call(m.Audit).rows] == ["queue.set"]

@@ -22,63 +22,63 @@ def own_status(peer: Any) -> dict[str, Any]:
 
 
 def test_expiring_key_in_use_causes_a_warning() -> None:
-    world = Guarded()
-    admin = world.come(ADMIN)
+    rig = Guarded()
+    admin = rig.come(ADMIN)
     key = make_key(admin, "ci", "submit", expires_in_ms=limits.KEY_EXPIRY_WARNING_MS + 30_000)
     make_key(admin, "idle", "submit", seed=2, expires_in_ms=60_000)
-    client = world.come(key)
+    client = rig.come(key)
     assert own_status(admin)["warnings"] == []
     with structlog.testing.capture_logs() as logs:
-        world.clock.advance_ms(61_000)
-        world.tick()
+        rig.clock.advance_ms(61_000)
+        rig.tick()
         (warning,) = own_status(admin)["warnings"]
         assert "ci" in warning
         assert "idle" not in warning
         client.close()
-        world.clock.advance_ms(61_000)
-        world.tick()
+        rig.clock.advance_ms(61_000)
+        rig.tick()
     assert [line["reason"] for line in logs if line["event"] == "API key settings need attention"] == [warning]
-    assert world.broker.status.node_stats()["keys"] == {"required": 1, "without": 0, "ending": 1}
+    assert rig.broker.status.node_stats()["keys"] == {"required": 1, "without": 0, "ending": 1}
 
 
 def test_keyless_clients_are_counted() -> None:
-    world = Guarded("false")
-    first, _second = world.connect(), world.connect()
-    world.come(make_key(first, "ci", "submit"))
+    rig = Guarded("false")
+    first, _second = rig.connect(), rig.connect()
+    rig.come(make_key(first, "ci", "submit"))
     assert own_status(first)["clients_without_key"] == 2
     first.close()
-    world.settle()
-    assert world.broker.authenticator.keyless_client_count == 1
+    rig.settle()
+    assert rig.broker.authenticator.keyless_client_count == 1
 
 
 def test_last_use_of_a_key_is_reported() -> None:
-    world = Guarded()
-    admin = world.come(ADMIN)
-    client = world.come(make_key(admin, "ci", "submit"))
+    rig = Guarded()
+    admin = rig.come(ADMIN)
+    client = rig.come(make_key(admin, "ci", "submit"))
     make_key(admin, "idle", "submit", seed=2)
-    world.advance_ms(1_000)
+    rig.advance_ms(1_000)
     client.close()
-    world.settle()
-    left_ms = world.clock.wall_ms()
-    world.advance_ms(5_000)
+    rig.settle()
+    left_ms = rig.clock.wall_ms()
+    rig.advance_ms(5_000)
     assert {key["name"]: key["used_ms"] for key in admin.call(m.Keys, "list").keys} == {"ci": left_ms, "idle": None}
 
 
 def test_rejection_logging_is_rate_limited() -> None:
-    world = Guarded()
+    rig = Guarded()
     with structlog.testing.capture_logs() as logs:
         for second in range(3):
             for seed in range(100):
                 with pytest.raises(Unauthenticated):
-                    world.come(api_keys.new(SeededRandom(1_000 * (second + 1) + seed)))
-            world.advance_ms(1_000)
+                    rig.come(api_keys.new(SeededRandom(1_000 * (second + 1) + seed)))
+            rig.advance_ms(1_000)
     refusals = [line for line in logs if line["event"] == "client rejected"]
     assert [line["rejected"] for line in refusals] == [1, 100, 100]
 
 
 def test_permission_error_is_logged_on_the_receiving_node() -> None:
-    world = Guarded()
-    client = world.come(make_key(world.come(ADMIN), "ci", "submit"))
+    rig = Guarded()
+    client = rig.come(make_key(rig.come(ADMIN), "ci", "submit"))
     with structlog.testing.capture_logs() as logs, pytest.raises(PermissionDenied):
         client.call(m.ListTasks, {})
     assert "listing tasks" in next(line["reason"] for line in logs if line["event"] == "client rejected")

@@ -67,18 +67,18 @@ def test_wrong_password_delays_the_next_check() -> None:
 
 def test_client_authenticates_with_name_and_password(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "ROUNDS", 4)
-    world = Guarded()
-    admin = world.come(ADMIN)
+    rig = Guarded()
+    admin = rig.come(ADMIN)
     secret = ["bcrypt", passwords.hash_password("correct horse")]
-    asked = {"id": "0123456789ab", "name": "ana", "secret": secret, "permissions": ["read"]}
-    admin.call(m.Keys, "create", asked)
+    requests = {"id": "0123456789ab", "name": "ana", "secret": secret, "permissions": ["read"]}
+    admin.call(m.Keys, "create", requests)
 
     def come(text: str) -> Peer:
-        peer = Peer(world)
+        peer = Peer(rig)
         rid = peer.ask(m.Hello, 1, 1, "test", [], ["key", text])
-        world.settle()
+        rig.settle()
         for _ in range(4):
-            world.advance_ms(100)
+            rig.advance_ms(100)
         peer.reply(rid)
         return peer
 

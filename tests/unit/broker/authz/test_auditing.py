@@ -23,24 +23,24 @@ def admin() -> Peer:
 
 
 def changes(admin: Peer) -> list[tuple[str, Any, str]]:
-    found, before = [], None
+    actual, before = [], None
     while True:
         page = admin.call(m.Audit, before=before)
-        found += [(row["what"], row["facts"], row["outcome"]) for row in page.rows]
+        actual += [(row["what"], row["facts"], row["outcome"]) for row in page.rows]
         before = page.before
         if before is None:
-            return found
+            return actual
 
 
 @pytest.mark.parametrize("page_rows", [1, limits.AUDIT_PAGE_MAX])
-@pytest.mark.parametrize(("request_type", "what"), [(m.RetryTasks, "tasks.retry"), (m.PurgeTasks, "tasks.purge")])
+@pytest.mark.parametrize(("request_type", "action"), [(m.RetryTasks, "tasks.retry"), (m.PurgeTasks, "tasks.purge")])
 def test_rejection_replaces_only_its_own_row(
-    admin: Peer, request_type: type[m.Message], what: str, page_rows: int, monkeypatch: pytest.MonkeyPatch
+    admin: Peer, request_type: type[m.Message], action: str, page_rows: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "AUDIT_PAGE_MAX", page_rows)
     admin.call(request_type, b"a" * 16, [task_id(1)])
     admin.call(request_type, b"b" * 16, [task_id(2)])
-    assert changes(admin) == [(what, {"tasks": 1, "rejected": 1}, "INVALID_STATE"), (what, {"tasks": 1}, "")]
+    assert changes(admin) == [(action, {"tasks": 1, "rejected": 1}, "INVALID_STATE"), (action, {"tasks": 1}, "")]
 
 
 def test_partly_rejected_retry_is_counted_but_has_not_failed(admin: Peer) -> None:

@@ -37,14 +37,14 @@ def test_documentation_lists_every_request() -> None:
 
 @pytest.mark.parametrize("permission", [*Permission, NONE])
 def test_permission_allows_only_its_documented_requests(permission: Permission) -> None:
-    world = Guarded("false")
-    peer = connect_with_task(world)
+    rig = Guarded("false")
+    peer = connect_with_task(rig)
     peer.connection.principal = Principal("ci", None, ALL if permission is Permission.ADMIN else permission)
     for kind, fields in REQUESTS.items():
         if kind is m.Hello:
             continue
         rid = peer.ask(kind, *fields)
-        world.settle()
+        rig.settle()
         reply = peer.answers[rid]
         is_denied = isinstance(reply, m.ErrorReply) and isinstance(from_wire(reply.error), PermissionDenied)
         needed = of_the_page()[message_name(kind)]

@@ -17,9 +17,9 @@ def test_bucket_refills_over_time() -> None:
     rates = KeyRateLimiter(clock)
     for _ in range(10):
         rates.consume("k", 10, 1)
-    with pytest.raises(RateLimited) as told:
+    with pytest.raises(RateLimited) as reported:
         rates.consume("k", 10, 1)
-    assert told.value.retry_after == 0.1
+    assert reported.value.retry_after == 0.1
     rates.consume("other", 10, 1)
     clock.advance_ms(100)
     rates.consume("k", 10, 1)
@@ -39,8 +39,8 @@ def test_large_batch_passes_and_delays_later_requests() -> None:
 
 
 def test_submissions_and_reads_count_but_worker_requests_do_not() -> None:
-    world = Guarded()
-    peer = world.come(make_key(world.come(ADMIN), "ci", "submit", "read", "work", rate=5))
+    rig = Guarded()
+    peer = rig.come(make_key(rig.come(ADMIN), "ci", "submit", "read", "work", rate=5))
     session = peer.register()
     peer.submit(*[task(number) for number in range(4)])
     peer.call(m.Queues)
@@ -50,5 +50,5 @@ def test_submissions_and_reads_count_but_worker_requests_do_not() -> None:
         peer.claim(session, seq)
         peer.heartbeat(session)
         peer.call(m.Ping)
-    world.advance_ms(1_000)
+    rig.advance_ms(1_000)
     peer.submit(task(9))

@@ -19,14 +19,14 @@ from tq.model.task_spec import ON_DONE, ON_SUCCESS, Retry
 from tq.protocol import messages as m
 from tq.protocol.codec import MESSAGES, REQUEST_TYPE_MAX
 
-MINE, DEAD, AFTER, RUNNING, NOWHERE = map(task_id, (1, 2, 3, 4, 99))
-THEIRS, THEIR_DEAD, THEIR_GROUP, MY_GROUP = task_id(51), task_id(61), b"0 their group 00", b"my group 0000000"
+VISIBLE, DEAD, AFTER, RUNNING, NOWHERE = map(task_id, (1, 2, 3, 4, 99))
+HIDDEN, THEIR_DEAD, THEIR_GROUP, MY_GROUP = task_id(51), task_id(61), b"0 their group 00", b"my group 0000000"
 SESSION, THEIR_SESSION = b"session000000001", b"session000000002"
 THEIR_JOB, MY_JOB = b"0 their job 0000", b"my job 000000000"
 PLAN = {"expression": "@daily", "task": cron_task(queue="mail")}
 SKIPPED = task_id(6)
 LINKED_GROUP = b"linked group 000"
-THEIR_WORDS = ("salaries", "'fire'", "eva")
+HIDDEN_STRINGS = ("salaries", "'fire'", "eva")
 CRONS = ("nightly", "wages", "bonus")
 AN_ID = b"o" * 16
 OF_THE_LOG = {"index", "raft", "last", "last_term", "commit", "applied", "checkpointed", "disk_free_bytes"}
@@ -40,38 +40,38 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.Ping: [()],
     m.SubmitTask: [
         ([task(7, queue="salaries")],),
-        ([task(8, queue="mail", depends_on=((THEIRS, ON_DONE),))],),
+        ([task(8, queue="mail", depends_on=((HIDDEN, ON_DONE),))],),
     ],
-    m.GetTask: [(THEIRS,), (THEIR_GROUP,), (MINE,), (AFTER,)],
-    m.GetStates: [([THEIRS, THEIR_GROUP, MINE, NOWHERE],)],
+    m.GetTask: [(HIDDEN,), (THEIR_GROUP,), (VISIBLE,), (AFTER,)],
+    m.GetStates: [([HIDDEN, THEIR_GROUP, VISIBLE, NOWHERE],)],
     m.ListTasks: [
         *[({**filter_, **more}, limit, None, 0, False, oldest)
           for filter_ in ({}, {"queue": "salaries"}, {"queue": "nowhere"}, {"queue": "mail"})
           for more in ({}, {"state": "dead"}, {"state": "pending"}, {"tag": "dismissal"}, {"type": "fire"}, {"error": "E"}, {"worker": "worker-2"})
           for limit in (1, 2, 100) for oldest in (False, True)],
     ],
-    m.WaitTask: [(THEIRS, 0), (THEIR_GROUP, 0)],
-    m.CancelTask: [([THEIRS, THEIR_GROUP, NOWHERE], 0)],
+    m.WaitTask: [(HIDDEN, 0), (THEIR_GROUP, 0)],
+    m.CancelTask: [([HIDDEN, THEIR_GROUP, NOWHERE], 0)],
     m.RetryTasks: [(AN_ID, [THEIR_DEAD, THEIR_GROUP, SKIPPED]), (AN_ID, None, {"queue": "salaries"}), (AN_ID, None, {})],
     m.PurgeTasks: [(b"p" * 16, [THEIR_DEAD, THEIR_GROUP]), (b"p" * 16, None, {"queue": "salaries"}), (b"p" * 16, None, {})],
     m.BeginJob: [(b"j" * 16, "cancel", {"queue": "salaries"}), (b"j" * 16, "cancel", {})],
     m.Jobs: [(), (THEIR_JOB,), (NOWHERE,)],
     m.StopJob: [(THEIR_JOB,)],
     m.DryRun: [("cancel", {}), ("cancel", {"queue": "salaries"}), ("cancel", {"queue": "mail"}), ("retry", {"queue": "mail"})],
-    m.ExplainTask: [(SKIPPED,), (THEIRS,), (THEIR_GROUP,), (MINE,), (AFTER,)],
+    m.ExplainTask: [(SKIPPED,), (HIDDEN,), (THEIR_GROUP,), (VISIBLE,), (AFTER,)],
     m.GroupMembers: [(THEIR_GROUP,), (MY_GROUP,)],
     m.RegisterWorker: [(THEIR_SESSION, "w", ["work"], ["mail", "salaries"])],
     m.ClaimTask: [(SESSION, 5, ["salaries"], 1, 0), (THEIR_SESSION, 5, [], 1, 0)],
-    m.TaskResult: [(SESSION, [[THEIRS, 1, 2, None]])],
+    m.TaskResult: [(SESSION, [[HIDDEN, 1, 2, None]])],
     m.Heartbeat: [(THEIR_SESSION, [])],
-    m.Progress: [(SESSION, [[THEIRS, 1, 0.5, None, None]])],
-    m.Checkpoint: [(SESSION, [[THEIRS, 1, 1, b"data"]])],
-    m.Remember: [(SESSION, [[THEIRS, 1, 0, b"row", None, False]])],
-    m.GetSteps: [(THEIRS,), (THEIR_DEAD,)],
-    m.Settle: [(promise, [0, ["text/plain", b"yes"]]) for promise in (THEIRS, THEIR_DEAD, task(9, queue="salaries", promise=True))],
-    m.RunAgain: [(AN_ID, THEIRS, []), (AN_ID, THEIR_DEAD, []), (AN_ID, NOWHERE, [])],
+    m.Progress: [(SESSION, [[HIDDEN, 1, 0.5, None, None]])],
+    m.Checkpoint: [(SESSION, [[HIDDEN, 1, 1, b"data"]])],
+    m.Remember: [(SESSION, [[HIDDEN, 1, 0, b"row", None, False]])],
+    m.GetSteps: [(HIDDEN,), (THEIR_DEAD,)],
+    m.Settle: [(promise, [0, ["text/plain", b"yes"]]) for promise in (HIDDEN, THEIR_DEAD, task(9, queue="salaries", promise=True))],
+    m.RunAgain: [(AN_ID, HIDDEN, []), (AN_ID, THEIR_DEAD, []), (AN_ID, NOWHERE, [])],
     m.DeclareCrons: [(SESSION, [["yearly", THEIR_PLAN]])],
-    m.GetInputs: [(SESSION, THEIRS, 1, b"")],
+    m.GetInputs: [(SESSION, HIDDEN, 1, b"")],
     m.DeregisterWorker: [(THEIR_SESSION,)],
     m.Queues: [()],
     m.SetQueue: [(b"q" * 16, "salaries", {"max_length": 5}, "ana")],
@@ -84,7 +84,7 @@ ROWS: dict[type[m.Message], Sequence[Fields]] = {
     m.Failures: [()],
     m.ClusterStatus: [()],
     m.ChangeCluster: [("transfer", {"from": "n2", "to": None})],
-    m.Subscribe: [(None, [0, 0]), (THEIRS, [0, 0]), (None, [0, 0], ["salaries", None, []])],
+    m.Subscribe: [(None, [0, 0]), (HIDDEN, [0, 0]), (None, [0, 0], ["salaries", None, []])],
     m.Unsubscribe: [(1,)],
     m.GiveUp: [(1,)],
     m.Backup: [()],
@@ -128,8 +128,8 @@ class Cluster:
         self.world = Guarded()
         admin = self.admin = self.world.come(ADMIN)
         key = make_key(admin, "ana", "submit", "read", "work", "operate", queues=["mail"])
-        mine = [task(number, queue="mail", retry=ONCE) for number in (1, 4, 5)]
-        admin.submit(*mine, task(2, queue="mail", tags=("dismissal",), retry=ONCE))
+        visible = [task(number, queue="mail", retry=ONCE) for number in (1, 4, 5)]
+        admin.submit(*visible, task(2, queue="mail", tags=("dismissal",), retry=ONCE))
         self.ana: Peer = self.world.come(key)
         self.ana.register(1, queues=("mail",))
         self.theirs = admin.register(2, ("work", "fire"), ("mail", "salaries"))
@@ -151,8 +151,8 @@ class Cluster:
             admin.heartbeat(self.theirs, *[[row["id"], row["fence"]] for row in self._running()])
 
     def _running(self) -> list[dict[str, Any]]:
-        found: m.ListReply = self.admin.call(m.ListTasks, {"state": "running"})
-        return found.tasks
+        actual: m.ListReply = self.admin.call(m.ListTasks, {"state": "running"})
+        return actual.tasks
 
     def _hide(self, number: int) -> None:
         """Create one hidden object of each kind."""
@@ -186,11 +186,11 @@ class Cluster:
         events = [row[2:] for push in self.ana.pushes[before:] if isinstance(push, m.Event) for row in push.events]
         if isinstance(reply, m.ErrorReply):
             return from_wire(reply.error), events
-        found = attrs.asdict(reply, recurse=False)
-        for told in (found, found.get("stats", {}), *found.get("status", {}).get("nodes", ())):
-            for name in OF_THE_LOG & told.keys():
-                del told[name]
-        return found, events
+        actual = attrs.asdict(reply, recurse=False)
+        for reported in (actual, actual.get("stats", {}), *actual.get("status", {}).get("nodes", ())):
+            for name in OF_THE_LOG & reported.keys():
+                del reported[name]
+        return actual, events
 
     def hidden(self) -> Any:
         """Return everything that an unrestricted client can see of the hidden queue."""
@@ -210,11 +210,13 @@ class Cluster:
 
 def walk(one: Cluster, other: Cluster, rows: Mapping[type[m.Message], Sequence[Fields]]) -> None:
     hidden = one.hidden(), other.hidden()
-    for kind, asked in rows.items():
-        for fields in asked:
-            told, told_there = one.answers(kind, fields), other.answers(kind, fields)
-            assert str(told) == str(told_there), f"{kind.__name__}{fields}"
-            assert not [word for word in THEIR_WORDS if word in str(told) and word not in str(fields)], kind.__name__
+    for kind, requests in rows.items():
+        for fields in requests:
+            reported, other_reported = one.answers(kind, fields), other.answers(kind, fields)
+            assert str(reported) == str(other_reported), f"{kind.__name__}{fields}"
+            assert not [word for word in HIDDEN_STRINGS if word in str(reported) and word not in str(fields)], (
+                kind.__name__
+            )
         assert (one.hidden(), other.hidden()) == hidden, f"{kind.__name__} has changed what is hidden"
 
 

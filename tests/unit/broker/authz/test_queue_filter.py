@@ -13,7 +13,7 @@ from tq.model.enums import Feature, Outcome, SubmitOutcome
 from tq.model.task_spec import ON_DONE, Spec, encode, promise_id
 from tq.protocol import messages as m
 
-MINE, OTHER = task_id(1), task_id(2)
+VISIBLE, OTHER = task_id(1), task_id(2)
 
 
 class Both:
@@ -35,7 +35,7 @@ def both() -> Both:
 @pytest.mark.parametrize("kind", [m.GetTask, m.ExplainTask, m.WaitTask])
 def test_hidden_task_is_not_found(both: Both, kind: type[m.Message]) -> None:
     more = (0,) if kind is m.WaitTask else ()
-    assert both.ana.call(kind, MINE, *more)
+    assert both.ana.call(kind, VISIBLE, *more)
     with pytest.raises(NotFound) as hidden:
         both.ana.call(kind, OTHER, *more)
     with pytest.raises(NotFound) as missing:
@@ -47,7 +47,7 @@ def test_hidden_task_is_not_found(both: Both, kind: type[m.Message]) -> None:
 def test_lists_and_statistics_omit_hidden_queues(both: Both) -> None:
     both.admin.register(1, queues=("secret",))
     both.admin.register(2, queues=("secret", "mail.a"))
-    assert [row["id"] for row in both.ana.call(m.ListTasks, {}).tasks] == [MINE]
+    assert [row["id"] for row in both.ana.call(m.ListTasks, {}).tasks] == [VISIBLE]
     assert both.ana.call(m.ListTasks, {"queue": "secret"}).tasks == []
     assert [row["name"] for row in both.ana.call(m.Queues).queues] == ["mail.a"]
     assert [(row["name"], row["queues"]) for row in both.ana.call(m.Workers).workers] == [("worker-2", ["mail.a"])]
@@ -61,9 +61,11 @@ def test_events_of_hidden_queues_are_not_sent(both: Both) -> None:
     of_one = both.ana.ask(m.Subscribe, OTHER)
     both.admin.submit(task(3, queue="secret"), task(4, queue="mail.b"))
     both.admin.call(m.CancelTask, [OTHER], 0)
-    told = [(push.subscription, row[5]) for push in both.ana.pushes if isinstance(push, m.Event) for row in push.events]
-    assert set(told) == {(first, "mail.a"), (first, "mail.b")}
-    assert of_one not in [subscription for subscription, _ in told]
+    reported = [
+        (push.subscription, row[5]) for push in both.ana.pushes if isinstance(push, m.Event) for row in push.events
+    ]
+    assert set(reported) == {(first, "mail.a"), (first, "mail.b")}
+    assert of_one not in [subscription for subscription, _ in reported]
 
 
 def items(reply: Any) -> list[tuple[Any, str | None]]:
@@ -71,16 +73,16 @@ def items(reply: Any) -> list[tuple[Any, str | None]]:
 
 
 def test_task_operations_skip_hidden_tasks(both: Both) -> None:
-    cancelled = both.ana.call(m.CancelTask, [OTHER, MINE, task_id(9)], 0)
+    cancelled = both.ana.call(m.CancelTask, [OTHER, VISIBLE, task_id(9)], 0)
     assert items(cancelled) == [(None, "NOT_FOUND"), (5, None), (None, "NOT_FOUND")]
     assert both.admin.state(OTHER) == "pending"
     both.admin.call(m.CancelTask, [OTHER], 0)
-    assert items(both.ana.call(m.PurgeTasks, b"p" * 16, [MINE, OTHER])) == [(5, None), (None, "NOT_FOUND")]
+    assert items(both.ana.call(m.PurgeTasks, b"p" * 16, [VISIBLE, OTHER])) == [(5, None), (None, "NOT_FOUND")]
     assert items(both.ana.call(m.RetryTasks, b"r" * 16, [OTHER])) == [(None, "NOT_FOUND")]
     assert both.admin.state(OTHER) == "cancelled"
-    for found in ({}, {"queue": "secret"}, {"state": "cancelled"}):
+    for actual in ({}, {"queue": "secret"}, {"state": "cancelled"}):
         with pytest.raises(PermissionDenied, match=r"mail\.\*, .* for (all queues|secret)"):
-            both.ana.call(m.PurgeTasks, b"f" * 16, None, found)
+            both.ana.call(m.PurgeTasks, b"f" * 16, None, actual)
     assert both.ana.call(m.PurgeTasks, b"g" * 16, None, {"queue": "mail.a"}).job
 
 
@@ -131,40 +133,40 @@ def test_task_cannot_depend_on_a_hidden_task(both: Both) -> None:
     def after(number: int, parent: bytes) -> bytes:
         return task(number, queue="mail.a", depends_on=((parent, ON_DONE),))
 
-    reply = both.ana.submit(after(5, OTHER), after(6, task_id(99)), after(7, MINE), after(8, task_id(7)))
+    reply = both.ana.submit(after(5, OTHER), after(6, task_id(99)), after(7, VISIBLE), after(8, task_id(7)))
     codes = [from_wire(item[3]).code if item[3] else item[1] for item in reply.items]
     assert codes == ["NOT_FOUND", "NOT_FOUND", 0, 0]
 
 
 def test_group_with_a_hidden_member_is_not_found(both: Both) -> None:
-    theirs, mine = b"t" * 16, b"m" * 16
+    foreign, visible = b"t" * 16, b"m" * 16
     member = task(20, queue="secret", unique=("held", 1))
-    both.admin.call(m.SubmitTask, [member], True, [[theirs, "g", 60_000, [task_id(20)], []]])
-    both.ana.call(m.SubmitTask, [task(21, queue="mail.a")], True, [[mine, "g", 60_000, [task_id(21)], []]])
-    assert both.ana.call(m.GetTask, mine).task["members"]["total"] == 1
-    assert len(both.ana.call(m.GroupMembers, mine).members) == 1
+    both.admin.call(m.SubmitTask, [member], True, [[foreign, "g", 60_000, [task_id(20)], []]])
+    both.ana.call(m.SubmitTask, [task(21, queue="mail.a")], True, [[visible, "g", 60_000, [task_id(21)], []]])
+    assert both.ana.call(m.GetTask, visible).task["members"]["total"] == 1
+    assert len(both.ana.call(m.GroupMembers, visible).members) == 1
     for kind, *more in ((m.GetTask,), (m.GroupMembers,), (m.ExplainTask,), (m.WaitTask, 0)):
         with pytest.raises(NotFound):
-            both.ana.call(kind, theirs, *more)
-    assert items(both.ana.call(m.CancelTask, [theirs], 0)) == [(None, "NOT_FOUND")]
+            both.ana.call(kind, foreign, *more)
+    assert items(both.ana.call(m.CancelTask, [foreign], 0)) == [(None, "NOT_FOUND")]
     with pytest.raises(NotFound):
-        both.ana.call(m.SubmitTask, [task(22, queue="mail.a")], True, [[theirs, None, 60_000, [task_id(22)], []]])
-    (refused,) = both.ana.submit(task(23, queue="mail.a", depends_on=((theirs, ON_DONE),))).items
+        both.ana.call(m.SubmitTask, [task(22, queue="mail.a")], True, [[foreign, None, 60_000, [task_id(22)], []]])
+    (refused,) = both.ana.submit(task(23, queue="mail.a", depends_on=((foreign, ON_DONE),))).items
     assert refused[3][0] == "NOT_FOUND"
     held = task(24, queue="mail.a", unique=("held", 1))
     reply = both.ana.call(m.SubmitTask, [held], True, [[b"n" * 16, "g", None, [task_id(24)], []]])
-    assert theirs.hex() not in str(reply)
-    assert theirs not in [item[2] for item in [*reply.items, *reply.groups]]
-    both.admin.call(m.SubmitTask, [task(25, queue="secret")], True, [[mine, None, None, [task_id(25)], []]])
+    assert foreign.hex() not in str(reply)
+    assert foreign not in [item[2] for item in [*reply.items, *reply.groups]]
+    both.admin.call(m.SubmitTask, [task(25, queue="secret")], True, [[visible, None, None, [task_id(25)], []]])
     with pytest.raises(NotFound):
-        both.ana.call(m.GetTask, mine)
+        both.ana.call(m.GetTask, visible)
 
 
 def test_delegating_to_a_hidden_task_does_not_reveal_its_result(both: Both) -> None:
     session = both.ana.register(types=("work", Feature.INPUTS), queues=("mail.a",))
     (grant,) = both.ana.claim(session, 1)
-    assert both.ana.report(session, [MINE, grant[3], int(Outcome.FOLLOW), [OTHER, "="]]) == [0]
-    seen = both.ana.call(m.GetTask, MINE, 4).task
+    assert both.ana.report(session, [VISIBLE, grant[3], int(Outcome.FOLLOW), [OTHER, "="]]) == [0]
+    seen = both.ana.call(m.GetTask, VISIBLE, 4).task
     assert (seen["state"], seen["error"][0]) == ("dead", "NotFound")
     both.admin.submit(task(5, queue="mail.a"), task(6, queue="mail.a"))
     first, _ = both.ana.claim(session, 2, 2)
@@ -177,9 +179,9 @@ def test_waiting_for_a_hidden_task_does_not_reveal_its_end(both: Both) -> None:
     session = both.ana.register(queues=("mail.a",))
     (grant,) = both.ana.claim(session, 1)
     both.admin.submit(task(5, queue="mail.a"))
-    wait = [MINE, grant[3], int(Outcome.WAIT), [[[task_id(5), False], [OTHER, False]], None, True, [OTHER]]]
+    wait = [VISIBLE, grant[3], int(Outcome.WAIT), [[[task_id(5), False], [OTHER, False]], None, True, [OTHER]]]
     assert both.ana.report(session, wait) == [0]
-    assert both.admin.state(MINE) == "pending"
+    assert both.admin.state(VISIBLE) == "pending"
 
 
 def test_cancellation_does_not_cascade_to_a_hidden_task(both: Both) -> None:
@@ -188,39 +190,39 @@ def test_cancellation_does_not_cascade_to_a_hidden_task(both: Both) -> None:
     (grant,) = both.ana.claim(session, 1)
     both.admin.submit(task(5, queue="mail.a"), task(6, queue="mail.a"))
     body = [[[task_id(5), True]], None, True, [OTHER, task_id(6)]]
-    assert both.ana.report(session, [MINE, grant[3], int(Outcome.WAIT), body]) == [0]
-    both.ana.call(m.CancelTask, [MINE], 0)
-    assert [both.admin.state(id) for id in (MINE, OTHER, task_id(6))] == ["cancelled", "pending", "cancelled"]
+    assert both.ana.report(session, [VISIBLE, grant[3], int(Outcome.WAIT), body]) == [0]
+    both.ana.call(m.CancelTask, [VISIBLE], 0)
+    assert [both.admin.state(id) for id in (VISIBLE, OTHER, task_id(6))] == ["cancelled", "pending", "cancelled"]
 
 
 def test_id_of_a_hidden_promise_cannot_be_occupied(both: Both) -> None:
     """Otherwise, the promise's real users would find its ID taken."""
-    theirs = promise_id("secret", "allowed", "order-17")
+    foreign = promise_id("secret", "allowed", "order-17")
     fields = {"queue": "mail.a", "type": "allowed", "headers": (("tq-key", "order-17"),), "promise": True}
     yes = [0, ["text/plain", b"yes"]]
-    for spec in (Spec(theirs, "t", b"", "mail.a"), Spec(theirs, payload=b"", **fields)):
+    for spec in (Spec(foreign, "t", b"", "mail.a"), Spec(foreign, payload=b"", **fields)):
         ((_outcome, _state, _id, error),) = both.ana.submit(encode(spec)).items
         assert "reserved for promises" in error[1]
     for kind, *values in (
-        (m.Settle, encode(Spec(theirs, payload=b"", **fields)), yes),
-        (m.SubmitTask, [], False, [[theirs, None, 1_000, [], []]]),
-        (m.RunAgain, theirs, MINE, []),
+        (m.Settle, encode(Spec(foreign, payload=b"", **fields)), yes),
+        (m.SubmitTask, [], False, [[foreign, None, 1_000, [], []]]),
+        (m.RunAgain, foreign, VISIBLE, []),
     ):
         with pytest.raises(InvalidRequest, match="reserved for promises"):
             both.ana.call(kind, *values)
-    mine = promise_id("mail.a", "allowed", "order-17")
-    assert both.ana.call(m.Settle, encode(Spec(mine, payload=b"", **fields)), yes).outcome == 0
-    assert both.admin.submit(encode(Spec(theirs, "t", b"", "mail.a"))).items == [0]
+    visible = promise_id("mail.a", "allowed", "order-17")
+    assert both.ana.call(m.Settle, encode(Spec(visible, payload=b"", **fields)), yes).outcome == 0
+    assert both.admin.submit(encode(Spec(foreign, "t", b"", "mail.a"))).items == [0]
 
 
 def test_submit_permission_on_its_queue_allows_completing_a_promise(both: Both) -> None:
-    theirs, mine = task(7, queue="secret", promise=True), task(8, queue="mail.a", promise=True)
-    both.admin.submit(theirs, mine)
+    foreign, visible = task(7, queue="secret", promise=True), task(8, queue="mail.a", promise=True)
+    both.admin.submit(foreign, visible)
     yes = [0, ["text/plain", b"yes"]]
     with pytest.raises(NotFound):
         both.ana.call(m.Settle, task_id(7), yes)
     with pytest.raises(PermissionDenied):
-        both.ana.call(m.Settle, theirs, yes)
+        both.ana.call(m.Settle, foreign, yes)
     assert both.ana.call(m.Settle, task_id(8), yes).outcome == 0
-    assert both.ana.call(m.Settle, mine, yes).outcome == 1
+    assert both.ana.call(m.Settle, visible, yes).outcome == 1
     assert both.admin.call(m.GetTask, task_id(8)).task["worker"] == "ana"

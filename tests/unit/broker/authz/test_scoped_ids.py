@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.unit.broker.authn.test_authentication import make_key
-from tests.unit.broker.authz.test_queue_filter import MINE, OTHER, Both
+from tests.unit.broker.authz.test_queue_filter import OTHER, VISIBLE, Both
 from tests.unit.broker.rig import task, task_id
 from tq.auth.permissions import note_prefix
 from tq.errors import Conflict, InvalidRequest, NotFound, PermissionDenied, TqError
@@ -64,11 +64,11 @@ def test_value_is_not_validated_against_a_hidden_promise(both: Both) -> None:
     both.admin.submit(
         task(7, queue="secret", promise=True, headers=headers), task(8, queue="mail.a", promise=True, headers=headers)
     )
-    theirs, mine = (task(number, queue="mail.a", promise=True) for number in (7, 8))
-    first, *others = [refusal(both, m.Settle, theirs, [0, [JSON, data]]) for data in (b'{"salary": 1}', b"1", b"{}")]
+    hidden, visible = (task(number, queue="mail.a", promise=True) for number in (7, 8))
+    first, *others = [refusal(both, m.Settle, hidden, [0, [JSON, data]]) for data in (b'{"salary": 1}', b"1", b"{}")]
     assert first[0] is Conflict
     assert others == [first, first]
-    assert refusal(both, m.Settle, mine, [0, [JSON, b"1"]])[0] is InvalidRequest
+    assert refusal(both, m.Settle, visible, [0, [JSON, b"1"]])[0] is InvalidRequest
 
 
 def test_completing_a_promise_reveals_only_that_a_name_is_taken(both: Both) -> None:
@@ -108,23 +108,23 @@ def test_rejected_task_does_not_stand_in_for_a_hidden_one(both: Both, is_purged:
 
 
 def test_resubmission_is_a_duplicate_after_a_hidden_task_has_taken_its_unique_key(both: Both) -> None:
-    mine = task(5, queue="mail.a", unique=("shared", 1))
-    both.ana.submit(mine)
+    visible = task(5, queue="mail.a", unique=("shared", 1))
+    both.ana.submit(visible)
     both.ana.call(m.CancelTask, [task_id(5)], 0)
     assert both.admin.submit(task(6, queue="secret", unique=("shared", 1))).items == [0]
-    assert both.ana.submit(mine).items[0][0] == SubmitOutcome.DUPLICATE
+    assert both.ana.submit(visible).items[0][0] == SubmitOutcome.DUPLICATE
 
 
 def test_duplicate_of_a_purged_task_is_identified_only_if_the_content_matches(both: Both) -> None:
     for number, queue in ((5, "secret"), (6, "mail.a")):
         both.admin.submit(task(number, queue=queue, unique=(queue, 1), unique_ms=600_000))
         purge(both, task_id(number))
-    theirs, mine = both.ana.submit(
+    hidden, visible = both.ana.submit(
         task(7, queue="mail.a", unique=("secret", 1), unique_ms=600_000),
         task(8, queue="mail.a", unique=("mail.a", 1), unique_ms=600_000),
     ).items
-    assert theirs == [SubmitOutcome.DUPLICATE, None, None, None]
-    assert (mine[0], mine[2]) == (SubmitOutcome.DUPLICATE, task_id(6))
+    assert hidden == [SubmitOutcome.DUPLICATE, None, None, None]
+    assert (visible[0], visible[2]) == (SubmitOutcome.DUPLICATE, task_id(6))
 
 
 def test_id_of_a_purged_group_reveals_no_state(both: Both) -> None:
@@ -136,9 +136,9 @@ def test_id_of_a_purged_group_reveals_no_state(both: Both) -> None:
 
 
 def test_running_a_task_again_under_a_hidden_id_is_a_conflict(both: Both) -> None:
-    both.admin.call(m.CancelTask, [MINE, OTHER], 0)
+    both.admin.call(m.CancelTask, [VISIBLE, OTHER], 0)
     both.admin.call(m.RunAgain, task_id(7), OTHER, [])
-    assert refusal(both, m.RunAgain, task_id(7), MINE, [])[0] is Conflict
+    assert refusal(both, m.RunAgain, task_id(7), VISIBLE, [])[0] is Conflict
 
 
 def test_key_can_use_only_its_own_key_value_prefix(both: Both) -> None:

@@ -40,37 +40,37 @@ PLACES: list[tuple[type[m.Message], Any]] = [
 
 
 @pytest.fixture
-def world() -> Guarded:
+def rig() -> Guarded:
     return Guarded()
 
 
 @pytest.mark.parametrize(("kind", "fields"), PLACES)
-def test_names_containing_a_secret_are_rejected(world: Guarded, kind: type[m.Message], fields: tuple[Any, ...]) -> None:
-    admin = world.come(ADMIN)
-    index = world.broker.applied_index
+def test_names_containing_a_secret_are_rejected(rig: Guarded, kind: type[m.Message], fields: tuple[Any, ...]) -> None:
+    admin = rig.come(ADMIN)
+    index = rig.broker.applied_index
     with pytest.raises(InvalidRequest, match=f"tq keys revoke {KEY.id}") as refusal:
         admin.call(kind, *fields)
     assert KEY.text[-20:] not in f"{refusal.value} {refusal.value.detail}"
-    assert world.broker.applied_index == index, "something was written"
+    assert rig.broker.applied_index == index, "a log entry was written"
 
 
 @pytest.mark.parametrize(
     "more", [{"queue": KEY.text}, {"type": KEY.text}, {"tags": (KEY.text,)}, {"idempotency_key": KEY.text}, {"headers": (("k", KEY.text),)}]
 )  # fmt: skip
-def test_task_may_contain_a_secret_only_in_its_payload(world: Guarded, more: dict[str, Any]) -> None:
-    admin = world.come(ADMIN)
+def test_task_may_contain_a_secret_only_in_its_payload(rig: Guarded, more: dict[str, Any]) -> None:
+    admin = rig.come(ADMIN)
     fields = {"type": "work", "payload": b"about " + KEY.text.encode()}
-    mine, other = [
+    visible, other = [
         task_spec.encode(task_spec.Spec(task_id(number), **(fields | more_))) for number, more_ in ((1, {}), (2, more))
     ]
-    taken, refused = admin.submit(mine, other).items
+    taken, refused = admin.submit(visible, other).items
     assert (taken, refused[0]) == (0, SubmitOutcome.INVALID)
     assert KEY.id in from_wire(refused[3]).message
     assert admin.get(task_id(1))["payload"] == fields["payload"]
 
 
-def test_secrets_in_worker_reports_are_masked(world: Guarded) -> None:
-    admin = world.come(ADMIN)
+def test_secrets_in_worker_reports_are_masked(rig: Guarded) -> None:
+    admin = rig.come(ADMIN)
     admin.submit(task(1))
     session = admin.register()
     (grant,) = admin.claim(session, 1)
@@ -82,20 +82,20 @@ def test_secrets_in_worker_reports_are_masked(world: Guarded) -> None:
 
 
 @pytest.mark.parametrize("change", ["revoke", "rotate"])
-def test_leaked_key_is_revoked_by_pasting_it(world: Guarded, change: str) -> None:
-    admin = world.come(ADMIN)
+def test_leaked_key_is_revoked_by_pasting_it(rig: Guarded, change: str) -> None:
+    admin = rig.come(ADMIN)
     key = make_key(admin, "ci", "read")
-    asked = {"key": f" {key.text}\n"}
+    requests = {"key": f" {key.text}\n"}
     if change == "rotate":
-        asked |= {"secret": ["sha256", bytes(32)]}
-    (told,) = admin.call(m.Keys, change, asked).keys
-    assert told["id"] == key.id
+        requests |= {"secret": ["sha256", bytes(32)]}
+    (reported,) = admin.call(m.Keys, change, requests).keys
+    assert reported["id"] == key.id
     rows = admin.call(m.Audit).rows
     assert (rows[0]["what"], rows[0]["facts"]["key"]) == (f"key.{change}", key.id)
 
 
-def test_leaked_password_is_revoked_by_pasting_it(world: Guarded) -> None:
-    admin = world.come(ADMIN)
+def test_leaked_password_is_revoked_by_pasting_it(rig: Guarded) -> None:
+    admin = rig.come(ADMIN)
     create(admin, KEY, "ana", "read", secret=["bcrypt", b"hash"])
     assert admin.call(m.Keys, "revoke", {"key": "ana:correct horse battery"}).keys[0]["revoked"]
     with pytest.raises(NotFound, match="'eva'"):
@@ -103,12 +103,12 @@ def test_leaked_password_is_revoked_by_pasting_it(world: Guarded) -> None:
     assert "battery" not in str(admin.call(m.Audit).rows)
 
 
-def test_secrets_in_old_audit_records_are_masked(world: Guarded) -> None:
-    admin = world.come(ADMIN)
+def test_secrets_in_old_audit_records_are_masked(rig: Guarded) -> None:
+    admin = rig.come(ADMIN)
     make_key(admin, "ci", "read")
     note = commands.AuditNote("", "client", "key.revoke", [["key", KEY.text]], "NOT_FOUND")
-    world.broker.leadership.proposer.propose(note, 1, 100, lambda _answer, _index: None)
-    world.settle()
+    rig.broker.leadership.proposer.propose(note, 1, 100, lambda _answer, _index: None)
+    rig.settle()
     rows = admin.call(m.Audit).rows
     assert KEY.id in rows[0]["facts"]["key"]
     assert KEY.text[-20:] not in str(rows)

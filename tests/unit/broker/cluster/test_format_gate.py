@@ -49,10 +49,10 @@ def test_format_is_allowed_when_all_voters_support_it(rig: Rig) -> None:
     assert refusal.detail == {"nodes": ["n2"]}
 
 
-@pytest.mark.parametrize("told", [None, [1, 2], "3", [1], {"a": 1}])
-def test_node_without_a_format_report_must_be_upgraded(rig: Rig, told: object) -> None:
-    rig.formats.on_report("n2", told)
-    rig.formats.on_report("n3", told)
+@pytest.mark.parametrize("reported", [None, [1, 2], "3", [1], {"a": 1}])
+def test_node_without_a_format_report_must_be_upgraded(rig: Rig, reported: object) -> None:
+    rig.formats.on_report("n2", reported)
+    rig.formats.on_report("n3", reported)
     refusal = rig.refusal()
     assert isinstance(refusal, Unsupported)
     assert refusal.detail == {"nodes": ["n2", "n3"]}
@@ -113,7 +113,7 @@ def test_single_node_queries_no_peers() -> None:
     assert rig.asked == []
 
 
-# ---- whole brokers ---------------------------------------------------------------------------------------
+# ---- with real brokers -----------------------------------------------------------------------------------
 
 
 @pytest.fixture

@@ -34,16 +34,16 @@ class Two:
         self.leader = "far"
         self.near.broker.handle_request = self.request  # type: ignore[method-assign]
 
-    def relay(self, world: BrokerRig, out: deque[bytes], seed: int) -> Relay:
+    def relay(self, rig: BrokerRig, out: deque[bytes], seed: int) -> Relay:
         def send(peer: str, message: bytes) -> bool:
             assert peer in ("far", "near", "third")
             if self.reaches:
                 out.append(message)
             return self.reaches
 
-        def open_connection(way: RelaySink, peer: str, _who: str | None) -> Connection:
-            broker = world.broker
-            connection = Connection(way, peer, broker.unflushed, broker.release_undelivered)
+        def open_connection(sink: RelaySink, peer: str, _who: str | None) -> Connection:
+            broker = rig.broker
+            connection = Connection(sink, peer, broker.unflushed, broker.release_undelivered)
             connection.protocol.skip_hello()
             broker.connections[connection] = None
             return connection
@@ -109,12 +109,12 @@ def test_leader_responds_as_to_a_direct_client() -> None:
 def test_concurrent_clients_get_their_own_responses() -> None:
     two = Two()
     clients = [two.near.connect() for _ in range(5)]
-    asked = []
+    requests = []
     for round_ in range(4):
         for number, client in enumerate(clients):
-            asked.append((client, client.ask(m.SubmitTask, [task(number * 10 + round_)]), number * 10 + round_))
+            requests.append((client, client.ask(m.SubmitTask, [task(number * 10 + round_)]), number * 10 + round_))
     two.carry()
-    for client, rid, number in asked:
+    for client, rid, number in requests:
         client.reply(rid)
         assert two.far.connect().state(task_id(number)) == "pending"
 
@@ -178,8 +178,8 @@ def test_undeliverable_grants_are_released_immediately() -> None:
     other = two.far.connect()
     other.submit(task(7))
     two.far.settle()
-    found = other.get(task_id(7))
-    assert (found["state"], found["attempt"], found["crashes"]) == ("pending", 0, 0)
+    actual = other.get(task_id(7))
+    assert (actual["state"], actual["attempt"], actual["crashes"]) == ("pending", 0, 0)
 
 
 def test_requests_in_flight_fail_once_when_the_link_is_lost() -> None:
@@ -338,9 +338,9 @@ def test_connection_ids_are_not_reused_after_a_restart() -> None:
     client = two.near.connect()
     two.call(client, m.SubmitTask, [task(1)])
     first = next(iter(two.near_relay._outgoing))
-    second_life = two.relay(two.near, two.to_far, 3)
-    second_life.on_message("far", cbor.dumps([REPLY, first, encode(m.PingReply(1, 1))]))
-    assert second_life.statistics() == {"outgoing": 0, "incoming": 0}
+    restarted = two.relay(two.near, two.to_far, 3)
+    restarted.on_message("far", cbor.dumps([REPLY, first, encode(m.PingReply(1, 1))]))
+    assert restarted.statistics() == {"outgoing": 0, "incoming": 0}
 
 
 @pytest.mark.parametrize("message", [None, [], [9, b"x"], [0, b"x"], [2, "x"]])
@@ -385,7 +385,7 @@ KEYED = Principal("ci", "0123456789ab", Permission.SUBMIT)
 
 
 @pytest.mark.parametrize(
-    ("can_name", "principal", "told"),
+    ("can_name", "principal", "reported"),
     [
         (False, UNRESTRICTED, [[], []]),
         (False, FILE_ADMIN, [[], []]),
@@ -400,7 +400,7 @@ KEYED = Principal("ci", "0123456789ab", Permission.SUBMIT)
     ],
 )
 def test_principal_is_sent_only_to_a_leader_that_supports_keys(
-    can_name: bool | None, principal: Principal, told: list[list[object]] | None
+    can_name: bool | None, principal: Principal, reported: list[list[object]] | None
 ) -> None:
     """An older leader would stop at the extra field.
 
@@ -416,9 +416,9 @@ def test_principal_is_sent_only_to_a_leader_that_supports_keys(
         lambda _peer: can_name,
     )
     for rid in (1, 2):
-        if told is None:
+        if reported is None:
             with pytest.raises(BrokerUnavailable):
                 relay.forward("far", client.connection, m.Workers(rid))
         else:
             relay.forward("far", client.connection, m.Workers(rid))
-    assert [message[3:] for message in sent] == (told or [])
+    assert [message[3:] for message in sent] == (reported or [])

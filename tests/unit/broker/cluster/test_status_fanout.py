@@ -98,17 +98,17 @@ def test_malformed_message_stops_the_node(message: object) -> None:
 
 def test_only_timely_reports_reach_the_callback() -> None:
     ring = Ring()
-    heard: list[tuple[str, PeerReport]] = []
+    received: list[tuple[str, PeerReport]] = []
     deadlines = ring.deadlines["n1"]
     ring.nodes["n1"] = StatusFanout(
         ["n2", "n3"], lambda peer, message: not ring.wire.append(("n1", peer, message)), dict, deadlines,
-        lambda peer, status: heard.append((peer, status)),
+        lambda peer, status: received.append((peer, status)),
     )  # fmt: skip
     ring.nodes["n1"].request_status(ring.done.append)
     late = ring.wire.pop()
     ring.carry()
-    assert heard == [("n2", {"id": "n2"})]
+    assert received == [("n2", {"id": "n2"})]
     ring.wait()
     ring.wire.append(late)
     ring.carry()
-    assert heard == [("n2", {"id": "n2"})]
+    assert received == [("n2", {"id": "n2"})]

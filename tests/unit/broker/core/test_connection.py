@@ -55,10 +55,10 @@ class Rig:
         del self.socket.to_peer[:count]
         if data:
             self.client.receive_data(data)
-        found = []
+        actual = []
         while (event := self.client.next_event()) is not NEED_DATA:
-            found.append(event)
-        return found
+            actual.append(event)
+        return actual
 
 
 def claim(rig):
@@ -86,11 +86,11 @@ def test_unwritten_output_stays_in_order():
         rig.connection.send(m.GetReply(rid, 5, {"payload": b"p" * 70}))
     rig.flush()
     assert waits == [rig.connection]
-    got = []
+    received = []
     while rig.connection.unsent_bytes or rig.socket.to_peer:
-        got += rig.read(33)
+        received += rig.read(33)
         rig.flush()
-    assert [reply.rid for reply in got] == rids
+    assert [reply.rid for reply in received] == rids
 
 
 def test_oversized_reply_becomes_an_error_response():
@@ -155,19 +155,19 @@ def test_grants_behind_a_full_buffer_are_released(monkeypatch):
 def test_broken_pipe_closes_the_connection():
     rig = Rig()
     rid = claim(rig)
-    told = []
-    rig.connection.on_close["k"] = lambda: told.append("k")
+    reported = []
+    rig.connection.on_close["k"] = lambda: reported.append("k")
     rig.socket.is_broken = True
     rig.connection.send_grants(rid, 5, SESSION, [GRANT])
     rig.flush()
     assert rig.connection.is_closed
     assert rig.socket.is_closed
     assert rig.returned == [(SESSION, [GRANT])]
-    assert told == ["k"]
+    assert reported == ["k"]
     rig.flush()
     rig.connection.close()
     rig.connection.send(m.PingReply(1, 1))
-    assert told == ["k"]
+    assert reported == ["k"]
     assert rig.connection not in rig.dirty
 
 
@@ -187,14 +187,14 @@ def test_output_limit_applies_between_flushes(monkeypatch):
     """One entry's responses can far exceed the limit."""
     monkeypatch.setattr(limits, "CONNECTION_OUT_BYTES_MAX", 10_000)
     rig = Rig()
-    most = 0
+    maximum = 0
     for _ in range(200):
         if rig.connection.is_closed:
             break
         rig.connection.send(m.GetReply(rig.request(m.GetTask, task_id(1)), 1, {"payload": bytes(1_000)}))
-        most = max(most, rig.connection.unsent_bytes)
+        maximum = max(maximum, rig.connection.unsent_bytes)
     assert rig.connection.is_closed
-    assert most < 12_000
+    assert maximum < 12_000
 
 
 def test_blocked_output_is_not_copied_on_each_try():
@@ -209,24 +209,24 @@ def test_blocked_output_is_not_copied_on_each_try():
     assert max(sizes) < 3 * limits.MIB
 
 
-# ---- on a whole broker --------------------------------------------------------------------------------
+# ---- with a real broker -------------------------------------------------------------------------------
 
 
 def test_vanished_connection_releases_its_undelivered_grants():
-    world = BrokerRig()
-    submitter = world.connect()
+    broker_rig = BrokerRig()
+    submitter = broker_rig.connect()
     submitter.submit(task(1))
-    worker = world.connect()
+    worker = broker_rig.connect()
     session = worker.register()
     worker.socket.room = 0
     worker.send_claim(session, 1)
-    world.settle()
+    broker_rig.settle()
     assert submitter.state(task_id(1)) == "running"
     worker.vanish()
-    world.settle()
-    found = submitter.get(task_id(1))
-    assert (found["state"], found["attempt"], found["crashes"]) == ("pending", 0, 0)
-    other = world.connect()
+    broker_rig.settle()
+    actual = submitter.get(task_id(1))
+    assert (actual["state"], actual["attempt"], actual["crashes"]) == ("pending", 0, 0)
+    other = broker_rig.connect()
     (grant,) = other.claim(other.register(2), 1)
     assert (id_of(grant), grant[1], grant[2]) == (task_id(1), 1, 0)
 
@@ -234,36 +234,36 @@ def test_vanished_connection_releases_its_undelivered_grants():
 def test_requests_pause_while_output_is_unread(monkeypatch):
     """A few bytes of requests can ask for gigabytes, so responses are produced only as fast as they are read."""
     monkeypatch.setattr(framing, "READ_PAUSE_BYTES", 80_000)
-    world = BrokerRig()
-    peer = world.connect(room=30_000)
+    broker_rig = BrokerRig()
+    peer = broker_rig.connect(room=30_000)
     peer.submit(task(1, payload=bytes(10_000)))
     peer.reads = False
     rids = [peer.ask(m.GetTask, task_id(1)) for _ in range(500)]
-    world.settle()
+    broker_rig.settle()
     assert 80_000 < peer.connection.unsent_bytes < 100_000
     assert not peer.is_closed
-    other = world.connect()
+    other = broker_rig.connect()
     assert other.call(m.Ping).index > 0
     peer.reads = True
-    world.settle()
+    broker_rig.settle()
     assert all(rid in peer.answers for rid in rids)
 
 
 def test_reply_is_written_in_many_parts():
-    world = BrokerRig()
-    peer = world.connect(room=1_000)
+    broker_rig = BrokerRig()
+    peer = broker_rig.connect(room=1_000)
     peer.submit(task(1, payload=bytes(50_000)))
     assert len(peer.get(task_id(1))["payload"]) == 50_000
 
 
 @pytest.mark.parametrize("cut", [1, 3, 5, 20])
 def test_partial_frame_waits_for_the_rest(cut):
-    world = BrokerRig()
-    peer = world.connect()
+    broker_rig = BrokerRig()
+    peer = broker_rig.connect()
     peer.rid += 1
     data = peer.protocol.send(m.SubmitTask(peer.rid, [task(1)]))
     peer.send_bytes(data[:cut])
-    world.advance_ms(1_000)
+    broker_rig.advance_ms(1_000)
     assert peer.rid not in peer.answers
     peer.send_bytes(data[cut:])
     assert peer.reply(peer.rid).items == [0]

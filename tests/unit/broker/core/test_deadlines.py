@@ -70,13 +70,13 @@ def test_callback_can_schedule_and_cancel_others(clock):
 
 
 def test_earlier_deadline_is_reported(clock):
-    told: list[int | None] = []
-    deadlines = Deadlines(clock, lambda: told.append(1))
+    reported: list[int | None] = []
+    deadlines = Deadlines(clock, lambda: reported.append(1))
     deadlines.call_later(100, lambda: None)
     deadlines.call_later(200, lambda: None)
-    assert len(told) == 1
+    assert len(reported) == 1
     deadlines.call_later(50, lambda: None)
-    assert len(told) == 2
+    assert len(reported) == 2
 
 
 def test_cancelled_deadlines_do_not_accumulate(clock):

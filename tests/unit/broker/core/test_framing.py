@@ -14,8 +14,8 @@ from tq.raft.transport.frames import CHANNEL_FORWARD
 
 def test_buffered_requests_are_handled_in_time_slices():
     """Each request takes 3 ms, and a time slice is 10 ms."""
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     connection, now_ms = peer.connection, 0
 
     def now_s() -> float:
@@ -26,14 +26,14 @@ def test_buffered_requests_are_handled_in_time_slices():
     connection.now_s = now_s
     rids = [peer.ask(m.ListTasks, {}) for _ in range(20)]
     data = connection._sink.recv(1 << 20)
-    goes_on, answered = framing.receive_data(world.broker, connection, data), []
+    is_open, answered = framing.receive_data(rig.broker, connection, data), []
     while True:
         peer.take()
         answered.append(len(peer.answers.keys() & set(rids)))
         if not connection.has_buffered_requests:
             break
-        goes_on = framing.handle_buffered_requests(world.broker, connection)
-    assert goes_on
+        is_open = framing.handle_buffered_requests(rig.broker, connection)
+    assert is_open
     assert answered == [5, 10, 15, 20, 20]
 
 
@@ -50,26 +50,26 @@ async def test_driver_resumes_buffered_requests(monkeypatch):
 
 def test_relayed_clients_share_one_time_slice(monkeypatch):
     """Each request takes 3 ms."""
-    world, sent = BrokerRig(), []
-    broker = world.broker
+    rig, sent = BrokerRig(), []
+    broker = rig.broker
     monkeypatch.setattr(broker.remote_nodes.relay, "_send", lambda _peer, data: sent.append(data) or True)
     ask = broker.dispatcher.dispatch
 
-    def slowly(asker, message):
-        world.clock.advance_ms(3)
-        ask(asker, message)
+    def slowly(requester, message):
+        rig.clock.advance_ms(3)
+        ask(requester, message)
 
     monkeypatch.setattr(broker.dispatcher, "dispatch", slowly)
     for rid in range(20):
-        asked = encode(m.ListTasks(rid, {}, linearizable=True))
-        broker.on_peer_message("n2", CHANNEL_FORWARD, cbor.dumps([REQUEST, bytes([rid % 2]), asked]))
+        requests = encode(m.ListTasks(rid, {}, linearizable=True))
+        broker.on_peer_message("n2", CHANNEL_FORWARD, cbor.dumps([REQUEST, bytes([rid % 2]), requests]))
     assert broker.statistics.counters.requests == 4
     broker.before_turn()
     assert 4 < broker.statistics.counters.requests < 12
     for _ in range(5):
         broker.before_turn()
     assert broker.statistics.counters.requests == 20
-    world.settle()
+    rig.settle()
     replies = FrameReader(1 << 20)
     replies.receive(b"".join(cbor.loads(data)[2] for data in sent))
     assert sum(1 for _ in iter(replies.next_frame, None)) == 20

@@ -12,7 +12,7 @@ from tq.protocol import messages as m
 
 
 @pytest.fixture
-def world() -> BrokerRig:
+def rig() -> BrokerRig:
     return BrokerRig()
 
 
@@ -53,16 +53,16 @@ def test_range_includes_both_ends():
         (m.Subscribe, (None, [-1, 0])),
     ],
 )
-def test_out_of_range_error_names_the_field(world, kind, fields):
-    peer = connect_with_task(world)
+def test_out_of_range_error_names_the_field(rig, kind, fields):
+    peer = connect_with_task(rig)
     with pytest.raises(InvalidRequest) as refused:
         peer.call(kind, *fields)
     assert refused.value.detail["field"]
-    assert peer.call(m.Ping).index, "the connection lives on"
+    assert peer.call(m.Ping).index, "the connection stays open"
 
 
-def test_batch_size_is_limited(world):
-    peer = connect_with_task(world)
+def test_batch_size_is_limited(rig):
+    peer = connect_with_task(rig)
     with pytest.raises(InvalidRequest):
         peer.call(m.SubmitTask, [], False)
     with pytest.raises(InvalidRequest):
@@ -75,8 +75,8 @@ def test_batch_size_is_limited(world):
 
 
 @pytest.mark.parametrize("outcome", [0, 1], ids=["results", "errors"])
-def test_result_bytes_are_limited(world, outcome):
-    peer = connect_with_task(world)
+def test_result_bytes_are_limited(rig, outcome):
+    peer = connect_with_task(rig)
     session = peer.register()
     half = limits.BATCH_BYTES_MAX // 2 + 1
     body = ["text/plain", bytes(half)] if outcome == 0 else [["E", "x" * half, ""], False, None]
@@ -84,8 +84,8 @@ def test_result_bytes_are_limited(world, outcome):
         peer.report(session, *[[task_id(1), 1, outcome, body]] * 2)
 
 
-def test_checkpoint_bytes_are_limited(world):
-    peer = connect_with_task(world)
+def test_checkpoint_bytes_are_limited(rig):
+    peer = connect_with_task(rig)
     data = bytes(limits.CHECKPOINT_BYTES_MAX)
     n = limits.BATCH_BYTES_MAX // limits.CHECKPOINT_BYTES_MAX
     assert len(peer.call(m.Checkpoint, SESSION, [[task_id(1), 1, number, data] for number in range(n)]).items) == n
@@ -95,17 +95,17 @@ def test_checkpoint_bytes_are_limited(world):
 
 def test_strings_count_towards_command_size():
     """The proposer's limits and batching depend on the size in bytes of everything in a command."""
-    world = BrokerRig(has_late_sync=True)
-    peer = world.connect()
+    rig = BrokerRig(has_late_sync=True)
+    peer = rig.connect()
     peer.ask(m.SubmitTask, [task(1)])
-    world.settle()
+    rig.settle()
 
     def weight(kind, *fields):
         """Return how many bytes a request adds to the proposer's queue."""
-        before = world.broker.leadership.proposer.statistics().queued_bytes
+        before = rig.broker.leadership.proposer.statistics().queued_bytes
         peer.ask(kind, *fields)
-        world.settle()
-        return world.broker.leadership.proposer.statistics().queued_bytes - before
+        rig.settle()
+        return rig.broker.leadership.proposer.statistics().queued_bytes - before
 
     wide = "\u4e2d" * 1_000
     assert 6_000 < weight(m.TaskResult, SESSION, [[task_id(1), 1, 1, [["E", wide, wide], False, None]]]) < 6_200
@@ -117,24 +117,24 @@ def test_strings_count_towards_command_size():
 def test_many_large_errors_do_not_stop_the_node(monkeypatch):
     """Each is within its limit, but together they exceed one entry."""
     monkeypatch.setattr(limits, "ENTRY_BYTES_MAX", 100_000)
-    world = BrokerRig(has_late_sync=True)
-    peers = [world.connect() for _ in range(8)]
+    rig = BrokerRig(has_late_sync=True)
+    peers = [rig.connect() for _ in range(8)]
     rids = []
     for peer in peers:
         failure = [["E", "\u4e2d" * 10_000, ""], False, None]
         rids.append(peer.ask(m.TaskResult, SESSION, [[task_id(1), 1, 1, failure]]))
     for _ in range(12):
-        world.settle()
-        world.finish_sync()
+        rig.settle()
+        rig.finish_sync()
     assert [peer.reply(rid).items for peer, rid in zip(peers, rids, strict=True)] == [[[2, None]]] * 8
 
 
-def test_many_queue_names_do_not_stop_the_node(world, monkeypatch):
+def test_many_queue_names_do_not_stop_the_node(rig, monkeypatch):
     monkeypatch.setattr(limits, "ENTRY_BYTES_MAX", 200_000)
-    peer = connect_with_task(world)
+    peer = connect_with_task(rig)
     session = peer.register()
     queues = tuple("\U0001f600" * 124 + f"{number:04}" for number in range(100))
     peer.submit(task(2, queue=queues[0]))
     rids = [peer.send_claim(session, number, 1, 0, queues) for number in range(20)]
-    world.settle()
+    rig.settle()
     assert all(rid in peer.answers for rid in rids)

@@ -50,26 +50,26 @@ class Plain:
 
 
 def test_every_request_gets_a_response() -> None:
-    world = BrokerRig()
-    with_group(world)
+    rig = BrokerRig()
+    with_group(rig)
     plain = Plain()
-    asker: Requester = plain
+    requester: Requester = plain
     for rid, (kind, fields) in enumerate(REQUESTS.items()):
         # Every request starts with its rid.
-        world.broker.handle_request(asker, kind(rid, *fields))  # type: ignore[call-arg]
-        world.settle()
+        rig.broker.handle_request(requester, kind(rid, *fields))  # type: ignore[call-arg]
+        rig.settle()
         answers = [message for message in plain.got if getattr(message, "rid", None) == rid]
         assert [message.TYPE for message in answers] == [kind.TYPE | 0x80], kind
 
 
 def test_pushed_messages_are_delivered() -> None:
-    world = BrokerRig()
+    rig = BrokerRig()
     plain = Plain()
-    world.broker.handle_request(plain, m.Subscribe(1))
-    world.broker.handle_request(plain, m.RegisterWorker(2, SESSION, "w", ["work"], ["default"]))
-    world.settle()
-    world.broker.handle_request(plain, m.ClaimTask(3, SESSION, 1, [], 1, 20_000))
-    peer = world.connect()
+    rig.broker.handle_request(plain, m.Subscribe(1))
+    rig.broker.handle_request(plain, m.RegisterWorker(2, SESSION, "w", ["work"], ["default"]))
+    rig.settle()
+    rig.broker.handle_request(plain, m.ClaimTask(3, SESSION, 1, [], 1, 20_000))
+    peer = rig.connect()
     peer.submit(task(1))
     peer.call(m.CancelTask, [task_id(1)], 5_000)
     assert {type(message) for message in plain.got} >= {m.Event, m.ClaimReply, m.CancelRunning}

@@ -36,7 +36,7 @@ def test_other_requests_are_handled_locally(leader: LeaderState, is_relayed: boo
     assert choose_route(leader, needs_leader=False, is_relayed=is_relayed) is Route.HANDLE
 
 
-# ---- who leads, as a node sees it ----------------------------------------------------------------------
+# ---- leader tracking -----------------------------------------------------------------------------------
 
 
 class Node:
@@ -45,11 +45,11 @@ class Node:
             voters=("n1", "n2", "n3"),
             peers=["n2", "n3"],
             members=["n1", "n2", "n3"],
-            admitted={},
-            removed=False,
-            listed_index=0,
+            records={},
+            is_removed=False,
+            list_index=0,
         )
-        self.commit_queue = SimpleNamespace(index=0)
+        self.commit_queue = SimpleNamespace(commit_index=0)
         self.leader_id: str | None = None
         self.leader_term = 0
 
@@ -100,7 +100,7 @@ def test_lost_leader_is_awaited_for_one_election(rig):
     rig.led_by("n2")
     rig.routing.on_peer_changed("n2", is_reachable=True)
     rig.node.leader_id = None
-    assert rig.routing.leader_state is LeaderState.ELECTING, "before the next turn has noticed it"
+    assert rig.routing.leader_state is LeaderState.ELECTING, "before the next turn detects the change"
     assert rig.routing.poll_leader_change()
     assert not rig.routing.poll_leader_change()
     rig.clock.advance_ms(HOLD_MS - 1)
@@ -136,6 +136,6 @@ def test_removed_node_rejects_immediately(rig: Rig) -> None:
     rig.led_by("n2")
     rig.routing.on_peer_changed("n2", is_reachable=True)
     assert rig.routing.leader_state is LeaderState.REMOTE
-    rig.node.membership.removed = True
+    rig.node.membership.is_removed = True
     assert rig.routing.leader_state is LeaderState.LOST
     assert "n1 was removed from the cluster" in rig.routing.not_leader_error().message

@@ -11,12 +11,12 @@ from tq.protocol import messages as m
 
 
 @pytest.fixture
-def world() -> BrokerRig:
+def rig() -> BrokerRig:
     return BrokerRig()
 
 
-def test_workers_are_listed(world):
-    peer = connect_with_task(world)
+def test_workers_are_listed(rig):
+    peer = connect_with_task(rig)
     peer.call(m.RegisterWorker, SESSION, "host-1-abc", ["work", Feature.INPUTS], ["default", "low"], {"version": "1"})
     peer.claim(SESSION, 1)
     peer.call(m.Heartbeat, SESSION, [], {"cpu_percent": 12})
@@ -35,14 +35,14 @@ def test_workers_are_listed(world):
         ("replace", {"node": "n1", "incarnation": bytes(16)}, InvalidRequest),
     ],
 )
-def test_invalid_cluster_changes_are_rejected(world, change, arguments, error):
-    peer = world.connect()
+def test_invalid_cluster_changes_are_rejected(rig, change, arguments, error):
+    peer = rig.connect()
     with pytest.raises(error):
         peer.call(m.ChangeCluster, change, arguments)
-    assert peer.call(m.Ping).index, "the connection lives on"
+    assert peer.call(m.Ping).index, "the connection stays open"
 
 
-def test_transfer_to_the_current_leader_does_nothing(world):
-    peer = world.connect()
+def test_transfer_to_the_current_leader_does_nothing(rig):
+    peer = rig.connect()
     for arguments in ({"from": "n2"}, {"to": "n1"}):
         assert peer.call(m.ChangeCluster, "transfer", arguments).answer == {"leader": "n1", "to": None}

@@ -18,7 +18,7 @@ JOB = b"j" * 16
 
 
 @pytest.fixture
-def world() -> BrokerRig:
+def rig() -> BrokerRig:
     return BrokerRig()
 
 
@@ -31,8 +31,8 @@ def ended(peer: Peer, id: bytes = JOB) -> dict[str, Any]:
     raise AssertionError(job)
 
 
-def test_bulk_cancel_creates_a_job(world: BrokerRig) -> None:
-    peer = world.connect()
+def test_bulk_cancel_creates_a_job(rig: BrokerRig) -> None:
+    peer = rig.connect()
     peer.submit(*[task(n, queue="mail") for n in range(5)], task(5))
     job = peer.call(m.BeginJob, JOB, "cancel", {"queue": "mail"}, by="ana@here").job
     assert (job["verb"], job["by"], job["filter"], job["end"]) == ("cancel", "ana@here", {"queue": "mail"}, None)
@@ -40,8 +40,8 @@ def test_bulk_cancel_creates_a_job(world: BrokerRig) -> None:
     assert peer.call(m.BeginJob, JOB, "cancel", {"queue": "mail"}).job == ended(peer)
 
 
-def test_legacy_retry_request_creates_the_same_job(world: BrokerRig) -> None:
-    peer = world.connect()
+def test_legacy_retry_request_creates_the_same_job(rig: BrokerRig) -> None:
+    peer = rig.connect()
     peer.submit(task(1))
     peer.call(m.CancelTask, [task_id(1)], 0)
     assert peer.call(m.RetryTasks, JOB, None, {"state": "cancelled"}).job == [JOB, 0, 0, 0, False]
@@ -51,9 +51,9 @@ def test_legacy_retry_request_creates_the_same_job(world: BrokerRig) -> None:
 
 
 def test_bulk_retry_keeps_the_log_format_of_an_upgraded_cluster(
-    world: BrokerRig, monkeypatch: pytest.MonkeyPatch
+    rig: BrokerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    peer = world.connect()
+    peer = rig.connect()
     monkeypatch.setattr(StateMachine, "format", 2)
     assert peer.call(m.BeginJob, JOB, "purge", {}).job == {
         "operation": JOB, "verb": "purge", "done": 0, "matched": 0, "end": None,
@@ -61,9 +61,9 @@ def test_bulk_retry_keeps_the_log_format_of_an_upgraded_cluster(
     assert ended(peer)["end"] == "finished"
 
 
-def test_job_can_be_stopped(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
-    peer = world.connect()
-    monkeypatch.setattr(world.broker.leadership.services[3], "run_once", lambda: None)
+def test_job_can_be_stopped(rig: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    peer = rig.connect()
+    monkeypatch.setattr(rig.broker.leadership.services[3], "run_once", lambda: None)
     peer.submit(task(1))
     peer.call(m.BeginJob, JOB, "cancel", {})
     job = peer.call(m.StopJob, JOB, "ben").job
@@ -73,36 +73,36 @@ def test_job_can_be_stopped(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -
         peer.call(m.StopJob, b"x" * 16)
 
 
-def test_dry_run_changes_nothing_and_its_cutoff_excludes_newer_tasks(world: BrokerRig) -> None:
-    peer = world.connect()
+def test_dry_run_changes_nothing_and_its_cutoff_excludes_newer_tasks(rig: BrokerRig) -> None:
+    peer = rig.connect()
     peer.submit(*[task(n) for n in range(30)])
-    told = peer.call(m.DryRun, "cancel", {})
-    assert (told.count, told.is_whole, len(told.tasks), peer.state(task_id(1))) == (30, True, 20, "pending")
+    reported = peer.call(m.DryRun, "cancel", {})
+    assert (reported.count, reported.is_whole, len(reported.tasks), peer.state(task_id(1))) == (30, True, 20, "pending")
     peer.submit(task(50))  # In the same millisecond.
-    peer.call(m.BeginJob, JOB, "cancel", {}, as_of_ms=told.as_of_ms)
+    peer.call(m.BeginJob, JOB, "cancel", {}, as_of_ms=reported.as_of_ms)
     assert (ended(peer)["done"], peer.state(task_id(50))) == (30, "pending")
     assert peer.call(m.DryRun, "cancel", {}, 5).count == 1
 
 
-def test_dry_run_counts_the_compensations_of_a_cancel(world: BrokerRig) -> None:
-    peer = connect_with_task(world)
+def test_dry_run_counts_the_compensations_of_a_cancel(rig: BrokerRig) -> None:
+    peer = connect_with_task(rig)
     session = peer.register(types=("work", Feature.STEPS))
     (grant,) = peer.claim(session, 1)
     peer.call(m.Remember, session, [[task_id(1), grant[3], n, b"", task(10 + n), False] for n in range(3)])
     assert [peer.call(m.DryRun, verb, {}, undos=True).undos for verb in ("cancel", "retry")] == [3, 0]
-    assert peer.call(m.DryRun, "cancel", {}).undos == 0, "clients of 0.2.0 refuse a reply with more fields"
+    assert peer.call(m.DryRun, "cancel", {}).undos == 0, "clients of 0.2.0 reject a reply with more fields"
 
 
-def test_dry_run_that_times_out_reports_a_lower_limit(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dry_run_that_times_out_reports_a_lower_limit(rig: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "DRY_RUN_MS", 0)
-    peer = world.connect()
+    peer = rig.connect()
     peer.submit(*[task(n) for n in range(600)])
-    told = peer.call(m.DryRun, "cancel", {})
-    assert (told.count, told.is_whole) == (500, False)
+    reported = peer.call(m.DryRun, "cancel", {})
+    assert (reported.count, reported.is_whole) == (500, False)
 
 
-def test_invalid_requests_are_rejected(world: BrokerRig) -> None:
-    peer = world.connect()
+def test_invalid_requests_are_rejected(rig: BrokerRig) -> None:
+    peer = rig.connect()
     for kind, first in ((m.BeginJob, (JOB,)), (m.DryRun, ())):
         with pytest.raises(InvalidRequest, match="retry, purge, cancel"):
             peer.call(kind, *first, "drop", {})
@@ -111,13 +111,13 @@ def test_invalid_requests_are_rejected(world: BrokerRig) -> None:
 
 
 def test_restricted_key_sees_only_jobs_of_its_queues() -> None:
-    world = Guarded()
-    admin = world.come(ADMIN)
-    ana = world.come(make_key(admin, "ana", "submit", "read", "operate", queues=["mail.*"]))
+    rig = Guarded()
+    admin = rig.come(ADMIN)
+    ana = rig.come(make_key(admin, "ana", "submit", "read", "operate", queues=["mail.*"]))
     for kind, first in ((m.BeginJob, (JOB,)), (m.DryRun, ())):
-        for wanted in ({}, {"queue": "secret"}):
+        for selected in ({}, {"queue": "secret"}):
             with pytest.raises(PermissionDenied):
-                ana.call(kind, *first, "cancel", wanted)
+                ana.call(kind, *first, "cancel", selected)
     admin.call(m.BeginJob, JOB, "cancel", {"queue": "secret"})
     assert ana.call(m.BeginJob, b"a" * 16, "cancel", {"queue": "mail.a"}, by="somebody else").job["by"] == "ana"
     assert [job["operation"] for job in ana.call(m.Jobs).jobs] == [b"a" * 16]
@@ -128,8 +128,8 @@ def test_restricted_key_sees_only_jobs_of_its_queues() -> None:
     assert admin.call(m.Audit).rows[0]["what"] == "tasks.cancel"
 
 
-def test_dry_run_omits_a_task_that_is_purged_while_it_counts(world, monkeypatch):
-    peer = world.connect()
+def test_dry_run_omits_a_task_that_is_purged_while_it_counts(rig, monkeypatch):
+    peer = rig.connect()
     monkeypatch.setattr("tq.statemachine.views.dry_run.ENDED_PAGE", 1)
     ids = [task_id(n) for n in range(100)]
     peer.submit(*[task(n) for n in range(100)])

@@ -43,20 +43,20 @@ def test_location_is_the_innermost_line_of_user_code(text, place):
     assert error_location(text) == place
 
 
-def run(world: BrokerRig, peer, outcomes) -> None:
+def run(rig: BrokerRig, peer, outcomes) -> None:
     session = peer.register()
     for seq, (number, outcome) in enumerate(outcomes, 1):
         peer.submit(task(number, retry=Retry(3, 60_000, 2_000, 60_000, 0)))
         (grant,) = peer.claim(session, seq)
         peer.report(session, outcome(grant))
-        world.advance_ms(1_000)
+        rig.advance_ms(1_000)
 
 
 def test_similar_failures_form_one_group():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     run(
-        world,
+        rig,
         peer,
         [
             (1, lambda grant: failed(grant, message="first")),
@@ -81,8 +81,8 @@ def test_similar_failures_form_one_group():
 
 
 def test_tasks_are_counted_as_compensated_once_their_compensation_starts():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     session = peer.register(types=("work", *Feature))
     peer.submit(task(1, retry=Retry(attempts_max=1)))
     (grant,) = peer.claim(session, 1)
@@ -90,50 +90,50 @@ def test_tasks_are_counted_as_compensated_once_their_compensation_starts():
     peer.report(session, failed(grant, permanent=False))
     assert peer.call(m.Failures, True).failures[0]["compensated"] == 0
     peer.call(m.CancelTask, [task_id(1)], 0)
-    world.advance_ms(CACHE_MS)
+    rig.advance_ms(CACHE_MS)
     (group,) = peer.call(m.Failures, True).failures
     assert (group["dead"], group["compensated"]) == (1, 1)
     assert "compensated" not in peer.call(m.Failures).failures[0], "released clients reject unknown keys"
 
 
 def test_failures_older_than_an_hour_are_not_in_the_trend():
-    world = BrokerRig()
-    peer = world.connect()
-    run(world, peer, [(1, failed)])
-    world.advance_ms(2 * 3_600_000)
+    rig = BrokerRig()
+    peer = rig.connect()
+    run(rig, peer, [(1, failed)])
+    rig.advance_ms(2 * 3_600_000)
     (group,) = peer.call(m.Failures).failures
     assert (group["dead"], sum(group["lately"])) == (1, 0)
 
 
 def test_retry_can_select_exactly_one_group():
-    world = BrokerRig()
-    peer = world.connect()
-    run(world, peer, [(1, failed), (2, lambda grant: failed(grant, name="receive"))])
-    wanted = {"error": "Refused", "place": "shop/mail.py:receive"}
-    assert [row["id"] for row in peer.call(m.ListTasks, wanted).tasks] == [task_id(2)]
-    peer.call(m.RetryTasks, b"o" * 16, None, wanted)
-    world.advance_ms(1_000)
+    rig = BrokerRig()
+    peer = rig.connect()
+    run(rig, peer, [(1, failed), (2, lambda grant: failed(grant, name="receive"))])
+    selected = {"error": "Refused", "place": "shop/mail.py:receive"}
+    assert [row["id"] for row in peer.call(m.ListTasks, selected).tasks] == [task_id(2)]
+    peer.call(m.RetryTasks, b"o" * 16, None, selected)
+    rig.advance_ms(1_000)
     assert (peer.state(task_id(1)), peer.state(task_id(2))) == ("dead", "pending")
 
 
 def test_only_the_latest_failures_are_scanned(monkeypatch):
     monkeypatch.setattr(failures, "SCANNED_MAX", 2)
-    world = BrokerRig()
-    peer = world.connect()
-    run(world, peer, [(number, failed) for number in (1, 2, 3)])
+    rig = BrokerRig()
+    peer = rig.connect()
+    run(rig, peer, [(number, failed) for number in (1, 2, 3)])
     reply = peer.call(m.Failures)
     assert ([row["dead"] for row in reply.failures], reply.is_whole) == ([2], False)
 
 
 def test_scanned_failures_are_cached():
-    world = BrokerRig()
-    peer = world.connect()
-    run(world, peer, [(number, failed) for number in range(1, 41)])
+    rig = BrokerRig()
+    peer = rig.connect()
+    run(rig, peer, [(number, failed) for number in range(1, 41)])
     first = count_bytecodes(lambda: peer.call(m.Failures))
     before = peer.call(m.Failures).failures
-    world.advance_ms(CACHE_MS)
+    rig.advance_ms(CACHE_MS)
     assert count_bytecodes(lambda: peer.call(m.Failures)) < first / 3
     assert peer.call(m.Failures).failures == before
     peer.call(m.RetryTasks, b"o" * 16, [task_id(1)])
-    world.advance_ms(CACHE_MS)
+    rig.advance_ms(CACHE_MS)
     assert peer.call(m.Failures).failures[0]["dead"] == 39

@@ -18,73 +18,73 @@ from tq.statemachine.event_batch import EventRun
 CREATED = int(EventKind.CREATED)
 
 
-def known(row):
+def supported(row):
     return [value for value in row if value is not None]
 
 
 def test_tasks_are_counted_in_the_step_of_their_event():
-    world = BrokerRig()
-    peer = connect_with_task(world)
-    world.advance_ms(22_000)
+    rig = BrokerRig()
+    peer = connect_with_task(rig)
+    rig.advance_ms(22_000)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
     peer.report(session, fail(grant, permanent=True))
     history = peer.call(m.History).history
     assert history["step_ms"] == 10_000
-    assert [known(history[name]) for name in ("submitted", "completed", "failed", "died")] == [
+    assert [supported(history[name]) for name in ("submitted", "completed", "failed", "died")] == [
         [1, 0, 0],
         [0, 0, 0],
         [0, 0, 1],
         [0, 0, 1],
     ]
     day = peer.call(m.History, True).history
-    assert (day["step_ms"], sum(known(day["submitted"]))) == (60_000, 1)
+    assert (day["step_ms"], sum(supported(day["submitted"]))) == (60_000, 1)
 
 
 def test_pending_count_is_sampled_at_the_end_of_each_step():
-    world = BrokerRig()
-    peer = connect_with_task(world)
-    world.advance_ms(12_000)
+    rig = BrokerRig()
+    peer = connect_with_task(rig)
+    rig.advance_ms(12_000)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
     peer.report(session, complete(grant))
-    assert known(peer.call(m.History).history["waiting"]) == [1, 0]
+    assert supported(peer.call(m.History).history["waiting"]) == [1, 0]
 
 
 def test_queue_has_its_own_history():
-    world = BrokerRig()
-    peer = connect_with_task(world)
-    assert known(peer.call(m.History, False, "default").history["submitted"]) == [1]
-    assert known(peer.call(m.History, False, "nothing").history["submitted"]) == []
+    rig = BrokerRig()
+    peer = connect_with_task(rig)
+    assert supported(peer.call(m.History, False, "default").history["submitted"]) == [1]
+    assert supported(peer.call(m.History, False, "nothing").history["submitted"]) == []
 
 
 def test_last_minute_counts_of_busy_queues():
-    world = BrokerRig()
-    peer = connect_with_task(world)
-    world.advance_ms(12_000)
+    rig = BrokerRig()
+    peer = connect_with_task(rig)
+    rig.advance_ms(12_000)
     assert peer.call(m.History).history["lately"] == {"default": [1, 0, 0]}
-    world.advance_ms(60_000)
+    rig.advance_ms(60_000)
     assert peer.call(m.History).history["lately"] == {"default": [0, 0, 0]}
     assert peer.call(m.History, False, "default").history["lately"] == {}
 
 
 def test_run_times_are_reported_by_type():
-    world = BrokerRig()
-    peer = connect_with_task(world)
+    rig = BrokerRig()
+    peer = connect_with_task(rig)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
-    world.advance_ms(1_000)
+    rig.advance_ms(1_000)
     peer.report(session, complete(grant))
-    world.advance_ms(20_000)
+    rig.advance_ms(20_000)
     (row,) = peer.call(m.History).history["run_times"]
     assert (row["queue"], row["type"]) == ("default", "work")
     assert row["median_ms"] == row["slow_ms"] == row["trend_ms"][-1] == pytest.approx(1_000, rel=0.1)
     assert row["trend_ms"][:-1] == [None] * 11
-    told = world.broker.dispatcher.history.local_history([HOUR, None])
-    assert cbor.loads(cbor.dumps(told)) == told, "other nodes can read it"
+    reported = rig.broker.dispatcher.history.local_history([HOUR, None])
+    assert cbor.loads(cbor.dumps(reported)) == reported, "other nodes can read it"
     assert peer.call(m.History, False, "default").history["run_times"] == [row]
     assert peer.call(m.History, False, "nothing").history["run_times"] == []
-    world.advance_ms(3_600_000)
+    rig.advance_ms(3_600_000)
     assert peer.call(m.History).history["run_times"] == []
 
 
@@ -101,10 +101,10 @@ def test_run_time_types_are_limited():
     times = run_times.RunTimes()
     for type_ in range(run_times.TYPES_MAX + 5):
         times.sample([EventRun(int(EventKind.COMPLETED), 0, type_, None, [bytes(16)] * 1_000, None)])
-    looked = []
-    txn = SimpleNamespace(get=lambda _table, id: looked.append(id))
+    lookups = []
+    txn = SimpleNamespace(get=lambda _table, id: lookups.append(id))
     assert len(list(times.measure_samples(lambda: txn))) == run_times.TYPES_MAX
-    assert len(looked) == run_times.TYPES_MAX * run_times.SAMPLES
+    assert len(lookups) == run_times.TYPES_MAX * run_times.SAMPLES
     assert times.export(str) == [], "they are deleted by now"
 
 
@@ -114,12 +114,12 @@ def test_busiest_queues_are_tracked():
         recent.record(0, {(CREATED, queue): 1 + queue})
     for minute in range(1, 12):
         recent.record(minute * 60_000, {(CREATED, QUEUES_MAX + 4): 1_000})
-    kept = [queue for queue in range(QUEUES_MAX + 5) if "counts" in recent.history_of(HOUR, queue)]
-    assert len(kept) == QUEUES_MAX
-    assert QUEUES_MAX + 4 in kept, "the busiest one came late"
+    retained = [queue for queue in range(QUEUES_MAX + 5) if "counts" in recent.history_of(HOUR, queue)]
+    assert len(retained) == QUEUES_MAX
+    assert QUEUES_MAX + 4 in retained, "the busiest queue appeared last"
     late = merge_histories(DAY, [recent.history_of(DAY, QUEUES_MAX + 4)])["submitted"]
-    assert known(late)[-3:] == [1_000] * 3
-    assert len(known(late)) < 12, "what was before it was counted is not known, rather than zero"
+    assert supported(late)[-3:] == [1_000] * 3
+    assert len(supported(late)) < 12, "steps before tracking started are null, not zero"
 
 
 def test_other_nodes_fill_gaps():
@@ -131,11 +131,11 @@ def test_other_nodes_fill_gaps():
         new.record(step * step_ms, {(CREATED, 0): step + 1})
     old.add_marker(5, "leader", node="n1", term=1)
     new.add_marker(7, "leader", node="n1", term=1)
-    found = merge_histories(HOUR, [old.history_of(HOUR, TOTAL), new.history_of(HOUR, TOTAL)])
-    assert len(found["submitted"]) == steps
-    assert known(found["submitted"]) == [1, 2, 3, 4, 5, 6, 7, 8, 9]
-    assert found["first_ms"] == (9 - steps) * step_ms
-    assert found["marks"] == [[5, "leader", {"node": "n1", "term": 1}]], "both saw it"
+    actual = merge_histories(HOUR, [old.history_of(HOUR, TOTAL), new.history_of(HOUR, TOTAL)])
+    assert len(actual["submitted"]) == steps
+    assert supported(actual["submitted"]) == [1, 2, 3, 4, 5, 6, 7, 8, 9]
+    assert actual["first_ms"] == (9 - steps) * step_ms
+    assert actual["marks"] == [[5, "leader", {"node": "n1", "term": 1}]], "both nodes recorded it"
 
 
 def test_step_without_data_is_null():
@@ -157,8 +157,8 @@ def test_old_steps_are_discarded():
 
 
 def test_operator_changes_are_marked():
-    world = BrokerRig()
-    peer = connect_with_task(world)
+    rig = BrokerRig()
+    peer = connect_with_task(rig)
     peer.call(m.SetQueue, b"q" * 16, "default", {"paused": True}, "ana")
     marks = peer.call(m.History).history["marks"]
     assert [mark[1:] for mark in marks] == [
@@ -181,26 +181,26 @@ def test_restarted_node_queries_its_peers():
     brokers.peer(lost).ask(lambda rid: m.History(rid), answers.append)
     brokers.run_until(lambda: answers, "an answer")
     history = answers[0].history
-    assert sum(known(history["submitted"])) == 7
+    assert sum(supported(history["submitted"])) == 7
     assert history["run_times"] == []
-    assert sum(known(brokers[lost].broker.statistics.timeseries.history_of(HOUR, TOTAL)["counts"][0])) < 7, (
-        "alone it knows less"
+    assert sum(supported(brokers[lost].broker.statistics.timeseries.history_of(HOUR, TOTAL)["counts"][0])) < 7, (
+        "its own history is incomplete"
     )
 
 
 def test_age_of_the_oldest_ready_task_is_recorded():
-    world = BrokerRig()
-    peer = connect_with_task(world)
-    world.advance_ms(25_000)
-    assert [ms // 1_000 for ms in known(peer.call(m.History).history["oldest_ms"])] == [10, 20, 20]
+    rig = BrokerRig()
+    peer = connect_with_task(rig)
+    rig.advance_ms(25_000)
+    assert [ms // 1_000 for ms in supported(peer.call(m.History).history["oldest_ms"])] == [10, 20, 20]
     peer.call(m.SetQueue, bytes(16), "default", {"paused": True}, "somebody")
-    world.advance_ms(20_000)
-    assert known(peer.call(m.History).history["oldest_ms"])[-1] == 0, "a paused queue waits for somebody"
+    rig.advance_ms(20_000)
+    assert supported(peer.call(m.History).history["oldest_ms"])[-1] == 0, "a paused queue is excluded"
 
 
 def test_new_worker_version_is_marked_once():
-    world = BrokerRig()
-    peer = connect_with_task(world)
+    rig = BrokerRig()
+    peer = connect_with_task(rig)
 
     def versions():
         return [facts["app_version"] for _, kind, facts in peer.call(m.History).history["marks"] if kind == "workers"]
@@ -210,4 +210,4 @@ def test_new_worker_version_is_marked_once():
         peer.call(m.RegisterWorker, bytes(15) + bytes([number]), "worker", ["work"], ["default"], info)
     assert versions() == ["1", "2"]
     peer.register()
-    assert versions() == ["1", "2"], "one that says nothing of itself"
+    assert versions() == ["1", "2"], "a worker without a version adds no marker"

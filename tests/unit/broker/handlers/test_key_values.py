@@ -27,7 +27,7 @@ def test_write_and_read(peer):
 def test_waiting_read_gets_a_later_write(peer):
     put(peer, "a", "one")
     seen = peer.call(m.ReadNotes, ["a"]).index
-    assert peer.call(m.ReadNotes, ["a"], 0, 10_000).notes == [b"one"], "it is there already"
+    assert peer.call(m.ReadNotes, ["a"], 0, 10_000).notes == [b"one"], "the value already exists"
     rid = peer.ask(m.ReadNotes, ["b", "a"], seen, 10_000)
     put(peer, "c", "other")
     assert rid not in peer.answers
@@ -76,12 +76,12 @@ def test_higher_rank_wins_regardless_of_order(peer):
     peer.call(m.ChangeNotes, [[2, "a", None, 60_000]])
     assert [put(b"trying again", 4), put(b"the same", 5), put(b"higher", 6)] == [2, 1, 1]
     assert value() == b"higher"
-    assert [put(b"plain", None), put(b"low", 0)] == [1, 1], "what is set without a rank replaces all, and has none"
+    assert [put(b"plain", None), put(b"low", 0)] == [1, 1], "an unranked write replaces any value and clears its rank"
     seen = peer.call(m.ReadNotes, ["a"]).index
     put(b"high", 9)
     rid = peer.ask(m.ReadNotes, ["a"], seen + 1, 10_000)
     put(b"low", 0)
-    assert rid not in peer.answers, "nobody is told of what was not written"
+    assert rid not in peer.answers, "an ignored write wakes no reader"
 
 
 def test_only_set_operations_can_have_a_rank(peer):

@@ -17,12 +17,12 @@ ID = task_id(1)
 
 
 def running(**options: Any) -> tuple[BrokerRig, Peer, bytes, list[Any]]:
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     peer.submit(task(1, retry=Retry(attempts_max=1), **options))
     session = peer.register()
     (grant,) = peer.claim(session, 1)
-    return world, peer, session, grant
+    return rig, peer, session, grant
 
 
 def traces(peer: Peer) -> list[str | None]:
@@ -32,48 +32,48 @@ def traces(peer: Peer) -> list[str | None]:
 
 
 def test_timeout_shows_the_latest_lines_and_survives_a_restart() -> None:
-    world, peer, session, grant = running(timeout_ms=1_000)
+    rig, peer, session, grant = running(timeout_ms=1_000)
     peer.call(m.Progress, session, [], [[ID, grant[3], "early"]])
-    world.advance_ms(1_100)
+    rig.advance_ms(1_100)
     assert traces(peer) == ["early", "early"]
     peer.call(m.Progress, session, [], [[ID, grant[3], "late"], [ID, grant[3] + 1, "of no attempt"]])
-    world.lose_power()
-    world.start()
-    peer = world.connect()
+    rig.lose_power()
+    rig.start()
+    peer = rig.connect()
     assert traces(peer) == ["late", "late"]
     assert peer.get(ID)["error"][0] == "TimedOut"
 
 
 def test_crash_shows_the_lines_in_its_attempt() -> None:
-    world, peer, session, grant = running()
+    rig, peer, session, grant = running()
     peer.call(m.Progress, session, [], [[ID, grant[3], "about to crash"]])
-    world.advance_ms(grant[4] + 5_000)
-    (attempt,) = world.connect().get(ID)["history"]
+    rig.advance_ms(grant[4] + 5_000)
+    (attempt,) = rig.connect().get(ID)["history"]
     assert (attempt["outcome"], attempt["error"][2]) == ("crashed", "about to crash")
 
 
 def test_completed_attempt_shows_no_lines() -> None:
-    _world, peer, session, grant = running(timeout_ms=1_000)
+    _rig, peer, session, grant = running(timeout_ms=1_000)
     peer.call(m.Progress, session, [], [[ID, grant[3], "early"]])
     peer.report(session, complete(grant))
     assert traces(peer) == [None, None]
 
 
 def test_clients_cannot_read_the_lines_as_key_values() -> None:
-    _world, peer, _session, grant = running()
+    _rig, peer, _session, grant = running()
     with pytest.raises(TqError):
         peer.call(m.ReadNotes, [note_key(ID, grant[3])])
 
 
 def test_purge_removes_the_lines_of_every_attempt() -> None:
-    world, peer, session, grant = running(timeout_ms=1_000)
+    rig, peer, session, grant = running(timeout_ms=1_000)
     for seq in (2, 3):
         peer.call(m.Progress, session, [], [[ID, grant[3], "private"]])
-        world.advance_ms(1_100)
+        rig.advance_ms(1_100)
         if seq == 2:
             peer.call(m.RetryTasks, b"r" * 16, [ID])
             (grant,) = peer.claim(session, seq)
     assert traces(peer) == ["private"] * 3
     peer.call(m.PurgeTasks, b"p" * 16, [ID])
-    world.settle()
-    assert key_values.next_expiry_ms(world.broker.replica.txn) is None
+    rig.settle()
+    assert key_values.next_expiry_ms(rig.broker.replica.txn) is None

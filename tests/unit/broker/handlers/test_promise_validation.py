@@ -68,11 +68,11 @@ def test_serialized_values_match_their_schema(hint: Any, value: Any) -> None:
 
 def test_promise_stays_open_after_a_rejected_value() -> None:
     peer = BrokerRig().connect()
-    asked = encode(
+    requests = encode(
         Spec(b"a" * 16, "allowed", b"", promise=True, headers=((PROMISE_SCHEMA_HEADER, json.dumps(YES_NO)),))
     )
-    peer.submit(asked)
-    for promise in (b"a" * 16, asked):
+    peer.submit(requests)
+    for promise in (b"a" * 16, requests):
         with pytest.raises(InvalidRequest, match="the answer is 'yes': must be true or false"):
             peer.call(m.Settle, promise, [int(Outcome.COMPLETE), [JSON, b'"yes"']])
     assert peer.call(m.Settle, b"a" * 16, [int(Outcome.COMPLETE), [JSON, b"true"]]).outcome == SettleOutcome.APPLIED

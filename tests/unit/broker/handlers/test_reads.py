@@ -12,19 +12,19 @@ from tq.protocol import messages as m
 
 
 @pytest.fixture
-def world() -> BrokerRig:
+def rig() -> BrokerRig:
     return BrokerRig()
 
 
-def test_running_task_shows_its_latest_progress(world):
-    peer = connect_with_task(world)
+def test_running_task_shows_its_latest_progress(rig):
+    peer = connect_with_task(rig)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
     fence = grant[3]
     shown = peer.call(m.GetTask, task_id(1)).task
     assert (shown["progress_known"], shown["progress"]) == (True, None)
-    for words in ([1, 10, "begins"], [2.5, 10, None]):
-        peer.call(m.Progress, session, [[task_id(1), fence, *words]])
+    for expected_text in ([1, 10, "begins"], [2.5, 10, None]):
+        peer.call(m.Progress, session, [[task_id(1), fence, *expected_text]])
     # Progress with the wrong fencing token, session or task is ignored.
     other = peer.register(2)
     for item in ([task_id(1), fence + 1], [task_id(2), fence], [task_id(9), 5]):
@@ -37,31 +37,31 @@ def test_running_task_shows_its_latest_progress(world):
         peer.call(m.ExplainTask, task_id(1)).facts,
     ):
         assert reply["progress_known"] is True
-        said = reply["progress"]
-        assert (said["done"], said["total"], said["note"]) == (2.5, 10, None)
-        assert said["at_ms"] == world.clock.wall_ms()
+        output = reply["progress"]
+        assert (output["done"], output["total"], output["note"]) == (2.5, 10, None)
+        assert output["at_ms"] == rig.clock.wall_ms()
     assert peer.report(session, release(grant)) == [0]
     assert "progress" not in peer.call(m.GetTask, task_id(1)).task
     peer.claim(session, 2)
-    assert peer.call(m.GetTask, task_id(1)).task["progress"] is None, "of an attempt that is over"
+    assert peer.call(m.GetTask, task_id(1)).task["progress"] is None, "the progress of a finished attempt is discarded"
 
 
-def test_states_of_several_tasks(world):
-    peer = connect_with_task(world)
+def test_states_of_several_tasks(rig):
+    peer = connect_with_task(rig)
     peer.claim(peer.register(), 1)
     peer.submit(task(2))
     assert peer.call(m.GetStates, [task_id(2), task_id(9), task_id(1)]).states == ["pending", None, "running"]
 
 
-def test_explain_reports_what_is_missing(world):
-    peer = connect_with_task(world)
+def test_explain_reports_what_is_missing(rig):
+    peer = connect_with_task(rig)
     assert "worker" in peer.call(m.ExplainTask, task_id(1)).why
     with pytest.raises(NotFound):
         peer.call(m.ExplainTask, task_id(99))
 
 
-def test_oversized_reply_becomes_an_error(world):
-    peer = world.connect()
+def test_oversized_reply_becomes_an_error(rig):
+    peer = rig.connect()
     session = peer.register()
     peer.submit(task(1, payload=bytes(9 * limits.MIB)))
     (grant,) = peer.claim(session, 1)
@@ -72,39 +72,39 @@ def test_oversized_reply_becomes_an_error(world):
     assert len(peer.get(task_id(1), parts=2)["result"]) == 9 * limits.MIB
 
 
-# ---- what is waited for ---------------------------------------------------------------------------------
+# ---- waiting reads --------------------------------------------------------------------------------------
 
 
-def test_wait_for_a_finished_task_returns_immediately(world):
-    peer = world.connect()
+def test_wait_for_a_finished_task_returns_immediately(rig):
+    peer = rig.connect()
     peer.submit(task(1))
     peer.call(m.CancelTask, [task_id(1)], 0)
     assert peer.call(m.WaitTask, task_id(1), 30_000).ended
     assert peer.call(m.WaitTask, task_id(1), 0, 4).task["state"] == "cancelled"
 
 
-def test_wait_for_an_unknown_task_fails(world):
-    peer = world.connect()
+def test_wait_for_an_unknown_task_fails(rig):
+    peer = rig.connect()
     with pytest.raises(NotFound):
         peer.call(m.WaitTask, task_id(1), 30_000)
 
 
-def test_wait_for_a_purged_task_fails(world):
+def test_wait_for_a_purged_task_fails(rig):
     """The task finishes and is purged in one entry."""
-    peer = world.connect()
-    other = world.connect()
+    peer = rig.connect()
+    other = rig.connect()
     peer.submit(task(1))
     rid = peer.ask(m.WaitTask, task_id(1), 30_000)
-    world.settle()
+    rig.settle()
     other.ask(m.CancelTask, [task_id(1)], 0)
     other.ask(m.PurgeTasks, b"o" * 16, [task_id(1)])
-    world.settle()
+    rig.settle()
     assert rid in peer.answers
     assert isinstance(peer.answers[rid], m.WaitReply | m.ErrorReply)
 
 
-def test_read_waits_for_its_min_index(world):
-    peer = world.connect()
+def test_read_waits_for_its_min_index(rig):
+    peer = rig.connect()
     index = peer.submit(task(1)).index
     rids = [
         peer.ask(m.GetTask, task_id(1), 7, index + 1),
@@ -113,17 +113,17 @@ def test_read_waits_for_its_min_index(world):
         peer.ask(m.Queues, index + 1),
         peer.ask(m.WaitTask, task_id(1), 0, 2, index + 1),
     ]
-    world.settle()
+    rig.settle()
     assert not any(rid in peer.answers for rid in rids)
     peer.submit(task(2))
     for rid in rids:
         assert peer.reply(rid).index >= index + 1
 
 
-def test_unreached_min_index_times_out(world):
-    peer = world.connect()
+def test_unreached_min_index_times_out(rig):
+    peer = rig.connect()
     rids = [peer.ask(m.GetTask, task_id(1), 7, 1_000_000), peer.ask(m.WaitTask, task_id(1), 0, 2, 1_000_000)]
-    world.advance_ms(limits.CLAIM_WAIT_MS_MAX + 100)
+    rig.advance_ms(limits.CLAIM_WAIT_MS_MAX + 100)
     for rid in rids:
         with pytest.raises(BrokerUnavailable):
             peer.reply(rid)
@@ -133,8 +133,8 @@ def test_large_results_are_sent_as_fast_as_they_are_read(monkeypatch):
     """Many waits end together, and their results exceed the unread limit. No client may be disconnected."""
     monkeypatch.setattr(limits, "CONNECTION_OUT_BYTES_MAX", 1_000_000)
     monkeypatch.setattr(chunked_replies, "READ_PAUSE_BYTES", 100_000)
-    world = BrokerRig()
-    peer, worker = world.connect(room=50_000), world.connect()
+    rig = BrokerRig()
+    peer, worker = rig.connect(room=50_000), rig.connect()
     peer.submit(*[task(n) for n in range(100)])
     session = worker.register()
     rids = [peer.ask(m.WaitTask, task_id(n), 10_000) for n in range(100)]
@@ -143,5 +143,5 @@ def test_large_results_are_sent_as_fast_as_they_are_read(monkeypatch):
     assert not peer.is_closed
     peer.reads = True
     for _ in range(100):
-        world.advance_ms(100)
+        rig.advance_ms(100)
     assert [len(peer.reply(rid).task["result"]) for rid in rids] == [50_000] * 100

@@ -13,37 +13,37 @@ from tq.store.tables import Table
 
 
 @pytest.fixture
-def world() -> BrokerRig:
+def rig() -> BrokerRig:
     return BrokerRig()
 
 
-def test_checkpoint_is_included_in_the_next_grant(world):
-    peer = connect_with_task(world)
+def test_checkpoint_is_included_in_the_next_grant(rig):
+    peer = connect_with_task(rig)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
     assert len(grant) == 7
     items = [[task_id(1), grant[3], 1, b"half"], [task_id(1), grant[3], 1, b"twice"], [task_id(9), 5, 1, b"x"]]
     assert peer.call(m.Checkpoint, session, items).items == [0, 1, [2, None]]
     assert peer.call(m.GetTask, task_id(1)).task["checkpoint_bytes"] == 4
-    world.lose_power()
-    world.start()
-    peer = world.connect()
+    rig.lose_power()
+    rig.start()
+    peer = rig.connect()
     assert peer.report(session, release(grant)) == [0]
     (again,) = peer.claim(session, 2)
     assert again[7] == b"half"
     assert peer.call(m.Checkpoint, session, [[task_id(1), grant[3], 9, b"stale"]]).items == [[2, 3]]
 
 
-def test_step_records_are_included_in_the_next_grant(world):
-    peer = connect_with_task(world)
+def test_step_records_are_included_in_the_next_grant(rig):
+    peer = connect_with_task(rig)
     session = peer.register(types=("work", Feature.STEPS))
     (grant,) = peer.claim(session, 1)
     items = [[task_id(1), grant[3], 0, b"one", None, False], [task_id(9), 5, 0, b"x", None, False]]
     reply = peer.call(m.Remember, session, items)
     assert reply.items == [0, [2, None]]
-    world.lose_power()
-    world.start()
-    peer = world.connect()
+    rig.lose_power()
+    rig.start()
+    peer = rig.connect()
     assert peer.call(m.Remember, session, items).items == [1, [2, None]]
     assert peer.report(session, release(grant)) == [0]
     (again,) = peer.claim(session, 2)
@@ -52,11 +52,11 @@ def test_step_records_are_included_in_the_next_grant(world):
     assert peer.call(m.GetSteps, task_id(9)).rows is None
     peer.report(session, complete(again))
     peer.call(m.PurgeTasks, b"p" * 16, [task_id(1)])
-    assert world.broker.txn.count(Table.HISTORY) == 0
+    assert rig.broker.txn.count(Table.HISTORY) == 0
 
 
-def test_release_does_not_count_as_an_attempt(world):
-    peer = connect_with_task(world)
+def test_release_does_not_count_as_an_attempt(rig):
+    peer = connect_with_task(rig)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
     assert peer.report(session, release(grant)) == [0]
@@ -65,35 +65,35 @@ def test_release_does_not_count_as_an_attempt(world):
     assert again[3] > grant[3]
 
 
-def test_retries_go_through_backoff(world):
-    peer = world.connect()
+def test_retries_go_through_backoff(rig):
+    peer = rig.connect()
     session = peer.register()
     peer.submit(task(1, retry=Retry(2, 1_000, 2_000, 60_000, 0)))
     (grant,) = peer.claim(session, 1)
     peer.report(session, fail(grant))
     assert peer.state(task_id(1)) == "scheduled"
-    world.advance_ms(1_100)
+    rig.advance_ms(1_100)
     (grant,) = peer.claim(session, 2)
     peer.report(session, fail(grant))
     assert peer.state(task_id(1)) == "dead"
 
 
-def test_repeated_request_gets_the_same_response(world):
-    peer = connect_with_task(world)
+def test_repeated_request_gets_the_same_response(rig):
+    peer = connect_with_task(rig)
     session = peer.register()
     peer.register()
     (grant,) = peer.claim(session, 1)
     assert peer.report(session, fail(grant, permanent=True)) == [0]
     assert peer.report(session, fail(grant, permanent=True)) == [1]
     assert peer.report(session, complete(grant))[0][0] == 2
-    assert world.broker.statistics.counters.stale_results == 1
+    assert rig.broker.statistics.counters.stale_results == 1
     assert peer.call(m.DeregisterWorker, session)
     assert peer.call(m.DeregisterWorker, session)
 
 
-def test_unknown_session_can_only_report_to_the_log(world):
+def test_unknown_session_can_only_report_to_the_log(rig):
     """For results and checkpoints, the state machine determines the task's outcome."""
-    peer = connect_with_task(world)
+    peer = connect_with_task(rig)
     for kind, fields in ((m.Heartbeat, ([],)), (m.Progress, ([],)), (m.ClaimTask, (1, [], 1, 0))):
         with pytest.raises(SessionLost):
             peer.call(kind, SESSION, *fields)
@@ -101,8 +101,8 @@ def test_unknown_session_can_only_report_to_the_log(world):
     assert peer.call(m.Checkpoint, SESSION, [[task_id(1), 1, 1, b"x"]]).items[0][0] == 2
 
 
-def test_drain_request_survives_a_leader_change(world):
-    peer = connect_with_task(world)
+def test_drain_request_survives_a_leader_change(rig):
+    peer = connect_with_task(rig)
     session = peer.register()
     other = peer.register(2)
     assert not peer.heartbeat(session).drain
@@ -110,9 +110,9 @@ def test_drain_request_survives_a_leader_change(world):
     assert peer.call(m.DrainWorker, session.hex()).sessions == [session]
     assert peer.call(m.DrainWorker, "nobody").sessions == []
     assert peer.heartbeat(session).drain
-    world.lose_power()
-    world.start()
-    peer = world.connect()
+    rig.lose_power()
+    rig.start()
+    peer = rig.connect()
     assert peer.heartbeat(session).drain
     assert not peer.heartbeat(other).drain
     assert session in peer.call(m.DrainWorker, name).sessions

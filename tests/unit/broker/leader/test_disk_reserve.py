@@ -46,13 +46,13 @@ def test_reserve_is_held_until_the_disk_is_full(disk: RealDisk, monkeypatch: pyt
 
     assert look(MARK // 2) == MARK // 2
     assert look(MARK // 2 - 1) == 0
-    assert look(2 * MARK + TIGHT_BYTES - 1) == 0, "not before there is plenty"
+    assert look(2 * MARK + TIGHT_BYTES - 1) == 0, "not until there is enough free space"
     assert look(2 * MARK + TIGHT_BYTES) == MARK // 2
     disk.unlock()
     disk.lock()
     free = 0
     DiskWatch(disk, clock, MARK, Use()).set_reserve(DiskReserve(disk))
-    assert taken(disk) == 0, "what an earlier process held back is given up at the start"
+    assert taken(disk) == 0, "an earlier process's reserve is released at startup"
 
 
 def test_no_reserve_without_a_watermark(disk: RealDisk) -> None:
@@ -61,14 +61,14 @@ def test_no_reserve_without_a_watermark(disk: RealDisk) -> None:
 
 
 def test_unsupported_preallocation_is_tried_once(disk: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked = []
+    requests = []
 
     def refuse(*_args: object) -> None:
-        asked.append(1)
+        requests.append(1)
         raise OSError(errno.EOPNOTSUPP, "not supported")
 
     monkeypatch.setattr(os, "posix_fallocate", refuse)
     disk_reserve = DiskReserve(disk)
     for _ in range(3):
         disk_reserve.adjust(1 << 40, MIB, is_tight=False)
-    assert (len(asked), taken(disk)) == (1, 0)
+    assert (len(requests), taken(disk)) == (1, 0)

@@ -37,7 +37,7 @@ def test_watermark_has_hysteresis():
     assert not look(watch, clock, disk, 1_000)
     assert look(watch, clock, disk, 999)
     assert watch.free_bytes == 999
-    assert look(watch, clock, disk, 1_049), "it does not flutter at the mark"
+    assert look(watch, clock, disk, 1_049), "the state does not oscillate at the watermark"
     assert not look(watch, clock, disk, 1_050)
     assert not look(watch, clock, disk, 1_000)
 
@@ -95,9 +95,15 @@ def test_log_retention_is_limited_to_the_space_above_the_watermark():
     """A follower that misses entries needs a snapshot, for which there may be no space."""
     clock, disk = VirtualClock(), SimDisk()
     watch = DiskWatch(disk, clock, 1_000, Use(log=300))
-    for free, kept in ((1_000 + TIGHT_BYTES, None), (999 + TIGHT_BYTES, TIGHT_BYTES - 1), (1_001, 1), (999, 0), (1, 0)):
+    for free, retained in (
+        (1_000 + TIGHT_BYTES, None),
+        (999 + TIGHT_BYTES, TIGHT_BYTES - 1),
+        (1_001, 1),
+        (999, 0),
+        (1, 0),
+    ):
         look(watch, clock, disk, free)
-        assert watch.log_bytes_max == kept
+        assert watch.log_bytes_max == retained
 
 
 def test_log_needs_real_disk_space():
@@ -124,12 +130,12 @@ def test_burst_cannot_cross_the_watermark_unnoticed():
     propose = watch.guard(lambda *_args: None, [], [])
     disk.fill_after(999)
     propose(Submit([], False), 1, TIGHT_BYTES // (2 * COPIES), None)
-    assert not watch.is_low, "that much was free above the mark"
+    assert not watch.is_low, "the space that was free above the watermark"
     propose(Submit([], False), 1, 1, None)
     assert watch.is_low
 
 
-# ---- what is taken ------------------------------------------------------------------------------------
+# ---- command admission --------------------------------------------------------------------------------
 
 
 def takes(watch, command, size, followers=(), reachable=()):
@@ -159,9 +165,9 @@ def test_results_never_use_the_reserve():
     assert takes(watch, REPORT, MIB // 2)
     assert not takes(watch, REPORT, MIB // 2 + 1)
     disk.fill_after(32 * MIB)
-    assert takes(watch, REPORT, 1_024), "short ones always"
+    assert takes(watch, REPORT, 1_024), "small results are always accepted"
     assert not takes(watch, REPORT, 1_025)
-    assert takes(watch, PURGE, 16_000), "and what makes room"
+    assert takes(watch, PURGE, 16_000), "commands that free space are always accepted"
     disk.fill_after(1 << 40)
     assert takes(watch, REPORT, 10 * MIB)
 
@@ -178,13 +184,13 @@ def test_command_is_rejected_if_the_disk_cannot_hold_it():
 
 
 @pytest.mark.parametrize(
-    ("low", "away", "takes_it"), [("", "", True), ("b", "", True), ("bc", "", False), ("b", "c", False)]
+    ("low", "away", "is_accepted"), [("", "", True), ("b", "", True), ("bc", "", False), ("b", "c", False)]
 )
-def test_result_needs_space_on_a_quorum(low, away, takes_it):
+def test_result_needs_space_on_a_quorum(low, away, is_accepted):
     watch = DiskWatch(SimDisk(), VirtualClock(), MARK, Use())
     for peer in low:
         watch.on_peer_report(peer, True, 33 * MIB)
-    assert takes(watch, REPORT, MIB, "bc", set("bc") - set(away)) == takes_it
+    assert takes(watch, REPORT, MIB, "bc", set("bc") - set(away)) == is_accepted
     assert takes(watch, REPORT, MIB // 2, "bc", "bc")
 
 
@@ -215,17 +221,17 @@ def test_five_nodes_tolerate_two_full_disks():
     assert not watch.are_followers_low("bcde", "bcde")
 
 
-# ---- on a whole broker --------------------------------------------------------------------------------
+# ---- with a real broker -------------------------------------------------------------------------------
 
 
 def test_low_disk_rejects_submissions_but_not_worker_requests():
-    world = BrokerRig(settings=with_limits(disk_free_min_bytes=1_000_000))
-    peer = world.connect()
+    rig = BrokerRig(settings=with_limits(disk_free_min_bytes=1_000_000))
+    peer = rig.connect()
     session = peer.register()
     peer.submit(task(1), task(2))
     (first,) = peer.claim(session, 1)
-    world.disk.fill_after(900_000)
-    world.advance_ms(1_100)
+    rig.disk.fill_after(900_000)
+    rig.advance_ms(1_100)
     with pytest.raises(DiskFull) as refused:
         peer.submit(task(3))
     assert refused.value.retryable
@@ -236,8 +242,8 @@ def test_low_disk_rejects_submissions_but_not_worker_requests():
     assert peer.state(task_id(1)) == "completed"
     assert peer.call(m.PurgeTasks, b"o" * 16, [task_id(1)]).items == [[4, None]]
     assert peer.call(m.CancelTask, [task_id(2)], 0).items[0][0] == 4
-    world.disk.fill_after(2_000_000)
-    world.advance_ms(1_100)
+    rig.disk.fill_after(2_000_000)
+    rig.advance_ms(1_100)
     assert peer.submit(task(3)).items == [0]
 
 
@@ -268,7 +274,7 @@ def test_leader_rejects_submissions_if_too_few_followers_have_space():
     assert refused.error[0] == DiskFull.code
     followers[0].disk.fill_after(1 << 30)
     pass_time(brokers, 7_000)
-    assert isinstance(submit(), m.SubmitReply), "with one of them it is a majority"
+    assert isinstance(submit(), m.SubmitReply), "one follower completes the quorum"
 
 
 def pass_time(brokers: Brokers, ms: int) -> None:

@@ -103,7 +103,7 @@ def test_cancel_is_repeated_until_the_lease_ends(rig):
     rig.leases.add_leases(A, 12, [T2])
     rig.leases.mark_cancelled(12, 500)
     assert rig.leases.heartbeat(A, [[T1, 11], [T2, 12]])[0] == [[T2, 12, 500]]
-    assert rig.leases.heartbeat(A, [])[0] == [[T2, 12, 500]], "it may not have heard it"
+    assert rig.leases.heartbeat(A, [])[0] == [[T2, 12, 500]], "the worker may have missed the first reply"
     rig.leases.remove_leases([(T2, 12)])
     assert rig.leases.heartbeat(A, [[T1, 11]])[0] == []
     rig.leases.mark_cancelled(12, 500)  # A late one has no effect.
@@ -135,7 +135,7 @@ def test_session_expires_without_activity(rig):
     rig.leases.heartbeat(A, [])
     assert rig.leases.touch(B)
     rig.advance_ms(2_000)
-    assert rig.silent() == [A], "a heartbeat's touch is the dispatcher's"
+    assert rig.silent() == [A], "the request handler, not heartbeat(), extends the session"
     rig.advance_ms(2_000)
     assert rig.silent() == [A, B]
 
@@ -157,7 +157,7 @@ def test_lease_is_lost_once_its_expiry_is_proposed(rig):
     rig.leases.add_leases(A, 11, [T1])
     rig.advance_ms(LEASE_MS)
     assert rig.leases.expired_leases(100) == [[T1, 11]]
-    assert rig.leases.heartbeat(A, [[T1, 11]]) == ([], []), "it was not proposed: there was no room"
+    assert rig.leases.heartbeat(A, [[T1, 11]]) == ([], []), "it was not proposed because the queue was full"
     rig.advance_ms(LEASE_MS)
     assert rig.due() == [11]
     assert rig.leases.heartbeat(A, [[T1, 11]]) == ([], [[T1, 11]])
@@ -188,11 +188,11 @@ def test_reopening_extends_a_session(rig):
 
 
 def test_new_leader_derives_session_age_from_uptime(rig):
-    life, now_ms = rig.leases.sessions[A], rig.clock.wall_ms()
+    lifecycle, now_ms = rig.leases.sessions[A], rig.clock.wall_ms()
     for uptime_ms in (60_000, 59_000, "long", -1, True):
-        life.stats = {"uptime_ms": uptime_ms}
+        lifecycle.stats = {"uptime_ms": uptime_ms}
         rig.leases.heartbeat(A, [])
-        assert life.opened_wall_ms == now_ms - 60_000
+        assert lifecycle.opened_wall_ms == now_ms - 60_000
 
 
 def test_paused_broker_does_not_expire_all_leases(rig):
@@ -211,8 +211,8 @@ def test_progress_is_removed_with_its_lease(rig):
     rig.leases.open_session(b"s" * 16, "w", ["t"], ["q"])
     rig.leases.add_leases(b"s" * 16, 7, [b"t" * 16])
     rig.leases.record_progress(b"s" * 16, [[b"t" * 16, 7, 1, 2, "note"], [b"u" * 16, 8, 1, 2, None]])
-    said = rig.leases.progress_of(7)
-    assert said == {"done": 1, "total": 2, "note": "note", "at_ms": rig.clock.wall_ms()}
+    output = rig.leases.progress_of(7)
+    assert output == {"done": 1, "total": 2, "note": "note", "at_ms": rig.clock.wall_ms()}
     assert rig.leases.progress_of(8) is None
     rig.leases.remove_leases([(b"t" * 16, 7)])
     assert rig.leases.progress_of(7) is None

@@ -15,7 +15,7 @@ from tq.errors import Backpressure, InvalidRequest, NotLeader, TqError
 NEW = b"n" * 16
 
 
-class Asked:
+class Requests:
     def __init__(self, size: int = 3) -> None:
         self.group = SimGroup(1, size)
         self.group.start_all()
@@ -42,84 +42,84 @@ class Asked:
 
 
 def test_response_waits_for_the_commit_and_is_idempotent() -> None:
-    asked = Asked()
-    lost, other = asked.others
-    asked.lose(lost)
-    asked.ask(lost, None)
-    assert asked.answers.pop() == {}
-    asked.ask(lost)
-    asked.ask(lost)  # From another connection, after a timeout.
-    assert asked.answers == []
-    asked.group._ends.clear()
-    node = asked.group.node(asked.leader)
-    asked.group.promises.proposed(node.term, node.last_index + 1, b"")
-    asked.group.run_until(lambda: bool(asked.replacing.run_once() or asked.answers), 3_000, "an answer")
-    first, second = asked.answers
+    requests = Requests()
+    lost, other = requests.others
+    requests.lose(lost)
+    requests.ask(lost, None)
+    assert requests.answers.pop() == {}
+    requests.ask(lost)
+    requests.ask(lost)  # From another connection, after a timeout.
+    assert requests.answers == []
+    requests.group._ends.clear()
+    node = requests.group.node(requests.leader)
+    requests.group.promises.proposed(node.term, node.last_index + 1, b"")
+    requests.group.run_until(lambda: bool(requests.replacing.run_once() or requests.answers), 3_000, "an answer")
+    first, second = requests.answers
     assert first == second
     assert isinstance(first, dict)
     assert first["cluster"] == b"c" * 16
     assert first["members"][lost] == NEW
-    assert first["members"][other] == asked.group.members[other].incarnation
+    assert first["members"][other] == requests.group.members[other].incarnation
     assert node.membership.records[lost].index == first["index"] <= node.commit_queue.commit_index
-    asked.ask(lost)
-    assert asked.answers[2] == first
-    assert len(asked.answers) == 3
+    requests.ask(lost)
+    assert requests.answers[2] == first
+    assert len(requests.answers) == 3
 
 
 def test_waiting_requests_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(node_replacement, "WAITING_MAX", 1)
-    asked = Asked()
-    asked.lose(asked.others[0])
-    asked.ask(asked.others[0])
+    requests = Requests()
+    requests.lose(requests.others[0])
+    requests.ask(requests.others[0])
     with pytest.raises(Backpressure):
-        asked.ask(asked.others[0])
-    assert asked.answers == []
+        requests.ask(requests.others[0])
+    assert requests.answers == []
 
 
 @pytest.mark.parametrize("incarnation", [None, NEW])
 def test_unsafe_replacement_is_rejected_with_a_reason(incarnation: bytes | None) -> None:
-    asked = Asked()
-    lost, other = asked.others
-    last_index = asked.group.node(asked.leader).last_index
+    requests = Requests()
+    lost, other = requests.others
+    last_index = requests.group.node(requests.leader).last_index
     with pytest.raises(InvalidRequest, match="running with its current data directory"):
-        asked.ask(lost, incarnation)
+        requests.ask(lost, incarnation)
     with pytest.raises(InvalidRequest, match="is the leader"):
-        asked.ask(asked.leader, incarnation)
+        requests.ask(requests.leader, incarnation)
     with pytest.raises(InvalidRequest, match="member: n1, n2, n3"):
-        asked.ask("n9", incarnation)
-    asked.lose(lost)
-    asked.reachable.discard(other)
+        requests.ask("n9", incarnation)
+    requests.lose(lost)
+    requests.reachable.discard(other)
     with pytest.raises(InvalidRequest, match=r"at least 2 .*reachable now: n.\)"):
-        asked.ask(lost, incarnation)
+        requests.ask(lost, incarnation)
     with pytest.raises(NotLeader):
-        asked.at(other).replace(lost, incarnation, asked.answers.append)
-    asked.group.run(50)
-    assert asked.group.node(asked.leader).last_index == last_index
-    assert asked.answers == []
+        requests.at(other).replace(lost, incarnation, requests.answers.append)
+    requests.group.run(50)
+    assert requests.group.node(requests.leader).last_index == last_index
+    assert requests.answers == []
 
 
 @pytest.mark.parametrize(("name", "incarnation"), [(1, NEW), (None, NEW), ("n2", b"short"), ("n2", "text")])
 def test_invalid_argument_types_are_rejected(name: object, incarnation: object) -> None:
     with pytest.raises(InvalidRequest):
-        Asked().ask(name, incarnation)
+        Requests().ask(name, incarnation)
 
 
 def test_change_in_progress_takes_precedence() -> None:
-    asked = Asked(5)
-    first, second, *_ = asked.others
-    asked.lose(first)
-    asked.lose(second)
-    asked.ask(first)
+    requests = Requests(5)
+    first, second, *_ = requests.others
+    requests.lose(first)
+    requests.lose(second)
+    requests.ask(first)
     with pytest.raises(Backpressure):
-        asked.ask(second)
+        requests.ask(second)
 
 
 def test_waiting_requests_fail_on_lost_leadership() -> None:
-    asked = Asked()
-    lost, _ = asked.others
-    asked.lose(lost)
-    asked.ask(lost)
-    asked.replacing.on_leadership_lost()
-    asked.replacing.on_leadership_lost()
-    [answer] = asked.answers
+    requests = Requests()
+    lost, _ = requests.others
+    requests.lose(lost)
+    requests.ask(lost)
+    requests.replacing.on_leadership_lost()
+    requests.replacing.on_leadership_lost()
+    [answer] = requests.answers
     assert isinstance(answer, NotLeader)

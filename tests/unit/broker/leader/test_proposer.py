@@ -41,10 +41,10 @@ class Gate:
     """A format gate that allows format 1, and the formats that all nodes are set to support."""
 
     allowed_format = 1
-    known = 1
+    supported = 1
 
     def format_error(self, format_: int) -> TqError | None:
-        return Unsupported("upgrade n2") if format_ > max(self.allowed_format, self.known) else None
+        return Unsupported("upgrade n2") if format_ > max(self.allowed_format, self.supported) else None
 
 
 class Rig:
@@ -221,14 +221,14 @@ def test_queue_is_limited_in_commands(rig):
 
 
 def test_queue_is_limited_in_bytes(rig):
-    most = limits.PROPOSER_QUEUE_BYTES_MAX
-    rig.give(0, size=most // 2)
-    rig.give(1, size=most // 2)
+    maximum = limits.PROPOSER_QUEUE_BYTES_MAX
+    rig.give(0, size=maximum // 2)
+    rig.give(1, size=maximum // 2)
     with pytest.raises(Backpressure):
         rig.give(2, size=2)
-    assert rig.proposer.statistics().queued_bytes == most
+    assert rig.proposer.statistics().queued_bytes == maximum
     rig.proposer.before_turn()
-    assert rig.proposer.statistics().queued_bytes == most // 2
+    assert rig.proposer.statistics().queued_bytes == maximum // 2
 
 
 def test_callback_can_propose_another_command(rig):
@@ -261,7 +261,7 @@ def test_command_too_large_for_any_entry_is_rejected(rig):
     rig.give(1)
     wakes = rig.wakes
     rig.proposer.before_turn()
-    assert rig.wakes > wakes, "those behind it do not wait for the next event"
+    assert rig.wakes > wakes, "later commands do not wait for another event"
     rig.proposer.before_turn()
     assert isinstance(answers[0], TqError)
     assert answers[0].code == "TOO_LARGE"
@@ -284,7 +284,7 @@ def test_commands_wait_during_a_leadership_transfer(rig):
     assert [(number, type(answer)) for number, answer, _ in rig.answers] == [(1, BrokerUnavailable), (2, NotLeader)]
 
 
-# ---- commands that not all nodes know --------------------------------------------------------------------
+# ---- log formats -----------------------------------------------------------------------------------------
 
 
 def give_newer(rig: Rig, number: int) -> None:
@@ -322,8 +322,8 @@ def test_format_supported_by_all_nodes_is_written(rig):
 
 def test_preferred_format_is_used_once_all_nodes_support_it(rig):
     """A workflow command is accepted if all nodes support workflows, and uses the newest rules if it can."""
-    for known, written in ((3, 3), (FORMAT, FORMAT)):
-        rig.gate.known = known
+    for supported, written in ((3, 3), (FORMAT, FORMAT)):
+        rig.gate.supported = supported
         rig.proposer.propose(SubmitGroups([], []), 1, 10, lambda *answer: None)
         rig.give(0)
         rig.proposer.before_turn()

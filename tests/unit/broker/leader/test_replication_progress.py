@@ -30,7 +30,7 @@ class Leader:
         return self.lacks
 
 
-def told(*lacks_mib: int | None, grows: int = 0) -> dict[str, Any]:
+def reported(*lacks_mib: int | None, grows: int = 0) -> dict[str, Any]:
     """Return the progress of n4 after these samples. The log grows by ``grows`` MiB per second."""
     clock, leader = VirtualClock(), Leader()
     copies = ReplicationProgress(leader, clock)  # type: ignore[arg-type]
@@ -43,30 +43,30 @@ def told(*lacks_mib: int | None, grows: int = 0) -> dict[str, Any]:
 
 
 def test_progress_reports_received_bytes_and_remaining_time() -> None:
-    assert told(*range(1000, 900, -10)) == {
+    assert reported(*range(1000, 900, -10)) == {
         "bytes": 90 * MIB, "of_bytes": 1000 * MIB, "bytes_per_s": 10 * MIB, "log_bytes_per_s": 0, "left_ms": 91_000, "is_slow": False,
     }  # fmt: skip
 
 
 def test_log_growth_extends_the_remaining_time() -> None:
-    found = told(*range(1000, 900, -10), grows=5)
-    assert (found["bytes_per_s"], found["log_bytes_per_s"], found["left_ms"]) == (15 * MIB, 5 * MIB, 91_000)
-    assert found["of_bytes"] - found["bytes"] == 910 * MIB
-    slow = told(*range(1000, 1100, 10), grows=15)
+    actual = reported(*range(1000, 900, -10), grows=5)
+    assert (actual["bytes_per_s"], actual["log_bytes_per_s"], actual["left_ms"]) == (15 * MIB, 5 * MIB, 91_000)
+    assert actual["of_bytes"] - actual["bytes"] == 910 * MIB
+    slow = reported(*range(1000, 1100, 10), grows=15)
     assert (slow["bytes_per_s"], slow["log_bytes_per_s"], slow["left_ms"]) == (5 * MIB, 15 * MIB, None)
-    assert not slow["is_slow"], "that may change"
-    assert told(*range(1000, 1310, 10), grows=15)["is_slow"]
+    assert not slow["is_slow"], "the rejection is temporary"
+    assert reported(*range(1000, 1310, 10), grows=15)["is_slow"]
 
 
 def test_speeds_are_omitted_with_too_few_samples() -> None:
-    assert told(None)["of_bytes"] is None
-    assert told(None, None, 100, 90) == {
+    assert reported(None)["of_bytes"] is None
+    assert reported(None, None, 100, 90) == {
         "bytes": 10 * MIB, "of_bytes": 100 * MIB, "bytes_per_s": None, "log_bytes_per_s": None, "left_ms": None, "is_slow": False,
     }  # fmt: skip
 
 
 def test_progress_restarts_with_a_new_snapshot() -> None:
-    assert told(100, 50, 500, 490)["bytes"] == 10 * MIB
+    assert reported(100, 50, 500, 490)["bytes"] == 10 * MIB
 
 
 def test_caught_up_follower_is_omitted() -> None:

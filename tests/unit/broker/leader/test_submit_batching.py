@@ -14,7 +14,7 @@ from tq.statemachine.commands import SessionClose, Submit
 CLOSE = SessionClose(bytes(16))
 
 
-class Asked:
+class Requests:
     """Named commands, and the result that each received."""
 
     def __init__(self) -> None:
@@ -30,76 +30,76 @@ class Asked:
 
 
 @pytest.fixture
-def asked() -> Asked:
-    return Asked()
+def requests() -> Requests:
+    return Requests()
 
 
-def test_adjacent_submissions_merge_and_get_their_own_results(asked):
-    asked.submit("a", 1)
-    asked.submit("b", 3)
-    asked.submit("c", 1)
-    ((command, done),) = merge_submissions(asked.commands)
+def test_adjacent_submissions_merge_and_get_their_own_results(requests):
+    requests.submit("a", 1)
+    requests.submit("b", 3)
+    requests.submit("c", 1)
+    ((command, done),) = merge_submissions(requests.commands)
     assert command == Submit([b"a0", b"b0", b"b1", b"b2", b"c0"])
     done([1, 2, 3, 4, 5], 7)
-    assert asked.answers == {"a": [([1], 7)], "b": [([2, 3, 4], 7)], "c": [([5], 7)]}
+    assert requests.answers == {"a": [([1], 7)], "b": [([2, 3, 4], 7)], "c": [([5], 7)]}
 
 
-def test_command_order_is_preserved(asked):
-    asked.submit("a", 1)
-    asked.ask("close", CLOSE)
-    asked.submit("b", 1)
-    asked.submit("c", 1)
-    assert [command for command, _ in merge_submissions(asked.commands)] == [
+def test_command_order_is_preserved(requests):
+    requests.submit("a", 1)
+    requests.ask("close", CLOSE)
+    requests.submit("b", 1)
+    requests.submit("c", 1)
+    assert [command for command, _ in merge_submissions(requests.commands)] == [
         Submit([b"a0"]),
         CLOSE,
         Submit([b"b0", b"c0"]),
     ]
 
 
-def test_error_goes_to_every_submission(asked):
-    asked.submit("a", 1)
-    asked.submit("b", 2)
+def test_error_goes_to_every_submission(requests):
+    requests.submit("a", 1)
+    requests.submit("b", 2)
     error = BrokerUnavailable("lost")
-    merge_submissions(asked.commands)[0][1](error, 0)
-    assert asked.answers == {"a": [(error, 0)], "b": [(error, 0)]}
+    merge_submissions(requests.commands)[0][1](error, 0)
+    assert requests.answers == {"a": [(error, 0)], "b": [(error, 0)]}
 
 
-def test_atomic_and_large_submissions_are_not_merged(asked):
-    asked.submit("a", 2)
-    asked.submit("atomic", 2, atomic=True)
-    asked.submit("large", SMALL_TASKS_MAX + 1)
-    asked.submit("b", SMALL_TASKS_MAX)
-    merged = merge_submissions(asked.commands)
+def test_atomic_and_large_submissions_are_not_merged(requests):
+    requests.submit("a", 2)
+    requests.submit("atomic", 2, atomic=True)
+    requests.submit("large", SMALL_TASKS_MAX + 1)
+    requests.submit("b", SMALL_TASKS_MAX)
+    merged = merge_submissions(requests.commands)
     assert [command.atomic for command, _ in merged] == [False, True, False, False]
     assert [len(command.specs) for command, _ in merged] == [2, 2, SMALL_TASKS_MAX + 1, SMALL_TASKS_MAX]
     merged[1][1]([0, 0], 3)
-    assert asked.answers["atomic"] == [([0, 0], 3)]
+    assert requests.answers["atomic"] == [([0, 0], 3)]
 
 
-def test_merged_submission_respects_the_batch_limit(asked):
+def test_merged_submission_respects_the_batch_limit(requests):
     clients = limits.BATCH_TASKS_MAX // SMALL_TASKS_MAX + 2
     for number in range(clients):
-        asked.submit(str(number), SMALL_TASKS_MAX)
-    merged = merge_submissions(asked.commands)
+        requests.submit(str(number), SMALL_TASKS_MAX)
+    merged = merge_submissions(requests.commands)
     sizes = [len(command.specs) for command, _ in merged]
     assert max(sizes) <= limits.BATCH_TASKS_MAX
     assert sum(sizes) == clients * SMALL_TASKS_MAX
     for command, done in merged:
         done(command.specs, 1)
     for number in range(clients):
-        ((answer, _),) = asked.answers[str(number)]
+        ((answer, _),) = requests.answers[str(number)]
         assert answer == [f"{number}{item}".encode() for item in range(SMALL_TASKS_MAX)]
 
 
-def test_original_lists_are_not_modified(asked):
-    asked.submit("a", 1)
-    asked.submit("b", 1)
-    merge_submissions(asked.commands)
-    assert [command.specs for command, _ in asked.commands] == [[b"a0"], [b"b0"]]
+def test_original_lists_are_not_modified(requests):
+    requests.submit("a", 1)
+    requests.submit("b", 1)
+    merge_submissions(requests.commands)
+    assert [command.specs for command, _ in requests.commands] == [[b"a0"], [b"b0"]]
 
 
-def test_wrong_result_count_stops_the_node(asked):
-    asked.submit("a", 1)
-    asked.submit("b", 1)
+def test_wrong_result_count_stops_the_node(requests):
+    requests.submit("a", 1)
+    requests.submit("b", 1)
     with pytest.raises(AssertionError, match="one result for each"):
-        merge_submissions(asked.commands)[0][1]([0], 1)
+        merge_submissions(requests.commands)[0][1]([0], 1)

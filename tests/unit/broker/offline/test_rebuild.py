@@ -38,9 +38,9 @@ def finish(disk: SimDisk, incarnation: bytes) -> None:
 def test_old_files_are_moved_and_the_directory_joins_when_admitted() -> None:
     disk = used()
     before = start(disk).build_ident().incarnation
-    incarnation, aside = rebuild.begin(disk, SeededRandom(3), "n2")
-    assert (aside, incarnation != before) == ("lost-1", True)
-    assert disk.list(aside or "") == [FILE_NAME, "marks", "raft"]
+    incarnation, lost_directory = rebuild.begin(disk, SeededRandom(3), "n2")
+    assert (lost_directory, incarnation != before) == ("lost-1", True)
+    assert disk.list(lost_directory or "") == [FILE_NAME, "marks", "raft"]
     assert not disk.exists("raft")
     with pytest.raises(ConfigError, match=r"not admitted it yet.*`tq cluster rebuild`"):
         start(disk)
@@ -54,8 +54,8 @@ def test_old_files_are_moved_and_the_directory_joins_when_admitted() -> None:
 
 def test_empty_directory_has_nothing_to_move() -> None:
     disk = SimDisk()
-    incarnation, aside = rebuild.begin(disk, SeededRandom(3), "n2")
-    assert aside is None
+    incarnation, lost_directory = rebuild.begin(disk, SeededRandom(3), "n2")
+    assert lost_directory is None
     assert rebuild.begin(disk, SeededRandom(4), "n2") == (incarnation, None)
 
 
@@ -65,8 +65,8 @@ def test_each_rebuild_uses_its_own_subdirectory() -> None:
     finish(disk, first)
     start(disk).mark_log_created()
     assert not rebuild.is_rebuilt(disk, "n2")
-    second, aside = rebuild.begin(disk, SeededRandom(4), "n2")
-    assert (aside, second != first) == ("lost-2", True)
+    second, lost_directory = rebuild.begin(disk, SeededRandom(4), "n2")
+    assert (lost_directory, second != first) == ("lost-2", True)
     assert disk.list() == [FILE_NAME, "lost-1", "lost-2"]
 
 
@@ -99,12 +99,12 @@ def test_power_loss_at_any_step_is_recoverable() -> None:
         else:
             with pytest.raises(ConfigError, match="being rebuilt"):
                 start(disk)
-        incarnation, aside = rebuild.begin(disk, SeededRandom(4), "n2")
-        assert aside is not None
-        assert disk.list(aside)[0] == FILE_NAME
+        incarnation, lost_directory = rebuild.begin(disk, SeededRandom(4), "n2")
+        assert lost_directory is not None
+        assert disk.list(lost_directory)[0] == FILE_NAME
         assert not disk.exists("raft")  # This disk can lose a file that is renamed between directories.
         assert incarnation != before
-        assert rebuild.begin(disk, SeededRandom(5), "n2") == (incarnation, aside)
+        assert rebuild.begin(disk, SeededRandom(5), "n2") == (incarnation, lost_directory)
         finish(disk, incarnation)
         assert start(disk).is_joiner
         if done:
@@ -142,6 +142,6 @@ def test_disk_failure_at_startup_raises_storage_failed(monkeypatch: pytest.Monke
     def broken(_disk: SimDisk) -> None:
         raise OSError(5, "Input/output error")
 
-    monkeypatch.setattr("tq.raft.membership.bootstrap.peek", broken)
+    monkeypatch.setattr("tq.raft.membership.bootstrap.read_identity", broken)
     with pytest.raises(StorageFailed, match=r"data directory.*Input/output error"):
         rebuild.resume(used(), SeededRandom(1))

@@ -130,51 +130,51 @@ def test_map_that_stays_full_stops_the_node(rig, monkeypatch):
     assert len(rig.applied) == 1
 
 
-# ---- on a whole broker --------------------------------------------------------------------------------
+# ---- with a real broker -------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("puts", [0, 1, 2, 5, 9])
 def test_running_broker_survives_a_full_map(puts):
-    world = BrokerRig()
-    peer = world.connect()
+    broker_rig = BrokerRig()
+    peer = broker_rig.connect()
     session = peer.register()
     subscription = peer.ask(m.Subscribe)
     rid = peer.send_claim(session, 1, 1, 20_000)
-    world.settle()
-    world.store.full_after(puts)
+    broker_rig.settle()
+    broker_rig.store.full_after(puts)
     for number in range(1, 6):
         assert peer.submit(task(number)).items == [0]
     (grant,) = peer.reply(rid).grants
     assert peer.report(session, complete(grant)) == [0]
-    assert world.broker.replica.applier.statistics().replays == 1
+    assert broker_rig.broker.replica.applier.statistics().replays == 1
     rows = [row for push in peer.pushes if push.subscription == subscription for row in push.events]
     ids = [(row[0], row[1]) for row in rows]
-    assert ids == sorted(set(ids)), "an event came twice"
-    world.advance_ms(500)
-    world.restart()
-    assert world.connect().state(task_id(1)) == "completed"
+    assert ids == sorted(set(ids)), "an event was delivered twice"
+    broker_rig.advance_ms(500)
+    broker_rig.restart()
+    assert broker_rig.connect().state(task_id(1)) == "completed"
 
 
 def test_failed_checkpoint_stops_the_node():
-    world = BrokerRig()
-    peer = world.connect()
+    broker_rig = BrokerRig()
+    peer = broker_rig.connect()
     peer.submit(task(1))
-    world.store.fail_checkpoint()
+    broker_rig.store.fail_checkpoint()
     with pytest.raises(StorageFailed):
-        world.advance_ms(500)
+        broker_rig.advance_ms(500)
 
 
 def test_log_is_compacted_only_up_to_checkpoints():
-    world = BrokerRig(segment_bytes=1_000)
-    peer = world.connect()
+    broker_rig = BrokerRig(segment_bytes=1_000)
+    peer = broker_rig.connect()
     for number in range(1, 30):
         peer.submit(task(number))
-        world.advance_ms(100)
-        assert world.node.statistics().base_index <= world.store.checkpointed_index
-    assert world.node.statistics().base_index > 10, "it is cut"
-    world.lose_power()
-    world.start()
-    peer = world.connect()
+        broker_rig.advance_ms(100)
+        assert broker_rig.node.statistics().base_index <= broker_rig.store.checkpointed_index
+    assert broker_rig.node.statistics().base_index > 10, "the log is compacted"
+    broker_rig.lose_power()
+    broker_rig.start()
+    peer = broker_rig.connect()
     assert all(peer.state(task_id(number)) == "pending" for number in range(1, 30))
 
 

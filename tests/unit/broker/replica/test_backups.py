@@ -18,7 +18,7 @@ from tq.statemachine.views import queries
 from tq.store.memory import MemoryStore
 
 
-def read(world: BrokerRig, peer: Peer, **more: Any) -> tuple[bytes, m.BackupReply]:
+def read(rig: BrokerRig, peer: Peer, **more: Any) -> tuple[bytes, m.BackupReply]:
     """Create a backup and read all of it."""
     reply = peer.call(m.Backup, **more)
     assert reply.size is None
@@ -27,7 +27,7 @@ def read(world: BrokerRig, peer: Peer, **more: Any) -> tuple[bytes, m.BackupRepl
         rid = peer.ask(m.Backup, reply.backup, len(data))
         for _ in range(20):
             if not peer.has_reply(rid):
-                world.advance_ms(50)
+                rig.advance_ms(50)
         reply = peer.reply(rid)
         data += reply.data
     assert blake2b(data, digest_size=32).digest() == reply.digest
@@ -36,12 +36,12 @@ def read(world: BrokerRig, peer: Peer, **more: Any) -> tuple[bytes, m.BackupRepl
 
 def test_backup_contains_everything_applied_before(monkeypatch):
     monkeypatch.setattr(limits, "SNAPSHOT_PART_BYTES", 100)
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     peer.submit(task(1), task(2))
-    applied = world.broker.applied_index
-    assert applied > world.store.checkpointed_index
-    data, reply = read(world, peer)
+    applied = rig.broker.applied_index
+    assert applied > rig.store.checkpointed_index
+    data, reply = read(rig, peer)
     assert reply.index >= applied
     other = MemoryStore()
     intake = other.intake()
@@ -53,133 +53,133 @@ def test_backup_contains_everything_applied_before(monkeypatch):
 
 def test_members_are_included_only_on_request():
     """Clients of 0.2.0 reject a reply with more fields."""
-    world = BrokerRig()
-    peer = world.connect()
-    assert read(world, peer)[1].members is None
-    assert read(world, peer, members=True)[1].members == []
+    rig = BrokerRig()
+    peer = rig.connect()
+    assert read(rig, peer)[1].members is None
+    assert read(rig, peer, members=True)[1].members == []
 
 
 def test_backup_waits_for_min_index():
-    world = BrokerRig()
-    peer = world.connect()
-    first = peer.call(m.Backup, min_index=world.broker.applied_index + 1)
+    rig = BrokerRig()
+    peer = rig.connect()
+    first = peer.call(m.Backup, min_index=rig.broker.applied_index + 1)
     rid = peer.ask(m.Backup, first.backup)
-    world.advance_ms(limits.BACKUP_REPLY_MS - 100)
+    rig.advance_ms(limits.BACKUP_REPLY_MS - 100)
     assert not peer.has_reply(rid)
-    world.advance_ms(200)
-    assert peer.reply(rid).size is None, "it is told to ask again"
+    rig.advance_ms(200)
+    assert peer.reply(rid).size is None, "the reader must poll again"
     peer.submit(task(1))
     rid = peer.ask(m.Backup, first.backup)
-    world.advance_ms(500)
+    rig.advance_ms(500)
     assert peer.reply(rid).size is not None
 
 
 def test_file_is_removed_after_its_reader_disappears():
-    world = BrokerRig()
-    peer, other = world.connect(), world.connect()
-    _, reply = read(world, peer)
-    assert world.disk.list(DIRECTORY) != []
+    rig = BrokerRig()
+    peer, other = rig.connect(), rig.connect()
+    _, reply = read(rig, peer)
+    assert rig.disk.list(DIRECTORY) != []
     peer.connection.close()
-    world.advance_ms(limits.BACKUP_ORPHAN_KEEP_MS - 1_000)
-    assert other.call(m.Backup, reply.backup, 0).data, "who comes again goes on"
+    rig.advance_ms(limits.BACKUP_ORPHAN_KEEP_MS - 1_000)
+    assert other.call(m.Backup, reply.backup, 0).data, "a reconnected reader continues"
     other.connection.close()
-    world.advance_ms(limits.BACKUP_ORPHAN_KEEP_MS + 1_000)
-    assert world.disk.list(DIRECTORY) == []
-    assert not world.broker.replica.backups.is_busy
+    rig.advance_ms(limits.BACKUP_ORPHAN_KEEP_MS + 1_000)
+    assert rig.disk.list(DIRECTORY) == []
+    assert not rig.broker.replica.backups.is_busy
     with pytest.raises(NotFound, match="new backup"):
-        world.connect().call(m.Backup, reply.backup, 0)
+        rig.connect().call(m.Backup, reply.backup, 0)
 
 
 def test_number_of_backups_is_limited():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     for _ in range(limits.BACKUPS_MAX):
         peer.call(m.Backup)
     with pytest.raises(Backpressure, match="use another node"):
         peer.call(m.Backup)
 
 
-@pytest.mark.parametrize("is_made", [False, True])
-def test_nearly_full_disk_rejects_a_backup(is_made):
-    world = BrokerRig(settings=config.Config())
-    peer = world.connect()
-    if is_made:
-        backup = read(world, peer)[1].backup
+@pytest.mark.parametrize("is_created", [False, True])
+def test_nearly_full_disk_rejects_a_backup(is_created):
+    rig = BrokerRig(settings=config.Config())
+    peer = rig.connect()
+    if is_created:
+        backup = read(rig, peer)[1].backup
     else:
         backup = peer.call(m.Backup).backup
         rid = peer.ask(m.Backup, backup)
-    world.disk.free_bytes = lambda: 1_000  # type: ignore[method-assign]
-    world.advance_ms(500)
-    if not is_made:
+    rig.disk.free_bytes = lambda: 1_000  # type: ignore[method-assign]
+    rig.advance_ms(500)
+    if not is_created:
         assert isinstance(peer.error(rid), DiskFull)
-    assert world.disk.list(DIRECTORY) == []
+    assert rig.disk.list(DIRECTORY) == []
 
 
 def test_copy_is_repeated_after_the_store_grows():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     backup = peer.call(m.Backup).backup
     rid = peer.ask(m.Backup, backup)
     copies = []
-    copy = world.store.copy
-    world.store.copy = lambda limit_ms: copies.append(copy(limit_ms)) or copies[-1]
+    copy = rig.store.copy
+    rig.store.copy = lambda limit_ms: copies.append(copy(limit_ms)) or copies[-1]
     while not copies:
-        world.broker.tick()
-        world.clock.advance_ms(50)
-    world.store.grow() if not world.store.dirty_bytes else copies[0].close()
-    world.advance_ms(500)
+        rig.broker.tick()
+        rig.clock.advance_ms(50)
+    rig.store.grow() if not rig.store.dirty_bytes else copies[0].close()
+    rig.advance_ms(500)
     assert peer.reply(rid).size is not None
     assert len(copies) == 2
 
 
 def test_unreadable_copy_leaves_no_file():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     rid = peer.ask(m.Backup, peer.call(m.Backup).backup)
-    open_file = world.disk.open
+    open_file = rig.disk.open
 
     def fails(path, *, create=False):
         if path.endswith(COPY_SUFFIX) and not create:
             raise OSError(errno.EMFILE, "Too many open files")
         return open_file(path, create=create)
 
-    world.disk.open = fails
-    world.advance_ms(500)
+    rig.disk.open = fails
+    rig.advance_ms(500)
     assert "Too many open files" in peer.error(rid).message
-    assert world.disk.list(DIRECTORY) == []
-    assert not world.broker.replica.backups.is_busy
+    assert rig.disk.list(DIRECTORY) == []
+    assert not rig.broker.replica.backups.is_busy
 
 
 def test_finished_backup_frees_its_slot():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     for _ in range(limits.BACKUPS_MAX + 1):
-        data, reply = read(world, peer)
+        data, reply = read(rig, peer)
         assert peer.call(m.Backup, reply.backup, len(data)).data == b""
-        world.advance_ms(100)
-    assert world.disk.list(DIRECTORY) == []
+        rig.advance_ms(100)
+    assert rig.disk.list(DIRECTORY) == []
 
 
 def test_reconnected_reader_survives_the_late_close_of_its_old_connection():
-    world = BrokerRig()
-    old, new = world.connect(), world.connect()
-    backup = old.call(m.Backup, min_index=world.broker.applied_index + 1).backup
+    rig = BrokerRig()
+    old, new = rig.connect(), rig.connect()
+    backup = old.call(m.Backup, min_index=rig.broker.applied_index + 1).backup
     first = old.ask(m.Backup, backup)
     rid = new.ask(m.Backup, backup)
     assert old.reply(first).size is None
     old.connection.close()
     new.submit(task(1))
-    world.advance_ms(500)
+    rig.advance_ms(500)
     assert new.reply(rid).size is not None
 
 
 def test_unreachable_min_index_fails():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     rid = peer.ask(m.Backup, peer.call(m.Backup, min_index=1_000).backup)
     while isinstance(reply := peer.answers.get(rid), m.BackupReply | None):
         if reply is not None:
             rid = peer.ask(m.Backup, reply.backup)
-        world.advance_ms(limits.BACKUP_REPLY_MS)
+        rig.advance_ms(limits.BACKUP_REPLY_MS)
     assert isinstance(peer.error(rid), BrokerUnavailable)
-    assert not world.broker.replica.backups.is_busy
+    assert not rig.broker.replica.backups.is_busy

@@ -15,7 +15,7 @@ EAR, OTHER = b"e" * 16, b"o" * 16
 
 
 @pytest.fixture
-def world() -> BrokerRig:
+def rig() -> BrokerRig:
     return BrokerRig()
 
 
@@ -23,134 +23,136 @@ def listen(peer: Peer, after: int = 0, wait_ms: int = 30_000, subscriber: bytes 
     return peer.ask(m.Hear, subscriber, [list(topic) for topic in topics], after, wait_ms)
 
 
-def heard(peer: Peer, rid: int) -> tuple[int, list[str]]:
+def received(peer: Peer, rid: int) -> tuple[int, list[str]]:
     reply = peer.reply(rid)
     return reply.last, [data.decode() for _topic, _key, data in reply.words]
 
 
-def tell(peer: Peer, *words: str, topic: str = "news", key: str = "") -> int:
-    return peer.call(m.Tell, [[topic, key, word.encode()] for word in words]).reached
+def publish(peer: Peer, *expected_text: str, topic: str = "news", key: str = "") -> int:
+    return peer.call(m.Tell, [[topic, key, word.encode()] for word in expected_text]).reached
 
 
-def test_waiting_poll_gets_a_message_immediately(world):
-    peer, other = world.connect(), world.connect()
+def test_waiting_poll_gets_a_message_immediately(rig):
+    peer, other = rig.connect(), rig.connect()
     rid = listen(peer)
-    world.settle()
+    rig.settle()
     assert rid not in peer.answers
-    assert tell(other, "hello") == 1
-    assert heard(peer, rid) == (1, ["hello"])
+    assert publish(other, "hello") == 1
+    assert received(peer, rid) == (1, ["hello"])
 
 
-def test_publish_without_subscribers(world):
-    assert tell(world.connect(), "hello") == 0
-    assert len(world.broker.dispatcher.pubsub) == 0
+def test_publish_without_subscribers(rig):
+    assert publish(rig.connect(), "hello") == 0
+    assert len(rig.broker.dispatcher.pubsub) == 0
 
 
-def test_messages_are_buffered_until_acknowledged(world):
-    peer = world.connect()
-    assert heard(peer, listen(peer, wait_ms=0)) == (0, [])
-    tell(peer, "a", "b")
-    assert heard(peer, listen(peer)) == (2, ["a", "b"])
-    assert heard(peer, listen(peer)) == (2, ["a", "b"]), "its answer was lost"
-    tell(peer, "c")
-    assert heard(peer, listen(peer, after=2)) == (3, ["c"])
+def test_messages_are_buffered_until_acknowledged(rig):
+    peer = rig.connect()
+    assert received(peer, listen(peer, wait_ms=0)) == (0, [])
+    publish(peer, "a", "b")
+    assert received(peer, listen(peer)) == (2, ["a", "b"])
+    assert received(peer, listen(peer)) == (2, ["a", "b"]), "the previous reply was lost"
+    publish(peer, "c")
+    assert received(peer, listen(peer, after=2)) == (3, ["c"])
 
 
-def test_subscription_matches_one_key_or_all(world):
-    peer = world.connect()
+def test_subscription_matches_one_key_or_all(rig):
+    peer = rig.connect()
     for subscriber, topics in ((EAR, [("reply", "me")]), (OTHER, [("reply", None), ("news", None)])):
         peer.reply(listen(peer, wait_ms=0, subscriber=subscriber, topics=topics))
-    assert tell(peer, "for me", topic="reply", key="me") == 2
-    assert tell(peer, "for you", topic="reply", key="you") == 1
-    assert heard(peer, listen(peer, topics=[("reply", "me")])) == (1, ["for me"])
-    assert heard(peer, listen(peer, subscriber=OTHER, topics=[("reply", None), ("news", None)])) == (
+    assert publish(peer, "for me", topic="reply", key="me") == 2
+    assert publish(peer, "for you", topic="reply", key="you") == 1
+    assert received(peer, listen(peer, topics=[("reply", "me")])) == (1, ["for me"])
+    assert received(peer, listen(peer, subscriber=OTHER, topics=[("reply", None), ("news", None)])) == (
         2,
         ["for me", "for you"],
     )
 
 
-def test_topics_can_change(world):
-    peer = world.connect()
+def test_topics_can_change(rig):
+    peer = rig.connect()
     peer.reply(listen(peer, wait_ms=0))
-    tell(peer, "a")
-    assert heard(peer, listen(peer, topics=[("news", None), ("more", None)])) == (1, ["a"])
-    tell(peer, "b", topic="more")
-    assert heard(peer, listen(peer, after=1, topics=[("news", None), ("more", None)])) == (2, ["b"])
+    publish(peer, "a")
+    assert received(peer, listen(peer, topics=[("news", None), ("more", None)])) == (1, ["a"])
+    publish(peer, "b", topic="more")
+    assert received(peer, listen(peer, after=1, topics=[("news", None), ("more", None)])) == (2, ["b"])
 
 
-def test_latest_poll_supersedes_earlier_ones(world):
-    peer = world.connect()
+def test_latest_poll_supersedes_earlier_ones(rig):
+    peer = rig.connect()
     first = listen(peer)
     second = listen(peer)
-    assert heard(peer, first) == (0, [])
-    tell(peer, "a")
-    assert heard(peer, second) == (1, ["a"])
+    assert received(peer, first) == (0, [])
+    publish(peer, "a")
+    assert received(peer, second) == (1, ["a"])
 
 
-def test_poll_without_topics_unsubscribes(world):
-    peer = world.connect()
+def test_poll_without_topics_unsubscribes(rig):
+    peer = rig.connect()
     waiting = listen(peer)
-    assert heard(peer, listen(peer, topics=[])) == (0, [])
-    assert heard(peer, waiting) == (0, [])
-    assert len(world.broker.dispatcher.pubsub) == 0
+    assert received(peer, listen(peer, topics=[])) == (0, [])
+    assert received(peer, waiting) == (0, [])
+    assert len(rig.broker.dispatcher.pubsub) == 0
 
 
-def test_idle_subscriber_is_removed(world):
-    peer = world.connect()
+def test_idle_subscriber_is_removed(rig):
+    peer = rig.connect()
     rid = listen(peer, wait_ms=1_000)
-    world.advance_ms(1_100)
-    assert heard(peer, rid) == (0, [])
-    world.advance_ms(limits.PUBSUB_SUBSCRIBER_KEEP_MS - 1_000)
-    assert len(world.broker.dispatcher.pubsub) == 1
-    world.advance_ms(2_000)
-    assert len(world.broker.dispatcher.pubsub) == 0
+    rig.advance_ms(1_100)
+    assert received(peer, rid) == (0, [])
+    rig.advance_ms(limits.PUBSUB_SUBSCRIBER_KEEP_MS - 1_000)
+    assert len(rig.broker.dispatcher.pubsub) == 1
+    rig.advance_ms(2_000)
+    assert len(rig.broker.dispatcher.pubsub) == 0
 
 
-def test_subscriber_survives_a_lost_connection(world):
-    peer, other = world.connect(), world.connect()
+def test_subscriber_survives_a_lost_connection(rig):
+    peer, other = rig.connect(), rig.connect()
     listen(peer)
-    world.settle()
+    rig.settle()
     peer.close()
-    world.settle()
-    assert tell(other, "a") == 1
-    assert heard(other, listen(other)) == (1, ["a"])
+    rig.settle()
+    assert publish(other, "a") == 1
+    assert received(other, listen(other)) == (1, ["a"])
 
 
-def test_full_buffer_drops_the_oldest_messages(world):
-    peer = world.connect()
+def test_full_buffer_drops_the_oldest_messages(rig):
+    peer = rig.connect()
     peer.reply(listen(peer, wait_ms=0))
     large = "x" * (limits.PUBSUB_MESSAGE_BYTES_MAX - 1)
     for last in "abc":
-        tell(peer, large + last)
-    last, words = heard(peer, listen(peer))
-    assert (last, [word[-1] for word in words]) == (3, ["c"]), "one at least in each answer, and gaps can be seen"
+        publish(peer, large + last)
+    last, expected_text = received(peer, listen(peer))
+    assert (last, [word[-1] for word in expected_text]) == (3, ["c"]), (
+        "each reply has at least one message, and gaps are detectable"
+    )
 
 
-def test_subscriber_registers_with_a_new_leader(world):
-    peer = world.connect()
+def test_subscriber_registers_with_a_new_leader(rig):
+    peer = rig.connect()
     rid = listen(peer, after=7)
-    world.settle()
-    world.broker.on_role(False)
-    assert heard(peer, rid) == (7, [])
-    assert len(world.broker.dispatcher.pubsub) == 0
+    rig.settle()
+    rig.broker.on_role(False)
+    assert received(peer, rid) == (7, [])
+    assert len(rig.broker.dispatcher.pubsub) == 0
 
 
-def many_words(count: int) -> list[list[object]]:
+def many_messages(count: int) -> list[list[object]]:
     return [["news", "", b"%d" % n] for n in range(count)]
 
 
-def test_large_fanout_blocks_no_client(world):
-    hosts = [world.connect() for _ in range(4)]
+def test_large_fanout_blocks_no_client(rig):
+    hosts = [rig.connect() for _ in range(4)]
     for n in range(600):
         listen(hosts[n % 4], subscriber=b"%016d" % n)
-    teller, other = world.connect(), world.connect()
-    rid = teller.ask(m.Tell, many_words(300))
+    teller, other = rig.connect(), rig.connect()
+    rid = teller.ask(m.Tell, many_messages(300))
     teller.serve()
     waiting, costs = other.ask(m.Ping), []
     other.serve()
     while rid not in teller.answers:
         assert waiting not in other.answers or costs
-        costs.append(count_bytecodes(world.passes.run_once))
+        costs.append(count_bytecodes(rig.passes.run_once))
         for peer in (*hosts, teller, other):
             peer.connection.flush()
             peer.take()
@@ -160,12 +162,12 @@ def test_large_fanout_blocks_no_client(world):
     assert max(costs) < sum(costs) / 2
 
 
-def test_publisher_order_is_kept_without_blocking_others(world, monkeypatch):
+def test_publisher_order_is_kept_without_blocking_others(rig, monkeypatch):
     monkeypatch.setattr(pubsub, "CHUNK_BYTES", 1)
-    host, teller, other = (world.connect() for _ in range(3))
+    host, teller, other = (rig.connect() for _ in range(3))
     for n in range(20):
         host.reply(listen(host, subscriber=b"%016d" % n, wait_ms=0))
-    first, second = teller.ask(m.Tell, many_words(2)), teller.ask(m.Tell, [["news", "", b"last"]])
+    first, second = teller.ask(m.Tell, many_messages(2)), teller.ask(m.Tell, [["news", "", b"last"]])
     teller.serve()
     third = other.ask(m.Tell, [["other news", "", b""]])
     other.serve()
@@ -174,31 +176,31 @@ def test_publisher_order_is_kept_without_blocking_others(world, monkeypatch):
     assert third in other.answers
     assert not teller.answers.keys() & {first, second}
     teller.close()  # Publishing continues for the subscribers.
-    world.settle()
+    rig.settle()
     for n in range(20):
-        assert heard(host, listen(host, subscriber=b"%016d" % n)) == (3, ["0", "1", "last"])
+        assert received(host, listen(host, subscriber=b"%016d" % n)) == (3, ["0", "1", "last"])
 
 
-def test_publish_backlog_is_limited(world, monkeypatch):
+def test_publish_backlog_is_limited(rig, monkeypatch):
     monkeypatch.setattr(pubsub, "CHUNK_BYTES", 1)
     monkeypatch.setattr(limits, "PUBSUB_TOTAL_BYTES_MAX", 10_000)
-    host, teller = world.connect(), world.connect()
+    host, teller = rig.connect(), rig.connect()
     for n in range(20):
         host.reply(listen(host, subscriber=b"%016d" % n, wait_ms=0))
-    rids = [teller.ask(m.Tell, many_words(30)) for _ in range(2)]
+    rids = [teller.ask(m.Tell, many_messages(30)) for _ in range(2)]
     assert isinstance(teller.error(rids[1]), Backpressure)
     assert teller.reply(rids[0]).reached == 600
-    assert tell(teller, "again") == 20
+    assert publish(teller, "again") == 20
 
 
-def test_least_recently_polling_subscriber_loses_messages_first(world, monkeypatch):
+def test_least_recently_polling_subscriber_loses_messages_first(rig, monkeypatch):
     monkeypatch.setattr(limits, "PUBSUB_TOTAL_BYTES_MAX", 10 * limits.PUBSUB_MESSAGE_OVERHEAD_BYTES)
-    lazy, eager = world.connect(), world.connect()
+    lazy, eager = rig.connect(), rig.connect()
     lazy.reply(listen(lazy, wait_ms=0))
     eager.reply(listen(eager, subscriber=OTHER, topics=[("more", None)], wait_ms=0))
-    tell(eager, *"12345678")
-    tell(eager, "a", "b", topic="more")
-    assert heard(eager, listen(eager, subscriber=OTHER, topics=[("more", None)])) == (2, ["a", "b"])
-    last, words = heard(lazy, listen(lazy))
-    assert (last, words[-1]) == (8, "8")
-    assert len(words) < 8
+    publish(eager, *"12345678")
+    publish(eager, "a", "b", topic="more")
+    assert received(eager, listen(eager, subscriber=OTHER, topics=[("more", None)])) == (2, ["a", "b"])
+    last, expected_text = received(lazy, listen(lazy))
+    assert (last, expected_text[-1]) == (8, "8")
+    assert len(expected_text) < 8

@@ -157,17 +157,17 @@ def test_clear_ends_all_waits(rig):
     assert len(rig.waits) == 0
 
 
-# ---- on a whole broker --------------------------------------------------------------------------------
+# ---- with a real broker -------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def world() -> BrokerRig:
+def broker_rig() -> BrokerRig:
     return BrokerRig()
 
 
-def test_wait_responds_when_the_task_finishes(world):
-    peer = world.connect()
-    worker = world.connect()
+def test_wait_responds_when_the_task_finishes(broker_rig):
+    peer = broker_rig.connect()
+    worker = broker_rig.connect()
     session = worker.register()
     peer.submit(task(1))
     rid = peer.ask(m.WaitTask, task_id(1), 10_000)
@@ -177,11 +177,11 @@ def test_wait_responds_when_the_task_finishes(world):
     reply = peer.reply(rid)
     assert reply.ended
     assert reply.task["result"] == b"result"
-    assert len(world.broker.replica.waits) == 0
+    assert len(broker_rig.broker.replica.waits) == 0
 
 
-def test_failed_attempt_does_not_end_a_wait(world):
-    peer = world.connect()
+def test_failed_attempt_does_not_end_a_wait(broker_rig):
+    peer = broker_rig.connect()
     session = peer.register()
     peer.submit(task(1))
     rid = peer.ask(m.WaitTask, task_id(1), 10_000)
@@ -190,34 +190,34 @@ def test_failed_attempt_does_not_end_a_wait(world):
     assert not peer.has_reply(rid)
 
 
-def test_timed_out_wait_returns_the_state(world):
-    peer = world.connect()
+def test_timed_out_wait_returns_the_state(broker_rig):
+    peer = broker_rig.connect()
     peer.submit(task(1))
     rid = peer.ask(m.WaitTask, task_id(1), 1_000)
-    world.advance_ms(950)
+    broker_rig.advance_ms(950)
     assert not peer.has_reply(rid)
-    world.advance_ms(100)
+    broker_rig.advance_ms(100)
     reply = peer.reply(rid)
     assert (reply.ended, reply.task["state"]) == (False, "pending")
 
 
-def test_waits_end_with_their_connection(world):
-    peer = world.connect()
-    other = world.connect()
+def test_waits_end_with_their_connection(broker_rig):
+    peer = broker_rig.connect()
+    other = broker_rig.connect()
     other.submit(task(1))
     peer.ask(m.WaitTask, task_id(1), 30_000)
     peer.ask(m.WaitTask, task_id(1), 30_000, 2, 10_000)
     peer.ask(m.GetTask, task_id(1), 7, 10_000)
-    world.settle()
-    assert len(world.broker.replica.waits) == 3
+    broker_rig.settle()
+    assert len(broker_rig.broker.replica.waits) == 3
     peer.vanish()
-    world.settle()
-    assert len(world.broker.replica.waits) == 0
+    broker_rig.settle()
+    assert len(broker_rig.broker.replica.waits) == 0
     other.call(m.CancelTask, [task_id(1)], 0)
 
 
-def test_wait_limits(world, monkeypatch):
-    peer = world.connect()
+def test_wait_limits(broker_rig, monkeypatch):
+    peer = broker_rig.connect()
     peer.submit(task(1))
     with pytest.raises(InvalidRequest):
         peer.call(m.WaitTask, task_id(1), limits.WAIT_MS_MAX + 1)
@@ -231,12 +231,12 @@ def test_wait_limits(world, monkeypatch):
         peer.call(m.WaitTask, task_id(1), 0, 2, 1_000_000)
 
 
-def test_stop_responds_to_all_waits(world):
-    peer = world.connect()
+def test_stop_responds_to_all_waits(broker_rig):
+    peer = broker_rig.connect()
     peer.submit(task(1))
     waits = peer.ask(m.WaitTask, task_id(1), 30_000)
     late = peer.ask(m.GetTask, task_id(1), 7, 1_000_000)
-    world.stop()
+    broker_rig.stop()
     assert peer.answers[waits].ended is False
     assert isinstance(peer.answers[late], m.ErrorReply)
 

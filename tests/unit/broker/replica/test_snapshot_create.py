@@ -99,12 +99,12 @@ def test_snapshot_is_kept_while_read_and_then_removed(rig):
     assert rig.node.offers == [source, None]
     rig.turns()
     rig.making.tick()
-    assert len(rig.files()) == 1, "the node may read it until the turn is over"
+    assert len(rig.files()) == 1, "the Raft node may read it until the turn ends"
     source.read(0, 10)
     rig.turns()
     rig.making.tick()
     assert rig.files() == []
-    assert rig.wakes > 1, "an idle node must turn for this"
+    assert rig.wakes > 1, "an idle node must be woken for this"
     rig.making.tick()
     assert rig.background.job is None
 
@@ -138,7 +138,7 @@ def test_no_snapshot_that_would_fill_the_disk(rig):
     rig.making.tick()
     assert (rig.background.job, rig.files(), rig.making.failed_count) == (None, [], 1)
     rig.making.tick()
-    assert rig.making.failed_count == 1, "it is not tried again and again"
+    assert rig.making.failed_count == 1, "it is not retried in a tight loop"
     rig.disk.fill_after(1 << 30)
     rig.clock.advance_ms(limits.SNAPSHOT_RETRY_MS)
     assert rig.make().id.index == 9

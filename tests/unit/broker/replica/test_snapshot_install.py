@@ -55,7 +55,7 @@ def test_store_adopts_before_callback_and_marker_removal(rig):
     assert rig.store.checkpointed_index == 4
     rig.installing.tick()
     assert (state_digest(rig.store.txn), rig.store.checkpointed_index) == (digest, 30)
-    assert rig.replaced == [(30, [])], "before the node is told"
+    assert rig.replaced == [(30, [])], "before the Raft node is notified"
     assert rig.node.log == ["installed"]
     assert (rig.installing.installed_count, rig.wakes, rig.installing.is_installing) == (1, 1, False)
     rig.installing.tick()
@@ -118,7 +118,7 @@ def test_startup_finishes_an_interrupted_installation(rig):
     assert (state_digest(rig.store.txn), rig.store.checkpointed_index) == (digest, 30)
     rig.fill(31)
     finish_installation(rig.disk, rig.store)
-    assert rig.store.checkpointed_index == 31, "it has taken it before: not again"
+    assert rig.store.checkpointed_index == 31, "an adopted snapshot is not installed again"
 
 
 def test_startup_without_a_snapshot_does_nothing(rig):

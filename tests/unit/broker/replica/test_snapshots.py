@@ -33,7 +33,7 @@ def test_compaction_stops_at_a_snapshot_in_progress(rig):
     assert rig.snapshots.statistics()["is_making"]
     assert (rig.snapshots.compactable_index(20), rig.snapshots.compactable_index(5)) == (9, 5)
     rig.node.journal.is_disk_low = True
-    assert rig.snapshots.compactable_index(20) == 20, "room is worth more than a snapshot"
+    assert rig.snapshots.compactable_index(20) == 20, "free disk space takes precedence over a snapshot"
 
 
 def test_statistics(rig):
@@ -44,9 +44,9 @@ def test_statistics(rig):
     rig.node.wants_snapshot = True
     rig.snapshots.tick()
     rig.snapshots.tick()
-    told = rig.snapshots.statistics()
-    assert (told["made"], told["offered_index"]) == (1, 9)
-    assert told["offered_bytes"] == rig.disk.open("snapshot/" + rig.files()[0]).size()
+    reported = rig.snapshots.statistics()
+    assert (reported["made"], reported["offered_index"]) == (1, 9)
+    assert reported["offered_bytes"] == rig.disk.open("snapshot/" + rig.files()[0]).size()
 
 
 def test_activity_describes_the_current_phase(rig):
@@ -67,8 +67,8 @@ def test_rejection_is_logged_when_it_starts_and_ends(rig):
     for refusal in (None, "4 bytes are free", "3 bytes are free", None, None):
         rig.node.incoming_snapshot.rejection = refusal
         rig.snapshots.tick()
-    told = [line for line in rig.log.lines if "the leader's snapshot" in line]
-    assert told == [
+    reported = [line for line in rig.log.lines if "the leader's snapshot" in line]
+    assert reported == [
         "this node cannot receive the leader's snapshot and will retry {'reason': '4 bytes are free'}",
         "this node can receive the leader's snapshot again {}",
     ]

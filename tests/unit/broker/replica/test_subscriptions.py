@@ -17,34 +17,34 @@ from tq.protocol import messages as m
 
 
 @pytest.fixture
-def world() -> BrokerRig:
+def rig() -> BrokerRig:
     return BrokerRig()
 
 
-def heard(peer, rid):
+def received(peer, rid):
     peer.rig.settle()
     return [row for push in peer.pushes if push.subscription == rid for row in push.events]
 
 
-def test_unsubscribe(world):
-    peer = world.connect()
+def test_unsubscribe(rig):
+    peer = rig.connect()
     rid = peer.ask(m.Subscribe)
     peer.submit(task(1))
-    so_far = heard(peer, rid)
+    so_far = received(peer, rid)
     assert so_far
     peer.call(m.Unsubscribe, rid)
     peer.submit(task(2))
-    assert heard(peer, rid) == so_far
-    assert len(world.broker.replica.events) == 0
+    assert received(peer, rid) == so_far
+    assert len(rig.broker.replica.events) == 0
     peer.call(m.Unsubscribe, 12_345)
 
 
-def test_reply_precedes_the_replay(world):
-    peer = connect_with_task(world)
+def test_reply_precedes_the_replay(rig):
+    peer = connect_with_task(rig)
     order = []
     peer.reads = False
     rid = peer.ask(m.Subscribe, None, [0, 0])
-    world.settle()
+    rig.settle()
     original = peer.protocol.next_event
 
     def next_event():
@@ -56,16 +56,16 @@ def test_reply_precedes_the_replay(world):
     peer.reads = True
     peer.take()
     assert order[:2] == ["SubscribeReply", "Event"]
-    assert heard(peer, rid)
+    assert received(peer, rid)
 
 
-def test_subscriptions_per_connection_are_limited(world):
-    peer = world.connect()
+def test_subscriptions_per_connection_are_limited(rig):
+    peer = rig.connect()
     for _ in range(CONNECTION_SUBSCRIPTIONS_MAX):
         peer.call(m.Subscribe)
     with pytest.raises(Backpressure):
         peer.call(m.Subscribe)
-    assert world.connect().call(m.Subscribe).complete
+    assert rig.connect().call(m.Subscribe).complete
 
 
 @attrs.frozen
@@ -99,39 +99,39 @@ class Listener:
         self.ids += [row[3] for row in cbor.loads(events)]
 
 
-def test_unreachable_position_is_reported_as_a_gap(world):
+def test_unreachable_position_is_reported_as_a_gap(rig):
     """The position is from another or a restored cluster. Waiting for it could take years."""
-    peer = connect_with_task(world)
+    peer = connect_with_task(rig)
     rid = peer.ask(m.Subscribe, None, [1_000_000, 0])
-    world.advance_ms(2_100)
+    rig.advance_ms(2_100)
     assert not peer.reply(rid).complete
     peer.submit(task(2))
-    assert [row[3] for row in heard(peer, rid)] == [task_id(2)]
+    assert [row[3] for row in received(peer, rid)] == [task_id(2)]
 
 
-def subscriptions_at(world: BrokerRig, node: Any) -> Any:
-    broker = world.broker
+def subscriptions_at(rig: BrokerRig, node: Any) -> Any:
+    broker = rig.broker
     return SubscriptionHandlers(node, node, broker.replica.events, broker.replica.waits, broker.router)
 
 
-def test_lagging_node_replies_when_it_reaches_the_position(world):
+def test_lagging_node_replies_when_it_reaches_the_position(rig):
     """The position comes from a node that is further ahead. This node must still send all later events."""
-    peer = connect_with_task(world)
-    index = world.broker.applied_index
-    subscriptions = subscriptions_at(world, Behind(index, index))
+    peer = connect_with_task(rig)
+    index = rig.broker.applied_index
+    subscriptions = subscriptions_at(rig, Behind(index, index))
     listener = Listener()
     subscriptions.subscribe(listener, m.Subscribe(1, None, [index + 1, 0]))
     assert listener.sent == []
     peer.submit(task(2), task(3))
     assert [type(message) for message in listener.sent] == [m.SubscribeReply]
-    assert listener.ids == [task_id(3)], "it has had the first event of that index"
+    assert listener.ids == [task_id(3)], "the subscriber already has the first event of that index"
 
 
-def test_catch_up_entries_are_not_new_events(world):
+def test_catch_up_entries_are_not_new_events(rig):
     """A subscriber with a position gets everything after it. One without gets only new events."""
-    peer = connect_with_task(world)
-    index = world.broker.applied_index
-    subscriptions = subscriptions_at(world, Behind(index, index + 2))
+    peer = connect_with_task(rig)
+    index = rig.broker.applied_index
+    subscriptions = subscriptions_at(rig, Behind(index, index + 2))
     now, then = Listener(), Listener()
     subscriptions.subscribe(now, m.Subscribe(1))
     subscriptions.subscribe(then, m.Subscribe(1, None, [index, 1 << 20]))
@@ -141,15 +141,17 @@ def test_catch_up_entries_are_not_new_events(world):
     assert set(then.ids) == {task_id(2), task_id(3), task_id(4)}
 
 
-def test_queue_events_reach_unfiltered_subscribers(world):
-    peer, all_of_it, of_one = world.connect(), world.connect(), world.connect()
-    all_of_it.call(m.Subscribe)
+def test_queue_events_reach_unfiltered_subscribers(rig):
+    peer, all_events, of_one = rig.connect(), rig.connect(), rig.connect()
+    all_events.call(m.Subscribe)
     of_one.call(m.Subscribe, task_id(1))
     peer.call(m.SetQueue, b"a" * 16, "mail", {"paused": True, "reason": "deploy"}, "ana")
-    world.settle()
-    (push,) = all_of_it.pushes
+    rig.settle()
+    (push,) = all_events.pushes
     (row,) = push.events
     assert row[2:4] == [17, bytes(16)]
     assert row[5:] == ["mail", "", 0, ["ana", "deploy"]]
     assert of_one.pushes == []
-    assert not any(event.startswith("queue") for _, event, _ in event_counts(world.broker)), "no task was concerned"
+    assert not any(event.startswith("queue") for _, event, _ in event_counts(rig.broker)), (
+        "the event is not about a task"
+    )

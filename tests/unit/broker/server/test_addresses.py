@@ -14,7 +14,7 @@ from tq.errors import ConfigError
 
 
 @pytest.fixture(autouse=True)
-def looked_up_anew() -> None:
+def clear_resolver_cache() -> None:
     addresses.resolve.cache_clear()
 
 
@@ -42,13 +42,13 @@ def test_unknown_host_is_rejected() -> None:
 def test_all_local_addresses_of_a_name_are_opened(monkeypatch: pytest.MonkeyPatch) -> None:
     """127.0.0.1 comes first, because clients use it by default. 192.0.2.1 belongs to no machine."""
     port = free_port()
-    found = places("192.0.2.1", "127.0.0.2", "127.0.0.1", "127.0.0.1", port=port)
-    monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: list(found))
+    actual = places("192.0.2.1", "127.0.0.2", "127.0.0.1", "127.0.0.1", port=port)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: list(actual))
     listeners = addresses.open_listeners("node.listen", f"here:{port}")
     assert [listener.getsockname()[0] for listener in listeners] == ["127.0.0.1", "127.0.0.2"]
     for listener in listeners:
         listener.close()
-    found[:] = places("192.0.2.1", port=port)
+    actual[:] = places("192.0.2.1", port=port)
     with pytest.raises(ConfigError, match="not an address of this machine"):
         addresses.open_listeners("node.listen", f"elsewhere:{port}")
 
@@ -62,16 +62,16 @@ def test_exposure_depends_on_the_address(address: str, is_exposed: bool) -> None
 
 
 def test_name_is_exposed_if_any_address_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = places("127.0.1.1", port=1)
-    monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: list(found))
+    actual = places("127.0.1.1", port=1)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_args, **_more: list(actual))
     assert not addresses.is_exposed("node.listen", "n1:1")
-    found += places("192.0.2.1", port=1)
-    assert not addresses.is_exposed("node.listen", "n1:1"), "as it was judged, so it is opened"
+    actual += places("192.0.2.1", port=1)
+    assert not addresses.is_exposed("node.listen", "n1:1"), "the checked addresses are the ones opened"
     addresses.resolve.cache_clear()
     assert addresses.is_exposed("node.listen", "n1:1")
 
 
-# ---- what that asks for --------------------------------------------------------------------------------
+# ---- security requirements -----------------------------------------------------------------------------
 
 
 def at(listen: str, **tls: Any) -> Config:
@@ -81,8 +81,8 @@ def at(listen: str, **tls: Any) -> Config:
 
 def test_exposed_address_requires_tls_and_a_key() -> None:
     def asks(config: Config) -> tuple[str, bool]:
-        found = addresses.resolve_auto_settings(config)
-        return found.tls.clients, found.requires_api_keys
+        actual = addresses.resolve_auto_settings(config)
+        return actual.tls.clients, actual.requires_api_keys
 
     assert asks(at("127.0.0.1:7379")) == ("false", False)
     assert asks(at("0.0.0.0:7379")) == ("true", True)

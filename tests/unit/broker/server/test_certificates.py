@@ -69,17 +69,17 @@ async def test_mismatched_files_are_ignored_until_they_match(tmp_path: Path) -> 
         shutil.copy(key, files.key)
         await certificates.reload_if_changed()
         assert tls.context is not first
-    told = [line["event"] for line in logs]
-    assert len(told) == 2
-    assert "keeping the previous certificates" in told[0]
-    assert "does not match the certificate" in told[0]
+    reported = [line["event"] for line in logs]
+    assert len(reported) == 2
+    assert "keeping the previous certificates" in reported[0]
+    assert "does not match the certificate" in reported[0]
 
 
 @pytest.mark.parametrize(
-    ("host", "days", "why"), [("127.0.0.1", -1, "has expired"), ("elsewhere.example", 90, "is not valid for")]
+    ("host", "days", "reason"), [("127.0.0.1", -1, "has expired"), ("elsewhere.example", 90, "is not valid for")]
 )
 async def test_unacceptable_certificate_does_not_replace_a_valid_one(
-    tmp_path: Path, host: str, days: int, why: str
+    tmp_path: Path, host: str, days: int, reason: str
 ) -> None:
     now = datetime.now(UTC)
     signer, files = Signer(tmp_path), Files(tmp_path)
@@ -92,24 +92,24 @@ async def test_unacceptable_certificate_does_not_replace_a_valid_one(
         for _ in range(3):
             await certificates.reload_if_changed()
     assert tls.context is first
-    (told,) = [line["event"] for line in logs]
-    assert told.startswith("keeping the previous certificates")
-    assert "clients may reject" in told
-    assert why in told
+    (reported,) = [line["event"] for line in logs]
+    assert reported.startswith("keeping the previous certificates")
+    assert "clients may reject" in reported
+    assert reason in reported
 
     clock.jump_wall_ms(2 * 86_400_000)  # The first certificate has expired too, so there is no reason to keep it.
     await certificates.reload_if_changed()
     assert tls.context is not first
 
 
-@pytest.mark.parametrize(("days", "told"), [(90, None), (12, "expires in 12 days"), (-1, "has expired")])
-def test_expiry_is_reported_in_advance(tmp_path: Path, days: int, told: str | None) -> None:
+@pytest.mark.parametrize(("days", "reported"), [(90, None), (12, "expires in 12 days"), (-1, "has expired")])
+def test_expiry_is_reported_in_advance(tmp_path: Path, days: int, reported: str | None) -> None:
     now = datetime.now(UTC)
     files = Files(tmp_path)
     files.put(Signer(tmp_path).pair("127.0.0.1", not_after=now + timedelta(days=days)))
     clock = VirtualClock(wall_ms=int(now.timestamp() * 1000))
     warnings = CertificateMonitor(files.config, None, None, clock).warnings()
-    assert warnings == ([f"the certificate in tls.client_cert_file {told}. Issue a new one"] if told else [])
+    assert warnings == ([f"the certificate in tls.client_cert_file {reported}. Issue a new one"] if reported else [])
 
 
 def test_world_readable_private_key_is_reported(tmp_path: Path) -> None:

@@ -14,18 +14,18 @@ from tq.errors import ConfigError
 PEERS = ", ".join(f'{{id = "n{n}", peer = "127.0.0.1:2{n}", client = "0.0.0.0:3{n}"}}' for n in (1, 2, 3))
 
 
-def told(folder: Path, text: str) -> list[str]:
+def reported(folder: Path, text: str) -> list[str]:
     file = folder / "n1.toml"
     file.write_text(text)
     return list(config_warnings(load(file, {}).config))
 
 
 def test_defaults_cause_no_warnings(tmp_path: Path) -> None:
-    assert told(tmp_path, "") == []
+    assert reported(tmp_path, "") == []
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "expected_text"),
     [
         ('[node]\nadvertise = "0.0.0.0:7379"', "wildcard address"),
         (f'[cluster]\nsecret_file = "s"\npeers = [{PEERS}]', "client of n1 = "),
@@ -34,8 +34,8 @@ def test_defaults_cause_no_warnings(tmp_path: Path) -> None:
         ("[limits]\ndisk_free_min_bytes = 1_000_000_000_000_000", "limits.disk_free_min_bytes"),
     ],
 )
-def test_ineffective_setting_causes_a_warning(tmp_path: Path, text: str, words: str) -> None:
-    assert any(words in doubt for doubt in told(tmp_path, text))
+def test_ineffective_setting_causes_a_warning(tmp_path: Path, text: str, expected_text: str) -> None:
+    assert any(expected_text in warning for warning in reported(tmp_path, text))
 
 
 @pytest.mark.parametrize("field", ["http", "grpc"])
@@ -47,7 +47,7 @@ def test_conflicting_listeners_are_rejected(tmp_path: Path, field: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "value", "words"),
+    ("key", "value", "expected_text"),
     [
         ("hosts", "https://tasks.example", "without a scheme"),
         ("hosts", "tasks.example:8080", "scheme, port"),
@@ -62,7 +62,7 @@ def test_conflicting_listeners_are_rejected(tmp_path: Path, field: str) -> None:
         ("origins", "https://münchen.example", "xn--"),
     ],
 )
-def test_invalid_hosts_and_origins_cause_a_warning(tmp_path: Path, key: str, value: str, words: str) -> None:
+def test_invalid_hosts_and_origins_cause_a_warning(tmp_path: Path, key: str, value: str, expected_text: str) -> None:
     """They are not rejected, because 0.2.0 accepted them."""
-    (doubt,) = told(tmp_path, f'[http]\n{key} = "{value}"')
-    assert words in doubt
+    (warning,) = reported(tmp_path, f'[http]\n{key} = "{value}"')
+    assert expected_text in warning

@@ -25,10 +25,10 @@ def test_files_take_precedence_over_connections(others, peers):
     assert compute_budget(100_000, 10_000, others) == ConnectionBudget(
         10_000, limits.HANDSHAKES_MAX, HEALTH_CONNECTIONS_MAX
     )
-    for descriptors, kept in ((128, 48), (1_024, 256), (5_000, 256)):
-        found = compute_budget(descriptors, 10_000, others)
+    for descriptors, retained in ((128, 48), (1_024, 256), (5_000, 256)):
+        actual = compute_budget(descriptors, 10_000, others)
         assert (
-            found.clients + found.handshakes + found.health + max(kept, connection_limits.FILES_MAX + peers)
+            actual.clients + actual.handshakes + actual.health + max(retained, connection_limits.FILES_MAX + peers)
             == descriptors
         )
 
@@ -40,17 +40,17 @@ def test_too_low_open_file_limit_is_rejected(descriptors, others):
 
 
 def test_soft_limit_is_raised_to_the_hard_limit(monkeypatch):
-    told = []
+    reported = []
     monkeypatch.setattr(resource, "getrlimit", lambda _which: (1_024, 4_096))
-    monkeypatch.setattr(resource, "setrlimit", lambda _which, both: told.append(both))
+    monkeypatch.setattr(resource, "setrlimit", lambda _which, both: reported.append(both))
     connection_limits.raise_open_file_limit()
-    assert told == [(4_096, 4_096)]
+    assert reported == [(4_096, 4_096)]
 
 
 def test_oldest_unfinished_handshake_is_evicted():
-    world = BrokerRig()
+    rig = BrokerRig()
     here = ConnectionLimits(1, handshakes_max=2)
-    first, second, third, fourth = (world.connect().connection for _ in range(4))
+    first, second, third, fourth = (rig.connect().connection for _ in range(4))
     here.add(first)
     here.add(second)
     here.admit(first, 0)  # After HELLO, it no longer counts as a handshake.
@@ -72,9 +72,9 @@ def test_client_that_closed_before_the_hello_reply_is_not_admitted():
 
 
 def test_oldest_idle_connection_is_evicted():
-    world = BrokerRig()
+    rig = BrokerRig()
     here = ConnectionLimits(3)
-    peers = [world.connect() for _ in range(5)]
+    peers = [rig.connect() for _ in range(5)]
     first, second, third, fourth, fifth = (peer.connection for peer in peers)
     for peer in peers:
         here.add(peer.connection)
@@ -82,11 +82,11 @@ def test_oldest_idle_connection_is_evicted():
         here.admit(connection, at / 10)
     peers[0].call(m.Workers)
     peers[1].call(m.Ping)  # A PING does not count as a request.
-    world.settle()
+    rig.settle()
     with pytest.raises(Backpressure, match="connection limit"):
         here.admit(fourth, EVICTION_GRACE_S)  # All connections are too new to evict.
     here.admit(fourth, EVICTION_GRACE_S + 0.1)
-    world.settle()
+    rig.settle()
     assert [peer.is_closed for peer in peers] == [False, True, False, False, False]
     assert any(isinstance(push, m.GoAway) for push in peers[1].pushes)
     here.admit(fifth, EVICTION_GRACE_S + 0.3)
@@ -97,10 +97,10 @@ def test_oldest_idle_connection_is_evicted():
 
 
 def test_connections_per_address_can_be_limited():
-    world = BrokerRig()
+    rig = BrokerRig()
     here = ConnectionLimits(100, address_max=2)
-    near = [world.connect().connection for _ in range(4)]
-    far = world.connect().connection
+    near = [rig.connect().connection for _ in range(4)]
+    far = rig.connect().connection
     far.origin = "192.0.2.1:5"
     for connection in (*near, far):
         connection.origin = connection.origin if connection is far else f"192.0.2.9:{id(connection)}"

@@ -99,7 +99,7 @@ async def test_unknown_paths_and_methods_are_rejected():
         missing = await exchange(port, get("/nothing"))
         posted = await exchange(port, get("/metrics", "POST"))
     assert missing.startswith(b"HTTP/1.1 404")
-    assert b"/health/live" in missing, "it says what there is"
+    assert b"/health/live" in missing, "the error lists the available paths"
     assert posted.startswith(b"HTTP/1.1 405")
 
 
@@ -160,13 +160,13 @@ async def test_slow_response_is_chunked_and_sent_completely(autojump_clock):
                 await stream.send_all(get("/long"))
                 assert (await exchange(port, get("/health/live"))).startswith(b"HTTP/1.1 200")
                 assert len(turns) < 50
-                got = 0
+                received = 0
                 while data := await stream.receive_some(300_000):
-                    got += len(data)
+                    received += len(data)
                     await trio.sleep(1)
         finally:
             del ROUTES["/long"]
-    assert got > size
+    assert received > size
 
 
 async def test_many_concurrent_connections(autojump_clock):
@@ -199,7 +199,7 @@ async def test_server_survives_descriptor_exhaustion(number, autojump_clock):
         assert (await exchange(port, get("/health/live"))).startswith(b"HTTP/1.1 200")
 
 
-# ---- who may read what ----------------------------------------------------------------------------------
+# ---- authorization --------------------------------------------------------------------------------------
 
 
 def closed(knows: str = "tq_key") -> health.HealthEndpoints:
@@ -221,12 +221,12 @@ async def test_metrics_require_a_key_if_keys_are_required():
     async with serving(pages=closed()) as port:
         refused = await exchange(port, get("/metrics"))
         wrong = await exchange(port, b"GET /metrics HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer other\r\n\r\n")
-        given = await exchange(port, b"GET /metrics HTTP/1.1\r\nHost: x\r\nAuthorization: bearer tq_key\r\n\r\n")
+        supplied = await exchange(port, b"GET /metrics HTTP/1.1\r\nHost: x\r\nAuthorization: bearer tq_key\r\n\r\n")
     for answer in (refused, wrong):
         assert answer.startswith(b"HTTP/1.1 401 ")
         assert b"www-authenticate: Bearer" in answer
         assert b"tq_up" not in answer
-    assert given.endswith(b"tq_up 1\n")
+    assert supplied.endswith(b"tq_up 1\n")
 
 
 async def test_http_and_https_share_one_port(tmp_path):

@@ -126,7 +126,7 @@ async def eventually(is_so: Callable[[], bool]) -> None:
             await trio.sleep(0.001)
 
 
-# ---- talking ----------------------------------------------------------------------------------------
+# ---- requests and responses -------------------------------------------------------------------------
 
 
 async def test_task_round_trip_over_a_socket():
@@ -204,7 +204,7 @@ async def test_reset_during_a_parked_claim():
         assert len(run.world.broker.leadership.claims) == 0
 
 
-# ---- bounds -----------------------------------------------------------------------------------------
+# ---- limits -----------------------------------------------------------------------------------------
 
 
 async def test_connection_above_the_limit_is_rejected_with_a_reason():
@@ -275,10 +275,10 @@ async def test_idle_connection_is_closed_unless_it_pings(autojump_clock):
         began = trio.current_time()
         await client.until_closed()
         assert trio.current_time() - began == pytest.approx(limits.IDLE_TIMEOUT_MS / 1000, abs=2)
-        assert "PING" in client.answers[-1].reason, "GOAWAY says why"
+        assert "PING" in client.answers[-1].reason, "GOAWAY gives the reason"
 
 
-# ---- strangers --------------------------------------------------------------------------------------
+# ---- unauthenticated clients ------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -295,11 +295,11 @@ async def test_idle_connection_is_closed_unless_it_pings(autojump_clock):
 )
 async def test_other_protocols_get_an_error_and_are_closed(data):
     async with running() as run:
-        stranger = await run.connect(hello=False)
-        await stranger.stream.send_all(data)
+        unauthenticated = await run.connect(hello=False)
+        await unauthenticated.stream.send_all(data)
         with pytest.raises(ProtocolError):
-            await stranger.answer(None)
-        await stranger.until_closed()
+            await unauthenticated.answer(None)
+        await unauthenticated.until_closed()
         await eventually(lambda: not run.world.broker.connections)
         assert await run.connect()
 
@@ -311,21 +311,23 @@ async def test_oversized_sender_can_read_its_error(is_greeted):
     The error must survive the unread input.
     """
     async with running() as run:
-        stranger = await run.connect(hello=is_greeted)
-        await stranger.stream.send_all((limits.FRAME_BYTES_MAX + 1).to_bytes(4) + bytes(limits.FRAME_BYTES_MAX + 1))
+        unauthenticated = await run.connect(hello=is_greeted)
+        await unauthenticated.stream.send_all(
+            (limits.FRAME_BYTES_MAX + 1).to_bytes(4) + bytes(limits.FRAME_BYTES_MAX + 1)
+        )
         with pytest.raises(ProtocolError, match="the limit is"):
-            await stranger.answer(None)
-        assert not await stranger.receive(), "an end, not a reset"
+            await unauthenticated.answer(None)
+        assert not await unauthenticated.receive(), "a clean close, not a reset"
 
 
 async def test_failed_authentication_takes_no_client_slot(mock_clock: trio.testing.MockClock):
     async with running(room=ConnectionLimits(1)) as run:
         client = await run.connect()
         mock_clock.jump(2)  # It has now been idle long enough to be evicted.
-        stranger = await run.connect(hello=False)
+        unauthenticated = await run.connect(hello=False)
         key = api_keys.new(SeededRandom(1))
         with pytest.raises(Unauthenticated):
-            await stranger.call(m.Hello, 1, 1, "guest", [], ["key", key.text])
+            await unauthenticated.call(m.Hello, 1, 1, "guest", [], ["key", key.text])
         await client.call(m.Ping)
 
 

@@ -91,13 +91,13 @@ async def test_data_sent_with_the_end_of_the_handshake_is_read(
     async with serving(signer) as run:
         stream = await trio.open_tcp_stream("127.0.0.1", run.port)
         run.streams.append(stream)
-        got, said = ssl.MemoryBIO(), ssl.MemoryBIO()
-        tls = signer.client().wrap_bio(got, said, server_hostname="127.0.0.1")
+        received, output = ssl.MemoryBIO(), ssl.MemoryBIO()
+        tls = signer.client().wrap_bio(received, output, server_hostname="127.0.0.1")
         with pytest.raises(ssl.SSLWantReadError):
             tls.do_handshake()
         while True:
-            await stream.send_all(said.read())
-            got.write(await stream.receive_some(65_536))
+            await stream.send_all(output.read())
+            received.write(await stream.receive_some(65_536))
             try:
                 tls.do_handshake()
                 break
@@ -105,15 +105,15 @@ async def test_data_sent_with_the_end_of_the_handshake_is_read(
                 pass
         hello = ClientConnection()
         tls.write(hello.send(m.Hello(1, 1, 1, "at once")))
-        await stream.send_all(said.read())
-        got.write(await stream.receive_some(65_536))
+        await stream.send_all(output.read())
+        received.write(await stream.receive_some(65_536))
         hello.receive_data(tls.read(65_536))
         assert isinstance(hello.next_event(), m.HelloReply)
         mock_clock.jump(limits.HELLO_TIMEOUT_MS / 1000 + 1)  # The HELLO timeout no longer applies.
         await trio.testing.wait_all_tasks_blocked()
         tls.write(hello.send(m.Ping(2)))
-        await stream.send_all(said.read())
-        got.write(await stream.receive_some(65_536))
+        await stream.send_all(output.read())
+        received.write(await stream.receive_some(65_536))
         assert tls.read(65_536)[4] == m.PingReply.TYPE
 
 
@@ -126,7 +126,7 @@ async def test_close_is_announced_inside_tls(signer: Signer) -> None:
         assert "length 0" in str(client.answers[None].error)
 
 
-# ---- what does not fit ---------------------------------------------------------------------------------
+# ---- TLS mismatches ------------------------------------------------------------------------------------
 
 
 async def test_plaintext_at_a_tls_port_is_rejected(signer: Signer) -> None:
@@ -185,8 +185,8 @@ async def test_certificate_rejection_by_a_client_is_explained(signer: Signer, tm
                     shake_hands, run.port, client, "elsewhere.example" if case == "host" else "127.0.0.1"
                 )
             await eventually(lambda: not run.world.broker.connections)
-    told = " ".join(str(line.get("error")) for line in logs)
-    assert {"signer": "TQ_CA_FILE", "expired": "has expired", "host": "host name"}[case] in told
+    reported = " ".join(str(line.get("error")) for line in logs)
+    assert {"signer": "TQ_CA_FILE", "expired": "has expired", "host": "host name"}[case] in reported
 
 
 async def test_disconnect_during_the_handshake_is_harmless(signer: Signer) -> None:
@@ -200,26 +200,26 @@ async def test_disconnect_during_the_handshake_is_harmless(signer: Signer) -> No
 
 async def test_eviction_during_the_handshake_is_harmless(signer: Signer, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its socket is closed while a thread is running its handshake."""
-    works, goes_on = threading.Event(), threading.Event()
+    works, is_open = threading.Event(), threading.Event()
     step = TlsSocket._handshake_step
 
     def slow(sock: TlsSocket) -> bool:
         works.set()
-        assert goes_on.wait(5)
+        assert is_open.wait(5)
         return step(sock)
 
-    said = ssl.MemoryBIO()
+    output = ssl.MemoryBIO()
     with pytest.raises(ssl.SSLWantReadError):
-        signer.client().wrap_bio(ssl.MemoryBIO(), said, server_hostname="127.0.0.1").do_handshake()
+        signer.client().wrap_bio(ssl.MemoryBIO(), output, server_hostname="127.0.0.1").do_handshake()
     config = settings(signer.pair("127.0.0.1"))
     async with running(
         config, ClientTls(config, allows_plaintext=False), ConnectionLimits(10, handshakes_max=1)
     ) as run:
         monkeypatch.setattr(TlsSocket, "_handshake_step", slow)
-        stranger = await run.connect(hello=False)
-        await stranger.stream.send_all(said.read())
+        unauthenticated = await run.connect(hello=False)
+        await unauthenticated.stream.send_all(output.read())
         assert await trio.to_thread.run_sync(works.wait, 5)
         await run.connect(hello=False)
-        await stranger.until_closed()
-        goes_on.set()
+        await unauthenticated.until_closed()
+        is_open.set()
         assert await connect(run, signer.client())

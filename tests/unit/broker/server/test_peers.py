@@ -39,17 +39,17 @@ class Here:
         self.peers = PeerNetwork(config, self.identity, b"s" * 32, RealClock(), RealRandom())
         self.node: Any = SimpleNamespace(
             receive=self.receive,
-            refusal=lambda *_: None,
-            is_gone=lambda *_: False,
-            voting=SimpleNamespace(
+            check_incarnation=lambda *_: None,
+            is_peer_removed=lambda *_: False,
+            membership=SimpleNamespace(
                 members=["n1", "n2", "n3"],
                 peers=["n2", "n3"],
                 voters=("n1", "n2", "n3"),
-                admitted={},
-                alone=False,
-                listed_index=0,
+                records={},
+                is_only_voter=False,
+                list_index=0,
             ),
-            committed=SimpleNamespace(index=0),
+            commit_queue=SimpleNamespace(commit_index=0),
             send=None,
             needs_turn=True,
             run_now=self.run_now,
@@ -70,8 +70,8 @@ class Here:
             config=self.config,
             deadlines=Deadlines(RealClock(), lambda: None),
             status=SimpleNamespace(),
-            routing=SimpleNamespace(roster=AddressBook(self.config, self.node)),
-            leadership=SimpleNamespace(adding=SimpleNamespace(waiting_room=SimpleNamespace(entries=[]))),
+            router=SimpleNamespace(address_book=AddressBook(self.config, self.node)),
+            leadership=SimpleNamespace(membership=SimpleNamespace(join_requests=SimpleNamespace(entries=[]))),
             on_peer=lambda peer, reachable: self.changes.append((peer, reachable)),
             on_peer_message=lambda *message: self.broker.append(message),
         )
@@ -90,10 +90,10 @@ async def three(nursery: trio.Nursery) -> AsyncIterator[list[Here]]:
         for number, listener in enumerate(listeners, 1)
     )
     cluster = ClusterSection(peers=entries, secret_file="secret")
-    found = []
+    actual = []
     for entry, listener in zip(entries, listeners, strict=True):
-        found.append(Here(entry.id, Config(node=NodeSection(id=entry.id), cluster=cluster), listener))
-    yield found
+        actual.append(Here(entry.id, Config(node=NodeSection(id=entry.id), cluster=cluster), listener))
+    yield actual
     nursery.cancel_scope.cancel()
     for listener in listeners:
         listener.close()
@@ -118,12 +118,12 @@ async def test_three_nodes_form_a_cluster_and_exchange_messages(three: list[Here
     n2.attach()
     await until(lambda: ("n2", True) in n1.changes and ("n1", True) in n2.changes)
 
-    def said(message: bytes) -> bool:
+    def output(message: bytes) -> bool:
         n1.node.send("n2", message)
         n1.peers.table.send("n2", CHANNEL_FORWARD, message)
         return ("n1", message) in n2.raft and ("n1", CHANNEL_FORWARD, message) in n2.broker
 
-    await until(lambda: said(b"hello"))
+    await until(lambda: output(b"hello"))
     await until(lambda: n2.passes[-1] == len(n2.raft))
     assert n3.raft == n3.broker == []
     # Nodes introduce themselves again when the cluster is formed.
@@ -133,8 +133,8 @@ async def test_three_nodes_form_a_cluster_and_exchange_messages(three: list[Here
     passes = len(n2.passes)
     with pytest.raises(ProtocolError):
         n2.peers._on_message(n1.identity.build_ident(), CHANNEL_RAFT, b"nonsense")
-    assert len(n2.passes) == passes + 1, "what came before it waits for a pass"
-    await until(lambda: said(b"again"))
+    assert len(n2.passes) == passes + 1, "the preceding messages still get a turn"
+    await until(lambda: output(b"again"))
 
 
 async def test_two_nodes_wait_for_the_third(three: list[Here], nursery: trio.Nursery) -> None:
@@ -187,7 +187,7 @@ async def test_sole_voter_stops_on_learning_that_its_cluster_has_grown(three: li
     here = three[0]
     here.attach()
     here.peers.table.on_bye(OUTDATED, "of several it is one of those that are refused")
-    here.node.voting.alone = True
+    here.node.membership.is_only_voter = True
     with pytest.raises(DataDamaged, match="only voter"):
         here.peers.table.on_bye(OUTDATED, "n1 runs on an older copy")
 
@@ -199,7 +199,7 @@ async def test_removed_node_learns_of_its_removal_from_logged_members(three: lis
         for here in three:
             await here.peers.wait_until_formed()
     n1, _, n3 = three
-    n1.node.voting.members, n1.node.is_gone = ["n1", "n2"], lambda *_: True
+    n1.node.membership.members, n1.node.is_peer_removed = ["n1", "n2"], lambda *_: True
     n1.attach()
     cluster = ClusterSection(peers=(n3.config.peer_entry,), secret_file="secret")
     with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -213,7 +213,7 @@ async def test_removed_node_learns_of_its_removal_from_logged_members(three: lis
 async def test_copy_of_a_running_node_is_detected_after_its_log_grows(
     three: list[Here], nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tq.broker.server.peers.MARK_S", 0.01)
+    monkeypatch.setattr("tq.broker.server.peers.TOKEN_ROTATION_S", 0.01)
     for here in three:
         nursery.start_soon(here.peers.run, here.listener)
     with trio.fail_after(60):
@@ -223,17 +223,17 @@ async def test_copy_of_a_running_node_is_detected_after_its_log_grows(
     n2.attach()
     await until(lambda: n2.peers.statistics()["n1"]["reachable"])
     older = copy.deepcopy(n2.disk)
-    judged: list[int] = []
-    judge = n1.identity.validate_peer
+    checked: list[int] = []
+    verify = n1.identity.validate_peer
 
-    def judged_by_n1(ident: Ident) -> Rejection | None:
+    def checked_by_n1(ident: Ident) -> Rejection | None:
         if ident.node_id == "n2" and ident.rollback_tokens is not None:
-            judged.append(ident.rollback_tokens.number)
-        return judge(ident)
+            checked.append(ident.rollback_tokens.number)
+        return verify(ident)
 
-    monkeypatch.setattr(n1.identity, "validate_peer", judged_by_n1)
+    monkeypatch.setattr(n1.identity, "validate_peer", checked_by_n1)
     n2.node.last_index = 7
-    await until(lambda: judged)
+    await until(lambda: checked)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setblocking(False)

@@ -34,40 +34,42 @@ class Node:
 @pytest.fixture(params=["path", "abstract"])
 def manager(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[socket.socket, dict[str, str]]]:
     address = str(tmp_path / "notify") if request.param == "path" else f"@tq-test-{tmp_path}"
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
-        heard.bind("\0" + address[1:] if address.startswith("@") else address)
-        heard.setblocking(False)
-        yield heard, {"NOTIFY_SOCKET": address, "WATCHDOG_USEC": str(WATCHDOG_S * 1_000_000)}
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as received:
+        received.bind("\0" + address[1:] if address.startswith("@") else address)
+        received.setblocking(False)
+        yield received, {"NOTIFY_SOCKET": address, "WATCHDOG_USEC": str(WATCHDOG_S * 1_000_000)}
 
 
-def told(heard: socket.socket) -> list[str]:
-    found = []
+def reported(received: socket.socket) -> list[str]:
+    actual = []
     while True:
         try:
-            found.append(heard.recv(4_096).decode())
+            actual.append(received.recv(4_096).decode())
         except BlockingIOError:
-            return found
+            return actual
 
 
 async def test_ready_and_keepalives_are_sent_before_the_cluster_forms(manager, autojump_clock):
-    heard, environ = manager
+    received, environ = manager
     with trio.move_on_after(WATCHDOG_S + 1):
         await SystemdNotifier(environ).run()
-    assert told(heard) == ["READY=1", *["WATCHDOG=1"] * 4]
+    assert reported(received) == ["READY=1", *["WATCHDOG=1"] * 4]
 
 
-async def lives(supervisor: SystemdNotifier, heard: socket.socket, seconds: float = WATCHDOG_S * 2) -> int:
+async def count_keepalives(
+    supervisor: SystemdNotifier, received: socket.socket, seconds: float = WATCHDOG_S * 2
+) -> int:
     """Return the number of keepalives within this time."""
     with trio.move_on_after(seconds):
         await supervisor.run()
-    return told(heard).count("WATCHDOG=1")
+    return reported(received).count("WATCHDOG=1")
 
 
 async def test_node_without_turns_sends_no_keepalive(manager, autojump_clock, nursery):
-    heard, environ = manager
+    received, environ = manager
     supervisor, turns = SystemdNotifier(environ), []
     before_turn = supervisor.watch(Node(), lambda: turns.append(1))
-    assert await lives(supervisor, heard) == 0
+    assert await count_keepalives(supervisor, received) == 0
 
     async def drive():
         while True:
@@ -75,13 +77,13 @@ async def test_node_without_turns_sends_no_keepalive(manager, autojump_clock, nu
             await trio.sleep(0.5)
 
     nursery.start_soon(drive)
-    assert await lives(supervisor, heard) >= 7
+    assert await count_keepalives(supervisor, received) >= 7
     assert turns
     nursery.cancel_scope.cancel()
 
 
 async def test_stuck_sync_stops_keepalives_but_slow_syncs_do_not(manager, autojump_clock, nursery):
-    heard, environ = manager
+    received, environ = manager
     supervisor, node = SystemdNotifier(environ), Node()
     before_turn = supervisor.watch(node, lambda: None)
     node.journal.is_syncing = True
@@ -94,10 +96,10 @@ async def test_stuck_sync_stops_keepalives_but_slow_syncs_do_not(manager, autoju
             await trio.sleep(WATCHDOG_S / 5)
 
     nursery.start_soon(drive)
-    assert await lives(supervisor, heard) >= 7
+    assert await count_keepalives(supervisor, received) >= 7
     ends = False
-    await lives(supervisor, heard, WATCHDOG_S / 2)
-    assert await lives(supervisor, heard) == 0
+    await count_keepalives(supervisor, received, WATCHDOG_S / 2)
+    assert await count_keepalives(supervisor, received) == 0
     nursery.cancel_scope.cancel()
 
 
@@ -109,9 +111,9 @@ async def test_nothing_is_sent_without_a_notify_socket():
 
 
 async def test_watchdog_of_another_process_is_ignored(manager):
-    heard, environ = manager
+    received, environ = manager
     await SystemdNotifier({**environ, "WATCHDOG_PID": str(os.getppid())}).run()
-    assert told(heard) == ["READY=1"]
+    assert reported(received) == ["READY=1"]
 
 
 async def test_missing_service_manager_is_only_logged(tmp_path):

@@ -48,15 +48,15 @@ def others(tmp_path_factory: pytest.TempPathFactory) -> Signer:
 
 async def exchange(server: ssl.SSLContext, client: ssl.SSLContext | None) -> tuple[Any, Any]:
     """Return what each end received from the other, or the error that it raised."""
-    got: dict[str, Any] = {}
+    obtained: dict[str, Any] = {}
     ends = trio.testing.memory_stream_pair()
 
-    async def talk(name: str, stream: trio.abc.Stream, says: bytes) -> None:
+    async def talk(name: str, stream: trio.abc.Stream, sends: bytes) -> None:
         try:
-            await stream.send_all(says)
-            got[name] = bytes(await stream.receive_some(100))
+            await stream.send_all(sends)
+            obtained[name] = bytes(await stream.receive_some(100))
         except trio.BrokenResourceError as error:
-            got[name] = error
+            obtained[name] = error
         await stream.aclose()
 
     with trio.fail_after(30):
@@ -67,7 +67,7 @@ async def exchange(server: ssl.SSLContext, client: ssl.SSLContext | None) -> tup
             if client is not None:
                 dialed = trio.SSLStream(ends[1], client, https_compatible=True)
             nursery.start_soon(talk, "client", dialed, b"from the client")
-    return got["server"], got["client"]
+    return obtained["server"], obtained["client"]
 
 
 async def test_nodes_with_the_same_ca_can_connect(ours: Signer) -> None:
@@ -79,24 +79,24 @@ async def test_nodes_with_the_same_ca_can_connect(ours: Signer) -> None:
 async def test_certificate_of_another_ca_is_rejected_by_both_sides(ours: Signer, others: Signer) -> None:
     server, client = tls.peer_contexts(node(ours))
     strange_server, strange_client = tls.peer_contexts(node(others))
-    heard, _ = await exchange(server, strange_client)
-    assert isinstance(heard, trio.BrokenResourceError)
-    _, heard = await exchange(strange_server, client)
-    assert isinstance(heard, trio.BrokenResourceError)
+    received, _ = await exchange(server, strange_client)
+    assert isinstance(received, trio.BrokenResourceError)
+    _, received = await exchange(strange_server, client)
+    assert isinstance(received, trio.BrokenResourceError)
 
 
 async def test_peer_without_a_certificate_is_rejected(ours: Signer) -> None:
     server, _ = tls.peer_contexts(node(ours))
     bare = ssl.create_default_context(cafile=ours.ca_file)
     bare.check_hostname = False
-    heard, _ = await exchange(server, bare)
-    assert isinstance(heard, trio.BrokenResourceError)
+    received, _ = await exchange(server, bare)
+    assert isinstance(received, trio.BrokenResourceError)
 
 
 async def test_plaintext_peer_is_rejected(ours: Signer) -> None:
     server, _ = tls.peer_contexts(node(ours))
-    heard, _ = await exchange(server, None)
-    assert isinstance(heard, trio.BrokenResourceError)
+    received, _ = await exchange(server, None)
+    assert isinstance(received, trio.BrokenResourceError)
 
 
 def test_unusable_files_are_named_in_the_error(ours: Signer, tmp_path: Path) -> None:
@@ -124,10 +124,10 @@ def test_unusable_files_are_named_in_the_error(ours: Signer, tmp_path: Path) -> 
 
 def for_clients(cert: str, key: str) -> list[str]:
     """Return the warnings about a certificate for clients."""
-    found: list[str] = []
+    actual: list[str] = []
     config = attrs.evolve(CONFIG, tls=TlsSection(client_cert_file=cert, client_key_file=key))
-    tls.client_context(config, found.append)
-    return found
+    tls.client_context(config, actual.append)
+    return actual
 
 
 def test_missing_intermediate_certificate_causes_a_warning(tmp_path: Path) -> None:
@@ -139,8 +139,8 @@ def test_missing_intermediate_certificate_causes_a_warning(tmp_path: Path) -> No
     alone = chain[: chain.index("-----END CERTIFICATE-----\n") + 26]
     assert chain != alone
     Path(cert).write_text(alone)
-    (told,) = for_clients(cert, key)
-    assert "fullchain.pem" in told
+    (reported,) = for_clients(cert, key)
+    assert "fullchain.pem" in reported
     Path(cert).write_text(chain + Path(root.ca_file).read_text())
     assert for_clients(cert, key) == []
 
@@ -169,14 +169,14 @@ def test_ca_that_newer_python_rejects_causes_a_warning(tmp_path: Path) -> None:
     private = node_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     for file, data in zip(files, (ca, leaf, private), strict=True):
         Path(file).write_bytes(data)
-    found: list[str] = []
-    tls.client_context(attrs.evolve(CONFIG, tls=TlsSection(*files)), found.append)
-    (told,) = found
-    assert "Python 3.13" in told
-    assert "key usage" in told
+    actual: list[str] = []
+    tls.client_context(attrs.evolve(CONFIG, tls=TlsSection(*files)), actual.append)
+    (reported,) = actual
+    assert "Python 3.13" in reported
+    assert "key usage" in reported
 
 
-# ---- what a node tries on itself -------------------------------------------------------------------------
+# ---- self-test at startup --------------------------------------------------------------------------------
 
 
 def warnings(files: TlsSection) -> list[str]:

@@ -19,8 +19,10 @@ def node(id: str, role: str = "follower", leader: str | None = "n1", term: int =
     }  # fmt: skip
 
 
-def view(*told: dict[str, Any], size: int = 3, me: str = "n1", ways: dict[str, Any] | None = None) -> dict[str, Any]:
-    return cluster_view(b"c" * 16, "tq", me, PEERS[:size], {one["id"]: one for one in told}, ways or {})
+def view(
+    *reported: dict[str, Any], size: int = 3, me: str = "n1", ways: dict[str, Any] | None = None
+) -> dict[str, Any]:
+    return cluster_view(b"c" * 16, "tq", me, PEERS[:size], {one["id"]: one for one in reported}, ways or {})
 
 
 def test_all_nodes_follow_one_leader() -> None:
@@ -42,8 +44,8 @@ def test_node_being_rebuilt_does_not_count() -> None:
     peers = [PeerEntry(id, "127.0.0.1:1", "127.0.0.1:2") for id in ("n1", "n2", "n3")]
 
     def shown(*voters: str) -> dict[str, Any]:
-        told = {peer.id: node(peer.id, "leader" if peer.id == "n1" else "follower") for peer in peers}
-        return cluster_view(b"c" * 16, "tq", "n1", peers, told, {}, voters)
+        reported = {peer.id: node(peer.id, "leader" if peer.id == "n1" else "follower") for peer in peers}
+        return cluster_view(b"c" * 16, "tq", "n1", peers, reported, {}, voters)
 
     assert shown("n1", "n3")["may_lose"] == 0
     assert [one["joining"] for one in shown("n1", "n3")["nodes"]] == [None, True, None]

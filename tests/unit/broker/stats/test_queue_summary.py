@@ -17,12 +17,12 @@ MANY = 300
 
 
 @pytest.fixture
-def world() -> BrokerRig:
+def rig() -> BrokerRig:
     return BrokerRig()
 
 
-def looked_at(world: BrokerRig, min_index: int = 0) -> queue_summary.QueueSummary:
-    making = world.broker.statistics.queue_summary.get(min_index)
+def queues_read(rig: BrokerRig, min_index: int = 0) -> queue_summary.QueueSummary:
+    making = rig.broker.statistics.queue_summary.get(min_index)
     while True:
         try:
             next(making)
@@ -31,20 +31,20 @@ def looked_at(world: BrokerRig, min_index: int = 0) -> queue_summary.QueueSummar
             return look
 
 
-def scanned(world: BrokerRig) -> list[dict[str, Any]]:
-    broker = world.broker
+def scanned(rig: BrokerRig) -> list[dict[str, Any]]:
+    broker = rig.broker
     rows = [row for page in queries.queue_pages(broker.txn, broker.replica.log_time.now_ms()) for _number, row in page]
     return sorted(rows, key=lambda row: str(row["name"]))
 
 
-def fill(world: BrokerRig, n: int = MANY) -> Any:
-    client = world.connect()
+def fill(rig: BrokerRig, n: int = MANY) -> Any:
+    client = rig.connect()
     client.submit(*[task(at, queue=f"queue-{at:03}") for at in range(n)])
     return client
 
 
-def test_summary_always_matches_a_full_scan(world: BrokerRig) -> None:
-    client, random = world.connect(), SeededRandom(7)
+def test_summary_always_matches_a_full_scan(rig: BrokerRig) -> None:
+    client, random = rig.connect(), SeededRandom(7)
     session = client.register(types=("work", "other"), queues=("a", "b", "c"))
     held: list[list[Any]] = []
     for step in range(1, 300):
@@ -64,68 +64,68 @@ def test_summary_always_matches_a_full_scan(world: BrokerRig) -> None:
                 changes = {"paused": bool(random.below(2))} if step % 2 else {"max_length": random.below(9) + 50}
                 client.call(m.SetQueue, b"operation%07d" % step, queue, changes, "me")
             case _:
-                world.advance_ms(queue_summary.CACHE_MS)
+                rig.advance_ms(queue_summary.CACHE_MS)
                 client.heartbeat(session, *[[id_of(grant), grant[3]] for grant in held])
-        assert client.call(m.Queues).queues == scanned(world), step
+        assert client.call(m.Queues).queues == scanned(rig), step
 
 
-def test_removed_queue_disappears(world: BrokerRig) -> None:
-    client = fill(world, 2)
-    assert len(looked_at(world).rows) == 2
+def test_removed_queue_disappears(rig: BrokerRig) -> None:
+    client = fill(rig, 2)
+    assert len(queues_read(rig).rows) == 2
     client.call(m.CancelTask, [task_id(0)], 0)
     client.call(m.PurgeTasks, b"purge".ljust(16), [task_id(0)], None)
-    assert [row["name"] for row in looked_at(world).rows] == ["queue-001"]
+    assert [row["name"] for row in queues_read(rig).rows] == ["queue-001"]
 
 
-def test_summary_is_cached_for_a_second_unless_min_index_is_newer(world: BrokerRig) -> None:
-    client = fill(world)
-    first = looked_at(world)
-    assert looked_at(world) is first
+def test_summary_is_cached_for_a_second_unless_min_index_is_newer(rig: BrokerRig) -> None:
+    client = fill(rig)
+    first = queues_read(rig)
+    assert queues_read(rig) is first
     client.submit(*[task(at, queue=f"queue-{at:03}") for at in range(MANY, 2 * MANY)])
-    assert looked_at(world) is first
-    assert len(looked_at(world, world.broker.applied_index).rows) == 2 * MANY
-    world.clock.advance_ms(queue_summary.CACHE_MS)
-    assert looked_at(world).rows[0]["oldest_ready_age_ms"] == queue_summary.CACHE_MS
+    assert queues_read(rig) is first
+    assert len(queues_read(rig, rig.broker.applied_index).rows) == 2 * MANY
+    rig.clock.advance_ms(queue_summary.CACHE_MS)
+    assert queues_read(rig).rows[0]["oldest_ready_age_ms"] == queue_summary.CACHE_MS
 
 
-def test_unchanged_queues_are_not_read_again(world: BrokerRig) -> None:
-    client = fill(world)
-    whole = count_bytecodes(lambda: looked_at(world))
+def test_unchanged_queues_are_not_read_again(rig: BrokerRig) -> None:
+    client = fill(rig)
+    whole = count_bytecodes(lambda: queues_read(rig))
     client.submit(task(MANY, queue="queue-007"))
-    assert count_bytecodes(lambda: looked_at(world)) < whole / 5
+    assert count_bytecodes(lambda: queues_read(rig)) < whole / 5
 
 
-def test_disconnected_caller_does_not_block_a_refresh(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disconnected_caller_does_not_block_a_refresh(rig: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queries, "PAGE_READS", 20)
-    fill(world)
-    leaves = world.broker.statistics.queue_summary.get()
+    fill(rig)
+    leaves = rig.broker.statistics.queue_summary.get()
     next(leaves)
     del leaves
-    assert len(looked_at(world).rows) == MANY
+    assert len(queues_read(rig).rows) == MANY
 
 
-def test_concurrent_callers_share_one_refresh(world: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_callers_share_one_refresh(rig: BrokerRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(queries, "PAGE_READS", 20)
-    fill(world)
-    askers = [world.broker.statistics.queue_summary.get() for _ in range(10)]
-    found: list[queue_summary.QueueSummary] = []
+    fill(rig)
+    requesters = [rig.broker.statistics.queue_summary.get() for _ in range(10)]
+    actual: list[queue_summary.QueueSummary] = []
     pieces = 0
-    while askers:
-        for asker in list(askers):
+    while requesters:
+        for requester in list(requesters):
             try:
-                next(asker)
+                next(requester)
                 pieces += 1
             except StopIteration as end:
-                found.append(end.value)
-                askers.remove(asker)
-    assert len(found) == 10
-    assert all(look is found[0] for look in found)
+                actual.append(end.value)
+                requesters.remove(requester)
+    assert len(actual) == 10
+    assert all(look is actual[0] for look in actual)
     assert pieces < 2 * MANY * queries.QUEUE_COST / 20 + 10
 
 
-def test_replaced_state_refreshes_all_queues(world: BrokerRig) -> None:
-    fill(world)
-    looked_at(world)
-    world.broker.replica.applier.checkpoint()
-    world.broker.replica.applier.on_state_replaced()
-    assert looked_at(world, world.broker.applied_index).rows == scanned(world)
+def test_replaced_state_refreshes_all_queues(rig: BrokerRig) -> None:
+    fill(rig)
+    queues_read(rig)
+    rig.broker.replica.applier.checkpoint()
+    rig.broker.replica.applier.on_state_replaced()
+    assert queues_read(rig, rig.broker.applied_index).rows == scanned(rig)

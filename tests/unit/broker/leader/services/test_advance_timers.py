@@ -124,113 +124,113 @@ def test_random_seeds_differ(rig):
     assert len({command.draw for command, _ in rig.proposed}) == 3
 
 
-# ---- on a whole broker: each kind of timer ------------------------------------------------------------
+# ---- each kind of timer, with a real broker -----------------------------------------------------------
 
 
 @pytest.fixture
-def world() -> BrokerRig:
+def broker_rig() -> BrokerRig:
     return BrokerRig()
 
 
-def test_delay_ends_on_time_and_wakes_a_claim(world):
-    peer = world.connect()
+def test_delay_ends_on_time_and_wakes_a_claim(broker_rig):
+    peer = broker_rig.connect()
     session = peer.register()
     peer.submit(task(1, delay_ms=1_500))
     rid = peer.send_claim(session, 1, 1, 10_000)
-    world.advance_ms(1_450)
+    broker_rig.advance_ms(1_450)
     assert not peer.has_reply(rid)
     assert peer.state(task_id(1)) == "scheduled"
-    world.advance_ms(50 + 2 * TICK_MS)
+    broker_rig.advance_ms(50 + 2 * TICK_MS)
     assert len(peer.reply(rid).grants) == 1
 
 
-def test_pending_task_expires(world):
-    peer = world.connect()
+def test_pending_task_expires(broker_rig):
+    peer = broker_rig.connect()
     peer.submit(task(1, expires_in_ms=1_000))
-    world.advance_ms(950)
+    broker_rig.advance_ms(950)
     assert peer.state(task_id(1)) == "pending"
-    world.advance_ms(200)
+    broker_rig.advance_ms(200)
     assert peer.state(task_id(1)) == "expired"
 
 
-def test_deadline_of_a_running_task(world):
-    peer = world.connect()
+def test_deadline_of_a_running_task(broker_rig):
+    peer = broker_rig.connect()
     session = peer.register()
     peer.submit(task(1, deadline_ms=1_000))
     (grant,) = peer.claim(session, 1)
     assert grant[6] is not None
-    world.advance_ms(1_200)
-    found = peer.get(task_id(1))
-    assert (found["state"], found["reason"]) == ("dead", "deadline")
+    broker_rig.advance_ms(1_200)
+    actual = peer.get(task_id(1))
+    assert (actual["state"], actual["reason"]) == ("dead", "deadline")
 
 
-def test_timeout_and_backoff(world):
-    peer = world.connect()
+def test_timeout_and_backoff(broker_rig):
+    peer = broker_rig.connect()
     session = peer.register()
     peer.submit(task(1, timeout_ms=500, retry=Retry(2, 1_000, 2_000, 3_600_000, 0)))
     (grant,) = peer.claim(session, 1)
     assert grant[5] == 500
-    world.advance_ms(700)
+    broker_rig.advance_ms(700)
     assert peer.state(task_id(1)) == "scheduled"
     assert peer.report(session, fail(grant))[0][0] == 2, "stale"
-    world.advance_ms(1_100)
+    broker_rig.advance_ms(1_100)
     assert peer.state(task_id(1)) == "pending"
 
 
-def test_cancellation_grace_period(world):
-    peer = world.connect()
+def test_cancellation_grace_period(broker_rig):
+    peer = broker_rig.connect()
     session = peer.register()
     peer.submit(task(1))
     (grant,) = peer.claim(session, 1)
     (item,) = peer.call(m.CancelTask, [task_id(1)], 800).items
     assert item == [3, None]
-    world.advance_ms(700)
+    broker_rig.advance_ms(700)
     assert peer.get(task_id(1))["cancelling"] is True
-    world.advance_ms(300)
+    broker_rig.advance_ms(300)
     assert peer.state(task_id(1)) == "cancelled"
     assert peer.report(session, cancelled(grant))[0] in (1, [2, 5])
 
 
-def test_many_due_timers_are_processed_in_slices(world):
-    peer = world.connect()
+def test_many_due_timers_are_processed_in_slices(broker_rig):
+    peer = broker_rig.connect()
     for start in (0, 1_000):
         peer.submit(*[task(number, delay_ms=1_000) for number in range(start, start + 1_000)])
-    world.advance_ms(1_000 + 3 * TICK_MS)
+    broker_rig.advance_ms(1_000 + 3 * TICK_MS)
     (queue,) = peer.call(m.Queues).queues
     assert queue["scheduled"] == 0
     assert sum(queue["pending"].values()) == 2_000
 
 
-def test_paused_cluster_catches_up(world):
-    peer = world.connect()
+def test_paused_cluster_catches_up(broker_rig):
+    peer = broker_rig.connect()
     peer.submit(task(1, delay_ms=3_600_000), task(2, expires_in_ms=3_600_000))
-    world.crash()
-    world.clock.advance_ms(7_200_000)
-    world.start()
-    world.advance_ms(200)
-    peer = world.connect()
+    broker_rig.crash()
+    broker_rig.clock.advance_ms(7_200_000)
+    broker_rig.start()
+    broker_rig.advance_ms(200)
+    peer = broker_rig.connect()
     assert peer.state(task_id(1)) == "pending"
     assert peer.state(task_id(2)) == "expired"
 
 
-def test_clock_set_back_fires_nothing_early_or_twice(world):
-    peer = world.connect()
+def test_clock_set_back_fires_nothing_early_or_twice(broker_rig):
+    peer = broker_rig.connect()
     peer.submit(task(1, delay_ms=2_000))
-    world.clock.jump_wall_ms(-3_600_000)
-    world.advance_ms(1_900)
+    broker_rig.clock.jump_wall_ms(-3_600_000)
+    broker_rig.advance_ms(1_900)
     assert peer.state(task_id(1)) == "scheduled"
-    world.advance_ms(2_300)  # Log time runs at half speed.
+    broker_rig.advance_ms(2_300)  # Log time runs at half speed.
     assert peer.state(task_id(1)) == "pending"
-    world.advance_ms(1_000)
+    broker_rig.advance_ms(1_000)
     assert peer.get(task_id(1))["history"] == []
 
 
-def test_results_and_finished_tasks_are_removed_after_retention(world):
-    peer = world.connect()
+def test_results_and_finished_tasks_are_removed_after_retention(broker_rig):
+    peer = broker_rig.connect()
     session = peer.register()
     peer.submit(task(1, result_ttl_ms=1_000))
     (grant,) = peer.claim(session, 1)
     peer.call(m.TaskResult, session, [[task_id(1), grant[3], 0, ["text/plain", b"r"]]])
     assert peer.get(task_id(1))["result"] == b"r"
-    world.advance_ms(1_200)
+    broker_rig.advance_ms(1_200)
     assert peer.get(task_id(1))["result"] is None

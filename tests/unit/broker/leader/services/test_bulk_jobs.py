@@ -41,7 +41,7 @@ def test_oldest_job_runs_first_and_alone():
     assert [command for command, _ in rig.proposed] == [JobStep(A, limits.JOB_SLICE_TASKS)]
     rig.txn.delete(Table.JOBS, A)
     rig.proposed[0][1]([A, 0, 5, 5, True], 10)
-    assert rig.proposed[1][0].operation == B, "at once, without waiting for the next look"
+    assert rig.proposed[1][0].operation == B, "immediately, without waiting for the next tick"
     rig.txn.delete(Table.JOBS, B)
     rig.proposed[1][1]([B, 0, 5, 5, True], 11)
     rig.jobs.run_once()
@@ -67,11 +67,11 @@ def test_lost_step_is_repeated_at_the_next_tick():
     assert len(rig.proposed) == 2
 
 
-# ---- on a whole broker --------------------------------------------------------------------------------
+# ---- with a real broker -------------------------------------------------------------------------------
 
 
-def dead_tasks(world: BrokerRig, count: int):
-    peer = world.connect()
+def dead_tasks(broker_rig: BrokerRig, count: int):
+    peer = broker_rig.connect()
     session = peer.register()
     for start in range(0, count, 500):
         peer.submit(*[task(number) for number in range(start, start + 500)])
@@ -80,65 +80,65 @@ def dead_tasks(world: BrokerRig, count: int):
     return peer
 
 
-def drain(peer, kind, operation, world, filter_=None):
+def drain(peer, kind, operation, broker_rig, filter_=None):
     for _ in range(100):
         job = peer.call(kind, operation, None, filter_ or {"state": "dead"}).job
         if job[4]:
             return job
-        world.advance_ms(50)
+        broker_rig.advance_ms(50)
     raise AssertionError("the job does not end")
 
 
 def test_bulk_retry_completes():
-    world = BrokerRig()
-    peer = dead_tasks(world, 1_500)
+    broker_rig = BrokerRig()
+    peer = dead_tasks(broker_rig, 1_500)
     first = peer.call(m.RetryTasks, A, None, {"state": "dead"}).job
     assert not first[4]
-    done = drain(peer, m.RetryTasks, A, world)
+    done = drain(peer, m.RetryTasks, A, broker_rig)
     assert done[2] == 1_500
     (queue,) = peer.call(m.Queues).queues
     assert (queue["dead"], sum(queue["pending"].values())) == (0, 1_500)
 
 
 def test_bulk_purge_completes_across_a_restart():
-    world = BrokerRig()
-    peer = dead_tasks(world, 1_500)
+    broker_rig = BrokerRig()
+    peer = dead_tasks(broker_rig, 1_500)
     peer.ask(m.PurgeTasks, A, None, {"state": "dead"})
     for _ in range(3):
-        world.peers[-1].rig._pass()
-    world.lose_power()
-    world.start()
-    world.advance_ms(500)
-    peer = world.connect()
-    done = drain(peer, m.PurgeTasks, A, world)
+        broker_rig.peers[-1].rig._pass()
+    broker_rig.lose_power()
+    broker_rig.start()
+    broker_rig.advance_ms(500)
+    peer = broker_rig.connect()
+    done = drain(peer, m.PurgeTasks, A, broker_rig)
     assert done[2] == 1_500
-    assert peer.call(m.Queues).queues == [], "a queue is there while it has tasks"
+    assert peer.call(m.Queues).queues == [], "a queue exists while it has tasks"
 
 
 def test_other_requests_are_served_while_a_job_runs():
-    world = BrokerRig(has_late_sync=True)
-    peer = world.connect()
+    broker_rig = BrokerRig(has_late_sync=True)
+    peer = broker_rig.connect()
     register = peer.ask(m.RegisterWorker, b"s" * 16, "w", ["work"], ["default"])
-    world.settle()
-    world.finish_sync()
+    broker_rig.settle()
+    broker_rig.finish_sync()
     peer.reply(register)
     for start in range(0, 4_000, 1_000):
         peer.ask(m.SubmitTask, [task(number) for number in range(start, start + 1_000)])
-        world.settle()
-        world.finish_sync()
+        broker_rig.settle()
+        broker_rig.finish_sync()
     cancel = [peer.ask(m.CancelTask, [task_id(n) for n in range(s, s + 1_000)], 0) for s in range(0, 4_000, 1_000)]
     for _ in range(8):
-        world.settle()
-        world.finish_sync()
+        broker_rig.settle()
+        broker_rig.finish_sync()
     assert all(rid in peer.answers for rid in cancel)
     job = peer.ask(m.PurgeTasks, A, None, {"state": "cancelled"})
-    world.settle()
-    world.finish_sync()
+    broker_rig.settle()
+    broker_rig.finish_sync()
     peer.reply(job)
-    world.tick()
-    other = world.connect()
+    broker_rig.tick()
+    other = broker_rig.connect()
     submit = other.ask(m.SubmitTask, [task(9_000)])
     for _ in range(3):
-        world.settle()
-        world.finish_sync()
+        broker_rig.settle()
+        broker_rig.finish_sync()
     assert submit in other.answers, "the submission does not wait for the job"

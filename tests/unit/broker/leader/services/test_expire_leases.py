@@ -95,11 +95,11 @@ def test_backpressure_is_tolerated_and_retried(rig):
     assert len(rig.proposed) == 2, "the entry was lost"
 
 
-# ---- on a whole broker --------------------------------------------------------------------------------
+# ---- with a real broker -------------------------------------------------------------------------------
 
 
-def granted(world: BrokerRig):
-    peer = world.connect()
+def granted(broker_rig: BrokerRig):
+    peer = broker_rig.connect()
     session = peer.register()
     peer.submit(task(1))
     (grant,) = peer.claim(session, 1)
@@ -107,52 +107,52 @@ def granted(world: BrokerRig):
 
 
 def test_unrenewed_lease_ends_as_a_crash():
-    world = BrokerRig()
-    peer, session, grant = granted(world)
-    world.advance_ms(2_000)
+    broker_rig = BrokerRig()
+    peer, session, grant = granted(broker_rig)
+    broker_rig.advance_ms(2_000)
     peer.heartbeat(session)  # The session is alive but does not list the task.
-    world.advance_ms(900)
+    broker_rig.advance_ms(900)
     assert peer.state(task_id(1)) == "running"
-    world.advance_ms(300)
-    found = peer.get(task_id(1))
-    assert (found["state"], found["attempt"], found["crashes"]) == ("pending", 0, 1)
+    broker_rig.advance_ms(300)
+    actual = peer.get(task_id(1))
+    assert (actual["state"], actual["attempt"], actual["crashes"]) == ("pending", 0, 1)
     assert peer.heartbeat(session, lease(grant)).lost == [lease(grant)]
     assert peer.report(session, complete(grant)) == [[2, 2]], "stale; the state is pending"
-    assert world.broker.statistics.counters.leases_expired == 1
+    assert broker_rig.broker.statistics.counters.leases_expired == 1
 
 
 def test_heartbeats_keep_a_lease_indefinitely():
-    world = BrokerRig()
-    peer, session, grant = granted(world)
+    broker_rig = BrokerRig()
+    peer, session, grant = granted(broker_rig)
     for _ in range(20):
-        world.advance_ms(1_000)
+        broker_rig.advance_ms(1_000)
         assert peer.heartbeat(session, lease(grant)) == m.HeartbeatReply(peer.rid, [], [], False)
     assert peer.report(session, complete(grant)) == [0]
 
 
 def test_three_crashes_make_a_task_poison():
-    world = BrokerRig()
-    peer = world.connect()
+    broker_rig = BrokerRig()
+    peer = broker_rig.connect()
     session = peer.register()
     peer.submit(task(1))
     for seq in range(1, 4):
         (grant,) = peer.claim(session, seq)
         assert (grant[1], grant[2]) == (1, seq - 1)
         for _ in range(4):
-            world.advance_ms(1_000)
+            broker_rig.advance_ms(1_000)
             peer.heartbeat(session)
-    found = peer.get(task_id(1))
-    assert (found["state"], found["reason"], found["crashes"]) == ("dead", "poison", 3)
+    actual = peer.get(task_id(1))
+    assert (actual["state"], actual["reason"], actual["crashes"]) == ("dead", "poison", 3)
 
 
 def test_silent_session_expires_and_its_tasks_crash():
-    world = BrokerRig()
-    peer, session, grant = granted(world)
+    broker_rig = BrokerRig()
+    peer, session, grant = granted(broker_rig)
     for _ in range(5):  # Renew the lease directly, without keeping the session alive.
-        world.advance_ms(1_000)
-        world.broker.leadership.leases.heartbeat(session, [lease(grant)])
-    found = peer.get(task_id(1))
-    assert (found["state"], found["crashes"]) == ("pending", 1)
+        broker_rig.advance_ms(1_000)
+        broker_rig.broker.leadership.leases.heartbeat(session, [lease(grant)])
+    actual = peer.get(task_id(1))
+    assert (actual["state"], actual["crashes"]) == ("pending", 1)
     with pytest.raises(SessionLost):
         peer.heartbeat(session)
     with pytest.raises(SessionLost):
@@ -162,124 +162,124 @@ def test_silent_session_expires_and_its_tasks_crash():
 
 @pytest.mark.parametrize("restarts", [False, True])
 def test_worker_killed_while_draining_causes_no_crashes(restarts):
-    world = BrokerRig()
-    peer = world.connect()
+    broker_rig = BrokerRig()
+    peer = broker_rig.connect()
     session = peer.register()
     peer.submit(task(1), task(2))
     grants = peer.claim(session, 1, n=2)
     held = [lease(grant) for grant in grants]
     if restarts:
-        world.restart()
-        peer = world.connect()
+        broker_rig.restart()
+        peer = broker_rig.connect()
     assert not peer.call(m.Heartbeat, session, held, {"draining": 1}).drain
     assert peer.call(m.Workers).workers[0]["draining"]
-    world.advance_ms(LEASES.session_ms + 100)
+    broker_rig.advance_ms(LEASES.session_ms + 100)
     for number in (1, 2):
-        found = peer.get(task_id(number))
-        assert (found["state"], found["attempt"], found["crashes"]) == ("pending", 0, 0)
+        actual = peer.get(task_id(number))
+        assert (actual["state"], actual["attempt"], actual["crashes"]) == ("pending", 0, 0)
     assert peer.call(m.Workers).workers == []
 
 
 def test_heartbeat_after_a_proposed_expiry_reports_the_lease_as_lost():
     """The expiry is in flight, so another worker may get the task at any moment."""
-    world = BrokerRig(has_late_sync=True)
-    peer = world.connect()
+    broker_rig = BrokerRig(has_late_sync=True)
+    peer = broker_rig.connect()
     ask = [peer.ask(m.RegisterWorker, SESSION, "w", ["work"], ["default"]), peer.ask(m.SubmitTask, [task(1)])]
     for _ in range(4):
-        world.settle()
-        world.finish_sync()
+        broker_rig.settle()
+        broker_rig.finish_sync()
     claimed = peer.send_claim(SESSION, 1)
     for _ in range(4):
-        world.settle()
-        world.finish_sync()
+        broker_rig.settle()
+        broker_rig.finish_sync()
     assert all(map(peer.has_reply, ask))
     (grant,) = peer.reply(claimed).grants
-    world.advance_ms(2_000)
+    broker_rig.advance_ms(2_000)
     peer.heartbeat(SESSION)
-    world.advance_ms(1_100)
+    broker_rig.advance_ms(1_100)
     assert peer.state(task_id(1)) == "running"
     assert peer.heartbeat(SESSION, lease(grant)).lost == [lease(grant)]
-    world.finish_sync()
+    broker_rig.finish_sync()
     assert peer.state(task_id(1)) == "pending"
 
 
 def test_simultaneously_lost_workers_expire_together():
-    world = BrokerRig()
-    peer = world.connect()
+    broker_rig = BrokerRig()
+    peer = broker_rig.connect()
     peer.submit(*[task(number) for number in range(200)])
     for number in range(200):
         assert peer.claim(peer.register(number), 1)
-    world.advance_ms(LEASES.session_ms - 100)
-    index = world.broker.applied_index
-    world.advance_ms(200)
+    broker_rig.advance_ms(LEASES.session_ms - 100)
+    index = broker_rig.broker.applied_index
+    broker_rig.advance_ms(200)
     assert peer.call(m.Workers).workers == []
-    assert world.broker.applied_index <= index + 3
+    assert broker_rig.broker.applied_index <= index + 3
 
 
 def test_session_reopened_in_the_entry_that_ends_it_survives():
-    world = BrokerRig()
-    peer = world.connect()
+    broker_rig = BrokerRig()
+    peer = broker_rig.connect()
     session = peer.register()
-    broker = world.broker
+    broker = broker_rig.broker
     for command in (SessionsEnd([session]), SessionOpen(session, "worker-1", ["work"], ["default"])):
         broker.leadership.proposer.propose(command, 1, 64, lambda _answer, _index: None)
-    world.settle()
+    broker_rig.settle()
     assert peer.heartbeat(session).lost == []
 
 
 def test_restart_gives_each_lease_a_full_timeout():
-    world = BrokerRig()
-    _peer, session, grant = granted(world)
-    world.advance_ms(2_500)
-    world.restart()
-    peer = world.connect()
-    world.advance_ms(LEASES.lease_ms - 200)
+    broker_rig = BrokerRig()
+    _peer, session, grant = granted(broker_rig)
+    broker_rig.advance_ms(2_500)
+    broker_rig.restart()
+    peer = broker_rig.connect()
+    broker_rig.advance_ms(LEASES.lease_ms - 200)
     assert peer.state(task_id(1)) == "running"
     assert peer.heartbeat(session, lease(grant)).lost == []
-    world.advance_ms(2_000)
+    broker_rig.advance_ms(2_000)
     assert peer.report(session, complete(grant)) == [0]
 
 
 def test_unrenewed_leases_expire_after_a_restart():
-    world = BrokerRig()
-    granted(world)
-    world.lose_power()
-    world.start()
-    peer = world.connect()
-    world.advance_ms(LEASES.lease_ms + 200)
+    broker_rig = BrokerRig()
+    granted(broker_rig)
+    broker_rig.lose_power()
+    broker_rig.start()
+    peer = broker_rig.connect()
+    broker_rig.advance_ms(LEASES.lease_ms + 200)
     assert peer.state(task_id(1)) == "pending"
-    world.advance_ms(LEASES.session_ms)
+    broker_rig.advance_ms(LEASES.session_ms)
     assert peer.call(m.Workers).workers == []
 
 
 def test_paused_broker_gives_heartbeats_time_to_arrive():
     """The broker gets SIGSTOP for an hour and then SIGCONT. The workers were alive all the time."""
-    world = BrokerRig()
-    peer, session, grant = granted(world)
-    world.pause_ms(3_600_000)
+    broker_rig = BrokerRig()
+    peer, session, grant = granted(broker_rig)
+    broker_rig.pause_ms(3_600_000)
     assert peer.state(task_id(1)) == "running"
-    world.advance_ms(1_000)
+    broker_rig.advance_ms(1_000)
     assert peer.heartbeat(session, lease(grant)).lost == []
-    world.advance_ms(2_500)
+    broker_rig.advance_ms(2_500)
     assert peer.report(session, complete(grant)) == [0]
 
 
 @pytest.mark.parametrize("jump_ms", [-86_400_000, 86_400_000])
 def test_wall_clock_change_expires_no_lease(jump_ms):
-    world = BrokerRig()
-    peer, session, grant = granted(world)
-    world.clock.jump_wall_ms(jump_ms)
-    world.advance_ms(2_000)
+    broker_rig = BrokerRig()
+    peer, session, grant = granted(broker_rig)
+    broker_rig.clock.jump_wall_ms(jump_ms)
+    broker_rig.advance_ms(2_000)
     assert peer.state(task_id(1)) == "running"
     assert peer.heartbeat(session, lease(grant)).lost == []
 
 
 def test_claim_keeps_a_session_alive():
-    world = BrokerRig()
-    peer = world.connect()
+    broker_rig = BrokerRig()
+    peer = broker_rig.connect()
     session = peer.register()
     for seq in range(1, 6):
         rid = peer.send_claim(session, seq, 1, 3_000)
-        world.advance_ms(3_100)
+        broker_rig.advance_ms(3_100)
         assert peer.reply(rid).grants == []
     assert len(peer.call(m.Workers).workers) == 1

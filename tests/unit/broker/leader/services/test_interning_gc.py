@@ -62,14 +62,14 @@ def test_sweep_starts_when_half_the_capacity_is_used(rig):
     assert rig.looks(50) == 1
     assert rig.looks(50) == 0, "one at a time"
     rig.answer(False)
-    assert rig.proposed == 2, "and the next slice at once"
+    assert rig.proposed == 2, "the next slice follows immediately"
     rig.clock.advance_ms(1_950)  # Plus the earlier 50.
     rig.name_counts["queues"] = 100
     rig.answer(True)
     rig.name_counts["queues"] = limits.NAMES_MAX // 2
     assert rig.looks(50) == 0
     rig.name_counts["queues"] += 50
-    assert rig.looks(39_900) == 0, "it rests twenty times as long as it took"
+    assert rig.looks(39_900) == 0, "the pause is twenty times the sweep's duration"
     assert rig.looks(50) == 1
 
 
@@ -120,11 +120,11 @@ def test_warning_is_logged_once_near_the_limit(rig):
 def test_queues_can_be_created_and_removed_indefinitely(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "NAMES_MAX", 8)
     monkeypatch.setattr(interning_gc, "PAUSE_MS_MIN", 50)
-    world = BrokerRig()
-    peer = world.connect()
+    broker_rig = BrokerRig()
+    peer = broker_rig.connect()
     for n in range(40):
         assert peer.submit(task(n, queue=f"queue-{n}")).items == [0]
         peer.call(m.CancelTask, [task_id(n)], 0)
         peer.call(m.PurgeTasks, b"operation%07d" % n, [task_id(n)])
-        world.advance_ms(100)
-    assert world.broker.replica.applier.machine.name_counts["queues"] <= 8
+        broker_rig.advance_ms(100)
+    assert broker_rig.broker.replica.applier.machine.name_counts["queues"] <= 8

@@ -17,11 +17,11 @@ def test_new_cluster_starts_with_the_newest_format() -> None:
 def test_upgraded_cluster_can_still_be_downgraded(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as before:
         before.setattr(incremental, "next_format_upgrade", lambda *_: None)
-        world = BrokerRig()
-        world.connect().submit(task(1))
-    world.restart()
-    world.advance_ms(1_000)
-    assert world.broker.replica.applier.machine.format == 1
+        rig = BrokerRig()
+        rig.connect().submit(task(1))
+    rig.restart()
+    rig.advance_ms(1_000)
+    assert rig.broker.replica.applier.machine.format == 1
 
 
 def test_cluster_with_workflows_gets_the_newest_format(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -29,10 +29,10 @@ def test_cluster_with_workflows_gets_the_newest_format(monkeypatch: pytest.Monke
     with monkeypatch.context() as before:
         before.setattr(incremental, "next_format_upgrade", lambda *_: None)
         before.setattr(format_version, "preferred_format", format_version.required_format)
-        world = BrokerRig()
-        client = world.connect()
+        rig = BrokerRig()
+        client = rig.connect()
         client.submit(task(1))
         client.submit(task(2, depends_on=((task_id(1), 0),)))
-        assert world.broker.replica.applier.machine.format == 3
-    world.advance_ms(1_000)
-    assert world.broker.replica.applier.machine.format == FORMAT
+        assert rig.broker.replica.applier.machine.format == 3
+    rig.advance_ms(1_000)
+    assert rig.broker.replica.applier.machine.format == FORMAT

@@ -23,17 +23,17 @@ def states(peer) -> tuple[int, int]:
 
 
 def test_dependents_are_released_in_slices_across_a_restart() -> None:
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     peer.submit(task(0))
     for start in range(1, CHILDREN, 500):
         peer.submit(*[child(number, 0) for number in range(start, start + 500)])
     session = peer.register()
     (grant,) = peer.claim(session, 1, 1)
     peer.report(session, complete(grant))
-    world.lose_power()
-    world.start()
-    world.advance_ms(1_000)
-    peer = world.connect()
+    rig.lose_power()
+    rig.start()
+    rig.advance_ms(1_000)
+    peer = rig.connect()
     assert states(peer) == (0, CHILDREN)
-    assert not queries.has_workflow_work(world.broker.replica.applier.txn)
+    assert not queries.has_workflow_work(rig.broker.replica.applier.txn)

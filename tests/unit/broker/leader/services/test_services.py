@@ -16,8 +16,8 @@ from tq.statemachine.commands import Advance
 
 
 def test_broker_runs_every_service():
-    world = BrokerRig()
-    assert [type(service) for service in world.broker.leadership.services] == [
+    rig = BrokerRig()
+    assert [type(service) for service in rig.broker.leadership.services] == [
         LeaseExpiryService,
         TimerService,
         CronService,
@@ -31,10 +31,10 @@ def test_broker_runs_every_service():
 
 
 def test_timers_are_late_by_at_most_one_tick():
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     peer.submit(task(1, delay_ms=1_000))
-    world.advance_ms(1_000 + periodic.TICK_MS)
+    rig.advance_ms(1_000 + periodic.TICK_MS)
     assert peer.state(task_id(1)) == "pending"
 
 
@@ -47,57 +47,57 @@ class Counting:
 
 
 def test_services_run_only_on_a_serving_leader():
-    world = BrokerRig()
+    rig = BrokerRig()
     service = Counting()
-    world.broker.leadership.services = [service]
-    world.tick()
+    rig.broker.leadership.services = [service]
+    rig.tick()
     assert service.runs == 1
-    world.broker.on_role(False)
-    world.broker.tick()
+    rig.broker.on_role(False)
+    rig.broker.tick()
     assert service.runs == 1
-    world.broker.on_role(True)
-    world.settle()
-    world.broker.tick()
+    rig.broker.on_role(True)
+    rig.settle()
+    rig.broker.tick()
     assert service.runs == 2
-    world.broker.stop()
-    world.broker.tick()
+    rig.broker.stop()
+    rig.broker.tick()
     assert service.runs == 2
 
 
 def test_running_a_service_twice_is_harmless():
     """Two nodes may both consider themselves the leader. A command that is proposed twice takes effect once."""
-    world = BrokerRig()
-    peer = world.connect()
+    rig = BrokerRig()
+    peer = rig.connect()
     session = peer.register()
     peer.submit(task(1), task(2, delay_ms=500))
     (_grant,) = peer.claim(session, 1)
-    world.clock.advance_ms(900)
-    world.broker.leadership.leases._advance_time()
+    rig.clock.advance_ms(900)
+    rig.broker.leadership.leases._advance_time()
     for _ in range(6):
-        world.clock.advance_ms(900)
-        world.broker.leadership.leases._advance_time()
-    for each in world.broker.leadership.services * 2:
-        each.run_once()
-    world.broker.leadership.leases._ending_until_ms.clear()
-    for each in world.broker.leadership.services * 2:
-        typing.cast(typing.Any, each)._under_way = set() if isinstance(each, TimerService) else None
-        each.run_once()
-    world.settle()
-    found = peer.get(task_id(1))
-    assert (found["state"], found["crashes"]) == ("pending", 1)
+        rig.clock.advance_ms(900)
+        rig.broker.leadership.leases._advance_time()
+    for service_ in rig.broker.leadership.services * 2:
+        service_.run_once()
+    rig.broker.leadership.leases._ending_until_ms.clear()
+    for service_ in rig.broker.leadership.services * 2:
+        typing.cast(typing.Any, service_)._under_way = set() if isinstance(service_, TimerService) else None
+        service_.run_once()
+    rig.settle()
+    actual = peer.get(task_id(1))
+    assert (actual["state"], actual["crashes"]) == ("pending", 1)
     assert peer.state(task_id(2)) == "pending"
 
 
 def test_proposal_lost_with_leadership_is_repeated():
     """The service receives an error, and the next leader checks again."""
-    world = BrokerRig(has_late_sync=True)
+    rig = BrokerRig(has_late_sync=True)
     answers: list[object] = []
 
-    world.broker.leadership.proposer.propose(Advance(0, 1, 0), 1, 1, lambda answer, index: answers.append(answer))
-    world.settle()
-    world.broker.on_role(False)
+    rig.broker.leadership.proposer.propose(Advance(0, 1, 0), 1, 1, lambda answer, index: answers.append(answer))
+    rig.settle()
+    rig.broker.on_role(False)
     assert isinstance(answers[0], BrokerUnavailable)
-    world.finish_sync()
+    rig.finish_sync()
     assert len(answers) == 1
 
 

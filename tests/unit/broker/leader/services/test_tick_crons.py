@@ -31,7 +31,7 @@ def cron(expression: str = "* * * * *", next_ms: int | None = 0, **more: Any) ->
     return Schedule("c", ScheduleSpec(expression, cron_task(), **more), 5, next_ms, True, "ana", True, 0, 0)
 
 
-# ---- what is proposed ----------------------------------------------------------------------------------
+# ---- choosing the command ------------------------------------------------------------------------------
 
 
 def test_due_time_runs_and_sets_the_next() -> None:
@@ -100,11 +100,11 @@ def test_month_of_missed_seconds_is_skipped_in_one_command() -> None:
     assert missed(ended, month_ms) == ([], HOUR_MS // 1_000 + 1)
 
 
-# ---- a whole broker ------------------------------------------------------------------------------------
+# ---- with a real broker --------------------------------------------------------------------------------
 
 
 @pytest.fixture
-def world() -> BrokerRig:
+def rig() -> BrokerRig:
     return BrokerRig()
 
 
@@ -130,71 +130,71 @@ def runs(peer: Peer) -> list[int]:
     return [int(peer.get(task["id"], parts=1)["headers"]["tq-scheduled-at"]) for task in tasks]
 
 
-def test_schedule_runs_by_log_time(world: BrokerRig) -> None:
-    peer = world.connect()
-    now_ms = world.broker.replica.log_time.now_ms()
+def test_schedule_runs_by_log_time(rig: BrokerRig) -> None:
+    peer = rig.connect()
+    now_ms = rig.broker.replica.log_time.now_ms()
     first_ms = now_ms - now_ms % 10_000 + 10_000
     assert set_cron(peer, overlap="allow")["next"][:2] == [first_ms, first_ms + 10_000]
-    world.advance_ms(35_000)
+    rig.advance_ms(35_000)
     assert runs(peer) == [first_ms + n * 10_000 for n in range(len(runs(peer)))]
     assert len(runs(peer)) in (3, 4)
-    found = shown(peer)
-    assert found["runs"] == len(runs(peer))
-    assert found["last_state"] == "pending"
-    assert found["next"][0] == found["next_ms"] == found["last_ms"] + 10_000
+    actual = shown(peer)
+    assert actual["runs"] == len(runs(peer))
+    assert actual["last_state"] == "pending"
+    assert actual["next"][0] == actual["next_ms"] == actual["last_ms"] + 10_000
 
 
-def test_worker_receives_the_scheduled_time(world: BrokerRig) -> None:
-    peer = world.connect()
+def test_worker_receives_the_scheduled_time(rig: BrokerRig) -> None:
+    peer = rig.connect()
     set_cron(peer, expression="@every 2s")
     session = peer.register()
     rid = peer.send_claim(session, 1, wait_ms=20_000)
-    world.advance_ms(2_100)
+    rig.advance_ms(2_100)
     (grant,) = peer.reply(rid).grants
     peer.report(session, complete(grant))
     assert shown(peer)["last_state"] == "completed"
 
 
-def test_each_time_runs_once_across_restarts_and_clock_changes(world: BrokerRig) -> None:
-    peer = world.connect()
+def test_each_time_runs_once_across_restarts_and_clock_changes(rig: BrokerRig) -> None:
+    peer = rig.connect()
     set_cron(peer, overlap="allow")
     for n in range(6):
-        world.advance_ms(17_000)
+        rig.advance_ms(17_000)
         if n % 2:
-            world.clock.jump_wall_ms(-15_000)
-        world.restart()
-    peer = world.connect()
-    found = runs(peer)
-    assert len(found) >= 4
-    assert found == sorted(set(found))
+            rig.clock.jump_wall_ms(-15_000)
+        rig.restart()
+    peer = rig.connect()
+    actual = runs(peer)
+    assert len(actual) >= 4
+    assert actual == sorted(set(actual))
 
 
-def test_outage_is_logged_once(world: BrokerRig) -> None:
-    peer = world.connect()
+def test_outage_is_logged_once(rig: BrokerRig) -> None:
+    peer = rig.connect()
     set_cron(peer, expression="* * * * * *")
-    world.advance_ms(2_000)
+    rig.advance_ms(2_000)
     session = peer.register()
     (grant,) = peer.claim(session, 1)
     peer.report(session, complete(grant))
     ran = shown(peer)["runs"]
     with structlog.testing.capture_logs() as logs:
-        world.pause_ms(HOUR_MS)
-        world.advance_ms(2_000)
-    (told,) = [line for line in logs if line.get("name") == "nightly"]
-    assert 3_500 < told["missed"] == shown(peer)["missed"] < 3_600
+        rig.pause_ms(HOUR_MS)
+        rig.advance_ms(2_000)
+    (reported,) = [line for line in logs if line.get("name") == "nightly"]
+    assert 3_500 < reported["missed"] == shown(peer)["missed"] < 3_600
     assert shown(peer)["runs"] == ran + 1
 
 
-def test_schedule_can_be_paused_resumed_run_and_removed(world: BrokerRig) -> None:
-    peer = world.connect()
+def test_schedule_can_be_paused_resumed_run_and_removed(rig: BrokerRig) -> None:
+    peer = rig.connect()
     set_cron(peer)
 
-    def change(what: str, **asked: Any) -> Any:
-        return peer.call(m.SetCron, new_operation(peer), "nightly", what, {**asked, "by": "ben"}).cron
+    def change(action: str, **requests: Any) -> Any:
+        return peer.call(m.SetCron, new_operation(peer), "nightly", action, {**requests, "by": "ben"}).cron
 
     paused = change("pause", reason="holidays")
     assert (paused["paused"]["by"], paused["paused"]["reason"], paused["next"]) == ("ben", "holidays", [])
-    world.advance_ms(60_000)
+    rig.advance_ms(60_000)
     assert runs(peer) == []
     assert change("resume")["paused"] is None
     assert runs(peer) == []
@@ -206,9 +206,9 @@ def test_schedule_can_be_paused_resumed_run_and_removed(world: BrokerRig) -> Non
     assert peer.call(m.Crons).crons == []
 
 
-def test_invalid_schedule_is_rejected_before_it_is_logged(world: BrokerRig) -> None:
-    peer = world.connect()
-    index = world.broker.applied_index
+def test_invalid_schedule_is_rejected_before_it_is_logged(rig: BrokerRig) -> None:
+    peer = rig.connect()
+    index = rig.broker.applied_index
     for error, more in (
         (InvalidRequest, {"expression": "61 * * * *"}),
         (InvalidRequest, {"zone": "Europe/Nowhere"}),
@@ -222,11 +222,11 @@ def test_invalid_schedule_is_rejected_before_it_is_logged(world: BrokerRig) -> N
             set_cron(peer, **more)
     with pytest.raises(Unsupported):
         peer.call(m.SetCron, new_operation(peer), "nightly", "dance")
-    assert world.broker.applied_index == index
+    assert rig.broker.applied_index == index
 
 
-def test_invalid_declared_schedule_fails_individually(world: BrokerRig) -> None:
-    peer = world.connect()
+def test_invalid_declared_schedule_fails_individually(rig: BrokerRig) -> None:
+    peer = rig.connect()
     peer.call(m.RegisterWorker, SESSION, "w", ["work"], ["default"])
     good, bad = {"expression": "@hourly", "task": cron_task()}, {"expression": "@never", "task": cron_task()}
     items = peer.call(m.DeclareCrons, SESSION, [["a", bad], ["b", good], ["c", {"task": 5}], ["d", good]]).items
@@ -242,8 +242,8 @@ def test_invalid_declared_schedule_fails_individually(world: BrokerRig) -> None:
     ]
 
 
-def test_restricted_key_sees_only_schedules_of_its_queues(world: BrokerRig) -> None:
-    peer, narrow = world.connect(), world.connect()
+def test_restricted_key_sees_only_schedules_of_its_queues(rig: BrokerRig) -> None:
+    peer, narrow = rig.connect(), rig.connect()
     set_cron(peer, "all")
     set_cron(peer, "mail", task=cron_task(queue="mail"))
     old = narrow.connection.principal
@@ -319,5 +319,5 @@ def test_declaring_many_schedules_blocks_no_client():
     other.connection.flush()
     other.take()
     assert waiting in other.answers
-    assert peer.rig.broker.leadership.proposer.is_idle, "it is still being judged"
+    assert peer.rig.broker.leadership.proposer.is_idle, "validation is still in progress"
     assert peer.reply(rid).items == [None] * 200
