@@ -65,25 +65,29 @@ MUTANTS = (
     ),
     _broker(
         "the configuration says who belongs to the cluster, not the log",
-        ("broker/core/address_book.py", "voting.members or list(known)", "list(known) or voting.members"),
+        ("broker/core/address_book.py", "membership.members or list(entries)", "list(entries) or membership.members"),
     ),
     _broker(
         "an older copy from when the node was alone leads beside the cluster",
         (
             "broker/server/peers.py",
-            "        for reason in self.table.farewells(OUTDATED):\n",
+            "        for reason in self.table.get_bye_reasons(OUTDATED):\n",
             "        for reason in ():\n",
         ),
     ),
     _broker(
         "a new node is added though nobody can reach it where it says that it listens",
-        ("broker/leader/membership.py", "if obstacle := self.waiting_room.obstacle(name):", "if obstacle := None:"),
+        (
+            "broker/leader/membership.py",
+            "if obstacle := self.join_requests.find_unreachable_from(name):",
+            "if obstacle := None:",
+        ),
     ),
     _broker(
         "a new node is added though another member cannot reach it",
         (
             "broker/leader/join_requests.py",
-            "            if member in self._context.routing.reachable:\n",
+            "            if member in self._context.router.reachable:\n",
             "            if member == name:\n",
         ),
     ),
@@ -101,7 +105,7 @@ MUTANTS = (
         "a relayed request that was answered is answered again when the way is lost",
         (
             "broker/cluster/relay.py",
-            "                out.in_flight.discard(message.rid)\n",
+            "                outgoing.in_flight.discard(message.rid)\n",
             "                pass\n",
         ),
     ),
@@ -109,24 +113,24 @@ MUTANTS = (
         "what is in flight at a leader that cannot be reached any more is not answered",
         (
             "broker/cluster/relay.py",
-            "if out.leader == peer]:\n            self._lose(",
-            "if out.leader == peer]:\n            out.in_flight.clear()\n            self._lose(",
+            "if outgoing.leader == peer]:\n            self._fail_in_flight(",
+            "if outgoing.leader == peer]:\n            outgoing.in_flight.clear()\n            self._fail_in_flight(",
         ),
     ),
     _broker(
         "what is in flight at the old leader is not answered when another one leads",
-        ("broker/broker.py", "            self.others.relay.leader_is(leader)\n", "            pass\n"),
+        ("broker/broker.py", "            self.remote_nodes.relay.on_leader_changed(leader)\n", "            pass\n"),
     ),
     _broker(
         "an end that could not be told is never told",
-        ("broker/cluster/relay.py", "            self._unsent[peer, kind, id] = None\n", "            pass\n"),
+        ("broker/cluster/relay.py", "            self._unsent_closes[peer, kind, id] = None\n", "            pass\n"),
     ),
     _broker(
         "a client that leaves is not told to the leader",
         (
             "broker/cluster/relay.py",
-            "        self._send_end(out.leader, CLOSED, out.id)\n\n    def _send_end",
-            "\n    def _send_end",
+            "        self._send_close(outgoing.leader, CLOSED, outgoing.id)\n\n    def _send_close",
+            "\n    def _send_close",
         ),
     ),
     _broker(
@@ -145,7 +149,7 @@ MUTANTS = (
         "a follower without a leader answers nothing",
         (
             "broker/handlers/dispatch.py",
-            "                raise self._routing.refusal()\n",
+            "                raise self._router.not_leader_error()\n",
             "                pass\n",
         ),
     ),
@@ -153,7 +157,7 @@ MUTANTS = (
         "what was held for a leader is forgotten",
         (
             "broker/cluster/held_requests.py",
-            "                ask(one.asker, one.message)\n",
+            "                dispatch(request.requester, request.message)\n",
             "                pass\n",
         ),
     ),
@@ -166,7 +170,7 @@ MUTANTS = (
         "a linearizable read is answered without a word of the others",
         (
             "broker/replica/leader_check.py",
-            "        if self._context.node.voting.alone:",
+            "        if self._context.node.membership.is_only_voter:",
             "        if True:",
         ),
     ),
@@ -175,16 +179,16 @@ MUTANTS = (
         ("broker/handlers/dispatch.py", '    return getattr(message, "linearizable", False)\n', "    return False\n"),
         (
             "broker/handlers/reads.py",
-            "        if linearizable:\n            self._confirm(",
-            "        if False:\n            self._confirm(",
+            "        if linearizable:\n            self._confirm_leader(",
+            "        if False:\n            self._confirm_leader(",
         ),
     ),
     _broker(
         "min_index is not waited for",
         (
             "broker/replica/replica.py",
-            "        if min_index <= self.applied_index:\n            go_on()\n",
-            "        if True:\n            go_on()\n",
+            "        if min_index <= self.applied_index:\n            proceed()\n",
+            "        if True:\n            proceed()\n",
         ),
     ),
     _broker(
@@ -204,8 +208,8 @@ MUTANTS = (
         "a new leader does not know the leases: none of them ends",
         (
             "broker/leader/leadership.py",
-            "            leases.granted(session, fence, [id])\n            if grace_ms is not None:\n"
-            "                leases.cancelling(fence, grace_ms)\n",
+            "            leases.add_leases(session, fence, [id])\n            if grace_ms is not None:\n"
+            "                leases.mark_cancelled(fence, grace_ms)\n",
             "            pass\n",
         ),
     ),
@@ -213,15 +217,15 @@ MUTANTS = (
         "a new leader ends the leases that it finds",
         (
             "broker/leader/leadership.py",
-            "            leases.granted(session, fence, [id])\n",
-            "            leases.granted(session, fence, [id])\n            leases._leases[fence] = leases._leases[fence]._replace(due_ms=0)\n",
+            "            leases.add_leases(session, fence, [id])\n",
+            "            leases.add_leases(session, fence, [id])\n            leases._leases[fence] = leases._leases[fence]._replace(expires_ms=0)\n",
         ),
     ),
     _broker(
         "a new leader does not know the sessions",
         (
             "broker/leader/leadership.py",
-            "            leases.open(session, *record)\n        for session, id",
+            "            leases.open_session(session, *record)\n        for session, id",
             "            pass\n        for session, id",
         ),
     ),
@@ -246,7 +250,7 @@ MUTANTS = (
         "a leader that leads no more does not answer what it had taken",
         (
             "broker/leader/leadership.py",
-            "        self.proposer.leadership_lost(leader)\n",
+            "        self.proposer.on_leadership_lost(leader)\n",
             "        self.proposer._queue.clear()\n",
         ),
     ),
@@ -262,7 +266,7 @@ MUTANTS = (
         "what is in flight when leadership is lost is said not to be done",
         (
             "broker/leader/proposer.py",
-            '                done(_lost("the leader changed during the request"), 0)\n',
+            '                done(_outcome_unknown_error("the leader changed during the request"), 0)\n',
             '                done(NotLeader("nothing was done", leader=leader), 0)\n',
         ),
     ),
@@ -278,8 +282,8 @@ MUTANTS = (
         "a leader answers a submission when it is proposed",
         (
             "broker/leader/proposer.py",
-            "        self._flight = (term, index, [done for _command, done in merged])\n",
-            "        self._flight = (term, index, [done for _command, done in merged])\n"
+            "        self._in_flight = (term, index, [done for _command, done in merged])\n",
+            "        self._in_flight = (term, index, [done for _command, done in merged])\n"
             "        for at, (command, done) in enumerate(merged):\n"
             '            if type(command).__name__ == "Submit":\n'
             "                done([0] * len(command.specs), index)\n"
@@ -303,7 +307,7 @@ MUTANTS = (
         "to read log time moves it",
         (
             "broker/replica/log_time.py",
-            "        return int(max(self._wall_ms(), self._slow_ms()))\n",
+            "        return int(max(self._median_wall_ms(), self._half_speed_ms()))\n",
             "        return self.next_ms()\n",
         ),
     ),
@@ -322,17 +326,17 @@ MUTANTS = (
         "a node goes on with what it had read before a snapshot was installed",
         (
             "broker/replica/replica.py",
-            "        self.applier.begin_anew()\n",
+            "        self.applier.on_state_replaced()\n",
             "        self.applier.applied_index = self._context.store.checkpointed_index\n",
         ),
     ),
     _broker(
         "a listener is not told of the gap that a snapshot leaves",
-        ("broker/replica/replica.py", "        self.events.begin_anew(index)\n", ""),
+        ("broker/replica/replica.py", "        self.events.on_state_replaced(index)\n", ""),
     ),
     _broker(
         "who waits for an index that a snapshot has passed waits on",
-        ("broker/replica/replica.py", "        self.waits.begin_anew(index)\n", ""),
+        ("broker/replica/replica.py", "        self.waits.on_state_replaced(index)\n", ""),
     ),
     _broker(
         "each node applies by its own clock",
