@@ -31,19 +31,28 @@ from tq.worker.handlers import GivesUp
 from tq.worker.process_state import forks
 
 CheckpointCallback = Callable[[TqError | None], None]
-"""Told once what became of a checkpoint: None when it is durable."""
+"""Called once with a checkpoint's error, or with None when the checkpoint is stored."""
 
 ProgressReport = tuple[float, float | None, str | None]
-"""How far: done, total, note."""
+"""``(done, total, note)``, as passed to ``Context.progress``."""
 
 EarlySubmission = tuple[str, bytes | tuple[bytes], list[bytes]]
-"""What was submitted: name; key, or of one task the payload, of which that is made when it is needed; ids."""
+"""A submission made before the task's first step: its name, its step key and its task IDs.
+
+For a single task, the key is a 1-tuple of the payload, from which the real key is computed only if it is needed.
+"""
 
 
 class SideState:
-    """What a handler says on the way. ``is_told``: the channel knows that there is a new word.
-    ``waits``: threads that wait for a checkpoint. ``logged``: None: nothing.
-    ``seen``: the errors that observers have seen, as the middleware's position and the error's name."""
+    """The parts of an attempt's state that most attempts never need.
+
+    Attributes:
+        log_capture: The captured log lines, or None if nothing was logged.
+        progress: The latest progress report.
+        is_progress_queued: Whether the channel already has this context queued for a progress report.
+        observed_errors: The errors that observers have seen, as the middleware's position and the error's name.
+        blocked_waits: The waits of threads that are blocked on the broker, to be woken on cancellation.
+    """
 
     __slots__ = ("blocked_waits", "is_progress_queued", "log_capture", "observed_errors", "progress")
 
@@ -56,45 +65,46 @@ class SideState:
 
 
 class Channel(Protocol):
-    """The way from a handler to the broker. All of it may be called on any thread, and does not block."""
+    """Carries a handler's requests to the broker. The methods are thread-safe and do not block."""
 
     def report_progress(self, context: Context) -> None:
-        """Its ``word`` has changed."""
+        """Send the context's latest progress report soon."""
         ...
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None: ...
 
     def fetch_page(
-        self, context: Context, number: int, cursor: bytes, got: PageCallback, is_memory: bool = False
+        self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
-        """Of the results that it takes, or of what it remembers. ``number``: names the question, as it does a
-        checkpoint."""
+        """Request the next page of dependency results or step history. ``number`` identifies the request."""
         ...
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
-        """``number``: of the first row, over all attempts."""
+        """Store step records. ``number`` is the number of the first one, counted across all attempts."""
         ...
 
     def suspend(self, context: Context) -> None:
-        """Its function is: cancel what of it still goes on in a while."""
+        """Note that the task is suspended, so that its function is stopped if it keeps running."""
         ...
 
     def now_ms(self) -> int:
-        """Monotonic."""
+        """Return the monotonic time."""
         ...
 
     @property
     def suspend_after_ms(self) -> int:
-        """How long a function may do nothing but wait before it is put aside."""
+        """How long a durable task may do nothing but wait before it is suspended."""
         ...
 
     @property
     def supports_steps(self) -> bool:
-        """All brokers can keep what tasks remember."""
+        """Whether all brokers can store step histories."""
         ...
 
 
 class StreamPublisher(Protocol):
+    """Publishes the partial results of ``Context.stream``."""
+
     def publish(self, context: Context, part: Any) -> None: ...
 
 
@@ -229,7 +239,8 @@ class Context:
         event = self._event
         if event is None:
             event = self._event = threading.Event()
-        # Set after the event can be seen, or looked at after it can be seen: one of both finds the other.
+        # Check the flag after publishing the event. A concurrent ``cancel`` then either sees the event or has already
+        # set the flag.
         if self.cancelled:
             return True
         event.wait(timeout)
@@ -347,7 +358,8 @@ class Context:
         with _LAZY_INIT_LOCK:
             if self.submitted is None:
                 self.submitted = []
-            if len(self.submitted) <= limits.STEP_LOG_ROWS_MAX:  # one above the bound, which the first step will meet
+            # One more than the limit, so that the first step fails.
+            if len(self.submitted) <= limits.STEP_LOG_ROWS_MAX:
                 self.submitted.append(noted)
 
     def take_submitted(self) -> list[EarlySubmission]:
@@ -399,13 +411,13 @@ _LAZY_INIT_LOCK: Final = threading.Lock()
 
 
 def is_last_attempt(context: Context) -> bool:
-    """No attempt is left after this one. One whose function came further than those before it counts as the first."""
+    """Return whether this is the task's last attempt. A run that made progress counts as the first attempt."""
     attempt = 1 if context.memory is not None and context.memory.has_progressed else context.attempt
     return attempt >= context.max_attempts
 
 
 def _validate_progress_number(field: str, value: Any) -> float:
-    """Raises InvalidRequest."""
+    """Return the value as an int or float, or raise ``InvalidRequest`` if it is not a valid amount of progress."""
     if value.__class__ is not int and value.__class__ is not float:
         try:
             value = float(value)
@@ -417,18 +429,21 @@ def _validate_progress_number(field: str, value: Any) -> float:
 
 
 CURRENT: Final[ContextVar[Context]] = ContextVar("tq_current")
-"""Set by the frame round each handler, and by nobody else."""
+"""The context of the running attempt. Only the executors set it, around each handler."""
 
 
 @contextmanager
-def waiting_for_tasks(endless_for: bytes | None = None) -> Iterator[None]:
-    """Round a wait for other tasks, in a handler or anywhere else. Raises InvalidState for one without end for the task
-    whose handler waits."""
+def waiting_for_tasks(untimed_task_id: bytes | None = None) -> Iterator[None]:
+    """Count the block as a wait for other tasks, if a handler is running.
+
+    ``untimed_task_id`` is the task that is awaited without a timeout. Raises ``InvalidState`` if that is the handler's
+    own task.
+    """
     context = CURRENT.get(None)
     if context is None:
         yield
         return
-    if endless_for == context.id_bytes:
+    if untimed_task_id == context.id_bytes:
         raise InvalidState(
             "a task cannot wait for its own result, because it would never finish. This happens when a task submits "
             "with its own `unique` or `idempotency_key` value, which returns the running task. Use a different key."
@@ -444,18 +459,22 @@ _worker_checks: Final[list[Callable[[], bool]]] = []
 
 
 @contextmanager
-def running_as_worker(is_meant: Callable[[], bool] = lambda: True) -> Iterator[None]:
-    """Round a worker: steps where no handler runs are refused meanwhile. is_meant: asked at each, if the process has
-    other things to do, as a test has."""
-    _worker_checks.append(is_meant)
+def running_as_worker(is_active: Callable[[], bool] = lambda: True) -> Iterator[None]:
+    """Mark this process as a worker during the block, so that steps called outside a task are rejected.
+
+    ``is_active`` is checked on each such call. It lets a process that also does other things, such as a test, exempt
+    them.
+    """
+    _worker_checks.append(is_active)
     try:
         yield
     finally:
-        _worker_checks.remove(is_meant)
+        _worker_checks.remove(is_active)
 
 
 def is_worker() -> bool:
-    return any(is_meant() for is_meant in tuple(_worker_checks))
+    """Return whether the caller is inside an active ``running_as_worker`` block."""
+    return any(is_active() for is_active in tuple(_worker_checks))
 
 
 def current() -> Context:

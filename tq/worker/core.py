@@ -1,30 +1,36 @@
-"""The worker without sockets, threads and time of its own: what to say to the broker, what to run, what to stop.
+"""The worker's decision logic, without I/O: what to send to the broker, and which handlers to start and stop.
 
-Theory. The shell tells what happened (a connection opened or was lost, a message came, a handler ended, a signal)
-and then calls ``step``: it answers the messages to send now, and leaves orders to the executors in ``jobs``, which
-has what runs and what is held. ``wake_ms`` says when to call again though nothing happened. The clock is an argument.
+The driver reports each event (a connection opened or closed, a message, a finished handler, a signal) and then calls
+``step``. That returns the messages to send, and leaves commands for the executors in ``attempts``. ``wake_ms`` returns
+when to call ``step`` again if nothing happens. The clock is injected.
 
-Rules
-- One claim at a time, for as many tasks as slots are free, and numbered. It is parked at the broker. If its
-  connection is lost before the answer, the same number is sent again: what was granted and not seen comes then.
-- While tasks are short, claims are for some more, which are then at hand (``ahead``). If a claim got all that it asked
-  for, there are more: then the next one does not wait for a free slot, nor at the broker.
-- Outcomes leave in batches (``outbox``), before the claim, so that one entry of the log has both. While tasks are at
-  hand they gather for GATHER_MS: who waits for one of those waits behind others anyway, and each message costs the
-  broker several times what an outcome does.
-- What the broker refuses costs what it was about, and nothing else. A full disk has room some time: until then the
-  outcome waits and keeps its lease. An error of the broker's own may pass; after a few tries the attempt has failed by
-  it.
-- A worker that never had a session ends by a refusal that does not pass by itself: it was told something wrong. One
-  that had a session was told right. Somebody is about to mend the broker's certificate, the key, or what it may do: so
-  it goes on trying, and keeps what it runs.
-- SESSION_LOST: all leases are gone, so all handlers are told; a new session with a new id begins.
-- Draining: no claims; what is at hand, and what a parked claim still brings, goes back at once; with nothing left, or
-  when the time is over, the session is closed, which gives back what is held without counting an attempt.
+Claims:
+- One numbered claim is in flight at a time, for as many tasks as there are free slots. The broker holds it until tasks
+  are ready. If the connection is lost first, the claim is repeated with the same number, which returns any grants that
+  the worker missed.
+- While tasks are short, a claim asks for extra tasks to prefetch. A claim that was filled completely suggests that more
+  tasks are ready, so the next one neither waits for a free slot nor waits at the broker.
 
-Rejected: a claim for each slot that gets free (a sync for each task); replacing the parked claim whenever a slot gets
-free (two claims may be granted both, and the worker holds more than it can run); an outcome message for each task
-(three times the work at both ends).
+Outcomes:
+- Outcomes are sent in batches, ahead of the claim, so that one log entry contains both. While tasks are prefetched,
+  outcomes linger for ``REPORT_LINGER_MS``. Callers of those tasks are queued behind others anyway, and a message costs
+  the broker several times as much as an outcome.
+- A rejection affects only the item that caused it. After a full disk, the outcome waits and keeps its lease until there
+  is space. An internal broker error may be temporary, so the attempt fails only after several tries.
+
+Sessions:
+- A permanent rejection stops a worker that has never had a session, because its configuration is wrong. A worker that
+  has had one was configured correctly, and an operator is likely to fix the broker's certificate, the API key or its
+  permissions. That worker keeps retrying, and keeps its running tasks.
+- After SESSION_LOST, all leases are gone. Every handler is stopped, and a session with a new ID is opened.
+- A draining worker sends no claims, and immediately releases prefetched tasks and late grants. When nothing is left or
+  the time is up, it closes the session, which releases the remaining tasks without counting an attempt.
+
+Rejected alternatives:
+- A claim for each freed slot would cost a disk sync per task.
+- Replacing the waiting claim whenever a slot is freed could get both claims granted, and the worker would hold more
+  tasks than it can run.
+- A message for each outcome would triple the work at both ends.
 """
 
 from __future__ import annotations
@@ -64,23 +70,23 @@ from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT, QueueNameCheck
 from tq.worker.session.retransmit import RetransmitQueue
 from tq.worker.session.schedules import ScheduleDeclarer
 
-BACKOFF_MS_MIN: Final = 50  # after "not now"
-INTERNAL_ERROR_BACKOFF_MS: Final = 1_000  # after an error of the broker's own
-REJECTED_BACKOFF_MS: Final = 2_000  # after a refusal that somebody has to mend
-INTERNAL_ERRORS_MAX: Final = 5  # for the same outcome, or checkpoint
-REJECTED_BYTES_MAX: Final = 64 * limits.MIB  # of outcomes that wait for room: with more there are no claims
-EMPTY_CLAIM_BACKOFF_MS_MAX: Final = 100  # between claims that come back empty at once
-MULTI_BROKER_SILENCE_MS: Final = 1_000  # silence of a broker when there are others
-STALL_MS: Final = 1_000  # a step so much behind its time means that we could not listen
+BACKOFF_MS_MIN: Final = 50  # After a retryable error.
+INTERNAL_ERROR_BACKOFF_MS: Final = 1_000
+REJECTED_BACKOFF_MS: Final = 2_000  # After a rejection that an operator has to fix.
+INTERNAL_ERRORS_MAX: Final = 5  # For one outcome or checkpoint.
+REJECTED_BYTES_MAX: Final = 64 * limits.MIB  # Claims pause while rejected outcomes exceed this size.
+EMPTY_CLAIM_BACKOFF_MS_MAX: Final = 100  # Between claims that immediately return nothing.
+MULTI_BROKER_SILENCE_MS: Final = 1_000  # Ping this soon if there is another broker to switch to.
+STALL_MS: Final = 1_000  # A step that is this late means that the worker itself was stalled.
 FOREVER_MS: Final = limits.DURATION_MS_MAX
-PREFETCH_FEATURE: Final = "slots"  # a feature of brokers: they take claims for more than can begin
-STEPS_FEATURE: Final = "steps"  # another one: they keep what tasks remember
-LAST_LINES_FEATURE: Final = "last_lines"  # a feature of brokers: they store the log lines of timeouts and crashes
+PREFETCH_FEATURE: Final = "slots"  # Features that a broker lists in its HELLO reply.
+STEPS_FEATURE: Final = "steps"
+LAST_LINES_FEATURE: Final = "last_lines"
 REPORT_LINGER_MS: Final = 5
-GOAWAY_GRACE_MS: Final = 1_000  # for what is in flight after GOAWAY
-CLOSE_TIMEOUT_MS: Final = 3_000  # for the last words
+GOAWAY_GRACE_MS: Final = 1_000  # How long to wait for requests in flight after GOAWAY.
+CLOSE_TIMEOUT_MS: Final = 3_000  # For the final reports and DEREGISTER_WORKER.
 
-# Events of the log, said aloud:
+# Log events that the driver writes as warnings.
 INTERNAL_ERROR_EVENT: Final = "broker returned an internal error"
 UPDATE_RETRY_EVENT: Final = "broker could not process a task update, retrying"
 WORKER_REJECTED_EVENT: Final = "brokers rejected this worker, retrying"
@@ -92,7 +98,7 @@ T = TypeVar("T")
 class WorkerState(enum.Enum):
     RUNNING = "running"
     DRAINING = "draining"
-    CLOSING = "closing"  # DEREGISTER_WORKER is to be answered
+    CLOSING = "closing"  # Waiting for the reply to DEREGISTER_WORKER.
     STOPPED = "over"
 
 
@@ -103,21 +109,21 @@ class WorkerSettings:
     concurrency: int
     drain_ms: int
     info: dict[str, Any]
-    has_multiple_brokers: bool = False  # a broker that is silent can be left for another
-    explicit_queues: tuple[str, ...] = ()  # somebody's word alone; a slip is possible
-    app_queues: tuple[str, ...] = ()  # the app's tasks name them
-    crons: Sequence[tuple[str, dict[str, Any]]] = ()  # name and plan of each schedule of the app
-    prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT  # tasks at hand at most, beyond those that run
-    has_registered_before: bool = False  # in an earlier life
+    has_multiple_brokers: bool = False  # An unresponsive broker can be replaced by another.
+    explicit_queues: tuple[str, ...] = ()  # From ``--queues``, so they may be misspelled.
+    app_queues: tuple[str, ...] = ()  # The queues that the app's tasks declare.
+    crons: Sequence[tuple[str, dict[str, Any]]] = ()  # The name and definition of each of the app's schedules.
+    prefetch_max: int = limits.WORKER_PREFETCH_DEFAULT
+    has_registered_before: bool = False  # Before the worker restarted itself.
 
 
 @attrs.define
 class PendingClaim:
-    """One that is not answered. rid None: it must be sent (again)."""
+    """A claim that has not been answered. ``rid`` is None while it needs to be sent or resent."""
 
     seq: int
     max_n: int
-    slots: int  # how many of them can begin at once
+    slots: int  # How many of the ``max_n`` tasks can start immediately.
     rid: int | None = None
     sent_ms: int = 0
 
@@ -127,37 +133,37 @@ class PendingClaim:
 
 
 class WorkerCore:
-    """See the theory above."""
+    """The state of one worker's session with the cluster. See the module docstring."""
 
     def __init__(self, settings: WorkerSettings, handlers: Handlers, clock: Clock, random: Random) -> None:
         self.state = WorkerState.RUNNING
         self._silence = Keepalive(
             MULTI_BROKER_SILENCE_MS if settings.has_multiple_brokers else PING_AFTER_MS
-        )  # a claim is owed at all times
+        )  # A claim is always outstanding, so the broker is always expected to respond.
         self.statistics = Statistics()
-        self.session: bytes | None = None  # open at the cluster
+        self.session: bytes | None = None  # The ID of the open session.
         self.registration: m.RegisterReply | None = None
-        self.failure: TqError | None = None  # why the worker cannot go on
-        self.leader_hint: str | None = None  # named by a broker that is not it
-        self.success_count = 0  # that were no errors; the shell sees from it that a broker serves us
-        self.log_events: list[tuple[str, dict[str, Any]]] = []  # for the log: event, values
+        self.failure: TqError | None = None  # The error that stopped the worker.
+        self.leader_hint: str | None = None  # The leader's address, as reported by another broker.
+        self.success_count = 0  # Successful replies. The driver resets its backoff when this grows.
+        self.log_events: list[tuple[str, dict[str, Any]]] = []  # (event, fields) for the driver to log.
         self._settings = settings
         self._handlers = handlers
         self._clock = clock
         self._random = random
         self._is_connected = False
-        self._goaway_deadline_ms: int | None = None  # GOAWAY: give up the connection then
+        self._goaway_deadline_ms: int | None = None  # When to drop the connection after GOAWAY.
         self._is_dropped = False
         self._next_rid = map(to_request_id, count()).__next__
         self._next_session = random.bytes(limits.ID_BYTES)
         self._register_rid: int | None = None
         self._queue_checker = QueueNameChecker(settings.explicit_queues, settings.app_queues)
         self._schedule_declarer = ScheduleDeclarer(settings.crons, self._log_event)
-        self._logged_rejections: set[str] = set()  # for good, that were told since a session was opened
+        self._logged_rejections: set[str] = set()  # Since the last session was opened.
         self._claim_seq = 0
         self._claim: PendingClaim | None = None
-        self._was_claim_full = False  # the last claim got all that it asked for
-        self._empty_claims = 0  # in a row, that came back at once
+        self._was_claim_full = False  # The last claim received as many tasks as it asked for.
+        self._empty_claims = 0  # Consecutive claims that immediately returned nothing.
         self._claim_after_ms = 0
         self._backoff_until_ms = 0
         self._reports: RetransmitQueue[OutcomeItem] = RetransmitQueue(estimate_size, limits.BATCH_TASKS_MAX)
@@ -169,12 +175,13 @@ class WorkerCore:
         self.on_finished: Callable[[RunningAttempt, AttemptOutcome], None] = self.attempts.on_finished
         self._deregister_rid: int | None = None
         self._drain_until_ms = 0
-        self._expected_step_ms = clock.monotonic_ms() + FOREVER_MS  # when ``step`` should come at the latest
+        # The latest time at which ``step`` should next be called.
+        self._expected_step_ms = clock.monotonic_ms() + FOREVER_MS
 
     # ---- the connection ----------------------------------------------------------------------------
 
     def on_connected(self, hello: m.HelloReply) -> None:
-        """HELLO was answered on a new connection."""
+        """Start using a new connection whose handshake has completed."""
         now_ms = self._clock.monotonic_ms()
         self._is_connected = True
         self._is_dropped = False
@@ -182,7 +189,7 @@ class WorkerCore:
         self._silence.on_received(now_ms)
         self._backoff_until_ms = 0
         self.attempts.set_log_time(hello.time_ms)
-        self.side_channel.on_connected([job.context for job in self.attempts.running.values()])
+        self.side_channel.on_connected([attempt.context for attempt in self.attempts.running.values()])
         self.leader_hint = None
         self.attempts.supports_prefetch = PREFETCH_FEATURE in hello.features
         self.attempts.last_lines.is_supported = LAST_LINES_FEATURE in hello.features
@@ -190,27 +197,28 @@ class WorkerCore:
         self.statistics.connections += 1
 
     def on_disconnected(self) -> None:
-        """The connection is gone: what it had in flight is sent again on the next one."""
+        """Handle a lost connection. Requests that were in flight are sent again on the next one."""
         self._is_connected = False
         self._register_rid = self._deregister_rid = None
         if self._claim is not None:
             self._claim.rid = None
         self._reports.on_disconnected()
-        for outbox in self.side_channel.queues:
-            outbox.on_disconnected()
+        for queue in self.side_channel.queues:
+            queue.on_disconnected()
         self._schedule_declarer.on_disconnected()
 
     @property
     def has_registered(self) -> bool:
-        """The cluster has taken this worker once, as it was started."""
+        """Whether the cluster has ever accepted this worker with its current configuration."""
         return self._settings.has_registered_before or self.statistics.sessions > 0
 
     @property
     def should_reconnect(self) -> bool:
-        """The shell shall close this connection and open another."""
+        """Whether the driver should close the current connection and open another."""
         return self._is_connected and self._is_dropped
 
     def on_message(self, message: m.Message) -> None:
+        """Dispatch a message from the broker. The two most frequent kinds are checked first, by exact class."""
         now_ms = self._clock.monotonic_ms()
         self._silence.on_received(now_ms)
         kind = message.__class__
@@ -235,8 +243,8 @@ class WorkerCore:
             if message.rid == self._deregister_rid:
                 self._set_stopped()
         elif isinstance(message, m.QueuesReply):
-            for values in self._queue_checker.on_reply(message):
-                self._log_event(UNKNOWN_QUEUE_EVENT, values)
+            for fields in self._queue_checker.on_reply(message):
+                self._log_event(UNKNOWN_QUEUE_EVENT, fields)
         elif isinstance(message, m.DeclareCronsReply):
             self._schedule_declarer.on_reply(message)
         elif isinstance(message, m.GoAway):
@@ -246,19 +254,19 @@ class WorkerCore:
     # ---- time and messages -------------------------------------------------------------------------
 
     def step(self) -> list[m.Message]:
-        """Let time pass; what to send on the present connection now."""
+        """Handle the timers that are due, and return the messages to send on the current connection."""
         now_ms = self._clock.monotonic_ms()
         if now_ms - self._expected_step_ms > STALL_MS:
-            # A handler held the loop, or the process stood still: the broker was not silent, we did not listen.
+            # A handler blocked the loop or the process was paused, so the silence is not the broker's fault.
             self._silence.on_received(now_ms)
         self._expected_step_ms = now_ms + FOREVER_MS
-        asides = self.side_channel
-        if asides.is_busy:
-            asides.collect()
-            while asides.suspended:
-                self.attempts.on_suspended(asides.suspended.popleft())
-        jobs_ms = self.attempts.wake_ms
-        if jobs_ms is not None and jobs_ms <= now_ms:
+        side_channel = self.side_channel
+        if side_channel.is_busy:
+            side_channel.collect()
+            while side_channel.suspended:
+                self.attempts.on_suspended(side_channel.suspended.popleft())
+        attempts_ms = self.attempts.wake_ms
+        if attempts_ms is not None and attempts_ms <= now_ms:
             self.attempts.fire_timers(now_ms)
         if self.state is WorkerState.DRAINING:
             self._continue_drain(now_ms)
@@ -272,120 +280,126 @@ class WorkerCore:
             return []
         if now_ms < self._backoff_until_ms:
             return []
-        out: list[m.Message] = []
+        messages: list[m.Message] = []
         claims: list[m.Message] = []
         if self.session is not None and self.state is WorkerState.RUNNING:
             self._add_claim(claims, now_ms)
-            out += self._schedule_declarer.take_messages(self._next_rid, self.session, now_ms)
+            messages += self._schedule_declarer.take_messages(self._next_rid, self.session, now_ms)
         if self._reports.has_unsent:
-            self._add_reports(out, now_ms, REPORT_LINGER_MS if len(self.prefetch) and not claims else 0)
-        if asides.is_busy and self.session is not None:
-            out += asides.take_messages(self._next_rid, self.session, now_ms)
+            self._add_reports(messages, now_ms, REPORT_LINGER_MS if len(self.prefetch) and not claims else 0)
+        if side_channel.is_busy and self.session is not None:
+            messages += side_channel.take_messages(self._next_rid, self.session, now_ms)
         if self.session is not None:
-            out += self.attempts.last_lines.take_messages(self._next_rid, self.session)
-        out += claims
+            messages += self.attempts.last_lines.take_messages(self._next_rid, self.session)
+        messages += claims
         if self.session is None:
-            self._add_register(out)
+            self._add_register(messages)
         elif self.state is WorkerState.CLOSING:
-            self._add_deregister(out)
-        self._check_liveness(out, now_ms)
-        return out
+            self._add_deregister(messages)
+        self._check_liveness(messages, now_ms)
+        return messages
 
     def wake_ms(self) -> int | None:
-        """When ``step`` must be called again though nothing happened (monotonic), or None."""
-        times = []
-        jobs_ms = self.attempts.wake_ms
-        if jobs_ms is not None:
-            times.append(jobs_ms)
+        """Return the monotonic time by which ``step`` must be called even if nothing happens, or None."""
+        due_times_ms = []
+        attempts_ms = self.attempts.wake_ms
+        if attempts_ms is not None:
+            due_times_ms.append(attempts_ms)
         if self.state is WorkerState.DRAINING or self.state is WorkerState.CLOSING:
-            times.append(self._drain_until_ms)
+            due_times_ms.append(self._drain_until_ms)
         if self._is_connected and not self._is_dropped:
             now_ms = self._clock.monotonic_ms()
-            # As ``step``, which looks no further while it leaves or waits.
+            # Mirror ``step``, which sends nothing after GOAWAY or during a backoff.
             if self._goaway_deadline_ms is not None:
-                times.append(self._goaway_deadline_ms)
+                due_times_ms.append(self._goaway_deadline_ms)
             elif self._backoff_until_ms > now_ms:
-                times.append(self._backoff_until_ms)
+                due_times_ms.append(self._backoff_until_ms)
             else:
-                times.append(self._silence.next_deadline_ms())
+                due_times_ms.append(self._silence.next_deadline_ms())
                 if self._claim_after_ms > now_ms:
-                    times.append(self._claim_after_ms)
+                    due_times_ms.append(self._claim_after_ms)
                 reports_ms = self._reports.wake_ms()
                 if reports_ms is not None:
-                    times.append(reports_ms)
+                    due_times_ms.append(reports_ms)
                 declare_ms = self._schedule_declarer.wake_ms()
                 if declare_ms is not None and self.session is not None and self.state is WorkerState.RUNNING:
-                    times.append(max(declare_ms, now_ms))
+                    due_times_ms.append(max(declare_ms, now_ms))
                 if self.side_channel.is_busy and self.session is not None:
-                    asides_ms = self.side_channel.wake_ms(now_ms)
-                    if asides_ms is not None:
-                        times.append(asides_ms)
-        if not times:
+                    side_channel_ms = self.side_channel.wake_ms(now_ms)
+                    if side_channel_ms is not None:
+                        due_times_ms.append(side_channel_ms)
+        if not due_times_ms:
             return None
-        self._expected_step_ms = min(times)
+        self._expected_step_ms = min(due_times_ms)
         return self._expected_step_ms
 
-    def _add_register(self, out: list[m.Message]) -> None:
+    def _add_register(self, messages: list[m.Message]) -> None:
+        """Append a registration unless one is in flight, along with the query that checks for misspelled queues."""
         if self._register_rid is not None or self.state is not WorkerState.RUNNING:
             return
         self._register_rid = self._next_rid()
         settings = self._settings
         types = [*self._handlers.types, *Feature][: limits.SESSION_TYPES_MAX]
-        out.append(
+        messages.append(
             m.RegisterWorker(
                 self._register_rid, self._next_session, settings.name, types, settings.queues, settings.info
             )
         )  # fmt: skip
         if self._queue_checker:
-            out.append(self._queue_checker.create_request(self._next_rid()))
+            messages.append(self._queue_checker.create_request(self._next_rid()))
 
-    def _add_claim(self, out: list[m.Message], now_ms: int) -> None:
+    def _add_claim(self, messages: list[m.Message], now_ms: int) -> None:
+        """Append a new claim if there is capacity for tasks, or repeat the unanswered claim if it needs resending."""
         claim = self._claim
         if claim is None:
             if now_ms < self._claim_after_ms or self._reports.rejected_bytes > REJECTED_BYTES_MAX:
                 return
-            held_max = limits.SESSION_TASKS_MAX - len(self.attempts.leased)
-            free = min(self._settings.concurrency - len(self.attempts.running), held_max)
-            more = 0
+            lease_capacity = limits.SESSION_TASKS_MAX - len(self.attempts.leased)
+            free = min(self._settings.concurrency - len(self.attempts.running), lease_capacity)
+            extra = 0
             if self.attempts.supports_prefetch and (free > 0 or self._was_claim_full):
-                more = min(self.prefetch.capacity(now_ms), held_max - free)
-            if free + more <= 0:
+                extra = min(self.prefetch.capacity(now_ms), lease_capacity - free)
+            if free + extra <= 0:
                 return
             self._claim_seq += 1
-            claim = self._claim = PendingClaim(self._claim_seq, free + more, free)
+            claim = self._claim = PendingClaim(self._claim_seq, free + extra, free)
         elif claim.rid is not None:
             return
         claim.rid = self._next_rid()
         claim.sent_ms = now_ms
         assert self.session is not None
-        if claim.is_prefetching and not self.attempts.supports_prefetch:  # another broker than the one that it was for
+        # The claim was built for a broker that supports prefetching.
+        if claim.is_prefetching and not self.attempts.supports_prefetch:
             claim.max_n = claim.slots = max(1, claim.slots)
         wait_ms = limits.CLAIM_WAIT_MS_MAX if claim.slots else 0
         slots = claim.slots if claim.is_prefetching else None
-        out.append(m.ClaimTask(claim.rid, self.session, claim.seq, [], claim.max_n, wait_ms, slots))
+        messages.append(m.ClaimTask(claim.rid, self.session, claim.seq, [], claim.max_n, wait_ms, slots))
 
-    def _add_reports(self, out: list[m.Message], now_ms: int, gather_ms: int = 0) -> None:
-        session = self.session or self._next_session  # the fence is what counts
-        taken = self._reports.take_batches(self._next_rid, now_ms, gather_ms)
-        out += [m.TaskResult(rid, session, items) for rid, items in taken]
+    def _add_reports(self, messages: list[m.Message], now_ms: int, linger_ms: int = 0) -> None:
+        session = self.session or self._next_session  # The broker validates the fence, so any session ID works.
+        batches = self._reports.take_batches(self._next_rid, now_ms, linger_ms)
+        messages += [m.TaskResult(rid, session, items) for rid, items in batches]
 
-    def _add_deregister(self, out: list[m.Message]) -> None:
-        """When all is answered but what was refused and waits: that goes back with the session."""
+    def _add_deregister(self, messages: list[m.Message]) -> None:
+        """Append DEREGISTER_WORKER once no reports are in flight. Tasks with rejected outcomes are released by it."""
         if self._deregister_rid is None and not self._reports.has_in_flight:
             assert self.session is not None
             self._deregister_rid = self._next_rid()
-            out.append(m.DeregisterWorker(self._deregister_rid, self.session))
+            messages.append(m.DeregisterWorker(self._deregister_rid, self.session))
 
-    def _check_liveness(self, out: list[m.Message], now_ms: int) -> None:
-        """A broker that is silent is asked, then given up."""
-        life = self._silence.poll(now_ms)
-        if life is Liveness.DEAD:
+    def _check_liveness(self, messages: list[m.Message], now_ms: int) -> None:
+        """Ping a silent broker, and drop the connection if it stays silent."""
+        liveness = self._silence.poll(now_ms)
+        if liveness is Liveness.DEAD:
             self._drop_connection("broker is not responding", silent_ms=now_ms - self._silence.silent_since_ms)
-        elif life is Liveness.NEEDS_PING:
-            out.append(m.Ping(self._next_rid()))
+        elif liveness is Liveness.NEEDS_PING:
+            messages.append(m.Ping(self._next_rid()))
 
     def _handle_goaway(self, now_ms: int) -> None:
-        """After GOAWAY: wait a little for what is in flight, but not for a parked claim."""
+        """Drop the connection after GOAWAY, once the requests in flight are answered.
+
+        A waiting claim does not count.
+        """
         assert self._goaway_deadline_ms is not None
         is_waiting = (
             self._reports.has_in_flight
@@ -397,9 +411,9 @@ class WorkerCore:
         if not is_waiting or now_ms >= self._goaway_deadline_ms:
             self._drop_connection("broker is shutting down")
 
-    def _drop_connection(self, event: str, **values: Any) -> None:
+    def _drop_connection(self, event: str, **fields: Any) -> None:
         self._is_dropped = True
-        self._log_event(event, values)
+        self._log_event(event, fields)
 
     # ---- sessions ----------------------------------------------------------------------------------
 
@@ -418,10 +432,10 @@ class WorkerCore:
         self._log_event("session opened", {"session": self.session.hex(), "lease_ms": reply.lease_ms})
 
     def on_session_lost(self, session: bytes) -> None:
-        """The cluster has ended the session: its leases are gone, another may have its tasks by now."""
+        """Handle the end of a session. Its leases are gone, and other workers may already be running its tasks."""
         if session != self.session:
             return
-        if self.state is WorkerState.CLOSING:  # our own good-bye, seen from the parked claim; or it comes to the same
+        if self.state is WorkerState.CLOSING:  # Usually the waiting claim's view of this worker's own deregistration.
             self._set_stopped()
             return
         self._log_event("session lost", {"session": session.hex(), "running": len(self.attempts.running)})
@@ -434,6 +448,7 @@ class WorkerCore:
     # ---- grants ------------------------------------------------------------------------------------
 
     def _on_claim_reply(self, reply: m.ClaimReply) -> None:
+        """Start the granted tasks, or release them if the claim is obsolete or the worker is shutting down."""
         self.success_count += 1
         claim = self._claim
         if claim is None or reply.rid != claim.rid:
@@ -454,7 +469,7 @@ class WorkerCore:
         self.attempts.accept_grants(grants)
 
     def _on_empty_claim(self, claim: PendingClaim) -> None:
-        """Nothing was ready to the end of the wait, or others were faster: then pause, a little longer each time."""
+        """Back off if claims keep returning nothing immediately, which means that other workers are faster."""
         now_ms = self._clock.monotonic_ms()
         if now_ms - claim.sent_ms >= limits.CLAIM_WAIT_MS_MAX // 2:
             self._empty_claims = 0
@@ -465,17 +480,18 @@ class WorkerCore:
             self._claim_after_ms = now_ms + pause_ms // 2 + self._random.below(pause_ms)
 
     def _on_result_reply(self, reply: m.ResultReply) -> None:
+        """Forget the leases of acknowledged outcomes. A status that is a list means that the outcome was stale."""
         self.success_count += 1
         items = self._reports.acknowledge(reply.rid)
-        answered = self.attempts.forget_lease
-        for item, answer in zip(items, reply.items, strict=True):
-            if answer.__class__ is list:
+        forget_lease = self.attempts.forget_lease
+        for item, status in zip(items, reply.items, strict=True):
+            if status.__class__ is list:
                 self._discard_stale_outcome(item)
             else:
-                answered(item[1])
+                forget_lease(item[1])
 
     def on_heartbeat_reply(self, session: bytes, reply: m.HeartbeatReply) -> None:
-        """What the heartbeat's connection brought."""
+        """Apply the lost leases, cancellations and drain request that a heartbeat reply contains."""
         if session != self.session:
             return
         if reply.lost:
@@ -485,10 +501,10 @@ class WorkerCore:
         if reply.drain:
             self.drain()
 
-    # ---- the end -----------------------------------------------------------------------------------
+    # ---- shutdown -------------------------------------------------------------------------------------
 
     def drain(self) -> None:
-        """No more claims; end when what runs has ended, or after ``drain_ms``."""
+        """Stop claiming, and shut down when the running tasks have finished or ``drain_ms`` has elapsed."""
         if self.state is not WorkerState.RUNNING:
             return
         now_ms = self._clock.monotonic_ms()
@@ -505,7 +521,7 @@ class WorkerCore:
             self._close_session()
 
     def _on_drain_timeout(self) -> None:
-        """The time to drain is over: handlers are stopped, what they hold goes back with the session."""
+        """Stop the remaining handlers and close the session, which releases their tasks."""
         count = self.attempts.stop_all() + len(self._reports)
         if count:
             self._log_event("drain timed out, releasing unfinished tasks", {"tasks": count})
@@ -522,7 +538,7 @@ class WorkerCore:
         self.state = WorkerState.STOPPED
 
     def on_worker_rejected(self, error: TqError) -> None:
-        """By all brokers, for something that does not pass by itself."""
+        """Handle a permanent rejection by all brokers. It stops only a worker that has never had a session."""
         if not self.has_registered:
             self.fail(error)
         elif error.message not in self._logged_rejections:
@@ -530,32 +546,37 @@ class WorkerCore:
             self._log_event(WORKER_REJECTED_EVENT, {"error": error.message})
 
     def fail(self, error: TqError) -> None:
-        """The worker cannot go on, and another try would not help."""
+        """Stop the worker because of an error that retrying cannot fix."""
         self.failure = error
         self._set_stopped()
 
     def final_messages(self, *, on_new_connection: bool = False) -> list[m.Message]:
-        """The last words of a worker that quits at once. elsewhere: they are not for the present connection."""
-        is_over = self.state is WorkerState.STOPPED
+        """Stop immediately, and return the remaining outcomes and the deregistration.
+
+        With ``on_new_connection``, outcomes that are in flight on the current connection are included again.
+        """
+        was_stopped = self.state is WorkerState.STOPPED
         self._set_stopped()
-        if is_over or self.session is None:
+        if was_stopped or self.session is None:
             return []
         if on_new_connection:
             self._reports.on_disconnected()
         elif not self._is_connected or self._is_dropped or self._goaway_deadline_ms is not None:
             return []
-        out: list[m.Message] = []
+        messages: list[m.Message] = []
         now_ms = self._clock.monotonic_ms()
         self.attempts.release_prefetched(now_ms)
-        self._add_reports(out, now_ms)
-        out.append(m.DeregisterWorker(self._next_rid(), self.session))
-        return out
+        self._add_reports(messages, now_ms)
+        messages.append(m.DeregisterWorker(self._next_rid(), self.session))
+        return messages
 
-    # ---- refusals ----------------------------------------------------------------------------------
+    # ---- failed requests ------------------------------------------------------------------------------
 
     def on_request_failed(self, rid: int | None, error: TqError) -> None:
-        """By the broker, or by the encoder before it got there: it costs what the
-        request was about, and nothing else."""
+        """Handle a request that the broker rejected or that could not be encoded. Other requests are unaffected.
+
+        ``rid`` is None for an error that concerns the whole connection.
+        """
         if rid is None:
             self._drop_connection("broker is closing the connection", error=error.message)
             return
@@ -566,17 +587,17 @@ class WorkerCore:
         elif self._schedule_declarer.on_request_failed(rid, error, self._clock.monotonic_ms()):
             pass
         elif rid in self.side_channel.checkpoints:
-            save = self._retry_or_drop(self.side_channel.checkpoints, rid, error)
-            if save is not None:
-                save.done(error)
+            checkpoint = self._retry_or_drop(self.side_channel.checkpoints, rid, error)
+            if checkpoint is not None:
+                checkpoint.done(error)
         elif rid in self.side_channel.step_writes:
-            memory = self._retry_or_drop(self.side_channel.step_writes, rid, error)
-            if memory is not None:
-                memory.done(error)
+            write = self._retry_or_drop(self.side_channel.step_writes, rid, error)
+            if write is not None:
+                write.done(error)
         elif rid in self.side_channel.page_requests:
-            question = self._retry_or_drop(self.side_channel.page_requests, rid, error)
-            if question is not None:
-                question.done(error)
+            request = self._retry_or_drop(self.side_channel.page_requests, rid, error)
+            if request is not None:
+                request.done(error)
         elif rid == self._register_rid:
             self._register_rid = None
             self._back_off(error)
@@ -586,7 +607,8 @@ class WorkerCore:
         elif self._claim is not None and rid == self._claim.rid:
             self._claim.rid = None
             if isinstance(error, Unsupported) and self._claim.is_prefetching and self.attempts.supports_prefetch:
-                self.attempts.supports_prefetch = False  # the leader, behind this broker, is of an older version
+                # This broker relays claims to a leader with an older version.
+                self.attempts.supports_prefetch = False
             elif isinstance(error, SessionLost):
                 assert self.session is not None
                 self.on_session_lost(self.session)
@@ -594,7 +616,7 @@ class WorkerCore:
                 self._back_off(error)
 
     def _back_off(self, error: TqError) -> None:
-        """Wait, and look for the leader."""
+        """Pause all requests after an error, and reconnect if this broker is not the leader."""
         wait_ms = self._backoff_ms(error)
         self._backoff_until_ms = self._clock.monotonic_ms() + wait_ms
         if is_permanent_rejection(error):
@@ -607,46 +629,47 @@ class WorkerCore:
             self._drop_connection("looking for the leader", leader=error.leader)
 
     def _backoff_ms(self, error: TqError) -> int:
-        """Before the same is asked again: about as long as the broker says."""
-        least_ms = (
+        """Return the delay before a retry: the broker's suggestion or a minimum for the error, with jitter."""
+        minimum_ms = (
             REJECTED_BACKOFF_MS
             if is_permanent_rejection(error)
             else INTERNAL_ERROR_BACKOFF_MS
             if isinstance(error, InternalError)
             else BACKOFF_MS_MIN
         )
-        wait_ms = max(round((error.retry_after or 0) * 1000), least_ms)
+        wait_ms = max(round((error.retry_after or 0) * 1000), minimum_ms)
         return wait_ms // 2 + self._random.below(wait_ms)
 
-    def _retry_or_drop(self, outbox: RetransmitQueue[T], rid: int, error: TqError) -> T | None:
-        """What was refused. The one item that is refused for good, if it is found."""
-        is_fault, is_full = isinstance(error, InternalError), isinstance(error, DiskFull)
-        if (error.retryable and not is_full) or isinstance(error, (Unauthenticated, PermissionDenied)):
-            # It is not about what was sent.
-            outbox.requeue(rid)
+    def _retry_or_drop(self, queue: RetransmitQueue[T], rid: int, error: TqError) -> T | None:
+        """Requeue a rejected batch. Return the offending item if it has been identified and has no tries left."""
+        is_internal, is_disk_full = isinstance(error, InternalError), isinstance(error, DiskFull)
+        if (error.retryable and not is_disk_full) or isinstance(error, (Unauthenticated, PermissionDenied)):
+            # The error does not depend on the batch's contents.
+            queue.requeue(rid)
             self._back_off(error)
             return None
-        if is_fault or is_full:
+        if is_internal or is_disk_full:
             self._log_event(UPDATE_RETRY_EVENT, {"error": error.message})
-        tries = INTERNAL_ERRORS_MAX if is_fault else math.inf if is_full else 1
-        return outbox.on_rejected(rid, self._clock.monotonic_ms(), self._backoff_ms(error), tries)
+        tries = INTERNAL_ERRORS_MAX if is_internal else math.inf if is_disk_full else 1
+        return queue.on_rejected(rid, self._clock.monotonic_ms(), self._backoff_ms(error), tries)
 
     def _replace_rejected_outcome(self, item: OutcomeItem, error: TqError) -> None:
-        id, fence, outcome, body = item
-        said = replace_rejected_outcome(outcome, body, error)
-        values = {"id": id.hex(), "fence": fence, "error": error.message}
-        if said is None:
-            self._log_event(UNREPORTABLE_EVENT, values)
+        """Report a failed attempt in place of a permanently rejected outcome, or else let the lease expire."""
+        id, fence, kind, body = item
+        replacement = replace_rejected_outcome(kind, body, error)
+        fields = {"id": id.hex(), "fence": fence, "error": error.message}
+        if replacement is None:
+            self._log_event(UNREPORTABLE_EVENT, fields)
             self.attempts.forget_lease(fence)
         else:
-            self._log_event("broker rejected an outcome", values)
-            self._reports.add([id, fence, *said])
-            job = self.attempts.leased.get(fence)
-            if job is not None and outcome != FAIL:  # a rejected failure has been reported already
-                self.attempts.notify_failed(job, said[1])
+            self._log_event("broker rejected an outcome", fields)
+            self._reports.add([id, fence, *replacement])
+            attempt = self.attempts.leased.get(fence)
+            if attempt is not None and kind != FAIL:  # a rejected failure has been reported already
+                self.attempts.notify_failed(attempt, replacement[1])
 
     def _drop_lost_outcomes(self, is_lost: Callable[[int], bool]) -> None:
-        """Outcomes that waited for room until their leases were lost."""
+        """Discard rejected outcomes whose leases were lost while they waited for a retry. ``is_lost`` takes a fence."""
         for item in self._reports.drop_rejected(lambda item: is_lost(item[1])):
             self._discard_stale_outcome(item)
 
@@ -655,20 +678,21 @@ class WorkerCore:
         self.statistics.stale += 1
         self._log_event("outcome discarded because the lease was lost", {"id": item[0].hex(), "fence": item[1]})
 
-    def _log_event(self, event: str, values: dict[str, Any]) -> None:
-        self.log_events.append((event, values))
+    def _log_event(self, event: str, fields: dict[str, Any]) -> None:
+        self.log_events.append((event, fields))
 
-    # ---- looking -----------------------------------------------------------------------------------
+    # ---- statistics -----------------------------------------------------------------------------------
 
     def stats(self) -> Statistics:
+        """Return the statistics, with their gauges brought up to date."""
         statistics = self.statistics
         running = self.attempts.running
         statistics.running = len(running)
-        statistics.stuck = sum(1 for job in running.values() if job.is_abandoned)
+        statistics.stuck = sum(1 for attempt in running.values() if attempt.is_abandoned)
         statistics.unreported = len(self._reports)
         return statistics
 
 
 def is_permanent_rejection(error: TqError) -> bool:
-    """Until somebody mends something."""
+    """Return whether the error will persist until an operator fixes something."""
     return not error.retryable and not isinstance(error, InternalError)

@@ -1,8 +1,8 @@
-"""The worker with sockets and time: moves messages and jobs between the core, the broker and the executors.
+"""The worker's I/O: moves messages and attempts between the core, the broker connection and the executors.
 
-Whatever happens ends in a *turn*: let the core step, send what it says, start and stop what it wants. A burst (one
-read of the socket, one batch of handlers that ended) is one turn, so that its outcomes leave in one message and one
-system call.
+Every event leads to a *tick*, which steps the core, sends its messages, and starts and stops handlers. A burst of
+events, such as one socket read or one batch of finished handlers, causes a single tick. Its outcomes therefore share
+one message and one system call.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from tq.worker.session.connection import Connection, connect
 from tq.worker.session.dns import CachingResolver
 from tq.worker.session.queue_warnings import UNKNOWN_QUEUE_EVENT
 
-LOG_EVERY_FAILURES: Final = 20  # every so many failures to connect, after the first
+LOG_EVERY_FAILURES: Final = 20  # The first failure to connect is logged, and then every this many.
 
 WARNING_EVENTS: Final = frozenset({
     "handler did not stop and still occupies its slot", "task process crashed", "attempt failed",
@@ -49,83 +49,88 @@ DEBUG_EVENTS: Final = frozenset({"broker asked to retry later"})
 
 
 class WorkerDriver:
-    """``run`` and ``connect`` are tasks; all else is called on the loop's thread."""
+    """Drives a ``WorkerCore`` on trio. Run ``run`` and ``keep_connected`` as tasks. Methods are not thread-safe."""
 
-    def __init__(self, core: WorkerCore, access: ConnectionOptions, client: str, clock: Clock, random: Random) -> None:
+    def __init__(
+        self, core: WorkerCore, access: ConnectionOptions, client_name: str, clock: Clock, random: Random
+    ) -> None:
         self.executors: Mapping[str, Executor] = {}
-        self.on_session: Callable[[], None] = lambda: None  # called when one was opened
+        self.on_session: Callable[[], None] = lambda: None  # Called when a session has been opened.
         self._core = core
         self._access = access
         self._addresses = AddressRotation(access.addresses, access.pin)
-        self._rejections = 0  # in a row
-        self._client_name = client
+        self._rejections = 0  # Consecutive permanent rejections.
+        self._client_name = client_name
         self._clock = clock
         self._random = random
         self._resolver = CachingResolver()
         self._log = get_log()
         self._connection: Connection | None = None
-        self._connection_scope = trio.CancelScope()  # of the present connection
-        self._sleep_scope = trio.CancelScope()  # of the sleep until something happens
+        self._connection_scope = trio.CancelScope()  # Cancelling it closes the current connection.
+        self._sleep_scope = trio.CancelScope()  # Its deadline is the core's next timer.
         self._is_woken = False
         self._is_starting = False
         self._sleeping_task: trio.lowlevel.Task | None = None
         self._wake_ms = math.inf
         self._session: bytes | None = None
 
-    # ---- turns -------------------------------------------------------------------------------------
+    # ---- ticks ----------------------------------------------------------------------------------------
 
-    def on_finished(self, job: RunningAttempt, said: AttemptOutcome) -> None:
-        """A handler is over: the executors call this."""
-        self._core.on_finished(job, said)
+    def on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+        """Pass a finished handler's outcome to the core. Called by the executors."""
+        self._core.on_finished(attempt, outcome)
         if self._core.attempts.to_start:
-            self._start_attempts()  # what was at hand begins without a turn
+            self._start_attempts()  # A prefetched attempt starts without waiting for a tick.
         self.wake()
 
     def _start_attempts(self) -> None:
-        """One that cannot be started is finished within; what follows it is for the
-        loop here, not for another one inside."""
-        jobs = self._core.attempts
+        """Hand the attempts that are ready to their executors.
+
+        An attempt that fails to start finishes inside ``start``, which calls this method again. The nested call returns
+        at once and leaves the successor to the outer loop, to avoid deep recursion.
+        """
+        attempts = self._core.attempts
         if self._is_starting:
             return
         self._is_starting = True
-        while jobs.to_start:
-            orders, jobs.to_start = jobs.to_start, []
-            for job in orders:
-                self.executors[job.handler.executor].start(job)
+        while attempts.to_start:
+            batch, attempts.to_start = attempts.to_start, []
+            for attempt in batch:
+                self.executors[attempt.handler.executor].start(attempt)
         self._is_starting = False
 
     def wake(self) -> None:
-        """Have a turn soon."""
+        """Schedule a tick."""
         self._is_woken = True
         if self._sleeping_task is not None:
-            sleeper, self._sleeping_task = self._sleeping_task, None
-            trio.lowlevel.reschedule(sleeper)
+            task, self._sleeping_task = self._sleeping_task, None
+            trio.lowlevel.reschedule(task)
 
-    def create_threadsafe_wake(self, soon: Callable[[Callable[[], object]], object]) -> Callable[[], None]:
-        """``poke`` for any thread. ``soon`` would take a turn of the loop to wake the loop that runs."""
-        thread = threading.get_ident()
+    def create_threadsafe_wake(self, call_soon: Callable[[Callable[[], object]], object]) -> Callable[[], None]:
+        """Return a thread-safe ``wake``. On the loop's own thread, it skips ``call_soon`` to save a loop iteration."""
+        thread_id = threading.get_ident()
 
-        def poke() -> None:
-            if threading.get_ident() == thread:
+        def wake() -> None:
+            if threading.get_ident() == thread_id:
                 self.wake()
             else:
-                soon(self.wake)
+                call_soon(self.wake)
 
-        return poke
+        return wake
 
     def drain(self) -> None:
         self._core.drain()
         self.wake()
 
     def quit(self) -> None:
-        """Say good-bye without waiting for an answer."""
-        out = self._core.final_messages()
-        if out and self._connection is not None:
-            self._connection.send(out)
+        """Send the final messages without waiting for replies, and stop."""
+        outgoing = self._core.final_messages()
+        if outgoing and self._connection is not None:
+            self._connection.send(outgoing)
         self.wake()
 
     async def run(self) -> None:
-        """Turns, until the worker is over."""
+        """Tick whenever the driver is woken or a timer is due, until the core has stopped."""
         core = self._core
         task = trio.lowlevel.current_task()
 
@@ -134,7 +139,8 @@ class WorkerDriver:
             return trio.lowlevel.Abort.SUCCEEDED
 
         while True:
-            with trio.CancelScope() as self._sleep_scope:  # for many turns: to enter one takes as long as half a turn
+            # Reused across ticks, because entering a scope costs as much as half a tick.
+            with trio.CancelScope() as self._sleep_scope:
                 while True:
                     self._is_woken = False
                     self._tick()
@@ -151,23 +157,25 @@ class WorkerDriver:
                     await trio.lowlevel.wait_task_rescheduled(abort)
 
     def _tick(self) -> None:
+        """Step the core once, and carry out its messages, executor commands and log events."""
         core = self._core
-        out = core.step()
-        jobs = core.attempts
-        if jobs.to_start:
-            self._start_attempts()  # somebody waits for them, and nobody for the next claim
-        if out and self._connection is not None:
-            for message, error in self._connection.send(out):
-                core.on_request_failed(message.rid, error)  # type: ignore[attr-defined]  # every request has one
+        outgoing = core.step()
+        attempts = core.attempts
+        if attempts.to_start:
+            # Before sending, because callers wait for these tasks and nobody waits for the next claim.
+            self._start_attempts()
+        if outgoing and self._connection is not None:
+            for message, error in self._connection.send(outgoing):
+                core.on_request_failed(message.rid, error)  # type: ignore[attr-defined]  # Every request has a rid.
                 self.wake()
-        if jobs.to_stop:
-            orders, jobs.to_stop = jobs.to_stop, []
-            for job in orders:
-                self.executors[job.handler.executor].stop(job)
-        if jobs.to_kill:
-            orders, jobs.to_kill = jobs.to_kill, []
-            for job in orders:
-                self.executors[job.handler.executor].kill(job)
+        if attempts.to_stop:
+            batch, attempts.to_stop = attempts.to_stop, []
+            for attempt in batch:
+                self.executors[attempt.handler.executor].stop(attempt)
+        if attempts.to_kill:
+            batch, attempts.to_kill = attempts.to_kill, []
+            for attempt in batch:
+                self.executors[attempt.handler.executor].kill(attempt)
         if core.session is not self._session:
             self._session = core.session
             if self._session is not None:
@@ -179,7 +187,7 @@ class WorkerDriver:
             self._connection_scope.cancel()
 
     def _tick_now(self) -> None:
-        """A turn within another task than ``run``, which may have to wake earlier for it."""
+        """Tick from a task other than ``run``, and move the wakeup of ``run`` earlier if necessary."""
         core = self._core
         self._tick()
         if core.state is WorkerState.STOPPED:
@@ -196,39 +204,40 @@ class WorkerDriver:
         return trio.current_time() + max(0, self._wake_ms - self._clock.monotonic_ms()) / 1000
 
     def _flush_log_events(self) -> None:
-        notes, self._core.log_events = self._core.log_events, []
-        for event, values in notes:
+        events, self._core.log_events = self._core.log_events, []
+        for event, fields in events:
             if event in WARNING_EVENTS:
-                self._log.warning(event, **values)
+                self._log.warning(event, **fields)
             elif event in DEBUG_EVENTS:
-                self._log.debug(event, **values)
+                self._log.debug(event, **fields)
             else:
-                self._log.info(event, **values)
+                self._log.info(event, **fields)
 
     # ---- connections -------------------------------------------------------------------------------
 
     async def keep_connected(self) -> None:
-        """Have a connection, again and again, with backoff while none of them serves us."""
+        """Connect to a broker, and reconnect forever. The backoff grows while no broker gives a successful reply."""
         core = self._core
         failures = 0
         while True:
-            answers = core.success_count
+            successes = core.success_count
             reason = await self._connect_once()
-            failures = 1 if core.success_count > answers else failures + 1
+            failures = 1 if core.success_count > successes else failures + 1
             if failures == 1 or failures % LOG_EVERY_FAILURES == 0:
                 brokers = str(self._addresses)
                 self._log.warning("not connected", reason=reason, brokers=brokers, failures=failures)
-            hint, core.leader_hint = core.leader_hint, None  # a hint that was kept would hide every other address
+            # Use the hint only once, or no other address would ever be tried.
+            hint, core.leader_hint = core.leader_hint, None
             self._addresses.prefer(hint, self._clock.monotonic_ms())
             await trio.sleep(backoff_ms(failures, self._random.below(1 << 16)) / 1000)
 
     async def _connect_once(self) -> str:
-        """One connection, from its beginning to its end. Why it ended."""
+        """Connect to the next address and serve the connection until it closes. Return the reason why it closed."""
         address = self._addresses.next_address()
-        is_strange = self._addresses.is_discovered(address)
+        is_unverified = self._addresses.is_discovered(address)
         try:
             connection = await connect(
-                address, self._access, self._resolver, DISCOVERED_TIMEOUT_MS if is_strange else CONNECT_TIMEOUT_MS
+                address, self._access, self._resolver, DISCOVERED_TIMEOUT_MS if is_unverified else CONNECT_TIMEOUT_MS
             )
         except ConnectionLost as lost:
             self._addresses.on_failure(address, self._clock.monotonic_ms())
@@ -244,6 +253,7 @@ class WorkerDriver:
             connection.close()
 
     async def _serve_connection(self, connection: Connection) -> str:
+        """Perform the handshake, then pass messages to the core until the connection closes. Return the reason."""
         core, address = self._core, parse_one(connection.address)
         try:
             hello = await connection.handshake(self._client_name)
@@ -277,14 +287,17 @@ class WorkerDriver:
         return reason
 
     async def _yield_to_handlers(self) -> None:
-        """Functions that go on now: what they do next is on its way before others do. See ``asides.TOGETHER``."""
-        await trio.lowlevel.checkpoint()  # they begin
-        await trio.lowlevel.checkpoint()  # each has come to where it waits again
+        """Let the tasks that a reply has resumed run and send their next steps. See ``STEP_BATCH_TASKS``."""
+        await trio.lowlevel.checkpoint()  # The tasks resume.
+        await trio.lowlevel.checkpoint()  # Each task has reached its next wait.
         self._tick_now()
 
     def _on_rejected(self, error: TqError) -> str:
-        """A broker that does not know our key may know less than the others: what counts is that as many as there are
-        have said no."""
+        """Count a rejected connection, and return its message.
+
+        The core is notified only after as many consecutive rejections as there are brokers, because one broker may be
+        behind the others and not have the API key yet.
+        """
         if not error.retryable:
             self._rejections += 1
             if self._rejections >= len(self._addresses):
@@ -294,5 +307,6 @@ class WorkerDriver:
 
 
 def _first_message(group: BaseExceptionGroup[Any]) -> str:
+    """Return the message of the first exception in a possibly nested group."""
     error = group.exceptions[0]
     return _first_message(error) if isinstance(error, BaseExceptionGroup) else str(error)

@@ -22,7 +22,7 @@ Function = Callable[..., Any]
 F = TypeVar("F", bound=Function)
 
 GivesUp = Callable[[BaseException], bool | str]
-"""Whether what a handler raised is permanent: True, or why."""
+"""Decides whether a handler's exception is permanent. It returns True or a reason if so, and False otherwise."""
 
 EXECUTORS: tuple[str, ...] = get_args(Executor)
 EXECUTORS_ASYNC = ("async", "asyncio")
@@ -31,10 +31,14 @@ DEFAULT_APP_NAMES = ("app", "HANDLERS")
 
 @attrs.frozen
 class Handler:
-    """function: called with payload, context and, by name, with the resources it asks for.
-    content_type: of what it returns. gives_up: whether what it raised is permanent, so that no other attempt is made.
-    asks: parameter -> resource. reads_pages: it asks for the results of other tasks
-    itself; else it has all when it begins.
+    """A registered handler.
+
+    Attributes:
+        function: Called with the payload, the context, and the requested resources as keyword arguments.
+        content_type: The content type of its result.
+        gives_up: Decides whether its exception is permanent, so that the task is not retried.
+        asks: The resources to inject, as a mapping from parameter name to resource name.
+        reads_pages: Whether it fetches dependency results itself. Otherwise they are all fetched before it starts.
     """
 
     type: str
@@ -126,10 +130,10 @@ class Handlers:
             one_of = _format_choices(EXECUTORS)
             raise ConfigError(f"invalid executor={executor!r} for task type {type!r}. Use {one_of}.")
         if is_async != (executor in EXECUTORS_ASYNC):
-            fits = _format_choices(name for name in EXECUTORS if (name in EXECUTORS_ASYNC) == is_async)
+            suitable = _format_choices(name for name in EXECUTORS if (name in EXECUTORS_ASYNC) == is_async)
             kind = "async def" if is_async else "def"
             raise ConfigError(
-                f"executor={executor!r} cannot run the `{kind}` handler of task type {type!r}. Use {fits}."
+                f"executor={executor!r} cannot run the `{kind}` handler of task type {type!r}. Use {suitable}."
             )
         asks = requested_resources(function) if asks is None else dict(asks)
         self.add(Handler(type, function, executor, content_type, gives_up, asks, reads_pages))
@@ -185,8 +189,10 @@ class Handlers:
 
 @attrs.frozen
 class LoadedApp:
-    """What a worker finds in a module. app: an object round the handlers, which is
-    told where the worker's brokers are."""
+    """What a worker loads from a module.
+
+    ``app`` is the ``App`` that owns the handlers, or None for bare ``Handlers``.
+    """
 
     handlers: Handlers
     middleware: Sequence[Any] = ()
@@ -195,62 +201,65 @@ class LoadedApp:
 
 
 def load(target: str) -> LoadedApp:
-    """Import ``MODULE`` or ``MODULE:NAME`` and take its handlers. The present directory is searched first.
+    """Import ``MODULE`` or ``MODULE:NAME`` and return its handlers. The current directory is searched first.
 
-    The name stands for a ``Handlers``, or for an object that has one as ``.handlers`` (an ``App``). Its attributes
-    ``worker_middleware`` and ``resources`` are taken along.
+    The name refers to a ``Handlers``, or to an object such as an ``App`` that has one as ``.handlers``. That object's
+    ``worker_middleware`` and ``resources`` are returned too.
 
     Raises:
-        ConfigError: no such module or name, or it holds no handlers. What the module itself raises passes through.
+        ConfigError: The module or name does not exist, or has no handlers. The module's own exceptions propagate.
     """
     name, _, attribute = target.partition(":")
     if name.endswith(".py") or "/" in name or name.startswith("."):
-        meant = name.removesuffix(".py").strip("./").replace("/", ".")
-        raise ConfigError(f"{name!r} is not a module name. Write it as in an import statement: {meant!r}.")
-    here = os.getcwd()
-    if here not in sys.path:
-        if _has_shadowing_modules(here):
-            for ours in PRELOADED_MODULES:
-                importlib.import_module(ours)
-        sys.path.insert(0, here)
+        module_name = name.removesuffix(".py").strip("./").replace("/", ".")
+        raise ConfigError(f"{name!r} is not a module name. Write it as in an import statement: {module_name!r}.")
+    directory = os.getcwd()
+    if directory not in sys.path:
+        if _has_shadowing_modules(directory):
+            for preloaded in PRELOADED_MODULES:
+                importlib.import_module(preloaded)
+        sys.path.insert(0, directory)
     try:
         module = importlib.import_module(name)
     except ModuleNotFoundError as error:
         if error.name is None or not (name == error.name or name.startswith(error.name + ".")):
-            raise  # the module is there; something it imports is not
-        raise ConfigError(f"cannot find module {name!r} in {here} or on the Python path") from error
-    wanted = (attribute,) if attribute else DEFAULT_APP_NAMES
-    for candidate in wanted:
-        found = getattr(module, candidate, None)
-        handlers = found if isinstance(found, Handlers) else getattr(found, "handlers", None)
+            raise  # The module exists, but one of its imports is missing.
+        raise ConfigError(f"cannot find module {name!r} in {directory} or on the Python path") from error
+    candidates = (attribute,) if attribute else DEFAULT_APP_NAMES
+    for candidate in candidates:
+        value = getattr(module, candidate, None)
+        handlers = value if isinstance(value, Handlers) else getattr(value, "handlers", None)
         if isinstance(handlers, Handlers):
             if not len(handlers):
                 raise ConfigError(
                     f"{name}.{candidate} has no tasks. Specify the module that defines them, or import it in {name}."
                 )
-            app = found if hasattr(found, "brokers") else None
-            return LoadedApp(handlers, getattr(found, "worker_middleware", ()), getattr(found, "resources", {}), app)
-    others = [other for other, value in vars(module).items() if _can_have_handlers(value)]
-    suggestions = " or ".join(f"`{name}:{other}`" for other in others)
-    hint = f"Did you mean {suggestions}?" if others else f"If your app has another name, write `{name}:NAME`."
-    mine = os.path.join(here, *name.split(".")) + ".py"
-    if os.path.exists(mine) and getattr(module, "__file__", None) != mine:
+            app = value if hasattr(value, "brokers") else None
+            return LoadedApp(handlers, getattr(value, "worker_middleware", ()), getattr(value, "resources", {}), app)
+    alternatives = [alternative for alternative, value in vars(module).items() if _can_have_handlers(value)]
+    suggestions = " or ".join(f"`{name}:{alternative}`" for alternative in alternatives)
+    hint = f"Did you mean {suggestions}?" if alternatives else f"If your app has another name, write `{name}:NAME`."
+    local_path = os.path.join(directory, *name.split(".")) + ".py"
+    if os.path.exists(local_path) and getattr(module, "__file__", None) != local_path:
         hint = f"Your {name}.py was not loaded because another module has the same name. Rename the file."
     raise ConfigError(
-        f"module {name!r} has no `tq.App` or `Handlers` object named {' or '.join(map(repr, wanted))}. {hint}"
+        f"module {name!r} has no `tq.App` or `Handlers` object named {' or '.join(map(repr, candidates))}. {hint}"
     )
 
 
 PRELOADED_MODULES = (
     "anyio", "asyncio", "concurrent.futures.thread", "tq.app.app", "tq.client.async_client", "tq.client.sync_client", "tq.worker.executors.asyncio_loop", "trio",
 )  # fmt: skip
-"""What a worker or its handlers may import when the user's folder is searched first. A module there that is named like
-one of Python's or of a package, such as ``queue.py``, must not be found in its place."""
+"""Modules that a worker or its handlers may import after the user's directory has been put first on the path.
+
+They are imported beforehand, so that a user's file such as ``queue.py`` cannot shadow something that they need.
+"""
 
 
-def _has_shadowing_modules(folder: str) -> bool:
+def _has_shadowing_modules(directory: str) -> bool:
+    """Return whether the directory has an entry with the name of a standard or installed module."""
     try:
-        names = {name.partition(".")[0] for name in os.listdir(folder)}
+        names = {name.partition(".")[0] for name in os.listdir(directory)}
     except OSError:
         return False
     return not names.isdisjoint(sys.stdlib_module_names) or any(
@@ -259,17 +268,20 @@ def _has_shadowing_modules(folder: str) -> bool:
 
 
 def is_async_callable(function: Callable[..., Any]) -> bool:
-    """It is ``async def``, or an object whose class has ``async def __call__``."""
+    """Return whether the function is ``async def``, or an object whose class has an ``async def __call__``."""
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(function.__class__.__call__)
 
 
 def _can_have_handlers(value: object) -> bool:
-    """Without asking the value itself: it may be anything."""
+    """Return whether the value looks like an app.
+
+    Only its type is inspected, because attribute access could run code.
+    """
     return isinstance(value, Handlers) or isinstance(getattr(type(value), "handlers", None), (Handlers, property))
 
 
 def resource_decorator(resources: dict[str, Callable[..., Any]], name: str) -> Callable[[F], F]:
-    """A decorator that puts a factory there."""
+    """Return a decorator that registers a factory under the name. Raises ``ConfigError`` if the name is taken."""
     if name in resources:
         raise ConfigError(f"resource {name!r} is already registered. Give each factory its own name.")
 
@@ -281,6 +293,6 @@ def resource_decorator(resources: dict[str, Callable[..., Any]], name: str) -> C
 
 
 def _format_choices(names: Iterable[str]) -> str:
-    """'"a", "b" or "c"'"""
+    """Format names as ``"a", "b" or "c"``."""
     *first, last = (f'"{name}"' for name in names)
     return f"{', '.join(first)} or {last}" if first else last

@@ -27,6 +27,8 @@ _CLOCK = RealClock()
 
 
 class _State:
+    """The pinned logger, and the function that mirrors captured lines to shared memory."""
+
     log: Any = None
     mirror: Callable[[int, str, int], None] | None = None
 
@@ -52,7 +54,7 @@ def _task_fields(context: Context) -> dict[str, str]:
     return {"id": context.id, "type": context.type}
 
 
-def admit_line(_values: Mapping[str, Any]) -> bool:
+def admit_line(_fields: Mapping[str, Any]) -> bool:
     """Count a line of the current task, and return whether its rate limit allows the line to be written."""
     context = CURRENT.get(None)
     if context is None:
@@ -63,51 +65,54 @@ def admit_line(_values: Mapping[str, Any]) -> bool:
     return is_admitted
 
 
-def capture_line(values: Mapping[str, Any]) -> None:
+def capture_line(fields: Mapping[str, Any]) -> None:
     """Add a line to the last lines of the current task."""
     context = CURRENT.get(None)
     if context is None:
         return
-    logged = _get_capture(context)
-    line = logged.keep(_CLOCK.wall_ms(), values)
+    capture = _get_capture(context)
+    line = capture.keep(_CLOCK.wall_ms(), fields)
     if _State.mirror is not None:
-        _State.mirror(context.fence, line, logged.dropped)
+        _State.mirror(context.fence, line, capture.dropped)
 
 
-def admit_and_capture(values: Mapping[str, Any]) -> bool:
-    """Count and keep a line. See ``tq.observability.log_setup.Heard``."""
-    is_admitted = admit_line(values)
-    capture_line(values)
+def admit_and_capture(fields: Mapping[str, Any]) -> bool:
+    """Count and capture a line, and return whether it may be written."""
+    is_admitted = admit_line(fields)
+    capture_line(fields)
     return is_admitted
 
 
 def _get_capture(context: Context) -> LogCapture:
-    logged = context.logged
-    if logged is None:
-        logged = context.aside.log_capture = LogCapture()
-    return logged
+    """Return the attempt's log capture, creating it on first use."""
+    capture = context.logged
+    if capture is None:
+        capture = context.aside.log_capture = LogCapture()
+    return capture
 
 
-def with_last_lines(context: Context, said: AttemptOutcome) -> AttemptOutcome:
+def with_last_lines(context: Context, outcome: AttemptOutcome) -> AttemptOutcome:
     """Return the outcome of a finished attempt, with its last lines if it failed."""
     log_setup.flush_printed()
-    logged = context.logged
-    if logged is None:
-        return said
+    capture = context.logged
+    if capture is None:
+        return outcome
     report_dropped_lines(context)
-    if said[0] in (FAIL, MISMATCHED):
-        error, *rest = said[1]
-        return said[0], [attach_log(error, logged.lines()), *rest]
-    return said
+    if outcome[0] in (FAIL, MISMATCHED):
+        error, *rest = outcome[1]
+        return outcome[0], [attach_log(error, capture.lines()), *rest]
+    return outcome
 
 
-def warn_needs_upgrade(context: Context, why: NeedsUpgrade) -> None:
-    get_log().warning("task postponed until tq is upgraded", **_task_fields(context), reason=str(why))
+def warn_needs_upgrade(context: Context, error: NeedsUpgrade) -> None:
+    get_log().warning("task postponed until tq is upgraded", **_task_fields(context), reason=str(error))
 
 
 def warn_unused_steps(context: Context) -> None:
-    """Of a function that has completed: what it did in vain, and perhaps did anew each time. None was called when the
-    workflow has ended that it returned."""
+    """Warn if a task completed without replaying some stored steps, which may have been repeated in every run.
+
+    The check is skipped if the function was not called, as when a workflow that it returned has finished.
+    """
     names = context.memory.unused_step_names if context.memory is not None and context.codec is not None else []
     if names:
         get_log().warning(
@@ -150,12 +155,13 @@ def report_dropped_lines(context: Context, count: int = 0) -> None:
 
 
 def get_log() -> Any:
+    """Return the worker's own logger."""
     return structlog.get_logger(LOGGER_NAME) if _State.log is None else _State.log
 
 
 @contextmanager
 def pinned_logger() -> Iterator[None]:
-    """As it is configured now."""
+    """Pin the worker's logger to the current structlog configuration, so that the application cannot change it."""
     _State.log = structlog.get_logger(LOGGER_NAME).bind()
     try:
         yield

@@ -117,8 +117,8 @@ class Observer(Middleware):
     """Internal base for middleware that must see every failure: error reporting and tracing.
 
     Many failures never pass through ``around`` as an exception: a killed process, a timeout, a rejected result. The
-    attempt records the errors that each observer has seen (``Aside.seen``), and the worker delivers the remaining ones.
-    An observer must not change results.
+    attempt records the errors that each observer has seen (``SideState.observed_errors``), and the worker delivers the
+    remaining ones. An observer must not change results.
     """
 
     def failed_inside(self, failure: Failure) -> None:
@@ -127,14 +127,16 @@ class Observer(Middleware):
     def failed_outside(self, failure: Failure, *, saw_error: bool) -> None:
         """Handle any other failure that ``around`` did not see. Called in the worker's main process, on its loop.
 
-        saw_error: ``around`` saw a different error in this attempt, such as ``Stopped`` after a timeout.
+        ``saw_error`` is True if ``around`` saw a different error in this attempt, such as ``Stopped`` after a timeout.
         """
 
 
 def is_suspended(ctx: Context) -> bool:
     """Return whether a durable task is unwinding in order to run again later, so that its exception is no failure."""
-    memory = ctx.memory
-    return memory is not None and (memory.waits.suspension is not None or isinstance(memory.writer.failure, Stopped))
+    step_log = ctx.memory
+    return step_log is not None and (
+        step_log.waits.suspension is not None or isinstance(step_log.writer.failure, Stopped)
+    )
 
 
 def create_failure_notifier(layers: Sequence[Middleware]) -> FailureCallback | None:
@@ -164,42 +166,43 @@ class MiddlewareFailed(Exception):
 
 
 def validate_middleware(layers: Sequence[Any], handlers: Handlers) -> None:
-    """Whether they fit the handlers. Raises ConfigError."""
+    """Raise ``ConfigError`` unless each layer is a ``Middleware`` that can wrap every handler."""
     for layer in layers:
         if not isinstance(layer, Middleware):
             raise ConfigError(f"worker middleware must be an instance of a `tq.Middleware` subclass, got {layer!r}")
         name = type(layer).__name__
-        is_plain, is_async = _is_overridden(layer, "around"), _is_overridden(layer, "around_async")
-        for handler in handlers if is_plain != is_async else ():
-            if handler.is_async != is_async:
-                has, lacks = ("around_async", "around") if is_async else ("around", "around_async")
+        has_sync, has_async = _is_overridden(layer, "around"), _is_overridden(layer, "around_async")
+        for handler in handlers if has_sync != has_async else ():
+            if handler.is_async != has_async:
+                defined, missing = ("around_async", "around") if has_async else ("around", "around_async")
                 kind = "async def" if handler.is_async else "def"
                 raise ConfigError(
-                    f"middleware {name} defines only `{has}()`, which cannot wrap the `{kind}` task {handler.type!r}. "
-                    f"Define `{lacks}()` too."
+                    f"middleware {name} defines only `{defined}()`, which cannot wrap the `{kind}` task {handler.type!r}. "
+                    f"Define `{missing}()` too."
                 )
 
 
 def prepare_handlers(
-    handlers: Handlers, layers: Sequence[Middleware], values: Mapping[str, Any], *, child: bool
+    handlers: Handlers, layers: Sequence[Middleware], resources: Mapping[str, Any], *, child: bool
 ) -> Handlers:
-    """The handlers with what they ask for, within the layers; of those alone that run in this process.
+    """Return a registry whose handlers have their resources injected and their middleware applied.
 
-    values: resources by name. child: this process is a child, where handlers of executor "process" run.
+    Only the handlers that run in this process are changed. ``child`` is True in a child process, which runs those with
+    ``executor="process"``.
     """
-    found = Handlers()
+    prepared = Handlers()
     for handler in handlers:
         function = handler.function
         if (handler.executor == "process") == child:
             if handler.asks:
-                function = partial(function, **{name: values[resource] for name, resource in handler.asks.items()})
+                function = partial(function, **{name: resources[resource] for name, resource in handler.asks.items()})
             function = apply_middleware(function, layers, is_async=handler.is_async)
-        found.add(attrs.evolve(handler, function=function))
-    return found
+        prepared.add(attrs.evolve(handler, function=function))
+    return prepared
 
 
 def apply_middleware(function: Function, layers: Sequence[Middleware], *, is_async: bool) -> Function:
-    """The handler within its layers."""
+    """Return the function wrapped in the middleware layers, with the first layer outermost."""
     for index, layer in reversed(list(enumerate(layers))):
         if isinstance(layer, Observer):
             function = _wrap_for_observer(function, layers, index, is_async=is_async)
@@ -212,16 +215,16 @@ def _wrap_for_observer(inner: Function, layers: Sequence[Any], index: int, *, is
     around = "around_async" if is_async else "around"
     is_result_final = all(isinstance(outer, Observer) or not _is_overridden(outer, around) for outer in layers[:index])
 
-    def raised(ctx: Context, error: BaseException) -> None:
+    def on_error(ctx: Context, error: BaseException) -> None:
         decisive = deciding(error)
         # These two can still end as a failure, which the observer cannot tell from the exception.
         if not isinstance(decisive, Snooze) and not (isinstance(decisive, Fatal) and decisive.may_fit_elsewhere):
             ctx.aside.observed_errors.append((index, error_type_name(type(decisive))))
 
-    def returned(payload: bytes, ctx: Context, result: Any) -> Any:
+    def on_result(payload: bytes, ctx: Context, result: Any) -> Any:
         if is_result_final and not ctx.cancelled and not is_suspended(ctx):
-            outcome, body = outcome_of_result("", result)
-            if outcome == FAIL:
+            kind, body = outcome_of_result("", result)
+            if kind == FAIL:
                 type_, message, _trace = body[0]
                 ctx.aside.observed_errors.append((index, type_))
                 layers[index].failed_inside(Failure(ctx, payload, type_, message, will_retry=False))
@@ -231,22 +234,23 @@ def _wrap_for_observer(inner: Function, layers: Sequence[Any], index: int, *, is
         try:
             result = inner(payload, ctx)
         except BaseException as error:
-            raised(ctx, error)
+            on_error(ctx, error)
             raise
-        return returned(payload, ctx, result)
+        return on_result(payload, ctx, result)
 
     async def arun(payload: bytes, ctx: Context) -> Any:
         try:
             result = await inner(payload, ctx)
         except BaseException as error:
-            raised(ctx, error)
+            on_error(ctx, error)
             raise
-        return returned(payload, ctx, result)
+        return on_result(payload, ctx, result)
 
     return arun if is_async else run
 
 
 def _apply_layer(layer: Middleware, inner: Function) -> Function:
+    """Wrap a ``def`` handler in the methods that one middleware overrides."""
     before, after = _get_override(layer, "before"), _get_override(layer, "after")
     if _is_overridden(layer, "around"):
         inner = _bind_around(layer.around, inner)
@@ -268,6 +272,7 @@ def _apply_layer(layer: Middleware, inner: Function) -> Function:
 
 
 def _apply_async_layer(layer: Middleware, inner: Function) -> Function:
+    """Wrap an ``async def`` handler in the methods that one middleware overrides."""
     before, after = _get_override(layer, "before"), _get_override(layer, "after")
     if _is_overridden(layer, "around_async"):
         inner = _bind_around_async(layer.around_async, inner)
@@ -305,6 +310,7 @@ def _bind_around_async(
 
 
 def _call_before(before: Callable[[Context], None], ctx: Context) -> None:
+    """Call ``before``. An error other than a verdict or a stop becomes ``MiddlewareFailed``."""
     try:
         before(ctx)
     except (Verdict, Stopped):
@@ -314,6 +320,7 @@ def _call_before(before: Callable[[Context], None], ctx: Context) -> None:
 
 
 def _call_after(after: Callable[[Context, Outcome], None] | None, ctx: Context, outcome: Outcome) -> None:
+    """Call ``after``. Its error fails a successful attempt, and becomes a note on an attempt's existing error."""
     if after is None:
         return
     try:
@@ -338,5 +345,5 @@ def _is_overridden(layer: Middleware, name: str) -> bool:
 
 
 def _get_override(layer: Middleware, name: str) -> Any:
-    """The method, or None where the class did not write one."""
+    """Return the middleware's method, or None if its class does not override it."""
     return getattr(layer, name) if _is_overridden(layer, name) else None

@@ -11,7 +11,10 @@ from tq.errors import NotInHandler
 
 
 class ResourceMarker:
-    """The default of a parameter that the worker fills. Whoever uses it as the resource is told what is wrong."""
+    """The default of a parameter that the worker injects.
+
+    Using it as the resource raises an error that explains why.
+    """
 
     def __init__(self, name: str | None) -> None:
         self.tq_name = name
@@ -47,10 +50,10 @@ def resource(name: str | None = None) -> Any:
 
 
 def requested_resources(function: Callable[..., Any]) -> dict[str, str]:
-    """Parameter -> resource, of those that ask for one."""
+    """Return the resources that a function requests, as a mapping from parameter name to resource name."""
     try:
         parameters = _signature(function).parameters
-    except (TypeError, ValueError):  # a callable without one, such as some of C
+    except (TypeError, ValueError):  # Some built-in callables have no signature.
         return {}
     return {
         name: parameter.default.tq_name or name
@@ -60,8 +63,11 @@ def requested_resources(function: Callable[..., Any]) -> dict[str, str]:
 
 
 def _signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Since Python 3.14 annotations are code, which would run here and may name what is there for type
-    checkers alone. As text they are not run."""
+    """Return the function's signature without evaluating its annotations.
+
+    Since Python 3.14, annotations are evaluated on access, which fails for names that are imported only for type
+    checkers.
+    """
     if sys.version_info >= (3, 14):
         import annotationlib
 

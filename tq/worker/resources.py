@@ -50,12 +50,12 @@ Location = Literal["process", "child", "trio", "asyncio"]
 RUNTIMES: Final[dict[str, Location]] = {"async": "trio", "asyncio": "asyncio"}
 
 
-# ---- where each is made --------------------------------------------------------------------------------
+# ---- planning -----------------------------------------------------------------------------------------
 
 
 @attrs.frozen
 class ResourcePlan:
-    """Names by the place they are made in, in their order."""
+    """The names of the resources to create in each location, in creation order."""
 
     process: tuple[str, ...] = ()
     child: tuple[str, ...] = ()
@@ -64,45 +64,48 @@ class ResourcePlan:
 
 
 def plan_resources(handlers: Handlers, factories: Mapping[str, Factory]) -> ResourcePlan:
-    """Decide where each is made.
+    """Decide where each resource is created.
 
     Raises:
-        ConfigError: a handler asks for what there is not, or for what cannot be made where it runs.
+        ConfigError: A handler requests an unknown resource, or one that cannot be created where the handler runs.
     """
     by_name: dict[str, list[Handler]] = {name: [] for name in factories}
     for handler in handlers:
         for name in handler.asks.values():
             if name not in by_name:
-                known = ", ".join(sorted(by_name)) or "none"
+                registered = ", ".join(sorted(by_name)) or "none"
                 raise ConfigError(
-                    f"task {handler.type!r} requests the unknown resource {name!r}. Registered resources: {known}."
+                    f"task {handler.type!r} requests the unknown resource {name!r}. Registered resources: {registered}."
                 )
             by_name[name].append(handler)
-    places: dict[Location, list[str]] = {"process": [], "child": [], "trio": [], "asyncio": []}
+    locations: dict[Location, list[str]] = {"process": [], "child": [], "trio": [], "asyncio": []}
     for name, factory in factories.items():
         if not callable(factory):
             raise ConfigError(f"the factory of resource {name!r} must be a function, got {factory!r}")
-        for place in _choose_locations(name, factory, by_name[name], handlers):
-            places[place].append(name)
-    return ResourcePlan(**{place: tuple(names) for place, names in places.items()})
+        for location in _choose_locations(name, factory, by_name[name], handlers):
+            locations[location].append(name)
+    return ResourcePlan(**{location: tuple(names) for location, names in locations.items()})
 
 
-def _choose_locations(name: str, factory: Factory, users: list[Handler], handlers: Handlers) -> Iterable[Location]:
+def _choose_locations(name: str, factory: Factory, requesters: list[Handler], handlers: Handlers) -> Iterable[Location]:
+    """Yield the locations in which one resource is created, given the handlers that request it."""
     if not is_async_factory(factory):
-        are_in_child = {user.executor == "process" for user in users}
-        if True in are_in_child:
+        in_child = {requester.executor == "process" for requester in requesters}
+        if True in in_child:
             yield "child"
-        if are_in_child != {True}:
+        if in_child != {True}:
             yield "process"
         return
-    for user in users:
-        if user.executor not in RUNTIMES:
+    for requester in requesters:
+        if requester.executor not in RUNTIMES:
             raise ConfigError(
-                f"the `def` task {user.type!r} cannot use resource {name!r}, whose factory is `async def`. Define the "
+                f"the `def` task {requester.type!r} cannot use resource {name!r}, whose factory is `async def`. Define the "
                 "task with `async def`, or the factory with `def`."
             )
     runtimes = (
-        {user.executor for user in users} or {h.executor for h in handlers if h.executor in RUNTIMES} or {"async"}
+        {requester.executor for requester in requesters}
+        or {handler.executor for handler in handlers if handler.executor in RUNTIMES}
+        or {"async"}
     )
     if len(runtimes) > 1:
         raise ConfigError(
@@ -117,62 +120,62 @@ def is_async_factory(factory: Factory) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
-# ---- making and closing ----------------------------------------------------------------------------------
+# ---- creating and closing -----------------------------------------------------------------------------
 
 
 def create_resources(names: Iterable[str], factories: Mapping[str, Factory], stack: ExitStack) -> dict[str, Any]:
-    """Those of ``def``. What is to be closed is left on ``stack``, which raises nothing.
+    """Create resources from ``def`` factories, and push their cleanup onto ``stack``. Cleanup errors are only logged.
 
     Raises:
-        ResourceFailed: one could not be made. Those before it are on the stack.
+        ResourceFailed: A factory raised. The resources created before it are on the stack.
     """
-    values = {}
+    resources = {}
     for name in names:
         factory = factories[name]
         try:
-            made: Any = contextmanager(factory)() if inspect.isgeneratorfunction(factory) else factory()
-            if isinstance(made, ContextDecorator) and isinstance(
-                made, AbstractContextManager
-            ):  # of contextlib.contextmanager
-                values[name] = made.__enter__()
-                stack.callback(_close, name, made.__exit__)
+            created: Any = contextmanager(factory)() if inspect.isgeneratorfunction(factory) else factory()
+            if isinstance(created, ContextDecorator) and isinstance(
+                created, AbstractContextManager
+            ):  # Only objects from contextlib.contextmanager are entered.
+                resources[name] = created.__enter__()
+                stack.callback(_close, name, created.__exit__)
             else:
-                values[name] = made
+                resources[name] = created
         except (Exception, SystemExit) as error:
             raise _creation_error(name, error) from error
-    return values
+    return resources
 
 
 async def create_async_resources(
     names: Iterable[str], factories: Mapping[str, Factory], stack: AsyncExitStack
 ) -> dict[str, Any]:
-    """Those of ``async def``, in a task of their loop; ``stack`` must be closed in the same one. As ``make``."""
-    values = {}
+    """The async variant of ``create_resources``. The same task must close ``stack``."""
+    resources = {}
     for name in names:
         factory = factories[name]
         try:
-            made: Any = asynccontextmanager(factory)() if inspect.isasyncgenfunction(factory) else factory()
-            if isinstance(made, AsyncContextDecorator) and isinstance(made, AbstractAsyncContextManager):
-                values[name] = await made.__aenter__()
-                stack.push_async_callback(_close_async, name, made.__aexit__)
+            created: Any = asynccontextmanager(factory)() if inspect.isasyncgenfunction(factory) else factory()
+            if isinstance(created, AsyncContextDecorator) and isinstance(created, AbstractAsyncContextManager):
+                resources[name] = await created.__aenter__()
+                stack.push_async_callback(_close_async, name, created.__aexit__)
             else:
-                values[name] = await made
+                resources[name] = await created
         except (Exception, SystemExit) as error:
             raise _creation_error(name, error) from error
-    return values
+    return resources
 
 
 def _close(name: str, close: Callable[[None, None, None], object]) -> None:
     try:
         close(None, None, None)
-    except (Exception, SystemExit) as error:  # noqa: BLE001 - users' code; the others are to be closed, too
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - the other resources must still be closed
         _log_close_error(name, error)
 
 
 async def _close_async(name: str, close: Callable[[None, None, None], Awaitable[object]]) -> None:
     try:
         await close(None, None, None)
-    except (Exception, SystemExit) as error:  # noqa: BLE001 - users' code; the others are to be closed, too
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - the other resources must still be closed
         _log_close_error(name, error)
 
 

@@ -1,4 +1,4 @@
-"""``tq worker``: what it is told, what it loads, and how one life of it follows another in the same process."""
+"""The entry point of ``tq worker``: its options, loading the app, and restarting in the same process."""
 
 from __future__ import annotations
 
@@ -35,12 +35,17 @@ QUEUE_DEFAULT: Final = "default"
 
 @attrs.frozen
 class WorkerOptions:
-    """What a worker is told.
+    """The options of ``tq worker``.
 
-    brokers: addresses, as the command line takes them; are_brokers_said: by the caller himself, so that they go before
-    those of the app. access: arguments of ``Access`` that go before the app's, too. queues: in this order; None: those
-    of the app's tasks. tasks_max, memory_bytes_max: when it has lived long enough. is_reloading: it begins anew when
-    its code changes. ahead: tasks at hand at most, beyond those that run.
+    Attributes:
+        brokers: The broker addresses, in command-line format.
+        queues: The queues in order of preference, or None for those of the app's tasks.
+        has_explicit_brokers: Whether the user specified ``brokers``, which then override the app's.
+        tasks_max: Restart after this many tasks.
+        memory_bytes_max: Restart above this much memory.
+        should_reload: Whether to restart when the code changes.
+        access: Keyword arguments of ``ConnectionOptions``, which override the app's.
+        prefetch_max: The maximum number of prefetched tasks.
     """
 
     module: str
@@ -60,10 +65,10 @@ class WorkerOptions:
 
 
 def main(options: WorkerOptions) -> int:
-    """Run the handlers of a module until a signal. Returns the exit code.
+    """Run a module's handlers until the worker is stopped, and return the exit code.
 
     Raises:
-        TqError: the worker cannot begin or go on: no such module, a queue's name that is none, ...
+        TqError: The worker cannot start or continue, for example because the module or a queue name is invalid.
     """
     if options.log_level not in log_setup.LEVELS:
         raise ConfigError(f"invalid --log-level {options.log_level!r}. Use one of {', '.join(log_setup.LEVELS)}.")
@@ -72,55 +77,60 @@ def main(options: WorkerOptions) -> int:
     if options.queues == []:
         raise ConfigError("--queues is empty. Specify at least one queue, as in `--queues default`.")
     configure_logging(options.log_level, options.log_format, _duplicate_stderr())
-    revision.begin()  # heartbeats will say it
-    folder = os.getcwd()
+    revision.begin()  # Heartbeats report the revision.
+    directory = os.getcwd()
     with pinned_logger():
         if options.should_reload:
             now_ms = RealClock().wall_ms()
             code = reload.run_or_wait_for_change(
-                lambda: run_once(options, folder, now_ms), now_ms, threading.Event().wait, RESTART
+                lambda: run_once(options, directory, now_ms), now_ms, threading.Event().wait, RESTART
             )
         else:
-            code = run_once(options, folder)
+            code = run_once(options, directory)
         if code == RESTART:
-            reload.restart_process(folder)
+            reload.restart_process(directory)
         _arm_exit_timer(code)
     return code
 
 
 def _duplicate_stderr() -> log_setup.RawStream | None:
-    """Standard error under another number: the log goes on though a handler closes that one, as daemons do."""
+    """Return a duplicate of standard error, so that logging continues if a handler closes it, as daemons do."""
     if sys.__stderr__ is None or not (sys.stderr is sys.__stderr__ or isinstance(sys.stderr, log_setup.JsonStream)):
         return None
     return os.fdopen(os.dup(sys.__stderr__.fileno()), "wb", buffering=0)
 
 
 def _arm_exit_timer(code: int) -> None:
-    """Python waits at its end for threads that are no daemons, for processes of ``multiprocessing``, and for whatever
-    was registered with ``atexit``. Handlers leave such behind."""
-    left = [
+    """Limit how long the process takes to exit.
+
+    Python waits for non-daemon threads, ``multiprocessing`` children and ``atexit`` hooks, and handlers can leak any of
+    these.
+    """
+    leaked = [
         thread.name for thread in threading.enumerate() if not thread.daemon and thread is not threading.main_thread()
     ]
-    left += [f"process {pid}" for pid in child_pids()]
-    if left:
-        get_log().warning("waiting briefly for threads and processes that handlers left running", threads=left[:10])
-    ExitTimer(STOP_TIMEOUT_S if left else CLOSE_TIMEOUT_S).arm(code)
+    leaked += [f"process {pid}" for pid in child_pids()]
+    if leaked:
+        get_log().warning("waiting briefly for threads and processes that handlers left running", threads=leaked[:10])
+    ExitTimer(STOP_TIMEOUT_S if leaked else CLOSE_TIMEOUT_S).arm(code)
 
 
 def default_queues(app: object | None) -> list[str]:
-    """Those that tasks of the app are submitted to unless they say otherwise; of bare handlers nobody knows them."""
+    """Return the queues that the app's tasks declare. Bare ``Handlers`` declare none, so they get the default queue."""
     return list(getattr(app, "queues", ())) or [QUEUE_DEFAULT]
 
 
-def run_once(options: WorkerOptions, folder: str, since_ms: int | None = None) -> int:
-    """One life of a worker. The exit code, or ANEW. since_ms: the Unix time now, to
-    begin anew when its code changes."""
+def run_once(options: WorkerOptions, directory: str, since_ms: int | None = None) -> int:
+    """Load the app and run a worker. Return its exit code, or ``RESTART``.
+
+    ``since_ms`` is the current Unix time if the worker should restart when its code changes, and otherwise None.
+    """
     loaded = load(options.module) if options.should_reload else load_or_explain(options.module)
     random = RealRandom()
-    known = default_queues(loaded.app)
+    app_queues = default_queues(loaded.app)
     settings = WorkerSettings(
         name=options.name or generate_name(random.bytes(4).hex()),
-        queues=known if options.queues is None else options.queues,
+        queues=app_queues if options.queues is None else options.queues,
         concurrency=options.concurrency,
         drain_ms=round(options.drain_seconds * 1000),
         info={
@@ -132,7 +142,7 @@ def run_once(options: WorkerOptions, folder: str, since_ms: int | None = None) -
             "module": options.module[:200],
         },
         explicit_queues=tuple(options.queues or ()),
-        app_queues=tuple(known),
+        app_queues=tuple(app_queues),
         crons=loaded.app.cron_plans() if hasattr(loaded.app, "cron_plans") else (),
         prefetch_max=options.prefetch_max,
         has_registered_before=os.environ.pop(reload.HAS_REGISTERED_VARIABLE, "") != "",
@@ -144,47 +154,46 @@ def run_once(options: WorkerOptions, folder: str, since_ms: int | None = None) -
         resolve_connection_options(options, loaded),
         recycling=RecyclingLimits(options.tasks_max, options.memory_bytes_max),
         reload_since_ms=since_ms,
-        exit_timer=partial(ExitTimer, end=partial(_exit_or_restart, folder)),
+        exit_timer=partial(ExitTimer, end=partial(_exit_or_restart, directory)),
     )
     keep_app_open(loaded.app)
     _freeze_garbage()
     return trio.run(worker.serve)
 
 
-def _exit_or_restart(folder: str, code: int) -> NoReturn:
-    """Around something that hangs, which does not keep the worker from a new life either."""
+def _exit_or_restart(directory: str, code: int) -> NoReturn:
+    """End the process for an ``ExitTimer``. A hung handler does not prevent a requested restart."""
     if code == RESTART:
-        reload.restart_process(folder)
+        reload.restart_process(directory)
     os._exit(code)
 
 
 def keep_app_open(app: Any) -> None:
-    """As by a block that is never left: a handler that has one of its own, ``with app:``, must not close the connection
-    under the others."""
+    """Enter the app and never exit it, so that a handler's own ``with app:`` does not close the shared connection."""
     if isinstance(app, AbstractContextManager):
         app.__enter__()
 
 
 def resolve_connection_options(options: WorkerOptions, loaded: LoadedApp) -> ConnectionOptions:
-    """Tasks that its handlers submit go to the cluster that the worker's own come from, in the same way."""
+    """Return the worker's connection options, and apply them to the app so that handlers submit to the same cluster."""
     app = loaded.app
     if app is None:
         return ConnectionOptions(options.brokers, **options.access)
     if options.has_explicit_brokers or not app.brokers:
         app.brokers = options.brokers
-    of_app: dict[str, Any] = getattr(app, "access", {})
-    of_app.update(options.access)
-    return ConnectionOptions(app.brokers, **of_app, pins=getattr(app, "pins", None))
+    app_options: dict[str, Any] = getattr(app, "access", {})
+    app_options.update(options.access)
+    return ConnectionOptions(app.brokers, **app_options, pins=getattr(app, "pins", None))
 
 
 def _freeze_garbage() -> None:
-    """What is alive now lives as long as the process: keep the collector from walking it again and again."""
+    """Exclude existing objects from garbage collection, because they live as long as the process."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(10_000, 20, 100)
 
 
-def generate_name(chance: str) -> str:
-    """``host-pid-random``."""
-    tail = f"-{os.getpid()}-{chance}"
-    return platform.node()[: limits.NAME_CHARS_MAX - len(tail)] + tail
+def generate_name(random_hex: str) -> str:
+    """Return a worker name of the form ``host-pid-random``."""
+    suffix = f"-{os.getpid()}-{random_hex}"
+    return platform.node()[: limits.NAME_CHARS_MAX - len(suffix)] + suffix

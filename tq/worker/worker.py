@@ -1,11 +1,12 @@
-"""One life of a worker: its parts are started top to bottom and stopped bottom to top.
+"""Assembles one run of a worker, starts its components in order, and stops them in reverse order.
 
-SIGTERM or SIGINT: claim no more, let what runs end and report it, take leave of the cluster, end with 0. What has
-not ended in time goes back to its queue. The second signal: tell the cluster, if it can be told at once, and end
-with 130. Should a handler then still keep the loop or its scope, the process is ended around it.
+On SIGTERM or SIGINT, the worker stops claiming, lets running tasks finish, reports them, closes its session and exits
+with code 0. Tasks that do not finish in time are returned to their queues. On a second signal, it notifies the cluster
+if it can do so immediately, and exits with code 130. If a handler still blocks the loop or ignores cancellation, the
+exit is forced.
 
-A worker that has lived long enough (``recycling``), or whose code was changed (``reload``), drains in the same way, and
-answers ANEW, unless a signal came: ``run`` then begins anew in the same process.
+A worker that reaches its recycling limits, or whose code has changed, drains in the same way. Unless a signal arrived,
+``serve`` then returns ``RESTART``, and ``run.py`` restarts the program in the same process.
 """
 
 from __future__ import annotations
@@ -56,15 +57,15 @@ if TYPE_CHECKING:
 
 EXIT_OK: Final = 0
 EXIT_INTERRUPTED: Final = 130
-RESTART: Final = -1  # no exit code: the program is to be run again
-STOP_TIMEOUT_S: Final = 2.0  # for handlers that were told to stop, at the very end
-CLOSE_TIMEOUT_S: Final = 10.0  # for resources
-PREFETCH_STUCK_MS: Final = 5 * HOLD_MS_MAX  # for tasks at hand
-MEMORY_POLL_S: Final = 1.0  # between two looks at the memory
+RESTART: Final = -1  # Not an exit code. It asks the caller to run the program again.
+STOP_TIMEOUT_S: Final = 2.0  # How long stopped handlers may delay the exit.
+CLOSE_TIMEOUT_S: Final = 10.0  # For closing resources.
+PREFETCH_STUCK_MS: Final = 5 * HOLD_MS_MAX  # Prefetched tasks that wait this long mean that the loop is blocked.
+MEMORY_POLL_S: Final = 1.0
 
 
 class Worker:
-    """``serve`` is called once."""
+    """One run of a worker. Call ``serve`` once."""
 
     def __init__(
         self,
@@ -77,12 +78,15 @@ class Worker:
         reload_since_ms: int | None = None,
         exit_timer: Callable[[float], ExitTimer] = ExitTimer,
     ) -> None:
-        """module: what child processes import. reload_since_ms: begin anew when its code changes,
-        which began to be loaded at this Unix time.
+        """Validate the app and the settings.
+
+        Args:
+            module: The module that child processes import.
+            reload_since_ms: The Unix time at which the code started loading, if the worker should restart when it
+                changes.
 
         Raises:
-            ConfigError: resources or middleware do not fit the handlers, or no broker
-                would take what the worker says of itself.
+            ConfigError: The resources or middleware do not match the handlers, or the settings are invalid.
         """
         validate_middleware(loaded.middleware, loaded.handlers)
         self._resource_plan = resources.plan_resources(loaded.handlers, loaded.resources)
@@ -104,7 +108,7 @@ class Worker:
         self._client_name = f"tq-worker/{self._settings.name}"
         self._call_soon = _CallSoon()
         self._watchdog = Watchdog(self._clock, self._run_periodic_checks, self._wake_heartbeats, self._force_exit)
-        self._core: WorkerCore | None = None  # these when they are there
+        self._core: WorkerCore | None = None  # This and the following attributes are set while the worker starts.
         self._driver: WorkerDriver | None = None
         self._done: FinishCallback | None = None
         self._completion_queues: list[CompletionQueue] = []
@@ -115,15 +119,15 @@ class Worker:
 
     @property
     def _fork_server(self) -> ForkServer | None:
-        """There is one when the app was entered."""
+        """The app's fork server, which exists only after the app has been entered."""
         return getattr(self._loaded.app, "fork_server", None)
 
     async def serve(self) -> int:
-        """From the resources to the sockets and back. The exit code, or ANEW.
+        """Create the resources, run until the worker stops, and close them. Return the exit code, or ``RESTART``.
 
         Raises:
-            ResourceFailed: one could not be made; nothing was claimed.
-            TqError: a broker refuses this worker for good.
+            ResourceFailed: A resource could not be created. No task was claimed.
+            TqError: The brokers rejected this worker permanently.
         """
         forks.install_fork_hooks()
         self._call_soon.token = trio.lowlevel.current_trio_token()
@@ -134,10 +138,10 @@ class Worker:
                 stack.callback(telemetry.flush)
                 stack.callback(self._watchdog.stop)
                 stack.callback(self._close_timer.disarm)
-                values = await self._create_resources(stack)
-                loop = self._start_asyncio_executor(stack, values)
+                resource_values = await self._create_resources(stack)
+                asyncio_executor = self._start_asyncio_executor(stack, resource_values)
                 stack.callback(lambda: self._close_timer.arm(self._exit_code))
-                core, failure = await self._run_executors(values, loop)
+                core, failure = await self._run_executors(resource_values, asyncio_executor)
         self._log.info("worker stopped", worker=self._settings.name, **attrs.asdict(core.stats()))
         if failure is not None:
             raise failure
@@ -145,10 +149,10 @@ class Worker:
 
     @property
     def _exit_code(self) -> int:
-        """Also if the process is to be ended around something that hangs."""
+        """The code for a normal or forced exit. A shutdown signal cancels a pending restart."""
         return EXIT_OK if self._code == RESTART and self._is_signalled else self._code
 
-    # ---- what comes from outside -------------------------------------------------------------------
+    # ---- signals, the watchdog and heartbeats ---------------------------------------------------------
 
     def _on_signal(self) -> None:
         self._is_signalled = True
@@ -168,18 +172,20 @@ class Worker:
             self._wake_heartbeats()
 
     def _wake_heartbeats(self) -> None:
-        """They say that it drains: should it be killed before it is over, its tasks have done nothing wrong."""
+        """Report the drain now, so that the tasks do not count a crash if the worker is killed while draining."""
         if self._heartbeats is not None:
             self._heartbeats.wake()
 
     def _run_periodic_checks(self) -> bool:
-        """On the watch's thread, a few times a second: what handlers have taken from
-        all is put back. Whether coroutines run."""
-        found = self._process_state.restore()
-        if found:
+        """Undo handlers' changes to shared state and check for stuck slots. Return whether coroutines are running.
+
+        The watchdog calls this on its own thread, a few times per second.
+        """
+        restored = self._process_state.restore()
+        if restored:
             self._log.warning(
                 "restored process state that a handler changed",
-                restored=found,
+                restored=restored,
                 hint='run handlers that close standard streams or lower resource limits with executor="process"',
             )
         if self._signals.is_overridden:
@@ -187,18 +193,18 @@ class Worker:
         self._release_stuck_prefetched()
         self._restart_if_stuck()
         return self._core is not None and any(
-            job.handler.is_async for job in list(self._core.attempts.running.values())
+            attempt.handler.is_async for attempt in list(self._core.attempts.running.values())
         )
 
     def _release_stuck_prefetched(self) -> None:
-        """What the loop would have given back long ago, if it turned."""
+        """Release prefetched tasks through the heartbeat thread if the event loop is too blocked to do it."""
         if self._core is not None and self._heartbeats is not None:
-            jobs = self._core.attempts
-            items = jobs.take_prefetched(self._clock.monotonic_ms() - PREFETCH_STUCK_MS)
+            attempts = self._core.attempts
+            items = attempts.take_prefetched(self._clock.monotonic_ms() - PREFETCH_STUCK_MS)
             if items:
                 self._heartbeats.release(items)
                 for item in items:
-                    jobs.forget_lease(item[1])
+                    attempts.forget_lease(item[1])
 
     def _restart_if_stuck(self) -> None:
         if self._core is not None and self._stuck_slots.poll(list(self._core.attempts.running.values())):
@@ -210,8 +216,9 @@ class Worker:
             self._signals.reinstall()
 
     def _force_exit(self) -> None:
-        """On the watch's thread: the drain is over, and the loop does not hear of it. What ended is reported, the rest
-        given back."""
+        """Report finished tasks, release the others and exit. The watchdog calls this if a blocked loop outlasts a
+        drain.
+        """
         self._log.error("event loop is still blocked after draining, forcing exit", code=self._exit_code)
         try:
             self._send_final_messages()
@@ -219,12 +226,13 @@ class Worker:
             self._stop_timer.exit_now(self._exit_code)
 
     def _send_final_messages(self) -> None:
+        """Report the undelivered outcomes and close the session, without using the event loop."""
         core = self._core
         if core is None or core.session is None:
             return
-        for ended in self._completion_queues:
-            for job, said in ended.snapshot():
-                core.on_finished(job, said)
+        for completions in self._completion_queues:
+            for attempt, outcome in completions.snapshot():
+                core.on_finished(attempt, outcome)
         try:
             send_final_messages(
                 self._access, self._client_name, core.final_messages(on_new_connection=True), STOP_TIMEOUT_S / 2
@@ -236,103 +244,111 @@ class Worker:
         if self._driver is not None:
             self._driver.quit()
 
-    def _restart(self, why: str) -> None:
-        """After a drain, unless it is on its way out already."""
+    def _restart(self, reason: str) -> None:
+        """Drain and then restart, unless the worker is already shutting down."""
         if self._core is not None and self._core.state is WorkerState.RUNNING:
             self._code = RESTART
             if self._core.has_registered:
                 os.environ[HAS_REGISTERED_VARIABLE] = "1"
-            self._log.info("worker restarting after drain", reason=why)
+            self._log.info("worker restarting after drain", reason=reason)
             self._drain()
 
-    def _on_heartbeat_reply(self, session: bytes, answer: m.HeartbeatReply | SessionLost) -> None:
+    def _on_heartbeat_reply(self, session: bytes, reply: m.HeartbeatReply | SessionLost) -> None:
         assert self._core is not None and self._driver is not None  # noqa: PT018
-        if isinstance(answer, SessionLost):
+        if isinstance(reply, SessionLost):
             self._core.on_session_lost(session)
         else:
-            self._core.on_heartbeat_reply(session, answer)
+            self._core.on_heartbeat_reply(session, reply)
         self._driver.wake()
 
-    # ---- what handlers need ------------------------------------------------------------------------
+    # ---- resources and the asyncio executor -----------------------------------------------------------
 
     async def _create_resources(self, stack: AsyncExitStack) -> dict[str, Any]:
         factories = self._loaded.resources
-        values = resources.create_resources(self._resource_plan.process, factories, stack.enter_context(ExitStack()))
-        return values | await resources.create_async_resources(self._resource_plan.trio, factories, stack)
+        resource_values = resources.create_resources(
+            self._resource_plan.process, factories, stack.enter_context(ExitStack())
+        )
+        return resource_values | await resources.create_async_resources(self._resource_plan.trio, factories, stack)
 
-    def _start_asyncio_executor(self, stack: AsyncExitStack, values: dict[str, Any]) -> AsyncioExecutor | None:
-        """The loop with its resources, if there is something for it to do."""
+    def _start_asyncio_executor(self, stack: AsyncExitStack, resource_values: dict[str, Any]) -> AsyncioExecutor | None:
+        """Start the asyncio executor if anything needs it, and add its resources to ``resource_values``."""
         names = self._resource_plan.asyncio
         if not names and all(handler.executor != "asyncio" for handler in self._loaded.handlers):
             return None
         from tq.worker.executors.asyncio_loop import (
-            AsyncioExecutor,  # and with it asyncio, which most workers do without
+            AsyncioExecutor,  # Imported lazily, because most workers do not need asyncio.
         )
 
-        loop = AsyncioExecutor(self._on_finished, self._call_soon, self._on_asyncio_crash, self._take_successor)
-        stack.callback(loop.close)
-        self._completion_queues.append(loop.completions)
-        values |= loop.open({name: self._loaded.resources[name] for name in names})
-        self._watchdog.loops.append(WatchedLoop("asyncio", loop.thread_id, loop.post))
-        return loop
+        asyncio_executor = AsyncioExecutor(
+            self._on_finished, self._call_soon, self._on_asyncio_crash, self._take_successor
+        )
+        stack.callback(asyncio_executor.close)
+        self._completion_queues.append(asyncio_executor.completions)
+        resource_values |= asyncio_executor.open({name: self._loaded.resources[name] for name in names})
+        self._watchdog.loops.append(WatchedLoop("asyncio", asyncio_executor.thread_id, asyncio_executor.post))
+        return asyncio_executor
 
-    def _on_finished(self, job: RunningAttempt, said: AttemptOutcome) -> None:
+    def _on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
         assert self._done is not None
-        self._done(job, said)
+        self._done(attempt, outcome)
 
-    def _take_successor(self, job: RunningAttempt) -> RunningAttempt | None:
+    def _take_successor(self, attempt: RunningAttempt) -> RunningAttempt | None:
         assert self._core is not None
-        return self._core.attempts.take_successor(job)
+        return self._core.attempts.take_successor(attempt)
 
     def _on_asyncio_crash(self, error: BaseException) -> None:
         if self._core is not None and self._driver is not None:
-            what = f"{type(error).__name__}: {error}"
-            self._core.fail(InternalError(f"the asyncio event loop crashed in code that a handler started: {what}"))
+            cause = f"{type(error).__name__}: {error}"
+            self._core.fail(InternalError(f"the asyncio event loop crashed in code that a handler started: {cause}"))
             self._driver.wake()
 
-    # ---- the worker itself -------------------------------------------------------------------------
+    # ---- executors and the session --------------------------------------------------------------------
 
     async def _run_executors(
-        self, values: dict[str, Any], loop: AsyncioExecutor | None
+        self, resource_values: dict[str, Any], asyncio_executor: AsyncioExecutor | None
     ) -> tuple[WorkerCore, TqError | None]:
-        """All but the resources. How it was, and why it failed."""
-        clock, random, soon = self._clock, self._random, self._call_soon
-        handlers = prepare_handlers(self._loaded.handlers, self._loaded.middleware, values, child=False)
+        """Create the core and the executors, and run until the worker stops.
+
+        Return the core and its failure, if any.
+        """
+        clock, random, call_soon = self._clock, self._random, self._call_soon
+        handlers = prepare_handlers(self._loaded.handlers, self._loaded.middleware, resource_values, child=False)
         core = self._core = WorkerCore(self._settings, handlers, clock, random)
         core.attempts.on_failure = create_failure_notifier(self._loaded.middleware)
-        shell = self._driver = WorkerDriver(core, self._access, self._client_name, clock, random)
-        core.side_channel.wake = shell.create_threadsafe_wake(soon)
+        driver = self._driver = WorkerDriver(core, self._access, self._client_name, clock, random)
+        core.side_channel.wake = driver.create_threadsafe_wake(call_soon)
         if self._is_signalled:
-            shell.drain()
-        life = RecyclingBudget(self._recycling, random)
-        done = self._with_task_limit(core, life) if self._recycling.is_enabled else shell.on_finished
+            driver.drain()
+        budget = RecyclingBudget(self._recycling, random)
+        done = self._with_task_limit(core, budget) if self._recycling.is_enabled else driver.on_finished
         self._done = done
         async with trio.open_nursery() as nursery:
-            threads = ThreadExecutor(done, soon, core.attempts.take_successor)
+            threads = ThreadExecutor(done, call_soon, core.attempts.take_successor)
             self._completion_queues.append(threads.completions)
             processes = ProcessExecutor(
-                shell.on_finished, nursery, self._module, self._recycling, random, fork_server=self._fork_server
+                driver.on_finished, nursery, self._module, self._recycling, random, fork_server=self._fork_server
             )
             executors: dict[str, Executor] = {
                 "thread": threads, "process": processes, "async": TrioExecutor(done, nursery),
             }  # fmt: skip
-            if loop is not None:
-                executors["asyncio"] = loop
-            shell.executors = executors
+            if asyncio_executor is not None:
+                executors["asyncio"] = asyncio_executor
+            driver.executors = executors
             if self._fork_server is not None:
                 failure = await processes.prestart(self._settings.concurrency)
                 self._fork_server.on_worker_ready()
             else:
                 failure = await processes.prestart() if self._resource_plan.child else None
             if failure is None:
-                await self._run_session(core, shell, nursery, life, processes)
+                await self._run_session(core, driver, nursery, budget, processes)
                 failure = core.failure
-            self._watchdog.stop()  # from here on there are other bounds
-            self._stop_timer.arm(self._exit_code)  # a handler that does not let itself be cancelled would keep us here
+            self._watchdog.stop()  # The exit timers take over from here.
+            # A handler that ignores cancellation would block the nursery forever.
+            self._stop_timer.arm(self._exit_code)
             nursery.cancel_scope.cancel()
         threads.close()
-        if loop is not None:
-            loop.cancel_handlers()
+        if asyncio_executor is not None:
+            asyncio_executor.cancel_handlers()
         self._stop_timer.disarm()
         processes.close()
         if self._fork_server is not None:
@@ -342,22 +358,23 @@ class Worker:
     async def _run_session(
         self,
         core: WorkerCore,
-        shell: WorkerDriver,
+        driver: WorkerDriver,
         nursery: trio.Nursery,
-        life: RecyclingBudget,
+        budget: RecyclingBudget,
         processes: ProcessExecutor,
     ) -> None:
-        settings, soon = self._settings, self._call_soon
+        """Start the heartbeats, the restart triggers and the connection, and run the driver until the core stops."""
+        settings, call_soon = self._settings, self._call_soon
         heartbeats = self._heartbeats = HeartbeatThread(
             self._access,
             self._client_name,
             self._clock,
             self._random,
             lambda: _snapshot_session(core),
-            lambda session, answer: soon(lambda: self._on_heartbeat_reply(session, answer)),
+            lambda session_id, reply: call_soon(lambda: self._on_heartbeat_reply(session_id, reply)),
             UsageReporter(core, settings.concurrency, lambda: processes.pids, lambda: self._is_signalled, self._clock),
         )
-        shell.on_session = heartbeats.wake
+        driver.on_session = heartbeats.wake
         self._log.info(
             "worker started",
             worker=settings.name,
@@ -368,46 +385,50 @@ class Worker:
         )
         watcher: FileWatcher | None = None
         if self._reload_since_ms is not None:
-            watcher = FileWatcher(self._reload_since_ms, lambda path: soon(lambda: self._restart(f"{path} changed")))
+            watcher = FileWatcher(
+                self._reload_since_ms, lambda path: call_soon(lambda: self._restart(f"{path} changed"))
+            )
             watcher.start()
         if self._recycling.memory_bytes_max is not None:
-            nursery.start_soon(self._watch_memory, life)
+            nursery.start_soon(self._watch_memory, budget)
         heartbeats.start()
-        nursery.start_soon(shell.keep_connected)
-        await shell.run()
+        nursery.start_soon(driver.keep_connected)
+        await driver.run()
         heartbeats.stop()
         if watcher is not None:
             watcher.stop()
 
-    def _with_task_limit(self, core: WorkerCore, life: RecyclingBudget) -> FinishCallback:
+    def _with_task_limit(self, core: WorkerCore, budget: RecyclingBudget) -> FinishCallback:
+        """Return a ``FinishCallback`` that also counts tasks, and restarts the worker at its ``--max-tasks`` limit."""
         assert self._driver is not None
         done = self._driver.on_finished
 
-        def lower() -> None:
-            if life.tasks_left is not None:
-                core.prefetch.lower_limit(life.tasks_left - self._settings.concurrency)
+        def limit_prefetch() -> None:
+            if budget.tasks_left is not None:
+                core.prefetch.lower_limit(budget.tasks_left - self._settings.concurrency)
 
-        def count(job: RunningAttempt, said: AttemptOutcome) -> None:
-            done(job, said)
-            why = life.count_task()
-            lower()
-            if why is not None:
-                self._restart(why)
+        def count(attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+            done(attempt, outcome)
+            reason = budget.count_task()
+            limit_prefetch()
+            if reason is not None:
+                self._restart(reason)
 
-        lower()
+        limit_prefetch()
         return count
 
-    async def _watch_memory(self, life: RecyclingBudget) -> None:
+    async def _watch_memory(self, budget: RecyclingBudget) -> None:
         while True:
             await trio.sleep(MEMORY_POLL_S)
-            why = life.check_memory(rss_bytes())
-            if why is not None:
-                self._restart(why)
+            reason = budget.check_memory(rss_bytes())
+            if reason is not None:
+                self._restart(reason)
 
 
 class _CallSoon:
-    """Run a function on the loop's thread, soon; from any thread and from signal handlers. Before it begins and after
-    its end: never."""
+    """Schedules a function on the event loop, from any thread or signal handler. Does nothing if the loop is not
+    running.
+    """
 
     token: trio.lowlevel.TrioToken | None = None
 
@@ -421,10 +442,14 @@ class _CallSoon:
 
 
 def _snapshot_session(core: WorkerCore) -> SessionSnapshot | None:
-    """What the next heartbeat says; called on the heartbeats' thread, which may find each part of another moment."""
-    session, told = core.session, core.registration
-    if session is None or told is None:
+    """Return the state for the next heartbeat. This runs on the heartbeat thread, so its parts may be slightly
+    inconsistent.
+    """
+    session, registration = core.session, core.registration
+    if session is None or registration is None:
         return None
-    tasks = [[job.id, job.fence] for job in list(core.attempts.leased.values())]
-    running = sorted({job.handler.type for job in list(core.attempts.running.values())})
-    return SessionSnapshot(session, told.lease_ms, told.heartbeat_ms, tasks[: limits.SESSION_TASKS_MAX], running)
+    tasks = [[attempt.id, attempt.fence] for attempt in list(core.attempts.leased.values())]
+    running = sorted({attempt.handler.type for attempt in list(core.attempts.running.values())})
+    return SessionSnapshot(
+        session, registration.lease_ms, registration.heartbeat_ms, tasks[: limits.SESSION_TASKS_MAX], running
+    )

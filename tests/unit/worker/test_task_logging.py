@@ -20,9 +20,9 @@ SERVER = """
 import asyncio, contextlib, datetime, io, json, logging, logging.config, logging.handlers, os, queue, signal, sys
 import threading, traceback
 import structlog
-from tests.unit.worker.jobs import a_context
+from tests.unit.worker.jobs import create_context
 from tq.worker import log as worker_log
-from tq.worker.attempts import log_capture as logged
+from tq.worker.attempts import log_capture
 from tq.worker.context import CURRENT
 
 class Mask(logging.Filter):
@@ -73,13 +73,13 @@ for request in iter(sys.stdin.readline, ""):
     os.dup2(os.open("worker.log", os.O_WRONLY | os.O_CREAT), 1)
     os.dup2(1, 2)
     try:
-        worker_log.set_up("info", format_)
-        log, slog, context = logging.getLogger("shop"), structlog.get_logger(), a_context()
-        with worker_log.kept():
+        worker_log.configure_logging("info", format_)
+        log, slog, context = logging.getLogger("shop"), structlog.get_logger(), create_context()
+        with worker_log.pinned_logger():
             exec(setup)
             CURRENT.set(context)
             exec(task)
-            worker_log.tell_left_out(context)
+            worker_log.report_dropped_lines(context)
         for end in ends:
             end()
         sys.stdout.flush()
@@ -202,7 +202,7 @@ def test_kept_lines_show_the_values_at_the_time_of_the_call(run: Run) -> None:
 
 
 def test_only_written_lines_count_toward_the_rate_limit(run: Run) -> None:
-    setup = "logged.LINES_MAX = 2; console(level='WARNING')"
+    setup = "log_capture.LINES_MAX = 2; console(level='WARNING')"
     task = "[log.info('quiet') for _ in range(5)]; [log.warning('loud %d', n) for n in range(5)]"
     result = run(setup, task, "json")
     assert [line.get("left_out", line["event"]) for line in result.lines] == ["loud 0", "loud 1", 3]
@@ -342,7 +342,7 @@ except SoftTimeLimitExceeded: log.info('cleaning up')
 
 def test_a_child_forked_while_another_thread_writes_can_log(run: Run) -> None:
     task = """
-from tq.observability import log_setup as logs
+from tq.observability import log_setup
 parent, writing, done = os.getpid(), threading.Event(), threading.Event()
 class Stalled:
     def write(self, data):
@@ -350,7 +350,7 @@ class Stalled:
             writing.set()
             done.wait()
         return os.write(2, data)
-logs.configure('info', 'text', raw=Stalled())
+log_setup.configure('info', 'text', raw=Stalled())
 threading.Thread(target=slog.info, args=['parent']).start()
 writing.wait()
 if not os.fork():
@@ -364,10 +364,10 @@ os.wait()
 
 def test_long_lines_of_concurrent_threads_do_not_interleave(run: Run) -> None:
     task = """
-from tq.observability import log_setup as logs
+from tq.observability import log_setup
 class Pipe:
     def write(self, data): return os.sched_yield() or os.write(2, data[:16])
-logs.configure('info', 'json', raw=Pipe())
+log_setup.configure('info', 'json', raw=Pipe())
 worker_log.log_bridge.stdlib_hooks.install()
 start = threading.Barrier(4)
 calls = [lambda each=each: [(start.wait(), each.info("x" * 2000)) for _ in range(10)] for each in (log, slog, log, slog)]

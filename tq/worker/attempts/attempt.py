@@ -1,4 +1,4 @@
-"""One granted task in the worker's hands, from the grant until its outcome is answered."""
+"""The worker's record of one granted task, and the interface of the executors that run it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tq.worker.handlers import Handler
 
 
 class StopReason(enum.Enum):
-    """Why a running handler was told to stop."""
+    """The reason why a running handler was asked to stop. The values appear in the log."""
 
     CANCEL = "the task was cancelled"
     TIMEOUT = "the attempt exceeded its timeout"
@@ -23,7 +23,10 @@ class StopReason(enum.Enum):
 
 
 class RunningAttempt:
-    """``handle`` belongs to the executor that runs it."""
+    """One attempt at a task, from its grant until the broker acknowledges its outcome.
+
+    ``executor_handle`` belongs to the executor that runs the attempt.
+    """
 
     __slots__ = (
         "context",
@@ -50,52 +53,56 @@ class RunningAttempt:
         self.handler = handler
         self.context = context
         self.stop_reason: StopReason | None = None
-        self.is_finished = False  # the handler is over, its slot is free
-        self.is_abandoned = False  # its lease is no longer ours: what it says is dropped
+        self.is_finished = False  # The handler has finished and its slot is free.
+        self.is_abandoned = False  # The worker no longer holds the lease, so the outcome is discarded.
         self.executor_handle: Any = None
-        self.timeout_ms: int | None = None  # of this attempt
-        self.started_ms = 0  # monotonic: when it got its slot
-        self.successor: RunningAttempt | None = None  # has the slot now, by ``Follow``
-        self.is_started_by_executor = False  # by the executor itself, behind another job
-        self.read_lines: Callable[[], list[str]] | None = None  # set by an executor that runs it in another process
-        self.sent_lines: list[str] | None = None  # by ``LastLines``
+        self.timeout_ms: int | None = None
+        self.started_ms = 0  # The monotonic time at which the attempt got its slot.
+        # The prefetched attempt that inherited the slot. See ``TakeSuccessor``.
+        self.successor: RunningAttempt | None = None
+        self.is_started_by_executor = False  # Started directly after another attempt, bypassing the loop.
+        self.read_lines: Callable[[], list[str]] | None = None  # Set if the attempt runs in another process.
+        self.sent_lines: list[str] | None = None  # The lines that ``LastLinesSender`` sent most recently.
 
     def last_lines(self) -> list[str]:
         """Return the last lines that the attempt has logged so far."""
         if self.read_lines is not None:
             return self.read_lines()
-        logged = self.context.logged
-        return [] if logged is None else logged.lines()
+        capture = self.context.logged
+        return [] if capture is None else capture.lines()
 
     def __repr__(self) -> str:
         return f"<Job {self.handler.type} {self.context.id}>"
 
 
 class FinishCallback(Protocol):
-    """Called on the loop's thread when a handler is over. ``said`` has STOPPED if it ended because it was told to."""
+    """Called on the loop's thread when a handler finishes. The outcome is STOPPED if it finished by being stopped."""
 
-    def __call__(self, job: RunningAttempt, said: AttemptOutcome) -> None: ...
+    def __call__(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None: ...
 
 
 TakeSuccessor = Callable[[RunningAttempt], RunningAttempt | None]
-"""Give the slot of a job that ends to the next one at hand, if there is any. May be called on the thread that ran it,
-before ``Done`` is, to go on without the loop; the next one begins there if it is of the same executor (``is_begun``),
-else on the loop."""
+"""Gives a finishing attempt's slot to the next prefetched attempt, and returns that attempt or None.
+
+An executor may call it on its own thread, before the ``FinishCallback``, to continue without the event loop. If the
+successor uses the same executor, the executor starts it and sets ``is_started_by_executor``. Otherwise the loop starts
+it.
+"""
 
 
-def no_successor(_job: RunningAttempt) -> None:
-    """``Follow`` where nothing is at hand."""
+def no_successor(_attempt: RunningAttempt) -> None:
+    """The ``TakeSuccessor`` of an executor that is used without prefetching."""
 
 
 class Executor(Protocol):
-    """Runs handlers of one kind; all its methods are called on the loop's thread and do not block."""
+    """Runs handlers of one kind. All methods are called on the loop's thread and must not block."""
 
-    def start(self, job: RunningAttempt) -> None: ...
+    def start(self, attempt: RunningAttempt) -> None: ...
 
-    def stop(self, job: RunningAttempt) -> None:
-        """Tell the handler to end: ask, then raise in it. Its end may come late, or never."""
+    def stop(self, attempt: RunningAttempt) -> None:
+        """Interrupt the handler by raising an exception in it. The handler may finish late or never."""
         ...
 
-    def kill(self, job: RunningAttempt) -> None:
-        """End it by force, where that can be done."""
+    def kill(self, attempt: RunningAttempt) -> None:
+        """Terminate the handler by force, if this executor can."""
         ...

@@ -1,9 +1,9 @@
-"""How a handler waits until its checkpoint is durable: on a thread by blocking it, on a loop by awaiting.
+"""Lets a handler wait for the broker to store a checkpoint or return a page, in blocking and async variants.
 
-Theory. The channel of the context takes the checkpoint away and tells later what became of it. A thread that waits for
-that does not hear the order to stop (see ``interrupt``: an exception waits until a call of C returns). So a context
-that is cancelled wakes those that wait; they wait on in short steps for a while, and between two of them the order
-comes. Who was cancelled before, and keeps a last checkpoint on the way out, just waits.
+The context's channel sends the request and later calls back with the result. A thread that is blocked in a C call does
+not receive ``Stopped`` until that call returns (see ``interrupt.py``). Cancelling a context therefore wakes its waiting
+threads. They then poll for a while, and the exception is delivered between two polls. A handler that was cancelled
+earlier, and saves a last checkpoint while unwinding, waits normally.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ POLL_S: Final = 0.01
 POLLS_MAX: Final = 200
 
 _request_numbers: Final = itertools.count(1)
-"""Of checkpoints, rising over the life of this process; so within an attempt, too."""
+"""Request numbers. They increase over the life of the process, and therefore within each attempt."""
 
 
 class InterruptibleWait:
-    """A thread that waits, until it ``is_answered``. ``wake`` it when its context is cancelled."""
+    """A blocking wait for a result, which ``Stopped`` can interrupt once ``wake`` has been called."""
 
     def __init__(self) -> None:
         self._event = threading.Event()
@@ -43,10 +43,11 @@ class InterruptibleWait:
         self._event.set()
 
     def wake(self) -> None:
+        """Make the waiting thread poll, so that it can be interrupted. Called when its context is cancelled."""
         self._event.set()
 
     def wait(self) -> None:
-        """Raises what it was answered with."""
+        """Block until ``resolve`` is called, and raise the error that it was given, if any."""
         self._event.wait()
         if not self.is_resolved:
             self._event.clear()
@@ -61,7 +62,7 @@ class InterruptibleWait:
 
 
 def save_checkpoint(context: Context, data: bytes | None) -> None:
-    """``Context.checkpoint``."""
+    """Implement ``Context.checkpoint``."""
     raw = _validate_checkpoint(data)
     if current_loop_library():
         raise InvalidRequest(
@@ -82,8 +83,7 @@ def save_checkpoint(context: Context, data: bytes | None) -> None:
 
 
 def fetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) -> Page:
-    """More of the results that the task takes, or of what it remembers.
-    Blocks, and hears the order to stop as ``save`` does."""
+    """Fetch the next page of the task's dependency results or step history. Blocks interruptibly."""
     if current_loop_library():
         raise InvalidRequest(
             "cannot fetch the next page of dependency results, because that would block the event loop. Declare the "
@@ -91,46 +91,46 @@ def fetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) ->
         )
     assert context.channel is not None, "fetching another page requires a channel to the broker"
     wait = InterruptibleWait()
-    found: list[Page] = []
+    results: list[Page] = []
 
-    def got(page: Page | TqError) -> None:
+    def on_page(page: Page | TqError) -> None:
         if not isinstance(page, TqError):
-            found.append(page)
+            results.append(page)
         wait.resolve(page if isinstance(page, TqError) else None)
 
     waits = context.aside.blocked_waits
     waits.append(wait)
     try:
-        context.channel.fetch_page(context, next(_request_numbers), cursor, got, is_step_log)
+        context.channel.fetch_page(context, next(_request_numbers), cursor, on_page, is_step_log)
         wait.wait()
     finally:
         waits.remove(wait)
-    return found[0]
+    return results[0]
 
 
 async def afetch_page(context: Context, cursor: bytes, *, is_step_log: bool = False) -> Page:
-    """``get`` in a coroutine."""
+    """The async variant of ``fetch_page``."""
     assert context.channel is not None, "fetching another page requires a channel to the broker"
     event, post = create_loop_event()
-    found: list[Page | TqError] = []
+    results: list[Page | TqError] = []
 
-    def got(page: Page | TqError) -> None:
-        found.append(page)
+    def on_page(page: Page | TqError) -> None:
+        results.append(page)
         try:
             post(event.set)
-        except RuntimeError:  # the loop is over, and nobody waits any more
+        except RuntimeError:  # The event loop has closed, so nothing is waiting.
             return
 
-    context.channel.fetch_page(context, next(_request_numbers), cursor, got, is_step_log)
+    context.channel.fetch_page(context, next(_request_numbers), cursor, on_page, is_step_log)
     await event.wait()
-    page = found[0]
+    page = results[0]
     if isinstance(page, TqError):
         raise page
     return page
 
 
 async def asave_checkpoint(context: Context, data: bytes | None) -> None:
-    """``Context.acheckpoint``, on trio or asyncio."""
+    """Implement ``Context.acheckpoint``, on trio or asyncio."""
     raw = _validate_checkpoint(data)
     channel = context.channel
     if channel is not None:
@@ -141,7 +141,7 @@ async def asave_checkpoint(context: Context, data: bytes | None) -> None:
             errors.append(error)
             try:
                 post(event.set)
-            except RuntimeError:  # the loop is over, and nobody waits any more
+            except RuntimeError:  # The event loop has closed, so nothing is waiting.
                 return
 
         channel.save_checkpoint(context, next(_request_numbers), raw, done)
@@ -152,17 +152,20 @@ async def asave_checkpoint(context: Context, data: bytes | None) -> None:
 
 
 def create_loop_event() -> tuple[Any, Callable[[Callable[[], None]], object]]:
-    """An event of the loop that runs here, and how to have it set from any thread. Each is imported by who uses it."""
+    """Return a new event of the current event loop, and a function that schedules a call on that loop from any thread.
+
+    Each library is imported only when its loop is running.
+    """
     if current_loop_library() == "trio":
         import trio
 
-        thread, token = threading.get_ident(), trio.lowlevel.current_trio_token()
+        thread_id, token = threading.get_ident(), trio.lowlevel.current_trio_token()
 
-        def post(call: Callable[[], object]) -> None:
-            if threading.get_ident() == thread:
-                call()  # the worker's own loop: to wake it takes a turn, and as long as the rest
+        def post(function: Callable[[], object]) -> None:
+            if threading.get_ident() == thread_id:
+                function()  # Already on the loop. Going through its wakeup pipe would cost as much as all the other work.
             else:
-                token.run_sync_soon(call)
+                token.run_sync_soon(function)
 
         return trio.Event(), post
     import asyncio
@@ -171,6 +174,7 @@ def create_loop_event() -> tuple[Any, Callable[[Callable[[], None]], object]]:
 
 
 def _validate_checkpoint(data: bytes | None) -> bytes | None:
+    """Return the checkpoint as bytes, or raise if it has the wrong type or size, or if this process is a fork."""
     if forks.is_forked():
         raise InvalidState(
             "cannot save a checkpoint from a process that a handler forked. Save it in the handler's own process."

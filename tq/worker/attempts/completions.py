@@ -1,5 +1,4 @@
-"""What ended on other threads, on its way to the worker's loop: only the first of a
-burst wakes it, and it takes all."""
+"""Passes finished attempts from other threads to the worker's event loop, with one wakeup for each burst."""
 
 from __future__ import annotations
 
@@ -10,11 +9,11 @@ from tq.protocol.outcomes import AttemptOutcome
 from tq.worker.attempts.attempt import FinishCallback, RunningAttempt
 
 Wake = Callable[[Callable[[], None]], None]
-"""Run a function on the loop's thread, soon; safe from any thread. Raises nothing."""
+"""Schedules a function on the loop's thread. It is safe to call from any thread, and never raises."""
 
 
 class CompletionQueue:
-    """``put`` on any thread; ``done`` is called on the loop's."""
+    """A queue of finished attempts. Call ``put`` on any thread, and ``done`` is called on the loop's thread."""
 
     def __init__(self, done: FinishCallback, wake: Wake) -> None:
         self._done = done
@@ -22,18 +21,18 @@ class CompletionQueue:
         self._pending: deque[tuple[RunningAttempt, AttemptOutcome]] = deque()
         self._is_woken = False
 
-    def put(self, job: RunningAttempt, said: AttemptOutcome) -> None:
-        self._pending.append((job, said))
+    def put(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+        self._pending.append((attempt, outcome))
         if not self._is_woken:
             self._is_woken = True
             self._wake(self._deliver)
 
     def snapshot(self) -> list[tuple[RunningAttempt, AttemptOutcome]]:
-        """From any thread."""
+        """Return the completions that have not been delivered yet. Safe to call from any thread."""
         return list(self._pending)
 
     def _deliver(self) -> None:
-        self._is_woken = False  # before looking: who puts after the look wakes us again
-        waiting = self._pending
-        while waiting:
-            self._done(*waiting.popleft())
+        self._is_woken = False  # Clear first, so that a completion added during delivery wakes the loop again.
+        pending = self._pending
+        while pending:
+            self._done(*pending.popleft())

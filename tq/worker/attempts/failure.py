@@ -18,9 +18,10 @@ class Failure:
     """A failed attempt.
 
     Attributes:
-        type, message: the name of the error and its text.
-        will_retry: whether another attempt follows. None after a crash: only the broker has the limit on crashes.
-        duration_ms: how long the attempt ran.
+        type: The error's type name.
+        message: The error's message.
+        will_retry: Whether another attempt follows. None after a crash, because only the broker has the crash limit.
+        duration_ms: How long the attempt ran.
     """
 
     context: Context

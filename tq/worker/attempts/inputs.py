@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 Rows = list[list[Any]]
 Page = tuple[Rows | None, bytes | None]
-"""As in the reply to GET_INPUTS; rows None: the attempt is over."""
+"""The rows and the next cursor of a GET_INPUTS reply. The rows are None if the attempt has ended."""
 PageCallback = Callable[[Page | TqError], None]
 
 
@@ -46,14 +46,14 @@ class Parent:
 
 
 class Inputs:
-    """``fields``: of the grant: [what for each, rows, cursor]."""
+    """The dependency results that have been fetched so far, built from the grant's ``[parameters, rows, cursor]``."""
 
     __slots__ = ("cursor", "parameters", "rows")
 
     def __init__(self, fields: list[Any]) -> None:
         self.parameters: list[str]
         self.rows: Rows
-        self.cursor: bytes | None  # where the rest begins; None: that was all
+        self.cursor: bytes | None  # The position of the next page, or None if there are no more.
         self.parameters, self.rows, self.cursor = fields
 
     @property
@@ -61,28 +61,32 @@ class Inputs:
         return [self.parameters, self.rows, self.cursor]
 
     def parents(self) -> tuple[Parent, ...]:
+        """Return the dependencies as ``Parent`` objects, without the rows that only open a group."""
         return tuple([self.parse_parent(row) for row in self.rows if row[2] != GROUP])
 
     def parse_parent(self, row: list[Any]) -> Parent:
         number, id, state, content_type, result, error, *_depth = row
-        remote = None if state == "completed" else RemoteError(*(error or final_error(state)))  # or: of an older broker
+        # Older brokers send no error for some final states.
+        remote = None if state == "completed" else RemoteError(*(error or final_error(state)))
         return Parent(str(uuid.UUID(bytes=id)), state, result, content_type or "", remote, self.parameters[number])
 
     def set_all_rows(self, rows: Rows) -> None:
-        """These are all."""
+        """Replace the rows with the complete list."""
         self.rows, self.cursor = rows, None
 
 
 class GroupAssembler:
-    """Of rows of a group what they are worth: one thing a member, which is a list for a group. ``value``: of
-    a row, in so many groups of that one."""
+    """Rebuilds a group's nested result lists from its flat rows, one value for each member.
 
-    def __init__(self, value: Callable[[list[Any], int], Any]) -> None:
-        self._decode = value
-        self._open_groups: list[list[Any]] = []  # in each other
+    A member that is itself a group becomes a list. ``decode(row, depth)`` returns the value of any other member.
+    """
+
+    def __init__(self, decode: Callable[[list[Any], int], Any]) -> None:
+        self._decode = decode
+        self._open_groups: list[list[Any]] = []  # The nested groups that are being filled, outermost first.
 
     def add(self, rows: Rows) -> Iterator[Any]:
-        """What is whole by now."""
+        """Consume a page of rows, and yield the top-level values that are complete."""
         for row in rows:
             depth = row[6] if len(row) > 6 else 0
             if not depth:
@@ -98,14 +102,13 @@ class GroupAssembler:
                 self._open_groups.append(item)
 
     def finish(self) -> list[Any]:
-        """No more rows come."""
+        """Close the open groups, and return a list with the last top-level group, if one was open."""
         last, self._open_groups = self._open_groups[:1], []
         return last
 
 
 def iter_pages(context: Context) -> Iterator[Rows]:
-    """The rows that came, then the others, page by page; from the beginning each time. One is let go when the next
-    is asked for."""
+    """Yield all pages of dependency results, starting from the first. Fetched pages are not kept in memory."""
     from tq.worker.attempts.checkpoints import fetch_page
 
     inputs = context.inputs
@@ -118,7 +121,7 @@ def iter_pages(context: Context) -> Iterator[Rows]:
 
 
 async def aiter_pages(context: Context) -> AsyncIterator[Rows]:
-    """``pages`` in a coroutine."""
+    """The async variant of ``iter_pages``."""
     from tq.worker.attempts.checkpoints import afetch_page
 
     inputs = context.inputs
@@ -131,7 +134,7 @@ async def aiter_pages(context: Context) -> AsyncIterator[Rows]:
 
 
 def _require_rows(page: Page, context: Context) -> tuple[Rows, bytes | None]:
-    """Raises StaleFence."""
+    """Return the page's rows and cursor. Raises ``StaleFence`` if the attempt has ended."""
     rows, cursor = page
     if rows is None:
         raise StaleFence(
@@ -142,7 +145,7 @@ def _require_rows(page: Page, context: Context) -> tuple[Rows, bytes | None]:
 
 
 def fetch_all_inputs(context: Context) -> None:
-    """Have all that there is, before the handler begins."""
+    """Fetch the remaining dependency results. Called before the handler starts."""
     inputs = context.inputs
     if inputs is not None and inputs.cursor is not None:
         inputs.set_all_rows([row for rows in iter_pages(context) for row in rows])

@@ -17,23 +17,27 @@ SEND_EARLY_MS: Final = 250
 
 
 class LastLinesSender:
+    """Collects the last log lines of attempts, and batches them into PROGRESS requests."""
+
     def __init__(self) -> None:
-        self.is_supported = False  # by the broker
+        self.is_supported = False  # Whether the broker accepts these lines.
         self._pending: dict[int, list[Any]] = {}  # by fence
 
-    def enqueue(self, job: RunningAttempt) -> None:
-        """Queue the job's last lines, unless they are empty or were already sent."""
+    def enqueue(self, attempt: RunningAttempt) -> None:
+        """Queue the attempt's last lines, unless they are empty or were already sent."""
         if not self.is_supported:
             return
-        lines = job.last_lines()
-        if lines and lines != job.sent_lines:
-            job.sent_lines = lines
-            self._pending[job.fence] = [job.id, job.fence, attach_log(["", "", ""], lines)[2]]
+        lines = attempt.last_lines()
+        if lines and lines != attempt.sent_lines:
+            attempt.sent_lines = lines
+            self._pending[attempt.fence] = [attempt.id, attempt.fence, attach_log(["", "", ""], lines)[2]]
 
     def take_messages(self, next_rid: Callable[[], int], session: bytes) -> list[m.Message]:
         """Return the requests to send now."""
         if not self._pending:
             return []
         items, self._pending = list(self._pending.values()), {}
-        step = m.LAST_LINES_ITEMS_MAX
-        return [m.Progress(next_rid(), session, [], items[at : at + step]) for at in range(0, len(items), step)]
+        size = m.LAST_LINES_ITEMS_MAX
+        return [
+            m.Progress(next_rid(), session, [], items[start : start + size]) for start in range(0, len(items), size)
+        ]

@@ -1,6 +1,7 @@
-"""The log lines of one attempt: the last ones, which are stored with its error, and their rate limit.
+"""Captures an attempt's last log lines, which are stored with its error, and limits its logging rate.
 
-At most LINES_MAX lines are written in each WINDOW_MS, as journald does for a service. The rest are reported.
+At most ``LINES_MAX`` lines are written in each ``WINDOW_MS``, as journald does for a service. The worker logs how many
+were dropped.
 """
 
 from __future__ import annotations
@@ -23,7 +24,10 @@ _DAY_S: Final = 86_400
 
 
 class LogCapture:
-    """Safe to use from any thread, although concurrent calls can make the count slightly too low."""
+    """The last log lines and the rate limit of one attempt.
+
+    It is safe to use from any thread, although concurrent calls can make the count slightly too low.
+    """
 
     __slots__ = ("_count", "_last_lines", "_window_start_ms", "dropped")
 
@@ -43,15 +47,15 @@ class LogCapture:
         self.dropped += 1
         return False
 
-    def keep(self, now_ms: int, values: Mapping[str, Any]) -> str:
+    def keep(self, now_ms: int, fields: Mapping[str, Any]) -> str:
         """Keep a line and return its text. It is rendered now, because the task may change the values later."""
-        line = _render_line(now_ms, values)
+        line = _render_line(now_ms, fields)
         self._last_lines.append(line)
         return line
 
-    def add(self, now_ms: int, values: Mapping[str, Any]) -> bool:
+    def add(self, now_ms: int, fields: Mapping[str, Any]) -> bool:
         """Keep and count a line that was logged at the Unix time ``now_ms``."""
-        self.keep(now_ms, values)
+        self.keep(now_ms, fields)
         return self.admit(now_ms)
 
     def lines(self) -> list[str]:
@@ -63,27 +67,27 @@ class LogCapture:
         return count
 
 
-def _render_line(now_ms: int, values: Mapping[str, Any]) -> str:
+def _render_line(now_ms: int, fields: Mapping[str, Any]) -> str:
     """Render a line such as ``12:03:04.123 warning shop: slow order=7``."""
-    if isinstance(values.get(FORMATTED), str):
-        return _truncate(escape_controls(COLOUR.sub("", values[FORMATTED])), LINE_CHARS_MAX)
+    if isinstance(fields.get(FORMATTED), str):
+        return _truncate(escape_controls(COLOUR.sub("", fields[FORMATTED])), LINE_CHARS_MAX)
     seconds = now_ms // 1000 % _DAY_S
     clock = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}.{now_ms % 1000:03}"
-    who = f" {safe_str(values['logger'])}:" if "logger" in values else ""
-    parts = [f"{clock} {safe_str(values.get('level', 'info'))}{who} {safe_str(values.get('event', ''))}"]
-    for name, value in values.items():
+    logger = f" {safe_str(fields['logger'])}:" if "logger" in fields else ""
+    parts = [f"{clock} {safe_str(fields.get('level', 'info'))}{logger} {safe_str(fields.get('event', ''))}"]
+    for name, value in fields.items():
         if name not in _RESERVED_FIELDS and not name.startswith("_"):
             is_plain = isinstance(value, str) and value.isprintable() and " " not in value
             parts.append(f"{name}={_truncate(value if is_plain else safe_repr(value), VALUE_CHARS_MAX)}")
-    error = error_of(values)
+    error = error_of(fields)
     if error is not None:
         parts.append(f"({type(error).__name__}: {safe_str(error)})")
-    elif "exception" in values:
-        last_line = safe_str(values["exception"]).rstrip().rpartition("\n")[2]
+    elif "exception" in fields:
+        last_line = safe_str(fields["exception"]).rstrip().rpartition("\n")[2]
         parts.append(f"({last_line})")
     text = " ".join(parts)
     return _truncate(
-        escape_controls(COLOUR.sub("", text) if isinstance(values.get("event"), Coloured) else text), LINE_CHARS_MAX
+        escape_controls(COLOUR.sub("", text) if isinstance(fields.get("event"), Coloured) else text), LINE_CHARS_MAX
     )
 
 

@@ -1,8 +1,8 @@
-"""What became of an attempt, as it goes over the wire: ``(outcome, body)``.
+"""Converts what a handler returned or raised into the ``(kind, body)`` outcome that is sent to the broker.
 
-Whatever a handler returns or raises becomes one here, within the bounds of the protocol: on the handler's own thread or
-in its process, so that nothing which cannot be sent ever reaches the loop that sends. What does not fit is a failed
-attempt that says so; for good, if another attempt would only make the same again.
+The conversion runs in the handler's own thread or process and enforces the protocol's limits, so the worker's event
+loop never receives an outcome that it cannot send. A value that cannot be sent becomes a failed attempt that explains
+the problem. That failure is permanent if a retry would produce the same value.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ from tq.protocol.outcomes import (
 )
 from tq.verdicts import Fatal, RetryAfter, Snooze, Stopped, Verdict, deciding
 
-# Not on the wire:
-STOPPED: Final = -1  # the handler was stopped by the worker, which knows what to say of it; with what it waited for
-CRASHED: Final = -2  # its process is gone; said by letting the lease run out, as if the worker were gone
-MISMATCHED: Final = -3  # as FAIL; but a worker with another version of the code may be able to run it
+# Outcome kinds that exist only inside the worker.
+STOPPED: Final = -1  # The worker stopped the handler. The body may list child tasks to cancel.
+CRASHED: Final = -2  # The child process died. The lease is left to expire, as if the worker had died.
+MISMATCHED: Final = -3  # Like FAIL, but a worker with another version of the app may be able to run the task.
 
 STOPPED_OUTCOME: Final[AttemptOutcome] = (STOPPED, None)
 
-REPEATED_CHARS_MAX: Final = 1_000  # of a message, in the traceback that repeats it
+REPEATED_CHARS_MAX: Final = 1_000  # How much of an error's message is repeated in its traceback.
 INTERNAL_MODULES: Final = (
     "tq.worker.",
     "tq.app.",
@@ -43,31 +43,30 @@ INTERNAL_MODULES: Final = (
     "tq.contrib.opentelemetry",
     "tq.contrib.sentry",
 )
-"""Modules whose frames stand before the handler's."""
+"""Prefixes of tq's modules that call handlers. Their leading frames are removed from tracebacks."""
 OUTCOME_REFUSED: Final = "OutcomeRefused"
 RESULT_TOO_LARGE: Final = "ResultTooLarge"
 
 
 class Result(NamedTuple):
-    """What a handler may return instead of bytes: a result whose content type is its own."""
+    """A handler's return value with its own content type, used instead of plain bytes."""
 
     content_type: str
     data: bytes
 
 
 class Delegation(NamedTuple):
-    """What a handler may return, too: a task or group that was submitted. The task
-    ends when that does, with its result."""
+    """A handler's return value that names a submitted task or group. The task finishes with that one's result."""
 
     id: bytes
     to: str
 
 
-# ---- what a handler did ------------------------------------------------------------------------------
+# ---- results and exceptions of handlers ---------------------------------------------------------------
 
 
 def outcome_of_result(content_type: str, result: object) -> AttemptOutcome:
-    """What a handler returned: bytes, a Result, or None for no result."""
+    """Return the outcome for a handler's return value: bytes, a ``Result``, a ``Delegation`` or None."""
     if result is None:
         return (COMPLETE, [content_type, b""])
     if isinstance(result, Delegation):
@@ -75,19 +74,19 @@ def outcome_of_result(content_type: str, result: object) -> AttemptOutcome:
     if result.__class__ is Result:
         content_type, result = result
         if not is_valid_content_type(content_type):
-            text = f"the result has an invalid content type {content_type!r:.200}: {CONTENT_TYPE_RULE}"
-            return build_failure("ValueError", text, "", permanent=True)
+            message = f"the result has an invalid content type {content_type!r:.200}: {CONTENT_TYPE_RULE}"
+            return build_failure("ValueError", message, "", permanent=True)
     if result.__class__ is not bytes:
         if not isinstance(result, (bytes, bytearray, memoryview)):
-            kind = type(result).__name__
-            hint = ". Define the handler with `async def` and await the coroutine." if kind == "coroutine" else ""
-            text = f"a handler must return bytes or None, but this one returned {kind}{hint}"
-            return build_failure("TypeError", text, "", permanent=True)
+            type_name = type(result).__name__
+            hint = ". Define the handler with `async def` and await the coroutine." if type_name == "coroutine" else ""
+            message = f"a handler must return bytes or None, but this one returned {type_name}{hint}"
+            return build_failure("TypeError", message, "", permanent=True)
         try:
             result = bytes(result)
-        except Exception as error:  # noqa: BLE001 - a view of what is gone, say
-            text = f"cannot convert the handler's result to bytes: {error_message(error)}"
-            return build_failure(error_type_name(type(error)), text, "", permanent=True)
+        except Exception as error:  # noqa: BLE001  # For example, a released memoryview.
+            message = f"cannot convert the handler's result to bytes: {error_message(error)}"
+            return build_failure(error_type_name(type(error)), message, "", permanent=True)
     try:
         return outcomes.build_completion(content_type, result)
     except PayloadTooLarge as error:
@@ -97,48 +96,53 @@ def outcome_of_result(content_type: str, result: object) -> AttemptOutcome:
 def outcome_of_error(
     error: BaseException, gives_up: Callable[[BaseException], bool | str] | None = None
 ) -> AttemptOutcome:
-    """What a handler raised. ``gives_up``: the handler's own word on whether no other attempt can succeed.
+    """Return the outcome for a handler's exception. ``gives_up`` decides whether the error is permanent.
 
-    The exception is users' code: its text, its traceback and its attributes may raise when they are looked at. Raises
-    nothing but the order to stop, should it come just now.
+    The exception is user code, so reading its message, traceback or attributes can raise. This function raises only
+    ``Stopped``, if the handler is interrupted at this moment.
     """
     try:
         return _classify_error(error, gives_up)
     except Stopped:
         raise
-    except BaseException as second:  # noqa: BLE001 - the last resort, which can always be sent
+    except BaseException as nested_error:  # noqa: BLE001  # This fallback can always be sent.
         return build_failure(
-            "Exception", f"the handler failed, and formatting its exception raised {type(second).__name__}", ""
+            "Exception", f"the handler failed, and formatting its exception raised {type(nested_error).__name__}", ""
         )
 
 
 def _classify_error(error: BaseException, gives_up: Callable[[BaseException], bool | str] | None) -> AttemptOutcome:
-    told = deciding(error)
-    message = error_message(told)
+    """Turn an exception into a snooze or a failure, with its retry delay and whether it is permanent."""
+    decisive = deciding(error)
+    message = error_message(decisive)
     after_ms: int | None = None
-    is_permanent = isinstance(told, Fatal)
-    why: bool | str = "its handler raised Fatal" if type(told) is Fatal else ""
-    if isinstance(told, (Snooze, RetryAfter)):
-        after_ms = _delay_ms(told)
+    is_permanent = isinstance(decisive, Fatal)
+    reason: bool | str = "its handler raised Fatal" if type(decisive) is Fatal else ""
+    if isinstance(decisive, (Snooze, RetryAfter)):
+        after_ms = _delay_ms(decisive)
         if after_ms is None:
             message = f"{message} ({INVALID_DELAY_MESSAGE})"
-        elif isinstance(told, Snooze):
+        elif isinstance(decisive, Snooze):
             return (SNOOZE, after_ms)
-    elif gives_up is not None and not isinstance(told, Verdict):
+    elif gives_up is not None and not isinstance(decisive, Verdict):
         try:
-            why = gives_up(error)
-            is_permanent = bool(why)
+            reason = gives_up(error)
+            is_permanent = bool(reason)
         except Stopped:
             raise
-        except BaseException as second:  # noqa: BLE001 - users' code too; in doubt the task is tried again
-            message += f" (checking whether to retry also raised {type(second).__name__}: {error_message(second)})"
+        except BaseException as nested_error:  # noqa: BLE001  # ``gives_up`` is user code. If it fails, the task is retried.
+            message += (
+                f" (checking whether to retry also raised {type(nested_error).__name__}: {error_message(nested_error)})"
+            )
     trace = _format_traceback(error)
     if len(message) > REPEATED_CHARS_MAX:
         trace = trace.replace(message, message[:REPEATED_CHARS_MAX] + TRUNCATION_MARK)
-    if why and isinstance(why, str):
-        trace = f"{trace.rstrip()}\n{NOT_AGAIN}{why}\n"
-    said = build_failure(error_type_name(type(told)), message, trace, permanent=is_permanent, retry_after_ms=after_ms)
-    return (MISMATCHED, said[1]) if isinstance(told, Fatal) and told.may_fit_elsewhere else said
+    if reason and isinstance(reason, str):
+        trace = f"{trace.rstrip()}\n{NOT_AGAIN}{reason}\n"
+    outcome = build_failure(
+        error_type_name(type(decisive)), message, trace, permanent=is_permanent, retry_after_ms=after_ms
+    )
+    return (MISMATCHED, outcome[1]) if isinstance(decisive, Fatal) and decisive.may_fit_elsewhere else outcome
 
 
 SECONDS_MAX: Final = limits.DURATION_MS_MAX // 1000
@@ -149,10 +153,10 @@ INVALID_DELAY_MESSAGE: Final = (
 
 
 def _delay_ms(verdict: Snooze | RetryAfter) -> int | None:
-    """None: there is no such time. Many have the clock in mind (``time.time() + 60``)."""
+    """Return the requested delay, or None if it is invalid. A common mistake is to pass ``time.time() + 60``."""
     try:
         seconds = float(verdict.seconds)
-    except Exception:  # noqa: BLE001 - of a class of the user's, which has it elsewhere or nowhere
+    except Exception:  # noqa: BLE001  # A user's subclass may not have a usable ``seconds``.
         return None
     if not math.isfinite(seconds) or not 0 <= seconds <= SECONDS_MAX:
         return None
@@ -160,22 +164,31 @@ def _delay_ms(verdict: Snooze | RetryAfter) -> int | None:
 
 
 def is_futile(type_: str) -> bool:
-    """Of the error of a permanent failure: tq saw that another attempt would fail in the same way, as with a result
-    that cannot be kept. Nobody has said that it is over: with a mended function it may go on."""
+    """Return whether tq itself made this permanent failure, because a retry would fail in the same way.
+
+    An example is a result that cannot be stored. The application did not give up, so the task may continue once its
+    function is fixed.
+    """
     return type_ in (OUTCOME_REFUSED, RESULT_TOO_LARGE) or type_.startswith(("tq.app.", "tq.worker."))
 
 
-def error_type_name(kind: type[BaseException]) -> str:
-    return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"
+def error_type_name(error_type: type[BaseException]) -> str:
+    """Return the name under which an exception class is reported: qualified by its module, unless it is built in."""
+    return (
+        error_type.__qualname__
+        if error_type.__module__ == "builtins"
+        else f"{error_type.__module__}.{error_type.__qualname__}"
+    )
 
 
 def error_message(error: object) -> str:
+    """Return ``str(error)`` as valid UTF-8, or a placeholder if ``str`` raises."""
     try:
         return outcomes.replace_surrogates(str(error))
     except Stopped:
         raise
-    except BaseException as second:  # noqa: BLE001 - still users' code: an exception whose __str__ raises
-        return f"(message unavailable: str() raised {type(second).__name__})"
+    except BaseException as nested_error:  # noqa: BLE001  # ``__str__`` is user code.
+        return f"(message unavailable: str() raised {type(nested_error).__name__})"
 
 
 def _format_traceback(error: BaseException) -> str:
@@ -183,31 +196,31 @@ def _format_traceback(error: BaseException) -> str:
         return "".join(traceback.format_exception(type(error), error, _skip_internal_frames(error.__traceback__)))
     except Stopped:
         raise
-    except BaseException as second:  # noqa: BLE001 - as ``shown``
-        return f"(traceback unavailable: formatting it raised {type(second).__name__})"
+    except BaseException as nested_error:  # noqa: BLE001  # Formatting calls user code.
+        return f"(traceback unavailable: formatting it raised {type(nested_error).__name__})"
 
 
 def _skip_internal_frames(trace: TracebackType | None) -> TracebackType | None:
-    """Without the first frames, which are ours and called the handler; all of them if there are no others."""
-    at = trace
-    while at is not None and str(at.tb_frame.f_globals.get("__name__", "")).startswith(INTERNAL_MODULES):
-        at = at.tb_next
-    return trace if at is None else at
+    """Return the traceback without tq's leading frames, or unchanged if it has no other frames."""
+    entry = trace
+    while entry is not None and str(entry.tb_frame.f_globals.get("__name__", "")).startswith(INTERNAL_MODULES):
+        entry = entry.tb_next
+    return trace if entry is None else entry
 
 
-# ---- what the worker says of it ----------------------------------------------------------------------
+# ---- outcomes that the worker creates -----------------------------------------------------------------
 
 
 def outcome_of_crash(type_: str, message: str) -> AttemptOutcome:
-    """The attempt ended as if the worker had been killed, and is a crash like that one."""
+    """Return the outcome for a child process that died. It counts as a crash, like the death of a worker."""
     return (CRASHED, build_error(type_, message, ""))
 
 
-def replace_rejected_outcome(outcome: int, body: Any, error: TqError) -> AttemptOutcome | None:
-    """What to say in place of an outcome that the broker refuses. None: nothing can be said; the lease runs out."""
-    if outcome not in (COMPLETE, FAIL, SNOOZE, FOLLOW, WAIT) or (outcome == FAIL and body[0][0] == OUTCOME_REFUSED):
+def replace_rejected_outcome(kind: int, body: Any, error: TqError) -> AttemptOutcome | None:
+    """Return a failure to report in place of a rejected outcome, or None if the lease must be left to expire."""
+    if kind not in (COMPLETE, FAIL, SNOOZE, FOLLOW, WAIT) or (kind == FAIL and body[0][0] == OUTCOME_REFUSED):
         return None
-    # Of a result that cannot be taken another attempt would make the same; what the broker fails at may pass.
-    is_permanent = (outcome == COMPLETE and error.fault == "caller") or (outcome == FAIL and bool(body[1]))
-    text = f"the broker rejected the attempt's outcome: {error.message}"
-    return build_failure(OUTCOME_REFUSED, text, "", permanent=is_permanent)
+    # A retry would produce the same invalid result, whereas an error in the broker may be temporary.
+    is_permanent = (kind == COMPLETE and error.fault == "caller") or (kind == FAIL and bool(body[1]))
+    message = f"the broker rejected the attempt's outcome: {error.message}"
+    return build_failure(OUTCOME_REFUSED, message, "", permanent=is_permanent)

@@ -8,11 +8,11 @@ from typing import Protocol, TypeVar
 H = TypeVar("H")
 H_co = TypeVar("H_co", covariant=True)
 AttemptRef = tuple[bytes, int]
-"""Id and fence."""
+"""The task ID and fence that identify a running attempt."""
 
 
 class Call(Protocol[H_co]):
-    """What ``task.task(...)``, ``then`` and ``group`` make."""
+    """A workflow, as created by ``task.task(...)``, ``then`` or ``group``."""
 
     def submit_by(self, task: AttemptRef) -> H_co: ...
 

@@ -1,22 +1,22 @@
-"""Tasks at hand: granted to the worker before it has a slot for them, so that short ones need not wait for the broker.
+"""Holds tasks that were granted before the worker has a slot for them, so that short tasks do not wait for the broker.
 
-Theory. A claim costs a round trip and a sync. A worker with few slots and tasks that are shorter than that would stand
-still most of the time. So it has as many tasks at hand as it began and ended in the last SPAN_MS: at the same speed
-they begin within as long. With tasks of a second that is none, with tasks of a tenth of a millisecond it is a few
-hundred, and it takes a few claims to get there.
+A claim costs a round trip and a disk sync. A worker with few slots and shorter tasks than that would be idle most of
+the time. The worker therefore prefetches as many tasks as it started and finished in the last ``RATE_WINDOW_MS``, which
+at the same rate will all start within that time. For one-second tasks that is none. For tasks of 0.1 ms it is a few
+hundred, reached after a few claims.
 
-Rules
-- The speed is of the past. If long tasks take all slots, what has waited for HELD_MS goes back: uncounted, and to its
-  place in line.
-- The highest priority begins first, also before what was at hand when it came.
-- Handlers' threads take the next one themselves. Whoever pops a task from ``_waiting`` has it, and nobody else: that is
-  one step of the interpreter.
-- The broker gives nothing ahead that another worker waits for, nor a task whose beginning matters (``may_be_held`` in
-  ``tq/statemachine/tasks/task.py``).
+Invariants:
+- The rate describes the past. If long tasks occupy all slots, a task that has waited for ``HOLD_MS_MAX`` is released.
+  It keeps its place in the queue, and no attempt is counted.
+- The task with the highest priority starts first, even if it was prefetched later.
+- Handler threads take their next task themselves. Removing a task from ``_by_fence`` is one atomic operation, so
+  exactly one thread gets it.
+- The broker does not prefetch a task that another worker is waiting for, or one whose start time matters, such as a
+  task with a deadline or a short timeout.
 
-Rejected: a number from the configuration, as other queues have it (right for some tasks, and harmful as soon as others
-come); the duration of the tasks that ended (one long one among many that are short says little of when the next
-begins).
+A configured prefetch count, as in other task queues, was rejected because it suits some tasks and becomes harmful when
+the mix changes. Using the duration of finished tasks was rejected because one long task among many short ones says
+little about when the next task will start.
 """
 
 from __future__ import annotations
@@ -28,27 +28,29 @@ from tq.worker.attempts.attempt import RunningAttempt
 
 RATE_WINDOW_MS: Final = 20
 HOLD_MS_MAX: Final = 100
-"""Longer than SPAN_MS, or a machine that is busy for a moment would make the worker
-give back what it is about to begin."""
+"""How long a task may stay prefetched.
+
+It exceeds ``RATE_WINDOW_MS``, so that a briefly busy machine does not release tasks that it is about to start.
+"""
 
 
 class PrefetchQueue:
-    """``most``: tasks at hand at most; 0: none ever."""
+    """The prefetched attempts of a worker, at most ``limit``. A limit of 0 disables prefetching."""
 
-    def __init__(self, most: int) -> None:
-        self._limit = most
-        self._by_fence: dict[int, tuple[int, RunningAttempt]] = {}  # since when, by fence; the oldest first
-        self._heap: list[tuple[int, int, int]] = []  # (255 - priority, place, fence); may name some that are gone
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._by_fence: dict[int, tuple[int, RunningAttempt]] = {}  # (time of arrival, attempt), oldest first.
+        self._heap: list[tuple[int, int, int]] = []  # (255 - priority, sequence, fence), including removed attempts.
         self._sequence = 0
-        self._rate = 0  # short tasks that ended in SPAN_MS, before ``_since_ms``
+        self._rate = 0  # Short tasks finished per window, measured over the previous window.
         self._window_start_ms = 0
-        self._finished_in_window = 0  # since then
+        self._finished_in_window = 0
 
     def __len__(self) -> int:
         return len(self._by_fence)
 
     def capacity(self, now_ms: int) -> int:
-        """For how many more it is worth asking; 0 while half of them are there."""
+        """Return how many more tasks to prefetch. It is 0 while more than half of the target is already here."""
         span_ms = now_ms - self._window_start_ms
         if span_ms >= RATE_WINDOW_MS:
             self._rate, self._finished_in_window, self._window_start_ms = (
@@ -56,54 +58,54 @@ class PrefetchQueue:
                 0,
                 now_ms,
             )
-        wanted = min(self._limit, max(self._rate, self._finished_in_window))
-        here = len(self._by_fence)
-        return wanted - here if here <= wanted // 2 else 0
+        target = min(self._limit, max(self._rate, self._finished_in_window))
+        count = len(self._by_fence)
+        return target - count if count <= target // 2 else 0
 
-    def lower_limit(self, most: int) -> None:
-        """No more than so many from now on: the process ends soon, and should not run what it cannot count in time."""
-        self._limit = max(0, min(self._limit, most))
+    def lower_limit(self, limit: int) -> None:
+        """Lower the limit. A worker that is close to ``--max-tasks`` must not prefetch beyond it."""
+        self._limit = max(0, min(self._limit, limit))
 
     def record_idle(self, from_ms: int, to_ms: int) -> None:
-        """The worker had nothing to do, which says nothing of its speed."""
+        """Exclude a period without work from the rate measurement."""
         self._window_start_ms = min(to_ms, self._window_start_ms + to_ms - from_ms)
 
     def record_finished(self, duration_ms: int) -> None:
-        """A task did, whatever became of it."""
+        """Count a finished task toward the rate if it was short, whatever its outcome."""
         if duration_ms < RATE_WINDOW_MS:
             self._finished_in_window += 1
 
     # ---- tasks -------------------------------------------------------------------------------------
 
-    def add(self, job: RunningAttempt, priority: int, now_ms: int) -> None:
-        self._by_fence[job.fence] = now_ms, job
+    def add(self, attempt: RunningAttempt, priority: int, now_ms: int) -> None:
+        self._by_fence[attempt.fence] = now_ms, attempt
         self._sequence += 1
-        heapq.heappush(self._heap, (255 - priority, self._sequence, job.fence))
+        heapq.heappush(self._heap, (255 - priority, self._sequence, attempt.fence))
 
     def pop(self) -> RunningAttempt | None:
-        """The one to begin now."""
-        line = self._heap
-        while line:
+        """Remove and return the attempt to start next, or None if there is none. Safe to call from any thread."""
+        heap = self._heap
+        while heap:
             try:
-                job = self.remove(heapq.heappop(line)[2])
-            except IndexError:  # another thread has just taken the last one
+                attempt = self.remove(heapq.heappop(heap)[2])
+            except IndexError:  # Another thread has just taken the last entry.
                 return None
-            if job is not None:
-                return job
+            if attempt is not None:
+                return attempt
         return None
 
     def remove(self, fence: int) -> RunningAttempt | None:
-        """It is not to begin here. None: it has, or was dropped before."""
-        found = self._by_fence.pop(fence, None)
-        return None if found is None else found[1]
+        """Remove and return an attempt, or return None if it has already started or been removed."""
+        entry = self._by_fence.pop(fence, None)
+        return None if entry is None else entry[1]
 
-    def remove_older(self, ms: int) -> list[RunningAttempt]:
-        """Those that were at hand by then."""
-        fences = [fence for fence, (since_ms, _job) in list(self._by_fence.items()) if since_ms <= ms]
-        return [job for fence in fences if (job := self.remove(fence)) is not None]
+    def remove_older(self, before_ms: int) -> list[RunningAttempt]:
+        """Remove and return the attempts that were prefetched at or before ``before_ms``."""
+        fences = [fence for fence, (since_ms, _attempt) in list(self._by_fence.items()) if since_ms <= before_ms]
+        return [attempt for fence in fences if (attempt := self.remove(fence)) is not None]
 
     @property
     def wake_ms(self) -> int | None:
-        """When the oldest one has waited for too long."""
-        waiting = list(self._by_fence.values())  # in one step, as others take from it
-        return waiting[0][0] + HOLD_MS_MAX if waiting else None
+        """The time at which the oldest attempt must be released, or None if the queue is empty."""
+        entries = list(self._by_fence.values())  # Copy atomically, because other threads remove entries.
+        return entries[0][0] + HOLD_MS_MAX if entries else None

@@ -1,24 +1,25 @@
-"""The jobs of a worker: what was granted, what runs, what is to stop, and what becomes of it. The core's other half.
+"""Tracks a worker's attempts from grant to outcome: their slots, leases, time limits and stop requests.
 
-Theory. The core speaks with the broker; here stands what the talk is about. A grant becomes a Job, which is *running*
-while its handler is (it takes a slot) and *held* while its lease is ours (heartbeats renew it). Both begin together,
-and may end in either order: a handler that does not stop runs on without a lease, and an outcome waits for its answer
-when the handler is over. Orders to the executors are left in lists, which the shell empties.
+``WorkerCore`` handles the protocol, and this module holds the attempts that the protocol is about. An attempt is
+*running* while its handler occupies a slot, and *leased* while heartbeats renew its lease. These two states can end in
+either order: a handler that does not stop keeps running without a lease, and a finished attempt keeps its lease until
+its outcome is acknowledged. Commands for the executors are left in lists, which the driver empties.
 
-Rules
-- A slot is taken from the beginning to the end of the handler, also while a handler that was told to stop does not.
-- What is granted beyond the slots is at hand (``prefetch.py``): held, and begun as soon as another job ends. Nothing of
-  it has run, so it can be given back or cancelled at once.
-- A lease is ours until the broker answered the outcome, or says it is lost.
-- A time-out or a deadline is the broker's to decide, and it does so at the same moment. The worker stops the
-  handler and then says nothing: its word would come second, and be refused as stale.
-- A handler is told to stop once. After its grace a process is killed; what else runs on keeps its slot.
-- A child process that ended is said by silence: nobody renews its lease, and the broker counts a crash of this attempt
-  alone. It takes a lease to be counted. Saying it at once would be a new outcome of the protocol; those that there are
-  would be wrong: a release is not counted at all, so that a task which kills its process would do so for ever, and a
-  failure uses up an attempt, where the contract promises that a crash does not.
+Invariants:
+- A slot is occupied until the handler finishes, even if the handler ignores a request to stop.
+- Grants beyond the free slots are prefetched (``prefetch.py``). They are leased, and start when another attempt
+  finishes. They have not run, so they can be released or cancelled immediately.
+- The worker holds a lease until the broker acknowledges the outcome or reports the lease as lost.
+- The broker enforces timeouts and deadlines, at the same moment as the worker. The worker stops the handler and reports
+  nothing, because its report would arrive second and be rejected as stale.
+- A handler is asked to stop once. After the grace period, a process is killed. Any other handler keeps its slot.
 
-Jobs are plain objects with slots and grants are taken apart by position: this is the path of each task.
+A crashed child process is not reported. The worker stops renewing that lease, and when the lease expires the broker
+counts a crash for that attempt only. Reporting it immediately would need a new outcome in the protocol, because the
+existing ones are wrong for it. A release is not counted at all, so a task that kills its process would run forever. A
+failure uses up an attempt, and tq guarantees that a crash does not.
+
+This code runs for every task, so attempts are plain objects with slots, and grants are read by position.
 """
 
 from __future__ import annotations
@@ -44,29 +45,29 @@ from tq.worker.context import Channel, Context, is_last_attempt
 from tq.worker.handlers import Handlers
 from tq.worker.session.retransmit import RetransmitQueue
 
-STOP_GRACE_MS: Final = 2_000  # for a handler whose task is over anyhow, before its process is killed
-MISMATCH_TIMEOUT_MS: Final = 300_000  # for which a task waits for a worker with the right version of the code
-MISMATCH_SNOOZE_MS_MIN: Final = 1_000  # between two tries
+STOP_GRACE_MS: Final = 2_000  # How long a handler may take to stop after a timeout or lost lease.
+MISMATCH_TIMEOUT_MS: Final = 300_000  # How long a task waits for a worker with a matching version of the app.
+MISMATCH_SNOOZE_MS_MIN: Final = 1_000
 MISMATCHES_MAX: Final = 10_000
-GRACE_TIMER: Final = 0  # kinds of timers
+GRACE_TIMER: Final = 0  # Timer kinds.
 TIMEOUT_TIMER: Final = 1
 DEADLINE_TIMER: Final = 2
 SUSPEND_TIMER: Final = 3
 LAST_LINES_TIMER: Final = 4
-SUSPEND_GRACE_MS: Final = 10_000  # for a function that is put aside, to end by itself
+SUSPEND_GRACE_MS: Final = 10_000  # How long a suspended task's function may take to unwind.
 RECORDED_BY_BROKER: Final = (
     StopReason.TIMEOUT,
     StopReason.DEADLINE,
     StopReason.LOST,
-)  # the broker records these ends without the worker
+)  # The worker reports no outcome for these.
 
 LogEvent = Callable[[str, dict[str, Any]], None]
-"""Have something logged: the event, and its values."""
+"""Queues a log event with its fields."""
 
 
 @attrs.define
 class Statistics:
-    """Counts since the start, and what is now."""
+    """The worker's counters since it started, followed by the gauges ``running``, ``stuck`` and ``unreported``."""
 
     claimed: int = 0
     completed: int = 0
@@ -81,7 +82,7 @@ class Statistics:
 
 
 class AttemptTracker:
-    """See the theory above. Outcomes go to ``reports``."""
+    """The attempts of one worker. It queues their outcomes in ``reports``. See the module docstring."""
 
     def __init__(
         self,
@@ -89,15 +90,13 @@ class AttemptTracker:
         clock: Clock,
         reports: RetransmitQueue[OutcomeItem],
         statistics: Statistics,
-        note: LogEvent,
+        log_event: LogEvent,
         slots: int,
-        ahead: PrefetchQueue,
+        prefetch: PrefetchQueue,
         channel: Channel | None = None,
     ) -> None:
-        self.leased: dict[
-            int, RunningAttempt
-        ] = {}  # by fence; read by the heartbeat's thread too, which copies it first
-        self.running: dict[int, RunningAttempt] = {}  # by fence: those that take a slot
+        self.leased: dict[int, RunningAttempt] = {}  # By fence. The heartbeat thread also reads this, after copying it.
+        self.running: dict[int, RunningAttempt] = {}  # The attempts that occupy a slot, by fence.
         self.to_start: list[RunningAttempt] = []
         self.to_stop: list[RunningAttempt] = []
         self.to_kill: list[RunningAttempt] = []
@@ -107,147 +106,164 @@ class AttemptTracker:
         self._clock = clock
         self._reports = reports
         self._statistics = statistics
-        self._log_event = note
+        self._log_event = log_event
         self._slots = slots
-        self.supports_prefetch = False  # the broker takes claims ahead, and knows UNSTARTED
-        self._prefetch = ahead
+        self.supports_prefetch = False  # Whether the broker supports prefetching and the UNSTARTED outcome.
+        self._prefetch = prefetch
         self._channel = channel
-        self._idle_since_ms = 0  # if nothing runs
+        self._idle_since_ms = 0  # Only meaningful while nothing is running.
         self._mismatched_since_ms: dict[
             bytes, int
-        ] = {}  # tasks for another version of the code, and since when that is known
-        self._timers: list[tuple[int, int, int]] = []  # (when, fence, kind); may name jobs that are over
-        self._log_offset_ms = 0  # log time less our monotonic clock
+        ] = {}  # When each task was first found not to match this version of the app.
+        # A heap of (due time, fence, kind), including finished attempts.
+        self._timers: list[tuple[int, int, int]] = []
+        self._log_offset_ms = 0  # Log time minus monotonic time.
         self._wall_offset_ms = 0
 
     # ---- time --------------------------------------------------------------------------------------
 
     def set_log_time(self, log_ms: int) -> None:
-        """What the cluster's clock says now."""
+        """Synchronize with the cluster's log time, in which deadlines are expressed."""
         now_ms = self._clock.monotonic_ms()
         self._log_offset_ms = log_ms - now_ms
         self._wall_offset_ms = self._clock.wall_ms() - now_ms
 
     @property
     def wake_ms(self) -> int | None:
-        """When ``fire`` must be called at the latest (monotonic), or None."""
-        ahead_ms = self._prefetch.wake_ms
+        """The monotonic time by which ``fire_timers`` must be called, or None."""
+        prefetch_ms = self._prefetch.wake_ms
         if not self._timers:
-            return ahead_ms
+            return prefetch_ms
         timer_ms = self._timers[0][0]
-        return timer_ms if ahead_ms is None or timer_ms < ahead_ms else ahead_ms
+        return timer_ms if prefetch_ms is None or timer_ms < prefetch_ms else prefetch_ms
 
     def fire_timers(self, now_ms: int) -> None:
+        """Release attempts that have been prefetched for too long, and handle the timers that are due."""
         self.release_prefetched(now_ms - HOLD_MS_MAX)
         timers = self._timers
         while timers and timers[0][0] <= now_ms:
-            _when, fence, kind = heapq.heappop(timers)
-            job = self.running.get(fence)
-            if job is None:
+            _due_ms, fence, kind = heapq.heappop(timers)
+            attempt = self.running.get(fence)
+            if attempt is None:
                 continue
             if kind == GRACE_TIMER:
-                self._on_grace_expired(job)
+                self._on_grace_expired(attempt)
             elif kind == SUSPEND_TIMER:
-                self._stop_suspended(job, now_ms)
+                self._stop_suspended(attempt, now_ms)
             elif kind == LAST_LINES_TIMER:
-                self.last_lines.enqueue(job)
-            elif job.stop_reason is None:
-                self._stop(job, StopReason.DEADLINE if kind == DEADLINE_TIMER else StopReason.TIMEOUT, STOP_GRACE_MS)
+                self.last_lines.enqueue(attempt)
+            elif attempt.stop_reason is None:
+                self._stop(
+                    attempt, StopReason.DEADLINE if kind == DEADLINE_TIMER else StopReason.TIMEOUT, STOP_GRACE_MS
+                )
 
     def on_suspended(self, context: Context) -> None:
+        """Start the grace period of a suspended task, after which its function is stopped if it is still running."""
         heapq.heappush(self._timers, (self._clock.monotonic_ms() + SUSPEND_GRACE_MS, context.fence, SUSPEND_TIMER))
 
-    def _stop_suspended(self, job: RunningAttempt, now_ms: int) -> None:
-        """It waits, and something of it still goes on. One that does not stop keeps its lease: it loses nothing."""
-        memory = job.context.memory
-        if job.stop_reason is not None or memory is None:
-            return
-        if memory.prepare_to_stop():
-            self._stop(job, StopReason.SUSPENDED, None)
-        else:
-            heapq.heappush(self._timers, (now_ms + SUSPEND_GRACE_MS, job.fence, SUSPEND_TIMER))
+    def _stop_suspended(self, attempt: RunningAttempt, now_ms: int) -> None:
+        """Stop a suspended task whose function is still running, or check again later if that would lose a step.
 
-    def _schedule_time_limit(self, job: RunningAttempt, timeout_ms: int | None, deadline_ms: int | None) -> None:
+        There is no grace period. A handler that does not stop keeps its lease, so that its work is not lost.
+        """
+        step_log = attempt.context.memory
+        if attempt.stop_reason is not None or step_log is None:
+            return
+        if step_log.prepare_to_stop():
+            self._stop(attempt, StopReason.SUSPENDED, None)
+        else:
+            heapq.heappush(self._timers, (now_ms + SUSPEND_GRACE_MS, attempt.fence, SUSPEND_TIMER))
+
+    def _schedule_time_limit(self, attempt: RunningAttempt, timeout_ms: int | None, deadline_ms: int | None) -> None:
+        """Set a timer for the attempt's timeout or deadline, whichever is earlier. Also prunes obsolete timers."""
         now_ms = self._clock.monotonic_ms()
-        ends = []
+        limits = []
         if timeout_ms is not None:
-            ends.append((now_ms + timeout_ms, job.fence, TIMEOUT_TIMER))
+            limits.append((now_ms + timeout_ms, attempt.fence, TIMEOUT_TIMER))
         if deadline_ms is not None:
-            ends.append((deadline_ms - self._log_offset_ms, job.fence, DEADLINE_TIMER))
+            limits.append((deadline_ms - self._log_offset_ms, attempt.fence, DEADLINE_TIMER))
         timers = self._timers
         if len(timers) > 4 * len(self.running) + 1_000:
             timers[:] = [timer for timer in timers if timer[1] in self.running]
             heapq.heapify(timers)
-        end = min(ends)
-        heapq.heappush(timers, end)
+        earliest = min(limits)
+        heapq.heappush(timers, earliest)
         if self.last_lines.is_supported:
-            heapq.heappush(timers, (end[0] - min(SEND_EARLY_MS, (end[0] - now_ms) // 4), job.fence, LAST_LINES_TIMER))
+            heapq.heappush(
+                timers, (earliest[0] - min(SEND_EARLY_MS, (earliest[0] - now_ms) // 4), attempt.fence, LAST_LINES_TIMER)
+            )
 
     # ---- grants ------------------------------------------------------------------------------------
 
     def accept_grants(self, grants: list[Any]) -> None:
-        """Begin what was granted."""
+        """Start the granted tasks that fit into free slots, and prefetch the others."""
         self._statistics.claimed += len(grants)
-        held, running, start = self.leased, self.running, self.to_start.append
+        leased, running, start = self.leased, self.running, self.to_start.append
         now_ms = self._clock.monotonic_ms()
         if not running:
             self._prefetch.record_idle(self._idle_since_ms, now_ms)
         for spec, grant in zip(parse_each([grant[0] for grant in grants]), grants, strict=True):
             fence = grant[3]
-            if fence in held:
+            if fence in leased:
                 continue
-            job = self._create_attempt(spec, grant)
-            if job is None:
+            attempt = self._create_attempt(spec, grant)
+            if attempt is None:
                 continue
-            held[fence] = job
+            leased[fence] = attempt
             timeout_ms, deadline_ms = grant[5], grant[6]
-            job.timeout_ms = timeout_ms
+            attempt.timeout_ms = timeout_ms
             if len(running) < self._slots:
-                job.started_ms = now_ms
-                running[fence] = job
-                start(job)
+                attempt.started_ms = now_ms
+                running[fence] = attempt
+                start(attempt)
             else:
                 assert spec.__class__ is Spec
-                self._prefetch.add(job, spec.priority, now_ms)
+                self._prefetch.add(attempt, spec.priority, now_ms)
             if timeout_ms is not None or deadline_ms is not None:
-                self._schedule_time_limit(job, timeout_ms, deadline_ms)
+                self._schedule_time_limit(attempt, timeout_ms, deadline_ms)
 
     def release_grants(self, grants: list[Any]) -> None:
-        """Release what was granted and is not wanted."""
+        """Release granted tasks without running them."""
         for spec, grant in zip(parse_each([grant[0] for grant in grants]), grants, strict=True):
-            job = self._create_attempt(spec, grant)
-            if job is not None:
-                self._reports.add([job.id, job.fence, RELEASE, None])
+            attempt = self._create_attempt(spec, grant)
+            if attempt is not None:
+                self._reports.add([attempt.id, attempt.fence, RELEASE, None])
 
     def release_prefetched(self, before_ms: int) -> None:
-        """What was at hand by then and has not begun."""
-        for job in self._prefetch.remove_older(before_ms):
-            self._report_unstarted(job, UNSTARTED)
+        """Release the attempts that were prefetched at or before ``before_ms`` and have not started."""
+        for attempt in self._prefetch.remove_older(before_ms):
+            self._report_unstarted(attempt, UNSTARTED)
 
     def take_prefetched(self, before_ms: int) -> list[OutcomeItem]:
-        """The same for another thread, while the loop is held: the outcomes to report, which become ``answered``."""
-        taken = self._prefetch.remove_older(before_ms)
-        for job in taken:
-            job.is_finished = True
-        return [[job.id, job.fence, UNSTARTED, None] for job in taken]
+        """Remove the attempts that were prefetched at or before ``before_ms``, and return their UNSTARTED reports.
 
-    def _report_unstarted(self, job: RunningAttempt, outcome: int) -> None:
-        job.is_finished = True
-        self._reports.add([job.id, job.fence, outcome, None])
+        Another thread calls this while the event loop is blocked. The caller sends the reports and calls
+        ``forget_lease``.
+        """
+        taken = self._prefetch.remove_older(before_ms)
+        for attempt in taken:
+            attempt.is_finished = True
+        return [[attempt.id, attempt.fence, UNSTARTED, None] for attempt in taken]
+
+    def _report_unstarted(self, attempt: RunningAttempt, outcome: int) -> None:
+        attempt.is_finished = True
+        self._reports.add([attempt.id, attempt.fence, outcome, None])
 
     def _create_attempt(self, spec: Spec | TqError, grant: list[Any]) -> RunningAttempt | None:
-        """grant: spec, attempt, crashes, fence, lease, time-out, deadline, and if
-        there is one a checkpoint; inputs; and what it remembers."""
-        _raw, attempt, crashes, fence, _lease_ms, _timeout_ms, deadline_ms, *kept = grant
+        """Build the attempt for a grant, or return None if this worker cannot run the task.
+
+        A grant may end with up to three optional fields: the checkpoint, the dependency results and the step history.
+        """
+        _raw, attempt, crashes, fence, _lease_ms, _timeout_ms, deadline_ms, *optional = grant
         if spec.__class__ is not Spec:
-            # Of a later version than ours. Without its id nothing can be said of it: its lease runs out, and another
-            # worker may know it.
+            # A newer version of tq wrote the spec. The task cannot be released without its ID, so its lease expires and
+            # another worker may be able to read it.
             assert isinstance(spec, TqError)
             self._log_event("task needs a newer version of tq", {"fence": fence, "error": spec.message})
             return None
         handler = self._handlers.get(spec.type)
         if handler is None:
-            # The session names its types, so this is the broker's slip; another worker may have the type.
+            # The session lists its types, so this is the broker's mistake. Another worker may have the type.
             self._log_event("task of an unregistered type released", {"type": spec.type, "id": spec.id.hex()})
             self._reports.add([spec.id, fence, RELEASE, None])
             return None
@@ -256,182 +272,188 @@ class AttemptTracker:
             deadline = (deadline_ms - self._log_offset_ms + self._wall_offset_ms) / 1000
         context = Context(
             spec.id, spec.type, spec.queue, attempt, crashes, fence, deadline, dict(spec.headers),
-            kept[0] if kept else None, self._channel, spec.content_type, Inputs(kept[1]) if len(kept) > 1 and kept[1] is not None else None,
-            spec.order_key, spec.retry.attempts_max, handler.gives_up, kept[2] if len(kept) > 2 else None,
+            optional[0] if optional else None, self._channel, spec.content_type, Inputs(optional[1]) if len(optional) > 1 and optional[1] is not None else None,
+            spec.order_key, spec.retry.attempts_max, handler.gives_up, optional[2] if len(optional) > 2 else None,
         )  # fmt: skip
         return RunningAttempt(spec.id, fence, spec.payload, handler, context)
 
-    # ---- the ends of handlers ----------------------------------------------------------------------
+    # ---- finished handlers ----------------------------------------------------------------------------
 
-    def take_successor(self, job: RunningAttempt) -> RunningAttempt | None:
-        """See ``Follow``: from any thread."""
-        following = job.successor = self._prefetch.pop()
-        if following is not None:
-            following.started_ms = self._clock.monotonic_ms()
-        return following
+    def take_successor(self, attempt: RunningAttempt) -> RunningAttempt | None:
+        """Implement ``TakeSuccessor``. Safe to call from any thread."""
+        successor = attempt.successor = self._prefetch.pop()
+        if successor is not None:
+            successor.started_ms = self._clock.monotonic_ms()
+        return successor
 
-    def on_finished(self, job: RunningAttempt, said: AttemptOutcome) -> None:
-        """The handler is over and its slot is free."""
-        fence = job.fence
+    def on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+        """Free a finished handler's slot, update the statistics, and queue the outcome for the broker."""
+        fence = attempt.fence
         del self.running[fence]
-        job.is_finished = True
+        attempt.is_finished = True
         now_ms = self._clock.monotonic_ms()
-        self._prefetch.record_finished(now_ms - job.started_ms)
-        following = job.successor or self.take_successor(job)
-        if following is not None:
-            self.running[following.fence] = following
-            if not following.is_started_by_executor:
-                self.to_start.append(following)
+        self._prefetch.record_finished(now_ms - attempt.started_ms)
+        successor = attempt.successor or self.take_successor(attempt)
+        if successor is not None:
+            self.running[successor.fence] = successor
+            if not successor.is_started_by_executor:
+                self.to_start.append(successor)
         elif not self.running:
             self._idle_since_ms = now_ms
-        if said[0] == MISMATCHED:
-            said = self._postpone_mismatch(job, said[1])
-        outcome = said[0]
-        if job.stop_reason is not None:
-            self._notify_if_overdue(job)
-        if outcome == CRASHED or job.stop_reason in RECORDED_BY_BROKER:
-            self.last_lines.enqueue(job)
-        if job.is_abandoned:
+        if outcome[0] == MISMATCHED:
+            outcome = self._postpone_mismatch(attempt, outcome[1])
+        kind = outcome[0]
+        if attempt.stop_reason is not None:
+            self._notify_if_overdue(attempt)
+        if kind == CRASHED or attempt.stop_reason in RECORDED_BY_BROKER:
+            self.last_lines.enqueue(attempt)
+        if attempt.is_abandoned:
             self._statistics.stopped += 1
             return
-        if outcome == COMPLETE:
+        if kind == COMPLETE:
             self._statistics.completed += 1
-        elif outcome == STOPPED:
+        elif kind == STOPPED:
             self._statistics.stopped += 1
-            memory = job.context.memory
-            if job.stop_reason is StopReason.CANCEL:
-                left = said[1] or (None if memory is None else memory.waits.children_to_cancel())
-                said = (WAIT, left) if left else (CANCELLED, None)
-            elif job.stop_reason is StopReason.SUSPENDED and memory is not None:
-                said = (WAIT, memory.waits.suspension)
-            elif job.stop_reason is StopReason.QUIT:
-                said = (RELEASE, None)
-            elif job.stop_reason is None:
-                said = build_failure(
+            step_log = attempt.context.memory
+            if attempt.stop_reason is StopReason.CANCEL:
+                children = outcome[1] or (None if step_log is None else step_log.waits.children_to_cancel())
+                outcome = (WAIT, children) if children else (CANCELLED, None)
+            elif attempt.stop_reason is StopReason.SUSPENDED and step_log is not None:
+                outcome = (WAIT, step_log.waits.suspension)
+            elif attempt.stop_reason is StopReason.QUIT:
+                outcome = (RELEASE, None)
+            elif attempt.stop_reason is None:
+                outcome = build_failure(
                     "tq.verdicts.Stopped", "the handler raised Stopped, but the worker had not asked it to stop", ""
                 )
-                self.notify_failed(job, said[1])
-            else:  # the broker knows
+                self.notify_failed(attempt, outcome[1])
+            else:  # The broker records timeouts, deadlines and lost leases itself.
                 self.leased.pop(fence, None)
                 return
-        elif outcome == UNSTARTED and not self.supports_prefetch:
-            said = (RELEASE, None)
-        elif outcome == CRASHED:
-            # Nobody renews its lease from here on: the broker will count a crash, of this attempt alone.
+        elif kind == UNSTARTED and not self.supports_prefetch:
+            outcome = (RELEASE, None)
+        elif kind == CRASHED:
+            # Stop renewing the lease. When it expires, the broker counts a crash for this attempt only.
             self._statistics.failed += 1
             self.leased.pop(fence, None)
-            values = {"id": job.context.id, "type": job.context.type, "error": said[1][1]}
-            self._log_event("task process crashed", values)
-            self._notify(job, said[1][0], said[1][1], will_retry=None)
+            fields = {"id": attempt.context.id, "type": attempt.context.type, "error": outcome[1][1]}
+            self._log_event("task process crashed", fields)
+            self._notify(attempt, outcome[1][0], outcome[1][1], will_retry=None)
             return
-        elif outcome == FAIL:
+        elif kind == FAIL:
             self._statistics.failed += 1
-            context, error = job.context, said[1][0]
-            values = {"id": context.id, "type": context.type, "attempt": context.attempt}
-            values["error"] = f"{error[0]}: {error[1][:200]}"
-            _lines, trace = split_log(error[2])  # they stand in the log already
+            context, error = attempt.context, outcome[1][0]
+            fields = {"id": context.id, "type": context.type, "attempt": context.attempt}
+            fields["error"] = f"{error[0]}: {error[1][:200]}"
+            _lines, trace = split_log(error[2])  # The captured lines are already in the worker's log.
             if trace:
-                values["exception"] = trace.rstrip()  # structlog's name for a traceback
-            self._log_event("attempt failed", values)
-            if job.stop_reason is None:
-                self.notify_failed(job, said[1])
-        self._reports.add([job.id, fence, said[0], said[1]])
+                fields["exception"] = trace.rstrip()  # structlog's key for a traceback.
+            self._log_event("attempt failed", fields)
+            if attempt.stop_reason is None:
+                self.notify_failed(attempt, outcome[1])
+        self._reports.add([attempt.id, fence, outcome[0], outcome[1]])
 
-    def notify_failed(self, job: RunningAttempt, body: Any) -> None:
+    def notify_failed(self, attempt: RunningAttempt, body: Any) -> None:
         """Pass the body of a FAIL outcome to ``on_failure``."""
         error, is_permanent = body[:2]
-        self._notify(job, error[0], error[1], will_retry=not (is_permanent or is_last_attempt(job.context)))
+        self._notify(attempt, error[0], error[1], will_retry=not (is_permanent or is_last_attempt(attempt.context)))
 
-    def _notify_if_overdue(self, job: RunningAttempt) -> None:
-        if job.stop_reason is StopReason.TIMEOUT:
-            message = f"the attempt exceeded its timeout of {(job.timeout_ms or 0) / 1000:g} s"
-            self._notify(job, TIMED_OUT, message, will_retry=not is_last_attempt(job.context))
-        elif job.stop_reason is StopReason.DEADLINE:
-            self._notify(job, PAST_DEADLINE, "the task's deadline passed while it was running", will_retry=False)
+    def _notify_if_overdue(self, attempt: RunningAttempt) -> None:
+        """Pass a timeout or missed deadline to ``on_failure``."""
+        if attempt.stop_reason is StopReason.TIMEOUT:
+            message = f"the attempt exceeded its timeout of {(attempt.timeout_ms or 0) / 1000:g} s"
+            self._notify(attempt, TIMED_OUT, message, will_retry=not is_last_attempt(attempt.context))
+        elif attempt.stop_reason is StopReason.DEADLINE:
+            self._notify(attempt, PAST_DEADLINE, "the task's deadline passed while it was running", will_retry=False)
 
-    def _notify(self, job: RunningAttempt, type_: str, message: str, *, will_retry: bool | None) -> None:
+    def _notify(self, attempt: RunningAttempt, type_: str, message: str, *, will_retry: bool | None) -> None:
         if self.on_failure is not None:
-            duration_ms = self._clock.monotonic_ms() - job.started_ms
-            self.on_failure(Failure(job.context, job.payload, type_, message, will_retry, duration_ms))
+            duration_ms = self._clock.monotonic_ms() - attempt.started_ms
+            self.on_failure(Failure(attempt.context, attempt.payload, type_, message, will_retry, duration_ms))
 
-    def _postpone_mismatch(self, job: RunningAttempt, failure: Any) -> AttemptOutcome:
-        """A task that does not fit this version of its function waits for a worker that has the right one, as in a
-        rolling deployment, and fails if none comes."""
+    def _postpone_mismatch(self, attempt: RunningAttempt, failure: Any) -> AttemptOutcome:
+        """Return the outcome for a task whose arguments do not match this version of its function.
+
+        During a rolling deployment, another worker may have the matching version. The task is therefore snoozed with
+        increasing delays, and fails after ``MISMATCH_TIMEOUT_MS``.
+        """
         now_ms = self._clock.monotonic_ms()
-        waits_ms = now_ms - self._mismatched_since_ms.setdefault(job.id, now_ms)
-        if waits_ms >= MISMATCH_TIMEOUT_MS:
-            del self._mismatched_since_ms[job.id]
+        waited_ms = now_ms - self._mismatched_since_ms.setdefault(attempt.id, now_ms)
+        if waited_ms >= MISMATCH_TIMEOUT_MS:
+            del self._mismatched_since_ms[attempt.id]
             return (FAIL, failure)
-        if not waits_ms:
-            values = {"id": job.context.id, "type": job.context.type, "reason": failure[0][1][:200]}
-            self._log_event("task released for a worker with another version of the app", values)
+        if not waited_ms:
+            fields = {"id": attempt.context.id, "type": attempt.context.type, "reason": failure[0][1][:200]}
+            self._log_event("task released for a worker with another version of the app", fields)
             if len(self._mismatched_since_ms) > MISMATCHES_MAX:
                 del self._mismatched_since_ms[next(iter(self._mismatched_since_ms))]
-        return (SNOOZE, max(MISMATCH_SNOOZE_MS_MIN, waits_ms // 4))
+        return (SNOOZE, max(MISMATCH_SNOOZE_MS_MIN, waited_ms // 4))
 
     def forget_lease(self, fence: int) -> None:
-        """Its outcome is known to the broker, or will never be: the lease is no longer ours."""
+        """Stop renewing a lease, because its outcome was acknowledged or can never be reported."""
         self.leased.pop(fence, None)
 
     # ---- stopping handlers -------------------------------------------------------------------------
 
     def cancel(self, tasks: list[list[Any]]) -> None:
-        """``[id, fence, grace_ms]`` each, as the broker says it."""
+        """Cancel attempts at the broker's request. Each item is ``[id, fence, grace_ms]``."""
         for _id, fence, grace_ms in tasks:
-            job = self.leased.get(fence)
-            if job is None or job.is_finished or job.stop_reason is not None:
+            attempt = self.leased.get(fence)
+            if attempt is None or attempt.is_finished or attempt.stop_reason is not None:
                 continue
             if self._prefetch.remove(fence) is not None:
-                self._report_unstarted(job, CANCELLED)
+                self._report_unstarted(attempt, CANCELLED)
             else:
-                self._stop(job, StopReason.CANCEL, grace_ms)
+                self._stop(attempt, StopReason.CANCEL, grace_ms)
 
     def on_leases_lost(self, tasks: list[list[Any]]) -> None:
-        """``[id, fence]`` each: their leases are not ours any more."""
+        """Abandon the attempts whose leases were lost. Each item is ``[id, fence]``."""
         for _id, fence in tasks:
-            job = self.leased.get(fence)
-            if job is not None and not job.is_finished:
-                self._on_lease_lost(job)
+            attempt = self.leased.get(fence)
+            if attempt is not None and not attempt.is_finished:
+                self._on_lease_lost(attempt)
 
     def on_all_leases_lost(self) -> None:
-        for job in list(self.leased.values()):
-            self._on_lease_lost(job)
+        for attempt in list(self.leased.values()):
+            self._on_lease_lost(attempt)
 
     def stop_all(self) -> int:
-        """Stop and kill all that runs; what is held goes back with the session. How many those are."""
-        for job in self.running.values():
-            if job.stop_reason is None:
-                self._stop(job, StopReason.QUIT, STOP_GRACE_MS)
-            self.to_kill.append(job)
+        """Stop and kill all running handlers, and return how many there are.
+
+        Closing the session releases their tasks.
+        """
+        for attempt in self.running.values():
+            if attempt.stop_reason is None:
+                self._stop(attempt, StopReason.QUIT, STOP_GRACE_MS)
+            self.to_kill.append(attempt)
         return len(self.running)
 
-    def _on_lease_lost(self, job: RunningAttempt) -> None:
-        self.leased.pop(job.fence, None)
-        job.is_abandoned = True
-        if not job.is_finished and self._prefetch.remove(job.fence) is None:
-            self._stop(job, StopReason.LOST, STOP_GRACE_MS)
+    def _on_lease_lost(self, attempt: RunningAttempt) -> None:
+        self.leased.pop(attempt.fence, None)
+        attempt.is_abandoned = True
+        if not attempt.is_finished and self._prefetch.remove(attempt.fence) is None:
+            self._stop(attempt, StopReason.LOST, STOP_GRACE_MS)
 
-    def _stop(self, job: RunningAttempt, why: StopReason, grace_ms: int | None) -> None:
-        """Tell the handler to end. It is told once. grace_ms: None: it may take as long as it likes."""
-        context = job.context
-        context.cancel(lost=why is StopReason.LOST)
-        if job.stop_reason is None:
-            job.stop_reason = why
-            self.to_stop.append(job)
-            if why in RECORDED_BY_BROKER:
-                self.last_lines.enqueue(job)
+    def _stop(self, attempt: RunningAttempt, reason: StopReason, grace_ms: int | None) -> None:
+        """Ask the handler to stop, unless it was already asked. With ``grace_ms=None``, it is never killed."""
+        context = attempt.context
+        context.cancel(lost=reason is StopReason.LOST)
+        if attempt.stop_reason is None:
+            attempt.stop_reason = reason
+            self.to_stop.append(attempt)
+            if reason in RECORDED_BY_BROKER:
+                self.last_lines.enqueue(attempt)
             if grace_ms is not None:
-                heapq.heappush(self._timers, (self._clock.monotonic_ms() + grace_ms, job.fence, GRACE_TIMER))
-            self._log_event("stopping handler", {"id": context.id, "type": context.type, "reason": why.value})
+                heapq.heappush(self._timers, (self._clock.monotonic_ms() + grace_ms, attempt.fence, GRACE_TIMER))
+            self._log_event("stopping handler", {"id": context.id, "type": context.type, "reason": reason.value})
 
-    def _on_grace_expired(self, job: RunningAttempt) -> None:
-        """It was told to stop, and its grace is over: a process is killed, what
-        else runs keeps its slot until it ends."""
-        self.to_kill.append(job)
-        if job.handler.executor == "process":
+    def _on_grace_expired(self, attempt: RunningAttempt) -> None:
+        """Kill a handler that did not stop in time. One that cannot be killed loses its lease but keeps its slot."""
+        self.to_kill.append(attempt)
+        if attempt.handler.executor == "process":
             return
-        self.leased.pop(job.fence, None)
-        job.is_abandoned = True
-        values = {"id": job.context.id, "type": job.context.type, "executor": job.handler.executor}
-        self._log_event("handler did not stop and still occupies its slot", values)
-        self._notify_if_overdue(job)
+        self.leased.pop(attempt.fence, None)
+        attempt.is_abandoned = True
+        fields = {"id": attempt.context.id, "type": attempt.context.type, "executor": attempt.handler.executor}
+        self._log_event("handler did not stop and still occupies its slot", fields)
+        self._notify_if_overdue(attempt)

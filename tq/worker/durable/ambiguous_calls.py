@@ -1,5 +1,9 @@
-"""Equal calls of a step are told apart by their count. Parallel branches may come to them in another order the next
-time, and then each gets what the other one got: harmless if that is the same, else somebody should be told."""
+"""Detects concurrent step calls whose results a replay could swap.
+
+Equal calls of a step are distinguished only by their order. Concurrent branches may reach them in a different order on
+replay, and then each receives the other's result. That is harmless if the results are equal. Otherwise the user needs a
+warning.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from tq.worker.durable.branches import Branch, is_concurrent
 
 @attrs.define(eq=False)
 class TrackedCall:
-    """A call. results: hashes of what it has returned, and of what those have that could take its place."""
+    """One step call. ``result_hashes`` is shared with the equal calls that could take its place on replay."""
 
     branch: Branch
     result_hashes: set[int]
@@ -18,9 +22,10 @@ class TrackedCall:
 
 
 class AmbiguousCallDetector:
-    """
+    """Compares the results of equal, concurrent step calls within one run.
+
     Attributes:
-        names: of steps whose results a later run may swap.
+        step_names: The steps whose results a replay could swap.
     """
 
     def __init__(self) -> None:
@@ -28,16 +33,18 @@ class AmbiguousCallDetector:
         self._last_calls: dict[bytes, TrackedCall] = {}
 
     def record_call(self, key: bytes, branch: Branch) -> TrackedCall:
-        """key: what all that are equal are known by."""
-        last = self._last_calls.get(key)
-        is_rival = last is not None and (last.is_running or is_concurrent(last.branch, branch))
-        twin = self._last_calls[key] = TrackedCall(branch, last.result_hashes if last and is_rival else set())
-        return twin
+        """Track a new call. ``key`` is the step key that all equal calls share."""
+        previous = self._last_calls.get(key)
+        is_ambiguous = previous is not None and (previous.is_running or is_concurrent(previous.branch, branch))
+        call = self._last_calls[key] = TrackedCall(
+            branch, previous.result_hashes if previous and is_ambiguous else set()
+        )
+        return call
 
-    def record_result(self, twin: TrackedCall, name: str, result: bytes | None) -> bool:
-        """Whether its step is a new one of ``names``."""
-        twin.result_hashes.add(hash(result))
-        if len(twin.result_hashes) == 1 or name in self.step_names:
+    def record_result(self, call: TrackedCall, name: str, result: bytes | None) -> bool:
+        """Record a call's result, and return whether it shows for the first time that the step is ambiguous."""
+        call.result_hashes.add(hash(result))
+        if len(call.result_hashes) == 1 or name in self.step_names:
             return False
         self.step_names.add(name)
         return True

@@ -1,21 +1,23 @@
-"""Which branch of a function calls a step: a task of its event loop, or a thread; and which errors that code has seen.
+"""Tracks which concurrent branch of a durable task calls each step, and which step errors that branch has seen.
 
-Theory. What a step raised is remembered as soon as code that saw it goes on: it may have taken another way because of
-it, and later runs must take the same one. Earlier would be wrong, too: an error that ends the attempt is one that the
-next attempt shall not meet again.
+A *branch* is a trio task, an asyncio task or a thread that runs part of the task's function.
 
-Who saw an error? The branch that *holds* it: the one in which it was raised; when that has ended, the one above, once
-the error got there. And those that this one began since then. So a step does not remember what a sibling raised, which
-may be about to end them all.
+A step's error is recorded in the step log as soon as code that saw the error continues to another step. That code may
+have taken a different path because of the error, and replays must take the same path. Recording it earlier would be
+wrong too: an error that fails the attempt must not be raised again in the next attempt.
 
-- Trio says which task began which, and a nursery hands on what its tasks raise when all of them have ended.
-- On asyncio a task begins with a copy of its parent's context variables; and somebody must
-  have looked at its exception.
-  A task that began others before its own first step is known by the functions which the error has passed.
-- What was raised in a thread was seen when it was raised anew outside of that.
+An error has been seen by the branch that *holds* it, and by the branches that the holder has started since. The holder
+is the branch in which the error was raised. After that branch finishes and the error propagates, the holder is its
+parent. A step therefore does not record a sibling's error, which may be about to cancel both of them.
 
-A branch that was cut off has seen why, because a sibling failed, perhaps: if it goes on, all that is remembered
-with it, or a later run would wait to be cut off for ever.
+- Trio reports which task started which. A nursery propagates its tasks' errors after all of its tasks have finished.
+- An asyncio task starts with a copy of its parent's context variables, which identifies the parent. Its error
+  propagates only after something retrieves the exception. A task that started other tasks before its own first step is
+  identified by the stack frames that the error has passed through.
+- An error that was raised in a thread has been seen once it is raised again outside that thread.
+
+A branch that was cancelled has also seen the cause, which may be a sibling's failure. If such a branch continues, all
+pending errors are recorded with its cancellation. Otherwise a replay would wait forever to be cancelled.
 """
 
 from __future__ import annotations
@@ -34,9 +36,9 @@ from tq.util.event_loop import current_loop_library, current_loop_task
 from tq.verdicts import Stopped, parts_of
 
 PREVIOUS_STEP_KEY: Final[ContextVar[bytes]] = ContextVar("tq_before", default=b"")
-"""What the last step of this branch is known by. Each begins with what its parent had done when it started it."""
+"""The key of this branch's previous step. A new branch inherits the value that its parent had when it started."""
 CURRENT_STEP: Final[ContextVar[Callable[[], bytes] | None]] = ContextVar("tq_step", default=None)
-"""The step that runs here: makes its id, for which few ask."""
+"""A function that computes the ID of the running step. It is lazy because few steps need their ID."""
 
 
 T = TypeVar("T")
@@ -45,12 +47,13 @@ _sequence: Final = count(1)
 
 @attrs.define(eq=False)
 class Branch:
-    """
+    """A trio task, asyncio task or thread that runs part of a durable task's function.
+
     Attributes:
-        above: what has started it; None: not known, or it is the function itself.
-        task: of trio or asyncio; None: it is a thread, from one call to its end.
-        number: rises; also with what is raised.
-        has_gone_on: it has had a step.
+        parent: The branch that started this one. None for the function itself, or if the parent is unknown.
+        task: The trio or asyncio task. None for a thread, whose branch lasts for one call.
+        sequence: Orders the creation of branches and pending errors relative to each other.
+        has_called_step: Whether the branch has called a step.
     """
 
     parent: Branch | None = None
@@ -61,13 +64,14 @@ class Branch:
 
 @attrs.frozen(eq=False)
 class PendingError:
-    """A step that raised, or was cut off, and is not remembered yet.
+    """A step's error or cancellation that has not been recorded in the step log yet.
 
     Attributes:
-        row: to be written then.
-        branch: where it ran.
-        frames: those that its error can pass there.
-        begun: tasks of asyncio that were there then: some have their first step, and so their branch, later.
+        record: The step record to write if code that saw the error continues.
+        branch: The branch in which the step ran.
+        frames: The stack frames that the error can pass through within that branch.
+        existing_tasks: The asyncio tasks that existed when the error was raised. Some of them get their ``Branch`` only
+            later, at their first step, so ``sequence`` cannot order them.
     """
 
     record: bytes
@@ -82,54 +86,60 @@ class PendingError:
 _BRANCH: Final[ContextVar[Branch | None]] = ContextVar("tq_branch", default=None)
 
 
-def current_branch(above: Branch | None = None) -> Branch:
-    """above: what has started this thread, if nobody else knows."""
+def current_branch(parent: Branch | None = None) -> Branch:
+    """Return the calling code's branch, creating it if necessary. ``parent`` is used if no branch was inherited."""
     task = current_loop_task()
     branch = _BRANCH.get()
     if branch is None or branch.task is not task:
-        branch = Branch(branch or above, task)
+        branch = Branch(branch or parent, task)
         _BRANCH.set(branch)
     return branch
 
 
-def run_in_new_branch(call: Callable[[], T]) -> T:
-    """In a function that is called by another one of its worker, as tests do."""
+def run_in_new_branch(function: Callable[[], T]) -> T:
+    """Call a task function with fresh branch state.
 
-    def begin() -> T:
+    ``tq.testing`` needs this because it nests handlers on one stack.
+    """
+
+    def run() -> T:
         enter_function()
-        return call()
+        return function()
 
-    return copy_context().run(begin)
+    return copy_context().run(run)
 
 
 def enter_function() -> None:
-    """One that has had no step yet begins here."""
+    """Reset the branch state for a task function that is about to start."""
     _BRANCH.set(None)
     PREVIOUS_STEP_KEY.set(b"")
     CURRENT_STEP.set(None)
 
 
-def enter_thread(above: Branch | None) -> None:
-    """In a context of its own."""
-    _BRANCH.set(Branch(above))
+def enter_thread(parent: Branch | None) -> None:
+    """Start a new branch for a thread. The caller must be running in its own copy of the context variables."""
+    _BRANCH.set(Branch(parent))
 
 
 def create_stop_error() -> BaseException:
-    """What ends a branch that its function has left behind; asyncio has a word for that, and logs every other one."""
+    """Return the exception that stops a branch which outlived its task function.
+
+    On asyncio this is ``CancelledError``, because asyncio logs any other exception that nobody retrieves.
+    """
     return sys.modules["asyncio"].CancelledError() if current_loop_library() == "asyncio" else Stopped()
 
 
 def is_cancellation(error: BaseException) -> bool:
-    """By the event loop that runs here."""
+    """Return whether the error consists only of cancellations by the current event loop."""
     loop = current_loop_library()
     if loop is None:
         return False
-    kind = sys.modules["trio"].Cancelled if loop == "trio" else sys.modules["asyncio"].CancelledError
-    return all(isinstance(part, kind) for part in parts_of(error))
+    cancelled_type = sys.modules["trio"].Cancelled if loop == "trio" else sys.modules["asyncio"].CancelledError
+    return all(isinstance(part, cancelled_type) for part in parts_of(error))
 
 
 def reachable_frames(error: BaseException) -> frozenset[FrameType]:
-    """Those that it has passed, or will here if nobody catches it."""
+    """Return the frames that the error has passed through, plus those it will pass here if it is not caught."""
     return frozenset([*_traceback_frames(error), *_current_frames()])
 
 
@@ -147,49 +157,56 @@ def _current_frames() -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def errors_seen_by(branch: Branch, waiting: list[PendingError]) -> list[PendingError]:
-    """Those that code of this branch has seen, which now goes on."""
-    seen = [one for one in waiting if _has_seen(branch, one)]
-    return list(waiting) if any(one.is_cancelled for one in seen) else seen
+def errors_seen_by(branch: Branch, pending: list[PendingError]) -> list[PendingError]:
+    """Return the pending errors to record because this branch continues. A seen cancellation implies all of them."""
+    seen = [error for error in pending if _has_seen(branch, error)]
+    return list(pending) if any(error.is_cancelled for error in seen) else seen
 
 
-def _has_seen(branch: Branch, seen: PendingError) -> bool:
-    where = seen.branch
-    if where is branch:
+def _has_seen(branch: Branch, pending: PendingError) -> bool:
+    """Return whether the branch has seen the error. The module docstring gives the rules for each kind of branch."""
+    origin = pending.branch
+    if origin is branch:
         return True
-    if hasattr(where.task, "parent_nursery"):
-        return _is_at_or_below(branch, _find_trio_holder(where.task))
-    holder: Branch | None = where
+    if hasattr(origin.task, "parent_nursery"):
+        return _is_at_or_below(branch, _find_trio_holder(origin.task))
+    holder: Branch | None = origin
     while holder is not None and (holder.task is None or holder.task.done()):
         if holder.task is None:
-            if not _was_reraised_elsewhere(seen):
+            if not _was_reraised_elsewhere(pending):
                 break
         elif getattr(holder.task, "_log_traceback", False):
-            return False  # nobody has looked at it
+            return False  # Nothing has retrieved the asyncio task's exception yet.
         holder = holder.parent
     if holder is branch:
         return True
-    if not branch.has_called_step and _has_reached_current_stack(seen.error):
+    if not branch.has_called_step and _has_reached_current_stack(pending.error):
         return True
     if holder is None:
-        return where.task is None
-    begun = next(
-        (one for one in _ancestry(branch) if one.sequence < seen.sequence or one.task in seen.existing_tasks), None
+        return origin.task is None
+    existing_ancestor = next(
+        (
+            ancestor
+            for ancestor in _ancestry(branch)
+            if ancestor.sequence < pending.sequence or ancestor.task in pending.existing_tasks
+        ),
+        None,
     )
-    return begun is holder and (holder is where or _was_reraised_elsewhere(seen))
+    return existing_ancestor is holder and (holder is origin or _was_reraised_elsewhere(pending))
 
 
-def is_concurrent(one: Branch, other: Branch) -> bool:
-    """Whether ``one`` is known to run while ``other`` does, and neither has started the other."""
+def is_concurrent(branch: Branch, other: Branch) -> bool:
+    """Return whether ``branch`` is known to be running alongside ``other``, and neither is an ancestor of the other."""
     return (
-        one.task is not None
-        and one not in _ancestry(other)
-        and other not in _ancestry(one)
-        and not _has_finished(one.task)
+        branch.task is not None
+        and branch not in _ancestry(other)
+        and other not in _ancestry(branch)
+        and not _has_finished(branch.task)
     )
 
 
 def _has_finished(task: Any) -> bool:
+    """Return whether a trio or asyncio task has finished."""
     if hasattr(task, "parent_nursery"):
         return inspect.getcoroutinestate(task.coro) == inspect.CORO_CLOSED
     return bool(task.done())
@@ -200,14 +217,14 @@ def _current_asyncio_tasks() -> frozenset[Any]:
 
 
 def _ancestry(branch: Branch | None) -> Iterator[Branch]:
-    """It, and all above."""
+    """Yield the branch and then its ancestors, nearest first."""
     while branch is not None:
         yield branch
         branch = branch.parent
 
 
 def _find_trio_holder(task: Any) -> Any:
-    """The task that has what this one raised; None: its nursery still waits for others."""
+    """Return the trio task that now holds this task's error, or None while its nursery is waiting for other tasks."""
     while _has_finished(task):
         nursery = task.parent_nursery
         if nursery is None or nursery in nursery.parent_task.child_nurseries:
@@ -217,8 +234,11 @@ def _find_trio_holder(task: Any) -> Any:
 
 
 def _is_at_or_below(branch: Branch, holder: Any) -> bool:
-    """In trio's tree. A thread is where the task is that has sent it."""
-    task = next((one.task for one in _ancestry(branch) if one.task is not None), None)
+    """Return whether the branch is ``holder`` or a descendant in trio's task tree.
+
+    A thread counts as its parent task.
+    """
+    task = next((ancestor.task for ancestor in _ancestry(branch) if ancestor.task is not None), None)
     while task is not None:
         if task is holder:
             return True
@@ -226,11 +246,11 @@ def _is_at_or_below(branch: Branch, holder: Any) -> bool:
     return False
 
 
-def _was_reraised_elsewhere(seen: PendingError) -> bool:
-    """It was raised anew where somebody waited for the branch."""
-    return not seen.frames.issuperset(_traceback_frames(seen.error))
+def _was_reraised_elsewhere(pending: PendingError) -> bool:
+    """Return whether the error was raised again outside its branch, in code that waited for that branch."""
+    return not pending.frames.issuperset(_traceback_frames(pending.error))
 
 
 def _has_reached_current_stack(error: BaseException) -> bool:
-    """Through a function that still runs, and calls us."""
+    """Return whether the error has passed through a function that is on the current call stack."""
     return not set(_traceback_frames(error)).isdisjoint(_current_frames())

@@ -1,4 +1,7 @@
-"""How a function waits for its memory: a thread blocks, and hears the order to stop; a coroutine awaits."""
+"""Waits for a durable task's step log to load or flush, in blocking and async variants.
+
+The blocking variants use ``InterruptibleWait``, so the handler can still be stopped while it waits.
+"""
 
 from __future__ import annotations
 
@@ -12,90 +15,102 @@ from tq.worker.attempts.outcomes import MISMATCHED, STOPPED_OUTCOME, is_futile, 
 from tq.worker.durable.step_log import StepLog
 from tq.worker.durable.writer import Condition
 
-BASIC_FAILURE_FIELDS: Final = 3  # of a failure; one more says that it may be mended
+BASIC_FAILURE_FIELDS: Final = 3  # The length of a FAIL body without its optional "is final" flag.
 
 
-def wait_until(memory: StepLog, condition: Condition) -> None:
+def wait_until(step_log: StepLog, condition: Condition) -> None:
+    """Block until the condition holds. It is checked whenever the step writer notifies its waiters."""
     if condition():
         return
-    waits = memory.context.aside.blocked_waits
-    one = InterruptibleWait()
-    waits.append(one)
+    waits = step_log.context.aside.blocked_waits
+    waiter = InterruptibleWait()
+    waits.append(waiter)
     try:
-        memory.writer.notify_when(condition, lambda: one.resolve(None))
-        one.wait()
+        step_log.writer.notify_when(condition, lambda: waiter.resolve(None))
+        waiter.wait()
     finally:
-        waits.remove(one)
+        waits.remove(waiter)
 
 
-async def await_until(memory: StepLog, condition: Condition) -> None:
+async def await_until(step_log: StepLog, condition: Condition) -> None:
+    """The async variant of ``wait_until``."""
     if condition():
         return
     event, post = create_loop_event()
 
-    def then() -> None:
+    def wake() -> None:
         try:
             post(event.set)
-        except RuntimeError:  # the loop is over, and nobody waits any more
+        except RuntimeError:  # The event loop has closed, so nothing is waiting.
             return
 
-    memory.writer.notify_when(condition, then)
+    step_log.writer.notify_when(condition, wake)
     await event.wait()
 
 
-def load_history(memory: StepLog) -> None:
-    """Have all that the task remembers, before the function begins."""
-    memory.load_granted()
-    while memory.cursor is not None:
-        memory.load_page(*fetch_page(memory.context, memory.cursor, is_step_log=True))
+def load_history(step_log: StepLog) -> None:
+    """Load the task's complete step history. Called before the function starts."""
+    step_log.load_granted()
+    while step_log.cursor is not None:
+        step_log.load_page(*fetch_page(step_log.context, step_log.cursor, is_step_log=True))
 
 
-async def aload_history(memory: StepLog) -> None:
-    memory.load_granted()
-    while memory.cursor is not None:
-        memory.load_page(*await afetch_page(memory.context, memory.cursor, is_step_log=True))
+async def aload_history(step_log: StepLog) -> None:
+    step_log.load_granted()
+    while step_log.cursor is not None:
+        step_log.load_page(*await afetch_page(step_log.context, step_log.cursor, is_step_log=True))
 
 
-def flush(memory: StepLog) -> None:
-    """Return when all is stored. Raises what prevents it."""
-    wait_until(memory, memory.writer.is_flushed)
-    if memory.writer.failure is not None:
-        raise memory.writer.failure
+def flush(step_log: StepLog) -> None:
+    """Block until all queued records are stored. Raises the writer's failure if they cannot be."""
+    wait_until(step_log, step_log.writer.is_flushed)
+    if step_log.writer.failure is not None:
+        raise step_log.writer.failure
 
 
-async def aflush(memory: StepLog) -> None:
-    await await_until(memory, memory.writer.is_flushed)
-    if memory.writer.failure is not None:
-        raise memory.writer.failure
+async def aflush(step_log: StepLog) -> None:
+    await await_until(step_log, step_log.writer.is_flushed)
+    if step_log.writer.failure is not None:
+        raise step_log.writer.failure
 
 
-def finish_run(memory: StepLog, said: AttemptOutcome) -> AttemptOutcome:
-    """The function has ended so. What becomes of the attempt: steps that it left running end and are stored first."""
-    memory.close()
-    wait_until(memory, memory.is_idle)
-    if said[0] != COMPLETE or memory.waits.suspension is not None:
-        memory.record_skipped_steps()
-    wait_until(memory, memory.writer.is_flushed)
-    return _final_outcome(memory, said)
+def finish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
+    """Close the step log after the function has finished, and return the attempt's final outcome.
+
+    First waits for the steps that are still running, and for their records to be stored.
+    """
+    step_log.close()
+    wait_until(step_log, step_log.is_idle)
+    if outcome[0] != COMPLETE or step_log.waits.suspension is not None:
+        step_log.record_skipped_steps()
+    wait_until(step_log, step_log.writer.is_flushed)
+    return _final_outcome(step_log, outcome)
 
 
-async def afinish_run(memory: StepLog, said: AttemptOutcome) -> AttemptOutcome:
-    memory.close()
-    await await_until(memory, memory.is_idle)
-    if said[0] != COMPLETE or memory.waits.suspension is not None:
-        memory.record_skipped_steps()
-    await await_until(memory, memory.writer.is_flushed)
-    return _final_outcome(memory, said)
+async def afinish_run(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
+    step_log.close()
+    await await_until(step_log, step_log.is_idle)
+    if outcome[0] != COMPLETE or step_log.waits.suspension is not None:
+        step_log.record_skipped_steps()
+    await await_until(step_log, step_log.writer.is_flushed)
+    return _final_outcome(step_log, outcome)
 
 
-def _final_outcome(memory: StepLog, said: AttemptOutcome) -> AttemptOutcome:
-    if memory.writer.failure is not None:
-        said = (
-            STOPPED_OUTCOME if isinstance(memory.writer.failure, Stopped) else outcome_of_error(memory.writer.failure)
+def _final_outcome(step_log: StepLog, outcome: AttemptOutcome) -> AttemptOutcome:
+    """Return the outcome to report. A write failure or a suspension overrides the function's own outcome.
+
+    A permanent failure that tq detected itself (see ``is_futile``) is marked as not final, because fixed code could
+    still continue the task.
+    """
+    if step_log.writer.failure is not None:
+        outcome = (
+            STOPPED_OUTCOME
+            if isinstance(step_log.writer.failure, Stopped)
+            else outcome_of_error(step_log.writer.failure)
         )
-    elif memory.waits.suspension is not None:
-        return (WAIT, memory.waits.suspension)
-    outcome, body = said
-    if outcome in (FAIL, MISMATCHED) and body[1] and len(body) == BASIC_FAILURE_FIELDS and is_futile(body[0][0]):
-        return (outcome, [*body, False])
-    return said
+    elif step_log.waits.suspension is not None:
+        return (WAIT, step_log.waits.suspension)
+    kind, body = outcome
+    if kind in (FAIL, MISMATCHED) and body[1] and len(body) == BASIC_FAILURE_FIELDS and is_futile(body[0][0]):
+        return (kind, [*body, False])
+    return outcome

@@ -1,14 +1,14 @@
-"""What a task remembers, in the hands of the run that has it now: what earlier runs did, and what this one adds.
+"""A durable task's step history during one run: the steps of earlier runs, and the records that this run adds.
 
-Theory. A row that is written is on its way while the function goes on. All are stored before anything new begins, and
-before the run ends: so who sees an effect may rely on all that led to it.
+Records are written in the background while the function continues. All of them are stored before a new step starts and
+before the run ends. Anyone who observes a side effect can therefore rely on everything that led to it being stored.
 
-A run *asks* for what earlier ones did by what it is known by. One that has asked for all of that and then adds a row
-came further than any before it, and its attempts are counted anew. What a run did not ask for is noted when it ends:
-those after it need not ask for it either. So neither new code that drops a step stops the count, nor does a step whose
-arguments differ each time keep a task alive for ever.
+A run *replays* an earlier step by looking up its key. A run that has replayed every earlier step and then adds a record
+has made progress, which resets the task's attempt count. When a run ends, it records the keys that it skipped, so that
+later runs do not have to replay them to make progress. As a result, new code that drops a step can still reset the
+count, and a step whose arguments differ on every run cannot keep a task alive forever.
 
-Any thread may call: handlers, what they start, and the worker's loop with its answers.
+The methods may be called from any thread: the handler's, threads that it starts, and the worker's event loop.
 """
 
 from __future__ import annotations
@@ -29,27 +29,29 @@ if TYPE_CHECKING:
 
 
 class StoredStep(NamedTuple):
-    """time_ms: log time of the row."""
+    """A step record from an earlier run, with the log time at which it was stored."""
 
     time_ms: int
     step: StepRecord
 
 
 class StepLog:
-    """
+    """The step history of one run of a durable task.
+
     Attributes:
-        granted: the fields of the grant, until ``open`` takes them in.
-        cursor: where the rest begins of what earlier runs did; None: all is here.
-        running: steps that run now.
-        is_over: the function has ended. What it left running must begin nothing more.
-        is_further: this run came further than all before it.
-        rows: what this run adds, on its way.
-        stored_ms: log time of the last that were.
-        waits, twins: those of this run.
+        grant_fields: The history that arrived with the grant, until ``load_granted`` consumes it.
+        cursor: The position of the next page of history, or None if all of it has been loaded.
+        running_steps: The number of steps that are running now.
+        is_closed: Whether the function has finished. Branches that it left running must not start more steps.
+        has_progressed: Whether this run got further than all earlier runs.
+        writer: Sends this run's new records to the broker.
+        stored_ms: The log time at which the latest records were stored.
+        waits: The waits of this run, which decide when the task is suspended.
+        ambiguous_calls: Detects concurrent step calls whose results a replay could swap.
     """
 
     def __init__(self, context: Context, fields: list[Any] | None) -> None:
-        """fields: of the grant, ``[log time, rows, cursor]``."""
+        """``fields`` is the grant's ``[log time, rows, cursor]``, or None if the task has no history yet."""
         self.context = context
         self.grant_fields = fields
         self.cursor = None if fields is None else fields[2]
@@ -63,48 +65,52 @@ class StepLog:
         self.ambiguous_calls = AmbiguousCallDetector()
         self._stored_steps: dict[bytes, StoredStep] = {}
         self._unreplayed: set[bytes] = set()
-        self._unused: set[bytes] = set()  # by this run; those that earlier ones did not ask for either are among them
-        self._call_counts: dict[bytes, int] = {}  # of equal calls in this run
+        self._unused: set[bytes] = set()  # Not replayed by this run, including keys that earlier runs skipped too.
+        self._call_counts: dict[bytes, int] = {}  # The number of equal calls so far in this run, by key.
         self._owners: dict[bytes, object] = {}
-        self._pending_errors: list[PendingError] = []  # and not remembered yet
-        self._is_attempt_count_settled = context.attempt == 1 and not context.crashes  # there is nothing to count anew
+        self._pending_errors: list[PendingError] = []
+        # A first attempt has no count to reset.
+        self._is_attempt_count_settled = context.attempt == 1 and not context.crashes
         self._log_ms, self._synced_at_ms = fields[0] if fields else 0, self.now_ms
 
-    # ---- what is known -------------------------------------------------------------------------------
+    # ---- replay ---------------------------------------------------------------------------------------
 
     def load_granted(self) -> None:
-        """Where the function is about to run."""
+        """Load the first page of history. Called in the process that will run the function."""
         if self.grant_fields is not None:
             self._load_rows(self.grant_fields[1])
             self.grant_fields = None
 
     def _load_rows(self, rows: list[list[Any]]) -> None:
-        """Of earlier runs, in their order. Raises NeedsUpgrade."""
+        """Index the records of earlier runs, oldest first. Raises ``NeedsUpgrade`` if this version cannot read one."""
         for time_ms, row in rows:
             self.writer.next_number += 1
             try:
                 step = step_record.decode(row)
             except ValueError as error:
-                self._unreplayed.clear()  # this is no run that passes anything
+                self._unreplayed.clear()  # The function never runs, so no steps may be recorded as skipped.
                 raise worker_too_old() from error
             if step.kind is Kind.PASSED:
                 self._unreplayed.difference_update(step.keys)
                 continue
             self._stored_steps[step.key] = StoredStep(time_ms, step)
-            if step.kind is not Kind.CUT:  # its branch may be cut off before it gets there
+            if step.kind is not Kind.CUT:  # A replay may cancel the branch before it reaches a cancelled step.
                 self._unreplayed.add(step.key)
                 self._unused.add(step.key)
 
     def load_page(self, rows: list[list[Any]] | None, cursor: bytes | None) -> None:
-        """The next one. Raises Stopped: the task is gone."""
+        """Load the next page of history. ``rows`` is None if the attempt is over, which raises ``Stopped``."""
         if rows is None:
             raise Stopped
         self._load_rows(rows)
         self.cursor = cursor
 
     def count_call(self, key: bytes, owner: object) -> int:
-        """How many equal calls there were before in this run. owner: of the function. Raises InvalidRequest: the same
-        of another one."""
+        """Count a step call, and return the number of equal calls before it in this run.
+
+        ``owner`` identifies the function or bound object. Raises ``InvalidRequest`` if a different owner has used the
+        same key.
+        """
         with self._lock:
             if owner is not None and self._owners.setdefault(key, owner) is not owner:
                 raise InvalidRequest(
@@ -117,6 +123,7 @@ class StepLog:
             return count
 
     def look_up(self, key: bytes) -> StoredStep | None:
+        """Mark a step as replayed, and return its record from an earlier run, or None if it has none."""
         with self._lock:
             self._unreplayed.discard(key)
             self._unused.discard(key)
@@ -124,107 +131,115 @@ class StepLog:
 
     @property
     def unreplayed_count(self) -> int:
-        """How many steps of earlier runs this one has not passed yet."""
+        """The number of steps from earlier runs that this run has not replayed yet."""
         return len(self._unreplayed)
 
     @property
     def is_rerun(self) -> bool:
-        """Earlier runs did more than this one has asked for."""
+        """Whether this run is still replaying the steps of earlier runs."""
         return bool(self._unreplayed)
 
     @property
     def unused_step_names(self) -> list[str]:
-        """Names of what was done, and what this run has not asked for."""
+        """The names of the stored steps that this run has not replayed."""
         return sorted({self._stored_steps[key].step.name for key in self._unused})
 
     # ---- time ----------------------------------------------------------------------------------------
 
     @property
     def now_ms(self) -> int:
-        """Monotonic."""
+        """The worker's monotonic time, or 0 outside a worker."""
         channel = self.context.channel
         return 0 if channel is None else channel.now_ms()
 
     @property
     def log_ms(self) -> int:
-        """What the log's time is now, about."""
+        """An estimate of the current log time."""
         return self._log_ms + self.now_ms - self._synced_at_ms
 
     def _on_stored(self, log_ms: int) -> None:
         self.stored_ms = self._log_ms = log_ms
         self._synced_at_ms = self.now_ms
 
-    # ---- what is new ---------------------------------------------------------------------------------
+    # ---- new records ----------------------------------------------------------------------------------
 
-    def append(self, row: bytes, undo: bytes | None = None, *, continues: bool = True) -> None:
-        """Have it stored; the function goes on meanwhile, or ends."""
+    def append(self, record: bytes, undo: bytes | None = None, *, continues: bool = True) -> None:
+        """Queue a record, and optionally its compensation task, without waiting for it to be stored.
+
+        ``continues`` is False for records written as the run fails, which do not count as progress.
+        """
         with self._lock:
-            is_further = continues and not self._is_attempt_count_settled and not self._unreplayed
-            self._is_attempt_count_settled |= is_further
-            self.has_progressed |= is_further
+            is_first_progress = continues and not self._is_attempt_count_settled and not self._unreplayed
+            self._is_attempt_count_settled |= is_first_progress
+            self.has_progressed |= is_first_progress
             self.waits.last_active_ms = self.now_ms
-            self.writer.write(row, undo, has_progressed=is_further)
+            self.writer.write(record, undo, has_progressed=is_first_progress)
 
     # ---- steps that run ------------------------------------------------------------------------------
 
     def begin_step(self) -> None:
-        """Raises Stopped as ``check_open`` does: the function may have ended while the step waited to begin."""
+        """Count a step as running. Raises like ``check_open``, because the function may have finished meanwhile."""
         with self._lock:
             self.check_open()
             self.running_steps += 1
 
     def end_step(self) -> None:
+        """Count a step as finished, and wake callers that wait for the log to be idle."""
         with self._lock:
             self.running_steps -= 1
             self.waits.last_active_ms = self.now_ms
         self.writer.notify_waiters()
 
     def is_idle(self) -> bool:
-        """No step runs."""
+        """Return whether no step is running."""
         return not self.running_steps
 
-    def add_pending_error(self, one: PendingError) -> None:
-        """A step has raised, or was cut off."""
+    def add_pending_error(self, error: PendingError) -> None:
+        """Hold a step's error or cancellation until ``record_seen_errors`` decides whether to record it."""
         with self._lock:
-            self._pending_errors.append(one)
+            self._pending_errors.append(error)
 
     def check_open(self) -> None:
-        """Raises Stopped, or what the event loop has for that: the function must begin nothing more."""
+        """Raise ``Stopped``, or asyncio's ``CancelledError``, if the run is finished, cancelled or suspended."""
         if self.is_closed or self.context.cancelled or self.waits.suspension is not None:
             raise create_stop_error() if self.is_closed else Stopped
 
     def has_seen_errors(self, branch: Branch) -> bool:
-        """It goes on to another step or wait, and saw what is to be remembered. Raises as ``check_open``."""
+        """Return whether a branch that is starting a step or wait has seen errors that must be recorded first.
+
+        Raises like ``check_open``.
+        """
         self.check_open()
         has_seen = bool(self._pending_errors and errors_seen_by(branch, self._pending_errors))
         branch.has_called_step |= not has_seen
         return has_seen
 
     def record_seen_errors(self, branch: Branch) -> None:
+        """Record the pending errors that the branch has seen, so that replays raise them too."""
         with self._lock:
             seen = errors_seen_by(branch, self._pending_errors)
-            self._pending_errors = [one for one in self._pending_errors if one not in seen]
-        for one in seen:
-            self.append(one.record)
+            self._pending_errors = [error for error in self._pending_errors if error not in seen]
+        for error in seen:
+            self.append(error.record)
         branch.has_called_step = True
 
     def prepare_to_stop(self) -> bool:
-        """It is put aside, and nothing is lost if what still goes on of it is cancelled."""
+        """Record the skipped steps of a suspended run, and return whether stopping it now would lose nothing."""
         self.record_skipped_steps()
         return not self.running_steps and self.writer.is_flushed()
 
     # ---- the end of a run ----------------------------------------------------------------------------
 
     def close(self) -> None:
-        """The function has ended."""
+        """Mark the function as finished, so that no more steps can start."""
         with self._lock:
             self.is_closed = True
 
     def record_skipped_steps(self) -> None:
-        """The run ends, and another one will follow."""
+        """Record the steps that this run did not replay. Called when the run ends and another may follow."""
         with self._lock:
-            unasked, self._unreplayed = sorted(self._unreplayed), set()
+            skipped, self._unreplayed = sorted(self._unreplayed), set()
             self._pending_errors.clear()
-        if unasked:
+        if skipped:
             self._is_attempt_count_settled = True
-            self.append(step_record.encode_passed(unasked))
+            self.append(step_record.encode_passed(skipped))

@@ -1,7 +1,7 @@
-"""Rows on their way to the broker, which keeps them for later runs.
+"""Sends a durable task's step records to the broker, which stores them for later runs.
 
-Those of one task leave one batch after the other, as the broker takes only the next number; what comes meanwhile makes
-up the next batch. Any thread may call.
+Each task has at most one batch in flight, because the broker accepts only the next record number. Records that are
+written meanwhile form the next batch. The methods may be called from any thread.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ if TYPE_CHECKING:
 BATCH_BYTES: Final = limits.MIB
 BATCH_ROWS: Final = 20
 Row = tuple[bytes, bytes | None, bool]
-"""The row, its undo, and whether it came further."""
+"""A step record, its compensation task or None, and whether it shows that the run has made progress."""
 Condition = Callable[[], bool]
 WriteResult = tuple[int, list[Any]] | TqError
-"""What became of rows: their log time, and an answer for each as of a report."""
+"""The result of writing a batch: its log time and a report status for each record, or an error."""
 WriteCallback = Callable[[WriteResult], None]
 
 
 class MemoryLost(Fatal):
-    """The task cannot remember what it did, so it must not go on."""
+    """The task's step history cannot be stored, so the task must not continue."""
 
     __module__ = "tq.worker.steps.writing"  # Task errors and step records store this path.
 
 
 class NeedsUpgrade(Snooze):
-    """The attempt does not count, and its worker logs the message: what is to be upgraded."""
+    """Postpones a task without counting the attempt. The worker logs the message, which says what to upgrade."""
 
     __module__ = "tq.worker.steps.writing"  # Task errors and step records store this path.
 
@@ -60,64 +60,68 @@ def worker_too_old() -> NeedsUpgrade:
 
 
 class StepWriter:
-    """
+    """Batches and sends the step records of one run.
+
     Attributes:
-        number: of the next row, over all runs.
-        failure: why rows could not be stored.
+        next_number: The number of the next record, counted across all runs of the task.
+        failure: The exception to raise in the function because records could not be stored, or None.
     """
 
-    def __init__(self, context: Context, stored: Callable[[int], None]) -> None:
-        """stored: told the log time."""
+    def __init__(self, context: Context, on_stored: Callable[[int], None]) -> None:
+        """``on_stored`` is called with the log time of each stored batch."""
         self.next_number = 0
         self.failure: BaseException | None = None
         self.lock = threading.RLock()
         self._context = context
-        self._on_stored = stored
+        self._on_stored = on_stored
         self._unsent: list[Row] = []
         self._is_sending = False
         self._waiters: list[tuple[Condition, Callable[[], None]]] = []
 
-    def write(self, row: bytes, undo: bytes | None, *, has_progressed: bool) -> None:
-        """With the lock."""
-        if len(row) > limits.STEP_LOG_ROW_BYTES_MAX:
+    def write(self, record: bytes, undo: bytes | None, *, has_progressed: bool) -> None:
+        """Queue a record, or set ``failure`` if it is too large. The caller must hold ``lock``."""
+        if len(record) > limits.STEP_LOG_ROW_BYTES_MAX:
             self._fail(
                 MemoryLost(
-                    f"a step ran, but its result is too large to store: {len(row):,} bytes, and the limit is "
+                    f"a step ran, but its result is too large to store: {len(record):,} bytes, and the limit is "
                     f"{limits.STEP_LOG_ROW_BYTES_MAX:,}. Store the data elsewhere and return a reference to it."
                 )
             )
             return
-        self._unsent.append((row, undo, has_progressed))
+        self._unsent.append((record, undo, has_progressed))
         self._send()
 
     def is_flushed(self) -> bool:
-        """All that was written is, or never will be."""
+        """Return whether every queued record has been stored or has failed."""
         return not self._is_sending and not self._unsent
 
-    def notify_when(self, condition: Condition, then: Callable[[], None]) -> None:
-        """``then`` is called once, on any thread, at once perhaps. Who changes what the condition
-        looks at calls ``look``."""
+    def notify_when(self, condition: Condition, callback: Callable[[], None]) -> None:
+        """Call ``callback`` once when the condition holds, either immediately or later on any thread.
+
+        Code that changes the condition's inputs must call ``notify_waiters``.
+        """
         with self.lock:
             if not condition():
-                self._waiters.append((condition, then))
+                self._waiters.append((condition, callback))
                 return
-        then()
+        callback()
 
     def notify_waiters(self) -> None:
+        """Call the callbacks whose conditions now hold."""
         if not self._waiters:
             return
         with self.lock:
-            now = [one for one in self._waiters if one[0]()]
-            self._waiters = [one for one in self._waiters if one not in now]
-        for _condition, then in now:
-            then()
+            ready = [waiter for waiter in self._waiters if waiter[0]()]
+            self._waiters = [waiter for waiter in self._waiters if waiter not in ready]
+        for _condition, callback in ready:
+            callback()
 
     def _send(self) -> None:
-        """With the lock."""
+        """Send the next batch unless one is in flight. The caller must hold ``lock``."""
         if self._is_sending or not self._unsent:
             return
         count = size = 0
-        for row, undo, _is_further in self._unsent[:BATCH_ROWS]:
+        for row, undo, _has_progressed in self._unsent[:BATCH_ROWS]:
             size += len(row) + len(undo or b"")
             if count and size > BATCH_BYTES:
                 break
@@ -132,14 +136,14 @@ class StepWriter:
         else:
             channel.append_steps(self._context, number, rows, self._on_reply)
 
-    def _on_reply(self, answer: WriteResult) -> None:
+    def _on_reply(self, result: WriteResult) -> None:
         with self.lock:
-            if isinstance(answer, TqError):
-                self._fail(_translate_rejection(answer))
-            elif (failure := _find_row_failure(answer[1])) is not None:
+            if isinstance(result, TqError):
+                self._fail(_translate_rejection(result))
+            elif (failure := _find_row_failure(result[1])) is not None:
                 self._fail(failure)
             else:
-                self._on_stored(answer[0])
+                self._on_stored(result[0])
             self._is_sending = False
             if self.failure is not None:
                 self._unsent.clear()
@@ -147,29 +151,31 @@ class StepWriter:
         self.notify_waiters()
 
     def _fail(self, failure: BaseException) -> None:
-        """With the lock."""
+        """Keep the first failure. The caller must hold ``lock``."""
         self.failure = self.failure or failure
 
 
 def _translate_rejection(error: TqError) -> BaseException:
+    """Return the exception to raise in the function after the broker rejected a whole batch."""
     if isinstance(error, StaleFence):
         return Stopped()
     if isinstance(error, Unsupported):
         return cluster_too_old()
     if error.fault != "caller":
-        return error  # it may pass: another attempt goes on from here
+        return error  # The error may be temporary, and the next attempt resumes from the stored steps.
     return MemoryLost(f"the broker rejected a write to the task's step history: {error.message}")
 
 
-def _find_row_failure(answers: list[Any]) -> BaseException | None:
-    for item in answers:
-        if item.__class__ is list:
-            if item[0] == ReportOutcome.FULL:
+def _find_row_failure(statuses: list[Any]) -> BaseException | None:
+    """Return the exception for the first record that the broker did not store, or None if it stored all of them."""
+    for status in statuses:
+        if status.__class__ is list:
+            if status[0] == ReportOutcome.FULL:
                 return MemoryLost(
                     f"the task's step history is full. The limits are {limits.STEP_LOG_ROWS_MAX:,} steps, waits and "
                     f"submissions (`submit_many()` counts as one), {limits.STEP_LOG_BYTES_MAX:,} bytes and "
                     f"{limits.UNDOS_MAX:,} compensations. To continue a long loop, submit a new task with the current "
                     "state, as in `poll.submit(state)`, and return."
                 )
-            return Stopped()  # another attempt may run
+            return Stopped()  # The lease is stale, so another attempt may be running.
     return None

@@ -1,16 +1,16 @@
-"""The child process of ``executor="process"``: one handler at a time, until its worker goes.
+"""The child process of ``executor="process"``, which runs one handler at a time until its worker exits.
 
-The main thread runs handlers; a second one listens to the worker, so that a running handler can be told to stop,
-and so that the child ends when the worker does: at the end of the stream, and on Linux by a signal of the kernel
-too, which also ends a handler that holds the interpreter. A child without a job then closes its resources first.
+The main thread runs the handlers. A second thread reads from the worker, so that a running handler can be stopped and
+the child exits when the pipe closes. An idle child closes its resources first. On Linux, the kernel also kills the
+child when the worker dies, which works even if a handler holds the GIL.
 
-What a handler says on the way leaves at once if it is a checkpoint, whose answer the listening thread brings; of
-progress the last word leaves every PROGRESS_MS, by a third thread, which begins with the first word.
+Checkpoints are sent immediately, and the reading thread delivers their replies. A third thread, started by the first
+progress report, sends the latest report every ``PROGRESS_MS``.
 
-Handlers do what they like with their process. So the pipe has a high number, of which no other program hears; copies of
-this process have none (``forks``); and what a process has only one of is put back after each task (``surroundings``).
-If a handler closes the pipe all the same, its outcome is left in a place that the worker looks at when this process has
-ended, and it ends.
+Handlers may do anything to their process. The pipe therefore has a high descriptor number and is not inherited by other
+programs. Forks close it (``forks.py``), and process-wide state is restored after each task (``restore.py``). If a
+handler closes the pipe anyway, the child writes the outcome to shared memory and exits, and the worker reads it from
+there.
 """
 
 from __future__ import annotations
@@ -47,20 +47,24 @@ from tq.worker.process_state.restore import ChildProcessState, high_fd
 from tq.worker.resources import create_resources, plan_resources
 
 PR_SET_PDEATHSIG = 1
-EXIT_TIMEOUT_S = 2.0  # for what is left behind, at the very end
+EXIT_TIMEOUT_S = 2.0  # How long leaked threads may delay the exit.
 
 
 def main(
-    target: str, descriptor: int, parent: int, spare: int = -1, log_level: str = "", log_format: str = "text"
+    target: str, pipe_fd: int, parent_pid: int, spare_fd: int = -1, log_level: str = "", log_format: str = "text"
 ) -> None:
-    """descriptor: of the pipe. spare: the parent's descriptor of the place for an
-    outcome that the pipe cannot take, or -1. log_level: empty: nobody has configured logs."""
-    die_with_parent(parent)
+    """Load the app, report readiness or the load error to the worker, and run handlers until the pipe closes.
+
+    ``spare_fd`` is the worker's descriptor for the ``SpareMemory``, or -1. An empty ``log_level`` leaves logging
+    unconfigured.
+    """
+    die_with_parent(parent_pid)
     forks.install_fork_hooks()
     for number in forks.SHUTDOWN_SIGNALS:
-        signal.signal(number, lambda _number, _frame: None)  # the worker decides; handlers' own children get defaults
-    spare_path = f"/proc/{parent}/fd/{spare}"
-    channel = WorkerPipe(descriptor, spare_path)
+        # The worker decides when to stop. Unlike SIG_IGN, this is not inherited by subprocesses.
+        signal.signal(number, lambda _number, _frame: None)
+    spare_path = f"/proc/{parent_pid}/fd/{spare_fd}"
+    pipe = WorkerPipe(pipe_fd, spare_path)
     with ExitStack() as stack, running_as_worker():
         try:
             if log_level:
@@ -70,49 +74,50 @@ def main(
                 stack.enter_context(pinned_logger())
             loaded = load(target)
             names = plan_resources(loaded.handlers, loaded.resources).child
-            values = create_resources(names, loaded.resources, stack)
+            resources = create_resources(names, loaded.resources, stack)
         except TqError as error:
-            channel.send([pipe_protocol.READY, build_error(type(error).__name__, error.message, "")])
+            pipe.send([pipe_protocol.READY, build_error(type(error).__name__, error.message, "")])
             return
-        except BaseException as error:  # noqa: BLE001 - users' code, as the frame: the worker logs what came
-            channel.send([pipe_protocol.READY, outcome_of_error(error)[1][0]])
+        except BaseException as error:  # noqa: BLE001  # User code failed on import. The worker logs the error.
+            pipe.send([pipe_protocol.READY, outcome_of_error(error)[1][0]])
             return
-        handlers = prepare_handlers(loaded.handlers, loaded.middleware, values, child=True)
-        channel.send([pipe_protocol.READY, None])
-        ChildRunner(channel, handlers).run()
+        handlers = prepare_handlers(loaded.handlers, loaded.middleware, resources, child=True)
+        pipe.send([pipe_protocol.READY, None])
+        ChildRunner(pipe, handlers).run()
 
 
-def die_with_parent(parent: int) -> None:
-    """Ask the kernel to kill this process when its parent dies; end now if it is dead already."""
+def die_with_parent(parent_pid: int) -> None:
+    """Ask the kernel to kill this process when its parent dies, and exit now if the parent is already dead."""
     if sys.platform == "linux":
         import ctypes
 
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
-    if os.getppid() != parent:
+    if os.getppid() != parent_pid:
         os._exit(1)
 
 
 class WorkerPipe:
-    """The pipe to the worker. A handler may have closed it, and its number may be of something else by now."""
+    """The child's end of the pipe. A handler may have closed it, and its descriptor may since have been reused."""
 
-    def __init__(self, descriptor: int, spare: str) -> None:
-        self._socket = socket.socket(fileno=os.dup2(descriptor, high_fd(0), inheritable=False))
-        os.close(descriptor)
-        self._socket.setblocking(True)  # whatever the default is, here or where it was made
+    def __init__(self, fd: int, spare_path: str) -> None:
+        self._socket = socket.socket(fileno=os.dup2(fd, high_fd(0), inheritable=False))
+        os.close(fd)
+        self._socket.setblocking(True)  # Override the default socket timeout of either process.
         forks.close_on_fork(self._socket)
         self._inode = os.fstat(self._socket.fileno()).st_ino
-        self._spare_path = spare
-        self._lock = threading.Lock()  # one frame at a time
+        self._spare_path = spare_path
+        self._lock = threading.Lock()  # Keeps frames from interleaving.
 
     @property
     def is_open(self) -> bool:
+        """Whether the descriptor still refers to the pipe."""
         try:
             return os.fstat(self._socket.fileno()).st_ino == self._inode
         except OSError:
             return False
 
     def send(self, fields: list[Any]) -> None:
-        """Raises OSError."""
+        """Send a frame. Raises ``OSError`` if the pipe is closed."""
         data = pipe_protocol.pack(fields)
         with self._lock:
             if not self.is_open:
@@ -120,16 +125,16 @@ class WorkerPipe:
             self._socket.sendall(data)
 
     def write_to_spare(self, fields: list[Any]) -> None:
-        """The last word of this process, which the pipe cannot take."""
+        """Write the process's last frame to shared memory, because the pipe is closed."""
         try:
             with os.fdopen(os.open(self._spare_path, os.O_WRONLY), "wb") as file:
                 file.seek(shared_log_buffer.RING_BYTES)
                 file.write(pipe_protocol.pack(fields))
-        except OSError:  # the worker is gone, or this system has no such place: then it is a crash
+        except OSError:  # The worker has exited or there is no shared memory, so this counts as a crash.
             return
 
     def receive(self) -> bytes | None:
-        """Empty: the worker has ended the stream. None: it was closed here."""
+        """Return the next bytes, ``b""`` if the worker closed the pipe, or None if it was closed in this process."""
         if not self.is_open:
             return None
         try:
@@ -139,53 +144,63 @@ class WorkerPipe:
 
 
 class ChildRunner:
-    def __init__(self, channel: WorkerPipe, handlers: Handlers) -> None:
-        self._pipe = channel
+    """Runs the attempts that the worker sends, and is their ``Channel``."""
+
+    def __init__(self, pipe: WorkerPipe, handlers: Handlers) -> None:
+        self._pipe = pipe
         self._handlers = handlers
         self._inbox: SimpleQueue[tuple[Handler, bytes, Context] | None] = SimpleQueue()
         self._main_thread_id = threading.get_ident()
-        self._lock = threading.Lock()  # of the next three
-        self._context: Context | None = None  # of the last job
-        self._is_busy = False  # from the moment a job has come to its end
+        self._lock = threading.Lock()  # Guards the next three attributes.
+        self._context: Context | None = None  # The latest attempt's context.
+        self._is_busy = False  # From an attempt's arrival until it finishes.
         self._is_in_handler = False
-        self._checkpoint_callbacks: dict[int, CheckpointCallback] = {}  # by number
-        self._page_callbacks: dict[int, PageCallback] = {}  # too
-        self._step_callbacks: dict[tuple[int, int], Remembered] = {}  # by fence and number
-        self.suspend_after_ms = 0  # a process is dear
-        self.supports_steps = False  # as the worker says with each job
+        self._checkpoint_callbacks: dict[int, CheckpointCallback] = {}  # By request number.
+        self._page_callbacks: dict[int, PageCallback] = {}  # By request number.
+        self._step_callbacks: dict[tuple[int, int], Remembered] = {}  # By fence and record number.
+        self.suspend_after_ms = 0  # A process is expensive, so suspend a waiting task immediately.
+        self.supports_steps = False  # The worker sends this with each attempt.
         self._clock = RealClock()
         self._progress_sender: ProgressSender | None = None
 
     def run(self) -> None:
-        """Until the worker closes the stream while nothing runs."""
+        """Run attempts until the worker closes the pipe while this process is idle."""
         threading.Thread(target=self._listen, name="tq-worker-pipe", daemon=True).start()
-        kept = ChildProcessState()
-        threads = threading.active_count() + 1  # and the one for progress
+        initial_state = ChildProcessState()
+        own_threads = threading.active_count() + 1  # Including the progress thread.
         while True:
-            job = self._inbox.get()
-            if job is None:
+            request = self._inbox.get()
+            if request is None:
                 return
-            handler, payload, context = job
-            said = STOPPED_OUTCOME
+            handler, payload, context = request
+            outcome = STOPPED_OUTCOME
             try:
                 with self._lock:
                     self._is_in_handler = not context.cancelled
                 if self._is_in_handler:
-                    said = invoke(handler, payload, context)
+                    outcome = invoke(handler, payload, context)
                 self._leave_handler()
             except Stopped:
-                self._leave_handler()  # it came between the handler and here; no second one does
-            if said == STOPPED_OUTCOME and context.memory is not None:
-                said = (STOPPED, context.memory.waits.children_to_cancel())
-            kept.limits.restore()
-            is_worn = kept.limits.is_unrestorable or has_too_many_leaks(threads)
-            frame = [pipe_protocol.OUTCOME, context.fence, said[0], said[1], is_worn, *context.aside.observed_errors]
+                # The interrupt arrived after the handler returned. There is never a second one.
+                self._leave_handler()
+            if outcome == STOPPED_OUTCOME and context.memory is not None:
+                outcome = (STOPPED, context.memory.waits.children_to_cancel())
+            initial_state.limits.restore()
+            is_tainted = initial_state.limits.is_unrestorable or has_too_many_leaks(own_threads)
+            frame = [
+                pipe_protocol.OUTCOME,
+                context.fence,
+                outcome[0],
+                outcome[1],
+                is_tainted,
+                *context.aside.observed_errors,
+            ]
             try:
                 self._pipe.send(frame)
             except OSError:
                 self._pipe.write_to_spare(frame)
                 return
-            kept.restore()  # while the worker takes the outcome
+            initial_state.restore()  # After sending, so that the outcome is not delayed.
 
     # ---- the handler's channel -----------------------------------------------------------------------
 
@@ -196,7 +211,7 @@ class ChildRunner:
         self._progress_sender.report_progress(context)
 
     def suspend(self, context: Context) -> None:
-        """Its thread has raised Stopped already."""
+        """Do nothing, because the handler's thread has already raised ``Stopped``."""
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
         self._checkpoint_callbacks[number] = done
@@ -206,11 +221,11 @@ class ChildRunner:
             self._checkpoint_callbacks.pop(number, None)
             done(BrokerUnavailable(f"cannot send the checkpoint to the worker's main process: {error}"))
 
-    def exit_with_outcome(self, context: Context, said: AttemptOutcome) -> None:
-        """End this process, whose handler does not end by itself: that is the outcome. Called on another thread."""
+    def exit_with_outcome(self, context: Context, outcome: AttemptOutcome) -> None:
+        """Report this outcome and exit the process, if the handler is still running. Called on another thread."""
         with self._lock:
             if context is self._context and self._is_in_handler:
-                frame = [pipe_protocol.OUTCOME, context.fence, said[0], said[1], True]
+                frame = [pipe_protocol.OUTCOME, context.fence, outcome[0], outcome[1], True]
                 try:
                     self._pipe.send(frame)
                 except OSError:
@@ -231,39 +246,40 @@ class ChildRunner:
             done(BrokerUnavailable(f"cannot send the step record to the worker's main process: {error}"))
 
     def _on_steps_stored(
-        self, fence: int, number: int, time_ms: int, answers: list[Any], error: list[Any] | None
+        self, fence: int, number: int, time_ms: int, statuses: list[Any], error: list[Any] | None
     ) -> None:
         done = self._step_callbacks.pop((fence, number), None)
         if done is not None:
-            done((time_ms, answers) if error is None else from_wire(error))
+            done((time_ms, statuses) if error is None else from_wire(error))
 
     def now_ms(self) -> int:
         return self._clock.monotonic_ms()
 
     def fetch_page(
-        self, context: Context, number: int, cursor: bytes, got: PageCallback, is_memory: bool = False
+        self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
-        self._page_callbacks[number] = got
+        self._page_callbacks[number] = done
         try:
-            self._pipe.send([pipe_protocol.PAGE, context.fence, number, cursor, is_memory])
+            self._pipe.send([pipe_protocol.PAGE, context.fence, number, cursor, is_step_log])
         except OSError as error:
             self._page_callbacks.pop(number, None)
-            got(BrokerUnavailable(f"cannot request more results from the worker's main process: {error}"))
+            done(BrokerUnavailable(f"cannot request more results from the worker's main process: {error}"))
 
     def _on_page_reply(self, number: int, rows: Rows | None, cursor: bytes | None, error: list[Any] | None) -> None:
-        got = self._page_callbacks.pop(number, None)
-        if got is not None:
-            got((rows, cursor) if error is None else from_wire(error))
+        done = self._page_callbacks.pop(number, None)
+        if done is not None:
+            done((rows, cursor) if error is None else from_wire(error))
 
-    # ---- the end of a job, and orders ----------------------------------------------------------------
+    # ---- commands from the worker ---------------------------------------------------------------------
 
     def _leave_handler(self) -> None:
-        """From here on no Stopped is raised in this thread."""
+        """Mark the handler as finished. After this call, ``Stopped`` can no longer be raised in the main thread."""
         with self._lock:
             self._is_in_handler = self._is_busy = False
             cancel_interrupt(self._main_thread_id)
 
     def _listen(self) -> None:
+        """Read and dispatch the worker's frames until the pipe closes. Runs on its own thread."""
         unpacker = pipe_protocol.Unpacker()
         while True:
             data = self._pipe.receive()
@@ -285,7 +301,7 @@ class ChildRunner:
                     self._on_run_frame(frame)
 
     def _on_pipe_closed(self) -> None:
-        """The worker is gone, or does not want us any more: a running handler is lost."""
+        """Exit immediately if a handler is running, and otherwise let the main thread shut down cleanly."""
         with self._lock:
             if self._is_busy:
                 os._exit(1)
@@ -301,22 +317,23 @@ class ChildRunner:
                 interrupt(self._main_thread_id)
 
     def _on_run_frame(self, frame: list[Any]) -> None:
+        """Build the attempt's context and pass it to the main thread."""
         (
-            _kind, id, type_, queue, attempt, crashes, fence, deadline, headers, payload, kept, content_type, inputs, order_key,
-            max_attempts, remembered, self.supports_steps,
+            _kind, id, type_, queue, attempt, crashes, fence, deadline, headers, payload, checkpoint, content_type, inputs, order_key,
+            max_attempts, history, self.supports_steps,
         ) = frame  # fmt: skip
         handler = self._handlers.get(type_)
-        if handler is None:  # the module's handlers differ from process to process
+        if handler is None:  # The module registered different handlers in this process.
             message = (
                 f"the child process has no handler for {type_!r}. The module must register the same tasks every time "
                 "it is imported."
             )
-            said = build_failure("ConfigError", message, "")
-            self._pipe.send([pipe_protocol.OUTCOME, fence, *said, False])
+            outcome = build_failure("ConfigError", message, "")
+            self._pipe.send([pipe_protocol.OUTCOME, fence, *outcome, False])
             return
         context = Context(
-            id, type_, queue, attempt, crashes, fence, deadline, headers, kept, self, content_type,
-            None if inputs is None else Inputs(inputs), order_key, max_attempts, handler.gives_up, remembered,
+            id, type_, queue, attempt, crashes, fence, deadline, headers, checkpoint, self, content_type,
+            None if inputs is None else Inputs(inputs), order_key, max_attempts, handler.gives_up, history,
         )  # fmt: skip
         with self._lock:
             self._context = context
@@ -326,12 +343,12 @@ class ChildRunner:
 
 
 class ProgressSender(threading.Thread):
-    """Sends the last word of progress, and then none for a while."""
+    """A thread that sends the latest progress report, at most once per interval."""
 
-    def __init__(self, send: Callable[[list[Any]], None], pause_s: float = limits.PROGRESS_MS / 1000) -> None:
+    def __init__(self, send: Callable[[list[Any]], None], interval_s: float = limits.PROGRESS_MS / 1000) -> None:
         super().__init__(name="tq-worker-progress", daemon=True)
         self._send = send
-        self._interval_s = pause_s
+        self._interval_s = interval_s
         self._context: Context | None = None
         self._has_progress = threading.Event()
         self._stopped = threading.Event()
@@ -341,21 +358,21 @@ class ProgressSender(threading.Thread):
         self._has_progress.set()
 
     def stop(self) -> None:
-        """Soon."""
+        """Ask the thread to exit, without waiting for it."""
         self._stopped.set()
         self._has_progress.set()
 
     def run(self) -> None:
         while not self._stopped.is_set():
             self._has_progress.wait()
-            self._has_progress.clear()  # before looking: who speaks after the look is heard again
+            self._has_progress.clear()  # Clear first, so that a newer report is sent too.
             context = self._context
             if context is None or context.word is None:
                 continue
             try:
                 self._send([pipe_protocol.PROGRESS, context.fence, *context.word])
             except OSError:
-                return  # the worker is gone
+                return  # The worker has exited.
             self._stopped.wait(self._interval_s)
 
 
@@ -363,8 +380,8 @@ if __name__ == "__main__":
     spare_number = int(sys.argv[4]) if len(sys.argv) > 4 else -1
     main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), spare_number, *sys.argv[5:])
     telemetry.flush()
-    # Python's own end lets pools of processes end, and what was registered with atexit. Threads
-    # that handlers have left may keep it up.
+    # A normal interpreter exit shuts down process pools and runs atexit hooks, but leaked threads could block it
+    # forever.
     exit_timer = threading.Timer(EXIT_TIMEOUT_S, forks.exit_process, [None])
     exit_timer.daemon = True
     exit_timer.start()

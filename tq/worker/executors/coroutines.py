@@ -1,23 +1,24 @@
-"""``async def`` handlers, on the loop: a few runners that take one job after the other.
+"""The trio executor: runs ``async def`` handlers on the worker's own event loop, in reusable *runner* tasks.
 
-Theory. A trio task for each job would cost more than most handlers do. So a runner is a task that runs jobs until
-none is left. Before it runs one while more wait, it wakes another runner, once: if its handler waits, the other goes
-on; if not, the other finds nothing and sleeps again. A batch of handlers that never wait costs two switches of tasks,
-whatever its size; one that waits costs as much as a task.
+A trio task for each attempt would cost more than most handlers do. A runner therefore runs attempts until none are
+left. Before it starts one while others are queued, it wakes one other runner. If the handler waits, that runner takes
+over the queue. Otherwise it finds nothing and sleeps again. A batch of handlers that never wait costs two task
+switches, whatever its size, and a handler that waits costs as much as a task.
 
-A cancel scope for each job would cost as much as all the rest. So the jobs of a batch run in the same one, which has
-one job at a time. When that is stopped the scope is used up, and the next job gets a new one.
+A cancel scope for each attempt would double the overhead. The attempts of a batch therefore share one scope, one at a
+time. Stopping an attempt uses up the scope, and the next attempt gets a new one.
 
-What a handler sets of context variables must not meet the next job of its runner. So a runner compares its context
-before and after: that is one comparison of two pointers as long as nothing was set. If something was, the runner ends,
-and another one, with a fresh context, goes on.
+Context variables that a handler sets must not leak into the runner's next attempt. The runner compares its context
+before and after each attempt, which is one pointer comparison if nothing was set. If something was, the runner exits
+and one with a fresh context takes over.
 
-A runner lets others run after SLICE_S: the network must not wait for a long batch.
+A runner yields after ``TIME_SLICE_S``, so that a long batch does not delay network I/O.
 
-Rejected: each step of a handler in a copy of the context (1 µs a task, where the comparison costs 0.3); running a
-coroutine a first step by hand, without a task, to find out whether it waits (what it does then would belong to the
-wrong task: trio's scopes and deadlines go astray); one scope for the life of a runner (a scope that a handler leaves
-open is found when the one around it is left, and should be found at once).
+Rejected alternatives:
+- Running each handler step in a copy of the context costs 1 µs per task, whereas the comparison costs 0.3 µs.
+- Driving a coroutine's first step manually, to see whether it waits, would attribute its cancel scopes and deadlines to
+  the wrong trio task.
+- One scope for a runner's whole life would hide a leaked scope, which trio detects only when the enclosing scope exits.
 """
 
 from __future__ import annotations
@@ -45,36 +46,37 @@ LEAK_HINT: Final = "enter cancel scopes and nurseries using `with`, and start tr
 
 
 class TrioExecutor:
-    """An executor. Its runners live in ``nursery``."""
+    """An ``Executor`` whose runner tasks live in ``nursery``."""
 
     def __init__(self, done: FinishCallback, nursery: trio.Nursery) -> None:
         self._done = done
         self._nursery = nursery
         self._queue: deque[RunningAttempt] = deque()
-        self._initial_variables = copy_context()  # what runners begin with
+        self._initial_variables = copy_context()  # The context variables that each runner starts with.
         self._initial_variables.run(enter_function)
         self._idle_runners: list[trio.lowlevel.Task] = []
         self._leak_checks: dict[str, int] = {}
         self._trusted_types: set[str] = set()
-        self._is_waking = False  # a runner is on its way that will look for jobs
+        self._is_waking = False  # A runner has been woken and will check the queue.
 
-    def start(self, job: RunningAttempt) -> None:
-        self._queue.append(job)
+    def start(self, attempt: RunningAttempt) -> None:
+        self._queue.append(attempt)
         if not self._is_waking:
             self._wake_runner()
 
-    def stop(self, job: RunningAttempt) -> None:
-        scope, job.executor_handle = job.executor_handle, None
+    def stop(self, attempt: RunningAttempt) -> None:
+        scope, attempt.executor_handle = attempt.executor_handle, None
         if scope is not None:
             scope.cancel()
 
-    def kill(self, job: RunningAttempt) -> None:
-        self.stop(job)
+    def kill(self, attempt: RunningAttempt) -> None:
+        self.stop(attempt)
 
     def close(self) -> None:
-        """The nursery's end is the runners' end."""
+        """Do nothing, because the runners end with their nursery."""
 
     def _wake_runner(self) -> None:
+        """Wake an idle runner, or start a new one."""
         self._is_waking = True
         if self._idle_runners:
             trio.lowlevel.reschedule(self._idle_runners.pop())
@@ -82,18 +84,18 @@ class TrioExecutor:
             self._initial_variables.run(self._nursery.start_soon, self._supervise_runner)
 
     async def _supervise_runner(self) -> None:
-        """A runner whose handler left a scope or a nursery open, or a task in this one, ends
-        with the error of that: it, and no other."""
+        """Run one runner in its own nursery, so that a leaked scope, nursery or task crashes only that runner."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._run)
-        except* (Exception, SystemExit, KeyboardInterrupt) as group:  # noqa: BLE001 - users' code
+        except* (Exception, SystemExit, KeyboardInterrupt) as group:  # noqa: BLE001  # User code.
             get_log().error(LEAK_EVENT, hint=LEAK_HINT, exc_info=group.exceptions[0])
         if self._queue and not self._is_waking:
             self._wake_runner()
 
     async def _run(self) -> None:
-        jobs = self._queue
+        """Run batches and sleep between them, until a handler changes this runner's context variables."""
+        queue = self._queue
         task = trio.lowlevel.current_task()
         now_s = trio.lowlevel.current_clock().current_time
 
@@ -103,77 +105,85 @@ class TrioExecutor:
 
         while True:
             self._is_waking = False
-            while jobs:
+            while queue:
                 if not await self._run_batch(now_s):
-                    if jobs and not self._is_waking:
+                    if queue and not self._is_waking:
                         self._wake_runner()
                     return
             self._idle_runners.append(task)
             await trio.lowlevel.wait_task_rescheduled(abort)
 
     async def _run_batch(self, now_s: Callable[[], float]) -> bool:
-        """One job after the other, until none is left or one was stopped, which uses up the scope. Whether the next one
-        finds the variables as they should be."""
-        begun: list[RunningAttempt | None] = [None]  # which is not over
+        """Run attempts until the queue is empty or one is stopped.
+
+        Return whether the context variables are unchanged.
+        """
+        current: list[RunningAttempt | None] = [None]  # The attempt that has started and not finished.
         try:
-            return await self._run_in_scope(now_s, begun)
+            return await self._run_in_scope(now_s, current)
         except (RuntimeError, trio.Cancelled) as error:
-            job = begun[0]
-            if job is not None:  # by a scope that it left open, or by who cancels what is not his
-                self._done(job, STOPPED_OUTCOME if job.context.cancelled else outcome_of_error(error))
+            attempt = current[0]
+            if attempt is not None:  # The handler leaked a scope, or something cancelled a scope that it does not own.
+                self._done(attempt, STOPPED_OUTCOME if attempt.context.cancelled else outcome_of_error(error))
             raise
 
-    async def _run_in_scope(self, now_s: Callable[[], float], begun: list[RunningAttempt | None]) -> bool:
-        jobs, done = self._queue, self._done
+    async def _run_in_scope(self, now_s: Callable[[], float], current: list[RunningAttempt | None]) -> bool:
+        """The body of ``_run_batch``. It keeps ``current[0]`` up to date for the caller's error handling."""
+        queue, done = self._queue, self._done
         is_clean = True
         until_s = now_s() + TIME_SLICE_S
         with trio.CancelScope() as scope:
-            deadline = trio.current_effective_deadline()  # another one behind a job: it has left a scope open
-            while jobs:
-                job = jobs.popleft()
-                if jobs and not self._is_waking:
+            # If this differs after an attempt, the handler leaked a scope.
+            deadline = trio.current_effective_deadline()
+            while queue:
+                attempt = queue.popleft()
+                if queue and not self._is_waking:
                     self._wake_runner()
-                context = job.context
+                context = attempt.context
                 if context.cancelled:
-                    done(job, STOPPED_OUTCOME)
+                    done(attempt, STOPPED_OUTCOME)
                     continue
                 CURRENT.set(context)
-                clean = copy_context()
-                job.executor_handle = scope
-                begun[0] = job
-                said = await ainvoke(job.handler, job.payload, context, trio.Cancelled)
+                variables_before = copy_context()
+                attempt.executor_handle = scope
+                current[0] = attempt
+                outcome = await ainvoke(attempt.handler, attempt.payload, context, trio.Cancelled)
                 if context.memory is not None:
-                    enter_function()  # the next one; else its steps would leave something behind
-                is_stopped = job.executor_handle is None
-                job.executor_handle = begun[0] = None
-                done(job, said)
-                is_clean = _is_same_context(clean, copy_context())
+                    # Reset the step variables, which would otherwise count as changed by the handler.
+                    enter_function()
+                is_stopped = attempt.executor_handle is None
+                attempt.executor_handle = current[0] = None
+                done(attempt, outcome)
+                is_clean = _is_same_context(variables_before, copy_context())
                 if is_stopped or not is_clean:
                     break
-                if job.handler.type not in self._trusted_types and self._has_leaked(job.handler, deadline):
+                if attempt.handler.type not in self._trusted_types and self._has_leaked(attempt.handler, deadline):
                     break
                 if now_s() > until_s:
                     await trio.lowlevel.checkpoint()
                     until_s = now_s() + TIME_SLICE_S
         if scope.cancelled_caught:
-            begun[0] = None
-            done(job, STOPPED_OUTCOME)
-            is_clean = _is_same_context(clean, copy_context())
+            current[0] = None
+            done(attempt, STOPPED_OUTCOME)
+            is_clean = _is_same_context(variables_before, copy_context())
         return is_clean
 
     def _has_leaked(self, handler: Handler, deadline: float) -> bool:
-        """Whether a scope or a nursery is open behind a job, which would cancel the next ones. To look costs more than
-        most jobs, and who does it does it always: so each handler is looked at LOOKS times."""
+        """Return whether the handler left a scope or nursery open, which could cancel later attempts.
+
+        The check costs more than most handlers, and a handler that leaks does so every time. Each task type is
+        therefore checked only ``LEAK_CHECKS`` times.
+        """
         if trio.lowlevel.current_task().child_nurseries or trio.current_effective_deadline() != deadline:
             return True
-        looks = self._leak_checks[handler.type] = self._leak_checks.get(handler.type, 0) + 1
-        if looks >= LEAK_CHECKS:
+        checks = self._leak_checks[handler.type] = self._leak_checks.get(handler.type, 0) + 1
+        if checks >= LEAK_CHECKS:
             self._trusted_types.add(handler.type)
         return False
 
 
-def _is_same_context(one: Variables, other: Variables) -> bool:
+def _is_same_context(before: Variables, after: Variables) -> bool:
     try:
-        return one == other
-    except Exception:  # noqa: BLE001 - users' values, if they were replaced by others that cannot be compared
+        return before == after
+    except Exception:  # noqa: BLE001  # Comparing the values that a handler set runs user code.
         return False

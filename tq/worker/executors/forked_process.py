@@ -1,4 +1,4 @@
-"""A process that another one has forked (``ForkServer`` in ``processes.py``), as ``subprocess.Popen`` shows its own."""
+"""A ``subprocess.Popen``-like handle for a child process that a ``ForkServer`` has forked."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ EXIT_CODE: Final = struct.Struct("i")
 
 
 class ForkedProcess:
-    def __init__(self, pid: int, end: socket.socket) -> None:
-        """end: on which its parent tells how it ended, as CODE."""
+    def __init__(self, pid: int, exit_socket: socket.socket) -> None:
+        """The process's real parent writes its exit code to ``exit_socket``, packed as ``EXIT_CODE``."""
         self.pid = pid
-        self.returncode: Any = None  # or a number, as there
-        self._exit_socket = end
+        self.returncode: Any = None  # An int once the process has exited, as in Popen.
+        self._exit_socket = exit_socket
 
     def poll(self) -> int | None:
         return self._read_exit_code(0)
@@ -33,13 +33,15 @@ class ForkedProcess:
             os.kill(self.pid, signal.SIGKILL)
 
     def _read_exit_code(self, timeout: float | None) -> int | None:
+        """Return the exit code, or None if the process is still running after ``timeout`` seconds."""
         if self.returncode is None:
             self._exit_socket.settimeout(timeout)
             try:
-                said = self._exit_socket.recv(EXIT_CODE.size)
+                data = self._exit_socket.recv(EXIT_CODE.size)
             except (BlockingIOError, TimeoutError):
                 return None
-            self.returncode = EXIT_CODE.unpack(said)[0] if said else -signal.SIGKILL  # it died with its parent
+            # Without data, it was killed together with its parent.
+            self.returncode = EXIT_CODE.unpack(data)[0] if data else -signal.SIGKILL
             self._exit_socket.close()
         code: int | None = self.returncode
         return code

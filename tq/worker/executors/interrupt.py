@@ -1,16 +1,19 @@
-"""Raise Stopped in another thread: the only way to end a Python thread from outside, and a soft one.
+"""Raises ``Stopped`` in another thread, which is the only way to stop a Python thread from outside.
 
-``PyThreadState_SetAsyncExc`` makes the interpreter raise an exception in a thread at its next bytecode, wherever it
-is: in the handler, in our frame around it, or behind it. At most one is pending a thread; None takes it back as long
-as it was not raised. The order does not reach a thread inside one long call of C (a socket, a lock, a big sort): it
-comes when that call returns. Who needs a hard stop uses a process.
+``PyThreadState_SetAsyncExc`` makes the interpreter raise an exception in a thread at its next bytecode, whether that is
+in the handler, in the code around it, or after it. A thread has at most one pending exception, and passing None cancels
+it if it has not been raised. The exception is not delivered during a long C call, such as a socket read, a lock or a
+large sort, but when the call returns. A hard stop requires a process.
 
-Python's own code is not all made for that. One that is interrupted while it takes a lock of ``logging``, or of an
-import, may leave it taken, and all that log or import later would wait for ever; one that starts a thread may wait for
-it for ever, because the new one gets the order (Python 3.11). So whoever stands there gets a moment to go on first.
+Not all of the standard library tolerates this. A thread that is interrupted while taking a ``logging`` or import lock
+may leave it locked, which blocks all later logging or imports. A thread that is starting another may wait forever,
+because on Python 3.11 the new thread receives the exception. A thread in such code therefore gets a moment to leave it
+first.
 
-So the callers keep three rules: it is set once a job, only on a thread that may be in that job's handler; what is
-pending is taken back before the thread gets another job; and the code round the handler expects it anywhere.
+Callers must follow three rules:
+- Interrupt at most once per attempt, and only a thread that may be in that attempt's handler.
+- Cancel a pending interrupt before the thread starts another attempt.
+- Expect ``Stopped`` anywhere in the code around the handler.
 """
 
 from __future__ import annotations
@@ -25,8 +28,8 @@ from tq.verdicts import Stopped
 
 LOCK_HOLDING_FILES: Final = (logging.__file__, "<frozen importlib._bootstrap>")
 THREAD_START_CODE: Final = threading.Thread.start.__code__
-THREAD_START_DEPTH: Final = 4  # frames of Python's, from there on
-POLLS_MAX: Final = 400  # on a busy machine who stands there may not run for a while
+THREAD_START_DEPTH: Final = 4  # How many frames below ``Thread.start`` a thread can be.
+POLLS_MAX: Final = 400  # On a busy machine, the other thread may not be scheduled for a while.
 POLL_S: Final = 0.0005
 _NEVER: Final = threading.Event()
 
@@ -37,25 +40,29 @@ class _DummyInterrupt(BaseException):
     pass
 
 
-def interrupt(ident: int) -> None:
-    """Have Stopped raised in the thread; nothing happens if it has ended."""
+def interrupt(thread_id: int) -> None:
+    """Raise ``Stopped`` in the thread. Nothing happens if the thread has exited."""
     for _ in range(POLLS_MAX):
-        if not _is_in_critical_section(ident):
+        if not _is_in_critical_section(thread_id):
             break
         _NEVER.wait(POLL_S)
-    _set_async_exc(ctypes.c_ulong(ident), ctypes.py_object(Stopped))
+    _set_async_exc(ctypes.c_ulong(thread_id), ctypes.py_object(Stopped))
 
 
-def cancel_interrupt(ident: int) -> None:
-    """Once this returns, no earlier ``interrupt`` will raise in the thread (it may have, already)."""
-    _set_async_exc(ctypes.c_ulong(ident), None)
+def cancel_interrupt(thread_id: int) -> None:
+    """Cancel a pending ``interrupt``. The exception may already have been raised, but it will not be raised later."""
+    _set_async_exc(ctypes.c_ulong(thread_id), None)
     if sys.version_info < (3, 13):
         _clear_async_exception_flag()
 
 
 def _clear_async_exception_flag() -> None:
-    """An order that was taken back leaves these interpreters looking for it at every call, and for ever at the first
-    one that a debugger or coverage traces. One that is raised ends that, in whatever thread."""
+    """Reset the interpreter's pending-exception flag by raising and catching a dummy exception.
+
+    Before Python 3.13, cancelling an asynchronous exception leaves the flag set. The interpreter then checks it on
+    every call, and loops forever on the first call that a debugger or coverage traces. Raising an exception in any
+    thread clears it.
+    """
     try:
         _set_async_exc(ctypes.c_ulong(threading.get_ident()), ctypes.py_object(_DummyInterrupt))
         for _ in range(POLLS_MAX):
@@ -64,15 +71,15 @@ def _clear_async_exception_flag() -> None:
         return
 
 
-def _is_in_critical_section(ident: int) -> bool:
-    """Whether it stands where an order would hurt others."""
-    frame = sys._current_frames().get(ident)
+def _is_in_critical_section(thread_id: int) -> bool:
+    """Return whether the thread is in code where an interrupt could deadlock the process."""
+    frame = sys._current_frames().get(thread_id)
     if frame is not None and frame.f_code.co_filename in LOCK_HOLDING_FILES:
         return True
     for _ in range(THREAD_START_DEPTH):
         if frame is None:
             return False
         if frame.f_code is THREAD_START_CODE:
-            return frame.f_locals["self"].ident is None  # until the new one runs, both have the same number
+            return frame.f_locals["self"].ident is None  # Until the new thread runs, both threads have the same ID.
         frame = frame.f_back
     return False

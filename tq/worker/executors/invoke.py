@@ -1,13 +1,13 @@
-"""The frame round users' code: whatever a handler does, an outcome comes out.
+"""Calls a handler, and turns whatever it returns or raises into an outcome.
 
-This is the one place where everything is caught: what handlers raise is data for us. Passed on are only
-``Stopped``, which is our own order and becomes STOPPED, and the loop's ``cancelled``, which belongs to who cancelled.
+This is the one place that catches every exception, because a handler's exception is data for the worker. There are two
+special cases. ``Stopped`` is the worker's own interrupt and becomes a STOPPED outcome. The event loop's cancellation
+exception propagates to whoever cancelled. A process that the handler forked exits here, because only its parent may
+report the outcome.
 
-A copy of this process that a handler made by ``fork`` ends here: the answer is its parent's.
-
-Each job has a context (``contextvars``) of its own, in which ``current()`` is set; what the handler sets ends with it.
-Threads and child processes go from job to job, so a plain handler is run in a copy. The loops see to it for coroutines,
-each in its way.
+Each attempt has its own ``contextvars`` context, in which ``current()`` is set, so variables that a handler sets end
+with the attempt. Threads and child processes are reused, so a ``def`` handler runs in a copy of the context. Each async
+executor isolates its coroutines in its own way.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tq.worker.process_state import forks
 
 
 def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome:
-    """Run a plain handler in this thread. Raises only Stopped, when it comes early or late."""
+    """Run a ``def`` handler in this thread. Raises only ``Stopped``, if it arrives just before or after the handler."""
     run = copy_context().run
     run(CURRENT.set, context)
     try:
@@ -37,25 +37,27 @@ def invoke(handler: Handler, payload: bytes, context: Context) -> AttemptOutcome
         if context.memory is not None:
             load_history(context.memory)
         result = run(handler.function, payload, context)
-    except BaseException as error:  # noqa: BLE001 - the frame round users' code
+    except BaseException as error:  # noqa: BLE001 - any exception from user code is an outcome
         if forks.is_forked():
             forks.exit_process(error)
-        said = _failure_outcome(error, context, handler)
+        outcome = _failure_outcome(error, context, handler)
     else:
         if forks.is_forked():
             forks.exit_process(None)
-        said = outcome_of_result(handler.content_type, result)
+        outcome = outcome_of_result(handler.content_type, result)
     if context.memory is not None:
-        said = finish_run(context.memory, said)
-        if said[0] == COMPLETE:
+        outcome = finish_run(context.memory, outcome)
+        if outcome[0] == COMPLETE:
             warn_unused_steps(context)
-    return with_last_lines(context, said)
+    return with_last_lines(context, outcome)
 
 
 async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled: type[BaseException]) -> AttemptOutcome:
-    """Run an ``async def`` handler in the present context. Raises only
-    ``cancelled``, alone or in a group of nothing else."""
-    if CURRENT.get(None) is not context:  # a runner has set it already, to see what the handler sets
+    """Run an ``async def`` handler in the current context.
+
+    Raises only ``cancelled``, the event loop's cancellation type, either alone or in a group with nothing else.
+    """
+    if CURRENT.get(None) is not context:  # A trio runner sets it beforehand, to detect the handler's own changes.
         CURRENT.set(context)
     try:
         if context.inputs is not None and not handler.reads_pages:
@@ -67,39 +69,45 @@ async def ainvoke(handler: Handler, payload: bytes, context: Context, cancelled:
         report_dropped_lines(context)
         raise
     except BaseExceptionGroup as group:
-        _cancels, errors = group.split(cancelled)
+        _cancellations, errors = group.split(cancelled)
         if errors is None:
             report_dropped_lines(context)
             raise
-        # Also on its way out: what failed while it was cancelled is its outcome.
-        said = _failure_outcome(errors, context, handler)
-    except BaseException as error:  # noqa: BLE001 - the frame round users' code
+        # An error that is raised during cancellation is still the attempt's outcome.
+        outcome = _failure_outcome(errors, context, handler)
+    except BaseException as error:  # noqa: BLE001 - any exception from user code is an outcome
         if forks.is_forked():
             forks.exit_process(error)
-        said = _failure_outcome(error, context, handler)
+        outcome = _failure_outcome(error, context, handler)
     else:
         if forks.is_forked():
             forks.exit_process(None)
-        said = outcome_of_result(handler.content_type, result)
+        outcome = outcome_of_result(handler.content_type, result)
     if context.memory is not None:
-        said = await afinish_run(context.memory, said)
-        if said[0] == COMPLETE:
+        outcome = await afinish_run(context.memory, outcome)
+        if outcome[0] == COMPLETE:
             warn_unused_steps(context)
-    return with_last_lines(context, said)
+    return with_last_lines(context, outcome)
 
 
 def _failure_outcome(error: BaseException, context: Context, handler: Handler) -> AttemptOutcome:
+    """Return the outcome for a handler's exception.
+
+    If a durable task fails only because tasks that it awaited have failed, the failure is permanent. It is final if one
+    of those failures was deliberate.
+    """
     if context.cancelled and all(isinstance(part, Stopped) for part in parts_of(error)):
         return STOPPED_OUTCOME
     if isinstance(error, NeedsUpgrade):
         warn_needs_upgrade(context, error)
-    outcome, body = outcome_of_error(error, handler.gives_up)
-    if outcome == FAIL and context.memory is not None:
+    kind, body = outcome_of_error(error, handler.gives_up)
+    if kind == FAIL and context.memory is not None:
         failures = context.memory.waits.failures_causing(error)
         if context.memory.waits.is_from_waits(error):
-            is_over = any(failure.is_final for failure in failures)
-            body = [body[0], True, None] if is_over else [body[0], True, None, True]  # no other attempt would help
-        if body[1] or is_last_attempt(context):  # if the task is retried, these are first
+            is_final = any(failure.is_final for failure in failures)
+            # A retry would raise the same errors.
+            body = [body[0], True, None] if is_final else [body[0], True, None, True]
+        if body[1] or is_last_attempt(context):  # Record these tasks, so that a manual retry retries them first.
             for failure in failures:
                 context.memory.append(failure.record, continues=False)
-    return outcome, body
+    return kind, body

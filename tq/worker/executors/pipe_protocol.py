@@ -1,20 +1,23 @@
-"""What worker and child process say to each other: frames of 4 bytes length and CBOR, over one socket pair.
+"""The frames that a worker and its child process exchange over a socket pair: a 4-byte length, then a CBOR list.
 
-worker  [JOB, id, type, queue, attempt, crashes, fence, deadline | null, headers, payload, checkpoint | null,
-         content type, inputs | null, order key | null, attempts, memory | null,
-         memories are kept]                                                                   run this
-        [STOP, lost]                                                                          end it
-        [SAVED, number, error | null]                                                         what became of a checkpoint
-        [MORE, number, rows | null, cursor | null, error | null]                              results that it takes, or memory
-        [REMEMBER, fence, number, log time, answers, error | null]                            what became of such rows
-child   [READY, error | null]                                                                 handlers are imported
-        [TOLD, fence, done, total | null, note | null]                                        how far it is
-        [SAVE, fence, number, data | null]                                                    keep a checkpoint
-        [MORE, fence, number, cursor, is memory]                                              ask for more of them
-        [REMEMBER, fence, number, rows]                                                       what the task shall remember
-        [SAID, fence, outcome, body, worn]                                                    it ended; worn: replace this process
-          ... followed by [middleware position, error name] for each error that an observer saw
-"""  # noqa: W505 - a table
+From the worker to the child:
+- ``[RUN, id, type, queue, attempt, crashes, fence, deadline, headers, payload, checkpoint, content type, inputs, order
+  key, max attempts, step history, supports steps]`` starts an attempt. The deadline, checkpoint, inputs, order key and
+  step history may be null.
+- ``[STOP, is lease lost]`` stops the running handler.
+- ``[CHECKPOINT_REPLY, number, error | null]``
+- ``[PAGE, number, rows | null, cursor | null, error | null]`` returns dependency results or step history.
+- ``[APPEND_STEPS, fence, number, log time, statuses, error | null]`` acknowledges step records.
+
+From the child to the worker:
+- ``[READY, error | null]`` reports that the app has been imported.
+- ``[PROGRESS, fence, done, total | null, note | null]``
+- ``[CHECKPOINT, fence, number, data | null]``
+- ``[PAGE, fence, number, cursor, is step log]`` requests the next page.
+- ``[APPEND_STEPS, fence, number, rows]``
+- ``[OUTCOME, fence, kind, body, is tainted, ...]`` ends an attempt. A tainted process must be replaced. The remaining
+  items are ``[middleware position, error name]`` for each error that an observer saw.
+"""
 
 from __future__ import annotations
 
@@ -44,12 +47,13 @@ def pack(fields: list[Any]) -> bytes:
 
 
 class Unpacker:
-    """Bytes in, frames out. Raises ValueError for what is none."""
+    """An incremental frame decoder."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[list[Any]]:
+        """Add bytes, and return the frames that are now complete. Raises ``ValueError`` for invalid data."""
         buffer = self._buffer
         buffer += data
         frames = []

@@ -1,21 +1,20 @@
-"""Handlers in processes of their own: what crashes there crashes alone, and what does not stop is killed.
+"""The process executor: runs handlers in child processes, which isolate crashes and can be killed.
 
-A child is started when a job finds none idle, by spawning a fresh interpreter (never a fork of this one, which has
-threads; see also ``ForkServer``), and runs one job after the other. If it ends while it has a job, whatever ended it (a
-signal, ``os._exit``, the kernel for want of memory), that attempt is a crash, and only that. Children end when the
-worker does.
+When an attempt finds no idle child, the executor spawns a fresh interpreter. It never forks the worker, which has
+threads (but see ``ForkServer``). A child runs one attempt after another. If it dies during one, whether by a signal,
+``os._exit`` or the OOM killer, only that attempt counts a crash. Children exit when the worker does.
 
-The import takes nobody's time: a job that has waited for it for a share of its time-out goes back to the queue,
-uncounted, and the child is kept for the next one. Else a task whose time-out is shorter than the import would never
-begin.
+Importing the app does not use up a task's timeout. An attempt that has waited for the import for a quarter of its
+timeout is returned to the queue without being counted, and the child is kept for the next one. Otherwise a task whose
+timeout is shorter than the import could never start.
 
-A child that has lived long enough (``recycling``) is ended between two jobs. It closes its resources when its stream
-ends, and has END_S for that.
+A child that has reached its recycling limits is retired between attempts. It closes its resources when its pipe closes,
+and has ``CLOSE_TIMEOUT_S`` to do so.
 
-What a child says is taken for the job it names, and for no other. One that speaks in another way is killed. One whose
-handler has closed the pipe may have left its outcome in ``spare`` before it ended.
+A child's frames apply only to the attempt whose fence they carry. A child that sends invalid data is killed. A child
+whose handler closed the pipe may have left its outcome in ``SpareMemory``.
 
-They are spawned on the main thread on purpose: the kernel's "die with your parent" means the thread that spawned.
+Children are spawned on the main thread on purpose, because ``PR_SET_PDEATHSIG`` fires when the spawning thread exits.
 """
 
 from __future__ import annotations
@@ -51,34 +50,36 @@ from tq.worker.process_state import forks
 from tq.worker.process_state.restore import ProcessState
 from tq.worker.process_state.usage import rss_bytes
 
-LIVENESS_POLL_S: Final = (
-    1.0  # between two looks whether a silent child lives: who it has started may hold its end of the pipe
-)
+LIVENESS_POLL_S: Final = 1.0  # A dead child's subprocesses can keep the pipe open, so its liveness is polled too.
 UNSTARTED_OUTCOME: Final[AttemptOutcome] = (UNSTARTED, None)
-IMPORT_WAIT_DIVISOR: Final = 4 * 1000  # of a time-out in ms, as seconds that a job waits for the import
-IMPORT_TIMEOUT_S: Final = 300.0  # for a child to import the module, over several jobs; what takes longer hangs
-CLOSE_TIMEOUT_S: Final = 10.0  # for a child to close its resources
-EXIT_TIMEOUT_S: Final = 1.0  # for one whose stream is over
-EXIT_POLL_S: Final = 0.001  # between two looks whether it has ended, longer and longer
+IMPORT_WAIT_DIVISOR: Final = 4 * 1000  # Converts a timeout in ms to a quarter of it in seconds.
+IMPORT_TIMEOUT_S: Final = 300.0  # A child whose import takes longer, across attempts, is considered hung.
+CLOSE_TIMEOUT_S: Final = 10.0  # For a child to close its resources.
+EXIT_TIMEOUT_S: Final = 1.0  # For a child whose pipe has closed.
+EXIT_POLL_S: Final = 0.001  # The first interval when polling for an exit. It doubles each time.
 EXIT_POLL_S_MAX: Final = 0.2
 
 
 class ForkServer(Protocol):
-    """Has imported what children need, and has no threads: where an app brings one, children are its forks. So they are
-    ready at once, and there before anything is claimed."""
+    """A single-threaded process that has imported the app, and forks children that are ready immediately.
+
+    If an app provides one, the worker starts all children before it claims a task.
+    """
 
     def start(self, arguments: Sequence[str], descriptors: Sequence[int]) -> ForkedProcess:
-        """One that does ``tq.worker.executors.child.main`` with these arguments. descriptors: of its
-        pipe, and of its ``Spare``. Raises OSError."""
+        """Fork a child that runs ``tq.worker.executors.child.main`` with these arguments. Raises ``OSError``.
+
+        ``descriptors`` are those of the child's pipe and of its ``SpareMemory``.
+        """
 
     def on_worker_ready(self) -> None:
-        """The worker begins."""
+        """Called when the worker is about to start claiming tasks."""
 
     def on_drain(self) -> None:
-        """It was told to stop."""
+        """Called when the worker starts to shut down."""
 
     def close(self) -> None:
-        """All children have ended."""
+        """Called after all children have exited."""
 
 
 class SpareMemory:
@@ -88,10 +89,11 @@ class SpareMemory:
     """
 
     def __init__(self) -> None:
-        make = getattr(os, "memfd_create", None)
-        self.fd: int = -1 if make is None else make("tq-spare")
+        memfd_create = getattr(os, "memfd_create", None)
+        self.fd: int = -1 if memfd_create is None else memfd_create("tq-spare")
 
     def read_frames(self) -> list[list[Any]]:
+        """Return the frames that the child wrote after its pipe was closed."""
         if self.fd < 0:
             return []
         os.lseek(self.fd, shared_log_buffer.RING_BYTES, os.SEEK_SET)
@@ -99,7 +101,7 @@ class SpareMemory:
             return pipe_protocol.Unpacker().feed(file.read())
 
     def read_lines(self, fence: int) -> tuple[list[str], int]:
-        """See ``shared_lines.read``."""
+        """Return an attempt's last log lines, and the number of dropped lines that the child has not reported."""
         return ([], 0) if self.fd < 0 else shared_log_buffer.read(self.fd, fence)
 
     def close(self) -> None:
@@ -110,6 +112,8 @@ class SpareMemory:
 
 @attrs.define(eq=False)
 class ChildProcess:
+    """The worker's record of one child process."""
+
     process: subprocess.Popen[bytes] | ForkedProcess
     connection: socket.socket
     budget: RecyclingBudget
@@ -118,13 +122,14 @@ class ChildProcess:
     unpacker: pipe_protocol.Unpacker = attrs.field(factory=pipe_protocol.Unpacker)
     frames: list[list[Any]] = attrs.field(factory=list)
     is_ready: bool = False
-    import_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)  # round the wait of a job until it is ready
-    is_slow_import_logged: bool = False  # with its import, and that was said
+    # Cancels an attempt's wait for the import.
+    import_scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
+    is_slow_import_logged: bool = False
     is_killed: bool = False
     is_retired: bool = False  # it is closing its resources and flushing telemetry
-    is_tainted: bool = False  # handlers have left too much in it
-    is_pipe_closed: bool = False  # its pipe is closed, and it lives
-    send_queue: list[bytes] | None = None  # frames that wait until a long one has left; None: none is leaving
+    is_tainted: bool = False  # Handlers leaked threads or descriptors, or lowered a hard limit.
+    is_pipe_closed: bool = False  # The process may still be running.
+    send_queue: list[bytes] | None = None  # Frames queued behind a large one, or None if none is being sent.
 
     def kill(self) -> None:
         self.is_killed = True
@@ -136,11 +141,11 @@ class ChildProcess:
 
 
 class PipeClosed(Exception):
-    """The stream of a child is over, or does not make sense."""
+    """A child's pipe was closed or contained invalid data."""
 
 
 class ProcessExecutor:
-    """An executor. Its tasks live in ``nursery``; ``target`` is what children import."""
+    """An ``Executor`` whose trio tasks live in ``nursery``. Children import ``target``."""
 
     def __init__(
         self,
@@ -159,11 +164,13 @@ class ProcessExecutor:
         self._random = random
         self._idle: list[ChildProcess] = []
         self._children: set[ChildProcess] = set()
-        self._initial_state = ProcessState()  # handlers in threads may change them
+        self._initial_state = ProcessState()  # Captured now, because thread handlers may change it later.
 
     async def prestart(self, count: int = 1) -> TqError | None:
-        """Start so many children, which make their resources: they are there before
-        anything is claimed. Why not, or None."""
+        """Start ``count`` children and wait until they have created their resources.
+
+        Return the first error, or None.
+        """
         try:
             children = [self._spawn() for _ in range(count)]
         except OSError as error:
@@ -187,22 +194,22 @@ class ProcessExecutor:
         self._idle.append(child)
         return None
 
-    def start(self, job: RunningAttempt) -> None:
+    def start(self, attempt: RunningAttempt) -> None:
         child = self._take_idle_child()
         if child is None:
             try:
                 child = self._spawn()
             except OSError as error:
-                # No memory, no descriptors, too many processes: like any failure of the attempt, with its backoff.
-                self._done(job, build_failure("OSError", f"cannot start a child process: {error.strerror}", ""))
+                # Running out of memory, descriptors or processes fails the attempt, which is retried with backoff.
+                self._done(attempt, build_failure("OSError", f"cannot start a child process: {error.strerror}", ""))
                 return
-        job.executor_handle = child
-        job.read_lines = lambda: child.spare.read_lines(job.fence)[0]
+        attempt.executor_handle = child
+        attempt.read_lines = lambda: child.spare.read_lines(attempt.fence)[0]
         child.import_scope = trio.CancelScope()
-        self._nursery.start_soon(self._run, job, child)
+        self._nursery.start_soon(self._run, attempt, child)
 
-    def stop(self, job: RunningAttempt) -> None:
-        child: ChildProcess | None = job.executor_handle
+    def stop(self, attempt: RunningAttempt) -> None:
+        child: ChildProcess | None = attempt.executor_handle
         if child is None:
             return
         if not child.is_ready:
@@ -211,14 +218,14 @@ class ProcessExecutor:
         if child.is_pipe_closed:
             child.kill()
             return
-        _send_short_frame(child, [pipe_protocol.STOP, job.stop_reason is StopReason.LOST])
+        _send_short_frame(child, [pipe_protocol.STOP, attempt.stop_reason is StopReason.LOST])
 
-    def kill(self, job: RunningAttempt) -> None:
-        if job.executor_handle is not None:
-            job.executor_handle.kill()
+    def kill(self, attempt: RunningAttempt) -> None:
+        if attempt.executor_handle is not None:
+            attempt.executor_handle.kill()
 
     def close(self) -> None:
-        """End all children. Idle and retired ones get time to exit, and the others are killed."""
+        """Stop all children. Idle and retired ones get time to exit, and the others are killed."""
         children = list(self._children)
         for child in children:
             if not child.is_retired and (child not in self._idle or not child.is_ready):
@@ -237,50 +244,51 @@ class ProcessExecutor:
     def pids(self) -> list[int]:
         return sorted(child.process.pid for child in list(self._children))
 
-    # ---- one job -----------------------------------------------------------------------------------
+    # ---- one attempt ----------------------------------------------------------------------------------
 
-    async def _run(self, job: RunningAttempt, child: ChildProcess) -> None:
+    async def _run(self, attempt: RunningAttempt, child: ChildProcess) -> None:
+        """Run an attempt in the child and report its outcome. Then keep the child as idle, or retire it."""
         try:
-            if not child.is_ready and not await self._wait_for_import(job, child):
+            if not child.is_ready and not await self._wait_for_import(attempt, child):
                 return
-            await _send_all(child.connection, _pack_run_frame(job))
-            said = await self._relay_until_outcome(job, child)
+            await _send_all(child.connection, _pack_run_frame(attempt))
+            outcome = await self._relay_until_outcome(attempt, child)
         except PipeClosed:
             child.is_pipe_closed = True
-            # A handler that has closed the pipe has its time all the same, until somebody tells it to stop.
-            await _wait_or_kill(child.process, EXIT_TIMEOUT_S, lambda: job.stop_reason is None)
-            said = _outcome_after_exit(child, job)
-            lines, left_out = child.spare.read_lines(job.fence)
-            job.read_lines = lambda: lines
-            report_dropped_lines(job.context, left_out)
+            # A handler that closed the pipe may keep running until it is asked to stop.
+            await _wait_or_kill(child.process, EXIT_TIMEOUT_S, lambda: attempt.stop_reason is None)
+            outcome = _outcome_after_exit(child, attempt)
+            lines, dropped = child.spare.read_lines(attempt.fence)
+            attempt.read_lines = lambda: lines
+            report_dropped_lines(attempt.context, dropped)
             self._forget(child)
-            self._finish(job, said)
+            self._finish(attempt, outcome)
             return
-        why = child.budget.count_task()
-        if why is None and child.budget.has_memory_limit:
-            why = child.budget.check_memory(rss_bytes(child.process.pid))
-        if why is None and child.is_tainted:
-            why = "handlers leaked too many threads or file descriptors, or lowered a hard resource limit"
-        if why is None:
+        retire_reason = child.budget.count_task()
+        if retire_reason is None and child.budget.has_memory_limit:
+            retire_reason = child.budget.check_memory(rss_bytes(child.process.pid))
+        if retire_reason is None and child.is_tainted:
+            retire_reason = "handlers leaked too many threads or file descriptors, or lowered a hard resource limit"
+        if retire_reason is None:
             self._idle.append(child)
         else:
             child.is_retired = True
-            self._nursery.start_soon(self._retire, child, why)
-        self._finish(job, said)
+            self._nursery.start_soon(self._retire, child, retire_reason)
+        self._finish(attempt, outcome)
 
-    async def _wait_for_import(self, job: RunningAttempt, child: ChildProcess) -> bool:
-        """Wait until it is ready. False: the job has ended before."""
+    async def _wait_for_import(self, attempt: RunningAttempt, child: ChildProcess) -> bool:
+        """Wait until the child has imported the app. Return False if the attempt was finished instead."""
         frame: list[Any] | None = None
         with (
             child.import_scope,
-            trio.move_on_after(math.inf if job.timeout_ms is None else job.timeout_ms / IMPORT_WAIT_DIVISOR),
+            trio.move_on_after(math.inf if attempt.timeout_ms is None else attempt.timeout_ms / IMPORT_WAIT_DIVISOR),
         ):
             frame = await self._receive(child)
         error = None if frame is None else frame[1]
         if error is not None:
             await self._reap(child, EXIT_TIMEOUT_S)
-            text = f"the child process could not load the app: {error[1]}"
-            self._finish(job, build_failure(error[0], text, error[2]))
+            message = f"the child process could not load the app: {error[1]}"
+            self._finish(attempt, build_failure(error[0], message, error[2]))
             return False
         child.is_ready = frame is not None
         is_stopped = child.import_scope.cancel_called
@@ -295,74 +303,80 @@ class ProcessExecutor:
             if trio.current_time() - child.started_s > IMPORT_TIMEOUT_S:
                 self._nursery.start_soon(self._reap, child, 0)
             else:
-                self._idle.insert(0, child)  # others are ready
-            self._finish(job, STOPPED_OUTCOME if is_stopped else UNSTARTED_OUTCOME)
+                self._idle.insert(0, child)  # Children are taken from the end, so ready ones are used first.
+            self._finish(attempt, STOPPED_OUTCOME if is_stopped else UNSTARTED_OUTCOME)
             return False
         return True
 
-    async def _relay_until_outcome(self, job: RunningAttempt, child: ChildProcess) -> AttemptOutcome:
-        """What became of the job; what it says on the way goes on. A word that comes late is of the job before."""
+    async def _relay_until_outcome(self, attempt: RunningAttempt, child: ChildProcess) -> AttemptOutcome:
+        """Relay the handler's requests until its outcome arrives.
+
+        Frames with another fence are from earlier attempts.
+        """
         while True:
-            kind, fence, *aside = await self._receive(child)
+            kind, fence, *fields = await self._receive(child)
             if kind == pipe_protocol.OUTCOME:
-                if fence == job.fence:
-                    child.is_tainted = aside[2]
-                    return _unpack_outcome(job, aside)
+                if fence == attempt.fence:
+                    child.is_tainted = fields[2]
+                    return _unpack_outcome(attempt, fields)
             elif kind == pipe_protocol.PROGRESS:
-                if fence == job.fence:
-                    job.context.progress(*aside)
+                if fence == attempt.fence:
+                    attempt.context.progress(*fields)
             elif kind == pipe_protocol.PAGE:
-                self._relay_page_request(job, child, fence, *aside)
+                self._relay_page_request(attempt, child, fence, *fields)
             elif kind == pipe_protocol.APPEND_STEPS:
-                number, rows = aside
-                self._relay_step_write(job, child, fence, number, rows)
+                number, rows = fields
+                self._relay_step_write(attempt, child, fence, number, rows)
             elif kind == pipe_protocol.CHECKPOINT:
-                number, data = aside
-                answer = partial(_send_checkpoint_reply, child, number)
-                if fence != job.fence:
-                    answer(StaleFence("cannot save the checkpoint: the attempt has already ended"))
-                elif job.context.channel is None:
-                    answer(None)
+                number, data = fields
+                reply = partial(_send_checkpoint_reply, child, number)
+                if fence != attempt.fence:
+                    reply(StaleFence("cannot save the checkpoint: the attempt has already ended"))
+                elif attempt.context.channel is None:
+                    reply(None)
                 else:
-                    job.context.channel.save_checkpoint(job.context, number, data, answer)
+                    attempt.context.channel.save_checkpoint(attempt.context, number, data, reply)
 
     def _relay_page_request(
-        self, job: RunningAttempt, child: ChildProcess, fence: int, number: int, cursor: bytes, is_memory: bool
+        self, attempt: RunningAttempt, child: ChildProcess, fence: int, number: int, cursor: bytes, is_step_log: bool
     ) -> None:
-        def got(page: Page | TqError) -> None:
-            rest = [None, None, to_wire(page)] if isinstance(page, TqError) else [*page, None]
-            data = pipe_protocol.pack([pipe_protocol.PAGE, number, *rest])
+        """Fetch a page for the child. Pages can be large, so a background task sends the reply."""
+
+        def on_page(page: Page | TqError) -> None:
+            fields = [None, None, to_wire(page)] if isinstance(page, TqError) else [*page, None]
+            data = pipe_protocol.pack([pipe_protocol.PAGE, number, *fields])
             if child.send_queue is None:
                 child.send_queue = [data]
                 self._nursery.start_soon(_flush_send_queue, child)
             else:
                 child.send_queue.append(data)
 
-        if fence != job.fence or job.context.channel is None:
-            got((None, None))
+        if fence != attempt.fence or attempt.context.channel is None:
+            on_page((None, None))
         else:
-            job.context.channel.fetch_page(job.context, number, cursor, got, is_memory)
+            attempt.context.channel.fetch_page(attempt.context, number, cursor, on_page, is_step_log)
 
     def _relay_step_write(
-        self, job: RunningAttempt, child: ChildProcess, fence: int, number: int, rows: list[Row]
+        self, attempt: RunningAttempt, child: ChildProcess, fence: int, number: int, rows: list[Row]
     ) -> None:
-        def done(answer: WriteResult) -> None:
-            rest = [0, [], to_wire(answer)] if isinstance(answer, TqError) else [*answer, None]
-            _send_short_frame(child, [pipe_protocol.APPEND_STEPS, fence, number, *rest])
+        def done(result: WriteResult) -> None:
+            fields = [0, [], to_wire(result)] if isinstance(result, TqError) else [*result, None]
+            _send_short_frame(child, [pipe_protocol.APPEND_STEPS, fence, number, *fields])
 
-        if fence != job.fence:
-            return  # the function is over, and waits no more
-        if job.context.channel is None:
+        if fence != attempt.fence:
+            return  # That attempt has finished, so nothing waits for a reply.
+        if attempt.context.channel is None:
             done((0, [0] * len(rows)))
         else:
-            job.context.channel.append_steps(job.context, number, rows, done)
+            attempt.context.channel.append_steps(attempt.context, number, rows, done)
 
-    async def _retire(self, child: ChildProcess, why: str) -> None:
-        get_log().info("recycling child process", pid=child.process.pid, reason=why)
+    async def _retire(self, child: ChildProcess, reason: str) -> None:
+        get_log().info("recycling child process", pid=child.process.pid, reason=reason)
         child.close_pipe()
         await self._reap(child, CLOSE_TIMEOUT_S)  # if the worker stops first, ``close`` waits for the child
 
     async def _reap(self, child: ChildProcess, wait_s: float) -> None:
+        """Wait for the child to exit, killing it after ``wait_s``, and forget it."""
         await _wait_or_kill(child.process, wait_s)
         self._forget(child)
 
@@ -370,12 +384,12 @@ class ProcessExecutor:
         self._children.discard(child)
         child.close_pipe()
 
-    def _finish(self, job: RunningAttempt, said: AttemptOutcome) -> None:
-        job.executor_handle = None
-        self._done(job, said)
+    def _finish(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+        attempt.executor_handle = None
+        self._done(attempt, outcome)
 
     def _take_idle_child(self) -> ChildProcess | None:
-        """One that lives: what ended while it had nothing to do is no crash."""
+        """Return an idle child that is alive, or None. A child that died while idle does not count as a crash."""
         while self._idle:
             child = self._idle.pop()
             if child.process.poll() is None:
@@ -387,29 +401,34 @@ class ProcessExecutor:
         with ExitStack() as stack:
             spare = SpareMemory()
             stack.callback(spare.close)
-            ours, theirs = socket.socketpair()
-            stack.callback(ours.close)
-            theirs.setblocking(True)
-            with theirs:
-                process = self._popen(theirs.fileno(), spare.fd)
+            worker_end, child_end = socket.socketpair()
+            stack.callback(worker_end.close)
+            child_end.setblocking(True)
+            with child_end:
+                process = self._popen(child_end.fileno(), spare.fd)
             stack.pop_all()
-        ours.setblocking(False)
-        forks.close_on_fork(ours)
-        child = ChildProcess(process, ours, RecyclingBudget(self._recycling, self._random), spare, trio.current_time())
+        worker_end.setblocking(False)
+        forks.close_on_fork(worker_end)
+        child = ChildProcess(
+            process, worker_end, RecyclingBudget(self._recycling, self._random), spare, trio.current_time()
+        )
         self._children.add(child)
         return child
 
-    def _popen(self, descriptor: int, spare: int) -> subprocess.Popen[bytes] | ForkedProcess:
+    def _popen(self, pipe_fd: int, spare_fd: int) -> subprocess.Popen[bytes] | ForkedProcess:
         if self._fork_server is not None:
-            numbers = [number for number in (descriptor, spare) if number >= 0]
-            return self._fork_server.start([self._target, *log_setup.current_settings()], numbers)
-        return self._popen_fresh(descriptor, spare)
+            fds = [fd for fd in (pipe_fd, spare_fd) if fd >= 0]
+            return self._fork_server.start([self._target, *log_setup.current_settings()], fds)
+        return self._popen_fresh(pipe_fd, spare_fd)
 
-    def _popen_fresh(self, descriptor: int, spare: int) -> subprocess.Popen[bytes]:
-        """As this worker began, whatever its handlers have changed since. -P: a module of the user's that is named like
-        one of Python's must not stand in front of it while ours are imported; ``load`` then adds the folder."""
-        numbers = map(str, (descriptor, os.getpid(), spare))
-        now = self._initial_state
+    def _popen_fresh(self, pipe_fd: int, spare_fd: int) -> subprocess.Popen[bytes]:
+        """Spawn an interpreter with the worker's original directory, environment and umask.
+
+        ``-P`` keeps a user's module from shadowing a standard one while tq is imported. ``load`` adds the directory
+        afterwards.
+        """
+        arguments = map(str, (pipe_fd, os.getpid(), spare_fd))
+        initial = self._initial_state
         return subprocess.Popen(
             [
                 sys.executable,
@@ -417,23 +436,25 @@ class ProcessExecutor:
                 "-m",
                 "tq.worker.executors.child",
                 self._target,
-                *numbers,
+                *arguments,
                 *log_setup.current_settings(),
             ],
             stdin=subprocess.DEVNULL,
-            pass_fds=[descriptor],
-            cwd=now.directory if now.directory is not None and os.path.isdir(now.directory) else None,
-            env=now.environ,
-            umask=now.umask,
+            pass_fds=[pipe_fd],
+            cwd=initial.directory if initial.directory is not None and os.path.isdir(initial.directory) else None,
+            env=initial.environ,
+            umask=initial.umask,
         )
 
     async def _receive(self, child: ChildProcess) -> list[Any]:
+        """Return the child's next frame. Raises ``PipeClosed``."""
         while not child.frames:
-            has_ended = child.process.poll() is not None  # before reading: what it said last is here by then
+            # Check before reading, so that its last frames have already arrived.
+            has_exited = child.process.poll() is not None
             try:
                 data = child.connection.recv(pipe_protocol.READ_BYTES)
             except BlockingIOError:
-                if has_ended:
+                if has_exited:
                     raise PipeClosed from None
                 with trio.move_on_after(LIVENESS_POLL_S):
                     await trio.lowlevel.wait_readable(child.connection)
@@ -444,29 +465,29 @@ class ProcessExecutor:
                 raise PipeClosed
             try:
                 child.frames = child.unpacker.feed(data)
-            except ValueError as error:  # something else has written into its pipe
+            except ValueError as error:  # Something else wrote to the pipe.
                 child.process.kill()
                 raise PipeClosed from error
         return child.frames.pop(0)
 
 
-def _unpack_outcome(job: RunningAttempt, fields: list[Any]) -> AttemptOutcome:
-    """Unpack a SAID frame, and copy the errors that the child's middleware has seen to the job."""
-    outcome, body, _is_worn, *seen = fields
+def _unpack_outcome(attempt: RunningAttempt, fields: list[Any]) -> AttemptOutcome:
+    """Unpack an OUTCOME frame, and copy the errors that the child's middleware has seen to the attempt."""
+    kind, body, _is_tainted, *seen = fields
     if seen:
-        job.context.aside.observed_errors.extend(map(tuple, seen))
-    return outcome, body
+        attempt.context.aside.observed_errors.extend(map(tuple, seen))
+    return kind, body
 
 
-def _outcome_after_exit(child: ChildProcess, job: RunningAttempt) -> AttemptOutcome:
-    """Of one that has ended."""
+def _outcome_after_exit(child: ChildProcess, attempt: RunningAttempt) -> AttemptOutcome:
+    """Return the outcome of an attempt whose child has exited: the one in shared memory, a stop, or a crash."""
     try:
         for frame in child.spare.read_frames():
-            if frame[:2] == [pipe_protocol.OUTCOME, job.fence]:
-                return _unpack_outcome(job, frame[2:])
-    except ValueError:  # it was killed while it wrote
+            if frame[:2] == [pipe_protocol.OUTCOME, attempt.fence]:
+                return _unpack_outcome(attempt, frame[2:])
+    except ValueError:  # The child was killed while writing.
         pass
-    if child.is_killed and job.stop_reason is not None:
+    if child.is_killed and attempt.stop_reason is not None:
         return STOPPED_OUTCOME
     return outcome_of_crash("WorkerCrashed", _describe_exit(child.process.returncode))
 
@@ -476,38 +497,42 @@ def _send_checkpoint_reply(child: ChildProcess, number: int, error: TqError | No
 
 
 def _send_short_frame(child: ChildProcess, frame: list[Any]) -> None:
-    """A short frame."""
+    """Send a small frame without blocking, or queue it behind a large one that is being sent."""
     if child.send_queue is not None:
         child.send_queue.append(pipe_protocol.pack(frame))
         return
     try:
         child.connection.send(pipe_protocol.pack(frame))
     except BlockingIOError:
-        child.kill()  # it does not read what it must, its job perhaps
+        child.kill()  # The child has stopped reading its pipe.
     except OSError:
-        pass  # it has ended; the task that reads it finds out
+        pass  # The child has exited, which the reading task will detect.
 
 
 async def _wait_or_kill(
-    process: subprocess.Popen[bytes] | ForkedProcess, wait_s: float, has_time: Callable[[], bool] = lambda: False
+    process: subprocess.Popen[bytes] | ForkedProcess,
+    wait_s: float,
+    can_keep_running: Callable[[], bool] = lambda: False,
 ) -> None:
-    """Wait for it, and kill it after ``wait_s`` unless it has time. It is looked at now and then: a thread that waits
-    may not be had."""
+    """Wait for the process to exit, and kill it after ``wait_s`` unless ``can_keep_running`` returns True.
+
+    This polls instead of waiting in a thread, because the system may have no threads left.
+    """
     until_s, pause_s = trio.current_time() + wait_s, EXIT_POLL_S
     while process.poll() is None:
-        if trio.current_time() >= until_s and not has_time():
+        if trio.current_time() >= until_s and not can_keep_running():
             process.kill()
         await trio.sleep(pause_s)
         pause_s = min(2 * pause_s, EXIT_POLL_S_MAX)
 
 
-async def _send_all(channel: socket.socket, data: bytes) -> None:
+async def _send_all(connection: socket.socket, data: bytes) -> None:
     rest = memoryview(data)
     while rest:
         try:
-            rest = rest[channel.send(rest) :]
+            rest = rest[connection.send(rest) :]
         except BlockingIOError:
-            await trio.lowlevel.wait_writable(channel)
+            await trio.lowlevel.wait_writable(connection)
         except OSError as error:
             raise PipeClosed from error
 
@@ -517,17 +542,17 @@ async def _flush_send_queue(child: ChildProcess) -> None:
         try:
             await _send_all(child.connection, child.send_queue.pop(0))
         except PipeClosed:
-            break  # the task that reads it finds out
+            break  # The reading task will detect the exit.
     child.send_queue = None
 
 
-def _pack_run_frame(job: RunningAttempt) -> bytes:
-    c = job.context
+def _pack_run_frame(attempt: RunningAttempt) -> bytes:
+    context = attempt.context
     return pipe_protocol.pack(
         [
-            pipe_protocol.RUN, c.id_bytes, c.type, c.queue, c.attempt, c.crashes, c.fence, c.deadline, c.headers, job.payload,
-            c.checkpoint_data, c.content_type, None if c.inputs is None else c.inputs.fields, c.order_key, c.max_attempts,
-            None if c.memory is None else c.memory.grant_fields, c.channel is None or c.channel.supports_steps,
+            pipe_protocol.RUN, context.id_bytes, context.type, context.queue, context.attempt, context.crashes, context.fence, context.deadline, context.headers, attempt.payload,
+            context.checkpoint_data, context.content_type, None if context.inputs is None else context.inputs.fields, context.order_key, context.max_attempts,
+            None if context.memory is None else context.memory.grant_fields, context.channel is None or context.channel.supports_steps,
         ]
     )  # fmt: skip
 

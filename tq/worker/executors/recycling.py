@@ -1,8 +1,8 @@
-"""When a process has lived long enough: after so many tasks, or above so much memory.
+"""Decides when to replace a process that runs handlers: after a number of tasks, or above a memory limit.
 
-For code that leaks. The worker drains and begins anew under the same process id; a child process ends between two of
-its tasks, alone. So that the workers of a fleet that were started together do not all pause at once, each life has
-limits of its own, up to a tenth below the given ones.
+This protects against code that leaks. The worker drains and restarts with the same process ID, whereas a child process
+is replaced between two tasks. Each process lowers the limits by a random amount of up to 10%, so that workers which
+started together do not all restart at once.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ JITTER_DIVISOR: Final = 10
 
 @attrs.frozen
 class RecyclingLimits:
-    """Of each process that runs handlers; None: no limit."""
+    """The limits for each process that runs handlers. None means no limit."""
 
     tasks_max: int | None = None
     memory_bytes_max: int | None = None
@@ -33,7 +33,7 @@ NO_RECYCLING: Final = RecyclingLimits()
 
 
 class RecyclingBudget:
-    """Of one process. Its answers say why it should end now, or are None."""
+    """One process's usage against its limits. The checks return the reason to recycle the process, or None."""
 
     def __init__(self, recycling: RecyclingLimits, random: Random) -> None:
         self._tasks_max = _apply_jitter(recycling.tasks_max, random)
@@ -42,7 +42,6 @@ class RecyclingBudget:
 
     @property
     def has_memory_limit(self) -> bool:
-        """``grown`` is of use."""
         return self._memory_bytes_max is not None
 
     @property
@@ -50,13 +49,17 @@ class RecyclingBudget:
         return None if self._tasks_max is None else self._tasks_max - self._task_count
 
     def count_task(self) -> str | None:
+        """Count a finished task, and return the reason to recycle if that reaches the limit."""
         self._task_count += 1
         if self._tasks_max is None or self._task_count < self._tasks_max:
             return None
         return f"--max-tasks reached (tasks run: {self._task_count})"
 
     def check_memory(self, rss_bytes: int) -> str | None:
-        """A process that is too large from the start still runs one task: it would else begin anew for ever."""
+        """Return the reason to recycle if the process uses too much memory.
+
+        A process that is too large from the start still runs one task. Otherwise it would restart forever.
+        """
         if self._memory_bytes_max is None or not self._task_count or rss_bytes <= self._memory_bytes_max:
             return None
         return f"--max-memory-mb reached (memory used: {rss_bytes // limits.MIB} MiB)"

@@ -36,11 +36,11 @@ class RingWriter:
             os.close(descriptor)
         self._sequence = count()
 
-    def write(self, fence: int, line: str, left_out: int) -> None:
+    def write(self, fence: int, line: str, dropped: int) -> None:
         if forks.is_forked():
             return
         number, text = next(self._sequence), line.encode(errors="replace")
-        body = _HEADER.pack(number, fence, left_out, len(text)) + text
+        body = _HEADER.pack(number, fence, dropped, len(text)) + text
         slot = _CHECKSUM.pack(zlib.crc32(body)) + body
         start = number % LOG_LINES_MAX * _SLOT_BYTES
         self._memory[start : start + len(slot)] = slot
@@ -49,12 +49,12 @@ class RingWriter:
 def read(descriptor: int, fence: int) -> tuple[list[str], int]:
     """Return an attempt's last lines, and the number of its dropped lines that the child has not reported."""
     ring = os.pread(descriptor, RING_BYTES, 0)
-    found = []
+    entries = []
     for start in range(0, len(ring) - _SLOT_BYTES + 1, _SLOT_BYTES):
-        at = start + _CHECKSUM.size
-        number, of, left_out, length = _HEADER.unpack_from(ring, at)
-        body = ring[at : at + _HEADER.size + length]
-        if of == fence and _CHECKSUM.unpack_from(ring, start)[0] == zlib.crc32(body):
-            found.append((number, body[_HEADER.size :].decode(), left_out))
-    found.sort()
-    return [line for _number, line, _left_out in found], found[-1][2] if found else 0
+        header_start = start + _CHECKSUM.size
+        number, slot_fence, dropped, length = _HEADER.unpack_from(ring, header_start)
+        body = ring[header_start : header_start + _HEADER.size + length]
+        if slot_fence == fence and _CHECKSUM.unpack_from(ring, start)[0] == zlib.crc32(body):
+            entries.append((number, body[_HEADER.size :].decode(), dropped))
+    entries.sort()
+    return [line for _number, line, _dropped in entries], entries[-1][2] if entries else 0

@@ -1,19 +1,22 @@
-"""Plain handlers in threads, and how a thread is stopped that cannot be killed.
+"""The thread executor: runs ``def`` handlers in threads, and interrupts them safely.
 
-Theory. Each thread has an inbox and runs one job at a time; the loop hands a job to a thread that is idle.
+Each thread has an inbox and runs one attempt at a time. The event loop hands an attempt to an idle thread.
 
-A thread is interrupted by Stopped, raised in it at any bytecode (see ``interrupt``). So that it hits nothing but the
-job it is meant for, a thread says under its lock when it enters and leaves the region around a handler:
-- the loop interrupts only within the region, under the lock, once a job;
-- who leaves takes back, under the lock, what was set and not raised yet;
-- all code of the region stands in a ``try`` that expects Stopped, so it never reaches the code around.
-A job that is cancelled before its thread enters is not run.
+A thread is interrupted by raising ``Stopped`` in it at an arbitrary bytecode (see ``interrupt.py``). To make sure that
+this affects only the intended attempt, a thread marks, under its lock, when it enters and leaves the region around a
+handler:
 
-While there are tasks at hand a thread goes on with the next one by itself: the way over the loop costs two switches of
-threads, more than many handlers do.
+- The loop interrupts a thread only inside that region, under the lock, and once per attempt.
+- A thread that leaves the region cancels any pending interrupt, under the lock.
+- The whole region is inside a ``try`` that catches ``Stopped``, so it never reaches the surrounding code.
 
-Rejected: to_thread of trio (a new coroutine and a wake-up of the loop for each job); one inbox for all threads (the
-order in which idle threads wake is the kernel's, and each wake-up finds a cold one).
+An attempt that is cancelled before its thread enters the region does not run.
+
+While tasks are prefetched, a thread takes the next one itself. Going through the loop costs two thread switches, which
+is more than many handlers take.
+
+``trio.to_thread`` was rejected because it needs a new coroutine and a loop wakeup for each attempt. A shared inbox was
+rejected because the kernel chooses which idle thread wakes, and usually picks one with cold caches.
 """
 
 from __future__ import annotations
@@ -34,17 +37,17 @@ THREAD: Final = "thread"
 
 
 class ThreadExecutor:
-    """An executor."""
+    """An ``Executor`` with a pool of threads that grows on demand."""
 
-    def __init__(self, done: FinishCallback, wake: Wake, follow: TakeSuccessor = no_successor) -> None:
+    def __init__(self, done: FinishCallback, wake: Wake, take_successor: TakeSuccessor = no_successor) -> None:
         self.completions = CompletionQueue(self._on_finished, wake)
-        self._take_successor = follow
+        self._take_successor = take_successor
         self._done = done
-        self._idle: list[HandlerThread] = []  # the last one used is the warmest
+        self._idle: list[HandlerThread] = []  # A stack, because the most recently used thread has warm caches.
         self._thread_count = 0
 
-    def start(self, job: RunningAttempt) -> None:
-        """There are as many threads as jobs ran at once; the core bounds those."""
+    def start(self, attempt: RunningAttempt) -> None:
+        """Run the attempt on an idle or new thread. The core's slot limit bounds the number of threads."""
         if self._idle:
             thread = self._idle.pop()
         else:
@@ -52,70 +55,80 @@ class ThreadExecutor:
             thread = HandlerThread(f"tq-handler-{self._thread_count}", self.completions.put, self._take_successor)
             try:
                 thread.start()
-            except RuntimeError as error:  # too many, or no memory: like any failure of the attempt, with its backoff
-                self._done(job, build_failure("RuntimeError", f"cannot start a thread for the handler: {error}", ""))
+            # Running out of threads or memory fails the attempt, which is retried with backoff.
+            except RuntimeError as error:
+                self._done(
+                    attempt, build_failure("RuntimeError", f"cannot start a thread for the handler: {error}", "")
+                )
                 return
-        job.executor_handle = thread
-        thread.inbox.put(job)
+        attempt.executor_handle = thread
+        thread.inbox.put(attempt)
 
-    def stop(self, job: RunningAttempt) -> None:
-        thread: HandlerThread | None = job.executor_handle
+    def stop(self, attempt: RunningAttempt) -> None:
+        thread: HandlerThread | None = attempt.executor_handle
         if thread is not None:
-            thread.interrupt(job)
+            thread.interrupt(attempt)
 
-    def kill(self, job: RunningAttempt) -> None:
-        """A thread cannot be killed."""
+    def kill(self, attempt: RunningAttempt) -> None:
+        """Do nothing, because a thread cannot be killed."""
 
     def close(self) -> None:
-        """Idle threads end; those that run a handler die with the process."""
+        """Stop the idle threads. Threads that are running a handler end with the process."""
         for thread in self._idle:
             thread.inbox.put(None)
         self._idle.clear()
 
-    def _on_finished(self, job: RunningAttempt, said: AttemptOutcome) -> None:
-        thread, job.executor_handle = job.executor_handle, None
-        if job.successor is None or not job.successor.is_started_by_executor:
+    def _on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+        """Report the outcome, and mark the thread as idle unless it has already started a successor."""
+        thread, attempt.executor_handle = attempt.executor_handle, None
+        if attempt.successor is None or not attempt.successor.is_started_by_executor:
             self._idle.append(thread)
-        self._done(job, said)
+        self._done(attempt, outcome)
 
 
 class HandlerThread(threading.Thread):
-    def __init__(self, name: str, put: FinishCallback, follow: TakeSuccessor) -> None:
+    """A thread that runs attempts from its inbox until it receives None."""
+
+    def __init__(self, name: str, on_finished: FinishCallback, take_successor: TakeSuccessor) -> None:
         super().__init__(name=name, daemon=True)
         self.inbox: SimpleQueue[RunningAttempt | None] = SimpleQueue()
-        self._on_finished = put
-        self._take_successor = follow
-        self._lock = threading.Lock()  # of the next two
-        self._interruptible_attempt: RunningAttempt | None = None  # the region around its handler
+        self._on_finished = on_finished
+        self._take_successor = take_successor
+        self._lock = threading.Lock()  # Guards the next two attributes.
+        # Set while the thread is in the region around a handler.
+        self._interruptible_attempt: RunningAttempt | None = None
         self._is_interrupted = False
 
     def run(self) -> None:
-        job = self.inbox.get()
-        while job is not None:
-            said = STOPPED_OUTCOME
+        attempt = self.inbox.get()
+        while attempt is not None:
+            outcome = STOPPED_OUTCOME
             try:
-                if self._enter_handler(job):
-                    said = invoke(job.handler, job.payload, job.context)
+                if self._enter_handler(attempt):
+                    outcome = invoke(attempt.handler, attempt.payload, attempt.context)
                 self._leave_handler()
             except Stopped:
-                self._leave_handler()  # it came between the handler and the end of the region; a second one does not
-            following = self._take_successor(job)
-            if following is not None and following.handler.executor == THREAD:
-                following.executor_handle, following.is_started_by_executor = self, True
-                self._on_finished(job, said)
-                job = following
+                # The interrupt arrived after the handler returned. There is never a second one.
+                self._leave_handler()
+            successor = self._take_successor(attempt)
+            if successor is not None and successor.handler.executor == THREAD:
+                successor.executor_handle, successor.is_started_by_executor = self, True
+                self._on_finished(attempt, outcome)
+                attempt = successor
             else:
-                self._on_finished(job, said)
-                job = self.inbox.get()
+                self._on_finished(attempt, outcome)
+                attempt = self.inbox.get()
 
-    def _enter_handler(self, job: RunningAttempt) -> bool:
+    def _enter_handler(self, attempt: RunningAttempt) -> bool:
+        """Enter the interruptible region, or return False if the attempt has already been cancelled."""
         with self._lock:
-            if job.context.cancelled:
+            if attempt.context.cancelled:
                 return False
-            self._interruptible_attempt = job
+            self._interruptible_attempt = attempt
         return True
 
     def _leave_handler(self) -> None:
+        """Leave the interruptible region, and cancel a pending interrupt."""
         with self._lock:
             self._interruptible_attempt = None
             if self._is_interrupted:
@@ -123,10 +136,10 @@ class HandlerThread(threading.Thread):
                 cancel_interrupt(self.ident)
                 self._is_interrupted = False
 
-    def interrupt(self, job: RunningAttempt) -> None:
-        """From the loop: raise Stopped in the handler of ``job``, if it is still that one."""
+    def interrupt(self, attempt: RunningAttempt) -> None:
+        """Raise ``Stopped`` in this thread if it is still running that attempt. Called from the event loop."""
         with self._lock:
-            if self._interruptible_attempt is job and not self._is_interrupted:
+            if self._interruptible_attempt is attempt and not self._is_interrupted:
                 assert self.ident is not None
                 self._is_interrupted = True
                 interrupt(self.ident)

@@ -1,11 +1,12 @@
-"""``tq worker --reload``: begin anew when a file of the user's code changes. For development.
+"""``tq worker --reload``, which restarts the worker when a file of the user's code changes. Intended for development.
 
-Theory. The worker replaces its own program (``exec``) after a drain, so nothing of the old code is left, and whoever
-started it keeps the process. Files are asked for their time and size twice a second: no library is needed, and it works
-on every file system. Watched are the files of imported modules, less those of Python, of installed packages and of tq.
+The worker drains and then replaces its program with ``exec``. Nothing of the old code remains, and the process ID stays
+the same. Files are polled for their modification time and size twice per second, which needs no library and works on
+every file system. The watched files are those of the imported modules, except the standard library, installed packages
+and tq.
 
-If the code cannot be loaded, the process says why and waits for the next change. Then it watches the folders of that
-code, too, since the file that is missing may be written next.
+If the code cannot be loaded, the worker logs the error and waits for the next change. It then also watches the code's
+directories, because a missing file may be created next.
 """
 
 from __future__ import annotations
@@ -30,110 +31,111 @@ Fingerprint = object
 
 
 def user_module_files(modules: Iterable[ModuleType] | None = None) -> set[str]:
-    """Of the modules imported so far."""
-    found = set()
+    """Return the paths of the user's own modules among ``modules``, which defaults to all imported modules."""
+    paths = set()
     for module in list(sys.modules.values()) if modules is None else modules:
         path = getattr(module, "__file__", None)
         if isinstance(path, str) and not is_installed(path):
-            found.add(path)
-    return found
+            paths.add(path)
+    return paths
 
 
 def is_installed(path: str) -> bool:
-    """Python's, a package's or ours; not the user's own."""
+    """Return whether the file belongs to the standard library, an installed package or tq, rather than to the user."""
     return path.startswith(_INSTALLED_PATHS) or any(f"{os.sep}{name}{os.sep}" in path for name in _PACKAGE_DIRECTORIES)
 
 
-_PACKAGE_DIRECTORIES: Final = ("site-packages", "dist-packages")  # the second one is Debian's
+_PACKAGE_DIRECTORIES: Final = ("site-packages", "dist-packages")  # Debian uses dist-packages.
 _TQ_PATH = os.path.abspath(sys.modules["tq"].__path__[0])
 _INSTALLED_PATHS = tuple(
-    os.path.join(folder, "")
-    for folder in {_TQ_PATH, *(sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib"))}
+    os.path.join(directory, "")
+    for directory in {_TQ_PATH, *(sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib"))}
 )
 
 
 def traceback_files(error: BaseException) -> set[str]:
-    """Those that a failed import names: the frames it came through, and where the syntax is wrong."""
-    found: set[str] = set()
+    """Return the user's files that appear in the tracebacks or syntax errors of an exception chain."""
+    paths: set[str] = set()
     seen: set[int] = set()
-    todo: list[BaseException | None] = [error]
-    while todo:
-        at = todo.pop()
-        if at is None or id(at) in seen:
+    to_visit: list[BaseException | None] = [error]
+    while to_visit:
+        current = to_visit.pop()
+        if current is None or id(current) in seen:
             continue
-        seen.add(id(at))
-        found.update(frame.filename for frame in traceback.extract_tb(at.__traceback__))
-        if isinstance(at, SyntaxError) and at.filename:
-            found.add(at.filename)
-        todo += [at.__cause__, at.__context__]
-    return {path for path in found if os.path.isabs(path) and not is_installed(path)}
+        seen.add(id(current))
+        paths.update(frame.filename for frame in traceback.extract_tb(current.__traceback__))
+        if isinstance(current, SyntaxError) and current.filename:
+            paths.add(current.filename)
+        to_visit += [current.__cause__, current.__context__]
+    return {path for path in paths if os.path.isabs(path) and not is_installed(path)}
 
 
 class ChangeDetector:
-    """Remembers how files were when it first saw them.
+    """Detects changes by comparing each file with its state when it was first seen.
 
-    since_ms: the Unix time at which the code began to be loaded. A file that was written after it has changed, though
-    it was not seen before: imports take their time, and people save meanwhile. One from the future has not: the worker
-    would begin anew for ever. folders: changed when a Python file comes or goes there.
+    ``since_ms`` is the Unix time at which the code started loading. A file that was modified after that counts as
+    changed even on first sight, because people save files during slow imports. A file with a future timestamp does not
+    count, or the worker would restart forever. One of the ``directories`` changes when a Python file is added to or
+    removed from it.
     """
 
     def __init__(
         self,
         since_ms: int,
         files: Callable[[], set[str]] = user_module_files,
-        folders: Iterable[str] = (),
+        directories: Iterable[str] = (),
         now_ms: Callable[[], int] = _NOW_MS,
     ) -> None:
         self._since_ns = since_ms * 1_000_000
         self._now_ms = now_ms
         self._files = files
-        self._directories = list(folders)
+        self._directories = list(directories)
         self._fingerprints: dict[str, Fingerprint] = {}
         self._changed_path: str | None = None
         self.poll()
 
     def poll(self) -> str | None:
-        """What has changed since, or None."""
+        """Return the path of a changed file or directory, or None. After a change, it keeps returning that path."""
         if self._changed_path is not None:
             return self._changed_path
-        for path, stamp in self._scan():
+        for path, fingerprint in self._scan():
             if path not in self._fingerprints:
-                self._fingerprints[path] = stamp
-                if isinstance(stamp, tuple) and self._since_ns < stamp[0] <= self._now_ms() * 1_000_000:
+                self._fingerprints[path] = fingerprint
+                if isinstance(fingerprint, tuple) and self._since_ns < fingerprint[0] <= self._now_ms() * 1_000_000:
                     self._changed_path = path
-            elif self._fingerprints[path] != stamp:
+            elif self._fingerprints[path] != fingerprint:
                 self._changed_path = path
         return self._changed_path
 
     def _scan(self) -> Iterator[tuple[str, Fingerprint]]:
         for path in self._files() | self._fingerprints.keys() - set(self._directories):
             yield path, _file_fingerprint(path)
-        for folder in self._directories:
-            yield folder, _list_python_files(folder)
+        for directory in self._directories:
+            yield directory, _list_python_files(directory)
 
 
 def _file_fingerprint(path: str) -> Fingerprint:
     try:
-        facts = os.stat(path)
+        stat = os.stat(path)
     except OSError:
-        return None  # gone, for now: an editor may write a new one in its place
-    return facts.st_mtime_ns, facts.st_size
+        return None  # An editor may be about to replace the file.
+    return stat.st_mtime_ns, stat.st_size
 
 
-def _list_python_files(folder: str) -> Fingerprint:
+def _list_python_files(directory: str) -> Fingerprint:
     try:
-        return frozenset(name for name in os.listdir(folder) if name.endswith(".py"))
+        return frozenset(name for name in os.listdir(directory) if name.endswith(".py"))
     except OSError:
         return None
 
 
 class FileWatcher(threading.Thread):
-    """Calls ``changed`` once, on its own thread, with the first file that has changed."""
+    """A thread that calls ``on_change`` once, with the path of the first file that changes."""
 
-    def __init__(self, since_ms: int, changed: Callable[[str], None]) -> None:
+    def __init__(self, since_ms: int, on_change: Callable[[str], None]) -> None:
         super().__init__(name="tq-reload", daemon=True)
         self._detector = ChangeDetector(since_ms)
-        self._on_change = changed
+        self._on_change = on_change
         self._stopped = threading.Event()
 
     def stop(self) -> None:
@@ -147,52 +149,54 @@ class FileWatcher(threading.Thread):
                 return
 
 
-def run_or_wait_for_change(run: Callable[[], int], since_ms: int, wait: Callable[[float], object], anew: int) -> int:
-    """``run``; if the user's code keeps it from beginning, say why, wait for a change, and answer ``anew``.
+def run_or_wait_for_change(
+    run: Callable[[], int], since_ms: int, wait: Callable[[float], object], restart_code: int
+) -> int:
+    """Return ``run()``. If the user's code prevents startup, log why, wait for a change, and return ``restart_code``.
 
-    since_ms: now, in Unix time. wait: let so many seconds pass.
+    ``since_ms`` is the current Unix time, and ``wait`` sleeps for a number of seconds.
     """
     log = get_log()
     try:
         return run()
     except Exception as error:
         if isinstance(error, TqError) and not isinstance(error, (ConfigError, ResourceFailed)):
-            raise  # it has begun, and a broker refuses it
+            raise  # The worker started and a broker rejected it, which no code change can fix.
         paths = user_module_files() | traceback_files(error)
-        folders = {os.getcwd(), *(os.path.dirname(path) for path in paths)}
-        watch = ChangeDetector(since_ms, lambda: paths | _all_python_files(folders), sorted(folders))
+        directories = {os.getcwd(), *(os.path.dirname(path) for path in paths)}
+        detector = ChangeDetector(since_ms, lambda: paths | _all_python_files(directories), sorted(directories))
         if isinstance(error, ConfigError):
             log.error("worker failed to start, waiting for a code change", error=error.message)
         else:
             error.__traceback__ = skip_loader_frames(error.__traceback__)
             log.error("worker failed to start, waiting for a code change", exc_info=error)
-        path = watch.poll()
+        path = detector.poll()
         while path is None:
             wait(POLL_S)
-            path = watch.poll()
+            path = detector.poll()
         log.info("worker restarting", reason=f"{path} changed")
-        return anew
+        return restart_code
 
 
-def _all_python_files(folders: set[str]) -> set[str]:
-    found: set[str] = set()
-    for folder in folders:
-        names = _list_python_files(folder)
+def _all_python_files(directories: set[str]) -> set[str]:
+    paths: set[str] = set()
+    for directory in directories:
+        names = _list_python_files(directory)
         if isinstance(names, frozenset):
-            found.update(os.path.join(folder, name) for name in names)
-    return found
+            paths.update(os.path.join(directory, name) for name in names)
+    return paths
 
 
 HAS_REGISTERED_VARIABLE: Final = "TQ_WORKER_LET_IN"
-"""In the environment of the next life: brokers have taken this worker as it was started."""
+"""The environment variable that tells a restarted worker that the brokers accepted it before the restart."""
 
 
-def restart_process(folder: str) -> NoReturn:
-    """Run this program again in this process, as it was started, in the folder where it was. All else of it is gone.
+def restart_process(directory: str) -> NoReturn:
+    """Replace this process with a new run of its original command line, in its original directory.
 
-    A signal that comes in this moment ends the process as its default does: nothing is claimed by then.
+    A signal that arrives meanwhile has its default effect, which is safe because no task has been claimed yet.
     """
     sys.stdout.flush()
     sys.stderr.flush()
-    os.chdir(folder)
+    os.chdir(directory)
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])

@@ -1,9 +1,10 @@
-"""SIGTERM, SIGINT and SIGHUP: the first drains, the second quits; and what ends a
-process that a handler will not let end.
+"""Shutdown signal handling, and a timer that forces the process to exit when handlers prevent it.
 
-The handlers of signals run on the main thread between any two bytecodes, also within users' code that blocks the
-event loop. They only leave word for the loop; and because the loop may never read it, the second one arms the last
-resort: a thread that ends the process, whatever it is doing, unless it ends by itself before.
+The first SIGTERM, SIGINT or SIGHUP drains the worker, and the second stops it immediately.
+
+Signal handlers run on the main thread between any two bytecodes, even inside user code that blocks the event loop. They
+only schedule a call on the loop. Because a blocked loop never makes that call, the second signal also arms an
+``ExitTimer``.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ TIMER_SIGNALS: Final = (signal.SIGALRM, signal.SIGVTALRM, signal.SIGPROF)
 
 
 class ShutdownSignals:
-    """``drain`` is called at the first signal and ``quit`` at each later one, as signal handlers are called.
+    """A context manager that calls ``drain`` on the first shutdown signal and ``quit`` on later ones.
 
-    Handlers of tasks may leave a timer behind (``signal.alarm``), whose signal would end the process and all that
-    runs there: it does nothing here. One that runs on the main thread may take our signals, too: ``are_taken`` tells,
-    on any thread, and ``take_back`` undoes it.
+    Both are called inside a signal handler. Timer signals are ignored, because a ``signal.alarm`` that a task left
+    behind would otherwise terminate the whole worker. A task on the main thread can also replace the signal handlers.
+    ``is_overridden`` detects that from any thread, and ``reinstall`` undoes it.
     """
 
     def __init__(self, drain: Callable[[], None], quit: Callable[[], None]) -> None:
@@ -58,7 +59,7 @@ class ShutdownSignals:
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
         if number == signal.SIGHUP and self._count:
-            return  # the kernel and the shell both say that the terminal is closed; nobody is in a hurry
+            return  # Both the kernel and the shell send SIGHUP when a terminal closes, so a repeat is not urgent.
         self._count += 1
         if self._count == 1:
             self._drain()
@@ -67,29 +68,30 @@ class ShutdownSignals:
 
 
 def _ignore_signal(_number: int, _frame: FrameType | None) -> None:
-    """No SIG_IGN: programs that are started here would inherit that."""
+    """Do nothing. ``SIG_IGN`` is not used because subprocesses would inherit it."""
 
 
 class ExitTimer:
-    """``arm`` it, and the process ends with ``code`` after ``wait_s`` unless it is disarmed."""
+    """Terminates the process ``timeout_s`` seconds after ``arm`` is called, unless it is disarmed first."""
 
-    def __init__(self, wait_s: float, end: Callable[[int], object] = os._exit) -> None:
-        self._timeout_s = wait_s
+    def __init__(self, timeout_s: float, end: Callable[[int], object] = os._exit) -> None:
+        self._timeout_s = timeout_s
         self._exit = end
         self._disarmed = threading.Event()
         self._is_armed = False
 
     def arm(self, code: int) -> None:
-        """Safe in a signal handler. The first one counts."""
+        """Start the timer with this exit code. Only the first call has an effect. Safe to call in a signal handler."""
         if self._is_armed:
             return
         self._is_armed = True
         try:
             threading.Thread(target=self._wait_and_exit, args=(code,), name="tq-last-resort", daemon=True).start()
-        except RuntimeError:  # the system gives us no more threads: then nobody would end it later
+        except RuntimeError:  # No thread is available to exit later, so exit now.
             self._exit(code)
 
     def exit_now(self, code: int) -> None:
+        """Flush telemetry and terminate the process."""
         try:
             telemetry.flush()
         finally:
@@ -100,6 +102,6 @@ class ExitTimer:
 
     def _wait_and_exit(self, code: int) -> None:
         if not self._disarmed.wait(self._timeout_s):
-            where = user_code_location(threading.main_thread().ident or 0)
-            get_log().error("handlers or resources did not stop in time, forcing exit", code=code, **where)
+            location = user_code_location(threading.main_thread().ident or 0)
+            get_log().error("handlers or resources did not stop in time, forcing exit", code=code, **location)
             self.exit_now(code)

@@ -1,8 +1,8 @@
-"""Sees when all slots are held by handlers that will not end by themselves: the worker would never run a task again.
+"""Detects when every slot is occupied by a handler that will not finish, so that the worker cannot run more tasks.
 
-- They were told to stop, and do not: a call of C without a time-out, say. A thread can only be ended with its process,
-  so the worker begins anew.
-- They wait for other tasks, which need a slot, too. Another worker may have one, so this is only said.
+- The handlers were asked to stop and did not, for example in a C call without a timeout. A thread can only be killed
+  with its process, so the worker restarts.
+- The handlers are waiting for other tasks, which also need a slot. Another worker may have one, so this is only logged.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ HINT: Final = "return a workflow instead of waiting for it, or run those tasks o
 
 
 class StuckSlotDetector:
-    """``look`` is called now and then, on one thread."""
+    """Watches a worker's slots. Call ``poll`` periodically, always from the same thread."""
 
-    def __init__(self, count: int, clock: Clock) -> None:
-        self._slots = count
+    def __init__(self, slots: int, clock: Clock) -> None:
+        self._slots = slots
         self._clock = clock
         self._stuck_since_ms: int | None = None
-        self._fences: set[int] = set()  # fences of the jobs that have all slots
-        self._unchanged_since_ms: int | None = None  # None: it was told
+        self._fences: set[int] = set()  # The attempts that occupy the slots while all are full.
+        self._unchanged_since_ms: int | None = None  # None after the warning was logged.
 
     def poll(self, running: Collection[RunningAttempt]) -> bool:
-        """Whether there is no hope for them."""
+        """Return whether abandoned handlers have occupied all slots for so long that the worker should restart."""
         is_full = len(running) >= self._slots
         now_ms = self._clock.monotonic_ms()
         self._warn_if_all_waiting(running if is_full else (), now_ms)
-        if not is_full or not all(job.is_abandoned for job in running):
+        if not is_full or not all(attempt.is_abandoned for attempt in running):
             self._stuck_since_ms = None
             return False
         if self._stuck_since_ms is None:
@@ -42,13 +42,13 @@ class StuckSlotDetector:
         return now_ms - self._stuck_since_ms >= STUCK_RESTART_MS
 
     def _warn_if_all_waiting(self, running: Collection[RunningAttempt], now_ms: int) -> None:
-        """Once for the same jobs."""
-        held = {job.fence for job in running}
-        if held != self._fences:
-            self._fences, self._unchanged_since_ms = held, now_ms
+        """Warn once if the same attempts have filled all slots for a while and are all waiting for other tasks."""
+        fences = {attempt.fence for attempt in running}
+        if fences != self._fences:
+            self._fences, self._unchanged_since_ms = fences, now_ms
         elif self._unchanged_since_ms is None or now_ms - self._unchanged_since_ms < BLOCKED_WARNING_MS:
             return
-        elif held and all(job.context.waits for job in running):
+        elif fences and all(attempt.context.waits for attempt in running):
             self._unchanged_since_ms = None
-            types = sorted({job.context.type for job in running})
+            types = sorted({attempt.context.type for attempt in running})
             get_log().warning("all slots are blocked waiting for other tasks", types=types, hint=HINT)

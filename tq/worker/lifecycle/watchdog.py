@@ -1,10 +1,11 @@
-"""Sees from a thread of its own whether the event loops turn, and ends the process when
-a drain is over that its loop cannot end.
+"""A thread that detects blocked event loops, and forces an exit if the worker's loop is blocked when a drain ends.
 
-Theory. A handler that blocks its event loop stops all others of that loop, and on the worker's own (trio) also claims,
-reports and the answer to SIGTERM. Nothing that runs on the loop can tell. So while coroutines run, each loop is asked
-for a sign; if none comes for HELD_MS, the stack of its thread says whose handler it is, and where it stands. A signal
-only leaves an order here, in a queue that may be used within signal handlers.
+A handler that blocks its event loop stalls all other handlers on that loop. On the worker's own trio loop, it also
+stalls claims, reports and the response to SIGTERM. Nothing on the loop can detect this, so the watchdog pings each loop
+while coroutines are running. If a ping is unanswered for ``BLOCKED_WARNING_MS``, the stack of the loop's thread shows
+which task and line are responsible.
+
+A signal handler only puts a command into a queue that is safe to use there.
 """
 
 from __future__ import annotations
@@ -25,24 +26,24 @@ from tq.worker.lifecycle.reload import is_installed
 from tq.worker.log import get_log
 
 POLL_S: Final = 0.25
-BLOCKED_WARNING_MS: Final = 1_000  # without a sign, before it is said
-BLOCKED_EXIT_MS: Final = 1_000  # the same at the end of a drain: a busy machine must not look like a held loop
+BLOCKED_WARNING_MS: Final = 1_000  # How long a ping may be unanswered before a warning.
+BLOCKED_EXIT_MS: Final = 1_000  # The same before a forced exit. A busy machine must not look like a blocked loop.
 HINT: Final = (
     "replace blocking calls with awaited ones (trio.sleep, asyncio.sleep, handle.aresult), or define the handler with "
     "`def` so that it runs in a thread"
 )
 Post = Callable[[Callable[[], None]], object]
-"""Run a function on the loop soon; from any thread."""
+"""Schedules a function on the loop. It is safe to call from any thread."""
 
 
 @attrs.define(eq=False)
 class WatchedLoop:
-    """thread: which runs it."""
+    """An event loop that the watchdog pings."""
 
     name: str
     thread_id: int
     post: Post
-    pinged_ms: int | None = None  # for a sign that did not come yet
+    pinged_ms: int | None = None  # When the unanswered ping was sent, or None.
     is_warned: bool = False
 
     def pong(self) -> None:
@@ -50,10 +51,11 @@ class WatchedLoop:
 
 
 class Watchdog(threading.Thread):
-    """Put into ``loops`` what it shall see, then ``start``; ``drain`` when a signal came; ``stop``.
+    """The watchdog thread. Fill ``loops``, with the worker's own loop first, and then call ``start``.
 
-    is_busy: coroutines run, so that the loops are worth a look. on_drain: called here, at once. on_end: the drain is
-    over, and the loop of the worker, which is the first, does not turn.
+    The callbacks run on this thread. ``is_busy`` is called on most polls and returns whether coroutines are running.
+    ``on_drain`` is called as soon as a drain starts. ``on_blocked_after_drain`` is called if the worker's loop is
+    blocked after the drain period.
     """
 
     def __init__(
@@ -61,20 +63,20 @@ class Watchdog(threading.Thread):
         clock: Clock,
         is_busy: Callable[[], bool],
         on_drain: Callable[[], None],
-        on_end: Callable[[], None],
+        on_blocked_after_drain: Callable[[], None],
     ) -> None:
         super().__init__(name="tq-watch", daemon=True)
         self.loops: list[WatchedLoop] = []
         self._clock = clock
         self._is_busy = is_busy
         self._on_drain = on_drain
-        self._on_blocked_after_drain = on_end
+        self._on_blocked_after_drain = on_blocked_after_drain
         self._commands: SimpleQueue[int | None] = SimpleQueue()
         self._drain_deadline_ms: int | None = None
         self._log = get_log()
 
     def drain(self, drain_ms: int) -> None:
-        """Safe in a signal handler."""
+        """Start the drain period. Safe to call in a signal handler."""
         self._commands.put(drain_ms)
 
     def stop(self) -> None:
@@ -83,22 +85,22 @@ class Watchdog(threading.Thread):
     def run(self) -> None:
         while True:
             try:
-                order = self._commands.get(timeout=POLL_S)
+                drain_ms = self._commands.get(timeout=POLL_S)
             except Empty:
                 if self.poll():
                     return
                 continue
-            if order is None:
+            if drain_ms is None:
                 return
             if self._drain_deadline_ms is None:
-                self._drain_deadline_ms = self._clock.monotonic_ms() + order
+                self._drain_deadline_ms = self._clock.monotonic_ms() + drain_ms
                 self._on_drain()
 
     def poll(self) -> bool:
-        """Whether that was the end."""
+        """Ping the loops and log those that are blocked. Return True after calling ``on_blocked_after_drain``."""
         now_ms = self._clock.monotonic_ms()
-        is_over = self._drain_deadline_ms is not None and now_ms >= self._drain_deadline_ms
-        if not is_over and not self._is_busy() and all(loop.pinged_ms is None for loop in self.loops):
+        is_drain_over = self._drain_deadline_ms is not None and now_ms >= self._drain_deadline_ms
+        if not is_drain_over and not self._is_busy() and all(loop.pinged_ms is None for loop in self.loops):
             return False
         for loop in self.loops:
             if loop.pinged_ms is None:
@@ -112,32 +114,32 @@ class Watchdog(threading.Thread):
                 self._log.warning(
                     "handler is blocking the event loop", loop=loop.name, **describe_blocker(loop.thread_id)
                 )
-        asked_ms = self.loops[0].pinged_ms
-        if is_over and asked_ms is not None and now_ms - asked_ms >= BLOCKED_EXIT_MS:
+        pinged_ms = self.loops[0].pinged_ms
+        if is_drain_over and pinged_ms is not None and now_ms - pinged_ms >= BLOCKED_EXIT_MS:
             self._on_blocked_after_drain()
             return True
         return False
 
 
-def describe_blocker(thread: int) -> dict[str, str]:
-    """Which task it runs, and where in the user's code it stands; as values for the log."""
-    said = user_code_location(thread)
-    at = sys._current_frames().get(thread)
-    while at is not None:
-        context = at.f_locals.get("context") if at.f_code is frames.ainvoke.__code__ else None
+def describe_blocker(thread_id: int) -> dict[str, str]:
+    """Return log fields with the task that the thread is running and its position in the user's code."""
+    fields = user_code_location(thread_id)
+    frame = sys._current_frames().get(thread_id)
+    while frame is not None:
+        context = frame.f_locals.get("context") if frame.f_code is frames.ainvoke.__code__ else None
         if isinstance(context, Context):
-            said |= {"type": context.type, "id": context.id}
+            fields |= {"type": context.type, "id": context.id}
             break
-        at = at.f_back
-    return {**said, "hint": HINT}
+        frame = frame.f_back
+    return {**fields, "hint": HINT}
 
 
-def user_code_location(thread: int) -> dict[str, str]:
-    """The line of the user's code that it is at, if it is; as a value for the log."""
-    at = sys._current_frames().get(thread)
-    while at is not None and is_installed(at.f_code.co_filename):
-        at = at.f_back
-    if at is None or at.f_globals.get("__name__") == "__main__":  # the program's first line
+def user_code_location(thread_id: int) -> dict[str, str]:
+    """Return the log field ``at`` with the line of user code that the thread is executing, or no fields."""
+    frame = sys._current_frames().get(thread_id)
+    while frame is not None and is_installed(frame.f_code.co_filename):
+        frame = frame.f_back
+    if frame is None or frame.f_globals.get("__name__") == "__main__":  # Only the entry script is on the stack.
         return {}
-    (line,) = traceback.StackSummary.extract([(at, at.f_lineno)])
+    (line,) = traceback.StackSummary.extract([(frame, frame.f_lineno)])
     return {"at": f"{line.filename}:{line.lineno} in {line.name}: {line.line}"}

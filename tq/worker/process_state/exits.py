@@ -1,8 +1,8 @@
-"""Calls that end a whole process, where handlers share it.
+"""Stops handlers from calling functions that would terminate the whole worker.
 
-``os._exit`` and its like leave no chance: with the worker all tasks that run here would be lost, and after the third
-time they are dead, though they did nothing wrong. So a handler that calls one gets SystemExit, as from ``sys.exit``.
-Copies made by fork end as they like, and so does what no handler has called.
+``os._exit`` and similar functions cannot be caught. Every task that is running in the worker would count a crash, and
+after the third one they would be dead through no fault of their own. A handler that calls one therefore gets
+``SystemExit``, as with ``sys.exit``. Forked processes and code outside handlers are not affected.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from typing import Any, Final
 from tq.worker.context import CURRENT
 from tq.worker.process_state import forks
 
-EXIT_FUNCTIONS: Final = ("_exit", "abort", "execv", "execve")  # the others of ``os`` go through these
+EXIT_FUNCTIONS: Final = ("_exit", "abort", "execv", "execve")  # The other ``os.exec*`` functions call these.
 
 
 @contextmanager
 def guard_exit_calls() -> Iterator[None]:
-    """To handlers, meanwhile."""
+    """Replace the exit functions of ``os`` with guarded versions for the duration of the block."""
     originals = {name: getattr(os, name) for name in EXIT_FUNCTIONS}
     for name, original in originals.items():
         setattr(os, name, _guard(name, original))
@@ -33,10 +33,12 @@ def guard_exit_calls() -> Iterator[None]:
 
 
 def _guard(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a version of ``os.<name>`` that raises ``SystemExit`` when a handler calls it."""
+
     @wraps(original)
-    def call(*arguments: Any, **named: Any) -> Any:
+    def call(*arguments: Any, **keywords: Any) -> Any:
         if forks.is_forked() or CURRENT.get(None) is None:
-            return original(*arguments, **named)
+            return original(*arguments, **keywords)
         raise SystemExit(
             f"a handler cannot call os.{name}(), because that would terminate the worker and all of its running tasks. "
             'Return or raise an exception instead, or run the handler in its own process with executor="process".'

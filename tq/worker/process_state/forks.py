@@ -1,13 +1,14 @@
-"""What becomes of a copy of this process that a handler makes with ``fork``.
+"""Keeps a process that a handler forks from acting as the worker.
 
-Theory. The copy has the thread that forked, and the descriptors of all: of the worker's connections, of the pipe to its
-parent, of the event loops. It may do the handler's work. It must never speak for the worker: its word would be taken as
-the answer to the parent's task, or to the next one. So in the copy, before anything of the handler runs on,
-- what is ``private`` is closed, which leaves the parent's ends open;
-- signals have their defaults again, so that it can be stopped;
-- it ends where it comes back from the handler (``leave``), as a program ends there: with its exit code, or its
-  traceback; in a thread of a pool, which would wait for its next job for ever, where it has done this one;
-- an event loop does not take another step, since its selector is shared with the parent.
+A fork has the thread that forked and all of the worker's descriptors: its connections, its pipe to the parent, and its
+event loops. It may do the handler's work, but it must never report anything, because that would be taken as the outcome
+of the parent's current or next task. Before the handler continues in the fork, tq arranges the following:
+
+- Everything registered with ``close_on_fork`` is closed, which leaves the parent's ends open.
+- Signals get their default handlers back, so that the fork can be stopped.
+- The fork exits when the handler returns (``exit_process``), with an exit code or traceback like any program. In a pool
+  thread, which would wait forever for more work, it exits after the current job.
+- An event loop does not run another step, because it shares its selector with the parent.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ SHUTDOWN_SIGNALS: Final = (
     signal.SIGINT,
     *([] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]),
 )
-"""That stop a worker. The last one comes when its terminal is closed, unless it was started with nohup."""
+"""The signals that stop a worker. SIGHUP is sent when its terminal closes, and is left out under ``nohup``."""
 FORKED_LOOP_MESSAGE: Final = (
     "tq: terminating a process that an async handler forked, because it returned to the worker's event loop. Use "
     "`subprocess` instead, or call `os._exit()` in the forked process before it awaits anything.\n"
@@ -42,13 +43,14 @@ class _State:
     has_hooks = False
     is_forked = False
     closables: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
-    signal_masks: Final[dict[int, Any]] = {}  # of signals, by thread that forks
-    loops: Final[dict[int, Any]] = {}  # of asyncio, by thread
+    signal_masks: Final[dict[int, Any]] = {}  # Saved during a fork, by thread ID.
+    loops: Final[dict[int, Any]] = {}  # The asyncio loops, by thread ID.
 
 
 def install_fork_hooks() -> None:
-    """This process is a worker, or a child of one: its copies are not. Who only
-    uses the library may fork as he likes."""
+    """Mark this process as a worker or its child, and guard its forks. Programs that only use the client are
+    unaffected.
+    """
     if not _State.has_hooks:
         os.register_at_fork(
             before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_after_fork_in_child
@@ -58,21 +60,22 @@ def install_fork_hooks() -> None:
 
 
 def is_forked() -> bool:
+    """Return whether this process is a fork of a worker or of its child process."""
     return _State.is_forked
 
 
-def close_on_fork(one: Closable) -> None:
-    """Close it in copies, as long as it lives here."""
-    _State.closables.add(one)
+def close_on_fork(closable: Closable) -> None:
+    """Close the object in every fork. It is referenced weakly."""
+    _State.closables.add(closable)
 
 
 def register_asyncio_loop(loop: Any) -> None:
-    """This thread runs an asyncio loop of the worker's."""
+    """Record that this thread runs the worker's asyncio loop."""
     _State.loops[threading.get_ident()] = loop
 
 
 def exit_process(error: BaseException | None) -> None:
-    """The copy is back from the handler. Does not return."""
+    """Exit like a program that returned or raised ``error``, but without running cleanup hooks. Never returns."""
     code = 0 if error is None else 1
     try:
         if isinstance(error, SystemExit):
@@ -82,14 +85,14 @@ def exit_process(error: BaseException | None) -> None:
         for stream in (sys.stdout, sys.stderr):
             try:
                 stream.flush()
-            except (AttributeError, OSError, ValueError):  # there is none, or nobody reads it
+            except (AttributeError, OSError, ValueError):  # The stream is missing or closed.
                 continue
-    finally:  # whatever comes here, an order to stop that was meant for the original, say
+    finally:  # Exit even if a ``Stopped`` that was meant for the parent is raised here.
         os._exit(code & 0xFF)
 
 
 def _block_signals() -> None:
-    """One that reaches the copy before it has its defaults would be lost."""
+    """Block shutdown signals during a fork. One that arrived before the default handlers are restored would be lost."""
     _State.signal_masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, SHUTDOWN_SIGNALS)
 
 
@@ -98,9 +101,10 @@ def _unblock_signals() -> None:
 
 
 def _after_fork_in_child() -> None:
+    """Detach a new fork from the worker, as the module docstring describes."""
     _State.is_forked = True
-    for one in list(_State.closables):
-        one.close()
+    for closable in list(_State.closables):
+        closable.close()
     for number in SHUTDOWN_SIGNALS:
         signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
     _unblock_signals()
@@ -117,16 +121,18 @@ def _after_fork_in_child() -> None:
             trio.lowlevel.add_instrument(NoNextStep())
     loop = _State.loops.get(threading.get_ident())
     if loop is not None:
-        # What waits for its turn is of other tasks, and asyncio has no hook before each of them.
-        waiting = vars(loop).get("_ready")
-        if waiting is not None:
-            waiting.clear()
+        # The scheduled callbacks belong to other tasks, and asyncio has no hook that runs before each of them.
+        ready_callbacks = vars(loop).get("_ready")
+        if ready_callbacks is not None:
+            ready_callbacks.clear()
         loop.call_soon(_exit_from_loop)
 
 
 def _exit_after_pool_job() -> None:
-    """Those of ``concurrent.futures``, which asyncio's ``to_thread`` uses, too. Trio's
-    end by themselves when they are idle."""
+    """If this is a ``concurrent.futures`` pool thread, exit the fork when its current job finishes.
+
+    This also covers ``asyncio.to_thread``. Trio's threads exit on their own when they are idle.
+    """
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         future = getattr(frame.f_locals.get("self"), "future", None) if frame.f_code.co_name == "run" else None
@@ -141,7 +147,7 @@ def _exit_from_loop() -> None:
 
 
 def _write_stderr(text: str) -> None:
-    """Without the locks of streams and logs, which a thread may have held that is not here."""
+    """Write to standard error without taking stream or logging locks, which a thread of the parent may have held."""
     try:
         os.write(2, text.encode(errors="backslashreplace"))
     except OSError:

@@ -1,5 +1,8 @@
-"""Threads and descriptors that handlers leave behind. A child process that has too many of them is replaced; of the
-worker's own they are said: in the log when they begin to pile up, and in each heartbeat."""
+"""Detects threads and file descriptors that handlers have leaked.
+
+A child process with too many is replaced. The worker's own counts are sent with each heartbeat, and logged when they
+grow too large.
+"""
 
 from __future__ import annotations
 
@@ -10,48 +13,51 @@ from typing import Final
 from tq.worker.log import get_log
 from tq.worker.process_state.restore import FD_MAX
 
-LEAKED_THREADS_MAX: Final = 100  # besides those that are there anyway
-FD_LIMIT_DIVISOR: Final = 2  # half of the descriptors that a process may have
+LEAKED_THREADS_MAX: Final = 100  # In addition to tq's own threads.
+FD_LIMIT_DIVISOR: Final = 2  # Using more than half of the descriptor limit counts as a leak.
 
 
-def has_too_many_leaks(threads: int) -> bool:
-    """Here and now. threads: that are no handler's."""
-    return threading.active_count() - threads > LEAKED_THREADS_MAX or lowest_free_fd() > fd_limit() // FD_LIMIT_DIVISOR
+def has_too_many_leaks(own_threads: int) -> bool:
+    """Return whether this process has leaked too many threads or descriptors. ``own_threads`` is the number of tq's."""
+    return (
+        threading.active_count() - own_threads > LEAKED_THREADS_MAX or lowest_free_fd() > fd_limit() // FD_LIMIT_DIVISOR
+    )
 
 
 def lowest_free_fd() -> int:
-    """The lowest number that a new descriptor gets: so many are open at least."""
+    """Return the lowest free descriptor, which is a cheap lower bound on the number of open ones."""
     try:
-        number = os.dup(0)
-    except OSError:  # none is free, or 0 is
+        fd = os.dup(0)
+    except OSError:  # Either no descriptor is free, or descriptor 0 is closed.
         return fd_limit() if _is_open(0) else 0
-    os.close(number)
-    return number
+    os.close(fd)
+    return fd
 
 
 def fd_limit() -> int:
-    most = os.sysconf("SC_OPEN_MAX")
-    return most if most > 0 else FD_MAX
+    limit = os.sysconf("SC_OPEN_MAX")
+    return limit if limit > 0 else FD_MAX
 
 
-def _is_open(number: int) -> bool:
+def _is_open(fd: int) -> bool:
     try:
-        os.fstat(number)
+        os.fstat(fd)
     except OSError:
         return False
     return True
 
 
 class LeakMonitor:
-    """``look`` is called with each heartbeat. Each doubling is said once."""
+    """Counts the worker's threads and descriptors for each heartbeat, and warns each time they pass a new threshold."""
 
-    def __init__(self, threads: int) -> None:
-        """threads: that the worker has itself, at most."""
-        self._threads_max = threads + LEAKED_THREADS_MAX
+    def __init__(self, own_threads: int) -> None:
+        """``own_threads`` is the maximum number of threads that the worker itself uses."""
+        self._threads_max = own_threads + LEAKED_THREADS_MAX
         self._descriptors_max = fd_limit() // FD_LIMIT_DIVISOR
         self._log = get_log()
 
     def measure(self) -> dict[str, int]:
+        """Return the current counts, and log a warning if one of them suggests a leak."""
         threads, descriptors = threading.active_count(), lowest_free_fd()
         if threads > self._threads_max:
             self._threads_max = 2 * threads

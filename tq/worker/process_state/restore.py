@@ -1,9 +1,11 @@
-"""What a process has only one of, and a handler may change: its folder, environment, ``sys.path``,
-umask, signals, standard streams, limits and settings. A child process puts them back between two tasks,
-so that none finds what another has left.
+"""Restores process-wide state that a handler may change.
 
-Threads and event loops share them with all that runs there: most cannot be put back while others work. Put back is what
-nobody can work with, lowered limits and closed streams. And child processes begin as the worker did.
+This covers the working directory, environment, ``sys.path``, umask, signal handlers, standard streams, limits and
+interpreter settings. A child process restores all of them between tasks, so that no task sees another's changes.
+
+In the worker's main process, concurrent handlers share this state, so most of it cannot be restored safely. Only
+changes that would break every task are undone there: lowered limits and closed streams. New child processes start with
+the worker's original state.
 """
 
 from __future__ import annotations
@@ -25,23 +27,23 @@ FD_MAX: Final = 4_096
 RESTORED_SIGNALS: Final = (
     signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGCHLD, signal.SIGALRM, signal.SIGPIPE, signal.SIGUSR1, signal.SIGUSR2,
 )  # fmt: skip
-"""Those that programs take: to ask for each costs a microsecond or two."""
+"""The signals that programs commonly handle. Checking all signals would cost a microsecond or two each."""
 STREAMS: Final = ("stdin", "stdout", "stderr")
 SETTINGS: Final[tuple[tuple[Callable[[], Any], Callable[[Any], Any]], ...]] = (
     (partial(locale.setlocale, locale.LC_ALL), partial(locale.setlocale, locale.LC_ALL)),
     (socket.getdefaulttimeout, socket.setdefaulttimeout),
     (sys.getswitchinterval, sys.setswitchinterval),
 )
-"""How to ask for each, and how to set it."""
+"""The getter and setter of each restored setting."""
 
 
 class ProcessState:
-    """As they are now."""
+    """The working directory, environment and umask at the time of construction."""
 
     def __init__(self) -> None:
         try:
             self.directory: str | None = os.getcwd()
-        except OSError:  # it was removed
+        except OSError:  # The directory was removed.
             self.directory = None
         self.environ = dict(os.environ)
         self.umask = os.umask(0o077)
@@ -49,27 +51,25 @@ class ProcessState:
 
 
 class WorkerProcessState:
-    """Those of the worker itself. ``look`` now and then, on any thread."""
+    """The state of the worker's main process. Call ``restore`` periodically, from any thread."""
 
     def __init__(self) -> None:
         self._limits = SavedLimits()
         self._identities = [_file_identity(number) for number in range(len(STREAMS))]
 
     def restore(self) -> list[str]:
-        """What was put back."""
-        found = self._limits.restore()
-        for number, name in enumerate(STREAMS):
+        """Restore lowered limits and reopen closed streams, and return their names."""
+        restored = self._limits.restore()
+        for fd, name in enumerate(STREAMS):
             if getattr(getattr(sys, name), "closed", False):
-                is_there = self._identities[number] is not None and _file_identity(number) == self._identities[number]
-                setattr(
-                    sys, name, _open_stream(number if is_there else os.open(os.devnull, os.O_RDWR), is_input=not number)
-                )
-                found.append(f"sys.{name}")
-        return found
+                is_original = self._identities[fd] is not None and _file_identity(fd) == self._identities[fd]
+                setattr(sys, name, _open_stream(fd if is_original else os.open(os.devnull, os.O_RDWR), is_input=not fd))
+                restored.append(f"sys.{name}")
+        return restored
 
 
 class ChildProcessState(ProcessState):
-    """Those of a child process. ``restore`` is called on its main thread, where nothing else runs."""
+    """The state of a child process. Call ``restore`` on its main thread, between tasks."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -78,11 +78,14 @@ class ChildProcessState(ProcessState):
         self._warning_filters = list(warnings.filters)
         self._path = list(sys.path)
         self._signals = {number: signal.getsignal(number) for number in RESTORED_SIGNALS}
-        self._raw_environ = dict(os.environb)  # a third of the time to compare
+        self._raw_environ = dict(os.environb)  # Comparing bytes is three times as fast.
         self._streams = {name: getattr(sys, name) for name in STREAMS}
         self._fd_backups = [_back_up_fd(number) for number in range(len(STREAMS))]
 
     def restore(self) -> None:
+        """Undo the last task's changes, except to limits. Warning filters are reset only if an "error" filter was
+        added.
+        """
         if self.directory is not None and _current_directory() != self.directory:
             _try_chdir(self.directory)
         os.umask(self.umask)
@@ -91,7 +94,7 @@ class ChildProcessState(ProcessState):
         for (get, set_), value in zip(SETTINGS, self._settings, strict=True):
             if get() != value:
                 set_(value)
-        if any(one[0] == "error" and one not in self._warning_filters for one in warnings.filters):
+        if any(entry[0] == "error" and entry not in self._warning_filters for entry in warnings.filters):
             warnings.resetwarnings()
             warnings.filters[:] = self._warning_filters  # type: ignore[index]
         self._restore_environ()
@@ -102,70 +105,75 @@ class ChildProcessState(ProcessState):
         raw, get = self._raw_environ, os.environb.get
         if len(os.environb) == len(raw) and all(get(name) == value for name, value in raw.items()):
             return
-        now = dict(os.environ)
-        for name in now.keys() - self.environ.keys():
+        current = dict(os.environ)
+        for name in current.keys() - self.environ.keys():
             del os.environ[name]
         for name, value in self.environ.items():
-            if now.get(name) != value:
+            if current.get(name) != value:
                 os.environ[name] = value
 
     def _restore_signals(self) -> None:
-        signal.alarm(0)  # it would hit the next task
+        signal.alarm(0)  # A pending alarm would interrupt the next task.
         for number, handler in self._signals.items():
             if handler is not None and signal.getsignal(number) is not handler:
                 signal.signal(number, handler)
 
     def _restore_streams(self) -> None:
-        for number, (name, stream) in enumerate(self._streams.items()):
-            copy = self._fd_backups[number]
-            if copy is not None and _file_identity(number) != copy.identity:
-                copy.restore(number)
+        for fd, (name, stream) in enumerate(self._streams.items()):
+            backup = self._fd_backups[fd]
+            if backup is not None and _file_identity(fd) != backup.identity:
+                backup.restore(fd)
             if stream is None:
                 continue
             if stream.closed:
-                stream = self._streams[name] = _open_stream(number, is_input=not number)
+                stream = self._streams[name] = _open_stream(fd, is_input=not fd)
             if getattr(sys, name) is not stream:
                 setattr(sys, name, stream)
-            if number:
+            if fd:
                 _flush(stream)
 
 
 class FdBackup:
-    """Of a descriptor, under a number that nobody else uses."""
+    """A duplicate of a standard descriptor, under a high number that nothing else uses."""
 
-    def __init__(self, number: int, place: int) -> None:
-        self.fd = os.dup2(number, place, inheritable=False)
-        self.identity = _file_identity(number)
+    def __init__(self, fd: int, backup_fd: int) -> None:
+        self.fd = os.dup2(fd, backup_fd, inheritable=False)
+        self.identity = _file_identity(fd)
         forks.close_on_fork(self)
 
-    def restore(self, number: int) -> None:
-        if _file_identity(self.fd) == self.identity:  # else it was closed as well
-            os.dup2(self.fd, number)
+    def restore(self, fd: int) -> None:
+        if _file_identity(self.fd) == self.identity:  # Otherwise the handler closed the backup too.
+            os.dup2(self.fd, fd)
 
     def close(self) -> None:
         if _file_identity(self.fd) == self.identity:
             os.close(self.fd)
 
 
-def high_fd(place: int) -> int:
-    """Of descriptors, from the top. Who closes what he does not own mostly begins at 3, and new files get low ones."""
-    most = os.sysconf("SC_OPEN_MAX")
-    return (min(most, FD_MAX) if most > 0 else FD_MAX) - 1 - place
+def high_fd(offset: int) -> int:
+    """Return the descriptor number that is ``offset`` below the highest one.
+
+    High numbers are safest, because new files get low ones, and code that closes descriptors it does not own usually
+    starts at 3.
+    """
+    limit = os.sysconf("SC_OPEN_MAX")
+    return (min(limit, FD_MAX) if limit > 0 else FD_MAX) - 1 - offset
 
 
-def _back_up_fd(number: int) -> FdBackup | None:
+def _back_up_fd(fd: int) -> FdBackup | None:
     try:
-        return FdBackup(number, high_fd(1 + number))
-    except OSError:  # the process began without
+        return FdBackup(fd, high_fd(1 + fd))
+    except OSError:  # The process started without this descriptor.
         return None
 
 
-def _file_identity(number: int) -> tuple[int, int] | None:
+def _file_identity(fd: int) -> tuple[int, int] | None:
+    """Return the device and inode that the descriptor refers to, or None if it is closed."""
     try:
-        facts = os.fstat(number)
+        stat = os.fstat(fd)
     except OSError:
         return None
-    return facts.st_dev, facts.st_ino
+    return stat.st_dev, stat.st_ino
 
 
 def _current_directory() -> str | None:
@@ -175,19 +183,19 @@ def _current_directory() -> str | None:
         return None
 
 
-def _try_chdir(folder: str) -> None:
+def _try_chdir(directory: str) -> None:
     try:
-        os.chdir(folder)
-    except OSError:  # it is gone, and so it is for everybody
+        os.chdir(directory)
+    except OSError:  # The directory was removed, so there is nothing to restore.
         return
 
 
-def _open_stream(number: int, *, is_input: bool) -> object:
-    return os.fdopen(number, "r" if is_input else "w", closefd=False, encoding="utf-8", errors="backslashreplace")
+def _open_stream(fd: int, *, is_input: bool) -> object:
+    return os.fdopen(fd, "r" if is_input else "w", closefd=False, encoding="utf-8", errors="backslashreplace")
 
 
 def _flush(stream: object) -> None:
     try:
         stream.flush()  # type: ignore[attr-defined]
-    except (OSError, ValueError):  # nobody reads it
+    except (OSError, ValueError):  # The stream or its reader is closed.
         return

@@ -1,5 +1,7 @@
-"""Limits that a handler has lowered: how deep calls go, how many files are open, how much memory is taken. They hold
-for all that runs in the process, and for what is started there; so they are raised again."""
+"""Restores the recursion limit and the resource limits that a handler has lowered.
+
+These limits apply to everything that runs in the process and to its subprocesses.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +19,10 @@ RLIMITS: Final = {
 
 
 class SavedLimits:
-    """As they are now.
+    """The process's limits at the time of construction.
 
     Attributes:
-        are_lost: one was lowered in a way that this process cannot undo.
+        is_unrestorable: Whether a hard limit was lowered, which this process cannot undo.
     """
 
     def __init__(self) -> None:
@@ -29,7 +31,7 @@ class SavedLimits:
         self._soft_limits = {name: resource.getrlimit(kind)[0] for name, kind in RLIMITS.items()}
 
     def restore(self) -> list[str]:
-        """Which ones were lowered since."""
+        """Raise the limits that have been lowered, as far as possible, and return their names."""
         lowered = []
         if sys.getrecursionlimit() < self._recursion_limit:
             sys.setrecursionlimit(self._recursion_limit)
@@ -45,5 +47,6 @@ class SavedLimits:
         return lowered
 
 
-def _is_less(one: int, other: int) -> bool:
-    return one != resource.RLIM_INFINITY and (other == resource.RLIM_INFINITY or one < other)
+def _is_less(limit: int, other: int) -> bool:
+    """Return whether ``limit`` is lower than ``other``, treating ``RLIM_INFINITY`` as unlimited."""
+    return limit != resource.RLIM_INFINITY and (other == resource.RLIM_INFINITY or limit < other)

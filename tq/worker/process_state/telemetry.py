@@ -17,7 +17,7 @@ from tq.system import RealClock
 from tq.worker.log import get_log
 
 FLUSH_MS: Final = 5_000
-"""Limit for all SDKs together. It must stay below the time that a child process gets to exit (``processes.END_S``)."""
+"""The limit for all SDKs together. It must stay below a child's time to exit (``processes.CLOSE_TIMEOUT_S``)."""
 GLOBAL_PROVIDERS: Final = {
     "opentelemetry.trace": "get_tracer_provider",
     "opentelemetry.metrics": "get_meter_provider",
@@ -41,8 +41,8 @@ def flush(timeout_ms: int = FLUSH_MS) -> None:
     clock = RealClock()
     until_ms = clock.monotonic_ms() + timeout_ms
     threads = []
-    for name, send in _find_flushers():
-        thread = threading.Thread(target=_run_flusher, args=(name, send), name=name, daemon=True)
+    for name, flusher in _find_flushers():
+        thread = threading.Thread(target=_run_flusher, args=(name, flusher), name=name, daemon=True)
         try:
             thread.start()
         except RuntimeError as error:
@@ -56,6 +56,7 @@ def flush(timeout_ms: int = FLUSH_MS) -> None:
 
 
 def _find_flushers() -> list[tuple[str, Callable[[], object]]]:
+    """Return the name and flush function of each SDK that the application has loaded."""
     providers = list(_providers)
     for module, getter in GLOBAL_PROVIDERS.items():
         # vars() avoids the deprecation warnings that a renamed module raises on attribute access.
@@ -63,15 +64,15 @@ def _find_flushers() -> list[tuple[str, Callable[[], object]]]:
         if get is not None:
             providers.append(get())
     unique = {id(provider): provider for provider in providers if hasattr(provider, "force_flush")}
-    senders = [(f"OpenTelemetry {type(one).__name__}", one.force_flush) for one in unique.values()]
+    flushers = [(f"OpenTelemetry {type(provider).__name__}", provider.force_flush) for provider in unique.values()]
     get_client = getattr(sys.modules.get("sentry_sdk"), "get_client", None)
     if get_client is not None:
-        senders.append(("Sentry", get_client().flush))
-    return senders
+        flushers.append(("Sentry", get_client().flush))
+    return flushers
 
 
-def _run_flusher(name: str, send: Callable[[], object]) -> None:
+def _run_flusher(name: str, flusher: Callable[[], object]) -> None:
     try:
-        send()
+        flusher()
     except Exception as error:  # noqa: BLE001 - an exporter must not prevent the exit
         get_log().warning("could not flush telemetry before exiting", sdk=name, error=repr(error))

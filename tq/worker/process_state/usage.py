@@ -1,4 +1,4 @@
-"""What a worker says of itself in each heartbeat: processor, memory, tasks."""
+"""Collects the statistics that a worker sends with each heartbeat: CPU, memory and task counts."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from tq.version import VERSION
 from tq.worker.core import WorkerCore, WorkerState
 from tq.worker.process_state.leak_check import LeakMonitor
 
-INTERNAL_THREADS_MAX: Final = 50  # threads: those of trio's pool, the loops, the heartbeats
+INTERNAL_THREADS_MAX: Final = 50  # Trio's thread pool, the event loops and the heartbeat thread.
 REVISION_WAIT_S: Final = 1.0
 
-MEASUREMENT_ERRORS: Final = (psutil.Error, OSError)  # it is gone; or there is no descriptor left to look
+MEASUREMENT_ERRORS: Final = (psutil.Error, OSError)  # The process has exited, or no descriptor is free to read /proc.
 
 
 def rss_bytes(pid: int | None = None) -> int:
-    """Memory of a process, by default this one; 0 if that cannot be told."""
+    """Return the resident memory of a process, by default this one, or 0 if it cannot be measured."""
     try:
         return int(psutil.Process(pid).memory_info().rss)
     except MEASUREMENT_ERRORS:
@@ -29,46 +29,51 @@ def rss_bytes(pid: int | None = None) -> int:
 
 
 def child_pids() -> list[int]:
-    """Process ids of those that this process has started, and that run."""
+    """Return the process IDs of this process's children."""
     return [child.pid for child in psutil.Process().children()]
 
 
 def versions() -> dict[str, str]:
-    """What runs here: tq, and the user's code, if he says its version."""
-    app = os.environ.get("TQ_APP_VERSION")
-    return {"version": VERSION, "app_version": app[:100]} if app else {"version": VERSION}
+    """Return tq's version, and the app's version if ``TQ_APP_VERSION`` is set."""
+    app_version = os.environ.get("TQ_APP_VERSION")
+    return {"version": VERSION, "app_version": app_version[:100]} if app_version else {"version": VERSION}
 
 
 class UsageReporter:
-    """Called on the heartbeats' thread. Child processes are counted in, as long as they run."""
+    """Builds the statistics of a heartbeat, including the usage of child processes. Called on the heartbeat thread."""
 
     def __init__(
         self,
         core: WorkerCore,
         slots: int,
-        children: Callable[[], Iterable[int]],
+        get_child_pids: Callable[[], Iterable[int]],
         is_draining: Callable[[], bool],
         clock: Clock,
     ) -> None:
-        """is_draining: a signal said so, though the core may not have heard of it yet."""
+        """``is_draining`` reports a shutdown signal, which the core may not have processed yet."""
         self._is_draining = is_draining
         self._leak_monitor = LeakMonitor(INTERNAL_THREADS_MAX + slots)
         self._core = core
         self._clock = clock
         self._started_ms = clock.monotonic_ms()
         self._slots = slots
-        self._child_pids = children
+        self._child_pids = get_child_pids
         self._processes = {os.getpid(): psutil.Process()}
         self._versions = versions()
         self._revision = revision.begin()
-        self._measure()  # the first call begins the measurement
+        self._measure()  # psutil measures CPU usage between calls.
 
     def __call__(self) -> dict[str, Any]:
-        """cpu_percent: of one processor, since the last call. stuck: handlers that run although their tasks are over.
-        draining: there only if so; should the worker be killed now, what it holds goes back uncounted."""
+        """Return the current statistics.
+
+        ``cpu_percent`` is relative to one CPU, since the previous call. ``stuck`` counts handlers that are still
+        running although their attempts have ended. ``draining`` is present only while draining. If the worker is killed
+        then, the broker releases its tasks without counting a crash.
+        """
         cpu, rss = self._measure()
         statistics = self._core.statistics
-        running = list(self._core.attempts.running.values())  # a copy in one step: the loop goes on meanwhile
+        # Copy atomically, because the event loop keeps changing it.
+        running = list(self._core.attempts.running.values())
         is_draining = self._is_draining() or self._core.state is not WorkerState.RUNNING
         return {
             **({"draining": 1} if is_draining else {}),
@@ -81,7 +86,7 @@ class UsageReporter:
             **self._versions,
             "revision": self._revision(REVISION_WAIT_S),
             "running": len(running),
-            "stuck": sum(1 for job in running if job.is_abandoned),
+            "stuck": sum(1 for attempt in running if attempt.is_abandoned),
             "claimed": statistics.claimed,
             "completed": statistics.completed,
             "failed": statistics.failed,
@@ -90,12 +95,12 @@ class UsageReporter:
         }
 
     def _measure(self) -> tuple[float, int]:
-        """Processor and memory of all that can be told of."""
+        """Return the total CPU percentage and resident memory of the processes that can be measured."""
         cpu, rss = 0.0, 0
-        known, self._processes = self._processes, {}
+        previous, self._processes = self._processes, {}
         for pid in {os.getpid(), *self._child_pids()}:
             try:
-                process = known.get(pid) or psutil.Process(pid)
+                process = previous.get(pid) or psutil.Process(pid)
                 cpu += process.cpu_percent()
                 rss += process.memory_info().rss
                 self._processes[pid] = process

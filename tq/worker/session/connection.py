@@ -1,6 +1,7 @@
-"""A socket of the worker that speaks the protocol: opened with HELLO, written at once, read in batches.
+"""The worker's main connection to a broker, on trio.
 
-What the kernel does not take at once waits for ``drain_output``; a claim and its outcomes leave in one system call.
+Messages are written immediately, so that a claim and its outcomes share one system call. Bytes that the kernel does not
+accept are written later by ``drain_output``.
 """
 
 from __future__ import annotations
@@ -33,46 +34,47 @@ TRIO: Final = EventLoop(trio.open_nursery, trio.move_on_after, trio.lowlevel.wai
 
 
 class Connection:
-    """Open one with ``dial``. The owner closes it."""
+    """A connection that speaks the tq protocol. Open it with ``connect``. The caller must close it."""
 
-    def __init__(self, way: ConnectedSocket, address: Address) -> None:
+    def __init__(self, connected: ConnectedSocket, address: Address) -> None:
         self.address = format_address(address)
-        self._socket = way.socket
-        self._auth = way.auth
-        forks.close_on_fork(way.socket)
+        self._socket = connected.socket
+        self._auth = connected.auth
+        forks.close_on_fork(connected.socket)
         self._protocol = ClientConnection()
-        self._early_messages: list[m.Message] = []  # came with the answer to HELLO
+        self._early_messages: list[m.Message] = []  # Messages that arrived together with the HELLO reply.
         self._output = bytearray()
         self._has_output = trio.Event()
 
-    async def handshake(self, name: str) -> m.HelloReply:
-        """Say HELLO. Raises Lost, or the broker's refusal."""
-        self.send([build_hello(name, self._auth, [NODES])])
+    async def handshake(self, client_name: str) -> m.HelloReply:
+        """Send HELLO and return the reply. Raises ``ConnectionLost``, or the broker's error."""
+        self.send([build_hello(client_name, self._auth, [NODES])])
         with trio.move_on_after(HANDSHAKE_TIMEOUT_S):
-            answer, *self._early_messages = await self.read()
-            return expect_hello_reply(answer)
+            reply, *self._early_messages = await self.read()
+            return expect_hello_reply(reply)
         raise ConnectionLost(f"the broker did not respond to the handshake within {HANDSHAKE_TIMEOUT_S:g} s")
 
     def send(self, messages: list[m.Message]) -> list[tuple[m.Message, TqError]]:
-        """Write now what the kernel takes. A connection that is over takes nothing, and ``read`` says so.
+        """Send messages without blocking, and return those that cannot be encoded, each with its error.
 
-        Returns those that cannot be put into a frame, and why: the others are sent.
+        A closed connection discards the messages, and ``read`` reports that it is closed.
         """
-        unfit: list[tuple[m.Message, TqError]] = []
+        unencodable: list[tuple[m.Message, TqError]] = []
         if self._protocol.state is State.LEAVING:
-            return unfit  # GOAWAY came in the same batch that led here; the core sends them again elsewhere
+            return unencodable  # GOAWAY has just arrived. The core resends these on the next connection.
         frames = []
         for message in messages:
             try:
                 frames.append(self._protocol.send(message))
             except PayloadTooLarge as error:
-                unfit.append((message, error))
+                unencodable.append((message, error))
             except (TypeError, ValueError, OverflowError) as error:
-                unfit.append((message, InvalidRequest(f"cannot encode the request: {error}")))
+                unencodable.append((message, InvalidRequest(f"cannot encode the request: {error}")))
         self._write(b"".join(frames))
-        return unfit
+        return unencodable
 
     def _write(self, data: bytes) -> None:
+        """Write as much as the kernel accepts, and buffer the rest. Errors are left for ``read`` to report."""
         if self._output:
             self._output += data
             return
@@ -87,7 +89,7 @@ class Connection:
             self._has_output.set()
 
     async def read(self) -> list[m.Message]:
-        """At least one message. Raises Lost."""
+        """Wait for at least one message, and return all that have arrived. Raises ``ConnectionLost``."""
         messages, self._early_messages = self._early_messages, []
         while not messages:
             await trio.lowlevel.wait_readable(self._socket)
@@ -102,11 +104,11 @@ class Connection:
                     messages.append(message)
             except ConnectionLost as lost:
                 if lost.error is not None or not messages:
-                    raise  # else the next read finds the end again
+                    raise  # Otherwise return the messages first. The next read detects the close again.
         return messages
 
     async def drain_output(self) -> None:
-        """Write what waits, for ever. Raises Lost."""
+        """Write buffered output whenever the socket is writable. Never returns, and raises ``ConnectionLost``."""
         while True:
             await self._has_output.wait()
             await trio.lowlevel.wait_writable(self._socket)
@@ -125,18 +127,18 @@ class Connection:
 
 
 async def connect(
-    address: Address, access: ConnectionOptions, names: CachingResolver, within_ms: int = CONNECT_TIMEOUT_MS
+    address: Address, access: ConnectionOptions, resolver: CachingResolver, timeout_ms: int = CONNECT_TIMEOUT_MS
 ) -> Connection:
-    """Raises Lost; ConfigError: not before somebody changes something."""
-    with trio.move_on_after(within_ms / 1000):
+    """Connect to a broker. Raises ``ConnectionLost``, or ``ConfigError`` if retrying cannot help."""
+    with trio.move_on_after(timeout_ms / 1000):
         try:
-            found = resolve_numeric(address) or await trio.to_thread.run_sync(
-                names.resolve, address, within_ms / 1000, abandon_on_cancel=True
+            candidates = resolve_numeric(address) or await trio.to_thread.run_sync(
+                resolver.resolve, address, timeout_ms / 1000, abandon_on_cancel=True
             )
-            way = await run_async(connect_steps(access, address, found), TRIO)
+            connected = await run_async(connect_steps(access, address, candidates), TRIO)
         except OSError as error:
             raise ConnectionLost(describe_error(error)) from error
-        except RuntimeError as error:  # the system gives us no more threads
+        except RuntimeError as error:  # No thread is available for the DNS lookup.
             raise ConnectionLost(str(error)) from error
-        return Connection(way, address)
-    raise ConnectionLost(f"could not connect within {within_ms} ms")
+        return Connection(connected, address)
+    raise ConnectionLost(f"could not connect within {timeout_ms} ms")

@@ -1,20 +1,19 @@
-"""Signs of life, from a thread and a connection of their own.
+"""Sends the heartbeats that renew a worker's leases, from a dedicated thread and connection.
 
-Theory. What keeps the leases must not wait for what holds them: a handler that blocks the event loop, or a result of
-many megabytes in front of it on the socket, would else cost the worker all its tasks. The thread shares nothing with
-the loop but what it may read (``look``) and messages that it leaves there (``tell``). It needs the interpreter, so
-one call of C that keeps the GIL for longer than a lease does stop it; it says so once it runs again.
+Lease renewal must not wait for the tasks that hold the leases. Otherwise a handler that blocks the event loop, or a
+large result ahead on the socket, could cost the worker all its tasks. The thread only reads a snapshot of the session
+and posts replies to the loop. It does need the GIL, so a C call that holds the GIL for longer than a lease stops it.
+The thread logs this when it runs again.
 
-Rules
-- One heartbeat is under way at a time. It is due every ``heartbeat_ms``, and at once when a session was opened.
-- After a lost connection the next one is tried at once, then with backoff; a beat that fails is sent again, since the
-  broker counts time and not beats.
-- How long a broker may keep silent follows from the lease: a beat that is due must still find a broker when it meets
-  dead addresses on its way, each of which costs that time.
-- A name server that is away does not keep it from a broker that is there: see ``names``.
-- Tasks at hand behind a handler that holds the loop are given back from here
-  (``give_back``). If that fails, their leases run out.
-- Nothing is decided here: what the broker answers goes to the core, on the loop's thread.
+- One heartbeat is in flight at a time. One is due every ``heartbeat_ms``, and immediately after a session opens.
+- After a lost connection, the thread reconnects immediately and then with backoff. A failed heartbeat is repeated,
+  because the broker measures elapsed time rather than counting heartbeats.
+- The request timeout is derived from the lease, so that a heartbeat can try every dead address and still reach a broker
+  in time.
+- An unavailable DNS server does not prevent reaching a running broker. See ``dns.py``.
+- Prefetched tasks that are stuck behind a blocked event loop are released from here. If that fails, their leases
+  expire.
+- This thread makes no decisions. Replies are passed to the core, on the loop's thread.
 """
 
 from __future__ import annotations
@@ -49,16 +48,19 @@ from tq.worker.log import get_log
 from tq.worker.process_state import forks
 from tq.worker.session.dns import CachingResolver
 
-REQUEST_TIMEOUT_S_MAX: Final = CONNECT_TIMEOUT_MS / 1000  # for a connection, and for each answer
+REQUEST_TIMEOUT_S_MAX: Final = CONNECT_TIMEOUT_MS / 1000  # For connecting, and for each reply.
 REQUEST_TIMEOUT_S_MIN: Final = 0.25
 READ_BYTES: Final = 64 * limits.KIB
 LATE_MS_MIN: Final = 1_000
-LATE_DIVISOR: Final = 4  # late: by a quarter of the time between two heartbeats
+LATE_DIVISOR: Final = 4  # A heartbeat is late after a quarter of the heartbeat interval.
 
 
 @attrs.frozen
 class SessionSnapshot:
-    """What a heartbeat says. running: types of the handlers that run, for the log."""
+    """The session state that a heartbeat needs.
+
+    ``tasks`` lists ``[id, fence]``, and ``running_types`` is for the log.
+    """
 
     session: bytes
     lease_ms: int
@@ -68,54 +70,54 @@ class SessionSnapshot:
 
 
 GetSnapshot = Callable[[], SessionSnapshot | None]
-"""The session as it is now, or None while there is none. Called on the heartbeats' thread."""
+"""Returns the current session state, or None without a session. Called on the heartbeat thread."""
 
 ReplyCallback = Callable[[bytes, m.HeartbeatReply | SessionLost], None]
-"""Take an answer to the loop, with the session it is for. Called on the heartbeats' thread."""
+"""Passes a session ID and its heartbeat reply to the event loop. Called on the heartbeat thread."""
 
 
 class HeartbeatThread(threading.Thread):
-    """``start``, then ``poke`` whenever a session was opened, then ``stop``."""
+    """The heartbeat thread. Call ``wake`` whenever a session has been opened."""
 
     def __init__(
         self,
         access: ConnectionOptions,
-        client: str,
+        client_name: str,
         clock: Clock,
         random: Random,
-        look: GetSnapshot,
-        tell: ReplyCallback,
-        stats: Callable[[], dict[str, Any]],
+        get_snapshot: GetSnapshot,
+        on_reply: ReplyCallback,
+        get_stats: Callable[[], dict[str, Any]],
     ) -> None:
         super().__init__(name="tq-heartbeats", daemon=True)
         self._access = access
         self._addresses = AddressRotation(access.addresses, access.pin)
-        self._client_name = client
+        self._client_name = client_name
         self._clock = clock
         self._random = random
-        self._get_snapshot = look
-        self._on_reply = tell
-        self._get_stats = stats
+        self._get_snapshot = get_snapshot
+        self._on_reply = on_reply
+        self._get_stats = get_stats
         self._log = get_log()
         self._wakeup = threading.Event()
         self._is_stopping = False
         self._connection: BlockingConnection | None = None
-        self._failures = 0  # in a row
+        self._failures = 0  # Consecutive failures.
         self._to_release: deque[list[OutcomeItem]] = deque()
         self._next_rid = map(to_request_id, count()).__next__
         self._resolver = CachingResolver()
 
     def wake(self) -> None:
-        """Send one now."""
+        """Send a heartbeat now."""
         self._wakeup.set()
 
     def release(self, items: list[OutcomeItem]) -> None:
-        """Report these now, for a loop that cannot."""
+        """Send these UNSTARTED reports now, on behalf of a blocked event loop."""
         self._to_release.append(items)
         self._wakeup.set()
 
     def stop(self) -> None:
-        """It ends within a moment; its socket closes with it."""
+        """Ask the thread to close its connection and exit, without waiting for it."""
         self._is_stopping = True
         self._wakeup.set()
 
@@ -123,60 +125,65 @@ class HeartbeatThread(threading.Thread):
         while not self._is_stopping:
             wait_ms = self._try_heartbeat()
             due_ms = None if wait_ms is None else self._clock.monotonic_ms() + wait_ms
-            is_poked = self._wakeup.wait(None if wait_ms is None else wait_ms / 1000)
+            is_woken = self._wakeup.wait(None if wait_ms is None else wait_ms / 1000)
             self._wakeup.clear()
-            if due_ms is not None and not is_poked:
+            if due_ms is not None and not is_woken:
                 self._warn_if_late(due_ms)
         self._disconnect()
 
     def _try_heartbeat(self) -> int | None:
-        """One heartbeat. How long to wait for the next, None: until there is a session."""
-        beat = self._get_snapshot()
-        if beat is None:
+        """Send one heartbeat, and return the delay in ms until the next, or None to wait for a session."""
+        snapshot = self._get_snapshot()
+        if snapshot is None:
             return None
-        is_fresh = self._connection is None
+        is_new_connection = self._connection is None
         try:
-            self._send(beat)
+            self._send(snapshot)
         except ConnectionLost as lost:
             self._disconnect()
-            if not is_fresh:
-                return 0  # it was an old connection; a new one may do
+            if not is_new_connection:
+                return 0  # The connection may just have been stale, so retry immediately with a new one.
             self._failures += 1
             if self._failures == 1:
-                self._log.warning("heartbeat failed", reason=str(lost), session=beat.session.hex())
+                self._log.warning("heartbeat failed", reason=str(lost), session=snapshot.session.hex())
             return backoff_ms(self._failures, self._random.below(1 << 16))
         if self._failures:
             self._log.info("heartbeats resumed", failures=self._failures)
         self._failures = 0
-        return beat.heartbeat_ms
+        return snapshot.heartbeat_ms
 
-    def _send(self, beat: SessionSnapshot) -> None:
+    def _send(self, snapshot: SessionSnapshot) -> None:
+        """Connect if necessary, send queued releases and the heartbeat, and pass on the reply. Raises
+        ``ConnectionLost``.
+        """
         if self._connection is not None and self._connection.cluster_id != self._access.pin.cluster_id:
             self._disconnect()  # the old cluster would report the session of its replacement as lost
-        wire = self._connection
-        answer_s = request_timeout_s(beat, len(self._addresses))
-        if wire is None:
+        connection = self._connection
+        timeout_s = request_timeout_s(snapshot, len(self._addresses))
+        if connection is None:
             address = self._addresses.next_address()
             if self._addresses.is_discovered(address):
-                answer_s = min(answer_s, DISCOVERED_TIMEOUT_MS / 1000)
+                timeout_s = min(timeout_s, DISCOVERED_TIMEOUT_MS / 1000)
             try:
-                wire = self._connection = BlockingConnection(
-                    address, self._access, self._client_name, answer_s, self._resolver
+                connection = self._connection = BlockingConnection(
+                    address, self._access, self._client_name, timeout_s, self._resolver
                 )
             except ConnectionLost:
                 self._addresses.on_failure(address, self._clock.monotonic_ms())
                 raise
         while self._to_release:
-            wire.request(answer_s, m.TaskResult(self._next_rid(), beat.session, self._to_release[0]))
+            connection.request(timeout_s, m.TaskResult(self._next_rid(), snapshot.session, self._to_release[0]))
             self._to_release.popleft()
-        answer = wire.request(answer_s, m.Heartbeat(self._next_rid(), beat.session, beat.tasks, self._get_stats()))
-        if isinstance(answer, m.HeartbeatReply):
-            self._on_reply(beat.session, answer)
+        reply = connection.request(
+            timeout_s, m.Heartbeat(self._next_rid(), snapshot.session, snapshot.tasks, self._get_stats())
+        )
+        if isinstance(reply, m.HeartbeatReply):
+            self._on_reply(snapshot.session, reply)
             return
-        assert isinstance(answer, m.ErrorReply)
-        error = from_wire(answer.error)
+        assert isinstance(reply, m.ErrorReply)
+        error = from_wire(reply.error)
         if isinstance(error, SessionLost):
-            self._on_reply(beat.session, error)
+            self._on_reply(snapshot.session, error)
             return
         if isinstance(error, NotLeader):
             self._addresses.prefer(error.leader, self._clock.monotonic_ms())
@@ -189,72 +196,78 @@ class HeartbeatThread(threading.Thread):
 
     def _warn_if_late(self, due_ms: int) -> None:
         late_ms = self._clock.monotonic_ms() - due_ms
-        beat = self._get_snapshot()
-        if beat is not None and late_ms > max(LATE_MS_MIN, beat.heartbeat_ms // LATE_DIVISOR):
-            # The interpreter was held, or the whole process: who runs now is suspect.
+        snapshot = self._get_snapshot()
+        if snapshot is not None and late_ms > max(LATE_MS_MIN, snapshot.heartbeat_ms // LATE_DIVISOR):
+            # The GIL was held or the process was paused, so log the running tasks as suspects.
             self._log.warning(
                 "heartbeat was late",
                 late_ms=late_ms,
-                running=beat.running_types,
+                running=snapshot.running_types,
                 hint='if a handler holds the GIL for long periods, run it with executor="process"',
             )
 
 
-def request_timeout_s(beat: SessionSnapshot, addresses: int) -> float:
-    """For each connection and each answer. Between a beat and the end of the leases it renews lie ``lease_ms`` less
-    ``heartbeat_ms``. An old connection that is dead and every address but one may use that up to two thirds at most."""
-    slack_s = max(0, beat.lease_ms - beat.heartbeat_ms) / 1000
-    return min(max(slack_s * 2 / 3 / addresses, REQUEST_TIMEOUT_S_MIN), REQUEST_TIMEOUT_S_MAX)
+def request_timeout_s(snapshot: SessionSnapshot, address_count: int) -> float:
+    """Return the timeout for connecting and for each reply.
+
+    A heartbeat is due ``lease_ms - heartbeat_ms`` before its leases expire. Timing out on a dead connection and on all
+    addresses but one may use at most two thirds of that.
+    """
+    slack_s = max(0, snapshot.lease_ms - snapshot.heartbeat_ms) / 1000
+    return min(max(slack_s * 2 / 3 / address_count, REQUEST_TIMEOUT_S_MIN), REQUEST_TIMEOUT_S_MAX)
 
 
-def send_final_messages(access: ConnectionOptions, client: str, messages: Iterable[m.Message], answer_s: float) -> None:
-    """On a connection of its own, for a worker whose loop is held. Raises Lost."""
-    wire = BlockingConnection(access.addresses[0], access, client, answer_s, CachingResolver())
+def send_final_messages(
+    access: ConnectionOptions, client_name: str, messages: Iterable[m.Message], timeout_s: float
+) -> None:
+    """Send messages on a new connection, for a worker whose event loop is blocked. Raises ``ConnectionLost``."""
+    connection = BlockingConnection(access.addresses[0], access, client_name, timeout_s, CachingResolver())
     try:
         for message in messages:
-            wire.request(answer_s, message)
+            connection.request(timeout_s, message)
     finally:
-        wire.close()
+        connection.close()
 
 
 class BlockingConnection:
-    """A blocking connection with one request under way. Raises Lost."""
+    """A blocking connection with one request in flight at a time. Its methods raise ``ConnectionLost``."""
 
     def __init__(
-        self, address: Address, access: ConnectionOptions, client: str, answer_s: float, names: CachingResolver
+        self, address: Address, access: ConnectionOptions, client_name: str, timeout_s: float, resolver: CachingResolver
     ) -> None:
         self._protocol = ClientConnection()
         try:
-            steps = connect_steps(access, address, names.resolve(address, answer_s))
-            self._socket, auth = run_blocking(steps, round(answer_s * 1000))
+            steps = connect_steps(access, address, resolver.resolve(address, timeout_s))
+            self._socket, auth = run_blocking(steps, round(timeout_s * 1000))
             forks.close_on_fork(self._socket)
         except OSError as error:
             raise ConnectionLost(describe_error(error)) from error
         except TqError as error:
             raise ConnectionLost(error.message) from error
         try:
-            reply = expect_hello_reply(self.request(answer_s, build_hello(client, auth)))
+            reply = expect_hello_reply(self.request(timeout_s, build_hello(client_name, auth)))
             access.pin.check(reply, address)  # only the worker's main connection can switch clusters
         except (ConnectionLost, TqError) as error:
             self.close()
             raise ConnectionLost(str(error)) from error
         self.cluster_id = reply.cluster_id
 
-    def request(self, answer_s: float, request: m.Message) -> m.Message:
-        """The reply, which may be an ErrorReply of this request."""
+    def request(self, timeout_s: float, request: m.Message) -> m.Message:
+        """Send a request and return its reply, which may be an ``ErrorReply``."""
         if self._protocol.state is State.LEAVING:
             raise ConnectionLost("the broker is shutting down")
         try:
-            self._socket.settimeout(answer_s)
+            self._socket.settimeout(timeout_s)
             self._socket.sendall(self._protocol.send(request))
             while True:
                 for message in receive_messages(self._protocol, self._socket.recv(READ_BYTES)):
                     if isinstance(message, m.ErrorReply) and message.rid is None:
                         raise ConnectionLost(from_wire(message.error).message)
                     if message.TYPE & REPLY_BIT:
-                        return message  # type: ignore[no-any-return]  # pushes are passed over; of GOAWAY the state knows
+                        # Pushes are skipped, and the protocol state records GOAWAY.
+                        return message  # type: ignore[no-any-return]
         except TimeoutError as error:
-            raise ConnectionLost(f"the broker did not respond within {answer_s:.3g} s") from error
+            raise ConnectionLost(f"the broker did not respond within {timeout_s:.3g} s") from error
         except OSError as error:
             raise ConnectionLost(describe_error(error)) from error
 

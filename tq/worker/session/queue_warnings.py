@@ -1,7 +1,7 @@
-"""Queues that a worker was told to serve, and that nobody else names: mostly a slip.
+"""Warns about a name in ``--queues`` that neither the app nor the cluster uses, which is usually a typo.
 
-A queue needs no birth: it may be served before its first task. So nothing is refused; where the cluster knows queues,
-or the app has a name that is near, and this one is unknown to both, it is said once, in the log.
+Queues need not be created, and a worker may serve one before its first task, so the name is not rejected. The warning
+is logged once, and only if the cluster has other queues or the app has a similar name.
 """
 
 from __future__ import annotations
@@ -14,20 +14,21 @@ from tq.protocol import messages as m
 
 DEFAULT_QUEUE: Final = "default"
 UNKNOWN_QUEUE_EVENT: Final = "queue name may be misspelled"
-"""The event of the log."""
 
 
 class QueueNameChecker:
-    """``ask`` with each registration until one was answered."""
+    """Compares the worker's queues with the cluster's. The core sends its request with each registration until one is
+    answered.
+    """
 
-    def __init__(self, queues: Sequence[str], known: Iterable[str]) -> None:
-        """queues: that somebody typed. known: those that the app's tasks name."""
-        self._app_queues = {DEFAULT_QUEUE, *known}
-        self._unchecked = [name for name in queues if name not in self._app_queues]
+    def __init__(self, explicit_queues: Sequence[str], app_queues: Iterable[str]) -> None:
+        """``explicit_queues`` come from ``--queues``, and ``app_queues`` are those that the app's tasks declare."""
+        self._app_queues = {DEFAULT_QUEUE, *app_queues}
+        self._unchecked = [name for name in explicit_queues if name not in self._app_queues]
         self._rid = 0
 
     def __bool__(self) -> bool:
-        """There is something to ask."""
+        """Return whether any names still need to be checked."""
         return bool(self._unchecked)
 
     def create_request(self, rid: int) -> m.Queues:
@@ -35,19 +36,19 @@ class QueueNameChecker:
         return m.Queues(rid)
 
     def on_reply(self, reply: m.QueuesReply) -> list[dict[str, Any]]:
-        """What to say of each queue without tasks and settings, as values of a line of the log."""
+        """Return the log fields of a warning for each queue that looks misspelled."""
         if reply.rid != self._rid:
             return []
-        theirs = {str(queue["name"]) for queue in reply.queues}
-        asked, self._unchecked = self._unchecked, []
-        said: list[dict[str, Any]] = []
-        for name in asked:
-            if name in theirs:
+        cluster_queues = {str(queue["name"]) for queue in reply.queues}
+        unchecked, self._unchecked = self._unchecked, []
+        warnings: list[dict[str, Any]] = []
+        for name in unchecked:
+            if name in cluster_queues:
                 continue
-            near = difflib.get_close_matches(name, sorted(self._app_queues | theirs), 1)
-            if not (theirs or near):
+            similar = difflib.get_close_matches(name, sorted(self._app_queues | cluster_queues), 1)
+            if not (cluster_queues or similar):
                 continue
-            meant = f" Did you mean {near[0]!r}?" if near else ""
-            hint = f"the queue has no tasks or settings, and the app does not use it. Serving it anyway.{meant}"
-            said.append({"queue": name, "hint": hint})
-        return said
+            suggestion = f" Did you mean {similar[0]!r}?" if similar else ""
+            hint = f"the queue has no tasks or settings, and the app does not use it. Serving it anyway.{suggestion}"
+            warnings.append({"queue": name, "hint": hint})
+        return warnings

@@ -1,5 +1,4 @@
-"""What a worker says of itself when it registers, judged before it connects: what no broker can take is
-refused in the words of who started it."""
+"""Validates a worker's registration before it connects, so that errors refer to the user's own options."""
 
 from __future__ import annotations
 
@@ -15,7 +14,7 @@ from tq.worker.core import WorkerSettings
 
 
 def validate_settings(settings: WorkerSettings, types: Iterable[str]) -> WorkerSettings:
-    """The same, with facts about the machine as text that can be sent. Raises ConfigError."""
+    """Return the settings with their ``info`` strings made valid UTF-8. Raises ``ConfigError`` if they are invalid."""
     _check_name("the worker name", settings.name)
     _check_names("queue", settings.queues, limits.SESSION_QUEUES_MAX, "Select this worker's queues with `--queues`.")
     _check_names("task type", list(types), limits.SESSION_TYPES_MAX, "Split the app, and run a worker for each part.")
@@ -27,19 +26,19 @@ def validate_settings(settings: WorkerSettings, types: Iterable[str]) -> WorkerS
     return attrs.evolve(settings, info=info)
 
 
-def _check_names(what: str, names: list[str], most: int, way_out: str) -> None:
+def _check_names(label: str, names: list[str], limit: int, advice: str) -> None:
     for name in names:
-        _check_name(f"{what} {name[: limits.NAME_CHARS_MAX]!r}", name)
-    if len(names) > most:
-        raise ConfigError(f"the worker has {len(names):,} {what}s, but the limit is {most:,}. {way_out}")
+        _check_name(f"{label} {name[: limits.NAME_CHARS_MAX]!r}", name)
+    if len(names) > limit:
+        raise ConfigError(f"the worker has {len(names):,} {label}s, but the limit is {limit:,}. {advice}")
 
 
-def _check_name(what: str, name: str) -> None:
+def _check_name(label: str, name: str) -> None:
     if not 0 < len(name) <= limits.NAME_CHARS_MAX:
-        raise ConfigError(f"{what} has {len(name)} characters: it must have 1 to {limits.NAME_CHARS_MAX}")
+        raise ConfigError(f"{label} has {len(name)} characters: it must have 1 to {limits.NAME_CHARS_MAX}")
     if replace_surrogates(name) != name:
-        raise ConfigError(f"{what} contains an invalid character: it must be valid UTF-8")
+        raise ConfigError(f"{label} contains an invalid character: it must be valid UTF-8")
     try:
         check_name("name", name)
     except InvalidRequest as error:
-        raise ConfigError(f"{what} is invalid: {error.detail['bound']}") from error
+        raise ConfigError(f"{label} is invalid: {error.detail['bound']}") from error

@@ -1,7 +1,7 @@
-"""Tell the cluster which schedules the app has in its code: all of them, with each session, until that was answered.
+"""Declares the app's cron schedules to the cluster, once per session, and retries until the broker responds.
 
-Brokers that do not know schedules yet say UNSUPPORTED, and are asked again later: a cluster is upgraded while its
-workers run. Nothing else waits for the answer.
+Brokers that do not support schedules yet respond with UNSUPPORTED. They are asked again later, because a cluster can be
+upgraded while its workers are running. Nothing else waits for the response.
 """
 
 from __future__ import annotations
@@ -16,30 +16,30 @@ RETRY_MS: Final = 1_000
 UNSUPPORTED_RETRY_MS: Final = 60_000
 SCHEDULE_REJECTED_EVENT: Final = "broker rejected a schedule"
 SCHEDULES_UNSUPPORTED_EVENT: Final = "schedules are inactive until the brokers are upgraded"
-"""Events of the log."""
 
 LogEvent = Callable[[str, dict[str, Any]], None]
 
 
 class ScheduleDeclarer:
-    def __init__(self, crons: Sequence[tuple[str, dict[str, Any]]], note: LogEvent) -> None:
-        """crons: name and plan each."""
+    """Tracks the DECLARE_CRONS request of the current session."""
+
+    def __init__(self, crons: Sequence[tuple[str, dict[str, Any]]], log_event: LogEvent) -> None:
+        """``crons`` contains the name and definition of each schedule."""
         self._crons = [[name, plan] for name, plan in crons]
-        self._log_event = note
-        self._due_ms: int | None = None  # None: nothing is left to say
+        self._log_event = log_event
+        self._due_ms: int | None = None  # When to send the request, or None if it is not needed.
         self._rid: int | None = None
         self._is_unsupported_logged = False
 
     def on_session_opened(self) -> None:
-        """A session that has declared nothing."""
         self._rid = None
         self._due_ms = 0 if self._crons else None
 
     def on_disconnected(self) -> None:
-        self._rid = None  # it is asked again; to hear it twice does no harm
+        self._rid = None  # The request is idempotent, so it is sent again.
 
     def wake_ms(self) -> int | None:
-        """When there is something to say."""
+        """Return when the request is due, or None if it is in flight or not needed."""
         return self._due_ms if self._rid is None else None
 
     def take_messages(self, next_rid: Callable[[], int], session: bytes, now_ms: int) -> list[m.Message]:
@@ -57,7 +57,7 @@ class ScheduleDeclarer:
                 self._log_event(SCHEDULE_REJECTED_EVENT, {"name": name, "error": from_wire(error).message})
 
     def on_request_failed(self, rid: int, error: TqError, now_ms: int) -> bool:
-        """Whether it was about this."""
+        """Schedule a retry or log the rejection. Return False if ``rid`` belongs to another request."""
         if rid != self._rid:
             return False
         self._rid = None

@@ -14,5 +14,5 @@ def test_it_begins_with_nothing_against_it() -> None:
 
 
 def test_each_reason_to_stop_reads_as_one() -> None:
-    assert {why.name for why in StopReason} == {"CANCEL", "TIMEOUT", "DEADLINE", "LOST", "QUIT", "ASIDE"}
+    assert {why.name for why in StopReason} == {"CANCEL", "TIMEOUT", "DEADLINE", "LOST", "QUIT", "SUSPENDED"}
     assert all(why.value for why in StopReason)

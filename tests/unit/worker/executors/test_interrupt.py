@@ -118,7 +118,7 @@ def test_who_waits_for_a_lock_of_all_does_not_keep_it_for_ever() -> None:
 
 def test_who_starts_a_thread_does_not_wait_for_it_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        "tq.worker.executors.interrupt.LOOKS", 100_000
+        "tq.worker.executors.interrupt.POLLS_MAX", 100_000
     )  # a busy machine may take longer than the others wait for
     threads = []
     for _ in range(100):

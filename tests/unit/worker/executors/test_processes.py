@@ -322,7 +322,7 @@ async def test_a_job_whose_time_is_shorter_than_the_import_comes_again() -> None
 
 
 async def test_a_child_that_hangs_in_its_import_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tq.worker.executors.processes.LOAD_S", 0)
+    monkeypatch.setattr("tq.worker.executors.processes.IMPORT_TIMEOUT_S", 0)
     async with a_rig() as rig:
         job = rig.start("pid")
         (pid,) = rig.processes.pids
