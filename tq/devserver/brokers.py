@@ -1,4 +1,4 @@
-"""The brokers of ``tq dev``: one, or a cluster whose nodes can be killed and started again while it runs."""
+"""The brokers of ``tq dev``: a single one, or a cluster whose nodes can be killed and restarted."""
 
 from __future__ import annotations
 
@@ -18,22 +18,21 @@ from tq.errors import ConfigError
 
 HOST: Final = "127.0.0.1"
 RESERVATION_HOST: Final = "127.3.7.9"
-PORT_STRIDE: Final = 10  # of the nodes of a cluster: 7379, 7389, 7399
+PORT_STRIDE: Final = 10  # The nodes of a cluster use 7379, 7389, 7399 and so on.
 READY_TIMEOUT_S: Final = 30.0
 POLL_S: Final = 0.05
 READ_BYTES: Final = 10_000
 METRICS_VARIABLE: Final = "TQ_NODE__METRICS_LISTEN"
 WEB_VARIABLE: Final = "TQ_HTTP__LISTEN"
 DISK_FREE_MIN_VARIABLE: Final = "TQ_LIMITS__DISK_FREE_MIN_BYTES"
-DISK_FREE_MIN_BYTES: Final = 32 << 20  # temporary folders are often small
+DISK_FREE_MIN_BYTES: Final = 32 << 20  # Temporary file systems are often small.
 ALL: Final = "all"
 LEADER: Final = "leader"
 
 
 @attrs.frozen
 class NodeAddresses:
-    """Addresses of a broker: for clients, for metrics and health, for the other
-    nodes if there are any, and of its page."""
+    """A broker's name and its addresses for clients, metrics, peers (in a cluster) and the web UI."""
 
     listen: str
     metrics: str
@@ -48,48 +47,52 @@ def choose_addresses(
     environ: Mapping[str, str],
     ports: PortReservations,
     metrics: str | None = None,
-    pages: str | None = None,
+    http: str | None = None,
 ) -> list[NodeAddresses]:
-    """What was asked for, by options or for the first one by the environment; else the usual ports, or free ones if
-    these are taken. Raises ConfigError."""
-    clients = _parse_addresses("--listen", listen, count)
-    numbers = _parse_addresses("--metrics", metrics, count)
-    web = _parse_addresses("--http", pages, count)
+    """Return the addresses of each node. Raises ``ConfigError``.
 
-    def free(wished: int) -> str:
-        return f"{HOST}:{ports.choose(wished)}"
+    Options take precedence, and then, for the first node, the environment. Otherwise a node gets its default port, or a
+    free one if that is taken.
+    """
+    client_addresses = _parse_addresses("--listen", listen, count)
+    metrics_addresses = _parse_addresses("--metrics", metrics, count)
+    web_addresses = _parse_addresses("--http", http, count)
 
-    found = []
-    for at in range(count):
-        client = clients[at] if clients else free(limits.PORT_CLIENT + at * PORT_STRIDE)
-        number = numbers[at] if numbers else (environ.get(METRICS_VARIABLE) if at == 0 else None)
-        number = number or free(limits.PORT_METRICS + at)
-        page = web[at] if web else environ.get(WEB_VARIABLE) if at == 0 else None
-        page = free(limits.PORT_HTTP + at) if page is None else page
+    def free(preferred: int) -> str:
+        return f"{HOST}:{ports.choose(preferred)}"
+
+    nodes = []
+    for index in range(count):
+        client = client_addresses[index] if client_addresses else free(limits.PORT_CLIENT + index * PORT_STRIDE)
+        metrics_address = (
+            metrics_addresses[index] if metrics_addresses else (environ.get(METRICS_VARIABLE) if index == 0 else None)
+        )
+        metrics_address = metrics_address or free(limits.PORT_METRICS + index)
+        web_address = web_addresses[index] if web_addresses else environ.get(WEB_VARIABLE) if index == 0 else None
+        web_address = free(limits.PORT_HTTP + index) if web_address is None else web_address
         if count == 1:
-            found.append(NodeAddresses(client, number, web=page))
+            nodes.append(NodeAddresses(client, metrics_address, web=web_address))
         else:
-            peer = free(0 if clients else limits.PORT_PEER + at * PORT_STRIDE)
-            found.append(NodeAddresses(client, number, peer, f"n{at + 1}", page))
-    return found
+            peer = free(0 if client_addresses else limits.PORT_PEER + index * PORT_STRIDE)
+            nodes.append(NodeAddresses(client, metrics_address, peer, f"n{index + 1}", web_address))
+    return nodes
 
 
 def _parse_addresses(option: str, addresses: str | None, count: int) -> list[str]:
-    """One for each node; none: nobody asked. Raises ConfigError."""
-    found = [] if addresses is None else [address.strip() for address in addresses.split(",")]
-    if found and len(found) != count:
+    """Split an option into one address per node, or return an empty list if it is not set. Raises ``ConfigError``."""
+    parsed = [] if addresses is None else [address.strip() for address in addresses.split(",")]
+    if parsed and len(parsed) != count:
         raise ConfigError(
-            f"{option} needs one address per node: expected {count}, got {len(found)}. Separate them with commas."
+            f"{option} needs one address per node: expected {count}, got {len(parsed)}. Separate them with commas."
         )
-    return found
+    return parsed
 
 
 class PortReservations:
-    """Of 127.0.0.1, that nobody listens on and no other ``tq dev`` has chosen.
-    Leave its ``with`` block to give them back.
+    """Chooses free ports on 127.0.0.1, and reserves them until its ``with`` block ends.
 
-    It takes a broker a second to listen, and another ``tq dev`` that looks meanwhile would choose the same. So each
-    chosen port is held at an address of this machine that nothing else uses.
+    A broker takes about a second to start listening, during which another ``tq dev`` could choose the same port. Each
+    chosen port is therefore bound on another loopback address that nothing else uses.
     """
 
     def __init__(self) -> None:
@@ -102,99 +105,100 @@ class PortReservations:
         for held in self._sockets:
             held.close()
 
-    def choose(self, wished: int = 0) -> int:
-        """The wished one, or any. Raises ConfigError."""
-        for port in (wished, *[0] * 10):
+    def choose(self, preferred: int = 0) -> int:
+        """Reserve and return the preferred port, or any free port. Raises ``ConfigError``."""
+        for port in (preferred, *[0] * 10):
             with socket.socket() as probe:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 try:
                     probe.bind((HOST, port))
                 except OSError:
                     continue
-                found: int = probe.getsockname()[1]
-                if self._reserve(found):
-                    return found
+                bound_port: int = probe.getsockname()[1]
+                if self._reserve(bound_port):
+                    return bound_port
         raise ConfigError(f"cannot find a free port on {HOST}. Choose an address with `--listen HOST:PORT`.")
 
     def _reserve(self, port: int) -> bool:
+        """Bind the port on the reservation address. Return False if another ``tq dev`` has reserved it."""
         holder = socket.socket()
         self._sockets.append(holder)
         try:
             holder.bind((RESERVATION_HOST, port))
         except OSError as error:
-            return error.errno == errno.EADDRNOTAVAIL  # macOS has no such address until somebody adds it
+            return error.errno == errno.EADDRNOTAVAIL  # macOS lacks this address by default, so skip the reservation.
         return True
 
 
 class DevBrokers:
-    """on_end: when the only one ended by itself. Of several the others go on."""
+    """The broker processes. ``on_exit`` is called if a single broker exits unexpectedly. A cluster keeps running."""
 
     def __init__(
         self,
-        places: Sequence[NodeAddresses],
-        folder: Path,
+        nodes: Sequence[NodeAddresses],
+        directory: Path,
         environ: Mapping[str, str],
         log_level: str,
-        say: PrintLine,
-        on_end: Callable[[Subprocess, str], None],
+        print_line: PrintLine,
+        on_exit: Callable[[Subprocess, str], None],
     ) -> None:
-        self._addresses = {place.name: place for place in places}
-        self._print_line = say
-        self._is_cluster = len(places) > 1
+        self._addresses = {addresses.name: addresses for addresses in nodes}
+        self._print_line = print_line
+        self._is_cluster = len(nodes) > 1
         self._processes = {
-            place.name: Subprocess(
-                place.name,
-                broker_command(place, folder, log_level, is_cluster=self._is_cluster),
-                broker_environ(environ, place, is_cluster=self._is_cluster),
-                self._on_node_exit if self._is_cluster else on_end,
-                say,
+            addresses.name: Subprocess(
+                addresses.name,
+                broker_command(addresses, directory, log_level, is_cluster=self._is_cluster),
+                broker_environ(environ, addresses, is_cluster=self._is_cluster),
+                self._on_node_exit if self._is_cluster else on_exit,
+                print_line,
             )
-            for place in places
+            for addresses in nodes
         }
 
-    def _on_node_exit(self, child: Subprocess, how: str) -> None:
-        self._print_line("dev", f"{child.name} {how}. Restart it with `tq dev --start {child.name}`.")
+    def _on_node_exit(self, process: Subprocess, description: str) -> None:
+        self._print_line("dev", f"{process.name} {description}. Restart it with `tq dev --start {process.name}`.")
 
-    async def start(self, nursery: trio.Nursery, ended: trio.Event) -> bool:
-        """All of them. False: it does not come to that they serve."""
-        for child in self._processes.values():
-            await child.start(nursery)
+    async def start(self, nursery: trio.Nursery, shutdown_requested: trio.Event) -> bool:
+        """Start all brokers, and return whether they became ready."""
+        for process in self._processes.values():
+            await process.start(nursery)
         with trio.move_on_after(READY_TIMEOUT_S):
-            while not ended.is_set():
-                roles = [await _fetch_role(place) for place in self._addresses.values()]
+            while not shutdown_requested.is_set():
+                roles = [await _fetch_role(addresses) for addresses in self._addresses.values()]
                 if None not in roles:
                     return True
-                if not any(child.is_alive for child in self._processes.values()):
+                if not any(process.is_alive for process in self._processes.values()):
                     return False
                 await trio.sleep(POLL_S)
             return False
-        late = [name for name, place in self._addresses.items() if await _fetch_role(place) is None]
-        self._print_line("dev", f"{' and '.join(late)} did not become ready within {READY_TIMEOUT_S:g} s")
+        not_ready = [name for name, addresses in self._addresses.items() if await _fetch_role(addresses) is None]
+        self._print_line("dev", f"{' and '.join(not_ready)} did not become ready within {READY_TIMEOUT_S:g} s")
         return False
 
     async def handle_command(self, nursery: trio.Nursery, line: str) -> str:
-        """``kill leader``, ``start n2``, ``start all``. Raises ConfigError."""
-        verb, _, name = line.partition(" ")
-        if verb == "kill":
-            child = self._get_process(await self._find_leader() if name == LEADER else name)
-            if not child.is_alive:
-                raise ConfigError(f"{child.name} is not running. Start it with `tq dev --start {child.name}`.")
-            child.kill()
-            await child.wait()
-            self._print_line("dev", f"{child.name} was killed. Restart it with `tq dev --start {child.name}`.")
-            return f"{child.name} was killed with SIGKILL"
-        missing = [
-            child
-            for child in (self._processes.values() if name == ALL else [self._get_process(name)])
-            if not child.is_alive
+        """Run a command such as ``kill leader`` or ``start n2``, and return a report. Raises ``ConfigError``."""
+        action, _, name = line.partition(" ")
+        if action == "kill":
+            process = self._get_process(await self._find_leader() if name == LEADER else name)
+            if not process.is_alive:
+                raise ConfigError(f"{process.name} is not running. Start it with `tq dev --start {process.name}`.")
+            process.kill()
+            await process.wait()
+            self._print_line("dev", f"{process.name} was killed. Restart it with `tq dev --start {process.name}`.")
+            return f"{process.name} was killed with SIGKILL"
+        stopped = [
+            process
+            for process in (self._processes.values() if name == ALL else [self._get_process(name)])
+            if not process.is_alive
         ]
-        if not missing:
+        if not stopped:
             raise ConfigError("all nodes are already running" if name == ALL else f"{name} is already running")
-        for child in missing:
-            await child.start(nursery)
-        names = " and ".join(child.name for child in missing)
+        for process in stopped:
+            await process.start(nursery)
+        names = " and ".join(process.name for process in stopped)
         with trio.move_on_after(READY_TIMEOUT_S):
-            while None in [await _fetch_role(self._addresses[child.name]) for child in missing]:
+            while None in [await _fetch_role(self._addresses[process.name]) for process in stopped]:
                 await trio.sleep(POLL_S)
             return f"{names} started"
         return (
@@ -208,58 +212,60 @@ class DevBrokers:
         return self._processes[name]
 
     async def _find_leader(self) -> str:
-        for name, place in self._addresses.items():
-            if await _fetch_role(place) == LEADER:
+        for name, addresses in self._addresses.items():
+            if await _fetch_role(addresses) == LEADER:
                 return name
         raise ConfigError("the cluster currently has no leader. Specify a node by name, or try again in a moment.")
 
     async def stop(self) -> None:
         async with trio.open_nursery() as nursery:
-            for child in self._processes.values():
-                nursery.start_soon(child.stop)
+            for process in self._processes.values():
+                nursery.start_soon(process.stop)
 
     def kill(self) -> None:
-        for child in self._processes.values():
-            child.kill()
+        for process in self._processes.values():
+            process.kill()
 
 
-def broker_command(place: NodeAddresses, folder: Path, log_level: str, *, is_cluster: bool = False) -> list[str]:
-    """is_cluster: there is a configuration for each node, because the list of nodes is no option."""
+def broker_command(addresses: NodeAddresses, directory: Path, log_level: str, *, is_cluster: bool = False) -> list[str]:
+    """Return a broker's arguments. Cluster nodes need a configuration file, because the node list has no flag."""
     if is_cluster:
-        return ["broker", "--config", str(folder / f"{place.name}.toml"), "--log-level", log_level]
-    return ["broker", "--listen", place.listen, "--data-dir", str(folder), "--log-level", log_level]
+        return ["broker", "--config", str(directory / f"{addresses.name}.toml"), "--log-level", log_level]
+    return ["broker", "--listen", addresses.listen, "--data-dir", str(directory), "--log-level", log_level]
 
 
-def broker_environ(environ: Mapping[str, str], place: NodeAddresses, *, is_cluster: bool = False) -> dict[str, str]:
-    """What there is no flag for; what the environment says already goes before, but
-    not for what differs from node to node."""
-    kept = {
+def broker_environ(environ: Mapping[str, str], addresses: NodeAddresses, *, is_cluster: bool = False) -> dict[str, str]:
+    """Return a broker's environment, with the settings that have no flag.
+
+    The user's variables take precedence, except for those that must differ between nodes.
+    """
+    inherited = {
         name: value
         for name, value in environ.items()
         if not (is_cluster and name.startswith(("TQ_NODE__", "TQ_CLUSTER__")))
     }
     return {
         DISK_FREE_MIN_VARIABLE: str(DISK_FREE_MIN_BYTES),
-        **kept,
-        METRICS_VARIABLE: place.metrics,
-        WEB_VARIABLE: place.web,
+        **inherited,
+        METRICS_VARIABLE: addresses.metrics,
+        WEB_VARIABLE: addresses.web,
         "PYTHONUNBUFFERED": "1",
     }
 
 
-async def _fetch_role(place: NodeAddresses) -> str | None:
-    """``leader`` or ``follower``; None while it does not serve."""
-    host, _colon, port = place.metrics.rpartition(":")
-    answer = b""
+async def _fetch_role(addresses: NodeAddresses) -> str | None:
+    """Return the broker's role from its health endpoint, or None if it is not ready."""
+    host, _colon, port = addresses.metrics.rpartition(":")
+    response = b""
     try:
         stream = await trio.open_tcp_stream(host.strip("[]"), int(port))
         async with stream:
             await stream.send_all(b"GET /health/ready HTTP/1.1\r\nHost: dev\r\nConnection: close\r\n\r\n")
             while data := await stream.receive_some(READ_BYTES):
-                answer += data
+                response += data
     except (OSError, trio.BrokenResourceError):
         return None
-    head, _, body = answer.partition(b"\r\n\r\n")
+    head, _, body = response.partition(b"\r\n\r\n")
     if not head.startswith(b"HTTP/1.1 200"):
         return None
     return str(json.loads(body)["role"])

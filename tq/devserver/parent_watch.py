@@ -1,9 +1,11 @@
-"""What the children of ``tq dev`` do first: see to it that none of them outlives it.
+"""Makes the subprocesses of ``tq dev`` exit when it does.
 
-Each has a pipe of the parent's that nobody writes to. It ends when the parent ends, however that comes about (kill -9
-too), and then this process is told to stop as by SIGTERM. Its number stands in the command line, because a worker that
-begins anew (``exec``) watches it again. It is not standard input, from which a handler may read. The kernel's "die with
-your parent" would not do: it means the thread that spawned, and trio spawns on one that does not last.
+Each subprocess inherits the read end of a pipe that is never written to. The pipe closes when the parent exits, even by
+SIGKILL, and the subprocess then sends itself SIGTERM. The descriptor number is part of the command line, so that a
+worker which restarts with ``exec`` watches it again.
+
+Standard input is not used because handlers may read from it. ``PR_SET_PDEATHSIG`` is not used because it fires when the
+spawning thread exits, and trio spawns from a short-lived thread.
 """
 
 from __future__ import annotations
@@ -15,23 +17,22 @@ import signal
 import threading
 
 TEMPORARY_DIRECTORY_VARIABLE = "TQ_DEV_TEMPORARY"
-"""Names a folder in the environment of the child that lives in it. The parent
-removes it, this child if the parent cannot."""
+"""The environment variable with a broker's temporary directory, which the broker removes if the parent dies."""
 
 
-def bootstrap_code(pipe: int) -> str:
-    """For ``python -c``: the program ``tq``, as a child that has this end of a pipe."""
-    return f"from tq.devserver.parent_watch import watch_parent; watch_parent({pipe}); from tq.cli.main import main; main()"
+def bootstrap_code(pipe_fd: int) -> str:
+    """Return code for ``python -c`` that watches the pipe and then runs the ``tq`` command."""
+    return f"from tq.devserver.parent_watch import watch_parent; watch_parent({pipe_fd}); from tq.cli.main import main; main()"
 
 
-def watch_parent(pipe: int) -> None:
-    """From now on, stop when the parent ends."""
-    threading.Thread(target=_terminate_on_parent_exit, args=(pipe,), name="tq-dev-parent", daemon=True).start()
+def watch_parent(pipe_fd: int) -> None:
+    """Start a thread that terminates this process when the pipe closes."""
+    threading.Thread(target=_terminate_on_parent_exit, args=(pipe_fd,), name="tq-dev-parent", daemon=True).start()
 
 
-def _terminate_on_parent_exit(pipe: int) -> None:
-    os.read(pipe, 1)
-    folder = os.environ.get(TEMPORARY_DIRECTORY_VARIABLE)
-    if folder is not None:
-        atexit.register(shutil.rmtree, folder, ignore_errors=True)
+def _terminate_on_parent_exit(pipe_fd: int) -> None:
+    os.read(pipe_fd, 1)
+    directory = os.environ.get(TEMPORARY_DIRECTORY_VARIABLE)
+    if directory is not None:
+        atexit.register(shutil.rmtree, directory, ignore_errors=True)
     os.kill(os.getpid(), signal.SIGTERM)

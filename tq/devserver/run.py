@@ -1,10 +1,9 @@
-"""The main loop of ``tq dev``: brokers and a worker as children of this process,
-started in this order, stopped in the other.
+"""The main loop of ``tq dev``, which starts the brokers and then a worker as subprocesses, and stops them in reverse
+order.
 
-A Ctrl-C in the terminal reaches this process alone, which lets the worker give back what it holds before the brokers
-go. If the worker or the only broker ends by itself, all of it is stopped, and this fails; of several brokers the others
-go on, and it can be started again (``brokers.py``). Nothing outlives it: ``parent_watch.py`` sees to that, and a
-temporary data folder is removed.
+Ctrl-C reaches only this process, so the worker can release its tasks before the brokers stop. If the worker or a single
+broker exits unexpectedly, everything is stopped and the command fails. A node of a cluster can be restarted instead
+(``brokers.py``). No subprocess outlives this one (``parent_watch.py``), and a temporary data directory is removed.
 """
 
 from __future__ import annotations
@@ -31,23 +30,23 @@ __all__ = ["DevOptions", "Hooks", "NodeAddresses", "control_node", "main"]
 
 EXIT_OK: Final = 0
 EXIT_INTERRUPTED: Final = 130
-DRAIN_S: Final = 5.0  # for what the worker runs when it is stopped
+DRAIN_S: Final = 5.0  # The worker's graceful shutdown timeout.
 SAMPLES_MODULE: Final = "tq.samples"
 
 
 @attrs.frozen
 class DevOptions:
-    """What is to be run.
+    """The options of ``tq dev``.
 
     Attributes:
-        module: MODULE[:NAME] of the handlers.
-        queues: names with commas between; None: those of the app's tasks.
-        listen: ``host:port`` of the broker, or of each with commas between; None: the
-            default ports, or free ones if these are taken.
-        metrics, pages: the same of metrics, and of the web UI.
-        data: folder that is kept; None: a temporary one.
-        reload: start the worker again when a file of its modules changes.
-        nodes: how many brokers, as one cluster.
+        module: The ``MODULE[:NAME]`` of the app.
+        listen: The brokers' comma-separated ``host:port`` addresses, or None for default or free ports.
+        data: The directory to keep the data in, or None for a temporary one.
+        queues: Comma-separated queue names, or None for those of the app's tasks.
+        reload: Whether to restart the worker when its code changes.
+        nodes: The number of brokers.
+        metrics: The metrics addresses, like ``listen``.
+        web: The web UI addresses, like ``listen``.
     """
 
     module: str = SAMPLES_MODULE
@@ -65,155 +64,172 @@ class DevOptions:
 
 @attrs.frozen
 class Hooks:
-    """What needs more of tq than this room knows.
+    """Functions that the CLI provides, because this package must not import their dependencies.
 
-    configure: write the files of a cluster's nodes into a folder. follow: tell from now on what becomes of tasks, of
-    the brokers at these addresses; returns what ends that.
+    Attributes:
+        write_configs: Writes the configuration files of a cluster's nodes into a directory.
+        follow_tasks: Starts printing the finished tasks of the brokers at these addresses. Returns a function that
+            stops it.
     """
 
     write_configs: Callable[[Path, Sequence[NodeAddresses]], None]
     follow_tasks: Callable[[str], Callable[[], None]]
 
 
-def main(plan: DevOptions, environ: Mapping[str, str], say: PrintLine, helpers: Hooks) -> int:
-    """Run all of it until a signal. The exit code: 0, or that of the child that
-    ended by itself; 130 after a second signal.
+def main(options: DevOptions, environ: Mapping[str, str], print_line: PrintLine, hooks: Hooks) -> int:
+    """Run until a signal arrives or a subprocess exits, and return the exit code.
 
-    Raises ConfigError: no folder, or no port.
+    The code is 0, that of the subprocess which exited unexpectedly, or 130 after a second signal. Raises
+    ``ConfigError`` if no data directory or port is available.
     """
-    with _data_directory(plan.data) as folder:
-        return trio.run(serve, plan, folder, environ, say, helpers)
+    with _data_directory(options.data) as directory:
+        return trio.run(serve, options, directory, environ, print_line, hooks)
 
 
-def control_node(listen: str, verb: str, node: str) -> str:
-    """Kill or start a node of the ``tq dev`` with one of these brokers. What was done. Raises ConfigError."""
+def control_node(listen: str, action: str, node: str) -> str:
+    """Kill or start a node of the ``tq dev`` that runs one of these brokers. Return its report, or raise
+    ``ConfigError``.
+    """
     ports = [address.rpartition(":")[2] for address in listen.split(",")]
-    return control_socket.send_command(ports, f"{verb} {node}")
+    return control_socket.send_command(ports, f"{action} {node}")
 
 
 @contextmanager
 def _data_directory(data: Path | None) -> Iterator[Path]:
+    """Yield the data directory, which is temporary if ``data`` is None."""
     if data is not None:
-        yield data.resolve()  # the broker makes it, and says what is wrong with it
+        yield data.resolve()  # The broker creates it and reports any problem.
         return
     try:
-        folder = tempfile.TemporaryDirectory(prefix="tq-dev-")
+        temporary = tempfile.TemporaryDirectory(prefix="tq-dev-")
     except OSError as error:
         raise ConfigError(
             f"cannot create a temporary data directory: {error.strerror}. Choose a directory with `--data DIR`."
         ) from error
-    with folder as name:
+    with temporary as name:
         yield Path(name)
 
 
 @attrs.define
 class Shutdown:
-    """Why this comes to its end. by: the child that ended first, without being asked."""
+    """The state of the shutdown. ``cause`` is the first subprocess that exited unexpectedly, if any."""
 
     requested: trio.Event = attrs.field(factory=trio.Event)
     cause: Subprocess | None = None
     is_forced: bool = False
 
 
-async def serve(plan: DevOptions, folder: Path, environ: Mapping[str, str], say: PrintLine, helpers: Hooks) -> int:
-    """All children, from their start to their end. The exit code."""
+async def serve(
+    options: DevOptions, directory: Path, environ: Mapping[str, str], print_line: PrintLine, hooks: Hooks
+) -> int:
+    """Reserve the ports, run all subprocesses until shutdown, and return the exit code."""
     with PortReservations() as ports:
-        places = choose_addresses(plan.listen, plan.nodes, environ, ports, plan.metrics, plan.web)
-        return await _serve(plan, places, folder, environ, say, helpers)
+        nodes = choose_addresses(options.listen, options.nodes, environ, ports, options.metrics, options.web)
+        return await _serve(options, nodes, directory, environ, print_line, hooks)
 
 
 async def _serve(
-    plan: DevOptions,
-    places: Sequence[NodeAddresses],
-    folder: Path,
+    options: DevOptions,
+    nodes: Sequence[NodeAddresses],
+    directory: Path,
     environ: Mapping[str, str],
-    say: PrintLine,
-    helpers: Hooks,
+    print_line: PrintLine,
+    hooks: Hooks,
 ) -> int:
-    end = Shutdown()
+    shutdown = Shutdown()
 
-    def ended(child: Subprocess, how: str) -> None:
-        if end.cause is None:
-            say("dev", f"the {child.name} {how}. See its output above. Shutting down.")
-            end.cause = child
-            end.requested.set()
+    def on_exit(process: Subprocess, description: str) -> None:
+        if shutdown.cause is None:
+            print_line("dev", f"the {process.name} {description}. See its output above. Shutting down.")
+            shutdown.cause = process
+            shutdown.requested.set()
 
-    if plan.nodes > 1:
-        helpers.write_configs(folder, places)
-    temporary = {} if plan.data is not None else {TEMPORARY_DIRECTORY_VARIABLE: str(folder)}
-    # Three nodes that find each other write more than anybody reads.
-    log_level = "warning" if plan.nodes > 1 and plan.log_level == "info" else plan.log_level
-    brokers = DevBrokers(places, folder, {**environ, **temporary}, log_level, say, ended)
-    worker = Subprocess("worker", worker_command(plan, places), {**environ, "PYTHONUNBUFFERED": "1"}, ended, say)
+    if options.nodes > 1:
+        hooks.write_configs(directory, nodes)
+    temporary = {} if options.data is not None else {TEMPORARY_DIRECTORY_VARIABLE: str(directory)}
+    # A cluster's startup logs are too verbose at the info level.
+    log_level = "warning" if options.nodes > 1 and options.log_level == "info" else options.log_level
+    brokers = DevBrokers(nodes, directory, {**environ, **temporary}, log_level, print_line, on_exit)
+    worker = Subprocess(
+        "worker", worker_command(options, nodes), {**environ, "PYTHONUNBUFFERED": "1"}, on_exit, print_line
+    )
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_handle_signals, signals, end, worker, brokers)
-            if await brokers.start(nursery, end.requested):
-                for line in banner(plan, places, folder, environ):
-                    say("dev", line)
-                if plan.nodes > 1:
-                    port = places[0].listen.rpartition(":")[2]
+            nursery.start_soon(_handle_signals, signals, shutdown, worker, brokers)
+            if await brokers.start(nursery, shutdown.requested):
+                for line in banner(options, nodes, directory, environ):
+                    print_line("dev", line)
+                if options.nodes > 1:
+                    port = nodes[0].listen.rpartition(":")[2]
                     nursery.start_soon(
-                        control_socket.serve, port, partial(brokers.handle_command, nursery), partial(say, "dev")
+                        control_socket.serve, port, partial(brokers.handle_command, nursery), partial(print_line, "dev")
                     )
-                unfollow = helpers.follow_tasks(_join_addresses(places))
+                unfollow = hooks.follow_tasks(_join_addresses(nodes))
                 await worker.start(nursery)
-                await end.requested.wait()
+                await shutdown.requested.wait()
                 await worker.stop()
                 await trio.to_thread.run_sync(unfollow)
             await brokers.stop()
             nursery.cancel_scope.cancel()
-    if end.cause is not None:
-        return end.cause.exit_code
-    if not end.requested.is_set():
+    if shutdown.cause is not None:
+        return shutdown.cause.exit_code
+    if not shutdown.requested.is_set():
         return EXIT_FAILED
-    return EXIT_INTERRUPTED if end.is_forced else EXIT_OK
+    return EXIT_INTERRUPTED if shutdown.is_forced else EXIT_OK
 
 
-async def _handle_signals(signals: AsyncIterator[int], end: Shutdown, worker: Subprocess, brokers: DevBrokers) -> None:
-    """The first one asks, each further one kills."""
+async def _handle_signals(
+    signals: AsyncIterator[int], shutdown: Shutdown, worker: Subprocess, brokers: DevBrokers
+) -> None:
+    """Request a graceful shutdown on the first signal, and kill the subprocesses on later ones."""
     async for _signal in signals:
-        if end.requested.is_set():
-            end.is_forced = True
+        if shutdown.requested.is_set():
+            shutdown.is_forced = True
             worker.kill()
             brokers.kill()
-        end.requested.set()
+        shutdown.requested.set()
 
 
-# ---- what is run -----------------------------------------------------------------------------------------
+# ---- commands and output ------------------------------------------------------------------------------
 
 
-def _join_addresses(places: Sequence[NodeAddresses]) -> str:
-    return ",".join(place.listen for place in places)
+def _join_addresses(nodes: Sequence[NodeAddresses]) -> str:
+    return ",".join(node.listen for node in nodes)
 
 
-def worker_command(plan: DevOptions, places: Sequence[NodeAddresses]) -> list[str]:
+def worker_command(options: DevOptions, nodes: Sequence[NodeAddresses]) -> list[str]:
     command = [
-        "worker", plan.module, "--brokers", _join_addresses(places), "--concurrency", str(plan.concurrency),
-        "--drain", f"{DRAIN_S:g}", "--log-level", plan.log_level,
+        "worker", options.module, "--brokers", _join_addresses(nodes), "--concurrency", str(options.concurrency),
+        "--drain", f"{DRAIN_S:g}", "--log-level", options.log_level,
     ]  # fmt: skip
-    if plan.queues is not None:
-        command += ["--queues", plan.queues]
-    if plan.log_format != "text":
-        command += ["--log-format", plan.log_format]
-    return [*command, "--reload"] if plan.reload else command
+    if options.queues is not None:
+        command += ["--queues", options.queues]
+    if options.log_format != "text":
+        command += ["--log-format", options.log_format]
+    return [*command, "--reload"] if options.reload else command
 
 
-def banner(plan: DevOptions, places: Sequence[NodeAddresses], folder: Path, environ: Mapping[str, str]) -> list[str]:
-    """What was started, and what to type next."""
-    again = " and restarts when your code changes" if plan.reload else ""
-    kept = "kept on exit" if plan.data is not None else "deleted on exit; use --data DIR to keep it"
-    is_cluster = len(places) > 1
-    lines = [f"web UI at http://{place.web}" for place in places[:1] if place.web]
+def banner(
+    options: DevOptions, nodes: Sequence[NodeAddresses], directory: Path, environ: Mapping[str, str]
+) -> list[str]:
+    """Return the lines that describe what was started and which commands to try."""
+    reload_note = " and restarts when your code changes" if options.reload else ""
+    retention_note = "kept on exit" if options.data is not None else "deleted on exit; use --data DIR to keep it"
+    is_cluster = len(nodes) > 1
+    lines = [f"web UI at http://{node.web}" for node in nodes[:1] if node.web]
     lines += [
-        f"{place.name if is_cluster else 'broker'} at {place.listen}, metrics at http://{place.metrics}/metrics"
-        for place in places
+        f"{node.name if is_cluster else 'broker'} at {node.listen}, metrics at http://{node.metrics}/metrics"
+        for node in nodes
     ]
-    lines += [f"data in {folder} ({kept})", f"worker runs {plan.module}{again}", "in another terminal:"]
+    lines += [
+        f"data in {directory} ({retention_note})",
+        f"worker runs {options.module}{reload_note}",
+        "in another terminal:",
+    ]
     default = f"{HOST}:{limits.PORT_CLIENT}"
-    if environ.get("TQ_BROKERS", default) != _join_addresses(places):
-        lines.append(f"  export TQ_BROKERS={_join_addresses(places)}")
-    is_samples = plan.module.partition(":")[0] == SAMPLES_MODULE
+    if environ.get("TQ_BROKERS", default) != _join_addresses(nodes):
+        lines.append(f"  export TQ_BROKERS={_join_addresses(nodes)}")
+    is_samples = options.module.partition(":")[0] == SAMPLES_MODULE
     lines.append(
         "  tq submit --type echo --payload hello --wait" if is_samples else "  tq workers; tq queue-depth --watch"
     )

@@ -1,7 +1,4 @@
-"""A process of ``tq dev``: the program ``tq`` as a user would start it, in a session of its own.
-
-What it writes is passed on line by line, under its name.
-"""
+"""Runs a ``tq`` command as a subprocess of ``tq dev``, in its own session, and prefixes its output with its name."""
 
 from __future__ import annotations
 
@@ -17,59 +14,59 @@ import trio
 from tq.devserver.parent_watch import bootstrap_code
 
 EXIT_FAILED: Final = 1
-STOP_TIMEOUT_S: Final = 15.0  # a child that takes longer is killed; a broker takes 10 at most
-OUTPUT_TIMEOUT_S: Final = 1.0  # whoever a child started may hold its output open
+STOP_TIMEOUT_S: Final = 15.0  # A slower process is killed. A broker takes at most 10 s.
+OUTPUT_TIMEOUT_S: Final = 1.0  # The process's own children may keep its output open.
 LINE_BYTES_MAX: Final = 64 << 10
 
 PrintLine = Callable[[str, str], None]
-"""Print a line of who wrote it: ``dev``, ``tasks``, ``worker``, ``broker`` or the name of a node."""
+"""Prints a line with its source: ``dev``, ``tasks``, ``worker``, ``broker`` or a node's name."""
 
 
 class Subprocess:
-    """One process. on_end: called when it ends without being asked, with how it did."""
+    """One restartable process. ``on_unexpected_exit`` receives it and a description of how it exited."""
 
     def __init__(
         self,
         name: str,
         command: Sequence[str],
         environ: Mapping[str, str],
-        on_end: Callable[[Subprocess, str], None],
-        say: PrintLine,
+        on_unexpected_exit: Callable[[Subprocess, str], None],
+        print_line: PrintLine,
     ) -> None:
         self.name = name
         self._command = list(command)
         self._environ = dict(environ)
-        self._on_unexpected_exit = on_end
-        self._print_line = say
+        self._on_unexpected_exit = on_unexpected_exit
+        self._print_line = print_line
         self._process: trio.Process | None = None
         self._is_stopping = False
         self._output_closed = trio.Event()
 
     @property
     def exit_code(self) -> int:
-        """As this command's own: that of a process that was killed is none of ours."""
+        """The exit code for ``tq dev``: the process's own if it is one of tq's error codes, and otherwise 1."""
         code = None if self._process is None else self._process.returncode
         return code if code is not None and 0 < code < 5 else EXIT_FAILED
 
     async def start(self, nursery: trio.Nursery) -> None:
-        """For the first time, or again after its end."""
+        """Start the process, or restart it after it has exited."""
         self._is_stopping = False
         self._output_closed = trio.Event()
-        theirs, ours = os.pipe()
+        read_fd, write_fd = os.pipe()
         try:
             self._process = await trio.lowlevel.open_process(
-                [sys.executable, "-P", "-c", bootstrap_code(theirs), *self._command],
+                [sys.executable, "-P", "-c", bootstrap_code(read_fd), *self._command],
                 env=self._environ,
                 stdin=DEVNULL,
                 stdout=PIPE,
                 stderr=STDOUT,
                 start_new_session=True,
-                pass_fds=[theirs],
+                pass_fds=[read_fd],
             )
         finally:
-            os.close(theirs)
+            os.close(read_fd)
         nursery.start_soon(self._forward_output, self._process)
-        nursery.start_soon(self._watch_exit, self._process, ours)
+        nursery.start_soon(self._watch_exit, self._process, write_fd)
 
     @property
     def is_alive(self) -> bool:
@@ -80,15 +77,15 @@ class Subprocess:
             await self._process.wait()
 
     async def stop(self) -> None:
-        """SIGTERM, and SIGKILL if that is not enough; until all that it wrote is passed on."""
+        """Send SIGTERM, then SIGKILL if necessary, and wait until the output has been forwarded."""
         process = self._process
         if process is None:
             return
         self._is_stopping = True
         process.terminate()
-        with trio.move_on_after(STOP_TIMEOUT_S) as patience:
+        with trio.move_on_after(STOP_TIMEOUT_S) as scope:
             await process.wait()
-        if patience.cancelled_caught:
+        if scope.cancelled_caught:
             self._print_line("dev", f"{self.name} did not exit within {STOP_TIMEOUT_S:g} s, sending SIGKILL")
         self.kill()
         await process.wait()
@@ -96,33 +93,36 @@ class Subprocess:
             await self._output_closed.wait()
 
     def kill(self) -> None:
-        """With all that it started."""
+        """Kill the process and its process group."""
         self._is_stopping = True
         if self._process is not None:
             try:
                 os.killpg(self._process.pid, signal.SIGKILL)
             except ProcessLookupError:
-                pass  # nobody of them is left
+                pass  # They have all exited already.
 
-    async def _watch_exit(self, process: trio.Process, pipe: int) -> None:
-        """pipe: by its end the process learns of ours."""
+    async def _watch_exit(self, process: trio.Process, pipe_fd: int) -> None:
+        """Wait for the process to exit.
+
+        ``pipe_fd`` stays open until then, because closing it would stop the process.
+        """
         try:
             code = await process.wait()
         finally:
-            os.close(pipe)
+            os.close(pipe_fd)
         if not self._is_stopping:
             self._on_unexpected_exit(self, f"was killed by signal {-code}" if code < 0 else f"exited with code {code}")
 
     async def _forward_output(self, process: trio.Process) -> None:
         assert process.stdout is not None
-        rest = b""
+        partial_line = b""
         async with process.stdout:
             async for data in process.stdout:
-                *lines, rest = (rest + data).split(b"\n")
-                if len(rest) > LINE_BYTES_MAX:
-                    lines, rest = [*lines, rest], b""
+                *lines, partial_line = (partial_line + data).split(b"\n")
+                if len(partial_line) > LINE_BYTES_MAX:
+                    lines, partial_line = [*lines, partial_line], b""
                 for line in lines:
                     self._print_line(self.name, line.decode("utf-8", "replace"))
-        if rest:
-            self._print_line(self.name, rest.decode("utf-8", "replace"))
+        if partial_line:
+            self._print_line(self.name, partial_line.decode("utf-8", "replace"))
         self._output_closed.set()

@@ -1,9 +1,8 @@
-"""The asynchronous client of a simulated world, on trio and on asyncio: the
-product's, with its verbs, sessions and events.
+"""The real ``AsyncClient``, running against a simulation on trio or asyncio.
 
-It is another face of a blocking one, with the same core and connection: what one has written the other
-one reads. A coroutine of the test that waits drives the world, and lets the others of its loop run
-before time passes; one of a handler sleeps.
+It shares its core and connection with a blocking client, so each sees the other's writes. While a coroutine of the test
+waits, it drives the simulation, and lets the other coroutines of its loop run before time advances. A handler's
+coroutine sleeps instead.
 """
 
 from __future__ import annotations
@@ -32,13 +31,13 @@ from tq.testing.time_skip import TimeSkip
 
 
 class SimulatedAsyncDriver(AsyncRunner):
-    """As ``tq/client/io/async_driver.py``, on what moves the bytes of a blocking client."""
+    """Replaces the async client's I/O driver with calls to the blocking client's ``SimulatedDriver``."""
 
-    def __init__(self, under: SimulatedDriver) -> None:
-        self.sync_driver = under
+    def __init__(self, sync_driver: SimulatedDriver) -> None:
+        self.sync_driver = sync_driver
 
-    async def run(self, verb: Operation[T]) -> T:
-        result = await super().run(verb)
+    async def run(self, operation: Operation[T]) -> T:
+        result = await super().run(operation)
         self.sync_driver.run_submitted_work()
         return result
 
@@ -61,10 +60,10 @@ class SimulatedAsyncDriver(AsyncRunner):
             self.sync_driver.end_call(call)
         return unwrap_reply(call)
 
-    async def _perform(self, step: Effect, begun: list[Call]) -> Any:
-        if isinstance(step, TimeSkip):
-            return await self.sync_driver.wait_until(step.is_done, self.sync_driver.now_ms + step.wait_ms)
-        return await super()._perform(step, begun)
+    async def _perform(self, effect: Effect, begun: list[Call]) -> Any:
+        if isinstance(effect, TimeSkip):
+            return await self.sync_driver.wait_until(effect.is_done, self.sync_driver.now_ms + effect.wait_ms)
+        return await super()._perform(effect, begun)
 
     async def _pause(self, wait_ms: int) -> None:
         await self.sync_driver.wait_until(lambda: False, self.sync_driver.now_ms + wait_ms)
@@ -75,26 +74,26 @@ class SimulatedAsyncDriver(AsyncRunner):
 
 
 class SimulatedAsyncClient(AsyncClient):
-    """``tq.AsyncClient`` in a simulated world. It is open already; ``async with`` closes it."""
+    """A ``tq.AsyncClient`` in a simulation. It is already open, and ``async with`` closes it."""
 
     def __init__(
         self,
         core: ClientCore,
-        verbs: Operations,
+        operations: Operations,
         chain: MiddlewareChain | None,
         random: Random,
-        under: SimulatedDriver,
-        world: SimRuntime,
+        sync_driver: SimulatedDriver,
+        runtime: SimRuntime,
     ) -> None:
-        """What the blocking one is made of."""
-        self._runtime = world
-        self.clock = under.clock
+        """Build the client from the components of a blocking one."""
+        self._runtime = runtime
+        self.clock = sync_driver.clock
         self._core = core
-        self._operations = verbs
+        self._operations = operations
         self._chain = chain
         self._random = random
-        self._sync_driver = under
-        self._driver = SimulatedAsyncDriver(under)  # type: ignore[assignment]  # plays it
+        self._sync_driver = sync_driver
+        self._driver = SimulatedAsyncDriver(sync_driver)  # type: ignore[assignment]  # It has the same interface.
         self._run = self._driver.run
 
     async def close(self) -> None:
@@ -111,23 +110,25 @@ class SimulatedAsyncClient(AsyncClient):
         self._sync_driver.close()
 
     async def wait(self, id: TaskId, timeout: float | None = None, *, min_index: int = 0) -> TaskInfo:
-        """As ``tq.AsyncClient.wait``. Without a time-out it ends, too, where nothing is
-        going to happen any more: WaitTimeout."""
-        steps = self._operations.wait(id, timeout, min_index=min_index)
+        """Wait like ``tq.AsyncClient.wait``.
+
+        Without a timeout, raise ``WaitTimeout`` once the simulation is quiescent.
+        """
+        effects = self._operations.wait(id, timeout, min_index=min_index)
         if self._chain is not None:
-            steps = self._chain.around("wait", steps)
+            effects = self._chain.around("wait", effects)
         info: TaskInfo = await self._run(
-            time_skip.wait_with_skips(self._sync_driver, self._runtime, steps, id, timeout)
+            time_skip.wait_with_skips(self._sync_driver, self._runtime, effects, id, timeout)
         )
         return info
 
     async def handed_out(self, id: bytes, after: int) -> tuple[list[bytes], bool]:
-        """As of the blocking one."""
-        parts = StreamWait(self._runtime, self._sync_driver, id, after)
+        """The async variant of ``SimulatedClient.handed_out``."""
+        stream = StreamWait(self._runtime, self._sync_driver, id, after)
         with waiting_without_timeout(self._runtime):
-            while not await self._sync_driver.wait_until(parts.is_ready, parts.next_check_ms):
-                parts.check_quiescence()
-        return parts.take()
+            while not await self._sync_driver.wait_until(stream.is_ready, stream.next_check_ms):
+                stream.check_quiescence()
+        return stream.take()
 
     def events(
         self,
@@ -137,28 +138,31 @@ class SimulatedAsyncClient(AsyncClient):
         timeout: float | None = None,
         **only: Unpack[EventFilters],
     ) -> AsyncEvents:
-        """As ``tq.AsyncClient.events``. Without a time-out it ends, too, when nothing is going to happen any more."""
+        """Subscribe like ``tq.AsyncClient.events``.
+
+        Without a timeout, iteration ends once the simulation is quiescent.
+        """
         return SimulatedAsyncEvents(self._sync_driver, self._driver, self._operations, id, after, timeout, only)
 
 
 class SimulatedAsyncEvents(AsyncEvents):
-    """The product's, which waits for the world."""
+    """An event subscription that advances the simulation while it waits for the next event."""
 
     def __init__(
-        self, under: SimulatedDriver, shell: Any, verbs: Operations, id: TaskId | None, after: tuple[int, int] | None,
+        self, sync_driver: SimulatedDriver, driver: Any, operations: Operations, id: TaskId | None, after: tuple[int, int] | None,
         timeout: float | None, only: EventFilters,
     ) -> None:  # fmt: skip
-        super().__init__(shell, verbs, id, after, timeout, only)
-        self._sync_driver = under
+        super().__init__(driver, operations, id, after, timeout, only)
+        self._sync_driver = sync_driver
 
     async def _wait_for_row(self) -> bool:
-        under, timeout = self._sync_driver, self._timeout
-        end_ms = None if timeout is None else under.now_ms + round(timeout * 1000)
-        with under.waiting(timeout):
+        sync_driver, timeout = self._sync_driver, self._timeout
+        end_ms = None if timeout is None else sync_driver.now_ms + round(timeout * 1000)
+        with sync_driver.waiting(timeout):
             while True:
-                look_ms = under.now_ms + QUIESCENCE_MS
-                until_ms = look_ms if end_ms is None else min(look_ms, end_ms)
-                if await under.wait_until(lambda: bool(self._rows) or self._is_closed, until_ms):
+                check_ms = sync_driver.now_ms + QUIESCENCE_MS
+                until_ms = check_ms if end_ms is None else min(check_ms, end_ms)
+                if await sync_driver.wait_until(lambda: bool(self._rows) or self._is_closed, until_ms):
                     return True
-                if under.is_quiescent if end_ms is None else under.now_ms >= end_ms:
+                if sync_driver.is_quiescent if end_ms is None else sync_driver.now_ms >= end_ms:
                     return False

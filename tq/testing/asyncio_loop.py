@@ -1,4 +1,4 @@
-"""``async def`` handlers on asyncio, under the virtual clock."""
+"""Runs ``async def`` handlers on asyncio with the virtual clock."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tq.worker.executors.invoke import ainvoke
 
 
 class AsyncioLoop(HandoffLoop):
-    """Runs ``async def`` handlers that ask for asyncio."""
+    """The ``HandoffLoop`` for handlers with ``runtime="asyncio"``."""
 
-    def __init__(self, world: SimRuntime) -> None:
+    def __init__(self, runtime: SimRuntime) -> None:
         self._tasks: dict[RunningAttempt, asyncio.Task[None]] = {}
         self._background_tasks: set[asyncio.Task[None]] = set()
-        super().__init__(world, "tq-testing-asyncio")
+        super().__init__(runtime, "tq-testing-asyncio")
 
     def run(self) -> None:
         with asyncio.Runner(loop_factory=lambda: VirtualEventLoop(self)) as runner:
@@ -50,22 +50,22 @@ class AsyncioLoop(HandoffLoop):
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def _start(self, job: RunningAttempt) -> None:
-        self._tasks[job] = self._loop.create_task(self._run(job))
+    def _start(self, attempt: RunningAttempt) -> None:
+        self._tasks[attempt] = self._loop.create_task(self._run(attempt))
 
-    async def _run(self, job: RunningAttempt) -> None:
-        said = STOPPED_OUTCOME
+    async def _run(self, attempt: RunningAttempt) -> None:
+        outcome = STOPPED_OUTCOME
         try:
-            if not job.context.cancelled:
-                said = await ainvoke(job.handler, job.payload, job.context, asyncio.CancelledError)
+            if not attempt.context.cancelled:
+                outcome = await ainvoke(attempt.handler, attempt.payload, attempt.context, asyncio.CancelledError)
         except asyncio.CancelledError:
-            said = STOPPED_OUTCOME
+            outcome = STOPPED_OUTCOME
         finally:
-            del self._tasks[job]
-            self.on_finished(job, said)
+            del self._tasks[attempt]
+            self.on_finished(attempt, outcome)
 
-    def _stop(self, job: RunningAttempt) -> None:
-        task = self._tasks.get(job)
+    def _stop(self, attempt: RunningAttempt) -> None:
+        task = self._tasks.get(attempt)
         if task is not None:
             task.cancel()
 
@@ -74,6 +74,8 @@ class AsyncioLoop(HandoffLoop):
 
 
 class VirtualEventLoop(asyncio.SelectorEventLoop):
+    """An asyncio loop that uses virtual time, and counts the threads and sockets that it is waiting for."""
+
     def __init__(self, loop: AsyncioLoop) -> None:
         self._owner = loop
         self._virtual_selector = VirtualSelector(loop)
@@ -95,7 +97,7 @@ class VirtualEventLoop(asyncio.SelectorEventLoop):
         return future
 
     async def shutdown_default_executor(self, *timeout: float | None) -> None:
-        """At the end of the loop: its threads are waited for by a thread."""
+        """Count the shutdown as external work, because asyncio joins the executor's threads from another thread."""
         self._thread_jobs += 1
         try:
             await super().shutdown_default_executor(*timeout)
@@ -107,17 +109,17 @@ class VirtualEventLoop(asyncio.SelectorEventLoop):
 
 
 class VirtualSelector(selectors.DefaultSelector):
-    """A selector that waits for the world and not for the kernel."""
+    """A selector that hands control back to the simulation instead of sleeping in the kernel."""
 
     def __init__(self, loop: AsyncioLoop) -> None:
         super().__init__()
         self._loop = loop
 
     def select(self, timeout: float | None = None) -> Any:
-        found = super().select(0)
-        if found:
+        ready = super().select(0)
+        if ready:
             self._loop.has_run = True
-        if found or (timeout is not None and timeout <= 0):
-            return found
+        if ready or (timeout is not None and timeout <= 0):
+            return ready
         deadline_s = math.inf if timeout is None else self._loop.time_s() + timeout
         return super().select(self._loop.on_idle(deadline_s))

@@ -1,7 +1,8 @@
-"""What is under a client of the test instead of threads and sockets: it drives the world until the answer is there.
-Coroutines drive it as well (``async_client.py``); those of handlers sleep while it goes on.
+"""The real ``Client``, running against a simulation.
 
-The client is the product's own, with its verbs and its core; only who moves bytes and waits is another one.
+Only the I/O driver is replaced. Instead of using threads and sockets, it advances the simulation until the response
+arrives. The coroutines of a test do the same (``async_client.py``), whereas those of handlers sleep while the
+simulation runs.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ WORK_CREATING_REQUESTS = (m.SubmitTask, m.RetryTasks, m.RunAgain, m.BeginJob)
 
 @attrs.frozen(eq=False)
 class SleepingHandler:
-    """A handler that is a coroutine, and waits."""
+    """A handler's coroutine that is waiting for a condition or a deadline."""
 
     is_done: Callable[[], bool]
     deadline_ms: int | None
@@ -53,37 +54,39 @@ class SleepingHandler:
 
 
 class SimulatedDriver(Runner):
-    """As ``tq/client/io/sync_driver.py``; an actor of the world."""
+    """Replaces the blocking client's I/O driver. It is an ``Actor`` of the simulation."""
 
-    def __init__(self, core: ClientCore, world: SimRuntime, history: HistoryRecorder) -> None:
-        self.on_work_submitted: Callable[[list[m.Message]], None] = lambda brought: (
+    def __init__(self, core: ClientCore, runtime: SimRuntime, history: HistoryRecorder) -> None:
+        self.on_work_submitted: Callable[[list[m.Message]], None] = lambda requests: (
             None
-        )  # called after what may bring work
-        self.clock = world.clock
+        )  # Called after requests that can create work.
+        self.clock = runtime.clock
         self._core = core
-        self._runtime = world
+        self._runtime = runtime
         self._history = history
         self._connection: SimulatedConnection | None = None
         self._wake_ms: int | None = None
-        self._submitted_by_thread: dict[int, list[m.Message]] = {}  # by threads
+        self._submitted_by_thread: dict[int, list[m.Message]] = {}  # By thread ID.
         self._sleepers: dict[SleepingHandler, None] = {}
-        world.actors.append(self)
+        runtime.actors.append(self)
 
     # ---- callers --------------------------------------------------------------------------------------------
 
-    def run(self, verb: Operation[T]) -> T:
-        """Do what a verb asks for until it returns."""
+    def run(self, operation: Operation[T]) -> T:
+        """Perform an operation's effects, and return its result."""
         with self._runtime.driving():
-            result = super().run(verb)
+            result = super().run(operation)
             self.run_submitted_work()
             return result
 
     def run_submitted_work(self) -> None:
-        """Work was brought, it may be: let it be done, if that is what this client is for."""
-        brought = self._submitted_by_thread.pop(threading.get_ident(), None)
-        if brought:
+        """Pass this thread's work-creating requests to ``on_work_submitted``, which ``inline`` uses to
+        run the tasks.
+        """
+        requests = self._submitted_by_thread.pop(threading.get_ident(), None)
+        if requests:
             with self._runtime.driving():
-                self.on_work_submitted(brought)
+                self.on_work_submitted(requests)
 
     def _perform(self, step: Effect, begun: list[Call]) -> Any:
         if isinstance(step, TimeSkip):
@@ -100,12 +103,14 @@ class SimulatedDriver(Runner):
     # ---- coroutines -----------------------------------------------------------------------------------------
 
     async def wait_until(self, is_done: Callable[[], bool], end_ms: int | None) -> bool:
-        """Let the world go on, and other coroutines meanwhile, until it is done or
-        that time has come. Whether it is done."""
+        """Advance the simulation and other coroutines until the condition holds or ``end_ms``.
+
+        Return whether it holds.
+        """
         loop = self._runtime.current_loop()
         if not isinstance(loop, HandoffLoop):
             return await self._runtime.drive_async(is_done, end_ms, yield_to_other_coroutines)
-        if not is_done():  # of a handler: it sleeps, the world stands only while its loop runs
+        if not is_done():  # A handler must sleep, because the simulation is paused while the handler's loop runs.
             event = loop.create_event()
             sleeper = SleepingHandler(is_done, end_ms, lambda: loop.post(event.set))
             self._sleepers[sleeper] = None
@@ -121,14 +126,14 @@ class SimulatedDriver(Runner):
                 del self._sleepers[sleeper]
                 sleeper.wake()
 
-    # ---- both -----------------------------------------------------------------------------------------------
+    # ---- blocking and async callers -------------------------------------------------------------------
 
     def begin(self, make: RequestFactory, deadline_ms: int | None) -> Call:
         with self._runtime.driving():
-            asked = self._history.begin_request(make)
-            if isinstance(asked.message, WORK_CREATING_REQUESTS):
-                self._submitted_by_thread.setdefault(threading.get_ident(), []).append(asked.message)
-            return self._core.start(make, deadline_ms, asked)
+            request = self._history.begin_request(make)
+            if isinstance(request.message, WORK_CREATING_REQUESTS):
+                self._submitted_by_thread.setdefault(threading.get_ident(), []).append(request.message)
+            return self._core.start(make, deadline_ms, request)
 
     def _await_reply(self, call: Call) -> Any:
         try:
@@ -141,7 +146,7 @@ class SimulatedDriver(Runner):
         return unwrap_reply(call)
 
     def end_call(self, call: Call) -> None:
-        """Its time is over."""
+        """Give up on a call that has not been answered, and record that in the history."""
         if not call.done:
             self._core.give_up(call)
             self._history.record_response(call)
@@ -151,7 +156,7 @@ class SimulatedDriver(Runner):
             return self._core.subscribe(subscription, deadline_ms)
 
     def abandon(self, call: Call) -> None:
-        """Who has made it went away. It may be done all the same."""
+        """Drop a call whose caller was interrupted. The request may still take effect."""
         self.end_call(call)
         self._core.abandon(call)
 
@@ -161,20 +166,20 @@ class SimulatedDriver(Runner):
         with self._runtime.driving():
             self._core.unsubscribe(subscription)
 
-    def is_quiescent_since(self, began_ms: int) -> bool:
-        return bool(self._quiescence_reason(began_ms))
+    def is_quiescent_since(self, started_ms: int) -> bool:
+        return bool(self._quiescence_reason(started_ms))
 
-    def check_quiescence(self, began_ms: int) -> None:
-        """Raises WaitTimeout: who waits since then would do so for ever."""
-        if why := self._quiescence_reason(began_ms):
-            waited_s = (self._runtime.now_ms - began_ms) / 1000
+    def check_quiescence(self, started_ms: int) -> None:
+        """Raise ``WaitTimeout`` if a wait that began at ``started_ms`` would never end."""
+        if reason := self._quiescence_reason(started_ms):
+            waited_s = (self._runtime.now_ms - started_ms) / 1000
             raise WaitTimeout(
-                f"stopped waiting after {waited_s:g} s of virtual time because the wait would never end: {why}"
+                f"stopped waiting after {waited_s:g} s of virtual time because the wait would never end: {reason}"
             )
 
-    def _quiescence_reason(self, began_ms: int) -> str:
-        """Why nothing is going to happen any more, so that a wait without a time-out would never end."""
-        if self._runtime.now_ms - began_ms <= QUIESCENCE_MS:
+    def _quiescence_reason(self, started_ms: int) -> str:
+        """Return why a wait without a timeout would never end, or an empty string if it still might."""
+        if self._runtime.now_ms - started_ms <= QUIESCENCE_MS:
             return ""
         if any(isinstance(loop, HandoffLoop) and loop.is_blocked for loop in self._runtime.loops.values()):
             return (
@@ -197,18 +202,21 @@ class SimulatedDriver(Runner):
         return is_quiescent(self._runtime)
 
     def waiting(self, timeout: float | None) -> AbstractContextManager[None]:
-        """Round a wait for an event."""
+        """Return a context manager that counts the wait in the runtime if it has no timeout."""
         return waiting_without_timeout(self._runtime) if timeout is None else nullcontext()
 
     def next_event(self, rows: queues_.SimpleQueue[Any], timeout: float | None) -> Any:
-        """The next event. Raises queue.Empty after ``timeout`` seconds, or when no more can come."""
-        world = self._runtime
+        """Return the next event.
+
+        Raises ``queue.Empty`` after ``timeout`` seconds, or once the simulation is quiescent.
+        """
+        runtime = self._runtime
         if not rows.empty():
             return rows.get_nowait()
-        end_ms = None if timeout is None else world.now_ms + round(timeout * 1000)
-        with world.driving(), self.waiting(timeout):
-            while not world.drive_until(lambda: not rows.empty(), _earliest(world.now_ms + QUIESCENCE_MS, end_ms)):
-                if (end_ms is not None and world.now_ms >= end_ms) or (end_ms is None and is_quiescent(world)):
+        end_ms = None if timeout is None else runtime.now_ms + round(timeout * 1000)
+        with runtime.driving(), self.waiting(timeout):
+            while not runtime.drive_until(lambda: not rows.empty(), _earliest(runtime.now_ms + QUIESCENCE_MS, end_ms)):
+                if (end_ms is not None and runtime.now_ms >= end_ms) or (end_ms is None and is_quiescent(runtime)):
                     break
         return rows.get_nowait()
 
@@ -219,7 +227,7 @@ class SimulatedDriver(Runner):
         if self in self._runtime.actors:
             self._runtime.actors.remove(self)
 
-    # ---- an actor of the world --------------------------------------------------------------------------------
+    # ---- the Actor interface --------------------------------------------------------------------------
 
     @property
     def sleeping(self) -> int:
@@ -227,27 +235,29 @@ class SimulatedDriver(Runner):
 
     @property
     def sessions(self) -> dict[bytes, int]:
-        return {}  # sessions of the test itself send heartbeats when it says so
+        return {}  # The test sends the heartbeats of its own sessions.
 
     def due_ms(self) -> int | None:
         now_ms = self._runtime.now_ms + MONOTONIC_START_MS
-        wakes_ms = self._wake_ms
+        wake_ms = self._wake_ms
         is_quiet = self._runtime.is_single_node and self._core.is_ready
         due = [sleeper.deadline_ms for sleeper in self._sleepers if sleeper.deadline_ms is not None]
-        if wakes_ms is not None and not (is_quiet and wakes_ms > now_ms + KEEP_ALIVE_MS):
-            due.append(wakes_ms - MONOTONIC_START_MS)  # else it is for a sign of life, which nobody asks for here
+        if wake_ms is not None and not (is_quiet and wake_ms > now_ms + KEEP_ALIVE_MS):
+            # Later wakeups are keepalives, which a single node does not need.
+            due.append(wake_ms - MONOTONIC_START_MS)
         return min(due, default=None)
 
     def pump(self) -> bool:
+        """Exchange bytes with the broker and step the core until it waits. Return whether anything happened."""
         core = self._core
         is_busy = self._flush()
-        wire = self._connection
-        if wire is not None:
-            data = wire.read()
+        connection = self._connection
+        if connection is not None:
+            data = connection.read()
             if data:
                 core.on_data(data)
                 is_busy = True
-            elif wire.is_at_eof:
+            elif connection.is_at_eof:
                 core.on_connection_lost("the broker closed the connection")
                 is_busy = True
         while True:
@@ -276,8 +286,8 @@ class SimulatedDriver(Runner):
         self._disconnect()
         try:
             self._connection = self._runtime.connect(ENDPOINT, address)
-        except ConnectFailed as refused:
-            self._core.on_connect_failed(str(refused))
+        except ConnectFailed as error:
+            self._core.on_connect_failed(str(error))
         else:
             self._core.on_connected()
 
@@ -294,18 +304,19 @@ class SimulatedDriver(Runner):
 
 
 def virtual_deadline_ms(call: Call) -> int | None:
-    """In the world's time."""
+    """Return the call's deadline in the simulation's time, or None."""
     return None if call.deadline_ms is None else call.deadline_ms - MONOTONIC_START_MS
 
 
 def unwrap_reply(call: Call) -> Any:
+    """Return the call's reply, or raise its error."""
     if call.error is not None:
         raise call.error
     return call.reply
 
 
 async def yield_to_other_coroutines(turns: int) -> None:
-    """The other coroutines of this loop."""
+    """Yield to the event loop ``turns`` times."""
     import anyio.lowlevel
 
     for _ in range(turns):
@@ -317,52 +328,56 @@ def _earliest(*times_ms: int | None) -> int:
 
 
 class SimulatedClient(Client):
-    """``tq.Client`` in a simulated world."""
+    """A ``tq.Client`` in a simulation."""
 
-    def __init__(self, world: SimRuntime, history: HistoryRecorder, **options: Any) -> None:
-        self._runtime = world
+    def __init__(self, runtime: SimRuntime, history: HistoryRecorder, **options: Any) -> None:
+        self._runtime = runtime
         self._history = history
-        self.clock = world.clock
-        super().__init__(world.addresses, clock=world.clock, random=world.random.fork(), name="tq-testing", **options)
+        self.clock = runtime.clock
+        super().__init__(
+            runtime.addresses, clock=runtime.clock, random=runtime.random.fork(), name="tq-testing", **options
+        )
 
     def _create_driver(self) -> None:
         self.driver = SimulatedDriver(self._core, self._runtime, self._history)
-        self._driver = self.driver  # type: ignore[assignment]  # plays it
+        self._driver = self.driver  # type: ignore[assignment]  # It has the same interface.
         self._run = self.driver.run
-        self._operations.would_block_loop = is_in_async_handler  # others let the time go on by it
+        # Blocking a loop matters only in handlers. A test's blocking call drives the simulation.
+        self._operations.would_block_loop = is_in_async_handler
 
     def close(self) -> None:
         self.driver.close()
 
     def wait(self, id: TaskId, timeout: float | None = None, *, min_index: int = 0) -> TaskInfo:
-        """As ``tq.Client.wait``. Without a time-out it ends, too, where nothing is
-        going to happen any more: WaitTimeout."""
-        steps = self._operations.wait(id, timeout, min_index=min_index)
+        """Wait like ``tq.Client.wait``. Without a timeout, raise ``WaitTimeout`` once the simulation is quiescent."""
+        effects = self._operations.wait(id, timeout, min_index=min_index)
         if self._chain is not None:
-            steps = self._chain.around("wait", steps)
-        return self.driver.run(time_skip.wait_with_skips(self.driver, self._runtime, steps, id, timeout))
+            effects = self._chain.around("wait", effects)
+        return self.driver.run(time_skip.wait_with_skips(self.driver, self._runtime, effects, id, timeout))
 
     def hand_out(self, id: bytes, part: bytes) -> None:
-        """For ``current().stream``."""
+        """Store a partial result from ``current().stream``."""
         self._runtime.streamed_parts[id].append(part)
 
     def handed_out(self, id: bytes, after: int) -> tuple[list[bytes], bool]:
-        """What a task has handed out behind so many parts, as soon as there is more or it has ended; and whether that
-        was all. Raises WaitTimeout."""
-        parts = StreamWait(self._runtime, self.driver, id, after)
+        """Wait for a task's partial results beyond the first ``after``. Return them, and whether the task has finished.
+
+        Raises ``WaitTimeout`` if the wait would never end.
+        """
+        stream = StreamWait(self._runtime, self.driver, id, after)
         with self._runtime.driving(), waiting_without_timeout(self._runtime):
-            while not self._runtime.drive_until(parts.is_ready, parts.next_check_ms):
-                parts.check_quiescence()
-        return parts.take()
+            while not self._runtime.drive_until(stream.is_ready, stream.next_check_ms):
+                stream.check_quiescence()
+        return stream.take()
 
     @property
     def async_client(self) -> AsyncClient:
-        """The same client for coroutines, over the same connection."""
+        """An async client that shares this client's connection."""
         from tq.testing.async_client import SimulatedAsyncClient
 
-        verbs = copy(self._operations)
-        del verbs.would_block_loop  # who awaits does not
-        return SimulatedAsyncClient(self._core, verbs, self._chain, self._random, self.driver, self._runtime)
+        operations = copy(self._operations)
+        del operations.would_block_loop  # Awaiting never blocks a loop.
+        return SimulatedAsyncClient(self._core, operations, self._chain, self._random, self.driver, self._runtime)
 
     def events(
         self,
@@ -372,24 +387,24 @@ class SimulatedClient(Client):
         timeout: float | None = None,
         **only: Unpack[EventFilters],
     ) -> SimulatedEvents:
-        """As ``tq.Client.events``. Without a time-out it ends, too, when nothing is going to happen any more."""
+        """Subscribe like ``tq.Client.events``. Without a timeout, iteration ends once the simulation is quiescent."""
         return SimulatedEvents(self.driver, self._operations, id, after, timeout, only)
 
 
 class SimulatedEvents(Events):
-    """The product's, which waits for the world."""
+    """An event subscription that advances the simulation while it waits for the next event."""
 
     def __init__(
         self,
-        shell: SimulatedDriver,
-        verbs: Operations,
+        driver: SimulatedDriver,
+        operations: Operations,
         id: TaskId | None,
         after: tuple[int, int] | None,
         timeout: float | None,
         only: EventFilters,
     ) -> None:
-        super().__init__(shell, verbs, id, after, timeout, only)  # type: ignore[arg-type]
-        self._simulated_driver = shell
+        super().__init__(driver, operations, id, after, timeout, only)  # type: ignore[arg-type]
+        self._simulated_driver = driver
 
     def _wait_for_row(self) -> Any:
         return self._simulated_driver.next_event(self._rows, self._timeout)

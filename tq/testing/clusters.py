@@ -55,7 +55,7 @@ class Cluster(Simulation):
         self._runtime.run_until(lambda: self.leader is not None, ELECTION_TIMEOUT_MS, "a leader")
         return self._resolve_name("leader")
 
-    # ---- what may happen ----------------------------------------------------------------------------------------
+    # ---- faults ---------------------------------------------------------------------------------------
 
     def kill(self, node: str | Worker) -> str:
         """Kill a node or a worker, like ``kill -9``. A node keeps its synced data, and ``restart`` starts it again.
@@ -141,20 +141,20 @@ class Cluster(Simulation):
             nodes.partition(["leader"])  # isolate the leader from the other nodes
             ```
         """
-        named = [{self._resolve_name(one) for one in group} for group in groups]
+        partitions = [{self._resolve_name(name) for name in group} for group in groups]
         seen: set[str] = set()
-        for group in named:
+        for group in partitions:
             if group & seen:
                 raise InvalidRequest.of("groups", sorted(group & seen), "a name must not appear in two groups")
             seen |= group
-        rest = set(self.nodes) - seen
-        named += [rest] if rest else []
+        unlisted = set(self.nodes) - seen
+        partitions += [unlisted] if unlisted else []
         self.heal()
-        self._runtime.partitions = named
-        for one in self.nodes:
+        self._runtime.partitions = partitions
+        for name in self.nodes:
             for other in self.nodes:
-                if self._runtime.is_partitioned(one, other):
-                    self._runtime.streams.cut(one, other)
+                if self._runtime.is_partitioned(name, other):
+                    self._runtime.streams.cut(name, other)
 
     def heal(self) -> None:
         """Remove the network partition. Nodes that were killed stay down until you call ``restart``."""
@@ -162,6 +162,7 @@ class Cluster(Simulation):
         self._runtime.streams.heal()
 
     def _resolve_name(self, node: Any) -> str:
+        """Return the name of a node, a worker or the client, resolving ``"leader"`` to the current leader."""
         if isinstance(node, Worker):
             return node.name
         if node == "leader":
@@ -169,7 +170,11 @@ class Cluster(Simulation):
             if leader is None:
                 raise InvalidState("the cluster currently has no leader. Call `elect()` to wait for one.")
             return leader
-        if node not in self._runtime.hosts and node != CLIENT and not any(node == one.name for one in self._workers):
+        if (
+            node not in self._runtime.hosts
+            and node != CLIENT
+            and not any(node == worker.name for worker in self._workers)
+        ):
             raise InvalidRequest.of("node", node, f'must be "leader" or one of {", ".join(self.nodes)}')
         return str(node)
 
@@ -181,24 +186,24 @@ class Cluster(Simulation):
             raise InvalidState(f"node {name} is not running. Start it with `restart({name!r})`.")
         return name
 
-    # ---- the verdict --------------------------------------------------------------------------------------------
+    # ---- final checks ---------------------------------------------------------------------------------
 
     def _check_guarantees(self) -> None:
-        """Mend everything, let all nodes catch up, and compare them with each other, the log and what was seen."""
-        world = self._runtime
-        world.partitions = []
-        world.heal()
-        world.settle(SETTLE_TIMEOUT_MS)
-        for host in world.hosts.values():
-            broker = world.broker(host.name)
-            world.effects.compare(host.life, broker.applied_index, state_digest(broker.txn))
-        broker = world.broker(self._resolve_name("leader"))
+        """Repair all faults, let the nodes catch up, and check them against each other, the log and the history."""
+        runtime = self._runtime
+        runtime.partitions = []
+        runtime.heal()
+        runtime.settle(SETTLE_TIMEOUT_MS)
+        for host in runtime.hosts.values():
+            broker = runtime.broker(host.name)
+            runtime.effects.compare(host.life, broker.applied_index, state_digest(broker.txn))
+        broker = runtime.broker(self._resolve_name("leader"))
         settings = broker.replica.applier.machine.settings
         self._raise_violations(self._history.find_violations(broker.txn, broker.config.retention.tombstone_keep_ms))
-        entries = [world.committed.entries[index] for index in sorted(world.committed.entries)]
+        entries = [runtime.committed.entries[index] for index in sorted(runtime.committed.entries)]
         reads = self._history.records.reads
         self._raise_violations(
-            [str(breach) for breach in check_replay(entries, settings, reads, world.effects.digests)]
+            [str(violation) for violation in check_replay(entries, settings, reads, runtime.effects.digests)]
         )
 
 

@@ -1,8 +1,7 @@
-"""The client's end of a connection to a simulated node, and a line that dials again
-and again, greets, and reads messages.
+"""The client end of a connection to a simulated node, and a worker's connection that reconnects automatically.
 
-Bytes are carried by the simulator's own socket (``tq/sim/client.py``), so the broker's end is the real one. What a cut
-holds back stays where it is, as the kernel keeps it, and goes on when the cut is healed.
+Bytes travel through the simulator's socket (``tq/sim/client.py``), so the broker's end is the real code. During a
+partition they stay buffered, as in a kernel, and are delivered when it heals.
 """
 
 from __future__ import annotations
@@ -22,25 +21,25 @@ from tq.system import Random
 
 
 class ConnectFailed(Exception):
-    """No connection; the message says why."""
+    """A connection attempt failed. The message gives the reason."""
 
 
 class Network(Protocol):
-    """What a line needs of the world."""
+    """The part of the runtime that a ``ReconnectingConnection`` uses."""
 
     @property
     def now_ms(self) -> int: ...
     def connect(self, endpoint: str, address: Address) -> SimulatedConnection:
-        """Raises Refused."""
+        """Open a connection, or raise ``ConnectFailed``."""
         ...
 
 
 class SimulatedConnection(SimClient):
-    """One connection. ``is_cut``: whether nothing passes now."""
+    """One connection to a simulated node. No bytes pass while ``is_partitioned`` returns True."""
 
-    def __init__(self, host: Host, broker: Broker, is_cut: Callable[[], bool]) -> None:
+    def __init__(self, host: Host, broker: Broker, is_partitioned: Callable[[], bool]) -> None:
         super().__init__(broker, host.name, host.disk.check_power)
-        self._is_partitioned = is_cut
+        self._is_partitioned = is_partitioned
         self._inbox = bytearray()
         host.clients.append(self)
 
@@ -51,7 +50,7 @@ class SimulatedConnection(SimClient):
             self.socket.to_broker += data
 
     def read(self) -> bytes:
-        """What has come."""
+        """Return the bytes that have arrived, without waiting."""
         while self.reads and self.take() and not self.is_closed:
             self.connection.flush()
         data = bytes(self._inbox)
@@ -60,10 +59,10 @@ class SimulatedConnection(SimClient):
 
     @property
     def is_at_eof(self) -> bool:
-        """Nothing will come any more, and the client's kernel knows it."""
+        """Whether the connection is closed and the client can tell, which it cannot during a partition."""
         return (self.socket.is_broken or self.is_closed) and not self._is_partitioned()
 
-    # ---- what the node's host does ----------------------------------------------------------------------
+    # ---- called by the node's host --------------------------------------------------------------------
 
     @property
     def has_news(self) -> bool:
@@ -79,34 +78,37 @@ class SimulatedConnection(SimClient):
 
 
 class ReconnectingConnection:
-    """A connection after another, for a worker: ``pump`` moves what is there.
+    """A simulated worker's connection, which performs the handshake and reconnects with backoff.
 
     Args:
-        endpoint: whose end it is, for cuts. client: how it names itself to the broker.
-        on_hello: it is open. on_message: something came. on_lost: it was open, and is over.
+        endpoint: The name of this end, for network partitions.
+        client_name: The name to send in HELLO.
+        on_hello: Called when a handshake completes.
+        on_message: Called with each message after that.
+        on_lost: Called when an open connection is lost.
     """
 
     def __init__(
-        self, network: Network, endpoint: str, client: str, addresses: AddressRotation, random: Random,
+        self, network: Network, endpoint: str, client_name: str, addresses: AddressRotation, random: Random,
         on_hello: Callable[[m.HelloReply], None], on_message: Callable[[m.Message], None], on_lost: Callable[[], None],
     ) -> None:  # fmt: skip
         self.addresses = addresses
         self.is_open = False
-        self.rejection: Exception | None = None  # the last one that will not pass
+        self.rejection: Exception | None = None  # The latest permanent rejection.
         self._network = network
         self._endpoint = endpoint
-        self._client_name = client
+        self._client_name = client_name
         self._random = random
         self._on_hello = on_hello
         self._on_message = on_message
         self._on_lost = on_lost
         self._connection: SimulatedConnection | None = None
         self._protocol = ClientConnection()
-        self._due_ms = 0  # when to dial; or, while greeting, until when to wait
+        self._due_ms = 0  # When to connect next, or the deadline of the handshake.
         self._failures = 0
 
     def pump(self) -> bool:
-        """Whether anything happened."""
+        """Connect, read or detect a close, and return whether anything happened."""
         if self._connection is None:
             return self._network.now_ms >= self._due_ms and self._connect()
         data = self._connection.read()
@@ -119,7 +121,7 @@ class ReconnectingConnection:
         return True
 
     def send(self, messages: list[m.Message]) -> None:
-        """As ``tq/worker/session/connection.py``: a connection that is over, or leaves, takes nothing."""
+        """Send messages. Like the real connection, it discards them when it is closed or has received GOAWAY."""
         if self._connection is not None and self._protocol.state is not State.LEAVING:
             self._connection.write(b"".join([self._protocol.send(message) for message in messages]))
 
@@ -127,7 +129,7 @@ class ReconnectingConnection:
         return self._due_ms if self._connection is None or not self.is_open else None
 
     def disconnect(self) -> None:
-        """Close it, and dial another in a while."""
+        """Close the connection, and reconnect after a backoff."""
         if self._connection is None:
             return
         self._connection.close()
@@ -139,11 +141,12 @@ class ReconnectingConnection:
             self._on_lost()
 
     def abort(self) -> None:
-        """The process is gone."""
+        """Drop the connection as if the process had been killed."""
         if self._connection is not None:
             self._connection.vanish()
 
     def _connect(self) -> bool:
+        """Try the next address and send HELLO. Return whether the connection was accepted."""
         try:
             self._connection = self._network.connect(self._endpoint, self.addresses.next_address())
         except ConnectFailed:
@@ -156,27 +159,27 @@ class ReconnectingConnection:
         return True
 
     def _read(self, data: bytes) -> None:
-        wire = self._connection
+        connection = self._connection
         try:
             for message in receive_messages(self._protocol, data):
                 self._handle_message(message)
-                if self._connection is not wire:
+                if self._connection is not connection:
                     return
         except ConnectionLost as lost:
             self.disconnect()
             if lost.error is not None:
-                raise lost.error from None  # both ends are ours: this is a bug
+                raise lost.error from None  # Both ends are tq's own code, so a protocol error is a bug.
 
     def _handle_message(self, message: m.Message) -> None:
         if self.is_open:
             self._on_message(message)
             return
         try:
-            answer = expect_hello_reply(message)
+            reply = expect_hello_reply(message)
         except TqError as error:
             self.rejection = None if error.retryable else error
             self.addresses.prefer(error.leader, self._network.now_ms)
             self.disconnect()
         else:
             self.is_open = True
-            self._on_hello(answer)
+            self._on_hello(reply)

@@ -13,36 +13,39 @@ from tq.statemachine.views import queries
 from tq.testing.in_memory import MemoryBroker
 from tq.testing.worker import CrashInjector
 
-RUN_TIMEOUT_S = 400 * 86_400.0  # of virtual time
+RUN_TIMEOUT_S = 400 * 86_400.0  # In virtual time.
 
 
 class _CrashRun(MemoryBroker):
-    """Of one task, with two workers, of which the one that makes the write ``dies_at`` dies before."""
+    """One run of a task with two workers, one of which may be killed just before a chosen write."""
 
     def __enter__(self) -> Self:
         super().__enter__()
         return self
 
-    def run_task(self, task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], dies_at: int) -> tuple[Any, int]:
-        """What became of it, and how many writes there were."""
-        writes = CrashInjector(dies_at)
+    def run_task(self, task: Any, args: tuple[Any, ...], kwargs: dict[str, Any], crash_at: int) -> tuple[Any, int]:
+        """Run the task, crashing at write number ``crash_at`` (0 for never).
+
+        Return its outcome and number of writes.
+        """
+        injector = CrashInjector(crash_at)
         self.use(task.app)
         for _ in range(2):
-            self.worker(task.app).writes = writes
+            self.worker(task.app).writes = injector
         handle = task.submit(*args, **kwargs)
-        writes.task_id = bytes.fromhex(handle.id.replace("-", ""))
+        injector.task_id = bytes.fromhex(handle.id.replace("-", ""))
         self.run_until_done(RUN_TIMEOUT_S)
-        end: Any
+        outcome: Any
         try:
-            end = handle.result(timeout=0)
+            outcome = handle.result(timeout=0)
         except TqError as error:
             remote: RemoteError | None = getattr(error, "remote", None)
-            end = (type(error).__name__, None if remote is None else (remote.type, remote.message))
-        self._check_replay(writes.task_id)
-        return end, writes.count
+            outcome = (type(error).__name__, None if remote is None else (remote.type, remote.message))
+        self._check_replay(injector.task_id)
+        return outcome, injector.count
 
     def _check_replay(self, id: bytes) -> None:
-        """Raises AssertionError."""
+        """Raise ``AssertionError`` if a step ran twice, has ambiguous calls, or was skipped by the last replay."""
         leader = self._runtime.leader()
         assert leader is not None, "a single-node broker is always the leader"
         txn, rows = self._runtime.broker(leader).txn, []
@@ -51,15 +54,15 @@ class _CrashRun(MemoryBroker):
             page, cursor = queries.read_steps(txn, id, cursor)
             rows += [step_record.decode(row) for _time_ms, row in page or ()]
         counts = Counter(row.key for row in rows if row.kind is Kind.RESULT)
-        again = [row.name for row in rows if counts[row.key] > 1]
-        assert not again, f"step {again[0]} ran again after its result was stored"
+        repeated = [row.name for row in rows if counts[row.key] > 1]
+        assert not repeated, f"step {repeated[0]} ran again after its result was stored"
         runs = [context for context in self._runtime.contexts if context is not None and context.id_bytes == id]
-        called = [context for context in runs if context.codec]  # not when the workflow has ended that it returned
-        twins = sorted(
+        called = [context for context in runs if context.codec]  # Only runs that called the function have a codec.
+        ambiguous = sorted(
             name for context in called if context.memory for name in context.memory.ambiguous_calls.step_names
         )
-        assert not twins, (
-            f"concurrent branches called step {twins[0]} with equal arguments and got different results, so a replay "
+        assert not ambiguous, (
+            f"concurrent branches called step {ambiguous[0]} with equal arguments and got different results, so a replay "
             "could swap the results. Give each call its own key with `step(key=...)`."
         )
         last = max(called, key=lambda context: context.fence)
@@ -98,8 +101,10 @@ def crash_at_each_step(task: Callable[..., Any], /, *args: Any, answers: Mapping
     for number in range(1, count + 1):
         with _CrashRun(1, check=False, answers=answers) as run:
             try:
-                end, _ = run.run_task(task, args, kwargs, number)
-                assert end == expected, f"the outcome was {end!r:.200} after a crash, but {expected!r:.200} without one"
+                outcome, _ = run.run_task(task, args, kwargs, number)
+                assert outcome == expected, (
+                    f"the outcome was {outcome!r:.200} after a crash, but {expected!r:.200} without one"
+                )
             except AssertionError as error:
                 error.add_note(f"the worker was killed just before write {number} of {count}")
                 raise

@@ -1,8 +1,8 @@
-"""What the test's clients and handlers saw, and whether the contract was kept: judged when a simulated cluster closes.
+"""Records what a test's clients and handlers observe, and checks tq's guarantees when the simulation ends.
 
-The checkers are those of our own simulation (``tq/sim/checkers``): no accepted task is lost, none is
-invented, each fence has one run, the recorded end is one that was reported, reads do not go back, and
-the log makes the same state on all nodes.
+The checkers are those of tq's own simulator (``tq/sim/checkers``). They verify that no accepted task is lost, that none
+is invented, that each fence has one run, that the recorded outcome was actually reported, that reads never go back in
+time, and that the log produces the same state on all nodes.
 """
 
 from __future__ import annotations
@@ -46,32 +46,29 @@ REPORT_RESULTS = ("applied", "already")
 
 @attrs.define
 class PendingRequest:
-    """A request under way."""
+    """A request in flight, with its start timestamp."""
 
     message: m.Message
     start: int
 
 
 class HistoryRecorder:
-    """
-    Args:
-        now_ms: the virtual time.
-    """
+    """Builds the checkers' records from requests, responses and attempts. ``now_ms`` returns the virtual time."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self.records = history_records.History()
         self._now_ms = now_ms
         self._ticks = 0
-        self._broker_submitted: set[bytes] = set()  # runs of schedules
+        self._broker_submitted: set[bytes] = set()  # Scheduled runs, compensations and reruns.
         self._groups: set[bytes] = set()
-        self._bulk_changes: list[tuple[str, int, int]] = []  # changes of any number of tasks: verb, start, end
-        self._queue_settings: set[tuple[str, str]] = set()  # queues, and settings that they have had
-        self._successors: dict[str, str] = {}  # of debounced tasks
-        self._promises: set[str] = set()  # no worker runs them, so there is nothing to judge
-        self._has_linked_tasks = False  # a task was left to another one, or waited for it
+        self._bulk_changes: list[tuple[str, int, int]] = []  # (operation, start, end) of changes by filter or group.
+        self._queue_settings: set[tuple[str, str]] = set()  # (queue, setting) for every setting that was changed.
+        self._successors: dict[str, str] = {}  # The replacement of each debounced task.
+        self._promises: set[str] = set()  # No worker runs promises, so they are not checked.
+        self._has_linked_tasks = False  # A task delegated to another task or waited for one.
 
     def next_timestamp(self) -> int:
-        """In ns; no two moments are alike."""
+        """Return the virtual time in nanoseconds, made unique by a counter."""
         self._ticks += 1
         return self._now_ms() * 1_000_000 + self._ticks
 
@@ -81,74 +78,76 @@ class HistoryRecorder:
         return PendingRequest(make(1), self.next_timestamp())
 
     def record_response(self, call: Call) -> None:
-        """It is over: answered, refused, or given up."""
-        asked = call.waiter
-        if not isinstance(asked, PendingRequest):
+        """Record a call that has finished: answered, rejected or abandoned."""
+        request = call.waiter
+        if not isinstance(request, PendingRequest):
             return
         reply = call.reply
-        end = None if reply is None else self.next_timestamp()  # without one it may be done later
+        # Without a reply, the request may still take effect later.
+        end = None if reply is None else self.next_timestamp()
         index = getattr(reply, "index", None)
         if index and end is not None:
-            self.records.seen.append(history_records.Seen(CLIENT, asked.start, end, index))
-        match asked.message:
-            case m.SubmitTask(specs=raws, groups=groups):
+            self.records.seen.append(history_records.Seen(CLIENT, request.start, end, index))
+        match request.message:
+            case m.SubmitTask(specs=raw_specs, groups=groups):
                 self._groups.update([group[0] for group in groups or []])
-                self._record_submit(asked, raws, reply, end)
+                self._record_submit(request, raw_specs, reply, end)
             case m.GetTask(id=id, min_index=min_index) | m.WaitTask(id=id, min_index=min_index):
                 if isinstance(reply, m.GetReply | m.WaitReply) and end is not None and id not in self._groups:
                     task = reply.task
                     fence = task["fence"] or 0
                     read = history_records.Read(
-                        CLIENT, asked.start, end, min_index, reply.index, id.hex(), task["state"], fence
+                        CLIENT, request.start, end, min_index, reply.index, id.hex(), task["state"], fence
                     )
                     self.records.reads.append(read)
             case m.SetQueue(queue=queue, changes=changes):
                 self._queue_settings.update([(queue, name) for name in changes])
             case m.CancelTask() | m.RetryTasks() | m.PurgeTasks() | m.BeginJob():
-                self._record_change(asked, call, end)
+                self._record_change(request, call, end)
             case m.TaskResult(items=items):
-                answers = reply.items if isinstance(reply, m.ResultReply) else [None] * len(items)
-                for item, answer in zip(items, answers, strict=True):
-                    said = None if answer is None else "stale" if isinstance(answer, list) else REPORT_RESULTS[answer]
-                    self._record_report(asked.start, end, item, said)
+                results = reply.items if isinstance(reply, m.ResultReply) else [None] * len(items)
+                for item, result in zip(items, results, strict=True):
+                    status = None if result is None else "stale" if isinstance(result, list) else REPORT_RESULTS[result]
+                    self._record_report(request.start, end, item, status)
 
-    def _record_submit(self, asked: PendingRequest, raws: list[bytes], reply: Any, end: int | None) -> None:
-        items = reply.items if isinstance(reply, m.SubmitReply) else [None] * len(raws)
+    def _record_submit(self, request: PendingRequest, raw_specs: list[bytes], reply: Any, end: int | None) -> None:
+        items = reply.items if isinstance(reply, m.SubmitReply) else [None] * len(raw_specs)
         index = getattr(reply, "index", None)
-        for raw, item in zip(raws, items, strict=True):
+        for raw, item in zip(raw_specs, items, strict=True):
             try:
                 spec = parse(raw)
             except (InvalidRequest, PayloadTooLarge, Unsupported):
-                continue  # refused by the broker, too
+                continue  # The broker rejects this spec too.
             if spec.promise:
                 self._promises.add(spec.id.hex())
             answer, holder = ("created", None) if item == 0 else (None, None)
             if isinstance(item, list):
                 answer = SUBMIT_OUTCOMES[item[0]]
                 holder = item[2].hex() if item[2] else None
-            self.records.submits.append(_submit_record(asked.start, end, index, raw, spec, answer, holder))
+            self.records.submits.append(_submit_record(request.start, end, index, raw, spec, answer, holder))
 
-    def _record_change(self, asked: PendingRequest, call: Call, end: int | None) -> None:
-        message: Any = asked.message
-        verb = OPERATION_NAMES.get(type(message)) or message.verb
+    def _record_change(self, request: PendingRequest, call: Call, end: int | None) -> None:
+        message: Any = request.message
+        operation = OPERATION_NAMES.get(type(message)) or message.verb
         items = getattr(call.reply, "items", None)
         if isinstance(message, m.BeginJob) or message.ids is None or not self._groups.isdisjoint(message.ids):
-            # By a filter, or of a group: any task may be meant.
-            self._bulk_changes.append((verb, asked.start, (self._now_ms() + 1) * 1_000_000))  # a job counts in ms
+            # A change by filter or group may affect any task.
+            # Bulk jobs use milliseconds.
+            self._bulk_changes.append((operation, request.start, (self._now_ms() + 1) * 1_000_000))
             return
-        for at, id in enumerate(message.ids):
-            state, error = (None, None) if items is None else items[at]
+        for position, id in enumerate(message.ids):
+            state, error = (None, None) if items is None else items[position]
             code = None if error is None else error[0]
-            name = None if state is None or code else state_name(state)  # who is refused has changed nothing
+            name = None if state is None or code else state_name(state)  # A rejected change has no effect.
             index = getattr(call.reply, "index", None)
             self.records.changes.append(
-                history_records.Change(verb, CLIENT, asked.start, end, id.hex(), index, name, code)
+                history_records.Change(operation, CLIENT, request.start, end, id.hex(), index, name, code)
             )
 
-    def _record_change_for_all(self, verb: str, start: int, end: float = inf) -> None:
-        """Of what was submitted by then; handlers may have done so meanwhile."""
-        known = dict.fromkeys(submit.id for submit in self.records.submits if submit.start < end)
-        self.records.changes += [history_records.Change(verb, CLIENT, start, None, id) for id in known]
+    def _record_change_for_all(self, operation: str, start: int, end: float = inf) -> None:
+        """Record a possible change to every task submitted before ``end``, including those that handlers submitted."""
+        ids = dict.fromkeys(submit.id for submit in self.records.submits if submit.start < end)
+        self.records.changes += [history_records.Change(operation, CLIENT, start, None, id) for id in ids]
 
     def _record_report(self, start: int, end: int | None, item: list[Any], answer: str | None) -> None:
         id, fence, outcome, body = item
@@ -165,77 +164,91 @@ class HistoryRecorder:
 
     # ---- handlers ---------------------------------------------------------------------------------------------
 
-    def record_start(self, worker: str, job: RunningAttempt) -> None:
-        context = job.context
-        if not context.headers.keys().isdisjoint(BROKER_SUBMITTED_HEADERS) and job.id not in self._broker_submitted:
-            self._broker_submitted.add(job.id)
-            self._record_broker_submit(job)
+    def record_start(self, worker: str, attempt: RunningAttempt) -> None:
+        context = attempt.context
+        if not context.headers.keys().isdisjoint(BROKER_SUBMITTED_HEADERS) and attempt.id not in self._broker_submitted:
+            self._broker_submitted.add(attempt.id)
+            self._record_broker_submit(attempt)
         grant = history_records.Grant(
-            worker, None, self.next_timestamp(), None, job.id.hex(), job.fence, context.attempt, context.crashes, True
+            worker,
+            None,
+            self.next_timestamp(),
+            None,
+            attempt.id.hex(),
+            attempt.fence,
+            context.attempt,
+            context.crashes,
+            True,
         )
         self.records.grants.append(grant)
 
-    def _record_broker_submit(self, job: RunningAttempt) -> None:
-        """By the cluster, some time before it ran: a run of a schedule, an undo, or one that runs again."""
-        spec = Spec(job.id, job.context.type, job.payload, job.context.queue)
+    def _record_broker_submit(self, attempt: RunningAttempt) -> None:
+        """Record a submission that the broker made some time earlier: a scheduled run, a compensation or a rerun."""
+        spec = Spec(attempt.id, attempt.context.type, attempt.payload, attempt.context.queue)
         submit = _submit_record(self.next_timestamp(), self.next_timestamp(), None, encode(spec), spec, "created", None)
         self.records.submits.append(attrs.evolve(submit, timed=True, expires=True, deadline=True))
         self.records.changes.append(
-            history_records.Change("cancel", CLIENT, self.next_timestamp(), None, job.id.hex())
-        )  # by its next run
+            history_records.Change("cancel", CLIENT, self.next_timestamp(), None, attempt.id.hex())
+        )  # The schedule's next run may cancel it.
 
-    def record_outcome(self, job: RunningAttempt, said: AttemptOutcome) -> None:
-        if said[0] == MISMATCHED:  # a failure in the end, if no other worker comes
-            said = (FAIL, said[1])
-        if said[0] in OUTCOME_NAMES:
-            self._record_report(self.next_timestamp(), None, [job.id, job.fence, said[0], said[1]], None)
+    def record_outcome(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+        if outcome[0] == MISMATCHED:  # It becomes a failure if no other worker takes the task.
+            outcome = (FAIL, outcome[1])
+        if outcome[0] in OUTCOME_NAMES:
+            self._record_report(self.next_timestamp(), None, [attempt.id, attempt.fence, outcome[0], outcome[1]], None)
 
-    def record_sent(self, out: list[m.Message]) -> None:
-        """By a worker: an attempt may have come further than those before it, and be counted anew."""
-        for message in out:
+    def record_sent(self, messages: list[m.Message]) -> None:
+        """Record the effects of a worker's messages: links between tasks, and progress that resets the
+        attempt count.
+        """
+        for message in messages:
             if isinstance(message, m.TaskResult):
                 self._has_linked_tasks |= any(item[2] in (FOLLOW, WAIT) for item in message.items)
             if isinstance(message, m.Remember):
-                for id, fence, number, _row, _undo, is_further in message.items:
-                    if is_further:
+                for id, fence, number, _row, _undo, has_progressed in message.items:
+                    if has_progressed:
                         row = (id.hex(), fence, number, "", True, None, None)
                         self.records.memories.append(
                             history_records.Memory(CLIENT, self.next_timestamp(), None, None, *row)
                         )
 
-    # ---- the end ----------------------------------------------------------------------------------------------
+    # ---- final checks ---------------------------------------------------------------------------------
 
     def find_violations(self, txn: ReadTxn, tombstone_keep_ms: int) -> list[str]:
-        """What is wrong with what was seen, given how it ended. What is older than
-        a tombstone may have been forgotten."""
-        forgets_before = (self._now_ms() - tombstone_keep_ms) * 1_000_000
+        """Check the history against the final state, and return a description of each violation.
+
+        Tasks that are older than a tombstone's lifetime may legitimately be missing.
+        """
+        retention_start = (self._now_ms() - tombstone_keep_ms) * 1_000_000
         history = self.records
         for change in self._bulk_changes:
             self._record_change_for_all(*change)
-        if self._has_linked_tasks:  # these end with it, and are retried with it
+        if self._has_linked_tasks:  # Linked tasks are cancelled and retried together.
             self._record_change_for_all("cancel", 0)
             if any(change.verb == "retry" and change.error is None for change in history.changes):
                 self._record_change_for_all("retry", 0)
-        gone = set(self._promises)
+        excluded = set(self._promises)
         bodies = {(report.id, report.fence): report.body for report in history.reports if report.outcome == "complete"}
-        for id, start in {submit.id: submit.start for submit in history.submits if submit.id not in gone}.items():
+        for id, start in {submit.id: submit.start for submit in history.submits if submit.id not in excluded}.items():
             try:
                 task = queries.get_task(txn, bytes.fromhex(id), queries.PART_RESULT | queries.PART_HISTORY)
             except NotFound as missing:
-                if missing.detail.get("purged") or start < forgets_before:
-                    gone.add(id)
+                if missing.detail.get("purged") or start < retention_start:
+                    excluded.add(id)
                 continue
             history.finals.append(_final_record(id, task, bodies))
             if task["replaced_by"] is not None:
                 self._successors[id] = task["replaced_by"].hex()
-        kept = attrs.evolve(history)
+        checked = attrs.evolve(history)
         for name in ("submits", "grants", "reports", "reads", "changes"):
-            setattr(kept, name, [record for record in getattr(history, name) if record.id not in gone])
-        kept.submits = [self._effective_submit(submit) for submit in kept.submits]
-        return [str(breach) for breach in check(kept, drained=False)]
+            setattr(checked, name, [record for record in getattr(history, name) if record.id not in excluded])
+        checked.submits = [self._effective_submit(submit) for submit in checked.submits]
+        return [str(violation) for violation in check(checked, drained=False)]
 
     def _effective_submit(self, submit: history_records.Submit) -> history_records.Submit:
-        """With what its queue has added, and after those that took the place of others."""
+        """Return the submission with its queue's settings applied, and its dependencies replaced by
+        their successors.
+        """
         return attrs.evolve(
             submit,
             expires=submit.expires or (submit.queue, "expires_in_ms") in self._queue_settings,
@@ -244,6 +257,7 @@ class HistoryRecorder:
         )
 
     def _final_successor(self, id: str) -> str:
+        """Follow a debounced task's replacements, and return the last ID."""
         while id in self._successors:
             id = self._successors[id]
         return id

@@ -16,10 +16,10 @@ from tq.store.txn import ReadTxn
 from tq.testing.simulation import LEASE_DEFAULT, Simulation, default_queues
 
 INLINE_TIMEOUT_S: Final = 30 * 86_400.0
-RETRY_TIMEOUT_S: Final = 12 * 3_600.0  # of tasks that handlers submitted; results are kept for longer
+RETRY_TIMEOUT_S: Final = 12 * 3_600.0  # For the retries of tasks that handlers submitted.
 RETENTION_S: Final = 365 * 86_400.0
 INLINE_RUNS_MAX: Final = 1_000
-INLINE_SLOTS: Final = 100  # handlers that wait for what they submitted hold one each
+INLINE_SLOTS: Final = 100  # Each handler that waits for a task occupies a slot.
 
 
 class MemoryBroker(Simulation):
@@ -41,34 +41,37 @@ class Inline(Simulation):
     To get an instance, use ``with inline(app) as broker``. Inside the block, ``app`` submits its tasks to this broker.
     """
 
-    _seen_reports = 0  # that were looked at
+    _seen_reports = 0  # The number of reports that ``_add_failed`` has processed.
 
     def begin(self, app: Any) -> None:
+        """Start a worker for the app, and run tasks whenever the test submits some."""
         self._worker = self.run(app, concurrency=INLINE_SLOTS)
-        for queue in default_queues(app):  # a task for next week must not age the results of others
+        for queue in default_queues(app):  # Skipping ahead to a delayed task must not expire other results.
             self.client.set_queue(queue, result_ttl=RETENTION_S, finished_keep=RETENTION_S)
         self._simulated_client.driver.on_work_submitted = self._run_all
 
-    def _run_all(self, brought: list[m.Message]) -> None:
-        """What the test has submitted runs to its end, and what is due meanwhile. Within
-        a handler that waits until it has ended.
+    def _run_all(self, requests: list[m.Message]) -> None:
+        """Run the submitted tasks to completion, along with anything that becomes due meanwhile.
 
-        The clock moves for these tasks and for retries, and not for what handlers submitted for later.
+        Inside a handler this does nothing, and the tasks run after the handler. The clock advances for the test's own
+        tasks and for retries, but not for delayed tasks that handlers submitted.
         """
-        world = self._runtime
-        if world.is_in_handler:
+        runtime = self._runtime
+        if runtime.is_in_handler:
             return
-        asked = [id for message in brought for id in _submitted_ids(message)]
-        if world.scheduler.is_late:  # a handler may wait for this thread, which must not wait for all that runs
-            world.drive(lambda: False, 0)
-            world.scheduler.sleep_until(lambda: not any(job.id in asked for job in world.sync_handlers.stack))
+        submitted_ids = [id for message in requests for id in _submitted_ids(message)]
+        if runtime.scheduler.is_late:  # A handler may be waiting for this thread, so do not wait for all handlers.
+            runtime.drive(lambda: False, 0)
+            runtime.scheduler.sleep_until(
+                lambda: not any(attempt.id in submitted_ids for attempt in runtime.sync_handlers.stack)
+            )
             return
         runs_max = self._worker.stats["claimed"] + INLINE_RUNS_MAX
         self._seen_reports = len(self._history.records.reports)
 
         def drive(ids: Callable[[], list[bytes]], seconds: float) -> None:
-            end_ms = world.true_wall_ms + seconds * 1000
-            world.drive(
+            end_ms = runtime.true_wall_ms + seconds * 1000
+            runtime.drive(
                 lambda: (
                     self._worker.stats["claimed"] > runs_max
                     or not (self._has_work() or self._has_scheduled(ids(), end_ms))
@@ -76,19 +79,19 @@ class Inline(Simulation):
                 seconds,
             )
 
-        drive(lambda: asked, INLINE_TIMEOUT_S)
+        drive(lambda: submitted_ids, INLINE_TIMEOUT_S)
         failed: list[bytes] = []
         drive(lambda: self._add_failed(failed), RETRY_TIMEOUT_S)
 
     def _has_work(self) -> bool:
-        """Something runs, or can run now."""
+        """Return whether a task is running or can start now."""
         if self._runtime.count_tasks(State.RUNNING) or not self._worker.is_idle:
             return True
         leader = self._runtime.leader()
         return leader is None or self._worker.could_take(self._runtime.broker(leader).replica.applier.machine)
 
     def _has_scheduled(self, ids: list[bytes], end_ms: float) -> bool:
-        """One of them is to run later, and before that time. Forgets those that are not."""
+        """Return whether one of the tasks is due by ``end_ms``. Trailing IDs that are not are removed from the list."""
         leader = self._runtime.leader()
         txn = None if leader is None else self._runtime.broker(leader).txn
         while ids and txn is not None and not _is_scheduled(txn, ids[-1], end_ms):
@@ -96,6 +99,7 @@ class Inline(Simulation):
         return bool(ids)
 
     def _add_failed(self, ids: list[bytes]) -> list[bytes]:
+        """Append the IDs of the tasks that have failed since the last call, and return the list."""
         reports = self._history.records.reports
         ids += [bytes.fromhex(report.id) for report in reports[self._seen_reports :] if report.outcome == "fail"]
         self._seen_reports = len(reports)
@@ -103,9 +107,10 @@ class Inline(Simulation):
 
 
 def _submitted_ids(message: m.Message) -> list[bytes]:
+    """Return the IDs of the tasks that a request submits, retries or reruns."""
     match message:
         case m.SubmitTask(specs=specs):
-            return [spec.id for spec in parse_each(specs) if isinstance(spec, Spec)]  # others were refused
+            return [spec.id for spec in parse_each(specs) if isinstance(spec, Spec)]  # Invalid specs were rejected.
         case m.RetryTasks(ids=list(ids)):
             return ids
         case m.RunAgain(id=id):
@@ -119,7 +124,7 @@ def _is_scheduled(txn: ReadTxn, id: bytes, end_ms: float) -> bool:
         task = queries.get_task(txn, id, 0)
     except NotFound:
         return False
-    due_ms = task["due_ms"]  # of one that waits: its function sleeps
+    due_ms = task["due_ms"]  # A waiting task has a due time while it is sleeping.
     return task["state"] in ("scheduled", "waiting") and due_ms is not None and due_ms <= end_ms
 
 

@@ -1,20 +1,20 @@
-"""Coroutines under the virtual clock: a trio loop and an asyncio loop, each in a
-thread that runs only while the world stands.
+"""The base class of the trio and asyncio loops that run a simulation's coroutines with the virtual clock.
 
-Theory. A *baton* goes between the world and a loop: who has it runs, the other waits for it. The world hands it over
-when the loop was given a job or one of its deadlines has come; the loop hands it back when all its tasks wait. So
-``sleep`` in a handler costs no time, and two runs with the same seed are one run.
+Each loop has its own thread, and control passes back and forth so that either the loop or the simulation runs, never
+both. The simulation hands over control when the loop has a new attempt or one of its deadlines is due. The loop hands
+it back when all of its tasks are waiting. ``sleep`` in a handler therefore takes no real time, and two runs with the
+same seed are identical.
 
-The loops are the libraries' own, with a clock of ours. Where a loop would go to sleep it comes to us first: trio
-through ``Clock.deadline_to_sleep_time``, asyncio through ``select``. The first time we let it look for news without
-waiting; when it comes again and no task has run since, it is idle.
+The loops are the libraries' own, with a replacement clock. A loop that is about to sleep calls tq first: trio through
+``Clock.deadline_to_sleep_time``, and asyncio through ``select``. The first time, it polls for I/O without waiting. If
+it calls again and no task has run since, it is idle.
 
-Real work that a handler waits for (a socket, ``to_thread``) is waited for too, while it lasts and at most REAL_S: only
-then does the virtual time go on without it. A thread that itself waits for the world is no such work
-(``thread_scheduler.py``).
+*External work* that a handler awaits, such as a socket or ``to_thread``, is waited for in real time, for at most
+``EXTERNAL_WAIT_S_MAX``. Only then does virtual time continue without it. A thread that is itself waiting for the
+simulation does not count (see ``thread_scheduler.py``).
 
-Rejected: trio's guest mode and running the loop in the test's thread (tests that are coroutines have a loop there
-already); trio's MockClock (it jumps by itself, past what the cluster does).
+Running the loop in the test's thread, directly or in trio's guest mode, was rejected because async tests already have a
+loop there. Trio's ``MockClock`` was rejected because it jumps ahead on its own, past the cluster's events.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ from tq.testing.runtime import MONOTONIC_START_MS, SimRuntime
 from tq.worker.attempts.attempt import RunningAttempt
 from tq.worker.resources import Factory, create_async_resources
 
-EXTERNAL_WAIT_S_MAX: Final = 5.0  # how long real work is waited for, in all, without anything coming of it
+EXTERNAL_WAIT_S_MAX: Final = 5.0  # The total real time to wait for external work that makes no progress.
 EXTERNAL_POLL_S: Final = 0.005
 UNKNOWN_THREAD_WAIT_S_MAX: Final = 1.0
 UNKNOWN_THREAD_POLL_S: Final = 0.25
-CLOSE_TURNS_MAX: Final = 100  # turns that a loop has to end
+CLOSE_TURNS_MAX: Final = 100  # How many turns a loop gets to shut down.
 FinishCallback = Callable[[RunningAttempt, AttemptOutcome], None]
 
 
 @attrs.define(eq=False)
 class LoopResources:
-    """Resources that live on a loop. ``over``: the loop's event that ends them."""
+    """Resources that were created on a loop. Setting ``close_event`` on that loop closes them."""
 
     values: dict[str, Any] = attrs.field(factory=dict)
     is_created: bool = False
@@ -55,44 +55,44 @@ class LoopResources:
 
 
 class HandoffLoop(ABC):
-    """What both have in common. Methods without a note are called by the world, with the baton."""
+    """An event loop that takes turns with the simulation. Unless noted, the simulation calls its methods."""
 
-    def __init__(self, world: SimRuntime, name: str) -> None:
-        self.runtime = world
+    def __init__(self, runtime: SimRuntime, name: str) -> None:
+        self.runtime = runtime
         self.attempt_count = 0
         self._pending_calls: deque[Callable[[], None]] = deque()
         self._finished: deque[tuple[RunningAttempt, AttemptOutcome]] = deque()
         self._callbacks: dict[RunningAttempt, FinishCallback] = {}
         self._deadline_ms: int | None = None
-        self._sleeps_until_s = math.inf  # when the loop was idle last
+        self._sleeps_until_s = math.inf  # The loop's next deadline when it was last idle.
         self._to_loop = threading.Semaphore(0)
         self._to_runtime = threading.Semaphore(0)
-        self._has_control = False  # the loop has the baton
+        self._has_control = False
         self.is_exited = False
         self._failure: BaseException | None = None
         self._external_wait_s = 0.0
-        self._awaited_external = 0  # what the loop waits for, outside
+        self._awaited_external = 0  # The amount of external work that is still being waited for.
         self._unknown_thread_wait_s = 0.0
         self._had_external = False
-        self._has_external_work = False  # there is such work, though it may be waited for no more
-        self.has_run = False  # a task has
+        self._has_external_work = False  # Including work that is no longer being waited for.
+        self.has_run = False  # Whether a task has run since the last poll.
         self._thread = threading.Thread(target=self._main, name=name, daemon=True)
         self._thread.start()
         self._hand_over()
 
-    def start(self, job: RunningAttempt, done: FinishCallback) -> None:
+    def start(self, attempt: RunningAttempt, done: FinishCallback) -> None:
         self.attempt_count += 1
-        self._callbacks[job] = done
-        if job.context.channel is not None:
-            job.context.channel = PostingChannel(job.context.channel, self.post)
-        job = self._with_error_recording(job)
-        self._pending_calls.append(lambda: self._start(job))
+        self._callbacks[attempt] = done
+        if attempt.context.channel is not None:
+            attempt.context.channel = PostingChannel(attempt.context.channel, self.post)
+        attempt = self._with_error_recording(attempt)
+        self._pending_calls.append(lambda: self._start(attempt))
 
-    def stop(self, job: RunningAttempt) -> None:
-        self._pending_calls.append(lambda: self._stop(job))
+    def stop(self, attempt: RunningAttempt) -> None:
+        self._pending_calls.append(lambda: self._stop(attempt))
 
     def post(self, function: Callable[[], None]) -> None:
-        """Have it called within the loop, soon."""
+        """Schedule a call on the loop for its next turn."""
         self._pending_calls.append(function)
 
     @property
@@ -101,42 +101,42 @@ class HandoffLoop(ABC):
 
     @property
     def is_blocked(self) -> bool:
-        """A handler waits with all of it, and there are others."""
+        """Whether a handler is blocking the loop while other handlers need it."""
         return self._has_control and self.attempt_count > 1
 
     def create_resources(self, names: Iterable[str], factories: Mapping[str, Factory]) -> LoopResources:
-        """Make resources. Raises ResourceFailed."""
-        held = LoopResources()
-        self._pending_calls.append(lambda: self._spawn(self._hold_resources(tuple(names), factories, held)))
-        self.runtime.drive(lambda: held.is_created or held.failure is not None, None)
-        if held.failure is not None:
-            raise held.failure
-        return held
+        """Create resources on the loop and return them. Raises ``ResourceFailed``."""
+        resources = LoopResources()
+        self._pending_calls.append(lambda: self._spawn(self._hold_resources(tuple(names), factories, resources)))
+        self.runtime.drive(lambda: resources.is_created or resources.failure is not None, None)
+        if resources.failure is not None:
+            raise resources.failure
+        return resources
 
-    def close_resources(self, held: LoopResources) -> None:
-        """Close them."""
-        self._pending_calls.append(held.close_event.set)
+    def close_resources(self, resources: LoopResources) -> None:
+        self._pending_calls.append(resources.close_event.set)
         self._hand_over()
 
     def pump(self) -> bool:
+        """Give the loop a turn if it has anything to do, and return whether it did."""
         if self._has_control or not (self._pending_calls or self._is_due() or self._is_waiting_for_external()):
             return False
         self._hand_over()
-        self._had_external = True  # a coroutine may have started a thread, which is gone already
+        self._had_external = True  # A coroutine may have started a thread that has already exited.
         self._deliver_finished()
         return True
 
     @property
     def is_stuck(self) -> bool:
-        """Nothing goes on in it by itself. Threads that it does not know are given PATIENCE_S to change that."""
-        turns = self.runtime.scheduler
+        """Whether the loop cannot make progress on its own. Unknown threads get some real time to change that."""
+        scheduler = self.runtime.scheduler
         if not self.attempt_count:
             return True
-        if self._sleeps_until_s != math.inf or self._pending_calls or self._awaited_external > turns.late_count:
+        if self._sleeps_until_s != math.inf or self._pending_calls or self._awaited_external > scheduler.late_count:
             return False
         if (
             self._unknown_thread_wait_s < UNKNOWN_THREAD_WAIT_S_MAX
-            and threading.active_count() > 1 + len(self.runtime.loops) + turns.late_count
+            and threading.active_count() > 1 + len(self.runtime.loops) + scheduler.late_count
         ):
             self._unknown_thread_wait_s += UNKNOWN_THREAD_POLL_S
             threading.Event().wait(UNKNOWN_THREAD_POLL_S)
@@ -144,7 +144,7 @@ class HandoffLoop(ABC):
         return True
 
     def poll_external(self) -> bool:
-        """Let it look once whether something has come from a thread or a socket that it does not wait for."""
+        """Give the loop one turn to receive events from threads or sockets, and return whether a task ran."""
         if self._has_control or not self.attempt_count or not self._can_have_external_events():
             return False
         self.has_run = False
@@ -156,15 +156,15 @@ class HandoffLoop(ABC):
 
     def _deliver_finished(self) -> None:
         while self._finished:
-            job, said = self._finished.popleft()
+            attempt, outcome = self._finished.popleft()
             self.attempt_count -= 1
-            self._callbacks.pop(job)(job, said)
+            self._callbacks.pop(attempt)(attempt, outcome)
 
     def due_ms(self) -> int | None:
         return None if self._has_control else self._deadline_ms
 
     def close(self) -> None:
-        """Cancel what runs. One that does not let itself be cancelled is left where it is."""
+        """Cancel the running handlers and stop the loop. A handler that ignores cancellation is abandoned."""
         if self.is_exited:
             self._thread.join()
             return
@@ -182,17 +182,18 @@ class HandoffLoop(ABC):
         return self._deadline_ms is not None and self._deadline_ms <= self.runtime.now_ms
 
     def _can_have_external_events(self) -> bool:
-        """There are threads that the world did not make, or sockets; or there may have been since it looked last."""
-        had = self._had_external
+        """Return whether there are sockets or unknown threads, or may have been since the last call."""
+        had_external = self._had_external
         self._had_external = self._has_external_work or threading.active_count() > 1 + len(self.runtime.loops)
-        return had or self._had_external
+        return had_external or self._had_external
 
     def _is_waiting_for_external(self) -> bool:
-        """Something outside is under way, and does not itself wait for the world."""
-        turns = self.runtime.scheduler
-        return self._awaited_external > turns.late_count and not turns.has_ready_waiter
+        """Return whether external work is in progress that is not itself waiting for the simulation."""
+        scheduler = self.runtime.scheduler
+        return self._awaited_external > scheduler.late_count and not scheduler.has_ready_waiter
 
     def _hand_over(self) -> None:
+        """Let the loop run until it is idle. Raises ``InternalError`` if it has crashed."""
         with self.runtime.driving():
             self._has_control = True
             with self.runtime.scheduler.lend(self._thread.ident or 0):
@@ -204,32 +205,33 @@ class HandoffLoop(ABC):
                 f"the event loop in thread {self._thread.name} crashed: {self._failure!r}"
             ) from self._failure
 
-    def _with_error_recording(self, job: RunningAttempt) -> RunningAttempt:
-        """The job, with a handler that remembers what it raises."""
-        function, id = job.handler.function, job.context.id
+    def _with_error_recording(self, attempt: RunningAttempt) -> RunningAttempt:
+        """Wrap the attempt's handler so that its exceptions are added to ``runtime.errors``."""
+        function, id = attempt.handler.function, attempt.context.id
 
-        async def run(*args: Any, **more: Any) -> Any:
+        async def run(*args: Any, **kwargs: Any) -> Any:
             try:
-                return await function(*args, **more)
+                return await function(*args, **kwargs)
             except Exception as error:
                 self.runtime.errors.append((id, error))
                 raise
 
-        job.handler = attrs.evolve(job.handler, function=run)
-        return job
+        attempt.handler = attrs.evolve(attempt.handler, function=run)
+        return attempt
 
     async def _hold_resources(
-        self, names: tuple[str, ...], factories: Mapping[str, Factory], held: LoopResources
+        self, names: tuple[str, ...], factories: Mapping[str, Factory], resources: LoopResources
     ) -> None:
-        held.close_event = self.create_event()
+        """Create the resources, and keep them open until their close event is set. Runs on the loop."""
+        resources.close_event = self.create_event()
         async with AsyncExitStack() as stack:
             try:
-                held.values |= await create_async_resources(names, factories, stack)
+                resources.values |= await create_async_resources(names, factories, stack)
             except ResourceFailed as failure:
-                held.failure = failure
+                resources.failure = failure
                 return
-            held.is_created = True
-            await held.close_event.wait()
+            resources.is_created = True
+            await resources.close_event.wait()
 
     # ---- in the loop's thread ---------------------------------------------------------------------------
 
@@ -237,11 +239,15 @@ class HandoffLoop(ABC):
         return (MONOTONIC_START_MS + self.runtime.now_ms) / 1000
 
     def on_idle(self, deadline_s: float) -> float:
-        """All tasks wait. Returns when there may be news: how long the loop may look for it, in real seconds."""
-        real = self.external_work()
-        self._has_external_work = real > 0
+        """Hand control back until the loop's next turn. Called when all of its tasks are waiting.
+
+        Returns the number of real seconds for which the loop may poll for I/O. While external work is pending, it
+        returns a short interval without handing control back.
+        """
+        external = self.external_work()
+        self._has_external_work = external > 0
         self._awaited_external = (
-            real - self._threads_awaiting_broker if real and self._external_wait_s < EXTERNAL_WAIT_S_MAX else 0
+            external - self._threads_awaiting_broker if external and self._external_wait_s < EXTERNAL_WAIT_S_MAX else 0
         )
         if self._is_waiting_for_external():
             self._external_wait_s += EXTERNAL_POLL_S
@@ -259,14 +265,16 @@ class HandoffLoop(ABC):
 
     @property
     def _threads_awaiting_broker(self) -> int:
-        """Threads that handlers have sent, and that wait until the world has stored what they said."""
+        """The number of handlers' threads that are waiting for the broker, for example to store a checkpoint."""
         return sum(
-            not wait.is_resolved for job in list(self._callbacks) for wait in list(job.context.aside.blocked_waits)
+            not wait.is_resolved
+            for attempt in list(self._callbacks)
+            for wait in list(attempt.context.aside.blocked_waits)
         )
 
-    def on_finished(self, job: RunningAttempt, said: AttemptOutcome) -> None:
+    def on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
         self._external_wait_s = 0.0
-        self._finished.append((job, said))
+        self._finished.append((attempt, outcome))
 
     def _main(self) -> None:
         self._to_loop.acquire()
@@ -279,37 +287,37 @@ class HandoffLoop(ABC):
             self.is_exited = True
             self._to_runtime.release()
 
-    # ---- each loop has its own ----------------------------------------------------------------------------
+    # ---- implemented for each library -----------------------------------------------------------------
 
     @abstractmethod
     def run(self) -> None:
-        """The loop, until ``_end``."""
+        """Run the loop until ``_shut_down`` is called."""
 
     @abstractmethod
     def call_soon(self, function: Callable[[], None]) -> None:
-        """Call it within the loop."""
+        """Schedule a call on the loop."""
 
     @abstractmethod
     def external_work(self) -> int:
-        """How much is under way outside: threads, sockets."""
+        """Return the number of threads and sockets that the loop's tasks are waiting for."""
 
     @abstractmethod
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        """A task of its own."""
+        """Run the coroutine as a background task."""
 
     @abstractmethod
     def create_event(self) -> Any: ...
     @abstractmethod
     async def sleep(self, seconds: float) -> None: ...
     @abstractmethod
-    def _start(self, job: RunningAttempt) -> None: ...
+    def _start(self, attempt: RunningAttempt) -> None: ...
     @abstractmethod
-    def _stop(self, job: RunningAttempt) -> None: ...
+    def _stop(self, attempt: RunningAttempt) -> None: ...
     @abstractmethod
     def _shut_down(self) -> None: ...
 
 
 def ceil_ms(moment_s: float) -> int:
-    """The first millisecond at which a loop sees that ``moment_s`` has come."""
+    """Return the first millisecond at which a loop considers ``moment_s`` to have been reached."""
     at_ms = round(moment_s * 1000)
     return at_ms if at_ms / 1000 >= moment_s else at_ms + 1

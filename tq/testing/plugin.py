@@ -60,13 +60,13 @@ def tq_cluster(request: pytest.FixtureRequest, tq_app: Any, tq_seed: int) -> Ite
         yield nodes
 
 
-def _run_simulation(request: pytest.FixtureRequest, made: AbstractContextManager[S]) -> Iterator[S]:
+def _run_simulation(request: pytest.FixtureRequest, manager: AbstractContextManager[S]) -> Iterator[S]:
     """Enter a simulation, add its seed to the test report, and skip its final checks if the test has failed."""
-    failed = request.session.testsfailed
-    with made as simulation:
+    failures_before = request.session.testsfailed
+    with manager as simulation:
         request.node.add_report_section(
             "call", "tq", f"seed {simulation.seed}: override the tq_seed fixture to change it"
         )
         yield simulation
-        if request.session.testsfailed > failed:
+        if request.session.testsfailed > failures_before:
             simulation.check = False

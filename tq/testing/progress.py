@@ -1,7 +1,7 @@
-"""What handlers say while they run, in a simulated world: progress and checkpoints on their way to the worker's core.
+"""Adapts the worker's ``Channel`` to a simulation, where a handler cannot simply block until the broker responds.
 
-A checkpoint is waited for. A plain handler lets the world go on until it is answered; a coroutine is told on its
-own loop, which is asleep at that moment.
+A ``def`` handler drives the simulation until its response arrives. A coroutine receives the response on its own loop,
+which is paused when the response arrives.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ from tq.worker.context import Channel, CheckpointCallback, Context
 from tq.worker.durable.writer import Row, WriteCallback, WriteResult
 
 Drive = Callable[[float | None, Callable[[], bool]], object]
-"""(seconds, until): let the world go on."""
+"""Advances the simulation for at most that many seconds, or until the condition holds."""
 Post = Callable[[Callable[[], None]], None]
 
 
 class DrivingChannel:
-    """For a plain handler."""
+    """The channel of a ``def`` handler. Each request drives the simulation until it has been answered."""
 
     def __init__(self, channel: Channel, drive: Drive) -> None:
         self.report_progress, self.now_ms, self.suspend = channel.report_progress, channel.now_ms, channel.suspend
@@ -35,30 +35,30 @@ class DrivingChannel:
         return self._channel.supports_steps
 
     def save_checkpoint(self, context: Context, number: int, data: bytes | None, done: CheckpointCallback) -> None:
-        answers: list[TqError | None] = []
-        self._channel.save_checkpoint(context, number, data, answers.append)
-        self._drive(None, lambda: bool(answers))
-        done(answers[0])
+        results: list[TqError | None] = []
+        self._channel.save_checkpoint(context, number, data, results.append)
+        self._drive(None, lambda: bool(results))
+        done(results[0])
 
     def fetch_page(
-        self, context: Context, number: int, cursor: bytes, got: PageCallback, is_memory: bool = False
+        self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
-        answers: list[Page | TqError] = []
-        self._channel.fetch_page(context, number, cursor, answers.append, is_memory)
-        self._drive(None, lambda: bool(answers))
-        got(answers[0])
+        results: list[Page | TqError] = []
+        self._channel.fetch_page(context, number, cursor, results.append, is_step_log)
+        self._drive(None, lambda: bool(results))
+        done(results[0])
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
-        answers: list[WriteResult] = []
-        self._channel.append_steps(context, number, rows, answers.append)
+        results: list[WriteResult] = []
+        self._channel.append_steps(context, number, rows, results.append)
         try:
-            self._drive(None, lambda: bool(answers))
+            self._drive(None, lambda: bool(results))
         finally:
-            done(answers[0] if answers else StaleFence("the step was not stored because the worker has stopped"))
+            done(results[0] if results else StaleFence("the step was not stored because the worker has stopped"))
 
 
 class PostingChannel:
-    """For a coroutine. ``post``: have it called on its loop."""
+    """The channel of a coroutine. ``post`` schedules each callback on the coroutine's loop."""
 
     def __init__(self, channel: Channel, post: Post) -> None:
         self.report_progress, self.now_ms, self.suspend = channel.report_progress, channel.now_ms, channel.suspend
@@ -77,9 +77,9 @@ class PostingChannel:
         self._channel.save_checkpoint(context, number, data, lambda error: self._post(lambda: done(error)))
 
     def fetch_page(
-        self, context: Context, number: int, cursor: bytes, got: PageCallback, is_memory: bool = False
+        self, context: Context, number: int, cursor: bytes, done: PageCallback, is_step_log: bool = False
     ) -> None:
-        self._channel.fetch_page(context, number, cursor, lambda page: self._post(lambda: got(page)), is_memory)
+        self._channel.fetch_page(context, number, cursor, lambda page: self._post(lambda: done(page)), is_step_log)
 
     def append_steps(self, context: Context, number: int, rows: list[Row], done: WriteCallback) -> None:
-        self._channel.append_steps(context, number, rows, lambda answer: self._post(lambda: done(answer)))
+        self._channel.append_steps(context, number, rows, lambda result: self._post(lambda: done(result)))

@@ -1,4 +1,4 @@
-"""``answers={allowed: True}``: in a test, each question of this promise is answered as soon as it is asked."""
+"""Implements ``answers={approval: True}``, which completes each promise of that type as soon as it is created."""
 
 from __future__ import annotations
 
@@ -16,34 +16,34 @@ UNANSWERED: Final = Reason.UNANSWERED.name.lower()
 
 
 class PromiseCompleter:
-    """An actor of the world. said: by type, content type and bytes of each answer."""
+    """An ``Actor`` that completes open promises. ``_values`` has the content type and bytes for each promise type."""
 
-    def __init__(self, world: SimRuntime, answers: Mapping[Any, Any]) -> None:
-        self._runtime = world
+    def __init__(self, runtime: SimRuntime, answers: Mapping[Any, Any]) -> None:
+        self._runtime = runtime
         self._values = {promise.name: promise.encoded(value) for promise, value in answers.items()}
         self._checked_at = (0, 0)
         self.sleeping = 0
         self.sessions: dict[bytes, int] = {}
 
     def pump(self) -> bool:
-        """Look at what is new. Whether anything was answered."""
+        """Complete the open promises if the leader's state has changed, and return whether there were any."""
         leader = self._runtime.leader()
         if leader is None:
             return False
         broker = self._runtime.broker(leader)
-        now = (id(broker), broker.applied_index)
-        if now == self._checked_at:
+        position = (id(broker), broker.applied_index)
+        if position == self._checked_at:
             return False
-        self._checked_at = now
-        is_new = False
-        for name, answer in self._values.items():
+        self._checked_at = position
+        has_completed = False
+        for name, value in self._values.items():
             waiting, _cursor = list_tasks(broker.txn, {"state": ["waiting"], "type": name}, limits.LIST_TASKS_MAX, None)
             for task in waiting:
                 if task["reason"] == UNANSWERED:
-                    command = Settle(task["id"], [COMPLETE, [*answer]], COMPLETED_BY)
-                    broker.leadership.propose(command, 1, limits.KIB, lambda _answer, _index: None)
-                    is_new = True
-        return is_new
+                    command = Settle(task["id"], [COMPLETE, [*value]], COMPLETED_BY)
+                    broker.leadership.propose(command, 1, limits.KIB, lambda _result, _index: None)
+                    has_completed = True
+        return has_completed
 
     def due_ms(self) -> int | None:
         return None

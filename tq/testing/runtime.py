@@ -1,23 +1,20 @@
-"""Nodes, clients, workers and handlers in one process, under one virtual clock; one thread at
-a time. The same seed gives the same run.
+"""The engine of ``tq.testing``, which runs nodes, clients, workers and handlers in one process with one virtual clock.
 
-Theory. The nodes are the simulator's (``tq/sim/cluster.py``): the real broker, log, guard and machine, on disks in
-memory. To them come *actors*: the shells under the test's clients and the workers. Time stands while anybody has
-something to do, and jumps to what is due next when nobody has.
+The nodes are those of the simulator (``tq/sim/cluster.py``): the real broker, Raft log and state machine, on in-memory
+disks. The runtime adds *actors*, which are the test's clients and workers. Time stands still while anything has work to
+do, and then jumps to the next due time. One thread runs at a time, and the same seed gives the same run.
 
-- Whoever calls into this (a verb of a client, ``advance``) *drives*: turns until
-  its condition holds, or its time is over.
-- A plain handler runs where the world is driven, in the driver's thread, between two turns. It takes no time. If it
-  calls a client, it drives in turn: other tasks run on top of it, until it is answered. So handlers may submit and
-  wait, and no thread is needed to make them wait; but one that waits for a task below it on the stack waits in vain.
-- Coroutines run on loops of their own, in threads that run only while the world stands (``loop_handoff.py``): always
-  one thread runs, and which one is no matter of luck.
-- Other threads, of a test or a handler, take turns (``thread_scheduler.py``).
-- A node alone has nothing to do by time but what the log and its leases ask for, so its clock jumps over what is idle.
-  Where there are others, every heartbeat between nodes is played.
+- A caller, such as a client method or ``advance``, *drives* the simulation until its condition holds or its time is up.
+- A ``def`` handler runs in the driving thread, between two steps, and takes no virtual time. If it calls a client, it
+  drives in turn, and other tasks run on top of it on the stack until its call returns. Handlers can therefore submit
+  and wait without extra threads, but one that waits for a task below it on the stack never finishes.
+- Coroutines run on their own loops, in threads that run only while the simulation is paused (``loop_handoff.py``).
+- Other threads of a test or a handler take turns (``thread_scheduler.py``).
+- A single node has no timed work except the log's timers and leases, so its clock skips idle periods. In a cluster,
+  every heartbeat between nodes is simulated.
 
-Rejected: a thread for each plain handler (a debugger, a fixture or a database connection of the test would be in
-another one, for no gain); greenlets (a dependency that sees into every frame); waiting in real time.
+A thread for each ``def`` handler was rejected, because the test's debugger, fixtures and database connections would be
+in another thread, for no gain. Greenlets were rejected as an invasive dependency, and waiting in real time as too slow.
 """
 
 from __future__ import annotations
@@ -46,52 +43,52 @@ from tq.testing.sync_handlers import EndlessHandler, SyncHandlers
 from tq.testing.thread_scheduler import ThreadScheduler
 from tq.worker.context import CURRENT, Context
 
-MONOTONIC_START_MS: Final = 1_000  # as each node's clock
+MONOTONIC_START_MS: Final = 1_000  # The same as each node's clock.
 ELECTION_MS: Final = limits.RAFT_ELECTION_MS_DEFAULT
-LEASE_TICK_MS: Final = 500  # below the gap from which on time of leases stands still
+LEASE_TICK_MS: Final = 500  # Shorter than the gap that a leader treats as a pause, which stops leases from aging.
 IDLE_TICK_MS: Final = 3_600_000
-KEEP_ALIVE_MS: Final = 1_000  # what an idle client or worker wants to do later than that is a sign of life
+KEEP_ALIVE_MS: Final = 1_000  # An idle actor's wakeups beyond this are only keepalives.
 ERRORS_MAX: Final = 1_000
 TURNS_AFTER_WAIT_CHANGE: Final = 20
 OVERRUN_SLEEPS_MAX: Final = 1_000
 
 
 class Actor(Protocol):
-    """A client or a worker."""
+    """A client or a worker in the simulation."""
 
     def pump(self) -> bool:
-        """Move what there is to move now. Whether anything was."""
+        """Do the work that is possible now, and return whether there was any."""
         ...
 
     def due_ms(self) -> int | None:
-        """When it has something to do by time."""
+        """Return the virtual time of its next timer, or None."""
         ...
 
     @property
     def sleeping(self) -> int:
-        """Coroutines that wait for it."""
+        """The number of handlers' coroutines that are waiting for this actor."""
         ...
 
     @property
     def sessions(self) -> dict[bytes, int]:
-        """Its sessions that it keeps alive by itself, and how many leases each holds."""
+        """The sessions that it keeps alive automatically, with the number of leases that each holds."""
         ...
 
 
 class Loop(Protocol):
-    """Runs coroutines, see ``loop_handoff.py``."""
+    """An event loop that runs handlers. See ``loop_handoff.py``."""
 
     def pump(self) -> bool: ...
     def due_ms(self) -> int | None: ...
     def poll_external(self) -> bool: ...
     @property
     def attempt_count(self) -> int:
-        """Jobs that it has not ended."""
+        """The number of unfinished attempts."""
         ...
 
     @property
     def is_stuck(self) -> bool:
-        """Nothing goes on in it by itself."""
+        """Whether the loop cannot make progress on its own."""
         ...
 
     @property
@@ -99,10 +96,10 @@ class Loop(Protocol):
 
 
 class RuntimeClock:
-    """The time of clients and workers."""
+    """The virtual clock of clients and workers."""
 
-    def __init__(self, world: SimRuntime) -> None:
-        self._runtime = world
+    def __init__(self, runtime: SimRuntime) -> None:
+        self._runtime = runtime
 
     def monotonic_ms(self) -> int:
         return MONOTONIC_START_MS + self._runtime.now_ms
@@ -116,19 +113,20 @@ class RuntimeClock:
 
 @attrs.frozen(eq=False)
 class WaitDeadline:
-    """Of a wait: when it is over, whatever happened; None: never."""
+    """The deadline of one async wait, or None for no deadline. Instances are compared by identity."""
 
     at_ms: int | None
 
 
 class SimRuntime(SimCluster):
-    """
+    """A simulated cluster together with its clients, workers and handlers.
+
     Attributes:
-        plain: handlers that are no coroutines.
-        errors: what handlers raised, the newest last, with the ids of their tasks.
-        loops: of coroutines, by name; each is made when it is first needed.
-        contexts: of all handlers that have run.
-        parts: what tasks have handed out, by their ids.
+        sync_handlers: The executor for ``def`` handlers.
+        errors: ``(task ID, exception)`` for each exception that a handler raised, oldest first.
+        loops: The event loops by executor name, each created on first use.
+        contexts: The contexts of all attempts that have started.
+        streamed_parts: The partial results of each task, by task ID.
     """
 
     def __init__(self, seed: int, size: int, leases: config.LeasesSection, start_wall_ms: int) -> None:
@@ -140,20 +138,21 @@ class SimRuntime(SimCluster):
         self.contexts: set[Context | None] = set()
         self.streamed_parts: defaultdict[bytes, list[bytes]] = defaultdict(list)
         self.errors: deque[tuple[str, BaseException]] = deque(maxlen=ERRORS_MAX)
-        self.partitions: list[set[str]] = []  # who reaches whom; empty: everybody everybody
+        self.partitions: list[set[str]] = []  # Groups that can reach only each other. Empty without a partition.
         self.sync_handlers = SyncHandlers(
             lambda timeout, is_set: self.drive(is_set, timeout), self._sleep_in_handler, self.errors, self._release_turn
         )
-        self._deadlines_ms: dict[int, int] = {}  # by thread: up to when its test lets time pass
-        self._sleeping_depths: dict[int, int] = {}  # by thread: how many plain handlers ran when one let time pass
+        self._deadlines_ms: dict[int, int] = {}  # By thread: how far the test asked to advance time.
+        self._sleeping_depths: dict[int, int] = {}  # By thread: the handler stack's depth when its top handler slept.
         self._overrun_sleeps = 0
         self.scheduler = ThreadScheduler(lambda: len(self.sync_handlers.stack))
-        self._timers_checked_at: tuple[Broker | None, int] = (None, 0)  # of the next one
+        # The state from which ``_timer_ms`` was computed.
+        self._timers_checked_at: tuple[Broker | None, int] = (None, 0)
         self._timer_ms: int | None = None
         self._has_incremental_work = False
-        self.async_deadlines: list[WaitDeadline] = []  # of the coroutines that drive
-        self.untimed_waits = 0  # waits without a time-out
-        self._wait_changes = 0  # times that one began or ended
+        self.async_deadlines: list[WaitDeadline] = []  # Of the test's coroutines that are driving.
+        self.untimed_waits = 0
+        self._wait_changes = 0  # How often an async wait has started or ended.
         self._hosts_by_address = {parse_one(host.config.client_address): host for host in self.hosts.values()}
         for host in self.hosts.values():
             host.clock.set_wall_ms(start_wall_ms)
@@ -171,13 +170,12 @@ class SimRuntime(SimCluster):
 
     @property
     def is_single_node(self) -> bool:
-        """There is one node."""
         return len(self.hosts) == 1
 
     # ---- the network ------------------------------------------------------------------------------------
 
     def connect(self, endpoint: str, address: Address) -> SimulatedConnection:
-        """Raises Refused."""
+        """Open a connection from the named endpoint to a node, or raise ``ConnectFailed``."""
         host = self._hosts_by_address.get(address)
         if host is None or not host.accepts or host.broker is None:
             raise ConnectFailed("connection refused")
@@ -185,73 +183,81 @@ class SimRuntime(SimCluster):
             raise ConnectFailed("unreachable because of a network partition")
         return SimulatedConnection(host, host.broker, lambda: self.is_partitioned(endpoint, host.name))
 
-    def is_partitioned(self, one: str, other: str) -> bool:
-        """Whether a partition is between them. Who stands in no group reaches all."""
+    def is_partitioned(self, name: str, other: str) -> bool:
+        """Return whether a partition separates the two. An endpoint that is in no group reaches everything."""
         if not self.partitions:
             return False
-        homes = [next((at for at, group in enumerate(self.partitions) if name in group), None) for name in (one, other)]
-        return None not in homes and homes[0] != homes[1]
+        group_indexes = [
+            next((index for index, group in enumerate(self.partitions) if member in group), None)
+            for member in (name, other)
+        ]
+        return None not in group_indexes and group_indexes[0] != group_indexes[1]
 
     def _watch_broker(self, host: Host, broker: Broker) -> None:
-        if not self.is_single_node:  # else there is nobody to differ from
+        if not self.is_single_node:  # A single node has no other node to be compared with.
             super()._watch_broker(host, broker)
 
     def _serve(self, host: Host) -> None:
         if self.is_single_node:
-            host.serve()  # its log is compared with no other
+            host.serve()  # Skip the comparison of logs.
         else:
             super()._serve(host)
 
     # ---- driving ------------------------------------------------------------------------------------------
 
     def drive(self, is_done: Callable[[], bool], seconds: float | None) -> bool:
-        """Let things happen until ``is_done``, or for so much virtual time. Whether it is done."""
+        """Run the simulation until ``is_done`` or for this many virtual seconds, and return whether it is done."""
         return self.drive_until(is_done, None if seconds is None else self.now_ms + max(0, round(seconds * 1000)))
 
     def drive_until(self, is_done: Callable[[], bool], end_ms: int | None) -> bool:
-        here = threading.get_ident()
+        """Run the simulation until ``is_done`` or the virtual time ``end_ms``, and return whether it is done."""
+        thread_id = threading.get_ident()
         is_outermost = (
-            end_ms is not None and here not in self._deadlines_ms and not self.sync_handlers.is_running_in(here)
+            end_ms is not None
+            and thread_id not in self._deadlines_ms
+            and not self.sync_handlers.is_running_in(thread_id)
         )
         if is_outermost:
             assert end_ms is not None
-            self._deadlines_ms[here] = end_ms
+            self._deadlines_ms[thread_id] = end_ms
         try:
             with self._driving_with_seed_note():
                 return self._drive(is_done, end_ms)
         finally:
             if is_outermost:
-                del self._deadlines_ms[here]
+                del self._deadlines_ms[thread_id]
 
     def _sleep_in_handler(self, seconds: float | None, is_set: Callable[[], bool]) -> bool:
-        """A plain handler plays that it takes so long. Raises Endless."""
+        """Advance time for a ``def`` handler that sleeps. Raises ``EndlessHandler`` if it overruns the test for too
+        long.
+        """
         self._overrun_sleeps = self._overrun_sleeps + 1 if self.is_overrun() else 0
         if self._overrun_sleeps > OVERRUN_SLEEPS_MAX:
             raise EndlessHandler(
                 "a `def` handler keeps waiting and never returns. It runs in the test's thread, so the test cannot "
                 "continue. Write the handler as `async def`, or cancel its task first."
             )
-        here = threading.get_ident()
-        before = self._sleeping_depths.get(here, 0)
-        self._sleeping_depths[here] = len(self.sync_handlers.stack)
+        thread_id = threading.get_ident()
+        before = self._sleeping_depths.get(thread_id, 0)
+        self._sleeping_depths[thread_id] = len(self.sync_handlers.stack)
         try:
             return self.drive(is_set, seconds)
         finally:
-            self._sleeping_depths[here] = before
+            self._sleeping_depths[thread_id] = before
 
     def is_overrun(self) -> bool:
-        """A handler that has begun has let more time pass than the test asked for."""
+        """Return whether a running handler has advanced time beyond what the test asked for."""
         end_ms = self._deadlines_ms.get(threading.get_ident())
         return end_ms is not None and self.now_ms > end_ms
 
     @contextmanager
     def _driving_with_seed_note(self) -> Iterator[None]:
-        """``driving``; a breach says when it was."""
+        """Like ``driving``, but add the seed and the virtual time to any invariant violation."""
         try:
             with self.driving():
                 yield
-        except Breach as breach:
-            breach.add_note(f"seed {self.seed}, {self.now_ms} ms after the start")
+        except Breach as violation:
+            violation.add_note(f"seed {self.seed}, {self.now_ms} ms after the start")
             raise
 
     def _drive(self, is_done: Callable[[], bool], end_ms: int | None) -> bool:
@@ -268,51 +274,54 @@ class SimRuntime(SimCluster):
                 self._advance(self.scheduler.earliest_deadline(end_ms))
 
     def _poll_external(self) -> bool:
-        """Something from outside has come to a loop."""
+        """Poll the loops for events from threads and sockets, and return whether a task ran."""
         return any(loop.poll_external() for loop in list(self.loops.values()))
 
     def _run_without_time(self, is_done: Callable[[], bool]) -> bool:
-        """All that happens without time passing, until ``is_done``."""
+        """Do all work that needs no time to pass, stopping once ``is_done``. Return whether it is done."""
         while True:
             self._settle()
             self.sync_handlers.raise_stopped(threading.get_ident())
             if is_done():
                 return True
-            # Only what is waited for lets others run on top: a chain of tasks must not become a tower of calls.
+            # Check before running another handler, so that a chain of tasks does not nest ever deeper on the stack.
             if not self._run_handler():
                 return False
 
     async def drive_async(
-        self, is_done: Callable[[], bool], end_ms: int | None, others: Callable[[int], Awaitable[object]]
+        self, is_done: Callable[[], bool], end_ms: int | None, yield_to_others: Callable[[int], Awaitable[object]]
     ) -> bool:
-        """``drive_until`` for a coroutine of the test, among others: ``others`` lets those run, for so many turns of
-        their loop, before time passes. After a wait has begun or ended they get many, for what they do behind it.
+        """The variant of ``drive_until`` for a test's coroutine, which shares its event loop with others.
 
-        Any number may drive at once; time does not pass the first of their ends."""
-        end = WaitDeadline(end_ms)
-        self.async_deadlines.append(end)
+        Before time advances, ``yield_to_others(n)`` lets the other coroutines run for ``n`` loop iterations. They get
+        many iterations after a wait has started or ended, so that they can react to it. Any number of coroutines may
+        drive concurrently, and time never passes the earliest of their deadlines.
+        """
+        deadline = WaitDeadline(end_ms)
+        self.async_deadlines.append(deadline)
         self._wait_changes += 1
-        seen = 0
+        seen_changes = 0
         try:
             while True:
                 with self._driving_with_seed_note():
                     if self._run_without_time(is_done):
                         return True
-                await others(1)
-                while seen != self._wait_changes:
-                    seen = self._wait_changes
-                    await others(TURNS_AFTER_WAIT_CHANGE)
+                await yield_to_others(1)
+                while seen_changes != self._wait_changes:
+                    seen_changes = self._wait_changes
+                    await yield_to_others(TURNS_AFTER_WAIT_CHANGE)
                 with self._driving_with_seed_note():
                     if self._run_without_time(is_done):
                         return True
                     if end_ms is not None and self.now_ms >= end_ms:
                         return False
-                    ends = [other.at_ms for other in self.async_deadlines if other.at_ms is not None]
-                    first_ms = min(ends, default=None)
-                    if first_ms is None or first_ms > self.now_ms:  # else that one is about to see it
+                    deadlines_ms = [other.at_ms for other in self.async_deadlines if other.at_ms is not None]
+                    first_ms = min(deadlines_ms, default=None)
+                    # Otherwise another wait has expired and must notice that first.
+                    if first_ms is None or first_ms > self.now_ms:
                         self._advance(first_ms)
         finally:
-            self.async_deadlines.remove(end)
+            self.async_deadlines.remove(deadline)
             self._wait_changes += 1
 
     def run(self, for_ms: int) -> None:
@@ -324,13 +333,13 @@ class SimRuntime(SimCluster):
             return super().run_until(condition, within_ms, what)
 
     def step(self) -> None:
-        """All that happens without time passing, handlers too."""
+        """Do all work that needs no time to pass, including running handlers."""
         self._settle()
         while self._run_handler():
             self._settle()
 
     def _settle(self) -> None:
-        """All that happens without time passing between nodes, clients and workers."""
+        """Exchange messages between nodes, clients and workers until none are left."""
         while True:
             super().step()
             if not sum([actor.pump() for actor in list(self.actors)]):
@@ -339,12 +348,13 @@ class SimRuntime(SimCluster):
             self._schedule_next_tick()
 
     def _run_handler(self) -> bool:
-        """Run one, or the coroutines for a while. False: there is nothing to run now.
+        """Run one ``def`` handler, or give an event loop a turn. Return False if there is nothing to run.
 
-        Beyond the time that the test asked for no plain one begins, unless a handler waits for it."""
-        here = threading.get_ident()
-        is_over = self.is_overrun() and self._sleeping_depths.get(here, 0) == len(self.sync_handlers.stack)
-        return (not is_over and self.sync_handlers.run_one(here)) or any(
+        Past the time that the test asked for, a ``def`` handler starts only if another handler is waiting for it.
+        """
+        thread_id = threading.get_ident()
+        is_overrun = self.is_overrun() and self._sleeping_depths.get(thread_id, 0) == len(self.sync_handlers.stack)
+        return (not is_overrun and self.sync_handlers.run_one(thread_id)) or any(
             loop.pump() for loop in list(self.loops.values())
         )
 
@@ -358,11 +368,11 @@ class SimRuntime(SimCluster):
         if self.is_single_node and due_ms is not None and due_ms > self.now_ms:
             for host in self.hosts.values():
                 if host.broker is not None and host.broker.is_serving:
-                    return min(host.look_ms, host.wake_ms)  # it has no peers to look after
+                    return min(host.look_ms, host.wake_ms)  # A single node sends no Raft heartbeats.
         return due_ms
 
     def _schedule_next_tick(self) -> None:
-        """A node alone: let it look again when there is something to see, and not sooner."""
+        """Postpone a single node's next tick until something is due, so that idle time can be skipped."""
         for host in self.hosts.values():
             broker = host.broker
             if broker is None or not broker.is_serving or host.is_paused:
@@ -373,40 +383,40 @@ class SimRuntime(SimCluster):
                 self._has_incremental_work = bool(
                     queries.list_unfinished_jobs(broker.txn)
                 ) or queries.has_workflow_work(broker.txn)
-            if self._has_incremental_work:  # each look does a slice of it
+            if self._has_incremental_work:  # Each tick does a part of this work.
                 host.look_ms = min(host.look_ms, self.now_ms + periodic.TICK_MS)
                 continue
-            # Leases age only while the node looks; those of workers that are alive here need not. Their claims are
-            # parked, and may be so for longer than they asked.
-            is_foreign = self._has_unattended_leases(broker.leadership.leases)
-            wait_ms = LEASE_TICK_MS if is_foreign else IDLE_TICK_MS
+            # Leases age only while the node ticks, which is unnecessary for those of live simulated workers. Their
+            # claims may therefore wait at the broker for longer than they requested.
+            has_unattended = self._has_unattended_leases(broker.leadership.leases)
+            wait_ms = LEASE_TICK_MS if has_unattended else IDLE_TICK_MS
             if self._timer_ms is not None:
                 wait_ms = min(wait_ms, self._timer_ms - broker.replica.log_time.now_ms())
             deadline_ms = broker.deadlines.wait_ms()
-            if deadline_ms is not None and (is_foreign or len(broker.replica.waits)):
+            if deadline_ms is not None and (has_unattended or len(broker.replica.waits)):
                 wait_ms = min(wait_ms, deadline_ms)
             host.look_ms = host.wake_ms = self.now_ms + max(1, wait_ms)
 
     def _next_timer_ms(self, broker: Broker) -> int | None:
-        """In log time."""
+        """Return the log time of the state machine's next timer, or None."""
         settings = broker.replica.applier.machine.settings
         due = [queries.next_due_ms(broker.txn, kind, settings) for kind in Timer]
         return min((at_ms for at_ms in due if at_ms is not None), default=None)
 
     def _has_unattended_leases(self, leases: LeaseTable) -> bool:
-        """There are leases or sessions that no worker here keeps alive."""
+        """Return whether there are leases or sessions that no simulated worker keeps alive."""
         alive: dict[bytes, int] = {}
         for actor in self.actors:
             alive |= actor.sessions
         return len(leases) != sum(alive.values()) or any(session not in alive for session in leases.sessions)
 
-    # ---- whose turn it is -----------------------------------------------------------------------------------
+    # ---- threads --------------------------------------------------------------------------------------
 
     @contextmanager
     def driving(self) -> Iterator[None]:
-        """Let nobody else touch the world, but while this thread waits. Raises InvalidState."""
-        is_sent = self.is_in_handler and not self._is_handler_thread
-        with self.scheduler.call(is_sent):
+        """Hold exclusive access to the simulation, except while waiting. Raises ``InvalidState`` if it ends."""
+        is_from_handler = self.is_in_handler and not self._is_handler_thread
+        with self.scheduler.call(is_from_handler):
             yield
 
     @contextmanager
@@ -418,14 +428,14 @@ class SimRuntime(SimCluster):
             self.scheduler.acquire()
 
     def current_loop(self) -> Loop | None:
-        """The loop of coroutines that runs in this thread."""
-        here = threading.get_ident()
-        return next((loop for loop in self.loops.values() if loop.thread_id == here), None)
+        """Return the handlers' event loop that runs in this thread, or None."""
+        thread_id = threading.get_ident()
+        return next((loop for loop in self.loops.values() if loop.thread_id == thread_id), None)
 
-    # ---- what there is to do ----------------------------------------------------------------------------------
+    # ---- queries --------------------------------------------------------------------------------------
 
     def count_tasks(self, *states: State) -> int:
-        """Tasks in these states, as the leader has them; 0 while nobody leads."""
+        """Return the number of tasks in these states according to the leader, or 0 if there is no leader."""
         leader = self.leader()
         if leader is None:
             return 0
@@ -437,18 +447,20 @@ class SimRuntime(SimCluster):
 
     @property
     def is_in_handler(self) -> bool:
-        """The one who asks is a handler of this world, or a thread that has its context. Handlers of another world are
-        none: a test may play several brokers."""
+        """Whether the caller is one of this simulation's handlers, or a thread with such a handler's context.
+
+        Handlers of another simulation do not count, because a test may run several.
+        """
         return CURRENT.get(None) in self.contexts or self._is_handler_thread
 
     @property
     def _is_handler_thread(self) -> bool:
-        """A handler runs in this very thread."""
+        """Whether a handler runs in this very thread."""
         return self.sync_handlers.is_running_in(threading.get_ident()) or self.current_loop() is not None
 
     @property
     def has_attempts(self) -> bool:
-        """A handler runs, or is to."""
+        """Whether a handler is running or queued."""
         return bool(
             self.sync_handlers.queued
             or self.sync_handlers.stack

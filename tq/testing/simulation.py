@@ -92,8 +92,8 @@ class Simulation:
                 worker.close()
             if error is None and self.check:
                 self._check_guarantees()
-        except BaseException as breach:
-            breach.add_note(self._describe_run())
+        except BaseException as violation:
+            violation.add_note(self._describe_run())
             raise
         finally:
             self._close()
@@ -101,6 +101,7 @@ class Simulation:
             error.add_note(self._describe_run())
 
     def _describe_run(self) -> str:
+        """Return a note for exceptions, with the seed and the virtual time."""
         return f"tq.testing: seed={self.seed}, after {self._runtime.now_ms / 1000:.3f} s of virtual time"
 
     def _close(self) -> None:
@@ -265,7 +266,8 @@ class Simulation:
         """The exception objects that tasks have raised, as ``(task ID, exception)`` pairs, oldest first."""
         return list(self._runtime.errors)
 
-    def _drive(self, is_done: Callable[[], bool], timeout: float, what: str) -> None:
+    def _drive(self, is_done: Callable[[], bool], timeout: float, goal: str) -> None:
+        """Advance the simulation until ``is_done``, or raise a ``WaitTimeout`` that describes the unfinished tasks."""
         if not self._runtime.drive(is_done, timeout):
             counts = {
                 state.name.lower(): count
@@ -274,7 +276,7 @@ class Simulation:
             }
             running = {worker.name: worker.running for worker in self._workers if worker.running}
             raise WaitTimeout(
-                f"run_until_{what}() timed out after {timeout:g} s of virtual time. Unfinished tasks by state: "
+                f"run_until_{goal}() timed out after {timeout:g} s of virtual time. Unfinished tasks by state: "
                 f"{counts or 'none'}. Running tasks by worker: {running or 'none'}. Increase `timeout=` to wait longer."
             )
 
@@ -285,15 +287,18 @@ class Simulation:
         return self._runtime.leader() is not None
 
     def _is_idle(self) -> bool:
-        world = self._runtime
-        leader = world.leader()
-        if leader is None or world.has_attempts or not all(worker.is_idle for worker in self._workers):
+        runtime = self._runtime
+        leader = runtime.leader()
+        if leader is None or runtime.has_attempts or not all(worker.is_idle for worker in self._workers):
             return False
-        broker = world.broker(leader)
+        broker = runtime.broker(leader)
         machine, held = broker.replica.applier.machine, broker.leadership.leases.lease_counts()
-        return broker.is_idle and not any(one.could_take(machine) or one.has_leases(held) for one in self._workers)
+        return broker.is_idle and not any(
+            worker.could_take(machine) or worker.has_leases(held) for worker in self._workers
+        )
 
     def _is_done(self) -> bool:
+        """Return whether every task has finished, apart from open promises."""
         leader = self._runtime.leader()
         if leader is None or self._runtime.count_unfinished() > self._runtime.count_tasks(State.WAITING):
             return False
@@ -305,7 +310,7 @@ class Simulation:
             if cursor is None:
                 return True
 
-    # ---- the verdict --------------------------------------------------------------------------------------------
+    # ---- final checks ---------------------------------------------------------------------------------
 
     def _check_guarantees(self) -> None:
         leader = self._runtime.leader()
@@ -313,11 +318,11 @@ class Simulation:
             broker = self._runtime.broker(leader)
             self._raise_violations(self._history.find_violations(broker.txn, broker.config.retention.tombstone_keep_ms))
 
-    def _raise_violations(self, breaches: list[str]) -> None:
-        if breaches:
-            raise Breach("tq's guarantees were violated. This is a bug in tq:\n" + "\n".join(breaches[:20]))
+    def _raise_violations(self, violations: list[str]) -> None:
+        if violations:
+            raise Breach("tq's guarantees were violated. This is a bug in tq:\n" + "\n".join(violations[:20]))
 
 
 def default_queues(app: Any) -> list[str]:
-    named = getattr(app, "queues", None)
-    return sorted(named) if named else ["default"]
+    queues = getattr(app, "queues", None)
+    return sorted(queues) if queues else ["default"]

@@ -1,5 +1,7 @@
-"""What tasks hand out by ``current().stream(part)`` in a simulated world. All of it is kept, so a test may listen when
-they have ended."""
+"""Reads the partial results of ``current().stream(part)`` in a simulation.
+
+The simulation keeps all of them, so a test can read them even after the task has finished.
+"""
 
 from __future__ import annotations
 
@@ -14,31 +16,28 @@ if TYPE_CHECKING:
 
 
 class StreamWait:
-    """Of one task, behind the first ``after``: what somebody waits for.
+    """A wait for one task's partial results beyond the first ``after``."""
 
-    Attributes:
-        look_ms: when to ask whether anything is going to happen at all.
-    """
-
-    def __init__(self, world: SimRuntime, shell: SimulatedDriver, id: bytes, after: int) -> None:
-        self._runtime = world
-        self._driver = shell
+    def __init__(self, runtime: SimRuntime, driver: SimulatedDriver, id: bytes, after: int) -> None:
+        self._runtime = runtime
+        self._driver = driver
         self._id = id
         self._after = after
-        self._started_ms = world.now_ms
+        self._started_ms = runtime.now_ms
 
     def is_ready(self) -> bool:
-        """Or no more will come."""
+        """Return whether new results are available or the task has finished."""
         return len(self._runtime.streamed_parts[self._id]) > self._after or has_finished(self._runtime, self._id)
 
     @property
     def next_check_ms(self) -> int:
+        """When to next call ``check_quiescence``."""
         return self._runtime.now_ms + QUIESCENCE_MS + 1
 
     def check_quiescence(self) -> None:
-        """Raises WaitTimeout."""
+        """Raise ``WaitTimeout`` if the wait would never end."""
         self._driver.check_quiescence(self._started_ms)
 
     def take(self) -> tuple[list[bytes], bool]:
-        """And whether that was all."""
+        """Return the new results, and whether the task has finished."""
         return self._runtime.streamed_parts[self._id][self._after :], has_finished(self._runtime, self._id)

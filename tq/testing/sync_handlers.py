@@ -1,5 +1,4 @@
-"""Plain handlers in a simulated world: they run in the thread that drives it, on a
-stack, and take no time of their own."""
+"""Runs ``def`` handlers in a simulation: nested on the stack of the thread that drives it, and in zero virtual time."""
 
 from __future__ import annotations
 
@@ -24,11 +23,11 @@ FinishCallback = Callable[[RunningAttempt, AttemptOutcome], None]
 
 
 class EndlessHandler(BaseException):
-    """A handler keeps the test from going on."""
+    """Raised in a handler that keeps waiting and would prevent the test from continuing."""
 
 
 class VirtualEvent:
-    """Plays ``threading.Event`` for a handler that waits to be cancelled."""
+    """A replacement for ``threading.Event`` that advances virtual time, used by ``Context.wait_cancelled``."""
 
     def __init__(self, drive: Drive) -> None:
         self._drive = drive
@@ -47,7 +46,7 @@ class VirtualEvent:
 
 @attrs.define(eq=False)
 class HandlerFrame:
-    """A handler that runs. ``stops``: Stopped is to be raised in it."""
+    """A running handler. ``should_stop`` means that ``Stopped`` must be raised in it."""
 
     attempt: RunningAttempt
     thread_id: int
@@ -56,7 +55,7 @@ class HandlerFrame:
 
 @attrs.frozen(eq=False)
 class QueuedAttempt:
-    """A handler that is to run."""
+    """An attempt that is waiting to start."""
 
     attempt: RunningAttempt
     done: FinishCallback
@@ -64,82 +63,86 @@ class QueuedAttempt:
 
 
 class SyncHandlers:
-    """
+    """The executor for ``def`` handlers in a simulation.
+
     Args:
-        drive: lets things happen that a handler waits for. idle: lets time pass.
-        errors: what handlers raise is put there, with the ids of their tasks.
-        away: round what users wrote: other threads may let the world go on.
+        drive: Advances the simulation while a handler waits for the broker.
+        idle: Advances the simulation while a handler sleeps.
+        errors: Receives ``(task ID, exception)`` for each exception that a handler raises.
+        release_turn: A context manager that lets other threads drive the simulation while user code runs.
     """
 
     def __init__(
-        self, drive: Drive, idle: Drive, errors: Any, away: Callable[[], AbstractContextManager[None]]
+        self, drive: Drive, idle: Drive, errors: Any, release_turn: Callable[[], AbstractContextManager[None]]
     ) -> None:
         self.queued: list[QueuedAttempt] = []
-        self._release_turn = away
+        self._release_turn = release_turn
         self._drive = drive
         self._idle = idle
         self._errors = errors
         self._stack: list[HandlerFrame] = []
 
-    def start(self, job: RunningAttempt, done: FinishCallback, is_held: Callable[[], bool]) -> None:
-        """Run it soon, but not while ``is_held``."""
-        self.queued.append(QueuedAttempt(job, done, is_held))
+    def start(self, attempt: RunningAttempt, done: FinishCallback, is_paused: Callable[[], bool]) -> None:
+        """Queue an attempt. It does not start while ``is_paused`` returns True."""
+        self.queued.append(QueuedAttempt(attempt, done, is_paused))
 
-    def stop(self, job: RunningAttempt) -> None:
-        """Tell it to end, when it lets anything happen."""
+    def stop(self, attempt: RunningAttempt) -> None:
+        """Arrange for ``Stopped`` to be raised in the handler when it next drives the simulation."""
         for frame in self._stack:
-            if frame.attempt is job:
+            if frame.attempt is attempt:
                 frame.should_stop = True
 
     @property
     def stack(self) -> list[RunningAttempt]:
-        """Those that run, the innermost last."""
+        """The running attempts, innermost last."""
         return [frame.attempt for frame in self._stack]
 
-    def is_running_in(self, thread: int) -> bool:
-        """One runs in this thread."""
-        return any(frame.thread_id == thread for frame in self._stack)
+    def is_running_in(self, thread_id: int) -> bool:
+        """Return whether a handler is running in the thread."""
+        return any(frame.thread_id == thread_id for frame in self._stack)
 
-    def run_one(self, thread: int) -> bool:
-        """Run the next to its end, in this thread. False: there is none."""
-        waiting = next((one for one in self.queued if not one.is_paused()), None)
-        if waiting is None:
+    def run_one(self, thread_id: int) -> bool:
+        """Run the next queued attempt to completion in this thread. Return False if there is none."""
+        next_queued = next((queued for queued in self.queued if not queued.is_paused()), None)
+        if next_queued is None:
             return False
-        self.queued.remove(waiting)
-        waiting.done(waiting.attempt, self._run(waiting.attempt, thread))
+        self.queued.remove(next_queued)
+        next_queued.done(next_queued.attempt, self._run(next_queued.attempt, thread_id))
         return True
 
-    def raise_stopped(self, thread: int) -> None:
-        """Raise Stopped if the innermost was told to end, and runs in this thread."""
-        frame = next((frame for frame in reversed(self._stack) if frame.thread_id == thread), None)
+    def raise_stopped(self, thread_id: int) -> None:
+        """Raise ``Stopped`` if this thread's innermost handler was asked to stop."""
+        frame = next((frame for frame in reversed(self._stack) if frame.thread_id == thread_id), None)
         if frame is not None and frame.should_stop:
             frame.should_stop = False
             raise Stopped
 
-    def _run(self, job: RunningAttempt, thread: int) -> AttemptOutcome:
-        if job.context.cancelled:
+    def _run(self, attempt: RunningAttempt, thread_id: int) -> AttemptOutcome:
+        if attempt.context.cancelled:
             return STOPPED_OUTCOME
-        job.context.wait_by(VirtualEvent(self._idle))
-        if job.context.channel is not None:
-            job.context.channel = DrivingChannel(job.context.channel, self._drive)
-        frame = HandlerFrame(job, thread)
+        attempt.context.wait_by(VirtualEvent(self._idle))
+        if attempt.context.channel is not None:
+            attempt.context.channel = DrivingChannel(attempt.context.channel, self._drive)
+        frame = HandlerFrame(attempt, thread_id)
         self._stack.append(frame)
         try:
             with self._release_turn(), _without_asyncio_loop():
-                said = run_in_new_branch(lambda: invoke(self._with_error_recording(job), job.payload, job.context))
+                outcome = run_in_new_branch(
+                    lambda: invoke(self._with_error_recording(attempt), attempt.payload, attempt.context)
+                )
         except Stopped:
             return STOPPED_OUTCOME
         finally:
             self._stack.remove(frame)
         if self._errors and isinstance(self._errors[-1][1], KeyboardInterrupt):
-            raise self._errors.pop()[1]  # it is for the test, not for the handler
+            raise self._errors.pop()[1]  # Ctrl-C interrupts the test, not just the attempt.
         if self._errors and isinstance(self._errors[-1][1], EndlessHandler):
             raise WaitTimeout(str(self._errors.pop()[1]))
-        return said
+        return outcome
 
-    def _with_error_recording(self, job: RunningAttempt) -> Handler:
-        """The handler, which remembers what it raises."""
-        function, id, errors = job.handler.function, job.context.id, self._errors
+    def _with_error_recording(self, attempt: RunningAttempt) -> Handler:
+        """Return the attempt's handler, wrapped so that its exceptions are recorded."""
+        function, id, errors = attempt.handler.function, attempt.context.id, self._errors
 
         def run(payload: bytes, context: Any) -> Any:
             try:
@@ -150,13 +153,15 @@ class SyncHandlers:
                 errors.append((id, error))
                 raise
 
-        return attrs.evolve(job.handler, function=run)
+        return attrs.evolve(attempt.handler, function=run)
 
 
 @contextmanager
 def _without_asyncio_loop() -> Iterator[None]:
-    """Where a coroutine of the test drives, its asyncio loop runs in this thread. In a worker none does, so that plain
-    handlers may call ``asyncio.run`` or use Django's database."""
+    """Hide the asyncio loop of an async test while a ``def`` handler runs in its thread.
+
+    A real worker's threads have no loop, so handlers can call ``asyncio.run`` or use Django's database.
+    """
     loop = asyncio._get_running_loop()
     if loop is None:
         yield

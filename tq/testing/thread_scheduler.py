@@ -1,20 +1,21 @@
-"""Whose turn it is: one thread at a time lets a simulated world go on, and any number may wait for it.
+"""Lets several threads share a simulation: one at a time has the *turn* and may touch it, while the others wait.
 
-Theory. Threads that the world did not make come with the blocking calls of a client: those of a test, those of a
-handler, those that a coroutine sends away (``to_thread``). Each may wait for what another one is to do, so nobody keeps
-the turn while it waits, or while a plain handler runs in it:
+Threads enter through a client's blocking calls. They may belong to the test, to a handler, or to a coroutine's
+``to_thread``. Any of them may be waiting for something that another must do, so no thread keeps the turn while it waits
+or while it runs a ``def`` handler. To *drive* means to advance virtual time.
 
-- Before time passes, who has the turn gives way to those that have come meanwhile, and to those whose wait is over.
-- Of those that wait, the first that came *drives*, and the others sleep. So plain handlers run in
-  the thread of the test where it waits, too.
-- While a plain handler runs, threads that come then may drive, for it may wait for them. Those that were there sleep
-  on: time must not run away from a handler that works.
-- A thread that a coroutine has sent away does not drive, as the coroutine would not.
-- A coroutine has the turn while it runs. If it does nothing with it for IDLE_S of real time, it is taken to wait for
-  another thread, which then gets the turn. The same holds for a plain handler and those that were there before.
+- Before time advances, the holder of the turn yields to threads that have arrived meanwhile or whose wait is over.
+- Among the waiting threads, the one that arrived first drives, and the others sleep. ``def`` handlers therefore run in
+  the test's thread whenever it is waiting.
+- While a ``def`` handler runs, threads that arrive may drive, because the handler may be waiting for them. Threads that
+  arrived earlier keep sleeping, so that time does not run ahead of a handler that is working.
+- A thread that a coroutine started does not drive, just as the coroutine would not.
+- A running coroutine has the turn. If it does not use it for ``IDLE_TAKEOVER_S`` of real time, it is assumed to be
+  waiting for another thread, which takes over the turn. The same applies between a ``def`` handler and the threads that
+  arrived before it.
 
-Rejected: to let each thread go on until it has what it waits for (two that wait for
-each other's tasks would wait in vain).
+Letting each thread run until its own wait ends was rejected, because two threads that wait for each other's tasks would
+deadlock.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ import attrs
 
 from tq.errors import InvalidState
 
-IDLE_TAKEOVER_S: Final = 1.0  # real time after which a turn is free that nobody makes use of
+IDLE_TAKEOVER_S: Final = 1.0  # The real time after which an unused turn can be taken over.
 CLOSED_MESSAGE: Final = (
     "the simulation ended while this thread was still waiting for it. Join the thread before the `with` block ends."
 )
@@ -36,12 +37,14 @@ CLOSED_MESSAGE: Final = (
 
 @attrs.frozen
 class CallingThread:
-    """A thread in the middle of a call.
+    """A thread that is inside a call to the simulation.
 
     Attributes:
-        handlers: plain ones that ran when it came. While others run as well, it does not drive.
-        is_sent: a handler has sent it. It drives only while a plain one runs, which may be what waits for it.
-        is_late: another one was there.
+        handlers_on_entry: The number of ``def`` handlers that were running when it arrived. It does not drive while
+            more are running.
+        is_from_handler: Whether a handler started it. Such a thread drives only while a ``def`` handler is running,
+            which may be waiting for it.
+        is_late: Whether another thread was already inside a call.
     """
 
     handlers_on_entry: int
@@ -51,7 +54,7 @@ class CallingThread:
 
 @attrs.frozen(eq=False)
 class Waiter:
-    """A thread without the turn. ``end_ms``: when its wait is over."""
+    """A thread that is waiting for the turn. ``deadline_ms`` is the virtual time at which its wait times out."""
 
     thread_id: int
     is_ready: Callable[[], bool]
@@ -60,45 +63,42 @@ class Waiter:
 
 
 class ThreadScheduler:
-    """
-    Args:
-        handlers: how many plain ones run.
-    """
+    """Decides which thread has the turn. ``count_handlers`` returns the number of running ``def`` handlers."""
 
-    def __init__(self, handlers: Callable[[], int]) -> None:
-        self.holder = 0  # thread
+    def __init__(self, count_handlers: Callable[[], int]) -> None:
+        self.holder = 0  # The ID of the thread that has the turn, or 0.
         self._activity = 0
-        self._count_handlers = handlers
-        self._callers: dict[int, CallingThread] = {}  # in the order in which they came
+        self._count_handlers = count_handlers
+        self._callers: dict[int, CallingThread] = {}  # In order of arrival.
         self._waiting: dict[int, Waiter] = {}
         self._is_closed = False
-        self._mutex = threading.RLock()  # a finalizer may call, too
+        self._mutex = threading.RLock()  # Reentrant, because a finalizer can call a client.
 
     @contextmanager
-    def call(self, is_sent: bool) -> Iterator[None]:
-        """Have the turn, but for the time of waits. Raises InvalidState: the simulation is over."""
-        here = threading.get_ident()
-        before = self._callers.get(here)
-        had = self.holder == here
-        if had and before is not None:
+    def call(self, is_from_handler: bool) -> Iterator[None]:
+        """Hold the turn during the block, except while waiting. Raises ``InvalidState`` if the simulation ends."""
+        thread_id = threading.get_ident()
+        outer = self._callers.get(thread_id)
+        had_turn = self.holder == thread_id
+        if had_turn and outer is not None:
             yield
             return
-        if not had:
+        if not had_turn:
             self.acquire()
-        is_late = bool(self._callers) if before is None else before.is_late
-        self._callers[here] = CallingThread(self._count_handlers(), is_sent, is_late and not had)
+        is_late = bool(self._callers) if outer is None else outer.is_late
+        self._callers[thread_id] = CallingThread(self._count_handlers(), is_from_handler, is_late and not had_turn)
         try:
             yield
         finally:
-            if before is None:
-                del self._callers[here]
+            if outer is None:
+                del self._callers[thread_id]
             else:
-                self._callers[here] = before
-            if not had and self.holder == here:
+                self._callers[thread_id] = outer
+            if not had_turn and self.holder == thread_id:
                 self.release()
 
     def acquire(self) -> None:
-        """Wait for the turn. Raises InvalidState."""
+        """Wait for the turn. Raises ``InvalidState`` if the simulation ends."""
         with self._mutex:
             if self.holder == 0:
                 self.holder = threading.get_ident()
@@ -107,29 +107,28 @@ class ThreadScheduler:
         self._sleep(waiter)
 
     def release(self) -> None:
-        """Let another one have it."""
+        """Pass the turn to a thread that is ready, or else to one that may drive."""
         with self._mutex:
             self._hand_to((self._find_ready() or self._find_driver()) if self._waiting else None)
 
-    def yield_turn(self, is_ready: Callable[[], bool], end_ms: int | None) -> None:
-        """Before one waits: let those go first who have something to do, or are to
-        drive. Returns when it is ready, or drives."""
-        here = threading.get_ident()
-        while (self._waiting or not self._can_drive(here)) and not is_ready():
+    def yield_turn(self, is_ready: Callable[[], bool], deadline_ms: int | None) -> None:
+        """Yield to threads that are ready or have priority. Return when this thread is ready or may drive."""
+        thread_id = threading.get_ident()
+        while (self._waiting or not self._can_drive(thread_id)) and not is_ready():
             with self._mutex:
-                drives = self._can_drive(here)
-                other = self._find_ready() or self._find_driver(before=here if drives else 0)
-                if other is None and drives:
+                can_drive = self._can_drive(thread_id)
+                other = self._find_ready() or self._find_driver(before=thread_id if can_drive else 0)
+                if other is None and can_drive:
                     return
                 if self._is_closed:
                     raise InvalidState(CLOSED_MESSAGE)
-                waiter = self._add_waiter(is_ready, end_ms)
+                waiter = self._add_waiter(is_ready, deadline_ms)
                 self._hand_to(other)
             if not self._sleep(waiter):
                 return
 
     def sleep_until(self, is_ready: Callable[[], bool]) -> None:
-        """Wait for what another thread is about to end."""
+        """Wait for a condition that another thread will make true, without driving."""
         while not is_ready():
             with self._mutex:
                 waiter = self._add_waiter(is_ready, None)
@@ -137,72 +136,72 @@ class ThreadScheduler:
             self._sleep(waiter)
 
     @contextmanager
-    def lend(self, thread: int) -> Iterator[None]:
-        """A loop's thread has it meanwhile."""
-        self.holder = thread
+    def lend(self, thread_id: int) -> Iterator[None]:
+        """Give the turn to an event loop's thread during the block."""
+        self.holder = thread_id
         self.record_activity()
         yield
         with self._mutex:
-            if self.holder == thread:
+            if self.holder == thread_id:
                 self.holder = threading.get_ident()
                 return
-        self.acquire()  # a coroutine has held up the loop
+        self.acquire()  # A coroutine blocked the loop, and another thread took over the turn.
 
     def record_activity(self) -> None:
-        """Who has the turn does something with it."""
+        """Note that the turn is being used, which postpones a takeover."""
         self._activity += 1
 
     @property
     def has_ready_waiter(self) -> bool:
-        """Somebody has something to do."""
+        """Whether a waiting thread is ready to continue."""
         return self._find_ready() is not None
 
     @property
     def is_late(self) -> bool:
-        """This thread came while another one was in the middle of a call."""
-        guest = self._callers.get(threading.get_ident())
-        return guest is not None and guest.is_late
+        """Whether this thread arrived while another was inside a call."""
+        caller = self._callers.get(threading.get_ident())
+        return caller is not None and caller.is_late
 
     @property
     def late_count(self) -> int:
-        """Threads that came while others were there. They may be the real work that a coroutine waits for."""
-        return sum(guest.is_late for guest in list(self._callers.values()))
+        """The number of threads that arrived late. They may be the external work that a coroutine is awaiting."""
+        return sum(caller.is_late for caller in list(self._callers.values()))
 
     @property
     def late_waiting_count(self) -> int:
-        """Those of them that wait now."""
-        return sum(guest.is_late and thread in self._waiting for thread, guest in list(self._callers.items()))
+        """The number of late threads that are waiting for the turn."""
+        return sum(caller.is_late and thread_id in self._waiting for thread_id, caller in list(self._callers.items()))
 
-    def earliest_deadline(self, end_ms: int | None) -> int | None:
-        """Of this wait and those of all others."""
-        ends = [end_ms, *(waiter.deadline_ms for waiter in list(self._waiting.values()))]
-        return min((end_ms for end_ms in ends if end_ms is not None), default=None)
+    def earliest_deadline(self, deadline_ms: int | None) -> int | None:
+        """Return the earliest of this deadline and those of all waiting threads, or None."""
+        deadlines_ms = [deadline_ms, *(waiter.deadline_ms for waiter in list(self._waiting.values()))]
+        return min((deadline_ms for deadline_ms in deadlines_ms if deadline_ms is not None), default=None)
 
     def close(self) -> None:
-        """Nobody is going to drive any more: end all waits."""
+        """Wake all waiting threads with ``InvalidState``, because nothing will drive any more."""
         with self._mutex:
             self._is_closed = True
             for waiter in self._waiting.values():
                 waiter.gate.release()
             self._waiting.clear()
 
-    # ---- with the mutex -----------------------------------------------------------------------------------------
+    # ---- called with the mutex held -------------------------------------------------------------------
 
     def _find_ready(self) -> Waiter | None:
         return next((waiter for waiter in list(self._waiting.values()) if waiter.is_ready()), None)
 
     def _find_driver(self, before: int = 0) -> Waiter | None:
-        """The first that came and may drive, but none that came after the thread ``before``."""
-        for thread in list(self._callers):
-            if thread == before:
+        """Return the earliest waiting thread that may drive, among those that arrived before the thread ``before``."""
+        for thread_id in list(self._callers):
+            if thread_id == before:
                 return None
-            if thread in self._waiting and self._can_drive(thread):
-                return self._waiting[thread]
+            if thread_id in self._waiting and self._can_drive(thread_id):
+                return self._waiting[thread_id]
         return None
 
-    def _can_drive(self, thread: int) -> bool:
-        guest = self._callers.get(thread)
-        return guest is None or guest.is_from_handler <= self._count_handlers() <= guest.handlers_on_entry
+    def _can_drive(self, thread_id: int) -> bool:
+        caller = self._callers.get(thread_id)
+        return caller is None or caller.is_from_handler <= self._count_handlers() <= caller.handlers_on_entry
 
     def _hand_to(self, waiter: Waiter | None) -> None:
         self.record_activity()
@@ -212,24 +211,24 @@ class ThreadScheduler:
             del self._waiting[waiter.thread_id]
             waiter.gate.release()
 
-    def _add_waiter(self, is_ready: Callable[[], bool], end_ms: int | None) -> Waiter:
-        waiter = Waiter(threading.get_ident(), is_ready, end_ms)
+    def _add_waiter(self, is_ready: Callable[[], bool], deadline_ms: int | None) -> Waiter:
+        waiter = Waiter(threading.get_ident(), is_ready, deadline_ms)
         self._waiting[waiter.thread_id] = waiter
         return waiter
 
-    # ---- without the turn ---------------------------------------------------------------------------------------
+    # ---- called without the turn ----------------------------------------------------------------------
 
     def _sleep(self, waiter: Waiter) -> bool:
-        """Until it has the turn. False: nobody gave it, but nobody makes use of it either."""
-        seen = self._activity
-        is_given = True
+        """Block until this thread has the turn. Return False if it took over an unused turn instead of receiving it."""
+        last_activity = self._activity
+        was_handed_over = True
         try:
             while not waiter.gate.acquire(timeout=IDLE_TAKEOVER_S):
                 with self._mutex:
-                    if waiter.thread_id in self._waiting and seen == self._activity and self._is_blocked():
-                        is_given = False
+                    if waiter.thread_id in self._waiting and last_activity == self._activity and self._is_blocked():
+                        was_handed_over = False
                         self._hand_to(waiter)
-                    seen = self._activity
+                    last_activity = self._activity
         except BaseException:  # Ctrl-C
             with self._mutex:
                 if self._waiting.pop(waiter.thread_id, None) is None and self.holder == waiter.thread_id:
@@ -237,8 +236,8 @@ class ThreadScheduler:
             raise
         if self.holder != waiter.thread_id:
             raise InvalidState(CLOSED_MESSAGE)
-        return is_given
+        return was_handed_over
 
     def _is_blocked(self) -> bool:
-        """A handler runs, and may wait for a thread that has not got the turn."""
+        """Return whether a handler is running, which may be waiting for a thread that does not have the turn."""
         return self.holder != 0 or self._count_handlers() > 0

@@ -1,7 +1,7 @@
-"""How a test waits for a task: weeks pass at once.
+"""Lets a test wait for a task for weeks of virtual time without polling throughout.
 
-A real client asks a broker every half minute whether the task has ended. Here nobody needs to ask before the next thing
-that is due, so the wait *leaps* there; the task's end ends the leap.
+A real client asks the broker every 30 seconds whether the task has finished. In a simulation, nothing changes before
+the next timer, so the wait skips ahead to it. The skip ends early if the task finishes.
 """
 
 from __future__ import annotations
@@ -24,74 +24,78 @@ from tq.testing.runtime import SimRuntime
 if TYPE_CHECKING:
     from tq.testing.client import SimulatedDriver
 
-POLLS_BEFORE_SKIP: Final = 2  # a short wait is as a real one
+POLLS_BEFORE_SKIP: Final = 2  # Short waits behave exactly like real ones.
 
 
 @attrs.frozen
 class TimeSkip(Pause):
-    """Let time pass until it ``is_over``, or so long."""
+    """An effect that advances time for ``wait_ms``, or until ``is_done`` returns True."""
 
     is_done: Callable[[], bool]
 
 
 def wait_with_skips(
-    shell: SimulatedDriver, world: SimRuntime, verb: Operation[T], id: TaskId, timeout: float | None
+    driver: SimulatedDriver, runtime: SimRuntime, operation: Operation[T], id: TaskId, timeout: float | None
 ) -> Operation[T]:
-    """What ``verb`` does, which waits for this task. Without a time-out it ends when all is calm."""
-    with shell.waiting(timeout):
-        return (yield from _wait(shell, world, verb, to_bytes("id", id), timeout))
+    """Run a client's wait operation with time skips. Without a timeout, it fails once the simulation is quiescent."""
+    with driver.waiting(timeout):
+        return (yield from _wait(driver, runtime, operation, to_bytes("id", id), timeout))
 
 
 def _wait(
-    shell: SimulatedDriver, world: SimRuntime, verb: Operation[T], id: bytes, timeout: float | None
+    driver: SimulatedDriver, runtime: SimRuntime, operation: Operation[T], id: bytes, timeout: float | None
 ) -> Operation[T]:
-    began_ms = world.now_ms
-    end_ms = None if timeout is None else began_ms + round(timeout * 1000)
-    was_calm = False
-    asks = 0
+    """Forward the operation's effects, and insert a ``TimeSkip`` between polls when nothing is due for a while."""
+    started_ms = runtime.now_ms
+    end_ms = None if timeout is None else started_ms + round(timeout * 1000)
+    was_quiescent = False
+    polls = 0
     try:
-        step = next(verb)
+        effect = next(operation)
         while True:
             try:
                 if timeout is None:
-                    is_calm = shell.is_quiescent_since(began_ms)
-                    if is_calm and was_calm:  # asked once more since: it may have ended just then
-                        shell.check_quiescence(began_ms)
-                    was_calm = is_calm
-                value = yield step
-                asks += 1
-                leap_ms = _skippable_ms(world, end_ms) if asks >= POLLS_BEFORE_SKIP else 0
-                if leap_ms > limits.WAIT_MS_MAX:
-                    yield TimeSkip(leap_ms, lambda: has_finished(world, id))
+                    is_quiescent = driver.is_quiescent_since(started_ms)
+                    if (
+                        is_quiescent and was_quiescent
+                    ):  # Only after one more poll, because the task may have just finished.
+                        driver.check_quiescence(started_ms)
+                    was_quiescent = is_quiescent
+                value = yield effect
+                polls += 1
+                skip_ms = _skippable_ms(runtime, end_ms) if polls >= POLLS_BEFORE_SKIP else 0
+                if skip_ms > limits.WAIT_MS_MAX:
+                    yield TimeSkip(skip_ms, lambda: has_finished(runtime, id))
             except TqError as error:
-                step = verb.throw(error)
+                effect = operation.throw(error)
             else:
-                step = verb.send(value)
+                effect = operation.send(value)
     except StopIteration as stop:
         result: T = stop.value
         return result
 
 
-def _skippable_ms(world: SimRuntime, end_ms: int | None) -> int:
-    """How long nothing is due, but what tidies up. 0: that is not known."""
-    leader = world.leader()
+def _skippable_ms(runtime: SimRuntime, end_ms: int | None) -> int:
+    """Return the time until the next relevant timer, or 0 if there is none or no leader."""
+    leader = runtime.leader()
     if leader is None:
         return 0
-    broker = world.broker(leader)
+    broker = runtime.broker(leader)
     settings = broker.replica.applier.machine.settings
     due = [queries.next_due_ms(broker.txn, kind, settings) for kind in Timer if kind not in BACKGROUND_TIMERS]
     first_ms = min((at_ms for at_ms in due if at_ms is not None), default=None)
     if first_ms is None:
         return 0
-    quiet_ms = first_ms - broker.replica.log_time.now_ms()
-    return quiet_ms if end_ms is None else min(quiet_ms, end_ms - world.now_ms - 1)  # it is asked once more before
+    idle_ms = first_ms - broker.replica.log_time.now_ms()
+    return idle_ms if end_ms is None else min(idle_ms, end_ms - runtime.now_ms - 1)  # Leave time for one more poll.
 
 
-def has_finished(world: SimRuntime, id: bytes) -> bool:
-    leader = world.leader()
+def has_finished(runtime: SimRuntime, id: bytes) -> bool:
+    """Return whether the task has finished or been purged. False while there is no leader."""
+    leader = runtime.leader()
     if leader is None:
         return False
     try:
-        return queries.get_task(world.broker(leader).txn, id, 0)["state"] in FINAL_STATE_NAMES
+        return queries.get_task(runtime.broker(leader).txn, id, 0)["state"] in FINAL_STATE_NAMES
     except NotFound:
         return True

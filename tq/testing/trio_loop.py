@@ -1,4 +1,4 @@
-"""``async def`` handlers on trio, under the virtual clock."""
+"""Runs ``async def`` handlers on trio with the virtual clock."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tq.worker.executors.coroutines import TrioExecutor
 
 
 class TrioLoop(HandoffLoop):
-    """Runs ``async def`` handlers as the worker does, by its own runners."""
+    """The ``HandoffLoop`` for trio handlers. It uses the real worker's ``TrioExecutor``."""
 
-    def __init__(self, world: SimRuntime) -> None:
-        self.was_active = True  # a task has run since the loop came to us last
-        super().__init__(world, "tq-testing-trio")
+    def __init__(self, runtime: SimRuntime) -> None:
+        self.was_active = True  # Whether a task has run since the loop last tried to sleep.
+        super().__init__(runtime, "tq-testing-trio")
 
     def run(self) -> None:
         with deterministic_scheduling(self.runtime.seed):
@@ -29,7 +29,7 @@ class TrioLoop(HandoffLoop):
     async def _serve(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
         self._limiter = trio.to_thread.current_default_thread_limiter()
-        self._own_sockets = 1  # the loop's own
+        self._own_sockets = 1  # Trio's own wakeup socket.
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             self._executor = TrioExecutor(self.on_finished, nursery)
@@ -57,22 +57,24 @@ class TrioLoop(HandoffLoop):
     async def sleep(self, seconds: float) -> None:
         await trio.sleep(seconds)
 
-    def _start(self, job: RunningAttempt) -> None:
-        self._executor.start(job)
+    def _start(self, attempt: RunningAttempt) -> None:
+        self._executor.start(attempt)
 
-    def _stop(self, job: RunningAttempt) -> None:
-        self._executor.stop(job)
+    def _stop(self, attempt: RunningAttempt) -> None:
+        self._executor.stop(attempt)
 
     def _shut_down(self) -> None:
         self._nursery.cancel_scope.cancel()
 
 
 class TrioClock(trio.abc.Clock):
+    """A trio clock that reads virtual time, and hands control back to the simulation instead of sleeping."""
+
     def __init__(self, loop: TrioLoop) -> None:
         self._loop = loop
 
     def start_clock(self) -> None:
-        """It runs already."""
+        """Do nothing, because the virtual clock is already running."""
 
     def current_time(self) -> float:
         return self._loop.time_s()
@@ -88,6 +90,8 @@ class TrioClock(trio.abc.Clock):
 
 
 class ActivityTracker(Instrument):
+    """Sets ``was_active`` whenever a trio task runs."""
+
     def __init__(self, loop: TrioLoop) -> None:
         self._loop = loop
 

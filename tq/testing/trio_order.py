@@ -1,9 +1,9 @@
-# ruff: noqa: TID251 - plays the draws of trio itself
-"""Trio, in an order that a seed repeats.
+# ruff: noqa: TID251 - replaces trio's own random generator
+"""Makes trio's scheduling order depend only on a seed.
 
-Trio runs the tasks that are ready together forwards or backwards, by chance, so that nobody relies on an order. It
-keeps the switch below for tools that must repeat a run; pytest-trio throws it for Hypothesis. It counts for all
-that runs on trio in this process meanwhile.
+Trio randomizes the order of tasks that are ready together, so that programs do not rely on it. It has a private switch
+for tools that must repeat a run, which pytest-trio also uses for Hypothesis. The switch affects all trio code in the
+process.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from trio._core import _run
 
 @contextmanager
 def deterministic_scheduling(seed: int) -> Iterator[None]:
-    """Within the block the order is that of the seed. A trio without these names goes on as it likes."""
+    """Schedule trio tasks by the seed during the block. Does nothing if this version of trio lacks the switch."""
     if not (hasattr(_run, "_r") and hasattr(_run, "_ALLOW_DETERMINISTIC_SCHEDULING")):
         yield
         return

@@ -37,25 +37,28 @@ from tq.worker.resources import create_resources, plan_resources
 
 DRAIN_S: Final = 30.0
 CLOSE_TIMEOUT_S: Final = 60.0
-STOP_TIMEOUT_S: Final = 2.0  # for handlers that were told to stop
+STOP_TIMEOUT_S: Final = 2.0  # How long stopped handlers get to finish.
 LOG_EVENTS_MAX: Final = 1_000
 LOOPS: Final[dict[str, Callable[[SimRuntime], HandoffLoop]]] = {"async": TrioLoop, "asyncio": AsyncioLoop}
 HEARTBEAT_RID: Final = 1
 
 
 class CrashInjector:
-    """What some workers say that must not be lost: all that tasks remember, and how ``task`` ends. dies_at: the worker
-    that is about to say this one dies; 0: none does."""
+    """Counts the step writes of all tasks and the final outcome of ``task_id``, to crash a worker at one of them.
 
-    def __init__(self, dies_at: int) -> None:
+    The worker that is about to send write number ``crash_at`` is killed. 0 means never.
+    """
+
+    def __init__(self, crash_at: int) -> None:
         self.count = 0
         self.task_id = b""
-        self._crash_at = dies_at
+        self._crash_at = crash_at
 
-    def count_writes(self, out: list[m.Message]) -> bool:
+    def count_writes(self, messages: list[m.Message]) -> bool:
+        """Count the writes in these messages, and return whether the worker must crash instead of sending them."""
         before = self.count
-        self.count += sum([isinstance(message, m.Remember) for message in out])
-        reports = [item for message in out if isinstance(message, m.TaskResult) for item in message.items]
+        self.count += sum([isinstance(message, m.Remember) for message in messages])
+        reports = [item for message in messages if isinstance(message, m.TaskResult) for item in message.items]
         self.count += sum(
             [id == self.task_id and outcome in (COMPLETE, FAIL) for id, _fence, outcome, _body in reports]
         )
@@ -94,8 +97,8 @@ class Worker:
         self.writes: CrashInjector | None = None
         self._stack = ExitStack()
         self._loop_resources: list[tuple[HandoffLoop, LoopResources]] = []
-        bare, layers, factories = unpack_app(app)
-        handlers = self._prepare_handlers(bare, layers, factories)
+        registered, layers, factories = unpack_app(app)
+        handlers = self._prepare_handlers(registered, layers, factories)
         self._types = handlers.types
         self._queues = list(queues)
         brokers = parse(world.addresses)
@@ -103,7 +106,7 @@ class Worker:
             name=name, queues=self._queues, concurrency=concurrency, drain_ms=round(DRAIN_S * 1000),
             info={"host": "simulated", "pid": 1, "slots": concurrency}, has_multiple_brokers=len(brokers) > 1,
             crons=app.cron_plans() if hasattr(app, "cron_plans") else (),
-            prefetch_max=0,  # what a test sees as running does run
+            prefetch_max=0,  # No prefetching, so that a task shown as running really is.
         )  # fmt: skip
         random = world.random.fork()
         self.core = WorkerCore(settings, handlers, world.clock, random)
@@ -116,24 +119,24 @@ class Worker:
             world, name, f"tq-worker/{name}", AddressRotation(brokers), random.fork(),
             lambda _hello: self._on_heartbeat_connected(), self._on_heartbeat_reply, self._on_heartbeat_disconnected,
         )  # fmt: skip
-        self._heartbeat_due_ms: int | None = None  # when the next is due; None: no session
-        self._heartbeat_session: bytes | None = None  # of the one that is not answered
-        test = threading.get_ident()
+        self._heartbeat_due_ms: int | None = None  # None without a session.
+        self._heartbeat_session: bytes | None = None  # The session of the unanswered heartbeat.
+        test_thread_id = threading.get_ident()
         self._stack.enter_context(
-            running_as_worker(lambda: bool(self.core.attempts.running) and threading.get_ident() != test)
+            running_as_worker(lambda: bool(self.core.attempts.running) and threading.get_ident() != test_thread_id)
         )
         world.actors.append(self)
 
     def __repr__(self) -> str:
-        how = "frozen" if self._is_frozen else self.core.state.value if self.is_up else "stopped"
-        return f"<Worker {self.name} {how}, {len(self.core.attempts.running)} running>"
+        state = "frozen" if self._is_frozen else self.core.state.value if self.is_up else "stopped"
+        return f"<Worker {self.name} {state}, {len(self.core.attempts.running)} running>"
 
     # ---- for tests --------------------------------------------------------------------------------------------
 
     @property
     def running(self) -> list[str]:
         """The IDs of the tasks that this worker is running."""
-        return [job.context.id for job in self.core.attempts.running.values()]
+        return [attempt.context.id for attempt in self.core.attempts.running.values()]
 
     @property
     def stats(self) -> dict[str, int]:
@@ -153,9 +156,11 @@ class Worker:
         if when == "handled":
             self._kill_when = "handled"
             return
-        is_within = any(job in self.core.attempts.running.values() for job in self._runtime.sync_handlers.stack)
+        is_called_by_own_task = any(
+            attempt in self.core.attempts.running.values() for attempt in self._runtime.sync_handlers.stack
+        )
         self._crash()
-        if is_within:
+        if is_called_by_own_task:
             raise Stopped
 
     def freeze(self) -> None:
@@ -183,12 +188,12 @@ class Worker:
         """Kill the worker and release its resources when the simulation ends."""
         if self.is_up:
             self._crash()
-        for loop, held in self._loop_resources:
-            loop.close_resources(held)
+        for loop, resources in self._loop_resources:
+            loop.close_resources(resources)
         self._loop_resources.clear()
         self._stack.close()
 
-    # ---- an actor of the world ----------------------------------------------------------------------------------
+    # ---- the Actor interface --------------------------------------------------------------------------
 
     @property
     def sleeping(self) -> int:
@@ -225,15 +230,14 @@ class Worker:
         if wake_ms is not None:
             due.append(wake_ms - MONOTONIC_START_MS)
         if self._runtime.is_single_node and self._is_waiting_for_work:
-            # Nothing depends on its signs of life: a node alone does not let it age
-            # (see World), and time may jump over them.
+            # A single node does not expire this worker's session (see ``SimRuntime``), so time may skip its keepalives.
             soon_ms = self._runtime.now_ms + KEEP_ALIVE_MS
             due = [at_ms for at_ms in due if at_ms is not None and at_ms < soon_ms]
         return min((at_ms for at_ms in due if at_ms is not None), default=None)
 
     @property
     def _is_waiting_for_work(self) -> bool:
-        """It waits for work, and holds nothing."""
+        """Whether the worker is connected, holds no leases, and is waiting for work."""
         return (
             self._connection.is_open
             and self.is_idle
@@ -244,63 +248,65 @@ class Worker:
     def pump(self) -> bool:
         if not self.is_up or self._is_frozen:
             return False
-        core, line = self.core, self._connection
-        moved = line.pump()
-        if line.rejection is not None:
-            raise line.rejection
-        out = core.step()
-        if self.writes is not None and self.writes.count_writes(out):
-            for job in core.attempts.running.values():
-                job.context.cancel()
-                self._stop_attempt(job)
+        core, connection = self.core, self._connection
+        moved = connection.pump()
+        if connection.rejection is not None:
+            raise connection.rejection
+        messages = core.step()
+        if self.writes is not None and self.writes.count_writes(messages):
+            for attempt in core.attempts.running.values():
+                attempt.context.cancel()
+                self._stop_attempt(attempt)
             self._crash()
             return True
-        if out:
-            self._history.record_sent(out)
-            line.send(out)
+        if messages:
+            self._history.record_sent(messages)
+            connection.send(messages)
         self._dispatch_attempts()
         if core.should_reconnect:
-            line.addresses.prefer(core.leader_hint, self._runtime.now_ms)
-            line.disconnect()
+            connection.addresses.prefer(core.leader_hint, self._runtime.now_ms)
+            connection.disconnect()
         if core.failure is not None:
             self.is_up = False
             raise core.failure
-        moved |= bool(out)
+        moved |= bool(messages)
         return self._pump_heartbeats() or moved
 
     def _dispatch_attempts(self) -> None:
-        jobs = self.core.attempts
-        while jobs.to_start:
-            job = jobs.to_start.pop(0)
-            self._history.record_start(self.name, job)
-            self._runtime.contexts.add(job.context)
-            if job.handler.is_async:
-                self._get_loop(job.handler.executor).start(job, self._on_finished)
+        """Start and stop handlers as the core has requested, and collect its log events."""
+        attempts = self.core.attempts
+        while attempts.to_start:
+            attempt = attempts.to_start.pop(0)
+            self._history.record_start(self.name, attempt)
+            self._runtime.contexts.add(attempt.context)
+            if attempt.handler.is_async:
+                self._get_loop(attempt.handler.executor).start(attempt, self._on_finished)
             else:
-                self._runtime.sync_handlers.start(job, self._on_finished, lambda: self._is_frozen and self.is_up)
-        while jobs.to_stop:
-            self._stop_attempt(jobs.to_stop.pop(0))
-        jobs.to_kill.clear()  # what does not stop keeps its slot
+                self._runtime.sync_handlers.start(attempt, self._on_finished, lambda: self._is_frozen and self.is_up)
+        while attempts.to_stop:
+            self._stop_attempt(attempts.to_stop.pop(0))
+        attempts.to_kill.clear()  # Simulated handlers cannot be killed, so they keep their slots.
         self.notes.extend(self.core.log_events)
         self.core.log_events.clear()
 
-    def _stop_attempt(self, job: RunningAttempt) -> None:
-        if job.handler.is_async:
-            self._get_loop(job.handler.executor).stop(job)
+    def _stop_attempt(self, attempt: RunningAttempt) -> None:
+        if attempt.handler.is_async:
+            self._get_loop(attempt.handler.executor).stop(attempt)
         else:
-            self._runtime.sync_handlers.stop(job)
+            self._runtime.sync_handlers.stop(attempt)
 
-    def _on_finished(self, job: RunningAttempt, said: AttemptOutcome) -> None:
-        """A handler is over."""
-        self._history.record_outcome(job, said)
+    def _on_finished(self, attempt: RunningAttempt, outcome: AttemptOutcome) -> None:
+        """Record a handler's outcome and pass it to the core, unless ``kill("handled")`` kills the worker first."""
+        self._history.record_outcome(attempt, outcome)
         if self._kill_when == "handled":
             self._crash()
         if self.is_up:
-            self.core.on_finished(job, said)
+            self.core.on_finished(attempt, outcome)
 
     # ---- heartbeats ---------------------------------------------------------------------------------------------
 
     def _pump_heartbeats(self) -> bool:
+        """Send a heartbeat if one is due and none is in flight. Return whether anything happened."""
         core, session = self.core, self.core.session
         moved = self._heartbeat_connection.pump()
         if session is None or core.registration is None or core.state is WorkerState.STOPPED:
@@ -313,7 +319,7 @@ class Worker:
         self._heartbeat_due_ms = self._runtime.now_ms + core.registration.heartbeat_ms
         if self._heartbeat_session is None:
             self._heartbeat_session = session
-            tasks = [[job.id, job.fence] for job in core.attempts.leased.values()]
+            tasks = [[attempt.id, attempt.fence] for attempt in core.attempts.leased.values()]
             self._heartbeat_connection.send(
                 [m.Heartbeat(HEARTBEAT_RID, session, tasks[: limits.SESSION_TASKS_MAX], {})]
             )
@@ -342,27 +348,27 @@ class Worker:
                 self._heartbeat_connection.addresses.prefer(error.leader, self._runtime.now_ms)
             self._heartbeat_connection.disconnect()
         else:
-            self._heartbeat_session = session  # GOAWAY, or a push
+            self._heartbeat_session = session  # This is GOAWAY or a push, so the heartbeat is still unanswered.
 
-    # ---- beginning and end --------------------------------------------------------------------------------------
+    # ---- startup and shutdown -------------------------------------------------------------------------
 
     def _prepare_handlers(
         self, handlers: Handlers, layers: list[Any], factories: dict[str, Callable[..., Any]]
     ) -> Handlers:
-        """What the worker's start does with them: middleware round the functions, resources made and handed in."""
-        here = Handlers()
+        """Create the resources and apply the middleware, as a real worker does at startup."""
+        in_process = Handlers()
         for handler in handlers:
-            here.add(attrs.evolve(handler, executor="thread") if handler.executor == "process" else handler)
-        validate_middleware(layers, here)
-        places = plan_resources(here, factories)
-        values = create_resources(places.process, factories, self._stack)
-        for executor, names in (("async", places.trio), ("asyncio", places.asyncio)):
+            in_process.add(attrs.evolve(handler, executor="thread") if handler.executor == "process" else handler)
+        validate_middleware(layers, in_process)
+        resource_plan = plan_resources(in_process, factories)
+        resources = create_resources(resource_plan.process, factories, self._stack)
+        for executor, names in (("async", resource_plan.trio), ("asyncio", resource_plan.asyncio)):
             if names:
                 loop = self._get_loop(executor)
-                held = loop.create_resources(names, factories)
-                self._loop_resources.append((loop, held))
-                values |= held.values
-        return prepare_handlers(here, layers, values, child=False)
+                loop_resources = loop.create_resources(names, factories)
+                self._loop_resources.append((loop, loop_resources))
+                resources |= loop_resources.values
+        return prepare_handlers(in_process, layers, resources, child=False)
 
     def _get_loop(self, executor: str) -> HandoffLoop:
         loop = self._runtime.loops.get(executor)
@@ -374,14 +380,14 @@ class Worker:
     def _crash(self) -> None:
         self._connection.abort()
         self._heartbeat_connection.abort()
-        for job in self.core.attempts.running.values():
-            job.context.cancel(lost=True)
-            if job.handler.is_async:
-                self._stop_attempt(job)
+        for attempt in self.core.attempts.running.values():
+            attempt.context.cancel(lost=True)
+            if attempt.handler.is_async:
+                self._stop_attempt(attempt)
         self.core.on_disconnected()
-        asides = self.core.side_channel
-        asides.wake = asides.collect  # what threads of its handlers ask is lost, and they hear so
-        asides.collect()
+        side_channel = self.core.side_channel
+        side_channel.wake = side_channel.collect  # Fail later requests from handlers' threads immediately.
+        side_channel.collect()
         self._shut_down()
 
     def _shut_down(self) -> None:
@@ -393,7 +399,7 @@ class Worker:
 
 
 def unpack_app(app: Any) -> tuple[Handlers, list[Any], dict[str, Callable[..., Any]]]:
-    """Handlers, middleware and resources of an ``App`` or a ``Handlers``. Raises ConfigError."""
+    """Return the handlers, middleware and resource factories of an ``App`` or ``Handlers``. Raises ``ConfigError``."""
     handlers = app if isinstance(app, Handlers) else getattr(app, "handlers", None)
     if not isinstance(handlers, Handlers):
         raise ConfigError(f"expected a `tq.App` or `tq.worker.handlers.Handlers` instance, got {app!r}")
