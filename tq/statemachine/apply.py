@@ -1,16 +1,18 @@
-"""The replicated state machine: entries of the log in, state and answers out. The
-same bytes give the same on every node.
+"""The replicated state machine, which applies log entries to the store and returns their responses and effects.
 
-Theory. ``Machine`` uses no clock, no randomness and no I/O: time and draws stand in the entry, all state is in
-the store's transaction. What the object keeps beside it (names, counts, which lines have tasks, open sessions) follows
-from the store alone; after a rollback a new machine is made from it, and nothing has to be undone here.
+The same entries produce the same state on every node. ``StateMachine`` uses no clock, randomness or I/O: time and
+random bits come from the entry, and all state is in the store's transaction. The object also caches names, counts, the
+ready index and open sessions, but these are derived from the store alone. After a rollback, the broker creates a new
+machine, so no cache ever needs to be undone.
 
-Rules
-- A command is judged here and only here. What is wrong with it is its answer; ``apply`` never raises on what a user
-  sent. An exception out of ``apply`` is a bug or damage, and stops the node before anybody is answered.
-- Each command is all or nothing: it is judged before it writes.
-- Log time never runs backwards. An entry that a new leader stamped before it had applied all of its predecessor's may
-  carry an earlier time; it is applied at the latest time known.
+Invariants:
+
+- Commands are validated against the state here and nowhere else. An invalid command gets an error as its response, and
+  ``apply`` never raises because of user input. An exception from ``apply`` means a bug or corrupt data, and it stops
+  the node before any response is sent.
+- Each command is atomic, because it is validated before it writes.
+- Log time never runs backwards. A new leader can stamp an entry before it has applied all of its predecessor's entries,
+  so the entry may carry an earlier time. It is then applied at the latest time seen so far.
 - Counters are written once per entry.
 """
 
@@ -60,7 +62,7 @@ _SETTINGS_DEFAULT: Final = Settings()
 
 
 def encode_entry(time_ms: int, commands: Iterable[c.Command], format_: int | None = None) -> bytes:
-    """The bytes of a log entry. ``time_ms``: log time, by the leader. ``format_``: None: the least that it needs."""
+    """Encode a log entry with the leader's log time. ``format_`` defaults to the lowest that supports the commands."""
     commands = list(commands)
     return b"".join(
         (
@@ -72,13 +74,18 @@ def encode_entry(time_ms: int, commands: Iterable[c.Command], format_: int | Non
 
 
 class StateMachine:
-    """On one transaction of a store. ``settings``: in force until the log sets others. ``ready``: {(queue number, type
-    number): tasks that are ready to run}. ``cron_changes``: rises when a schedule comes or goes."""
+    """The state machine, bound to one store transaction.
+
+    Attributes:
+        settings: The cluster-wide settings. The constructor's value applies until the log sets others.
+        ready_counts: The number of tasks in READY, by ``(queue number, lane)``.
+        cron_changes: A counter that increases whenever a schedule is added or removed.
+    """
 
     def __init__(self, txn: Txn, settings: Settings = _SETTINGS_DEFAULT) -> None:
         self._format = format_stored(txn)
         self.settings = settings_stored(txn) or settings
-        self.index = 0  # of the last entry that this object applied
+        self.index = 0  # The last entry that this object applied.
         self.time_ms = keys.unpack_u64(txn.get(Table.META, keys.LOG_TIME))
         self._txn = txn
         sweep = interning_gc.current_sweep(txn)
@@ -95,54 +102,52 @@ class StateMachine:
 
     @property
     def format(self) -> int:
-        """The highest of an entry that was applied."""
+        """The highest format of any applied entry."""
         return self._format
 
     @property
     def task_counts(self) -> dict[str, int]:
-        """By the name of their state; every state is there."""
+        """The number of tasks in each state, by state name. Every state is included."""
         return dict(zip(STATE_NAMES, self._counts.by_state, strict=True))
 
     @property
     def name_counts(self) -> dict[str, int]:
-        """How many there are, of NAMES_MAX each."""
+        """The number of interned queue names and type names. Each is limited to NAMES_MAX."""
         return {"queues": len(self._queues.names), "types": len(self._types.names)}
 
     @property
     def is_sweeping(self) -> bool:
-        """NAMES_FORGET has begun and is not over."""
+        """Whether a garbage collection of names (NAMES_FORGET) is in progress."""
         return self._queues.sweep != 0
 
     def take_changed_queues(self) -> set[int]:
-        """Numbers of the queues that may look otherwise than when somebody asked last
-        (``queries.queue_pages``); at first, all."""
+        """Return the queues whose counts or settings may have changed since the last call, or all on the first."""
         return self._counts.take_changed_queues() | self._queue_settings.take_changed_queues()
 
     def queue_name(self, number: int) -> str:
-        """Empty for NO_QUEUE, which events of a group have."""
+        """Return a queue's name, or an empty string for the NO_QUEUE of group events."""
         return self._queues.name_of(number) if number != NO_QUEUE else ""
 
     def type_name(self, number: int) -> str:
-        """Empty for NO_TYPE, which events of a queue have."""
+        """Return a task type's name, or an empty string for the NO_TYPE of queue and group events."""
         return self._types.name_of(number) if number != NO_TYPE else ""
 
     def queue_number(self, name: str) -> int | None:
-        """None: it has neither tasks nor settings."""
+        """Return a queue's number, or None if its name is not interned."""
         return self._queues.numbers.get(name)
 
     def lane_name(self, number: int) -> str:
-        """Of a type as in ``ready``: behind the features that its tasks need, if they do."""
+        """Return a lane's name, which is its task type preceded by the worker features that it requires."""
         return feature_queues.format_name(number, self._types.name_of(feature_queues.type_of(number)))
 
     def lane_number(self, name: str) -> int | None:
-        """Of a name that ``line_name`` gives, or of a plain type. None: no task has it."""
-        type_, needs = feature_queues.parse_name(name)
+        """Return the lane for a result of ``lane_name`` or a plain type name, or None if the type is not interned."""
+        type_, feature_bits = feature_queues.parse_name(name)
         number = self._types.numbers.get(type_)
-        return None if number is None else number | needs
+        return None if number is None else number | feature_bits
 
     def has_ready(self, queues: Iterable[str], types: Iterable[str], features: Collection[str] = ()) -> bool:
-        """Whether a task of one of these types may be claimed from one of these
-        queues now, by who knows these features."""
+        """Return whether a worker with these queues, task types and features could claim a task now."""
         if not self.ready_counts:
             return False
         queue_numbers = [
@@ -154,7 +159,7 @@ class StateMachine:
         )
 
     def queue_capacity(self, queue: int) -> int:
-        """How many tasks may be claimed from it; 0: it is paused, or its limits are reached."""
+        """Return how many tasks the queue's limits allow to start now. This is 0 if the queue is paused."""
         return self._queue_limits.capacity(queue, self.time_ms)
 
     @property
@@ -162,13 +167,13 @@ class StateMachine:
         """The number of open worker sessions."""
         return len(self._sessions)
 
-    def should_drain(self, session: bytes) -> bool:
-        """An operator has asked its worker to end."""
-        known = self._sessions.get(session)
-        return known is not None and known.should_drain
+    def should_drain(self, session_id: bytes) -> bool:
+        """Return whether an operator has asked this session's worker to drain."""
+        session = self._sessions.get(session_id)
+        return session is not None and session.should_drain
 
     def apply(self, index: int, data: bytes) -> ApplyResult:
-        """Apply one entry, made by ``encode_entry``."""
+        """Apply the log entry at ``index``, as encoded by ``encode_entry``."""
         assert index > self.index, f"log entry {index} is out of order: entry {self.index} was already applied"
         format_, time_ms, arrays = cbor.loads_entry(data)
         check_format(format_, index)
@@ -179,66 +184,69 @@ class StateMachine:
         if time_ms > self.time_ms:
             self.time_ms = time_ms
             self._txn.put(Table.META, keys.LOG_TIME, keys.pack_u64(time_ms))
-        entry = ApplyContext(
+        ctx = ApplyContext(
             self._txn, format_, self._format, self.settings, index, self.time_ms, self._queues, self._types, self._queue_settings, self._counts, self._ready_index,
             self._sessions, self.keyring, self._queue_limits,
         )  # fmt: skip
-        answers = [_apply_command(entry, array, format_) for array in arrays]
-        if entry.has_workflow_work:
-            group_transitions.finish_entry(entry)
-        if entry.key_limits:
-            key_limits.flush(entry)
-        if self._queue_settings.limited or entry.changed_limit_queues:
-            queue_limits.wake_claims(entry)
-        self.settings = entry.settings
-        self.cron_changes += entry.crons_changed
+        responses = [_apply_command(ctx, array, format_) for array in arrays]
+        if ctx.has_workflow_work:
+            group_transitions.finish_entry(ctx)
+        if ctx.key_limits:
+            key_limits.flush(ctx)
+        if self._queue_settings.limited or ctx.changed_limit_queues:
+            queue_limits.wake_claims(ctx)
+        self.settings = ctx.settings
+        self.cron_changes += ctx.crons_changed
         self._counts.flush(self._txn)
         return ApplyResult(
             index,
             self.time_ms,
-            answers,
-            entry.events,
-            queue_limits.count_claimable(entry),
-            entry.grant_runs,
-            entry.released,
-            entry.cancels,
-            entry.sessions_opened,
-            entry.sessions_ended,
-            entry.api_keys_changed,
-            entry.values_changed,
+            responses,
+            ctx.events,
+            queue_limits.count_claimable(ctx),
+            ctx.grant_runs,
+            ctx.released,
+            ctx.cancels,
+            ctx.sessions_opened,
+            ctx.sessions_ended,
+            ctx.api_keys_changed,
+            ctx.values_changed,
         )
 
 
-def _apply_command(entry: ApplyContext, array: Any, format_: int) -> object:
+def _apply_command(ctx: ApplyContext, array: Any, format_: int) -> object:
+    """Decode and run one command. Return its response, which is a ``TqError`` if the command is rejected."""
     command = decode(array, format_)
-    return command if isinstance(command, TqError) else _HANDLERS[command.__class__](entry, command)
+    return command if isinstance(command, TqError) else _HANDLERS[command.__class__](ctx, command)
 
 
-def _form_cluster(entry: ApplyContext, command: c.ClusterForm) -> bytes:
-    """The first one wins."""
-    known = entry.txn.get(Table.META, keys.CLUSTER)
-    if known is not None:
-        return bytes(cbor.loads(known)[0])
-    entry.txn.put(Table.META, keys.CLUSTER, cbor.dumps([command.cluster_id, command.name]))
+def _form_cluster(ctx: ApplyContext, command: c.ClusterForm) -> bytes:
+    """Store the cluster's ID and name unless they are already set. Return the ID in effect."""
+    stored = ctx.txn.get(Table.META, keys.CLUSTER)
+    if stored is not None:
+        return bytes(cbor.loads(stored)[0])
+    ctx.txn.put(Table.META, keys.CLUSTER, cbor.dumps([command.cluster_id, command.name]))
     return command.cluster_id
 
 
-def _apply_audited(entry: ApplyContext, command: c.Audited) -> object:
-    wanted = decode(command.command, entry.format)
-    if isinstance(wanted, TqError):
-        return wanted
-    if wanted.__class__ not in audit.AUDITED_COMMANDS:
-        return Unsupported(f"{wanted.__class__.__name__} commands cannot be recorded in the audit log")
-    answer = _HANDLERS[wanted.__class__](entry, wanted)
-    if not isinstance(answer, (InvalidRequest, Unsupported)):  # else it makes no sense, and did nothing
-        what, facts = audit.describe(wanted)
-        audit.write(entry, command.by, command.address, what, facts, audit.error_code(answer))
-    return answer
+def _apply_audited(ctx: ApplyContext, command: c.Audited) -> object:
+    """Run the wrapped command and record it in the audit log. Return the wrapped command's response."""
+    inner_command = decode(command.command, ctx.format)
+    if isinstance(inner_command, TqError):
+        return inner_command
+    if inner_command.__class__ not in audit.AUDITED_COMMANDS:
+        return Unsupported(f"{inner_command.__class__.__name__} commands cannot be recorded in the audit log")
+    response = _HANDLERS[inner_command.__class__](ctx, inner_command)
+    # A malformed command changed nothing, so it is not recorded.
+    if not isinstance(response, (InvalidRequest, Unsupported)):
+        action, details = audit.describe(inner_command)
+        audit.write(ctx, command.by, command.address, action, details, audit.error_code(response))
+    return response
 
 
-def _set_settings(entry: ApplyContext, command: c.SettingsSet) -> None:
-    entry.settings = Settings(*attrs.astuple(command))
-    settings_store(entry.txn, entry.settings)
+def _set_settings(ctx: ApplyContext, command: c.SettingsSet) -> None:
+    ctx.settings = Settings(*attrs.astuple(command))
+    settings_store(ctx.txn, ctx.settings)
 
 
 _HANDLERS: Final[dict[type[c.Command], Callable[[ApplyContext, Any], object]]] = {

@@ -1,4 +1,4 @@
-"""The work of one log entry: where it stands, what it may hand on, and the counters it has touched."""
+"""The context in which the commands of one log entry are applied."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ if TYPE_CHECKING:
 
 
 class ApplyContext:
-    """Made by ``Machine.apply``; everything that applies a command gets it."""
+    """The state, per-entry caches and collected effects of one log entry.
+
+    ``StateMachine.apply`` creates one for each entry and passes it to every command handler.
+    """
 
     __slots__ = (
         "api_keys_changed",
@@ -75,47 +78,44 @@ class ApplyContext:
         time_ms: int,
         queues: NameTable,
         types: NameTable,
-        rules: QueueSettingsIndex,
+        queue_settings: QueueSettingsIndex,
         counts: TaskCounts,
-        ready: ReadyIndex,
+        ready_index: ReadyIndex,
         sessions: dict[bytes, Session],
         keyring: Keyring,
         queue_limits: QueueLimits,
     ) -> None:
         self.txn = txn
         self.format = format_
-        self.state_format = state_format  # the highest that was applied, this one included (``format_version.py``)
+        self.state_format = state_format  # The highest format applied so far, including this entry's.
         self.settings = settings
         self.index = index
         self.time_ms = time_ms
         self.queues = queues
         self.types = types
-        self.queue_settings = rules
+        self.queue_settings = queue_settings
         self.counts = counts
-        self.ready_index = ready
+        self.ready_index = ready_index
         self.sessions = sessions
         self.keyring = keyring
         self.queue_limits = queue_limits
-        self.ordinal = 0  # of the next task that enters pending in this entry, or of what is put in another line
-        self.changed_limit_queues: set[int] = (
-            set()
-        )  # queues whose limits were set, or open by time (``statemachine/limits/queue_limits.py``)
-        self.grant_count = 0  # leases begun in it
-        self.has_workflow_work = False  # for tasks that depend on others, or for groups
-        self.groups: dict[bytes, Group] = {}  # that were read or made
-        self.dirty_groups: list[
-            bytes
-        ] = []  # a heap of groups that may have to end (``statemachine/workflows/group_transitions.py``)
-        self.key_limits: dict[bytes, KeyLimit] = {}  # that were read or made (``statemachine/limits/key_limits.py``)
-        self.submitted_spec: Spec | None = None  # the task that is being submitted
-        self.first_ready_change = b""  # where the first one came into READY since a claim has set it; empty: one left
-        self.read_bytes = 0  # of stored tasks that were read again
-        self.referrer_cache: dict[
-            bytes, bytes | None
-        ] = {}  # who may ask for whom, as far as a command knows (``statemachine/workflows/retention_refs.py``)
-        self.crons_changed = False  # a schedule came or went
+        self.ordinal = 0  # The ordinal of the next position.
+        self.changed_limit_queues: set[int] = set()  # Queues whose limits were changed or whose rate timer fired.
+        self.grant_count = 0  # Leases started in this entry.
+        self.has_workflow_work = False  # Whether dependents or groups need processing at the end of the entry.
+        self.groups: dict[bytes, Group] = {}  # Loaded or created groups, written at the end of the entry.
+        self.dirty_groups: list[bytes] = []  # A heap of the groups whose state must be re-evaluated.
+        self.key_limits: dict[bytes, KeyLimit] = {}  # Loaded or created limits, written at the end of the entry.
+        self.submitted_spec: Spec | None = None  # The task being submitted, to avoid parsing it again.
+        # The first position added to READY since a claim reset this. It is empty if a blocked task was removed from
+        # READY.
+        self.first_ready_change = b""
+        self.read_bytes = 0  # What this entry has spent of its read budget.
+        # Results of ``retention_refs.find_referrer``, valid for one command.
+        self.referrer_cache: dict[bytes, bytes | None] = {}
+        self.crons_changed = False  # Whether a schedule was added or removed.
         self.events = EventBatch()
-        # the rest is handed on: see ``Applied``
+        # The remaining attributes are returned in the ``ApplyResult``.
         self.newly_ready: dict[tuple[int, int], int] = {}
         self.grant_runs: list[tuple[bytes, int, Sequence[bytes]]] = []
         self.released: list[tuple[bytes, int]] = []
@@ -126,13 +126,13 @@ class ApplyContext:
         self.values_changed: list[str] = []
 
     def next_position(self) -> tuple[int, int]:
-        """Above all that were given before."""
+        """Return a new ``(log index, ordinal)`` that sorts after all earlier positions."""
         ordinal = self.ordinal
         self.ordinal = ordinal + 1
         return self.index, ordinal
 
     def load_spec(self, id: bytes) -> Spec:
-        """What a task was submitted with."""
+        """Return a task's spec without charging the entry's read budget."""
         if self.submitted_spec is None or self.submitted_spec.id != id:
             raw = self.txn.get(Table.SPECS, id)
             assert raw is not None, f"task {id.hex()} has no spec"
@@ -141,5 +141,5 @@ class ApplyContext:
 
     @property
     def is_read_budget_spent(self) -> bool:
-        """What touches many tasks stops then."""
+        """Whether this entry has read so much that work on many tasks must stop and continue in a later entry."""
         return self.read_bytes >= limits.ENTRY_READ_BYTES_MAX

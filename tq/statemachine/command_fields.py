@@ -1,7 +1,7 @@
-"""The kinds of fields that commands have: the type, how it is checked, and what is said of a wrong one.
+"""The field types of log commands, each with its validator and its error text.
 
-``tq.statemachine.commands`` annotates its fields with the kinds at the end; ``tq.statemachine.decode`` reads them once,
-at import. All is compared with exact types, so True is not 1 here.
+``commands.py`` annotates its fields with the types at the end of this module, and ``decode.py`` reads the annotations
+once, at import. All checks compare exact classes, so ``True`` is not accepted as an integer.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ Check = Callable[[Any], bool]
 
 U63_MAX: Final = (1 << 63) - 1
 HASH_BYTES_BY_SCHEME: Final = {"sha256": 32, "bcrypt": 200}
-"""How the secret of a key is hashed: bytes of the hash at most."""
+"""The maximum size of an API key's secret hash, by hashing scheme."""
 _KEY_ID: Final = re.compile("[0-9A-Za-z]{12}")
 
 
-def integer_between(least: int = 0, most: int = U63_MAX) -> Check:
-    return lambda value: value.__class__ is int and least <= value <= most
+def integer_between(minimum: int = 0, maximum: int = U63_MAX) -> Check:
+    return lambda value: value.__class__ is int and minimum <= value <= maximum
 
 
-def list_of(item: Check, most: int) -> Check:
-    return lambda value: value.__class__ is list and len(value) <= most and all(map(item, value))
+def list_of(is_item: Check, max_length: int) -> Check:
+    return lambda value: value.__class__ is list and len(value) <= max_length and all(map(is_item, value))
 
 
 def optional(check: Check) -> Check:
@@ -70,21 +70,22 @@ _is_child_list: Final = list_of(is_id, limits.STEP_LOG_ROWS_MAX)
 
 
 def is_error(value: Any) -> bool:
-    """[type, message, traceback]"""
+    """Check for ``[type, message, traceback]``."""
     return value.__class__ is list and len(value) == 3 and all(map(is_string, value))
 
 
 def is_report_item(value: Any) -> bool:
-    """Of a report; ``decode`` looks into it."""
+    """Check only the length of a REPORT item. ``decode.py`` validates its contents."""
     return value.__class__ is list and len(value) == 4
 
 
 def is_lease(value: Any) -> bool:
+    """Check for ``[id, fence]``."""
     return value.__class__ is list and len(value) == 2 and is_id(value[0]) and is_number(value[1])
 
 
 def is_promise_outcome(value: Any) -> bool:
-    """[COMPLETE, [content type, result]] or [FAIL, error]"""
+    """Check for ``[COMPLETE, [content type, result]]`` or ``[FAIL, error]``."""
     if value.__class__ is not list or len(value) != 2 or value[0].__class__ is not int:
         return False
     outcome, body = value
@@ -100,37 +101,49 @@ def is_promise_outcome(value: Any) -> bool:
 
 
 def is_wait(value: Any) -> bool:
-    """[[[id, is its own] ...], until_ms | None, further, ids?], for something at least"""
+    """Check for the body of a WAIT outcome, which must name at least one item or a time.
+
+    The layout is ``[[[id, is_child], ...], until_ms | None, has_progressed]``, optionally followed by a list of other
+    children's IDs.
+    """
     if value.__class__ is not list or len(value) not in (3, 4):
         return False
-    items, until_ms, is_further, *more = value
-    is_for_something = is_number(until_ms) or (until_ms is None and bool(items))
-    return _is_awaited_list(items) and is_for_something and is_boolean(is_further) and all(map(_is_child_list, more))
+    items, until_ms, has_progressed, *other_children = value
+    has_wake_condition = is_number(until_ms) or (until_ms is None and bool(items))
+    return (
+        _is_awaited_list(items)
+        and has_wake_condition
+        and is_boolean(has_progressed)
+        and all(map(_is_child_list, other_children))
+    )
 
 
 def is_checkpoint(value: Any) -> bool:
+    """Check for ``[id, fence, number, data | None]``."""
     if value.__class__ is not list or len(value) != 4:
         return False
     data = value[3]
-    is_kept = data is None or (is_bytes(data) and len(data) <= limits.CHECKPOINT_BYTES_MAX)
-    return is_lease(value[:2]) and is_number(value[2]) and is_kept
+    is_valid_data = data is None or (is_bytes(data) and len(data) <= limits.CHECKPOINT_BYTES_MAX)
+    return is_lease(value[:2]) and is_number(value[2]) and is_valid_data
 
 
 def is_step_append(value: Any) -> bool:
+    """Check for ``[id, fence, number, record, undo | None, has_progressed]``."""
     if value.__class__ is not list or len(value) != 6:
         return False
-    _id, _fence, number, row, undo, further = value
+    _id, _fence, number, row, undo, has_progressed = value
     return (
         is_lease(value[:2])
         and is_number(number)
         and is_bytes(row)
         and len(row) <= limits.STEP_LOG_ROW_BYTES_MAX
         and (undo is None or is_bytes(undo))
-        and is_boolean(further)
+        and is_boolean(has_progressed)
     )
 
 
 def is_group(value: Any) -> bool:
+    """Check for ``[id, name | None, open_ms | None, member IDs, step IDs]``."""
     if value.__class__ is not list or len(value) != 5:
         return False
     id, name, open_ms, members, steps = value
@@ -144,7 +157,7 @@ def is_group(value: Any) -> bool:
 
 
 def is_named_value(value: Any) -> bool:
-    """[name, value]"""
+    """Check for ``[name, value]``."""
     return value.__class__ is list and len(value) == 2 and is_string(value[0])
 
 
@@ -161,13 +174,14 @@ def is_key_id(value: Any) -> bool:
 
 
 def is_secret(value: Any) -> bool:
+    """Check for ``[scheme, hash]``."""
     return is_named_value(value) and is_bytes(value[1]) and 0 < len(value[1]) <= HASH_BYTES_BY_SCHEME.get(value[0], 0)
 
 
-# ---- kinds --------------------------------------------------------------------------------------------
+# ---- Field types ----
 
 BATCH_MAX: Final = limits.BATCH_TASKS_MAX
-_NAMED_VALUES_MAX: Final = 64  # settings of a queue in one command, permissions of a key, facts of a note in the audit
+_NAMED_VALUES_MAX: Final = 64  # The limit on queue settings, permissions or audit details in one command.
 _OPERATIONS_MAX: Final = limits.ENTRY_OPERATIONS_MAX
 
 Flag = Annotated[bool, is_boolean, "must be a boolean"]

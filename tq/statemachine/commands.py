@@ -1,14 +1,14 @@
-"""The commands of the log, and what applying each one answers.
+"""The commands of the replicated log, and their responses.
 
-An entry is ``[format, time_ms, [command, ...]]`` in CBOR; a command is an array whose first item is its
-number below. The format is the least that has all of the entry's commands (``tq.statemachine.format_version``).
-Commands are made by the leader's broker out of requests (or by its services) and judged only by
-``tq.statemachine.apply``: what is wrong with one is in its answer, equal on every node.
+An entry is the CBOR array ``[format, time_ms, [command, ...]]``. A command is an array of its ``Op`` number followed by
+its fields in order. The entry's format is the lowest that supports all its commands (``format_version.py``).
 
-Draws of chance stand in the command (``draw``); no node draws while it applies.
+The leader creates commands from requests and in its background services. The state machine validates them, and returns
+any error as the command's response, which is the same on every node. Randomness is part of the command (``draw``), so
+no node generates random numbers while it applies an entry.
 
-The annotation of a field is also its check, and what its error says: ``tq.statemachine.decode`` reads them once, at
-import.
+Each field's annotation also holds its validator and error text, which ``decode.py`` reads once, at import.
+``results.py`` describes the item layouts that responses use, such as SubmitItem.
 """
 
 from __future__ import annotations
@@ -25,22 +25,29 @@ from tq.statemachine import command_fields as f
 from tq.statemachine.queues.queue_settings import required_format as format_of_settings
 
 FORMAT = 4
-"""The newest. 1: the beginning. 2: QUEUE_SET, CHECKPOINT, and longer filters in JOB_START. 3: NAMES_FORGET, all that
-has to do with keys, the audit, schedules, dependencies between tasks, groups, and claims ahead. 4, new in 0.3.0: other
-rules for workflows, notes with a rank, filters with a payload, REMEMBER, SETTLE, RUN_AGAIN, and waits of functions."""
+"""The newest entry format.
+
+1. The original commands.
+2. QUEUE_SET, CHECKPOINT, and longer filters in JOB_START.
+3. NAMES_FORGET, API keys, the audit log, schedules, task dependencies, groups and prefetching.
+4. (Release 0.3.0.) New workflow rules, ranked notes, payload filters, REMEMBER, SETTLE, RUN_AGAIN and WAIT outcomes.
+"""
 WORKFLOW_RULES_FORMAT: Final = 4
-"""The format from which on workflows are kept as a whole, and have each result where its call stands. They hold in a
-state that has had an entry of it (``format_version.py``)."""
+"""Once the state has this format, workflows are retained as a whole, and every call in a group keeps its position."""
 END_ERRORS_FORMAT: Final = 4
-"""Likewise, bulk jobs find tasks that ended without their handler by their errors. So do lists, which say the same."""
+"""Once the state has this format, the error filters of lists and bulk jobs also match errors such as WorkerLost, which
+describe a task that finished without an error from its handler.
+"""
 
 FORMAT_BY_FAIL_LENGTH = {3: 1, 4: 4}
-"""How many the body of a FAIL has, and the format that brought them."""
+"""The format that introduced each length of a FAIL outcome's body."""
 FORMAT_BY_FILTER_LENGTH = {5: 1, 12: 2, 13: 3, 14: 4}
-"""How many a filter has in a command, and the format that brought them."""
+"""The format that introduced each length of an encoded filter."""
 
 
 class Op(enum.IntEnum):
+    """The number that identifies each command in the log."""
+
     SUBMIT = 1
     SESSION_OPEN = 2
     SESSION_CLOSE = 3
@@ -87,50 +94,55 @@ class Op(enum.IntEnum):
 
 
 class Timer(enum.IntEnum):
-    """Kinds of timers; one leader-only service watches each and proposes ``Advance``."""
+    """The kinds of timers. The leader watches for due timers of each kind and proposes ``Advance``."""
 
-    DUE = 0  # scheduled -> pending
-    EXPIRES = 1  # never started -> expired
-    DEADLINE = 2  # -> dead, reason deadline
-    TIMEOUT = 3  # a running attempt's timeout_ms passed
-    GRACE = 4  # a cancel's grace is over
-    RESULT_TTL = 5  # drop the result
-    RETENTION = 6  # ended tasks -> tombstone (walks Table.ENDED, not TIMERS)
-    TOMBSTONE = 7  # forget the tombstone and its keys
-    OPERATION = 8  # forget an operation's answer
-    KEPT = 9  # an ended task of a queue with a retention of its own -> tombstone
-    KEY = 10  # a key of a client, or an old secret of it, ends
-    GROUP_OPEN = 11  # an open group to which nothing was added is given up
-    GROUP_KEPT = 12  # an ended group -> tombstone, when its members are
-    CRON = 25  # of a schedule; CRON_TICK and CRON_MOVE move it on, not ADVANCE
-    QUEUE_LIMIT = 30  # the rate of a queue lets tasks start again
-    KEY_LIMIT = 31  # the same of a key; or nothing has the key any more
-    UNDO = 14  # a task that has failed is undone
-    WAKE = 13  # a function has waited for this time
-    UNIQUE = 33  # a unique key that was held for a time is free
-    KEYS_SET = 32  # what holds for the keys of a queue was changed
+    DUE = 0  # A scheduled task becomes pending.
+    EXPIRES = 1  # A task that never started expires.
+    DEADLINE = 2  # A task's deadline passes, which makes it dead.
+    TIMEOUT = 3  # A running attempt exceeds its timeout.
+    GRACE = 4  # A cancellation's grace period ends.
+    RESULT_TTL = 5  # A result is deleted.
+    RETENTION = 6  # Finished tasks are purged. This kind scans Table.ENDED instead of Table.TIMERS.
+    TOMBSTONE = 7  # A tombstone and its idempotency key are deleted.
+    OPERATION = 8  # The saved response to an operation is deleted.
+    KEPT = 9  # A finished task with its own retention time is purged.
+    KEY = 10  # An API key or its previous secret expires.
+    GROUP_OPEN = 11  # An idle open group is abandoned.
+    GROUP_KEPT = 12  # A finished group is purged together with its members.
+    CRON = 25  # A schedule is due. CRON_TICK and CRON_MOVE handle this kind instead of ADVANCE.
+    QUEUE_LIMIT = 30  # A queue's rate limit allows tasks to start again.
+    KEY_LIMIT = 31  # A key's limit allows tasks to start again, or the unused limit is deleted.
+    UNDO = 14  # A failed task's compensation starts or continues.
+    WAKE = 13  # A suspended task resumes.
+    UNIQUE = 33  # A timed unique key is released.
+    KEYS_SET = 32  # A change to a queue's key limits is applied to the next slice of keys.
 
 
 @attrs.frozen
 class Command:
-    """``SINCE``: the first format of entries that has it. ``format``: the least format of an entry that may carry this
-    one. ``wants``: the one whose rules are made for it: its entry has that as soon as all voters know it."""
+    """The base class of log commands.
+
+    Attributes:
+        SINCE: The first entry format that has this command.
+    """
 
     OP: ClassVar[Op]
     SINCE: ClassVar[int] = 1
 
     @property
     def format(self) -> int:
+        """The lowest entry format that can carry this command with its current field values."""
         return self.SINCE
 
     @property
     def preferred_format(self) -> int:
+        """The format with the best rules for this command, which the leader uses once all voters support it."""
         return self.format
 
 
 @attrs.frozen
 class Submit(Command):
-    """Answer: a list with one SubmitItem per spec, in order (see tq.statemachine.results)."""
+    """Submit tasks. The response has one SubmitItem per spec, in order."""
 
     OP = Op.SUBMIT
     specs: f.Specs
@@ -147,18 +159,18 @@ class Submit(Command):
 
 @attrs.frozen
 class SessionOpen(Command):
-    """Answer: None. The same session again with the same content is fine; other content is Conflict."""
+    """Open a worker session. The response is None, or Conflict if the session is open with different fields."""
 
     OP = Op.SESSION_OPEN
-    session: f.Id  # 16, drawn by the worker
-    name: f.Text  # host-pid-random
+    session: f.Id  # Chosen randomly by the worker.
+    name: f.Text  # The worker's name, such as host-pid-random.
     types: f.Types
     queues: f.Queues
 
 
 @attrs.frozen
 class SessionClose(Command):
-    """The worker says good-bye: what it holds goes back to pending, uncounted. Answer: None (also if unknown)."""
+    """Close a session and return its tasks to pending without counting an attempt. The response is always None."""
 
     OP = Op.SESSION_CLOSE
     session: f.Id
@@ -166,19 +178,21 @@ class SessionClose(Command):
 
 @attrs.frozen
 class Claim(Command):
-    """Answer: list of Grant, maybe empty; SessionLost. ``seq`` equal to the
-    session's last: what is still held of it."""
+    """Grant up to ``max_n`` tasks to a session. The response is a list of Grant, which may be empty, or SessionLost.
+
+    Repeating the session's last ``seq`` returns the grants from that claim that the session still holds.
+    """
 
     OP = Op.CLAIM
     session: f.Id
     seq: f.Number
-    queues: f.Queues  # empty: the session's
+    queues: f.Queues  # An empty list means the session's queues.
     max_n: f.ClaimSize
 
 
 @attrs.frozen
 class ClaimAhead(Claim):
-    """The same for a worker that can begin only ``slots`` of them at once: the others are such as may wait there."""
+    """A claim by a worker that can start only ``slots`` tasks now. Any further tasks must be safe to prefetch."""
 
     OP = Op.CLAIM_AHEAD
     SINCE = 3
@@ -187,19 +201,19 @@ class ClaimAhead(Claim):
 
 @attrs.frozen
 class Report(Command):
-    """Outcomes of a batch. Answer: a list with one ReportItem per item."""
+    """Record the outcomes of attempts. The response has one ReportItem per item."""
 
     OP = Op.REPORT
     session: f.Id
     items: f.Outcomes  # [id, fence, Outcome, body]
-    draw: f.RandomBits  # 32 bits of chance for the jitter of the batch
+    draw: f.RandomBits  # Seeds the jitter of the batch's backoffs.
 
     @property
     def format(self) -> int:
         items: list[list[Any]] = self.items
         outcomes = {item[2] for item in items}
-        least = 4 if WAIT in outcomes else 3 if not outcomes.isdisjoint({UNSTARTED, FOLLOW}) else 1
-        return max([least, *[FORMAT_BY_FAIL_LENGTH[len(item[3])] for item in items if item[2] == FAIL]])
+        outcome_format = 4 if WAIT in outcomes else 3 if not outcomes.isdisjoint({UNSTARTED, FOLLOW}) else 1
+        return max([outcome_format, *[FORMAT_BY_FAIL_LENGTH[len(item[3])] for item in items if item[2] == FAIL]])
 
     @property
     def preferred_format(self) -> int:
@@ -208,9 +222,15 @@ class Report(Command):
 
 @attrs.frozen
 class Settle(Command):
-    """Answer a promise. ``promise``: its id; or its spec, if it may not be there yet. ``answer``: [Outcome.COMPLETE,
-    [content type, result]] or [Outcome.FAIL, error]. ``by``: who answers, for people. Answer: [SettleOutcome, state];
-    NotFound, InvalidState, Conflict, and what a submit is refused for."""
+    """Complete or fail a promise.
+
+    The response is ``[SettleOutcome, state]``, NotFound, InvalidState, Conflict, or any rejection of a submission.
+
+    Attributes:
+        promise: The promise's ID, or its encoded spec if it may not exist yet.
+        answer: ``[Outcome.COMPLETE, [content type, result]]`` or ``[Outcome.FAIL, error]``.
+        by: The caller's name, for display.
+    """
 
     OP = Op.SETTLE
     SINCE = 4
@@ -221,9 +241,16 @@ class Settle(Command):
 
 @attrs.frozen
 class RunAgain(Command):
-    """An ended task once more, as a new one. ``id``: of that. ``rows``: numbers of what it takes over of what the old
-    one remembers, rising. Answer: the new one's state; the same again is answered likewise. NotFound, InvalidState,
-    Conflict, Backpressure, and what a submit is refused for."""
+    """Run a finished task again as a new task.
+
+    The response is the new task's state, and repeating the command returns the same response. The errors are NotFound,
+    InvalidState, Conflict, Backpressure, and any rejection of a submission.
+
+    Attributes:
+        id: The new task's ID.
+        task: The finished task's ID.
+        rows: The numbers of the step records to reuse, in ascending order.
+    """
 
     OP = Op.RUN_AGAIN
     SINCE = 4
@@ -234,7 +261,7 @@ class RunAgain(Command):
 
 @attrs.frozen
 class LeasesExpire(Command):
-    """Leader: these leases ran out. Those no longer held under that fence are passed over. Answer: None."""
+    """Record a crash for each expired lease that is still held under its fence. The response is None."""
 
     OP = Op.LEASES_EXPIRE
     items: f.Leases  # [id, fence]
@@ -242,7 +269,7 @@ class LeasesExpire(Command):
 
 @attrs.frozen
 class SessionsEnd(Command):
-    """Leader: no sign of life for session_ms. What they hold is a crash each. Answer: None."""
+    """End sessions that missed their heartbeats, and record a crash for each of their tasks. The response is None."""
 
     OP = Op.SESSIONS_END
     sessions: f.Ids
@@ -250,7 +277,7 @@ class SessionsEnd(Command):
 
 @attrs.frozen
 class Cancel(Command):
-    """Answer: list of CancelItem: the state it led to, or NotFound."""
+    """Cancel tasks or groups. The response has one CancelItem per ID, with the resulting state or NotFound."""
 
     OP = Op.CANCEL
     ids: f.Ids
@@ -259,7 +286,7 @@ class Cancel(Command):
 
 @attrs.frozen
 class Advance(Command):
-    """Leader: handle at most ``limit`` timers of one kind that are due at the entry's time. Answer: how many were."""
+    """Fire up to ``limit`` timers of one kind that are due at the entry's time. The response is the number fired."""
 
     OP = Op.ADVANCE
     kind: Annotated[int, f.integer_between(0, max(Timer)), "must be the number of a timer kind"]
@@ -269,7 +296,7 @@ class Advance(Command):
 
 @attrs.frozen
 class Retry(Command):
-    """Answer: list of RetryItem. ``operation``: 16 bytes, remembered; the same again answers the same."""
+    """Retry tasks or groups. The response has one RetryItem per ID, and repeating ``operation`` returns it again."""
 
     OP = Op.RETRY
     operation: f.Id
@@ -279,7 +306,7 @@ class Retry(Command):
 
 @attrs.frozen
 class Purge(Command):
-    """Remove ended tasks by id. Answer: list of PurgeItem."""
+    """Purge finished tasks or groups. The response has one PurgeItem per ID."""
 
     OP = Op.PURGE
     operation: f.Id
@@ -288,11 +315,11 @@ class Purge(Command):
 
 @attrs.frozen
 class JobStart(Command):
-    """Start a bulk retry or purge by filter; its id is the operation's. Answer: JobStatus."""
+    """Start a bulk retry or purge by filter. ``operation`` becomes the job's ID. The response is a JobStatus."""
 
     OP = Op.JOB_START
     operation: f.Id
-    verb: f.LegacyJobVerb  # 0 retry, 1 purge
+    verb: f.LegacyJobVerb  # 0 is retry and 1 is purge.
     filter: f.Filter
     limit: f.Limit = None
     delay_ms: f.DurationMs = 0
@@ -304,7 +331,7 @@ class JobStart(Command):
 
 @attrs.frozen
 class JobStep(Command):
-    """Leader: a bounded slice of a job. Answer: JobStatus."""
+    """Run one bounded slice of a bulk job. The response is a JobStatus."""
 
     OP = Op.JOB_STEP
     operation: f.Id
@@ -313,13 +340,19 @@ class JobStep(Command):
 
 @attrs.frozen
 class JobBegin(JobStart):
-    """Start a bulk retry, purge or cancel by filter. as_of_ms: what came later is left alone; None: what comes later
-    than this. delay_ms: of a cancel, the grace. by: who asks, for people."""
+    """Start a bulk retry, purge or cancellation by filter. This supersedes ``JobStart``.
+
+    Attributes:
+        delay_ms: The delay of retried tasks, or the grace period of cancelled ones.
+        as_of_ms: Tasks that were submitted or finished after this log time are not affected. None means now.
+        by: The caller's name, for display.
+    """
 
     OP = Op.JOB_BEGIN
     SINCE = 3
     verb: f.JobVerb
-    filter: f.Filter  # these again: attrs puts what is declared anew behind what is not
+    # These fields are repeated to keep their order, because attrs moves a redeclared field to the end.
+    filter: f.Filter
     limit: f.Limit = None
     delay_ms: f.DurationMs = 0
     as_of_ms: f.OptionalTime = None
@@ -332,7 +365,7 @@ class JobBegin(JobStart):
 
 @attrs.frozen
 class JobStop(Command):
-    """End a job; what it has done stays. Answer: JobStatus. NotFound."""
+    """Stop a bulk job without reverting its work. The response is a JobStatus or NotFound."""
 
     OP = Op.JOB_STOP
     SINCE = 3
@@ -342,17 +375,16 @@ class JobStop(Command):
 
 @attrs.frozen
 class ClusterForm(Command):
-    """The first command of a group's life. Answer: the cluster id in force (the first one wins)."""
+    """Set the cluster's identity. Only the first such command counts. The response is the cluster ID in effect."""
 
     OP = Op.CLUSTER_FORM
-    cluster_id: f.Id  # 16
+    cluster_id: f.Id
     name: f.Text
 
 
 @attrs.frozen
 class SettingsSet(Command):
-    """What the nodes must agree on (``tq.statemachine.settings.Settings``), as the leader is configured. In force for
-    all that follows. Answer: None."""
+    """Apply the leader's cluster-wide settings (``settings.Settings``) to all later commands. The response is None."""
 
     OP = Op.SETTINGS_SET
     lease_ms: f.DurationMs
@@ -365,11 +397,14 @@ class SettingsSet(Command):
 
 @attrs.frozen
 class QueueSet(Command):
-    """Change settings of a queue. Answer: all of them as a map
-    (``QueueSettings.shown``); Conflict, Invalid, Unsupported.
+    """Change a queue's settings.
 
-    ``operation``: 16 bytes, remembered; the same again answers the same. ``changes``: [name, value] each, see
-    ``tq.statemachine.queues.queue_settings``; null: back to the default. ``by``: who asks, for people.
+    The response is all of the queue's settings (``QueueSettings.to_view``), or Conflict, InvalidRequest or Unsupported.
+    Repeating ``operation`` returns the same response.
+
+    Attributes:
+        by: The caller's name, for display.
+        changes: ``[name, value]`` pairs (see ``queues/queue_settings.py``). None resets a setting to its default.
     """
 
     OP = Op.QUEUE_SET
@@ -386,10 +421,10 @@ class QueueSet(Command):
 
 @attrs.frozen
 class Checkpoint(Command):
-    """Running attempts keep something for the next one. Answer: a list with one ReportItem per item;
-    already: this one or a later one is kept.
+    """Save data from running attempts for later attempts. The response has one ReportItem per item.
 
-    ``number`` rises within an attempt. data None: nothing any more.
+    ``number`` increases within an attempt, and ALREADY means that this checkpoint or a later one is stored. A ``data``
+    of None clears the checkpoint.
     """
 
     OP = Op.CHECKPOINT
@@ -399,21 +434,26 @@ class Checkpoint(Command):
 
 @attrs.frozen
 class Remember(Command):
-    """Running attempts append to what their tasks remember (``memory.py``). Answer: [log time, a list with one
-    ReportItem per item]; already: there is such a row; full: a bound is reached. Invalid: an undo is no task.
+    """Append records to the step logs of running tasks (``durable/step_log.py``).
 
-    ``number`` is that of the row. ``undo``: a task that the end of this one submits, unless it completes. ``further``:
-    attempts and crashes are counted anew."""
+    The response is ``[log time, one ReportItem per item]``, or InvalidRequest if an undo is not a valid spec. ALREADY
+    means that the record exists, and FULL means that the step log has reached a limit.
+
+    In each item, ``number`` is the record's number, and ``undo`` is the task to submit if this task does not complete.
+    ``has_progressed`` resets the task's attempt and crash counts.
+    """
 
     OP = Op.REMEMBER
     SINCE = 4
-    items: f.StepAppends  # [id, fence, number, row, undo | None, further]
+    items: f.StepAppends  # [id, fence, number, record, undo | None, has_progressed]
 
 
 @attrs.frozen
 class NamesForget(Command):
-    """Leader: a bounded slice of the search for names of queues and types that nothing has any more; they are
-    forgotten. Answer: whether it is over, so that the next one would begin another."""
+    """Run one bounded slice of the garbage collection of unused queue and type names.
+
+    The response is True if the collection has finished, so that the next such command would start a new one.
+    """
 
     OP = Op.NAMES_FORGET
     SINCE = 3
@@ -422,8 +462,7 @@ class NamesForget(Command):
 
 @attrs.frozen
 class DependentsStep(Command):
-    """Leader: tell more of what became of tasks to those that depend on them
-    (``statemachine/workflows/dependencies.py``). Answer: None."""
+    """Continue notifying dependents (``workflows/dependencies.py``) and working on groups. The response is None."""
 
     OP = Op.DEPENDENTS_STEP
     SINCE = 3
@@ -432,7 +471,7 @@ class DependentsStep(Command):
 
 @attrs.frozen
 class RetryAlone(Retry):
-    """As Retry, but what was skipped because of the tasks stays so."""
+    """Like ``Retry``, but tasks that were skipped because of the retried tasks stay skipped."""
 
     OP = Op.RETRY_ALONE
     SINCE = 3
@@ -440,12 +479,13 @@ class RetryAlone(Retry):
 
 @attrs.frozen
 class SubmitGroups(Command):
-    """Tasks and their groups, all or none. Answer: two lists of SubmitItems, one per spec and one per group.
+    """Submit tasks and their groups atomically. The response is two lists of SubmitItems, for the specs and the groups.
 
-    groups: [id, name, open_ms, members, steps] each. name None: it is there
-    already. open_ms None: it is closed from now on.
-    members, steps: ids of tasks and groups of this command; whether they count as its results.
-    by: [id, fence] of a running task that adds to its own group, closed or not; or None.
+    Attributes:
+        groups: ``[id, name, open_ms, members, steps]`` for each group. ``name`` is None for an existing group, and an
+            ``open_ms`` of None closes the group. ``members`` and ``steps`` are IDs of tasks and groups in this command.
+            Only the members provide the group's results.
+        by: ``[id, fence]`` of a running task that adds to its own group, even if that is closed. Otherwise None.
     """
 
     OP = Op.SUBMIT_GROUPS
@@ -456,16 +496,23 @@ class SubmitGroups(Command):
     by: f.Lease = None
 
 
-# ---- who may do what -----------------------------------------------------------------------------------
+# ---- API keys, draining and the audit log ----
 
 
 @attrs.frozen
 class KeyCreate(Command):
-    """Answer: the key as a map (``Key.shown``); the same again answers the same.
-    Conflict, Invalid, InvalidState, Backpressure.
+    """Create an API key.
 
-    ``key``: its id. ``secret``: [scheme, hash]. ``queues``: patterns, none: all.
-    ``rate``: a second. ``by``: who asks."""
+    The response is the key (``ApiKey.to_view``), also if the command is repeated. The errors are Conflict,
+    InvalidRequest, InvalidState and Backpressure.
+
+    Attributes:
+        key: The key's ID.
+        secret: ``[scheme, hash]``.
+        queues: Patterns of the queues that the key may use. An empty list allows all queues.
+        rate: The maximum number of requests per second.
+        by: The caller's name, for display.
+    """
 
     OP = Op.KEY_CREATE
     SINCE = 3
@@ -481,7 +528,7 @@ class KeyCreate(Command):
 
 @attrs.frozen
 class KeyRevoke(Command):
-    """``key``: id or name. Answer: the key; again: the same. NotFound."""
+    """Revoke the API key with the ID or name ``key``. This is idempotent. The response is the key or NotFound."""
 
     OP = Op.KEY_REVOKE
     SINCE = 3
@@ -490,8 +537,10 @@ class KeyRevoke(Command):
 
 @attrs.frozen
 class KeyRotate(Command):
-    """The key has another secret from now on; the one before is good for ``keep_ms`` more. Answer: the key; again: the
-    same. NotFound, InvalidState."""
+    """Give an API key a new secret. The previous secret stays valid for ``keep_ms``.
+
+    This is idempotent. The response is the key, NotFound or InvalidState.
+    """
 
     OP = Op.KEY_ROTATE
     SINCE = 3
@@ -502,8 +551,7 @@ class KeyRotate(Command):
 
 @attrs.frozen
 class KeySessionOpen(Command):
-    """As SessionOpen, by a client that has shown a key: the session is that key's.
-    PermissionDenied: the key has ended."""
+    """Like ``SessionOpen``, but the session belongs to an API key. PermissionDenied means that the key is inactive."""
 
     OP = Op.KEY_SESSION_OPEN
     SINCE = 3
@@ -516,8 +564,7 @@ class KeySessionOpen(Command):
 
 @attrs.frozen
 class SessionDrain(Command):
-    """An operator asks a worker to finish what it holds and end; it is told at its
-    next heartbeat. Answer: None. NotFound."""
+    """Ask a worker to drain. It receives the request with its next heartbeat. The response is None or NotFound."""
 
     OP = Op.SESSION_DRAIN
     SINCE = 3
@@ -526,8 +573,7 @@ class SessionDrain(Command):
 
 @attrs.frozen
 class Audited(Command):
-    """Apply ``command``, as its array, and write down who wanted it and what came
-    of it. Answer: that of the command."""
+    """Run the encoded ``command`` and record its caller and outcome in the audit log. The response is the command's."""
 
     OP = Op.AUDITED
     SINCE = 3
@@ -538,8 +584,10 @@ class Audited(Command):
 
 @attrs.frozen
 class AuditNote(Command):
-    """Write down a change that is no command. ``facts``: [name, value] each. ``outcome``: code of an error, or empty.
-    Answer: None."""
+    """Record a change that is not a log command in the audit log. The response is None.
+
+    ``facts`` holds ``[name, value]`` pairs. ``outcome`` is an error code, or empty for success.
+    """
 
     OP = Op.AUDIT_NOTE
     SINCE = 3
@@ -550,14 +598,16 @@ class AuditNote(Command):
     outcome: f.Text
 
 
-# ---- schedules (``crons.py``) --------------------------------------------------------------------------
+# ---- Schedules (schedules/crons.py) ----
 
 
 @attrs.frozen
 class CronSet(Command):
-    """By hand. Answer: True; the same operation again answers the same. Invalid, TooLarge, Unsupported, Backpressure.
+    """Create or change a schedule manually. ``plan`` holds the fields of a ``ScheduleSpec``.
 
-    ``plan``: a map (``statemachine/schedules/schedule_spec.py``)."""
+    The response is True, also if ``operation`` is repeated. The errors are InvalidRequest, PayloadTooLarge, Unsupported
+    and Backpressure.
+    """
 
     OP = Op.CRON_SET
     SINCE = 3
@@ -569,7 +619,7 @@ class CronSet(Command):
 
 @attrs.frozen
 class CronRemove(Command):
-    """Answer: as CronSet; NotFound."""
+    """Remove a schedule. The response is True or NotFound."""
 
     OP = Op.CRON_REMOVE
     SINCE = 3
@@ -579,7 +629,7 @@ class CronRemove(Command):
 
 @attrs.frozen
 class CronPause(Command):
-    """Pause or resume. Answer: as CronSet; NotFound."""
+    """Pause or resume a schedule. The response is True or NotFound."""
 
     OP = Op.CRON_PAUSE
     SINCE = 3
@@ -592,7 +642,7 @@ class CronPause(Command):
 
 @attrs.frozen
 class CronRun(Command):
-    """Submit its task now, under this id. Answer: as CronSet; NotFound, InvalidState, what a submit is refused for."""
+    """Submit a schedule's task now. The response is True, NotFound, InvalidState or the task's rejection."""
 
     OP = Op.CRON_RUN
     SINCE = 3
@@ -602,8 +652,11 @@ class CronRun(Command):
 
 @attrs.frozen
 class CronTick(Command):
-    """The time ``time`` of a schedule has come. ``next``: the one after it; None: there is none. ``id``: of the task.
-    Answer: what became of it, a word."""
+    """Run a schedule for its due ``time``, using ``id`` for the task.
+
+    ``next`` is the following run time, or None if there is none. The response is an outcome such as ``"ran"`` (see
+    ``schedules/crons.py``).
+    """
 
     OP = Op.CRON_TICK
     SINCE = 3
@@ -616,7 +669,9 @@ class CronTick(Command):
 
 @attrs.frozen
 class CronMove(Command):
-    """The next time is not ``time``, but ``next``. ``missed``: so many between were not run. Answer: as CronTick."""
+    """Change a schedule's next run from ``time`` to ``next``, skipping ``missed`` runs. The response is as for
+    ``CronTick``.
+    """
 
     OP = Op.CRON_MOVE
     SINCE = 3
@@ -629,7 +684,10 @@ class CronMove(Command):
 
 @attrs.frozen
 class CronsDeclare(Command):
-    """What the app of a worker says that there is, [name, plan] each. Answer: an error or None each; SessionLost."""
+    """Declare the schedules that a worker's app defines, as ``[name, plan]`` pairs.
+
+    The response has an error or None for each schedule, or is SessionLost.
+    """
 
     OP = Op.CRONS_DECLARE
     SINCE = 3
@@ -637,43 +695,49 @@ class CronsDeclare(Command):
     crons: f.ScheduleDeclarations
 
 
-# ---- notes (``key_values.py``) ------------------------------------------------------------------------------
+# ---- The key-value store (key_values.py) ----
 
 
 RANKED_NOTE_LENGTH: Final = 5
-"""Parts of such an item."""
+"""The length of a ``NotesChange`` item that includes a rank."""
 NOTE_UNCHANGED: Final = 2
+"""The response to a SET that was ignored because the stored note has a higher rank."""
 
 
 class NoteAction(enum.IntEnum):
-    """What is done with a note."""
+    """The operations on a note, which is an entry in the key-value store."""
 
-    SET = 0  # body: its value
+    SET = 0  # The body is the value.
     REMOVE = 1
-    KEEP = 2  # for another time
-    COUNT = 3  # body: the member
+    KEEP = 2  # Renews the time to live.
+    COUNT = 3  # The body is the member to count.
 
 
 def _is_note_change(value: Any) -> bool:
     if value.__class__ is not list or not 4 <= len(value) <= RANKED_NOTE_LENGTH:
         return False
-    what, key, body, ttl_ms, *rank = value
-    if not f.is_string(key) or not f.is_duration(ttl_ms) or what.__class__ is not int:
+    action, key, body, ttl_ms, *rank = value
+    if not f.is_string(key) or not f.is_duration(ttl_ms) or action.__class__ is not int:
         return False
-    if rank and (what != NoteAction.SET or not f.is_number(rank[0])):
+    if rank and (action != NoteAction.SET or not f.is_number(rank[0])):
         return False
-    if what == NoteAction.SET:
+    if action == NoteAction.SET:
         return f.is_bytes(body) and len(body) <= limits.RESULT_BYTES_MAX
-    if what == NoteAction.COUNT:
+    if action == NoteAction.COUNT:
         return f.is_string(body) and len(body) <= limits.KEY_CHARS_MAX
-    return what in (NoteAction.REMOVE, NoteAction.KEEP) and body is None
+    return action in (NoteAction.REMOVE, NoteAction.KEEP) and body is None
 
 
 @attrs.frozen
 class NotesChange(Command):
-    """``items``: [Note, key, body | None, ttl_ms] each, behind those of SET maybe a rank: the note is left as it is
-    where one of a higher rank stands. Answer, an item: 1 if there was one before, else 0; NOTE_STAYS: it is left; of
-    COUNT the place of the member, 0 if the key is gone since."""
+    """Change entries of the key-value store (``key_values.py``).
+
+    Each item is ``[NoteAction, key, body | None, ttl_ms]``. A SET item can end with a rank, and is then ignored if the
+    stored note has a higher rank.
+
+    The response has one integer per item: 1 if the key existed, 0 if it did not, or NOTE_UNCHANGED. For COUNT it is the
+    member's position, or 0 if the member was counted before and the key has since been removed.
+    """
 
     OP = Op.NOTES_CHANGE
     SINCE = 3
@@ -690,7 +754,7 @@ class NotesChange(Command):
 
 @attrs.frozen
 class NotesExpire(Command):
-    """Leader: remove a bounded number of those whose time is over. Answer: how many."""
+    """Delete up to ``limit`` expired notes. The response is the number deleted."""
 
     OP = Op.NOTES_EXPIRE
     SINCE = 3

@@ -1,8 +1,7 @@
-"""From the array in an entry to a command, checked: whoever applies it may rely on kinds and sizes.
+"""Converts between log commands and their CBOR arrays, and validates each command's structure.
 
-A command that is not right becomes an error, equal on every node; it never becomes an exception in ``apply``. What is
-checked here is form (kinds, sizes of ids, whole numbers in range); what depends on
-the state is checked where it is used.
+An invalid command decodes to an error, which is the same on every node, and never raises inside ``apply``. Handlers can
+therefore rely on field types, ID sizes and integer ranges. Checks that depend on the state are left to the handlers.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from tq.statemachine.commands import FORMAT, FORMAT_BY_FAIL_LENGTH, Command, Job
 
 
 def decode(array: Any, format_: int = FORMAT) -> Command | TqError:
-    """One item of the list of commands of an entry of this format."""
+    """Decode one command of an entry with the given format. Return the command, or the error that rejects it."""
     if array.__class__ is not list or not array or array[0].__class__ is not int:
         return InvalidRequest("invalid log command: expected an array that starts with the command number")
     cls = _COMMANDS_BY_FORMAT[format_].get(array[0])
@@ -31,9 +30,9 @@ def decode(array: Any, format_: int = FORMAT) -> Command | TqError:
     checks = _CHECKS[cls]
     if len(array) - 1 != len(checks):
         return InvalidRequest(f"invalid {cls.__name__} command: expected {len(checks)} fields, got {len(array) - 1}")
-    for (field, check, bound), value in zip(checks, array[1:], strict=True):
+    for (field, check, constraint), value in zip(checks, array[1:], strict=True):
         if not check(value):
-            return InvalidRequest.of(f"{cls.__name__}.{field}", value, bound)
+            return InvalidRequest.of(f"{cls.__name__}.{field}", value, constraint)
     command = cls(*array[1:])
     if cls is JobStart and command.format > format_:
         return InvalidRequest.of("filter", array[3], f"log entry format {format_} does not support this filter")
@@ -45,7 +44,7 @@ def decode(array: Any, format_: int = FORMAT) -> Command | TqError:
 
 
 def encode(command: Command) -> bytes:
-    """The array of a command; the opposite of ``decode``."""
+    """Encode a command as CBOR. This is the inverse of ``decode``."""
     cls = command.__class__
     if cls is Report:
         return _encode_report(command)  # type: ignore[arg-type]
@@ -53,20 +52,23 @@ def encode(command: Command) -> bytes:
 
 
 def to_array(command: Command) -> list[object]:
+    """Return a command as ``[op, *fields]``."""
     cls = command.__class__
     return [int(cls.OP), *[getattr(command, field) for field in _FIELD_NAMES[cls]]]
 
 
 def _encode_report(command: Report) -> bytes:
-    """Long messages of errors are laid out, see ``statemachine/attempts/error_text.py``. By hand, to the same bytes in
-    half the time: the library takes longer for these small arrays than for anything else in an entry, and there is one
-    a task."""
-    heads: dict[str, bytes] = {}  # of results, by content type
-    whole, data = cbor.dumps_uint, cbor.dumps_bytes
+    """Encode a REPORT command, packing long error messages as ``attempts/error_text.py`` describes.
+
+    Completions are encoded by hand, which gives the same bytes in half the time. There is one item per task, and the
+    CBOR library spends more time on these small arrays than on anything else in an entry.
+    """
+    result_prefixes: dict[str, bytes] = {}  # By content type.
+    dumps_uint, dumps_bytes = cbor.dumps_uint, cbor.dumps_bytes
     parts = [
         cbor.array_header(4),
         cbor.dumps(int(Report.OP)),
-        data(command.session),
+        dumps_bytes(command.session),
         cbor.array_header(len(command.items)),
     ]
     items: list[list[Any]] = command.items
@@ -82,26 +84,29 @@ def _encode_report(command: Report) -> bytes:
         ):
             if outcome == Outcome.FAIL and _is_outcome_body(outcome, body):
                 item = [id, fence, outcome, [pack_error(body[0]), *body[1:]]]
-            parts.append(cbor.dumps(item))  # whoever applies it judges
+            parts.append(cbor.dumps(item))  # The item is validated when the entry is applied.
             continue
         content_type, result = body
-        head = heads.get(content_type)
-        if head is None:
-            head = heads[content_type] = cbor.dumps(_COMPLETE) + cbor.array_header(2) + cbor.dumps(content_type)
-        parts += (_ITEM_PREFIX, id, whole(fence), head, data(result))
+        prefix = result_prefixes.get(content_type)
+        if prefix is None:
+            prefix = result_prefixes[content_type] = (
+                cbor.dumps(_COMPLETE) + cbor.array_header(2) + cbor.dumps(content_type)
+            )
+        parts += (_ITEM_PREFIX, id, dumps_uint(fence), prefix, dumps_bytes(result))
     parts.append(cbor.dumps(command.draw))
     return b"".join(parts)
 
 
 _COMPLETE: Final = int(Outcome.COMPLETE)
-_ITEM_PREFIX: Final = cbor.dumps([bytes(limits.ID_BYTES), None, None, None])[:2]  # and of its id
+# The CBOR headers of an item and its ID.
+_ITEM_PREFIX: Final = cbor.dumps([bytes(limits.ID_BYTES), None, None, None])[:2]
 
 
-# ---- plans --------------------------------------------------------------------------------------------
+# ---- Per-class tables, built at import ----
 
 
 def _read_field_checks(cls: type[Command]) -> tuple[tuple[str, f.Check, str], ...]:
-    """Of each field its name, its check, and what is said of a wrong one."""
+    """Return ``(name, validator, error text)`` for each field of a command class."""
     hints = get_type_hints(cls, include_extras=True)
     return tuple([(field.name, *hints[field.name].__metadata__) for field in attrs.fields(cls)])
 
@@ -117,11 +122,14 @@ _COMMANDS_BY_FORMAT: Final = {
 _FIELD_NAMES: Final = {cls: tuple([name for name, _, _ in checks]) for cls, checks in _CHECKS.items()}
 
 
-# ---- outcomes -----------------------------------------------------------------------------------------
+# ---- Outcomes ----
 
 
 def _validate_report(command: Report, format_: int) -> TqError | None:
-    """A batch with one wrong item is refused as a whole: the worker's core made it, and would make it again."""
+    """Return the error for the first invalid item of a REPORT command, or None.
+
+    One invalid item rejects the whole batch, because it indicates a bug in the worker that would recur.
+    """
     for item in command.items:
         id, fence, outcome, body = item
         if id.__class__ is not bytes or len(id) != limits.ID_BYTES:
@@ -145,6 +153,7 @@ def _validate_report(command: Report, format_: int) -> TqError | None:
 
 
 def _outcome_format(outcome: Any, body: Any) -> int:
+    """Return the first entry format that supports this outcome with this body."""
     return FORMAT_BY_FAIL_LENGTH[len(body)] if outcome == Outcome.FAIL else _FORMAT_BY_OUTCOME.get(outcome, 1)
 
 
@@ -152,6 +161,7 @@ _FORMAT_BY_OUTCOME: Final[dict[object, int]] = {Outcome.UNSTARTED: 3, Outcome.FO
 
 
 def _is_outcome_body(outcome: Any, body: Any) -> bool:
+    """Return whether ``body`` is valid for ``outcome``. The caller checks COMPLETE itself, for speed."""
     if outcome.__class__ is not int:
         return False
     if outcome == Outcome.FAIL:

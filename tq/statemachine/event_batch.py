@@ -1,8 +1,8 @@
-"""What happened in one entry of the log, in order.
+"""The ordered events of one log entry.
 
-Most entries do one thing to many tasks, and mostly nobody listens: so alike events that follow each
-other are kept as one *run*, and become rows when somebody looks at them one at a time. (A row for
-each took a twentieth of a broker's time.)
+Most entries do the same thing to many tasks, and usually there are no subscribers. Consecutive similar events are
+therefore stored as one *run*, and are expanded into rows only when they are iterated. Building a row for every event
+took 5% of a broker's time.
 """
 
 from __future__ import annotations
@@ -12,20 +12,22 @@ from itertools import repeat
 from typing import NamedTuple
 
 EventRow = tuple[int, bytes, int, int, int, object]
-"""Kind, id, queue number, type number, fence, extra: see ``tq.statemachine.results.Applied``."""
+"""One event as ``(kind, id, queue number, type number, fence, extra)``. See ``results.ApplyResult``."""
 
 
 class EventRun(NamedTuple):
+    """Consecutive events that differ only in their IDs and fences."""
+
     kind: int
     queue: int
     type: int
     extra: object
     ids: Sequence[bytes]
-    fences: Sequence[int] | None  # None: 0 each
+    fences: Sequence[int] | None  # None means that every fence is 0.
 
 
 class EventBatch:
-    """A sequence of rows, by runs."""
+    """A sequence of events, stored as runs."""
 
     __slots__ = ("runs",)
 
@@ -33,26 +35,26 @@ class EventBatch:
         self.runs: list[EventRun] = []
 
     def add(self, kind: int, id: bytes, queue: int, type_: int, fence: int, extra: object = None) -> None:
-        """One event."""
         self.runs.append(EventRun(kind, queue, type_, extra, (id,), (fence,)))
 
     def add_many(self, kind: int, ids: Sequence[bytes], queue: int, type_: int) -> None:
-        """Events alike, without fence and extra."""
+        """Add one event per ID, with no fence and no extra data."""
         self.runs.append(EventRun(kind, queue, type_, None, ids, None))
 
     def start_run(self, kind: int, queue: int, type_: int) -> tuple[list[bytes], list[int]]:
-        """A run without extra, whose ids and fences the caller appends to both lists,
-        until the next event of another kind."""
+        """Start an empty run, and return its ID and fence lists. The caller may append to them until another event is
+        added.
+        """
         ids: list[bytes] = []
         fences: list[int] = []
         self.runs.append(EventRun(kind, queue, type_, None, ids, fences))
         return ids, fences
 
     def __eq__(self, other: object) -> bool:
-        """The same rows, however they were put in."""
+        """Compare the events, regardless of how they are divided into runs."""
         return isinstance(other, EventBatch) and list(self) == list(other)
 
-    __hash__ = None  # type: ignore[assignment]  # it changes
+    __hash__ = None  # type: ignore[assignment]  # Batches are mutable.
 
     def __repr__(self) -> str:
         return f"EventRuns({list(self)})"
@@ -62,11 +64,10 @@ class EventBatch:
 
     def __iter__(self) -> Iterator[EventRow]:
         for kind, queue, type_, extra, ids, fences in self.runs:
-            for id, fence in zip(ids, repeat(0) if fences is None else fences):  # noqa: B905  # begun together
+            for id, fence in zip(ids, repeat(0) if fences is None else fences):  # noqa: B905  # ``repeat`` is endless.
                 yield kind, id, queue, type_, fence, extra
 
     def count_by_kind_and_queue(self) -> dict[tuple[int, int], int]:
-        """How many there are, by kind and queue."""
         counts: dict[tuple[int, int], int] = {}
         for kind, queue, _type, _extra, ids, _fences in self.runs:
             counts[kind, queue] = counts.get((kind, queue), 0) + len(ids)

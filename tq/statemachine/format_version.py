@@ -1,21 +1,20 @@
-"""Which rules this code applies.
+"""Entry formats, which keep nodes of different versions from diverging.
 
-Theory. Every node must make the same of an entry. A node of an older version would refuse a command that it does not
-know, a newer one would do it, and from then on their states differ. So each entry says which *format* it needs, and a
-node stops at one that is too new for it: it must be upgraded, not guess.
+Every node must apply an entry in the same way. An older node would reject a command that it does not know while a newer
+node executes it, and their states would then differ. Each entry therefore declares the *format* that it needs. A node
+stops at an entry whose format is too new, and must be upgraded.
 
-Rules
-- An entry has the least format that has all of its commands. While the new ones are not used, old and new versions work
-  together, and a cluster can be upgraded node by node.
-- Better rules for commands that are there already hold from the first entry of a new format on, for all that follow:
-  ``Entry.state_format`` is what they ask for, and each such place names the format by its constant (WORKFLOW_RULES).
-  Such an entry is written when all voters know it and somebody uses what the rules are about (``wanted_by``).
-- A command never changes its meaning. In an entry of format n the commands that came later do not exist, so an old log
-  gives the state that it always gave.
-- That goes for words, too, where they are stored: in the answers to retries and purges, and in errors that the machine
-  itself writes into a history. Better ones would be another state.
-- The highest format that was applied stands in the state, and goes with it into snapshots: a version that does
-  not know it does not begin to work on it.
+Invariants:
+
+- An entry has the lowest format that supports all its commands. Old and new versions work together as long as no new
+  command is used, so a cluster can be upgraded one node at a time.
+- Improved rules for existing commands take effect with the first entry of a new format, and apply to all later entries.
+  Such code tests ``ApplyContext.state_format`` against a named constant such as WORKFLOW_RULES_FORMAT. The leader
+  writes that first entry when all voters support the format and a command benefits from it (``preferred_format``).
+- A command never changes its meaning, and commands from later formats do not exist in an older entry. An old log
+  therefore always produces the same state.
+- Stored text cannot change either, because different words would be a different state (``stored_text.py``).
+- The highest applied format is part of the state and of its snapshots, so an older version refuses to open it.
 """
 
 from __future__ import annotations
@@ -33,16 +32,17 @@ _UPGRADE_ADVICE: Final = f"but this version of tq supports only formats 1 to {FO
 
 
 def required_format(commands: Sequence[Command]) -> int:
-    """What an entry with these commands needs."""
+    """Return the lowest format of an entry that can carry these commands."""
     return max([command.format for command in commands], default=1)
 
 
 def preferred_format(commands: Sequence[Command]) -> int:
-    """What an entry with these commands has as soon as all voters know it."""
+    """Return the format that an entry with these commands gets once all voters support it."""
     return max([command.preferred_format for command in commands], default=1)
 
 
 def check_format(format_: object, index: int) -> None:
+    """Stop the node if this version cannot apply the entry's format."""
     assert format_.__class__ is int, (
         f"log entry {index} has format {format_!r}, which is not an integer. Upgrade tq on this node"
     )
@@ -50,7 +50,7 @@ def check_format(format_: object, index: int) -> None:
 
 
 def load(txn: ReadTxn) -> int:
-    """The highest format that made this state."""
+    """Return the highest format that was applied to the state. Stop the node if this version does not support it."""
     raw = txn.get(Table.META, keys.FORMAT)
     format_ = 1 if raw is None else keys.unpack_u64(raw)
     assert format_ in FORMATS, f"the stored state has format {format_}, {_UPGRADE_ADVICE}"

@@ -1,18 +1,20 @@
-"""NOTES_CHANGE, NOTES_EXPIRE: values under keys, each for a time. For programs that have tq as their broker, and
-results to keep.
+"""A small key-value store with expiry, for programs such as Celery that use tq as a broker and need to store results.
 
-A note is replaced as a whole, and has the index of the entry that wrote it last, so that somebody can wait for a later
-one. A key may also *count* members: each gets its place, the same one when it comes again. So whoever gets the place
-that was waited for knows that all are there, however often one of them was repeated.
+An entry is called a *note*. A note is replaced as a whole. It records the index of the log entry that last wrote it, so
+a reader can wait for a newer value.
 
-Who writes a note may give it a *rank*: then it stays as it is where one of a higher rank stands already. So of writers
-that know nothing of each other the one with the most to say is heard, whoever comes last.
+A key can also *count* members. Each member gets a position, and gets the same position if it is counted again. The
+caller that receives the last expected position therefore knows that all members have arrived, however many were
+repeated.
 
-| KEYS | |
-|---|---|
-| "yn", hash of the key | CBOR [time of its end, index, value or number of members, and its rank, if it has one] |
-| "yn", hash of the key, hash of a member | the same, with its place: it stays known when the key is gone |
-| "yt", time of its end u64, what stands behind "yn" | empty |
+A writer can give a note a *rank*, and the write is then ignored if the stored note has a higher rank. Among
+uncoordinated writers, the highest rank wins regardless of who writes last.
+
+| Key in KEYS                          | Value                                                           |
+|--------------------------------------|-----------------------------------------------------------------|
+| "yn", key hash                       | CBOR [expiry time, log index, value or count, optional rank]    |
+| "yn", key hash, member hash          | the same, with the member's position. It can outlive the key    |
+| "yt", expiry time (u64), the hashes  | empty                                                           |
 """
 
 from __future__ import annotations
@@ -28,59 +30,60 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
 Row = list[Any]
-"""Time of its end, index, value; of one with a rank, that."""
+"""A stored note as ``[expiry time, log index, value]``, followed by its rank if it has one."""
 RANK_INDEX: Final = 3
 
 
-def apply_changes(entry: ApplyContext, command: NotesChange) -> list[int] | TqError:
-    return [_apply_change(entry, *item) for item in command.items]  # type: ignore[arg-type]  # checked where it was decoded
+def apply_changes(ctx: ApplyContext, command: NotesChange) -> list[int] | TqError:
+    return [_apply_change(ctx, *item) for item in command.items]  # type: ignore[arg-type]  # Validated by ``decode``.
 
 
-def _apply_change(entry: ApplyContext, what: int, key: str, body: Any, ttl_ms: int, *rank: int) -> int:
-    until_ms = entry.time_ms + ttl_ms
-    name = keys.hash_key(key)
-    known = _read(entry.txn, name)
-    if rank and known is not None and known[RANK_INDEX:] > list(rank):
+def _apply_change(ctx: ApplyContext, action: int, key: str, body: Any, ttl_ms: int, *rank: int) -> int:
+    """Apply one item of a NOTES_CHANGE command, and return its response (see ``NotesChange``)."""
+    until_ms = ctx.time_ms + ttl_ms
+    key_hash = keys.hash_key(key)
+    existing = _read(ctx.txn, key_hash)
+    if rank and existing is not None and existing[RANK_INDEX:] > list(rank):
         return NOTE_UNCHANGED
-    entry.values_changed.append(key)
-    match what:
+    ctx.values_changed.append(key)
+    match action:
         case NoteAction.SET:
-            _write(entry, name, known, until_ms, body, *rank)
+            _write(ctx, key_hash, existing, until_ms, body, *rank)
         case NoteAction.REMOVE:
-            if known is not None:
-                _remove(entry.txn, name, known)
+            if existing is not None:
+                _remove(ctx.txn, key_hash, existing)
         case NoteAction.KEEP:
-            if known is not None:
-                _write(entry, name, known, until_ms, *known[2:])
+            if existing is not None:
+                _write(ctx, key_hash, existing, until_ms, *existing[2:])
         case _:
-            return _count_member(entry, name, known, until_ms, body)
-    return int(known is not None)
+            return _count_member(ctx, key_hash, existing, until_ms, body)
+    return int(existing is not None)
 
 
-def _count_member(entry: ApplyContext, name: bytes, known: Row | None, until_ms: int, member: str) -> int:
-    """The place of the member, from 1; 0: all of this is over."""
-    own = name + keys.hash_key(member)
-    counted = _read(entry.txn, own)
-    if counted is not None:
-        return 0 if known is None else int(counted[2])
-    place = 1 + (known[2] if known is not None and known[2].__class__ is int else 0)
-    _write(entry, name, known, until_ms, place)
-    _write(entry, own, None, until_ms, place)
-    return int(place)
+def _count_member(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: int, member: str) -> int:
+    """Count a member under a key. Return its position from 1, or 0 if it was counted before and the key is gone."""
+    member_hash = key_hash + keys.hash_key(member)
+    member_row = _read(ctx.txn, member_hash)
+    if member_row is not None:
+        return 0 if existing is None else int(member_row[2])
+    position = 1 + (existing[2] if existing is not None and existing[2].__class__ is int else 0)
+    _write(ctx, key_hash, existing, until_ms, position)
+    _write(ctx, member_hash, None, until_ms, position)
+    return int(position)
 
 
-def expire(entry: ApplyContext, command: NotesExpire) -> int:
-    """Leader: remove those whose time is over. Answer: how many."""
-    txn = entry.txn
-    due = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.key_value_expiry(entry.time_ms + 1, b""), command.limit)
-    for row, _ in due:
-        txn.delete(Table.KEYS, row)
-        txn.delete(Table.KEYS, keys.KEY_VALUES + row[len(keys.KEY_VALUE_EXPIRIES) + keys.U64.size :])
-    return len(due)
+def expire(ctx: ApplyContext, command: NotesExpire) -> int:
+    """Delete up to ``command.limit`` expired notes, and return how many were deleted."""
+    txn = ctx.txn
+    expired = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.key_value_expiry(ctx.time_ms + 1, b""), command.limit)
+    for expiry_key, _ in expired:
+        txn.delete(Table.KEYS, expiry_key)
+        txn.delete(Table.KEYS, keys.KEY_VALUES + expiry_key[len(keys.KEY_VALUE_EXPIRIES) + keys.U64.size :])
+    return len(expired)
 
 
 def read(txn: ReadTxn, key: str) -> tuple[int, bytes] | None:
-    """The index at which it was written last, and its value; of one that counts, the number."""
+    """Return the log index of a key's last write and its value, or None. A counter's value is its count in ASCII."""
     row = _read(txn, keys.hash_key(key))
     if row is None:
         return None
@@ -88,22 +91,23 @@ def read(txn: ReadTxn, key: str) -> tuple[int, bytes] | None:
 
 
 def next_expiry_ms(txn: ReadTxn) -> int | None:
+    """Return the log time at which the next note expires, or None if there are no notes."""
     rows = txn.scan(Table.KEYS, keys.KEY_VALUE_EXPIRIES, keys.prefix_end(keys.KEY_VALUE_EXPIRIES), 1)
     return int(keys.U64.unpack_from(rows[0][0], len(keys.KEY_VALUE_EXPIRIES))[0]) if rows else None
 
 
-def _read(txn: ReadTxn, name: bytes) -> Row | None:
-    raw = txn.get(Table.KEYS, keys.KEY_VALUES + name)
+def _read(txn: ReadTxn, key_hash: bytes) -> Row | None:
+    raw = txn.get(Table.KEYS, keys.KEY_VALUES + key_hash)
     return None if raw is None else cbor.loads(raw)
 
 
-def _write(entry: ApplyContext, name: bytes, known: Row | None, until_ms: int, *value: object) -> None:
-    if known is not None:
-        entry.txn.delete(Table.KEYS, keys.key_value_expiry(known[0], name))
-    entry.txn.put(Table.KEYS, keys.KEY_VALUES + name, cbor.dumps([until_ms, entry.index, *value]))
-    entry.txn.put(Table.KEYS, keys.key_value_expiry(until_ms, name), b"")
+def _write(ctx: ApplyContext, key_hash: bytes, existing: Row | None, until_ms: int, *value: object) -> None:
+    if existing is not None:
+        ctx.txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))
+    ctx.txn.put(Table.KEYS, keys.KEY_VALUES + key_hash, cbor.dumps([until_ms, ctx.index, *value]))
+    ctx.txn.put(Table.KEYS, keys.key_value_expiry(until_ms, key_hash), b"")
 
 
-def _remove(txn: Txn, name: bytes, known: Row) -> None:
-    txn.delete(Table.KEYS, keys.KEY_VALUES + name)
-    txn.delete(Table.KEYS, keys.key_value_expiry(known[0], name))
+def _remove(txn: Txn, key_hash: bytes, existing: Row) -> None:
+    txn.delete(Table.KEYS, keys.KEY_VALUES + key_hash)
+    txn.delete(Table.KEYS, keys.key_value_expiry(existing[0], key_hash))

@@ -1,26 +1,24 @@
-"""What applying a command answers, and the effects it has outside of the store.
+"""The responses to log commands, and the effects that an entry has outside the store.
 
-Plain tuples and lists of CBOR types where a batch may hold a thousand of them, so that the broker can put
-them into a reply as they are.
+A batch can hold a thousand items, so these are plain lists of CBOR types that the broker can put into a reply
+unchanged.
 
 SubmitItem
-    ``0``: created and pending (the common case), or
-    ``[outcome, state, id, error]``: outcome a ``SubmitOutcome``; state of the task it speaks of, or None; id of
-    that task (the holder's, where an idempotency or unique key hit); error in ``tq.errors.to_wire`` form, or None.
-ReportItem (of a checkpoint, too)
-    ``0`` applied · ``1`` already · or ``[2, state | None]`` stale, with the state the task has now (None: unknown id).
-    A complete that beat a cancel is plain ``0``.
+    ``0`` if the task was created and is pending, which is the common case. Otherwise ``[SubmitOutcome, state, id,
+    error]``, where the last three can be None. For a duplicate, the ID and state are those of the existing task. The
+    error is in ``tq.errors.to_wire`` form.
+ReportItem (also for checkpoints and step records)
+    ``0`` for applied, ``1`` for already applied, or ``[2, state | None]`` for stale. The state is the task's current
+    state, or None for an unknown ID. A completion that beats a cancellation is applied normally.
 Grant
-    ``[spec, attempt, crashes, fence, lease_ms, timeout_ms | None, deadline_ms | None]`` (deadline absolute in log
-    time), and behind it, if there is one, the checkpoint of an earlier attempt. Of a task that takes results of others:
-    the checkpoint or None, and its inputs, ``(parent, what for)`` each (``inputs.py``).
+    ``[spec, attempt, crashes, fence, lease_ms, timeout_ms | None, deadline_ms | None]``, where the deadline is in log
+    time. Up to three fields follow if the task needs them: its checkpoint, its inputs as ``(parent, parameter)``
+    pairs (``workflows/inputs.py``), and the current log time if it has a step log.
 CancelItem, RetryItem, PurgeItem
-    ``[state | None, error | None]``: state after the command (for a purged task the one it ended in).
+    ``[state | None, error | None]``, with the state after the command. For a purged task, this is its final state.
 JobStatus
-    A map, see ``Job.status`` in ``jobs.py``; of one that JOB_START began
-    ``[operation, verb, done, matched, finished]``.
-QueueSettings
-    a map with every setting, see ``tq.statemachine.queues.queue_settings``.
+    The map that ``BulkJob.status`` returns, or ``[operation, verb, done, matched, finished]`` for a job that JOB_START
+    started.
 """
 
 from __future__ import annotations
@@ -44,21 +42,19 @@ NO_QUEUE: Final = -1
 
 @attrs.frozen
 class ApplyResult:
-    """What ``apply`` returns.
+    """The responses and effects of one log entry.
 
-    answers: one per command, or a TqError for a command that is refused as a whole.
-    events: ``(EventKind, id, queue number, type number, fence, extra)`` each, in order; the n-th is event (index, n).
-        ``extra`` depends on the kind: the end's reason, the wait in ms, the attempt's error ..., or None.
-        Those of a queue (QUEUE_EVENTS) have NO_TASK, NO_TYPE and fence 0; those of a group its id, NO_QUEUE, NO_TYPE
-        and fence 0.
-    ready: ``{(queue number, type number): tasks that can be claimed now and could not before}``, for the leader's
-        parked claims: they entered pending, or their queue was resumed.
-    granted_runs: ``[(session, first fence, ids)]`` leases begun, a fence each. released: ``[(id, fence)]`` leases over,
-        for whatever reason.
-    cancels: ``[(id, fence, session, grace_ms)]`` running tasks to be told.
-    sessions_opened, sessions_ended: session ids.
-    keys_changed: ids of keys of clients that ended, or whose secret did.
-    notes_changed: keys of notes that were written.
+    Attributes:
+        responses: One per command. A command that is rejected as a whole has a ``TqError``.
+        events: The events in order, so the n-th has the ID ``(index, n)``. An event's ``extra`` depends on its kind,
+            and can be a reason, a time, an error or None. Queue events have NO_TASK and NO_TYPE. Group events have the
+            group's ID, NO_QUEUE and NO_TYPE. Both have fence 0.
+        ready: How many tasks became claimable, by ``(queue number, lane)``. The leader wakes that many waiting claims.
+        grant_runs: The new leases as ``(session, first fence, task IDs)``. The tasks have consecutive fences.
+        released: ``(id, fence)`` of each lease that ended, for any reason.
+        cancels: ``(id, fence, session, grace_ms)`` of each running task whose worker must be asked to stop it.
+        api_keys_changed: The IDs of API keys that became inactive, or whose secrets changed.
+        values_changed: The keys of the notes that were written.
     """
 
     index: int
@@ -76,5 +72,9 @@ class ApplyResult:
 
     @property
     def granted(self) -> list[tuple[bytes, int, bytes]]:
-        """``(id, fence, session)`` of each lease begun."""
-        return [(id, fence, session) for session, first, ids in self.grant_runs for fence, id in enumerate(ids, first)]
+        """The new leases as ``(id, fence, session)``."""
+        return [
+            (id, fence, session)
+            for session, first_fence, ids in self.grant_runs
+            for fence, id in enumerate(ids, first_fence)
+        ]

@@ -1,5 +1,8 @@
-"""What all nodes must agree on: a different value on one node would make its state differ. So it stands in the log, and
-in the state; a node's configuration counts only as far as it leads and says so (``SettingsSet``)."""
+"""Cluster-wide settings that affect the state.
+
+A node with a different value would compute a different state, so these settings are replicated through the log and
+stored. A node's own configuration matters only while it is the leader, which proposes it as ``SettingsSet``.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,12 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
-CRASHES_MAX_LIMIT: Final = 0xFFFF  # what a header can count
+CRASHES_MAX_LIMIT: Final = 0xFFFF  # The largest crash count that a task header can hold.
 
 
 @attrs.frozen
 class Settings:
-    """Durations in ms. ``finished``: completed, cancelled, expired and skipped tasks."""
+    """The cluster-wide settings. Here, *finished* means completed, cancelled, expired or skipped, but not dead."""
 
     def __attrs_post_init__(self) -> None:
         assert 1 <= self.crashes_max <= CRASHES_MAX_LIMIT, (
@@ -34,7 +37,7 @@ class Settings:
 
 
 def load(txn: ReadTxn) -> Settings | None:
-    """As last set by the log; None if never."""
+    """Return the settings that the log last set, or None if it never did."""
     raw = txn.get(Table.META, keys.SETTINGS)
     return None if raw is None else Settings(*cbor.loads(raw))
 

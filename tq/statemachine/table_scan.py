@@ -1,4 +1,4 @@
-"""Rows of a table, read page by page as far as they are taken."""
+"""Lazy iteration over the rows of a store table, one page at a time."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ PAGE_ROWS: Final = 1_000
 
 
 def scan(txn: ReadTxn, table: Table, prefix: bytes = b"") -> Iterator[Pair]:
-    """All whose keys begin so. Of a table that is bounded elsewhere."""
+    """Iterate over all rows whose keys start with ``prefix``. Use this only where the number of rows is bounded."""
     return scan_range(txn, table, prefix or b"\x00", keys.prefix_end(prefix) if prefix else None, PAGE_ROWS)
 
 
 def scan_range(
     txn: ReadTxn, table: Table, start: bytes, stop: bytes | None, page_rows: int, *, is_reversed: bool = False
 ) -> Iterator[Pair]:
-    """From ``start`` to before ``stop``; back: the last one first."""
-    read = txn.scan_back if is_reversed else txn.scan
+    """Iterate over the rows from ``start`` up to but excluding ``stop``, optionally in descending order."""
+    read_page = txn.scan_back if is_reversed else txn.scan
     while stop is None or start < stop:
-        page = read(table, start, stop, page_rows)
+        page = read_page(table, start, stop, page_rows)
         yield from page
         if len(page) < page_rows:
             return

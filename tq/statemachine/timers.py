@@ -1,5 +1,4 @@
-"""ADVANCE: what is due by log time happens. One kind at a time, at most ``limit``
-timers an entry, the earliest first."""
+"""The ADVANCE command, which fires the due timers of one kind in the order of their log times."""
 
 from __future__ import annotations
 
@@ -27,58 +26,61 @@ from tq.store.tables import Table
 _TIMED_OUT_ERROR: Final = ["TimedOut", stored_text.TIMED_OUT, ""]
 
 
-def advance(entry: ApplyContext, command: Advance) -> int | TqError:
-    """Answer how many timers rang."""
+def advance(ctx: ApplyContext, command: Advance) -> int | TqError:
+    """Fire up to ``command.limit`` due timers, and return how many were fired."""
     if not 1 <= command.limit <= limits.ENTRY_OPERATIONS_MAX:
         return InvalidRequest.of("limit", command.limit, f"must be between 1 and {limits.ENTRY_OPERATIONS_MAX}")
     kind = command.kind
-    entry.referrer_cache = {}
+    ctx.referrer_cache = {}
     if kind == Timer.RETENTION:
-        return retention.enforce_retention(entry, command.limit)
+        return retention.enforce_retention(ctx, command.limit)
     if kind == Timer.CRON:
-        return 0  # each has a command of its own
-    txn = entry.txn
-    start, stop = keys.timers_until(kind, entry.time_ms)
+        return 0  # CRON_TICK and CRON_MOVE handle these timers.
+    txn = ctx.txn
+    start, stop = keys.timers_until(kind, ctx.time_ms)
     rows = txn.scan(Table.TIMERS, start, stop, command.limit)
-    for place, (key, _) in enumerate(rows):
-        if entry.is_read_budget_spent:
-            return place  # the next entry goes on
+    for fired, (key, _) in enumerate(rows):
+        if ctx.is_read_budget_spent:
+            return fired  # A later entry continues.
         id = key[9:]
         if kind in _ONE_SHOT_HANDLERS:
             txn.delete(Table.TIMERS, key)
-            _ONE_SHOT_HANDLERS[kind](entry, id)
+            _ONE_SHOT_HANDLERS[kind](ctx, id)
         elif kind in _ID_HANDLERS:
-            _ID_HANDLERS[kind](entry, id)
+            _ID_HANDLERS[kind](ctx, id)
         else:
-            task = must_load(entry, id)
+            task = must_load(ctx, id)
             if kind == Timer.TIMEOUT:
-                fail(entry, task, history.TIMED_OUT, None, _TIMED_OUT_ERROR, command.draw, place)
+                fail(ctx, task, history.TIMED_OUT, None, _TIMED_OUT_ERROR, command.draw, fired)
             else:
-                _TASK_HANDLERS[kind](entry, task)
+                _TASK_HANDLERS[kind](ctx, task)
     return len(rows)
 
 
-def _on_deadline(entry: ApplyContext, task: Task) -> None:
+def _on_deadline(ctx: ApplyContext, task: Task) -> None:
+    """Make a task dead because its deadline has passed, and cancel its children."""
     if task.state is State.RUNNING:
-        history.record(entry, task, history.DEADLINE, None, None)
-    cancel.cancel_children(entry, task, limits.CANCEL_GRACE_MS_DEFAULT)
-    to_final(entry, task, Event.DEADLINE, State.DEAD, Reason.DEADLINE)
+        history.record(ctx, task, history.DEADLINE, None, None)
+    cancel.cancel_children(ctx, task, limits.CANCEL_GRACE_MS_DEFAULT)
+    to_final(ctx, task, Event.DEADLINE, State.DEAD, Reason.DEADLINE)
 
 
-def _on_grace_over(entry: ApplyContext, task: Task) -> None:
-    history.record(entry, task, history.CANCELLED, None, None)
-    to_final(entry, task, Event.GRACE, State.CANCELLED)
+def _on_grace_over(ctx: ApplyContext, task: Task) -> None:
+    """Finish the cancellation of a task whose handler did not stop within the grace period."""
+    history.record(ctx, task, history.CANCELLED, None, None)
+    to_final(ctx, task, Event.GRACE, State.CANCELLED)
 
 
-def _on_result_ttl(entry: ApplyContext, task: Task) -> None:
-    stop_result_ttl(entry, task)
-    if entry.state_format >= WORKFLOW_RULES_FORMAT:
-        is_asked = retention_refs.find_referrer(entry, task, is_over_capacity=True) is not None
+def _on_result_ttl(ctx: ApplyContext, task: Task) -> None:
+    """Delete a result whose time to live is over, unless its workflow may still need it."""
+    stop_result_ttl(ctx, task)
+    if ctx.state_format >= WORKFLOW_RULES_FORMAT:
+        is_referenced = retention_refs.find_referrer(ctx, task, is_over_capacity=True) is not None
     else:
-        is_asked = task.member is not None and inputs.find_purge_blocker(entry.txn, task) is not None
-    if not is_asked:  # else it goes with the task
-        entry.txn.delete(Table.RESULTS, task.id)
-    save(entry, task)
+        is_referenced = task.member is not None and inputs.find_purge_blocker(ctx.txn, task) is not None
+    if not is_referenced:  # A referenced result is deleted together with its task.
+        ctx.txn.delete(Table.RESULTS, task.id)
+    save(ctx, task)
 
 
 _ONE_SHOT_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
@@ -87,6 +89,7 @@ _ONE_SHOT_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
     Timer.UNIQUE: unique_ttl.on_timer,
     Timer.KEYS_SET: key_limits.apply_queue_settings,
 }
+"""Handlers whose timer row ``advance`` deletes before it calls them."""
 _ID_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
     Timer.KEY: keyring.on_timer,
     Timer.QUEUE_LIMIT: queue_limits.on_timer,
@@ -94,10 +97,10 @@ _ID_HANDLERS: Final[dict[int, Callable[[ApplyContext, bytes], None]]] = {
     Timer.GROUP_OPEN: group_transitions.on_timer,
     Timer.GROUP_KEPT: group_transitions.on_timer,
 }
-"""These see to their rows themselves."""
+"""Handlers that receive an ID and delete or move their timer row themselves."""
 _TASK_HANDLERS: Final[dict[int, Callable[[ApplyContext, Task], None]]] = {
-    Timer.DUE: lambda entry, task: to_pending(entry, task, Event.DUE),
-    Timer.EXPIRES: lambda entry, task: to_final(entry, task, Event.EXPIRE, State.EXPIRED),
+    Timer.DUE: lambda ctx, task: to_pending(ctx, task, Event.DUE),
+    Timer.EXPIRES: lambda ctx, task: to_final(ctx, task, Event.EXPIRE, State.EXPIRED),
     Timer.DEADLINE: _on_deadline,
     Timer.GRACE: _on_grace_over,
     Timer.RESULT_TTL: _on_result_ttl,
@@ -105,3 +108,4 @@ _TASK_HANDLERS: Final[dict[int, Callable[[ApplyContext, Task], None]]] = {
     Timer.UNDO: undo.on_timer,
     Timer.WAKE: dependencies.resume,
 }
+"""Handlers that receive the task. They remove the timer row as part of the state change."""

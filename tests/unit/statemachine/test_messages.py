@@ -52,12 +52,12 @@ def test_handler_errors_are_not_reworded(error: list[str]) -> None:
 
 def test_timeout_error_shows_the_timeout_in_every_view_but_is_stored_unchanged() -> None:
     driver = Driver()
-    driver.open()
+    driver.open_session()
     driver.submit(1, timeout_ms=1_500, retry=Retry(1))
     driver.claim()
     driver.now_ms += 1_500
     event = next(iter(driver.apply(c.Advance(int(Timer.TIMEOUT), 1, 0)).events))
-    task = driver.show(1)
+    task = driver.view(1)
     message = task["error"][1]
     assert "timeout of 1.5 s" in message
     assert task["history"][0]["error"][1] == message
@@ -65,26 +65,26 @@ def test_timeout_error_shows_the_timeout_in_every_view_but_is_stored_unchanged()
     assert queries.explain(driver.txn, id_of(1), driver.now_ms, None)[0].endswith(message)
     search = failures.FailureSearch()
     list(search.run(driver.txn))
-    assert [group.message for group in search.found.values()] == [message]
+    assert [group.message for group in search.groups.values()] == [message]
     assert stored_text.TIMED_OUT.encode() in stored_bytes(driver, Table.HISTORY)
 
 
 def test_purge_rejection_is_reworded_each_time_but_stored_unchanged() -> None:
     driver = Driver()
     driver.submit(1)
-    purge = c.Purge(driver.operation(), [id_of(1)])
+    purge = c.Purge(driver.new_operation_id(), [id_of(1)])
     stored = stored_text.NOT_PURGEABLE.format(state="pending")
     for _ in range(2):
-        assert driver.do(purge)[0][1][1] == stored_text.reword(stored) != stored
+        assert driver.execute(purge)[0][1][1] == stored_text.reword(stored) != stored
     assert stored.encode() in stored_bytes(driver, Table.OPERATIONS)
 
 
 def test_rejected_compensation_is_reworded_but_stored_unchanged() -> None:
     driver = Driver()
-    driver.open(types=("echo", *Feature))
+    driver.open_session(types=("echo", *Feature))
     driver.submit(1, 2)
     ((id, fence),) = driver.claim()
-    driver.do(c.Remember([[id, fence, 0, b"row", encode(Spec(id_of(2), "refund", b"")), False]]))
+    driver.execute(c.Remember([[id, fence, 0, b"row", encode(Spec(id_of(2), "refund", b"")), False]]))
     driver.fail(id, fence, permanent=True)
     _why, facts = queries.explain(driver.txn, id, driver.now_ms, None)
     assert facts["refused_undos"] == [[id_of(2), "refund", stored_text.reword(stored_text.ID_TAKEN)]]
@@ -93,9 +93,9 @@ def test_rejected_compensation_is_reworded_but_stored_unchanged() -> None:
 
 def test_explanations(snapshot: Any) -> None:
     driver = Driver()
-    driver.open(queues=("default", "narrow", "slow"))
+    driver.open_session(queues=("default", "narrow", "slow"))
     for queue, change in {"narrow": ["concurrency", 1], "slow": ["rate", "1/m"], "paused": ["paused", True]}.items():
-        driver.do(c.QueueSet(driver.operation(), queue, "ana", [change]))
+        driver.execute(c.QueueSet(driver.new_operation_id(), queue, "ana", [change]))
     driver.submit(1, 2, concurrency_key=("k", 1))
     driver.submit(3, 4, order_key="o")
     driver.submit(5, 6, rate_key=("r", "1/m"))
@@ -107,7 +107,7 @@ def test_explanations(snapshot: Any) -> None:
     driver.report(id_of(12), fences[id_of(12)], Outcome.FAIL, [["E", "m", "t"], False, 60_000])
     driver.fail(id_of(13), fences[id_of(13)], permanent=True)
     driver.report(id_of(14), fences[id_of(14)], Outcome.SNOOZE, 60_000)
-    driver.do(c.Cancel([id_of(15)], 10_000))
+    driver.execute(c.Cancel([id_of(15)], 10_000))
     driver.submit(16, 17)
     driver.submit(18, queue="paused")
     driver.submit(19, type="unknown")
@@ -117,8 +117,8 @@ def test_explanations(snapshot: Any) -> None:
     driver.submit(23, 24, debounce=("d", 60_000, 0))
     driver.submit(25, expires_in_ms=1)
     driver.submit(26, promise=True)
-    driver.do(c.SubmitGroups([encode(Spec(id_of(27), "echo", b""))], [[id_of(28), "g", None, [id_of(27)], []]]))
-    driver.do(c.SubmitGroups([], [[id_of(29), "open", 60_000, [], []]]))
+    driver.execute(c.SubmitGroups([encode(Spec(id_of(27), "echo", b""))], [[id_of(28), "g", None, [id_of(27)], []]]))
+    driver.execute(c.SubmitGroups([], [[id_of(29), "open", 60_000, [], []]]))
     driver.now_ms += 2_000
     driver.advance(Timer.EXPIRES)
     workers = queries.worker_coverage(driver.txn)
@@ -129,24 +129,24 @@ def test_rejections(snapshot: Any) -> None:
     driver = Driver()
     driver.submit(1)
     driver.submit(2, 3, promise=True)
-    driver.do(c.Settle(id_of(2), YES, "ana"))
-    driver.do(c.Cancel([id_of(3)], 0))
+    driver.execute(c.Settle(id_of(2), YES, "ana"))
+    driver.execute(c.Cancel([id_of(3)], 0))
     key = c.KeyCreate("a" * 12, "ci", ["sha256", bytes(32)], ["read"], [], None, None, "ana")
-    driver.do(key)
+    driver.execute(key)
     commands = [
         c.Settle(id_of(1), YES, "ana"),
         c.Settle(id_of(2), [int(Outcome.FAIL), ["E", "m", ""]], "ana"),
         c.Settle(id_of(3), YES, "ana"),
         c.RunAgain(id_of(9), id_of(1), []),
         c.RunAgain(id_of(9), id_of(2), []),
-        c.QueueSet(driver.operation(), "mail", "ana", [["max_lenght", 1]]),
-        c.QueueSet(driver.operation(), "mail", "ana", [["concurrency", 0]]),
-        c.JobBegin(driver.operation(), 0, queries.filter_to_command({"state": "completed"})),
+        c.QueueSet(driver.new_operation_id(), "mail", "ana", [["max_lenght", 1]]),
+        c.QueueSet(driver.new_operation_id(), "mail", "ana", [["concurrency", 0]]),
+        c.JobBegin(driver.new_operation_id(), 0, queries.filter_to_command({"state": "completed"})),
         c.KeyCreate("b" * 12, "ci", key.secret, ["read"], [], None, None, "ana"),
         c.KeyCreate("b" * 12, "root", key.secret, ["admin"], ["mail"], None, None, "ana"),
         c.KeyRevoke("nobody"),
         c.SessionDrain(id_of(7)),
     ]
-    errors = [driver.do(command) for command in commands]
+    errors = [driver.execute(command) for command in commands]
     assert all(isinstance(error, TqError) for error in errors)
     assert [f"{error.code}: {error.message}" for error in errors] == snapshot

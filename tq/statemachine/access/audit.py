@@ -1,8 +1,8 @@
-"""Who changed what, when and from where, and what came of it: changes that decide about the work of others, or about
-the cluster.
+"""The audit log, which records who changed queues, schedules, API keys or other callers' tasks, and with what outcome.
 
-A row is CBOR ``[time_ms, by, address, what, facts, outcome]`` under a number that rises. There are at most
-AUDIT_ROWS_MAX; those older than AUDIT_KEEP_MS go when others come, and are not shown before.
+Each row is the CBOR array ``[time_ms, by, address, action, details, outcome]``, stored under an increasing number. At
+most AUDIT_ROWS_MAX rows are kept. Rows older than AUDIT_KEEP_MS are hidden from readers immediately, and are deleted as
+new rows are written.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 PRUNED_PER_WRITE: Final = 10
-_AMENDMENT_SCAN_ROWS: Final = 1_000  # rows of the previous page that are searched for amendments
+_AMENDMENT_SCAN_ROWS: Final = 1_000  # How many rows of the previous page are searched for amendments.
 AMENDS: Final = "amends"
-"""A fact that marks a row as the result of an earlier one, which it replaces when the log is read.
+"""A detail that marks a row as the result of an earlier row, which it replaces when the log is read.
 
 Stored rows must stay identical on all versions, so a rejection that a row does not record gets a row of its own.
 """
 REJECTED: Final = "rejected"
-"""A fact of such a row: the number of tasks for which the change was rejected."""
+"""A detail of an amending row: the number of tasks for which the change was rejected."""
 Facts = dict[str, Any]
 
 
-def write_note(entry: ApplyContext, command: c.AuditNote) -> None:
+def write_note(ctx: ApplyContext, command: c.AuditNote) -> None:
     write(
-        entry,
+        ctx,
         command.by,
         command.address,
         command.what,
@@ -46,36 +46,38 @@ def write_note(entry: ApplyContext, command: c.AuditNote) -> None:
     )
 
 
-def write(entry: ApplyContext, by: str, address: str, what: str, facts: Facts, outcome: str) -> None:
-    txn = entry.txn
-    last = txn.scan_back(Table.META, keys.AUDIT, _KEY_RANGE_END, 1)
-    number = _row_number(last[0][0]) + 1 if last else 0
-    size = len(cbor.dumps(facts))
+def write(ctx: ApplyContext, by: str, address: str, action: str, details: Facts, outcome: str) -> None:
+    """Append a row, and delete a few of the oldest rows if they are beyond the age or count limit."""
+    txn = ctx.txn
+    last_rows = txn.scan_back(Table.META, keys.AUDIT, _KEY_RANGE_END, 1)
+    number = _row_number(last_rows[0][0]) + 1 if last_rows else 0
+    size = len(cbor.dumps(details))
     if size > limits.AUDIT_DETAILS_BYTES_MAX:
-        facts = {"bytes": size}
-    row = cbor.dumps([entry.time_ms, by, address, what, facts, outcome])
+        details = {"bytes": size}
+    row = cbor.dumps([ctx.time_ms, by, address, action, details, outcome])
     txn.put(Table.META, keys.AUDIT + keys.pack_u64(number), row)
     for key, raw in txn.scan(Table.META, keys.AUDIT, _KEY_RANGE_END, PRUNED_PER_WRITE):
         if (
             _row_number(key) + limits.AUDIT_ROWS_MAX > number
-            and cbor.loads(raw)[0] + limits.AUDIT_KEEP_MS > entry.time_ms
+            and cbor.loads(raw)[0] + limits.AUDIT_KEEP_MS > ctx.time_ms
         ):
             break
         txn.delete(Table.META, key)
 
 
 def describe(command: c.Command) -> tuple[str, Facts]:
-    """What a command changes: its name, and what of it people want to know."""
+    """Return the action name and the details that the audit log records for a command."""
     return _DESCRIBERS[command.__class__](command)
 
 
-def error_code(answer: object) -> str:
-    return answer.code if isinstance(answer, TqError) else ""
+def error_code(response: object) -> str:
+    """Return the code of a response that is an error, or an empty string for success."""
+    return response.code if isinstance(response, TqError) else ""
 
 
 @attrs.frozen
 class AuditFilter:
-    """Which rows. ``what``: a change, or the beginning of several."""
+    """A filter for audit rows. ``what`` is an action name or a prefix of action names."""
 
     by: str | None = None
     what: str = ""
@@ -85,28 +87,28 @@ class AuditFilter:
 def read_page(
     txn: ReadTxn, now_ms: int, before: int | None = None, audit_filter: AuditFilter = AuditFilter()
 ) -> tuple[list[Facts], int | None]:
-    """A page, the newest first, and where the next one begins; None: that was all. ``before``: from there on."""
+    """Return the matching rows numbered below ``before``, newest first, and the next page's ``before`` or None."""
     stop = _KEY_RANGE_END if before is None else keys.AUDIT + keys.pack_u64(before)
     since_ms = max(audit_filter.since_ms, now_ms - limits.AUDIT_KEEP_MS + 1)
-    found: list[Facts] = []
-    pairs = txn.scan_back(Table.META, keys.AUDIT, stop, limits.AUDIT_PAGE_MAX)
+    page: list[Facts] = []
+    stored_rows = txn.scan_back(Table.META, keys.AUDIT, stop, limits.AUDIT_PAGE_MAX)
     amendments: list[Facts] = []
-    newer = (
+    newer_rows = (
         []
         if before is None
         else txn.scan(Table.META, keys.AUDIT + keys.pack_u64(before), _KEY_RANGE_END, _AMENDMENT_SCAN_ROWS)
     )
-    for _key, raw in reversed(newer):
-        _is_replaced(_decode_row(raw), amendments)  # a row of the previous page can replace one of this page
-    for key, raw in pairs:
+    for _key, raw in reversed(newer_rows):
+        _is_replaced(_decode_row(raw), amendments)  # A row of the previous page can replace one on this page.
+    for key, raw in stored_rows:
         row = _decode_row(raw)
         if row["time_ms"] < since_ms:
-            return found, None
+            return page, None
         if _is_replaced(row, amendments):
             continue
         if audit_filter.by in (None, row["by"]) and row["what"].startswith(audit_filter.what):
-            found.append({"number": _row_number(key), **row})
-    return found, _row_number(pairs[-1][0]) if len(pairs) == limits.AUDIT_PAGE_MAX else None
+            page.append({"number": _row_number(key), **row})
+    return page, _row_number(stored_rows[-1][0]) if len(stored_rows) == limits.AUDIT_PAGE_MAX else None
 
 
 _FIELDS: Final = ("time_ms", "by", "address", "what", "facts", "outcome")
@@ -124,8 +126,8 @@ def _is_replaced(row: Facts, amendments: list[Facts]) -> bool:
         amendments: the rows that newer rows replace and that were not found yet. This function updates the list.
     """
     is_amendment = row["facts"].pop(AMENDS, False)
-    facts = {name: value for name, value in row["facts"].items() if name != REJECTED}
-    change = {"by": row["by"], "address": row["address"], "what": row["what"], "facts": facts}
+    details = {name: value for name, value in row["facts"].items() if name != REJECTED}
+    change = {"by": row["by"], "address": row["address"], "what": row["what"], "facts": details}
     if is_amendment:
         amendments.append(change)
     elif change in amendments:
@@ -139,11 +141,11 @@ def _row_number(key: bytes) -> int:
 
 
 def _describe_job(command: c.JobStart) -> tuple[str, Facts]:
-    wanted = attrs.asdict(Filter.from_command(command.filter))
-    facts: Facts = {name: value for name, value in wanted.items() if value is not None}
-    if "states" in facts:
-        facts["states"] = [state.name.lower() for state in facts["states"]]
-    return f"tasks.{JOB_OPERATIONS[command.verb]}", facts
+    filter_fields = attrs.asdict(Filter.from_command(command.filter))
+    details: Facts = {name: value for name, value in filter_fields.items() if value is not None}
+    if "states" in details:
+        details["states"] = [state.name.lower() for state in details["states"]]
+    return f"tasks.{JOB_OPERATIONS[command.verb]}", details
 
 
 _DESCRIBERS: Final[dict[type[c.Command], Callable[[Any], tuple[str, Facts]]]] = {

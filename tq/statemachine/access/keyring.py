@@ -1,11 +1,11 @@
-"""Keys of clients in the state: who has which, what it may do, and until when. Neither the log
-nor the state has a secret, only hashes.
+"""API keys and the commands that create, revoke and rotate them. The log and the state contain only hashes of secrets.
 
-A key that has ended stays as long as there is room (KEYS_MAX), so that nobody brings a revoked one back by
-asking for it again. Its sessions are closed by the leader (``tq/broker/leader/services/expire_leases.py``): they may be
-many, and an entry does a bounded piece of work.
+An expired or revoked key stays stored until its slot is needed (KEYS_MAX), so that repeating the original request
+cannot revive it. The leader closes the key's sessions separately (``tq/broker/leader/services/expire_leases.py``),
+because there can be many and one entry may do only a bounded amount of work.
 
-A key is in META as CBOR, the fields of ``Key`` in order. One timer a key rings when it, or an old secret of it, ends.
+Each key is stored in META as a CBOR array of the ``ApiKey`` fields. It has at most one timer, which fires when the key
+or its previous secret expires.
 """
 
 from __future__ import annotations
@@ -28,12 +28,18 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
 Secret = tuple[str, bytes, int | None]
-"""Scheme, hash, and until when it is good; None: as long as the key."""
+"""A secret as ``(scheme, hash, valid until)``. The time is None if the secret is valid as long as its key."""
 
 
 @attrs.frozen
 class ApiKey:
-    """``secrets``: the present one first. ``queues``: patterns (``tq.auth.permissions.Queues``). Times are log time."""
+    """A stored API key. All times are log times.
+
+    Attributes:
+        secrets: The current secret, followed by the previous one while that is still valid.
+        queues: Patterns of the queues that the key may use (``tq.auth.permissions.QueueScope``).
+        ended_ms: When the key expired or was revoked, or None while it is active.
+    """
 
     id: str
     name: str
@@ -53,14 +59,14 @@ class ApiKey:
 
     @property
     def next_expiry_ms(self) -> int | None:
-        """When something of it ends by time."""
+        """The next time at which the key or one of its secrets expires, or None."""
         if self.ended_ms is not None:
             return None
         times = [self.expires_ms, *(until_ms for _scheme, _hash, until_ms in self.secrets)]
         return min((at_ms for at_ms in times if at_ms is not None), default=None)
 
     def to_view(self) -> dict[str, Any]:
-        """For people and programs: all but the hashes."""
+        """Return the key as clients see it, without the hashes."""
         return {
             "id": self.id,
             "name": self.name,
@@ -72,54 +78,60 @@ class ApiKey:
             "expires_ms": self.expires_ms,
             "ended_ms": self.ended_ms,
             "revoked": self.is_revoked,
-            "old_secret_until_ms": next((until for _, _, until in self.secrets if until is not None), None),
+            "old_secret_until_ms": next((until_ms for _, _, until_ms in self.secrets if until_ms is not None), None),
         }
 
 
 class Keyring:
-    """All keys, by id; what is in memory follows from the rows. ``living``: those that have not ended, by name."""
+    """An in-memory index of the stored API keys.
+
+    Attributes:
+        keys: All keys, by ID.
+        active: The keys that have not expired or been revoked, by name.
+    """
 
     def __init__(self, txn: ReadTxn) -> None:
         self.keys: dict[str, ApiKey] = {}
         self.active: dict[str, ApiKey] = {}
         for _, raw in scan(txn, Table.META, keys.API_KEY):
-            id, name, secrets, *more = cbor.loads(raw)
-            more[0], more[1] = tuple(more[0]), tuple(more[1])
-            self._index(ApiKey(id, name, tuple([tuple(secret) for secret in secrets]), *more))
+            id, name, secrets, *other_fields = cbor.loads(raw)
+            other_fields[0], other_fields[1] = tuple(other_fields[0]), tuple(other_fields[1])
+            self._index(ApiKey(id, name, tuple([tuple(secret) for secret in secrets]), *other_fields))
 
-    def find(self, key: str) -> ApiKey | None:
-        """By id, or by name: the one that has not ended, else the one that ended last."""
-        found = self.keys.get(key) or self.active.get(key)
-        if found is not None:
-            return found
-        ended = [one for one in self.keys.values() if one.name == key]
-        return max(ended, key=_end_order, default=None)
+    def find(self, id_or_name: str) -> ApiKey | None:
+        """Look up a key by ID or name. If the name is shared, prefer the active one, then the one that ended last."""
+        match = self.keys.get(id_or_name) or self.active.get(id_or_name)
+        if match is not None:
+            return match
+        inactive = [candidate for candidate in self.keys.values() if candidate.name == id_or_name]
+        return max(inactive, key=_end_order, default=None)
 
     def put(self, txn: Txn, key: ApiKey) -> None:
-        known = self.keys.get(key.id)
-        before_ms = None if known is None else known.next_expiry_ms
-        if before_ms != key.next_expiry_ms:
-            if before_ms is not None:
-                txn.delete(Table.TIMERS, keys.timer(Timer.KEY, before_ms, key.id.encode()))
+        """Store a new or changed key, and update its timer."""
+        existing = self.keys.get(key.id)
+        old_timer_ms = None if existing is None else existing.next_expiry_ms
+        if old_timer_ms != key.next_expiry_ms:
+            if old_timer_ms is not None:
+                txn.delete(Table.TIMERS, keys.timer(Timer.KEY, old_timer_ms, key.id.encode()))
             if key.next_expiry_ms is not None:
                 txn.put(Table.TIMERS, keys.timer(Timer.KEY, key.next_expiry_ms, key.id.encode()), b"")
         txn.put(Table.META, keys.API_KEY + key.id.encode(), cbor.dumps(list(attrs.astuple(key, recurse=False))))
         self._index(key)
 
     def ensure_capacity(self, txn: Txn) -> bool:
-        """For one more. The one that ended first is forgotten for it; False: there is none."""
+        """Make space for one more key, evicting the oldest inactive key if needed. Return False if all are active."""
         if len(self.keys) < limits.KEYS_MAX:
             return True
-        ended = [key for key in self.keys.values() if key.ended_ms is not None]
-        if not ended:
+        inactive = [key for key in self.keys.values() if key.ended_ms is not None]
+        if not inactive:
             return False
-        oldest = min(ended, key=_end_order)
+        oldest = min(inactive, key=_end_order)
         del self.keys[oldest.id]
         txn.delete(Table.META, keys.API_KEY + oldest.id.encode())
         return True
 
     def delete_all(self, txn: Txn) -> None:
-        """Of a state that another cluster begins with."""
+        """Delete all keys, so that a new cluster can start from this state without inheriting them."""
         for key in self.keys.values():
             txn.delete(Table.META, keys.API_KEY + key.id.encode())
             if key.next_expiry_ms is not None:
@@ -136,14 +148,16 @@ class Keyring:
 
 
 def _end_order(key: ApiKey) -> tuple[int, str]:
+    """Return a sort key that orders inactive keys by the time they ended."""
     return key.ended_ms or 0, key.id
 
 
-# ---- commands ------------------------------------------------------------------------------------------
+# ---- Commands ----
 
 
-def create_key(entry: ApplyContext, command: KeyCreate) -> dict[str, Any] | TqError:
-    ring, secret = entry.keyring, _new_secret(command.secret)
+def create_key(ctx: ApplyContext, command: KeyCreate) -> dict[str, Any] | TqError:
+    """Create an API key. Return its view, or the error that rejects it."""
+    keyring, secret = ctx.keyring, _new_secret(command.secret)
     try:
         check_name("name", command.name)
         check_name("by", command.by, limits.KEY_CHARS_MAX)
@@ -158,79 +172,80 @@ def create_key(entry: ApplyContext, command: KeyCreate) -> dict[str, Any] | TqEr
             )
     except InvalidRequest as error:
         return error
-    wanted = ApiKey(
+    requested = ApiKey(
         command.key, command.name, (secret,), tuple(command.permissions), tuple(command.queues), command.expires_in_ms,
-        command.rate, command.by, entry.time_ms,
+        command.rate, command.by, ctx.time_ms,
     )  # fmt: skip
-    known = ring.keys.get(command.key)
-    if known is not None:
-        return _check_repeated_create(known, wanted)
-    if command.name in ring.active:
+    existing = keyring.keys.get(command.key)
+    if existing is not None:
+        return _check_repeated_create(existing, requested)
+    if command.name in keyring.active:
         return Conflict(
             f"an API key named {command.name!r} already exists. Choose another name, or revoke it first with `tq keys revoke`"
         )
-    if not ring.ensure_capacity(entry.txn):
+    if not keyring.ensure_capacity(ctx.txn):
         return Backpressure(
             f"the cluster has reached its limit of {limits.KEYS_MAX:,} API keys. Revoke unused keys with `tq keys revoke`"
         )
-    ring.put(entry.txn, wanted)
-    return wanted.to_view()
+    keyring.put(ctx.txn, requested)
+    return requested.to_view()
 
 
-def _check_repeated_create(known: ApiKey, wanted: ApiKey) -> dict[str, Any] | TqError:
-    """The same request answers the same, whoever asks."""
-    if known.ended_ms is not None:
-        how = "was revoked" if known.is_revoked else "has expired"
-        return InvalidState(f"API key {known.id} {how} and cannot be created again. Create a new key instead")
-    if wanted.secrets[0][:2] not in [secret[:2] for secret in known.secrets]:
-        return Conflict(f"API key {known.id} already exists with a different secret. It may have been rotated")
-    same = attrs.evolve(wanted, secrets=known.secrets, by=known.by, created_ms=known.created_ms)
-    if known != same:
+def _check_repeated_create(existing: ApiKey, requested: ApiKey) -> dict[str, Any] | TqError:
+    """Return the existing key if the request repeats its creation, even from another caller. Else an error."""
+    if existing.ended_ms is not None:
+        status = "was revoked" if existing.is_revoked else "has expired"
+        return InvalidState(f"API key {existing.id} {status} and cannot be created again. Create a new key instead")
+    if requested.secrets[0][:2] not in [secret[:2] for secret in existing.secrets]:
+        return Conflict(f"API key {existing.id} already exists with a different secret. It may have been rotated")
+    expected = attrs.evolve(requested, secrets=existing.secrets, by=existing.by, created_ms=existing.created_ms)
+    if existing != expected:
         return Conflict(
-            f"API key {known.id} already exists with different permissions or settings. Revoke it and create a new key"
+            f"API key {existing.id} already exists with different permissions or settings. Revoke it and create a new key"
         )
-    return known.to_view()
+    return existing.to_view()
 
 
-def revoke_key(entry: ApplyContext, command: KeyRevoke) -> dict[str, Any] | TqError:
-    key = entry.keyring.find(command.key)
+def revoke_key(ctx: ApplyContext, command: KeyRevoke) -> dict[str, Any] | TqError:
+    key = ctx.keyring.find(command.key)
     if key is None:
         return _key_not_found(command.key)
     if key.ended_ms is None:
-        key = _deactivate(entry, key, is_revoked=True)
+        key = _deactivate(ctx, key, is_revoked=True)
     return key.to_view()
 
 
-def rotate_key(entry: ApplyContext, command: KeyRotate) -> dict[str, Any] | TqError:
-    key, secret = entry.keyring.find(command.key), _new_secret(command.secret)
+def rotate_key(ctx: ApplyContext, command: KeyRotate) -> dict[str, Any] | TqError:
+    """Replace a key's secret. Repeating the same secret changes nothing."""
+    key, secret = ctx.keyring.find(command.key), _new_secret(command.secret)
     if key is None:
         return _key_not_found(command.key)
     if key.ended_ms is not None:
         return InvalidState(f"cannot rotate API key {key.id}: it has expired or was revoked. Create a new key instead")
-    now = key.secrets[0]
-    if now[:2] != secret[:2]:
-        old = (now[0], now[1], entry.time_ms + command.keep_ms)
-        key = attrs.evolve(key, secrets=(secret, old) if command.keep_ms else (secret,))
-        entry.keyring.put(entry.txn, key)
-        entry.api_keys_changed.append(key.id)
+    current = key.secrets[0]
+    if current[:2] != secret[:2]:
+        previous = (current[0], current[1], ctx.time_ms + command.keep_ms)
+        key = attrs.evolve(key, secrets=(secret, previous) if command.keep_ms else (secret,))
+        ctx.keyring.put(ctx.txn, key)
+        ctx.api_keys_changed.append(key.id)
     return key.to_view()
 
 
-def on_timer(entry: ApplyContext, id: bytes) -> None:
-    """Its timer: it has ended, or an old secret of it."""
-    key = entry.keyring.keys[id.rstrip(b"\0").decode()]
-    if key.expires_ms is not None and key.expires_ms <= entry.time_ms:
-        _deactivate(entry, key, is_revoked=False)
+def on_timer(ctx: ApplyContext, id: bytes) -> None:
+    """Deactivate an expired key, or drop its expired previous secret."""
+    key = ctx.keyring.keys[id.rstrip(b"\0").decode()]
+    if key.expires_ms is not None and key.expires_ms <= ctx.time_ms:
+        _deactivate(ctx, key, is_revoked=False)
         return
-    secrets = tuple([secret for secret in key.secrets if secret[2] is None or secret[2] > entry.time_ms])
-    entry.keyring.put(entry.txn, attrs.evolve(key, secrets=secrets))
-    entry.api_keys_changed.append(key.id)
+    secrets = tuple([secret for secret in key.secrets if secret[2] is None or secret[2] > ctx.time_ms])
+    ctx.keyring.put(ctx.txn, attrs.evolve(key, secrets=secrets))
+    ctx.api_keys_changed.append(key.id)
 
 
-def _deactivate(entry: ApplyContext, key: ApiKey, *, is_revoked: bool) -> ApiKey:
-    key = attrs.evolve(key, ended_ms=entry.time_ms, is_revoked=is_revoked)
-    entry.keyring.put(entry.txn, key)
-    entry.api_keys_changed.append(key.id)
+def _deactivate(ctx: ApplyContext, key: ApiKey, *, is_revoked: bool) -> ApiKey:
+    key = attrs.evolve(key, ended_ms=ctx.time_ms, is_revoked=is_revoked)
+    ctx.keyring.put(ctx.txn, key)
+    ctx.api_keys_changed.append(key.id)
     return key
 
 
@@ -238,12 +253,13 @@ def _new_secret(fields: list[Any]) -> Secret:
     return (fields[0], fields[1], None)
 
 
-def _check_choices(field: str, given: list[str], known: Iterable[str]) -> None:
-    for name in given:
-        if name not in known:
-            raise InvalidRequest.of(field, name, f"must be one of {', '.join(known)}")
-    if not given or len(set(given)) < len(given):
-        raise InvalidRequest.of(field, given, "must have at least one item and no duplicates")
+def _check_choices(field: str, values: list[str], choices: Iterable[str]) -> None:
+    """Raise InvalidRequest unless ``values`` is a non-empty list of distinct ``choices``."""
+    for name in values:
+        if name not in choices:
+            raise InvalidRequest.of(field, name, f"must be one of {', '.join(choices)}")
+    if not values or len(set(values)) < len(values):
+        raise InvalidRequest.of(field, values, "must have at least one item and no duplicates")
 
 
 def _key_not_found(key: str) -> NotFound:

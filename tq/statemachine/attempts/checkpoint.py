@@ -1,9 +1,11 @@
-"""CHECKPOINT: what a running attempt keeps for the next one. The fence decides, as with outcomes.
+"""The CHECKPOINT command, with which a running attempt saves data for the next attempt.
 
-A task has at most one. It lies with the task's history under a number that no row of it has, and begins with the fence
-and the number of who wrote it, so that one which comes late (sent again over another connection, overtaken) does not
-take the place of a later one. It goes when the task ends; a failed, crashed, released or snoozed attempt leaves it to
-the next grant.
+As with outcomes, only the attempt with the current fence may write. A task has at most one checkpoint. It is stored in
+HISTORY under a number that no history row uses, and starts with its writer's fence and sequence number. A delayed
+write, such as one resent over another connection, therefore cannot replace a newer checkpoint.
+
+The checkpoint survives failed, crashed, released and snoozed attempts, and is sent with the next grant. It is deleted
+when the task finishes.
 """
 
 from __future__ import annotations
@@ -21,19 +23,21 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
 _HEADER: Final = struct.Struct(">QQ?")
-"""fence, number, whether anything is kept; the data stands behind it"""
+"""The fence, the sequence number, and whether there is data. The data follows."""
 
 _APPLIED: Final = int(ReportOutcome.APPLIED)
 _ALREADY: Final = int(ReportOutcome.ALREADY)
 _STALE: Final = int(ReportOutcome.STALE)
 
 
-def save_checkpoints(entry: ApplyContext, command: Checkpoint) -> list[Any]:
-    return [_save_checkpoint(entry, *item) for item in command.items]  # type: ignore[arg-type]  # checked where it was decoded
+def save_checkpoints(ctx: ApplyContext, command: Checkpoint) -> list[Any]:
+    # Validated by ``decode``.
+    return [_save_checkpoint(ctx, *item) for item in command.items]  # type: ignore[arg-type]
 
 
-def _save_checkpoint(entry: ApplyContext, id: bytes, fence: int, number: int, data: bytes | None) -> Any:
-    txn = entry.txn
+def _save_checkpoint(ctx: ApplyContext, id: bytes, fence: int, number: int, data: bytes | None) -> Any:
+    """Store one checkpoint unless it is stale or superseded. Return its ReportItem."""
+    txn = ctx.txn
     raw = txn.get(Table.TASKS, id)
     if raw is None:
         return [_STALE, None]
@@ -42,8 +46,8 @@ def _save_checkpoint(entry: ApplyContext, id: bytes, fence: int, number: int, da
         return [_STALE, int(task.state)]
     key = keys.checkpoint(id)
     if task.flags & t.HAS_CHECKPOINT:
-        known = txn.get(Table.HISTORY, key)
-        if known is not None and _HEADER.unpack_from(known)[:2] >= (fence, number):
+        stored = txn.get(Table.HISTORY, key)
+        if stored is not None and _HEADER.unpack_from(stored)[:2] >= (fence, number):
             return _ALREADY
     else:
         task.flags |= t.HAS_CHECKPOINT
@@ -53,7 +57,7 @@ def _save_checkpoint(entry: ApplyContext, id: bytes, fence: int, number: int, da
 
 
 def load(txn: ReadTxn, task: t.Task) -> bytes | None:
-    """What the last checkpoint of the task has."""
+    """Return the data of a task's latest checkpoint, or None."""
     if not task.flags & t.HAS_CHECKPOINT:
         return None
     raw = txn.get(Table.HISTORY, keys.checkpoint(task.id))
@@ -61,7 +65,7 @@ def load(txn: ReadTxn, task: t.Task) -> bytes | None:
 
 
 def delete(txn: Txn, task: t.Task) -> None:
-    """The task has ended. The caller saves it."""
+    """Delete a finished task's checkpoint. The caller saves the task."""
     if task.flags & t.HAS_CHECKPOINT:
         txn.delete(Table.HISTORY, keys.checkpoint(task.id))
         if not step_log.count_records(txn, task):

@@ -1,19 +1,18 @@
-"""CLAIM: which tasks a session gets, and what each grant says.
+"""The CLAIM command, which chooses the tasks that a worker session gets and builds their grants.
 
-The order is: highest priority, then the order in which the claim names the queues, then (index, ordinal) of entering
-pending, over all types that the session runs. READY is ordered so within one (queue, type); a claim over several
-merges them, and looks only at pairs that have tasks and that it may run.
+Tasks are granted by highest priority, then by the order of the queues in the claim, then by the position at which they
+became pending, across all task types that the session runs. READY already has this order within each queue and lane. A
+claim over several lanes merges them, and reads only lanes that have tasks and that the session can run.
 
-Nothing is taken from a paused queue, and no more than its limits let start (``statemachine/limits/queue_limits.py``);
-what was granted before is told again.
+- A claim takes nothing from a paused queue, and no more than a queue's limits allow (``limits/queue_limits.py``).
+- A claim that grants nothing writes nothing, so the broker can hold it and propose the same ``seq`` again later.
+  Repeating the ``seq`` of the last successful claim returns those of its grants that the session still holds, even if
+  the queue has been paused since. A lower ``seq`` gets nothing.
+- A worker may claim more tasks than it has free slots (``claim_ahead``). Such prefetching stops at the first task that
+  must not wait at a worker. That task is first in a later claim, so the order is preserved.
 
-A claim that grants nothing writes nothing, so the broker may park it and propose the same number again. The same
-number as the last one that granted gets what is still held of that grant; a lower one gets nothing.
-
-A worker may claim more than it can begin (``claim_ahead``). What is granted behind its free slots ends at the first
-task that must not wait at a worker, which is then the first of a later claim; so the order stays.
-
-The plain case (no timers, no unique key) is done in bulk: the front of each header is packed anew, its back kept.
+Tasks without timers, unique keys or similar options take a fast path, which repacks only the front of each header and
+writes the rows in bulk.
 """
 
 from __future__ import annotations
@@ -39,30 +38,33 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import Pair, ReadTxn
 
-Grant = list[Any]  # see answers.py
+Grant = list[Any]  # See results.py.
 _Heads = Iterator[tuple[bytes, int]]
 
 _CHUNK_ROWS: Final = 64
 _SMALL_BATCH_ROWS: Final = 8
-_BASIC_GRANT_FIELDS: Final = 7  # fields of a grant without a checkpoint
+_BASIC_GRANT_FIELDS: Final = 7  # The length of a grant without optional fields.
 _STARTED: Final = int(EventKind.STARTED)
 _PENDING: Final = int(State.PENDING)
 _RUNNING: Final = int(State.RUNNING)
-_GENERAL_PATH_FLAGS: Final = ~(t.FAST_PATH_FLAGS | t.OWN_RESULT_TTL | t.LIMITED)  # the result comes later
+# A result's time to live matters only at completion.
+_GENERAL_PATH_FLAGS: Final = ~(t.FAST_PATH_FLAGS | t.OWN_RESULT_TTL | t.LIMITED)
 _PAIR_BYTES: Final = keys.READY_PAIR.size
 _LAST_POSITION: Final = b"\xff" * keys.READY_POSITION.size
 
 
-def claim(entry: ApplyContext, command: Claim) -> list[Grant] | TqError:
-    return _claim(entry, command, command.max_n)
+def claim(ctx: ApplyContext, command: Claim) -> list[Grant] | TqError:
+    """Grant up to ``max_n`` tasks to a worker that can start all of them now."""
+    return _claim(ctx, command, command.max_n)
 
 
-def claim_ahead(entry: ApplyContext, command: ClaimAhead) -> list[Grant] | TqError:
-    return _claim(entry, command, command.slots)
+def claim_ahead(ctx: ApplyContext, command: ClaimAhead) -> list[Grant] | TqError:
+    """Grant up to ``max_n`` tasks to a worker that can start only ``slots`` of them now."""
+    return _claim(ctx, command, command.slots)
 
 
-def _claim(entry: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqError:
-    session = entry.sessions.get(command.session)
+def _claim(ctx: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqError:
+    session = ctx.sessions.get(command.session)
     if session is None:
         return SessionLost("cannot claim tasks: the worker session has ended. Open a new session")
     if not 1 <= command.max_n <= limits.CLAIM_TASKS_MAX:
@@ -76,134 +78,155 @@ def _claim(entry: ApplyContext, command: Claim, slots: int) -> list[Grant] | TqE
     if command.seq < session.seq:
         return []
     if command.seq == session.seq:
-        return _repeat_last_grants(entry, session)
-    room = min(
-        command.max_n, limits.SESSION_TASKS_MAX - session.held_count, limits.ENTRY_GRANTS_MAX - entry.grant_count
+        return _repeat_last_grants(ctx, session)
+    max_count = min(
+        command.max_n, limits.SESSION_TASKS_MAX - session.held_count, limits.ENTRY_GRANTS_MAX - ctx.grant_count
     )
-    if room < 1:
+    if max_count < 1:
         return []
-    numbers = entry.queues.numbers
-    names = dict.fromkeys(command.queues or session.queues)
-    queues = [numbers[name] for name in names if name in numbers]
-    types = session.claimable_lanes(entry.types)
-    reply, heads = _ClaimResponse(), priority_aging.HeadCache(types)
-    looks = room  # rows at a time; few where each may change who is next
-    while (left := room - len(reply.grants)) and _grant_batch(
-        entry, session, command.seq, queues, types, min(left, looks), slots, reply, heads
+    queue_numbers = ctx.queues.numbers
+    queue_names = dict.fromkeys(command.queues or session.queues)
+    queues = [queue_numbers[name] for name in queue_names if name in queue_numbers]
+    lanes = session.claimable_lanes(ctx.types)
+    response, heads = _ClaimResponse(), priority_aging.HeadCache(lanes)
+    batch_rows = max_count  # Later batches are small, because each grant may change which task is next.
+    while (remaining := max_count - len(response.grants)) and _grant_batch(
+        ctx, session, command.seq, queues, lanes, min(remaining, batch_rows), slots, response, heads
     ):
-        looks = _SMALL_BATCH_ROWS
-    return reply.grants
+        batch_rows = _SMALL_BATCH_ROWS
+    return response.grants
 
 
 def _grant_batch(
-    entry: ApplyContext,
+    ctx: ApplyContext,
     session: Session,
     seq: int,
     queues: list[int],
-    types: set[int],
-    room: int,
+    lanes: set[int],
+    max_count: int,
     slots: int,
-    reply: _ClaimResponse,
+    response: _ClaimResponse,
     heads: priority_aging.HeadCache,
 ) -> bool:
-    """Up to ``room`` tasks, and no more behind one with a limit of its own. Whether there may be more."""
-    rules, free = entry.queue_settings, {}
-    if rules.paused or rules.limited:
-        free = {number: entry.queue_limits.capacity(number, entry.time_ms) for number in queues}
-        queues = [number for number in queues if free[number]]
-    ranked = entry.ready_index.find_candidates(queues, types)
-    if not ranked:
+    """Grant up to ``max_count`` more tasks, and return whether another batch might find more.
+
+    A batch can end early at a task with a key limit, because granting that task can change what is in READY.
+    """
+    settings, queue_capacity = ctx.queue_settings, {}
+    if settings.paused or settings.limited:
+        queue_capacity = {number: ctx.queue_limits.capacity(number, ctx.time_ms) for number in queues}
+        queues = [number for number in queues if queue_capacity[number]]
+    ranked_queues = ctx.ready_index.find_candidates(queues, lanes)
+    if not ranked_queues:
         return False
-    turn = priority_aging.AgingDecision(entry, queues, heads) if rules.wait_max_ms else None
-    if turn is not None and turn.has_overdue_task:
-        room = 1
-    if turn is not None and turn.aged_row is not None:
-        lines = [turn.aged_row]
+    aging = priority_aging.AgingDecision(ctx, queues, heads) if settings.wait_max_ms else None
+    if aging is not None and aging.has_overdue_task:
+        max_count = 1
+    if aging is not None and aging.aged_row is not None:
+        ready_rows = [aging.aged_row]
     else:
-        lines = _select_rows(entry, ranked, types, room, free)
-    before = len(reply.grants)
-    slots = max(0, slots - before)
-    if rules.limited:
-        lines = queue_limits.limit_prefetch(entry, lines, slots)
-    last = lines[-1][0][_PAIR_BYTES:] if len(ranked) == 1 and lines else _LAST_POSITION
-    is_limited = _grant_rows(entry, session, seq, lines, last, slots, reply)
-    granted = len(reply.grants) - before
-    if rules.limited:
-        queue_limits.record_grants(entry, lines[:granted])
-    if turn is not None:
-        if granted:
-            turn.record_grant(entry)
-        heads.record_grants(entry, lines[:granted], is_limited=is_limited)
-    if rules.fair_ordinals:
-        fairness.record_grants(entry, lines[:granted])
-    return is_limited or granted == room
+        ready_rows = _select_rows(ctx, ranked_queues, lanes, max_count, queue_capacity)
+    earlier_grants = len(response.grants)
+    slots = max(0, slots - earlier_grants)
+    if settings.limited:
+        ready_rows = queue_limits.limit_prefetch(ctx, ready_rows, slots)
+    last_position = ready_rows[-1][0][_PAIR_BYTES:] if len(ranked_queues) == 1 and ready_rows else _LAST_POSITION
+    is_limited = _grant_rows(ctx, session, seq, ready_rows, last_position, slots, response)
+    granted_count = len(response.grants) - earlier_grants
+    if settings.limited:
+        queue_limits.record_grants(ctx, ready_rows[:granted_count])
+    if aging is not None:
+        if granted_count:
+            aging.record_grant(ctx)
+        heads.record_grants(ctx, ready_rows[:granted_count], is_limited=is_limited)
+    if settings.fair_ordinals:
+        fairness.record_grants(ctx, ready_rows[:granted_count])
+    return is_limited or granted_count == max_count
 
 
-# ---- which --------------------------------------------------------------------------------------------
+# ---- Selecting tasks ----
 
 
 def _select_rows(
-    entry: ApplyContext, ranked: list[tuple[int, int]], types: set[int], room: int, free: dict[int, int]
+    ctx: ApplyContext,
+    ranked_queues: list[tuple[int, int]],
+    lanes: set[int],
+    max_count: int,
+    queue_capacity: dict[int, int],
 ) -> list[Pair]:
-    """The first ``room`` rows of READY over these (rank, queue) and types. ``free``: how
-    many of a queue, if some has a bound."""
-    if len(ranked) == 1:
-        queue = ranked[0][1]
-        type_ = entry.ready_index.find_only_type(queue, types)
+    """Return the first ``max_count`` READY rows of these ``(rank, queue)`` pairs and lanes, within each queue's
+    capacity.
+    """
+    if len(ranked_queues) == 1:
+        queue = ranked_queues[0][1]
+        type_ = ctx.ready_index.find_only_type(queue, lanes)
         if type_ is not None:
-            return _scan_lane(entry.txn, keys.READY_PAIR.pack(queue, type_), b"", min(room, free.get(queue, room)))
-    return _merge_lanes(entry, ranked, types, room, free)
+            return _scan_lane(
+                ctx.txn, keys.READY_PAIR.pack(queue, type_), b"", min(max_count, queue_capacity.get(queue, max_count))
+            )
+    return _merge_lanes(ctx, ranked_queues, lanes, max_count, queue_capacity)
 
 
 def _merge_lanes(
-    entry: ApplyContext, ranked: list[tuple[int, int]], types: set[int], room: int, free: dict[int, int]
+    ctx: ApplyContext,
+    ranked_queues: list[tuple[int, int]],
+    lanes: set[int],
+    max_count: int,
+    queue_capacity: dict[int, int],
 ) -> list[Pair]:
-    """On the heap stand, as (priority, rank, place, line), the next task of each line that was begun, and for each
-    queue the first task of its next line, with the heads of the lines behind that."""
-    txn = entry.txn
+    """Merge the READY rows of several lanes into grant order, reading each lane only when its turn comes.
+
+    The heap holds ``(priority, queue rank, position, lane key, heads)``. It has the next task of each lane that has
+    been read, with ``heads`` set to None. For each queue it also has the first task of the next unread lane, with
+    ``heads`` iterating over the lanes after that.
+    """
+    txn = ctx.txn
     heap: list[tuple[int, int, bytes, bytes, _Heads | None]] = []
 
-    def push_next_line(rank: int, queue: int, heads: _Heads) -> None:
+    def push_next_lane(rank: int, queue: int, heads: _Heads) -> None:
         head = next(heads, None)
         if head is not None:
-            place, type_ = head
-            heapq.heappush(heap, (place[0], rank, place[1:], keys.READY_PAIR.pack(queue, type_), heads))
+            position, type_ = head
+            heapq.heappush(heap, (position[0], rank, position[1:], keys.READY_PAIR.pack(queue, type_), heads))
 
-    for rank, queue in ranked:
-        push_next_line(rank, queue, entry.ready_index.heads_in_order(txn, queue, types))
-    begun: dict[bytes, list[Pair]] = {}  # rows not taken yet, the first one last
-    taken: list[Pair] = []
-    while heap and len(taken) < room:
-        _, rank, _, line, heads = heapq.heappop(heap)
-        queue = int.from_bytes(line[:4], "big")
-        if free:
-            if not free[queue]:
+    for rank, queue in ranked_queues:
+        push_next_lane(rank, queue, ctx.ready_index.heads_in_order(txn, queue, lanes))
+    # The rows of each lane that were read but not selected yet, in reverse order.
+    buffers: dict[bytes, list[Pair]] = {}
+    selected: list[Pair] = []
+    while heap and len(selected) < max_count:
+        _, rank, _, lane_key, heads = heapq.heappop(heap)
+        queue = int.from_bytes(lane_key[:4], "big")
+        if queue_capacity:
+            if not queue_capacity[queue]:
                 continue
-            free[queue] -= 1
+            queue_capacity[queue] -= 1
         if heads is not None:
-            push_next_line(rank, queue, heads)
-            begun[line] = _scan_lane(txn, line, b"", min(room, _CHUNK_ROWS))[::-1]
-        rows = begun[line]
+            push_next_lane(rank, queue, heads)
+            buffers[lane_key] = _scan_lane(txn, lane_key, b"", min(max_count, _CHUNK_ROWS))[::-1]
+        rows = buffers[lane_key]
         row = rows.pop()
-        taken.append(row)
+        selected.append(row)
         if not rows:
-            rows = begun[line] = _scan_lane(txn, line, row[0], min(room - len(taken), _CHUNK_ROWS))[::-1]
+            rows = buffers[lane_key] = _scan_lane(txn, lane_key, row[0], min(max_count - len(selected), _CHUNK_ROWS))[
+                ::-1
+            ]
         if rows:
-            place = rows[-1][0][_PAIR_BYTES:]
-            heapq.heappush(heap, (place[0], rank, place[1:], line, None))
-    return taken
+            position = rows[-1][0][_PAIR_BYTES:]
+            heapq.heappush(heap, (position[0], rank, position[1:], lane_key, None))
+    return selected
 
 
-def _scan_lane(txn: ReadTxn, line: bytes, key: bytes, limit: int) -> list[Pair]:
-    """Rows of one (queue, type) behind ``key``, all of them where it is empty."""
-    return txn.scan(Table.READY, key + b"\x00" if key else line, keys.prefix_end(line), limit)
+def _scan_lane(txn: ReadTxn, lane_key: bytes, after_key: bytes, limit: int) -> list[Pair]:
+    """Return the READY rows of one lane that follow ``after_key``, or its first rows if that is empty."""
+    return txn.scan(Table.READY, after_key + b"\x00" if after_key else lane_key, keys.prefix_end(lane_key), limit)
 
 
-# ---- what is granted ----------------------------------------------------------------------------------
+# ---- Granting tasks ----
 
 
 class _ClaimResponse:
-    """What a claim has granted so far."""
+    """The grants of one claim so far."""
 
     __slots__ = ("_bytes", "_counted_grants", "grants")
 
@@ -213,7 +236,7 @@ class _ClaimResponse:
         self._bytes = 0
 
     def count_bytes(self) -> int:
-        """At most."""
+        """Return an upper bound on the size of the grants' specs and checkpoints."""
         for grant in self.grants[self._counted_grants :]:
             self._bytes += len(grant[0]) + (limits.CHECKPOINT_BYTES_MAX if len(grant) > _BASIC_GRANT_FIELDS else 0)
         self._counted_grants = len(self.grants)
@@ -221,156 +244,174 @@ class _ClaimResponse:
 
 
 def _grant_rows(
-    entry: ApplyContext, session: Session, seq: int, lines: list[Pair], last: bytes, slots: int, reply: _ClaimResponse
+    ctx: ApplyContext,
+    session: Session,
+    seq: int,
+    ready_rows: list[Pair],
+    last_position: bytes,
+    slots: int,
+    response: _ClaimResponse,
 ) -> bool:
-    """Whether one had a limit of its own: others may have taken its place in line. It ends where one comes before
-    ``last``, the place up to which ``lines`` has all."""
-    txn = entry.txn
-    entry.first_ready_change = _LAST_POSITION
+    """Start a lease for each of ``ready_rows`` in order, and add the grants to ``response``.
+
+    ``ready_rows`` contains every candidate up to ``last_position``. Granting a task with a key limit can add another
+    task to READY before that position, or remove one. The loop then stops, so that the caller selects the rows again.
+
+    Returns:
+        Whether any of the tasks had a key limit.
+    """
+    txn = ctx.txn
+    ctx.first_ready_change = _LAST_POSITION
     t.check_transition(State.PENDING, Event.CLAIM, State.RUNNING)
-    ids = [id for _, id in lines]
+    ids = [id for _, id in ready_rows]
     headers = txn.get_many(Table.TASKS, ids)
     if len(ids) > slots:
         ids = _limit_prefetch(ids, headers, slots)
     if not ids:
         return False
-    ids = _limit_bytes(ids, headers, reply)
-    grants = reply.grants
+    ids = _limit_bytes(ids, headers, response)
+    grants = response.grants
     specs = txn.get_many(Table.SPECS, ids)
-    fence = fence_first = entry.index * limits.FENCE_ORDINALS + entry.grant_count
-    tail, session_id = session.header_suffix, session.id
-    lease_ms = entry.settings.lease_ms
+    fence = first_fence = ctx.index * limits.FENCE_ORDINALS + ctx.grant_count
+    header_suffix, session_id = session.header_suffix, session.id
+    lease_ms = ctx.settings.lease_ms
     unpack, pack, u64 = FRONT_PARTS.unpack_from, FRONT_PARTS.pack, keys.pack_u64
-    started_at, not_ended = u64(entry.time_ms), u64(0)
-    begin_events = entry.events.start_run
-    puts: list[tuple[bytes, bytes]] = []
-    held: list[tuple[bytes, bytes]] = []
-    lines_left: list[bytes] = []
-    known: dict[bytes, HeaderClass | None] = {}  # by the first part of the header; None: not plain
-    here: HeaderClass | None = None  # whose run of events goes on
-    started: list[bytes] = []
+    started_at, not_ended = u64(ctx.time_ms), u64(0)
+    start_event_run = ctx.events.start_run
+    header_rows: list[tuple[bytes, bytes]] = []
+    lease_rows: list[tuple[bytes, bytes]] = []
+    ready_keys: list[bytes] = []
+    header_classes: dict[bytes, HeaderClass | None] = {}  # By header prefix. None means the general path.
+    current_class: HeaderClass | None = None  # The class whose run of events is being extended.
+    started_ids: list[bytes] = []
     fences: list[int] = []
     is_limited = False
-    for n, id in enumerate(ids):
+    for index, id in enumerate(ids):
         raw = headers[id]
-        first, attempt, crashes, counts, _, _, _, size = unpack(raw)
-        if first not in known:
-            known[first] = _parse_header_class(first, id)
-        kind = known[first]
-        if kind is None:
+        prefix, attempt, crashes, counts, _, _, _, spec_bytes = unpack(raw)
+        if prefix not in header_classes:
+            header_classes[prefix] = _parse_header_class(prefix, id)
+        header_class = header_classes[prefix]
+        if header_class is None:
             task = t.unpack(id, raw)
             if task.limits is not None:
                 is_limited = True
-                if not key_limits.admit_or_block(entry, id, task.limits, *_split_ready_key(lines[n][0])):
-                    ids = ids[:n]
+                if not key_limits.admit_or_block(ctx, id, task.limits, *_split_ready_key(ready_rows[index][0])):
+                    ids = ids[:index]
                     break
-            to_running(entry, task, session_id, session.name, fence)
-            grants.append(_build_grant(entry, task, specs[id]))
-            here = None
+            to_running(ctx, task, session_id, session.name, fence)
+            grants.append(_build_grant(ctx, task, specs[id]))
+            current_class = None
             fence += 1
-            if entry.first_ready_change < last:
-                ids = ids[: n + 1]
+            if ctx.first_ready_change < last_position:
+                ids = ids[: index + 1]
                 break
             continue
-        if kind.is_limited:
+        if header_class.is_limited:
             is_limited = True
-            own = t.unpack_limits(raw)
-            if own.counted_ids:
-                line = _split_ready_key(lines[n][0])
-                if not key_limits.admit_or_block(entry, id, own, *line):
-                    ids = ids[:n]
+            limit_ids = t.unpack_limits(raw)
+            if limit_ids.counted_ids:
+                key_parts = _split_ready_key(ready_rows[index][0])
+                if not key_limits.admit_or_block(ctx, id, limit_ids, *key_parts):
+                    ids = ids[:index]
                     break
-                key_limits.leave_subqueue(entry, id, own, *line)
+                key_limits.leave_subqueue(ctx, id, limit_ids, *key_parts)
         attempt += 1
-        lines_left.append(lines[n][0])
-        kind.count += 1
-        front = pack(kind.new_prefix, attempt, crashes, counts, fence, started_at, not_ended, size)
-        puts.append((id, front + raw[FRONT_BYTES : kind.header_bytes] + tail))
-        held.append((session_id + id, u64(fence)))
+        ready_keys.append(ready_rows[index][0])
+        header_class.count += 1
+        front = pack(header_class.new_prefix, attempt, crashes, counts, fence, started_at, not_ended, spec_bytes)
+        header_rows.append((id, front + raw[FRONT_BYTES : header_class.header_bytes] + header_suffix))
+        lease_rows.append((session_id + id, u64(fence)))
         grants.append([specs[id], attempt, crashes, fence, lease_ms, None, None])
-        if kind is not here:
-            here = kind
-            started, fences = begin_events(_STARTED, kind.queue, kind.type)
-        started.append(id)
+        if header_class is not current_class:
+            current_class = header_class
+            started_ids, fences = start_event_run(_STARTED, header_class.queue, header_class.type)
+        started_ids.append(id)
         fences.append(fence)
         fence += 1
-        if is_limited and entry.first_ready_change < last:
-            ids = ids[: n + 1]
+        if is_limited and ctx.first_ready_change < last_position:
+            ids = ids[: index + 1]
             break
     if not ids:
         return is_limited
-    entry.grant_runs.append((session_id, fence_first, ids))
-    txn.delete_many(Table.READY, lines_left)
-    txn.put_many(Table.TASKS, puts)
-    txn.put_many(Table.HELD, held)
-    add = entry.counts.add
-    for kind in known.values():
-        if kind is not None and kind.count:  # else the only one has stepped back
-            entry.ready_index.remove((kind.queue, kind.type), kind.count)
-            add(keys.count_state(kind.queue, _PENDING, kind.band), -kind.count)
-            add(keys.count_state(kind.queue, _RUNNING, kind.band), kind.count)
-    entry.grant_count += len(ids)
+    ctx.grant_runs.append((session_id, first_fence, ids))
+    txn.delete_many(Table.READY, ready_keys)
+    txn.put_many(Table.TASKS, header_rows)
+    txn.put_many(Table.HELD, lease_rows)
+    add_count = ctx.counts.add
+    for header_class in header_classes.values():
+        if (
+            header_class is not None and header_class.count
+        ):  # The count is 0 if a key limit blocked the class's only task.
+            ctx.ready_index.remove((header_class.queue, header_class.type), header_class.count)
+            add_count(keys.count_state(header_class.queue, _PENDING, header_class.band), -header_class.count)
+            add_count(keys.count_state(header_class.queue, _RUNNING, header_class.band), header_class.count)
+    ctx.grant_count += len(ids)
     session.held_count += len(ids)
     if session.seq == seq:
         session.grant_count += len(ids)
     else:
-        session.seq, session.first_fence, session.grant_count = seq, fence_first, len(ids)
+        session.seq, session.first_fence, session.grant_count = seq, first_fence, len(ids)
     session.save_last_claim(txn)
     return is_limited
 
 
-def _parse_header_class(first: bytes, id: bytes) -> HeaderClass | None:
-    version, state, flags, _, priority, queue, type_ = HEADER_CLASS.unpack(first)
+def _parse_header_class(prefix: bytes, id: bytes) -> HeaderClass | None:
+    """Return the class of the pending headers with this prefix, or None if they need the general path."""
+    version, state, flags, _, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
     assert (version, state) == (RECORD_VERSION, _PENDING), f"task {id.hex()} is in the ready index but is not pending"
     return None if flags & _GENERAL_PATH_FLAGS else HeaderClass(_RUNNING, flags, 0, priority, queue, type_)
 
 
 def _split_ready_key(key: bytes) -> tuple[bytes, bytes]:
-    """Pair and place of a row of READY."""
+    """Split a READY key into its lane key and its position."""
     return key[:_PAIR_BYTES], key[_PAIR_BYTES:]
 
 
 def _limit_prefetch(ids: list[bytes], headers: dict[bytes, bytes], slots: int) -> list[bytes]:
-    """Those for the free slots, and the ones right behind them that may wait at the worker."""
-    for n, id in enumerate(ids[slots:], slots):
+    """Return the IDs for the worker's free slots, followed by those that may be prefetched without skipping any."""
+    for index, id in enumerate(ids[slots:], slots):
         if not t.is_prefetchable(headers[id]):
-            return ids[:n]
+            return ids[:index]
     return ids
 
 
-def _limit_bytes(ids: list[bytes], headers: dict[bytes, bytes], reply: _ClaimResponse) -> list[bytes]:
-    """As many as fit into one reply with those that are in it; one at least."""
-    total = reply.count_bytes()
-    size = keys.U32.unpack_from
-    at = FRONT_BYTES - 4
-    for n, id in enumerate(ids):
+def _limit_bytes(ids: list[bytes], headers: dict[bytes, bytes], response: _ClaimResponse) -> list[bytes]:
+    """Return as many IDs as fit into the response. An empty response always accepts one task."""
+    total_bytes = response.count_bytes()
+    unpack_u32 = keys.U32.unpack_from
+    size_offset = FRONT_BYTES - 4
+    for index, id in enumerate(ids):
         raw = headers[id]
-        total += size(raw, at)[0]
+        total_bytes += unpack_u32(raw, size_offset)[0]
         if raw[t.FLAGS_OFFSET] & t.CHECKPOINT_BIT:
-            total += limits.CHECKPOINT_BYTES_MAX
-        if total > limits.GRANT_BYTES_MAX and (n or reply.grants):
-            return ids[:n]
+            total_bytes += limits.CHECKPOINT_BYTES_MAX
+        if total_bytes > limits.GRANT_BYTES_MAX and (index or response.grants):
+            return ids[:index]
     return ids
 
 
-def _build_grant(entry: ApplyContext, task: Task, spec: bytes) -> Grant:
+def _build_grant(ctx: ApplyContext, task: Task, spec: bytes) -> Grant:
+    """Build a running task's grant, including the optional fields that it needs (see ``results.py``)."""
     grant = [
-        spec, task.attempt, task.crashes, task.fence, entry.settings.lease_ms, task.timeout_ms or None, task.deadline_ms or None
+        spec, task.attempt, task.crashes, task.fence, ctx.settings.lease_ms, task.timeout_ms or None, task.deadline_ms or None
     ]  # fmt: skip
-    kept = checkpoint.load(entry.txn, task)
-    taken = inputs.next_attempt_inputs(entry.txn, task)
-    if step_log.count_records(entry.txn, task):
-        return [*grant, kept, taken or None, entry.time_ms]
-    if taken:
-        return [*grant, kept, taken]
-    return grant if kept is None else [*grant, kept]
+    checkpoint_data = checkpoint.load(ctx.txn, task)
+    task_inputs = inputs.next_attempt_inputs(ctx.txn, task)
+    if step_log.count_records(ctx.txn, task):
+        return [*grant, checkpoint_data, task_inputs or None, ctx.time_ms]
+    if task_inputs:
+        return [*grant, checkpoint_data, task_inputs]
+    return grant if checkpoint_data is None else [*grant, checkpoint_data]
 
 
-def _repeat_last_grants(entry: ApplyContext, session: Session) -> list[Grant]:
-    """What is still held of the session's last grant, in its order."""
-    txn, last = entry.txn, session.first_fence + session.grant_count
-    held = sorted((fence, id) for id, fence in read_leases(txn, session.id) if session.first_fence <= fence < last)
-    ids = [id for _, id in held]
+def _repeat_last_grants(ctx: ApplyContext, session: Session) -> list[Grant]:
+    """Return the grants of the session's last successful claim that it still holds, in their original order."""
+    txn, fence_end = ctx.txn, session.first_fence + session.grant_count
+    leases = sorted(
+        (fence, id) for id, fence in read_leases(txn, session.id) if session.first_fence <= fence < fence_end
+    )
+    ids = [id for _, id in leases]
     headers = txn.get_many(Table.TASKS, ids)
     specs = txn.get_many(Table.SPECS, ids)
-    return [_build_grant(entry, t.unpack(id, headers[id]), specs[id]) for id in ids]
+    return [_build_grant(ctx, t.unpack(id, headers[id]), specs[id]) for id in ids]

@@ -1,13 +1,15 @@
-"""The error of an attempt: ``[type, message, traceback]``, ERROR_TEXT_BYTES_MAX in all.
+"""Fits an attempt's error, ``[type, message, traceback]``, into ERROR_TEXT_BYTES_MAX.
 
-Theory. ``cut`` is what the log does to an error that is too long, and every node must do the same to it, older ones
-too: the type has 1 KiB, the message a quarter, the traceback the rest. So a long message lost its end where nothing
-else needed the room. Therefore whoever writes the log lays an error out before (``laid``), so that nothing is left to
-cut: what of the message is beyond its share stands before the traceback, behind a mark that says how long it is.
-Whoever reads it puts it together again (``whole``). An older node shows it as it stands, all there.
+The state machine applies ``truncate_error``, which must behave identically on every node and version. It allows 1 KiB
+for the type, a quarter of the total for the message, and the rest for the traceback. That alone would shorten a long
+message even when the traceback leaves space unused.
 
-Rejected: another rule for newer entries. An error is no reason to end the way back to an older version, nor may
-it be refused while there are older nodes.
+The leader therefore calls ``pack_error`` before it writes an error to the log. This moves the excess of the message to
+the start of the traceback, after a marker that gives its length. Readers restore the message with ``unpack_error``. An
+older node shows the packed form, which contains the same text.
+
+Rejected alternative: a different truncation rule in a newer entry format. A long error must not make a downgrade
+impossible, and it must not be rejected while the cluster has older nodes.
 """
 
 from __future__ import annotations
@@ -27,50 +29,59 @@ _OVERFLOW_MARK_BYTES: Final = len(_OVERFLOW_MARK) + 5
 
 
 def truncate_error(error: list[str]) -> list[str]:
-    """Long messages lose their end, long tracebacks their beginning, because the frames that matter come last."""
+    """Truncate an error to the size limit. A traceback keeps its end, because the important frames come last."""
     if _is_short(error):
         return error
-    kind, message, traceback = error
-    kind, message = _keep_start(kind, _TYPE_BYTES), _keep_start(message, _MESSAGE_BYTES)
-    return [kind, message, _keep_end(traceback, _BYTES_MAX - len(kind.encode()) - len(message.encode()))]
+    error_type, message, traceback = error
+    error_type, message = _keep_start(error_type, _TYPE_BYTES), _keep_start(message, _MESSAGE_BYTES)
+    return [error_type, message, _keep_end(traceback, _BYTES_MAX - len(error_type.encode()) - len(message.encode()))]
 
 
 def pack_error(error: list[str]) -> list[str]:
-    """The same as ``cut``, but a message may have what the traceback does not need."""
-    kind, message, traceback = error
+    """Move the excess of a long message into the space that the traceback does not use."""
+    error_type, message, traceback = error
     if _is_short(error) or len(message.encode()) <= _MESSAGE_BYTES:
         return error
-    kind = _keep_start(kind, _TYPE_BYTES)
-    room = _BYTES_MAX - len(kind.encode()) - _OVERFLOW_MARK_BYTES
-    message = _keep_start(message, max(_MESSAGE_BYTES, room - len(traceback.encode())))
-    share = message.encode()[:_MESSAGE_BYTES].decode(errors="ignore")
-    rest = message[len(share) :]
-    return [kind, share, _OVERFLOW_MARK.format(len(rest)) + rest + traceback if rest else traceback]
+    error_type = _keep_start(error_type, _TYPE_BYTES)
+    max_bytes = _BYTES_MAX - len(error_type.encode()) - _OVERFLOW_MARK_BYTES
+    message = _keep_start(message, max(_MESSAGE_BYTES, max_bytes - len(traceback.encode())))
+    message_start = message.encode()[:_MESSAGE_BYTES].decode(errors="ignore")
+    overflow = message[len(message_start) :]
+    return [
+        error_type,
+        message_start,
+        _OVERFLOW_MARK.format(len(overflow)) + overflow + traceback if overflow else traceback,
+    ]
 
 
 def unpack_error(error: list[str]) -> list[str]:
-    """What ``laid`` was given."""
-    kind, message, traceback = error
+    """Reverse ``pack_error``."""
+    error_type, message, traceback = error
     mark = _OVERFLOW_PATTERN.match(traceback)
     if mark is None:
         return error
     end = mark.end() + int(mark[1])
-    return [kind, message + traceback[mark.end() : end], traceback[end:]]
+    return [error_type, message + traceback[mark.end() : end], traceback[end:]]
 
 
 def _is_short(error: list[str]) -> bool:
+    """Return whether the error fits the limit even if every character takes four bytes in UTF-8."""
     return sum(map(len, error)) * 4 <= _BYTES_MAX
 
 
-def _keep_start(text: str, room: int) -> str:
-    raw = text.encode()
-    return text if len(raw) <= room else raw[: room - len(TRUNCATION_MARK)].decode(errors="ignore") + TRUNCATION_MARK
-
-
-def _keep_end(text: str, room: int) -> str:
+def _keep_start(text: str, max_bytes: int) -> str:
     raw = text.encode()
     return (
         text
-        if len(raw) <= room
-        else TRUNCATION_MARK + raw[len(raw) - room + len(TRUNCATION_MARK) :].decode(errors="ignore")
+        if len(raw) <= max_bytes
+        else raw[: max_bytes - len(TRUNCATION_MARK)].decode(errors="ignore") + TRUNCATION_MARK
+    )
+
+
+def _keep_end(text: str, max_bytes: int) -> str:
+    raw = text.encode()
+    return (
+        text
+        if len(raw) <= max_bytes
+        else TRUNCATION_MARK + raw[len(raw) - max_bytes + len(TRUNCATION_MARK) :].decode(errors="ignore")
     )

@@ -1,8 +1,8 @@
-"""The lines in which tasks of one type stand: not every worker can run all of them.
+"""Lanes, which separate the ready tasks of one type by the worker features that they require.
 
-A task that needs a worker with certain features stands in a line beside that of its type, and only a session that knows
-all of them is granted from it. The number of such a line is that of the type with a bit for each feature; for people,
-and for who waits for it, the features stand before the type's name.
+Not every worker can run every task of a type. A task that requires certain features is therefore queued in its own
+*lane*, and only a session with all those features can claim from it. A lane's number is its type's number plus one bit
+for each feature. Its name is the type's name, preceded by the features.
 """
 
 from __future__ import annotations
@@ -13,46 +13,51 @@ from typing import Final
 from tq.model.enums import Feature
 
 NEEDS_INPUTS: Final = 1 << 31
-"""It takes results of others (``inputs.py``). Numbers of types are far smaller."""
+"""The task receives results from other tasks (``workflows/inputs.py``). Type numbers are far below these bits."""
 NEEDS_STEPS: Final = 1 << 30
-"""It remembers something (``statemachine/durable/step_log.py``)."""
+"""The task has a step log (``durable/step_log.py``)."""
 
 _FEATURE_BITS: Final = ((Feature.INPUTS, NEEDS_INPUTS), (Feature.STEPS, NEEDS_STEPS))
 _TYPE_MASK: Final = NEEDS_STEPS - 1
 _BIT_COMBINATIONS: Final = (0, NEEDS_INPUTS, NEEDS_STEPS, NEEDS_INPUTS | NEEDS_STEPS)
 
 
-def type_of(line: int) -> int:
-    return line & _TYPE_MASK
+def type_of(lane: int) -> int:
+    """Return a lane's task type number."""
+    return lane & _TYPE_MASK
 
 
 def lanes_of(type_: int) -> list[int]:
+    """Return all possible lanes of a task type."""
     return [type_ | bits for bits in _BIT_COMBINATIONS]
 
 
 def claimable_lanes(types: Iterable[int], features: Collection[str]) -> set[int]:
-    """From which who runs these types and knows these features is granted."""
-    lines = set(types)
+    """Return the lanes from which a worker with these task types and features can claim."""
+    lanes = set(types)
     for feature, bit in _FEATURE_BITS:
         if feature in features:
-            lines |= {line | bit for line in lines}
-    return lines
+            lanes |= {lane | bit for lane in lanes}
+    return lanes
 
 
-def required_features(line: int) -> list[Feature]:
-    return [feature for feature, bit in _FEATURE_BITS if line & bit]
+def required_features(lane: int) -> list[Feature]:
+    return [feature for feature, bit in _FEATURE_BITS if lane & bit]
 
 
-def format_name(line: int, type_: str) -> str:
-    return "".join([f"{feature} " for feature in required_features(line)]) + type_ if line > _TYPE_MASK else type_
+def format_name(lane: int, type_name: str) -> str:
+    """Return a lane's name, given the name of its task type."""
+    return (
+        "".join([f"{feature} " for feature in required_features(lane)]) + type_name if lane > _TYPE_MASK else type_name
+    )
 
 
 def parse_name(name: str) -> tuple[str, int]:
-    """The type, and the bits of what its worker must know."""
+    """Split a lane's name into its task type's name and its feature bits."""
     bits = 0
     if name.startswith(" "):
         for feature, bit in _FEATURE_BITS:
-            short = name.removeprefix(f"{feature} ")
-            if short != name:
-                name, bits = short, bits | bit
+            remainder = name.removeprefix(f"{feature} ")
+            if remainder != name:
+                name, bits = remainder, bits | bit
     return name, bits

@@ -1,11 +1,14 @@
-"""What became of a task's past attempts: a row each, except for one that simply completed (the header tells that).
+"""The history of a task's attempts.
 
-A row is CBOR ``[what, fence, attempt, started_ms, ended_ms, worker, outcome | null, error | null, times]``. ``outcome``
-is what the worker reported, null where none did. Refused outcomes have rows, too (``what`` = stale; ``started_ms`` is
-0 and ``worker`` is the one that sent it, if its session is open); the same one again only raises ``times``, and a
-task has at most STALE_ROWS_MAX of them, so that a worker which does not stop cannot push the attempts out.
+Each attempt has one row, except for a successful one, which the task's header describes. A row is the CBOR array
+``[kind, fence, attempt, started_ms, ended_ms, worker, outcome | None, error | None, times]``. ``outcome`` is what the
+worker reported, or None if the broker ended the attempt.
 
-A task keeps its last HISTORY_ROWS_MAX rows; how many were dropped follows from the number of the next one.
+A rejected stale outcome also gets a row. Its ``started_ms`` is 0, and ``worker`` is the sender if its session is open.
+Repeating the same outcome only increases ``times``. A task has at most STALE_ROWS_MAX such rows, so that a worker that
+keeps reporting cannot push the real attempts out of the history.
+
+A task keeps its last HISTORY_ROWS_MAX rows. Rows are numbered consecutively, which gives the number of dropped rows.
 """
 
 from __future__ import annotations
@@ -25,52 +28,53 @@ from tq.store.txn import ReadTxn, Txn
 FAILED: Final = "failed"
 TIMED_OUT: Final = "timed_out"
 RELEASED: Final = "released"
-FOLLOWED: Final = "followed"  # its handler has left the task to others
+FOLLOWED: Final = "followed"  # The handler delegated to other tasks.
 SNOOZED: Final = "snoozed"
 CRASHED: Final = "crashed"
-CANCELLED: Final = "cancelled"  # the grace of a cancel was over
+CANCELLED: Final = "cancelled"  # The attempt ended because the task was cancelled.
 DEADLINE: Final = "deadline"
 STALE: Final = "stale"
-COMPLETED: Final = "completed"  # never a row: made of the header by whoever reads
+COMPLETED: Final = "completed"  # Never stored. Views derive this row from the header.
 
-STALE_ROWS_MAX: Final = 8  # of a task; more are only counted, in its header
+STALE_ROWS_MAX: Final = 8  # Per task. Further stale outcomes are only counted in the header.
 _PAGE_ROWS: Final = 4
 
 
-def record(entry: ApplyContext, task: Task, what: str, outcome: int | None, error: list[str] | None) -> None:
-    """Write the row of the attempt that ends now. The caller saves the task."""
-    row = [what, task.fence, task.attempt, task.started_ms, entry.time_ms, task.worker, outcome, error, 1]
-    _append(entry.txn, task, row)
+def record(ctx: ApplyContext, task: Task, kind: str, outcome: int | None, error: list[str] | None) -> None:
+    """Append the row for the attempt that is ending now. The caller saves the task."""
+    row = [kind, task.fence, task.attempt, task.started_ms, ctx.time_ms, task.worker, outcome, error, 1]
+    _append(ctx.txn, task, row)
 
 
-def record_stale(entry: ApplyContext, task: Task, session: bytes, fence: int, outcome: int) -> None:
-    """Write that an outcome was refused. The caller saves the task."""
+def record_stale(ctx: ApplyContext, task: Task, session_id: bytes, fence: int, outcome: int) -> None:
+    """Record that a stale outcome was rejected. The caller saves the task."""
     task.stale_count = min(task.stale_count + 1, STALE_MAX)
-    txn = entry.txn
-    refused = [(number, row) for number, row in enumerate(read_rows(txn, task), count_dropped(task)) if row[0] == STALE]
-    for number, row in refused:
+    txn = ctx.txn
+    stale_rows = [
+        (number, row) for number, row in enumerate(read_rows(txn, task), count_dropped(task)) if row[0] == STALE
+    ]
+    for number, row in stale_rows:
         if row[1] == fence and row[6] == outcome:
-            row[4] = entry.time_ms
+            row[4] = ctx.time_ms
             row[8] += 1
             txn.put(Table.HISTORY, keys.history(task.id, number), cbor.dumps(row))
             return
-    if len(refused) >= STALE_ROWS_MAX:
+    if len(stale_rows) >= STALE_ROWS_MAX:
         return
-    known = entry.sessions.get(session)
-    worker = "" if known is None else known.name
-    _append(txn, task, [STALE, fence, task.attempt, 0, entry.time_ms, worker, outcome, None, 1])
+    session = ctx.sessions.get(session_id)
+    worker = "" if session is None else session.name
+    _append(txn, task, [STALE, fence, task.attempt, 0, ctx.time_ms, worker, outcome, None, 1])
 
 
 def find_report(txn: ReadTxn, task: Task, fence: int, outcome: int) -> list[Any] | None:
-    """The row of the attempt whose worker reported an outcome of this kind under
-    this fence, as far as the rows go back."""
+    """Return the row of the attempt that reported this outcome under this fence, or None if no such row is kept."""
     return next(
         (row for row in read_rows(txn, task) if row[1] == fence and row[6] == outcome and row[0] != STALE), None
     )
 
 
 def read_rows(txn: ReadTxn, task: Task) -> list[list[Any]]:
-    """All that are left, the oldest first."""
+    """Return the task's history rows, oldest first."""
     if not task.history_count:
         return []
     start, stop = keys.history(task.id, 0), keys.history(task.id, task.history_count)
@@ -78,14 +82,14 @@ def read_rows(txn: ReadTxn, task: Task) -> list[list[Any]]:
 
 
 def read_rows_reversed(txn: ReadTxn, task: Task) -> Iterator[tuple[list[Any], int]]:
-    """The newest first, each with its bytes; read as far as they are taken."""
+    """Lazily yield ``(row, stored size in bytes)``, newest first."""
     start, stop = keys.history(task.id, 0), keys.history(task.id, task.history_count)
     for _, raw in scan_range(txn, Table.HISTORY, start, stop, _PAGE_ROWS, is_reversed=True):
         yield cbor.loads(raw), len(raw)
 
 
 def count_dropped(task: Task) -> int:
-    """How many rows are gone."""
+    """Return how many of the task's oldest rows were deleted."""
     return max(0, task.history_count - limits.HISTORY_ROWS_MAX)
 
 

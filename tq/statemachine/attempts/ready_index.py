@@ -1,13 +1,14 @@
-"""Which (queue, type) have tasks ready to run, and which of them is first: what a
-claim has to look at, and nothing else.
+"""An in-memory index of which queues and lanes have ready tasks, so that a claim reads only what it needs.
 
-The order of the tasks is the table READY. In memory stand the number of tasks of each pair, and, for queues that were
-claimed from for several types at once, the *front*: the first task of each type, in order. So a claim costs what it
-takes, not what waits, nor how many types wait. All of it follows from the table and is rebuilt with the machine.
+The READY table holds the order of the tasks. This index holds the number of tasks in each queue and lane. For a queue
+that is claimed from for several lanes at once, it also holds the sorted *heads*, which are the first task of each lane.
+A claim's cost therefore depends on what it takes, not on how many tasks or task types are waiting. The index is derived
+from the store and is rebuilt with the state machine. In this module, ``type_`` is a lane number
+(``feature_queues.py``).
 
-A front is kept lazily: what was taken from makes its type unknown, and the next claim that needs the front looks it up.
+Heads are maintained lazily: removing a task marks its lane as stale, and the next claim that needs the head reads it.
 
-Rejected: one order per queue over all types (a claim would walk over types it cannot run).
+Rejected alternative: one order per queue across all types, because a claim would scan past tasks that it cannot run.
 """
 
 from __future__ import annotations
@@ -23,13 +24,19 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 QueueLane = tuple[int, int]
-Position = bytes  # keys.READY_PLACE: 255 - priority, index, ordinal
+Position = bytes  # A keys.READY_POSITION: 255 - priority, log index and ordinal.
 
-FEW_TYPES_RATIO = 4  # a session that runs less than a part of the types that wait has its own ones looked up instead
+FEW_TYPES_RATIO = 4  # If a queue has this many times more lanes than a session runs, read only the session's lanes.
 
 
 class _QueueHeads:
-    """Of one queue. ``order``: (place, type) of each type in ``heads``; ``unknown``: types to be looked up."""
+    """The first ready task of each lane in one queue.
+
+    Attributes:
+        heads: The position of each lane's first task.
+        order: ``(position, lane)`` for each entry of ``heads``, sorted.
+        stale: The lanes whose first task must be read from the store.
+    """
 
     __slots__ = ("heads", "order", "stale")
 
@@ -38,19 +45,19 @@ class _QueueHeads:
         self.order: SortedList = SortedList()
         self.stale: dict[int, None] = dict(types)
 
-    def put(self, type_: int, place: Position) -> None:
-        """A task entered at ``place``."""
+    def put(self, type_: int, position: Position) -> None:
+        """Record that a task was added to a lane at ``position``."""
         if type_ in self.stale:
             return
         head = self.heads.get(type_)
-        if head is None or place < head:
+        if head is None or position < head:
             if head is not None:
                 self.order.remove((head, type_))
-            self.heads[type_] = place
-            self.order.add((place, type_))
+            self.heads[type_] = position
+            self.order.add((position, type_))
 
     def drop(self, type_: int, has_more: bool) -> None:
-        """Tasks of this type left."""
+        """Record that tasks were removed from a lane. ``has_more`` is whether it still has others."""
         head = self.heads.pop(type_, None)
         if head is not None:
             self.order.remove((head, type_))
@@ -61,6 +68,8 @@ class _QueueHeads:
 
 
 class ReadyIndex:
+    """The number of ready tasks in each queue and lane, and the cached heads of the queues."""
+
     def __init__(self, txn: ReadTxn, counts: TaskCounts) -> None:
         self.counts_by_lane: dict[QueueLane, int] = {}
         self.types_by_queue: dict[int, dict[int, None]] = {}
@@ -71,81 +80,84 @@ class ReadyIndex:
             self.counts_by_lane[queue, type_] = keys.unpack_u64(value)
             self.types_by_queue.setdefault(queue, {})[type_] = None
 
-    def add(self, pair: QueueLane, n: int, place: Position) -> None:
-        """``n`` tasks entered; ``place``: of the one of them that is first in line."""
-        queue, type_ = pair
-        known = self.counts_by_lane.get(pair, 0)
-        self.counts_by_lane[pair] = known + n
-        if not known:
+    def add(self, queue_lane: QueueLane, count: int, position: Position) -> None:
+        """Record that ``count`` tasks were added to READY, the first of them at ``position``."""
+        queue, type_ = queue_lane
+        old_count = self.counts_by_lane.get(queue_lane, 0)
+        self.counts_by_lane[queue_lane] = old_count + count
+        if not old_count:
             self.types_by_queue.setdefault(queue, {})[type_] = None
-        front = self._heads_by_queue.get(queue)
-        if front is not None:
-            front.put(type_, place)
-        self._counts.add(keys.count_ready(queue, type_), n)
+        queue_heads = self._heads_by_queue.get(queue)
+        if queue_heads is not None:
+            queue_heads.put(type_, position)
+        self._counts.add(keys.count_ready(queue, type_), count)
 
-    def remove(self, pair: QueueLane, n: int) -> None:
-        queue, type_ = pair
-        left = self.counts_by_lane[pair] - n
-        assert left >= 0, f"the ready count of (queue, type) {pair} fell below zero"
-        if left:
-            self.counts_by_lane[pair] = left
+    def remove(self, queue_lane: QueueLane, count: int) -> None:
+        """Record that ``count`` tasks were removed from READY."""
+        queue, type_ = queue_lane
+        remaining = self.counts_by_lane[queue_lane] - count
+        assert remaining >= 0, f"the ready count of (queue, type) {queue_lane} fell below zero"
+        if remaining:
+            self.counts_by_lane[queue_lane] = remaining
         else:
-            del self.counts_by_lane[pair]
+            del self.counts_by_lane[queue_lane]
             types = self.types_by_queue[queue]
             del types[type_]
             if not types:
                 del self.types_by_queue[queue]
-        front = self._heads_by_queue.get(queue)
-        if front is not None:
+        queue_heads = self._heads_by_queue.get(queue)
+        if queue_heads is not None:
             if queue in self.types_by_queue:
-                front.drop(type_, left > 0)
+                queue_heads.drop(type_, remaining > 0)
             else:
                 del self._heads_by_queue[queue]
-        self._counts.add(keys.count_ready(queue, type_), -n)
+        self._counts.add(keys.count_ready(queue, type_), -count)
 
     def find_candidates(self, queues: list[int], types: set[int]) -> list[tuple[int, int]]:
-        """``(rank, queue)`` of each queue that has tasks of these types."""
+        """Return ``(index in queues, queue)`` for each queue that has ready tasks in one of these lanes."""
         by_queue = self.types_by_queue
         return [
             (rank, queue)
             for rank, queue in enumerate(queues)
-            if (here := by_queue.get(queue)) is not None and not _are_disjoint(here, types)
+            if (ready_types := by_queue.get(queue)) is not None and not _are_disjoint(ready_types, types)
         ]
 
     def find_only_type(self, queue: int, types: set[int]) -> int | None:
-        """The type, if the queue has tasks of one of these types alone."""
-        here = self.types_by_queue[queue]
-        few, many = (here, types) if len(here) <= len(types) else (types, here)
-        found = None
-        for type_ in few:
-            if type_ in many:
-                if found is not None:
+        """Return the lane if exactly one of ``types`` has ready tasks in the queue, otherwise None."""
+        ready_types = self.types_by_queue[queue]
+        smaller, larger = (ready_types, types) if len(ready_types) <= len(types) else (types, ready_types)
+        match = None
+        for type_ in smaller:
+            if type_ in larger:
+                if match is not None:
                     return None
-                found = type_
-        return found
+                match = type_
+        return match
 
     def heads_in_order(self, txn: ReadTxn, queue: int, types: set[int]) -> Iterator[tuple[Position, int]]:
-        """``(place, type)`` of the first task of each of these types that has some. Not to be used across changes."""
-        here = self.types_by_queue[queue]
-        front = self._heads_by_queue.get(queue)
-        if front is None:
-            front = self._heads_by_queue[queue] = _QueueHeads(here)
-        if len(types) * FEW_TYPES_RATIO <= len(here):
-            own = [type_ for type_ in types if type_ in here]
-            self._refresh_heads(txn, queue, front, [type_ for type_ in own if type_ in front.stale])
-            return iter(sorted((front.heads[type_], type_) for type_ in own))
-        self._refresh_heads(txn, queue, front, list(front.stale))
-        return (head for head in front.order if head[1] in types)
+        """Iterate over ``(position, lane)`` of these lanes' first tasks, in order. Any change invalidates it."""
+        ready_types = self.types_by_queue[queue]
+        queue_heads = self._heads_by_queue.get(queue)
+        if queue_heads is None:
+            queue_heads = self._heads_by_queue[queue] = _QueueHeads(ready_types)
+        if len(types) * FEW_TYPES_RATIO <= len(ready_types):
+            claimable = [type_ for type_ in types if type_ in ready_types]
+            self._refresh_heads(txn, queue, queue_heads, [type_ for type_ in claimable if type_ in queue_heads.stale])
+            return iter(sorted((queue_heads.heads[type_], type_) for type_ in claimable))
+        self._refresh_heads(txn, queue, queue_heads, list(queue_heads.stale))
+        return (head for head in queue_heads.order if head[1] in types)
 
-    def _refresh_heads(self, txn: ReadTxn, queue: int, front: _QueueHeads, types: list[int]) -> None:
+    def _refresh_heads(self, txn: ReadTxn, queue: int, queue_heads: _QueueHeads, types: list[int]) -> None:
+        """Read the first task of each of these stale lanes from the store."""
         for type_ in types:
             prefix = keys.READY_PAIR.pack(queue, type_)
-            first = txn.scan(Table.READY, prefix, keys.prefix_end(prefix), 1)
-            place = first[0][0][keys.READY_PAIR.size :]
-            front.heads[type_] = place
-            front.order.add((place, type_))
-            del front.stale[type_]
+            rows = txn.scan(Table.READY, prefix, keys.prefix_end(prefix), 1)
+            position = rows[0][0][keys.READY_PAIR.size :]
+            queue_heads.heads[type_] = position
+            queue_heads.order.add((position, type_))
+            del queue_heads.stale[type_]
 
 
-def _are_disjoint(here: dict[int, None], types: set[int]) -> bool:
-    return types.isdisjoint(here) if len(here) <= len(types) else here.keys().isdisjoint(types)
+def _are_disjoint(ready_types: dict[int, None], types: set[int]) -> bool:
+    """Return whether the two collections share no lane, iterating over the smaller one."""
+    return types.isdisjoint(ready_types) if len(ready_types) <= len(types) else ready_types.keys().isdisjoint(types)

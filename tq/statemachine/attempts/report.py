@@ -1,11 +1,12 @@
-"""REPORT: what workers say became of their attempts. The fence alone decides whether it counts.
+"""The REPORT command, which records the outcomes of attempts. Only the fence decides whether an outcome counts.
 
-- the task runs under this fence: the outcome is applied;
-- it does not, but this fence's worker said the same before: ALREADY;
-- anything else is STALE: dropped, and, unless it differs from what that worker said in its content alone, counted and
-  written in the history.
+- If the task is running under the item's fence, the outcome is applied.
+- If the attempt with that fence has already reported the same outcome, the response is ALREADY.
+- Any other item is STALE and is dropped. It is also counted and recorded in the task's history, unless it differs from
+  the attempt's earlier report only in its content.
 
-The plain case (complete, nothing special about the task) is done in bulk; all else goes an item at a time.
+Completions of tasks without special options take a fast path that writes in bulk. All other items are handled one at a
+time.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from tq.statemachine.workflows import delegation
 from tq.store import keys
 from tq.store.tables import Table
 
-ReportItem = Any  # ReportItem, see answers.py
+ReportItem = Any  # See results.py.
 
 _COMPLETE: Final = int(Outcome.COMPLETE)
 _COMPLETED_EVENT: Final = int(EventKind.COMPLETED)
@@ -55,165 +56,171 @@ _WORKER_REASONS: Final = (Reason.PERMANENT, Reason.UNMET, Reason.FUTILE)
 _GENERAL_PATH_FLAGS: Final = ~(t.FAST_PATH_FLAGS | t.LIMITED)
 
 
-def report(entry: ApplyContext, command: Report) -> list[ReportItem]:
+def report(ctx: ApplyContext, command: Report) -> list[ReportItem]:
+    """Apply a batch of outcomes, and return one ReportItem for each."""
     items: list[list[Any]] = command.items
-    session, draw = command.session, command.draw
+    session, random_bits = command.session, command.draw
     ids = [item[0] for item in items]
-    kept = entry.queue_settings.with_retention
-    general = (
+    queues_with_retention = ctx.queue_settings.with_retention
+    needs_general_path = (
         len(set(ids)) < len(ids)
-        or entry.settings.finished_keep_ms > limits.RESULT_TTL_MS_DEFAULT
-        or not {FOLLOW, WAIT}.isdisjoint([item[2] for item in items])  # maybe for another one of these, which must know
+        or ctx.settings.finished_keep_ms > limits.RESULT_TTL_MS_DEFAULT
+        # The awaited task may complete in this batch, and must see its new dependent.
+        or not {FOLLOW, WAIT}.isdisjoint([item[2] for item in items])
     )
-    headers: dict[Any, bytes] = {} if general else entry.txn.get_many(Table.TASKS, ids)
+    headers: dict[Any, bytes] = {} if needs_general_path else ctx.txn.get_many(Table.TASKS, ids)
     unpack, pack, pack_ended = FRONT_PARTS.unpack_from, FRONT_PARTS.pack, keys.pack_ended
     dumps_bytes = cbor.dumps_bytes
-    time_ms = entry.time_ms
-    begin_events, released = entry.events.start_run, entry.released
-    puts: list[tuple[bytes, bytes]] = []
-    results: list[tuple[bytes, bytes]] = []
-    ended: list[tuple[bytes, bytes]] = []
-    heads: dict[str, bytes] = {}  # of results, by content type
-    held: list[bytes] = []  # keys in HELD
+    time_ms = ctx.time_ms
+    start_event_run, released = ctx.events.start_run, ctx.released
+    header_rows: list[tuple[bytes, bytes]] = []
+    result_rows: list[tuple[bytes, bytes]] = []
+    ended_rows: list[tuple[bytes, bytes]] = []
+    result_prefixes: dict[str, bytes] = {}  # By content type.
+    lease_keys: list[bytes] = []  # Keys in HELD.
     limited: list[tuple[bytes, t.KeyLimitIds]] = []
-    known: dict[bytes, HeaderClass | None] = {}  # by the first part of the header; None: not plain
+    header_classes: dict[bytes, HeaderClass | None] = {}  # By header prefix. None means the general path.
     ended_at = keys.pack_u64(time_ms)
-    sessions: dict[bytes, int] = {}
-    answers: list[ReportItem] = []
-    here: HeaderClass | None = None  # whose run of events goes on
-    completed: list[bytes] = []
+    completions_by_session: dict[bytes, int] = {}
+    responses: list[ReportItem] = []
+    current_class: HeaderClass | None = None  # The class whose run of events is being extended.
+    completed_ids: list[bytes] = []
     fences: list[int] = []
-    for place, (id, fence, outcome, body) in enumerate(items):
+    for position, (id, fence, outcome, body) in enumerate(items):
         raw = headers.get(id)
         if raw is None or outcome != _COMPLETE:
-            here = None
-            answers.append(_report_one(entry, session, id, fence, outcome, body, draw, place))
+            current_class = None
+            responses.append(_report_one(ctx, session, id, fence, outcome, body, random_bits, position))
             continue
-        first, attempt, crashes, counts, current, started, _, size = unpack(raw)
-        if first not in known:
-            known[first] = _parse_header_class(first, kept)
-        kind = known[first]
-        if kind is None or current != fence:
-            here = None
-            answers.append(_report_one(entry, session, id, fence, outcome, body, draw, place))
+        prefix, attempt, crashes, counts, current_fence, started, _, spec_bytes = unpack(raw)
+        if prefix not in header_classes:
+            header_classes[prefix] = _parse_header_class(prefix, queues_with_retention)
+        header_class = header_classes[prefix]
+        if header_class is None or current_fence != fence:
+            current_class = None
+            responses.append(_report_one(ctx, session, id, fence, outcome, body, random_bits, position))
             continue
-        front = pack(kind.new_prefix, attempt, crashes, counts, fence, started, ended_at, size)
-        kind.count += 1
-        if kind.is_limited:
-            own = t.unpack_limits(raw)
+        front = pack(header_class.new_prefix, attempt, crashes, counts, fence, started, ended_at, spec_bytes)
+        header_class.count += 1
+        if header_class.is_limited:
+            limit_ids = t.unpack_limits(raw)
             raw = raw[:HEADER_BYTES] + raw[HEADER_BYTES + t.LIMITS.size :]
-            limited.append((id, own))
-            puts.append((id, front + raw[FRONT_BYTES:HEADER_BYTES] + t.pack_finished_limits(own) + raw[HEADER_BYTES:]))
+            limited.append((id, limit_ids))
+            header_rows.append(
+                (id, front + raw[FRONT_BYTES:HEADER_BYTES] + t.pack_finished_limits(limit_ids) + raw[HEADER_BYTES:])
+            )
         else:
-            puts.append((id, front + raw[FRONT_BYTES:]))
+            header_rows.append((id, front + raw[FRONT_BYTES:]))
         holder = raw[HEADER_BYTES : HEADER_BYTES + 16]
         content_type, result = body
-        head = heads.get(content_type)
-        if head is None:
-            head = heads[content_type] = cbor.array_header(2) + cbor.dumps(content_type)
-        results.append((id, head + dumps_bytes(result)))
-        ended.append((pack_ended(_COMPLETED, time_ms, id), b""))
-        held.append(holder + id)
-        if kind is not here:
-            here = kind
-            completed, fences = begin_events(_COMPLETED_EVENT, kind.queue, kind.type)
-        completed.append(id)
+        result_prefix = result_prefixes.get(content_type)
+        if result_prefix is None:
+            result_prefix = result_prefixes[content_type] = cbor.array_header(2) + cbor.dumps(content_type)
+        result_rows.append((id, result_prefix + dumps_bytes(result)))
+        ended_rows.append((pack_ended(_COMPLETED, time_ms, id), b""))
+        lease_keys.append(holder + id)
+        if header_class is not current_class:
+            current_class = header_class
+            completed_ids, fences = start_event_run(_COMPLETED_EVENT, header_class.queue, header_class.type)
+        completed_ids.append(id)
         fences.append(fence)
         released.append((id, fence))
-        sessions[holder] = sessions.get(holder, 0) + 1
-        answers.append(_APPLIED)
-    if puts:
+        completions_by_session[holder] = completions_by_session.get(holder, 0) + 1
+        responses.append(_APPLIED)
+    if header_rows:
         t.check_transition(State.RUNNING, Event.COMPLETE, State.COMPLETED)
-        txn = entry.txn
-        txn.put_many(Table.TASKS, puts)
-        txn.put_many(Table.RESULTS, results)
-        txn.put_many(Table.ENDED, ended)
-        txn.delete_many(Table.HELD, held)
-        for holder, n in sessions.items():
-            entry.sessions[holder].held_count -= n
-        add = entry.counts.add
-        for kind in known.values():
-            if kind is not None and kind.count:
-                add(keys.count_state(kind.queue, _RUNNING, kind.band), -kind.count)
-                add(keys.count_state(kind.queue, _COMPLETED, kind.band), kind.count)
-        add(keys.COUNT_FINISHED, len(puts))
-        for id, own in limited:
-            key_limits.free_slot(entry, id, own)
-            key_limits.release_order_key(entry, own)
-    return answers
+        txn = ctx.txn
+        txn.put_many(Table.TASKS, header_rows)
+        txn.put_many(Table.RESULTS, result_rows)
+        txn.put_many(Table.ENDED, ended_rows)
+        txn.delete_many(Table.HELD, lease_keys)
+        for holder, count in completions_by_session.items():
+            ctx.sessions[holder].held_count -= count
+        add_count = ctx.counts.add
+        for header_class in header_classes.values():
+            if header_class is not None and header_class.count:
+                add_count(keys.count_state(header_class.queue, _RUNNING, header_class.band), -header_class.count)
+                add_count(keys.count_state(header_class.queue, _COMPLETED, header_class.band), header_class.count)
+        add_count(keys.COUNT_FINISHED, len(header_rows))
+        for id, limit_ids in limited:
+            key_limits.free_slot(ctx, id, limit_ids)
+            key_limits.release_order_key(ctx, limit_ids)
+    return responses
 
 
-def _parse_header_class(first: bytes, kept: Container[int]) -> HeaderClass | None:
-    version, state, flags, reason, priority, queue, type_ = HEADER_CLASS.unpack(first)
-    if state != _RUNNING or flags & _GENERAL_PATH_FLAGS or queue in kept or version != RECORD_VERSION:
+def _parse_header_class(prefix: bytes, queues_with_retention: Container[int]) -> HeaderClass | None:
+    """Return the class of the running headers with this prefix, or None if they need the general path."""
+    version, state, flags, reason, priority, queue, type_ = HEADER_CLASS.unpack(prefix)
+    if state != _RUNNING or flags & _GENERAL_PATH_FLAGS or queue in queues_with_retention or version != RECORD_VERSION:
         return None
     return HeaderClass(_COMPLETED, flags, reason, priority, queue, type_)
 
 
-# ---- one at a time ------------------------------------------------------------------------------------
+# ---- The general path ----
 
 
 def _report_one(
-    entry: ApplyContext, session: bytes, id: bytes, fence: int, outcome: int, body: Any, draw: int, place: int
+    ctx: ApplyContext, session: bytes, id: bytes, fence: int, outcome: int, body: Any, random_bits: int, position: int
 ) -> ReportItem:
-    task = load(entry, id)
+    """Handle one outcome on the general path, and return its ReportItem."""
+    task = load(ctx, id)
     if task is None:
         return [_STALE, None]
     if task.state is State.RUNNING and task.fence == fence:
-        _apply_outcome(entry, task, Outcome(outcome), body, draw, place)
+        _apply_outcome(ctx, task, Outcome(outcome), body, random_bits, position)
         return _APPLIED
     if task.state is State.COMPLETED and task.fence == fence:
-        is_known = outcome == Outcome.COMPLETE
-    elif outcome == Outcome.WAIT and suspend.is_repeat(entry, task, fence, body):
+        was_reported = outcome == Outcome.COMPLETE
+    elif outcome == Outcome.WAIT and suspend.is_repeat(ctx, task, fence, body):
         return _ALREADY
     else:
-        is_known = history.find_report(entry.txn, task, fence, outcome) is not None
-    if is_known:
-        return _ALREADY if _matches_recorded_outcome(entry, task, fence, outcome, body) else [_STALE, int(task.state)]
-    history.record_stale(entry, task, session, fence, outcome)
-    save(entry, task)
-    emit(entry, EventKind.STALE_REFUSED, task, fence)
+        was_reported = history.find_report(ctx.txn, task, fence, outcome) is not None
+    if was_reported:
+        return _ALREADY if _matches_recorded_outcome(ctx, task, fence, outcome, body) else [_STALE, int(task.state)]
+    history.record_stale(ctx, task, session, fence, outcome)
+    save(ctx, task)
+    emit(ctx, EventKind.STALE_REFUSED, task, fence)
     return [_STALE, int(task.state)]
 
 
-def _matches_recorded_outcome(entry: ApplyContext, task: Task, fence: int, outcome: int, body: Any) -> bool:
-    """Whether an outcome of the kind that this fence reported is the one that was recorded: the same answer is lost on
-    its way and asked for again every day, but who says something else must learn that it did not count.
+def _matches_recorded_outcome(ctx: ApplyContext, task: Task, fence: int, outcome: int, body: Any) -> bool:
+    """Return whether a repeated outcome of the same kind also has the content that was recorded for this fence.
 
-    Compared is what is still there: the result until its time is over, the error as it was cut, and what became of the
-    task for as long as that follows from the outcome alone. What nothing speaks against is taken for the same.
+    Repeats are routine, because responses get lost. But a worker that reports different content must learn that it did
+    not count.
+
+    Only what is still stored can be compared: the result until it expires, the truncated error, and the task's state as
+    long as that follows from the outcome alone. A repeat matches unless one of these contradicts it.
     """
     if outcome == Outcome.COMPLETE:
-        result = entry.txn.get(Table.RESULTS, task.id)
+        result = ctx.txn.get(Table.RESULTS, task.id)
         return result is None or result == cbor.dumps(body)
-    row = history.find_report(entry.txn, task, fence, outcome)
+    row = history.find_report(ctx.txn, task, fence, outcome)
     assert row is not None
-    _what, _fence, attempt, _started, said_ms, _worker, _outcome, error, _times = row
-    is_last = task.fence == fence and task.attempt + task.snoozes > 0  # and not retried by hand
-    waited_ms = task.due_ms - said_ms if is_last and task.state is State.SCHEDULED else None
+    _kind, _fence, attempt, _started, reported_ms, _worker, _outcome, error, _times = row
+    is_latest_attempt = task.fence == fence and task.attempt + task.snoozes > 0  # A manual retry resets both counts.
+    delay_ms = task.due_ms - reported_ms if is_latest_attempt and task.state is State.SCHEDULED else None
     if outcome == Outcome.SNOOZE:
-        return waited_ms is None or error is not None or waited_ms == body
+        return delay_ms is None or error is not None or delay_ms == body
     if outcome != Outcome.FAIL:
         return True
-    said, _permanent, retry_after_ms, *_unmet = body
+    reported_error, _permanent, retry_after_ms, *_unmet = body
     if (
-        truncate_error(said) not in (error, truncate_error(unpack_error(error)))
-        and truncate_error(unpack_error(said)) != error
-    ):  # one of the two may have come by an older leader
+        truncate_error(reported_error) not in (error, truncate_error(unpack_error(error)))
+        and truncate_error(unpack_error(reported_error)) != error
+    ):  # An older leader does not pack errors.
         return False
-    if not is_last or task.state is State.CANCELLED:
+    if not is_latest_attempt or task.state is State.CANCELLED:
         return True
     if _final_reason(body) != (task.reason if task.reason in _WORKER_REASONS else Reason.NONE):
         return False
-    if waited_ms is None:
+    if delay_ms is None:
         return True
-    return (
-        is_possible_backoff(entry, task, attempt, waited_ms) if retry_after_ms is None else waited_ms == retry_after_ms
-    )
+    return is_possible_backoff(ctx, task, attempt, delay_ms) if retry_after_ms is None else delay_ms == retry_after_ms
 
 
 def _final_reason(body: list[Any]) -> Reason:
-    """Why the worker wants no other attempt; NONE: it does not say so."""
+    """Return why the body of a FAIL outcome rules out further attempts, or ``Reason.NONE`` if it does not."""
     _error, permanent, _retry_after_ms, *unmet = body
     if not permanent:
         return Reason.NONE
@@ -222,70 +229,75 @@ def _final_reason(body: list[Any]) -> Reason:
     return Reason.UNMET if unmet[0] else Reason.FUTILE
 
 
-def _apply_outcome(entry: ApplyContext, task: Task, outcome: Outcome, body: Any, draw: int, place: int) -> None:
+def _apply_outcome(ctx: ApplyContext, task: Task, outcome: Outcome, body: Any, random_bits: int, position: int) -> None:
+    """Change a running task's state according to the outcome of its current attempt."""
     if outcome is Outcome.COMPLETE:
-        to_completed(entry, task, Event.COMPLETE, body)
+        to_completed(ctx, task, Event.COMPLETE, body)
     elif outcome is Outcome.FAIL:
         fail(
-            entry, task, history.FAILED, outcome, truncate_error(body[0]), draw, place, final_reason=_final_reason(body), retry_after_ms=body[2]
+            ctx, task, history.FAILED, outcome, truncate_error(body[0]), random_bits, position, final_reason=_final_reason(body), retry_after_ms=body[2]
         )  # fmt: skip
     elif outcome is Outcome.SNOOZE:
-        _snooze(entry, task, body, draw, place)
+        _snooze(ctx, task, body, random_bits, position)
     elif outcome is Outcome.FOLLOW and not task.is_cancelling:
-        id, to = body
-        why = delegation.validate(entry, task, id)
-        if why is None:
-            delegation.delegate(entry, task, id, to)
+        delegate_id, parameter = body
+        error = delegation.validate(ctx, task, delegate_id)
+        if error is None:
+            delegation.delegate(ctx, task, delegate_id, parameter)
         else:
-            fail(entry, task, history.FAILED, outcome, [*why, ""], draw, place, final_reason=Reason.PERMANENT)
+            fail(ctx, task, history.FAILED, outcome, [*error, ""], random_bits, position, final_reason=Reason.PERMANENT)
     elif outcome is Outcome.WAIT and not task.is_cancelling:
-        _suspend(entry, task, body, draw, place)
+        _suspend(ctx, task, body, random_bits, position)
     else:
         if outcome is Outcome.WAIT:
             queue_child_cancellations(
-                entry, task, Suspension(task.fence, b"", *body).children, limits.CANCEL_GRACE_MS_DEFAULT
+                ctx, task, Suspension(task.fence, b"", *body).children, limits.CANCEL_GRACE_MS_DEFAULT
             )
-        release(entry, task, outcome)
+        release(ctx, task, outcome)
 
 
-def _suspend(entry: ApplyContext, task: Task, body: list[Any], draw: int, place: int) -> None:
-    refused = suspend.validate(entry, task, body[0])
-    if refused is not None:
-        fail(entry, task, history.FAILED, Outcome.WAIT, refused, draw, place, final_reason=Reason.FUTILE)
+def _suspend(ctx: ApplyContext, task: Task, body: list[Any], random_bits: int, position: int) -> None:
+    """Handle a WAIT outcome. The attempt fails if it would deadlock, or if it is the last and made no progress."""
+    deadlock_error = suspend.validate(ctx, task, body[0])
+    if deadlock_error is not None:
+        fail(ctx, task, history.FAILED, Outcome.WAIT, deadlock_error, random_bits, position, final_reason=Reason.FUTILE)
     elif not body[2] and task.attempt >= task.attempts_max:
-        fail(entry, task, history.FAILED, Outcome.WAIT, suspend.NO_PROGRESS_ERROR, draw, place)
+        fail(ctx, task, history.FAILED, Outcome.WAIT, suspend.NO_PROGRESS_ERROR, random_bits, position)
     else:
-        suspend.suspend_task(entry, task, body)
+        suspend.suspend_task(ctx, task, body)
 
 
-def release(entry: ApplyContext, task: Task, outcome: Outcome | None) -> None:
-    """Given back: the attempt is not counted. Also how a session's close (outcome
-    None) and the answer to a cancel end."""
-    answers_cancel = outcome in (Outcome.CANCELLED, Outcome.WAIT) and task.is_cancelling
-    history.record(entry, task, history.CANCELLED if answers_cancel else history.RELEASED, outcome, None)
+def release(ctx: ApplyContext, task: Task, outcome: Outcome | None) -> None:
+    """End an attempt without counting it, and return the task to pending.
+
+    A task whose cancellation was requested becomes cancelled instead. ``outcome`` is None if the session was closed.
+    """
+    confirms_cancel = outcome in (Outcome.CANCELLED, Outcome.WAIT) and task.is_cancelling
+    history.record(ctx, task, history.CANCELLED if confirms_cancel else history.RELEASED, outcome, None)
     task.attempt -= 1
-    if not answers_cancel:
-        emit(entry, EventKind.RELEASED, task)
+    if not confirms_cancel:
+        emit(ctx, EventKind.RELEASED, task)
     if task.is_cancelling:
-        to_final(entry, task, Event.RELEASE, State.CANCELLED)
+        to_final(ctx, task, Event.RELEASE, State.CANCELLED)
     else:
-        if entry.queue_settings.limited:
-            queue_limits.refund_rate(entry, task.queue)
+        if ctx.queue_settings.limited:
+            queue_limits.refund_rate(ctx, task.queue)
         if task.flags & t.LIMITED:
-            key_limits.refund_rate(entry, task)
-        to_pending(entry, task, Event.RELEASE, keeps_position=outcome is Outcome.UNSTARTED)
+            key_limits.refund_rate(ctx, task)
+        to_pending(ctx, task, Event.RELEASE, keeps_position=outcome is Outcome.UNSTARTED)
 
 
-def _snooze(entry: ApplyContext, task: Task, delay_ms: int, draw: int, place: int) -> None:
+def _snooze(ctx: ApplyContext, task: Task, delay_ms: int, random_bits: int, position: int) -> None:
+    """Reschedule a task without counting the attempt. Beyond SNOOZES_MAX, a snooze counts as a failure."""
     if task.snoozes >= limits.SNOOZES_MAX and not task.is_cancelling:
         error = ["TooManySnoozes", stored_text.TOO_MANY_SNOOZES.format(count=limits.SNOOZES_MAX), ""]
-        fail(entry, task, history.FAILED, Outcome.SNOOZE, error, draw, place)
+        fail(ctx, task, history.FAILED, Outcome.SNOOZE, error, random_bits, position)
         return
-    history.record(entry, task, history.SNOOZED, Outcome.SNOOZE, None)
+    history.record(ctx, task, history.SNOOZED, Outcome.SNOOZE, None)
     task.attempt -= 1
-    emit(entry, EventKind.SNOOZED, task, delay_ms)
+    emit(ctx, EventKind.SNOOZED, task, delay_ms)
     if task.is_cancelling:
-        to_final(entry, task, Event.SNOOZE, State.CANCELLED)
+        to_final(ctx, task, Event.SNOOZE, State.CANCELLED)
     else:
         task.snoozes += 1
-        to_scheduled(entry, task, Event.SNOOZE, entry.time_ms + delay_ms)
+        to_scheduled(ctx, task, Event.SNOOZE, ctx.time_ms + delay_ms)

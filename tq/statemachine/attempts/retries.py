@@ -1,8 +1,8 @@
-"""When a failed attempt runs again, or that it does not. Whole numbers only, so every node gets the same.
+"""Decides whether and when a failed attempt is retried.
 
-The wait before attempt n + 1 is ``min(cap, base × factor^(n − 1))``, give or take the jitter: a part of it, drawn by
-the leader (``draw`` in the command) and mixed with the item's place in the command, so that the items of a batch do
-not come back together.
+The backoff before attempt n + 1 is ``min(cap, base * factor ** (n - 1))``, plus or minus the jitter. The jitter comes
+from random bits that the leader puts into the command, mixed with the item's position in the command, so that the tasks
+of one batch are not all retried together. All arithmetic uses integers, so every node computes the same result.
 """
 
 from __future__ import annotations
@@ -18,89 +18,96 @@ from tq.statemachine.tasks import task as t
 from tq.statemachine.tasks.task import Event, Task
 from tq.statemachine.tasks.transitions import emit, read_spec, to_final, to_scheduled
 
-EVENT_TEXT_CHARS_MAX: Final = 200  # of an error in an event; the history has it whole
+EVENT_TEXT_CHARS_MAX: Final = 200  # Events carry a shortened error. The history has the full text.
 _FRACTION_BITS: Final = 32
 _MASK64: Final = (1 << 64) - 1
 _DEFAULT_RETRY: Final = Retry()
 
 
 def fail(
-    entry: ApplyContext,
+    ctx: ApplyContext,
     task: Task,
-    what: str,
+    history_kind: str,
     outcome: int | None,
     error: list[str],
-    draw: int,
-    place: int,
+    random_bits: int,
+    position: int,
     *,
     final_reason: Reason = Reason.NONE,
     retry_after_ms: int | None = None,
 ) -> None:
-    """A running attempt failed: again later, or dead. over: why there is no other attempt, whatever is left.
-    ``retry_after_ms`` is taken as it is, without jitter."""
-    history.record(entry, task, what, outcome, error)
-    kind = EventKind.TIMED_OUT if what == history.TIMED_OUT else EventKind.FAILED
+    """Record a failed attempt, and schedule a retry or finish the task.
+
+    Args:
+        history_kind: ``history.FAILED`` or ``history.TIMED_OUT``.
+        outcome: The outcome that the worker reported, or None if the broker ended the attempt.
+        position: The item's position in its command, which varies the jitter.
+        final_reason: If set, the task becomes dead with this reason even if it has attempts left.
+        retry_after_ms: An exact delay to use instead of the backoff, without jitter.
+    """
+    history.record(ctx, task, history_kind, outcome, error)
+    event_kind = EventKind.TIMED_OUT if history_kind == history.TIMED_OUT else EventKind.FAILED
     error_type, message, _traceback = stored_text.reword_error(error, task.timeout_ms)
-    emit(entry, kind, task, [error_type[:EVENT_TEXT_CHARS_MAX], message[:EVENT_TEXT_CHARS_MAX]])
-    is_timed_out = what == history.TIMED_OUT
+    emit(ctx, event_kind, task, [error_type[:EVENT_TEXT_CHARS_MAX], message[:EVENT_TEXT_CHARS_MAX]])
+    is_timed_out = history_kind == history.TIMED_OUT
     if task.is_cancelling:
-        to_final(entry, task, Event.FAIL, State.CANCELLED, is_timed_out=is_timed_out)
+        to_final(ctx, task, Event.FAIL, State.CANCELLED, is_timed_out=is_timed_out)
     elif final_reason:
-        to_final(entry, task, Event.FAIL, State.DEAD, final_reason)
+        to_final(ctx, task, Event.FAIL, State.DEAD, final_reason)
     elif task.attempt >= task.attempts_max:
-        to_final(entry, task, Event.FAIL, State.DEAD, Reason.ATTEMPTS, is_timed_out=is_timed_out)
+        to_final(ctx, task, Event.FAIL, State.DEAD, Reason.ATTEMPTS, is_timed_out=is_timed_out)
     else:
         if retry_after_ms is None:
-            retry = _retry_policy(entry, task)
-            retry_after_ms = jittered_ms(backoff_ms(retry, task.attempt), retry.jitter_milli, draw, place)
-        to_scheduled(entry, task, Event.FAIL, entry.time_ms + retry_after_ms)
+            retry = _retry_policy(ctx, task)
+            retry_after_ms = jittered_ms(backoff_ms(retry, task.attempt), retry.jitter_milli, random_bits, position)
+        to_scheduled(ctx, task, Event.FAIL, ctx.time_ms + retry_after_ms)
 
 
-def is_possible_backoff(entry: ApplyContext, task: Task, attempt: int, wait_ms: int) -> bool:
-    """Whether the task's own rules may have led to this wait after that attempt failed.
+def is_possible_backoff(ctx: ApplyContext, task: Task, attempt: int, wait_ms: int) -> bool:
+    """Return whether the task's retry policy could have produced ``wait_ms`` after the given attempt failed.
 
-    What is read for it does not count for what the entry may read: nodes of the first release do not look, and must do
-    the same with the commands behind this one.
+    Reading the policy is not charged to the entry's read budget. Release 0.1.0 does not make this check, and later
+    commands in the entry must behave the same on its nodes.
     """
-    read_bytes = entry.read_bytes
-    retry = _retry_policy(entry, task)
-    entry.read_bytes = read_bytes
-    middle_ms = backoff_ms(retry, attempt)
-    return abs(wait_ms - middle_ms) <= middle_ms * retry.jitter_milli // 1000
+    read_bytes = ctx.read_bytes
+    retry = _retry_policy(ctx, task)
+    ctx.read_bytes = read_bytes
+    nominal_ms = backoff_ms(retry, attempt)
+    return abs(wait_ms - nominal_ms) <= nominal_ms * retry.jitter_milli // 1000
 
 
-def _retry_policy(entry: ApplyContext, task: Task) -> Retry:
+def _retry_policy(ctx: ApplyContext, task: Task) -> Retry:
     if task.effective_options is not None:
         return task.effective_options.retry
-    return read_spec(entry, task.id).retry if task.flags & t.OWN_RETRY else _DEFAULT_RETRY
+    return read_spec(ctx, task.id).retry if task.flags & t.OWN_RETRY else _DEFAULT_RETRY
 
 
 def backoff_ms(retry: Retry, attempt: int) -> int:
-    """The wait after the given counted attempt failed, without jitter."""
+    """Return the backoff after the given attempt failed, without jitter. This uses fixed-point arithmetic."""
     cap = retry.cap_ms << _FRACTION_BITS
     wait = retry.base_ms << _FRACTION_BITS
     factor = retry.factor_milli
     for _ in range(attempt - 1):
         if wait >= cap:
             break
-        longer = wait * factor // 1000
-        if longer == wait:
+        next_wait = wait * factor // 1000
+        if next_wait == wait:
             break
-        wait = longer
+        wait = next_wait
     return min(wait, cap) >> _FRACTION_BITS
 
 
-def jittered_ms(wait_ms: int, jitter_milli: int, draw: int, place: int) -> int:
-    """``wait_ms`` ± up to ``jitter_milli`` thousandths of it."""
+def jittered_ms(wait_ms: int, jitter_milli: int, random_bits: int, position: int) -> int:
+    """Return ``wait_ms`` plus or minus up to ``jitter_milli`` thousandths of it."""
     spread = wait_ms * jitter_milli // 1000
     if not spread:
         return wait_ms
-    return wait_ms - spread + mix_bits(draw, place) % (2 * spread + 1)
+    return wait_ms - spread + mix_bits(random_bits, position) % (2 * spread + 1)
 
 
-def mix_bits(draw: int, place: int) -> int:
-    """64 bits that look unlike those of the next place (a multiply-and-shift finaliser)."""
-    x = (draw + (place + 1) * 0x9E3779B97F4A7C15) & _MASK64
-    x = ((x ^ (x >> 30)) * 0xBF58476D1CE4E5B9) & _MASK64
-    x = ((x ^ (x >> 27)) * 0x94D049BB133111EB) & _MASK64
-    return x ^ (x >> 31)
+def mix_bits(random_bits: int, position: int) -> int:
+    """Derive 64 well-mixed bits for each position from the command's random bits (the SplitMix64 finalizer)."""
+    bits = (random_bits + (position + 1) * 0x9E3779B97F4A7C15) & _MASK64
+    bits = ((bits ^ (bits >> 30)) * 0xBF58476D1CE4E5B9) & _MASK64
+    bits = ((bits ^ (bits >> 27)) * 0x94D049BB133111EB) & _MASK64
+    return bits ^ (bits >> 31)

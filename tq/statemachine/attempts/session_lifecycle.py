@@ -1,7 +1,8 @@
-"""A worker's life at the cluster: opened by it, closed by it, or ended by the leader when it gave no sign of life.
+"""The commands that open, drain and end worker sessions, and that expire leases.
 
-What a session still holds at its end is handled in the order of the tasks' ids. A lease that ran out counts as a crash,
-not as an attempt; at ``crashes_max`` the task is poison.
+A worker opens and closes its own session. The leader ends a session whose heartbeats have stopped. The tasks that a
+session still holds at its end are processed in ID order. An expired lease counts as a crash, not as an attempt, and a
+task that reaches ``crashes_max`` becomes dead with reason POISON.
 """
 
 from __future__ import annotations
@@ -23,101 +24,112 @@ from tq.store import keys
 from tq.store.tables import Table
 
 
-def open_session_with_key(entry: ApplyContext, command: KeySessionOpen) -> TqError | None:
-    key = entry.keyring.keys.get(command.key)
+def open_session_with_key(ctx: ApplyContext, command: KeySessionOpen) -> TqError | None:
+    key = ctx.keyring.keys.get(command.key)
     if key is None or key.ended_ms is not None:
         return PermissionDenied(f"cannot open a worker session: API key {command.key} has expired or was revoked")
-    return open_session(entry, command, command.key)
+    return open_session(ctx, command, command.key)
 
 
-def open_session(entry: ApplyContext, command: SessionOpen | KeySessionOpen, key: str | None = None) -> TqError | None:
-    """A session that ended may be opened again: it is new then."""
-    refused = _validate_open(command)
-    if refused is not None:
-        return refused
-    known = entry.sessions.get(command.session)
-    if known is not None:
-        if (known.name, known.types, known.queues, known.key) == (command.name, command.types, command.queues, key):
+def open_session(
+    ctx: ApplyContext, command: SessionOpen | KeySessionOpen, api_key_id: str | None = None
+) -> TqError | None:
+    """Open a session, or accept a repeat with the same fields. Reusing the ID of an ended session starts a new one."""
+    rejection = _validate_open(command)
+    if rejection is not None:
+        return rejection
+    existing = ctx.sessions.get(command.session)
+    if existing is not None:
+        if (existing.name, existing.types, existing.queues, existing.key) == (
+            command.name,
+            command.types,
+            command.queues,
+            api_key_id,
+        ):
             return None
         return Conflict(
-            f"worker session {known.id.hex()} is already open with a different name, task types, queues or API key"
+            f"worker session {existing.id.hex()} is already open with a different name, task types, queues or API key"
         )
-    session = Session(command.session, command.name, command.types, command.queues, key)
-    entry.sessions[session.id] = session
-    session.save(entry.txn)
-    entry.sessions_opened.append(session.id)
+    session = Session(command.session, command.name, command.types, command.queues, api_key_id)
+    ctx.sessions[session.id] = session
+    session.save(ctx.txn)
+    ctx.sessions_opened.append(session.id)
     return None
 
 
-def close_session(entry: ApplyContext, command: SessionClose) -> None:
-    _end_session(entry, command.session, lambda entry, task: release(entry, task, None))
+def close_session(ctx: ApplyContext, command: SessionClose) -> None:
+    """End a session at its worker's request, releasing its tasks without counting a crash."""
+    _end_session(ctx, command.session, lambda ctx, task: release(ctx, task, None))
 
 
-def drain_session(entry: ApplyContext, command: SessionDrain) -> NotFound | None:
-    """In the log, so that a worker is told even if the leader dies before its next heartbeat."""
-    session = entry.sessions.get(command.session)
+def drain_session(ctx: ApplyContext, command: SessionDrain) -> NotFound | None:
+    """Flag a session for draining. The flag is replicated, so the request survives a leader change."""
+    session = ctx.sessions.get(command.session)
     if session is None:
         return NotFound(f"worker session {command.session.hex()} is not open. `tq workers` lists the connected workers")
     if not session.should_drain:
         session.should_drain = True
-        entry.txn.put(Table.SESSIONS, session.id + keys.DRAIN_MARK, b"")
+        ctx.txn.put(Table.SESSIONS, session.id + keys.DRAIN_MARK, b"")
     return None
 
 
-def end_sessions(entry: ApplyContext, command: SessionsEnd) -> None:
+def end_sessions(ctx: ApplyContext, command: SessionsEnd) -> None:
+    """End unresponsive sessions, counting a crash for each task that they hold."""
     for id in command.sessions:
-        _end_session(entry, id, record_crash)
+        _end_session(ctx, id, record_crash)
 
 
-def expire_leases(entry: ApplyContext, command: LeasesExpire) -> None:
-    """Those that are no longer held under that fence are passed over."""
+def expire_leases(ctx: ApplyContext, command: LeasesExpire) -> None:
+    """Count a crash for each expired lease. Ignore tasks that are no longer running under the given fence."""
     for id, fence in command.items:
-        task = load(entry, id)  # type: ignore[arg-type]  # checked where the command was decoded
+        task = load(ctx, id)  # type: ignore[arg-type]  # Validated by ``decode``.
         if task is not None and task.state is State.RUNNING and task.fence == fence:
-            record_crash(entry, task)
+            record_crash(ctx, task)
 
 
-def record_crash(entry: ApplyContext, task: Task) -> None:
-    history.record(entry, task, history.CRASHED, None, None)
+def record_crash(ctx: ApplyContext, task: Task) -> None:
+    """End an attempt whose lease was lost. The task is queued again unless it is cancelled or has crashed too often."""
+    history.record(ctx, task, history.CRASHED, None, None)
     task.attempt -= 1
     task.crashes += 1
-    emit(entry, EventKind.CRASHED, task, task.crashes)
+    emit(ctx, EventKind.CRASHED, task, task.crashes)
     if task.is_cancelling:
-        to_final(entry, task, Event.CRASH, State.CANCELLED)
-    elif task.crashes >= entry.settings.crashes_max:
-        to_final(entry, task, Event.CRASH, State.DEAD, Reason.POISON)
+        to_final(ctx, task, Event.CRASH, State.CANCELLED)
+    elif task.crashes >= ctx.settings.crashes_max:
+        to_final(ctx, task, Event.CRASH, State.DEAD, Reason.POISON)
     else:
-        to_pending(entry, task, Event.CRASH)
+        to_pending(ctx, task, Event.CRASH)
 
 
-def _end_session(entry: ApplyContext, id: bytes, then: Callable[[ApplyContext, Task], None]) -> None:
-    session = entry.sessions.get(id)
+def _end_session(ctx: ApplyContext, id: bytes, end_attempt: Callable[[ApplyContext, Task], None]) -> None:
+    """Call ``end_attempt`` for each task that the session holds, then delete the session. Ignore an unknown session."""
+    session = ctx.sessions.get(id)
     if session is None:
         return
-    txn = entry.txn
-    for task, _fence in read_leases(txn, id):
-        then(entry, must_load(entry, task))
+    txn = ctx.txn
+    for task_id, _fence in read_leases(txn, id):
+        end_attempt(ctx, must_load(ctx, task_id))
     assert session.held_count == 0, f"session {id.hex()} ended but still holds tasks"
-    del entry.sessions[id]
+    del ctx.sessions[id]
     txn.delete(Table.SESSIONS, id)
     txn.delete(Table.SESSIONS, id + keys.LAST_CLAIM_MARK)
     if session.should_drain:
         txn.delete(Table.SESSIONS, id + keys.DRAIN_MARK)
-    entry.sessions_ended.append(id)
-    app_declared.on_session_end(entry, id)
+    ctx.sessions_ended.append(id)
+    app_declared.on_session_end(ctx, id)
 
 
 def _validate_open(command: SessionOpen | KeySessionOpen) -> InvalidRequest | None:
-    chars = limits.NAME_CHARS_MAX
-    if not 1 <= len(command.name) <= chars:
-        return InvalidRequest.of("name", command.name, f"must have 1 to {chars} characters")
-    for field, names, most in (
+    chars_max = limits.NAME_CHARS_MAX
+    if not 1 <= len(command.name) <= chars_max:
+        return InvalidRequest.of("name", command.name, f"must have 1 to {chars_max} characters")
+    for field, names, max_count in (
         ("types", command.types, limits.SESSION_TYPES_MAX),
         ("queues", command.queues, limits.SESSION_QUEUES_MAX),
     ):
-        if not 1 <= len(names) <= most:
-            return InvalidRequest.of(field, len(names), f"a worker session needs between 1 and {most} {field}")
+        if not 1 <= len(names) <= max_count:
+            return InvalidRequest.of(field, len(names), f"a worker session needs between 1 and {max_count} {field}")
         for name in names:
-            if not 1 <= len(name) <= chars:
-                return InvalidRequest.of(field, name, f"each name must have 1 to {chars} characters")
+            if not 1 <= len(name) <= chars_max:
+                return InvalidRequest.of(field, name, f"each name must have 1 to {chars_max} characters")
     return None

@@ -1,4 +1,4 @@
-"""A worker session as the machine keeps it in memory: the table SESSIONS, and what is held (the table HELD)."""
+"""The in-memory form of a worker session, and its rows in the SESSIONS and HELD tables."""
 
 from __future__ import annotations
 
@@ -14,8 +14,16 @@ from tq.store.txn import ReadTxn, Txn
 
 
 class Session:
-    """``types``: with its features, see ``Feature``. ``key``: id of the key whose it is; None: nobody's. ``seq``,
-    ``first`` and ``n``: the last claim that granted something, its first fence and how many; -1: none yet."""
+    """An open worker session.
+
+    Attributes:
+        types: The worker's task types, together with its features (see ``Feature``).
+        key: The ID of the API key that owns the session, or None.
+        seq: The number of the last claim that granted something, or -1.
+        first_fence: The fence of that claim's first grant.
+        grant_count: The number of grants in that claim.
+        held_count: The number of leases that the session holds.
+    """
 
     __slots__ = (
         "_lanes",
@@ -41,7 +49,7 @@ class Session:
         self.features = FEATURES.intersection(types)
         self.queues = queues
         self.key = key
-        self.header_suffix = id + name.encode()  # as it stands in the header of a task that runs here
+        self.header_suffix = id + name.encode()  # The end of the header of each task that runs in this session.
         self.seq = -1
         self.first_fence = 0
         self.grant_count = 0
@@ -51,7 +59,7 @@ class Session:
         self._lanes_version = 0
 
     def claimable_lanes(self, names: NameTable) -> set[int]:
-        """The lines that it is granted from: those of its types that tasks have."""
+        """Return the lanes that the session can claim from. The result is cached until the type names change."""
         if self._lanes_version != names.version:
             numbers = names.numbers
             self._lanes = feature_queues.claimable_lanes(
@@ -71,7 +79,7 @@ class Session:
 
 
 def load_sessions(txn: ReadTxn) -> dict[bytes, Session]:
-    """All open sessions, with how much each one holds."""
+    """Load all open sessions by ID, with their lease counts."""
     sessions: dict[bytes, Session] = {}
     for key, value in scan(txn, Table.SESSIONS):
         if len(key) == 16:
@@ -87,12 +95,12 @@ def load_sessions(txn: ReadTxn) -> dict[bytes, Session]:
 
 
 def read_leases(txn: ReadTxn, session: bytes) -> list[tuple[bytes, int]]:
-    """``(id, fence)`` of the tasks that it has."""
+    """Return ``(task ID, fence)`` for each task that the session holds."""
     rows = txn.scan(Table.HELD, session, keys.prefix_end(session), limits.SESSION_TASKS_MAX)
     return [(key[16:], keys.unpack_u64(fence)) for key, fence in rows]
 
 
 def read_worker_name(txn: ReadTxn, session: bytes) -> str | None:
-    """Of its worker; None: it is not open."""
+    """Return the name of a session's worker, or None if the session is not open."""
     raw = txn.get(Table.SESSIONS, session)
     return None if raw is None else str(cbor.loads(raw)[0])

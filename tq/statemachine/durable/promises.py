@@ -1,12 +1,12 @@
-"""SETTLE: somebody answers a promise, a task that no worker runs.
+"""The SETTLE command, which completes or fails a promise. A promise is a task that no worker runs.
 
-A promise waits from its submit on, reason UNANSWERED, and whatever holds for waiting tasks holds for it: it can expire
-or be cancelled, others may depend on it, and functions wait for it (``awaiting.py``).
+A promise is ``waiting`` with reason UNANSWERED from its submission onward. It behaves like any other waiting task: it
+can expire or be cancelled, other tasks can depend on it, and durable tasks can wait for it (``suspend.py``).
 
-- The first answer counts. The same again is fine, another one is refused.
-- An answer may come before anybody has asked. Then it makes the promise, and is kept for long: who asks later submits a
-  task with the same id, and finds one that has completed. So a promise is known by its id, its type and its queue; the
-  rest of what they say may differ (``retention.content_hash``).
+- The first outcome wins. Repeating it succeeds, and a different outcome is rejected.
+- An outcome can arrive before the promise was submitted. It then creates the promise, which is retained for
+  EARLY_PROMISE_KEEP_MS. A later submission with the same ID finds the finished promise. A promise is therefore
+  identified only by its ID, type and queue, and its other options may differ (see ``retention.content_hash``).
 """
 
 from __future__ import annotations
@@ -31,54 +31,56 @@ from tq.store.tables import Table
 _NO_SESSION: Final = bytes(limits.ID_BYTES)
 
 
-def settle(entry: ApplyContext, command: Settle) -> list[int] | TqError:
-    known = _find_promise(entry, command.promise)
-    if isinstance(known, TqError):
-        return known
-    task = known or _create_promise(entry, command.promise)
+def settle(ctx: ApplyContext, command: Settle) -> list[int] | TqError:
+    """Complete or fail a promise, creating it if necessary. Return ``[SettleOutcome, state]`` or an error."""
+    existing = _find_promise(ctx, command.promise)
+    if isinstance(existing, TqError):
+        return existing
+    task = existing or _create_promise(ctx, command.promise)
     if isinstance(task, TqError):
         return task
     outcome, body = command.answer
     if task.reason != Reason.UNANSWERED:
-        return _check_repeat(entry, task, outcome, body) or [int(SettleOutcome.ALREADY), int(task.state)]
+        return _check_repeat(ctx, task, outcome, body) or [int(SettleOutcome.ALREADY), int(task.state)]
     task.worker = command.by
     if outcome == Outcome.COMPLETE:
         task.session = _NO_SESSION
-        to_completed(entry, task, Event.ANSWER, body)
+        to_completed(ctx, task, Event.ANSWER, body)
     else:
-        history.record(entry, task, history.FAILED, outcome, truncate_error(body))
+        history.record(ctx, task, history.FAILED, outcome, truncate_error(body))
         task.worker = ""
-        to_final(entry, task, Event.ANSWER, State.DEAD, Reason.PERMANENT)
-    if known is None:
-        retain_for(entry, task, limits.EARLY_PROMISE_KEEP_MS)
+        to_final(ctx, task, Event.ANSWER, State.DEAD, Reason.PERMANENT)
+    if existing is None:
+        retain_for(ctx, task, limits.EARLY_PROMISE_KEEP_MS)
     return [int(SettleOutcome.APPLIED), int(task.state)]
 
 
-def _find_promise(entry: ApplyContext, promise: bytes) -> Task | TqError | None:
-    """None: it may be made."""
+def _find_promise(ctx: ApplyContext, promise: bytes) -> Task | TqError | None:
+    """Look up a promise by its ID or encoded spec. Return None if it does not exist yet and may be created."""
     if len(promise) == limits.ID_BYTES:
-        return load(entry, promise) or task_not_found(entry.txn, promise)
+        return load(ctx, promise) or task_not_found(ctx.txn, promise)
     try:
-        spec = parse(promise, entry.format)
+        spec = parse(promise, ctx.format)
     except TqError as error:
         return error
     if not spec.promise:
         return InvalidRequest.of("promise", spec.type, "the task must have the `promise` option")
-    task = load(entry, spec.id)
+    task = load(ctx, spec.id)
     if task is None:
-        return task_not_found(entry.txn, spec.id) if entry.txn.get(Table.TOMBSTONES, spec.id) is not None else None
-    known = read_spec(entry, spec.id)
-    if (known.type, known.queue) != (spec.type, spec.queue):
+        return task_not_found(ctx.txn, spec.id) if ctx.txn.get(Table.TOMBSTONES, spec.id) is not None else None
+    stored_spec = read_spec(ctx, spec.id)
+    if (stored_spec.type, stored_spec.queue) != (spec.type, spec.queue):
         return Conflict(
             f"cannot complete promise {spec.id.hex()}: its ID belongs to a task with a different type or queue"
         )
     return task
 
 
-def _create_promise(entry: ApplyContext, spec: bytes) -> Task | TqError:
-    item: Any = submit(entry, Submit([spec]))[0]
+def _create_promise(ctx: ApplyContext, spec: bytes) -> Task | TqError:
+    """Submit the promise that an early outcome describes."""
+    item: Any = submit(ctx, Submit([spec]))[0]
     if item[0] == SubmitOutcome.CREATED:
-        return must_load(entry, item[2])
+        return must_load(ctx, item[2])
     return (
         from_wire(item[3])
         if item[3]
@@ -86,20 +88,21 @@ def _create_promise(entry: ApplyContext, spec: bytes) -> Task | TqError:
     )
 
 
-def _check_repeat(entry: ApplyContext, task: Task, outcome: int, body: Any) -> TqError | None:
-    """Why an answer is refused, unless the task has this very one."""
+def _check_repeat(ctx: ApplyContext, task: Task, outcome: int, body: Any) -> TqError | None:
+    """Return why a task that is not an open promise rejects this outcome, or None if it already has the outcome."""
     id = task.id.hex()
-    if not read_spec(entry, task.id).promise:
+    if not read_spec(ctx, task.id).promise:
         return InvalidState(
             f"cannot complete task {id}: it is not a promise. If it is waiting for one, `tq explain {id}` shows the "
             "promise's ID"
         )
     if task.state is State.COMPLETED:
-        result = entry.txn.get(Table.RESULTS, task.id)
+        result = ctx.txn.get(Table.RESULTS, task.id)
         is_same = outcome == Outcome.COMPLETE and result in (None, cbor.dumps(body))
     elif task.state is State.DEAD and task.reason == Reason.PERMANENT:
-        said = [row[7] for row in history.read_rows(entry.txn, task) if row[0] == history.FAILED]  # it may be retried
-        is_same = outcome == Outcome.FAIL and said[-1:] == [truncate_error(body)]
+        # A retried promise can have failed more than once, so compare only the last error.
+        errors = [row[7] for row in history.read_rows(ctx.txn, task) if row[0] == history.FAILED]
+        is_same = outcome == Outcome.FAIL and errors[-1:] == [truncate_error(body)]
     else:
         return InvalidState(f"cannot complete promise {id}: it is already {task.state.name.lower()}")
     return None if is_same else Conflict(f"promise {id} was already completed with a different result or error")

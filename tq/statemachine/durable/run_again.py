@@ -1,16 +1,20 @@
-"""RUN_AGAIN: an ended task runs once more, as a new one, which takes over some of what the old one remembered.
+"""The RUN_AGAIN command, which reruns a finished task as a new task (its *successor*) that reuses some of its steps.
 
-Theory. The new task gets copies of these rows, with their log times. So from then on it is a task as any: it can be
-purged, retried and run again itself, and the old one may leave. Steps have ids that are made of their task, so what it
-does anew is new to others, too.
+The successor gets copies of the chosen step records, with their original log times. From then on it is an ordinary
+task: it can be purged, retried and run again, and the old task can be purged independently. Step IDs are derived from
+the task ID, so external systems see the steps that the successor repeats as new calls.
 
-- What it takes over is its own: it undoes that if it does not complete, and the old one does not any more. So a step is
-  undone once, whoever fails. What was undone, or is another task's, cannot be taken over (``undo.py``).
-- It begins when the undos of the old one have ended: they may touch what it makes anew.
-- Times begin anew, and keys by which the old one was known are left to that.
+- The successor takes over the compensations of the steps that it reuses, and the old task no longer runs them. A step
+  is therefore never compensated by both tasks. Steps that were already compensated, or that another successor took
+  over, cannot be reused (``undo.py``).
+- The successor starts only after the old task's compensations have finished, because they could otherwise undo its new
+  work.
+- The successor's time limits start afresh. The idempotency key, the debounce key and a timed unique key stay with the
+  old task.
 
-Rejected: to read the rows of the old one where they stand (a chain of tasks that keep each other). With its payload
-they are as large as what one task may remember; who comes after that in an entry is told to come again.
+Rejected alternative: reading the old task's records in place would create chains of tasks that keep each other from
+being purged. Copying is affordable, because a copy is limited to one step log and one payload. Once a log entry has
+used up its read budget, later RUN_AGAIN commands in that entry get a retryable error.
 """
 
 from __future__ import annotations
@@ -33,36 +37,38 @@ from tq.statemachine.workflows import inputs
 from tq.statemachine.workflows.dependency_edges import read_state
 
 _HOLD_BACK_MS: Final = 1
-"""It is not in line until its memory is there: that says in which."""
+"""A minimal delay that keeps the successor out of READY until its steps are copied, because they decide its lane."""
 
 
-def run_again(entry: ApplyContext, command: RunAgain) -> object:
-    known = retry_purge.find_response(entry, command.id, Op.RUN_AGAIN)
-    if known is not None:
-        return known
-    task = load(entry, command.task)
+def run_again(ctx: ApplyContext, command: RunAgain) -> object:
+    """Create the successor and copy the chosen step records to it. Return its state or an error."""
+    saved_response = retry_purge.find_response(ctx, command.id, Op.RUN_AGAIN)
+    if saved_response is not None:
+        return saved_response
+    task = load(ctx, command.task)
     if task is None:
-        return task_not_found(entry.txn, command.task)
-    if entry.is_read_budget_spent:
+        return task_not_found(ctx.txn, command.task)
+    if ctx.is_read_budget_spent:
         return Backpressure("the broker is busy copying data for other requests. Try again", retry_after=0)
-    spec = read_spec(entry, task.id)
-    refused = _validate(entry, task, spec, command.rows)
-    if refused is not None:
-        return refused
-    heir = _submit_successor(entry, _successor_spec(entry, task, spec, command.id))
-    if isinstance(heir, TqError):
-        return heir
+    spec = read_spec(ctx, task.id)
+    rejection = _validate(ctx, task, spec, command.rows)
+    if rejection is not None:
+        return rejection
+    successor = _submit_successor(ctx, _successor_spec(ctx, task, spec, command.id))
+    if isinstance(successor, TqError):
+        return successor
     if command.rows:
-        step_log.copy_records(entry, task, heir, command.rows)
-        undo.transfer(entry, task, heir)
-        save(entry, heir)
-    if heir.state is State.SCHEDULED:
-        to_pending(entry, heir, Event.DUE)
-    retry_purge.save_response(entry, heir.id, Op.RUN_AGAIN, int(heir.state))
-    return int(heir.state)
+        step_log.copy_records(ctx, task, successor, command.rows)
+        undo.transfer(ctx, task, successor)
+        save(ctx, successor)
+    if successor.state is State.SCHEDULED:
+        to_pending(ctx, successor, Event.DUE)
+    retry_purge.save_response(ctx, successor.id, Op.RUN_AGAIN, int(successor.state))
+    return int(successor.state)
 
 
-def _validate(entry: ApplyContext, task: Task, spec: Spec, rows: list[int]) -> TqError | None:
+def _validate(ctx: ApplyContext, task: Task, spec: Spec, record_numbers: list[int]) -> TqError | None:
+    """Return why the task cannot be run again with these step records, or None."""
     name = f"task {task.id.hex()}"
     if spec.promise:
         return InvalidState(f"cannot run {name} again: it is a promise, so it has no function to run")
@@ -70,21 +76,24 @@ def _validate(entry: ApplyContext, task: Task, spec: Spec, rows: list[int]) -> T
         return InvalidState(
             f"cannot run {name} again: it is still {task.state.name.lower()}. Wait for it to finish, or cancel it"
         )
-    if rows != sorted(set(rows)) or (rows and rows[-1] >= step_log.count_records(entry.txn, task)):
+    if record_numbers != sorted(set(record_numbers)) or (
+        record_numbers and record_numbers[-1] >= step_log.count_records(ctx.txn, task)
+    ):
         return InvalidRequest.of(
-            "rows", rows[-1], f"must be positions in the step history of {name}, in ascending order"
+            "rows", record_numbers[-1], f"must be positions in the step history of {name}, in ascending order"
         )
-    return undo.validate_reuse(entry.txn, task, rows)
+    return undo.validate_reuse(ctx.txn, task, record_numbers)
 
 
-def _successor_spec(entry: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spec:
-    taken = inputs.read_inputs(entry.txn, task.id)
-    last = undo.find_final_undo(entry.txn, task)
-    after = {parent for parent, _to in taken} | ({last} if last is not None else set())
+def _successor_spec(ctx: ApplyContext, task: Task, spec: Spec, id: bytes) -> Spec:
+    """Build the successor's spec. It depends on the old task's inputs and on its final compensation."""
+    task_inputs = inputs.read_inputs(ctx.txn, task.id)
+    final_undo = undo.find_final_undo(ctx.txn, task)
+    parents = {parent for parent, _parameter in task_inputs} | ({final_undo} if final_undo is not None else set())
     headers = dict(spec.headers) | {RUN_AGAIN_HEADER: str(UUID(bytes=task.id))}
     return spec._replace(
         id=id,
-        delay_ms=0 if any(read_state(entry.txn, one)[0] not in FINAL_STATES for one in after) else _HOLD_BACK_MS,
+        delay_ms=0 if any(read_state(ctx.txn, parent)[0] not in FINAL_STATES for parent in parents) else _HOLD_BACK_MS,
         not_before_ms=None,
         unique=None if spec.unique_ms is not None else spec.unique,
         unique_ms=None,
@@ -92,17 +101,18 @@ def _successor_spec(entry: ApplyContext, task: Task, spec: Spec, id: bytes) -> S
         debounce=None,
         kept_for=None,
         headers=tuple(sorted(headers.items())),
-        depends_on=tuple([(parent, ON_DONE) for parent in sorted(after)]),
-        inputs=taken,
+        depends_on=tuple([(parent, ON_DONE) for parent in sorted(parents)]),
+        inputs=task_inputs,
     )
 
 
-def _submit_successor(entry: ApplyContext, spec: Spec) -> Task | TqError:
-    own, entry.format = entry.format, entry.state_format  # whoever said its options has used that
-    item: Any = submit(entry, Submit([encode(spec)]))[0]
-    entry.format = own
+def _submit_successor(ctx: ApplyContext, spec: Spec) -> Task | TqError:
+    # The old task's options may need a newer format than this entry has. The state already has that format.
+    entry_format, ctx.format = ctx.format, ctx.state_format
+    item: Any = submit(ctx, Submit([encode(spec)]))[0]
+    ctx.format = entry_format
     if item[0] == SubmitOutcome.CREATED:
-        return must_load(entry, item[2])
+        return must_load(ctx, item[2])
     return (
         from_wire(item[3]) if item[3] else Conflict("cannot run the task again while another task holds its unique key")
     )

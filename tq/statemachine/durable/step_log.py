@@ -1,21 +1,21 @@
-"""REMEMBER: what a function has done stands with its task, so that a later attempt goes on from there.
+"""The step log, which stores a durable task's steps so that a later attempt can replay them.
 
-A task's memory is a row of bytes for each thing that it shall not do again, numbered from 0 over all its attempts. Only
-the attempt that runs may write, and only the next row: so what comes late, or twice, changes nothing. The rows are the
-worker's (``tq/model/step_record.py``); here nobody looks into them. They stay as long as the task does, whatever
-becomes of it.
+The log is a sequence of records, numbered from 0 across all attempts. The REMEMBER command appends to it. Only the
+running attempt may write, and only the next record, so late or repeated writes change nothing. The state machine treats
+records as opaque bytes (``tq/model/step_record.py`` defines their encoding). They stay until the task is purged,
+whatever its final state.
 
-With a row may come its undo, the spec of a task (``undo.py``).
+A record can carry an *undo*, which is the spec of the task that compensates the step (``undo.py``).
 
-| key in HISTORY | value                                |
-|----------------|--------------------------------------|
-| head           | the fields of ``Head``               |
-| row            | log time u64, the row                |
-| undo           | the spec                             |
-| refused undo   | CBOR ``[id, type, why]``, in its place |
+| Key in HISTORY | Value                                               |
+|----------------|-----------------------------------------------------|
+| header         | the fields of ``Header``                            |
+| record         | log time (u64), then the record                     |
+| undo           | the compensation's spec                             |
+| rejected undo  | CBOR ``[id, type, message]``, replacing the undo    |
 
-The flag HAS_CHECKPOINT says that there may be a head. A task that has one stands in a line of its own
-(``statemachine/attempts/feature_queues.py``).
+Only tasks with the HAS_CHECKPOINT flag can have a header. A task with records is queued in a separate lane, because
+only workers that support steps can run it (``attempts/feature_queues.py``).
 """
 
 from __future__ import annotations
@@ -38,13 +38,20 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
 Row = list[Any]
-"""``[log time, row]``"""
+"""A step record as ``[log time, record bytes]``."""
 
 
 class Header(NamedTuple):
-    """``size``: of rows and undos, in bytes. ``undo_ms``: when the undos begin, in log time; 0: that is not known.
-    ``left``: those of rows below this number are not submitted yet. ``heir``: nor will they be, since this task ran
-    the one again and has taken them over; then ``is_undone``, too."""
+    """The summary of one task's step log.
+
+    Attributes:
+        size_bytes: The total size of the records and undos.
+        undo_ms: The log time at which to start or continue submitting the undos, or 0 if no timer is set.
+        undos_pending_below: Once compensation has started, the undos of records below this number are not submitted
+            yet.
+        is_undone: Whether compensation has started, or a successor has taken over the undos.
+        successor: The ID of the task that took over the undos (``run_again.py``), or zeros.
+    """
 
     record_count: int = 0
     size_bytes: int = 0
@@ -60,18 +67,20 @@ class Header(NamedTuple):
 
 
 _HEADER: Final = struct.Struct(">IQHQI?16s")
-_PAGE_ROWS: Final = 4  # each may be large
-_RECORD_COST_BYTES: Final = 4 * limits.KIB  # of one that is removed, in bytes that an entry may read
+_PAGE_ROWS: Final = 4  # Small, because each row can be large.
+# What copying or deleting one record costs against an entry's read budget.
+_RECORD_COST_BYTES: Final = 4 * limits.KIB
 _APPLIED: Final = int(ReportOutcome.APPLIED)
 _ALREADY: Final = int(ReportOutcome.ALREADY)
 _STALE: Final = int(ReportOutcome.STALE)
 _FULL: Final = int(ReportOutcome.FULL)
 _EMPTY_HEADER: Final = Header()
-_TIME_BYTES: Final = 8  # before each row
-_PLACEHOLDER_ID: Final = bytes(limits.ID_BYTES)  # in the place of an undo that is not known yet
+_TIME_BYTES: Final = 8  # The log time that precedes each record.
+_PLACEHOLDER_ID: Final = bytes(limits.ID_BYTES)  # Stands in for the previous undo during validation.
 
 
-def append_steps(entry: ApplyContext, command: Remember) -> list[Any] | TqError:
+def append_steps(ctx: ApplyContext, command: Remember) -> list[Any] | TqError:
+    """Apply a REMEMBER command. Return ``[log time, one ReportItem per record]``, or an error for an invalid undo."""
     items: list[list[Any]] = command.items
     try:
         for item in items:
@@ -79,98 +88,116 @@ def append_steps(entry: ApplyContext, command: Remember) -> list[Any] | TqError:
                 parse(build_undo(item[4], item[0], _PLACEHOLDER_ID))
     except TqError as error:
         return error
-    return [entry.time_ms, [_append_step(entry, *item) for item in items]]
+    return [ctx.time_ms, [_append_step(ctx, *item) for item in items]]
 
 
 def _append_step(
-    entry: ApplyContext, id: bytes, fence: int, number: int, row: bytes, undo: bytes | None, further: bool
+    ctx: ApplyContext, id: bytes, fence: int, number: int, record: bytes, undo: bytes | None, has_progressed: bool
 ) -> Any:
-    txn = entry.txn
+    """Append one record if the fence is current and ``number`` is the next free number. Return its ReportItem."""
+    txn = ctx.txn
     raw = txn.get(Table.TASKS, id)
     if raw is None:
         return [_STALE, None]
     task = t.unpack(id, raw)
     if task.state is not State.RUNNING or task.fence != fence:
         return [_STALE, int(task.state)]
-    known = read_header(txn, task)
-    if number != known.record_count:
-        return _ALREADY if number < known.record_count else [_STALE, int(task.state)]
-    size = known.size_bytes + len(row) + len(undo or b"")
-    undos = known.undo_count + (undo is not None)
-    if number == limits.STEP_LOG_ROWS_MAX or size > limits.STEP_LOG_BYTES_MAX or undos > limits.UNDOS_MAX:
+    header = read_header(txn, task)
+    if number != header.record_count:
+        return _ALREADY if number < header.record_count else [_STALE, int(task.state)]
+    size_bytes = header.size_bytes + len(record) + len(undo or b"")
+    undo_count = header.undo_count + (undo is not None)
+    if number == limits.STEP_LOG_ROWS_MAX or size_bytes > limits.STEP_LOG_BYTES_MAX or undo_count > limits.UNDOS_MAX:
         return [_FULL, None]
-    txn.put(Table.HISTORY, keys.step_log_row(id, number), keys.pack_u64(entry.time_ms) + row)
+    txn.put(Table.HISTORY, keys.step_log_row(id, number), keys.pack_u64(ctx.time_ms) + record)
     if undo is not None:
         txn.put(Table.HISTORY, keys.undo(id, number), undo)
-    write_header(txn, id, Header(number + 1, size, undos))
-    if further:
+    write_header(txn, id, Header(number + 1, size_bytes, undo_count))
+    if has_progressed:
         task.attempt, task.crashes = 1, 0
-    if further or not task.flags & t.HAS_CHECKPOINT:
+    if has_progressed or not task.flags & t.HAS_CHECKPOINT:
         task.flags |= t.HAS_CHECKPOINT
         txn.put(Table.TASKS, id, task.pack())
     return _APPLIED
 
 
 def build_undo(
-    raw: bytes, id: bytes, before: bytes | None, is_there: Callable[[bytes], bool] = lambda _id: True
+    raw: bytes, id: bytes, previous_undo: bytes | None, exists: Callable[[bytes], bool] = lambda _id: True
 ) -> bytes:
-    """The task as it is submitted: it runs after the one that it undoes, which it takes, after the undo before it, and
-    after those that it names itself, as far as they are there: what it undoes may be a task that still runs.
-    Raises InvalidRequest: it cannot wait for others, or is no task."""
+    """Build the spec with which a compensation for task ``id`` is submitted.
+
+    The compensation runs after the task has finished, and receives the task as its input. It also waits for the
+    previous compensation, and for those of its own dependencies that exist, because the step that it undoes may have
+    submitted a task that is still running.
+
+    Raises:
+        InvalidRequest: ``raw`` is not a valid spec.
+    """
     spec = parse(raw)
-    after = {id, *([] if before is None else [before]), *[other for other, _on in spec.depends_on if is_there(other)]}
-    return encode(spec._replace(depends_on=tuple([(one, ON_DONE) for one in sorted(after)]), inputs=((id, ""),)))
+    parents = {
+        id,
+        *([] if previous_undo is None else [previous_undo]),
+        *[dependency for dependency, _condition in spec.depends_on if exists(dependency)],
+    }
+    return encode(
+        spec._replace(depends_on=tuple([(parent, ON_DONE) for parent in sorted(parents)]), inputs=((id, ""),))
+    )
 
 
 def count_records(txn: ReadTxn, task: t.Task) -> int:
-    """How many rows a task has."""
     return read_header(txn, task).record_count
 
 
 def count_undos(txn: ReadTxn, tasks: Iterable[t.Task]) -> int:
-    """That would be submitted if these ended now."""
+    """Return how many compensations these tasks have registered."""
     return sum([read_header(txn, task).undo_count for task in tasks])
 
 
 def read_header(txn: ReadTxn, task: t.Task) -> Header:
+    """Return the summary of a task's step log, which is empty if the task has no records."""
     raw = txn.get(Table.HISTORY, keys.step_log_head(task.id)) if task.flags & t.HAS_CHECKPOINT else None
     return _EMPTY_HEADER if raw is None else Header(*_HEADER.unpack(raw))
 
 
-def write_header(txn: Txn, id: bytes, head: Header) -> None:
-    txn.put(Table.HISTORY, keys.step_log_head(id), _HEADER.pack(*head))
+def write_header(txn: Txn, id: bytes, header: Header) -> None:
+    txn.put(Table.HISTORY, keys.step_log_head(id), _HEADER.pack(*header))
 
 
 def read(txn: ReadTxn, id: bytes, cursor: bytes) -> tuple[list[Row] | None, bytes | None]:
-    """A page for who asks; None: there is no such task."""
+    """Return a page of step records for a client, and the next cursor. The page is None if the task does not exist."""
     if txn.get(Table.TASKS, id) is None:
         return None, None
-    rows, further, _read_bytes = read_page(txn, id, cursor, limits.STEP_LOG_PAGE_BYTES)
-    return rows, further
+    records, next_cursor, _read_bytes = read_page(txn, id, cursor, limits.STEP_LOG_PAGE_BYTES)
+    return records, next_cursor
 
 
 def read_page(
-    txn: ReadTxn, id: bytes, cursor: bytes, room: int, rows_min: int = 1
+    txn: ReadTxn, id: bytes, cursor: bytes, budget_bytes: int, rows_min: int = 1
 ) -> tuple[list[Row], bytes | None, int]:
-    """The rows from ``cursor`` on, empty: all, as far as there is room; where to go on; and how many bytes were read,
-    with a row for which there was none: each may be large, so a claim of many tasks counts them."""
-    rows: list[Row] = []
+    """Read step records from ``cursor`` (empty for the start) until the byte budget is used up.
+
+    Returns:
+        At least ``rows_min`` records if that many exist, the next cursor (None at the end), and the number of bytes
+            read. That number includes a record that did not fit, because records can be large and a claim of many tasks
+            must limit its total reading.
+    """
+    records: list[Row] = []
     number, read_bytes = int.from_bytes(cursor, "big"), 0
-    while read_bytes < room or len(rows) < rows_min:
-        is_row = number < limits.STEP_LOG_ROWS_MAX  # a cursor may say anything
-        value = txn.get(Table.HISTORY, keys.step_log_row(id, number)) if is_row else None
+    while read_bytes < budget_bytes or len(records) < rows_min:
+        is_in_range = number < limits.STEP_LOG_ROWS_MAX  # The cursor comes from a client and can be any number.
+        value = txn.get(Table.HISTORY, keys.step_log_row(id, number)) if is_in_range else None
         if value is None:
-            return rows, None, read_bytes
+            return records, None, read_bytes
         read_bytes += len(value)
-        if read_bytes > room and len(rows) >= rows_min:
+        if read_bytes > budget_bytes and len(records) >= rows_min:
             break
-        rows.append([keys.unpack_u64(value[:_TIME_BYTES]), value[_TIME_BYTES:]])
+        records.append([keys.unpack_u64(value[:_TIME_BYTES]), value[_TIME_BYTES:]])
         number += 1
-    return rows, keys.U32.pack(number), read_bytes
+    return records, keys.U32.pack(number), read_bytes
 
 
 def iter_undos_reversed(txn: ReadTxn, id: bytes, below: int) -> Iterator[tuple[int, bytes]]:
-    """Number of the row, and the spec; the last one first."""
+    """Yield ``(record number, undo spec)`` for the records below number ``below``, newest first."""
     for key, spec in scan_range(
         txn, Table.HISTORY, keys.undo(id, 0), keys.undo(id, below), _PAGE_ROWS, is_reversed=True
     ):
@@ -178,54 +205,56 @@ def iter_undos_reversed(txn: ReadTxn, id: bytes, below: int) -> Iterator[tuple[i
 
 
 def records_with_undo(txn: ReadTxn, id: bytes) -> set[int]:
-    """Numbers of those that have an undo, or had one that was refused."""
+    """Return the numbers of the records that have an undo, including undos that were rejected."""
     stop = limits.STEP_LOG_ROWS_MAX
     return {
-        keys.unpack_step_number(row)
-        for key in (keys.undo, keys.rejected_undo)
-        for row, _ in scan_range(txn, Table.HISTORY, key(id, 0), key(id, stop), _PAGE_ROWS)
+        keys.unpack_step_number(key)
+        for make_key in (keys.undo, keys.rejected_undo)
+        for key, _ in scan_range(txn, Table.HISTORY, make_key(id, 0), make_key(id, stop), _PAGE_ROWS)
     }
 
 
-def reject_undo(txn: Txn, id: bytes, number: int, why: Row) -> None:
-    """It can never be submitted. why: its id and type, and what people are told."""
+def reject_undo(txn: Txn, id: bytes, number: int, rejection: Row) -> None:
+    """Replace an undo that can never be submitted with its ``[id, type, message]``."""
     txn.delete(Table.HISTORY, keys.undo(id, number))
-    txn.put(Table.HISTORY, keys.rejected_undo(id, number), cbor.dumps(why))
+    txn.put(Table.HISTORY, keys.rejected_undo(id, number), cbor.dumps(rejection))
 
 
-def read_rejected_undos(txn: ReadTxn, id: bytes, most: int) -> list[Row]:
-    """The last step's first."""
+def read_rejected_undos(txn: ReadTxn, id: bytes, max_count: int) -> list[Row]:
+    """Return ``[id, type, message]`` of each rejected undo, newest step first."""
     start, stop = keys.rejected_undo(id, 0), keys.rejected_undo(id, limits.STEP_LOG_ROWS_MAX)
-    return [cbor.loads(why) for _key, why in txn.scan_back(Table.HISTORY, start, stop, most)]
+    return [cbor.loads(raw) for _key, raw in txn.scan_back(Table.HISTORY, start, stop, max_count)]
 
 
-def copy_records(entry: ApplyContext, task: t.Task, heir: t.Task, rows: list[int]) -> None:
-    """A new task begins with these rows of an ended one, and with their undos. The caller saves it."""
-    txn, known, size, undos = entry.txn, read_header(entry.txn, task), 0, 0
-    for number, old in enumerate(rows):
-        row = txn.get(Table.HISTORY, keys.step_log_row(task.id, old))
-        assert row is not None, f"step record {old} of task {task.id.hex()} is missing"
-        txn.put(Table.HISTORY, keys.step_log_row(heir.id, number), row)
-        size += len(row) - _TIME_BYTES
-        undo = txn.get(Table.HISTORY, keys.undo(task.id, old)) if known.undo_count else None
+def copy_records(ctx: ApplyContext, task: t.Task, successor: t.Task, record_numbers: list[int]) -> None:
+    """Copy the chosen records and their undos from a finished task to its successor. The caller saves the successor."""
+    txn, header, size_bytes, undo_count = ctx.txn, read_header(ctx.txn, task), 0, 0
+    for number, old_number in enumerate(record_numbers):
+        record = txn.get(Table.HISTORY, keys.step_log_row(task.id, old_number))
+        assert record is not None, f"step record {old_number} of task {task.id.hex()} is missing"
+        txn.put(Table.HISTORY, keys.step_log_row(successor.id, number), record)
+        size_bytes += len(record) - _TIME_BYTES
+        undo = txn.get(Table.HISTORY, keys.undo(task.id, old_number)) if header.undo_count else None
         if undo is not None:
-            txn.put(Table.HISTORY, keys.undo(heir.id, number), undo)
-            size += len(undo)
-            undos += 1
-    heir.flags |= t.HAS_CHECKPOINT
-    write_header(txn, heir.id, Header(len(rows), size, undos))
-    entry.read_bytes += len(rows) * _RECORD_COST_BYTES + size
+            txn.put(Table.HISTORY, keys.undo(successor.id, number), undo)
+            size_bytes += len(undo)
+            undo_count += 1
+    successor.flags |= t.HAS_CHECKPOINT
+    write_header(txn, successor.id, Header(len(record_numbers), size_bytes, undo_count))
+    ctx.read_bytes += len(record_numbers) * _RECORD_COST_BYTES + size_bytes
 
 
-def delete(entry: ApplyContext, task: t.Task) -> None:
-    """The task leaves."""
-    known = read_header(entry.txn, task)
-    if not known.record_count:
+def delete(ctx: ApplyContext, task: t.Task) -> None:
+    """Delete the step log of a task that is being purged."""
+    header = read_header(ctx.txn, task)
+    if not header.record_count:
         return
-    entry.read_bytes += known.record_count * _RECORD_COST_BYTES + known.size_bytes
-    gone = [keys.step_log_row(task.id, number) for number in range(known.record_count)]
-    if known.undo_count:
-        gone += [
-            key(task.id, number) for key in (keys.undo, keys.rejected_undo) for number in range(known.record_count)
+    ctx.read_bytes += header.record_count * _RECORD_COST_BYTES + header.size_bytes
+    row_keys = [keys.step_log_row(task.id, number) for number in range(header.record_count)]
+    if header.undo_count:
+        row_keys += [
+            make_key(task.id, number)
+            for make_key in (keys.undo, keys.rejected_undo)
+            for number in range(header.record_count)
         ]
-    entry.txn.delete_many(Table.HISTORY, [*gone, keys.step_log_head(task.id)])
+    ctx.txn.delete_many(Table.HISTORY, [*row_keys, keys.step_log_head(task.id)])

@@ -1,23 +1,23 @@
-"""A function may wait for tasks, groups, or a time: it is put aside, and called again by the first of these.
+"""Suspends a durable task until one of the tasks or groups that it awaits finishes, or until a given time.
 
-Theory. A wait is a dependency that the first end decides. The task has a row at each that it waits for, as a child has
-at its parents, with the place of this wait. Whichever ends first makes it pending; then its place is another, so what
-the others say means nothing to it. It stands where it would be if it had become pending with its last grant, ahead of
-what came since.
+A wait is a dependency that the first notification resolves. The suspended task has a child row at each awaited item, as
+a dependent task has at its parents. These rows carry the position of this wait. The first item to finish makes the task
+pending, which changes its position, so notifications from the other items are ignored. The task is queued as if it had
+become pending at its last grant, ahead of tasks that arrived since.
 
-The machine knows nothing of what the function does. It is told what to wait for, and whether the run asked for what had
-woken it: if it did not, the run counts as an attempt, so that a function which never comes further ends.
+The state machine knows nothing about the task's function. The worker reports what to wait for, and whether the run made
+progress by using what had woken it. A run without progress counts as an attempt, so a task that never progresses
+eventually fails.
 
-- A task that waits has the reason ASLEEP. It is counted apart, so that it takes no room in its queue, and holds
-  neither a lease nor a slot.
-- What is over already makes it pending at once.
-- A wait that could never end is refused, as in ``statemachine/workflows/delegation.py``.
-- It asks for the results of what it waited for until its next wait (``statemachine/workflows/retention_refs.py``). That
-  one removes all rows of this
-  one: else a loop with a time-out would leave a row a round.
-- What the function has submitted itself ends with it, unless others wait for that (``cancel.py``).
+- A suspended task is ``waiting`` with reason ASLEEP. It holds no lease or slot. It is counted separately, so it does
+  not add to its queue's length.
+- If an awaited item has already finished, the task becomes pending immediately.
+- A wait that would deadlock is rejected, as in ``workflows/delegation.py``.
+- The awaited items are retained until the task's next wait (``workflows/retention_refs.py``). The next wait deletes all
+  rows of this one. Otherwise a loop with a timeout would leave one row behind per iteration.
+- If the task is cancelled, so are the tasks that it submitted, unless other tasks wait for them (``tasks/cancel.py``).
 
-Rejected: to tell the task what has woken it (it looks at all that it needs anyway).
+Rejected alternative: telling the task what woke it. A replay checks everything that the task needs anyway.
 """
 
 from __future__ import annotations
@@ -45,69 +45,69 @@ _AWAITABLE_FLAGS: Final = t.HAS_CHILDREN | t.IN_GROUP | t.LIMITED
 NO_PROGRESS_ERROR: Final = ["NoProgress", stored_text.NO_PROGRESS, ""]
 
 
-def validate(entry: ApplyContext, task: Task, items: list[Any]) -> list[str] | None:
-    """Why a task cannot wait for these: the error that it fails with."""
-    ids = [id for id, _is_own in items]
+def validate(ctx: ApplyContext, task: Task, items: list[Any]) -> list[str] | None:
+    """Return the error that the task fails with if waiting for these items would deadlock, or None."""
+    ids = [id for id, _is_child in items]
     if not task.flags & _AWAITABLE_FLAGS and task.id not in ids:
-        return None  # nobody can wait for it
-    circle = deadlocks.DeadlockDetector(entry.txn, task.id).find_deadlock(*ids) if ids else None
-    return None if circle is None else ["InvalidState", stored_text.WAIT_DEADLOCK.format(deadlock=circle), ""]
+        return None  # Nothing can be waiting for this task.
+    deadlock = deadlocks.DeadlockDetector(ctx.txn, task.id).find_deadlock(*ids) if ids else None
+    return None if deadlock is None else ["InvalidState", stored_text.WAIT_DEADLOCK.format(deadlock=deadlock), ""]
 
 
-def suspend_task(entry: ApplyContext, task: Task, body: list[Any]) -> None:
-    """A running task waits. body: as of the outcome."""
-    items, until_ms, is_further, *_more = body
-    txn = entry.txn
-    if is_further:
+def suspend_task(ctx: ApplyContext, task: Task, body: list[Any]) -> None:
+    """Suspend a running task. ``body`` is the body of its WAIT outcome (see ``Suspension``)."""
+    items, until_ms, has_progressed, *_more = body
+    txn = ctx.txn
+    if has_progressed:
         task.attempt -= 1
-    delegation.clear(entry, task)
-    ids = {id: None for id, _is_own in items}
-    clear(entry, task, ids)
+    delegation.clear(ctx, task)
+    ids = {id: None for id, _is_child in items}
+    clear(ctx, task, ids)
     if not task.flags & t.HAS_PARENTS:
         task.flags |= t.HAS_PARENTS
         txn.put(Table.KEYS, keys.parents(task.id), NO_TIMES)
     txn.put(Table.KEYS, keys.skip_cause(task.id), b"")
-    to_suspended(entry, task, until_ms)
-    task.ready_index, task.ready_ordinal = entry.next_position()
-    place = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
-    txn.put(Table.KEYS, keys.awaited(task.id), cbor.dumps([task.fence, place, *body]))
-    is_over = until_ms is not None and until_ms <= entry.time_ms
+    to_suspended(ctx, task, until_ms)
+    task.ready_index, task.ready_ordinal = ctx.next_position()
+    position = keys.POSITION.pack(task.ready_index, task.ready_ordinal)
+    txn.put(Table.KEYS, keys.awaited(task.id), cbor.dumps([task.fence, position, *body]))
+    is_due = until_ms is not None and until_ms <= ctx.time_ms
     for id in ids:
         state, _reason = read_state(txn, id)
         if state is None:
-            is_over = True
+            is_due = True
             continue
-        mark_parent(entry, id)
+        mark_parent(ctx, id)
         if txn.get(Table.KEYS, keys.dependent(id, task.id)) is None:
             txn.put(Table.KEYS, keys.dependent(id, task.id), b"")
         if state in FINAL_STATES:
-            is_over = True
+            is_due = True
         else:
-            txn.put(Table.KEYS, keys.child(id, ENDED, place, task.id, ON_DONE), b"")
-    emit(entry, EventKind.WAITING, task, len(ids))
-    if is_over:
-        resume(entry, task)
+            txn.put(Table.KEYS, keys.child(id, ENDED, position, task.id, ON_DONE), b"")
+    emit(ctx, EventKind.WAITING, task, len(ids))
+    if is_due:
+        resume(ctx, task)
     else:
         task.state_value = 1
-        save(entry, task)
+        save(ctx, task)
 
 
-def is_repeat(entry: ApplyContext, task: Task, fence: int, body: list[Any]) -> bool:
-    """This fence has said so before."""
-    last = suspension_record.read(entry.txn, task.id)
-    return last is not None and last == Suspension(fence, last.position, *body)
+def is_repeat(ctx: ApplyContext, task: Task, fence: int, body: list[Any]) -> bool:
+    """Return whether the attempt with this fence has already reported exactly this wait."""
+    suspension = suspension_record.read(ctx.txn, task.id)
+    return suspension is not None and suspension == Suspension(fence, suspension.position, *body)
 
 
-def clear(entry: ApplyContext, task: Task, again: Collection[bytes] = ()) -> None:
-    """The rows of its last wait. again: what it waits for now."""
-    txn = entry.txn
-    last = suspension_record.read(txn, task.id) if task.flags & t.HAS_PARENTS else None
-    if last is None:
+def clear(ctx: ApplyContext, task: Task, still_awaited: Collection[bytes] = ()) -> None:
+    """Delete the rows of the task's last wait, but keep retaining the items in ``still_awaited``."""
+    txn = ctx.txn
+    suspension = suspension_record.read(txn, task.id) if task.flags & t.HAS_PARENTS else None
+    if suspension is None:
         return
     txn.delete(Table.KEYS, keys.awaited(task.id))
-    parents = {parent for parent, _on in read_edges(txn, task.id)}
-    for id in last.ids:
-        txn.delete(Table.KEYS, keys.child(id, ENDED, last.position, task.id, ON_DONE))
+    parents = {parent for parent, _condition in read_edges(txn, task.id)}
+    for id in suspension.ids:
+        txn.delete(Table.KEYS, keys.child(id, ENDED, suspension.position, task.id, ON_DONE))
         row = keys.dependent(id, task.id)
-        if id not in again and id not in parents and txn.get(Table.KEYS, row) != keys.KEPT_FOR:
+        if id not in still_awaited and id not in parents and txn.get(Table.KEYS, row) != keys.KEPT_FOR:
             txn.delete(Table.KEYS, row)

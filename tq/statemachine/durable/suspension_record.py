@@ -1,10 +1,7 @@
-"""What a function waits for that has been put aside (``suspend.py``), as the store has it. Nothing is changed here.
+"""Read access to the stored record of what a suspended task waits for. ``suspend.py`` writes the record.
 
-| key              | value                                                                                     |
-|------------------|-------------------------------------------------------------------------------------------|
-| awaited, of a task | CBOR [fence that said so, place of the rows at what it waits for, and the body of the outcome] |
-
-It stays until the next wait, so that the same report is known when it comes again.
+The record is the CBOR array ``[fence, position, *body of the WAIT outcome]``. It stays until the task's next wait, so
+that a repeated report can be recognized.
 """
 
 from __future__ import annotations
@@ -21,8 +18,16 @@ from tq.store.txn import ReadTxn
 
 
 class Suspension(NamedTuple):
-    """``place``: that of the task's header while it waits. ``items``: id, and whether it is its own. ``until_ms``: log
-    time, or None. ``more``: of its own, whose ends do not wake it."""
+    """One wait of a durable task.
+
+    Attributes:
+        fence: The fence of the attempt that reported the wait.
+        position: The task's position while it is suspended. Its child rows at the awaited items carry the same value.
+        items: ``[id, is_child]`` for each awaited task or group. A child is an item that the task submitted itself.
+        until_ms: The log time at which the task resumes in any case, or None.
+        has_progressed: Whether the run used what had woken it.
+        other_children: The IDs of children that do not wake the task when they finish.
+    """
 
     fence: int
     position: bytes
@@ -33,12 +38,13 @@ class Suspension(NamedTuple):
 
     @property
     def ids(self) -> list[bytes]:
-        return [id for id, _is_own in self.items]
+        """The IDs of the awaited tasks and groups."""
+        return [id for id, _is_child in self.items]
 
     @property
     def children(self) -> list[bytes]:
-        """What the function has submitted itself."""
-        return [*[id for id, is_own in self.items if is_own], *self.other_children]
+        """The IDs of the tasks and groups that the task submitted itself, whether or not it awaits them."""
+        return [*[id for id, is_child in self.items if is_child], *self.other_children]
 
 
 def is_suspended(task: Task) -> bool:
@@ -46,12 +52,12 @@ def is_suspended(task: Task) -> bool:
 
 
 def wake_time_ms(txn: ReadTxn, task: Task) -> int | None:
-    """When a function that waits goes on in any case."""
-    found = read(txn, task.id) if is_suspended(task) else None
-    return None if found is None else found.until_ms
+    """Return the log time at which a suspended task resumes at the latest, or None if there is no such time."""
+    suspension = read(txn, task.id) if is_suspended(task) else None
+    return None if suspension is None else suspension.until_ms
 
 
 def read(txn: ReadTxn, id: bytes) -> Suspension | None:
-    """What a task waits for, or has waited for last."""
+    """Return a task's current or most recent wait, or None if it has never waited."""
     raw = txn.get(Table.KEYS, keys.awaited(id))
     return None if raw is None else Suspension(*cbor.loads(raw))

@@ -1,15 +1,19 @@
-"""When a task ends in any way but completed, what it did is undone: the undos that came with its memory are submitted.
+"""Decides when a durable task's steps are compensated, and which operations that prevents.
 
-The last step's comes first. Each depends on any end of the one before, and takes the task that it undoes as an input:
-so that, with its memory, stays until all are done.
+When a task finishes in any state but ``completed``, the undos in its step log are submitted as tasks, newest step
+first. Each one depends on any final state of the previous one. Each also has the original task as an input, which
+retains that task and its step log until all compensations are done.
 
-Who said that it is over (a handler that no retry can help, a cancel, the deadline) is believed at once; else, also
-if a task that its function waited for has no attempts left, or tq cannot keep what it returned, there is time to
-mend it and to retry it by hand, a day unless it says ``undo_after``. An attempt that was cut off may still run a
-step: it has a lease longer to notice. From the first undo on a task cannot be retried, and before it not purged.
+Compensation starts immediately if the failure is final: the handler reported a permanent error, the task was cancelled,
+or its deadline passed. After other failures, such as exhausted attempts, a failed child or a result that cannot be
+stored, an operator has time to fix the cause and retry the task. That time is ``undo_after``, which defaults to a day.
+An attempt that the broker interrupted may still be running a step, so compensation waits at least one lease for the
+worker to notice.
 
-The times are timers UNDO. The undos themselves are work in slices (``undo_submit.py``), since there may be many. One
-that is refused for now, by a full queue, is tried again in a while, and the others wait for it.
+A task cannot be retried once compensation has started, and it cannot be purged until all its undos are submitted.
+
+The delays are UNDO timers. ``undo_submit.py`` submits the undos in slices, because there can be many. If a full queue
+rejects an undo, the undo is submitted again after a backoff and the remaining ones wait for it.
 """
 
 from __future__ import annotations
@@ -34,66 +38,78 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 BACKOFF_RANGE_MS: Final = (limits.SECOND_MS, limits.MINUTE_MS)
-"""The shortest and the longest wait for room: a tenth of the time since the end, as many tasks may wait for long."""
+"""The limits of the backoff after a full queue. It grows with the time since the task finished, because many tasks may
+be blocked for a long time.
+"""
 SUCCESSORS_MAX: Final = 1_000
-"""That are looked at."""
+"""The longest chain of successors that is followed."""
 
 
-def schedule(entry: ApplyContext, task: Task, *, was_interrupted: bool) -> None:
-    """A task has ended, and did not complete."""
-    known = step_log.read_header(entry.txn, task)
-    if not known.undo_count or known.is_undone:
+def schedule(ctx: ApplyContext, task: Task, *, was_interrupted: bool) -> None:
+    """Start or schedule the compensation of a task that has just finished without completing.
+
+    Args:
+        was_interrupted: Whether the broker ended an attempt that may still be running on its worker.
+    """
+    header = step_log.read_header(ctx.txn, task)
+    if not header.undo_count or header.is_undone:
         return
-    wait_ms = entry.settings.lease_ms if was_interrupted else 0
+    wait_ms = ctx.settings.lease_ms if was_interrupted else 0
     if not _is_failure_final(task):
-        own_ms = entry.load_spec(task.id).undo_after_ms
-        entry.read_bytes += task.spec_bytes
-        wait_ms = max(wait_ms, limits.UNDO_AFTER_MS_DEFAULT if own_ms is None else own_ms)
+        undo_after_ms = ctx.load_spec(task.id).undo_after_ms
+        ctx.read_bytes += task.spec_bytes
+        wait_ms = max(wait_ms, limits.UNDO_AFTER_MS_DEFAULT if undo_after_ms is None else undo_after_ms)
     if wait_ms:
-        _set_timer(entry, task.id, known, entry.time_ms + wait_ms)
+        _set_timer(ctx, task.id, header, ctx.time_ms + wait_ms)
     else:
-        _start(entry, task.id, known)
+        _start(ctx, task.id, header)
 
 
-def start_early(entry: ApplyContext, task: Task) -> None:
-    """Somebody cancels a task that has ended: nobody will retry it. What gives an attempt time to notice stays."""
-    known = step_log.read_header(entry.txn, task)
-    if not known.undo_ms or known.is_undone or _is_failure_final(task):
+def start_early(ctx: ApplyContext, task: Task) -> None:
+    """Skip the ``undo_after`` delay of a finished task, because cancelling it shows that it will not be retried.
+
+    A timed-out attempt still gets one lease to notice that it has lost the task.
+    """
+    header = step_log.read_header(ctx.txn, task)
+    if not header.undo_ms or header.is_undone or _is_failure_final(task):
         return
-    noticed_ms = task.ended_ms + entry.settings.lease_ms
-    if noticed_ms > entry.time_ms and _was_timed_out(entry.txn, task):
-        _set_timer(entry, task.id, known, noticed_ms)
+    lease_over_ms = task.ended_ms + ctx.settings.lease_ms
+    if lease_over_ms > ctx.time_ms and _was_timed_out(ctx.txn, task):
+        _set_timer(ctx, task.id, header, lease_over_ms)
     else:
-        _start(entry, task.id, known)
+        _start(ctx, task.id, header)
 
 
-def on_timer(entry: ApplyContext, task: Task) -> None:
-    _start(entry, task.id, step_log.read_header(entry.txn, task))
+def on_timer(ctx: ApplyContext, task: Task) -> None:
+    """Start compensation, or continue it after a backoff."""
+    _start(ctx, task.id, step_log.read_header(ctx.txn, task))
 
 
-def clear_timer(entry: ApplyContext, task: Task) -> None:
-    """It is retried, or leaves."""
-    known = step_log.read_header(entry.txn, task)
-    if known.undo_ms:
-        _set_timer(entry, task.id, known, 0)
+def clear_timer(ctx: ApplyContext, task: Task) -> None:
+    """Delete the UNDO timer of a task that is being retried or purged."""
+    header = step_log.read_header(ctx.txn, task)
+    if header.undo_ms:
+        _set_timer(ctx, task.id, header, 0)
 
 
 def is_pending(txn: ReadTxn, task: Task) -> bool:
-    """Some of its undos are not submitted yet."""
-    known = step_log.read_header(txn, task)
-    return bool(known.undo_ms or known.undos_pending_below)
+    """Return whether some of the task's compensations are scheduled but not submitted yet."""
+    header = step_log.read_header(txn, task)
+    return bool(header.undo_ms or header.undos_pending_below)
 
 
 def validate_retry(txn: ReadTxn, task: Task) -> InvalidState | None:
-    known = step_log.read_header(txn, task)
-    if not known.is_undone:
+    """Return the rejection for a retry if the task's steps are compensated or were taken over, or None."""
+    header = step_log.read_header(txn, task)
+    if not header.is_undone:
         return None
-    if known.has_successor:
-        return InvalidState(stored_text.RETRY_AFTER_RERUN.format(id=known.successor.hex()))
+    if header.has_successor:
+        return InvalidState(stored_text.RETRY_AFTER_RERUN.format(id=header.successor.hex()))
     return InvalidState(stored_text.RETRY_AFTER_UNDO)
 
 
 def validate_purge(txn: ReadTxn, task: Task) -> InvalidState | None:
+    """Return the rejection for a purge if the task's compensations are not all submitted, or None."""
     if not is_pending(txn, task):
         return None
     if _is_failure_final(task) or step_log.read_header(txn, task).is_undone:
@@ -101,27 +117,30 @@ def validate_purge(txn: ReadTxn, task: Task) -> InvalidState | None:
     return InvalidState(stored_text.PURGE_BEFORE_UNDO)
 
 
-def validate_reuse(txn: ReadTxn, task: Task, rows: Collection[int]) -> InvalidState | None:
-    """Why a new task cannot take over just these rows of an ended one: what one undoes, no other may build on."""
-    known = step_log.read_header(txn, task)
-    if not known.undo_count:
+def validate_reuse(txn: ReadTxn, task: Task, record_numbers: Collection[int]) -> InvalidState | None:
+    """Return why a successor cannot reuse exactly these step records of a finished task, or None.
+
+    No task may build on a step that another task compensates.
+    """
+    header = step_log.read_header(txn, task)
+    if not header.undo_count:
         return None
-    undone = step_log.records_with_undo(txn, task.id)
-    if is_pending(txn, task) and (known.is_undone or _is_failure_final(task)):
+    records_with_undo = step_log.records_with_undo(txn, task.id)
+    if is_pending(txn, task) and (header.is_undone or _is_failure_final(task)):
         return InvalidState("cannot run the task again while its steps are being compensated. Try again afterwards")
-    if known.is_undone and not undone.isdisjoint(rows):
-        why = f"task {known.successor.hex()} took them over" if known.has_successor else "they were compensated"
+    if header.is_undone and not records_with_undo.isdisjoint(record_numbers):
+        cause = f"task {header.successor.hex()} took them over" if header.has_successor else "they were compensated"
         return InvalidState(
-            f"cannot reuse the task's steps because {why}. Run it again from the beginning, or from its first step "
+            f"cannot reuse the task's steps because {cause}. Run it again from the beginning, or from its first step "
             "that has an `undo`"
         )
-    heir = _find_last_successor(txn, known)
-    if heir is not None and (heir.state not in FINAL_STATES or is_pending(txn, heir)):
+    successor = _find_last_successor(txn, header)
+    if successor is not None and (successor.state not in FINAL_STATES or is_pending(txn, successor)):
         return InvalidState(
-            f"the task was already run again as task {heir.id.hex()}, which may still compensate its steps. Cancel "
+            f"the task was already run again as task {successor.id.hex()}, which may still compensate its steps. Cancel "
             "that task, and try again when its compensation has finished"
         )
-    if is_pending(txn, task) and not undone.issubset(rows):
+    if is_pending(txn, task) and not records_with_undo.issubset(record_numbers):
         return InvalidState(
             "cannot run the task again from this step: the steps that would be repeated have not been compensated. "
             "Cancel the task to start its compensation immediately, then run it again"
@@ -129,71 +148,72 @@ def validate_reuse(txn: ReadTxn, task: Task, rows: Collection[int]) -> InvalidSt
     return None
 
 
-def transfer(entry: ApplyContext, task: Task, heir: Task) -> None:
-    """Another task has taken over what it remembers, and undoes that if it does not complete."""
-    known = step_log.read_header(entry.txn, task)
-    if not known.is_undone and step_log.read_header(entry.txn, heir).undo_count:
-        _set_timer(entry, task.id, known._replace(is_undone=True, successor=heir.id), 0)
+def transfer(ctx: ApplyContext, task: Task, successor: Task) -> None:
+    """Record that a successor has taken over the task's undos, so that the task itself no longer runs them."""
+    header = step_log.read_header(ctx.txn, task)
+    if not header.is_undone and step_log.read_header(ctx.txn, successor).undo_count:
+        _set_timer(ctx, task.id, header._replace(is_undone=True, successor=successor.id), 0)
 
 
 def find_final_undo(txn: ReadTxn, task: Task) -> bytes | None:
-    """The undo after whose end all that it did is undone."""
-    known = step_log.read_header(txn, task)
+    """Return the ID of the compensation task that runs last, or None if it does not exist."""
+    header = step_log.read_header(txn, task)
     row = (
-        txn.first(Table.HISTORY, keys.undo(task.id, 0), keys.undo(task.id, known.record_count))
-        if known.undo_count
+        txn.first(Table.HISTORY, keys.undo(task.id, 0), keys.undo(task.id, header.record_count))
+        if header.undo_count
         else None
     )
     id = None if row is None else parse(row[1]).id
     return id if id is not None and txn.get(Table.TASKS, id) is not None else None
 
 
-def _find_last_successor(txn: ReadTxn, known: step_log.Header) -> Task | None:
-    """Who has taken over what a task did, and was not run again itself; None: nobody, or it is gone."""
-    heir = None
+def _find_last_successor(txn: ReadTxn, header: step_log.Header) -> Task | None:
+    """Return the newest task in the chain of reruns that took over the undos, or None if there is no such task."""
+    successor = None
     for _ in range(SUCCESSORS_MAX):
-        raw = txn.get(Table.TASKS, known.successor) if known.has_successor else None
+        raw = txn.get(Table.TASKS, header.successor) if header.has_successor else None
         if raw is None:
             break
-        heir = t.unpack(known.successor, raw)
-        known = step_log.read_header(txn, heir)
-    return heir
+        successor = t.unpack(header.successor, raw)
+        header = step_log.read_header(txn, successor)
+    return successor
 
 
 def _was_timed_out(txn: ReadTxn, task: Task) -> bool:
-    """Its last attempt."""
-    for row, _bytes in history.read_rows_reversed(txn, task):
+    """Return whether the task finished because its last attempt timed out."""
+    for row, _size in history.read_rows_reversed(txn, task):
         if row[0] != history.STALE:
             return (row[0], row[4]) == (history.TIMED_OUT, task.ended_ms)
     return False
 
 
 def _is_failure_final(task: Task) -> bool:
-    """Somebody has said so who is believed."""
+    """Return whether the task finished in a way that starts compensation without the ``undo_after`` delay."""
     return task.state is State.CANCELLED or task.reason in IMMEDIATE_UNDO_REASONS
 
 
-def _start(entry: ApplyContext, id: bytes, known: step_log.Header) -> None:
+def _start(ctx: ApplyContext, id: bytes, header: step_log.Header) -> None:
+    """Mark the task as compensated, and queue the work that submits its remaining undos."""
     _set_timer(
-        entry,
+        ctx,
         id,
-        known._replace(undos_pending_below=known.undos_pending_below or known.record_count, is_undone=True),
+        header._replace(undos_pending_below=header.undos_pending_below or header.record_count, is_undone=True),
         0,
     )
-    group.queue_work(entry, [group.UNDO, id, b"", 0, 0])
+    group.queue_work(ctx, [group.UNDO, id, b"", 0, 0])
 
 
-def retry_later(entry: ApplyContext, task: Task, known: step_log.Header) -> None:
-    """In a while."""
-    least_ms, most_ms = BACKOFF_RANGE_MS
-    wait_ms = min(max((entry.time_ms - task.ended_ms) // 10, least_ms), most_ms)
-    _set_timer(entry, task.id, known, entry.time_ms + wait_ms)
+def retry_later(ctx: ApplyContext, task: Task, header: step_log.Header) -> None:
+    """Continue submitting the task's undos after a backoff of one tenth of the time since it finished."""
+    min_ms, max_ms = BACKOFF_RANGE_MS
+    wait_ms = min(max((ctx.time_ms - task.ended_ms) // 10, min_ms), max_ms)
+    _set_timer(ctx, task.id, header, ctx.time_ms + wait_ms)
 
 
-def _set_timer(entry: ApplyContext, id: bytes, known: step_log.Header, at_ms: int) -> None:
-    """And write its head; 0: none."""
-    if known.undo_ms:
-        entry.txn.delete(Table.TIMERS, keys.timer(Timer.UNDO, known.undo_ms, id))
+def _set_timer(ctx: ApplyContext, id: bytes, header: step_log.Header, at_ms: int) -> None:
+    """Move the task's UNDO timer to ``at_ms``, or delete it if that is 0, and save the step log's header."""
+    if header.undo_ms:
+        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.UNDO, header.undo_ms, id))
     if at_ms:
-        entry.txn.put(Table.TIMERS, keys.timer(Timer.UNDO, at_ms, id), b"")
-    step_log.write_header(entry.txn, id, known._replace(undo_ms=at_ms))
+        ctx.txn.put(Table.TIMERS, keys.timer(Timer.UNDO, at_ms, id), b"")
+    step_log.write_header(ctx.txn, id, header._replace(undo_ms=at_ms))

@@ -1,7 +1,7 @@
-"""The undos of a task (``undo.py``) are submitted, a slice at a time.
+"""Submits a task's compensations (see ``undo.py``) in slices of bounded size.
 
-One for which there is no room holds up the others, as they have an order. Any other refusal would be the same for ever:
-it is written down for people, and the next one follows.
+Compensations are ordered, so one that is rejected for lack of capacity blocks those after it. Any other rejection would
+be the same every time. It is therefore stored for ``tq explain``, and the next compensation is submitted.
 """
 
 from __future__ import annotations
@@ -19,54 +19,57 @@ from tq.store import keys
 from tq.store.tables import Table
 
 
-def submit_slice(entry: ApplyContext, id: bytes, room: int) -> int:
-    """Submit up to ``room`` of them. Returns how many it looked at, one at least."""
-    task = load(entry, id)
+def submit_slice(ctx: ApplyContext, id: bytes, max_count: int) -> int:
+    """Submit up to ``max_count`` of the task's undos. Return how many were attempted, and at least 1."""
+    task = load(ctx, id)
     if task is None:
         return 1
-    entry.format = entry.state_format  # whoever said them has used that; all commands of this entry are done
-    known, done = step_log.read_header(entry.txn, task), 0
-    before = _find_previous_undo(entry, id, known.undos_pending_below)
-    is_held_up = False
-    for number, raw in step_log.iter_undos_reversed(entry.txn, id, known.undos_pending_below):
-        if done == room or entry.is_read_budget_spent:
+    # The undos' options may need the state's format. All commands of this entry have been applied, so raising the
+    # entry's format affects nothing else.
+    ctx.format = ctx.state_format
+    header, attempted = step_log.read_header(ctx.txn, task), 0
+    previous_undo = _find_previous_undo(ctx, id, header.undos_pending_below)
+    is_blocked = False
+    for number, raw in step_log.iter_undos_reversed(ctx.txn, id, header.undos_pending_below):
+        if attempted == max_count or ctx.is_read_budget_spent:
             break
-        done += 1
-        entry.read_bytes += len(raw)
-        wanted = step_log.build_undo(raw, id, before, lambda other: read_state(entry.txn, other)[0] is not None)
-        item = submit_undo(entry, wanted)
-        outcome, _state, there, error = item  # it waits, so it is never a plain 0
+        attempted += 1
+        ctx.read_bytes += len(raw)
+        undo_spec = step_log.build_undo(raw, id, previous_undo, lambda other: read_state(ctx.txn, other)[0] is not None)
+        item = submit_undo(ctx, undo_spec)
+        outcome, _state, submitted_id, error = item  # An undo has dependencies, so the item is never the shorthand 0.
         if outcome in (SubmitOutcome.CREATED, SubmitOutcome.DUPLICATE):
-            before = there
-            if outcome == SubmitOutcome.DUPLICATE:  # by its key another task, which has its place from now on
-                entry.txn.put(Table.HISTORY, keys.undo(id, number), encode(parse(raw)._replace(id=there)))
+            previous_undo = submitted_id
+            # The undo's key matched an existing task, which replaces it from now on.
+            if outcome == SubmitOutcome.DUPLICATE:
+                ctx.txn.put(Table.HISTORY, keys.undo(id, number), encode(parse(raw)._replace(id=submitted_id)))
         else:
             spec = parse(raw)
-            is_held_up = _lacks_capacity(entry, outcome, spec)
-            if is_held_up:
+            is_blocked = _lacks_capacity(ctx, outcome, spec)
+            if is_blocked:
                 break
-            step_log.reject_undo(entry.txn, id, number, [spec.id, spec.type, error[1]])
-        known = known._replace(undos_pending_below=number)
+            step_log.reject_undo(ctx.txn, id, number, [spec.id, spec.type, error[1]])
+        header = header._replace(undos_pending_below=number)
     else:
-        known = known._replace(undos_pending_below=0)
-    if is_held_up:
-        undo.retry_later(entry, task, known)
+        header = header._replace(undos_pending_below=0)
+    if is_blocked:
+        undo.retry_later(ctx, task, header)
     else:
-        step_log.write_header(entry.txn, id, known)
-        if known.undos_pending_below:
-            group.queue_work(entry, [group.UNDO, id, b"", 0, 0])
-    return max(1, done)
+        step_log.write_header(ctx.txn, id, header)
+        if header.undos_pending_below:
+            group.queue_work(ctx, [group.UNDO, id, b"", 0, 0])
+    return max(1, attempted)
 
 
-def _lacks_capacity(entry: ApplyContext, outcome: int, spec: Spec) -> bool:
-    """There may be some later, also for names."""
+def _lacks_capacity(ctx: ApplyContext, outcome: int, spec: Spec) -> bool:
+    """Return whether a submission was rejected because its queue or the name table is full, which is temporary."""
     if outcome == SubmitOutcome.INVALID:
-        return not has_name_capacity(entry, [(spec.type, spec.queue, spec.priority)])
+        return not has_name_capacity(ctx, [(spec.type, spec.queue, spec.priority)])
     return outcome == SubmitOutcome.QUEUE_FULL
 
 
-def _find_previous_undo(entry: ApplyContext, id: bytes, left: int) -> bytes | None:
-    """The id of the one that was submitted last, if it is there."""
-    row = entry.txn.first(Table.HISTORY, keys.undo(id, left), keys.undo(id, limits.STEP_LOG_ROWS_MAX))
-    found = None if row is None else parse(row[1]).id
-    return found if found is not None and load(entry, found) is not None else None
+def _find_previous_undo(ctx: ApplyContext, id: bytes, pending_below: int) -> bytes | None:
+    """Return the ID of the most recently submitted compensation, or None if it does not exist."""
+    row = ctx.txn.first(Table.HISTORY, keys.undo(id, pending_below), keys.undo(id, limits.STEP_LOG_ROWS_MAX))
+    undo_id = None if row is None else parse(row[1]).id
+    return undo_id if undo_id is not None and load(ctx, undo_id) is not None else None

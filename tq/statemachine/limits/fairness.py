@@ -1,18 +1,18 @@
-"""By turns: tasks of one queue and priority start by turns among their fair keys; those without one are one key.
+"""Fair keys, which make the tasks of one queue and priority start in round-robin order by key.
 
-Theory. The place of a task in READY says whose turn it is, so a claim looks no further than at any other queue. Places
-are *rounds*: a key's next task stands one round behind its last one, but not before the round that is being granted.
-Who submits a thousand tasks fills a thousand rounds; who comes later with a few finds room in the first of them. Within
-a round the order is that of coming.
+Tasks without a fair key count as one key. A task's position in READY encodes its turn, so a claim does no more work
+than in any other queue. A position is a *round* and an ordinal. A key's next task goes one round after its previous
+task, but never before the round that is currently being granted. A caller that submits a thousand tasks thus fills a
+thousand rounds, and a later caller's few tasks join the first of them. Within a round, tasks are ordered by arrival.
 
-In a queue that never had a fair key, places are those of the log: the index of the entry, and a number in it. Rounds go
-on with these numbers, so what stood in line before shares its turns with what comes.
+In a queue that never had a fair key, a position is a log index and an ordinal within that entry. Rounds continue from
+those numbers, so tasks that were already queued take turns with the new ones.
 
-| key in KEYS                          | value                                                            |
-|--------------------------------------|------------------------------------------------------------------|
-| mark of a queue                      | number of the next place within a round u32                      |
-| round of a queue and priority        | the last one granted u64                                         |
-| the same and a hash of the key       | the round of its last task u64; it goes when that round is over  |
+| Key in KEYS                      | Value                                                                          |
+|----------------------------------|--------------------------------------------------------------------------------|
+| queue                            | the next ordinal (u32)                                                         |
+| queue and priority               | the last round that was granted (u64)                                          |
+| queue, priority and key hash     | the round of the key's last task (u64). Deleted lazily once that round is over |
 """
 
 from __future__ import annotations
@@ -27,90 +27,97 @@ if TYPE_CHECKING:
     from tq.statemachine.apply_context import ApplyContext
 
 FIRST_ORDINAL: Final = 1 << 20
-"""Places within a round begin here, behind all that an entry gives."""
+"""The first ordinal within a round. It is above all ordinals that a log entry assigns."""
 NO_KEY: Final = ""
-_SWEEP_ROWS: Final = 3  # rows looked at with each new one, for keys that have had their turns
+_SWEEP_ROWS: Final = 3  # Each new key checks this many other keys for deletion.
 
 
 def load_fair_queues(txn: ReadTxn) -> dict[int, int]:
-    """Queues that have, or had, fair keys, with their mark."""
+    """Return the next ordinal of each queue that has ever had a fair key, by queue number."""
     prefix = keys.fair_mark()
     rows = txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), 1 << 20)
     return {int(keys.U32.unpack(key[len(prefix) :])[0]): int(keys.U32.unpack(value)[0]) for key, value in rows}
 
 
-def enable(entry: ApplyContext, queue: int) -> None:
-    """A task with a fair key is submitted."""
-    if queue not in entry.queue_settings.fair_ordinals:
-        entry.queue_settings.fair_ordinals[queue] = FIRST_ORDINAL
-        entry.txn.put(Table.KEYS, keys.fair_mark(queue), keys.U32.pack(FIRST_ORDINAL))
+def enable(ctx: ApplyContext, queue: int) -> None:
+    """Switch a queue to round-robin order, because a task with a fair key is being submitted."""
+    if queue not in ctx.queue_settings.fair_ordinals:
+        ctx.queue_settings.fair_ordinals[queue] = FIRST_ORDINAL
+        ctx.txn.put(Table.KEYS, keys.fair_mark(queue), keys.U32.pack(FIRST_ORDINAL))
 
 
-def assign_position(entry: ApplyContext, queue: int, priority: int, key: str | None) -> tuple[int, int]:
-    """Of a task that becomes pending, in READY."""
-    txn = entry.txn
-    now = txn.get(Table.KEYS, keys.fair_round(queue, priority))
-    if now is None:
-        now = _start_rounds(entry, queue, priority)
-    own = keys.fair_last(queue, priority, key or NO_KEY)
-    last = txn.get(Table.KEYS, own)
-    round_ = keys.unpack_u64(now) if last is None else max(keys.unpack_u64(now), keys.unpack_u64(last) + 1)
-    txn.put(Table.KEYS, own, keys.pack_u64(round_))
-    if last is None:
-        _sweep(entry, queue, priority, own, now)
-    number = entry.queue_settings.fair_ordinals[queue]
-    entry.queue_settings.fair_ordinals[queue] = after = number + 1 if number < 0xFFFFFFFF else FIRST_ORDINAL
-    txn.put(Table.KEYS, keys.fair_mark(queue), keys.U32.pack(after))
-    return round_, number
+def assign_position(ctx: ApplyContext, queue: int, priority: int, fair_key: str | None) -> tuple[int, int]:
+    """Return the ``(round, ordinal)`` in READY of a task that is becoming pending."""
+    txn = ctx.txn
+    current_round = txn.get(Table.KEYS, keys.fair_round(queue, priority))
+    if current_round is None:
+        current_round = _start_rounds(ctx, queue, priority)
+    row_key = keys.fair_last(queue, priority, fair_key or NO_KEY)
+    last_round = txn.get(Table.KEYS, row_key)
+    round_ = (
+        keys.unpack_u64(current_round)
+        if last_round is None
+        else max(keys.unpack_u64(current_round), keys.unpack_u64(last_round) + 1)
+    )
+    txn.put(Table.KEYS, row_key, keys.pack_u64(round_))
+    if last_round is None:
+        _sweep(ctx, queue, priority, row_key, current_round)
+    ordinal = ctx.queue_settings.fair_ordinals[queue]
+    ctx.queue_settings.fair_ordinals[queue] = next_ordinal = ordinal + 1 if ordinal < 0xFFFFFFFF else FIRST_ORDINAL
+    txn.put(Table.KEYS, keys.fair_mark(queue), keys.U32.pack(next_ordinal))
+    return round_, ordinal
 
 
-def record_grants(entry: ApplyContext, lines: list[Pair]) -> None:
-    """These rows of READY: their round has come."""
+def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
+    """Advance the current round of each fair queue and priority to that of the granted rows."""
     rounds: dict[tuple[int, int], int] = {}
-    for key, _ in lines:
-        queue, _type, behind, round_, _number = keys.READY.unpack(key)
-        if queue in entry.queue_settings.fair_ordinals:
-            rounds[queue, 255 - behind] = max(round_, rounds.get((queue, 255 - behind), 0))
+    for key, _ in ready_rows:
+        queue, _type, inverted_priority, round_, _ordinal = keys.READY.unpack(key)
+        if queue in ctx.queue_settings.fair_ordinals:
+            rounds[queue, 255 - inverted_priority] = max(round_, rounds.get((queue, 255 - inverted_priority), 0))
     for (queue, priority), round_ in rounds.items():
         key = keys.fair_round(queue, priority)
-        now = entry.txn.get(Table.KEYS, key)
-        if now is not None and round_ > keys.unpack_u64(now):
-            entry.txn.put(Table.KEYS, key, keys.pack_u64(round_))
+        current_round = ctx.txn.get(Table.KEYS, key)
+        if current_round is not None and round_ > keys.unpack_u64(current_round):
+            ctx.txn.put(Table.KEYS, key, keys.pack_u64(round_))
 
 
-def delete_queue(entry: ApplyContext, queue: int, most: int) -> bool:
-    """Nothing has the queue any more. Whether nothing is left of it here."""
-    if queue not in entry.queue_settings.fair_ordinals:
+def delete_queue(ctx: ApplyContext, queue: int, max_count: int) -> bool:
+    """Delete up to ``max_count`` rows of a queue that is no longer used. Return whether all are gone."""
+    if queue not in ctx.queue_settings.fair_ordinals:
         return True
     prefix = keys.fair_last(queue)
-    rows = entry.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), most)
+    rows = ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), max_count)
     for key, _ in rows:
-        entry.txn.delete(Table.KEYS, key)
-    if len(rows) == most:
+        ctx.txn.delete(Table.KEYS, key)
+    if len(rows) == max_count:
         return False
-    del entry.queue_settings.fair_ordinals[queue]
-    entry.txn.delete(Table.KEYS, keys.fair_mark(queue))
+    del ctx.queue_settings.fair_ordinals[queue]
+    ctx.txn.delete(Table.KEYS, keys.fair_mark(queue))
     return True
 
 
-def _start_rounds(entry: ApplyContext, queue: int, priority: int) -> bytes:
-    """That of the first one in line; who has no key goes on behind all that are there."""
-    txn, behind = entry.txn, bytes((255 - priority,))
-    heads = []
-    for type_ in entry.ready_index.types_by_queue.get(queue, ()):
-        line = keys.READY_PAIR.pack(queue, type_) + behind
-        head = txn.first(Table.READY, line, keys.prefix_end(line) or b"")
+def _start_rounds(ctx: ApplyContext, queue: int, priority: int) -> bytes:
+    """Start the rounds of a queue and priority at its first queued task, and return that round.
+
+    New tasks without a key go after all tasks that are already queued.
+    """
+    txn, inverted_priority = ctx.txn, bytes((255 - priority,))
+    first_rounds = []
+    for type_ in ctx.ready_index.types_by_queue.get(queue, ()):
+        prefix = keys.READY_PAIR.pack(queue, type_) + inverted_priority
+        head = txn.first(Table.READY, prefix, keys.prefix_end(prefix) or b"")
         if head is not None:
-            heads.append(keys.READY.unpack(head[0])[3])
-    now = keys.pack_u64(min(heads, default=entry.index))
-    txn.put(Table.KEYS, keys.fair_round(queue, priority), now)
-    txn.put(Table.KEYS, keys.fair_last(queue, priority, NO_KEY), keys.pack_u64(entry.index - 1))
-    return now
+            first_rounds.append(keys.READY.unpack(head[0])[3])
+    current_round = keys.pack_u64(min(first_rounds, default=ctx.index))
+    txn.put(Table.KEYS, keys.fair_round(queue, priority), current_round)
+    txn.put(Table.KEYS, keys.fair_last(queue, priority, NO_KEY), keys.pack_u64(ctx.index - 1))
+    return current_round
 
 
-def _sweep(entry: ApplyContext, queue: int, priority: int, own: bytes, now: bytes) -> None:
-    """Forget some keys whose last task has had its turn."""
+def _sweep(ctx: ApplyContext, queue: int, priority: int, after_key: bytes, current_round: bytes) -> None:
+    """Delete the rows of a few keys whose last round is over."""
     stop = keys.prefix_end(keys.fair_last(queue, priority))
-    for key, last in entry.txn.scan(Table.KEYS, own + b"\0", stop, _SWEEP_ROWS):
-        if last < now:
-            entry.txn.delete(Table.KEYS, key)
+    for key, last_round in ctx.txn.scan(Table.KEYS, after_key + b"\0", stop, _SWEEP_ROWS):
+        if last_round < current_round:
+            ctx.txn.delete(Table.KEYS, key)

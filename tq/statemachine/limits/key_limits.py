@@ -1,42 +1,43 @@
-"""Who stands in READY: every pending task, but for those that a limit of a key holds up.
+"""Order keys, concurrency keys and rate keys, which keep a pending task out of READY until it may start.
 
-Theory. A task may have an order key, a concurrency key and a rate key; each belongs to its queue. An order key lets one
-task pass, the first that became pending, until that has ended. The limits of the other two are open or closed. Tasks of
-a queue with the same limits are a *subqueue*: they can start together or not at all. Of each subqueue, type and priority
-only the first task, its *head*, may stand in READY, and does so while all of its limits are open. So READY holds what
-could be granted now; a million tasks behind it cost a claim nothing, and a limit moves one task where it opens or
-closes. When a head is granted, the next one takes its place in the same entry; so a claim takes one of them at a time.
+Each key is scoped to its queue. An order key admits only the task that became pending first, until that task has
+finished. The limit of a concurrency key or rate key is either *open* or *closed*.
 
-A slot of a concurrency key is counted from the grant to the end of the lease, in the two places of ``statemachine/tasks/transitions.py``
-where every lease begins and ends. So none is lost, whatever ends the lease. A rate is one moment
-(``tq/model/rates.py``), and a timer while it holds up tasks.
+Tasks of one queue with the same concurrency key and rate key form a *subqueue*, because the same limits block all of
+them. For each subqueue, lane and priority, only the first task (the *head*) can be in READY, and it is there while all
+its limits are open. READY therefore holds only tasks that could be granted now. A million blocked tasks cost a claim
+nothing, and a limit that opens or closes moves only heads. When a head is granted, the next task replaces it in the
+same entry, so a claim takes a subqueue's tasks one at a time.
 
-Many subqueues may have one limit (one concurrency key, and a rate key for each customer). Then only the first REACH of
-each type stand in READY, and others follow when one of these goes: so a limit that opens or closes moves few. One that
-comes later and belongs before them joins them. So there may be more at a time, and a claim may meet a head whose limit
-has closed: that steps back then.
+A task occupies a concurrency slot from its grant to the end of its lease. Every lease starts and ends in
+``tasks/transitions.py`` or in one of the bulk paths, so no slot is lost however the lease ends. A rate limit's state is
+one timestamp (``tq/model/rates.py``), plus a timer while it blocks tasks.
 
-The numbers of a key are those that a submission named last, else those of the queue; else one at a
-time, and any rate. They are forgotten some time after the last task that had the key. Other numbers for
-a queue look at the limits of its keys in slices (KEYS_SET).
+Many subqueues can share one limit, for example one concurrency key combined with a rate key per customer. Only the
+first VISIBLE_HEADS_MAX heads of each lane are then in READY, and others follow as these leave, so opening or closing
+the limit moves few tasks. A head that arrives later but sorts before them joins them. READY can therefore hold more
+than that number, and a claim can meet a head whose limit has closed. The claim then removes that head from READY.
 
-What a task has is in its header (``Limits``), so nothing of it is looked up. An entry reads
-each limit once, and writes it at its end.
+A key's concurrency or rate is the one that a submission last specified, or else the queue's. The defaults are one task
+at a time and an unlimited rate. A key's values are deleted some time after its last task. A change to the queue's
+values is applied to its keys in slices (the KEYS_SET timer).
 
-| key in KEYS                        | value                                                                |
-|------------------------------------|----------------------------------------------------------------------|
-| limit                              | ``KeyLimit``                                                         |
-| head at a limit, by type and place | id, and 1 if it is in READY. Else it stands only at the first limit that holds it up, |
-| head away from a limit, by place   | id: and here at the others                                           |
-| task that has a slot               | empty                                                                |
-| task in a subqueue, by place       | id                                                                   |
-| task with an order key, by place   | id; from its first time in line to its end                           |
+A task's header holds the IDs of its limits (``KeyLimitIds``), so no spec needs to be read. Its ``state_value`` says
+where a pending task is. An entry reads each limit once and writes it at the end. A limit's ID starts with its queue's
+number.
 
-The id of a limit begins with the number of its queue. Where a pending task stands is in its header (``grace``).
+| Key in KEYS                            | Value                                                                       |
+|----------------------------------------|-----------------------------------------------------------------------------|
+| limit                                  | ``KeyLimit``                                                                |
+| head at a limit, by lane and position  | task ID, then 1 if it is in READY. A blocked head is only at its blocker    |
+| head parked at a limit, by position    | task ID of a head that a different limit blocks                             |
+| holder of a slot                       | empty                                                                       |
+| task in a subqueue, by position        | task ID                                                                     |
+| task with an order key, by position    | task ID, from the first time that it is pending until it finishes           |
 
-Rejected: a row for each task at each limit (the same tasks would move from one closed limit to the
-other, all of them, whenever one opens).
-"""  # noqa: W505 - a table
+Rejected alternative: a row for every task at every limit. Whenever one limit opened, all its tasks would move to the
+next closed limit.
+"""
 
 from __future__ import annotations
 
@@ -65,10 +66,11 @@ if TYPE_CHECKING:
     from tq.statemachine.apply_context import ApplyContext
 
 READY, BLOCKED_HEAD, BEHIND_HEAD, ORDER_BLOCKED = range(4)
-"""Where a pending task stands: in READY; first of its subqueue; behind that; behind another one with its order key."""
+"""Where a pending task is: in READY, at the head of its subqueue but blocked, behind that head, or behind another task
+with its order key."""
 VISIBLE_HEADS_MAX: Final = 4
 ORDER, SLOTS, RATE = b"o", b"c", b"r"
-"""Kinds of keys."""
+"""The kinds of keys, as they appear in a limit's ID."""
 _VISIBLE: Final = b"\1"
 _ROW: Final = struct.Struct(">IIIIQQQ")
 _RATE_BYTE: Final = RATE[0]
@@ -76,10 +78,20 @@ _RATE_BYTE: Final = RATE[0]
 
 @attrs.define(eq=False)
 class KeyLimit:
-    """``settings``: of its queue. ``most``, ``rate``: as a submission said it; 0 and empty: as for any key of the
-    queue. ``running``: tasks. ``heads``, ``away``: rows of that kind. ``moment_ns``: see ``tq/model/rates.py``.
-    ``timer_ms``: when it is looked at again, 0: no timer. ``used_ms``: when a task came or went last. ``row``: as it is
-    stored."""
+    """The state of one concurrency key or rate key.
+
+    Attributes:
+        settings: The settings of the key's queue.
+        concurrency: The concurrency that a submission specified, or 0 to use the queue's.
+        running: The number of slots in use.
+        head_count: The number of heads that are in READY or that this limit blocks.
+        away_count: The number of heads that have this limit but are blocked by a different one.
+        moment_ns: The rate limiter's state (see ``tq/model/rates.py``).
+        timer_ms: When the limit is next re-evaluated, or 0 if it has no timer.
+        used_ms: When the limit was last used or configured.
+        rate: The rate that a submission specified, or empty to use the queue's.
+        stored_row: The row as it was read, to detect changes.
+    """
 
     id: bytes
     settings: QueueSettings
@@ -111,15 +123,16 @@ class KeyLimit:
 
     @property
     def effective_concurrency(self) -> int:
-        """How many may run at once."""
+        """How many tasks with this key may run concurrently."""
         return self.concurrency or self.settings.key_concurrency or 1
 
     @property
     def effective_rate(self) -> Rate | None:
-        """How many may start in a time."""
+        """The rate at which tasks with this key may start, or None if it is unlimited."""
         return _parse_rate(self.rate) if self.rate else self.settings.key_rate
 
     def is_open(self, now_ms: int) -> bool:
+        """Return whether the limit allows another task to start."""
         if not self.is_rate:
             return self.running < self.effective_concurrency
         rate = self.effective_rate
@@ -131,15 +144,16 @@ def _parse_rate(text: str) -> Rate:
     return rates.parse("rate", text)
 
 
-# ---- what is there --------------------------------------------------------------------------------------
+# ---- Reading limits ----
 
 
 def limit_id(kind: bytes, queue: int, key: str) -> bytes:
+    """Return the 16-byte ID of a key's limit: the queue number, the kind and a hash of the key."""
     return keys.U32.pack(queue) + kind + blake2b(key.encode(), digest_size=11).digest()
 
 
 def limit_ids_for(queue: int, spec: Spec) -> KeyLimitIds:
-    """Of a task that has not been in line yet."""
+    """Return the limit IDs of a task that has not been pending yet."""
     return KeyLimitIds(
         NO_LIMIT if spec.order_key is None else limit_id(ORDER, queue, spec.order_key),
         NO_LIMIT if spec.concurrency_key is None else limit_id(SLOTS, queue, spec.concurrency_key[0]),
@@ -149,432 +163,458 @@ def limit_ids_for(queue: int, spec: Spec) -> KeyLimitIds:
 
 
 def read_limit(txn: ReadTxn, id: bytes, settings: QueueSettings = DEFAULT) -> KeyLimit:
+    """Read a limit from the store. A limit without a row is unused and has the queue's values."""
     raw = txn.get(Table.KEYS, keys.key_limit(id))
     if raw is None:
         return KeyLimit(id, settings)
     return KeyLimit(id, settings, *_ROW.unpack_from(raw), raw[_ROW.size :].decode(), raw)  # type: ignore[call-arg]
 
 
-def list_limited_tasks(txn: ReadTxn, most: int) -> list[bytes]:
-    """All tasks that a limit of a key holds up, and others that have one."""
-    found: list[bytes] = []
+def list_limited_tasks(txn: ReadTxn, max_count: int) -> list[bytes]:
+    """Return up to ``max_count`` IDs of tasks with key limits, including those that are blocked and not in READY."""
+    ids: list[bytes] = []
     for prefix in (keys.subqueue(b""), keys.limit_order(b"")):
-        found += [id for _, id in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), most - len(found))]
-    return found
+        ids += [id for _, id in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), max_count - len(ids))]
+    return ids
 
 
-def list_slot_holders(txn: ReadTxn, slots: bytes, most: int) -> list[bytes]:
-    """Tasks that run with a concurrency key."""
-    prefix = keys.limit_holder(slots)
-    return [key[len(prefix) :] for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), most)]
+def list_slot_holders(txn: ReadTxn, concurrency_limit_id: bytes, max_count: int) -> list[bytes]:
+    """Return up to ``max_count`` IDs of the tasks that are running with a concurrency key."""
+    prefix = keys.limit_holder(concurrency_limit_id)
+    return [key[len(prefix) :] for key, _ in txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), max_count)]
 
 
-def find_order_holder(txn: ReadTxn, order: bytes) -> bytes | None:
-    """Of the tasks with an order key, the one that may run."""
-    prefix = keys.limit_order(order)
+def find_order_holder(txn: ReadTxn, order_limit_id: bytes) -> bytes | None:
+    """Return the ID of the task that holds an order key, or None."""
+    prefix = keys.limit_order(order_limit_id)
     row = txn.first(Table.KEYS, prefix, keys.prefix_end(prefix) or b"")
     return None if row is None else row[1]
 
 
-# ---- rows of READY. A place is that of keys.READY_PLACE, behind a pair: queue and type ---------------------------
+# ---- READY rows. A key is a lane key (queue and lane), followed by a position (keys.READY_POSITION) ----
 
 
-def ready_key_parts(entry: ApplyContext, task: Task) -> tuple[bytes, bytes]:
-    """Pair and place of a pending task."""
-    pair = keys.READY_PAIR.pack(*inputs.queue_and_lane(entry.txn, task))
-    return pair, keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
+def ready_key_parts(ctx: ApplyContext, task: Task) -> tuple[bytes, bytes]:
+    """Return the lane key and the position that form a pending task's key in READY."""
+    lane_key = keys.READY_PAIR.pack(*inputs.queue_and_lane(ctx.txn, task))
+    return lane_key, keys.READY_POSITION.pack(255 - task.priority, task.ready_index, task.ready_ordinal)
 
 
-def add_to_ready(entry: ApplyContext, id: bytes, pair: bytes, place: bytes) -> None:
-    """It can be claimed."""
-    entry.txn.put(Table.READY, pair + place, id)
-    line = keys.READY_PAIR.unpack(pair)
-    entry.ready_index.add(line, 1, place)
-    entry.newly_ready[line] = entry.newly_ready.get(line, 0) + 1
-    if place < entry.first_ready_change:
-        entry.first_ready_change = place
+def add_to_ready(ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes) -> None:
+    """Make a task claimable."""
+    ctx.txn.put(Table.READY, lane_key + position, id)
+    queue_lane = keys.READY_PAIR.unpack(lane_key)
+    ctx.ready_index.add(queue_lane, 1, position)
+    ctx.newly_ready[queue_lane] = ctx.newly_ready.get(queue_lane, 0) + 1
+    if position < ctx.first_ready_change:
+        ctx.first_ready_change = position
 
 
-def remove_from_ready(entry: ApplyContext, pair: bytes, place: bytes) -> None:
-    found = entry.txn.delete(Table.READY, pair + place)
-    assert found, f"the ready index has no row {(pair + place).hex()}"
-    entry.ready_index.remove(keys.READY_PAIR.unpack(pair), 1)
+def remove_from_ready(ctx: ApplyContext, lane_key: bytes, position: bytes) -> None:
+    """Remove a task from READY, so that it cannot be claimed."""
+    was_present = ctx.txn.delete(Table.READY, lane_key + position)
+    assert was_present, f"the ready index has no row {(lane_key + position).hex()}"
+    ctx.ready_index.remove(keys.READY_PAIR.unpack(lane_key), 1)
 
 
-# ---- the life of a task with limits. Each is called where every task passes; the caller saves it ------------------
+# ---- State changes of a task with key limits. The caller saves the task ----
 
 
-def enqueue(entry: ApplyContext, task: Task) -> None:
-    """It is pending, at its place."""
-    own = _task_limits(task)
-    pair, place = ready_key_parts(entry, task)
-    if own.order_position != NO_POSITION:
-        task.state_value = _join_subqueue(entry, task.id, own, pair, place)
+def enqueue(ctx: ApplyContext, task: Task) -> None:
+    """Queue a task with key limits that has just become pending."""
+    limit_ids = _task_limits(task)
+    lane_key, position = ready_key_parts(ctx, task)
+    if limit_ids.order_position != NO_POSITION:
+        task.state_value = _join_subqueue(ctx, task.id, limit_ids, lane_key, position)
         return
-    if task.created_ms < entry.time_ms and own.counted_ids:  # the numbers that it named may be forgotten by now
-        spec = entry.load_spec(task.id)
-        if spec.concurrency_key is not None and not (limit := _load_limit(entry, own.slots)).concurrency:
-            _configure(entry, limit, concurrency=spec.concurrency_key[1])
-        if spec.rate_key is not None and not (limit := _load_limit(entry, own.rate)).rate:
-            _configure(entry, limit, rate=spec.rate_key[1])
-    task.limits, task.state_value = _enqueue_first_time(entry, task.id, own, pair, place)
+    # The values that the task specified may have been deleted since its submission.
+    if task.created_ms < ctx.time_ms and limit_ids.counted_ids:
+        spec = ctx.load_spec(task.id)
+        if spec.concurrency_key is not None and not (limit := _load_limit(ctx, limit_ids.slots)).concurrency:
+            _configure(ctx, limit, concurrency=spec.concurrency_key[1])
+        if spec.rate_key is not None and not (limit := _load_limit(ctx, limit_ids.rate)).rate:
+            _configure(ctx, limit, rate=spec.rate_key[1])
+    task.limits, task.state_value = _enqueue_first_time(ctx, task.id, limit_ids, lane_key, position)
 
 
 def _enqueue_first_time(
-    entry: ApplyContext, id: bytes, own: KeyLimitIds, pair: bytes, place: bytes
+    ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_key: bytes, position: bytes
 ) -> tuple[KeyLimitIds, int]:
-    """It is in line for the first time since it was submitted or retried. Returns its limits, and where it stands."""
-    own = KeyLimitIds(own.order, own.slots, own.rate, keys.POSITION.pack(*entry.next_position()))
-    if own.order != NO_LIMIT:
-        is_first = find_order_holder(entry.txn, own.order) is None
-        entry.txn.put(Table.KEYS, keys.limit_order(own.order, own.order_position), id)
+    """Queue a task for the first time since its submission or manual retry. Return its limit IDs and its status."""
+    limit_ids = KeyLimitIds(limit_ids.order, limit_ids.slots, limit_ids.rate, keys.POSITION.pack(*ctx.next_position()))
+    if limit_ids.order != NO_LIMIT:
+        is_first = find_order_holder(ctx.txn, limit_ids.order) is None
+        ctx.txn.put(Table.KEYS, keys.limit_order(limit_ids.order, limit_ids.order_position), id)
         if not is_first:
-            return own, ORDER_BLOCKED
-    return own, _join_subqueue(entry, id, own, pair, place)
+            return limit_ids, ORDER_BLOCKED
+    return limit_ids, _join_subqueue(ctx, id, limit_ids, lane_key, position)
 
 
-def dequeue(entry: ApplyContext, task: Task, *, is_granted: bool) -> None:
-    """It is not pending any more."""
-    where, task.state_value = task.state_value, 0
-    if where == ORDER_BLOCKED:
+def dequeue(ctx: ApplyContext, task: Task, *, is_granted: bool) -> None:
+    """Remove a task with key limits that is no longer pending."""
+    status, task.state_value = task.state_value, 0
+    if status == ORDER_BLOCKED:
         return
-    pair, place = ready_key_parts(entry, task)
-    if where == READY:
-        remove_from_ready(entry, pair, place)
+    lane_key, position = ready_key_parts(ctx, task)
+    if status == READY:
+        remove_from_ready(ctx, lane_key, position)
     if _task_limits(task).counted_ids:
         leave_subqueue(
-            entry, task.id, _task_limits(task), pair, place, is_head=where != BEHIND_HEAD, is_granted=is_granted
+            ctx, task.id, _task_limits(task), lane_key, position, is_head=status != BEHIND_HEAD, is_granted=is_granted
         )
 
 
 def leave_subqueue(
-    entry: ApplyContext,
+    ctx: ApplyContext,
     id: bytes,
-    own: KeyLimitIds,
-    pair: bytes,
-    place: bytes,
+    limit_ids: KeyLimitIds,
+    lane_key: bytes,
+    position: bytes,
     *,
     is_head: bool = True,
     is_granted: bool = True,
 ) -> None:
-    """A task with limits leaves its subqueue: the next one is its head now."""
-    txn, key_limits = entry.txn, _load_limits(entry, own)
-    subqueue = keys.subqueue(own.subqueue, pair)
-    found = txn.delete(Table.KEYS, subqueue + place)
-    assert found, f"task {id.hex()} is missing from its subqueue"
+    """Remove a task from its subqueue. If it was the head, charge its limits for a grant and promote the next task."""
+    txn, task_limits = ctx.txn, _load_limits(ctx, limit_ids)
+    subqueue = keys.subqueue(limit_ids.subqueue, lane_key)
+    was_present = txn.delete(Table.KEYS, subqueue + position)
+    assert was_present, f"task {id.hex()} is missing from its subqueue"
     if not is_head:
         return
-    _remove_head(entry, key_limits, pair, place)
-    for limit in key_limits:
+    _remove_head(ctx, task_limits, lane_key, position)
+    for limit in task_limits:
         if is_granted:
-            _consume(entry, limit, 1)
-        _refill_heads(entry, limit, pair)
-    if is_granted and own.slots != NO_LIMIT:
-        txn.put(Table.KEYS, keys.limit_holder(own.slots, id), b"")
-    next_ = txn.first(Table.KEYS, subqueue + place[:1], keys.prefix_end(subqueue + place[:1]) or b"")
-    if next_ is not None:
-        key, head = next_
-        _set_status(entry, head, _head_status(_put_head(entry, head, key_limits, pair, key[len(subqueue) :])))
+            _consume(ctx, limit, 1)
+        _refill_heads(ctx, limit, lane_key)
+    if is_granted and limit_ids.slots != NO_LIMIT:
+        txn.put(Table.KEYS, keys.limit_holder(limit_ids.slots, id), b"")
+    next_row = txn.first(Table.KEYS, subqueue + position[:1], keys.prefix_end(subqueue + position[:1]) or b"")
+    if next_row is not None:
+        key, head = next_row
+        _set_status(ctx, head, _head_status(_put_head(ctx, head, task_limits, lane_key, key[len(subqueue) :])))
 
 
-def free_slot(entry: ApplyContext, id: bytes, own: KeyLimitIds) -> None:
-    """Its lease is over."""
-    if own.slots != NO_LIMIT:
-        entry.txn.delete(Table.KEYS, keys.limit_holder(own.slots, id))
-        _consume(entry, _load_limit(entry, own.slots), -1)
+def free_slot(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds) -> None:
+    """Release a task's concurrency slot at the end of its lease."""
+    if limit_ids.slots != NO_LIMIT:
+        ctx.txn.delete(Table.KEYS, keys.limit_holder(limit_ids.slots, id))
+        _consume(ctx, _load_limit(ctx, limit_ids.slots), -1)
 
 
-def refund_rate(entry: ApplyContext, task: Task) -> None:
-    """It was released before it did anything."""
-    own = _task_limits(task)
-    if own.rate != NO_LIMIT:
-        _consume(entry, _load_limit(entry, own.rate), -1)
+def refund_rate(ctx: ApplyContext, task: Task) -> None:
+    """Refund the start of a task that was released before it did any work."""
+    limit_ids = _task_limits(task)
+    if limit_ids.rate != NO_LIMIT:
+        _consume(ctx, _load_limit(ctx, limit_ids.rate), -1)
 
 
-def on_task_end(entry: ApplyContext, task: Task) -> None:
-    own = _task_limits(task)
-    if own.order_position != NO_POSITION:  # else it was never pending
-        release_order_key(entry, own)
-        task.limits = KeyLimitIds(own.order, own.slots, own.rate, NO_POSITION)
+def on_task_end(ctx: ApplyContext, task: Task) -> None:
+    """Release the order key of a task that has finished."""
+    limit_ids = _task_limits(task)
+    if limit_ids.order_position != NO_POSITION:  # Otherwise the task was never pending.
+        release_order_key(ctx, limit_ids)
+        task.limits = KeyLimitIds(limit_ids.order, limit_ids.slots, limit_ids.rate, NO_POSITION)
 
 
-def release_order_key(entry: ApplyContext, own: KeyLimitIds) -> None:
-    """A task has ended: whoever is next with its order key may pass."""
-    if own.order == NO_LIMIT:
+def release_order_key(ctx: ApplyContext, limit_ids: KeyLimitIds) -> None:
+    """Pass a finished task's order key to the next task that has it."""
+    if limit_ids.order == NO_LIMIT:
         return
-    entry.txn.delete(Table.KEYS, keys.limit_order(own.order, own.order_position))
-    next_ = find_order_holder(entry.txn, own.order)
-    if next_ is None:
+    ctx.txn.delete(Table.KEYS, keys.limit_order(limit_ids.order, limit_ids.order_position))
+    next_id = find_order_holder(ctx.txn, limit_ids.order)
+    if next_id is None:
         return
-    raw = _read_header(entry, next_)
+    raw = _read_header(ctx, next_id)
     if (
         raw[t.STATE_OFFSET] == State.PENDING and t.state_value_of(raw) == ORDER_BLOCKED
-    ):  # else that is the first one, and was before
-        follower = t.unpack(next_, raw)
+    ):  # Otherwise the next task already held the key.
+        follower = t.unpack(next_id, raw)
         _set_status(
-            entry, next_, _join_subqueue(entry, next_, _task_limits(follower), *ready_key_parts(entry, follower)), raw
+            ctx, next_id, _join_subqueue(ctx, next_id, _task_limits(follower), *ready_key_parts(ctx, follower)), raw
         )
 
 
-def set_limits(entry: ApplyContext, queue: int, spec: Spec) -> None:
-    """A submission has named numbers for its keys: they hold from now on."""
+def set_limits(ctx: ApplyContext, queue: int, spec: Spec) -> None:
+    """Apply the concurrency and rate that a submission specifies for its keys, also to earlier tasks."""
     if spec.concurrency_key is not None and spec.concurrency_key[1]:
-        key, most = spec.concurrency_key
-        _configure(entry, _load_limit(entry, limit_id(SLOTS, queue, key)), concurrency=most)
+        key, concurrency = spec.concurrency_key
+        _configure(ctx, _load_limit(ctx, limit_id(SLOTS, queue, key)), concurrency=concurrency)
     if spec.rate_key is not None and spec.rate_key[1]:
         key, rate = spec.rate_key
-        _configure(entry, _load_limit(entry, limit_id(RATE, queue, key)), rate=rate)
+        _configure(ctx, _load_limit(ctx, limit_id(RATE, queue, key)), rate=rate)
 
 
-def admit_or_block(entry: ApplyContext, id: bytes, own: KeyLimitIds, pair: bytes, place: bytes) -> bool:
-    """Whether a task of READY can be granted; else it steps back."""
-    if all(limit.is_open(entry.time_ms) for limit in _load_limits(entry, own)):
+def admit_or_block(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_key: bytes, position: bytes) -> bool:
+    """Return whether a task in READY may be granted. If one of its limits has closed, remove it from READY."""
+    if all(limit.is_open(ctx.time_ms) for limit in _load_limits(ctx, limit_ids)):
         return True
-    _reevaluate_head(entry, id, pair, place, was_shown=True)
+    _reevaluate_head(ctx, id, lane_key, position, was_visible=True)
     return False
 
 
-def flush(entry: ApplyContext) -> None:
-    """The entry is over: the limits that it has touched are written."""
-    for id, limit in entry.key_limits.items():
-        if _retain_limit(entry, limit):
+def flush(ctx: ApplyContext) -> None:
+    """Write or delete the limits that this entry has loaded, and clear the entry's cache of them."""
+    for id, limit in ctx.key_limits.items():
+        if _retain_limit(ctx, limit):
             row = limit.pack()
             if row != limit.stored_row:
-                entry.txn.put(Table.KEYS, keys.key_limit(id), row)
+                ctx.txn.put(Table.KEYS, keys.key_limit(id), row)
         elif limit.stored_row:
-            entry.txn.delete(Table.KEYS, keys.key_limit(id))
-    entry.key_limits.clear()
+            ctx.txn.delete(Table.KEYS, keys.key_limit(id))
+    ctx.key_limits.clear()
 
 
-# ---- timers ---------------------------------------------------------------------------------------------
+# ---- Timers ----
 
 
-def on_timer(entry: ApplyContext, id: bytes) -> None:
-    """Of one limit, which is looked at again."""
-    limit = _load_limit(entry, id)
-    entry.txn.delete(Table.TIMERS, keys.timer(Timer.KEY_LIMIT, limit.timer_ms, id))
+def on_timer(ctx: ApplyContext, id: bytes) -> None:
+    """Re-evaluate a limit whose timer has fired."""
+    limit = _load_limit(ctx, id)
+    ctx.txn.delete(Table.TIMERS, keys.timer(Timer.KEY_LIMIT, limit.timer_ms, id))
     limit.timer_ms = 0
-    _reevaluate_heads(entry, limit)
+    _reevaluate_heads(ctx, limit)
 
 
-def apply_queue_settings(entry: ApplyContext, last: bytes) -> None:
-    """Other numbers hold for the keys of a queue: all of their limits are looked at, in slices. ``last``: the one that
-    was looked at last; at first the number of the queue."""
-    flush(entry)  # there may be new ones, and others know the former settings
-    start, stop = keys.key_limit(last) + b"\0", keys.prefix_end(keys.key_limit(last[:4])) or b""
-    found = [key[2:] for key, _ in entry.txn.scan(Table.KEYS, start, stop, limits.KEY_LIMIT_SLICE_TASKS)]
-    for id in found:
-        limit = _load_limit(entry, id)
-        _adopt_rate(entry, limit)
-        _reevaluate_heads(entry, limit)
-    if len(found) == limits.KEY_LIMIT_SLICE_TASKS:
-        entry.txn.put(Table.TIMERS, keys.timer(Timer.KEYS_SET, entry.time_ms, found[-1]), b"")
+def apply_queue_settings(ctx: ApplyContext, after_id: bytes) -> None:
+    """Apply a queue's changed ``key_concurrency`` or ``key_rate`` to one slice of its limits.
+
+    ``after_id`` is the last limit of the previous slice, or the packed queue number for the first slice. A timer
+    continues with the next slice.
+    """
+    flush(ctx)  # The scan must see new limits, and cached limits still have the old settings.
+    start, stop = keys.key_limit(after_id) + b"\0", keys.prefix_end(keys.key_limit(after_id[:4])) or b""
+    ids = [key[2:] for key, _ in ctx.txn.scan(Table.KEYS, start, stop, limits.KEY_LIMIT_SLICE_TASKS)]
+    for id in ids:
+        limit = _load_limit(ctx, id)
+        _adopt_rate(ctx, limit)
+        _reevaluate_heads(ctx, limit)
+    if len(ids) == limits.KEY_LIMIT_SLICE_TASKS:
+        ctx.txn.put(Table.TIMERS, keys.timer(Timer.KEYS_SET, ctx.time_ms, ids[-1]), b"")
 
 
-# ---- in a subqueue ------------------------------------------------------------------------------------------
+# ---- Subqueues ----
 
 
-def _join_subqueue(entry: ApplyContext, id: bytes, own: KeyLimitIds, pair: bytes, place: bytes) -> int:
-    """At its place in its subqueue. It may come before others, who became pending after it. Returns where it stands."""
-    txn, key_limits = entry.txn, _load_limits(entry, own)
-    if not key_limits:
-        add_to_ready(entry, id, pair, place)
+def _join_subqueue(ctx: ApplyContext, id: bytes, limit_ids: KeyLimitIds, lane_key: bytes, position: bytes) -> int:
+    """Insert a task into its subqueue, displacing the head if the task sorts before it. Return the task's status."""
+    txn, task_limits = ctx.txn, _load_limits(ctx, limit_ids)
+    if not task_limits:
+        add_to_ready(ctx, id, lane_key, position)
         return READY
-    subqueue = keys.subqueue(own.subqueue, pair)
-    first = txn.first(Table.KEYS, subqueue + place[:1], keys.prefix_end(subqueue + place[:1]) or b"")
-    txn.put(Table.KEYS, subqueue + place, id)
-    if first is not None:
-        key, former = first
-        if key < subqueue + place:
+    subqueue = keys.subqueue(limit_ids.subqueue, lane_key)
+    head_row = txn.first(Table.KEYS, subqueue + position[:1], keys.prefix_end(subqueue + position[:1]) or b"")
+    txn.put(Table.KEYS, subqueue + position, id)
+    if head_row is not None:
+        key, old_head_id = head_row
+        if key < subqueue + position:
             return BEHIND_HEAD
-        raw = _read_header(entry, former)
+        raw = _read_header(ctx, old_head_id)
         if t.state_value_of(raw) == READY:
-            remove_from_ready(entry, pair, key[len(subqueue) :])
-        _remove_head(entry, key_limits, pair, key[len(subqueue) :])
-        _set_status(entry, former, BEHIND_HEAD, raw)
-    return _head_status(_put_head(entry, id, key_limits, pair, place))
+            remove_from_ready(ctx, lane_key, key[len(subqueue) :])
+        _remove_head(ctx, task_limits, lane_key, key[len(subqueue) :])
+        _set_status(ctx, old_head_id, BEHIND_HEAD, raw)
+    return _head_status(_put_head(ctx, id, task_limits, lane_key, position))
 
 
-def _put_head(entry: ApplyContext, id: bytes, key_limits: list[KeyLimit], pair: bytes, place: bytes) -> KeyLimit | None:
-    """The head of a subqueue stands at its first closed limit; if none is, in READY, and at each to be
-    found when that closes. Returns that limit."""
-    closed = next((limit for limit in key_limits if not _admits_head(entry, limit, pair, place)), None)
-    value = id + _VISIBLE if closed is None else id
-    for limit in key_limits:
-        if closed is None or closed is limit:
-            entry.txn.put(Table.KEYS, keys.limit_head(limit.id, pair, place), value)
+def _put_head(
+    ctx: ApplyContext, id: bytes, task_limits: list[KeyLimit], lane_key: bytes, position: bytes
+) -> KeyLimit | None:
+    """Register a subqueue's head at its limits. Return the first limit that blocks it, or None.
+
+    A blocked head waits at that limit and is parked at the others. An unblocked head is added to READY and is
+    registered at every limit, so that it is found when one of them closes.
+    """
+    blocker = next((limit for limit in task_limits if not _admits_head(ctx, limit, lane_key, position)), None)
+    value = id + _VISIBLE if blocker is None else id
+    for limit in task_limits:
+        if blocker is None or blocker is limit:
+            ctx.txn.put(Table.KEYS, keys.limit_head(limit.id, lane_key, position), value)
             limit.head_count += 1
         else:
-            entry.txn.put(Table.KEYS, keys.limit_parked(limit.id, pair, place), value)
+            ctx.txn.put(Table.KEYS, keys.limit_parked(limit.id, lane_key, position), value)
             limit.away_count += 1
-    if closed is None:
-        add_to_ready(entry, id, pair, place)
-    return closed
+    if blocker is None:
+        add_to_ready(ctx, id, lane_key, position)
+    return blocker
 
 
-def _head_status(closed: KeyLimit | None) -> int:
-    return READY if closed is None else BLOCKED_HEAD
+def _head_status(blocker: KeyLimit | None) -> int:
+    return READY if blocker is None else BLOCKED_HEAD
 
 
-def _admits_head(entry: ApplyContext, limit: KeyLimit, pair: bytes, place: bytes) -> bool:
-    """The limit is open, and the place among the first there."""
-    if not limit.is_open(entry.time_ms):
+def _admits_head(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, position: bytes) -> bool:
+    """Return whether the limit is open and a head at ``position`` would be among its first VISIBLE_HEADS_MAX."""
+    if not limit.is_open(ctx.time_ms):
         return False
     if limit.head_count < VISIBLE_HEADS_MAX:
         return True
-    heads = _read_heads(entry, limit, pair)
-    return len(heads) < VISIBLE_HEADS_MAX or place < heads[-1][0]
+    heads = _read_heads(ctx, limit, lane_key)
+    return len(heads) < VISIBLE_HEADS_MAX or position < heads[-1][0]
 
 
-def _remove_head(entry: ApplyContext, key_limits: list[KeyLimit], pair: bytes, place: bytes) -> None:
-    """The head of a subqueue is at its limits no more."""
-    for limit in key_limits:
-        if entry.txn.delete(Table.KEYS, keys.limit_head(limit.id, pair, place)):
+def _remove_head(ctx: ApplyContext, task_limits: list[KeyLimit], lane_key: bytes, position: bytes) -> None:
+    """Unregister a subqueue's head from all its limits."""
+    for limit in task_limits:
+        if ctx.txn.delete(Table.KEYS, keys.limit_head(limit.id, lane_key, position)):
             limit.head_count -= 1
         else:
-            found = entry.txn.delete(Table.KEYS, keys.limit_parked(limit.id, pair, place))
-            assert found, f"key limit {limit.id.hex()} has no row for the head of a subqueue"
+            was_present = ctx.txn.delete(Table.KEYS, keys.limit_parked(limit.id, lane_key, position))
+            assert was_present, f"key limit {limit.id.hex()} has no row for the head of a subqueue"
             limit.away_count -= 1
 
 
-def _reevaluate_head(entry: ApplyContext, id: bytes, pair: bytes, place: bytes, *, was_shown: bool) -> KeyLimit | None:
-    """A limit has opened or closed. Returns the one that holds it up now."""
-    raw = _read_header(entry, id)
-    key_limits = _load_limits(entry, t.unpack_limits(raw))
-    _remove_head(entry, key_limits, pair, place)
-    if was_shown:
-        remove_from_ready(entry, pair, place)
-        entry.first_ready_change = b""
-    closed = _put_head(entry, id, key_limits, pair, place)
-    _set_status(entry, id, _head_status(closed), raw)
-    if was_shown and closed is not None:
-        for limit in key_limits:
-            if limit is not closed:
-                _refill_heads(entry, limit, pair)
-    return closed
+def _reevaluate_head(
+    ctx: ApplyContext, id: bytes, lane_key: bytes, position: bytes, *, was_visible: bool
+) -> KeyLimit | None:
+    """Move a head into or out of READY after a limit opened or closed. Return the limit that blocks it now, or None."""
+    raw = _read_header(ctx, id)
+    task_limits = _load_limits(ctx, t.unpack_limits(raw))
+    _remove_head(ctx, task_limits, lane_key, position)
+    if was_visible:
+        remove_from_ready(ctx, lane_key, position)
+        ctx.first_ready_change = b""
+    blocker = _put_head(ctx, id, task_limits, lane_key, position)
+    _set_status(ctx, id, _head_status(blocker), raw)
+    if was_visible and blocker is not None:
+        for limit in task_limits:
+            if limit is not blocker:
+                _refill_heads(ctx, limit, lane_key)
+    return blocker
 
 
-# ---- limits --------------------------------------------------------------------------------------------------
+# ---- Limits ----
 
 
-def _load_limit(entry: ApplyContext, id: bytes) -> KeyLimit:
-    limit = entry.key_limits.get(id)
+def _load_limit(ctx: ApplyContext, id: bytes) -> KeyLimit:
+    """Return a limit from the entry's cache, reading it on first use. ``flush`` saves any changes."""
+    limit = ctx.key_limits.get(id)
     if limit is None:
-        limit = entry.key_limits[id] = read_limit(entry.txn, id, entry.queue_settings.get(keys.U32.unpack_from(id)[0]))
+        limit = ctx.key_limits[id] = read_limit(ctx.txn, id, ctx.queue_settings.get(keys.U32.unpack_from(id)[0]))
     return limit
 
 
-def _load_limits(entry: ApplyContext, own: KeyLimitIds) -> list[KeyLimit]:
-    return [_load_limit(entry, id) for id in own.counted_ids]
+def _load_limits(ctx: ApplyContext, limit_ids: KeyLimitIds) -> list[KeyLimit]:
+    return [_load_limit(ctx, id) for id in limit_ids.counted_ids]
 
 
-def _consume(entry: ApplyContext, limit: KeyLimit, count: int) -> None:
-    """Slots or starts; less than 0: they are given back."""
-    was_open = limit.is_open(entry.time_ms)
+def _consume(ctx: ApplyContext, limit: KeyLimit, count: int) -> None:
+    """Take ``count`` slots or starts from a limit. A negative count returns them."""
+    was_open = limit.is_open(ctx.time_ms)
     if not limit.is_rate:
         limit.running += count
         assert limit.running >= 0, f"the running count of key limit {limit.id.hex()} fell below zero"
     elif (rate := limit.effective_rate) is not None:
-        limit.moment_ns = rate.consume(limit.moment_ns, entry.time_ms, count)
-    _after_change(entry, limit, was_open=was_open)
+        limit.moment_ns = rate.consume(limit.moment_ns, ctx.time_ms, count)
+    _after_change(ctx, limit, was_open=was_open)
 
 
-def _configure(entry: ApplyContext, limit: KeyLimit, *, concurrency: int = 0, rate: str = "") -> None:
+def _configure(ctx: ApplyContext, limit: KeyLimit, *, concurrency: int = 0, rate: str = "") -> None:
+    """Set a limit's own concurrency or rate."""
     if (limit.concurrency, limit.rate) != (concurrency, rate):
-        was_open = limit.is_open(entry.time_ms)
+        was_open = limit.is_open(ctx.time_ms)
         limit.concurrency, limit.rate = concurrency, rate
-        _adopt_rate(entry, limit)
-        _after_change(entry, limit, was_open=was_open)
+        _adopt_rate(ctx, limit)
+        _after_change(ctx, limit, was_open=was_open)
 
 
-def _adopt_rate(entry: ApplyContext, limit: KeyLimit) -> None:
-    """Another rate may hold."""
+def _adopt_rate(ctx: ApplyContext, limit: KeyLimit) -> None:
+    """Adjust the rate limiter's state to the rate that is now in effect."""
     if limit.is_rate and (rate := limit.effective_rate) is not None:
-        limit.moment_ns = rate.adopt(limit.moment_ns, entry.time_ms)
+        limit.moment_ns = rate.adopt(limit.moment_ns, ctx.time_ms)
 
 
-def _after_change(entry: ApplyContext, limit: KeyLimit, *, was_open: bool) -> None:
-    limit.used_ms = entry.time_ms
-    if limit.head_count and limit.is_open(entry.time_ms) != was_open:
-        _reevaluate_heads(entry, limit)
+def _after_change(ctx: ApplyContext, limit: KeyLimit, *, was_open: bool) -> None:
+    """Mark a limit as used, and re-evaluate its heads if it has opened or closed."""
+    limit.used_ms = ctx.time_ms
+    if limit.head_count and limit.is_open(ctx.time_ms) != was_open:
+        _reevaluate_heads(ctx, limit)
 
 
-def _reevaluate_heads(entry: ApplyContext, limit: KeyLimit) -> None:
-    """The first ones at a limit stand in READY if it is open, and none if it is closed."""
+def _reevaluate_heads(ctx: ApplyContext, limit: KeyLimit) -> None:
+    """Put a limit's first heads into READY if it is open, or remove them if it is closed.
+
+    If there are too many heads for one entry, a timer continues the work.
+    """
     if not limit.head_count:
         return
-    is_open = limit.is_open(entry.time_ms)
-    room = limits.KEY_LIMIT_SLICE_TASKS
-    line = keys.limit_head(limit.id)
-    start, stop = line, keys.prefix_end(line) or b""
-    while room > 0 and (row := entry.txn.first(Table.KEYS, start, stop)) is not None:
-        pair = row[0][len(line) :][: keys.READY_PAIR.size]
-        room = _reevaluate_lane_heads(entry, limit, pair, room, is_open=is_open)
-        start = keys.prefix_end(line + pair) or b""
-    if room <= 0:
-        _set_timer(entry, limit, entry.time_ms)
+    is_open = limit.is_open(ctx.time_ms)
+    move_budget = limits.KEY_LIMIT_SLICE_TASKS
+    prefix = keys.limit_head(limit.id)
+    start, stop = prefix, keys.prefix_end(prefix) or b""
+    while move_budget > 0 and (row := ctx.txn.first(Table.KEYS, start, stop)) is not None:
+        lane_key = row[0][len(prefix) :][: keys.READY_PAIR.size]
+        move_budget = _reevaluate_lane_heads(ctx, limit, lane_key, move_budget, is_open=is_open)
+        start = keys.prefix_end(prefix + lane_key) or b""
+    if move_budget <= 0:
+        _set_timer(ctx, limit, ctx.time_ms)
 
 
-def _reevaluate_lane_heads(entry: ApplyContext, limit: KeyLimit, pair: bytes, room: int, *, is_open: bool) -> int:
-    """Those of one type. Returns how many more may be moved now."""
-    while room > 0:
-        wrong = [(place, id) for place, id, is_shown in _read_heads(entry, limit, pair) if is_shown != is_open]
-        moved = [_reevaluate_head(entry, id, pair, place, was_shown=not is_open) for place, id in wrong]
-        room -= len(wrong)
-        if all(closed is None or closed is limit for closed in moved):
-            break  # else some are held up elsewhere: those behind them are next
-    return room
+def _reevaluate_lane_heads(
+    ctx: ApplyContext, limit: KeyLimit, lane_key: bytes, move_budget: int, *, is_open: bool
+) -> int:
+    """Do the work of ``_reevaluate_heads`` for one lane. Return the remaining ``move_budget``."""
+    while move_budget > 0:
+        misplaced = [
+            (position, id) for position, id, is_visible in _read_heads(ctx, limit, lane_key) if is_visible != is_open
+        ]
+        blockers = [
+            _reevaluate_head(ctx, id, lane_key, position, was_visible=not is_open) for position, id in misplaced
+        ]
+        move_budget -= len(misplaced)
+        if all(blocker is None or blocker is limit for blocker in blockers):
+            break  # Otherwise other limits block some of these heads, so the heads after them are next.
+    return move_budget
 
 
-def _refill_heads(entry: ApplyContext, limit: KeyLimit, pair: bytes) -> None:
-    """A head has left a limit: if that is open and has many, another one follows."""
+def _refill_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> None:
+    """Add another head to READY after one has left an open limit that has more heads than are visible."""
     if (
         limit.head_count < VISIBLE_HEADS_MAX
-        or len(_read_heads(entry, limit, pair)) < VISIBLE_HEADS_MAX
-        or not limit.is_open(entry.time_ms)
+        or len(_read_heads(ctx, limit, lane_key)) < VISIBLE_HEADS_MAX
+        or not limit.is_open(ctx.time_ms)
     ):
         return
-    if _reevaluate_lane_heads(entry, limit, pair, limits.KEY_LIMIT_SLICE_TASKS, is_open=True) <= 0:
-        _set_timer(entry, limit, entry.time_ms)
+    if _reevaluate_lane_heads(ctx, limit, lane_key, limits.KEY_LIMIT_SLICE_TASKS, is_open=True) <= 0:
+        _set_timer(ctx, limit, ctx.time_ms)
 
 
-def _read_heads(entry: ApplyContext, limit: KeyLimit, pair: bytes) -> list[tuple[bytes, bytes, bool]]:
-    """The first ones of a type at a limit: place, id, and whether it is in READY."""
-    prefix = keys.limit_head(limit.id, pair)
-    rows = entry.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), VISIBLE_HEADS_MAX)
+def _read_heads(ctx: ApplyContext, limit: KeyLimit, lane_key: bytes) -> list[tuple[bytes, bytes, bool]]:
+    """Return ``(position, task ID, is in READY)`` for the first VISIBLE_HEADS_MAX heads of a lane at a limit."""
+    prefix = keys.limit_head(limit.id, lane_key)
+    rows = ctx.txn.scan(Table.KEYS, prefix, keys.prefix_end(prefix), VISIBLE_HEADS_MAX)
     return [(key[len(prefix) :], value[:16], len(value) > 16) for key, value in rows]
 
 
-def _retain_limit(entry: ApplyContext, limit: KeyLimit) -> bool:
-    """Else it is forgotten. Sees to it that it is looked at when it opens by itself, or nobody has used it for long."""
+def _retain_limit(ctx: ApplyContext, limit: KeyLimit) -> bool:
+    """Return whether a limit must stay stored, and set the timer at which it next opens or can be deleted."""
     if limit.head_count:
-        if limit.is_rate and not limit.is_open(entry.time_ms):
+        if limit.is_rate and not limit.is_open(ctx.time_ms):
             rate = limit.effective_rate
             assert rate is not None, "a rate key blocks tasks but has no rate"
-            _set_timer(entry, limit, rate.next_start_ms(limit.moment_ns))
+            _set_timer(ctx, limit, rate.next_start_ms(limit.moment_ns))
         return True
     if limit.running or limit.away_count:
         return True
-    kept_until_ms = limit.used_ms + entry.settings.tombstone_keep_ms
-    if (limit.concurrency or limit.rate or limit.moment_ns) and kept_until_ms > entry.time_ms:
-        _set_timer(entry, limit, kept_until_ms)
+    kept_until_ms = limit.used_ms + ctx.settings.tombstone_keep_ms
+    if (limit.concurrency or limit.rate or limit.moment_ns) and kept_until_ms > ctx.time_ms:
+        _set_timer(ctx, limit, kept_until_ms)
         return True
     if limit.timer_ms:
-        entry.txn.delete(Table.TIMERS, keys.timer(Timer.KEY_LIMIT, limit.timer_ms, limit.id))
+        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.KEY_LIMIT, limit.timer_ms, limit.id))
     return False
 
 
-def _set_timer(entry: ApplyContext, limit: KeyLimit, at_ms: int) -> None:
-    """A timer, unless there is an earlier one."""
+def _set_timer(ctx: ApplyContext, limit: KeyLimit, at_ms: int) -> None:
+    """Set the limit's timer to ``at_ms``, unless it already has an earlier one."""
     if limit.timer_ms and limit.timer_ms <= at_ms:
         return
     if limit.timer_ms:
-        entry.txn.delete(Table.TIMERS, keys.timer(Timer.KEY_LIMIT, limit.timer_ms, limit.id))
+        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.KEY_LIMIT, limit.timer_ms, limit.id))
     limit.timer_ms = at_ms
-    entry.txn.put(Table.TIMERS, keys.timer(Timer.KEY_LIMIT, at_ms, limit.id), b"")
+    ctx.txn.put(Table.TIMERS, keys.timer(Timer.KEY_LIMIT, at_ms, limit.id), b"")
 
 
-# ---- headers of tasks that wait ---------------------------------------------------------------------------
+# ---- Headers of pending tasks ----
 
 
 def _task_limits(task: Task) -> KeyLimitIds:
@@ -582,15 +622,15 @@ def _task_limits(task: Task) -> KeyLimitIds:
     return task.limits
 
 
-def _read_header(entry: ApplyContext, id: bytes) -> bytes:
-    raw = entry.txn.get(Table.TASKS, id)
+def _read_header(ctx: ApplyContext, id: bytes) -> bytes:
+    raw = ctx.txn.get(Table.TASKS, id)
     assert raw is not None, f"task {id.hex()} is queued at a key limit but is missing from the store"
     return raw
 
 
-def _set_status(entry: ApplyContext, id: bytes, where: int, raw: bytes | None = None) -> None:
-    """Where it stands now."""
+def _set_status(ctx: ApplyContext, id: bytes, status: int, raw: bytes | None = None) -> None:
+    """Record in a pending task's header where the task is, such as READY or BLOCKED_HEAD."""
     if raw is None:
-        raw = _read_header(entry, id)
-    if t.state_value_of(raw) != where:
-        entry.txn.put(Table.TASKS, id, t.with_state_value(raw, where))
+        raw = _read_header(ctx, id)
+    if t.state_value_of(raw) != status:
+        ctx.txn.put(Table.TASKS, id, t.with_state_value(raw, status))

@@ -1,17 +1,16 @@
-"""How many tasks of a queue may start now: its settings ``concurrency`` and ``rate``.
+"""Enforces a queue's ``concurrency`` and ``rate`` settings.
 
-Theory. A queue that lets nothing start is to a claim as a paused one: its tasks stay in READY, none is looked at, and a
-claim costs the same however many wait. How many run is counted anyway, with each change of a task's state (COUNTS), so
-no slot can be lost. A rate is one moment a queue (``tq/model/rates.py``); each grant moves it on, a task that is given
-back takes it back.
+A claim treats a queue at its limit like a paused queue. The tasks stay in READY and none is read, so a claim's cost
+does not depend on how many are waiting. Concurrency uses the count of running tasks in COUNTS, which every state change
+updates, so no slot can be lost. A rate limit's state is one timestamp per queue (``tq/model/rates.py``). Each grant
+advances it, and releasing a task refunds the start.
 
-Whoever waits is woken when a queue lets more start than before the entry: something ended, was given back or set. By
-time alone that happens at a timer (QUEUE_LIMIT), which is there only while a rate holds up tasks. So nobody asks in
-vain, and no entry is written while a limit holds.
+Waiting claims are woken when an entry increases a queue's capacity, because a task finished or was released or a
+setting changed. Capacity that returns with time is signalled by a QUEUE_LIMIT timer, which exists only while a rate
+limit blocks tasks. Workers therefore never poll, and no entries are written while a limit is reached.
 
-| key in KEYS   | value                                                                    |
-|---------------|--------------------------------------------------------------------------|
-| rate of queue | moment u64, ns; time of its timer u64, ms, 0: none                       |
+Each rate-limited queue has one row in KEYS: the rate limiter's state (u64, ns), then the time of its timer (u64, ms),
+which is 0 if there is none.
 """
 
 from __future__ import annotations
@@ -32,120 +31,132 @@ if TYPE_CHECKING:
     from tq.statemachine.apply_context import ApplyContext
 
 UNLIMITED: Final = 1 << 62
-"""Nothing holds up its tasks."""
+"""The capacity of a queue without limits."""
 _ROW: Final = struct.Struct(">QQ")
 
 
 class QueueLimits:
-    def __init__(self, txn: ReadTxn, rules: QueueSettingsIndex, counts: TaskCounts) -> None:
+    """Computes each queue's remaining capacity from its settings, running count and rate limiter."""
+
+    def __init__(self, txn: ReadTxn, queue_settings: QueueSettingsIndex, counts: TaskCounts) -> None:
         self._txn = txn
-        self._queue_settings = rules
+        self._queue_settings = queue_settings
         self._counts = counts
 
     def capacity(self, queue: int, now_ms: int) -> int:
-        """How many tasks of the queue may start."""
+        """Return how many of the queue's tasks may start now."""
         if queue in self._queue_settings.paused:
             return 0
         settings = self._queue_settings.limited.get(queue)
         if settings is None:
             return UNLIMITED
-        free = UNLIMITED
+        capacity = UNLIMITED
         if settings.concurrency is not None:
             running = sum([self._counts.value(key) for key in running_keys(queue)])
-            free = max(0, settings.concurrency - running)
+            capacity = max(0, settings.concurrency - running)
         if settings.rate is not None:
-            free = min(free, settings.rate.available(read_moment_ns(self._txn, queue), now_ms))
-        return free
+            capacity = min(capacity, settings.rate.available(read_moment_ns(self._txn, queue), now_ms))
+        return capacity
 
 
 def running_keys(queue: int) -> list[bytes]:
-    """In COUNTS."""
+    """Return the keys in COUNTS that count a queue's running tasks, one per priority band."""
     return [keys.count_state(queue, State.RUNNING, band) for band in range(3)]
 
 
 def read_moment_ns(txn: ReadTxn, queue: int) -> int:
+    """Return the state of a queue's rate limiter."""
     return _read_rate_state(txn, queue)[0]
 
 
-# ---- as tasks come and go -------------------------------------------------------------------------------
+# ---- Changes during an entry ----
 
 
-def limit_prefetch(entry: ApplyContext, lines: list[Pair], slots: int) -> list[Pair]:
-    """Behind the free slots of a worker, what stands before the first task of a queue with
-    a limit: that one must not wait there."""
-    for place, (key, _) in enumerate(lines[slots:], slots):
-        if keys.U32.unpack_from(key)[0] in entry.queue_settings.limited:
-            return lines[:place]
-    return lines
+def limit_prefetch(ctx: ApplyContext, ready_rows: list[Pair], slots: int) -> list[Pair]:
+    """Cut the rows at the first task beyond the worker's free slots that is in a limited queue. It cannot be
+    prefetched.
+    """
+    for index, (key, _) in enumerate(ready_rows[slots:], slots):
+        if keys.U32.unpack_from(key)[0] in ctx.queue_settings.limited:
+            return ready_rows[:index]
+    return ready_rows
 
 
-def record_grants(entry: ApplyContext, lines: list[Pair]) -> None:
-    """These rows of READY were granted."""
+def record_grants(ctx: ApplyContext, ready_rows: list[Pair]) -> None:
+    """Charge the granted READY rows to their queues' rate limits."""
     by_queue: dict[int, int] = {}
-    for key, _ in lines:
+    for key, _ in ready_rows:
         queue = keys.U32.unpack_from(key)[0]
         by_queue[queue] = by_queue.get(queue, 0) + 1
     for queue, count in by_queue.items():
-        _consume_rate(entry, queue, count)
+        _consume_rate(ctx, queue, count)
 
 
-def refund_rate(entry: ApplyContext, queue: int) -> None:
-    """A task was, before it did anything."""
-    _consume_rate(entry, queue, -1)
+def refund_rate(ctx: ApplyContext, queue: int) -> None:
+    """Refund the start of a task that was released before it did any work."""
+    _consume_rate(ctx, queue, -1)
 
 
-def wake_claims(entry: ApplyContext) -> None:
-    """At the end of an entry: whoever waits for a queue that may let more start than it did is woken. Looks only at
-    queues whose tasks have moved, or whose limits were set. Sorted: the order in memory is that of a node's life."""
-    limited = entry.queue_settings.limited
+def wake_claims(ctx: ApplyContext) -> None:
+    """Report the tasks of queues whose capacity may have grown as newly ready, and set timers for exhausted rates.
+
+    This runs at the end of an entry, and checks only queues whose counts or limits changed. It iterates in sorted
+    order, because the in-memory order depends on each node's history.
+    """
+    limited = ctx.queue_settings.limited
     for queue in sorted(
-        entry.changed_limit_queues.union(filter(limited.__contains__, entry.counts.queues_changed_in_entry()))
+        ctx.changed_limit_queues.union(filter(limited.__contains__, ctx.counts.queues_changed_in_entry()))
     ):
-        types = entry.ready_index.types_by_queue.get(queue)
+        types = ctx.ready_index.types_by_queue.get(queue)
         if not types:
             continue
-        free = entry.queue_limits.capacity(queue, entry.time_ms)
-        if free and (queue in entry.changed_limit_queues or sum(map(entry.counts.delta, running_keys(queue))) < 0):
+        capacity = ctx.queue_limits.capacity(queue, ctx.time_ms)
+        if capacity and (queue in ctx.changed_limit_queues or sum(map(ctx.counts.delta, running_keys(queue))) < 0):
             for type_ in sorted(types):
-                entry.newly_ready[queue, type_] = entry.ready_index.counts_by_lane[queue, type_]
+                ctx.newly_ready[queue, type_] = ctx.ready_index.counts_by_lane[queue, type_]
         settings = limited.get(queue)
-        if not free and settings is not None and settings.rate is not None:
-            _set_rate_timer(entry, queue, settings)
+        if not capacity and settings is not None and settings.rate is not None:
+            _set_rate_timer(ctx, queue, settings)
 
 
-def count_claimable(entry: ApplyContext) -> dict[tuple[int, int], int]:
-    """What of the tasks that became ready in the entry can be claimed."""
-    rules = entry.queue_settings
-    if not rules.paused and not rules.limited:
-        return entry.newly_ready
-    free = {queue: entry.queue_limits.capacity(queue, entry.time_ms) for queue, _ in entry.newly_ready}
-    return {pair: min(n, free[pair[0]]) for pair, n in entry.newly_ready.items() if free[pair[0]]}
+def count_claimable(ctx: ApplyContext) -> dict[tuple[int, int], int]:
+    """Count the entry's newly ready tasks that can be claimed within their queues' limits, by queue and lane."""
+    queue_settings = ctx.queue_settings
+    if not queue_settings.paused and not queue_settings.limited:
+        return ctx.newly_ready
+    capacity = {queue: ctx.queue_limits.capacity(queue, ctx.time_ms) for queue, _ in ctx.newly_ready}
+    return {
+        queue_lane: min(count, capacity[queue_lane[0]])
+        for queue_lane, count in ctx.newly_ready.items()
+        if capacity[queue_lane[0]]
+    }
 
 
-def on_timer(entry: ApplyContext, id: bytes) -> None:
-    """Time has come for a queue; what follows from it is told at the end of the entry."""
+def on_timer(ctx: ApplyContext, id: bytes) -> None:
+    """Clear a queue's rate timer. ``wake_claims`` then wakes its claims at the end of the entry."""
     queue = keys.U32.unpack_from(id)[0]
-    entry.changed_limit_queues.add(queue)
-    moment, at_ms = _read_rate_state(entry.txn, queue)
-    entry.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, at_ms, id))
-    entry.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(moment, 0))
+    ctx.changed_limit_queues.add(queue)
+    moment_ns, at_ms = _read_rate_state(ctx.txn, queue)
+    ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, at_ms, id))
+    ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(moment_ns, 0))
 
 
-def set_rate(entry: ApplyContext, queue: int, rate: Rate | None) -> None:
-    """It has another one. The timer is set anew at the end of the entry."""
-    moment, at_ms = _read_rate_state(entry.txn, queue)
+def set_rate(ctx: ApplyContext, queue: int, rate: Rate | None) -> None:
+    """Adapt a queue's rate limiter to a new rate, and clear its timer. ``wake_claims`` sets a new one if needed."""
+    moment_ns, at_ms = _read_rate_state(ctx.txn, queue)
     if at_ms:
-        entry.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, at_ms, _timer_id(queue)))
+        ctx.txn.delete(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, at_ms, _timer_id(queue)))
     if rate is None:
-        entry.txn.delete(Table.KEYS, keys.queue_rate(queue))
-    elif moment or at_ms:
-        entry.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(rate.adopt(moment, entry.time_ms), 0))
+        ctx.txn.delete(Table.KEYS, keys.queue_rate(queue))
+    elif moment_ns or at_ms:
+        ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(rate.adopt(moment_ns, ctx.time_ms), 0))
 
 
-# ---- inside ---------------------------------------------------------------------------------------------
+# ---- Helpers ----
 
 
 def _read_rate_state(txn: ReadTxn, queue: int) -> tuple[int, int]:
+    """Return ``(rate limiter state in ns, timer in ms)``. Either is 0 if it is not set."""
     raw = txn.get(Table.KEYS, keys.queue_rate(queue))
     return (0, 0) if raw is None else _ROW.unpack(raw)
 
@@ -154,21 +165,21 @@ def _timer_id(queue: int) -> bytes:
     return keys.U32.pack(queue).ljust(16, b"\0")
 
 
-def _consume_rate(entry: ApplyContext, queue: int, count: int) -> None:
-    settings = entry.queue_settings.limited.get(queue)
+def _consume_rate(ctx: ApplyContext, queue: int, count: int) -> None:
+    """Take ``count`` starts from a queue's rate limit, if it has one. A negative count returns them."""
+    settings = ctx.queue_settings.limited.get(queue)
     if settings is None or settings.rate is None:
         return
-    moment, at_ms = _read_rate_state(entry.txn, queue)
-    moment = settings.rate.consume(moment, entry.time_ms, count)
-    entry.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(moment, at_ms))
+    moment_ns, at_ms = _read_rate_state(ctx.txn, queue)
+    moment_ns = settings.rate.consume(moment_ns, ctx.time_ms, count)
+    ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(moment_ns, at_ms))
 
 
-def _set_rate_timer(entry: ApplyContext, queue: int, settings: QueueSettings) -> None:
-    """A timer for when the rate lets the next one start, unless there is one, or it
-    is not the rate that holds them up."""
+def _set_rate_timer(ctx: ApplyContext, queue: int, settings: QueueSettings) -> None:
+    """Set a timer for the next allowed start, if the rate limit is what blocks the queue and no timer is set yet."""
     assert settings.rate is not None
-    moment, at_ms = _read_rate_state(entry.txn, queue)
-    if not at_ms and not settings.rate.available(moment, entry.time_ms):
-        at_ms = settings.rate.next_start_ms(moment)
-        entry.txn.put(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, at_ms, _timer_id(queue)), b"")
-        entry.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(moment, at_ms))
+    moment_ns, at_ms = _read_rate_state(ctx.txn, queue)
+    if not at_ms and not settings.rate.available(moment_ns, ctx.time_ms):
+        at_ms = settings.rate.next_start_ms(moment_ns)
+        ctx.txn.put(Table.TIMERS, keys.timer(Timer.QUEUE_LIMIT, at_ms, _timer_id(queue)), b"")
+        ctx.txn.put(Table.KEYS, keys.queue_rate(queue), _ROW.pack(moment_ns, at_ms))

@@ -1,4 +1,4 @@
-"""How many tasks are in which state, by queue and band. Kept in memory, written once per entry where changed."""
+"""Task counters by queue, state and priority band."""
 
 from __future__ import annotations
 
@@ -11,55 +11,59 @@ from tq.store import keys
 from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
-_STATE_PREFIX: Final = ord("s")  # the first byte of keys.count_state
+_STATE_PREFIX: Final = ord("s")  # The first byte of a ``keys.count_state`` key.
 _STATE_OFFSET: Final = 5
 
 
 class TaskCounts:
+    """The counters of the COUNTS table. They are held in memory, and changed ones are written once per entry."""
+
     def __init__(self, txn: ReadTxn) -> None:
         self._values = {key: keys.unpack_u64(value) for key, value in scan(txn, Table.COUNTS)}
-        self._previous: dict[bytes, int] = {}  # with the value before the entry, in order of first change
-        self.by_state = [0] * len(State)  # over all queues, behind the last entry
+        # Changed counters with their values before the entry, in order of first change.
+        self._previous: dict[bytes, int] = {}
+        self.by_state = [0] * len(State)  # Totals over all queues, as of the last entry.
         self._changed_keys = set(self._values)
         for key, value in self._values.items():
             if key[0] == _STATE_PREFIX:
                 self.by_state[key[_STATE_OFFSET]] += value
 
-    def add(self, key: bytes, n: int) -> None:
-        """``key`` as packed by ``keys.count_…``."""
-        before = self._values.get(key, 0)
-        value = before + n
+    def add(self, key: bytes, delta: int) -> None:
+        """Add to a counter. ``key`` comes from one of the ``keys.count_*`` functions."""
+        previous = self._values.get(key, 0)
+        value = previous + delta
         assert value >= 0, f"count {key!r} fell below zero"
         self._values[key] = value
         if key not in self._previous:
-            self._previous[key] = before
+            self._previous[key] = previous
 
     def value(self, key: bytes) -> int:
         return self._values.get(key, 0)
 
     def delta(self, key: bytes) -> int:
-        """In this entry."""
+        """Return how much a counter has changed in the current entry."""
         return self.value(key) - self._previous.get(key, self.value(key))
 
     def queues_changed_in_entry(self) -> set[int]:
-        """Numbers of the queues whose tasks have moved in this entry."""
+        """Return the numbers of the queues whose counters have changed in the current entry."""
         return _queue_numbers(self._previous)
 
     def take_changed_queues(self) -> set[int]:
-        """Numbers of the queues whose tasks have moved since somebody asked last; at first, all that have some."""
-        touched = _queue_numbers(self._changed_keys)
+        """Return the queues whose counters changed since the last call. The first call returns all with tasks."""
+        queues = _queue_numbers(self._changed_keys)
         self._changed_keys.clear()
-        return touched
+        return queues
 
     def flush(self, txn: Txn) -> None:
+        """Write the counters that the entry has changed, deleting those that are zero."""
         if not self._previous:
             return
         values = self._values
         self._changed_keys.update(self._previous)
-        for key, before in self._previous.items():
+        for key, previous in self._previous.items():
             value = values[key]
             if key[0] == _STATE_PREFIX:
-                self.by_state[key[_STATE_OFFSET]] += value - before
+                self.by_state[key[_STATE_OFFSET]] += value - previous
             if value:
                 txn.put(Table.COUNTS, key, keys.pack_u64(value))
             else:
@@ -68,5 +72,5 @@ class TaskCounts:
         self._previous.clear()
 
 
-def _queue_numbers(counts: Iterable[bytes]) -> set[int]:
-    return {keys.U32.unpack_from(key, 1)[0] for key in counts if len(key) > 1}
+def _queue_numbers(counter_keys: Iterable[bytes]) -> set[int]:
+    return {keys.U32.unpack_from(key, 1)[0] for key in counter_keys if len(key) > 1}

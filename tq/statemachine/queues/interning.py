@@ -1,8 +1,11 @@
-"""Names of queues and types, as small numbers. A name gets its number at the first task that has it, and keeps it as
-long as anything has that number (``interning_gc.py``). No number is given twice: the highest one is never given back.
+"""Interns queue names and task type names as small numbers.
 
-What is in memory is a cache of the table NAMES. It never has to be taken back by anything but a rollback
-of the store (which makes a new machine).
+A name gets a number when a task or queue setting first uses it, and keeps the number until garbage collection finds it
+unused (``interning_gc.py``). Numbers are never reused. To guarantee this across restarts, the name with the highest
+number is never deleted.
+
+The in-memory maps are a cache of the NAMES table. They never need to be reverted, because a rollback of the store
+creates a new state machine.
 """
 
 from __future__ import annotations
@@ -16,14 +19,16 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
 RECENTLY_DELETED_MAX: Final = 2 * limits.EVENTS_REPLAY_MAX
-"""Names that are told for a while after they were forgotten: events speak of them."""
+"""How many deleted names stay resolvable in memory, because replayed events can still refer to them."""
 
 
 class NameTable:
-    """One kind of names: ``keys.KIND_QUEUE`` or ``keys.KIND_TYPE``.
+    """The interned names of one kind: ``keys.KIND_QUEUE`` or ``keys.KIND_TYPE``.
 
-    ``sweep``: the number of the one under way, 0: none. ``seen``: numbers that it must keep. ``changes``: rises when a
-    name comes or goes.
+    Attributes:
+        version: A counter that increases whenever a name is added or deleted.
+        sweep: The number of the garbage collection in progress, or 0.
+        marked: The numbers that this garbage collection must keep.
     """
 
     def __init__(self, txn: ReadTxn, kind: bytes, sweep: int = 0) -> None:
@@ -37,23 +42,23 @@ class NameTable:
         self.sweep = sweep
         self.marked: set[int] = set()
         if sweep:
-            upper = kind.upper()
-            for _, value in txn.scan(Table.NAMES, upper, keys.prefix_end(upper), limits.NAMES_MAX):
-                number, seen = keys.unpack_number(value)
-                if seen == sweep:
+            reverse_prefix = kind.upper()
+            for _, value in txn.scan(Table.NAMES, reverse_prefix, keys.prefix_end(reverse_prefix), limits.NAMES_MAX):
+                number, marked_by = keys.unpack_number(value)
+                if marked_by == sweep:
                     self.marked.add(number)
 
-    def has_capacity(self, new: int) -> bool:
-        return len(self.names) + new <= limits.NAMES_MAX and self._last + new < 1 << 32
+    def has_capacity(self, new_names: int) -> bool:
+        """Return whether this many more names can be interned."""
+        return len(self.names) + new_names <= limits.NAMES_MAX and self._last + new_names < 1 << 32
 
     def intern(self, txn: Txn, name: str) -> int:
-        """The number of ``name`` for a new task or for settings, a new one if it has none yet. Whether there is room
-        was asked before."""
-        known = self.numbers.get(name)
-        if known is not None:
+        """Return a name's number, assigning one if necessary. The caller must have checked ``has_capacity``."""
+        existing = self.numbers.get(name)
+        if existing is not None:
             if self.sweep:
-                self.mark(txn, known)
-            return known
+                self.mark(txn, existing)
+            return existing
         assert self.has_capacity(1)
         number = self._last = self._last + 1
         self.names[number] = name
@@ -66,19 +71,20 @@ class NameTable:
         return number
 
     def name_of(self, number: int) -> str:
-        """Also of one that was forgotten a while ago; empty if that is long ago."""
+        """Return the name for a number, even if it was deleted recently. Return an empty string if it is unknown."""
         return self.names.get(number) or self._recently_deleted.get(number, "")
 
-    # ---- for names_forget.py --------------------------------------------------------------------------
+    # ---- Garbage collection (interning_gc.py) ----
 
     def mark(self, txn: Txn, number: int) -> None:
-        """The sweep under way must not forget it."""
+        """Protect a name from the garbage collection in progress."""
         if number not in self.marked:
             self.marked.add(number)
             key = keys.number_by_name(self._kind, self.names[number])
             txn.put(Table.NAMES, key, keys.pack_number(number, self.sweep))
 
     def delete(self, txn: Txn, number: int) -> None:
+        """Delete an unused name, unless it has the highest number, which must stay reserved."""
         if number == self._last:
             return
         name = self.names.pop(number)
@@ -92,7 +98,7 @@ class NameTable:
 
 
 def name_limit_error(field: str, name: str) -> InvalidRequest:
-    """field: queue or type."""
+    """Return the rejection for a new name when the table is full. ``field`` is ``"queue"`` or ``"type"``."""
     return InvalidRequest.of(
         field,
         name,
@@ -102,12 +108,13 @@ def name_limit_error(field: str, name: str) -> InvalidRequest:
 
 
 def find_number(txn: ReadTxn, kind: bytes, name: str) -> int | None:
-    """Without a machine."""
+    """Look up a name's number directly in the store. Return None if the name is not interned."""
     raw = txn.get(Table.NAMES, keys.number_by_name(kind, name))
     return None if raw is None else keys.unpack_number(raw)[0]
 
 
 def find_name(txn: ReadTxn, kind: bytes, number: int) -> str:
+    """Look up the name for a number directly in the store."""
     raw = txn.get(Table.NAMES, keys.name_by_number(kind, number))
     assert raw is not None, f"interned name {number} of kind {kind!r} is missing from the store"
     return raw.decode()

@@ -1,15 +1,15 @@
-"""NAMES_FORGET: names of queues and types that nothing has any more are given back, by a sweep in slices.
+"""The NAMES_FORGET command, an incremental mark-and-sweep collector for unused queue and type names.
 
-Theory. How many tasks a type has, ended ones too, is written nowhere: it would cost every task a row. So the whole
-state is looked at once in a while, as a garbage collector does, a bounded slice an entry. A sweep walks over three
-ranges: all tasks, whose names it keeps; then the names of queues, then those of types, of which it forgets what it did
-not keep. What is named by a new task meanwhile is kept, too (``Names.number``), wherever the sweep is. A task never
-changes its names.
+No counter records how many tasks use a type, because that would cost a write for every task. Instead, the collector
+occasionally scans the whole state, in one bounded slice per entry. It first scans all tasks and marks their names. It
+then scans the queue names and the type names, and deletes those that are unmarked. A name that a new task uses in the
+meantime is also marked (``NameTable.intern``), whichever phase is running. A task's names never change.
 
-Nothing else has the numbers: sessions, jobs and tombstones have names, and a queue with settings keeps its own.
+Only tasks refer to names by number. Sessions, bulk jobs and tombstones store the names themselves, and a queue with
+settings always keeps its name.
 
-The sweep stands in META as CBOR ``[number, range, last key]``. Its number is the index of the entry that began it, and
-stands beside the number of each name that it keeps: so there is nothing to clean up behind it.
+The collector's progress is stored in META as the CBOR array ``[number, phase, last key]``. Its number is the index of
+the entry that started it. A mark is that number stored beside a name, so marks never need to be cleared.
 """
 
 from __future__ import annotations
@@ -31,27 +31,29 @@ _TASKS, _QUEUES, _TYPES, _END = range(4)
 
 @attrs.define
 class _Sweep:
+    """The stored progress of one garbage collection."""
+
     number: int
     phase: int = _TASKS
     last_key: bytes = b""
 
 
-def collect_names(entry: ApplyContext, command: NamesForget) -> bool:
-    """Begin a sweep, or go on with it for ``limit`` rows. Answers whether it is over."""
-    txn = entry.txn
+def collect_names(ctx: ApplyContext, command: NamesForget) -> bool:
+    """Start or continue a garbage collection for up to ``command.limit`` rows. Return whether it has finished."""
+    txn = ctx.txn
     raw = txn.get(Table.META, keys.SWEEP)
-    sweep = _Sweep(entry.index) if raw is None else _Sweep(*cbor.loads(raw))
-    for names in (entry.queues, entry.types):
+    sweep = _Sweep(ctx.index) if raw is None else _Sweep(*cbor.loads(raw))
+    for names in (ctx.queues, ctx.types):
         if names.sweep != sweep.number:
             names.sweep = sweep.number
             names.marked.clear()
-    walk = _mark_task_names if sweep.phase == _TASKS else _delete_unmarked
-    if walk(entry, sweep, command.limit) < command.limit:
+    run_phase = _mark_task_names if sweep.phase == _TASKS else _delete_unmarked
+    if run_phase(ctx, sweep, command.limit) < command.limit:
         sweep.phase, sweep.last_key = sweep.phase + 1, b""
     is_over = sweep.phase == _END
     if is_over:
         txn.delete(Table.META, keys.SWEEP)
-        for names in (entry.queues, entry.types):
+        for names in (ctx.queues, ctx.types):
             names.sweep = 0
             names.marked.clear()
     else:
@@ -60,35 +62,37 @@ def collect_names(entry: ApplyContext, command: NamesForget) -> bool:
 
 
 def current_sweep(txn: ReadTxn) -> int:
-    """The number of the sweep; 0: there is none."""
+    """Return the number of the garbage collection in progress, or 0."""
     raw = txn.get(Table.META, keys.SWEEP)
     return 0 if raw is None else int(cbor.loads(raw)[0])
 
 
-def _mark_task_names(entry: ApplyContext, sweep: _Sweep, limit: int) -> int:
-    rows = entry.txn.scan(Table.TASKS, sweep.last_key + b"\0", None, limit)
+def _mark_task_names(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
+    """Mark the queue and type names of the next ``limit`` tasks. Return the number of tasks scanned."""
+    rows = ctx.txn.scan(Table.TASKS, sweep.last_key + b"\0", None, limit)
     assert TYPE_OFFSET == QUEUE_OFFSET + 4
-    for pair in sorted({raw[QUEUE_OFFSET : QUEUE_OFFSET + 8] for _, raw in rows}):
-        queue, type_ = keys.READY_PAIR.unpack(pair)
-        entry.queues.mark(entry.txn, queue)
-        entry.types.mark(entry.txn, type_)
+    for packed_numbers in sorted({raw[QUEUE_OFFSET : QUEUE_OFFSET + 8] for _, raw in rows}):
+        queue, type_ = keys.READY_PAIR.unpack(packed_numbers)
+        ctx.queues.mark(ctx.txn, queue)
+        ctx.types.mark(ctx.txn, type_)
     if rows:
         sweep.last_key = rows[-1][0]
     return len(rows)
 
 
-def _delete_unmarked(entry: ApplyContext, sweep: _Sweep, limit: int) -> int:
+def _delete_unmarked(ctx: ApplyContext, sweep: _Sweep, limit: int) -> int:
+    """Delete the unused names among the next ``limit``. Return the number of names scanned."""
     kind = keys.KIND_QUEUE if sweep.phase == _QUEUES else keys.KIND_TYPE
-    names: NameTable = entry.queues if sweep.phase == _QUEUES else entry.types
-    rows = entry.txn.scan(Table.NAMES, (sweep.last_key or kind) + b"\0", keys.prefix_end(kind), limit)
+    names: NameTable = ctx.queues if sweep.phase == _QUEUES else ctx.types
+    rows = ctx.txn.scan(Table.NAMES, (sweep.last_key or kind) + b"\0", keys.prefix_end(kind), limit)
     for key, _ in rows:
         number = keys.unpack_name_number(key)
         if number in names.marked:
             continue
-        if names is entry.types or (
-            not entry.queue_settings.has_settings(number) and fairness.delete_queue(entry, number, limit)
+        if names is ctx.types or (
+            not ctx.queue_settings.has_settings(number) and fairness.delete_queue(ctx, number, limit)
         ):
-            names.delete(entry.txn, number)
+            names.delete(ctx.txn, number)
     if rows:
         sweep.last_key = rows[-1][0]
     return len(rows)

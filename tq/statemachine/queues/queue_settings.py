@@ -1,16 +1,14 @@
-"""What an operator decided for a queue: whether it is paused, how long it may get, what its tasks have that do not say
-it themselves, and how long its ended tasks are kept.
+"""Queue settings: pausing, the length limit, default task options, retention, and concurrency and rate limits.
 
-Theory. Settings are decided in the log and stand in the state (META), so all nodes act alike and a new leader knows
-them. What a task gets from its queue is given to it when it is submitted and stays its own: a change of settings speaks
-of what happens from then on, and never reaches back into tasks that were accepted (features that did so elsewhere
-surprised people: a task whose retries vanished while it waited).
+Settings are changed through the log and stored in META, so all nodes apply the same ones and a new leader has them. A
+task receives its queue's defaults when it is submitted, and keeps them. Changing a default therefore never affects
+accepted tasks. Retroactive changes surprise users, for example when a waiting task loses its retries.
 
-A queue without settings has no row here and costs nothing: the hot paths ask whether any queue has some, and look no
-further. A setting that is back at its default leaves; the row goes with its last one.
+A queue without settings has no row and costs nothing, because the hot paths first check whether any queue has the
+setting. A setting that is reset to its default is removed, and the row is deleted with its last setting.
 
-A default says what a task has that does not name the option, whatever the value: who writes out the built-in value has
-said it. What is compared for duplicates is the request as it was sent.
+A default applies only if the task omits the option. A task that explicitly passes the built-in value keeps that value.
+Deduplication compares tasks as they were submitted, without the defaults.
 """
 
 from __future__ import annotations
@@ -34,18 +32,17 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn, Txn
 
 FORMAT_3_SETTINGS: Final = ("concurrency", "key_concurrency", "rate", "key_rate", "wait_max_ms")
-"""Exist from entries of format 3 on, and are shown only where they are set: what
-older entries answer stays as it is."""
+"""The settings that entry format 3 added. Views omit them unless they are set, so old responses stay the same."""
 RESERVED_IN_FORMAT_2: Final = ("rate", "concurrency")
-"""In entries of format 2."""
+"""The settings that entries of format 2 reject as not supported yet, rather than as unknown."""
 
 LENGTH_STATES: Final = (State.WAITING, State.SCHEDULED, State.PENDING)
-"""Whose tasks make the length of a queue."""
+"""The states that count toward a queue's length."""
 
 
 @attrs.frozen
 class Pause:
-    """``by``: who, as they named themselves. ``since_ms``: log time."""
+    """Who paused a queue (as the caller named itself), at which log time, and why."""
 
     by: str
     since_ms: int
@@ -54,7 +51,7 @@ class Pause:
 
 @attrs.frozen
 class QueueSettings:
-    """None: the default. Durations in ms; ``finished``: completed, cancelled, expired and skipped tasks."""
+    """One queue's settings, where None means the default. *Finished* here excludes dead tasks."""
 
     pause: Pause | None = None
     max_length: int | None = None
@@ -72,60 +69,65 @@ class QueueSettings:
 
     @property
     def has_defaults(self) -> bool:
-        """For tasks that do not say them."""
+        """Whether the queue sets a default for any task option."""
         return (self.timeout_ms, self.expires_in_ms, self.result_ttl_ms, self.retry) != (None, None, None, None)
 
     def retention_ms(self, state: State) -> int | None:
-        """How long a task that ended so is kept, if this queue says it."""
+        """Return the queue's own retention time for tasks in this final state, or None."""
         return self.dead_keep_ms if state is State.DEAD else self.finished_keep_ms
 
     def to_view(self) -> dict[str, Any]:
-        """The settings under the names by which they are set, null: the default;
-        those of LATER only if they are set."""
+        """Return the settings under the names by which they are set. FORMAT_3_SETTINGS appear only if they are set."""
         pause, retry = self.pause, self.retry
-        later = {name: value for name in FORMAT_3_SETTINGS if (value := getattr(self, name)) is not None}
+        newer_settings = {name: value for name in FORMAT_3_SETTINGS if (value := getattr(self, name)) is not None}
         return {
             "paused": None if pause is None else {"by": pause.by, "since_ms": pause.since_ms, "reason": pause.reason},
             **{name: getattr(self, name) for name in _INTEGER_SETTINGS},
             "retry": None if retry is None else list(retry),
-            **{name: str(value) if isinstance(value, Rate) else value for name, value in later.items()},
+            **{name: str(value) if isinstance(value, Rate) else value for name, value in newer_settings.items()},
         }
 
 
 DEFAULT: Final = QueueSettings()
 
 
-# ---- changing -----------------------------------------------------------------------------------------
+# ---- Changing settings ----
 
 
 def required_format(changes: Iterable[Sequence[object]]) -> int:
-    """The least format of an entry that may carry these."""
+    """Return the lowest entry format that supports these changes."""
     return 3 if any(name in FORMAT_3_SETTINGS for name, _ in changes) else 2
 
 
 def apply_changes(
-    before: QueueSettings, changes: list[list[Any]], by: str, now_ms: int, format_: int | None = None
+    settings: QueueSettings, changes: list[list[Any]], by: str, now_ms: int, format_: int | None = None
 ) -> QueueSettings:
-    """``changes``: [name, value] each, names as in ``shown``; null: the default again. ``paused`` is true or false,
-    with ``reason``. ``format_``: of the entry; None: all settings exist.
+    """Validate changes to a queue's settings, and return the new settings.
 
-    Raises InvalidRequest and Unsupported, naming the setting.
+    Args:
+        changes: ``[name, value]`` pairs, named as in ``to_view``. None resets a setting. ``paused`` is a boolean, and
+            can come with a ``reason``.
+        format_: The format of the log entry. None allows all settings.
+
+    Raises:
+        InvalidRequest: A value is invalid.
+        Unsupported: A setting does not exist in this format.
     """
     values = {}
     for name, value in changes:
-        is_later = format_ is not None and format_ < 3 and name in FORMAT_3_SETTINGS
-        if is_later and name in RESERVED_IN_FORMAT_2:
+        is_too_new = format_ is not None and format_ < 3 and name in FORMAT_3_SETTINGS
+        if is_too_new and name in RESERVED_IN_FORMAT_2:
             raise Unsupported(
                 f"the queue setting {name!r} is not supported until all nodes are upgraded", detail={"field": name}
             )
-        if is_later or name not in CHECKS:
+        if is_too_new or name not in CHECKS:
             raise Unsupported(
                 f"unknown queue setting {name!r}. The settings are {', '.join(CHECKS)}", detail={"field": name}
             )
         if name in values:
             raise InvalidRequest.of(name, value, "the setting appears more than once in the request")
         values[name] = None if value is None else CHECKS[name](name, value)
-    pause = before.pause
+    pause = settings.pause
     if "paused" in values:
         reason = values.get("reason")
         if not values["paused"]:
@@ -135,15 +137,17 @@ def apply_changes(
     if (reason := values.pop("reason", None)) is not None and not values.get("paused"):
         raise InvalidRequest.of("reason", reason, "a reason is allowed only when you pause the queue")
     values.pop("paused", None)
-    return attrs.evolve(before, pause=pause, **values)
+    return attrs.evolve(settings, pause=pause, **values)
 
 
-def _integer_check(low: int, high: int) -> Callable[[str, Any], int]:
+def _integer_check(minimum: int, maximum: int) -> Callable[[str, Any], int]:
+    """Return a validator for integers in an inclusive range."""
+
     def check(name: str, value: Any) -> int:
         if value.__class__ is not int:
             raise InvalidRequest.of(name, value, "must be an integer")
-        if not low <= value <= high:
-            raise InvalidRequest.of(name, value, f"must be between {low} and {high}")
+        if not minimum <= value <= maximum:
+            raise InvalidRequest.of(name, value, f"must be between {minimum} and {maximum}")
         return int(value)
 
     return check
@@ -181,11 +185,11 @@ _INTEGER_SETTINGS: Final = (
 )
 
 
-# ---- the rows -----------------------------------------------------------------------------------------
+# ---- Stored rows ----
 
 
 def _encode(settings: QueueSettings) -> bytes:
-    """What is not at its default, as a map."""
+    """Encode the settings that differ from their defaults as a CBOR map."""
     values = {
         name: value
         for name in (*_INTEGER_SETTINGS, *FORMAT_3_SETTINGS)
@@ -208,9 +212,11 @@ def _decode(raw: bytes) -> QueueSettings:
 
 
 def read_all(txn: ReadTxn) -> dict[int, QueueSettings]:
-    """By queue number, of the queues that have some."""
-    at = len(keys.QUEUE_SETTINGS)
-    return {keys.U32.unpack(key[at:])[0]: _decode(raw) for key, raw in scan(txn, Table.META, keys.QUEUE_SETTINGS)}
+    """Return the settings of every queue that has any, by queue number."""
+    prefix_length = len(keys.QUEUE_SETTINGS)
+    return {
+        keys.U32.unpack(key[prefix_length:])[0]: _decode(raw) for key, raw in scan(txn, Table.META, keys.QUEUE_SETTINGS)
+    }
 
 
 def read(txn: ReadTxn, number: int) -> QueueSettings:
@@ -218,16 +224,20 @@ def read(txn: ReadTxn, number: int) -> QueueSettings:
     return DEFAULT if raw is None else _decode(raw)
 
 
-# ---- in memory ----------------------------------------------------------------------------------------
+# ---- The in-memory index ----
 
 
 class QueueSettingsIndex:
-    """The settings of all queues by number, laid out for those who ask at each task: most often all of it is empty.
+    """The settings of all queues, indexed by feature so that the hot paths usually just test an empty dictionary.
 
-    ``paused``: queues. ``lengths``: (max_length, the keys in COUNTS that make up the length). ``given``: queues with
-    defaults for their tasks. ``kept``: queues with a retention of their own. ``limited``: queues that let only so many
-    start. ``fair``: queues whose tasks start by turns (``statemachine/limits/fairness.py``). ``ageing``:
-    ``wait_max_ms`` of those that have it.
+    Each attribute is keyed by queue number, and has only the queues that use the feature.
+
+    Attributes:
+        length_limits: ``(max_length, the keys in COUNTS that make up the length)``.
+        with_defaults: The queues that set default task options.
+        with_retention: The queues that have their own retention times.
+        limited: The queues that have a concurrency or rate limit.
+        fair_ordinals: The next ordinal of each queue that uses fair keys (``limits/fairness.py``).
     """
 
     def __init__(self, txn: ReadTxn) -> None:
@@ -247,15 +257,16 @@ class QueueSettingsIndex:
         return self._all.get(number, DEFAULT)
 
     def has_settings(self, number: int) -> bool:
-        """Whether anything was decided for the queue."""
+        """Return whether any of the queue's settings differs from its default."""
         return number in self._all
 
     def take_changed_queues(self) -> set[int]:
-        """Queues whose settings have changed since somebody asked last; at first, all that have some."""
-        touched, self._changed_queues = self._changed_queues, set()
-        return touched
+        """Return the queues whose settings changed since the last call. The first call returns all with settings."""
+        queues, self._changed_queues = self._changed_queues, set()
+        return queues
 
     def put(self, txn: Txn, number: int, settings: QueueSettings) -> None:
+        """Store a queue's settings, and update the index."""
         key = keys.QUEUE_SETTINGS + keys.U32.pack(number)
         if settings == DEFAULT:
             txn.delete(Table.META, key)
@@ -264,7 +275,7 @@ class QueueSettingsIndex:
         self._index(number, settings)
 
     def _index(self, number: int, settings: QueueSettings) -> None:
-        for part in (
+        for feature_index in (
             self.paused,
             self.length_limits,
             self.with_defaults,
@@ -273,7 +284,7 @@ class QueueSettingsIndex:
             self.wait_max_ms,
             self._all,
         ):
-            part.pop(number, None)
+            feature_index.pop(number, None)
         self._changed_queues.add(number)
         if settings == DEFAULT:
             return
@@ -293,4 +304,5 @@ class QueueSettingsIndex:
 
 
 def length_keys(number: int) -> tuple[bytes, ...]:
+    """Return the keys in COUNTS whose sum is the queue's length."""
     return tuple(keys.count_state(number, state, band) for state in LENGTH_STATES for band in range(3))

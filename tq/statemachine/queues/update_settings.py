@@ -1,8 +1,7 @@
-"""QUEUE_SET: change what was decided for a queue. Judged as a whole, remembered by its operation id.
+"""The QUEUE_SET command, which changes a queue's settings atomically and is deduplicated by its operation ID.
 
-Nothing is granted from a paused queue; what runs goes on, and submissions are taken. When it is
-resumed, all that is ready in it can be claimed at once: the leader is told of it as if it had entered
-pending now, and wakes as many parked claims.
+A paused queue grants nothing, but its running tasks continue and it accepts submissions. When it is resumed, its ready
+tasks are reported to the leader as newly ready, which wakes that many waiting claims.
 """
 
 from __future__ import annotations
@@ -22,64 +21,65 @@ from tq.store import keys
 from tq.store.tables import Table
 
 
-def update_settings(entry: ApplyContext, command: QueueSet) -> object:
-    """Answer the settings that the queue has then. A queue need not have had a task."""
-    known = find_response(entry, command.operation, Op.QUEUE_SET)
-    if known is not None:
-        return known
-    number = entry.queues.numbers.get(command.queue)
-    before = DEFAULT if number is None else entry.queue_settings.get(number)
+def update_settings(ctx: ApplyContext, command: QueueSet) -> object:
+    """Apply the changes, and return the queue's resulting settings or an error. The queue need not exist yet."""
+    saved_response = find_response(ctx, command.operation, Op.QUEUE_SET)
+    if saved_response is not None:
+        return saved_response
+    number = ctx.queues.numbers.get(command.queue)
+    before = DEFAULT if number is None else ctx.queue_settings.get(number)
     try:
         check_name("queue", command.queue)
         check_name("by", command.by, limits.KEY_CHARS_MAX)
-        after = apply_changes(before, command.changes, command.by, entry.time_ms, entry.format)
+        after = apply_changes(before, command.changes, command.by, ctx.time_ms, ctx.format)
     except (InvalidRequest, Unsupported) as error:
         return error
     if after != before:
-        refused = _save_settings(entry, command, before, after)
-        if refused is not None:
-            return refused
-    answer = after.to_view()
-    save_response(entry, command.operation, Op.QUEUE_SET, answer)
-    return answer
+        rejection = _save_settings(ctx, command, before, after)
+        if rejection is not None:
+            return rejection
+    response = after.to_view()
+    save_response(ctx, command.operation, Op.QUEUE_SET, response)
+    return response
 
 
-def _save_settings(
-    entry: ApplyContext, command: QueueSet, before: QueueSettings, after: QueueSettings
-) -> TqError | None:
-    if command.queue not in entry.queues.numbers and not entry.queues.has_capacity(1):
+def _save_settings(ctx: ApplyContext, command: QueueSet, before: QueueSettings, after: QueueSettings) -> TqError | None:
+    """Store changed settings, update dependent limits, and emit events. Fail if the name table is full."""
+    if command.queue not in ctx.queues.numbers and not ctx.queues.has_capacity(1):
         return name_limit_error("queue", command.queue)
-    number = entry.queues.intern(entry.txn, command.queue)
-    was_limited = number in entry.queue_settings.limited
-    entry.queue_settings.put(entry.txn, number, after)
-    if was_limited or number in entry.queue_settings.limited:
-        entry.changed_limit_queues.add(number)
+    number = ctx.queues.intern(ctx.txn, command.queue)
+    was_limited = number in ctx.queue_settings.limited
+    ctx.queue_settings.put(ctx.txn, number, after)
+    if was_limited or number in ctx.queue_settings.limited:
+        ctx.changed_limit_queues.add(number)
     if before.rate != after.rate:
-        queue_limits.set_rate(entry, number, after.rate)
+        queue_limits.set_rate(ctx, number, after.rate)
     if after.wait_max_ms is None:
-        entry.txn.delete(Table.KEYS, keys.late(number))
+        ctx.txn.delete(Table.KEYS, keys.late(number))
     if (before.key_concurrency, before.key_rate) != (after.key_concurrency, after.key_rate):
-        key_limits.apply_queue_settings(entry, keys.U32.pack(number))
+        key_limits.apply_queue_settings(ctx, keys.U32.pack(number))
     if before.pause != after.pause:
         if after.pause is not None:
-            _emit(entry, EventKind.QUEUE_PAUSED, number, [command.by, after.pause.reason])
+            _emit(ctx, EventKind.QUEUE_PAUSED, number, [command.by, after.pause.reason])
         else:
-            _emit(entry, EventKind.QUEUE_RESUMED, number, [command.by])
-            _wake_claims(entry, number)
+            _emit(ctx, EventKind.QUEUE_RESUMED, number, [command.by])
+            _wake_claims(ctx, number)
     old, new = before.to_view(), after.to_view()
-    others = {name: new.get(name) for name in {**old, **new} if name != "paused" and old.get(name) != new.get(name)}
-    if others:
-        _emit(entry, EventKind.QUEUE_SET, number, [command.by, others])
+    changes = {name: new.get(name) for name in {**old, **new} if name != "paused" and old.get(name) != new.get(name)}
+    if changes:
+        _emit(ctx, EventKind.QUEUE_SET, number, [command.by, changes])
     return None
 
 
-def _wake_claims(entry: ApplyContext, number: int) -> None:
-    """All that is ready in the queue can be claimed from now on; what entered pending in this entry is part of it.
-    Sorted: the order in memory is that of a node's life."""
-    for type_ in sorted(entry.ready_index.types_by_queue.get(number, ())):
-        pair = (number, type_)
-        entry.newly_ready[pair] = entry.ready_index.counts_by_lane[pair]
+def _wake_claims(ctx: ApplyContext, number: int) -> None:
+    """Report all of a resumed queue's ready tasks as newly ready, including those that this entry added.
+
+    The lanes are sorted, because their in-memory order depends on each node's history.
+    """
+    for type_ in sorted(ctx.ready_index.types_by_queue.get(number, ())):
+        queue_lane = (number, type_)
+        ctx.newly_ready[queue_lane] = ctx.ready_index.counts_by_lane[queue_lane]
 
 
-def _emit(entry: ApplyContext, kind: EventKind, number: int, extra: object) -> None:
-    entry.events.add(int(kind), NO_TASK, number, NO_TYPE, 0, extra)
+def _emit(ctx: ApplyContext, kind: EventKind, number: int, extra: object) -> None:
+    ctx.events.add(int(kind), NO_TASK, number, NO_TYPE, 0, extra)

@@ -1,17 +1,18 @@
-"""CRONS_DECLARE: the schedules that apps have in their code, as their workers say.
+"""The CRONS_DECLARE command, with which workers declare the schedules that their app defines in code.
 
-Theory. While a new version is rolled out, workers of both are there, and say different things. In force is, among the
-plans that open sessions have declared, the one that was first declared last: the new version's, though old workers
-still start; and the old one's after a rollback, though new workers still run. When nobody is there any more, the last
-one stays: a schedule ends only by hand.
+During a rolling deployment, workers of two versions can declare different definitions of one schedule. Among the
+definitions that open sessions declare, the one whose first declaration is the most recent takes effect. That is the new
+version's during an upgrade, even if old workers still start. After a rollback it is the old version's, even if new
+workers still run. When no session declares a schedule any more, its last definition stays in effect, because schedules
+are only ever removed manually.
 
-One that was made by hand is nobody's else: what is declared for it is noted, and not in force.
+Declarations for a schedule that was set manually are recorded but have no effect.
 
-| KEYS                           | value                                                      |
-|--------------------------------|------------------------------------------------------------|
-| "ts", session                  | CBOR, [id of the schedule, digest of the plan] each        |
-| "tp", id of the schedule, digest | CBOR [name, plan, place at which it was first declared, by, sessions that declare it] |
-"""  # noqa: W505 - a table
+| Key in KEYS                | Value                                                                              |
+|----------------------------|------------------------------------------------------------------------------------|
+| "ts", session              | CBOR list of [schedule ID, digest of the definition]                               |
+| "tp", schedule ID, digest  | CBOR [name, definition, position of the first declaration, worker, session count]  |
+"""
 
 from __future__ import annotations
 
@@ -32,62 +33,65 @@ from tq.store.tables import Table
 from tq.store.txn import Txn
 
 
-def declare_schedules(entry: ApplyContext, command: CronsDeclare) -> list[Any] | TqError:
-    """All that this session declares: what it has said before is replaced."""
-    session = entry.sessions.get(command.session)
+def declare_schedules(ctx: ApplyContext, command: CronsDeclare) -> list[Any] | TqError:
+    """Replace all of a session's declarations. Return an error or None for each schedule."""
+    session = ctx.sessions.get(command.session)
     if session is None:
         return SessionLost("cannot declare schedules: the worker session has ended. Open a new session")
-    txn = entry.txn
-    answers: list[Any] = [None] * len(command.crons)
-    said: dict[bytes, bytes] = {}
-    places: dict[bytes, int] = {}
-    for place, (name, fields) in enumerate(command.crons):
+    txn = ctx.txn
+    responses: list[Any] = [None] * len(command.crons)
+    digests: dict[bytes, bytes] = {}
+    positions: dict[bytes, int] = {}
+    for position, (name, fields) in enumerate(command.crons):
         try:
             id = keys.cron_id(check_name("name", name))
-            if id in said:
+            if id in digests:
                 raise InvalidRequest.of("name", name, "the app declares two schedules with this name")
             plan = ScheduleSpec.from_map(cast("dict[str, Any]", fields)).to_map()
-        except (InvalidRequest, PayloadTooLarge, Unsupported) as error:  # it costs this one alone
-            answers[place] = to_wire(error)
+        except (InvalidRequest, PayloadTooLarge, Unsupported) as error:  # Only this schedule is rejected.
+            responses[position] = to_wire(error)
             continue
-        places[id] = place
-        said[id] = blake2b(cbor.dumps(plan), digest_size=16).digest()
-        _add_to_refcount(txn, id, said[id], 1, [name, plan, list(entry.next_position()), session.name, 0])
-    before = _read_declarations(txn, command.session)
-    txn.put(Table.KEYS, keys.declared_by(command.session), cbor.dumps([[id, plan] for id, plan in said.items()]))
-    _withdraw(entry, before)
-    for id, place in places.items():
-        refused = _activate_newest(entry, id, may_create=True)
-        if refused is not None:
-            answers[place] = to_wire(refused)
-    return answers
+        positions[id] = position
+        digests[id] = blake2b(cbor.dumps(plan), digest_size=16).digest()
+        _add_to_refcount(txn, id, digests[id], 1, [name, plan, list(ctx.next_position()), session.name, 0])
+    previous = _read_declarations(txn, command.session)
+    txn.put(Table.KEYS, keys.declared_by(command.session), cbor.dumps([[id, plan] for id, plan in digests.items()]))
+    _withdraw(ctx, previous)
+    for id, position in positions.items():
+        rejection = _activate_newest(ctx, id, may_create=True)
+        if rejection is not None:
+            responses[position] = to_wire(rejection)
+    return responses
 
 
-def on_session_end(entry: ApplyContext, session: bytes) -> None:
-    said = _read_declarations(entry.txn, session)
-    if said:
-        entry.txn.delete(Table.KEYS, keys.declared_by(session))
-        _withdraw(entry, said)
+def on_session_end(ctx: ApplyContext, session: bytes) -> None:
+    """Withdraw the declarations of a session that has ended."""
+    declarations = _read_declarations(ctx.txn, session)
+    if declarations:
+        ctx.txn.delete(Table.KEYS, keys.declared_by(session))
+        _withdraw(ctx, declarations)
 
 
 def _read_declarations(txn: Txn, session: bytes) -> list[Any]:
+    """Return ``[schedule ID, digest]`` for each schedule that the session declares."""
     raw = txn.get(Table.KEYS, keys.declared_by(session))
     return [] if raw is None else list(cbor.loads(raw))
 
 
-def _withdraw(entry: ApplyContext, said: list[Any]) -> None:
-    for id, digest in said:
-        if not _add_to_refcount(entry.txn, id, digest, -1, None):  # else the same ones are there
-            _activate_newest(entry, id)
+def _withdraw(ctx: ApplyContext, declarations: list[Any]) -> None:
+    """Withdraw one session's declarations. A definition that no session declares any more gives way to another."""
+    for id, digest in declarations:
+        if not _add_to_refcount(ctx.txn, id, digest, -1, None):  # Otherwise the set of definitions has not changed.
+            _activate_newest(ctx, id)
 
 
-def _add_to_refcount(txn: Txn, id: bytes, digest: bytes, change: int, new: list[Any] | None) -> bool:
-    """One session more, or less, declares this plan. Whether some do now."""
+def _add_to_refcount(txn: Txn, id: bytes, digest: bytes, delta: int, initial_row: list[Any] | None) -> bool:
+    """Change the number of sessions that declare a definition. Return whether any still do."""
     key = keys.declared(id, digest)
     raw = txn.get(Table.KEYS, key)
-    row = new if raw is None else cbor.loads(raw)
+    row = initial_row if raw is None else cbor.loads(raw)
     assert row is not None, f"a session's declaration of schedule {id.hex()} is missing from the store"
-    row[4] += change
+    row[4] += delta
     if row[4]:
         txn.put(Table.KEYS, key, cbor.dumps(row))
     else:
@@ -95,14 +99,18 @@ def _add_to_refcount(txn: Txn, id: bytes, digest: bytes, change: int, new: list[
     return bool(row[4])
 
 
-def _activate_newest(entry: ApplyContext, id: bytes, *, may_create: bool = False) -> TqError | None:
-    """Put in force what is to be. One that was removed is made again only by who declares it then."""
-    rows = [cbor.loads(raw) for _, raw in scan(entry.txn, Table.KEYS, keys.declared(id))]
+def _activate_newest(ctx: ApplyContext, id: bytes, *, may_create: bool = False) -> TqError | None:
+    """Put a schedule's most recently introduced definition into effect, unless the schedule was set manually.
+
+    A missing schedule is created only if ``may_create`` is set, so a removed schedule returns only with a new
+    declaration.
+    """
+    rows = [cbor.loads(raw) for _, raw in scan(ctx.txn, Table.KEYS, keys.declared(id))]
     if not rows:
         return None
-    name, fields, _place, by, _sessions = max(rows, key=itemgetter(2))
-    known = crons.find_by_id(entry.txn, id)
-    if not may_create if known is None else known.is_manual:
+    name, fields, _position, by, _sessions = max(rows, key=itemgetter(2))
+    existing = crons.find_by_id(ctx.txn, id)
+    if not may_create if existing is None else existing.is_manual:
         return None
-    made = crons.upsert(entry, name, ScheduleSpec(**fields), by, is_manual=False)
-    return made if isinstance(made, TqError) else None
+    result = crons.upsert(ctx, name, ScheduleSpec(**fields), by, is_manual=False)
+    return result if isinstance(result, TqError) else None

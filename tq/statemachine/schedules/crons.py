@@ -1,27 +1,29 @@
-"""Schedules: tasks that are submitted by time, each time once.
+"""Schedules, which submit a task at most once for each of their run times.
 
-Theory. The machine knows no calendar. Of each schedule it keeps the *next* time; the leader's service sees that it has
-come, and proposes CRON_TICK with the time after it (``tq/broker/leader/services/tick_crons.py``). The command acts only
-if revision and time are those of the state. So however many leaders propose a tick, and whatever they were told by
-their clocks, one of them counts.
+The state machine has no calendar. It stores only each schedule's *next* run time. When that time has come, a service on
+the leader proposes CRON_TICK together with the following time (``tq/broker/leader/services/tick_crons.py``). The
+command takes effect only if its revision and time match the state. However many leaders propose a tick, and whatever
+their clocks say, only one tick counts.
 
-Rules
-- Times of a schedule only rise: what has been decided for one is never decided again. Whoever changes, resumes or
-  removes a schedule and makes it again goes on from the present, by log time, which never falls.
-- After such a change the next time is not known (``is_aimed``): ``next_ms`` is where to look from, and the leader
-  answers by CRON_MOVE.
-- Pause, next time and last run belong to the schedule, not to its plan: another plan keeps them.
-- A run that must not overlap with earlier ones, but wait for them, depends on them: retries count, as the task has not
-  ended. Earlier ones can be many: a run by hand begins whatever else runs.
+Invariants:
 
-| key                      | value                                                     |
-|--------------------------|-----------------------------------------------------------|
-| KEYS "s", id             | CBOR, the fields of ``Cron``; the id is a hash of the name |
-| KEYS "s"                 | how many there are                                        |
-| TIMERS CRON, next_ms, id | unless it is paused, or over                              |
+- A schedule's run times only increase, so no run time is handled twice. A schedule that is changed, resumed, or removed
+  and recreated continues from the current log time, which never decreases.
+- After such a change the next run time is unknown (``is_next_known`` is false). ``next_ms`` is then the time from which
+  to search, and the leader supplies the result with CRON_MOVE.
+- The pause, the next run time and the last run belong to the schedule, so they survive a new definition.
+- A run that must wait for earlier runs depends on them. That includes their retries, because a task that will be
+  retried has not finished. There can be several earlier runs, because a manual run starts regardless of the others.
 
-Rejected: to let nodes compute the next time when they apply (their time zones differ); a time that only rises with each
-change, too (a yearly schedule could not become an hourly one).
+| Key                        | Value                                                                |
+|----------------------------|----------------------------------------------------------------------|
+| KEYS "s", ID               | CBOR array of the ``Schedule`` fields. The ID is a hash of the name  |
+| KEYS "s"                   | the number of schedules                                              |
+| TIMERS CRON, next_ms, ID   | empty. Absent if the schedule is paused or has no further run        |
+
+Rejected alternatives: computing the next run time while applying the entry, because nodes' time zone data can differ;
+and a next run time that cannot decrease even when the definition changes, because a yearly schedule could then not
+become hourly.
 """
 
 from __future__ import annotations
@@ -70,10 +72,13 @@ from tq.store.tables import Table
 from tq.store.txn import ReadTxn
 
 RAN, SKIPPED, REJECTED, MOVED, STALE = "ran", "skipped", "refused", "moved", "stale"
-"""What became of a tick. Skipped: the last run has not ended, or a task has its unique key."""
+"""The outcomes of CRON_TICK and CRON_MOVE. A run is skipped if an earlier one is unfinished, or if a task holds its
+unique key."""
 
 
 class Pause(NamedTuple):
+    """Who paused a schedule, at which log time, and why."""
+
     by: str
     since_ms: int
     reason: str | None
@@ -85,8 +90,14 @@ def _to_pause(fields: Iterable[Any]) -> Pause:
 
 @attrs.frozen
 class Schedule:
-    """``revision``: index of the entry that changed it last. ``last_ids``: the last task, behind those that had not
-    ended when it came; ``last_error``: code of the error by which the last run got none."""
+    """A stored schedule.
+
+    Attributes:
+        revision: The index of the entry that last invalidated ``next_ms``.
+        is_manual: Whether a user set the schedule, as opposed to an app declaring it.
+        last_ids: The ID of the latest task, preceded by those that were unfinished when it was submitted.
+        last_error: The error code if the latest run's task was rejected.
+    """
 
     name: str
     plan: ScheduleSpec
@@ -115,10 +126,11 @@ class Schedule:
 
     @property
     def timer_ms(self) -> int | None:
+        """The time of the schedule's timer, or None if it is paused or has no further run."""
         return None if self.paused else self.next_ms
 
 
-# ---- rows ----------------------------------------------------------------------------------------------
+# ---- Stored rows ----
 
 
 def find(txn: ReadTxn, name: str) -> Schedule | None:
@@ -131,21 +143,21 @@ def find_by_id(txn: ReadTxn, id: bytes) -> Schedule | None:
 
 
 def select(txn: ReadTxn, name: str | None) -> Iterable[Schedule]:
-    """The one of this name, if it is there; None: all."""
+    """Return the schedule with this name if it exists, or all schedules if ``name`` is None."""
     if name is None:
         return iter_all(txn)
-    cron = find(txn, name)
-    return [] if cron is None else [cron]
+    schedule = find(txn, name)
+    return [] if schedule is None else [schedule]
 
 
-def list_due(txn: ReadTxn, now_ms: int, most: int) -> list[Schedule]:
-    """Those whose time has come, or whose next one is to be found."""
-    found = []
-    for key, _ in txn.scan(Table.TIMERS, *keys.timers_until(Timer.CRON, now_ms), most):
-        cron = find_by_id(txn, key[9:])
-        assert cron is not None, f"schedule {key[9:].hex()} has a timer but is missing from the store"
-        found.append(cron)
-    return found
+def list_due(txn: ReadTxn, now_ms: int, max_count: int) -> list[Schedule]:
+    """Return up to ``max_count`` schedules that are due, or whose next run time must be computed."""
+    schedules = []
+    for key, _ in txn.scan(Table.TIMERS, *keys.timers_until(Timer.CRON, now_ms), max_count):
+        schedule = find_by_id(txn, key[9:])
+        assert schedule is not None, f"schedule {key[9:].hex()} has a timer but is missing from the store"
+        schedules.append(schedule)
+    return schedules
 
 
 def iter_all(txn: ReadTxn) -> Iterator[Schedule]:
@@ -155,7 +167,7 @@ def iter_all(txn: ReadTxn) -> Iterator[Schedule]:
 
 
 def iter_names(txn: ReadTxn) -> Iterator[str]:
-    """Of all, in no order."""
+    """Iterate over the names of all schedules, in arbitrary order."""
     for key, raw in scan(txn, Table.KEYS, keys.CRONS):
         if key != keys.CRONS:
             yield cbor.loads(raw)[0]
@@ -166,119 +178,121 @@ def _unpack(raw: bytes) -> Schedule:
     return Schedule(name, ScheduleSpec(**plan), *rest)
 
 
-def save(entry: ApplyContext, before: Schedule | None, cron: Schedule) -> None:
-    txn = entry.txn
-    if before is None:
-        _add_to_count(entry, 1)
-    _update_timer(entry, before, cron)
-    fields = [getattr(cron, field.name) for field in attrs.fields(Schedule)]
-    fields[1] = cron.plan.to_map()
-    txn.put(Table.KEYS, keys.cron(cron.id), cbor.dumps(fields))
+def save(ctx: ApplyContext, previous: Schedule | None, schedule: Schedule) -> None:
+    """Store a schedule and update its timer. ``previous`` is its stored version, or None if it is new."""
+    txn = ctx.txn
+    if previous is None:
+        _add_to_count(ctx, 1)
+    _update_timer(ctx, previous, schedule)
+    fields = [getattr(schedule, field.name) for field in attrs.fields(Schedule)]
+    fields[1] = schedule.plan.to_map()
+    txn.put(Table.KEYS, keys.cron(schedule.id), cbor.dumps(fields))
 
 
-def _update_timer(entry: ApplyContext, before: Schedule | None, cron: Schedule | None) -> None:
-    old, new = [
-        None if one is None or one.timer_ms is None else keys.timer(Timer.CRON, one.timer_ms, one.id)
-        for one in (before, cron)
+def _update_timer(ctx: ApplyContext, previous: Schedule | None, schedule: Schedule | None) -> None:
+    old_key, new_key = [
+        None if version is None or version.timer_ms is None else keys.timer(Timer.CRON, version.timer_ms, version.id)
+        for version in (previous, schedule)
     ]
-    if old is not None and old != new:
-        entry.txn.delete(Table.TIMERS, old)
-    if new is not None and old != new:
-        entry.txn.put(Table.TIMERS, new, b"")
+    if old_key is not None and old_key != new_key:
+        ctx.txn.delete(Table.TIMERS, old_key)
+    if new_key is not None and old_key != new_key:
+        ctx.txn.put(Table.TIMERS, new_key, b"")
 
 
-def _add_to_count(entry: ApplyContext, change: int) -> int:
-    count = keys.unpack_u64(entry.txn.get(Table.KEYS, keys.CRONS)) + change
-    if change:
-        entry.crons_changed = True
-        entry.txn.put(Table.KEYS, keys.CRONS, keys.pack_u64(count))
+def _add_to_count(ctx: ApplyContext, delta: int) -> int:
+    """Change the stored number of schedules, and return the new number."""
+    count = keys.unpack_u64(ctx.txn.get(Table.KEYS, keys.CRONS)) + delta
+    if delta:
+        ctx.crons_changed = True
+        ctx.txn.put(Table.KEYS, keys.CRONS, keys.pack_u64(count))
     return count
 
 
-# ---- changes -------------------------------------------------------------------------------------------
+# ---- Changes ----
 
 
-def upsert(entry: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manual: bool) -> Schedule | TqError:
-    """Make it, or give it another plan. The same again changes nothing."""
-    known = find(entry.txn, name)
-    if known is None:
-        if _add_to_count(entry, 0) >= limits.CRONS_MAX:
+def upsert(ctx: ApplyContext, name: str, plan: ScheduleSpec, by: str, *, is_manual: bool) -> Schedule | TqError:
+    """Create a schedule or replace its definition. Repeating the current definition changes nothing."""
+    existing = find(ctx.txn, name)
+    if existing is None:
+        if _add_to_count(ctx, 0) >= limits.CRONS_MAX:
             return Backpressure(
                 f"the cluster has reached its limit of {limits.CRONS_MAX:,} schedules. Remove unused schedules with `tq cron remove`"
             )
-        now_ms = entry.time_ms
-        cron = Schedule(name, plan, entry.index, now_ms, False, by, is_manual, now_ms, now_ms)
-        save(entry, None, cron)
-        return cron
-    if (known.plan, known.is_manual) == (plan, is_manual):
-        return known
-    cron = attrs.evolve(_new_revision(entry, known), plan=plan, by=by, is_manual=is_manual, changed_ms=entry.time_ms)
-    save(entry, known, cron)
-    return cron
+        now_ms = ctx.time_ms
+        schedule = Schedule(name, plan, ctx.index, now_ms, False, by, is_manual, now_ms, now_ms)
+        save(ctx, None, schedule)
+        return schedule
+    if (existing.plan, existing.is_manual) == (plan, is_manual):
+        return existing
+    schedule = attrs.evolve(_new_revision(ctx, existing), plan=plan, by=by, is_manual=is_manual, changed_ms=ctx.time_ms)
+    save(ctx, existing, schedule)
+    return schedule
 
 
-def _new_revision(entry: ApplyContext, cron: Schedule) -> Schedule:
-    """From here on; but a time that has come, and was not decided, is not lost by a change."""
-    from_ms = entry.time_ms
-    if cron.next_ms is not None:
-        from_ms = min(from_ms, cron.next_ms - 1 if cron.is_next_known else cron.next_ms)
-    return attrs.evolve(cron, revision=entry.index, next_ms=from_ms, is_next_known=False)
+def _new_revision(ctx: ApplyContext, schedule: Schedule) -> Schedule:
+    """Return the schedule with its next run time to be recomputed from now, or from a due run that was not handled."""
+    from_ms = ctx.time_ms
+    if schedule.next_ms is not None:
+        from_ms = min(from_ms, schedule.next_ms - 1 if schedule.is_next_known else schedule.next_ms)
+    return attrs.evolve(schedule, revision=ctx.index, next_ms=from_ms, is_next_known=False)
 
 
-def set_schedule(entry: ApplyContext, command: CronSet) -> object:
-    def do() -> Schedule | TqError:
+def set_schedule(ctx: ApplyContext, command: CronSet) -> object:
+    def apply_change() -> Schedule | TqError:
         check_name("by", command.by, limits.KEY_CHARS_MAX)
         return upsert(
-            entry, check_name("name", command.name), ScheduleSpec.from_map(command.plan), command.by, is_manual=True
+            ctx, check_name("name", command.name), ScheduleSpec.from_map(command.plan), command.by, is_manual=True
         )
 
-    return _run_once(entry, command.operation, Op.CRON_SET, do)
+    return _run_once(ctx, command.operation, Op.CRON_SET, apply_change)
 
 
-def remove_schedule(entry: ApplyContext, command: CronRemove) -> object:
-    def do() -> TqError | None:
-        cron = find(entry.txn, command.name)
-        if cron is None:
+def remove_schedule(ctx: ApplyContext, command: CronRemove) -> object:
+    def apply_change() -> TqError | None:
+        schedule = find(ctx.txn, command.name)
+        if schedule is None:
             return not_found(command.name)
-        _update_timer(entry, cron, None)
-        _add_to_count(entry, -1)
-        entry.txn.delete(Table.KEYS, keys.cron(cron.id))
+        _update_timer(ctx, schedule, None)
+        _add_to_count(ctx, -1)
+        ctx.txn.delete(Table.KEYS, keys.cron(schedule.id))
         return None
 
-    return _run_once(entry, command.operation, Op.CRON_REMOVE, do)
+    return _run_once(ctx, command.operation, Op.CRON_REMOVE, apply_change)
 
 
-def pause_schedule(entry: ApplyContext, command: CronPause) -> object:
-    """What would have run meanwhile has not been missed."""
+def pause_schedule(ctx: ApplyContext, command: CronPause) -> object:
+    """Pause or resume a schedule. Runs that fall within the pause are not counted as missed."""
 
-    def do() -> TqError | None:
-        known = find(entry.txn, command.name)
-        if known is None:
+    def apply_change() -> TqError | None:
+        existing = find(ctx.txn, command.name)
+        if existing is None:
             return not_found(command.name)
         check_name("by", command.by, limits.KEY_CHARS_MAX)
         if command.is_paused:
-            since_ms = entry.time_ms if known.paused is None else known.paused.since_ms
-            save(entry, known, attrs.evolve(known, paused=Pause(command.by, since_ms, command.reason)))
-        elif known.paused is not None:
-            again = attrs.evolve(known, paused=None, revision=entry.index, next_ms=entry.time_ms, is_next_known=False)
-            save(entry, known, again)
+            since_ms = ctx.time_ms if existing.paused is None else existing.paused.since_ms
+            save(ctx, existing, attrs.evolve(existing, paused=Pause(command.by, since_ms, command.reason)))
+        elif existing.paused is not None:
+            resumed = attrs.evolve(existing, paused=None, revision=ctx.index, next_ms=ctx.time_ms, is_next_known=False)
+            save(ctx, existing, resumed)
         return None
 
-    return _run_once(entry, command.operation, Op.CRON_PAUSE, do)
+    return _run_once(ctx, command.operation, Op.CRON_PAUSE, apply_change)
 
 
-def _run_once(entry: ApplyContext, operation: bytes, op: Op, do: Callable[[], object]) -> object:
-    """Answer True, or the error, which is not remembered."""
-    known = find_response(entry, operation, op)
-    if known is not None:
-        return known
+def _run_once(ctx: ApplyContext, operation: bytes, op: Op, apply_change: Callable[[], object]) -> object:
+    """Apply a change at most once per operation ID. Return True or an error. Errors are not saved."""
+    saved_response = find_response(ctx, operation, op)
+    if saved_response is not None:
+        return saved_response
     try:
-        answer = do()
-    except (InvalidRequest, PayloadTooLarge, Unsupported) as error:  # of what was sent
+        response = apply_change()
+    except (InvalidRequest, PayloadTooLarge, Unsupported) as error:  # These come from validating the request.
         return error
-    if isinstance(answer, TqError):
-        return answer
-    save_response(entry, operation, op, True)
+    if isinstance(response, TqError):
+        return response
+    save_response(ctx, operation, op, True)
     return True
 
 
@@ -286,95 +300,100 @@ def not_found(name: str) -> NotFound:
     return NotFound(f"there is no schedule {name[: limits.NAME_CHARS_MAX]!r}")
 
 
-# ---- runs ----------------------------------------------------------------------------------------------
+# ---- Runs ----
 
 
-def tick(entry: ApplyContext, command: CronTick) -> str | TqError:
-    known = _load_if_current(entry, command)
-    if isinstance(known, str | TqError):
-        return known
-    cron = attrs.evolve(known, next_ms=command.next)
-    behind = [] if known.plan.overlap == "allow" else _unfinished_runs(entry.txn, known)
-    if behind:
-        if known.plan.overlap == "skip" or any(
-            _is_waiting_for_earlier_run(entry.txn, id) for id in behind
-        ):  # one that waits is enough
-            save(entry, known, attrs.evolve(cron, skipped=cron.skipped + 1))
+def tick(ctx: ApplyContext, command: CronTick) -> str | TqError:
+    """Handle a due run according to the schedule's overlap policy. Return the outcome, such as RAN."""
+    existing = _load_if_current(ctx, command)
+    if isinstance(existing, str | TqError):
+        return existing
+    schedule = attrs.evolve(existing, next_ms=command.next)
+    earlier_runs = [] if existing.plan.overlap == "allow" else _unfinished_runs(ctx.txn, existing)
+    if earlier_runs:
+        if existing.plan.overlap == "skip" or any(
+            _is_waiting_for_earlier_run(ctx.txn, id) for id in earlier_runs
+        ):  # At most one run waits for earlier runs.
+            save(ctx, existing, attrs.evolve(schedule, skipped=schedule.skipped + 1))
             return SKIPPED
-        if known.plan.overlap == "cancel":
-            cancel(entry, Cancel(behind, limits.CANCEL_GRACE_MS_DEFAULT))
-            behind = _unfinished_runs(entry.txn, known)
-    cron, outcome, _error = _submit_run(entry, cron, command.id, command.time, behind)
-    save(entry, known, cron)
+        if existing.plan.overlap == "cancel":
+            cancel(ctx, Cancel(earlier_runs, limits.CANCEL_GRACE_MS_DEFAULT))
+            earlier_runs = _unfinished_runs(ctx.txn, existing)
+    schedule, outcome, _error = _submit_run(ctx, schedule, command.id, command.time, earlier_runs)
+    save(ctx, existing, schedule)
     return outcome
 
 
-def move_next_run(entry: ApplyContext, command: CronMove) -> str | TqError:
-    """The next time is another one: it was to be found, or some were missed."""
-    known = _load_if_current(entry, command)
-    if isinstance(known, str | TqError):
-        return known
+def move_next_run(ctx: ApplyContext, command: CronMove) -> str | TqError:
+    """Store the next run time that the leader has computed, and count the runs that were missed."""
+    existing = _load_if_current(ctx, command)
+    if isinstance(existing, str | TqError):
+        return existing
     save(
-        entry,
-        known,
-        attrs.evolve(known, next_ms=command.next, is_next_known=True, missed=known.missed + command.missed),
+        ctx,
+        existing,
+        attrs.evolve(existing, next_ms=command.next, is_next_known=True, missed=existing.missed + command.missed),
     )
     return MOVED
 
 
-def run_now(entry: ApplyContext, command: CronRun) -> object:
-    """By hand, now, whatever else runs. The next time stays."""
+def run_now(ctx: ApplyContext, command: CronRun) -> object:
+    """Submit a schedule's task immediately, ignoring its overlap policy. The next run time is unchanged."""
 
-    def do() -> TqError | None:
-        known = find(entry.txn, command.name)
-        if known is None:
+    def apply_change() -> TqError | None:
+        existing = find(ctx.txn, command.name)
+        if existing is None:
             return not_found(command.name)
-        cron, outcome, error = _submit_run(entry, known, command.id, entry.time_ms, [])
+        schedule, outcome, error = _submit_run(ctx, existing, command.id, ctx.time_ms, [])
         if outcome == RAN:
-            save(entry, known, cron)
+            save(ctx, existing, schedule)
         return error
 
-    return _run_once(entry, command.id, Op.CRON_RUN, do)
+    return _run_once(ctx, command.id, Op.CRON_RUN, apply_change)
 
 
-def _load_if_current(entry: ApplyContext, command: CronTick | CronMove) -> Schedule | str | TqError:
-    """The schedule, if the command means it as it is."""
-    cron = find(entry.txn, command.name)
-    if cron is None or (cron.revision, cron.timer_ms) != (command.revision, command.time):
+def _load_if_current(ctx: ApplyContext, command: CronTick | CronMove) -> Schedule | str | TqError:
+    """Return the schedule if the command matches its revision and timer. Otherwise return STALE or an error."""
+    schedule = find(ctx.txn, command.name)
+    if schedule is None or (schedule.revision, schedule.timer_ms) != (command.revision, command.time):
         return STALE
     is_tick = isinstance(command, CronTick)
-    if is_tick and (not cron.is_next_known or command.time > entry.time_ms):
+    if is_tick and (not schedule.is_next_known or command.time > ctx.time_ms):
         return STALE
     if command.next is not None and command.next <= command.time:
         return InvalidRequest.of("next", command.next, f"must be later than the current run at {command.time}")
-    return cron
+    return schedule
 
 
 def _submit_run(
-    entry: ApplyContext, cron: Schedule, id: bytes, time_ms: int, behind: list[bytes]
+    ctx: ApplyContext, schedule: Schedule, id: bytes, time_ms: int, earlier_runs: list[bytes]
 ) -> tuple[Schedule, str, TqError | None]:
-    """Submit its task. What became of that, and why it did not."""
-    last_ids = [*_unfinished_runs(entry.txn, cron), id][-limits.CRON_RUNS_SEEN_MAX :]
-    item = submit(entry, Submit([cron.plan.build_task(cron.name, id, time_ms, behind)]))[0]
+    """Submit one run's task. Return the updated schedule, the outcome, and the error if no task was created."""
+    last_ids = [*_unfinished_runs(ctx.txn, schedule), id][-limits.CRON_RUNS_SEEN_MAX :]
+    item = submit(ctx, Submit([schedule.plan.build_task(schedule.name, id, time_ms, earlier_runs)]))[0]
     outcome, _state, holder, error = item or (SubmitOutcome.CREATED, None, id, [])
     if outcome == SubmitOutcome.CREATED:
-        return attrs.evolve(cron, last_ms=time_ms, last_ids=last_ids, last_error=None, runs=cron.runs + 1), RAN, None
-    if outcome == SubmitOutcome.DUPLICATE:
-        taken = InvalidState(
-            f"schedule {cron.name!r} submitted no task because task {holder.hex()} holds the same unique key"
+        return (
+            attrs.evolve(schedule, last_ms=time_ms, last_ids=last_ids, last_error=None, runs=schedule.runs + 1),
+            RAN,
+            None,
         )
-        return attrs.evolve(cron, skipped=cron.skipped + 1), SKIPPED, taken
-    refusal = from_wire(error)
-    return attrs.evolve(cron, last_ms=time_ms, last_error=refusal.code), REJECTED, refusal
+    if outcome == SubmitOutcome.DUPLICATE:
+        duplicate_error = InvalidState(
+            f"schedule {schedule.name!r} submitted no task because task {holder.hex()} holds the same unique key"
+        )
+        return attrs.evolve(schedule, skipped=schedule.skipped + 1), SKIPPED, duplicate_error
+    rejection = from_wire(error)
+    return attrs.evolve(schedule, last_ms=time_ms, last_error=rejection.code), REJECTED, rejection
 
 
-def _unfinished_runs(txn: ReadTxn, cron: Schedule) -> list[bytes]:
-    """Its runs that have not ended."""
-    return [id for id in cron.last_ids if _read_state(txn, id) not in (None, *FINAL_STATES)]
+def _unfinished_runs(txn: ReadTxn, schedule: Schedule) -> list[bytes]:
+    """Return the IDs of the schedule's recent tasks that have not finished."""
+    return [id for id in schedule.last_ids if _read_state(txn, id) not in (None, *FINAL_STATES)]
 
 
 def _is_waiting_for_earlier_run(txn: ReadTxn, id: bytes) -> bool:
-    """For another run. One whose function waits, or has left it to other tasks, has begun."""
+    """Return whether a run is waiting to start. A run that is suspended or has delegated has already started."""
     raw = txn.get(Table.TASKS, id)
     return (
         raw is not None
@@ -389,31 +408,31 @@ def _read_state(txn: ReadTxn, id: bytes | None) -> State | None:
     return None if raw is None else t.state_of(raw)
 
 
-# ---- to look at ----------------------------------------------------------------------------------------
+# ---- Views ----
 
 
-def to_view(txn: ReadTxn, cron: Schedule) -> dict[str, Any]:
-    """For people and programs."""
-    plan, spec = cron.plan, parse(cron.plan.task)
-    last_id = None if cron.last_error else cron.last_id
+def to_view(txn: ReadTxn, schedule: Schedule) -> dict[str, Any]:
+    """Return a schedule as clients see it."""
+    plan, spec = schedule.plan, parse(schedule.plan.task)
+    last_id = None if schedule.last_error else schedule.last_id
     state = _read_state(txn, last_id)
     return {
-        "name": cron.name,
+        "name": schedule.name,
         **{field.name: getattr(plan, field.name) for field in attrs.fields(ScheduleSpec)},
         "type": spec.type,
         "queue": spec.queue,
-        "by": cron.by,
-        "by_hand": cron.is_manual,
-        "created_ms": cron.created_ms,
-        "changed_ms": cron.changed_ms,
-        "paused": None if cron.paused is None else cron.paused._asdict(),
-        "next_ms": cron.next_ms if cron.is_next_known and not cron.paused else None,
-        "workers": sum([cbor.loads(raw)[4] for _, raw in scan(txn, Table.KEYS, keys.declared(cron.id))]),
-        "last_ms": cron.last_ms,
+        "by": schedule.by,
+        "by_hand": schedule.is_manual,
+        "created_ms": schedule.created_ms,
+        "changed_ms": schedule.changed_ms,
+        "paused": None if schedule.paused is None else schedule.paused._asdict(),
+        "next_ms": schedule.next_ms if schedule.is_next_known and not schedule.paused else None,
+        "workers": sum([cbor.loads(raw)[4] for _, raw in scan(txn, Table.KEYS, keys.declared(schedule.id))]),
+        "last_ms": schedule.last_ms,
         "last_id": last_id,
         "last_state": None if state is None else STATE_NAMES[state],
-        "last_error": cron.last_error,
-        "runs": cron.runs,
-        "skipped": cron.skipped,
-        "missed": cron.missed,
+        "last_error": schedule.last_error,
+        "runs": schedule.runs,
+        "skipped": schedule.skipped,
+        "missed": schedule.missed,
     }

@@ -1,8 +1,8 @@
-"""What is said of a schedule: when, which task, and what if it is late or the last run has not ended.
+"""The definition of a schedule: when it runs, which task it submits, and how it handles late and overlapping runs.
 
-A plan is a map, on the wire and in the log; what has its default may be left out, and is not stored.
-Expression and zone are text here: only the leader can tell what they mean
-(``tq/broker/leader/services/tick_crons.py``), and it has asked before it proposed them.
+On the wire and in the log, a definition is a map called a *plan*. Fields with their default value may be omitted, and
+are not stored. The expression and time zone are opaque strings here. Only the leader interprets them
+(``tq/broker/leader/services/tick_crons.py``), and it validates them before it proposes the command.
 """
 
 from __future__ import annotations
@@ -25,8 +25,13 @@ FORBIDDEN_TASK_OPTIONS: Final = ("idempotency_key", "not_before_ms", "depends_on
 
 @attrs.frozen
 class ScheduleSpec:
-    """``task``: as in SUBMIT, with an id of zeros. ``grace_ms``: so late a run is not missed yet. ``jitter_ms``: runs
-    are late by chance, up to that."""
+    """A validated schedule definition.
+
+    Attributes:
+        task: The encoded task spec, with an ID of zeros.
+        grace_ms: How late a run may be before it counts as missed.
+        jitter_ms: The maximum random delay of each run.
+    """
 
     expression: str
     task: bytes
@@ -40,7 +45,7 @@ class ScheduleSpec:
 
     @classmethod
     def from_map(cls, fields: Mapping[str, Any]) -> ScheduleSpec:
-        """Raises InvalidRequest, PayloadTooLarge or Unsupported, naming the field."""
+        """Validate a map of fields. Raise InvalidRequest, PayloadTooLarge or Unsupported, naming the invalid field."""
         for name, value in fields.items():
             check = _CHECKS.get(name)
             if check is None:
@@ -50,24 +55,29 @@ class ScheduleSpec:
             if name not in fields:
                 raise InvalidRequest.of(name, None, "every schedule needs this field")
         plan = cls(**fields)
-        late, behind = b"\1".rjust(limits.ID_BYTES, b"\0"), [NO_ID] if plan.overlap in ("queue", "cancel") else []
-        parse(plan.build_task("n" * limits.NAME_CHARS_MAX, late, limits.TIME_MS_MAX, behind))  # all that a run may have
+        sample_id, earlier_runs = (
+            b"\1".rjust(limits.ID_BYTES, b"\0"),
+            [NO_ID] if plan.overlap in ("queue", "cancel") else [],
+        )
+        # Check that the largest possible run is still a valid task.
+        parse(plan.build_task("n" * limits.NAME_CHARS_MAX, sample_id, limits.TIME_MS_MAX, earlier_runs))
         return plan
 
     def to_map(self) -> dict[str, Any]:
+        """Return the fields that differ from their defaults."""
         return {field.name: value for field in _FIELDS if (value := getattr(self, field.name)) != field.default}
 
-    def build_task(self, name: str, id: bytes, time_ms: int, behind: Sequence[bytes] = ()) -> bytes:
-        """The task for one of its times. ``behind``: it waits for the end of these."""
+    def build_task(self, name: str, id: bytes, time_ms: int, earlier_runs: Sequence[bytes] = ()) -> bytes:
+        """Encode the task for the run at ``time_ms``. It waits until the ``earlier_runs`` have finished."""
         spec = parse(self.task)
         headers = {**dict(spec.headers), CRON_HEADER: name, CRON_TIME_HEADER: str(time_ms)}
-        chance = int.from_bytes(id[8:], "big")
+        random_bits = int.from_bytes(id[8:], "big")
         return encode(
             spec._replace(
                 id=id,
                 headers=tuple(sorted(headers.items())),
-                delay_ms=min(spec.delay_ms + chance % (self.jitter_ms + 1), limits.DURATION_MS_MAX),
-                depends_on=tuple(sorted([(one, ON_DONE) for one in behind])),
+                delay_ms=min(spec.delay_ms + random_bits % (self.jitter_ms + 1), limits.DURATION_MS_MAX),
+                depends_on=tuple(sorted([(earlier_id, ON_DONE) for earlier_id in earlier_runs])),
             )
         )
 
@@ -80,20 +90,20 @@ def _check_string(name: str, value: object) -> None:
         raise InvalidRequest.of(name, value, f"must be a string of 1 to {limits.CRON_TEXT_CHARS_MAX} characters")
 
 
-def _choice_check(words: tuple[str, ...]) -> Callable[[str, object], None]:
+def _choice_check(choices: tuple[str, ...]) -> Callable[[str, object], None]:
     def check(name: str, value: object) -> None:
-        if value not in words:
-            raise InvalidRequest.of(name, value, f"must be one of {', '.join(words)}")
+        if value not in choices:
+            raise InvalidRequest.of(name, value, f"must be one of {', '.join(choices)}")
 
     return check
 
 
-def _integer_check(most: int) -> Callable[[str, object], None]:
+def _integer_check(maximum: int) -> Callable[[str, object], None]:
     def check(name: str, value: object) -> None:
         if type(value) is not int:
             raise InvalidRequest.of(name, value, "must be an integer")
-        if not 0 <= value <= most:
-            raise InvalidRequest.of(name, value, f"must be between 0 and {most}")
+        if not 0 <= value <= maximum:
+            raise InvalidRequest.of(name, value, f"must be between 0 and {maximum}")
 
     return check
 
@@ -104,6 +114,7 @@ def _check_timestamp(name: str, value: object) -> None:
 
 
 def _check_task(name: str, value: object) -> None:
+    """Validate a schedule's encoded task, which must be suitable for repeated submission."""
     if type(value) is not bytes:
         raise InvalidRequest.of(name, value, "must be an encoded task (bytes)")
     if len(value) > limits.CRON_TASK_BYTES_MAX:
@@ -126,6 +137,7 @@ def _check_task(name: str, value: object) -> None:
 
 
 def _check_for(form: Form | None) -> Callable[[str, object], None]:
+    """Return the validator for a schedule option of this form."""
     match form:
         case Choice():
             return _choice_check(form.choices)

@@ -95,7 +95,7 @@ def test_steps_stay_while_a_later_one_has_not_ended(d: Driver) -> None:
 
 
 def test_a_chain_without_an_end_is_not_kept_for_ever(d: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tq.statemachine.workflows.retention_refs.LOOKS_MAX", 10)
+    monkeypatch.setattr("tq.statemachine.workflows.retention_refs.VISITS_MAX", 10)
     d.submit(1)
     for n in range(1, 200):
         run(d)
