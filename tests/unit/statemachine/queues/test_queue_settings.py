@@ -136,14 +136,14 @@ def test_what_is_put_is_there_after_a_restart(steps: list[tuple[int, QueueSettin
     assert d.digest() == digest
     assert vars(rules) == {
         "paused": {},
-        "lengths": {},
-        "given": {},
-        "kept": {},
+        "length_limits": {},
+        "with_defaults": {},
+        "with_retention": {},
         "limited": {},
-        "ageing": {},
-        "fair": {},
+        "wait_max_ms": {},
+        "fair_ordinals": {},
         "_all": {},
-        "_touched": set(),
+        "_changed_queues": set(),
     }
 
 

@@ -116,20 +116,20 @@ def tasks(draw: st.DrawFn) -> Task:
     task.flags = draw(U16)
     task.reason = draw(st.integers(0, 4))
     task.priority = draw(st.integers(0, 255))
-    for name in ("attempt", "crashes", "snoozes", "attempts_max", "stale"):
+    for name in ("attempt", "crashes", "snoozes", "attempts_max", "stale_count"):
         setattr(task, name, draw(U16))
-    for name in ("queue", "type", "history", "spec_bytes", "ready_ordinal"):
+    for name in ("queue", "type", "history_count", "spec_bytes", "ready_ordinal"):
         setattr(task, name, draw(U32))
     for name in (
         "fence",
-        "started",
-        "ended",
-        "created",
-        "due",
-        "expires",
-        "deadline",
-        "timeout",
-        "grace",
+        "started_ms",
+        "ended_ms",
+        "created_ms",
+        "due_ms",
+        "expires_ms",
+        "deadline_ms",
+        "timeout_ms",
+        "state_value",
         "ready_index",
     ):
         setattr(task, name, draw(U64))
