@@ -107,7 +107,7 @@ setInterval(age, 1000);
 document.addEventListener("visibilitychange", refresh);
 
 document.addEventListener("submit", (event) => {
-  const question = event.target.dataset.ask;
+  const question = event.target.dataset.confirm;
   if (question && !confirm(question)) event.preventDefault();
 });
 

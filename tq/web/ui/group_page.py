@@ -45,10 +45,11 @@ async def load_page(
     ids = [id for id, _state in culprits[:BLOCKERS_MAX]]
     return {
         "group": group,
-        "why": strip_state(group.state, explained.why),
-        "culprits": [task for task in await gather(*[partial(_fetch_member, client, id) for id in ids]) if task],
+        "explanation": strip_state(group.state, explained.why),
+        "blockers": [task for task in await gather(*[partial(_fetch_member, client, id) for id in ids]) if task],
         "states": [(name, group.members[name]) for name in reversed(STATE_NAMES) if group.members.get(name)],
-        "ended": group.total - sum(group.members.get(name, 0) for name in STATE_NAMES if name not in FINAL_STATE_NAMES),
+        "finished_count": group.total
+        - sum(group.members.get(name, 0) for name in STATE_NAMES if name not in FINAL_STATE_NAMES),
         "graph": graph.build_graph(page.tasks) if is_drawn and page.tasks else None,
         "timeline": timeline.build_group_timeline(page.tasks, now) if is_drawn else None,
         "types": None if is_drawn or is_refresh or cursor else await _count_types(client, id),

@@ -1,4 +1,4 @@
-"""The page: one function for each screen, and one for all buttons.
+"""The page: one function for each page, and one for all buttons.
 
 A screen asks the brokers with the visitor's key and is rendered here; its script asks for it again. A button is a form
 that names an operation of the table, so it works without any script, and may do what the key may.
@@ -64,9 +64,16 @@ PAGE_HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
 }
 NAV: Final = (
-    ("/", "Overview"), ("/queues", "Queues"), ("/tasks", "Tasks"), ("/failures", "Failures"), ("/crons", "Schedules"), ("/workers", "Workers"), ("/cluster", "Cluster"), ("/keys", "API keys"),
+    ("/", "Overview"),
+    ("/queues", "Queues"),
+    ("/tasks", "Tasks"),
+    ("/failures", "Failures"),
+    ("/crons", "Schedules"),
+    ("/workers", "Workers"),
+    ("/cluster", "Cluster"),
+    ("/keys", "API keys"),
     ("/audit", "Audit log"),
-)  # fmt: skip
+)
 ADMIN_PATHS: Final = ("/keys", "/audit")
 TASKS_SHOWN: Final = 50
 LIST_KEYS_TIMEOUT_S: Final = 5
@@ -124,10 +131,23 @@ class Pages:
     def build_routes(self) -> list[Route]:
         found = [Route("/static/{name}", self._serve_static)]
         screens: dict[str, PageHandler] = {
-            "/": self._show_overview, "/queues": self._show_queues, "/queues/{name}": self._show_queue, "/tasks": self._show_tasks, "/tasks/{id}": self._show_task, "/groups/{id}": self._show_group, "/jobs": self._show_jobs, "/jobs/{id}": self._show_job,
-            "/bulk/{operation}": self._preview_bulk_action, "/failures": self._show_failures, "/crons": self._show_schedules, "/workers": self._show_workers, "/cluster": self._show_cluster, "/keys": self._show_keys,
-            "/audit": self._show_audit_log, "/search": self._search,
-        }  # fmt: skip
+            "/": self._show_overview,
+            "/queues": self._show_queues,
+            "/queues/{name}": self._show_queue,
+            "/tasks": self._show_tasks,
+            "/tasks/{id}": self._show_task,
+            "/groups/{id}": self._show_group,
+            "/jobs": self._show_jobs,
+            "/jobs/{id}": self._show_job,
+            "/bulk/{operation}": self._preview_bulk_action,
+            "/failures": self._show_failures,
+            "/crons": self._show_schedules,
+            "/workers": self._show_workers,
+            "/cluster": self._show_cluster,
+            "/keys": self._show_keys,
+            "/audit": self._show_audit_log,
+            "/search": self._search,
+        }
         changes: dict[str, PageHandler] = {
             "/do/{operation}": self._run_action,
             "/again/{id}": self._resubmit_task,
@@ -177,32 +197,42 @@ class Pages:
     def show_error(self, request: Request, error: TqError, search_text: str = "", title: str = "") -> Response:
         """look_for: what may stand in the arguments of tasks."""
         title = title or ERROR_TITLES.get(error.code, "The request failed")
-        values = {"title": title, "error": error, "advice": "", "look_for": search_text}
+        values = {"title": title, "error": error, "hint": "", "search_text": search_text}
         if error.code == "UNAVAILABLE":
-            values["advice"] = f"This page retries automatically. {DATA_IS_SAFE}"
-        return self._render(request, None, "trouble.html", error.status, **values)
+            values["hint"] = f"This page retries automatically. {DATA_IS_SAFE}"
+        return self._render(request, None, "error.html", error.status, **values)
 
     def _render(
-        self, request: Request, screen: PageRequest | None, template: str, status: int = 200, **values: Any
+        self, request: Request, page: PageRequest | None, template: str, status: int = 200, **values: Any
     ) -> Response:
-        permissions = ALL if screen is None else from_names(screen.visitor.permissions)
+        """Render a template with ``values`` and the variables that every page needs, and consume the flash message.
 
-        def may(operation: str) -> bool:
+        ``page`` is None for the sign-in page and for error pages, which are rendered without a broker connection.
+        """
+        permissions = ALL if page is None else from_names(page.visitor.permissions)
+
+        def can(operation: str) -> bool:
             return bool(OPERATIONS_BY_NAME[operation].permissions & permissions)
 
-        said = unquote(request.cookies.get(FLASH_COOKIE, ""))
+        flash = unquote(request.cookies.get(FLASH_COOKIE, ""))
         is_refresh = "x-refresh" in request.headers
-        text = self._renderer.render(
-            template,
-            **{
-                "here": _get_nav_section(request.url.path), "address": _get_masked_path(request), "may": may, "is_in": template != "login.html",
-                "nav": [entry for entry in NAV if entry[0] not in ADMIN_PATHS or may("list_keys")],
-                "has_login": screen is not None and screen.credential is not None and screen.credential == self._api.logins.find_login(request.cookies), "seen": {"name": self._cluster_name, "by": ""} if screen is not None or self._cluster_name else None,
-                "once": "" if screen is None else screen.context.client.new_ids(1)[0], "said": "" if is_refresh else said.removeprefix("!"), "said_bad": said.startswith("!"), "mood": None, **values,
-            },
-        )  # fmt: skip
-        response = Response(text, status, PAGE_HEADERS, "text/html; charset=utf-8")
-        if said and not is_refresh:
+        credential = None if page is None else page.credential
+        common_values = {
+            "section": _get_nav_section(request.url.path),
+            "current_path": _get_masked_path(request),
+            "can": can,
+            "has_nav": template != "login.html",
+            "nav": [(path, label) for path, label in NAV if path not in ADMIN_PATHS or can("list_keys")],
+            "has_login": credential is not None and credential == self._api.logins.find_login(request.cookies),
+            "source": {"name": self._cluster_name, "node": ""} if page is not None or self._cluster_name else None,
+            "form_token": "" if page is None else page.context.client.new_ids(1)[0],
+            "flash": "" if is_refresh else flash.removeprefix("!"),
+            "is_flash_error": flash.startswith("!"),
+            "severity": None,
+        }
+        html = self._renderer.render(template, **(common_values | values))
+        response = Response(html, status, PAGE_HEADERS, "text/html; charset=utf-8")
+        if flash and not is_refresh:
             response.delete_cookie(FLASH_COOKIE, self._home_path)
         return response
 
@@ -224,67 +254,93 @@ class Pages:
 
     def _record_cluster_info(self, status: Mapping[str, Any]) -> dict[str, Any]:
         self._cluster_name = str(status["cluster"]["name"])
-        return {"name": self._cluster_name, "by": status["cluster"]["answered_by"]}
+        return {"name": self._cluster_name, "node": status["cluster"]["answered_by"]}
 
     # ---- screens -------------------------------------------------------------------------------------
 
-    async def _show_overview(self, screen: PageRequest) -> Response:
-        found = await fetch_overview(screen.context)
+    async def _show_overview(self, page: PageRequest) -> Response:
+        found = await fetch_overview(page.context)
         now = compute_metrics(found)
         said = summarize_health(found, now)
-        changes = await self._fetch_recent_changes(screen)
+        changes = await self._fetch_recent_changes(page)
         first = select_top_problems(found.problems, PROBLEMS_SHOWN)
         return self._render(
-            screen.request, screen, "overview.html", verdict=said, first=first, others=[one for one in found.problems if one not in first], numbers=now,
-            chart=None if found.history is None else charts.build_chart(found.history), queues=_sort_by_wait(found.queues),
-            workers=found.workers, cluster=found.status, lose=describe_fault_tolerance(found.status["may_lose"]), seen=self._record_cluster_info(found.status),
-            lately=_get_recent_rates(found.history), mood=said.severity, changes=changes, first_submit=suggest_first_submission(found.workers),
-        )  # fmt: skip
+            page.request,
+            page,
+            "overview.html",
+            health=said,
+            top_problems=first,
+            other_problems=[one for one in found.problems if one not in first],
+            metrics=now,
+            chart=None if found.history is None else charts.build_chart(found.history),
+            queues=_sort_by_wait(found.queues),
+            workers=found.workers,
+            cluster=found.status,
+            cluster_summary=describe_fault_tolerance(found.status["may_lose"]),
+            source=self._record_cluster_info(found.status),
+            recent_rates=_get_recent_rates(found.history),
+            severity=said.severity,
+            changes=changes,
+            first_submit=suggest_first_submission(found.workers),
+        )
 
-    async def _fetch_recent_changes(self, screen: PageRequest) -> Sequence[Change]:
+    async def _fetch_recent_changes(self, page: PageRequest) -> Sequence[Change]:
         """The last ones, for who may see them."""
-        if not OPERATIONS_BY_NAME["list_audit"].permissions & from_names(screen.visitor.permissions):
+        if not OPERATIONS_BY_NAME["list_audit"].permissions & from_names(page.visitor.permissions):
             return ()
-        client = screen.context.client
-        found = await screen.context.cache.get_or_fetch(
+        client = page.context.client
+        found = await page.context.cache.get_or_fetch(
             "changes", lambda: fetch_or_none(client.audit(limit=CHANGES_SHOWN, timeout=LEADER_TIMEOUT_S))
         )
         return found or ()
 
-    async def _show_queues(self, screen: PageRequest) -> Response:
-        client = screen.context.client
+    async def _show_queues(self, page: PageRequest) -> Response:
+        client = page.context.client
         found, workers, history = await gather(
             client.queues,
             lambda: fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)),
             lambda: fetch_or_none(client.history(timeout=LEADER_TIMEOUT_S)),
         )
-        name = screen.request.query_params.get("name", "").strip()
+        name = page.request.query_params.get("name", "").strip()
         named_so = [queue for queue in _sort_by_wait(found) if name.casefold() in queue.name.casefold()]
-        skip = _get_int_parameter(screen.request, "skip")
+        skip = _get_int_parameter(page.request, "skip")
         return self._render(
-            screen.request, screen, "queues.html", queues=named_so[skip : skip + QUEUES_SHOWN], skip=skip, many=len(named_so), name=name, has_any=bool(found),
-            workers=workers, lately=_get_recent_rates(history),
-        )  # fmt: skip
+            page.request,
+            page,
+            "queues.html",
+            queues=named_so[skip : skip + QUEUES_SHOWN],
+            skip=skip,
+            total=len(named_so),
+            name=name,
+            has_any=bool(found),
+            workers=workers,
+            recent_rates=_get_recent_rates(history),
+        )
 
-    async def _show_queue(self, screen: PageRequest) -> Response:
-        request, client = screen.request, screen.context.client
+    async def _show_queue(self, page: PageRequest) -> Response:
+        request, client = page.request, page.context.client
         name = request.path_params["name"]
         if name == "~":
             name = request.query_params.get("name", "")
         found, workers, history = await gather(
-            lambda: queues.find_queue(screen.context, name),
+            lambda: queues.find_queue(page.context, name),
             lambda: fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)),
             lambda: fetch_or_none(client.history(queue=name, timeout=LEADER_TIMEOUT_S)),
         )
         queue = found or QueueInfo(name)
         return self._render(
-            request, screen, "queue.html", queue=queue, workers=workers, chart=None if history is None else charts.build_chart(_filter_marks(history, name)),
+            request,
+            page,
+            "queue.html",
+            queue=queue,
+            workers=workers,
+            chart=None if history is None else charts.build_chart(_filter_marks(history, name)),
             problems=[problem for problem in list_problems(HEALTHY_STATUS, [queue], workers) if problem.code != "dead"],
             run_times=() if history is None else history.run_times,
-        )  # fmt: skip
+        )
 
-    async def _show_tasks(self, screen: PageRequest) -> Response:
-        request = screen.request
+    async def _show_tasks(self, page: PageRequest) -> Response:
+        request = page.request
         given = {name: value for name, value in request.query_params.multi_items() if value}
         within = given.pop("within", "")
         if within:
@@ -293,112 +349,135 @@ class Pages:
         arguments = OPERATIONS_BY_NAME["list_tasks"].parse_form(
             {"limit": [str(TASKS_SHOWN)], **_expand_repeated_parameters(request, given)}
         )
-        found = await tasks.list_tasks(screen.context, **arguments)
-        items = await _add_errors(screen.context, found.items)
+        found = await tasks.list_tasks(page.context, **arguments)
+        items = await _add_errors(page.context, found.items)
         bare = {name: value for name, value in given.items() if name not in ("cursor", "limit", "created_since")}
         if within:
             bare["within"] = within
         filters = {name: text for name, text in bare.items() if name not in ("oldest_first", "within")}
         states = request.query_params.getlist("state")
         return self._render(
-            request, screen, "tasks.html", tasks=items, next=found.next, looked_until=found.looked_until, within=within, oldest_first="oldest_first" in given,
-            filters={**dict.fromkeys(tasks.FILTER), **filters}, has_filter=bool(bare), states=_build_state_links(bare, states), query=urlencode(bare),
+            request,
+            page,
+            "tasks.html",
+            tasks=items,
+            next=found.next,
+            looked_until=found.looked_until,
+            within=within,
+            oldest_first="oldest_first" in given,
+            filters={**dict.fromkeys(tasks.FILTER), **filters},
+            has_filter=bool(bare),
+            states=_build_state_links(bare, states),
+            query=urlencode(bare),
             query_next=urlencode({**bare, "cursor": found.next or ""}),
-        )  # fmt: skip
+        )
 
-    async def _show_task(self, screen: PageRequest) -> Response:
-        id = tasks.UUID.validate("id", screen.request.path_params["id"])
-        client = screen.context.client
+    async def _show_task(self, page: PageRequest) -> Response:
+        id = tasks.UUID.validate("id", page.request.path_params["id"])
+        client = page.context.client
         task, explained, remembered = await gather(
-            lambda: tasks.get_task(screen.context, id),
+            lambda: tasks.get_task(page.context, id),
             lambda: client.explain(id),
-            lambda: steps.load_step_table(screen.context, id, self._api.now_s()),
+            lambda: steps.load_step_table(page.context, id, self._api.now_s()),
         )
         if task.members is not None:
             return self._redirect(f"/groups/{id}")
         has_worker = explained.facts.get("has_worker")
         workers = await fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)) if has_worker is False else None
         return self._render(
-            screen.request, screen, "task.html", task=task, why=_shorten_explanation(task, explained.why), payload_text=_get_editable_payload(task),
-            advice=suggest_actions(explained.facts, workers), steps=remembered, asked=promise_form.build_form(task),
+            page.request,
+            page,
+            "task.html",
+            task=task,
+            explanation=_shorten_explanation(task, explained.why),
+            payload_text=_get_editable_payload(task),
+            suggestions=suggest_actions(explained.facts, workers),
+            steps=remembered,
+            promise_form=promise_form.build_form(task),
             is_undone=explained.facts.get("is_undone", False),
             refused_undos={id: why for id, _type, why in explained.facts.get("refused_undos", ())},
-        )  # fmt: skip
+        )
 
-    async def _show_group(self, screen: PageRequest) -> Response:
-        request = screen.request
+    async def _show_group(self, page: PageRequest) -> Response:
+        request = page.request
         id = tasks.UUID.validate("id", request.path_params["id"])
         found = await group_page.load_page(
-            screen.context,
+            page.context,
             id,
             request.query_params.get("cursor"),
             self._api.now_s(),
             is_refresh="x-refresh" in request.headers,
         )
-        return self._render(request, screen, "group.html", **found)
+        return self._render(request, page, "group.html", **found)
 
-    async def _show_jobs(self, screen: PageRequest) -> Response:
-        found = await screen.context.client.jobs(limit=JOBS_SHOWN)
-        return self._render(screen.request, screen, "jobs.html", jobs=found)
+    async def _show_jobs(self, page: PageRequest) -> Response:
+        found = await page.context.client.jobs(limit=JOBS_SHOWN)
+        return self._render(page.request, page, "jobs.html", jobs=found)
 
-    async def _show_job(self, screen: PageRequest) -> Response:
+    async def _show_job(self, page: PageRequest) -> Response:
         """of: how many tasks the dry run has counted."""
-        request = screen.request
-        job = await jobs.get_job(screen.context, tasks.UUID.validate("id", request.path_params["id"]))
+        request = page.request
+        job = await jobs.get_job(page.context, tasks.UUID.validate("id", request.path_params["id"]))
         most = _get_int_parameter(request, "of")
         return self._render(
-            request, screen, "job.html", job=job, most=most and max(most, job.done), word=PAST_TENSES[job.verb]
+            request, page, "job.html", job=job, maximum=most and max(most, job.done), action=PAST_TENSES[job.verb]
         )
 
-    async def _show_failures(self, screen: PageRequest) -> Response:
-        groups = await screen.context.client.failures()
-        shown, part = _paginate(screen.request, groups)
+    async def _show_failures(self, page: PageRequest) -> Response:
+        groups = await page.context.client.failures()
+        shown, part = _paginate(page.request, groups)
         filters = [urlencode(build_group_filter(group)) for group in shown]
         return self._render(
-            screen.request, screen, "failures.html", groups=list(zip(shown, filters, strict=True)), part=part
+            page.request, page, "failures.html", groups=list(zip(shown, filters, strict=True)), pagination=part
         )
 
-    async def _show_schedules(self, screen: PageRequest) -> Response:
-        asked = screen.request.query_params
+    async def _show_schedules(self, page: PageRequest) -> Response:
+        asked = page.request.query_params
         return self._render(
-            screen.request,
-            screen,
+            page.request,
+            page,
             "crons.html",
-            **await crons.load_page(screen.context, asked.get("name", "").strip(), asked.get("after", "")),
+            **await crons.load_page(page.context, asked.get("name", "").strip(), asked.get("after", "")),
         )
 
-    async def _show_workers(self, screen: PageRequest) -> Response:
-        found = await fetch_or_none(screen.context.client.workers(timeout=LEADER_TIMEOUT_S))
-        workers, part = _paginate(screen.request, sorted(found or (), key=lambda worker: worker.name))
-        running = await screen.context.client.list(state="running", oldest_first=True, limit=RUNNING_SCANNED_MAX)
+    async def _show_workers(self, page: PageRequest) -> Response:
+        found = await fetch_or_none(page.context.client.workers(timeout=LEADER_TIMEOUT_S))
+        workers, part = _paginate(page.request, sorted(found or (), key=lambda worker: worker.name))
+        running = await page.context.client.list(state="running", oldest_first=True, limit=RUNNING_SCANNED_MAX)
         longest: dict[str, TaskInfo] = {}
         for task in sorted(running.tasks, key=lambda task: task.started_at or 0.0):
             longest.setdefault(task.worker or "", task)
         return self._render(
-            screen.request,
-            screen,
+            page.request,
+            page,
             "workers.html",
             workers=None if found is None else workers,
             longest=longest,
-            part=part,
+            pagination=part,
         )
 
-    async def _show_cluster(self, screen: PageRequest) -> Response:
-        status = await screen.context.client.cluster_status()
+    async def _show_cluster(self, page: PageRequest) -> Response:
+        status = await page.context.client.cluster_status()
         problems = list_problems(status, (), ())
         return self._render(
-            screen.request, screen, "cluster.html", cluster=status, problems=problems,
-            newcomers=list_newcomers(status), lose=_summarize_cluster(status, problems), seen=self._record_cluster_info(status),
-        )  # fmt: skip
+            page.request,
+            page,
+            "cluster.html",
+            cluster=status,
+            problems=problems,
+            newcomers=list_newcomers(status),
+            cluster_summary=_summarize_cluster(status, problems),
+            source=self._record_cluster_info(status),
+        )
 
-    async def _show_audit_log(self, screen: PageRequest) -> Response:
-        changes = await screen.context.client.audit()
-        return self._render(screen.request, screen, "audit.html", changes=changes)
+    async def _show_audit_log(self, page: PageRequest) -> Response:
+        changes = await page.context.client.audit()
+        return self._render(page.request, page, "audit.html", changes=changes)
 
-    async def _search(self, screen: PageRequest) -> Response:
+    async def _search(self, page: PageRequest) -> Response:
         """The first that fits: an id, a queue, a type, an error."""
-        text = screen.request.query_params.get("q", "").strip()
-        client = screen.context.client
+        text = page.request.query_params.get("q", "").strip()
+        client = page.context.client
         digits = text.replace("-", "").lower()
         if len(digits) >= ID_DIGITS_MIN and all(mark in "0123456789abcdef" for mark in digits):
             found = (await client.list(id_prefix=text, limit=2)).tasks
@@ -413,13 +492,13 @@ class Pages:
             if (await client.list(limit=1, **found_by)).tasks:
                 return RedirectResponse(self._renderer.tasks_url(**found_by), SEE_OTHER)
         nothing = NotFound(f"no task ID, queue, task type or error class matches {text[:100]!r}")
-        return self.show_error(screen.request, nothing, search_text=text, title="No results")
+        return self.show_error(page.request, nothing, search_text=text, title="No results")
 
     # ---- buttons -------------------------------------------------------------------------------------
 
-    async def _preview_bulk_action(self, screen: PageRequest) -> Response:
+    async def _preview_bulk_action(self, page: PageRequest) -> Response:
         """What a button for many would do, before it does it."""
-        request = screen.request
+        request = page.request
         name = request.path_params["operation"]
         if name not in BULK_ACTIONS:
             raise NotFound("the web UI has no action at this address")
@@ -430,21 +509,28 @@ class Pages:
         given.pop("oldest_first", None)
         operation = OPERATIONS_BY_NAME[name]
         dry = await operation.handler(
-            screen.context, **operation.parse_form({**_expand_repeated_parameters(request, given), "dry_run": ["true"]})
+            page.context, **operation.parse_form({**_expand_repeated_parameters(request, given), "dry_run": ["true"]})
         )
         word, effect = BULK_ACTIONS[name]
         options = " ".join(
             f"--{CLI_OPTION_NAMES.get(key, key)} {quote_argument(value)}" for key, value in given.items()
         )
         return self._render(
-            request, screen, "bulk.html", dry=dry, word=word, effect=effect, operation=name,
+            request,
+            page,
+            "bulk.html",
+            preview=dry,
+            action=word,
+            effect=effect,
+            operation=name,
             fields=list(given.items()) + ([] if dry.as_of is None else [("as_of", dry.as_of)]),
-            back=f"/tasks?{urlencode(given)}", command_line=f"{operation.command} {options}",
-        )  # fmt: skip
+            back=f"/tasks?{urlencode(given)}",
+            command_line=f"{operation.command} {options}",
+        )
 
-    async def _run_action(self, screen: PageRequest) -> Response:
-        form = await read_form(screen.request)
-        operation = OPERATIONS_BY_NAME.get(screen.request.path_params["operation"])
+    async def _run_action(self, page: PageRequest) -> Response:
+        form = await read_form(page.request)
+        operation = OPERATIONS_BY_NAME.get(page.request.path_params["operation"])
         if operation is None or operation.method == "GET":
             raise NotFound("the web UI has no action at this address")
         back = _sanitize_redirect(form.pop("back", ["/"])[0])
@@ -452,8 +538,8 @@ class Pages:
         once = form.pop(FORM_TOKEN_FIELD, [""])[0]
         try:
             arguments = operation.parse_form(form)
-            client = apply_form_token(screen.context.client, once, operation.name, arguments)
-            answer = await operation.handler(attrs.evolve(screen.context, client=client), **arguments)
+            client = apply_form_token(page.context.client, once, operation.name, arguments)
+            answer = await operation.handler(attrs.evolve(page.context, client=client), **arguments)
             said = _describe_outcome(operation.name, form, answer)
             if isinstance(answer, Job) and not answer.finished and answer.started_at is not None:
                 return self._redirect(f"/jobs/{answer.operation}?{urlencode({'of': counted})}")
@@ -467,9 +553,9 @@ class Pages:
             back = f"/tasks/{answer.id}"
         return self._redirect_with_flash(back, said)
 
-    async def _resubmit_task(self, screen: PageRequest) -> Response:
-        form = await read_form(screen.request)
-        before: TaskInfo = await screen.context.client.get(screen.request.path_params["id"])
+    async def _resubmit_task(self, page: PageRequest) -> Response:
+        form = await read_form(page.request)
+        before: TaskInfo = await page.context.client.get(page.request.path_params["id"])
         payload = before.payload or b""
         shown = _get_editable_payload(before)
         if before.celery is not None and shown is not None:
@@ -493,22 +579,29 @@ class Pages:
                 payload = text.replace("\n", next(iter(LINE_END.findall(shown)), "\n")).encode()
         headers = {name: text for name, text in before.headers.items() if name != RUN_AGAIN_HEADER}
         spec = TaskSpec(
-            before.type, payload, before.queue, before.priority, tags=before.tags, headers=headers, timeout=before.timeout,
-            retry=None if before.attempts_max is None else Retry(before.attempts_max), content_type=before.content_type or CONTENT_TYPE_DEFAULT,
-        )  # fmt: skip
+            before.type,
+            payload,
+            before.queue,
+            before.priority,
+            tags=before.tags,
+            headers=headers,
+            timeout=before.timeout,
+            retry=None if before.attempts_max is None else Retry(before.attempts_max),
+            content_type=before.content_type or CONTENT_TYPE_DEFAULT,
+        )
         made = await apply_form_token(
-            screen.context.client, form.get(FORM_TOKEN_FIELD, [""])[0], "again", {"spec": spec}
+            page.context.client, form.get(FORM_TOKEN_FIELD, [""])[0], "again", {"spec": spec}
         ).submit_spec(spec)
         return self._redirect_with_flash(f"/tasks/{made.id}", RESUBMITTED)
 
-    async def _complete_promise(self, screen: PageRequest) -> Response:
+    async def _complete_promise(self, page: PageRequest) -> Response:
         """To a question of a function."""
-        client = screen.context.client
-        asked: TaskInfo = await client.get(screen.request.path_params["id"], parts=0)
+        client = page.context.client
+        asked: TaskInfo = await client.get(page.request.path_params["id"], parts=0)
         back = f"/tasks/{asked.id}"
         try:
             answer = promise_form.parse_form(
-                promise_form.build_fields(promise_form.get_result_schema(asked)), await read_form(screen.request)
+                promise_form.build_fields(promise_form.get_result_schema(asked)), await read_form(page.request)
             )
             is_new = await client.complete(asked.id, tasks.encode_json(answer), content_type=JSON)
         except TqError as error:
@@ -519,19 +612,25 @@ class Pages:
 
     # ---- keys ----------------------------------------------------------------------------------------
 
-    async def _show_keys(self, screen: PageRequest, made: Any = None) -> Response:
-        keys = await screen.context.client.list_keys(timeout=LIST_KEYS_TIMEOUT_S)
+    async def _show_keys(self, page: PageRequest, made: Any = None) -> Response:
+        keys = await page.context.client.list_keys(timeout=LIST_KEYS_TIMEOUT_S)
         roles = [(role, ", ".join(names_of(permissions))) for role, permissions in ROLES.items()]
         return self._render(
-            screen.request, screen, "keys.html", keys=list(reversed(keys)), made=made, roles=roles, next_key=api_keys.new(RealRandom()).text,
-        )  # fmt: skip
+            page.request,
+            page,
+            "keys.html",
+            keys=list(reversed(keys)),
+            new_key=made,
+            roles=roles,
+            next_key=api_keys.new(RealRandom()).text,
+        )
 
-    async def _create_key(self, screen: PageRequest) -> Response:
+    async def _create_key(self, page: PageRequest) -> Response:
         """Who clicks twice must not lose what the first answer would have shown: so the form has the key already."""
-        form = await read_form(screen.request)
+        form = await read_form(page.request)
         key = form.pop("key", [None])[0]
-        made = await screen.context.client.create_key(**OPERATIONS_BY_NAME["create_key"].parse_form(form), key=key)
-        return await self._show_keys(screen, made)
+        made = await page.context.client.create_key(**OPERATIONS_BY_NAME["create_key"].parse_form(form), key=key)
+        return await self._show_keys(page, made)
 
     async def _sign_in(self, request: Request) -> Response:
         next_ = _sanitize_redirect(request.query_params.get("next", "/"))
@@ -552,7 +651,7 @@ class Pages:
             return self.show_error(request, error)
         except TqError as error:
             refusal = capitalize_first(error.message)
-        return self._render(request, None, "login.html", 401 if refusal else 200, refusal=refusal, next=next_)
+        return self._render(request, None, "login.html", 401 if refusal else 200, login_error=refusal, next=next_)
 
     async def _sign_out(self, request: Request) -> Response:
         try:
@@ -679,7 +778,7 @@ def _paginate(request: Request, rows: Sequence[T]) -> tuple[Sequence[T], dict[st
     if skip >= len(rows):  # there are fewer now
         skip = 0
     shown = rows[skip : skip + ROWS_SHOWN]
-    return shown, {"skip": skip, "end": skip + len(shown), "many": len(rows)}
+    return shown, {"skip": skip, "end": skip + len(shown), "total": len(rows)}
 
 
 def _get_int_parameter(request: Request, name: str) -> int:
@@ -692,7 +791,7 @@ DIGITS_MAX: Final = 12
 
 
 def _get_nav_section(path: str) -> str:
-    """Under which address of NAV a screen is found."""
+    """Under which address of NAV a page is found."""
     first = "/" + path.split("/")[1]
     return "/tasks" if first in ("/groups", "/jobs", "/bulk") else first
 

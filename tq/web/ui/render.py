@@ -62,23 +62,63 @@ class Renderer:
         }
         versions = {name: blake2b(data, digest_size=6).hexdigest() for name, (_type, data) in self.static_files.items()}
         self._engine = jinja2.Environment(
-            loader=jinja2.FileSystemLoader(ASSETS_DIR / "templates"), autoescape=True, trim_blocks=True, lstrip_blocks=True,
+            loader=jinja2.FileSystemLoader(ASSETS_DIR / "templates"),
+            autoescape=True,
+            trim_blocks=True,
+            lstrip_blocks=True,
             undefined=jinja2.StrictUndefined,
-        )  # fmt: skip
+        )
         self._engine.filters.update(
-            ago=self._format_relative_time, age=self._format_age, clock=self._format_clock_time, moment=format_timestamp, span=format_rough_duration, count=format_count, counted=pluralize, inline_code=mark_inline_code, short=format_compact, rate=format_rate, speed=format_throughput, linked=self.link_task_ids, change=describe_audit_action, told=describe_audit_details, why=format_reason, standing=describe_membership, axis=format_axis_value, bytes=format_size, series=encode_series, clock_text=format_time_of_day, mark=describe_mark, what=summarize_task, spans=format_durations,
-            facts=get_worker_stats, progress=describe_progress, host=strip_port, plain_number=format_form_value, capitalize_first=capitalize_first,
-        )  # fmt: skip
+            ago=self._format_relative_time,
+            age=self._format_age,
+            clock_time=self._format_clock_time,
+            timestamp=format_timestamp,
+            duration=format_rough_duration,
+            number=format_count,
+            pluralize=pluralize,
+            inline_code=mark_inline_code,
+            compact=format_compact,
+            rate=format_rate,
+            throughput=format_throughput,
+            link_task_ids=self.link_task_ids,
+            audit_action=describe_audit_action,
+            audit_details=describe_audit_details,
+            connection_error=format_reason,
+            membership=describe_membership,
+            axis=format_axis_value,
+            bytes=format_size,
+            series=encode_series,
+            time_of_day=format_time_of_day,
+            describe_mark=describe_mark,
+            summary=summarize_task,
+            durations=format_durations,
+            worker_stats=get_worker_stats,
+            progress=describe_progress,
+            host=strip_port,
+            form_value=format_form_value,
+            capitalize_first=capitalize_first,
+        )
         self._engine.globals.update(
-            root=root, static=lambda name: f"{root}/static/{name}?{versions[name]}", queue_url=self.queue_url,
-            tasks_url=self.tasks_url, celery_url=self.celery_url, problem_url=self.problem_url, command=build_cli_command, served=count_workers, logs_of=self._build_log_url,
-            without_log=split_log, notes=DISPLAYED_FIELDS, look=STATUS_COMMAND, to_decide=CONDITIONAL_FIX_CODES, readable=to_display_text,
-        )  # fmt: skip
+            root=root,
+            static=lambda name: f"{root}/static/{name}?{versions[name]}",
+            queue_url=self.queue_url,
+            tasks_url=self.tasks_url,
+            celery_url=self.celery_url,
+            problem_url=self.problem_url,
+            command=build_cli_command,
+            count_workers=count_workers,
+            log_url=self._build_log_url,
+            split_log=split_log,
+            displayed_fields=DISPLAYED_FIELDS,
+            status_command=STATUS_COMMAND,
+            conditional_fix_codes=CONDITIONAL_FIX_CODES,
+            display_text=to_display_text,
+        )
 
     def render(self, template: str, **values: Any) -> str:
         excerpt = Truncator()
         return self._engine.get_template(template).render(
-            values, excerpt=excerpt, carried=partial(render_user_data, excerpt)
+            values, excerpt=excerpt, user_data=partial(render_user_data, excerpt)
         )
 
     def _format_relative_time(self, epoch: float) -> str:
@@ -273,7 +313,8 @@ def describe_audit_details(change: Change) -> str:
         if name in ("tasks", "rejected"):
             found.append(f"{text} {'task' if (name, value) == ('tasks', 1) else name}")
             continue
-        found.append(name if value is True else text if name in UNLABELED_DETAILS else f"{name} {text}")
+        is_labeled = name not in UNLABELED_DETAILS or change.what.startswith("tasks.")
+        found.append(name if value is True else f"{name} {text}" if is_labeled else text)
     return ", ".join(found)
 
 

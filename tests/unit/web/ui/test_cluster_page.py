@@ -19,10 +19,23 @@ def shown(status: dict[str, Any]) -> str:
     status["nodes"] = [keys | node for node in status["nodes"]]
     status["cluster"]["id"] = "c1"
     page = Renderer(RealClock()).render(
-        "cluster.html", here="/cluster", address="/cluster", may=lambda _: True, nav=(), once="", lose="", seen=None, mood=None,
-        said="", said_bad=False, has_login=False, is_in=True, cluster=status, newcomers=list_newcomers(status),
+        "cluster.html",
+        section="/cluster",
+        current_path="/cluster",
+        can=lambda _: True,
+        nav=(),
+        form_token="",
+        cluster_summary="",
+        source=None,
+        severity=None,
+        flash="",
+        is_flash_error=False,
+        has_login=False,
+        has_nav=True,
+        cluster=status,
+        newcomers=list_newcomers(status),
         problems=list_problems(status, (), ()),
-    )  # fmt: skip
+    )
     return " ".join(re.sub(r"<[^>]*>", " ", page.partition("<main")[2]).split())
 
 

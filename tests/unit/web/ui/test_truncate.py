@@ -43,10 +43,27 @@ SHAPES: dict[str, bytes] = {
 def page(steps: StepTable | None = None, *, is_undone: bool = False, **more: Any) -> str:
     task = TaskInfo("01a29d3e-7d6b-7d98-84a2-8a4896e2ea61", "t", "q", "dead", 150, **more)
     return Renderer(RealClock()).render(
-        "task.html", task=task, why="", advice=[], payload_text=to_editable_text(task.payload or b"", task.content_type),
-        here="/tasks", address="/tasks", may=lambda _operation: True, is_in=True, nav=[], has_login=False, seen=None,
-        said="", said_bad=False, mood=None, once="", steps=steps, asked=None, refused_undos={"u2": "this id is taken <"}, is_undone=is_undone,
-    )  # fmt: skip
+        "task.html",
+        task=task,
+        explanation="",
+        suggestions=[],
+        payload_text=to_editable_text(task.payload or b"", task.content_type),
+        section="/tasks",
+        current_path="/tasks",
+        can=lambda _operation: True,
+        has_nav=True,
+        nav=[],
+        has_login=False,
+        source=None,
+        flash="",
+        is_flash_error=False,
+        severity=None,
+        form_token="",
+        steps=steps,
+        promise_form=None,
+        refused_undos={"u2": "this id is taken <"},
+        is_undone=is_undone,
+    )
 
 
 @pytest.mark.parametrize("shape", SHAPES)
@@ -87,10 +104,14 @@ def test_errors_headers_tags_and_what_it_waits_for() -> None:
     error = ("E" * 20_000, "<" * 20_000, '"' * 20_000)
     attempts = [Attempt("failed", n, n, 1.0, 2.0, "w" * 128, error) for n in range(64)]
     shown = page(
-        payload=SHAPES["quotes"], content_type=JSON, error=error, history=attempts,
-        headers={f"&{n}": "&" * 120 for n in range(64)}, tags=tuple(f"{n:03}" + "&" * 125 for n in range(32)),
+        payload=SHAPES["quotes"],
+        content_type=JSON,
+        error=error,
+        history=attempts,
+        headers={f"&{n}": "&" * 120 for n in range(64)},
+        tags=tuple(f"{n:03}" + "&" * 125 for n in range(32)),
         depends_on=tuple((f"{n:032x}", "success") for n in range(1_000)),
-    )  # fmt: skip
+    )
     assert len(shown.encode()) < PAGE_MAX
     assert "and 980 more" in shown
 
