@@ -132,11 +132,11 @@ def create_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
     async def missing(request: Request, error: Exception) -> Response:
         if request.method == "OPTIONS" and isinstance(error, HTTPException) and error.status_code == 405:
             return Response(status_code=204, headers=error.headers)  # a health check of HAProxy
-        return app.state.pages.missing(request) if is_page_request(request) else build_routing_error(error)
+        return app.state.pages.show_not_found(request) if is_page_request(request) else build_routing_error(error)
 
     async def broken(request: Request, error: Exception) -> Response:
         told = log_internal_error(error)
-        return app.state.pages.trouble(request, told) if is_page_request(request) else build_error_response(told)
+        return app.state.pages.show_error(request, told) if is_page_request(request) else build_error_response(told)
 
     app = Starlette(
         lifespan=life, exception_handlers={HTTPException: missing, Exception: broken},

@@ -153,7 +153,7 @@ def page(request: pytest.FixtureRequest, backend: Backend) -> Iterator[GuideApp]
         page.app.set_current()
         arguments = getattr(request.module, "WORKER", ("-c", "2"))
         if arguments is not None:
-            page.worker(*arguments)
+            page.start_worker(*arguments)
         yield page
         for worker in page.workers:
             if request.session.testsfailed > failed_before:

@@ -85,7 +85,13 @@ def is_record(field: FieldDescriptor) -> bool:
 def fields_of(kind: Any) -> dict[str, Any]:
     """Of the object that it reads, perhaps among others."""
     while not isinstance(kind, (Record, dict)):
-        kind = kind.validators["object"] if isinstance(kind, OneOf) else kind.of
+        kind = (
+            kind.validators["object"]
+            if isinstance(kind, OneOf)
+            else kind.item
+            if isinstance(kind, Array)
+            else kind.inner
+        )
     return kind.validators if isinstance(kind, Record) else kind
 
 

@@ -168,7 +168,7 @@ class Channel(virtual.Channel):
         is_task = "task" in message["headers"]
         is_passing = message["properties"].get("delivery_mode") == TRANSIENT and not is_task
         if is_passing and kind != "fanout":
-            self.connection.publisher.tell((exchange, routing_key, dumps(message).encode()))
+            self.connection.publisher.publish((exchange, routing_key, dumps(message).encode()))
             return
         queues = self.connection.bindings.queues(exchange, routing_key) if exchange else [routing_key]
         if kind == "fanout":
