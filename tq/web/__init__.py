@@ -1,2 +1,1 @@
-"""HTTP: the interface for other languages, and the page. A client of the brokers
-like any other, in a process of its own."""
+"""The web UI and the HTTP and gRPC APIs. They run in their own process, as an ordinary client of the brokers."""

@@ -30,13 +30,13 @@ def create_reloading_context(cert_file: str, key_file: str) -> ssl.SSLContext:
 
     A renewal is loaded into a new context, because a failed load leaves a context without a usable key.
     """
-    seen = _stat_files(cert_file, key_file)
+    loaded_versions = _stat_files(cert_file, key_file)
     first = current = load_context(cert_file, key_file)
 
     def choose(connection: ssl.SSLObject | ssl.SSLSocket, _name: str | None, _context: object) -> None:
-        nonlocal seen, current
-        if (versions := _stat_files(cert_file, key_file)) != seen:
-            seen = versions
+        nonlocal loaded_versions, current
+        if (versions := _stat_files(cert_file, key_file)) != loaded_versions:
+            loaded_versions = versions
             try:
                 current = load_context(cert_file, key_file)
             except ConfigError as error:  # During a renewal, one file may be replaced before the other.
@@ -49,11 +49,11 @@ def create_reloading_context(cert_file: str, key_file: str) -> ssl.SSLContext:
 
 def _stat_files(*files: str) -> list[tuple[int, int, int] | None]:
     """Return values that change when a file is rewritten, replaced, relinked or given other permissions."""
-    found: list[tuple[int, int, int] | None] = []
+    versions: list[tuple[int, int, int] | None] = []
     for file in files:
         try:
             stat = os.stat(file)
-            found.append((stat.st_ino, stat.st_ctime_ns, stat.st_size))
+            versions.append((stat.st_ino, stat.st_ctime_ns, stat.st_size))
         except OSError:
-            found.append(None)  # ``load`` reports the error.
-    return found
+            versions.append(None)  # ``load`` reports the error.
+    return versions

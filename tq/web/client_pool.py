@@ -1,7 +1,7 @@
-"""The connections to the brokers: one for each caller with the key that he shows, and one more for what waits.
+"""A pool of broker clients, with one client for each caller's API key and a second one for long polls.
 
-So the brokers judge each caller by its own key, and nothing is decided here. When a new one is made, those that nobody
-has used for a while are closed; at the bound, the one that was idle longest has to go.
+Every request reaches the brokers with the caller's own key, so the web server makes no authorization decisions. Idle
+clients are closed whenever a new one is needed. If the pool is full, the least recently used idle client is closed.
 """
 
 from __future__ import annotations
@@ -24,35 +24,40 @@ CACHE_TTL_S = 1.0
 T = TypeVar("T")
 
 ClientFactory = Callable[[str | None, str], AsyncClient]
-"""Of a key, and the address of who shows it."""
+"""Creates a client from an API key and the caller's address."""
 PoolKey = tuple[str | None, str, bool]
-"""The key, the address of who shows it, and whether it is for what waits."""
+"""The API key, the caller's address, and whether the client is for long polls."""
 
 
 class ResponseCache:
-    """What was found out within the last second. All who look at the same time with one key share it, so ten
-    browsers cost the brokers as much as one."""
+    """Caches broker responses for one second.
+
+    All callers with the same API key share one cache, so ten open browsers load the brokers as much as one.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._entries: dict[str, tuple[float, Any]] = {}
         self._locks: dict[str, anyio.Lock] = {}
 
-    async def get_or_fetch(self, name: str, ask: Callable[[], Awaitable[T]]) -> T:
+    async def get_or_fetch(self, name: str, fetch: Callable[[], Awaitable[T]]) -> T:
+        """Return the cached value for ``name``, or fetch it. Concurrent callers share a single fetch."""
         async with self._locks.setdefault(name, anyio.Lock()):
-            found = self._entries.get(name)
-            if found is None or self._clock.monotonic_s() - found[0] >= CACHE_TTL_S:
-                found = self._entries[name] = (self._clock.monotonic_s(), await ask())
-            kept: T = found[1]
-            return kept
+            entry = self._entries.get(name)
+            if entry is None or self._clock.monotonic_s() - entry[0] >= CACHE_TTL_S:
+                entry = self._entries[name] = (self._clock.monotonic_s(), await fetch())
+            value: T = entry[1]
+            return value
 
     def clear(self) -> None:
-        """Something was changed: whoever did that wants to see it."""
+        """Discard all values after a write, so that the caller sees its own change."""
         self._entries.clear()
 
 
 @attrs.define(eq=False)
 class PooledClient:
+    """A client in the pool. ``opened`` is set when it is ready for use, and setting ``closing`` closes it."""
+
     client: AsyncClient
     cache: ResponseCache
     last_used_s: float
@@ -62,8 +67,8 @@ class PooledClient:
 
 
 class ClientPool:
-    def __init__(self, new: ClientFactory, clock: Clock, tasks: anyio.abc.TaskGroup) -> None:
-        self._create_client = new
+    def __init__(self, create_client: ClientFactory, clock: Clock, tasks: anyio.abc.TaskGroup) -> None:
+        self._create_client = create_client
         self._clock = clock
         self._tasks = tasks
         self._entries: dict[PoolKey, PooledClient] = {}
@@ -72,39 +77,50 @@ class ClientPool:
     async def borrow(
         self, key: str | None, address: str = "", *, long_poll: bool = False
     ) -> AsyncIterator[PooledClient]:
-        """For the block. address: of the caller, so that the brokers can tell who changed what. Raises InvalidRequest:
-        that is no key; Backpressure: too many are in use."""
-        name = (key, address, long_poll)
-        kept = self._entries.get(name)
-        if kept is None:
+        """Lend the client for an API key for the duration of the block, creating the client if necessary.
+
+        The brokers record the caller's ``address`` in the audit log. ``long_poll`` selects the caller's second client,
+        so that slow requests do not block quick ones.
+
+        Raises:
+            InvalidRequest: ``key`` is not a well-formed API key.
+            Backpressure: The pool is full, and all of its clients are in use.
+        """
+        pool_key = (key, address, long_poll)
+        entry = self._entries.get(pool_key)
+        if entry is None:
             self._evict_idle()
-            recent = next((one.cache for other, one in self._entries.items() if other[0] == key), None)
-            kept = self._entries[name] = PooledClient(
-                self._create_client(key, address), recent or ResponseCache(self._clock), self._clock.monotonic_s()
+            cache = next(
+                (other_entry.cache for other_key, other_entry in self._entries.items() if other_key[0] == key), None
             )
-            self._tasks.start_soon(self._hold_open, kept)
-        kept.borrowers += 1
+            entry = self._entries[pool_key] = PooledClient(
+                self._create_client(key, address), cache or ResponseCache(self._clock), self._clock.monotonic_s()
+            )
+            self._tasks.start_soon(self._hold_open, entry)
+        entry.borrowers += 1
         try:
-            await kept.opened.wait()
-            yield kept
+            await entry.opened.wait()
+            yield entry
         except Unauthenticated:
-            self._evict(name, kept)  # its key has ended, or never was one
+            self._evict(pool_key, entry)  # The key is unknown, expired or revoked.
             raise
         finally:
-            kept.borrowers -= 1
-            kept.last_used_s = self._clock.monotonic_s()
+            entry.borrowers -= 1
+            entry.last_used_s = self._clock.monotonic_s()
 
-    async def _hold_open(self, kept: PooledClient) -> None:
-        async with kept.client:
-            kept.opened.set()
-            await kept.closing.wait()
+    async def _hold_open(self, entry: PooledClient) -> None:
+        """Keep a client open in a background task until the pool evicts it."""
+        async with entry.client:
+            entry.opened.set()
+            await entry.closing.wait()
 
     def _evict_idle(self) -> None:
+        """Close idle clients that have expired or that exceed the capacity. Raises Backpressure if the pool stays full."""
         now_s = self._clock.monotonic_s()
-        idle = [(name, kept) for name, kept in self._entries.items() if not kept.borrowers]
-        for name, kept in sorted(idle, key=lambda item: item[1].last_used_s):
-            if len(self._entries) >= CLIENTS_MAX or now_s - kept.last_used_s > IDLE_S:
-                self._evict(name, kept)
+        idle = [(pool_key, entry) for pool_key, entry in self._entries.items() if not entry.borrowers]
+        for pool_key, entry in sorted(idle, key=lambda item: item[1].last_used_s):
+            if len(self._entries) >= CLIENTS_MAX or now_s - entry.last_used_s > IDLE_S:
+                self._evict(pool_key, entry)
         if len(self._entries) >= CLIENTS_MAX:
             raise Backpressure(
                 f"this web server is busy: all {CLIENTS_MAX} of its broker connections are in use by other callers. "
@@ -112,7 +128,7 @@ class ClientPool:
                 retry_after=1,
             )
 
-    def _evict(self, name: PoolKey, kept: PooledClient) -> None:
-        if self._entries.get(name) is kept:
-            del self._entries[name]
-            kept.closing.set()
+    def _evict(self, pool_key: PoolKey, entry: PooledClient) -> None:
+        if self._entries.get(pool_key) is entry:
+            del self._entries[pool_key]
+            entry.closing.set()

@@ -1,9 +1,10 @@
-"""Connections to ``tq web`` that ask for nothing: they have a bound in time and in
-number, as at the other ports of a broker.
+"""Limits the number and the lifetime of connections to ``tq web`` that send no request, as a broker's listeners do.
 
-Uvicorn gives up who is quiet after an answer, but waits for ever for a first request, or for the rest of one. Who was
-answered may be a balancer, which sends the next request of anybody by the same connection: it must be the one that
-ends it, or now and then a request meets the end and somebody reads "502".
+Uvicorn closes a connection that is idle after a response, but it waits forever for a first request and for the rest of
+an incomplete one. This module adds those timeouts.
+
+A connection that has received a response may belong to a load balancer, which reuses it for other clients. The balancer
+must be the side that closes it. Otherwise a request occasionally races with the close, and its client gets a 502 error.
 """
 
 from __future__ import annotations
@@ -16,24 +17,28 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from tq import limits
 
 REQUEST_TIMEOUT_S: Final = limits.HELLO_TIMEOUT_MS / 1000
-"""To say what one wants: at least so long, at most twice that."""
+"""The time allowed for sending a request. It is checked periodically, so up to twice this time may pass."""
 KEEP_ALIVE_S: Final = 620
-"""For the next request. Balancers keep connections for a minute, those of Google for ten."""
+"""How long an idle connection stays open. Most load balancers keep one for a minute, and Google's for ten."""
 
 
 class LimitedHttpProtocol(H11Protocol):
-    """waiting: all that have never asked, the oldest first. kept: all that were answered, and may ask again."""
+    """Uvicorn's HTTP protocol for one connection, with a request timeout and limits on unused connections.
+
+    All connections of a server share two ordered sets, oldest first: the new connections, which have not sent a request
+    yet, and the idle connections, which are between two requests.
+    """
 
     def __init__(
         self,
-        waiting: dict[LimitedHttpProtocol, None],
-        kept: dict[LimitedHttpProtocol, None],
+        new_connections: dict[LimitedHttpProtocol, None],
+        idle_connections: dict[LimitedHttpProtocol, None],
         *arguments: Any,
         **options: Any,
     ) -> None:
         super().__init__(*arguments, **options)
-        self._new_connections = waiting
-        self._idle_connections = kept
+        self._new_connections = new_connections
+        self._idle_connections = idle_connections
 
     def connection_made(self, transport: Any) -> None:
         super().connection_made(transport)
@@ -59,7 +64,7 @@ class LimitedHttpProtocol(H11Protocol):
     def on_response_complete(self) -> None:
         super().on_response_complete()
         if self.timeout_keep_alive_task is None or self.conn.trailing_data[0]:
-            return  # the next request has begun
+            return  # The next request has already started.
         if len(self._idle_connections) >= limits.HANDSHAKES_MAX:
             oldest = next(iter(self._idle_connections))
             del self._idle_connections[oldest]
@@ -68,7 +73,7 @@ class LimitedHttpProtocol(H11Protocol):
 
     @property
     def _is_request_due(self) -> bool:
-        """It has to say what it wants."""
+        """Whether the client must send a request, because its connection is new or its request is incomplete."""
         return (self.cycle is None or self.cycle.response_complete) and self not in self._idle_connections
 
     def _schedule_timeout_check(self) -> None:
@@ -76,14 +81,18 @@ class LimitedHttpProtocol(H11Protocol):
             REQUEST_TIMEOUT_S, self._check_timeout, self.cycle if self._is_request_due else self
         )
 
-    def _check_timeout(self, before: object) -> None:
-        """before: the last request, if the next one was owed then."""
-        if before is self.cycle and self._is_request_due:
+    def _check_timeout(self, previous_cycle: object) -> None:
+        """Abort the connection if the same request has been due since the previous check.
+
+        ``previous_cycle`` is the request cycle at that check. If no request was due then, it is ``self``, which matches
+        no cycle.
+        """
+        if previous_cycle is self.cycle and self._is_request_due:
             self.transport.abort()
         else:
             self._schedule_timeout_check()
 
 
 def create_protocol_factory() -> Any:
-    """For one server of uvicorn: in place of the class that it calls for each connection."""
+    """Return the factory that one Uvicorn server calls for each connection, in place of its protocol class."""
     return partial(LimitedHttpProtocol, {}, {})

@@ -1,12 +1,14 @@
-"""Whom a browser speaks for. A node of a developer asks for no key, and any page of the web can send requests to it.
+"""Protects the web server against DNS rebinding and cross-site request forgery.
 
-- The ``Host`` must be an address, localhost, or a name that the operator has listed: else a name of somebody else's may
-  stand for our address (DNS rebinding), and its pages would be of the same origin as ours.
-- What changes something must come from our own pages, as the browser itself says it, or from no browser.
+A development node requires no API key, and any website can make a browser send requests to it. Two rules prevent that:
 
-Over plain HTTP browsers name only the ``Origin`` of a page, and proxies may have put anything in the place of the
-``Host`` that it was asked for: the address of tq, the name without the port, a name of their own for all servers
-behind them. So a page is ours, too, if its name is one that the operator has listed.
+- The ``Host`` header must be an IP address, localhost, or a name that the operator has listed. Otherwise an attacker's
+  name could resolve to this server, and the attacker's pages would have the same origin as the web UI.
+- A request that changes state must come from the web UI's own pages, as reported by the browser, or not from a browser.
+
+Over plain HTTP, browsers report only the page's ``Origin``, which is compared with ``Host``. A proxy may have replaced
+``Host`` with tq's address, with the name without its port, or with its own name for the upstream servers. A page
+therefore also counts as same-origin if the operator has listed its host name.
 """
 
 from __future__ import annotations
@@ -25,17 +27,26 @@ SAME_ORIGIN_FETCH_SITES: Final = ("same-origin", "none")
 
 class CsrfGuard:
     def __init__(self, hosts: Collection[str], origins: Collection[str] = (), port: int | None = None) -> None:
-        """hosts: names of this server, beside localhost and addresses, in small letters. origins: other sites whose
-        scripts may use the API. port: at which browsers come if there is no proxy."""
+        """Configure the allowed hosts and origins.
+
+        Args:
+            hosts: This server's names in lower case, in addition to localhost and IP addresses.
+            origins: Other sites whose scripts may call the API.
+            port: The port to which browsers connect if there is no proxy.
+        """
         self._hosts = hosts
         self._origins = origins
         self._port = port
 
     def check(self, method: str, headers: Mapping[str, str], *, is_page: bool = False) -> None:
-        """headers: with names in lower case. is_page: it is for nobody else's scripts. Raises WrongHost,
-        PermissionDenied."""
+        """Raise WrongHost or PermissionDenied unless the request is allowed.
+
+        Header names must be in lower case. ``is_page`` marks a request to the web UI, which even allowed origins may
+        not use.
+        """
         host = headers.get("host")
-        if host is not None and not self._is_allowed_host(host):  # each browser sends one, and health checks may not
+        # Browsers always send Host, but health checks may omit it.
+        if host is not None and not self._is_allowed_host(host):
             raise WrongHost(
                 f"the host name {host[:100]!r} is not allowed. Use the server's IP address, or add the name to "
                 "http.hosts (`--host`)"
@@ -52,22 +63,22 @@ class CsrfGuard:
         return headers.get("origin") in self._origins
 
     def is_same_origin(self, headers: Mapping[str, str]) -> bool:
-        """It comes from a page of ours, or from no browser."""
+        """Return whether the request comes from one of this server's pages, or not from a browser."""
         site, origin = headers.get("sec-fetch-site"), headers.get("origin")
         if site is not None:
             return site in SAME_ORIGIN_FETCH_SITES
         if origin is None:
             return True
-        page, page_port = _split_host_port(origin)
+        origin_name, origin_port = _split_host_port(origin)
         for host in (headers.get("host", ""), *headers.get("x-forwarded-host", "").split(",")):
             name, port = _split_host_port(f"//{host.strip()}")
-            if name != page or not self._is_allowed_host(host):
+            if name != origin_name or not self._is_allowed_host(host):
                 continue
-            if port in (None, page_port):
+            if port in (None, origin_port):
                 return True
             if port == self._port:
-                return False  # no proxy is between, and the page is that of another port
-        return page in self._hosts
+                return False  # There is no proxy, so the page was served from another port.
+        return origin_name in self._hosts
 
     def _is_allowed_host(self, host: str) -> bool:
         name, _port = _split_host_port(f"//{host.strip()}")
@@ -76,13 +87,13 @@ class CsrfGuard:
         except ValueError:
             if name.rstrip(".") in {"localhost", *self._hosts}:
                 return True
-            # What nginx calls the servers behind it, if it is told nothing else: nobody else can own such a name.
+            # By default, nginx sends the name of its upstream block. No attacker can register a name without a dot.
             return bool(self._hosts) and re.fullmatch(r"[\w-]+", name) is not None
         return True
 
 
 def _split_host_port(url: str) -> tuple[str, int | None]:
-    """Name, empty if there is none, and port."""
+    """Return a URL's host name and port. The name is empty if the URL is invalid or has none."""
     try:
         parts = urlsplit(url.lower())
         return parts.hostname or "", parts.port or DEFAULT_PORTS.get(parts.scheme)

@@ -1,6 +1,7 @@
-"""People show their key once, in a form; the browser keeps a login for it (``tq/auth/logins.py``), never the key.
+"""Login cookies for the web UI.
 
-Cookies are for all ports of a host, and there may be other clusters: so each has the name of its own.
+A user enters an API key once, and the browser stores a login token (``tq/auth/logins.py``) instead of the key. Cookies
+apply to all ports of a host, which may serve several clusters, so each cookie's name contains the cluster ID.
 """
 
 from __future__ import annotations
@@ -18,33 +19,38 @@ COOKIE_PREFIX: Final = "tq_"
 
 class LoginCookies:
     def __init__(self, clock: Clock, path: str, cluster: str | None = None) -> None:
-        """path: of the page. cluster: the first digits of its id; None: the first login will tell."""
+        """``path`` is the web UI's root path. ``cluster`` is the start of the cluster ID, or None until the first
+        login.
+        """
         self._clock = clock
         self._path = path
         self._cluster_id = cluster
 
-    def set_cookie(self, text: str, response: Response, *, is_secure: bool) -> None:
-        """is_secure: the browser came over HTTPS, and shall show the cookie there only."""
-        login = logins.parse(text)
+    def set_cookie(self, token: str, response: Response, *, is_secure: bool) -> None:
+        """Store a login token in the browser. With ``is_secure``, the browser sends it only over HTTPS."""
+        login = logins.parse(token)
         assert login is not None, "the broker returned a login token that cannot be parsed"
         self._cluster_id = login.cluster
         response.set_cookie(
-            COOKIE_PREFIX + login.cluster, text, logins.LOGIN_MS // 1000, path=self._path, secure=is_secure, httponly=True, samesite="lax"
+            COOKIE_PREFIX + login.cluster, token, logins.LOGIN_MS // 1000, path=self._path, secure=is_secure, httponly=True, samesite="lax"
         )  # fmt: skip
 
     def find_login(self, cookies: Mapping[str, str]) -> str | None:
-        """What stands for the key of a visitor. Of several clusters, while it is not known
-        which this is, that of the last login."""
+        """Return this cluster's unexpired login token, or None. While the cluster ID is unknown, return the newest
+        token.
+        """
         now_ms = self._clock.wall_ms()
-        found = [
+        candidates = [
             login
             for name, text in cookies.items()
             if (login := logins.parse(text)) and name == COOKIE_PREFIX + login.cluster
         ]
-        good = [login for login in found if login.expires_ms > now_ms and self._cluster_id in (None, login.cluster)]
-        return max(good, key=lambda login: login.expires_ms).text if good else None
+        valid = [
+            login for login in candidates if login.expires_ms > now_ms and self._cluster_id in (None, login.cluster)
+        ]
+        return max(valid, key=lambda login: login.expires_ms).text if valid else None
 
     def delete_cookie(self, cookies: Mapping[str, str], response: Response) -> None:
-        text = self.find_login(cookies)
-        if text is not None:
-            response.delete_cookie(next(name for name, value in cookies.items() if value == text), self._path)
+        token = self.find_login(cookies)
+        if token is not None:
+            response.delete_cookie(next(name for name, value in cookies.items() if value == token), self._path)

@@ -1,4 +1,4 @@
-"""One look at all of it: what the overview, the list of problems and the verdict are made of."""
+"""Fetches the cluster-wide data from which the overview page and the problem list are built."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from tq.web.request_context import RequestContext
 
 T = TypeVar("T")
 LEADER_TIMEOUT_S: Final = 1.5
-"""So long the leader is waited for: what it alone knows can be missing."""
+"""How long to wait for data that only the leader has. Pages are rendered without that data after this time."""
 
 
 @attrs.frozen
 class Overview:
-    """workers, history, failures: None where nobody can tell now."""
+    """The state of the cluster. ``workers``, ``history`` and ``failures`` are None if they are unavailable."""
 
     status: dict[str, Any]
     queues: Sequence[QueueInfo]
@@ -36,47 +36,50 @@ class Overview:
 
 
 async def fetch_overview(context: RequestContext) -> Overview:
-    """Raises TqError: no broker answers, or the key may not read."""
+    """Return the overview, from the cache if possible. Raises TqError if no broker responds or the key may not read."""
     client = context.client
 
-    async def ask() -> Overview:
-        found = await gather(
+    async def fetch() -> Overview:
+        results = await gather(
             client.cluster_status,
             client.queues,
             lambda: fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)),
             lambda: fetch_or_none(client.history(timeout=LEADER_TIMEOUT_S)),
             lambda: fetch_or_none(client.failures(timeout=LEADER_TIMEOUT_S)),
         )
-        return Overview(*found)
+        return Overview(*results)
 
-    return await context.cache.get_or_fetch("look", ask)
+    return await context.cache.get_or_fetch("look", fetch)
 
 
-async def fetch_or_none(asked: Awaitable[T]) -> T | None:
-    """None where it cannot be answered now."""
+async def fetch_or_none(request: Awaitable[T]) -> T | None:
+    """Return the request's result, or None if it fails. Authentication and permission errors are still raised."""
     try:
-        return await asked
+        return await request
     except (PermissionDenied, Unauthenticated):
         raise
     except TqError:
         return None
 
 
-async def gather(*asked: Callable[[], Awaitable[Any]]) -> list[Any]:
-    """The answers, in order, asked at the same time. Raises the first TqError, as it is."""
-    found: list[Any] = [None] * len(asked)
+async def gather(*requests: Callable[[], Awaitable[Any]]) -> list[Any]:
+    """Run requests concurrently and return their results in order.
+
+    The first TqError cancels the other requests, and is raised directly rather than in an exception group.
+    """
+    results: list[Any] = [None] * len(requests)
     errors: list[TqError] = []
 
-    async def ask(at: int, one: Callable[[], Awaitable[Any]]) -> None:
+    async def run(index: int, request: Callable[[], Awaitable[Any]]) -> None:
         try:
-            found[at] = await one()
+            results[index] = await request()
         except TqError as error:
             errors.append(error)
             tasks.cancel_scope.cancel()
 
     async with anyio.create_task_group() as tasks:
-        for at, one in enumerate(asked):
-            tasks.start_soon(ask, at, one)
+        for index, request in enumerate(requests):
+            tasks.start_soon(run, index, request)
     if errors:
         raise errors[0]
-    return found
+    return results

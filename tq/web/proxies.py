@@ -1,7 +1,7 @@
-"""Who asks, where proxies stand between: they say it in ``X-Forwarded-For``, and those that are trusted are believed.
+"""Determines the client's address from the ``X-Forwarded-For`` header of trusted proxies.
 
-In place of what uvicorn has for it: gRPC needs the same, IPv4 may come by a socket of IPv6, and the address goes to the
-brokers, so it must be one.
+This replaces Uvicorn's implementation for three reasons: gRPC needs the same logic, an IPv4 client can arrive through
+an IPv6 socket, and the result is sent to the brokers, so it must be a valid address.
 """
 
 from __future__ import annotations
@@ -16,35 +16,40 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 LOOPBACK_NETWORKS: Final = ("127.0.0.0/8", "::1")
 ALL_NETWORKS: Final = ("0.0.0.0/0", "::/0")
 ALLOW_IPS_VARIABLE: Final = "FORWARDED_ALLOW_IPS"
-"""Of uvicorn: in place of those on this machine; ``*`` stands for all."""
+"""Uvicorn's environment variable for trusted proxies. It replaces the loopback default, and ``*`` trusts all addresses.
+"""
 
 
 class TrustedProxies:
     def __init__(self, listed: Sequence[str], variable: str | None = None) -> None:
-        """listed: addresses and networks. variable: what VARIABLE has."""
-        others = (
+        """Trust the ``listed`` addresses and networks, and those in ``variable``, the value of ``ALLOW_IPS_VARIABLE``."""
+        defaults = (
             LOOPBACK_NETWORKS
             if variable is None
             else [part.strip() for part in variable.replace("*", ",".join(ALL_NETWORKS)).split(",")]
         )
-        self._networks = [network for text in (*listed, *others) if (network := _parse_network(text)) is not None]
+        self._networks = [network for text in (*listed, *defaults) if (network := _parse_network(text)) is not None]
 
     def is_trusted(self, address: str) -> bool:
-        found = _parse_address(address)
-        return found is not None and any(found in network for network in self._networks)
+        parsed = _parse_address(address)
+        return parsed is not None and any(parsed in network for network in self._networks)
 
     def resolve_client_address(self, peer: str, forwarded_for: str) -> str:
-        """The address of who asks: each proxy has put that of who asked it at the end."""
-        found = _normalize_address(peer)
+        """Return the client's address.
+
+        Each proxy appends the address of its own client, so the header is read from the right while the addresses are
+        trusted proxies.
+        """
+        address = _normalize_address(peer)
         for text in reversed(forwarded_for.split(",")):
-            if not self.is_trusted(found) or _parse_address(text) is None:
+            if not self.is_trusted(address) or _parse_address(text) is None:
                 break
-            found = _normalize_address(text)
-        return found
+            address = _normalize_address(text)
+        return address
 
 
 class ForwardedHeadersMiddleware:
-    """Around an application: it sees the caller as the proxies before it do."""
+    """ASGI middleware that replaces the client address and the scheme with those that trusted proxies report."""
 
     def __init__(self, app: ASGIApp, proxies: TrustedProxies) -> None:
         self._app = app
@@ -65,17 +70,17 @@ class ForwardedHeadersMiddleware:
 
 
 def _parse_address(text: str) -> IPv4Address | IPv6Address | None:
-    """Also with a port, as some write it."""
+    """Parse an IP address that may have a port, as some proxies send it. Returns None if it is invalid."""
     text = text.strip()
     if text.startswith("["):
         text = text[1:].partition("]")[0]
     elif text.count(":") == 1:
         text = text.partition(":")[0]
     try:
-        found = ip_address(text.partition("%")[0])
+        address = ip_address(text.partition("%")[0])
     except ValueError:
         return None
-    return getattr(found, "ipv4_mapped", None) or found
+    return getattr(address, "ipv4_mapped", None) or address
 
 
 def _normalize_address(text: str) -> str:
@@ -86,4 +91,4 @@ def _parse_network(text: str) -> IPv4Network | IPv6Network | None:
     try:
         return ip_network(text)
     except ValueError:
-        return None  # uvicorn took names, too, which no address is
+        return None  # Uvicorn also accepted host names here, but they never match an address.

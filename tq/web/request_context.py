@@ -1,4 +1,4 @@
-"""Who asks, and what stands around a request: what each operation gets as its first argument."""
+"""The context that every API operation receives as its first argument."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from tq.web.client_pool import ResponseCache
 
 @attrs.frozen
 class RequestContext:
-    """
+    """The caller's broker clients and the properties of one request.
+
     Attributes:
-        client: connected with the caller's own key.
-        patient: another one, for what may take long: it must not stand in the way of the others.
-        recent: for what is looked at again and again.
-        idempotency_key: of the header.
-        left: returns when the caller has gone away.
+        client: A client that is authenticated with the caller's own API key.
+        get_long_poll_client: Returns a second client for requests that wait, so that they do not block other requests.
+        idempotency_key: The value of the ``Idempotency-Key`` header.
+        wait_for_disconnect: Returns when the caller has disconnected.
+        cache: Recent responses for data that pages request repeatedly.
     """
 
     client: AsyncClient

@@ -1,7 +1,7 @@
-"""``tq web``: the application and the process around it.
+"""The ``tq web`` process: its ASGI application, middleware and server.
 
-It is a client of the brokers and keeps nothing that would be missed, so it may end at any
-time and run anywhere, several times over.
+The process is a client of the brokers and stores nothing of its own. It can therefore exit at any time, and any number
+of instances can run on any machine.
 """
 
 from __future__ import annotations
@@ -57,17 +57,19 @@ API_KEY_VARIABLES: Final = ("TQ_API_KEY", "TQ_API_KEY_FILE")
 
 @attrs.frozen
 class Settings:
-    """
+    """The settings of the web server.
+
     Attributes:
-        hosts: names by which callers know this server, beside localhost and addresses.
-        visitor_key: for callers that show none.
-        parent: the end of a pipe that its parent holds; it ends with that one.
-        idle_s: without a request for so long, it ends; None: it goes on.
-        path_prefix, log_url: see ``HttpSection`` of the configuration.
-        cluster: the first digits of its id, if who starts this knows it.
-        grpc: where to answer by gRPC, too, with the files of a certificate and its key, or in plain text.
-        origins: other sites whose scripts may use the interface.
-        proxies: addresses and networks of those that are believed who asks, beside this machine.
+        hosts: The names under which callers reach this server, in addition to localhost and IP addresses.
+        visitor_key: The API key for callers that send none.
+        idle_s: The server exits after this many seconds without a request. None disables that.
+        parent: The descriptor of a pipe whose other end the parent process holds. The server exits when it closes.
+        grpc: The gRPC address, and its certificate and key files or None for plaintext.
+        path_prefix: See ``http.path_prefix`` in the configuration.
+        log_url: See ``http.log_url`` in the configuration.
+        cluster: The start of the cluster ID, if it is known.
+        origins: Other sites whose scripts may call the API.
+        proxies: The addresses and networks of trusted proxies, in addition to this machine.
     """
 
     brokers: str | None = None
@@ -90,7 +92,7 @@ class Settings:
 def create_client_factory(settings: Settings) -> ClientFactory:
     pins: Pins = {}  # Shared, so that all callers stay with one cluster.
 
-    def new(key: str | None, address: str) -> AsyncClient:
+    def create_client(key: str | None, address: str) -> AsyncClient:
         return AsyncClient(
             settings.brokers,
             api_key=settings.visitor_key if key is None else key,
@@ -102,14 +104,14 @@ def create_client_factory(settings: Settings) -> ClientFactory:
             name=f"tq-web/{os.getpid()}{address and FORWARDED_FOR + address}",
         )
 
-    return new
+    return create_client
 
 
 def create_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
-    """port: see ``Guard``."""
+    """Create the ASGI application. ``port`` is the listening port, which ``CsrfGuard`` compares with page origins."""
 
     @asynccontextmanager
-    async def life(app: Starlette) -> AsyncIterator[None]:
+    async def lifespan(app: Starlette) -> AsyncIterator[None]:
         async with anyio.create_task_group() as tasks:
             clients = ClientPool(create_client_factory(settings), clock, tasks)
             api = HttpApi(
@@ -129,17 +131,21 @@ def create_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
             yield
             tasks.cancel_scope.cancel()
 
-    async def missing(request: Request, error: Exception) -> Response:
+    async def handle_routing_error(request: Request, error: Exception) -> Response:
         if request.method == "OPTIONS" and isinstance(error, HTTPException) and error.status_code == 405:
-            return Response(status_code=204, headers=error.headers)  # a health check of HAProxy
+            return Response(status_code=204, headers=error.headers)  # HAProxy's health check uses OPTIONS.
         return app.state.pages.show_not_found(request) if is_page_request(request) else build_routing_error(error)
 
-    async def broken(request: Request, error: Exception) -> Response:
-        told = log_internal_error(error)
-        return app.state.pages.show_error(request, told) if is_page_request(request) else build_error_response(told)
+    async def handle_crash(request: Request, error: Exception) -> Response:
+        internal_error = log_internal_error(error)
+        return (
+            app.state.pages.show_error(request, internal_error)
+            if is_page_request(request)
+            else build_error_response(internal_error)
+        )
 
     app = Starlette(
-        lifespan=life, exception_handlers={HTTPException: missing, Exception: broken},
+        lifespan=lifespan, exception_handlers={HTTPException: handle_routing_error, Exception: handle_crash},
         middleware=[
             Middleware(NoStoreMiddleware),
             Middleware(
@@ -148,7 +154,7 @@ def create_app(settings: Settings, clock: Clock, port: int | None) -> Starlette:
             Middleware(PathPrefixMiddleware, prefix=settings.path_prefix),
         ],
     )  # fmt: skip
-    app.router.redirect_slashes = False  # it knows nothing of a prefix
+    app.router.redirect_slashes = False  # Starlette's redirect would omit the path prefix.
     return app
 
 
@@ -171,11 +177,13 @@ class NoStoreMiddleware:
 
 
 class PathPrefixMiddleware:
-    """Around an application that a proxy shows below a path, whether the proxy cuts that off or not.
+    """ASGI middleware for running under a path prefix, whether or not the proxy strips that prefix.
 
-    Who shows it below ``/tasks`` may ask for ``/tasks/ID`` of ours, or have cut off nothing: where only the path as it
-    stands leads anywhere, nothing was left on. Traefik says it itself. nginx leaves a slash too many, if ``location``
-    has none at its end and ``proxy_pass`` has one.
+    With the prefix ``/tasks``, the path ``/tasks/ID`` is ambiguous: it is a task's page if the proxy has stripped the
+    prefix. The prefix counts as stripped if only the unchanged path matches a route, or if ``X-Forwarded-Prefix``
+    reports it, as Traefik does.
+
+    Extra leading slashes are removed. nginx sends one if ``proxy_pass`` ends with a slash and ``location`` does not.
     """
 
     def __init__(self, app: ASGIApp, prefix: str) -> None:
@@ -183,15 +191,15 @@ class PathPrefixMiddleware:
         self._prefix = prefix
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        answer = self._app
+        app = self._app
         if scope["type"] == "http":
             path = "/" + scope["path"].lstrip("/")
             if f"{path}/".startswith(f"{self._prefix}/") and not self._is_prefix_stripped(scope, path):
                 path = path.removeprefix(self._prefix)
-                if not path:  # the browser keeps its login for what is below
-                    answer = RedirectResponse(f"{self._prefix}/")
+                if not path:  # The login cookie's path ends with a slash.
+                    app = RedirectResponse(f"{self._prefix}/")
             scope = {**scope, "path": path}
-        await answer(scope, receive, send)
+        await app(scope, receive, send)
 
     def _is_prefix_stripped(self, scope: Scope, path: str) -> bool:
         if Headers(scope=scope).get("x-forwarded-prefix", "").rstrip("/") == self._prefix:
@@ -201,18 +209,18 @@ class PathPrefixMiddleware:
 
 
 def _has_route(routes: Sequence[BaseRoute], path: str) -> bool:
-    """Whether something of ours is there, also with a slash too many."""
+    """Return whether a path matches a route, ignoring a trailing slash. An ``id`` parameter must be a UUID."""
     scope = {"type": "http", "method": "GET", "path": path.rstrip("/") or "/"}
     for route in routes:
-        match, found = route.matches(scope)
+        match, child_scope = route.matches(scope)
         if match is not Match.NONE:
-            id = found["path_params"].get("id")
+            id = child_scope["path_params"].get("id")
             return id is None or is_id(id)
     return False
 
 
 class Server(uvicorn.Server):
-    """Ends streams and waits first: they would hold it up."""
+    """A Uvicorn server that cancels event streams and long polls first, because they would delay the shutdown."""
 
     def __init__(self, config: uvicorn.Config, inner: Starlette) -> None:
         super().__init__(config)
@@ -224,7 +232,7 @@ class Server(uvicorn.Server):
 
 
 class IdleTracker:
-    """Around an application: when it was asked last."""
+    """ASGI middleware that measures how long no request has been in progress."""
 
     def __init__(self, app: ASGIApp, clock: Clock) -> None:
         self._app = app
@@ -247,9 +255,12 @@ class IdleTracker:
 
 
 def main(settings: Settings, listeners: Sequence[socket.socket]) -> int:
-    """Serve until a signal, or until nobody has asked for long. The exit code. Raises ConfigError: about gRPC."""
+    """Serve until a signal arrives or the server has been idle for too long, and return the exit code.
+
+    Raises ConfigError if gRPC or TLS cannot be set up.
+    """
     for name in API_KEY_VARIABLES:
-        os.environ.pop(name, None)  # it is that of who started this, not of who asks
+        os.environ.pop(name, None)  # Callers must not inherit the API key of the user who started the server.
     clock = RealClock()
     port = listeners[0].getsockname()[1] if listeners else None
     proxies = TrustedProxies(settings.proxies, os.environ.get(ALLOW_IPS_VARIABLE))
@@ -265,7 +276,7 @@ def main(settings: Settings, listeners: Sequence[socket.socket]) -> int:
     server = Server(config, inner)
 
     async def serve() -> None:
-        calls = (
+        grpc_server = (
             None
             if settings.grpc is None
             else _create_grpc_server(*settings.grpc, create_client_factory(settings), proxies, clock)
@@ -275,8 +286,8 @@ def main(settings: Settings, listeners: Sequence[socket.socket]) -> int:
                 tasks.start_soon(_exit_when_idle, server, app, settings.idle_s)
             if settings.parent is not None:
                 tasks.start_soon(_exit_with_parent, server, settings.parent)
-            if calls is not None:
-                tasks.start_soon(calls.run)
+            if grpc_server is not None:
+                tasks.start_soon(grpc_server.run)
             await server.serve(list(listeners))
             tasks.cancel_scope.cancel()
 
@@ -286,10 +297,10 @@ def main(settings: Settings, listeners: Sequence[socket.socket]) -> int:
 
 
 def _create_grpc_server(
-    address: str, pair: tuple[str, str] | None, new_client: ClientFactory, proxies: TrustedProxies, clock: Clock
+    address: str, tls_files: tuple[str, str] | None, create_client: ClientFactory, proxies: TrustedProxies, clock: Clock
 ) -> GrpcServer:
-    """Of the running event loop. Raises ConfigError."""
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # its core writes to standard error, past any log
+    """Create the gRPC server in the running event loop. Raises ConfigError."""
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # grpcio's C core writes directly to stderr, bypassing logging.
     try:
         from tq.web.api.grpc_server import GrpcServer
     except ImportError as error:
@@ -297,16 +308,17 @@ def _create_grpc_server(
             f"cannot serve gRPC: {error.name} is not installed. "
             "Run `pip install grpcio grpcio-health-checking grpcio-reflection`."
         ) from error
-    return GrpcServer(address, pair, new_client, proxies, clock)
+    return GrpcServer(address, tls_files, create_client, proxies, clock)
 
 
 async def _exit_when_idle(server: uvicorn.Server, app: IdleTracker, idle_s: float) -> None:
-    while app.idle_s < idle_s or server.server_state.connections:  # a balancer may be about to use one of them
+    # A load balancer may be about to reuse an open connection.
+    while app.idle_s < idle_s or server.server_state.connections:
         await anyio.sleep(min(IDLE_POLL_S, idle_s))
     server.should_exit = True
 
 
 async def _exit_with_parent(server: uvicorn.Server, pipe: int) -> None:
-    """The listening socket is the parent's, and must be free when that starts again."""
+    """Exit when the parent process does, because the restarted parent needs to bind the same listening socket."""
     await anyio.wait_readable(pipe)
     server.should_exit = True

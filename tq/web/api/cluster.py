@@ -1,4 +1,4 @@
-"""Workers, nodes, keys and what was changed: looks, and the few things that can be done to them."""
+"""API operations for workers, cluster status, API keys and the audit log."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def list_workers(context: RequestContext) -> Workers:
 
 @attrs.frozen
 class Sessions:
-    """Ids of those that were told."""
+    """The IDs of the worker sessions that were asked to drain."""
 
     items: list[str]
 
@@ -88,7 +88,7 @@ async def get_cluster(context: RequestContext) -> Report:
 
 @attrs.frozen
 class Problems:
-    """What somebody should look after, the worst first."""
+    """The problems that need attention, most severe first."""
 
     items: list[Problem]
 

@@ -1,4 +1,4 @@
-"""Schedules: tasks that the cluster submits by time."""
+"""API operations for schedules, which submit tasks periodically."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def list_crons(context: RequestContext) -> Crons:
 
 
 async def load_page(context: RequestContext, name: str, after: str) -> dict[str, Any]:
-    """Values of its template: a page behind the name ``after``, or from ``name`` on."""
+    """Return the template variables for one page of schedules, which starts at ``name`` or follows the name ``after``."""
     crons = await context.client.crons(limit=PAGE_SIZE + 1, after=after or name)
     if name:
         with suppress(NotFound, InvalidRequest):

@@ -1,4 +1,4 @@
-"""Bodies of requests, as they were before somebody compressed them: so the same request is the same, packed or not."""
+"""Reads and decompresses request bodies, so that the rest of the API treats compressed and plain requests alike."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from tq.errors import Backpressure, InvalidRequest, PayloadTooLarge
 from tq.util.receive_budget import SMALL_BYTES, ReceiveBudget
 
 BODY_BYTES_MAX: Final = 4 * limits.BATCH_BYTES_MAX // 3 + limits.MIB
-"""A batch as Base64, and what stands around it."""
+"""The size of the largest batch in Base64, plus a margin for the surrounding JSON."""
 CHUNK_BYTES_MAX: Final = limits.MIB
-"""Of what is unpacked at a time: a few bytes can stand for gigabytes."""
+"""The most data to decompress at a time, because a few compressed bytes can expand to gigabytes."""
 ZLIB_WBITS: Final = {"gzip": 31, "x-gzip": 31, "deflate": 15}
-"""By ``Content-Encoding``, as zlib calls it."""
+"""The ``wbits`` argument of zlib for each supported ``Content-Encoding``."""
 
 
 class WrongMediaType(InvalidRequest):
@@ -26,11 +26,17 @@ class WrongMediaType(InvalidRequest):
 
 
 async def read_body(request: Request) -> bytes:
-    """Raises PayloadTooLarge, InvalidRequest, Backpressure: it stopped arriving while others waited."""
+    """Return the decompressed body of a request.
+
+    Raises:
+        PayloadTooLarge: The body exceeds ``BODY_BYTES_MAX``.
+        InvalidRequest: The body is incomplete or cannot be decompressed.
+        Backpressure: The upload stalled while other uploads were waiting for memory.
+    """
     uploads: ReceiveBudget = request.app.state.uploads
-    with anyio.CancelScope() as stalled:
+    with anyio.CancelScope() as cancel_scope:
         try:
-            return await _read_chunks(request, uploads, stalled.cancel)
+            return await _read_chunks(request, uploads, cancel_scope.cancel)
         finally:
             uploads.release(request)
     raise Backpressure(
@@ -39,54 +45,63 @@ async def read_body(request: Request) -> bytes:
     )
 
 
-async def _read_chunks(request: Request, uploads: ReceiveBudget, give_up: Callable[[], object]) -> bytes:
-    coding = request.headers.get("content-encoding", "identity").strip().lower()
-    if coding not in ("identity", *ZLIB_WBITS):
-        raise WrongMediaType(f"unsupported Content-Encoding {coding[:100]!r}. Use gzip or deflate, or omit the header")
-    packed = None if coding == "identity" else _Decompressor(coding)
-    parts: list[bytes] = []
+async def _read_chunks(request: Request, uploads: ReceiveBudget, abort: Callable[[], object]) -> bytes:
+    """Read the body within the memory budget that all uploads share. The budget calls ``abort`` if it stalls."""
+    encoding = request.headers.get("content-encoding", "identity").strip().lower()
+    if encoding not in ("identity", *ZLIB_WBITS):
+        raise WrongMediaType(
+            f"unsupported Content-Encoding {encoding[:100]!r}. Use gzip or deflate, or omit the header"
+        )
+    decompressor = None if encoding == "identity" else _Decompressor(encoding)
+    chunks: list[bytes] = []
     size = 0
     try:
-        async for sent in request.stream():
-            for part in (sent,) if packed is None else packed.feed(sent):
-                size += len(part)
+        async for received in request.stream():
+            for chunk in (received,) if decompressor is None else decompressor.feed(received):
+                size += len(chunk)
                 if size > BODY_BYTES_MAX:
                     raise PayloadTooLarge.of("body", size, BODY_BYTES_MAX)
-                parts.append(part)
+                chunks.append(chunk)
             if (
                 size > SMALL_BYTES
-                and (turn := uploads.record_progress(request, size, BODY_BYTES_MAX, give_up)) is not None
+                and (admitted := uploads.record_progress(request, size, BODY_BYTES_MAX, abort)) is not None
             ):
-                await turn.wait()
+                await admitted.wait()
     except ClientDisconnect:
         raise InvalidRequest("the client disconnected before it had sent the whole request body") from None
-    if packed is not None:
-        packed.finish()
-    return b"".join(parts)
+    if decompressor is not None:
+        decompressor.finish()
+    return b"".join(chunks)
 
 
 class _Decompressor:
-    def __init__(self, coding: str) -> None:
-        self._encoding = coding
-        self._zlib = zlib.decompressobj(ZLIB_WBITS[coding])
+    """An incremental gzip or deflate decompressor with bounded output chunks."""
+
+    def __init__(self, encoding: str) -> None:
+        self._encoding = encoding
+        self._zlib = zlib.decompressobj(ZLIB_WBITS[encoding])
         self._has_started = False
 
     def feed(self, data: bytes) -> Iterator[bytes]:
-        part = b""
-        while data or (len(part) == CHUNK_BYTES_MAX and not self._zlib.eof):
-            if self._zlib.eof:  # gzip may have several parts
+        """Decompress received data, and yield chunks of at most ``CHUNK_BYTES_MAX``."""
+        chunk = b""
+        while data or (len(chunk) == CHUNK_BYTES_MAX and not self._zlib.eof):
+            if self._zlib.eof:  # A gzip file may consist of several members.
                 self._zlib = zlib.decompressobj(ZLIB_WBITS[self._encoding])
             self._has_started = True
             try:
-                part = self._zlib.decompress(data, CHUNK_BYTES_MAX)
+                chunk = self._zlib.decompress(data, CHUNK_BYTES_MAX)
             except zlib.error as error:
                 raise self._build_error(str(error)) from None
-            yield part
+            yield chunk
             data = self._zlib.unconsumed_tail or self._zlib.unused_data
 
     def finish(self) -> None:
+        """Raise InvalidRequest if the compressed stream is incomplete."""
         if self._has_started and not self._zlib.eof:
             raise self._build_error("the data is truncated")
 
-    def _build_error(self, why: str) -> InvalidRequest:
-        return InvalidRequest(f"cannot decompress the request body with its Content-Encoding, {self._encoding}: {why}")
+    def _build_error(self, reason: str) -> InvalidRequest:
+        return InvalidRequest(
+            f"cannot decompress the request body with its Content-Encoding, {self._encoding}: {reason}"
+        )

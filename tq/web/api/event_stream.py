@@ -1,8 +1,8 @@
-"""Events for browsers and scripts: equal subscriptions are one at the broker, and each reader goes on where it was.
+"""Streams task events as server-sent events. Readers with equal filters share one subscription at the broker.
 
-A feed keeps the last events of one subscription. Who comes back with ``Last-Event-ID`` reads on from there.
-Where that is not kept any more it gets a subscription of its own, which the broker answers as far as it can.
-What is missing is said, as an event ``gap``.
+A feed buffers the latest events of one subscription. A reader that reconnects with ``Last-Event-ID`` continues from
+that buffer. If the buffer no longer reaches back that far, the reader gets its own subscription, for which the broker
+replays as much as it can. A ``gap`` event reports that events were lost.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ GAP_EVENT: Final = b"event: gap\ndata: {}\n\n"
 KEEPALIVE: Final = b": quiet\n\n"
 Position = tuple[int, int]
 FeedKey = tuple[str | None, EventSubscription]
-"""Key of the caller, and what it wants from now on."""
+"""The caller's API key and the subscription's filters."""
 
 
 class Feed:
-    """One subscription, and those who read it."""
+    """One subscription at the broker, with a buffer of recent events for its readers."""
 
     def __init__(self) -> None:
         self.buffer: deque[TaskEvent] = deque(maxlen=BUFFERED_EVENTS_MAX)
-        self.total_count = 0  # of all that came
+        self.total_count = 0  # All events received, including those no longer in the buffer.
         self.changed = anyio.Event()
         self.error: TqError | None = None
         self.has_gap = False
@@ -42,15 +42,16 @@ class Feed:
         self.scope = anyio.CancelScope()
 
     async def run(
-        self, clients: ClientPool, name: FeedKey, after: Position | None, *, task_status: anyio.abc.TaskStatus[None]
+        self, clients: ClientPool, feed_key: FeedKey, after: Position | None, *, task_status: anyio.abc.TaskStatus[None]
     ) -> None:
-        key, wanted = name
+        """Subscribe, and buffer events until the feed is cancelled or fails. A failure is stored in ``error``."""
+        key, subscription = feed_key
         is_started = False
         try:
             with self.scope:
                 async with (
-                    clients.borrow(key, long_poll=True) as kept,
-                    kept.client.events(wanted.id, after=after, **wanted.filters) as events,
+                    clients.borrow(key, long_poll=True) as pooled,
+                    pooled.client.events(subscription.id, after=after, **subscription.filters) as events,
                 ):
                     is_started = True
                     task_status.started()
@@ -70,58 +71,66 @@ class Feed:
         self.changed = anyio.Event()
 
     def can_resume_after(self, after: Position) -> bool:
-        """Whether all that came behind it is kept."""
+        """Return whether the buffer holds every event after this position."""
         return bool(self.buffer) and self.buffer[0].position <= after <= self.buffer[-1].position
 
 
 class FeedRegistry:
+    """The feeds that readers currently share."""
+
     def __init__(self, clients: ClientPool, tasks: anyio.abc.TaskGroup) -> None:
         self._clients = clients
         self._tasks = tasks
         self._shared: dict[FeedKey, Feed] = {}
 
-    async def open(self, name: FeedKey, after: Position | None) -> AsyncIterator[bytes]:
-        """Subscribed when this returns. Raises TqError: it is refused."""
-        feed = self._shared.get(name)
+    async def open(self, feed_key: FeedKey, after: Position | None) -> AsyncIterator[bytes]:
+        """Subscribe, and return the encoded events that follow the position ``after``, or new events if it is None.
+
+        The subscription is active when this returns. Raises TqError if the broker rejects it.
+        """
+        feed = self._shared.get(feed_key)
         if feed is None or feed.error is not None or (after is not None and not feed.can_resume_after(after)):
             feed = Feed()
             if after is None:
-                self._shared[name] = feed
-            await self._tasks.start(self._run, feed, name, after)
+                self._shared[feed_key] = feed
+            await self._tasks.start(self._run, feed, feed_key, after)
             if feed.error is not None:
                 raise feed.error
-            at = 0
+            next_index = 0
         else:
-            at = feed.total_count - sum(1 for event in feed.buffer if after is not None and event.position > after)
+            next_index = feed.total_count - sum(
+                1 for event in feed.buffer if after is not None and event.position > after
+            )
         feed.readers += 1
-        return self._read(feed, at)
+        return self._read(feed, next_index)
 
     async def _run(
-        self, feed: Feed, name: FeedKey, after: Position | None, *, task_status: anyio.abc.TaskStatus[None]
+        self, feed: Feed, feed_key: FeedKey, after: Position | None, *, task_status: anyio.abc.TaskStatus[None]
     ) -> None:
-        await feed.run(self._clients, name, after, task_status=task_status)
-        if self._shared.get(name) is feed:
-            del self._shared[name]
+        await feed.run(self._clients, feed_key, after, task_status=task_status)
+        if self._shared.get(feed_key) is feed:
+            del self._shared[feed_key]
 
-    async def _read(self, feed: Feed, at: int) -> AsyncIterator[bytes]:
+    async def _read(self, feed: Feed, next_index: int) -> AsyncIterator[bytes]:
+        """Yield a feed's events from ``next_index`` on, with keepalives. The last reader to leave cancels the feed."""
         try:
-            yield KEEPALIVE  # so that the caller sees that it is connected
+            yield KEEPALIVE  # Send something immediately, so that the caller knows that it is connected.
             if feed.has_gap:
                 yield GAP_EVENT
             while True:
-                came = feed.changed
-                if at < feed.total_count - len(feed.buffer):
-                    at = feed.total_count - len(feed.buffer)
+                changed = feed.changed
+                if next_index < feed.total_count - len(feed.buffer):
+                    next_index = feed.total_count - len(feed.buffer)
                     yield GAP_EVENT
-                while at < feed.total_count:
-                    yield encode_event(feed.buffer[max(0, at - feed.total_count + len(feed.buffer))])
-                    at += 1
+                while next_index < feed.total_count:
+                    yield encode_event(feed.buffer[max(0, next_index - feed.total_count + len(feed.buffer))])
+                    next_index += 1
                 if feed.error is not None:
                     yield encode_error_event(feed.error)
                     return
-                with anyio.move_on_after(KEEPALIVE_S) as quiet:
-                    await came.wait()
-                if quiet.cancelled_caught:
+                with anyio.move_on_after(KEEPALIVE_S) as timeout:
+                    await changed.wait()
+                if timeout.cancelled_caught:
                     yield KEEPALIVE
         finally:
             feed.readers -= 1
@@ -130,12 +139,12 @@ class FeedRegistry:
 
 
 def encode_event(event: TaskEvent) -> bytes:
-    """As server-sent events have it; ``id`` comes back as ``Last-Event-ID``."""
+    """Encode a server-sent event. A client returns its ``id`` as ``Last-Event-ID`` when it reconnects."""
     return b"id: %d.%d\nevent: %s\ndata: %s\n\n" % (
         event.index, event.ordinal, event.kind.encode(), dumps(to_json_value(event)),
     )  # fmt: skip
 
 
 def encode_error_event(error: TqError) -> bytes:
-    """The last event of a stream that cannot go on."""
+    """Encode the ``error`` event that ends a failed stream."""
     return b"event: error\ndata: %s\n\n" % dumps(build_problem(error)[1])

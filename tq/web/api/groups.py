@@ -1,4 +1,4 @@
-"""Groups of tasks. To cancel, retry, explain or forget one, give its id where a task's may stand."""
+"""API operations for groups. To cancel, retry, explain or delete a group, pass its ID to the task operations."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def get_group(context: RequestContext, id: Id, wait: Wait = 0) -> GroupInf
         try:
             await (await context.get_long_poll_client()).wait(id, wait)
         except WaitTimeout:
-            pass  # it is shown as it is
+            pass  # Return the group in its current state.
     return await context.client.group(id)
 
 

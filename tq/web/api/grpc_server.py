@@ -1,11 +1,11 @@
-"""The same operations by gRPC, for programs that have a client made from ``tq.proto``.
+"""The gRPC server, which offers the operations of the HTTP API to clients generated from ``tq.proto``.
 
-A call is a request of HTTP in other words: the same table says what may be given, the caller's own
-key goes to the brokers, and they decide. When its deadline passes, or its caller gives it up,
-grpcio cancels it, and so the client under it.
+A call is handled like an HTTP request: the same operation table validates its arguments, and the brokers authorize the
+caller's own API key. If the deadline passes or the caller cancels, grpcio cancels the handler, which cancels the
+request to the broker.
 
-grpcio opens its port itself. It cannot take a socket that the broker holds, so this does not wait for a first visitor
-as the page does. Browsers cannot speak gRPC: nothing here needs the checks of ``web/csrf.py``.
+grpcio binds its own port and cannot inherit a socket from the broker. Unlike the web UI, this server therefore cannot
+start on demand at the first connection. Browsers cannot make gRPC calls, so the checks in ``csrf.py`` are unnecessary.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ from tq.web.request_context import RequestContext
 SHUTDOWN_GRACE_S: Final = 2.0
 CALLS_MAX: Final = 10_000
 MESSAGE_BYTES_MAX: Final = limits.BATCH_BYTES_MAX + limits.MIB
-"""A batch, and what stands around it."""
+"""The size of the largest batch, plus a margin for the surrounding message."""
 ERROR_CHARS_MAX: Final = 300
-"""Of an error: clients take 8 KiB of metadata, and a character may need 12 bytes there."""
+"""The longest error message. Clients accept 8 KiB of metadata, in which one character can take 12 bytes."""
 PING_MS: Final = 30_000
 KEEPALIVE_OPTIONS: Final = (
     ("grpc.keepalive_time_ms", PING_MS),
@@ -61,7 +61,7 @@ KEEPALIVE_OPTIONS: Final = (
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.http2.max_ping_strikes", 0),
 )
-"""Balancers forget quiet connections, after a minute or so: both sides may ask as often as they like."""
+"""Lets both sides send pings as often as they like, because load balancers drop idle connections after a minute."""
 STATUS_CODES: Final = {
     400: grpc.StatusCode.INVALID_ARGUMENT,
     401: grpc.StatusCode.UNAUTHENTICATED,
@@ -73,30 +73,32 @@ STATUS_CODES: Final = {
     501: grpc.StatusCode.UNIMPLEMENTED,
     503: grpc.StatusCode.UNAVAILABLE,
 }
-"""By the status of HTTP; all others are INTERNAL."""
+"""The gRPC status for each HTTP status. Any other HTTP status becomes INTERNAL."""
 ServicerContext = Any
-"""Of grpcio, which has no types."""
+"""The ``ServicerContext`` of grpcio, which has no type annotations."""
 
 
 class GrpcServer:
-    """Of the running event loop."""
+    """The gRPC server. It must be created in the event loop that runs it."""
 
     def __init__(
         self,
         address: str,
-        pair: tuple[str, str] | None,
-        new_client: ClientFactory,
+        tls_files: tuple[str, str] | None,
+        create_client: ClientFactory,
         proxies: TrustedProxies,
         clock: Clock,
     ) -> None:
-        """pair: files of a certificate and its key; None: plain text. Raises ConfigError: the
-        address or the certificate cannot be used."""
-        self._create_client = new_client
+        """Bind ``address``. ``tls_files`` are the certificate and key files, or None for plaintext.
+
+        Raises ConfigError if the address or the certificate cannot be used.
+        """
+        self._create_client = create_client
         self._proxies = proxies
         self._clock = clock
         self._server = grpc.aio.server(
             options=[
-                ("grpc.so_reuseport", 0),  # a taken port must be noticed
+                ("grpc.so_reuseport", 0),  # Binding must fail if the port is in use.
                 ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
                 ("grpc.max_send_message_length", -1),
                 *KEEPALIVE_OPTIONS,
@@ -104,10 +106,10 @@ class GrpcServer:
             maximum_concurrent_rpcs=CALLS_MAX,
         )
         try:
-            if pair is None:
+            if tls_files is None:
                 self._server.add_insecure_port(address)
             else:
-                self._server.add_secure_port(address, _load_credentials(*pair))
+                self._server.add_secure_port(address, _load_credentials(*tls_files))
         except RuntimeError as error:
             raise ConfigError(
                 f"cannot listen for gRPC on {address}: the port is in use, or the address does not belong to this "
@@ -115,7 +117,7 @@ class GrpcServer:
             ) from error
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Serve the API, health checks and reflection until cancelled."""
         async with anyio.create_task_group() as tasks:
             pool = DescriptorPool()
             service = protobuf.load_service(pool)
@@ -123,10 +125,10 @@ class GrpcServer:
             handlers = _build_handlers(service.methods, partial(_open_context, clients, self._proxies))
             self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service.full_name, handlers),))
             names = (service.full_name, health.SERVICE_NAME, reflection.SERVICE_NAME)
-            alive = health.aio.HealthServicer()
-            for name in names:  # "" for the server as a whole has it from the beginning
-                await alive.set(name, health_pb2.HealthCheckResponse.SERVING)
-            health_pb2_grpc.add_HealthServicer_to_server(alive, self._server)
+            health_servicer = health.aio.HealthServicer()
+            for name in names:  # The empty name, which means the whole server, is SERVING by default.
+                await health_servicer.set(name, health_pb2.HealthCheckResponse.SERVING)
+            health_pb2_grpc.add_HealthServicer_to_server(health_servicer, self._server)
             reflection.enable_server_reflection(names, self._server, pool)
             await self._server.start()
             try:
@@ -160,96 +162,107 @@ ContextFactory = Callable[[Operation, ServicerContext], AbstractAsyncContextMana
 
 
 def find_operation(method: str) -> Operation:
-    """``SubmitTask`` is ``submit_tasks`` with one task, as it is by HTTP."""
+    """Return the operation for a gRPC method name. As in HTTP, ``SubmitTask`` is ``submit_tasks`` with one task."""
     name = re.sub("(?<=.)([A-Z])", r"_\1", method).lower()
     return OPERATIONS_BY_NAME["submit_tasks" if name == "submit_task" else name]
 
 
 def _build_handlers(methods: Sequence[MethodDescriptor], contexts: ContextFactory) -> dict[str, grpc.RpcMethodHandler]:
-    found = {}
+    handlers = {}
     for method in methods:
         operation = find_operation(method.name)
-        reply = GetMessageClass(method.output_type)
+        reply_class = GetMessageClass(method.output_type)
         if method.server_streaming:
-            make, call = grpc.unary_stream_rpc_method_handler, _build_stream_handler(operation, reply, contexts)
+            make_handler, behaviour = (
+                grpc.unary_stream_rpc_method_handler,
+                _build_stream_handler(operation, reply_class, contexts),
+            )
         else:
-            make, call = grpc.unary_unary_rpc_method_handler, _build_unary_handler(operation, reply, contexts)
-        found[method.name] = make(call, GetMessageClass(method.input_type).FromString, reply.SerializeToString)
-    return found
+            make_handler, behaviour = (
+                grpc.unary_unary_rpc_method_handler,
+                _build_unary_handler(operation, reply_class, contexts),
+            )
+        handlers[method.name] = make_handler(
+            behaviour, GetMessageClass(method.input_type).FromString, reply_class.SerializeToString
+        )
+    return handlers
 
 
-def _build_unary_handler(operation: Operation, reply: type[Message], contexts: ContextFactory) -> Handler:
-    async def answer(request: Message, servicer_context: ServicerContext) -> Message:
+def _build_unary_handler(operation: Operation, reply_class: type[Message], contexts: ContextFactory) -> Handler:
+    async def handle(request: Message, servicer_context: ServicerContext) -> Message:
         async with contexts(operation, servicer_context) as context:
-            found = await operation.handler(context, **read_arguments(operation, request))
-            message = reply()
-            protobuf.fill_message(message, _Items(found) if isinstance(found, list) else found)
+            result = await operation.handler(context, **read_arguments(operation, request))
+            message = reply_class()
+            protobuf.fill_message(message, _Items(result) if isinstance(result, list) else result)
         return message
 
-    return answer
+    return handle
 
 
 @attrs.frozen
 class _Items:
+    """Wraps a list result, because a reply message holds it in a field called ``items``."""
+
     items: list[Any]
 
 
-def _build_stream_handler(operation: Operation, reply: type[Message], contexts: ContextFactory) -> Handler:
-    async def follow(request: Message, servicer_context: ServicerContext) -> None:
+def _build_stream_handler(operation: Operation, reply_class: type[Message], contexts: ContextFactory) -> Handler:
+    async def handle(request: Message, servicer_context: ServicerContext) -> None:
         async with contexts(operation, servicer_context) as context:
-            wanted: EventSubscription | PartStream = await operation.handler(
+            subscription: EventSubscription | PartStream = await operation.handler(
                 context, **read_arguments(operation, request)
             )
             client = await context.get_long_poll_client()
-            if isinstance(wanted, PartStream):
-                await _write_parts(wanted, client, reply, servicer_context)
+            if isinstance(subscription, PartStream):
+                await _write_parts(subscription, client, reply_class, servicer_context)
             else:
-                await _write_events(wanted, client, reply, servicer_context)
+                await _write_events(subscription, client, reply_class, servicer_context)
 
-    return follow
+    return handle
 
 
 async def _write_events(
-    wanted: EventSubscription, client: AsyncClient, reply: type[Message], servicer_context: ServicerContext
+    subscription: EventSubscription, client: AsyncClient, reply_class: type[Message], servicer_context: ServicerContext
 ) -> None:
-    async with client.events(wanted.id, after=wanted.after, **wanted.filters) as events:
+    """Stream events to the caller. The first event after some were lost has ``gap`` set."""
+    async with client.events(subscription.id, after=subscription.after, **subscription.filters) as events:
         await servicer_context.send_initial_metadata(())
         was_complete = True
         async for event in events:
-            message = reply(cursor=f"{event.index}.{event.ordinal}", gap=was_complete and not events.complete)
+            message = reply_class(cursor=f"{event.index}.{event.ordinal}", gap=was_complete and not events.complete)
             was_complete = events.complete
             protobuf.fill_message(message, event)
             await servicer_context.write(message)
 
 
 async def _write_parts(
-    wanted: PartStream, client: AsyncClient, reply: type[Message], servicer_context: ServicerContext
+    subscription: PartStream, client: AsyncClient, reply_class: type[Message], servicer_context: ServicerContext
 ) -> None:
     await servicer_context.send_initial_metadata(())
-    async with aclosing(wanted.read_pages(client)) as pages:
+    async with aclosing(subscription.read_pages(client)) as pages:
         async for page in pages:
             for part in page.parts:
-                await servicer_context.write(reply(data=part.data, content_type=part.content_type))
+                await servicer_context.write(reply_class(data=part.data, content_type=part.content_type))
 
 
 @asynccontextmanager
 async def _open_context(
     clients: ClientPool, proxies: TrustedProxies, operation: Operation, servicer_context: ServicerContext
 ) -> AsyncIterator[RequestContext]:
-    """For the block, whose errors end the call."""
+    """Borrow a client for the caller during the block. A TqError in the block aborts the call with a matching status."""
     try:
         async with AsyncExitStack() as stack:
             key = _get_api_key(servicer_context)
             peer = unquote(str(servicer_context.peer())).partition(":")[2].rpartition(":")[0].strip("[]")
             address = proxies.resolve_client_address(peer, _get_metadata(servicer_context, "x-forwarded-for"))
-            kept = await stack.enter_async_context(clients.borrow(key, address))
+            pooled = await stack.enter_async_context(clients.borrow(key, address))
 
-            async def patient() -> AsyncClient:
+            async def get_long_poll_client() -> AsyncClient:
                 return (await stack.enter_async_context(clients.borrow(key, address, long_poll=True))).client
 
             if operation.method != "GET":
-                stack.callback(kept.cache.clear)
-            yield RequestContext(kept.client, patient, None, anyio.sleep_forever, kept.cache)
+                stack.callback(pooled.cache.clear)
+            yield RequestContext(pooled.client, get_long_poll_client, None, anyio.sleep_forever, pooled.cache)
     except TqError as error:
         await _abort(servicer_context, error)
     except Exception:
@@ -258,20 +271,20 @@ async def _open_context(
 
 
 def read_arguments(operation: Operation, request: Message) -> dict[str, Any]:
-    """The arguments. Raises InvalidRequest."""
-    given = protobuf.to_dict(request)
+    """Convert a request message to the operation's keyword arguments. Raises InvalidRequest."""
+    fields = protobuf.to_dict(request)
     if BODY in operation.validators:
-        given = {BODY: given.get("tasks", given)}
+        fields = {BODY: fields.get("tasks", fields)}
     if operation.raw_body_parameter is not None:
-        data = given.pop(f"{operation.raw_body_parameter}_base64", b"")
-        given[operation.raw_body_parameter] = parse_result(data, given.pop("content_type", ""))
+        data = fields.pop(f"{operation.raw_body_parameter}_base64", b"")
+        fields[operation.raw_body_parameter] = parse_result(data, fields.pop("content_type", ""))
     for group in operation.groups:
-        given |= given.pop(group, {})
-    given |= dict.fromkeys(given.pop("reset", ()))
+        fields |= fields.pop(group, {})
+    fields |= dict.fromkeys(fields.pop("reset", ()))
     for name in operation.required:
         if isinstance(operation.validators[name], Nullable):
-            given.setdefault(name)
-    return operation.group_arguments(validate_fields(operation.validators, operation.required, given, ""))
+            fields.setdefault(name)
+    return operation.group_arguments(validate_fields(operation.validators, operation.required, fields, ""))
 
 
 def _get_api_key(servicer_context: ServicerContext) -> str | None:
@@ -280,15 +293,16 @@ def _get_api_key(servicer_context: ServicerContext) -> str | None:
 
 
 def _get_metadata(servicer_context: ServicerContext, name: str) -> str:
-    """In the metadata, which may have a name several times."""
-    return ",".join(str(value) for found, value in servicer_context.invocation_metadata() or () if found == name)
+    """Return the call's metadata values for ``name``, joined with commas."""
+    return ",".join(str(value) for key, value in servicer_context.invocation_metadata() or () if key == name)
 
 
 async def _abort(servicer_context: ServicerContext, error: TqError) -> None:
-    status, found = build_problem(error)
-    metadata = [("tq-code", error.code), ("tq-retryable", str(error.retryable).lower()), ("tq-done", found["done"])]
-    after = get_retry_after_s(error)
-    if after is not None:
-        metadata.append(("retry-after", str(after)))
-    said = error.message if len(error.message) <= ERROR_CHARS_MAX else f"{error.message[:ERROR_CHARS_MAX]}…"
-    await servicer_context.abort(STATUS_CODES.get(status, grpc.StatusCode.INTERNAL), said, tuple(metadata))
+    """End the call with the status that matches the error, and put the error code in the trailing metadata."""
+    status, problem = build_problem(error)
+    metadata = [("tq-code", error.code), ("tq-retryable", str(error.retryable).lower()), ("tq-done", problem["done"])]
+    retry_after_s = get_retry_after_s(error)
+    if retry_after_s is not None:
+        metadata.append(("retry-after", str(retry_after_s)))
+    message = error.message if len(error.message) <= ERROR_CHARS_MAX else f"{error.message[:ERROR_CHARS_MAX]}…"
+    await servicer_context.abort(STATUS_CODES.get(status, grpc.StatusCode.INTERNAL), message, tuple(metadata))

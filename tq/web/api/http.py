@@ -1,4 +1,4 @@
-"""Requests of ``/api/v1``: read by the table, done by a client with the caller's key, answered as JSON."""
+"""Serves ``/api/v1``: parses each request, runs its operation with the caller's API key, and returns JSON."""
 
 from __future__ import annotations
 
@@ -45,10 +45,12 @@ UNTRUSTED_CONTENT_HEADERS: Final = {
     "X-Content-Type-Options": "nosniff",
     "Content-Security-Policy": "default-src 'none'; sandbox",
 }
-"""Who submits tasks must not write pages of ours."""
+"""Headers for responses that contain user data. They keep a task's result from running as a page of this origin."""
 
 
 class HttpApi:
+    """The HTTP API's endpoints. The web UI also uses this class to authenticate requests and to borrow clients."""
+
     def __init__(
         self,
         clients: ClientPool,
@@ -77,12 +79,15 @@ class HttpApi:
     def _build_route(
         self, path: str, operations: dict[str, Operation], all_paths: Mapping[str, Mapping[str, object]]
     ) -> Route:
+        """Build the route that dispatches all methods of one path."""
+
         async def endpoint(request: Request) -> Response:
-            if request.url.path != path and request.url.path in all_paths:  # /tasks/cancel is no task
+            # A literal path such as /tasks/cancel must not match the pattern /tasks/{id}.
+            if request.url.path != path and request.url.path in all_paths:
                 raise HTTPException(405, headers={"Allow": ", ".join(all_paths[request.url.path])})
             return await self._handle(operations["GET" if request.method == "HEAD" else request.method], request)
 
-        if path.endswith(PROMISE_PATH):  # the last part of it, so it may have slashes
+        if path.endswith(PROMISE_PATH):  # The key is the last segment of the path, so it may contain slashes.
             path = f"{path.removesuffix('}')}:path}}"
         return Route(path, endpoint, methods=list(operations))
 
@@ -90,53 +95,66 @@ class HttpApi:
         return Response(self._openapi_document, media_type=JSON_TYPE)
 
     async def _handle(self, operation: Operation, request: Request) -> Response:
+        """Run an operation for a request, and return its result or error as a response."""
         try:
             self._csrf_guard.check(request.method, request.headers)
-            key = self.get_credential(request)
+            credential = self.get_credential(request)
             arguments = await read_arguments(operation, request)
             async with AsyncExitStack() as stack:
-                context = await self.open_context(stack, key, request)
-                context, is_known = await apply_idempotency_key(context, key, operation, arguments)
-                found = await operation.handler(context, **arguments)
-            if isinstance(found, EventSubscription):
-                last = request.headers.get("last-event-id")  # of a stream that broke: newer than what the address says
-                after = found.after if last is None else parse_event_id(EVENT_ID.validate("Last-Event-ID", last))
-                return build_stream_response(await self._feeds.open((key, attrs.evolve(found, after=None)), after))
-            if isinstance(found, task_stream.PartStream):
-                return build_stream_response(task_stream.stream_events(found, self._clients, key))
-            return build_response(operation, found, is_repeat=is_known)
+                context = await self.open_context(stack, credential, request)
+                context, is_repeat = await apply_idempotency_key(context, credential, operation, arguments)
+                result = await operation.handler(context, **arguments)
+            if isinstance(result, EventSubscription):
+                # A client sends this header when it reconnects, so it is more recent than the query's position.
+                last_event_id = request.headers.get("last-event-id")
+                after = (
+                    result.after
+                    if last_event_id is None
+                    else parse_event_id(EVENT_ID.validate("Last-Event-ID", last_event_id))
+                )
+                return build_stream_response(
+                    await self._feeds.open((credential, attrs.evolve(result, after=None)), after)
+                )
+            if isinstance(result, task_stream.PartStream):
+                return build_stream_response(task_stream.stream_events(result, self._clients, credential))
+            return build_response(operation, result, is_repeat=is_repeat)
         except TqError as error:
             return build_error_response(error)
 
     def check_page_request(self, request: Request) -> None:
-        """Of a page, which is for nobody else's scripts. Raises TqError: a browser sends it for somebody else."""
+        """Reject a cross-site request to the web UI, even from an origin that may call the API.
+
+        Raises WrongHost or PermissionDenied.
+        """
         self._csrf_guard.check(request.method, request.headers, is_page=True)
 
     def now_s(self) -> float:
-        """Epoch seconds."""
+        """Return the current time as a Unix timestamp."""
         return self._clock.wall_ms() / 1000
 
     def get_credential(self, request: Request) -> str | None:
         """Return the API key of the request, or the login that its cookie contains."""
-        is_strange = self._csrf_guard.is_allowed_origin(request.headers) and not self._csrf_guard.is_same_origin(
+        is_other_origin = self._csrf_guard.is_allowed_origin(request.headers) and not self._csrf_guard.is_same_origin(
             request.headers
         )
         login = (
-            None if is_strange else self.logins.find_login(request.cookies)
-        )  # which was not given to the scripts of others
+            None if is_other_origin else self.logins.find_login(request.cookies)
+        )  # The login cookie does not authorize the scripts of other origins.
         key = api_keys.parse_bearer(request.headers.get("authorization", "").encode("latin-1"))
         if key is not None and (login is None or key.startswith(api_keys.PREFIX)):
             return key
-        return login  # also behind proxies that have logins, and tokens, of their own
+        # A bearer token that is not a tq key belongs to an authenticating proxy, so the cookie takes precedence.
+        return login
 
-    async def open_context(self, stack: AsyncExitStack, key: str | None, request: Request) -> RequestContext:
+    async def open_context(self, stack: AsyncExitStack, credential: str | None, request: Request) -> RequestContext:
+        """Borrow a client for the caller until ``stack`` closes, and return the context that operations receive."""
         address = request.client.host if request.client else ""
-        kept = await stack.enter_async_context(self._clients.borrow(key, address))
+        pooled = await stack.enter_async_context(self._clients.borrow(credential, address))
 
-        async def patient() -> AsyncClient:
-            return (await stack.enter_async_context(self._clients.borrow(key, address, long_poll=True))).client
+        async def get_long_poll_client() -> AsyncClient:
+            return (await stack.enter_async_context(self._clients.borrow(credential, address, long_poll=True))).client
 
-        async def left() -> None:
+        async def wait_for_disconnect() -> None:
             while (await request.receive())["type"] != "http.disconnect":
                 pass
 
@@ -144,32 +162,38 @@ class HttpApi:
         if idempotency_key is not None:
             idempotency_key = IDEMPOTENCY_KEY.validate("Idempotency-Key", unquote_header(idempotency_key))
         if request.method not in SAFE_METHODS:
-            stack.callback(kept.cache.clear)
-        return RequestContext(kept.client, patient, idempotency_key, left, kept.cache)
+            stack.callback(pooled.cache.clear)
+        return RequestContext(pooled.client, get_long_poll_client, idempotency_key, wait_for_disconnect, pooled.cache)
 
 
 def build_stream_response(events: AsyncIterator[bytes]) -> Response:
     return StreamingResponse(events, media_type=STREAM_TYPE, headers={"X-Accel-Buffering": "no"})
 
 
-def build_response(operation: Operation, found: Any, *, is_repeat: bool) -> Response:
-    if found is None:
+def build_response(operation: Operation, result: Any, *, is_repeat: bool) -> Response:
+    """Convert an operation's result to a response. A repeated idempotent request gets status 200 instead of 201."""
+    if result is None:
         return Response(status_code=204)
-    if isinstance(found, RawContent):
-        return Response(found.data, headers={**UNTRUSTED_CONTENT_HEADERS, **build_content_headers(found.content_type)})
+    if isinstance(result, RawContent):
+        return Response(
+            result.data, headers={**UNTRUSTED_CONTENT_HEADERS, **build_content_headers(result.content_type)}
+        )
     return Response(
-        dumps(to_json_value(found)), 200 if is_repeat else operation.get_status(found), media_type=JSON_TYPE
+        dumps(to_json_value(result)), 200 if is_repeat else operation.get_status(result), media_type=JSON_TYPE
     )
 
 
 def build_content_headers(content_type: str) -> dict[str, str]:
-    """Headers that say what bytes are. Who made them has called them as he liked: of that, what a header can have."""
-    kind = _MEDIA_TYPE.match(content_type)
-    if kind is None:
+    """Return the ``Content-Type`` and ``Content-Disposition`` headers for user data.
+
+    Users can store any string as a content type, so only the parts that are valid in a header are kept.
+    """
+    media_type = _MEDIA_TYPE.match(content_type)
+    if media_type is None:
         return {"Content-Type": CONTENT_TYPE_DEFAULT}
-    parameters = _PARAMETER.findall(content_type, kind.end())
-    sent = [f"; {name}={value}" for name, value in parameters if value.isascii() and value.isprintable()]
-    headers = {"Content-Type": kind[0] + "".join(sent)}
+    parameters = _PARAMETER.findall(content_type, media_type.end())
+    safe_parameters = [f"; {name}={value}" for name, value in parameters if value.isascii() and value.isprintable()]
+    headers = {"Content-Type": media_type[0] + "".join(safe_parameters)}
     names = [unquote_header(value) for name, value in parameters if name.lower() == "name"]
     if names:
         headers["Content-Disposition"] = f"attachment; filename*=UTF-8''{quote(names[0], safe='')}"
@@ -182,27 +206,27 @@ _PARAMETER: Final = re.compile(rf';\s*({_TOKEN})=("(?:[^"\\]|\\.)*"|[^\s;"]+)', 
 
 
 def unquote_header(text: str) -> str:
-    """Of a text that may be written as headers have it, with quotes around."""
+    """Remove the quotes and backslash escapes from a header value, if it is quoted."""
     text = text.strip()
     return re.sub(r"\\(.)", r"\1", text[1:-1]) if len(text) > 1 and text[0] == text[-1] == '"' else text
 
 
 def build_error_response(error: TqError) -> Response:
-    status, found = build_problem(error)
+    status, problem = build_problem(error)
     headers = {"Cache-Control": "no-store"}  # The response to a crash does not pass through the middleware.
-    after = get_retry_after_s(error)
-    if after is not None:
-        headers["Retry-After"] = str(after)
+    retry_after_s = get_retry_after_s(error)
+    if retry_after_s is not None:
+        headers["Retry-After"] = str(retry_after_s)
     if status == 401:
         headers["WWW-Authenticate"] = "Bearer"
-    return Response(dumps(found), status, headers, PROBLEM_TYPE)
+    return Response(dumps(problem), status, headers, PROBLEM_TYPE)
 
 
 # ---- reading -----------------------------------------------------------------------------------------
 
 
 async def read_arguments(operation: Operation, request: Request) -> dict[str, Any]:
-    """The arguments. Raises InvalidRequest, PayloadTooLarge."""
+    """Parse a request into the operation's keyword arguments. Raises InvalidRequest or PayloadTooLarge."""
     query: dict[str, list[str]] = {}
     for name, text in request.query_params.multi_items():
         query.setdefault(name, []).append(text)
@@ -219,13 +243,15 @@ async def read_arguments(operation: Operation, request: Request) -> dict[str, An
 
 
 def _parse_result_body(body: bytes, request: Request) -> RawContent:
-    """Raises InvalidRequest."""
+    """Parse a body that is the result of a promise. Raises InvalidRequest if it should be JSON and is not."""
     media_type = request.headers.get("content-type", "")
-    is_form = media_type.partition(";")[0].strip().lower() == FORM_TYPE  # as curl calls everything
+    # curl sends this type by default, whatever the data is.
+    is_form = media_type.partition(";")[0].strip().lower() == FORM_TYPE
     return parse_result(body, "" if is_form else media_type)
 
 
 def _parse_json_body(body: bytes, request: Request) -> Any:
+    """Parse a JSON body, or return None if the body is empty. Raises InvalidRequest."""
     if not body:
         return None
     media_type = request.headers.get("content-type", JSON_TYPE).partition(";")[0].strip().lower()
@@ -234,21 +260,21 @@ def _parse_json_body(body: bytes, request: Request) -> Any:
             f"unsupported Content-Type {media_type[:100]!r}. Send JSON with `Content-Type: {JSON_TYPE}`"
         )
     try:
-        found = loads(body)
+        document = loads(body)
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(f"the request body is not valid JSON: {error}") from None
-    if found is None:  # else it would pass for no document at all
+    if document is None:  # Callers would mistake null for an empty body.
         raise InvalidRequest("the request body is null. Send a JSON object, or omit the body", detail={"field": "body"})
-    return found
+    return document
 
 
 def _parse_raw_task(query: Mapping[str, Sequence[str]], body: bytes, content_type: str | None) -> Any:
-    """The body is the payload as it is, and its fields stand in the query."""
-    kinds: dict[str, Validator] = {
-        n: kind for n, kind in TASK.validators.items() if not n.startswith(("payload", "content"))
+    """Build a task spec from a submission whose body is the raw payload and whose other fields are in the query."""
+    validators: dict[str, Validator] = {
+        n: validator for n, validator in TASK.validators.items() if not n.startswith(("payload", "content"))
     }
-    check_names(kinds, ["type"], query)
-    fields = {name: kinds[name].parse(name, texts) for name, texts in query.items()}
+    check_names(validators, ["type"], query)
+    fields = {name: validators[name].parse(name, texts) for name, texts in query.items()}
     if content_type is not None:
         fields["content_type"] = TASK.validators["content_type"].validate("Content-Type", content_type)
     return TASK.factory(payload_base64=body, **fields)
@@ -264,17 +290,17 @@ async def read_form(request: Request) -> dict[str, list[str]]:
 
 
 def build_routing_error(error: Exception) -> Response:
-    """No such path, or not with this method."""
+    """Convert the router's 404 or 405 exception to a problem response."""
     assert isinstance(error, HTTPException)
     if error.status_code == 405:
-        told: TqError = WrongMethod(
+        tq_error: TqError = WrongMethod(
             "this path does not support the request's HTTP method. The Allow header lists the supported methods"
         )
     else:
-        told = NotFound(f"no API endpoint exists at this path. {API_PREFIX}/openapi.json lists all endpoints")
-    answer = build_error_response(told)
-    answer.headers.update(error.headers or {})
-    return answer
+        tq_error = NotFound(f"no API endpoint exists at this path. {API_PREFIX}/openapi.json lists all endpoints")
+    response = build_error_response(tq_error)
+    response.headers.update(error.headers or {})
+    return response
 
 
 class WrongMethod(InvalidRequest):
@@ -282,6 +308,6 @@ class WrongMethod(InvalidRequest):
 
 
 def log_internal_error(error: Exception) -> TqError:
-    """A bug of ours: the log has its traceback."""
+    """Log an unexpected exception with its traceback, and return the error to show to the caller."""
     structlog.get_logger("tq.web").error("http request failed", exc_info=error)
     return InternalError("the request failed because of a bug in tq. The traceback is in the log of `tq web`")

@@ -1,8 +1,10 @@
-"""``Idempotency-Key``: who has not heard the answer to a change asks for it again, and it is not done twice.
+"""Implements the ``Idempotency-Key`` header, which lets a caller repeat a request without repeating its effect.
 
-The key of a submit is that of its tasks (``tasks.py``), and workers number what they ask. Of all others the
-cluster notes which request came with a key. That has an operation with an id made of both, to which the
-brokers answer as they did the first time. So has what a form of the page asks, which is known by a field ``once``.
+A submission uses the header as its tasks' idempotency key (``tasks.py``), and worker requests have sequence numbers.
+For every other POST request, the cluster's key-value store records which request first used the key. The request then
+gets an operation ID derived from the key and its content, for which the brokers repeat their first response.
+
+The web UI's forms get an operation ID in the same way, from their hidden ``once`` field.
 """
 
 from __future__ import annotations
@@ -39,38 +41,42 @@ async def apply_idempotency_key(
         return context, False
     if operation.name == "submit_tasks":
         return context, False
-    note = _hash(f"{caller} {context.idempotency_key}")
-    content = _hash(_serialize_request(operation.name, arguments))
-    is_known = False
+    key_hash = _hash(f"{caller} {context.idempotency_key}")
+    request_hash = _hash(_serialize_request(operation.name, arguments))
+    is_repeat = False
     try:
-        name = await _get_key_prefix(context) + note
+        name = await _get_key_prefix(context) + key_hash
         if CREATED in operation.statuses:
-            _index, (known,) = await context.client.notes([name])
-            is_known = known is not None
-        (place,) = await context.client.change_notes([("count", name, content, KEY_TTL_S)])
-    except (PermissionDenied, Unsupported):  # a read-only key, or brokers of an earlier release
-        place = 1
-    if place > 1:
+            _index, (previous,) = await context.client.notes([name])
+            is_repeat = previous is not None
+        (position,) = await context.client.change_notes([("count", name, request_hash, KEY_TTL_S)])
+    except (PermissionDenied, Unsupported):  # The API key is read-only, or the brokers are too old.
+        position = 1
+    if position > 1:
         raise IdempotencyKeyReused(
             "this Idempotency-Key was already used for a different request. Use a new key for each request"
         )
-    return attrs.evolve(context, client=context.client.once(note + content)), is_known
+    return attrs.evolve(context, client=context.client.once(key_hash + request_hash)), is_repeat
 
 
 async def _get_key_prefix(context: RequestContext) -> str:
-    """Return the prefix under which the caller may write notes.
+    """Return the prefix under which the caller may write to the key-value store.
 
-    Keys that may write any note use no prefix, so that they find the notes that earlier releases have written.
+    API keys that may write any entry use no prefix, so that they find the entries that earlier releases have written.
     """
-    who = await context.client.who_am_i()
-    may_write_any = QueueScope(who.queues).is_unrestricted and not {"submit", "work"}.isdisjoint(who.permissions)
-    return "" if may_write_any else note_prefix(who.name)
+    identity = await context.client.who_am_i()
+    can_write_any = QueueScope(identity.queues).is_unrestricted and not {"submit", "work"}.isdisjoint(
+        identity.permissions
+    )
+    return "" if can_write_any else note_prefix(identity.name)
 
 
-def apply_form_token(client: AsyncClient, once: str, name: str, arguments: Mapping[str, Any]) -> AsyncClient:
-    """For what a form asks. once: what makes the form known again, if somebody clicks twice; the same form with other
-    content asks for something else."""
-    return client.once(_hash(once + _serialize_request(name, arguments))) if once else client
+def apply_form_token(client: AsyncClient, form_token: str, name: str, arguments: Mapping[str, Any]) -> AsyncClient:
+    """Return a client that applies a form's request only once, even after a double click.
+
+    The same form with different content counts as a new request.
+    """
+    return client.once(_hash(form_token + _serialize_request(name, arguments))) if form_token else client
 
 
 def _serialize_request(name: str, arguments: Mapping[str, Any]) -> str:

@@ -1,5 +1,4 @@
-"""Cancels, retries and purges of many tasks: the broker works them off as jobs, and
-who began one may look, or stop it."""
+"""API operations that start, inspect and stop bulk operations, which cancel, retry or purge many tasks."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ from tq.web.api.tasks import TIMESTAMP, Grace, Id, RequiredFilter, Seconds
 from tq.web.request_context import RequestContext
 
 INITIAL_WAIT_S: Final = 1.0
-"""So long a job is waited for."""
+"""How long a request waits for the bulk operation that it has started."""
 Limit = Annotated[int | None, Integer(1)]
 AsOf = Annotated[float | None, TIMESTAMP]
 DryRunFlag = Annotated[bool, Boolean()]
@@ -70,7 +69,7 @@ async def purge_tasks(
 
 @attrs.frozen
 class Jobs:
-    """Those under way, then those that are over, the latest first."""
+    """The running bulk operations, followed by the finished ones, newest first."""
 
     items: list[Job]
 
@@ -93,15 +92,15 @@ async def stop_job(context: RequestContext, id: Id) -> Job:
     return await context.client.stop_job(id)
 
 
-async def _start_job(begin: Callable[..., Any], **options: Any) -> Job:
-    """As it is when it is over, or a second after it was accepted."""
-    seen: list[Job] = []
+async def _start_job(start: Callable[..., Any], **options: Any) -> Job:
+    """Start a bulk operation. Return its progress when it finishes, or ``INITIAL_WAIT_S`` after it was accepted."""
+    updates: list[Job] = []
     with anyio.CancelScope() as scope:
 
-        def look(job: Job) -> None:
-            if not seen:
+        def on_progress(job: Job) -> None:
+            if not updates:
                 scope.deadline = anyio.current_time() + INITIAL_WAIT_S
-            seen.append(job)
+            updates.append(job)
 
-        await begin(progress=look, **options)
-    return seen[-1]
+        await start(progress=on_progress, **options)
+    return updates[-1]

@@ -45,51 +45,54 @@ def build_document(path_prefix: str = "") -> dict[str, Any]:
 
 
 def _describe_operation(operation: Operation, schemas: SchemaRegistry) -> dict[str, Any]:
-    summary, _, more = (operation.handler.__doc__ or "").strip().partition("\n\n")
-    words = [" ".join(more.split()), f"Required permission: {_format_permissions(operation.permissions)}."]
+    summary, _, details = (operation.handler.__doc__ or "").strip().partition("\n\n")
+    paragraphs = [" ".join(details.split()), f"Required permission: {_format_permissions(operation.permissions)}."]
     if operation.command:
-        words.append(f"CLI equivalent: `{operation.command}`.")
-    found: dict[str, Any] = {
+        paragraphs.append(f"CLI equivalent: `{operation.command}`.")
+    description: dict[str, Any] = {
         "operationId": operation.name,
         "summary": " ".join(summary.split()),
-        "description": "\n\n".join(word for word in words if word),
+        "description": "\n\n".join(paragraph for paragraph in paragraphs if paragraph),
         "parameters": _describe_parameters(operation),
         "responses": _describe_responses(operation, schemas),
     }
     if operation.has_json_body:
-        kinds = operation.get_body_parameters()
-        required = [name for name in operation.required if name in kinds]
-        schema = kinds[BODY].schema if BODY in kinds else build_object_schema(kinds, required)
-        needed = [name for group in operation.groups.values() if group.is_required for name in group]
-        if needed:
-            schema["anyOf"] = [{"required": [name]} for name in needed]
-        found["requestBody"] = {"required": bool(required or needed), "content": {JSON_TYPE: {"schema": schema}}}
+        validators = operation.get_body_parameters()
+        required = [name for name in operation.required if name in validators]
+        schema = validators[BODY].schema if BODY in validators else build_object_schema(validators, required)
+        alternatives = [name for group in operation.groups.values() if group.is_required for name in group]
+        if alternatives:
+            schema["anyOf"] = [{"required": [name]} for name in alternatives]
+        description["requestBody"] = {
+            "required": bool(required or alternatives),
+            "content": {JSON_TYPE: {"schema": schema}},
+        }
     elif operation.raw_body_parameter is not None:
-        found["requestBody"] = {"required": False, "content": {JSON_TYPE: {"schema": {}}, "*/*": {}}}
-    return found
+        description["requestBody"] = {"required": False, "content": {JSON_TYPE: {"schema": {}}, "*/*": {}}}
+    return description
 
 
-def _format_permissions(needs: Permission) -> str:
-    return " or ".join(names_of(needs))
+def _format_permissions(permissions: Permission) -> str:
+    return " or ".join(names_of(permissions))
 
 
 def _describe_parameters(operation: Operation) -> list[dict[str, Any]]:
-    found = []
+    parameters = []
     for name in operation.path_parameters:
         schema = operation.validators[name].schema
         if name == "name":
             schema = {**schema, "not": {"const": NAME_PLACEHOLDER}}
-        found.append({"name": name, "in": "path", "required": True, "schema": schema})
-    for name, kind in operation.get_query_parameters().items():
-        found.append(
+        parameters.append({"name": name, "in": "path", "required": True, "schema": schema})
+    for name, validator in operation.get_query_parameters().items():
+        parameters.append(
             _describe_query_parameter(
-                name, kind.schema, is_list=isinstance(kind, Array), is_required=name in operation.required
+                name, validator.schema, is_list=isinstance(validator, Array), is_required=name in operation.required
             )
         )
     if operation.method == "POST":
         schema = {"type": "string", "minLength": 1, "maxLength": IDEMPOTENCY_KEY_CHARS_MAX, "pattern": "^[!-~]+$"}
-        found.append({"name": "Idempotency-Key", "in": "header", "required": False, "schema": schema})
-    return found
+        parameters.append({"name": "Idempotency-Key", "in": "header", "required": False, "schema": schema})
+    return parameters
 
 
 IDEMPOTENCY_KEY_CHARS_MAX: Final = 200
@@ -99,8 +102,8 @@ IDEMPOTENCY_KEY_CHARS_MAX: Final = 200
 def _describe_query_parameter(
     name: str, schema: Schema, *, is_list: bool = False, is_required: bool = False
 ) -> dict[str, Any]:
-    found = {"name": name, "in": "query", "required": is_required, "schema": schema}
-    return {**found, "style": "form", "explode": True} if is_list else found
+    parameter = {"name": name, "in": "query", "required": is_required, "schema": schema}
+    return {**parameter, "style": "form", "explode": True} if is_list else parameter
 
 
 def _describe_name_in_query_variant(described: dict[str, Any]) -> dict[str, Any]:
@@ -115,19 +118,19 @@ def _describe_name_in_query_variant(described: dict[str, Any]) -> dict[str, Any]
 
 
 def _describe_responses(operation: Operation, schemas: SchemaRegistry) -> dict[str, Any]:
-    answer = get_type_hints(operation.handler)["return"]
-    if answer is type(None):
+    return_type = get_type_hints(operation.handler)["return"]
+    if return_type is type(None):
         return {"204": {"description": "Success."}, "default": ERROR_RESPONSE}
-    if answer is RawContent:
+    if return_type is RawContent:
         content: dict[str, Any] = {"*/*": {}}
-    elif answer in (EventSubscription, PartStream):
+    elif return_type in (EventSubscription, PartStream):
         content = {STREAM_TYPE: {"schema": {"type": "string"}}}
     else:
-        content = {JSON_TYPE: {"schema": schemas.build_schema(answer)}}
-    found: dict[str, Any] = {
+        content = {JSON_TYPE: {"schema": schemas.build_schema(return_type)}}
+    responses: dict[str, Any] = {
         str(status): {"description": "Success.", "content": content} for status in operation.statuses
     }
-    return {**found, "default": ERROR_RESPONSE}
+    return {**responses, "default": ERROR_RESPONSE}
 
 
 ERROR_RESPONSE: Final = {

@@ -1,7 +1,8 @@
-"""An operation: a function of ``tasks.py``, ``queues.py`` ..., read by its signature.
+"""An API operation: a handler function, with the request parameters derived from its signature.
 
-Names of the path are in the path; of a GET the others are in the query, else in a JSON document. An argument that
-is named ``body`` is the whole document; ``**`` has the kinds of several.
+Parameters that appear in the path are read from the path. The others are read from the query of a GET request, and from
+the JSON body otherwise. A parameter called ``body`` receives the whole JSON body, and a ``**`` parameter is annotated
+with the validators of several names.
 """
 
 from __future__ import annotations
@@ -19,17 +20,18 @@ from tq.web.api.schemas import REQUIRED, ParameterGroup, RawBody, Validator, che
 
 BODY: Final = "body"
 NAME_PLACEHOLDER: Final = "~"
-"""In the place of a name that stands in the query: proxies decode ``%2F``."""
+"""Replaces a name in the path when the name is sent in the query instead, because proxies decode ``%2F``."""
 
 
 @attrs.frozen
 class Operation:
-    """
+    """One endpoint of the HTTP API.
+
     Attributes:
-        needs: who has one of these permissions may ask it.
-        command: the same on the command line, with the names of arguments in braces.
-        status: of an answer, where that is not 200.
-        statuses: all that it may have.
+        permissions: The caller needs at least one of these.
+        command: The equivalent CLI command, with parameter names in braces.
+        get_status: Returns the HTTP status for the handler's result.
+        statuses: All statuses that ``get_status`` can return.
     """
 
     method: str
@@ -44,21 +46,22 @@ class Operation:
     groups: dict[str, ParameterGroup] = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
+        """Collect the validators from the ``Annotated`` types of the handler's parameters, skipping the context."""
         hints = get_type_hints(self.handler, include_extras=True)
         parameters = list(inspect.signature(self.handler).parameters.values())[1:]
-        kinds: dict[str, Validator] = {}
+        validators: dict[str, Validator] = {}
         groups: dict[str, ParameterGroup] = {}
         for parameter in parameters:
-            (kind,) = hints[parameter.name].__metadata__
+            (validator,) = hints[parameter.name].__metadata__
             if parameter.kind is parameter.VAR_KEYWORD:
-                kinds.update(kind)
-            elif isinstance(kind, ParameterGroup):
-                groups[parameter.name] = kind
-                kinds.update(kind)
+                validators.update(validator)
+            elif isinstance(validator, ParameterGroup):
+                groups[parameter.name] = validator
+                validators.update(validator)
             else:
-                kinds[parameter.name] = kind
-        required = [p.name for p in parameters if p.default is REQUIRED and p.name in kinds]
-        object.__setattr__(self, "validators", kinds)
+                validators[parameter.name] = validator
+        required = [p.name for p in parameters if p.default is REQUIRED and p.name in validators]
+        object.__setattr__(self, "validators", validators)
         object.__setattr__(self, "required", required)
         object.__setattr__(self, "groups", groups)
 
@@ -72,39 +75,48 @@ class Operation:
 
     @property
     def raw_body_parameter(self) -> str | None:
-        """The argument that is the body as it is. All others are in the address then."""
-        return next((name for name, kind in self.validators.items() if isinstance(kind, RawBody)), None)
+        """The parameter that receives the unparsed body, if any. All other parameters are then in the URL."""
+        return next((name for name, validator in self.validators.items() if isinstance(validator, RawBody)), None)
 
     @property
     def has_json_body(self) -> bool:
-        is_change = self.method in ("POST", "PUT", "PATCH")
-        return is_change and self.raw_body_parameter is None and bool(set(self.validators) - set(self.path_parameters))
+        allows_body = self.method in ("POST", "PUT", "PATCH")
+        return (
+            allows_body and self.raw_body_parameter is None and bool(set(self.validators) - set(self.path_parameters))
+        )
 
     def get_query_parameters(self) -> dict[str, Validator]:
-        elsewhere = [*self.path_parameters, self.raw_body_parameter]
-        return {} if self.has_json_body else {n: kind for n, kind in self.validators.items() if n not in elsewhere}
+        excluded = [*self.path_parameters, self.raw_body_parameter]
+        return (
+            {}
+            if self.has_json_body
+            else {n: validator for n, validator in self.validators.items() if n not in excluded}
+        )
 
     def get_body_parameters(self) -> dict[str, Validator]:
         return (
-            {n: kind for n, kind in self.validators.items() if n not in self.path_parameters}
+            {n: validator for n, validator in self.validators.items() if n not in self.path_parameters}
             if self.has_json_body
             else {}
         )
 
     @property
     def has_name_in_path(self) -> bool:
-        """Its path has a name that may have a slash."""
+        """Whether the path has a ``{name}`` parameter, whose value may contain a slash."""
         return "{name}" in self.path
 
     def parse_request(
         self, path: Mapping[str, str], query: Mapping[str, Sequence[str]], document: Any
     ) -> dict[str, Any]:
-        """The arguments. document: None if there is none. Raises InvalidRequest."""
+        """Validate a request and return the handler's keyword arguments. Raises InvalidRequest.
+
+        ``document`` is the decoded JSON body, or None if the request has no body.
+        """
         query = dict(query)
         if path.get("name") == NAME_PLACEHOLDER:
             check_names({**self.get_query_parameters(), "name": self.validators["name"]}, ["name"], query)
             path = {**path, "name": query.pop("name")[0]}
-        found = {name: self.validators[name].parse(name, [text]) for name, text in path.items()}
+        arguments = {name: self.validators[name].parse(name, [text]) for name, text in path.items()}
         if self.has_json_body and query:
             name = next(iter(query))
             raise InvalidRequest(
@@ -113,30 +125,35 @@ class Operation:
         check_names(
             self.get_query_parameters(), [name for name in self.required if name in self.get_query_parameters()], query
         )
-        found |= {name: self.validators[name].parse(name, texts) for name, texts in query.items()}
-        in_document = self.get_body_parameters()
-        if BODY in in_document:
-            found[BODY] = in_document[BODY].validate("", document)
-        elif in_document:
+        arguments |= {name: self.validators[name].parse(name, texts) for name, texts in query.items()}
+        body_parameters = self.get_body_parameters()
+        if BODY in body_parameters:
+            arguments[BODY] = body_parameters[BODY].validate("", document)
+        elif body_parameters:
             document = {} if document is None else document
             if not isinstance(document, dict):
                 raise InvalidRequest.of("body", document, "must be a JSON object")
-            found |= validate_fields(in_document, [name for name in self.required if name in in_document], document, "")
+            arguments |= validate_fields(
+                body_parameters, [name for name in self.required if name in body_parameters], document, ""
+            )
         elif document is not None:
             raise InvalidRequest("this endpoint takes no request body. Send the request without one")
-        return self.group_arguments(found)
+        return self.group_arguments(arguments)
 
-    def parse_form(self, given: Mapping[str, Sequence[str]]) -> dict[str, Any]:
-        """The arguments, all of them as texts: of a form. Raises InvalidRequest."""
-        check_names(self.validators, self.required, given)
-        return self.group_arguments({name: self.validators[name].parse(name, texts) for name, texts in given.items()})
+    def parse_form(self, form: Mapping[str, Sequence[str]]) -> dict[str, Any]:
+        """Validate parameters that are all strings, and return the handler's keyword arguments. Raises InvalidRequest."""
+        check_names(self.validators, self.required, form)
+        return self.group_arguments({name: self.validators[name].parse(name, texts) for name, texts in form.items()})
 
-    def group_arguments(self, found: dict[str, Any]) -> dict[str, Any]:
-        for group, kinds in self.groups.items():
-            given = found[group] = {name: found.pop(name) for name in kinds if name in found}
-            if kinds.is_required and not given:
+    def group_arguments(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Replace the members of each ``ParameterGroup`` with one dictionary. Raises InvalidRequest if a required group
+        is empty.
+        """
+        for group, validators in self.groups.items():
+            members = arguments[group] = {name: arguments.pop(name) for name in validators if name in arguments}
+            if validators.is_required and not members:
                 raise InvalidRequest(
                     "a filter is required, because an empty filter would match every task. "
-                    f"Set at least one of {', '.join(kinds)}"
+                    f"Set at least one of {', '.join(validators)}"
                 )
-        return found
+        return arguments

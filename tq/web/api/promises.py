@@ -1,4 +1,4 @@
-"""Answers to promises. By HTTP the result is the body of the request."""
+"""API operations that complete promises. Over HTTP, the request body is the result."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tq.web.request_context import RequestContext
 
 Result = Annotated[RawContent, RawBody()]
 Error = Annotated[str | None, String(1, 4_000)]
-"""It is part of the address, which may have 64 KiB; there a character takes up to twelve bytes."""
+"""The reason for a failure. It is part of the URL, which is limited to 64 KiB, where a character can take 12 bytes."""
 
 
 async def complete_task(context: RequestContext, id: Id, result: Result, error: Error = None) -> State:
@@ -48,6 +48,7 @@ async def complete_promise(
 async def _settle(
     context: RequestContext, id: str, promise: str | TaskSpec, result: RawContent, error: str | None
 ) -> State:
+    """Complete a promise with ``result``, or fail it if ``error`` is set."""
     if error is None:
         await context.client.complete(promise, result.data, content_type=result.content_type)
         return State(id, "completed")
@@ -61,13 +62,14 @@ async def _settle(
 
 
 def parse_result(data: bytes, content_type: str) -> RawContent:
-    """A result as somebody has sent it: JSON, unless it is said to be something else. Raises InvalidRequest."""
+    """Parse a promise's result, which is JSON unless it has another content type. Raises InvalidRequest."""
     if not data:
         return RawContent(b"", "")
     if content_type and content_type.partition(";")[0].strip().lower() != JSON:
         return RawContent(data, content_type)
     try:
-        return RawContent(dumps(loads(data)), JSON)  # so the same answer has the same bytes
+        # Normalize the JSON, so that a repeated result has identical bytes.
+        return RawContent(dumps(loads(data)), JSON)
     except (ValueError, RecursionError) as error:
         raise InvalidRequest(
             f"the result is not valid JSON: {error}. To send another format, set its content type"

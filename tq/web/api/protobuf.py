@@ -1,7 +1,7 @@
-"""Messages of gRPC, between the documents that operations read and the records that they answer with.
+"""Converts protobuf requests to the dictionaries that operations validate, and their results to protobuf replies.
 
-They are known by what ``tq.proto`` compiles to, never by name: a new verb or field is a line there. There is no
-generated Python, which would run with some versions of protobuf only.
+The conversion follows the descriptors compiled from ``tq.proto``, so a new operation or field needs only a line in that
+file. There is no generated Python code, because it would work with only some versions of protobuf.
 """
 
 from __future__ import annotations
@@ -26,40 +26,40 @@ JSON_MESSAGE_TYPES: Final = ("google.protobuf.Struct", "google.protobuf.Value")
 
 
 def load_service(pool: DescriptorPool) -> ServiceDescriptor:
-    """pool: gets all that it needs."""
+    """Add tq's descriptors and their dependencies to ``pool``, and return the service."""
     for file in FileDescriptorSet.FromString(PROTOSET.read_bytes()).file:
         pool.Add(file)
     return pool.FindServiceByName(SERVICE)
 
 
 def to_dict(message: Message) -> dict[str, Any]:
-    """As JSON would have it, with bytes as they are."""
-    found: dict[str, Any] = {}
+    """Convert a message to the equivalent JSON object. Bytes fields get the suffix ``_base64`` but are not encoded."""
+    fields: dict[str, Any] = {}
     for field, value in message.ListFields():
         if isinstance(value, bytes):
-            found[f"{field.name}_base64"] = value
+            fields[f"{field.name}_base64"] = value
         elif field.cpp_type == FieldDescriptor.CPPTYPE_UINT64:
-            found[field.name] = str(value)
+            fields[field.name] = str(value)
         elif isinstance(value, Message):
-            found[field.name] = to_dict(value)
+            fields[field.name] = to_dict(value)
         elif isinstance(value, Mapping):
-            found[field.name] = dict(value)
+            fields[field.name] = dict(value)
         elif isinstance(value, (str, int, float)):
-            found[field.name] = value
+            fields[field.name] = value
         elif len(value) > limits.BATCH_TASKS_MAX:
             # No list may be this long. ``Many`` rejects it by its length, so the items are not converted.
-            found[field.name] = [None] * len(value)
+            fields[field.name] = [None] * len(value)
         else:
-            found[field.name] = [to_dict(item) if isinstance(item, Message) else item for item in value]
-    return found
+            fields[field.name] = [to_dict(item) if isinstance(item, Message) else item for item in value]
+    return fields
 
 
 def fill_message(message: Message, value: Any) -> None:
-    """From a record, or from a tuple, whose items are the fields in their order. None: the field is not there."""
+    """Copy a record's attributes, or a tuple's items in field order, into a message. None leaves a field unset."""
     names = [field.name for field in message.DESCRIPTOR.fields]
-    given = dict(zip(names, value, strict=False)) if isinstance(value, tuple) else None
+    values_by_name = dict(zip(names, value, strict=False)) if isinstance(value, tuple) else None
     for name in names:
-        item = getattr(value, name, None) if given is None else given.get(name)
+        item = getattr(value, name, None) if values_by_name is None else values_by_name.get(name)
         if item is None:
             continue
         target = getattr(message, name)
@@ -71,8 +71,8 @@ def fill_message(message: Message, value: Any) -> None:
         elif isinstance(target, MutableMapping):
             target.update(item)
         elif hasattr(target, "add"):
-            for one in item:
-                fill_message(target.add(), one)
+            for element in item:
+                fill_message(target.add(), element)
         elif hasattr(target, "extend"):
             target.extend(item)
         else:

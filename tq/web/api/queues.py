@@ -1,4 +1,4 @@
-"""Queues: what stands in them, and what is decided for them."""
+"""API operations for queues: their task counts, settings and backlog."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ async def list_queues(context: RequestContext) -> Queues:
 
 async def get_queue(context: RequestContext, name: QueueName) -> QueueInfo:
     """Return a queue's task counts and settings."""
-    found = await find_queue(context, name)
-    if found is None:
+    queue = await find_queue(context, name)
+    if queue is None:
         raise NotFound(f"queue {name!r} was not found: it has no tasks and no settings")
-    return found
+    return queue
 
 
 async def find_queue(context: RequestContext, name: str) -> QueueInfo | None:
@@ -80,7 +80,9 @@ async def set_queue(
 
 @attrs.frozen
 class Scale:
-    """How much work there is, for autoscalers. backlog: ready and running; of a paused queue only what runs."""
+    """The amount of work, for autoscalers. ``backlog`` is the sum of ready and running tasks. A paused queue
+    contributes only its running tasks.
+    """
 
     backlog: int
     ready: int
@@ -95,7 +97,7 @@ async def get_scale(
 
     You can repeat ``queue``.
     """
-    found = [one for one in await context.client.queues() if one.name in queue]
-    served = [one for one in found if one.settings.paused is None]
-    ready, running = sum(one.pending_total for one in served), sum(one.running for one in found)
-    return Scale(ready + running, ready, running, max((one.oldest_ready_age for one in served), default=0.0))
+    selected = [info for info in await context.client.queues() if info.name in queue]
+    unpaused = [info for info in selected if info.settings.paused is None]
+    ready, running = sum(info.pending_total for info in unpaused), sum(info.running for info in selected)
+    return Scale(ready + running, ready, running, max((info.oldest_ready_age for info in unpaused), default=0.0))

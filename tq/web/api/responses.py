@@ -1,6 +1,7 @@
-"""What goes back: records as JSON, errors as problems (RFC 9457), and the schemas of both.
+"""Converts results to JSON and errors to RFC 9457 problem documents, and builds the JSON Schemas of both.
 
-A payload or result that is JSON is that value (``payload``); all others are bytes (``payload_base64``).
+A payload or result with a JSON content type is embedded as a JSON value (``payload``). Any other is encoded as Base64
+(``payload_base64``).
 """
 
 from __future__ import annotations
@@ -24,21 +25,21 @@ from tq.web.api.schemas import Schema
 from tq.web.api.sessions import Granted
 
 CONTENT_TYPE_FIELDS: Final = {"payload": "content_type", "result": "result_content_type"}
-"""Fields that a task's users have made, and which says what they are."""
+"""The fields that hold user data, each with the field that holds its content type."""
 RECORDS_WITH_USER_DATA: Final = (TaskInfo, StepInfo, Granted)
 RETRY_AFTER_S: Final = 1
 NEEDS_RETRY_AFTER: Final = (429, 503)
 
 
 def to_json_value(value: Any) -> Any:
-    """As JSON has it."""
+    """Convert an operation's return value to data that ``json.dumps`` accepts."""
     if isinstance(value, RECORDS_WITH_USER_DATA):
-        found = plain(value, _encode_base64)
+        document = plain(value, _encode_base64)
         for name, type_name in CONTENT_TYPE_FIELDS.items():
-            if name in found:
-                del found[name]
-                found |= encode_user_data(name, getattr(value, name), getattr(value, type_name))
-        return found
+            if name in document:
+                del document[name]
+                document |= encode_user_data(name, getattr(value, name), getattr(value, type_name))
+        return document
     if isinstance(value, CronInfo):
         return {name: item for name, item in plain(value, _encode_base64).items() if name != "task"}
     if isinstance(value, DryRun):
@@ -46,13 +47,16 @@ def to_json_value(value: Any) -> Any:
             "first": [to_json_value(task) for task in value.first]
         }
     if attrs.has(type(value)):
-        listed = {field.name: getattr(value, field.name) for field in attrs.fields(type(value))}
-        if any(isinstance(item, list) for item in listed.values()):
-            found = plain(
-                attrs.evolve(value, **{n: [] for n, item in listed.items() if isinstance(item, list)}), _encode_base64
+        fields = {field.name: getattr(value, field.name) for field in attrs.fields(type(value))}
+        if any(isinstance(item, list) for item in fields.values()):
+            document = plain(
+                attrs.evolve(value, **{name: [] for name, item in fields.items() if isinstance(item, list)}),
+                _encode_base64,
             )
-            return found | {
-                n: [to_json_value(one) for one in item] for n, item in listed.items() if isinstance(item, list)
+            return document | {
+                name: [to_json_value(element) for element in item]
+                for name, item in fields.items()
+                if isinstance(item, list)
             }
     if isinstance(value, list):
         return [to_json_value(item) for item in value]
@@ -64,13 +68,13 @@ def _encode_base64(data: bytes) -> str:
 
 
 def encode_user_data(name: str, data: bytes | None, content_type: str | None) -> dict[str, Any]:
-    """One field if it is there."""
+    """Return ``{name: value}`` for JSON data, ``{name_base64: text}`` for other data, and nothing for None."""
     if data is None:
         return {}
     if content_type == JSON:
         try:
             return {name: loads(data)}
-        except (ValueError, RecursionError):  # it is not what it says
+        except (ValueError, RecursionError):  # The data is not valid JSON, despite its content type.
             pass
     return {f"{name}_base64": _encode_base64(data)}
 
@@ -80,14 +84,14 @@ def _reject_constant(text: str) -> None:
 
 
 def loads(text: str | bytes) -> Any:
-    """Raises ValueError, RecursionError. NaN and Infinity are not JSON."""
+    """Parse JSON strictly, rejecting NaN and Infinity. Raises ValueError or RecursionError."""
     return json.loads(text, parse_constant=_reject_constant)
 
 
 def dumps(value: Any) -> bytes:
     try:
         return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
-    except UnicodeEncodeError:  # half a surrogate pair in what somebody has sent
+    except UnicodeEncodeError:  # User data contains a lone surrogate, which only an escape can encode.
         return json.dumps(value, separators=(",", ":")).encode()
 
 
@@ -95,24 +99,27 @@ def dumps(value: Any) -> bytes:
 
 
 def build_problem(error: TqError) -> tuple[int, dict[str, Any]]:
-    """Status and document. done: whether what was asked has happened all the same."""
-    is_unsure = isinstance(error, InternalError) or (
+    """Return the HTTP status and the problem document for an error.
+
+    ``done`` is ``"unknown"`` if the request may have taken effect despite the error, and ``"no"`` otherwise.
+    """
+    is_outcome_unknown = isinstance(error, InternalError) or (
         isinstance(error, BrokerUnavailable) and bool(error.detail.get("sent"))
     )
-    found = {
+    document = {
         "title": error.code.replace("_", " ").capitalize(),
         "status": error.status,
         "detail": error.message,
         "code": error.code,
         "retryable": error.retryable,
-        "done": "unknown" if is_unsure else "no",
+        "done": "unknown" if is_outcome_unknown else "no",
         "facts": plain(error.detail, _encode_base64),
     }
-    return error.status, found
+    return error.status, document
 
 
 def get_retry_after_s(error: TqError) -> int | None:
-    """In whole seconds, as HTTP has it."""
+    """Return the value of the ``Retry-After`` header in whole seconds, or None if the response needs none."""
     if error.retry_after is not None:
         return max(1, round(error.retry_after))
     return RETRY_AFTER_S if error.status in NEEDS_RETRY_AFTER else None
@@ -146,58 +153,62 @@ _SCALAR_SCHEMAS: Final[dict[Any, Schema]] = {
 
 
 class SchemaRegistry:
-    """Of what operations return. Records are named, and referred to."""
+    """Builds JSON Schemas for the return types of operations, and collects the schemas of records in ``components``."""
 
     def __init__(self) -> None:
         self.components: dict[str, Schema] = {}
 
-    def build_schema(self, kind: Any, name: str = "") -> Schema:
-        if name == "fence" and kind is int:
+    def build_schema(self, annotation: Any, name: str = "") -> Schema:
+        """Return the schema of a type annotation. ``name`` is the name of the field that has this type."""
+        if name == "fence" and annotation is int:
             return {"type": "string", "pattern": "^[0-9]+$"}
-        if kind in _SCALAR_SCHEMAS:
-            return _SCALAR_SCHEMAS[kind]
-        origin, arguments = get_origin(kind), get_args(kind)
+        if annotation in _SCALAR_SCHEMAS:
+            return _SCALAR_SCHEMAS[annotation]
+        origin, arguments = get_origin(annotation), get_args(annotation)
         if origin is typing.Annotated:
             return self.build_schema(arguments[0], name)
         if origin is Literal:
             return {"enum": list(arguments)}
         if origin in (types.UnionType, typing.Union):
-            return {"anyOf": [self.build_schema(one, name) for one in arguments]}
+            return {"anyOf": [self.build_schema(argument, name) for argument in arguments]}
         if origin in (list, Sequence) or (origin is tuple and arguments[1:] == (Ellipsis,)):
             return {"type": "array", "items": self.build_schema(arguments[0])}
         if origin is tuple:
             return {
                 "type": "array",
-                "prefixItems": [self.build_schema(one) for one in arguments],
+                "prefixItems": [self.build_schema(argument) for argument in arguments],
                 "minItems": len(arguments),
             }
         if origin is dict:
             return {"type": "object", "additionalProperties": self.build_schema(arguments[1])}
-        if isinstance(kind, type) and issubclass(kind, TqError):
+        if isinstance(annotation, type) and issubclass(annotation, TqError):
             return self._register_error()
-        return self._register_record(kind)
+        return self._register_record(annotation)
 
-    def _register_record(self, kind: type) -> Schema:
-        reference = {"$ref": f"#/components/schemas/{kind.__name__}"}
-        if kind.__name__ in self.components:
+    def _register_record(self, record_class: type) -> Schema:
+        """Add the schema of an attrs class to ``components`` if it is new, and return a reference to it."""
+        reference = {"$ref": f"#/components/schemas/{record_class.__name__}"}
+        if record_class.__name__ in self.components:
             return reference
-        self.components[kind.__name__] = {}  # it may have itself
-        hints = get_type_hints(kind)
+        self.components[record_class.__name__] = {}  # The placeholder ends the recursion if the record contains itself.
+        hints = get_type_hints(record_class)
         fields = {
-            f.name: self.build_schema(hints[f.name], f.name) for f in attrs.fields(kind) if hints[f.name] is not Spec
+            field.name: self.build_schema(hints[field.name], field.name)
+            for field in attrs.fields(record_class)
+            if hints[field.name] is not Spec
         }
         fields.pop("more", None)
         if fields.pop("raw_id", None) is not None:
             fields = {"id": {"type": "string"}, **fields}
         required = list(fields)
-        if kind in RECORDS_WITH_USER_DATA:
+        if record_class in RECORDS_WITH_USER_DATA:
             for name in set(CONTENT_TYPE_FIELDS) & set(fields):
                 required.remove(name)
                 fields[name] = {"description": "Any JSON value."}
                 fields[f"{name}_base64"] = {"type": "string", "contentEncoding": "base64"}
-        words = " ".join((kind.__doc__ or "").partition("\n\n")[0].split())
-        found = {"type": "object", "description": words, "properties": fields, "required": required}
-        self.components[kind.__name__] = found
+        description = " ".join((record_class.__doc__ or "").partition("\n\n")[0].split())
+        schema = {"type": "object", "description": description, "properties": fields, "required": required}
+        self.components[record_class.__name__] = schema
         return reference
 
     def _register_error(self) -> Schema:

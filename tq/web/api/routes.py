@@ -1,6 +1,6 @@
-"""The table: every operation of HTTP with its path, who may ask it, and how it is typed on the command line.
+"""The table of all API operations, each with its path, required permissions and equivalent CLI command.
 
-The routing, the OpenAPI document and the buttons of the page come from here.
+The HTTP routes, the gRPC methods, the OpenAPI document and the web UI's buttons are all derived from this table.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ SUBMIT_OR_READ: Final = SUBMIT | READ
 API_PREFIX: Final = "/api/v1"
 
 
-def _get_created_status(_answer: object) -> int:
+def _get_created_status(_result: object) -> int:
     return 201
 
 
-def _get_job_status(answer: object) -> int:
-    """A job is made, unless it was a dry run."""
-    return 201 if isinstance(answer, Job) else 200
+def _get_job_status(result: object) -> int:
+    """Return 201 if the request created a bulk operation, and 200 for a dry run."""
+    return 201 if isinstance(result, Job) else 200
 
 
 OPERATIONS: Final = (

@@ -1,7 +1,8 @@
-"""What an argument of the HTTP interface may be: its JSON Schema and its check are one thing.
+"""Validators for API arguments. Each validator also provides the JSON Schema that describes it.
 
-A kind reads a value of a JSON document (``read``), or the texts of an address or a form (``parse``), and raises
-InvalidRequest with the name of the field. It is as strict as its schema: programs are made from that.
+A validator accepts a value from a JSON document (``validate``), or strings from a URL or a form (``parse``). It raises
+InvalidRequest with the name of the field. It must be exactly as strict as its schema, because clients are generated
+from the schema.
 """
 
 from __future__ import annotations
@@ -22,20 +23,25 @@ from tq.model import task_options as options
 
 Schema = dict[str, Any]
 _NUMBER: Final = re.compile(r"-?\d+(\.\d+)?([eE][+-]?\d+)?", re.ASCII)
-_NUMBER_CHARS_MAX: Final = 400  # as long as a float can be
+_NUMBER_CHARS_MAX: Final = 400  # Long enough for any float without an exponent.
 _BOOLEANS: Final = {"true": True, "false": False}
 
 
 class Validator(Protocol):
+    """Checks and converts one argument. ``field`` is the name that errors report."""
+
     @property
     def schema(self) -> Schema: ...
 
-    def validate(self, field: str, value: Any) -> Any: ...
+    def validate(self, field: str, value: Any) -> Any:
+        """Return the converted value for a decoded JSON value. Raises InvalidRequest."""
 
-    def parse(self, field: str, texts: Sequence[str]) -> Any: ...
+    def parse(self, field: str, texts: Sequence[str]) -> Any:
+        """Return the converted value for all strings that a URL or form has under this name. Raises InvalidRequest."""
 
 
 def get_single_value(field: str, texts: Sequence[str]) -> str:
+    """Return the only value of a parameter. Raises InvalidRequest if the parameter is repeated."""
     if len(texts) != 1:
         raise InvalidRequest(f"{field} was given {len(texts)} times, but takes only one value", detail={"field": field})
     return texts[0]
@@ -47,12 +53,12 @@ class String:
     max_length: int = limits.NAME_CHARS_MAX
     pattern: str | None = None
     description: str = ""
-    """The pattern in words."""
+    """What the pattern accepts, as a phrase that follows "must be" in an error message."""
 
     @property
     def schema(self) -> Schema:
-        found: Schema = {"type": "string", "minLength": self.min_length, "maxLength": self.max_length}
-        return found if self.pattern is None else {**found, "pattern": f"^{self.pattern}$"}
+        schema: Schema = {"type": "string", "minLength": self.min_length, "maxLength": self.max_length}
+        return schema if self.pattern is None else {**schema, "pattern": f"^{self.pattern}$"}
 
     def validate(self, field: str, value: Any) -> str:
         if not isinstance(value, str) or not is_unicode(value):
@@ -69,7 +75,7 @@ class String:
 
 @attrs.frozen
 class Number:
-    """is_whole: 5.0 is one, too, as JSON Schema has it."""
+    """A number in a range. As in JSON Schema, 5.0 counts as an integer."""
 
     minimum: float = 0
     maximum: float = limits.DURATION_MS_MAX // 1000
@@ -80,11 +86,11 @@ class Number:
         return {"type": "integer" if self.is_integer else "number", "minimum": self.minimum, "maximum": self.maximum}
 
     def validate(self, field: str, value: Any) -> int | float:
-        kind = "an integer" if self.is_integer else "a number"
+        expected = "an integer" if self.is_integer else "a number"
         if isinstance(value, bool) or not isinstance(value, (int, float)) or not self.minimum <= value <= self.maximum:
-            raise InvalidRequest.of(field, value, f"must be {kind} from {self.minimum:,} to {self.maximum:,}")
+            raise InvalidRequest.of(field, value, f"must be {expected} from {self.minimum:,} to {self.maximum:,}")
         if self.is_integer and value != int(value):
-            raise InvalidRequest.of(field, value, f"must be {kind}")
+            raise InvalidRequest.of(field, value, f"must be {expected}")
         return int(value) if self.is_integer else value
 
     def parse(self, field: str, texts: Sequence[str]) -> int | float:
@@ -94,8 +100,8 @@ class Number:
         return self.validate(field, int(text) if text.removeprefix("-").isdigit() else float(text))
 
 
-def Integer(least: int = 0, most: int = 1 << 53) -> Number:
-    return Number(least, most, is_integer=True)
+def Integer(minimum: int = 0, maximum: int = 1 << 53) -> Number:
+    return Number(minimum, maximum, is_integer=True)
 
 
 @attrs.frozen
@@ -113,9 +119,11 @@ class Boolean:
 
 
 class Choice:
-    def __init__(self, *words: str) -> None:
-        self._choices = words
-        self.schema: Schema = {"type": "string", "enum": list(words)}
+    """One of a fixed set of strings."""
+
+    def __init__(self, *choices: str) -> None:
+        self._choices = choices
+        self.schema: Schema = {"type": "string", "enum": list(choices)}
 
     def validate(self, field: str, value: Any) -> str:
         if value not in self._choices:
@@ -127,9 +135,9 @@ class Choice:
 
 
 class AnyJson:
-    """Any JSON value. Of an address: text."""
+    """Any JSON value. In a URL or a form, the value is a string."""
 
-    schema: Schema = {}  # noqa: RUF012 - nobody changes it
+    schema: Schema = {}  # noqa: RUF012  # The schema is never modified.
 
     def validate(self, _field: str, value: Any) -> Any:
         return value
@@ -139,7 +147,7 @@ class AnyJson:
 
 
 class RawBody(AnyJson):
-    """The body of the request, whatever it is."""
+    """Marks the argument that receives the unparsed request body."""
 
 
 @attrs.frozen
@@ -151,7 +159,7 @@ class Base64:
         return {"type": "string", "contentEncoding": "base64", "pattern": f"^{_BASE64}$"}
 
     def validate(self, field: str, value: Any) -> bytes:
-        if isinstance(value, bytes):  # gRPC has them as they are
+        if isinstance(value, bytes):  # gRPC sends bytes without encoding them.
             return value
         try:
             return base64.b64decode(value, validate=True)
@@ -167,7 +175,7 @@ _BASE64: Final = "([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?"
 
 @attrs.frozen
 class Array:
-    """A list. Of an address: the name several times."""
+    """A list. In a URL or a form, each item repeats the parameter's name."""
 
     item: Validator
     min_items: int = 0
@@ -176,14 +184,16 @@ class Array:
 
     @property
     def schema(self) -> Schema:
-        found = {"type": "array", "items": self.item.schema, "minItems": self.min_items, "maxItems": self.max_items}
-        return {**found, "uniqueItems": True} if self.is_unique else found
+        schema = {"type": "array", "items": self.item.schema, "minItems": self.min_items, "maxItems": self.max_items}
+        return {**schema, "uniqueItems": True} if self.is_unique else schema
 
     def validate(self, field: str, value: Any) -> list[Any]:
         if not isinstance(value, list):
             raise InvalidRequest.of(field, value, "must be an array, even for a single item")
         self._check_count(field, len(value))
-        return self._check_unique(field, [self.item.validate(f"{field}[{at}]", item) for at, item in enumerate(value)])
+        return self._check_unique(
+            field, [self.item.validate(f"{field}[{index}]", item) for index, item in enumerate(value)]
+        )
 
     def parse(self, field: str, texts: Sequence[str]) -> list[Any]:
         self._check_count(field, len(texts))
@@ -197,15 +207,15 @@ class Array:
                 detail={"field": field},
             )
 
-    def _check_unique(self, field: str, found: list[Any]) -> list[Any]:
-        if self.is_unique and len(set(found)) < len(found):
-            raise InvalidRequest.of(field, found, "must not contain duplicates")
-        return found
+    def _check_unique(self, field: str, items: list[Any]) -> list[Any]:
+        if self.is_unique and len(set(items)) < len(items):
+            raise InvalidRequest.of(field, items, "must not contain duplicates")
+        return items
 
 
 @attrs.frozen
 class StringMap:
-    """Names with texts."""
+    """An object whose keys are names and whose values are strings."""
 
     max_entries: int
     schema: Schema = attrs.field(init=False)
@@ -230,7 +240,7 @@ class StringMap:
         return value
 
     def parse(self, field: str, texts: Sequence[str]) -> dict[str, str]:
-        """Each as NAME=VALUE."""
+        """Parse entries of the form NAME=VALUE."""
         pairs = [text.partition("=") for text in texts]
         if not all(equals for _name, equals, _value in pairs):
             raise InvalidRequest.of(field, texts[0], "must have the form NAME=VALUE")
@@ -239,7 +249,7 @@ class StringMap:
 
 @attrs.frozen
 class Nullable:
-    """Or null."""
+    """Null, or a value that ``inner`` accepts."""
 
     inner: Validator
 
@@ -251,7 +261,7 @@ class Nullable:
         return None if value is None else self.inner.validate(field, value)
 
     def parse(self, field: str, texts: Sequence[str]) -> Any:
-        """An empty text is null: a form has no other."""
+        """Treat an empty string as null, because a form has no other way to send null."""
         return None if list(texts) == [""] else self.inner.parse(field, texts)
 
 
@@ -259,15 +269,15 @@ _JSON_TYPE_NAMES: Final[dict[type, str]] = {str: "string", dict: "object", list:
 
 
 class OneOf:
-    """Kinds that are told apart by what JSON calls them."""
+    """A choice between validators, selected by the value's JSON type."""
 
-    def __init__(self, **kinds: Validator) -> None:
-        """By ``string``, ``object`` or ``array``; the first is for texts of an address."""
-        self.validators = kinds
-        self.schema: Schema = {"anyOf": [kind.schema for kind in kinds.values()]}
+    def __init__(self, **validators: Validator) -> None:
+        """Take validators named ``string``, ``object`` or ``array``. The first one also parses URLs and forms."""
+        self.validators = validators
+        self.schema: Schema = {"anyOf": [validator.schema for validator in validators.values()]}
 
     def validate(self, field: str, value: Any) -> Any:
-        name = next((name for kind, name in _JSON_TYPE_NAMES.items() if isinstance(value, kind)), "")
+        name = next((name for python_type, name in _JSON_TYPE_NAMES.items() if isinstance(value, python_type)), "")
         if name not in self.validators:
             raise InvalidRequest.of(field or "body", value, f"must be a JSON {' or '.join(self.validators)}")
         return self.validators[name].validate(field, value)
@@ -281,26 +291,30 @@ _SPACES: Final = r" \u00a0\u1680\u2000-\u200a\u202f\u205f\u3000"
 _EDGE: Final = f"[^{_CONTROLS}{_SPACES}]"
 
 
-def Name(most: int = limits.NAME_CHARS_MAX) -> String:
-    """Of a queue, a type, a worker, a tag: as ``tq/model/task_spec.py`` has it."""
+def Name(max_length: int = limits.NAME_CHARS_MAX) -> String:
+    """Return a validator for a queue, task type, worker or tag name, with the rules of ``tq/model/task_spec.py``."""
     return String(
-        1, most, f"{_EDGE}([^{_CONTROLS}]*{_EDGE})?", "a name without control characters or leading or trailing spaces"
+        1,
+        max_length,
+        f"{_EDGE}([^{_CONTROLS}]*{_EDGE})?",
+        "a name without control characters or leading or trailing spaces",
     )
 
 
-def SingleLine(most: int = limits.KEY_CHARS_MAX) -> String:
-    return String(1, most, f"[^{_CONTROLS}]+", "a string without control characters")
+def SingleLine(max_length: int = limits.KEY_CHARS_MAX) -> String:
+    """Return a validator for a non-empty string without control characters."""
+    return String(1, max_length, f"[^{_CONTROLS}]+", "a string without control characters")
 
 
 def _build_validator(form: options.Form) -> Validator:
-    """Of a field that has the same form at every door."""
+    """Return the validator for an option type that the CLI, the Python API and HTTP share."""
     match form:
         case options.Text():
             return SingleLine(form.chars_max)
         case options.Choice():
             return Choice(*form.choices)
-        case options.Integer(least, most):
-            return Integer(least, most)
+        case options.Integer(minimum, maximum):
+            return Integer(minimum, maximum)
         case options.Flag():
             return Boolean()
         case options.Timestamp():
@@ -309,7 +323,7 @@ def _build_validator(form: options.Form) -> Validator:
 
 
 def build_validators(fields: Iterable[options.Field]) -> dict[str, Validator]:
-    """Of the fields that have one form everywhere."""
+    """Return validators, by name, for the options that have a shared type. Other options are skipped."""
     return {field.name: _build_validator(field.form) for field in fields if field.form is not None}
 
 
@@ -317,32 +331,43 @@ REQUIRED: Final = inspect.Parameter.empty
 
 
 class Record:
-    """An object: ``make`` is called with its fields. Those without a default there
-    must be given; any other name is refused."""
+    """A JSON object whose validated fields are passed to a factory as keyword arguments.
+
+    A field is required if the factory has no default for it. Unknown fields are rejected.
+    """
 
     def __init__(
         self,
-        make: Callable[..., Any],
-        not_both: Sequence[Sequence[str]] = (),
-        goes_with: Mapping[str, str] = {},
-        **kinds: Validator,
+        factory: Callable[..., Any],
+        exclusive_pairs: Sequence[Sequence[str]] = (),
+        requires: Mapping[str, str] = {},
+        **validators: Validator,
     ) -> None:
-        """not_both: pairs of fields of which one may be given. goes_with: fields that mean nothing without another."""
-        self.factory = make
-        self.exclusive_pairs = not_both
-        self.requires = goes_with
-        self.validators = kinds
-        signature = inspect.signature(make)
+        """Define the object.
+
+        Args:
+            factory: Builds the result from the fields.
+            exclusive_pairs: Pairs of fields that must not both be present.
+            requires: Maps a field to another field that must accompany it.
+            **validators: The validator for each field.
+        """
+        self.factory = factory
+        self.exclusive_pairs = exclusive_pairs
+        self.requires = requires
+        self.validators = validators
+        signature = inspect.signature(factory)
         self.required = [
-            name for name in kinds if name in signature.parameters and signature.parameters[name].default is REQUIRED
+            name
+            for name in validators
+            if name in signature.parameters and signature.parameters[name].default is REQUIRED
         ]
 
     @property
     def schema(self) -> Schema:
-        found = build_object_schema(self.validators, self.required)
-        wrong: list[Schema] = [{"required": list(pair)} for pair in self.exclusive_pairs]
-        wrong += [{"required": [name], "properties": {other: False}} for name, other in self.requires.items()]
-        return {**found, "not": {"anyOf": wrong}} if wrong else found
+        schema = build_object_schema(self.validators, self.required)
+        forbidden: list[Schema] = [{"required": list(pair)} for pair in self.exclusive_pairs]
+        forbidden += [{"required": [name], "properties": {other: False}} for name, other in self.requires.items()]
+        return {**schema, "not": {"anyOf": forbidden}} if forbidden else schema
 
     def validate(self, field: str, value: Any) -> Any:
         if not isinstance(value, dict):
@@ -365,38 +390,46 @@ class Record:
 
 
 class ParameterGroup(dict[str, Validator]):
-    """Arguments of their own names that come as one. is_needed: at least one of them must be given."""
+    """Separate request parameters that an operation receives as one dictionary, such as the filters of a list.
 
-    def __init__(self, kinds: Mapping[str, Validator], *, is_required: bool = False) -> None:
-        super().__init__(kinds)
+    If ``is_required`` is set, the request must contain at least one of them.
+    """
+
+    def __init__(self, validators: Mapping[str, Validator], *, is_required: bool = False) -> None:
+        super().__init__(validators)
         self.is_required = is_required
 
 
-def build_object_schema(kinds: Mapping[str, Validator], required: Sequence[str]) -> Schema:
-    found: Schema = {
+def build_object_schema(validators: Mapping[str, Validator], required: Sequence[str]) -> Schema:
+    schema: Schema = {
         "type": "object",
-        "properties": {name: kind.schema for name, kind in kinds.items()},
+        "properties": {name: validator.schema for name, validator in validators.items()},
         "additionalProperties": False,
     }
-    return {**found, "required": list(required)} if required else found
+    return {**schema, "required": list(required)} if required else schema
 
 
 def validate_fields(
-    kinds: Mapping[str, Validator], required: Sequence[str], given: Mapping[str, Any], at: str
+    validators: Mapping[str, Validator], required: Sequence[str], values: Mapping[str, Any], prefix: str
 ) -> dict[str, Any]:
-    """Of a JSON object."""
-    check_names(kinds, required, given, at)
-    return {name: kinds[name].validate(f"{at}{name}", value) for name, value in given.items()}
+    """Validate the fields of a JSON object. Errors put ``prefix`` in front of a field's name."""
+    check_names(validators, required, values, prefix)
+    return {name: validators[name].validate(f"{prefix}{name}", value) for name, value in values.items()}
 
 
 def check_names(
-    kinds: Mapping[str, Validator], required: Sequence[str], given: Mapping[str, Any], at: str = ""
+    validators: Mapping[str, Validator], required: Sequence[str], values: Mapping[str, Any], prefix: str = ""
 ) -> None:
-    """A misspelt filter must not mean all tasks. Raises InvalidRequest."""
-    for name in given:
-        if name not in kinds:
-            known = f"Valid parameters: {', '.join(kinds)}" if kinds else "No parameters are accepted here"
-            raise InvalidRequest(f"unknown parameter {at}{name}. {known}", detail={"field": f"{at}{name}"})
+    """Raise InvalidRequest if a parameter is unknown or a required one is missing.
+
+    Unknown names must not be ignored, because a request with a misspelled filter would then match every task.
+    """
+    for name in values:
+        if name not in validators:
+            hint = f"Valid parameters: {', '.join(validators)}" if validators else "No parameters are accepted here"
+            raise InvalidRequest(f"unknown parameter {prefix}{name}. {hint}", detail={"field": f"{prefix}{name}"})
     for name in required:
-        if name not in given:
-            raise InvalidRequest(f"the required parameter {at}{name} is missing", detail={"field": f"{at}{name}"})
+        if name not in values:
+            raise InvalidRequest(
+                f"the required parameter {prefix}{name} is missing", detail={"field": f"{prefix}{name}"}
+            )

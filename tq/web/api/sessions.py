@@ -1,7 +1,8 @@
-"""What a worker does, for languages without a client: a session, claims, outcomes.
+"""API operations for workers in languages that have no tq client: sessions, claims, outcomes and heartbeats.
 
-Nothing is kept here, so each request may reach another ``tq web``. A worker sends heartbeats, or claims and outcomes,
-within ``session`` seconds, and numbers its claims: one that is repeated with its ``seq`` has the same grants.
+The web server keeps no session state, so each request may reach a different ``tq web`` process. A worker must send a
+heartbeat, a claim or an outcome before its session expires. It numbers its claims, and a claim that is repeated with
+the same ``seq`` returns the same tasks.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ NOTE: Final = String(0, limits.PROGRESS_NOTE_CHARS_MAX)
 
 @attrs.frozen
 class Session:
-    """lease: seconds after which what it holds is given to others. heartbeat: seconds between signs of life."""
+    """A worker session. Its tasks are reassigned after ``lease`` seconds without renewal. Send a heartbeat every
+    ``heartbeat`` seconds.
+    """
 
     id: str
     name: str
@@ -44,8 +47,8 @@ async def open_session(
     name: Annotated[str | None, NAME] = None,
 ) -> Session:
     """Open a worker session for the given task types and queues."""
-    found = await context.client.register_worker(types, queues or ("default",), name=name)
-    return Session(found.id, found.name, found.lease, found.heartbeat_every)
+    session = await context.client.register_worker(types, queues or ("default",), name=name)
+    return Session(session.id, session.name, session.lease, session.heartbeat_every)
 
 
 async def close_session(context: RequestContext, id: Id) -> None:
@@ -58,8 +61,9 @@ async def close_session(context: RequestContext, id: Id) -> None:
 
 @attrs.frozen
 class Granted:
-    """A task to run. fence: show it with the outcome. lease: seconds until it must
-    be renewed. deadline: epoch seconds."""
+    """A task to run. Send ``fence`` (the fencing token) with the outcome, and renew the lease within ``lease`` seconds.
+    ``deadline`` is a Unix timestamp.
+    """
 
     id: str
     type: str
@@ -98,21 +102,21 @@ async def claim_tasks(
     """
     session = (await context.get_long_poll_client()).session(id)
     grants: list[Grant] = []
-    refusal: TqError | None = None
+    claim_error: TqError | None = None
     async with anyio.create_task_group() as tasks:
 
-        async def leave() -> None:
+        async def cancel_on_disconnect() -> None:
             await context.wait_for_disconnect()
-            tasks.cancel_scope.cancel()  # the claim is given up: the broker takes back what it has granted
+            tasks.cancel_scope.cancel()  # Cancelling the claim makes the broker release any tasks that it has leased.
 
-        tasks.start_soon(leave)
+        tasks.start_soon(cancel_on_disconnect)
         try:
             grants = await session.claim(max, wait, queues=queues or (), seq=seq)
         except TqError as error:
-            refusal = error  # not through the group, which would wrap it
+            claim_error = error  # Raise it outside the task group, which would wrap it.
         tasks.cancel_scope.cancel()
-    if refusal is not None:
-        raise refusal
+    if claim_error is not None:
+        raise claim_error
     return Grants([_convert_grant(grant) for grant in grants])
 
 
@@ -138,19 +142,20 @@ def _build_outcome(
     retry_after: float | None = None,
     delay: float = 0,
 ) -> OutcomeItem:
-    held = (id, int(fence))
+    """Convert the fields of one reported outcome to its protocol item."""
+    lease = (id, int(fence))
     match outcome:
         case "completed":
             if result_base64 is not None:
-                return completed(held, result_base64, content_type or CONTENT_TYPE_DEFAULT)
-            return completed(held, encode_json(result), content_type or JSON)
+                return completed(lease, result_base64, content_type or CONTENT_TYPE_DEFAULT)
+            return completed(lease, encode_json(result), content_type or JSON)
         case "failed":
-            return failed(held, error, permanent, retry_after)
+            return failed(lease, error, permanent, retry_after)
         case "released":
-            return released(held)
+            return released(lease)
         case "snoozed":
-            return snoozed(held, delay)
-    return cancelled(held)
+            return snoozed(lease, delay)
+    return cancelled(lease)
 
 
 OUTCOME: Final = Record(
@@ -171,8 +176,9 @@ OUTCOME: Final = Record(
 
 @attrs.frozen
 class Reported:
-    """Of each outcome, in order. already: the same was reported before. stale: the task was
-    given to another; the outcome was dropped."""
+    """The status of each outcome, in order. ``already`` means that the same outcome was reported before. ``stale``
+    means that the task was reassigned and the outcome was discarded.
+    """
 
     items: list[Literal["applied", "already", "stale"]]
 
@@ -181,11 +187,11 @@ async def report_results(
     context: RequestContext, id: Id, results: Annotated[list[OutcomeItem], Array(OUTCOME, 1, limits.BATCH_TASKS_MAX)]
 ) -> Reported:
     """Report the outcomes of tasks."""
-    said = await context.client.session(id).report_many(results)
-    return Reported(["stale" if isinstance(one, StaleFence) else one for one in said])
+    statuses = await context.client.session(id).report_many(results)
+    return Reported(["stale" if isinstance(status, StaleFence) else status for status in statuses])
 
 
-# ---- while it runs -----------------------------------------------------------------------------------
+# ---- running tasks -----------------------------------------------------------------------------------
 
 
 def _build_lease(id: str, fence: str) -> tuple[str, int]:

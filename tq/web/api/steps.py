@@ -1,4 +1,4 @@
-"""What a task remembers of its run: by HTTP as it is, and on its page as one line of time."""
+"""A durable task's step history: the API operations, and the table of steps on the task's page."""
 
 from __future__ import annotations
 
@@ -21,17 +21,18 @@ from tq.web.svg.timeline import BAR_WIDTH_MIN
 
 STEP_KEY: Final = String(32, 32, "[0-9a-f]{32}", "a step key (32 lower-case hexadecimal digits)")
 PAGES_MAX: Final = 8
-"""Of about a megabyte each."""
+"""The most pages of step history that the task's page reads. Each has about one megabyte."""
 SHOWN_MAX: Final = 200
 TASKS_MAX: Final = 50
-"""Of these the page says how they ended."""
+"""The most awaited tasks and compensations whose state the page looks up."""
 PART_RESULT: Final = 2
 
 
 @attrs.frozen
 class Steps:
-    """What a task remembers, in the order in which it began. next: give it as ``cursor`` for the next part; null: that
-    was all."""
+    """A page of a task's step history, in starting order. Pass ``next`` as ``cursor`` to get the next page. It is null
+    on the last page.
+    """
 
     items: list[StepInfo]
     next: str | None
@@ -52,17 +53,25 @@ async def run_task_again(context: RequestContext, id: Id, step: Annotated[str | 
 
     To rerun from a particular step, set ``step`` to that step's ``key``. The results of earlier steps are reused.
     """
-    made = await context.client.run_again(id, step)
-    return State(made.id, made.state or "")
+    submitted = await context.client.run_again(id, step)
+    return State(submitted.id, submitted.state or "")
 
 
-# ---- on the page -------------------------------------------------------------------------------------
+# ---- the web UI's step table -------------------------------------------------------------------------
 
 
 @attrs.frozen
 class StepRow:
-    """state: as of a task, whose colour it gets. x, width: of its bar. task: the one that it waits for, if it is one;
-    undo: the one that undoes it, once that is there. may_begin: a new task can take over what was done before it."""
+    """One row of the step table.
+
+    Attributes:
+        state: The task state whose colour the row uses.
+        x: The left edge of the row's timeline bar.
+        width: The width of that bar.
+        task: The task that the step waits for, if there is exactly one.
+        undo: The step's compensation task, once it has been submitted.
+        can_rerun_from: A new task can reuse the earlier steps, because none of them has been compensated.
+    """
 
     step: StepInfo
     state: str
@@ -76,7 +85,12 @@ class StepRow:
 
 @attrs.frozen
 class StepTable:
-    """The last steps. earlier: how many more there are. is_cut: and even more behind them, which nobody has read."""
+    """The latest steps of a task.
+
+    Attributes:
+        omitted_count: The number of earlier steps that are not shown.
+        is_truncated: The history has more pages, which were not read.
+    """
 
     rows: list[StepRow]
     omitted_count: int
@@ -84,14 +98,14 @@ class StepTable:
 
 
 async def load_step_table(context: RequestContext, id: str, now: float) -> StepTable | None:
-    """now: epoch seconds. None: it remembers nothing."""
+    """Load the step table of a task, or return None if it has no steps. ``now`` is a Unix timestamp."""
     client = context.client
     steps: list[StepInfo] = []
     cursor = None
     for _ in range(PAGES_MAX):
         try:
             page = await client.steps(id, cursor=cursor)
-        except (NotFound, Unsupported):  # purged meanwhile; an older broker
+        except (NotFound, Unsupported):  # The task was purged, or the broker is too old to support steps.
             break
         steps += page.steps
         cursor = page.cursor
@@ -102,9 +116,11 @@ async def load_step_table(context: RequestContext, id: str, now: float) -> StepT
         return None
     shown = steps[-SHOWN_MAX:]
     ids = [step.tasks[0] for step in shown if len(step.tasks) == 1] + [step.undo for step in shown if step.undo]
-    own, *found = await gather(*[partial(_fetch_task, client, one) for one in (id, *ids[-TASKS_MAX:])])
-    tasks = {task.id: task for task in found if task is not None}
-    until = now if own is None or own.ended_at is None else own.ended_at
+    durable_task, *related = await gather(
+        *[partial(_fetch_task, client, task_id) for task_id in (id, *ids[-TASKS_MAX:])]
+    )
+    tasks = {task.id: task for task in related if task is not None}
+    until = now if durable_task is None or durable_task.ended_at is None else durable_task.ended_at
     return StepTable(build_rows(shown, tasks, until), len(steps) - len(shown), cursor is not None)
 
 
@@ -116,30 +132,38 @@ async def _fetch_task(client: AsyncClient, id: str) -> TaskInfo | None:
 
 
 def build_rows(steps: Sequence[StepInfo], tasks: Mapping[str, TaskInfo], now: float) -> list[StepRow]:
-    """One below the other, over one time. tasks: what is known of those that they name. now: or when all ended."""
+    """Build one row for each step, with bars on a shared time axis.
+
+    ``tasks`` holds the tasks that the steps refer to, by ID. ``now`` is the current time, or the time at which the
+    durable task finished.
+    """
     ends = [max(step.started_at, min(now, _get_end_time(step, tasks, now))) for step in steps]
     since = min(step.started_at for step in steps)
-    whole = max(max(ends) - since, 0.001)
+    total_s = max(max(ends) - since, 0.001)
     rows: list[StepRow] = []
     for step, end in zip(steps, ends, strict=True):
-        width = max(BAR_WIDTH_MIN, WIDTH * (end - step.started_at) / whole)
-        x = min(WIDTH * (step.started_at - since) / whole, WIDTH - width)
+        width = max(BAR_WIDTH_MIN, WIDTH * (end - step.started_at) / total_s)
+        x = min(WIDTH * (step.started_at - since) / total_s, WIDTH - width)
         task = tasks.get(step.tasks[0]) if len(step.tasks) == 1 else None
         undo = tasks.get(step.undo or "")
-        may_begin = not any(row.undo for row in rows)
+        can_rerun_from = not any(row.undo for row in rows)
         rows.append(
-            StepRow(step, _get_display_state(step, task, now), end - step.started_at, x, width, task, undo, may_begin)
+            StepRow(
+                step, _get_display_state(step, task, now), end - step.started_at, x, width, task, undo, can_rerun_from
+            )
         )
     return rows
 
 
 def _get_end_time(step: StepInfo, tasks: Mapping[str, TaskInfo], now: float) -> float:
+    """Return when a step ended: when its last awaited task finished, or at its own end time if that is earlier."""
     ends = [tasks[id].ended_at if id in tasks else None for id in step.tasks]
     last = max((now if end is None else end for end in ends), default=now)
     return last if step.ended_at is None else min(last, step.ended_at)
 
 
 def _get_display_state(step: StepInfo, task: TaskInfo | None, now: float) -> str:
+    """Return the task state that represents a step. A wait that timed out before its task finished is ``expired``."""
     if step.has_timed_out(now) and not (task and task.ended_at and task.ended_at <= (step.ended_at or 0)):
         return "expired"
     if task is not None:
@@ -152,4 +176,4 @@ def _get_display_state(step: StepInfo, task: TaskInfo | None, now: float) -> str
 
 
 STATES_BY_OUTCOME: Final = {"completed": "completed", "failed": "dead", "cut_off": "cancelled"}
-"""By the outcome of a step."""
+"""The task state that represents each step outcome."""

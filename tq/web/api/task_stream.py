@@ -1,4 +1,4 @@
-"""What a task hands out while it runs, for browsers and programs in other languages."""
+"""Streams a running task's partial results as server-sent events."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from tq.web.request_context import RequestContext
 
 @attrs.frozen
 class PartStream:
-    """The answer is a stream of them. first: the page with which the listening has begun."""
+    """An operation's result that stands for a stream of partial results. Reading ``first_page`` has subscribed to it."""
 
     id: str
     first_page: StreamPage
 
     async def read_pages(self, client: AsyncClient) -> AsyncGenerator[StreamPage]:
-        """Until the task has ended. Raises TqError."""
+        """Yield pages of partial results until the task finishes. Raises TqError."""
         page = self.first_page
         yield page
         while page.end is None:
@@ -43,24 +43,24 @@ async def stream_parts(context: RequestContext, id: Id) -> PartStream:
     return PartStream(id, await context.client.streamed(id))
 
 
-async def stream_events(parts: PartStream, clients: ClientPool, key: str | None) -> AsyncIterator[bytes]:
-    """key: of the caller."""
-    yield KEEPALIVE  # so that the caller sees that it is connected
-    said_s = anyio.current_time()
+async def stream_events(stream: PartStream, clients: ClientPool, key: str | None) -> AsyncIterator[bytes]:
+    """Yield the stream as server-sent events with keepalives, reading it with the caller's API key."""
+    yield KEEPALIVE  # Send something immediately, so that the caller knows that it is connected.
+    last_sent_s = anyio.current_time()
     try:
-        async with clients.borrow(key, long_poll=True) as kept, aclosing(parts.read_pages(kept.client)) as pages:
+        async with clients.borrow(key, long_poll=True) as pooled, aclosing(stream.read_pages(pooled.client)) as pages:
             async for page in pages:
-                said = b"".join(_encode_page(page))
-                if said or anyio.current_time() - said_s >= KEEPALIVE_S:
-                    yield said or KEEPALIVE
-                    said_s = anyio.current_time()
+                encoded = b"".join(_encode_page(page))
+                if encoded or anyio.current_time() - last_sent_s >= KEEPALIVE_S:
+                    yield encoded or KEEPALIVE
+                    last_sent_s = anyio.current_time()
     except TqError as error:
         yield encode_error_event(error)
 
 
 def _encode_page(page: StreamPage) -> Iterator[bytes]:
     for part in page.parts:
-        found = {**encode_user_data("data", part.data, part.content_type), "content_type": part.content_type}
-        yield b"event: part\ndata: %s\n\n" % dumps(found)
+        document = {**encode_user_data("data", part.data, part.content_type), "content_type": part.content_type}
+        yield b"event: part\ndata: %s\n\n" % dumps(document)
     if page.end is not None:
         yield b"event: end\ndata: %s\n\n" % dumps({"state": page.end})

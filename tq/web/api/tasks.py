@@ -1,5 +1,4 @@
-"""What HTTP can do with tasks. Each function is an operation: its annotations are
-what may be given, and what comes back."""
+"""API operations for tasks. Each handler's annotations define its request parameters and its response."""
 
 from __future__ import annotations
 
@@ -66,7 +65,7 @@ Id = Annotated[str, UUID]
 Seconds = Annotated[float, Number()]
 Wait = Annotated[float, Number(0, limits.WAIT_MS_MAX / 1000)]
 SCAN_TIMEOUT_S: Final = 1.0
-"""So long a list looks for tasks."""
+"""How long a list request searches for matching tasks, and how long a request waits for a task's progress."""
 HEADERS_MAX: Final = 64
 
 # ---- submit ------------------------------------------------------------------------------------------
@@ -80,20 +79,21 @@ def _build_spec(
     debounce: Debounce | None = None,
     **fields: Any,
 ) -> TaskSpec:
+    """Build a task spec from the validated fields of a submission."""
     if payload is not None:
-        body, own_type = encode_json(payload), JSON
+        body, default_content_type = encode_json(payload), JSON
     else:
-        body, own_type = payload_base64 or b"", CONTENT_TYPE_DEFAULT
+        body, default_content_type = payload_base64 or b"", CONTENT_TYPE_DEFAULT
     if debounce is not None:
         fields["unique"] = debounce
-    return TaskSpec(type, body, content_type=content_type or own_type, **fields)
+    return TaskSpec(type, body, content_type=content_type or default_content_type, **fields)
 
 
 def encode_json(value: Any) -> bytes:
-    """Raises InvalidRequest: a number that JSON cannot have."""
+    """Encode a value as compact JSON. Raises InvalidRequest if it contains a number that JSON cannot represent."""
     try:
         return json.dumps(value, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
-    except UnicodeEncodeError:  # half a surrogate pair, which only an escape can write
+    except UnicodeEncodeError:  # The value contains a lone surrogate, which only an escape can encode.
         return json.dumps(value, separators=(",", ":")).encode()
     except (ValueError, RecursionError):
         raise InvalidRequest.of("payload", "a value", "must contain only numbers that fit in a 64-bit float") from None
@@ -143,7 +143,7 @@ _VALIDATORS: Final[dict[str, Validator]] = {
     **build_validators(FIELDS),
 }
 _ALTERNATIVE_FIELDS: Final = {"payload": ("payload_base64", "content_type"), "unique": ("debounce",)}
-"""Where a field of ``TaskSpec`` has several forms here."""
+"""The additional API fields that set the same ``TaskSpec`` field."""
 _FIELD_NAMES: Final = dict.fromkeys(
     name for field in attrs.fields(TaskSpec) for name in (field.name, *_ALTERNATIVE_FIELDS.get(field.name, ()))
 )
@@ -157,7 +157,7 @@ EXECUTION_FIELDS: Final = (
     "rate_key",
     "fair_key",
 )
-"""What makes no sense of a task that no worker runs."""
+"""The fields that control when a task runs. A promise cannot have them, because no worker runs it."""
 TASK: Final = Record(
     _build_spec,
     (
@@ -169,7 +169,7 @@ TASK: Final = Record(
     {"concurrency": "concurrency_key", "rate": "rate_key"},
     **{name: _VALIDATORS[name] for name in _FIELD_NAMES if name in _VALIDATORS},
 )
-"""As ``TaskSpec``; a payload is any JSON value, or bytes."""
+"""The validator for a submitted task. It has the fields of ``TaskSpec``, with a JSON or Base64 payload."""
 TASKS: Final = OneOf(object=TASK, array=Array(TASK, 1, limits.BATCH_TASKS_MAX))
 
 
@@ -184,7 +184,9 @@ async def submit_tasks(
     """
     key = context.idempotency_key
     if isinstance(body, list):
-        specs = [_set_idempotency_key(spec, None if key is None else f"{key}#{at}") for at, spec in enumerate(body)]
+        specs = [
+            _set_idempotency_key(spec, None if key is None else f"{key}#{index}") for index, spec in enumerate(body)
+        ]
         return await context.client.submit_many(specs)
     try:
         return await context.client.submit_spec(_set_idempotency_key(body, key))
@@ -195,30 +197,32 @@ async def submit_tasks(
 
 
 class IdempotencyKeyReused(Conflict):
-    """The same ``Idempotency-Key`` with another request."""
+    """The caller has already used this ``Idempotency-Key`` for a different request."""
 
     status = 422
 
 
 def _set_idempotency_key(spec: TaskSpec, key: str | None) -> TaskSpec:
+    """Return the spec with ``key`` as its idempotency key, unless it has one of its own."""
     return spec if key is None or spec.idempotency_key is not None else attrs.evolve(spec, idempotency_key=key)
 
 
-def was_created(answer: Submitted | list[Submitted]) -> bool:
-    items = answer if isinstance(answer, list) else [answer]
+def was_created(result: Submitted | list[Submitted]) -> bool:
+    """Return whether a submission created all of its tasks, rather than finding duplicates or rejecting some."""
+    items = result if isinstance(result, list) else [result]
     return all(item.outcome == "created" for item in items)
 
 
-# ---- look --------------------------------------------------------------------------------------------
+# ---- reading tasks -----------------------------------------------------------------------------------
 
 
 @attrs.frozen
 class Tasks:
-    """A page of a list. next: give it as ``cursor`` for the next page, also behind
-    a short or empty one; null: that was all.
+    """A page of tasks. Pass ``next`` as ``cursor`` to get the next page, even after a short or empty page. It is null
+    on the last page.
 
-    looked_until: of a page that is short because the time was over: up to which time of
-    submission, or of the end, it has looked.
+    If the page is short because the search ran out of time, ``looked_until`` is the submission or finish time that the
+    search has reached.
     """
 
     items: list[TaskInfo]
@@ -245,7 +249,7 @@ FILTER: Final[dict[str, Validator]] = {
 }
 Filter = Annotated[Filters, ParameterGroup(FILTER)]
 RequiredFilter = Annotated[Filters, ParameterGroup(FILTER, is_required=True)]
-"""For what changes tasks: a filter that is empty, as by a variable that is not set, must not mean all of them."""
+"""A filter for operations that change tasks. An empty filter, as from an unset variable, must not match every task."""
 
 
 Cursor = Annotated[str | None, String(1, 1_000, "[A-Za-z0-9_-]+", "the `next` value of the previous page")]
@@ -277,7 +281,7 @@ async def list_tasks(
 
 
 LIST_TIMEOUT_MARGIN_S: Final = 5.0
-"""Of its time-out, a page takes all but so much."""
+"""The part of a list request's timeout that the client reserves for returning a partial page."""
 
 
 def encode_cursor(cursor: bytes | None) -> str | None:
@@ -286,7 +290,7 @@ def encode_cursor(cursor: bytes | None) -> str | None:
 
 @contextmanager
 def translate_cursor_errors(text: str | None) -> Iterator[None]:
-    """Raises NotFound where the broker does not know it."""
+    """Raise NotFound if the broker rejects the cursor ``text`` during the block."""
     try:
         yield
     except InvalidRequest as error:
@@ -313,19 +317,19 @@ async def get_task(context: RequestContext, id: Id, wait: Wait = 0) -> TaskInfo:
         try:
             await (await context.get_long_poll_client()).wait(id, wait)
         except WaitTimeout:
-            pass  # it is shown as it is
+            pass  # Return the task in its current state.
     info = await context.client.get(id)
     if info.state == "running" and not info.progress_known:
         try:
             return await context.client.get(id, linearizable=True, timeout=SCAN_TIMEOUT_S)
-        except TqError:  # only the leader knows the progress, and there may be none now
+        except TqError:  # Only the leader has progress reports, and it may be unavailable.
             return info
     return info
 
 
 @attrs.frozen
 class RawContent:
-    """The answer is these bytes themselves, as who made them has called them."""
+    """Data that is sent or received as the HTTP body itself, with the content type that its producer declared."""
 
     data: bytes
     content_type: str
@@ -343,11 +347,12 @@ async def get_result(context: RequestContext, id: Id, wait: Wait = 0) -> RawCont
     """
     client = await context.get_long_poll_client() if wait else context.client
     info = await client.wait(id, wait)
-    if info.state == "completed" and not info.result:  # Celery has its results elsewhere
+    # A Celery task's result is stored separately, and only ``get`` reads it.
+    if info.state == "completed" and not info.result:
         info = await client.get(id)
     if info.state in ERRORS_BY_STATE:
-        said = ": ".join(info.error[:2]) if info.error else info.reason or ""
-        raise ERRORS_BY_STATE[info.state](f"task {id} is {info.state}{f': {said}' if said else ''}")
+        cause = ": ".join(info.error[:2]) if info.error else info.reason or ""
+        raise ERRORS_BY_STATE[info.state](f"task {id} is {info.state}{f': {cause}' if cause else ''}")
     if info.result is None:
         raise NotFound(f"the result of task {id} is no longer stored. To keep results longer, raise result_ttl")
     return RawContent(info.result, info.result_content_type or CONTENT_TYPE_DEFAULT)
@@ -360,12 +365,12 @@ async def explain_task(context: RequestContext, id: Id) -> Explanation:
 
 Grace = Annotated[float, Number(0, limits.DAY_MS // 1000)]
 
-# ---- change ------------------------------------------------------------------------------------------
+# ---- changing tasks ----------------------------------------------------------------------------------
 
 
 @attrs.frozen
 class State:
-    """Of a task, after what was done to it."""
+    """A task's state after the operation."""
 
     id: str
     state: str
@@ -402,7 +407,9 @@ async def purge_task(context: RequestContext, id: Id) -> State:
 
 @attrs.frozen
 class EventSubscription:
-    """The answer is a stream of them. after: the last one that the caller has seen."""
+    """An operation's result that stands for a stream of events. ``after`` is the last event that the caller has
+    received.
+    """
 
     id: str | None
     after: tuple[int, int] | None
@@ -440,7 +447,7 @@ async def follow_task(context: RequestContext, id: Id, after: LastEventId = None
 
 
 def parse_event_id(text: str | None) -> tuple[int, int] | None:
-    """Of ``index.ordinal``."""
+    """Parse an event ID of the form ``index.ordinal``."""
     if text is None:
         return None
     index, _, ordinal = text.partition(".")

@@ -1,5 +1,7 @@
-"""Charts as SVG that the server draws: lines over time, with holes where nobody knows.
-They need no script and follow the theme."""
+"""Line charts of task activity, rendered as SVG on the server.
+
+The charts need no JavaScript and follow the page's colour theme. Intervals without data appear as gaps.
+"""
 
 from __future__ import annotations
 
@@ -16,39 +18,45 @@ HEIGHT: Final = 100
 POINTS_MAX: Final = 120
 SERIES: Final = ("submitted", "completed", "failed", "died", "waiting", "oldest")
 STEPS_MIN: Final = 31
-"""Of a history that is shown: five minutes."""
+"""The fewest history intervals that a chart shows: five minutes, plus the interval that is in progress."""
 Values = Sequence[float | None]
 
 
 def downsample(values: Values, size: int) -> list[float | None]:
-    """Means of so many at a time; None where one of them is not known. The last group may be shorter."""
-    found: list[float | None] = []
-    for at in range(0, len(values), size):
-        known = [value for value in values[at : at + size] if value is not None]
-        found.append(sum(known) / len(known) if known else None)
-    return found
+    """Return the mean of each ``size`` consecutive values, ignoring None. A group without any value yields None."""
+    means: list[float | None] = []
+    for index in range(0, len(values), size):
+        present = [value for value in values[index : index + size] if value is not None]
+        means.append(sum(present) / len(present) if present else None)
+    return means
 
 
-def build_path(values: Values, top: float, *, is_area: bool = False) -> str:
-    """``d`` of a path in WIDTH x HEIGHT; a part for each stretch without holes. Nothing for nothing but zeros."""
+def build_path(values: Values, y_max: float, *, is_area: bool = False) -> str:
+    """Return the ``d`` attribute of an SVG path that plots the values in a ``WIDTH`` by ``HEIGHT`` box.
+
+    None interrupts the line. ``is_area`` closes each segment along the x-axis. The result is empty if all values are
+    zero or None.
+    """
     if not any(values):
         return ""
     step = WIDTH / max(1, len(values) - 1)
-    parts: list[str] = []
-    stretch: list[str] = []
-    for at, value in enumerate([*values, None]):
+    subpaths: list[str] = []
+    points: list[str] = []
+    for index, value in enumerate([*values, None]):
         if value is not None:
-            stretch.append(f"{at * step:.0f} {HEIGHT - min(1.0, value / top) * (HEIGHT - 2) - 1:.1f}")
-        elif stretch:
-            line = "M" + "L".join(stretch)
-            first, last = stretch[0].split()[0], stretch[-1].split()[0]
-            parts.append(f"{line}L{last} {HEIGHT}L{first} {HEIGHT}Z" if is_area else line)
-            stretch = []
-    return "".join(parts)
+            points.append(f"{index * step:.0f} {HEIGHT - min(1.0, value / y_max) * (HEIGHT - 2) - 1:.1f}")
+        elif points:
+            line = "M" + "L".join(points)
+            first, last = points[0].split()[0], points[-1].split()[0]
+            subpaths.append(f"{line}L{last} {HEIGHT}L{first} {HEIGHT}Z" if is_area else line)
+            points = []
+    return "".join(subpaths)
 
 
 @attrs.frozen
 class Line:
+    """One series of a chart, with the SVG paths of its line and of the area below it."""
+
     name: str
     path: str
     area: str
@@ -65,7 +73,7 @@ class Line:
 
 @attrs.frozen
 class EventMarker:
-    """A mark on the way; x: in percent."""
+    """An event, such as a leader change, at ``x`` percent of the chart's width."""
 
     x: float
     mark: Mark
@@ -73,7 +81,7 @@ class EventMarker:
 
 @attrs.frozen
 class TimeTick:
-    """A round moment on the axis; x: in percent, at: epoch seconds."""
+    """A label on the time axis for the Unix timestamp ``at``, at ``x`` percent of the chart's width."""
 
     x: float
     at: float
@@ -81,8 +89,13 @@ class TimeTick:
 
 @attrs.frozen
 class Chart:
-    """Of rates, a second. top: a round number, that of the upper edge. since, step: epoch seconds of the
-    first value, and seconds between two."""
+    """A chart of rates per second.
+
+    Attributes:
+        y_max: The value at the upper edge, which is a round number.
+        since: The Unix timestamp of the first value.
+        step: The seconds between two values.
+    """
 
     lines: list[Line]
     y_max: float
@@ -97,9 +110,11 @@ class Chart:
 
 
 def trim_history(history: History) -> History:
-    """Without its beginning, of which nobody knows anything, as after a start; but some length it has.
-    Its last step goes on, so it goes, too."""
-    first = next((at for at, value in enumerate(history.submitted) if value is not None), 0)
+    """Remove the leading intervals that have no data, as after a start, and the last interval, which is incomplete.
+
+    At least ``STEPS_MIN`` intervals are considered, so that a new cluster's chart still has a useful width.
+    """
+    first = next((index for index, value in enumerate(history.submitted) if value is not None), 0)
     first = max(0, min(first, len(history.submitted) - STEPS_MIN))
     return attrs.evolve(
         history,
@@ -109,44 +124,49 @@ def trim_history(history: History) -> History:
 
 
 def build_chart(history: History) -> Chart:
-    """What came, was completed and failed, a second."""
+    """Build the chart of submissions, completions and failed attempts per second."""
     history = trim_history(history)
-    steps = len(history.submitted)
-    size = max(1, -(-steps // POINTS_MAX))
+    interval_count = len(history.submitted)
+    group_size = max(1, -(-interval_count // POINTS_MAX))
     series = {"submitted": history.submitted, "completed": history.completed, "failed": history.failed}
     values = {
-        name: [None if v is None else v / history.step for v in downsample(counts, size)]
+        name: [None if v is None else v / history.step for v in downsample(counts, group_size)]
         for name, counts in series.items()
     }
-    top = round_up(max([value for line in values.values() for value in line if value is not None], default=0.0))
+    y_max = round_up(max([value for line in values.values() for value in line if value is not None], default=0.0))
     lines = [
-        Line(name, build_path(line, top), build_path(line, top, is_area=True), line) for name, line in values.items()
+        Line(name, build_path(line, y_max), build_path(line, y_max, is_area=True), line)
+        for name, line in values.items()
     ]
-    length = steps * history.step
-    ticks = [
-        EventMarker(100 * (mark.at - history.since) / length, mark)
+    duration_s = interval_count * history.step
+    markers = [
+        EventMarker(100 * (mark.at - history.since) / duration_s, mark)
         for mark in history.marks
-        if 0 <= mark.at - history.since <= length
+        if 0 <= mark.at - history.since <= duration_s
     ]
-    return Chart(lines, top, history.since, history.step * size, ticks, build_time_ticks(history.since, length))
+    return Chart(
+        lines, y_max, history.since, history.step * group_size, markers, build_time_ticks(history.since, duration_s)
+    )
 
 
 def round_up(value: float) -> float:
-    """The next round number; half of it is one, too."""
+    """Round up to 1, 2, 4, 6, 8 or 10 times a power of ten, so that half of the result is a round number too."""
     if value <= 0:
         return 1.0
     unit = 10.0 ** math.floor(math.log10(value))
     return next(factor * unit for factor in (1, 2, 4, 6, 8, 10) if factor * unit >= value * 0.999)
 
 
-def build_time_ticks(since: float, length: float) -> list[TimeTick]:
-    """Up to HOURS_MAX, evenly spaced, and none so near to an edge that its text would be cut."""
-    step = next((step for step in TIME_TICK_INTERVALS_S if length / step <= TIME_TICKS_MAX), TIME_TICK_INTERVALS_S[-1])
-    found = [
-        TimeTick(100 * (at - since) / length, at)
-        for at in range(int(since // step + 1) * step, int(since + length), step)
+def build_time_ticks(since: float, duration_s: float) -> list[TimeTick]:
+    """Return up to ``TIME_TICKS_MAX`` evenly spaced ticks, omitting those whose label would be clipped at an edge."""
+    step = next(
+        (step for step in TIME_TICK_INTERVALS_S if duration_s / step <= TIME_TICKS_MAX), TIME_TICK_INTERVALS_S[-1]
+    )
+    ticks = [
+        TimeTick(100 * (timestamp - since) / duration_s, timestamp)
+        for timestamp in range(int(since // step + 1) * step, int(since + duration_s), step)
     ]
-    return [hour for hour in found if EDGE_MARGIN_PERCENT <= hour.x <= 100 - EDGE_MARGIN_PERCENT]
+    return [tick for tick in ticks if EDGE_MARGIN_PERCENT <= tick.x <= 100 - EDGE_MARGIN_PERCENT]
 
 
 TIME_TICKS_MAX: Final = 7
@@ -155,7 +175,7 @@ EDGE_MARGIN_PERCENT: Final = 4
 
 
 def build_sparkline(values: Values) -> Line:
-    """One small line, to its own measure."""
-    found = downsample(values, max(1, -(-len(values) // (POINTS_MAX // 2))))
-    top = max([value for value in found if value is not None], default=0.0) or 1.0
-    return Line("", build_path(found, top), build_path(found, top, is_area=True), found)
+    """Build a small line that is scaled to its own maximum."""
+    points = downsample(values, max(1, -(-len(values) // (POINTS_MAX // 2))))
+    y_max = max([value for value in points if value is not None], default=0.0) or 1.0
+    return Line("", build_path(points, y_max), build_path(points, y_max, is_area=True), points)

@@ -1,9 +1,10 @@
-"""The members of a group as a graph: what waits stands to the right of what it waits for.
+"""Lays out a group's members as a dependency graph, with each task to the right of its dependencies.
 
-Members that have to do with each other are laid out together, in layers by their longest way from a beginning. These
-blocks are then put side by side like words on a page, so that many lone tasks are a grid, in their order. A layer that
-is too high becomes several columns in a frame, and lines go to the frame: hundreds of them would hide what they are to
-show.
+Each connected component is laid out in layers, by the longest path from a task without dependencies. The components
+then flow from left to right and wrap like text, so that independent tasks form a grid in submission order.
+
+A layer that is too tall is split into several columns inside a frame. Edges then connect to the frame, because hundreds
+of separate edges would hide the structure.
 """
 
 from __future__ import annotations
@@ -21,25 +22,25 @@ NODE_HEIGHT: Final = 26
 GAP_X: Final = 28
 GAP_Y: Final = 8
 FRAME_PADDING: Final = 5
-"""From what is in it."""
+"""The space between a frame and the nodes inside it."""
 COLUMNS_MAX: Final = 7
-"""As many as fit on the page; a longer chain makes it wider."""
+"""The number of columns that fit on the page. Only a longer chain makes the graph wider."""
 ROWS_MIN: Final = 12
-"""Up to here what runs at the same time stands in one column."""
+"""A layer with at most this many tasks always stays in one column."""
 LABEL_CHARS_MAX: Final = 16
 
 
 @attrs.frozen
 class Box:
-    """x, y: its upper left corner."""
+    """A rectangle with its upper left corner at ``x`` and ``y``."""
 
     x: float
     y: float
     width: float
     height: float
 
-    def expand(self, by: float) -> Box:
-        return Box(self.x - by, self.y - by, self.width + 2 * by, self.height + 2 * by)
+    def expand(self, margin: float) -> Box:
+        return Box(self.x - margin, self.y - margin, self.width + 2 * margin, self.height + 2 * margin)
 
 
 @attrs.frozen
@@ -49,7 +50,7 @@ class Node:
 
     @property
     def label(self) -> str:
-        """The end of a long name tells more than its beginning."""
+        """The task type, shortened from the left because the end of a dotted name is the most specific part."""
         name = self.task.type
         while len(name) > LABEL_CHARS_MAX and "." in name:
             name = name.partition(".")[2]
@@ -58,7 +59,7 @@ class Node:
 
 @attrs.frozen
 class Edge:
-    """on: success, failure or done. path: ``d`` of it."""
+    """A dependency. ``on`` is its condition (success, failure or done), and ``path`` is its SVG path data."""
 
     on: str
     path: str
@@ -81,7 +82,13 @@ class Graph:
 
 @attrs.frozen
 class _Component:
-    """In columns and rows. frames: left, top, right and bottom of each; frame_of: which of them a task is in."""
+    """The layout of one connected component, in grid units.
+
+    Attributes:
+        positions: The column and row of each task ID.
+        frames: The left, top, right and bottom cell of each frame.
+        frame_indexes: The index in ``frames`` for each task that is inside a frame.
+    """
 
     positions: dict[str, tuple[float, float]] = attrs.field(factory=dict)
     frames: list[tuple[float, float, float, float]] = attrs.field(factory=list)
@@ -97,74 +104,87 @@ class _Component:
 
 
 def build_graph(members: Sequence[TaskInfo]) -> Graph:
+    """Lay out the members and their dependencies. Dependencies on tasks outside the group are omitted."""
     by_id = {task.id: task for task in members}
     parents = {task.id: [id for id, _on in task.depends_on if id in by_id] for task in members}
-    found = Graph()
+    graph = Graph()
     boxes: dict[str, Box] = {}
     left = top = shelf_rows = 0
     for ids in _find_components(parents):
-        block = _lay_out_component(ids, parents)
-        if left and left + block.columns > COLUMNS_MAX:
+        component = _lay_out_component(ids, parents)
+        if left and left + component.columns > COLUMNS_MAX:
             left, top, shelf_rows = 0, top + shelf_rows, 0
-        frames = [_build_box(left + a, top + b, left + c, top + d).expand(FRAME_PADDING) for a, b, c, d in block.frames]
-        found.frames.extend(frames)
-        for id, (column, row) in block.positions.items():
+        frames = [
+            _build_box(left + a, top + b, left + c, top + d).expand(FRAME_PADDING) for a, b, c, d in component.frames
+        ]
+        graph.frames.extend(frames)
+        for id, (column, row) in component.positions.items():
             box = _build_box(left + column, top + row, left + column, top + row)
-            found.nodes.append(Node(by_id[id], box))
-            boxes[id] = frames[block.frame_indexes[id]] if id in block.frame_indexes else box
-        left += block.columns
-        shelf_rows = max(shelf_rows, block.rows)
-    lines = {(on, boxes[id], boxes[task.id]): None for task in members for id, on in task.depends_on if id in boxes}
-    found.edges.extend([Edge(on, _build_edge_path(parent, child)) for on, parent, child in lines])
-    return found
+            graph.nodes.append(Node(by_id[id], box))
+            boxes[id] = frames[component.frame_indexes[id]] if id in component.frame_indexes else box
+        left += component.columns
+        shelf_rows = max(shelf_rows, component.rows)
+    connections = {
+        (on, boxes[id], boxes[task.id]): None for task in members for id, on in task.depends_on if id in boxes
+    }
+    graph.edges.extend([Edge(on, _build_edge_path(parent, child)) for on, parent, child in connections])
+    return graph
 
 
 def _find_components(parents: Mapping[str, Sequence[str]]) -> list[list[str]]:
-    """The ids that hang together, each block and the blocks in the order of submission."""
-    near: dict[str, list[str]] = {id: list(ids) for id, ids in parents.items()}
+    """Return the task IDs of each connected component. Components and IDs keep their submission order."""
+    neighbours: dict[str, list[str]] = {id: list(ids) for id, ids in parents.items()}
     for id, ids in parents.items():
         for parent in ids:
-            near[parent].append(id)
-    block_of: dict[str, int] = {}
-    for at, first in enumerate(parents):
-        waiting = [] if first in block_of else [first]
-        while waiting:
-            id = waiting.pop()
-            if id not in block_of:
-                block_of[id] = at
-                waiting += near[id]
-    blocks: dict[int, list[str]] = {}
+            neighbours[parent].append(id)
+    component_of: dict[str, int] = {}
+    for index, first in enumerate(parents):
+        stack = [] if first in component_of else [first]
+        while stack:
+            id = stack.pop()
+            if id not in component_of:
+                component_of[id] = index
+                stack += neighbours[id]
+    components: dict[int, list[str]] = {}
     for id in parents:
-        blocks.setdefault(block_of[id], []).append(id)
-    return list(blocks.values())
+        components.setdefault(component_of[id], []).append(id)
+    return list(components.values())
 
 
 def _lay_out_component(ids: Sequence[str], parents: Mapping[str, Sequence[str]]) -> _Component:
+    """Arrange one component in layers. Each layer is sorted by the average row of the tasks' parents."""
     level: dict[str, int] = {}
     for id in TopologicalSorter({id: parents[id] for id in ids}).static_order():
         level[id] = 1 + max((level[parent] for parent in parents[id]), default=-1)
-    layers = [[id for id in ids if level[id] == at] for at in range(1 + max(level.values()))]
+    layers = [[id for id in ids if level[id] == index] for index in range(1 + max(level.values()))]
     rows = _choose_row_count(layers)
-    block = _Component()
+    component = _Component()
     column = 0
     for layer in layers:
-        layer.sort(key=lambda id: _average([block.positions[parent][1] for parent in parents[id]]))
-        high = min(rows, len(layer))
-        top = (rows - high) / 2
-        block.positions.update({id: (column + at // high, top + at % high) for at, id in enumerate(layer)})
-        columns = -(-len(layer) // high)
+        layer.sort(key=lambda id: _average([component.positions[parent][1] for parent in parents[id]]))
+        height = min(rows, len(layer))
+        top = (rows - height) / 2
+        component.positions.update(
+            {id: (column + index // height, top + index % height) for index, id in enumerate(layer)}
+        )
+        columns = -(-len(layer) // height)
         if columns > 1:
-            block.frame_indexes.update(dict.fromkeys(layer, len(block.frames)))
-            block.frames.append((column, top, column + columns - 1, top + high - 1))
+            component.frame_indexes.update(dict.fromkeys(layer, len(component.frames)))
+            component.frames.append((column, top, column + columns - 1, top + height - 1))
         column += columns
-    return block
+    return component
 
 
 def _choose_row_count(layers: Sequence[Sequence[str]]) -> int:
-    """Few enough for the eye, but it has to fit on the page."""
-    most = max(map(len, layers))
-    fits = (rows for rows in range(ROWS_MIN, most) if sum(-(-len(layer) // rows) for layer in layers) <= COLUMNS_MAX)
-    return next(fits, most)
+    """Return the fewest rows, but at least ``ROWS_MIN``, with which the layers fit into ``COLUMNS_MAX`` columns.
+
+    If no split fits or none is needed, return the size of the tallest layer.
+    """
+    tallest = max(map(len, layers))
+    candidates = (
+        rows for rows in range(ROWS_MIN, tallest) if sum(-(-len(layer) // rows) for layer in layers) <= COLUMNS_MAX
+    )
+    return next(candidates, tallest)
 
 
 def _average(rows: Sequence[float]) -> float:
@@ -172,7 +192,7 @@ def _average(rows: Sequence[float]) -> float:
 
 
 def _build_box(left: float, top: float, right: float, bottom: float) -> Box:
-    """Round the places from the first column and row to the last ones."""
+    """Return the pixel rectangle that encloses a range of grid cells, including the last column and row."""
     x, y = left * (NODE_WIDTH + GAP_X), top * (NODE_HEIGHT + GAP_Y)
     return Box(
         x, y, (right - left) * (NODE_WIDTH + GAP_X) + NODE_WIDTH, (bottom - top) * (NODE_HEIGHT + GAP_Y) + NODE_HEIGHT
@@ -180,6 +200,7 @@ def _build_box(left: float, top: float, right: float, bottom: float) -> Box:
 
 
 def _build_edge_path(parent: Box, child: Box) -> str:
+    """Return the SVG path of a curve from the parent's right edge to the child's left edge."""
     x, y = parent.x + parent.width, parent.y + parent.height / 2
     to_x, to_y = child.x, child.y + child.height / 2
     half = (to_x - x) / 2

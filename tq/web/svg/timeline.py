@@ -1,6 +1,6 @@
-"""What belongs together on one line of time: a bar a row, which says when it waited, for what, and when it ran.
+"""Lays out a timeline with one row for each task, showing when it waited, what it waited for, and when it ran.
 
-A row knows nothing of tasks: whatever has a name, a state and times can stand in one.
+The layout does not depend on tasks: a row needs only a name, a state and time spans.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tq.web.svg.charts import WIDTH
 
 ROWS_MAX: Final = 50
 BAR_WIDTH_MIN: Final = 4.0
-"""Of WIDTH: what was very short is seen, too."""
+"""The smallest bar width, in units of ``WIDTH``, so that very short spans stay visible."""
 NAMED_MAX: Final = 3
 NOT_STARTED_STATES: Final = ("waiting", "scheduled", "pending")
 
@@ -25,7 +25,11 @@ SpanKind = Literal["after", "waited", "ran"]
 
 @attrs.frozen
 class Span:
-    """start, end: epoch seconds. ``after``: it could not begin, because of ``what``."""
+    """A period between two Unix timestamps.
+
+    ``kind`` is ``after`` while the task waited for the dependencies in ``waited_for``, ``waited`` while it was queued,
+    and ``ran`` while it was running.
+    """
 
     kind: SpanKind
     start: float
@@ -33,15 +37,15 @@ class Span:
     waited_for: str = ""
 
     def __str__(self) -> str:
-        took = format_rough_duration(max(0.0, self.end - self.start))
+        duration = format_rough_duration(max(0.0, self.end - self.start))
         if self.kind == "after":
-            return f"waited {took} for {self.waited_for}"
-        return f"{'ran' if self.kind == 'ran' else 'queued'} for {took}"
+            return f"waited {duration} for {self.waited_for}"
+        return f"{'ran' if self.kind == 'ran' else 'queued'} for {duration}"
 
 
 @attrs.frozen
 class Row:
-    """state: of a task, whose colour it gets. link: below the root."""
+    """One row. ``state`` is the task state whose colour it uses, and ``link`` is a path relative to the web UI's root."""
 
     name: str
     state: str
@@ -50,12 +54,13 @@ class Row:
 
     @property
     def duration_s(self) -> float:
+        """The time spent queued or running, excluding the wait for dependencies."""
         return sum(span.end - span.start for span in self.spans if span.kind != "after")
 
 
 @attrs.frozen
 class Bar:
-    """Of WIDTH."""
+    """The position of a span on a time axis that is ``WIDTH`` units wide."""
 
     span: Span
     x: float
@@ -64,7 +69,7 @@ class Bar:
 
 @attrs.frozen
 class Timeline:
-    """length: seconds from the first to the last moment. many: how many rows there are, drawn or not."""
+    """The rows with their bars. ``total_rows`` also counts the rows that are not drawn."""
 
     rows: list[tuple[Row, list[Bar]]]
     duration_s: float
@@ -72,48 +77,49 @@ class Timeline:
 
 
 def build_timeline(rows: Sequence[Row]) -> Timeline | None:
-    """In order of their beginning; if there are too many, those that took longest. None: nothing to draw."""
+    """Lay out the rows in starting order, keeping only the ``ROWS_MAX`` longest. Returns None if no row has a span."""
     longest = sorted((row for row in rows if row.spans), key=lambda row: -row.duration_s)[:ROWS_MAX]
     if not longest:
         return None
     since = min(row.spans[0].start for row in longest)
-    length = max(max(row.spans[-1].end for row in longest) - since, 0.001)
+    duration_s = max(max(row.spans[-1].end for row in longest) - since, 0.001)
 
-    def bar(span: Span) -> Bar:
-        width = max(BAR_WIDTH_MIN, WIDTH * (span.end - span.start) / length)
-        return Bar(span, min(WIDTH * (span.start - since) / length, WIDTH - width), width)
+    def place_bar(span: Span) -> Bar:
+        width = max(BAR_WIDTH_MIN, WIDTH * (span.end - span.start) / duration_s)
+        return Bar(span, min(WIDTH * (span.start - since) / duration_s, WIDTH - width), width)
 
     longest.sort(key=lambda row: (row.spans[-1].start, row.spans[-1].end))
-    return Timeline([(row, [bar(span) for span in row.spans]) for row in longest], length, len(rows))
+    return Timeline([(row, [place_bar(span) for span in row.spans]) for row in longest], duration_s, len(rows))
 
 
 def build_group_timeline(members: Sequence[TaskInfo], now: float) -> Timeline | None:
-    """now: epoch seconds, up to which what has not ended goes on."""
+    """Build the timeline of a group's members. Unfinished spans extend to the Unix timestamp ``now``."""
     by_id = {task.id: task for task in members}
     return build_timeline([_build_row(task, by_id, now) for task in members])
 
 
 def _build_row(task: TaskInfo, by_id: Mapping[str, TaskInfo], now: float) -> Row:
+    """Divide a task's lifetime into waiting for dependencies, queued and running. Clock skew never reverses a span."""
     created = task.created_at or now
     end = max(created, task.ended_at or now)
     parents = [by_id[id] for id, _on in task.depends_on if id in by_id]
     ready = min(end, max([created, *[parent.ended_at or now for parent in parents]]))
     is_group = task.members is not None
-    began = ready if is_group else None if task.state in NOT_STARTED_STATES else task.started_at
+    started = ready if is_group else None if task.state in NOT_STARTED_STATES else task.started_at
     has_waited = ready > created or any(parent.ended_at is None for parent in parents)
     spans = [Span("after", created, ready, _list_dependency_names(parents))] if has_waited else []
-    if began is None:
+    if started is None:
         spans += [Span("waited", ready, end)] if end > ready or not spans else []
     else:
-        began = min(end, max(ready, began))
-        spans += [Span("waited", ready, began)] if began > ready else []
-        spans.append(Span("ran", began, end))
+        started = min(end, max(ready, started))
+        spans += [Span("waited", ready, started)] if started > ready else []
+        spans.append(Span("ran", started, end))
     return Row(task.type, task.state, spans, f"/{'groups' if is_group else 'tasks'}/{task.id}")
 
 
 def _list_dependency_names(parents: Sequence[TaskInfo]) -> str:
-    """Those that ended last first, or have not ended."""
-    last = sorted(parents, key=lambda parent: -(parent.ended_at or float("inf")))
-    names = list(dict.fromkeys(parent.type for parent in last))
-    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
-    return ", ".join(names[:NAMED_MAX]) + more
+    """List the task types of the dependencies, starting with those that are unfinished or finished last."""
+    latest_first = sorted(parents, key=lambda parent: -(parent.ended_at or float("inf")))
+    names = list(dict.fromkeys(parent.type for parent in latest_first))
+    suffix = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+    return ", ".join(names[:NAMED_MAX]) + suffix

@@ -1,5 +1,7 @@
-"""What the page of a group shows: how far it is, what holds it up, and its members: drawn
-if they are few, else counted by type."""
+"""Loads the data for a group's page: its progress, the members that block it, and all of its members.
+
+A small group is drawn as a graph and a timeline. A large group's members are counted by task type.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ from tq.web.ui.render import strip_state
 
 GRAPH_MEMBERS_MAX: Final = 200
 BLOCKERS_MAX: Final = 5
-"""Of those that it waits for, or that have failed."""
+"""The most unfinished or failed members that the page highlights."""
 PART_RESULT: Final = 2
 """What has the last error."""
 COUNTED_MAX: Final = 10_000
@@ -31,28 +33,34 @@ COUNT_TIMEOUT_S: Final = 1.0
 async def load_page(
     context: RequestContext, id: str, cursor: str | None, now: float, *, is_refresh: bool
 ) -> dict[str, Any]:
-    """Values of its template. is_refresh: types are not counted again, members only become more.
-    Raises NotFound, InvalidRequest: a task."""
+    """Return the template variables for a group's page.
+
+    An automatic refresh (``is_refresh``) does not count the task types again, because members are only ever added.
+
+    Raises:
+        NotFound: The group does not exist.
+        InvalidRequest: The ID belongs to a task.
+    """
     client = context.client
     with translate_cursor_errors(cursor):
-        group, explained, page = await gather(
+        group, explanation, page = await gather(
             lambda: client.group(id),
             lambda: client.explain(id),
             lambda: client.group_members(id, parts=0, limit=GRAPH_MEMBERS_MAX + 1, cursor=decode_cursor(cursor)),
         )
-    is_drawn = cursor is None and page.cursor is None
-    culprits = explained.facts.get("waits_for") or explained.facts.get("failed_members") or []
-    ids = [id for id, _state in culprits[:BLOCKERS_MAX]]
+    is_small = cursor is None and page.cursor is None
+    blockers = explanation.facts.get("waits_for") or explanation.facts.get("failed_members") or []
+    ids = [id for id, _state in blockers[:BLOCKERS_MAX]]
     return {
         "group": group,
-        "explanation": strip_state(group.state, explained.why),
+        "explanation": strip_state(group.state, explanation.why),
         "blockers": [task for task in await gather(*[partial(_fetch_member, client, id) for id in ids]) if task],
         "states": [(name, group.members[name]) for name in reversed(STATE_NAMES) if group.members.get(name)],
         "finished_count": group.total
         - sum(group.members.get(name, 0) for name in STATE_NAMES if name not in FINAL_STATE_NAMES),
-        "graph": graph.build_graph(page.tasks) if is_drawn and page.tasks else None,
-        "timeline": timeline.build_group_timeline(page.tasks, now) if is_drawn else None,
-        "types": None if is_drawn or is_refresh or cursor else await _count_types(client, id),
+        "graph": graph.build_graph(page.tasks) if is_small and page.tasks else None,
+        "timeline": timeline.build_group_timeline(page.tasks, now) if is_small else None,
+        "types": None if is_small or is_refresh or cursor else await _count_types(client, id),
         "members": page.tasks,
         "next": encode_cursor(page.cursor),
     }
@@ -63,14 +71,14 @@ async def _fetch_member(client: AsyncClient, id: str) -> TaskInfo | None:
 
 
 async def _count_types(client: AsyncClient, id: str) -> tuple[list[tuple[str, int]], int]:
-    """How many of each, the most first; of how many."""
-    found: Counter[str] = Counter()
+    """Return the member counts of the most common task types, and how many members were counted within the limits."""
+    counts: Counter[str] = Counter()
     cursor = None
     with anyio.move_on_after(COUNT_TIMEOUT_S):
         while True:
             page = await client.group_members(id, parts=0, limit=GRAPH_MEMBERS_MAX, cursor=cursor)
-            found.update(member.type for member in page.tasks)
+            counts.update(member.type for member in page.tasks)
             cursor = page.cursor
-            if cursor is None or found.total() >= COUNTED_MAX:
+            if cursor is None or counts.total() >= COUNTED_MAX:
                 break
-    return found.most_common(TYPES_MAX), found.total()
+    return counts.most_common(TYPES_MAX), counts.total()

@@ -1,4 +1,4 @@
-"""What the overview says first: whether all is well, in one sentence, and the four numbers below it."""
+"""Computes the top of the overview page: a one-sentence health summary and four key metrics."""
 
 from __future__ import annotations
 
@@ -16,14 +16,15 @@ from tq.web.overview import Overview
 from tq.web.svg.charts import Line, build_sparkline, trim_history
 
 RATE_INTERVALS: Final = 6
-"""Of a history: a minute, in which rates are measured."""
+"""The number of history intervals over which rates are averaged: one minute."""
 TREND_INTERVALS: Final = 30
+"""The number of history intervals over which trends and the failure percentage are computed: five minutes."""
 TREND_TASKS_MIN: Final = 5
-"""Of these no trend is told."""
+"""No trend is shown for fewer pending tasks than this."""
 TREND_CHANGE_MIN: Final = 0.1
-"""A trend changes by this share within its time."""
+"""The fraction by which the backlog must change to count as growing or shrinking."""
 PER_SECOND_RATE_MIN: Final = 0.1
-"""Tasks a second; fewer are told by the minute."""
+"""Rates below this many tasks per second are shown per minute."""
 DATA_IS_SAFE: Final = "Tasks that were already accepted remain stored."
 PROBLEMS_PER_CODE_MAX: Final = 2
 OUTAGES: Final = {
@@ -35,11 +36,12 @@ OUTAGES: Final = {
 """The headline and its explanation for each problem that makes the cluster unavailable."""
 
 Severity = Literal["well", "later", "now"]
+"""``well`` without problems, ``later`` with only non-urgent problems, and ``now`` with an urgent one."""
 
 
 @attrs.frozen
 class HealthSummary:
-    """since: epoch seconds, where it is known."""
+    """The overview's headline and the text below it. ``since`` is the Unix timestamp when the problem began, if known."""
 
     severity: Severity
     headline: str
@@ -47,30 +49,35 @@ class HealthSummary:
     since: float | None = None
 
 
-def summarize_health(overview: Overview, numbers: Metrics) -> HealthSummary:
+def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
+    """Summarize the cluster's health. An outage takes precedence, then nodes that are down, then other urgent problems."""
     problems = overview.problems
     urgent = [problem for problem in problems if problem.urgency == "now"]
     if not urgent:
-        said = _describe_activity(overview, numbers)
+        activity = _describe_activity(overview, metrics)
         if not problems:
-            return HealthSummary("well", "Healthy.", said)
-        return HealthSummary("later", f"Running, with {pluralize(len(problems), 'non-urgent problem')}.", said)
+            return HealthSummary("well", "Healthy.", activity)
+        return HealthSummary("later", f"Running, with {pluralize(len(problems), 'non-urgent problem')}.", activity)
     first = next((problem for problem in urgent if problem.code in OUTAGES), problems[0])
     if first.code in OUTAGES:
-        text, more = OUTAGES[first.code]
-        return HealthSummary("now", text, f"{more} {DATA_IS_SAFE}")
-    down = [problem for problem in urgent if problem.code == "node_down"]
-    if down:
-        names = " and ".join(problem.about for problem in down)
-        rest = f"The cluster is still available. {describe_fault_tolerance(overview.status.get('may_lose') or 0)}"
-        return HealthSummary("now", f"Node {names} is down." if len(down) == 1 else f"Nodes {names} are down.", rest)
+        headline, details = OUTAGES[first.code]
+        return HealthSummary("now", headline, f"{details} {DATA_IS_SAFE}")
+    down_nodes = [problem for problem in urgent if problem.code == "node_down"]
+    if down_nodes:
+        names = " and ".join(problem.about for problem in down_nodes)
+        availability = (
+            f"The cluster is still available. {describe_fault_tolerance(overview.status.get('may_lose') or 0)}"
+        )
+        return HealthSummary(
+            "now", f"Node {names} is down." if len(down_nodes) == 1 else f"Nodes {names} are down.", availability
+        )
     more_urgent = sum(1 for problem in urgent if problem is not first)
     others = f" {pluralize(more_urgent, 'more urgent problem')}." if more_urgent else ""
-    text, more, *_ = *re.split(r"\. |, and ", _format_problem(first), maxsplit=1), ""
+    headline, details, *_ = *re.split(r"\. |, and ", _format_problem(first), maxsplit=1), ""
     return HealthSummary(
         "now",
-        text if text.endswith(".") else f"{text}.",
-        f"{capitalize_first(more)} No tasks were lost.{others}".strip(),
+        headline if headline.endswith(".") else f"{headline}.",
+        f"{capitalize_first(details)} No tasks were lost.{others}".strip(),
         first.since,
     )
 
@@ -85,14 +92,14 @@ def pluralize(number: int, noun: str) -> str:
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
 
 
-def select_top_problems(problems: Sequence[Problem], most: int) -> list[Problem]:
-    """The worst, but so that many of one kind do not hide the others."""
-    of_kind: Counter[str] = Counter()
-    places = []
-    for at, problem in enumerate(problems):
-        places.append((of_kind[problem.code] >= PROBLEMS_PER_CODE_MAX, at))
-        of_kind[problem.code] += 1
-    return [problems[at] for at in sorted(at for _is_more, at in sorted(places)[:most])]
+def select_top_problems(problems: Sequence[Problem], limit: int) -> list[Problem]:
+    """Return up to ``limit`` problems in their original order, so that many with one code do not hide the others."""
+    counts_by_code: Counter[str] = Counter()
+    ranked = []
+    for index, problem in enumerate(problems):
+        ranked.append((counts_by_code[problem.code] >= PROBLEMS_PER_CODE_MAX, index))
+        counts_by_code[problem.code] += 1
+    return [problems[index] for index in sorted(index for _is_repeat, index in sorted(ranked)[:limit])]
 
 
 def _format_problem(problem: Problem) -> str:
@@ -101,18 +108,19 @@ def _format_problem(problem: Problem) -> str:
 
 
 def capitalize_first(text: str) -> str:
-    """Names stay as they are, so only for what does not begin with one."""
+    """Capitalize the first letter. Do not use this on text that may start with a queue or node name."""
     return text[:1].upper() + text[1:]
 
 
-def _describe_activity(overview: Overview, numbers: Metrics) -> str:
-    if numbers.oldest_queue:
-        waits = f"The oldest pending task has waited {format_rough_duration(numbers.oldest_s)}."
+def _describe_activity(overview: Overview, metrics: Metrics) -> str:
+    """Describe the throughput and the backlog of a cluster that has no urgent problem."""
+    if metrics.oldest_queue:
+        backlog = f"The oldest pending task has waited {format_rough_duration(metrics.oldest_s)}."
     else:
-        waits = "Only paused queues have pending tasks." if numbers.pending else "No tasks are pending."
-    if numbers.completed_per_s:
-        return f"Completing {_format_throughput(numbers.completed_per_s)}. {waits}"
-    return waits if overview.queues else "There are no tasks yet."
+        backlog = "Only paused queues have pending tasks." if metrics.pending else "No tasks are pending."
+    if metrics.completed_per_s:
+        return f"Completing {_format_throughput(metrics.completed_per_s)}. {backlog}"
+    return backlog if overview.queues else "There are no tasks yet."
 
 
 def _format_throughput(rate: float) -> str:
@@ -123,8 +131,14 @@ def _format_throughput(rate: float) -> str:
 
 @attrs.frozen
 class Metrics:
-    """Rates are of the last minute. None: nobody knows. failing: of a hundred
-    attempts. trend: what becomes of what waits."""
+    """The overview's key metrics, and a sparkline for each. None means that the data is unavailable.
+
+    Attributes:
+        submitted_per_s: The rate of submissions in the last minute.
+        completed_per_s: The rate of completions in the last minute.
+        failed_percent: The percentage of attempts that failed in the last five minutes.
+        trend: How the backlog is changing, such as ``growing``.
+    """
 
     oldest_s: float
     oldest_queue: str
@@ -140,18 +154,22 @@ class Metrics:
 
 
 def compute_metrics(overview: Overview) -> Metrics:
-    served = [queue for queue in overview.queues if queue.settings.paused is None and queue.pending_total]
-    oldest = max(served, key=lambda queue: queue.oldest_ready_age, default=None)
-    waiting = sum(queue.pending_total for queue in overview.queues)
+    """Compute the key metrics. Paused queues count as pending, but not towards the oldest pending task."""
+    active_queues = [queue for queue in overview.queues if queue.settings.paused is None and queue.pending_total]
+    oldest = max(active_queues, key=lambda queue: queue.oldest_ready_age, default=None)
+    pending = sum(queue.pending_total for queue in overview.queues)
     history = overview.history
     if history is None:
-        return Metrics(_get_oldest_age_s(oldest), _get_queue_name(oldest), waiting, None, None, None, "")
-    done, came = _sum_recent(history.completed, RATE_INTERVALS), _sum_recent(history.submitted, RATE_INTERVALS)
-    shown = trim_history(history)
-    length_s = history.step * RATE_INTERVALS
+        return Metrics(_get_oldest_age_s(oldest), _get_queue_name(oldest), pending, None, None, None, "")
+    completed, submitted = (
+        _sum_recent(history.completed, RATE_INTERVALS),
+        _sum_recent(history.submitted, RATE_INTERVALS),
+    )
+    trimmed = trim_history(history)
+    window_s = history.step * RATE_INTERVALS
     return Metrics(
-        _get_oldest_age_s(oldest), _get_queue_name(oldest), waiting, came / length_s, done / length_s, _compute_failed_percent(history), _describe_trend(history, waiting),
-        build_sparkline(shown.waiting), build_sparkline(shown.completed), build_sparkline(shown.failed), build_sparkline(shown.oldest),
+        _get_oldest_age_s(oldest), _get_queue_name(oldest), pending, submitted / window_s, completed / window_s, _compute_failed_percent(history), _describe_trend(history, pending),
+        build_sparkline(trimmed.waiting), build_sparkline(trimmed.completed), build_sparkline(trimmed.failed), build_sparkline(trimmed.oldest),
     )  # fmt: skip
 
 
@@ -163,26 +181,30 @@ def _get_queue_name(queue: QueueInfo | None) -> str:
     return "" if queue is None else queue.name
 
 
-def _sum_recent(values: Sequence[int | None], steps: int) -> int:
-    """Of the last steps that are over."""
-    return sum(value or 0 for value in values[-1 - steps : -1])
+def _sum_recent(values: Sequence[int | None], intervals: int) -> int:
+    """Sum the last complete intervals, excluding the one that is in progress."""
+    return sum(value or 0 for value in values[-1 - intervals : -1])
 
 
 def _compute_failed_percent(history: History) -> float | None:
-    failed, done = _sum_recent(history.failed, TREND_INTERVALS), _sum_recent(history.completed, TREND_INTERVALS)
-    return 100 * failed / (failed + done) if failed + done else None
+    failed, completed = _sum_recent(history.failed, TREND_INTERVALS), _sum_recent(history.completed, TREND_INTERVALS)
+    return 100 * failed / (failed + completed) if failed + completed else None
 
 
-def _describe_trend(history: History, waiting: int) -> str:
-    """Over TREND_STEPS, as long as the last minute goes the same way."""
-    if not waiting:
+def _describe_trend(history: History, pending: int) -> str:
+    """Describe how the backlog has changed in five minutes. It is steady unless the last minute confirms the direction."""
+    if not pending:
         return "no backlog"
-    if len(history.waiting) <= TREND_INTERVALS or waiting < TREND_TASKS_MIN:
+    if len(history.waiting) <= TREND_INTERVALS or pending < TREND_TASKS_MIN:
         return ""
-    before, lately = history.waiting[-1 - TREND_INTERVALS], history.waiting[-1 - RATE_INTERVALS]
-    if before is None or lately is None:
+    five_minutes_ago, one_minute_ago = history.waiting[-1 - TREND_INTERVALS], history.waiting[-1 - RATE_INTERVALS]
+    if five_minutes_ago is None or one_minute_ago is None:
         return ""
-    fewer_a_second = (before - waiting) / (TREND_INTERVALS * history.step)
-    if before - waiting > waiting * TREND_CHANGE_MIN and lately > waiting:
-        return f"clears in about {format_rough_duration(waiting / fewer_a_second)}"
-    return "growing" if waiting - before > before * TREND_CHANGE_MIN and lately < waiting else "steady"
+    decrease_per_s = (five_minutes_ago - pending) / (TREND_INTERVALS * history.step)
+    if five_minutes_ago - pending > pending * TREND_CHANGE_MIN and one_minute_ago > pending:
+        return f"clears in about {format_rough_duration(pending / decrease_per_s)}"
+    return (
+        "growing"
+        if pending - five_minutes_ago > five_minutes_ago * TREND_CHANGE_MIN and one_minute_ago < pending
+        else "steady"
+    )

@@ -1,7 +1,8 @@
-"""The page: one function for each page, and one for all buttons.
+"""The web UI's request handlers: one for each page, and one that serves most buttons.
 
-A screen asks the brokers with the visitor's key and is rendered here; its script asks for it again. A button is a form
-that names an operation of the table, so it works without any script, and may do what the key may.
+A page handler queries the brokers with the visitor's API key and renders HTML. A script in the page requests it again
+every two seconds. A button is an HTML form that names an API operation, so it works without JavaScript and has exactly
+the permissions of the key.
 """
 
 from __future__ import annotations
@@ -77,19 +78,19 @@ NAV: Final = (
 ADMIN_PATHS: Final = ("/keys", "/audit")
 TASKS_SHOWN: Final = 50
 LIST_KEYS_TIMEOUT_S: Final = 5
-"""For what the leader alone can answer, where nothing can be shown without it."""
+"""How long the API keys page waits for the leader. The page has nothing to show without the leader's response."""
 QUEUES_SHOWN: Final = 100
 ROWS_SHOWN: Final = 100
 RUNNING_SCANNED_MAX: Final = 500
-"""Among these the one is sought that a worker runs longest."""
+"""How many running tasks are examined to find each worker's longest-running task."""
 CHANGES_SHOWN: Final = 5
 PROBLEMS_SHOWN: Final = 5
 FORM_TOKEN_FIELD: Final = "once"
-"""Field of a form, and what stands for it in the templates: another one each time the page is shown."""
+"""A hidden form field with a new value each time a page is rendered. It lets the brokers ignore a double click."""
 FLASH_COOKIE: Final = "tq_said"
-"""Cookie with what became of a button, for the next page."""
+"""The cookie that passes the outcome of an action to the next page. A leading ``!`` marks an error."""
 FLASH_BYTES_MAX: Final = 600
-"""nginx takes 4 KiB of headers, and an escaped byte has three."""
+"""The longest flash message. nginx accepts 4 KiB of headers, and percent-encoding can triple the size."""
 SEE_OTHER: Final = 303
 STATIC_HEADERS: Final = {"Cache-Control": "public, max-age=31536000, immutable", "X-Content-Type-Options": "nosniff"}
 BULK_ACTIONS: Final = {
@@ -100,6 +101,7 @@ BULK_ACTIONS: Final = {
         "The tasks will be deleted with their payloads, results and attempts. This cannot be undone.",
     ),
 }
+"""The verb and the description of the effect that the confirmation page shows for each bulk operation."""
 ERROR_TITLES: Final = {
     "UNAVAILABLE": "The cluster is unavailable",
     "NOT_FOUND": "Not found",
@@ -109,7 +111,7 @@ ERROR_TITLES: Final = {
 
 @attrs.frozen
 class PageRequest:
-    """What a function of a screen gets."""
+    """A request to the web UI, with the visitor's identity and broker client."""
 
     request: Request
     context: RequestContext
@@ -122,15 +124,17 @@ PageHandler = Callable[[PageRequest], Awaitable[Response]]
 
 
 class Pages:
+    """The handlers of all pages and forms of the web UI."""
+
     def __init__(self, api: HttpApi, renderer: Renderer) -> None:
         self._api = api
         self._renderer = renderer
         self._home_path = f"{renderer.root}/"
-        self._cluster_name = ""  # of the cluster, as soon as somebody has said it
+        self._cluster_name = ""  # Empty until a page has fetched the cluster status.
 
     def build_routes(self) -> list[Route]:
-        found = [Route("/static/{name}", self._serve_static)]
-        screens: dict[str, PageHandler] = {
+        routes = [Route("/static/{name}", self._serve_static)]
+        get_handlers: dict[str, PageHandler] = {
             "/": self._show_overview,
             "/queues": self._show_queues,
             "/queues/{name}": self._show_queue,
@@ -148,29 +152,33 @@ class Pages:
             "/audit": self._show_audit_log,
             "/search": self._search,
         }
-        changes: dict[str, PageHandler] = {
+        post_handlers: dict[str, PageHandler] = {
             "/do/{operation}": self._run_action,
             "/again/{id}": self._resubmit_task,
             "/answer/{id}": self._complete_promise,
             "/keys": self._create_key,
         }
-        for method, shows in (("GET", screens), ("POST", changes)):
-            found += [Route(path, self._build_endpoint(show), methods=[method]) for path, show in shows.items()]
-        found.append(Route("/login", self._sign_in, methods=["GET", "POST"]))
-        found.append(Route("/logout", self._sign_out, methods=["POST"]))
-        return found
+        for method, handlers in (("GET", get_handlers), ("POST", post_handlers)):
+            routes += [
+                Route(path, self._build_endpoint(handler), methods=[method]) for path, handler in handlers.items()
+            ]
+        routes.append(Route("/login", self._sign_in, methods=["GET", "POST"]))
+        routes.append(Route("/logout", self._sign_out, methods=["POST"]))
+        return routes
 
-    # ---- what all have in common ---------------------------------------------------------------------
+    # ---- shared by all pages -------------------------------------------------------------------------
 
-    def _build_endpoint(self, show: PageHandler) -> Callable[[Request], Awaitable[Response]]:
+    def _build_endpoint(self, handler: PageHandler) -> Callable[[Request], Awaitable[Response]]:
+        """Wrap a handler with the cross-site check and authentication, and render its errors as pages."""
+
         async def endpoint(request: Request) -> Response:
             try:
                 self._api.check_page_request(request)
                 check_leak(unquote(_get_raw_path(request)))
-                key = self._api.get_credential(request)
+                credential = self._api.get_credential(request)
                 async with AsyncExitStack() as stack:
-                    context = await self._api.open_context(stack, key, request)
-                    return await show(PageRequest(request, context, await _identify_visitor(context), key))
+                    context = await self._api.open_context(stack, credential, request)
+                    return await handler(PageRequest(request, context, await _identify_visitor(context), credential))
             except Unauthenticated:
                 return self._redirect(f"/login?{urlencode({'next': self._get_return_path(request)})}")
             except TqError as error:
@@ -179,23 +187,23 @@ class Pages:
         return endpoint
 
     def _get_return_path(self, request: Request) -> str:
-        """Where somebody is: of a button, the screen that it stands on."""
+        """Return the page to show after signing in. For a form submission, that is the page that contains the form."""
         if request.method == "GET":
             return _get_masked_path(request)
-        before = urlsplit(request.headers.get("referer", ""))
+        referrer = urlsplit(request.headers.get("referer", ""))
         return _sanitize_redirect(
-            before.path.removeprefix(self._renderer.root) + (f"?{before.query}" if before.query else "")
+            referrer.path.removeprefix(self._renderer.root) + (f"?{referrer.query}" if referrer.query else "")
         )
 
     def show_not_found(self, request: Request) -> Response:
-        """Of an address that nothing is at."""
+        """Render the 404 page, or redirect if the path has a trailing slash."""
         path = request.url.path
         if path.endswith("/"):
             return self._redirect(_sanitize_redirect(path.rstrip("/") or "/"))
         return self.show_error(request, NotFound("no page exists at this address"), title="Page not found")
 
     def show_error(self, request: Request, error: TqError, search_text: str = "", title: str = "") -> Response:
-        """look_for: what may stand in the arguments of tasks."""
+        """Render an error page. If ``search_text`` is set, the page offers to search task arguments for it."""
         title = title or ERROR_TITLES.get(error.code, "The request failed")
         values = {"title": title, "error": error, "hint": "", "search_text": search_text}
         if error.code == "UNAVAILABLE":
@@ -236,83 +244,87 @@ class Pages:
             response.delete_cookie(FLASH_COOKIE, self._home_path)
         return response
 
-    def _redirect(self, address: str) -> Response:
-        """address: of ours, as a request has it."""
-        return RedirectResponse(self._renderer.root + address, SEE_OTHER)
+    def _redirect(self, path: str) -> Response:
+        """Redirect to a path that is relative to the web UI's root."""
+        return RedirectResponse(self._renderer.root + path, SEE_OTHER)
 
-    def _redirect_with_flash(self, address: str, said: str) -> Response:
-        response = self._redirect(address)
-        short = said.encode()[:FLASH_BYTES_MAX].decode(errors="ignore")
-        response.set_cookie(FLASH_COOKIE, quote(short), path=self._home_path, httponly=True, samesite="lax", max_age=60)
+    def _redirect_with_flash(self, path: str, flash: str) -> Response:
+        """Redirect to a path, and show the message ``flash`` once on that page."""
+        response = self._redirect(path)
+        truncated = flash.encode()[:FLASH_BYTES_MAX].decode(errors="ignore")
+        response.set_cookie(
+            FLASH_COOKIE, quote(truncated), path=self._home_path, httponly=True, samesite="lax", max_age=60
+        )
         return response
 
     async def _serve_static(self, request: Request) -> Response:
-        found = self._renderer.static_files.get(request.path_params["name"])
-        if found is None:
+        file = self._renderer.static_files.get(request.path_params["name"])
+        if file is None:
             return Response(status_code=404)
-        return Response(found[1], headers=STATIC_HEADERS, media_type=found[0])
+        return Response(file[1], headers=STATIC_HEADERS, media_type=file[0])
 
     def _record_cluster_info(self, status: Mapping[str, Any]) -> dict[str, Any]:
+        """Store the cluster's name for later pages, and return the name and the responding node for the page header."""
         self._cluster_name = str(status["cluster"]["name"])
         return {"name": self._cluster_name, "node": status["cluster"]["answered_by"]}
 
-    # ---- screens -------------------------------------------------------------------------------------
+    # ---- pages ---------------------------------------------------------------------------------------
 
     async def _show_overview(self, page: PageRequest) -> Response:
-        found = await fetch_overview(page.context)
-        now = compute_metrics(found)
-        said = summarize_health(found, now)
+        overview = await fetch_overview(page.context)
+        metrics = compute_metrics(overview)
+        health = summarize_health(overview, metrics)
         changes = await self._fetch_recent_changes(page)
-        first = select_top_problems(found.problems, PROBLEMS_SHOWN)
+        top_problems = select_top_problems(overview.problems, PROBLEMS_SHOWN)
         return self._render(
             page.request,
             page,
             "overview.html",
-            health=said,
-            top_problems=first,
-            other_problems=[one for one in found.problems if one not in first],
-            metrics=now,
-            chart=None if found.history is None else charts.build_chart(found.history),
-            queues=_sort_by_wait(found.queues),
-            workers=found.workers,
-            cluster=found.status,
-            cluster_summary=describe_fault_tolerance(found.status["may_lose"]),
-            source=self._record_cluster_info(found.status),
-            recent_rates=_get_recent_rates(found.history),
-            severity=said.severity,
+            health=health,
+            top_problems=top_problems,
+            other_problems=[problem for problem in overview.problems if problem not in top_problems],
+            metrics=metrics,
+            chart=None if overview.history is None else charts.build_chart(overview.history),
+            queues=_sort_by_wait(overview.queues),
+            workers=overview.workers,
+            cluster=overview.status,
+            cluster_summary=describe_fault_tolerance(overview.status["may_lose"]),
+            source=self._record_cluster_info(overview.status),
+            recent_rates=_get_recent_rates(overview.history),
+            severity=health.severity,
             changes=changes,
-            first_submit=suggest_first_submission(found.workers),
+            first_submit=suggest_first_submission(overview.workers),
         )
 
     async def _fetch_recent_changes(self, page: PageRequest) -> Sequence[Change]:
-        """The last ones, for who may see them."""
+        """Return the latest audit log entries, or nothing if they are unavailable or the visitor may not read them."""
         if not OPERATIONS_BY_NAME["list_audit"].permissions & from_names(page.visitor.permissions):
             return ()
         client = page.context.client
-        found = await page.context.cache.get_or_fetch(
+        changes = await page.context.cache.get_or_fetch(
             "changes", lambda: fetch_or_none(client.audit(limit=CHANGES_SHOWN, timeout=LEADER_TIMEOUT_S))
         )
-        return found or ()
+        return changes or ()
 
     async def _show_queues(self, page: PageRequest) -> Response:
         client = page.context.client
-        found, workers, history = await gather(
+        all_queues, workers, history = await gather(
             client.queues,
             lambda: fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)),
             lambda: fetch_or_none(client.history(timeout=LEADER_TIMEOUT_S)),
         )
         name = page.request.query_params.get("name", "").strip()
-        named_so = [queue for queue in _sort_by_wait(found) if name.casefold() in queue.name.casefold()]
+        matching = [queue for queue in _sort_by_wait(all_queues) if name.casefold() in queue.name.casefold()]
         skip = _get_int_parameter(page.request, "skip")
         return self._render(
             page.request,
             page,
             "queues.html",
-            queues=named_so[skip : skip + QUEUES_SHOWN],
+            queues=matching[skip : skip + QUEUES_SHOWN],
             skip=skip,
-            total=len(named_so),
+            total=len(matching),
             name=name,
-            has_any=bool(found),
+            has_any=bool(all_queues),
             workers=workers,
             recent_rates=_get_recent_rates(history),
         )
@@ -322,12 +334,12 @@ class Pages:
         name = request.path_params["name"]
         if name == "~":
             name = request.query_params.get("name", "")
-        found, workers, history = await gather(
+        existing, workers, history = await gather(
             lambda: queues.find_queue(page.context, name),
             lambda: fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)),
             lambda: fetch_or_none(client.history(queue=name, timeout=LEADER_TIMEOUT_S)),
         )
-        queue = found or QueueInfo(name)
+        queue = existing or QueueInfo(name)
         return self._render(
             request,
             page,
@@ -340,109 +352,117 @@ class Pages:
         )
 
     async def _show_tasks(self, page: PageRequest) -> Response:
+        """Render one page of tasks. The ``within`` parameter selects the tasks submitted in the last so many seconds."""
         request = page.request
-        given = {name: value for name, value in request.query_params.multi_items() if value}
-        within = given.pop("within", "")
+        parameters = {name: value for name, value in request.query_params.multi_items() if value}
+        within = parameters.pop("within", "")
         if within:
             seconds = tasks.FILTER["older_than"].parse("within", [within])
-            given["created_since"] = str(self._api.now_s() - seconds)
+            parameters["created_since"] = str(self._api.now_s() - seconds)
         arguments = OPERATIONS_BY_NAME["list_tasks"].parse_form(
-            {"limit": [str(TASKS_SHOWN)], **_expand_repeated_parameters(request, given)}
+            {"limit": [str(TASKS_SHOWN)], **_expand_repeated_parameters(request, parameters)}
         )
-        found = await tasks.list_tasks(page.context, **arguments)
-        items = await _add_errors(page.context, found.items)
-        bare = {name: value for name, value in given.items() if name not in ("cursor", "limit", "created_since")}
+        task_page = await tasks.list_tasks(page.context, **arguments)
+        items = await _add_errors(page.context, task_page.items)
+        link_parameters = {
+            name: value for name, value in parameters.items() if name not in ("cursor", "limit", "created_since")
+        }
         if within:
-            bare["within"] = within
-        filters = {name: text for name, text in bare.items() if name not in ("oldest_first", "within")}
+            link_parameters["within"] = within
+        filters = {name: text for name, text in link_parameters.items() if name not in ("oldest_first", "within")}
         states = request.query_params.getlist("state")
         return self._render(
             request,
             page,
             "tasks.html",
             tasks=items,
-            next=found.next,
-            looked_until=found.looked_until,
+            next=task_page.next,
+            looked_until=task_page.looked_until,
             within=within,
-            oldest_first="oldest_first" in given,
+            oldest_first="oldest_first" in parameters,
             filters={**dict.fromkeys(tasks.FILTER), **filters},
-            has_filter=bool(bare),
-            states=_build_state_links(bare, states),
-            query=urlencode(bare),
-            query_next=urlencode({**bare, "cursor": found.next or ""}),
+            has_filter=bool(link_parameters),
+            states=_build_state_links(link_parameters, states),
+            query=urlencode(link_parameters),
+            query_next=urlencode({**link_parameters, "cursor": task_page.next or ""}),
         )
 
     async def _show_task(self, page: PageRequest) -> Response:
         id = tasks.UUID.validate("id", page.request.path_params["id"])
         client = page.context.client
-        task, explained, remembered = await gather(
+        task, explanation, step_table = await gather(
             lambda: tasks.get_task(page.context, id),
             lambda: client.explain(id),
             lambda: steps.load_step_table(page.context, id, self._api.now_s()),
         )
         if task.members is not None:
             return self._redirect(f"/groups/{id}")
-        has_worker = explained.facts.get("has_worker")
+        has_worker = explanation.facts.get("has_worker")
         workers = await fetch_or_none(client.workers(timeout=LEADER_TIMEOUT_S)) if has_worker is False else None
         return self._render(
             page.request,
             page,
             "task.html",
             task=task,
-            explanation=_shorten_explanation(task, explained.why),
+            explanation=_shorten_explanation(task, explanation.why),
             payload_text=_get_editable_payload(task),
-            suggestions=suggest_actions(explained.facts, workers),
-            steps=remembered,
+            suggestions=suggest_actions(explanation.facts, workers),
+            steps=step_table,
             promise_form=promise_form.build_form(task),
-            is_undone=explained.facts.get("is_undone", False),
-            refused_undos={id: why for id, _type, why in explained.facts.get("refused_undos", ())},
+            is_undone=explanation.facts.get("is_undone", False),
+            refused_undos={id: reason for id, _type, reason in explanation.facts.get("refused_undos", ())},
         )
 
     async def _show_group(self, page: PageRequest) -> Response:
         request = page.request
         id = tasks.UUID.validate("id", request.path_params["id"])
-        found = await group_page.load_page(
+        values = await group_page.load_page(
             page.context,
             id,
             request.query_params.get("cursor"),
             self._api.now_s(),
             is_refresh="x-refresh" in request.headers,
         )
-        return self._render(request, page, "group.html", **found)
+        return self._render(request, page, "group.html", **values)
 
     async def _show_jobs(self, page: PageRequest) -> Response:
-        found = await page.context.client.jobs(limit=JOBS_SHOWN)
-        return self._render(page.request, page, "jobs.html", jobs=found)
+        recent_jobs = await page.context.client.jobs(limit=JOBS_SHOWN)
+        return self._render(page.request, page, "jobs.html", jobs=recent_jobs)
 
     async def _show_job(self, page: PageRequest) -> Response:
-        """of: how many tasks the dry run has counted."""
+        """Render a bulk operation's progress. The ``of`` parameter is the number of tasks that its preview counted."""
         request = page.request
         job = await jobs.get_job(page.context, tasks.UUID.validate("id", request.path_params["id"]))
-        most = _get_int_parameter(request, "of")
+        expected_count = _get_int_parameter(request, "of")
         return self._render(
-            request, page, "job.html", job=job, maximum=most and max(most, job.done), action=PAST_TENSES[job.verb]
+            request,
+            page,
+            "job.html",
+            job=job,
+            maximum=expected_count and max(expected_count, job.done),
+            action=PAST_TENSES[job.verb],
         )
 
     async def _show_failures(self, page: PageRequest) -> Response:
         groups = await page.context.client.failures()
-        shown, part = _paginate(page.request, groups)
+        shown, pagination = _paginate(page.request, groups)
         filters = [urlencode(build_group_filter(group)) for group in shown]
         return self._render(
-            page.request, page, "failures.html", groups=list(zip(shown, filters, strict=True)), pagination=part
+            page.request, page, "failures.html", groups=list(zip(shown, filters, strict=True)), pagination=pagination
         )
 
     async def _show_schedules(self, page: PageRequest) -> Response:
-        asked = page.request.query_params
+        query = page.request.query_params
         return self._render(
             page.request,
             page,
             "crons.html",
-            **await crons.load_page(page.context, asked.get("name", "").strip(), asked.get("after", "")),
+            **await crons.load_page(page.context, query.get("name", "").strip(), query.get("after", "")),
         )
 
     async def _show_workers(self, page: PageRequest) -> Response:
-        found = await fetch_or_none(page.context.client.workers(timeout=LEADER_TIMEOUT_S))
-        workers, part = _paginate(page.request, sorted(found or (), key=lambda worker: worker.name))
+        all_workers = await fetch_or_none(page.context.client.workers(timeout=LEADER_TIMEOUT_S))
+        workers, pagination = _paginate(page.request, sorted(all_workers or (), key=lambda worker: worker.name))
         running = await page.context.client.list(state="running", oldest_first=True, limit=RUNNING_SCANNED_MAX)
         longest: dict[str, TaskInfo] = {}
         for task in sorted(running.tasks, key=lambda task: task.started_at or 0.0):
@@ -451,9 +471,9 @@ class Pages:
             page.request,
             page,
             "workers.html",
-            workers=None if found is None else workers,
+            workers=None if all_workers is None else workers,
             longest=longest,
-            pagination=part,
+            pagination=pagination,
         )
 
     async def _show_cluster(self, page: PageRequest) -> Response:
@@ -475,135 +495,141 @@ class Pages:
         return self._render(page.request, page, "audit.html", changes=changes)
 
     async def _search(self, page: PageRequest) -> Response:
-        """The first that fits: an id, a queue, a type, an error."""
+        """Redirect to the first match for the search text, trying task IDs, queues, task types and error classes."""
         text = page.request.query_params.get("q", "").strip()
         client = page.context.client
         digits = text.replace("-", "").lower()
-        if len(digits) >= ID_DIGITS_MIN and all(mark in "0123456789abcdef" for mark in digits):
-            found = (await client.list(id_prefix=text, limit=2)).tasks
-            if len(found) == 1:
-                return self._redirect(f"/tasks/{found[0].id}")
-            if found:
+        if len(digits) >= ID_DIGITS_MIN and all(character in "0123456789abcdef" for character in digits):
+            matches = (await client.list(id_prefix=text, limit=2)).tasks
+            if len(matches) == 1:
+                return self._redirect(f"/tasks/{matches[0].id}")
+            if matches:
                 return RedirectResponse(self._renderer.tasks_url(id_prefix=text), SEE_OTHER)
         if any(queue.name == text for queue in await client.queues()):
             return RedirectResponse(self._renderer.queue_url(text), SEE_OTHER)
-        by_name: list[Filters] = [{"type": text}, {"error": text}] if text else []
-        for found_by in by_name:
-            if (await client.list(limit=1, **found_by)).tasks:
-                return RedirectResponse(self._renderer.tasks_url(**found_by), SEE_OTHER)
-        nothing = NotFound(f"no task ID, queue, task type or error class matches {text[:100]!r}")
-        return self.show_error(page.request, nothing, search_text=text, title="No results")
+        candidate_filters: list[Filters] = [{"type": text}, {"error": text}] if text else []
+        for filters in candidate_filters:
+            if (await client.list(limit=1, **filters)).tasks:
+                return RedirectResponse(self._renderer.tasks_url(**filters), SEE_OTHER)
+        error = NotFound(f"no task ID, queue, task type or error class matches {text[:100]!r}")
+        return self.show_error(page.request, error, search_text=text, title="No results")
 
-    # ---- buttons -------------------------------------------------------------------------------------
+    # ---- actions -------------------------------------------------------------------------------------
 
     async def _preview_bulk_action(self, page: PageRequest) -> Response:
-        """What a button for many would do, before it does it."""
+        """Render the confirmation page for a bulk operation, with the tasks that a dry run has matched."""
         request = page.request
         name = request.path_params["operation"]
         if name not in BULK_ACTIONS:
             raise NotFound("the web UI has no action at this address")
-        given = {key: value for key, value in request.query_params.multi_items() if value}
-        within = given.pop("within", "")
+        parameters = {key: value for key, value in request.query_params.multi_items() if value}
+        within = parameters.pop("within", "")
         if within:
-            given["created_since"] = str(self._api.now_s() - tasks.FILTER["older_than"].parse("within", [within]))
-        given.pop("oldest_first", None)
+            parameters["created_since"] = str(self._api.now_s() - tasks.FILTER["older_than"].parse("within", [within]))
+        parameters.pop("oldest_first", None)
         operation = OPERATIONS_BY_NAME[name]
-        dry = await operation.handler(
-            page.context, **operation.parse_form({**_expand_repeated_parameters(request, given), "dry_run": ["true"]})
+        preview = await operation.handler(
+            page.context,
+            **operation.parse_form({**_expand_repeated_parameters(request, parameters), "dry_run": ["true"]}),
         )
-        word, effect = BULK_ACTIONS[name]
+        action, effect = BULK_ACTIONS[name]
         options = " ".join(
-            f"--{CLI_OPTION_NAMES.get(key, key)} {quote_argument(value)}" for key, value in given.items()
+            f"--{CLI_OPTION_NAMES.get(key, key)} {quote_argument(value)}" for key, value in parameters.items()
         )
         return self._render(
             request,
             page,
             "bulk.html",
-            preview=dry,
-            action=word,
+            preview=preview,
+            action=action,
             effect=effect,
             operation=name,
-            fields=list(given.items()) + ([] if dry.as_of is None else [("as_of", dry.as_of)]),
-            back=f"/tasks?{urlencode(given)}",
+            fields=list(parameters.items()) + ([] if preview.as_of is None else [("as_of", preview.as_of)]),
+            back=f"/tasks?{urlencode(parameters)}",
             command_line=f"{operation.command} {options}",
         )
 
     async def _run_action(self, page: PageRequest) -> Response:
+        """Run the API operation that a form names, and redirect back with its outcome as a flash message.
+
+        A bulk operation that is still running redirects to its progress page instead.
+        """
         form = await read_form(page.request)
         operation = OPERATIONS_BY_NAME.get(page.request.path_params["operation"])
         if operation is None or operation.method == "GET":
             raise NotFound("the web UI has no action at this address")
         back = _sanitize_redirect(form.pop("back", ["/"])[0])
-        counted = form.pop("of", ["0"])[0]
-        once = form.pop(FORM_TOKEN_FIELD, [""])[0]
+        expected_count = form.pop("of", ["0"])[0]
+        form_token = form.pop(FORM_TOKEN_FIELD, [""])[0]
         try:
             arguments = operation.parse_form(form)
-            client = apply_form_token(page.context.client, once, operation.name, arguments)
-            answer = await operation.handler(attrs.evolve(page.context, client=client), **arguments)
-            said = _describe_outcome(operation.name, form, answer)
-            if isinstance(answer, Job) and not answer.finished and answer.started_at is not None:
-                return self._redirect(f"/jobs/{answer.operation}?{urlencode({'of': counted})}")
+            client = apply_form_token(page.context.client, form_token, operation.name, arguments)
+            result = await operation.handler(attrs.evolve(page.context, client=client), **arguments)
+            flash = _describe_outcome(operation.name, form, result)
+            if isinstance(result, Job) and not result.finished and result.started_at is not None:
+                return self._redirect(f"/jobs/{result.operation}?{urlencode({'of': expected_count})}")
         except (PermissionDenied, Unauthenticated):
             raise
         except TqError as error:
-            said = f"!{capitalize_first(error.message)}"
-        if operation.name == "purge_task" and not said.startswith("!"):
+            flash = f"!{capitalize_first(error.message)}"
+        if operation.name == "purge_task" and not flash.startswith("!"):
             back = "/tasks"
-        if operation.name == "run_task_again" and not said.startswith("!"):
-            back = f"/tasks/{answer.id}"
-        return self._redirect_with_flash(back, said)
+        if operation.name == "run_task_again" and not flash.startswith("!"):
+            back = f"/tasks/{result.id}"
+        return self._redirect_with_flash(back, flash)
 
     async def _resubmit_task(self, page: PageRequest) -> Response:
+        """Submit a copy of a task with the edited payload. An unedited payload is submitted byte for byte."""
         form = await read_form(page.request)
-        before: TaskInfo = await page.context.client.get(page.request.path_params["id"])
-        payload = before.payload or b""
-        shown = _get_editable_payload(before)
-        if before.celery is not None and shown is not None:
+        original: TaskInfo = await page.context.client.get(page.request.path_params["id"])
+        payload = original.payload or b""
+        editable = _get_editable_payload(original)
+        if original.celery is not None and editable is not None:
             try:
-                payload = celery_tasks.build_resubmission(payload, form.get("payload", [shown])[0].encode())
+                payload = celery_tasks.build_resubmission(payload, form.get("payload", [editable])[0].encode())
             except ValueError as error:
                 return self._redirect_with_flash(
-                    f"/tasks/{before.id}", f"!The task was not submitted, because the arguments are invalid: {error}."
+                    f"/tasks/{original.id}", f"!The task was not submitted, because the arguments are invalid: {error}."
                 )
-        elif "payload" in form and shown is not None:
-            text = form["payload"][0].replace("\r\n", "\n")  # browsers write line ends as they like
-            if text != LINE_END.sub("\n", shown):
+        elif "payload" in form and editable is not None:
+            text = form["payload"][0].replace("\r\n", "\n")  # Browsers submit all line endings as CRLF.
+            if text != LINE_END.sub("\n", editable):
                 try:
-                    if before.content_type == JSON:
+                    if original.content_type == JSON:
                         json.loads(text)
                 except ValueError as error:
                     return self._redirect_with_flash(
-                        f"/tasks/{before.id}",
+                        f"/tasks/{original.id}",
                         f"!The task was not submitted, because the payload is not valid JSON: {error}.",
                     )
-                payload = text.replace("\n", next(iter(LINE_END.findall(shown)), "\n")).encode()
-        headers = {name: text for name, text in before.headers.items() if name != RUN_AGAIN_HEADER}
+                payload = text.replace("\n", next(iter(LINE_END.findall(editable)), "\n")).encode()
+        headers = {name: text for name, text in original.headers.items() if name != RUN_AGAIN_HEADER}
         spec = TaskSpec(
-            before.type,
+            original.type,
             payload,
-            before.queue,
-            before.priority,
-            tags=before.tags,
+            original.queue,
+            original.priority,
+            tags=original.tags,
             headers=headers,
-            timeout=before.timeout,
-            retry=None if before.attempts_max is None else Retry(before.attempts_max),
-            content_type=before.content_type or CONTENT_TYPE_DEFAULT,
+            timeout=original.timeout,
+            retry=None if original.attempts_max is None else Retry(original.attempts_max),
+            content_type=original.content_type or CONTENT_TYPE_DEFAULT,
         )
-        made = await apply_form_token(
+        submitted = await apply_form_token(
             page.context.client, form.get(FORM_TOKEN_FIELD, [""])[0], "again", {"spec": spec}
         ).submit_spec(spec)
-        return self._redirect_with_flash(f"/tasks/{made.id}", RESUBMITTED)
+        return self._redirect_with_flash(f"/tasks/{submitted.id}", RESUBMITTED)
 
     async def _complete_promise(self, page: PageRequest) -> Response:
-        """To a question of a function."""
+        """Complete a promise with the result that the user entered in its form."""
         client = page.context.client
-        asked: TaskInfo = await client.get(page.request.path_params["id"], parts=0)
-        back = f"/tasks/{asked.id}"
+        promise: TaskInfo = await client.get(page.request.path_params["id"], parts=0)
+        back = f"/tasks/{promise.id}"
         try:
-            answer = promise_form.parse_form(
-                promise_form.build_fields(promise_form.get_result_schema(asked)), await read_form(page.request)
+            result = promise_form.parse_form(
+                promise_form.build_fields(promise_form.get_result_schema(promise)), await read_form(page.request)
             )
-            is_new = await client.complete(asked.id, tasks.encode_json(answer), content_type=JSON)
+            is_new = await client.complete(promise.id, tasks.encode_json(result), content_type=JSON)
         except TqError as error:
             return self._redirect_with_flash(back, f"!{capitalize_first(error.message)}")
         return self._redirect_with_flash(
@@ -612,7 +638,7 @@ class Pages:
 
     # ---- keys ----------------------------------------------------------------------------------------
 
-    async def _show_keys(self, page: PageRequest, made: Any = None) -> Response:
+    async def _show_keys(self, page: PageRequest, new_key: Any = None) -> Response:
         keys = await page.context.client.list_keys(timeout=LIST_KEYS_TIMEOUT_S)
         roles = [(role, ", ".join(names_of(permissions))) for role, permissions in ROLES.items()]
         return self._render(
@@ -620,21 +646,25 @@ class Pages:
             page,
             "keys.html",
             keys=list(reversed(keys)),
-            new_key=made,
+            new_key=new_key,
             roles=roles,
             next_key=api_keys.new(RealRandom()).text,
         )
 
     async def _create_key(self, page: PageRequest) -> Response:
-        """Who clicks twice must not lose what the first answer would have shown: so the form has the key already."""
+        """Create an API key and show its secret.
+
+        The form already contains the secret. After a double click, the second response can therefore show the same
+        secret as the first.
+        """
         form = await read_form(page.request)
         key = form.pop("key", [None])[0]
-        made = await page.context.client.create_key(**OPERATIONS_BY_NAME["create_key"].parse_form(form), key=key)
-        return await self._show_keys(page, made)
+        new_key = await page.context.client.create_key(**OPERATIONS_BY_NAME["create_key"].parse_form(form), key=key)
+        return await self._show_keys(page, new_key)
 
     async def _sign_in(self, request: Request) -> Response:
         next_ = _sanitize_redirect(request.query_params.get("next", "/"))
-        refusal = ""
+        login_error = ""
         try:
             self._api.check_page_request(request)
             if request.method == "POST":
@@ -650,8 +680,10 @@ class Pages:
         except WrongHost as error:
             return self.show_error(request, error)
         except TqError as error:
-            refusal = capitalize_first(error.message)
-        return self._render(request, None, "login.html", 401 if refusal else 200, login_error=refusal, next=next_)
+            login_error = capitalize_first(error.message)
+        return self._render(
+            request, None, "login.html", 401 if login_error else 200, login_error=login_error, next=next_
+        )
 
     async def _sign_out(self, request: Request) -> Response:
         try:
@@ -664,25 +696,26 @@ class Pages:
 
 
 def _is_secure(request: Request) -> bool:
-    """Whether the browser came over HTTPS, also if a proxy keeps that to itself."""
+    """Return whether the browser used HTTPS, even if a proxy has not reported that."""
     return request.url.scheme == "https" or request.headers.get("origin", "").startswith("https:")
 
 
 def is_page_request(request: Request) -> bool:
+    """Return whether a request expects an HTML page rather than a response from the API."""
     return not request.url.path.startswith(f"{API_PREFIX}/") and "text/html" in request.headers.get("accept", "")
 
 
 ID_DIGITS_MIN: Final = 6
 JOBS_SHOWN: Final = 100
 HEALTHY_STATUS: Final[dict[str, Any]] = {"cluster": {"leader": "?"}, "nodes": [{"id": "?", "reachable": True}]}
-"""For the problems of queues alone."""
+"""A cluster status without problems, for listing only the problems of a queue."""
 CLI_OPTION_NAMES: Final = {
     "id_prefix": "id",
     "created_since": "since",
     "created_until": "until",
     "ended_until": "older-than",
 }
-"""Filters that have another name on the command line."""
+"""The filters whose CLI option has a different name."""
 
 
 def quote_argument(value: str) -> str:
@@ -690,9 +723,10 @@ def quote_argument(value: str) -> str:
 
 
 async def _identify_visitor(context: RequestContext) -> Visitor:
+    """Return the name and permissions of the caller's API key."""
     try:
         return await context.client.who_am_i()
-    except Unsupported:  # an older broker: it refuses by itself what may not be
+    except Unsupported:  # Older brokers cannot report permissions, but still enforce them.
         return Visitor("", tuple(names_of(ALL)))
 
 
@@ -700,22 +734,25 @@ PART_RESULT: Final = 2
 """What has the last error."""
 
 
-async def _add_errors(context: RequestContext, found: Sequence[TaskInfo]) -> list[TaskInfo]:
-    """Lists come without errors, and of dead tasks that is what one wants to see."""
+async def _add_errors(context: RequestContext, listed: Sequence[TaskInfo]) -> list[TaskInfo]:
+    """Add the last error to each dead task, because task lists omit errors."""
 
-    async def full(task: TaskInfo) -> TaskInfo:
+    async def add_error(task: TaskInfo) -> TaskInfo:
         try:
             return attrs.evolve(task, error=(await context.client.get(task.id, parts=PART_RESULT)).error)
-        except NotFound:  # purged meanwhile
+        except NotFound:  # The task was purged after it was listed.
             return task
 
-    dead = [task for task in found if task.state == "dead"]
-    by_id = {task.id: task for task in await gather(*[partial(full, task) for task in dead])}
-    return [by_id.get(task.id, task) for task in found]
+    dead = [task for task in listed if task.state == "dead"]
+    by_id = {task.id: task for task in await gather(*[partial(add_error, task) for task in dead])}
+    return [by_id.get(task.id, task) for task in listed]
 
 
 def _get_editable_payload(task: TaskInfo) -> str | None:
-    """What can be changed before it runs again: the payload, of Celery's tasks the arguments. None: nothing."""
+    """Return the text to edit before running a task again: its payload, or a Celery task's arguments.
+
+    Returns None if the data cannot be edited in a form.
+    """
     if task.celery is None:
         return to_editable_text(task.payload or b"", task.content_type)
     arguments = celery_tasks.extract_arguments(task.payload or b"")
@@ -723,29 +760,30 @@ def _get_editable_payload(task: TaskInfo) -> str | None:
 
 
 def _shorten_explanation(task: TaskInfo, text: str) -> str:
-    """Without what stands beside it: the state, and the last error."""
+    """Remove the state and the last error from an explanation, because the page shows them separately."""
     return strip_state(task.state, text).partition("; last error: ")[0]
 
 
 def _get_recent_rates(history: History | None) -> dict[str, tuple[float, float, float]]:
+    """Return each queue's recent rates of submissions, completions and failed attempts."""
     return {} if history is None else history.lately
 
 
 def _filter_marks(history: History, queue: str) -> History:
-    """Without what happened to other queues."""
+    """Remove the events that concern other queues from a history."""
     return attrs.evolve(history, marks=tuple(mark for mark in history.marks if mark.facts.get("queue", queue) == queue))
 
 
-def _sort_by_wait(found: Sequence[QueueInfo]) -> list[QueueInfo]:
-    """Those that wait longest first; then by name."""
-    return sorted(found, key=lambda queue: (-queue.oldest_ready_age if queue.pending_total else 0.0, queue.name))
+def _sort_by_wait(unsorted: Sequence[QueueInfo]) -> list[QueueInfo]:
+    """Sort queues by the age of their oldest pending task, longest wait first, and then by name."""
+    return sorted(unsorted, key=lambda queue: (-queue.oldest_ready_age if queue.pending_total else 0.0, queue.name))
 
 
-def _build_state_links(given: Mapping[str, str], chosen: Sequence[str]) -> list[tuple[str, str, bool]]:
-    """``(name, query, whether it is chosen)``: each a link that keeps the other filters."""
-    others = {name: value for name, value in given.items() if name != "state"}
-    found = [("all", urlencode(others), not any(chosen))]
-    return found + [(name, urlencode({"state": name, **others}), name in chosen) for name in STATES_SHOWN]
+def _build_state_links(parameters: Mapping[str, str], selected: Sequence[str]) -> list[tuple[str, str, bool]]:
+    """Return ``(state, query, is_selected)`` for each state filter. Each query keeps the other filters."""
+    others = {name: value for name, value in parameters.items() if name != "state"}
+    links = [("all", urlencode(others), not any(selected))]
+    return links + [(name, urlencode({"state": name, **others}), name in selected) for name in STATES_SHOWN]
 
 
 STATES_SHOWN: Final = (
@@ -762,6 +800,7 @@ STATES_SHOWN: Final = (
 
 
 def _summarize_cluster(status: Mapping[str, Any], problems: Sequence[Problem]) -> str:
+    """Return the cluster page's headline, with the cluster's health, leader and fault tolerance."""
     for problem in problems:
         if problem.code in OUTAGES:
             return f"Unavailable. {OUTAGES[problem.code][0]}"
@@ -773,16 +812,16 @@ def _summarize_cluster(status: Mapping[str, Any], problems: Sequence[Problem]) -
 
 
 def _paginate(request: Request, rows: Sequence[T]) -> tuple[Sequence[T], dict[str, int]]:
-    """What a screen shows of them, and where that is."""
+    """Return the rows of the page that the ``skip`` parameter selects, and that page's position in the list."""
     skip = _get_int_parameter(request, "skip")
-    if skip >= len(rows):  # there are fewer now
+    if skip >= len(rows):  # The list has shrunk since the link was rendered.
         skip = 0
     shown = rows[skip : skip + ROWS_SHOWN]
     return shown, {"skip": skip, "end": skip + len(shown), "total": len(rows)}
 
 
 def _get_int_parameter(request: Request, name: str) -> int:
-    """Of the address; 0 for what is none."""
+    """Return a query parameter as a non-negative integer, or 0 if it is missing or invalid."""
     text = request.query_params.get(name, "")
     return int(text) if text.isdecimal() and len(text) <= DIGITS_MAX else 0
 
@@ -791,13 +830,13 @@ DIGITS_MAX: Final = 12
 
 
 def _get_nav_section(path: str) -> str:
-    """Under which address of NAV a page is found."""
+    """Return the path of the ``NAV`` entry to highlight for a page."""
     first = "/" + path.split("/")[1]
     return "/tasks" if first in ("/groups", "/jobs", "/bulk") else first
 
 
 def _get_masked_path(request: Request) -> str:
-    """For links, which must not carry on a key that somebody has pasted."""
+    """Return the request's path and query for use in links, masking any API key that a user has pasted."""
     return mask_secrets(_get_raw_path(request))
 
 
@@ -805,35 +844,36 @@ def _get_raw_path(request: Request) -> str:
     return request.url.path + (f"?{request.url.query}" if request.url.query else "")
 
 
-def _sanitize_redirect(address: str) -> str:
-    """A path of ours; browsers take two slashes, or a backslash, for another host."""
-    return (
-        address if address.startswith("/") and not address.startswith(("//", "/\\")) and address.isprintable() else "/"
-    )
+def _sanitize_redirect(path: str) -> str:
+    """Return ``path`` if it is on this server, and ``/`` otherwise. Browsers read ``//`` or a backslash as another
+    host.
+    """
+    return path if path.startswith("/") and not path.startswith(("//", "/\\")) and path.isprintable() else "/"
 
 
-def _expand_repeated_parameters(request: Request, given: Mapping[str, str]) -> dict[str, list[str]]:
-    """With each value of those that were given several times."""
+def _expand_repeated_parameters(request: Request, parameters: Mapping[str, str]) -> dict[str, list[str]]:
+    """Return each parameter as a list, with all of its values if the query repeats it."""
     return {
-        name: [text for text in request.query_params.getlist(name) if text] or [value] for name, value in given.items()
+        name: [text for text in request.query_params.getlist(name) if text] or [value]
+        for name, value in parameters.items()
     }
 
 
-def _describe_outcome(name: str, form: Mapping[str, list[str]], answer: Any) -> str:
-    """What a button has done, in a sentence."""
-    if isinstance(answer, Job):
-        if name == "stop_job":
-            return "Bulk operation stopped." if answer.end == "stopped" else "The bulk operation had already finished."
-        many = f"{PAST_TENSES[answer.verb]} {pluralize(answer.done, 'task')}"
-        return f"{many}." if answer.finished else f"{many}. More tasks match, so repeat the action."
-    if name == "run_task_again":
+def _describe_outcome(operation: str, form: Mapping[str, list[str]], result: Any) -> str:
+    """Return the flash message that confirms a successful operation."""
+    if isinstance(result, Job):
+        if operation == "stop_job":
+            return "Bulk operation stopped." if result.end == "stopped" else "The bulk operation had already finished."
+        summary = f"{PAST_TENSES[result.verb]} {pluralize(result.done, 'task')}"
+        return f"{summary}." if result.finished else f"{summary}. More tasks match, so repeat the action."
+    if operation == "run_task_again":
         return RESUBMITTED
-    if isinstance(answer, tasks.State):
-        return f"The task is now {answer.state}." if name != "purge_task" else "Task deleted."
-    if name == "run_cron":
+    if isinstance(result, tasks.State):
+        return f"The task is now {result.state}." if operation != "purge_task" else "Task deleted."
+    if operation == "run_cron":
         return "Submitted the schedule's task."
-    about = form.get("name") or form.get("key") or form.get("to") or [""]
-    return ACTION_CONFIRMATIONS.get(name, "Done.").format(about[0])
+    subject = form.get("name") or form.get("key") or form.get("to") or [""]
+    return ACTION_CONFIRMATIONS.get(operation, "Done.").format(subject[0])
 
 
 RESUBMITTED: Final = "Submitted a new task, which is shown below."

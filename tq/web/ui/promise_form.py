@@ -1,7 +1,7 @@
-"""A form for who answers a question, made from the JSON Schema that the question has with it.
+"""The HTML form that completes a promise, built from the JSON Schema of the promise's result.
 
-What people know of JSON is not asked of them: a yes or no is two buttons, an object has a field for each of its
-members. Whatever this does not know is a field for JSON.
+Users do not need to know JSON: a boolean becomes Yes and No buttons, and an object gets one field for each property.
+Any other schema falls back to a JSON text field.
 """
 
 from __future__ import annotations
@@ -21,14 +21,19 @@ Schema = Mapping[str, Any]
 FieldKind = Literal["yes_no", "choice", "integer", "number", "text", "date", "json"]
 FIELDS_MAX: Final = 50
 UNANSWERED: Final = "unanswered"
-"""Reason of a promise that waits."""
+"""The ``reason`` of a promise that has not been completed."""
 RESULT_FIELD: Final = "answer"
-"""Name of the field for an answer that is no object."""
+"""The name of the only field if the result is not an object. Otherwise, it is the prefix of the field names."""
 
 
 @attrs.frozen
 class Field:
-    """choices: texts of JSON. may_be_left_out: an empty one is null, or is not there."""
+    """One input of the form.
+
+    Attributes:
+        choices: The allowed values, each encoded as JSON.
+        is_optional: The input may be empty. It then becomes null if ``is_nullable`` is set, and is omitted otherwise.
+    """
 
     name: str
     label: str
@@ -38,15 +43,17 @@ class Field:
     is_nullable: bool = False
 
     def parse(self, text: str) -> Any:
-        """Raises InvalidRequest."""
+        """Convert the submitted text to a JSON value. Raises InvalidRequest if it does not match the field's kind."""
         if self.kind in ("text", "date"):
             return text
         try:
             value = loads(text)
         except (ValueError, RecursionError):
             raise InvalidRequest.of(self.label or "the result", text, _CONSTRAINTS[self.kind]) from None
-        fits = text in self.choices if self.choices else self.kind == "json" or type(value) in _PYTHON_TYPES[self.kind]
-        if not fits:
+        is_valid = (
+            text in self.choices if self.choices else self.kind == "json" or type(value) in _PYTHON_TYPES[self.kind]
+        )
+        if not is_valid:
             raise InvalidRequest.of(self.label or "the result", text, _CONSTRAINTS[self.kind])
         return value
 
@@ -60,12 +67,14 @@ _CONSTRAINTS: Final = {
 
 @attrs.frozen
 class PromiseForm:
+    """The prompt of a promise, and the inputs for its result."""
+
     question: str
     fields: Sequence[Field]
 
 
 def build_form(task: TaskInfo) -> PromiseForm | None:
-    """None: it is no question, or is answered."""
+    """Return the form for a promise, or None if the task is not a promise that is waiting to be completed."""
     if task.reason != UNANSWERED:
         return None
     try:
@@ -77,38 +86,51 @@ def build_form(task: TaskInfo) -> PromiseForm | None:
 
 
 def get_result_schema(task: TaskInfo) -> Schema:
-    """Of what somebody has submitted: it may be anything."""
+    """Return the JSON Schema in the promise's header, or an empty schema if the submitter sent something else."""
     try:
-        found = json.loads(task.headers.get(PROMISE_SCHEMA_HEADER, "{}"))
+        schema = json.loads(task.headers.get(PROMISE_SCHEMA_HEADER, "{}"))
     except (ValueError, RecursionError):
         return {}
-    return found if isinstance(found, dict) else {}
+    return schema if isinstance(schema, dict) else {}
 
 
 def build_fields(schema: Schema) -> list[Field]:
-    """One, or one for each member of an object."""
-    members = schema.get("properties")
-    if schema.get("type") != "object" or not isinstance(members, dict) or not 0 < len(members) <= FIELDS_MAX:
+    """Return one field for each property of an object schema, or a single field for any other schema."""
+    properties = schema.get("properties")
+    if schema.get("type") != "object" or not isinstance(properties, dict) or not 0 < len(properties) <= FIELDS_MAX:
         return [_build_field(RESULT_FIELD, "", schema, is_required=True)]
     required = schema.get("required")
-    needed = required if isinstance(required, list) else []
+    required_names = required if isinstance(required, list) else []
     return [
-        _build_field(f"{RESULT_FIELD}.{name}", name, part, is_required=name in needed) for name, part in members.items()
+        _build_field(f"{RESULT_FIELD}.{name}", name, property_schema, is_required=name in required_names)
+        for name, property_schema in properties.items()
     ]
 
 
 def _build_field(name: str, label: str, schema: Any, *, is_required: bool) -> Field:
+    """Build the field for one schema. A nullable type (``anyOf`` with null) uses the input of its other alternative."""
     schema = schema if isinstance(schema, dict) else {}
-    parts = schema.get("anyOf")
-    may_be_null = isinstance(parts, list) and {"type": "null"} in parts
-    if may_be_null and len(parts) == 2:
-        schema = next((part for part in parts if part != {"type": "null"} and isinstance(part, dict)), {})
+    alternatives = schema.get("anyOf")
+    is_nullable = isinstance(alternatives, list) and {"type": "null"} in alternatives
+    if is_nullable and len(alternatives) == 2:
+        schema = next(
+            (
+                alternative
+                for alternative in alternatives
+                if alternative != {"type": "null"} and isinstance(alternative, dict)
+            ),
+            {},
+        )
     choices = schema.get("enum")
-    texts = [json.dumps(choice, ensure_ascii=False) for choice in choices] if isinstance(choices, list) else []
-    kind: FieldKind = (
-        "choice" if texts else _KINDS_BY_SCHEMA.get((str(schema.get("type")), str(schema.get("format", ""))), "json")
+    encoded_choices = (
+        [json.dumps(choice, ensure_ascii=False) for choice in choices] if isinstance(choices, list) else []
     )
-    return Field(name, label, kind, texts, not is_required or may_be_null, may_be_null)
+    kind: FieldKind = (
+        "choice"
+        if encoded_choices
+        else _KINDS_BY_SCHEMA.get((str(schema.get("type")), str(schema.get("format", ""))), "json")
+    )
+    return Field(name, label, kind, encoded_choices, not is_required or is_nullable, is_nullable)
 
 
 _KINDS_BY_SCHEMA: Final[dict[tuple[str, str], FieldKind]] = {
@@ -123,17 +145,17 @@ _KINDS_BY_SCHEMA: Final[dict[tuple[str, str], FieldKind]] = {
 
 
 def parse_form(fields: Sequence[Field], form: Mapping[str, Sequence[str]]) -> Any:
-    """The answer, as JSON has it. Raises InvalidRequest."""
-    found: dict[str, Any] = {}
+    """Convert a submitted form to the promise's result. Raises InvalidRequest if a value is missing or invalid."""
+    values: dict[str, Any] = {}
     for field in fields:
         text = form.get(field.name, [""])[0].replace("\r\n", "\n")
         if text == "" and field.is_optional:
             if field.is_nullable:
-                found[field.label] = None
+                values[field.label] = None
         elif text == "" and field.kind != "text":
             raise InvalidRequest(
                 f"{field.label or 'the result'} is required. Enter a value", detail={"field": field.label}
             )
         else:
-            found[field.label] = field.parse(text)
-    return found.get("") if fields[0].name == RESULT_FIELD else found
+            values[field.label] = field.parse(text)
+    return values.get("") if fields[0].name == RESULT_FIELD else values

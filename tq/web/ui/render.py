@@ -1,4 +1,4 @@
-"""Templates, and the words and numbers in them. All that users have made is escaped by the engine."""
+"""Renders the web UI's templates, and formats the times, numbers and labels in them. Jinja escapes all user data."""
 
 from __future__ import annotations
 
@@ -42,17 +42,18 @@ MEDIA_TYPES: Final = {".css": "text/css", ".js": "text/javascript", ".svg": "ima
 JUST_NOW: Final = "just now"
 HEX_ID: Final = re.compile(r"\b([0-9a-f]{32})\b")
 CLOCK_S_MAX: Final = 14 * 3_600
-"""Of a moment that is told by the clock."""
+"""Timestamps within this distance from now are shown as a time of day."""
 
 
 class Renderer:
-    """
+    """The template engine and the static files of the web UI.
+
     Attributes:
-        files: what stands under /static, by name: type and bytes.
+        static_files: The media type and the content of each file under ``/static``, by name.
     """
 
     def __init__(self, clock: Clock, root: str = "", log_url: str = "") -> None:
-        """root: prefix of all addresses, as a proxy has it. log_url: see ``HttpSection`` of the configuration."""
+        """``root`` is the path prefix of all URLs behind a proxy. ``log_url`` is the template from ``http.log_url``."""
         self._clock = clock
         self.root = root
         self._log_url = log_url
@@ -116,34 +117,40 @@ class Renderer:
         )
 
     def render(self, template: str, **values: Any) -> str:
-        excerpt = Truncator()
+        """Render a template, with a new byte budget for the user data in it."""
+        truncator = Truncator()
         return self._engine.get_template(template).render(
-            values, excerpt=excerpt, user_data=partial(render_user_data, excerpt)
+            values, excerpt=truncator, user_data=partial(render_user_data, truncator)
         )
 
-    def _format_relative_time(self, epoch: float) -> str:
-        """``9 min ago``, ``in 5 s``, ``now``."""
-        text = self._format_age(epoch)
+    def _format_relative_time(self, timestamp: float) -> str:
+        """Format a Unix timestamp as ``9 min ago``, ``in 5 s`` or ``just now``."""
+        text = self._format_age(timestamp)
         return text if text == JUST_NOW or text.startswith("in ") else f"{text} ago"
 
-    def _format_age(self, epoch: float) -> str:
-        """The same where a heading says it."""
-        passed_s = self._clock.wall_ms() / 1000 - epoch
-        if passed_s <= -1:
-            return f"in {format_rough_duration(-passed_s)}"
-        return format_rough_duration(float(round(passed_s))) if passed_s >= 1 else JUST_NOW
+    def _format_age(self, timestamp: float) -> str:
+        """Format a Unix timestamp like ``_format_relative_time``, but without "ago"."""
+        elapsed_s = self._clock.wall_ms() / 1000 - timestamp
+        if elapsed_s <= -1:
+            return f"in {format_rough_duration(-elapsed_s)}"
+        return format_rough_duration(float(round(elapsed_s))) if elapsed_s >= 1 else JUST_NOW
 
-    def _format_clock_time(self, epoch: float) -> Markup:
-        """``02:41``, which the script turns into the time of the visitor; of another day how long ago that was."""
-        when = format_timestamp(epoch)
-        if abs(self._clock.wall_ms() / 1000 - epoch) > CLOCK_S_MAX:
-            return Markup('<time datetime="{0}" title="{0}">{1}</time>').format(when, self._format_relative_time(epoch))
+    def _format_clock_time(self, timestamp: float) -> Markup:
+        """Render a time of day in UTC, which the page's script converts to local time. A distant time is shown as
+        relative.
+        """
+        iso_time = format_timestamp(timestamp)
+        if abs(self._clock.wall_ms() / 1000 - timestamp) > CLOCK_S_MAX:
+            return Markup('<time datetime="{0}" title="{0}">{1}</time>').format(
+                iso_time, self._format_relative_time(timestamp)
+            )
         return Markup('<time datetime="{0}" title="{0}" data-clock="{1:.0f}">{2}</time>').format(
-            when, epoch, format_time_of_day(epoch)
+            iso_time, timestamp, format_time_of_day(timestamp)
         )
 
     def queue_url(self, name: str) -> str:
-        if "/" in name or self.root == "/queues":  # else a queue "tasks" may look like the list of tasks there
+        # Under the prefix /queues, the URL of a queue called "tasks" would be mistaken for the task list.
+        if "/" in name or self.root == "/queues":
             return f"{self.root}/queues/~?{urlencode({'name': name})}"
         return f"{self.root}/queues/{quote(name, safe='')}"
 
@@ -151,10 +158,11 @@ class Renderer:
         return f"{self.root}/tasks?{urlencode(filters)}"
 
     def celery_url(self, id: str) -> str:
-        """Celery's ids may be any text. Then they are tags."""
+        """Return the URL for a Celery task ID. An ID that is not a UUID is stored as a tag, so the URL filters by it."""
         return f"{self.root}/tasks/{id}" if is_id(id) else self.tasks_url(tag=id)
 
     def problem_url(self, problem: Problem) -> str:
+        """Return the URL of the page that shows the details of a problem."""
         match problem.code:
             case "dead":
                 return self.tasks_url(state="dead", **(problem.tasks or {"queue": problem.about}))
@@ -166,43 +174,49 @@ class Renderer:
                 return f"{self.root}/workers"
         return f"{self.root}/cluster"
 
-    def _build_log_url(self, id: str, worker: str | None, epoch: float | None) -> str | None:
-        """Where the logs of an attempt are; None: nobody has said it, or there was none."""
-        if not self._log_url or epoch is None:
+    def _build_log_url(self, id: str, worker: str | None, timestamp: float | None) -> str | None:
+        """Return the URL of an attempt's logs, or None if ``http.log_url`` is not set or the attempt has not started."""
+        if not self._log_url or timestamp is None:
             return None
-        values = {"id": id, "worker": worker or "", "time": format_timestamp(epoch), "time_ms": f"{epoch * 1000:.0f}"}
+        values = {
+            "id": id,
+            "worker": worker or "",
+            "time": format_timestamp(timestamp),
+            "time_ms": f"{timestamp * 1000:.0f}",
+        }
         return expand_url_template(self._log_url, values)
 
     def link_task_ids(self, text: str) -> Markup:
-        """With links where it names tasks."""
+        """Escape a text, and turn each task ID in it into a link."""
         parts = HEX_ID.split(text)
-        for at in range(1, len(parts), 2):
-            id = str(UUID(parts[at]))
-            parts[at] = Markup('<a class="id" href="{}/tasks/{}">{}</a>').format(self.root, id, id)
+        for index in range(1, len(parts), 2):
+            id = str(UUID(parts[index]))
+            parts[index] = Markup('<a class="id" href="{}/tasks/{}">{}</a>').format(self.root, id, id)
         return Markup("").join(parts)
 
 
 def expand_url_template(template: str, values: Mapping[str, str]) -> str:
+    """Replace each ``{name}`` in a URL template with its percent-encoded value."""
     for name, value in values.items():
         template = template.replace(f"{{{name}}}", quote(value, safe=""))
     return template
 
 
-def render_user_data(excerpt: Truncator, data: bytes, content_type: str | None) -> Markup:
-    """A payload or result."""
+def render_user_data(truncator: Truncator, data: bytes, content_type: str | None) -> Markup:
+    """Render a payload or result, followed by its content type and size."""
     if not data:
         return Markup('<p class="soft">Empty</p>')
     text = to_display_text(data, content_type)
     body = (
         Markup('<p class="soft">Binary data</p>')
         if text is None
-        else Markup('<pre tabindex="0">{}</pre>').format(excerpt(text))
+        else Markup('<pre tabindex="0">{}</pre>').format(truncator(text))
     )
     return body + Markup('<p class="soft">{}, {}</p>').format(content_type or "bytes", format_size(len(data)))
 
 
 def format_count(number: int | None) -> str:
-    """Nothing for nothing: a table of zeros says nothing."""
+    """Format a count with thousands separators. Zero is left blank, so that the other values in a table stand out."""
     return f"{number:,}" if number else ""
 
 
@@ -219,7 +233,7 @@ def strip_state(state: str, explanation: str) -> str:
 
 
 def format_compact(number: int) -> str:
-    """For large type: ``15.2 M``."""
+    """Format a count for display in large type, abbreviating millions as in ``15.2 M``."""
     return f"{number:,}" if number < MILLION else f"{number / MILLION:,.1f}\xa0M"
 
 
@@ -227,13 +241,14 @@ MILLION: Final = 1_000_000
 
 
 def format_rate(number: float | None) -> str:
+    """Format a rate, with one decimal place below 10. An unknown rate is ``?``."""
     if number is None:
         return "?"
     return f"{number:,.0f}" if number >= 10 or number == 0 else f"{number:.1f}"
 
 
-def format_durations(lengths: Sequence[float | None]) -> list[str]:
-    return ["no data" if length is None else format_rough_duration(length) for length in lengths]
+def format_durations(durations: Sequence[float | None]) -> list[str]:
+    return ["no data" if seconds is None else format_rough_duration(seconds) for seconds in durations]
 
 
 def format_axis_value(number: float) -> str:
@@ -241,7 +256,7 @@ def format_axis_value(number: float) -> str:
 
 
 def format_throughput(number: float | None) -> Markup:
-    """Nothing for nothing; what is rare, a minute."""
+    """Render a rate per second, or per minute if it is low. Zero and None are left blank."""
     if not number:
         return Markup("")
     value, unit = (format_rate(number), "/s") if number >= PER_SECOND_RATE_MIN else (f"{number * 60:.0f}", "/min")
@@ -261,16 +276,18 @@ def format_size(number: int | None) -> str:
     return f"{value:.1f} TiB"
 
 
-def format_time_of_day(epoch: float) -> str:
-    """Of UTC."""
-    return format_timestamp(epoch)[11:16]
+def format_time_of_day(timestamp: float) -> str:
+    """Format a Unix timestamp as ``HH:MM`` in UTC."""
+    return format_timestamp(timestamp)[11:16]
 
 
 def encode_series(lines: Sequence[Line]) -> str:
+    """Return a chart's values as JSON, for the script that shows the values under the pointer."""
     return json.dumps({line.label: [None if v is None else round(v, 1) for v in line.values] for line in lines})
 
 
 def describe_mark(mark: Mark) -> str:
+    """Return the caption of an event marker in a chart."""
     facts = mark.facts
     by = f" by {facts['by']}" if facts.get("by") else ""
     match mark.kind:
@@ -296,6 +313,7 @@ AUDIT_ACTIONS: Final = {
 
 
 def describe_audit_action(change: Change) -> str:
+    """Return an audit log entry's action as a phrase, such as ``paused queue``."""
     if change.outcome:
         return f"requested {change.what}, which failed:"
     if change.what == "queue.set" and "paused" in change.facts:
@@ -304,30 +322,31 @@ def describe_audit_action(change: Change) -> str:
 
 
 def describe_audit_details(change: Change) -> str:
-    """Its facts: ``mail, paused, reason provider is down``."""
-    found = []
+    """Return an audit log entry's details as a list, such as ``mail, provider is down``."""
+    details = []
     for name, value in change.facts.items():
         if value in (None, "", []) or name == "paused" or (name == "key" and "name" in change.facts):
             continue
         text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
         if name in ("tasks", "rejected"):
-            found.append(f"{text} {'task' if (name, value) == ('tasks', 1) else name}")
+            details.append(f"{text} {'task' if (name, value) == ('tasks', 1) else name}")
             continue
         is_labeled = name not in UNLABELED_DETAILS or change.what.startswith("tasks.")
-        found.append(name if value is True else f"{name} {text}" if is_labeled else text)
-    return ", ".join(found)
+        details.append(name if value is True else f"{name} {text}" if is_labeled else text)
+    return ", ".join(details)
 
 
 UNLABELED_DETAILS: Final = ("queue", "name", "key", "to", "node", "worker", "permissions", "reason")
+"""The audit details whose meaning follows from the action, so that they need no label."""
 
 
 def strip_port(address: str) -> str:
-    """Without the port, which tells nobody anything."""
+    """Remove the port from a client address, because an ephemeral port means nothing to the reader."""
     return address.rpartition(":")[0] if address.count(":") == 1 or "]:" in address else address
 
 
 def summarize_task(task: TaskInfo) -> str:
-    """What one wants to know of it in a list, in a few words."""
+    """Return a few words for a task list: the task's error, worker, run time or the reason for its state."""
     if task.error:
         return f"{task.error[0]}: {task.error[1]}"[:120]
     if task.state == "running" and task.worker:
@@ -348,16 +367,17 @@ REASONS: Final = {
     "unanswered": "promise waiting to be completed",
     "abandoned": "abandoned: the group was never closed",
 }
-"""Of tasks and groups that have no error of their own."""
+"""The description of each ``reason`` for tasks and groups that have no error of their own."""
 
 
 def get_worker_stats(worker: WorkerInfo) -> dict[str, Any]:
-    """What it says of itself."""
-    known = dict.fromkeys(("slots", "stuck", "rss_bytes", "version", "app_version"))
-    return {**known, **worker.info, **worker.stats}
+    """Return the information and statistics that a worker reports, with None for those that it omits."""
+    defaults = dict.fromkeys(("slots", "stuck", "rss_bytes", "version", "app_version"))
+    return {**defaults, **worker.info, **worker.stats}
 
 
 def count_workers(workers: Sequence[WorkerInfo], queue: str) -> int:
+    """Count the workers that take tasks from a queue."""
     return sum(1 for worker in workers if queue in worker.queues)
 
 
@@ -369,13 +389,13 @@ def describe_progress(progress: Progress) -> str:
 
 
 def format_form_value(value: Any) -> str:
-    """For a form."""
+    """Format a setting as the value of a form field. None becomes an empty field."""
     return "" if value is None else f"{value:g}" if isinstance(value, float) else str(value)
 
 
 def build_cli_command(operation: str, fields: Mapping[str, Any]) -> str:
-    """The same on the command line."""
-    given = {name: quoted(str(value)) for name, value in fields.items()}
+    """Return the CLI command that is equivalent to an operation. Parameters without a value appear as an ellipsis."""
+    quoted_fields = {name: quoted(str(value)) for name, value in fields.items()}
     return OPERATIONS_BY_NAME[operation].command.format_map(
-        {**dict.fromkeys(OPERATIONS_BY_NAME[operation].validators, "…"), **given}
+        {**dict.fromkeys(OPERATIONS_BY_NAME[operation].validators, "…"), **quoted_fields}
     )

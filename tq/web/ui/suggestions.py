@@ -1,4 +1,4 @@
-"""What somebody can do about a task, below the sentence that says why it is where it is."""
+"""Suggested actions that the web UI shows for a task, and on the overview of an empty cluster."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from tq.util.suggest import describe_similar_work
 from tq.web.ui.health_summary import capitalize_first
 
 SAMPLE_TASK_TYPE: Final = "echo"
-"""Of ``tq.samples``."""
+"""A task type from ``tq.samples``."""
 CELERY_BUILTIN_PREFIX: Final = "celery."
-"""So begin tasks that each worker of Celery has."""
+"""The prefix of the built-in tasks that every Celery worker registers."""
 
 
 @attrs.frozen
@@ -62,11 +62,13 @@ def suggest_actions(facts: Mapping[str, Any], workers: Sequence[WorkerInfo] | No
 
 
 def suggest_first_submission(workers: Sequence[WorkerInfo] | None) -> str:
-    """The command that submits a task which somebody runs; without workers, one of the samples."""
-    found = [sorted(worker.types) for worker in workers or () if worker.types]
-    types = sorted({name for names in found if not _is_celery_worker(names) for name in names})
-    if found and not types:
-        module, _, task = next((name for name in found[0] if _is_user_task(name)), "MODULE.TASK").rpartition(".")
+    """Return a command that submits a task that a connected worker can run, or a sample task if there is no worker."""
+    types_by_worker = [sorted(worker.types) for worker in workers or () if worker.types]
+    types = sorted({name for names in types_by_worker if not _is_celery_worker(names) for name in names})
+    if types_by_worker and not types:
+        module, _, task = next((name for name in types_by_worker[0] if _is_user_task(name)), "MODULE.TASK").rpartition(
+            "."
+        )
         return command("python -c {}", f"from {module} import {task}; {task}.delay()")
     if not types or SAMPLE_TASK_TYPE in types:
         return f"tq submit --type {SAMPLE_TASK_TYPE} --payload hello --wait"
@@ -78,7 +80,7 @@ def _is_celery_worker(types: Sequence[str]) -> bool:
 
 
 def _is_user_task(name: str) -> bool:
-    """A task of the app, as Celery names it: by its module."""
+    """Return whether a Celery task name has the form ``module.function`` and is not built in."""
     return "." in name and not name.startswith(CELERY_BUILTIN_PREFIX)
 
 

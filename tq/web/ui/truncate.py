@@ -1,8 +1,7 @@
-"""What users' data takes of a page: bounded in bytes, whatever its shape. A page is asked for again every two seconds,
-and the whole is one click away.
+"""Limits how many bytes of user data a page contains, whatever the shape of the data.
 
-Counted is what the page gets, not what the task has: nested lists grow by their indentation, and quotes by their
-escapes.
+Pages reload every two seconds, and they link to the complete data. The limits apply to the rendered HTML rather than to
+the stored data, because indentation and escaping can multiply its size.
 """
 
 from __future__ import annotations
@@ -22,37 +21,44 @@ ELLIPSIS: Final = "…"
 
 
 class Truncator:
-    """Of one page: what comes first has the most room."""
+    """Escapes and truncates text within the byte budget of one page. Earlier texts use the budget first."""
 
     def __init__(self) -> None:
         self._remaining_bytes = PAGE_BYTES_MAX
 
-    def __call__(self, text: str, most: int = ITEM_BYTES_MAX) -> Markup:
-        """As much of it as there is room for."""
-        room = min(most, self._remaining_bytes)
-        kept = text[:room]
-        while (size := _count_bytes(escape(kept))) > room:
-            kept = kept[: len(kept) * room // size]
+    def __call__(self, text: str, max_bytes: int = ITEM_BYTES_MAX) -> Markup:
+        """Return the longest escaped prefix of ``text`` that fits, followed by an ellipsis if it is incomplete."""
+        budget = min(max_bytes, self._remaining_bytes)
+        prefix = text[:budget]
+        while (size := _count_bytes(escape(prefix))) > budget:
+            prefix = prefix[: len(prefix) * budget // size]
         self._remaining_bytes -= size
-        return escape(kept) + (ELLIPSIS if len(kept) < len(text) else "")
+        return escape(prefix) + (ELLIPSIS if len(prefix) < len(text) else "")
 
 
 def to_display_text(data: bytes, content_type: str | None) -> str | None:
-    """The beginning of a payload or result, as text; None: it is none."""
+    """Return the beginning of a payload or result as text, or None if it is binary. Small JSON data is indented."""
     if content_type == JSON and len(data) <= ITEM_BYTES_MAX and (text := _indent_json(data)) is not None:
         return text
     try:
         text = data[:ITEM_BYTES_MAX].decode()
     except UnicodeDecodeError as error:
-        if len(data) <= ITEM_BYTES_MAX or error.start < ITEM_BYTES_MAX - 4:  # not cut in the middle of a character
+        # The error is not caused by truncating a multi-byte character.
+        if len(data) <= ITEM_BYTES_MAX or error.start < ITEM_BYTES_MAX - 4:
             return None
         text = data[: error.start].decode()
-    return text if text.isprintable() or not any(mark < " " and mark not in "\t\r\n" for mark in text) else None
+    return (
+        text
+        if text.isprintable() or not any(character < " " and character not in "\t\r\n" for character in text)
+        else None
+    )
 
 
 def to_editable_text(data: bytes, content_type: str | None) -> str | None:
-    """The whole of it for a form, where one thing can be changed and all else stays. None: it is no text, too long, or
-    has line ends of several kinds, which a browser makes one."""
+    """Return the complete data as text for a form, such that an edit changes nothing but the edited part.
+
+    Returns None if the data is binary or too long, or if it mixes line endings, which a browser would normalize.
+    """
     text = to_display_text(data, content_type) if len(data) <= ITEM_BYTES_MAX else None
     if text is not None and content_type == JSON and _parse_verbatim(text) != _parse_verbatim(data):
         text = to_display_text(data, None)
@@ -65,7 +71,7 @@ LINE_END: Final = re.compile(r"\r\n|\r|\n")
 
 
 def _parse_verbatim(text: str | bytes) -> Any:
-    """Of JSON: ``1.50`` is not ``1.5``, and names that come twice stay two. None: it is none."""
+    """Parse JSON so that ``1.50`` differs from ``1.5`` and duplicate keys are kept. Returns None if it is invalid."""
     try:
         return json.loads(text, parse_float=str, parse_int=str, parse_constant=str, object_pairs_hook=tuple)
     except (ValueError, RecursionError):
@@ -73,7 +79,7 @@ def _parse_verbatim(text: str | bytes) -> Any:
 
 
 def _indent_json(data: bytes) -> str | None:
-    """None: it is no JSON, or would grow too long."""
+    """Return JSON data with indentation, or None if it is invalid or the result would be too long."""
     parts, size = [], 0
     try:
         for part in _INDENTING_ENCODER.iterencode(json.loads(data)):
@@ -81,7 +87,7 @@ def _indent_json(data: bytes) -> str | None:
             size += len(part.encode())
             if size > ITEM_BYTES_MAX:
                 return None
-    except (ValueError, RecursionError):  # also half a surrogate pair, which only an escape can write
+    except (ValueError, RecursionError):  # This includes lone surrogates, which UTF-8 cannot encode.
         return None
     return "".join(parts)
 
