@@ -115,7 +115,7 @@ class ClientPool:
             await entry.closing.wait()
 
     def _evict_idle(self) -> None:
-        """Close idle clients that have expired or that exceed the capacity. Raises Backpressure if the pool stays full."""
+        """Close idle clients that expired or exceed the capacity. Raises Backpressure if the pool stays full."""
         now_s = self._clock.monotonic_s()
         idle = [(pool_key, entry) for pool_key, entry in self._entries.items() if not entry.borrowers]
         for pool_key, entry in sorted(idle, key=lambda item: item[1].last_used_s):

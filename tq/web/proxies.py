@@ -22,7 +22,7 @@ ALLOW_IPS_VARIABLE: Final = "FORWARDED_ALLOW_IPS"
 
 class TrustedProxies:
     def __init__(self, listed: Sequence[str], variable: str | None = None) -> None:
-        """Trust the ``listed`` addresses and networks, and those in ``variable``, the value of ``ALLOW_IPS_VARIABLE``."""
+        """Trust the ``listed`` networks, and those in ``variable``, the value of ``ALLOW_IPS_VARIABLE``."""
         defaults = (
             LOOPBACK_NETWORKS
             if variable is None

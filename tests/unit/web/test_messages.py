@@ -38,7 +38,9 @@ def capture_error(action: Callable[..., object], *arguments: Any) -> str:
 
 
 def test_invalid_request_messages(snapshot: SnapshotAssertion) -> None:
-    assert [capture_error(OPERATIONS_BY_NAME[name].parse_request, *request) for name, *request in INVALID_REQUESTS] == snapshot
+    assert [
+        capture_error(OPERATIONS_BY_NAME[name].parse_request, *request) for name, *request in INVALID_REQUESTS
+    ] == snapshot
 
 
 def test_cross_site_request_messages(snapshot: SnapshotAssertion) -> None:

@@ -137,7 +137,7 @@ class Channel(virtual.Channel):
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **kwargs: Any) -> None:
         if if_empty and self._size(queue):
             return
-        if not self.connection.forget(queue) and queue not in self.connection.gone:
+        if not self.connection.unsubscribe(queue) and queue not in self.connection.deleted_queues:
             self._purge(queue)
             for exchange, routing_key, arguments in list(self.state.queue_bindings(queue)):
                 self.queue_unbind(queue, exchange, routing_key, arguments)
@@ -255,7 +255,7 @@ class Channel(virtual.Channel):
     def basic_cancel(self, consumer_tag: str) -> None:
         consumer = self._subscriptions.pop(consumer_tag, None)
         if consumer is not None:
-            self.connection.forget(consumer.queue)
+            self.connection.unsubscribe(consumer.queue)
             self._update_claimed_queues()
 
     def _update_claimed_queues(self) -> None:

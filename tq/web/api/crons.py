@@ -32,7 +32,7 @@ async def list_crons(context: RequestContext) -> Crons:
 
 
 async def load_page(context: RequestContext, name: str, after: str) -> dict[str, Any]:
-    """Return the template variables for one page of schedules, which starts at ``name`` or follows the name ``after``."""
+    """Return the template variables for a page of schedules that starts at ``name`` or follows the name ``after``."""
     crons = await context.client.crons(limit=PAGE_SIZE + 1, after=after or name)
     if name:
         with suppress(NotFound, InvalidRequest):

@@ -249,7 +249,7 @@ async def _write_parts(
 async def _open_context(
     clients: ClientPool, proxies: TrustedProxies, operation: Operation, servicer_context: ServicerContext
 ) -> AsyncIterator[RequestContext]:
-    """Borrow a client for the caller during the block. A TqError in the block aborts the call with a matching status."""
+    """Borrow a client for the caller during the block. A TqError aborts the call with a matching status."""
     try:
         async with AsyncExitStack() as stack:
             key = _get_api_key(servicer_context)

@@ -141,7 +141,7 @@ class Operation:
         return self.group_arguments(arguments)
 
     def parse_form(self, form: Mapping[str, Sequence[str]]) -> dict[str, Any]:
-        """Validate parameters that are all strings, and return the handler's keyword arguments. Raises InvalidRequest."""
+        """Validate string parameters and return the handler's keyword arguments. Raises InvalidRequest."""
         check_names(self.validators, self.required, form)
         return self.group_arguments({name: self.validators[name].parse(name, texts) for name, texts in form.items()})
 

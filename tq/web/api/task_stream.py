@@ -20,7 +20,7 @@ from tq.web.request_context import RequestContext
 
 @attrs.frozen
 class PartStream:
-    """An operation's result that stands for a stream of partial results. Reading ``first_page`` has subscribed to it."""
+    """A result that stands for a stream of partial results. Reading ``first_page`` has subscribed to it."""
 
     id: str
     first_page: StreamPage

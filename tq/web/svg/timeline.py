@@ -45,7 +45,7 @@ class Span:
 
 @attrs.frozen
 class Row:
-    """One row. ``state`` is the task state whose colour it uses, and ``link`` is a path relative to the web UI's root."""
+    """One row. ``state`` selects its colour, and ``link`` is a path relative to the web UI's root."""
 
     name: str
     state: str

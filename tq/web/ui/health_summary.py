@@ -41,7 +41,7 @@ Severity = Literal["well", "later", "now"]
 
 @attrs.frozen
 class HealthSummary:
-    """The overview's headline and the text below it. ``since`` is the Unix timestamp when the problem began, if known."""
+    """The overview's headline and the text below it. ``since`` is when the problem began, if known."""
 
     severity: Severity
     headline: str
@@ -50,7 +50,7 @@ class HealthSummary:
 
 
 def summarize_health(overview: Overview, metrics: Metrics) -> HealthSummary:
-    """Summarize the cluster's health. An outage takes precedence, then nodes that are down, then other urgent problems."""
+    """Summarize the cluster's health. An outage comes first, then nodes that are down, then other problems."""
     problems = overview.problems
     urgent = [problem for problem in problems if problem.urgency == "now"]
     if not urgent:
@@ -192,7 +192,7 @@ def _compute_failed_percent(history: History) -> float | None:
 
 
 def _describe_trend(history: History, pending: int) -> str:
-    """Describe how the backlog has changed in five minutes. It is steady unless the last minute confirms the direction."""
+    """Describe the backlog's change over five minutes. It is steady unless the last minute confirms the trend."""
     if not pending:
         return "no backlog"
     if len(history.waiting) <= TREND_INTERVALS or pending < TREND_TASKS_MIN:

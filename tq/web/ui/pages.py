@@ -352,7 +352,7 @@ class Pages:
         )
 
     async def _show_tasks(self, page: PageRequest) -> Response:
-        """Render one page of tasks. The ``within`` parameter selects the tasks submitted in the last so many seconds."""
+        """Render one page of tasks. The ``within`` parameter is the maximum age of a task in seconds."""
         request = page.request
         parameters = {name: value for name, value in request.query_params.multi_items() if value}
         within = parameters.pop("within", "")

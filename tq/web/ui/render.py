@@ -158,7 +158,7 @@ class Renderer:
         return f"{self.root}/tasks?{urlencode(filters)}"
 
     def celery_url(self, id: str) -> str:
-        """Return the URL for a Celery task ID. An ID that is not a UUID is stored as a tag, so the URL filters by it."""
+        """Return the URL for a Celery task ID. An ID that is not a UUID is looked up as a tag."""
         return f"{self.root}/tasks/{id}" if is_id(id) else self.tasks_url(tag=id)
 
     def problem_url(self, problem: Problem) -> str:
@@ -175,7 +175,7 @@ class Renderer:
         return f"{self.root}/cluster"
 
     def _build_log_url(self, id: str, worker: str | None, timestamp: float | None) -> str | None:
-        """Return the URL of an attempt's logs, or None if ``http.log_url`` is not set or the attempt has not started."""
+        """Return the URL of an attempt's logs, or None if ``http.log_url`` is unset or it has not started."""
         if not self._log_url or timestamp is None:
             return None
         values = {
