@@ -1,4 +1,4 @@
-"""The hand-made protocol of the load generator, against bytes that the broker's own codec makes."""
+"""Tests for the load generators, including their raw protocol connection against the broker's codec."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tq.protocol.connection import NEED_DATA, BrokerConnection
 PLAN = load_generators.LoadPlan("", "bench.noop", Path("gate"), 1.0, 10, 4, b"x" * 100, 150)
 
 
-def test_raw_specs_are_what_the_machine_parses_with_rising_ids() -> None:
+def test_encoded_specs_are_valid_and_have_increasing_ids() -> None:
     raws = list(itertools.islice(load_generators.iter_encoded_specs(PLAN), 50))
     specs = [task_spec.parse(raw) for raw in raws]
     assert {one.type for one in specs} == {"bench.noop"}
@@ -30,14 +30,14 @@ def test_raw_specs_are_what_the_machine_parses_with_rising_ids() -> None:
     assert all(id[6] >> 4 == 7 and id[8] >> 6 == 2 for id in ids), "UUIDv7"
 
 
-def test_specs_are_a_batch() -> None:
+def test_build_specs_returns_one_batch() -> None:
     batch = load_generators.build_specs(PLAN)
     assert len(batch) == 10
     assert (batch[0].type, batch[0].priority, batch[0].payload) == ("bench.noop", 150, PLAN.payload)
 
 
 class Peer:
-    """The broker's end: answers HELLO and submissions."""
+    """A fake broker that responds to HELLO and to submissions."""
 
     def __init__(self, items: list[object]) -> None:
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -81,19 +81,21 @@ def submit_once(items: list[object]) -> tuple[Peer, bytes]:
         peer.close()
 
 
-def test_a_submission_by_hand_is_one_that_the_broker_reads() -> None:
+def test_broker_parses_a_raw_submission() -> None:
     peer, frame = submit_once([0])
     load_generators._check_created(frame)
     assert task_spec.parse(peer.submitted[0]).type == "bench.noop"
 
 
-def test_what_was_not_created_is_never_counted() -> None:
+def test_submission_that_was_not_created_is_an_error() -> None:
     _, frame = submit_once([[1, 2, bytes(16), None]])
     with pytest.raises(ConnectionError, match="not created"):
         load_generators._check_created(frame)
 
 
-def test_a_generator_waits_for_the_moment_in_its_gate(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_generator_waits_for_the_start_time_in_its_gate_file(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     gate = tmp_path / "gate"
     plan = load_generators.LoadPlan("", "t", gate, 2.0, 1, 1, b"", 150)
     start = time.monotonic() + 0.05
@@ -107,7 +109,7 @@ def test_a_generator_waits_for_the_moment_in_its_gate(tmp_path: Path, capsys: py
 
 
 @pytest.mark.parametrize("kind", ["one", "reads"])
-def test_lone_calls_are_counted(kind: str, tmp_path: Path) -> None:
+def test_single_call_loads_count_every_request(kind: str, tmp_path: Path) -> None:
     def answer(request: m.Message) -> m.Message:
         match request:
             case m.SubmitTask():
@@ -123,6 +125,6 @@ def test_lone_calls_are_counted(kind: str, tmp_path: Path) -> None:
     with FakeBroker(answer) as broker:
         plan = load_generators.LoadPlan(broker.address, "t", gate, 0.1, 1, 1, b"", 150)
         count, times = load_generators.KINDS[kind](plan)
-        asked = [type(request) for request in broker.requests[1:]]
-    assert count == len(times) == len(asked) > 0
-    assert set(asked) == {m.SubmitTask if kind == "one" else m.GetTask}
+        requests = [type(request) for request in broker.requests[1:]]
+    assert count == len(times) == len(requests) > 0
+    assert set(requests) == {m.SubmitTask if kind == "one" else m.GetTask}

@@ -1,3 +1,5 @@
+"""Tests for benchmark statistics and formatting."""
+
 from __future__ import annotations
 
 import pytest
@@ -5,7 +7,7 @@ import pytest
 from tq.bench.measurements import Measurement, format_figure, get_percentile, summarize_latencies
 
 
-def test_percentiles_are_values_that_were_measured() -> None:
+def test_percentiles_use_the_nearest_rank() -> None:
     times = [number / 1000 for number in range(1, 101)]
     measured = summarize_latencies(times[::-1])
     assert (measured.count, measured.p50_ms, measured.p99_ms, measured.max_ms) == (100, 50, 99, 100)
@@ -14,7 +16,7 @@ def test_percentiles_are_values_that_were_measured() -> None:
     assert get_percentile([1, 2], 0.51) == 2
 
 
-def test_nothing_measured_is_an_error_and_not_a_zero() -> None:
+def test_summarizing_no_samples_is_an_error() -> None:
     with pytest.raises(ValueError, match="nothing"):
         summarize_latencies([])
 
@@ -23,11 +25,11 @@ def test_nothing_measured_is_an_error_and_not_a_zero() -> None:
     ("value", "text"),
     [(43_287, "43,300"), (1_000, "1,000"), (999, "999"), (62.13, "62.1"), (0.333, "0.33"), (329_900, "330,000")],
 )
-def test_shown(value: float, text: str) -> None:
+def test_figures_have_three_significant_digits(value: float, text: str) -> None:
     assert format_figure(value) == text
 
 
-def test_a_budget_is_kept_on_its_side() -> None:
+def test_meets_budget_depends_on_the_better_direction() -> None:
     assert Measurement("S", "w", 10, "/s", 10, "higher").meets_budget is True
     assert Measurement("S", "w", 9, "/s", 10, "higher").meets_budget is False
     assert Measurement("S", "w", 9, "ms", 10, "lower").meets_budget is True

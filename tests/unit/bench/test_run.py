@@ -1,3 +1,5 @@
+"""Tests for the ``tq bench`` command, with fake scenarios."""
+
 from __future__ import annotations
 
 import json
@@ -33,16 +35,16 @@ def scenarios(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_info, "gather", partial(host_info.gather, syncs=3, busy_seconds=0.01))
 
 
-def test_text_has_every_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_text_output_lists_every_measurement(capsys: pytest.CaptureFixture[str]) -> None:
     assert run.main(["F", "L"]) == 0
     out, err = capsys.readouterr()
     assert "fast thing" in out
     assert "12,300 /s" in out
     assert "needs more nodes" in out
-    assert "fast thing" in err, "told as soon as it is there"
+    assert "fast thing" in err, "results are reported as they arrive"
 
 
-def test_json_stands_alone_on_standard_output(capsys: pytest.CaptureFixture[str]) -> None:
+def test_stdout_contains_only_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert run.main(["--json", "F", "L"]) == 0
     document = json.loads(capsys.readouterr().out)
     assert [(line["scenario"], line["value"], line["kept"]) for line in document["lines"]] == [
@@ -50,7 +52,7 @@ def test_json_stands_alone_on_standard_output(capsys: pytest.CaptureFixture[str]
     ]  # fmt: skip
 
 
-def test_the_table_goes_between_the_markers(tmp_path: Path) -> None:
+def test_output_is_written_between_the_markers(tmp_path: Path) -> None:
     page = tmp_path / "performance.md"
     page.write_text(f"# Title\n{report.BEGIN}\n{report.END}\nend\n", "utf-8")
     assert run.main(["--output", str(page), "F"]) == 0
@@ -60,7 +62,7 @@ def test_the_table_goes_between_the_markers(tmp_path: Path) -> None:
     assert text.endswith("end\n")
 
 
-def test_a_scenario_with_a_table_of_its_own_leaves_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_separate_table_leaves_the_main_table_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "SEPARATE_TABLES", ("F",))
     page = tmp_path / "performance.md"
     page.write_text("\n".join([report.BEGIN, "old", report.END, *report.get_markers(scenario="F"), "end"]), "utf-8")
@@ -73,9 +75,7 @@ def test_a_scenario_with_a_table_of_its_own_leaves_the_others(tmp_path: Path, mo
     assert page.read_text("utf-8").count("fast thing") == 1
 
 
-def test_a_page_without_markers_is_refused_before_anything_is_measured(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_page_without_markers_is_rejected_before_measuring(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     page = tmp_path / "other.md"
     page.write_text("text", "utf-8")
     assert run.main(["--output", str(page), "F"]) == 2
@@ -84,37 +84,37 @@ def test_a_page_without_markers_is_refused_before_anything_is_measured(
     assert page.read_text("utf-8") == "text"
 
 
-def test_the_number_of_nodes_reaches_the_scenarios(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nodes_option_is_passed_to_scenarios(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[int] = []
 
-    def look(scale: Scale) -> Iterator[Measurement]:
+    def probe(scale: Scale) -> Iterator[Measurement]:
         seen.append(scale.nodes)
         return fast(scale)
 
-    monkeypatch.setattr(run, "SCENARIOS", {"look": look, "apply": broken})
+    monkeypatch.setattr(run, "SCENARIOS", {"look": probe, "apply": broken})
     assert run.main(["--nodes", "3", "--quick"]) == 0
     assert run.main(["--nodes", "2"]) == 2
     assert seen == [3]
 
 
-def test_a_key_and_a_signer_for_other_brokers_are_not_shown_to_these(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_credentials_are_hidden_from_scenarios(monkeypatch: pytest.MonkeyPatch) -> None:
     for variable in run.ACCESS_VARIABLES:
         monkeypatch.setenv(variable, "of another cluster")
 
-    def look(scale: Scale) -> Iterator[Measurement]:
+    def probe(scale: Scale) -> Iterator[Measurement]:
         assert not {*run.ACCESS_VARIABLES} & {*os.environ}
         return fast(scale)
 
-    monkeypatch.setattr(run, "SCENARIOS", {"look": look})
+    monkeypatch.setattr(run, "SCENARIOS", {"look": probe})
     assert run.main(["look"]) == 0
 
 
-def test_an_unknown_scenario_is_refused_with_those_that_there_are(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_scenario_error_lists_the_choices(capsys: pytest.CaptureFixture[str]) -> None:
     assert run.main(["F", "S99"]) == 2
     assert "S99. Choose from F, L, broken" in capsys.readouterr().err
 
 
-def test_usage_errors_are_two_and_help_is_zero() -> None:
+def test_usage_errors_exit_with_2_and_help_with_0() -> None:
     assert run.main(["--no-such-option"]) == 2
     assert run.main(["--seconds", "0"]) == 2
     assert run.main(["--seconds", "nan"]) == 2
@@ -122,29 +122,29 @@ def test_usage_errors_are_two_and_help_is_zero() -> None:
     assert run.main(["--help"]) == 0
 
 
-def test_a_failed_process_ends_it_with_its_last_words(capsys: pytest.CaptureFixture[str]) -> None:
+def test_failed_process_is_reported_with_its_log(capsys: pytest.CaptureFixture[str]) -> None:
     assert run.main(["F", "broken"]) == 1
     assert "its last words" in capsys.readouterr().err
 
 
-def test_the_page_of_the_documentation_has_the_markers() -> None:
+def test_performance_page_has_the_markers() -> None:
     page = Path(__file__).resolve().parents[3] / "docs" / "performance.md"
     assert all(report.has_markers(page, scenario=own) for own in ("", *run.SEPARATE_TABLES))
 
 
-def test_seconds_are_those_of_the_loads(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seconds_option_sets_the_load_durations(monkeypatch: pytest.MonkeyPatch) -> None:
     seen: list[Scale] = []
 
-    def look(scale: Scale) -> Iterator[Measurement]:
+    def probe(scale: Scale) -> Iterator[Measurement]:
         seen.append(scale)
         return fast(scale)
 
-    monkeypatch.setattr(run, "SCENARIOS", {"look": look})
+    monkeypatch.setattr(run, "SCENARIOS", {"look": probe})
     assert run.main(["--seconds", "2", "look"]) == 0
     assert (seen[0].seconds, seen[0].work_seconds, seen[0].drain_tasks) == (2, 6, 10_000)
 
 
-def test_of_several_rounds_the_best_is_kept_whole(
+def test_all_results_come_from_the_best_round(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     values = iter([(3.0, 30.0), (1.0, 50.0), (2.0, 10.0)])
@@ -160,6 +160,6 @@ def test_of_several_rounds_the_best_is_kept_whole(
     assert run.main(["--rounds", "2", "L"]) == 0
 
 
-def test_the_best_rate_is_the_highest() -> None:
+def test_highest_rate_is_the_best_round() -> None:
     slow, quick = ([Measurement("N", "w", value, "/s", None, "higher")] for value in (1.0, 2.0))
     assert run.pick_best_round([slow, quick, slow]) is quick

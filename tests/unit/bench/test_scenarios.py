@@ -1,3 +1,5 @@
+"""Tests for the benchmark scenarios that need no real cluster."""
+
 from __future__ import annotations
 
 import inspect
@@ -16,25 +18,25 @@ from tq.system import RealClock
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "performance.md"
 
 
-def test_every_scenario_is_described_in_the_documentation() -> None:
+def test_every_scenario_is_documented() -> None:
     rows = re.findall(
         r"^\| (?!Scenario )(\w.*?) \|", PAGE.read_text("utf-8").partition("## Running the benchmarks")[2], re.M
     )
     assert {*SCENARIOS, "S8", "worker"} == {name for row in rows for name in row.split(", ")}
 
 
-def test_every_scenario_says_what_it_is() -> None:
+def test_every_scenario_has_a_docstring() -> None:
     assert all(inspect.getdoc(scenario) for scenario in SCENARIOS.values())
 
 
-def test_what_needs_more_nodes_has_no_figure() -> None:
+def test_failover_is_skipped_on_a_single_node() -> None:
     (line,) = SCENARIOS["S7"](QUICK)
     assert line.value is None
     assert line.meets_budget is None
     assert "--nodes 3" in line.note
 
 
-def test_who_cannot_make_certificates_is_told_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tls_scenario_names_the_missing_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scenarios, "can_make_certificates", lambda: False)
     (line,) = SCENARIOS["tls"](QUICK)
     assert line.value is None
@@ -43,10 +45,10 @@ def test_who_cannot_make_certificates_is_told_what_to_install(monkeypatch: pytes
 
 def test_failover_is_measured_with_both_profiles(monkeypatch: pytest.MonkeyPatch) -> None:
     times = {"default": [900.0, 2_100.0, 800.0], "fast": [200.0, 100.0, 300.0]}
-    asked: list[tuple[int, int]] = []
+    requests: list[tuple[int, int]] = []
 
     def pauses_ms(nodes: int, profile: str, kills: int) -> Iterator[float]:
-        asked.append((nodes, kills))
+        requests.append((nodes, kills))
         yield from times[profile]
 
     monkeypatch.setattr(scenarios.failover, "measure_failovers_ms", pauses_ms)
@@ -58,19 +60,19 @@ def test_failover_is_measured_with_both_profiles(monkeypatch: pytest.MonkeyPatch
         (300, True),
     ]
     assert lines[0].note == "800 900 2100"
-    assert asked == [(3, 20), (3, 20)]
+    assert requests == [(3, 20), (3, 20)]
 
 
-def test_budgets_are_of_one_and_of_three_nodes() -> None:
+def test_only_one_and_three_nodes_have_targets() -> None:
     scales = [attrs.evolve(QUICK, nodes=nodes) for nodes in (1, 3, 5)]
     assert [scale.pick_budget(2, 1) for scale in scales] == [2, 1, None]
 
 
-def test_rates_of_processes_add_up() -> None:
+def test_rates_of_generators_are_summed() -> None:
     assert sum_rates([LoadResult(100, 2, 1, 0, 0, 0), LoadResult(300, 2, 1, 0, 0, 0)]) == 200
 
 
-def test_quick_is_less_in_everything() -> None:
+def test_quick_scale_is_smaller_than_full() -> None:
     assert QUICK.seconds < FULL.seconds
     assert QUICK.work_seconds < FULL.work_seconds
     assert QUICK.backlog_tasks < FULL.backlog_tasks
@@ -87,7 +89,7 @@ def test_apply_measures_three_kinds_of_entries_on_each_store() -> None:
 
 
 @pytest.mark.parametrize("scenario", ["apply"])
-def test_a_scenario_without_processes_gives_its_line(scenario: str) -> None:
+def test_apply_scenario_yields_a_measurement(scenario: str) -> None:
     (line,) = SCENARIOS[scenario](QUICK)
     assert line.scenario == scenario
     assert line.value is not None

@@ -1,4 +1,4 @@
-"""What the tests of some commands share."""
+"""Fixtures shared by the command-line tests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BROKER_UID = 7379
 
 @pytest.fixture
 def broker_owned_dir() -> Iterator[Path]:
-    """An empty folder of the broker's own user, whom root is not."""
+    """Yield an empty directory owned by a non-root broker user, and check that this user owns all new files."""
     if os.geteuid() != 0:
         pytest.skip("only root may give a folder to another user")
     with tempfile.TemporaryDirectory() as top:

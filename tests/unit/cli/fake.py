@@ -1,4 +1,4 @@
-"""The command line with a client that is played: what it was asked, and what it answers."""
+"""A fake client, and a helper that runs the command line against it."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ JOB = Job(
 )  # fmt: skip
 APP = new_app()
 typer.testing._get_command = functools.cache(get_command)  # type: ignore[attr-defined]
-"""To make all commands takes longer than to run one, and they keep nothing from run to run."""
+"""Build the commands only once. That is slower than running one, and they keep no state between runs."""
 FACTS: dict[str, Any] = {
     "id": ID, "type": "echo", "queue": "default", "state": "pending", "created_at": NOW - 60, "attempt": 0, "history": [],
 }  # fmt: skip
 
 
 def make_task(**fields: Any) -> TaskInfo:
-    known = {
+    cluster_status = {
         "id": ID,
         "type": "echo",
         "queue": "default",
@@ -55,11 +55,11 @@ def make_task(**fields: Any) -> TaskInfo:
         "created_at": 1.5,
         "index": 9,
     }
-    return TaskInfo(**{**known, **fields})
+    return TaskInfo(**{**cluster_status, **fields})
 
 
 class FakeClient:
-    """Each verb gives what ``answers`` has under its name: a value, or an error to raise. ``asked`` has the calls."""
+    """A client whose methods return, call or raise their entry in ``responses``. ``requests`` records the calls."""
 
     def __init__(self, **answers: Any) -> None:
         self.responses: dict[str, Any] = {
@@ -122,7 +122,7 @@ class FakeClient:
 
 
 class FakeEvents(list[TaskEvent]):
-    """turns: how often they end before that is for good; they are had in the first."""
+    """An event stream that yields its events once, and closes after ``iterations_left`` iterations."""
 
     complete = True
     iterations_left = 1
@@ -157,15 +157,17 @@ def run(
     now: Callable[[], float] = lambda: NOW,
     shell: Callable[[str], int] | None = None,
 ) -> Result:
-    """Without ``pause``, a command that lets time pass fails. It is always ``NOW``. Without
-    ``shell``, one that runs others fails."""
+    """Run a command against ``client``, at the fixed time ``NOW`` by default.
+
+    The test fails if the command sleeps without ``pause``, or runs a shell command without ``shell``.
+    """
 
     def connect(brokers: str | None, timeout: float, **access: Any) -> FakeClient:
         client.connection = (brokers, timeout)
         client.access = access
         return client
 
-    world = CliEnv(
+    env = CliEnv(
         connect,
         lambda: terminal,
         lambda: interactive,
@@ -175,7 +177,7 @@ def run(
         {"TERM": term} if colour else {"TERM": term, "NO_COLOR": "1"},
         shell or _fail_on_shell,
     )
-    return CliRunner().invoke(APP, list(args), input=text or None, obj=world, catch_exceptions=False)
+    return CliRunner().invoke(APP, list(args), input=text or None, obj=env, catch_exceptions=False)
 
 
 def _fail_on_sleep(seconds: float) -> None:

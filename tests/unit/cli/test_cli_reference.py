@@ -1,4 +1,4 @@
-"""The pages of the command line and of the configuration are what the code says."""
+"""Tests that the CLI and configuration reference pages match the code."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.cli.main import new_app
 
 COMMANDS = list(cli_reference.commands())
 HELP_COLUMNS = 78
-"""Of a terminal with 80: typer breaks longer lines."""
+"""Typer wraps longer lines on an 80-column terminal."""
 DOCS = Path(__file__).parents[3] / "docs"
 
 
@@ -25,7 +25,7 @@ def test_the_page_is_up_to_date(name: str) -> None:
     assert cli_reference.renewed(text) == text, f"python -m tests.tools.docs.cli_reference docs/{name} renews it"
 
 
-def test_what_is_written_by_hand_stays() -> None:
+def test_manual_text_is_preserved() -> None:
     page = f"by hand\n{cli_reference.MARK}\nbefore it"
     assert cli_reference.renewed(page).startswith(f"by hand\n{cli_reference.MARK}\n")
     assert "before it\n" not in cli_reference.renewed(page)
@@ -36,7 +36,7 @@ def test_what_is_written_by_hand_stays() -> None:
             cli_reference.renewed(page)
 
 
-def test_a_file_is_renewed(tmp_path: Path) -> None:
+def test_main_regenerates_a_file(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(f"mine\n{cli_reference.MARK}\n")
     cli_reference.main([str(page)])
@@ -46,18 +46,18 @@ def test_a_file_is_renewed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("name", "command"), COMMANDS, ids=[name for name, _command in COMMANDS])
-def test_every_command_has_help_and_examples_that_can_be_typed(name: str, command: Any) -> None:
+def test_every_command_has_help_and_valid_examples(name: str, command: Any) -> None:
     assert command.help
     assert cli_reference.examples(command), "write one: Example: tq ..."
     for example in cli_reference.examples(command):
-        assert len(f"  Example: {example}") <= HELP_COLUMNS, "a line that is broken cannot be copied"
+        assert len(f"  Example: {example}") <= HELP_COLUMNS, "a wrapped example cannot be copied"
         assert parsed(example.split()[1:])[: len(name.split())] == name.split(), example
 
 
-def parsed(words: list[str]) -> list[str]:
-    """The commands that these words name. Fails where they cannot be parsed; nothing is run."""
+def parsed(arguments: list[str]) -> list[str]:
+    """Parse a command line without running it, and return its command names. Raises an error if it is invalid."""
     command: Any = get_command(new_app())
-    context = command.make_context("tq", _unquoted(words))
+    context = command.make_context("tq", _unquoted(arguments))
     names = []
     while getattr(command, "commands", None) and context._protected_args:
         name, command, rest = command.resolve_command(context, [*context._protected_args, *context.args])
@@ -66,34 +66,34 @@ def parsed(words: list[str]) -> list[str]:
     return names
 
 
-def _unquoted(words: list[str]) -> list[str]:
-    """As a shell hands them on."""
-    return shlex.split(" ".join(words))
+def _unquoted(arguments: list[str]) -> list[str]:
+    """Split and unquote the arguments as a shell would."""
+    return shlex.split(" ".join(arguments))
 
 
-def test_what_the_help_hides_is_not_in_the_page() -> None:
+def test_hidden_options_are_not_documented() -> None:
     page = cli_reference.generated()
     for _name, command in COMMANDS:
         for param in command.params:
             assert not getattr(param, "hidden", False) or f"`{param.opts[0]} " not in page, param.opts
 
 
-def test_no_argument_has_two_pairs_of_brackets() -> None:
-    """Whoever names the value of an optional argument writes none."""
+def test_no_argument_has_double_brackets() -> None:
+    """The generator adds the brackets of an optional argument, so its metavar must have none."""
     assert "[[" not in cli_reference.generated()
 
 
 @pytest.mark.parametrize(("name", "command"), COMMANDS, ids=[name for name, _command in COMMANDS])
-def test_every_option_says_what_it_is(name: str, command: Any) -> None:
+def test_every_option_has_help(name: str, command: Any) -> None:
     for param in command.params:
         assert param.help, f"tq {name}: {param.name} has no help"
 
 
-def test_an_example_that_is_wrong_is_seen() -> None:
+def test_invalid_example_is_detected() -> None:
     with pytest.raises(Exception, match="No such option"):
         parsed(["list", "--nonsense"])
 
 
-def test_the_tables_of_the_page_are_whole() -> None:
+def test_every_table_row_has_two_columns() -> None:
     for row in re.findall(r"^\|.*\|$", cli_reference.generated(), re.MULTILINE):
         assert len(re.findall(r"(?<!\\)\|", row)) == 3, row

@@ -1,5 +1,4 @@
-"""What the reference of the configuration says of a setting; that it stands in
-docs/configuration.md is test_reference's."""
+"""Tests for the generated configuration reference."""
 
 from __future__ import annotations
 
@@ -22,12 +21,12 @@ FIELDS = {
 
 def row(section: str, name: str) -> list[str]:
     part = config_reference.generated().split(f"\n## [{section}]\n")[1].split("\n## ")[0]
-    (found,) = re.findall(rf"^\| `{name}` \|.*$", part, re.MULTILINE)
-    return [cell.strip() for cell in re.split(r"(?<!\\)\|", found)[1:-1]]
+    (line,) = re.findall(rf"^\| `{name}` \|.*$", part, re.MULTILINE)
+    return [cell.strip() for cell in re.split(r"(?<!\\)\|", line)[1:-1]]
 
 
 @pytest.mark.parametrize(
-    ("section", "name", "says"),
+    ("section", "name", "expected"),
     [
         ("node", "id", ['`"n1"`', "string, 1 – 128 characters"]),
         ("node", "listen", ['`"127.0.0.1:7379"`', "`host:port`"]),
@@ -43,21 +42,21 @@ def row(section: str, name: str) -> list[str]:
         ("limits", "disk_free_min_bytes", ["536,870,912 (512 MiB)", "integer, 0 – 1,152,921,504,606,846,976"]),
     ],
 )  # fmt: skip
-def test_a_row(section: str, name: str, says: list[str]) -> None:
-    _key, kind, default, words = row(section, name)
-    assert [default, kind] == says
-    assert words.startswith(FIELDS[section, name].metadata["comment"])
+def test_row_shows_type_default_and_description(section: str, name: str, expected: list[str]) -> None:
+    _key, kind, default, description = row(section, name)
+    assert [default, kind] == expected
+    assert description.startswith(FIELDS[section, name].metadata["comment"])
 
 
 @pytest.mark.parametrize(("section", "name"), FIELDS)
-def test_each_setting_has_words_and_a_variable_that_sets_it(section: str, name: str) -> None:
+def test_every_setting_has_a_description_and_a_variable(section: str, name: str) -> None:
     field: attrs.Attribute[Any] = FIELDS[section, name]
-    key, kind, _default, words = row(section, name)
+    key, kind, _default, description = row(section, name)
     assert key == f"`{name}`"
     assert kind
-    assert words.endswith((".", ")"))
+    assert description.endswith((".", ")"))
     if (section, name) == ("cluster", "peers"):
-        return  # a list of nodes is no text, so a variable cannot hold it
+        return  # An environment variable cannot hold a list of nodes.
     variable = f"TQ_{section}__{name}".upper()
     values = {name: text for name, text in TLS.items() if section == "tls"} | {variable: text_of(field)}
     loaded = config.load(None, values)
@@ -68,7 +67,7 @@ TLS = {
     "TQ_TLS__CA_FILE": "ca", "TQ_TLS__CERT_FILE": "cert", "TQ_TLS__KEY_FILE": "key",
     "TQ_TLS__CLIENT_CERT_FILE": "cert", "TQ_TLS__CLIENT_KEY_FILE": "key",
 }  # fmt: skip
-"""All or none of a line."""
+"""TLS settings that must be set together."""
 
 
 def text_of(field: attrs.Attribute[Any]) -> str:
@@ -84,14 +83,14 @@ SAMPLES = {
 }
 
 
-def test_each_section_says_what_it_is_for() -> None:
+def test_every_section_has_a_description() -> None:
     page = config_reference.generated()
     for section, cls in config.SECTIONS.items():
         assert cls.__doc__
         assert f"## [{section}]\n\n{cls.__doc__.split(chr(10))[0]}" in page
 
 
-def test_a_check_without_words_is_not_passed_over() -> None:
+def test_undescribed_validator_is_an_error() -> None:
     @attrs.frozen
     class Section:
         key: str = attrs.field(default="x", validator=attrs.validators.max_len(3))
@@ -100,17 +99,17 @@ def test_a_check_without_words_is_not_passed_over() -> None:
         config_reference.kind(attrs.fields(Section).key)
 
 
-def test_the_page_has_it_between_hand_and_hand() -> None:
+def test_generated_part_lies_between_the_manual_parts() -> None:
     page = (Path(__file__).parents[3] / "docs" / "configuration.md").read_text(encoding="utf-8")
     assert page.index("**Precedence.**") < page.index(config_reference.BEGIN)
     assert page.index(config_reference.END) < page.index("## Health and metrics")
 
 
-def test_the_example_of_the_page_is_a_node_that_starts(tmp_path: Path) -> None:
+def test_example_configuration_is_valid(tmp_path: Path) -> None:
     page = Path(__file__).parents[3] / "docs" / "configuration.md"
     (example,) = re.findall(r"^```toml\n(.*?)^```$", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
     file = tmp_path / "n1.toml"
     file.write_text(example, encoding="utf-8")
-    found = config.load(file, {}).config
-    assert [peer.id for peer in found.cluster.peers] == ["n1", "n2", "n3"]
-    assert found.cluster.secret_file == str(tmp_path / "secret")
+    loaded = config.load(file, {}).config
+    assert [peer.id for peer in loaded.cluster.peers] == ["n1", "n2", "n3"]
+    assert loaded.cluster.secret_file == str(tmp_path / "secret")

@@ -11,8 +11,8 @@ from tests.tools.docs import cli_reference
 from tq.cli.main import COMMANDS, new_app
 
 
-def help_of(*words: str) -> str:
-    result = CliRunner().invoke(new_app(*words[:1]), [*words, "--help"])
+def help_of(*arguments: str) -> str:
+    result = CliRunner().invoke(new_app(*arguments[:1]), [*arguments, "--help"])
     assert result.exit_code == 0
     return result.stdout
 

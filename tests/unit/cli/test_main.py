@@ -1,4 +1,4 @@
-"""The program as a whole: help, version, lazy imports, configuration, brokers that are not there."""
+"""Tests for the program as a whole: help, version, lazy imports, configuration and unreachable brokers."""
 
 from __future__ import annotations
 
@@ -32,30 +32,30 @@ def program(*args: str, **environ: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_every_command_is_there() -> None:
+def test_all_commands_are_registered() -> None:
     assert set(get_command(new_app()).commands) == set(COMMANDS.split())  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize("typed", COMMANDS.split())
-def test_what_is_typed_is_there_without_all_others(typed: str) -> None:
-    found = get_command(new_app(typed)).commands  # type: ignore[attr-defined]
-    assert {typed} <= {*found} == {*next(of for of in main_module.COMMANDS.values() if typed in of)}
+def test_only_the_requested_commands_module_is_loaded(typed: str) -> None:
+    commands = get_command(new_app(typed)).commands  # type: ignore[attr-defined]
+    assert {typed} <= {*commands} == {*next(of for of in main_module.COMMANDS.values() if typed in of)}
 
 
 @pytest.mark.parametrize("name", [name for name in COMMANDS.split() if name != "bench"])
-def test_help_of_each_has_an_example(name: str) -> None:
+def test_every_commands_help_has_an_example(name: str) -> None:
     result = run(FakeClient(), name, "--help")
     assert result.exit_code == 0
     assert f"{name} [OPTIONS]" in result.stdout
     assert "Example: tq " in result.stdout
 
 
-def test_help_of_the_benchmark_is_its_own() -> None:
+def test_bench_has_its_own_help() -> None:
     assert "SCENARIO" in run(FakeClient(), "bench", "--help").stdout
 
 
 @pytest.mark.parametrize(("typed", "seconds"), [("5", 5), ("5s", 5), ("1 min", 60), ("0.5", 0.5)])
-def test_a_time_out_is_a_duration(typed: str, seconds: float) -> None:
+def test_timeout_option_accepts_durations(typed: str, seconds: float) -> None:
     client = FakeClient()
     assert run(client, "stats", "--timeout", typed).exit_code == 0
     assert client.connection == (None, seconds)
@@ -63,7 +63,7 @@ def test_a_time_out_is_a_duration(typed: str, seconds: float) -> None:
         assert run(client, "stats", "--timeout", wrong).exit_code == 2
 
 
-def test_the_list_of_commands_is_not_cut_on_a_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_list_fits_80_columns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     shown = run(FakeClient(), "--help").stdout
     assert "..." not in shown.split("Run:")[1]
@@ -78,7 +78,7 @@ def test_version_and_no_arguments() -> None:
     assert "cluster-status" in run(FakeClient()).output
 
 
-def test_help_loads_nothing_of_client_and_broker() -> None:
+def test_help_imports_no_client_or_broker_code() -> None:
     code = (
         "import sys\n"
         "from tq.cli.main import new_app\n"
@@ -87,11 +87,11 @@ def test_help_loads_nothing_of_client_and_broker() -> None:
         "print(sorted(name for name in sys.modules if name.split('.')[0] in ('trio', 'lmdb', 'pysyncobj', 'structlog')"
         " or name.startswith(('tq.client', 'tq.broker', 'tq.worker', 'tq.config'))))"
     )
-    found = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    assert found.stdout.strip() == "[]"
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    assert result.stdout.strip() == "[]"
 
 
-def test_no_broker_exits_with_3_and_says_what_to_do() -> None:
+def test_unreachable_broker_exits_with_3_and_gives_advice() -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
     result = program("list", TQ_BROKERS=address)
@@ -111,7 +111,7 @@ def test_no_broker_exits_with_3_and_says_what_to_do() -> None:
         (["list", "--stat", "dead"], "--state"),
     ],
 )
-def test_a_slip_is_answered_with_what_is_near(typed: list[str], meant: str) -> None:
+def test_typo_gets_a_suggestion(typed: list[str], meant: str) -> None:
     result = run(FakeClient(), *typed)
     assert result.exit_code == 2
     assert "Did you mean" in result.stderr or "Possible options" in result.stderr
@@ -119,7 +119,7 @@ def test_a_slip_is_answered_with_what_is_near(typed: list[str], meant: str) -> N
 
 
 @pytest.mark.parametrize(
-    ("typed", "said"),
+    ("typed", "expected"),
     [
         (["list", "--state", "ded"], "'ded' is not a task state. Use a state (waiting, scheduled"),
         (["list", "--cursor", "!!"], "--cursor: '!!'"),
@@ -134,15 +134,15 @@ def test_a_slip_is_answered_with_what_is_near(typed: list[str], meant: str) -> N
         (["cancel", "0" * 33], "is not a task ID"),
     ],
 )
-def test_what_cannot_be_meant_is_a_wrong_use_and_asks_nothing(typed: list[str], said: str) -> None:
+def test_invalid_value_exits_with_2_without_a_request(typed: list[str], expected: str) -> None:
     client = FakeClient()
     result = run(client, *typed)
     assert result.exit_code == 2
-    assert said in " ".join(result.stderr.split())
+    assert expected in " ".join(result.stderr.split())
     assert client.requests == []
 
 
-def test_ids_are_printed_in_one_form() -> None:
+def test_ids_in_errors_are_hyphenated() -> None:
     from tests.unit.cli.fake import ID
     from tq.errors import NotFound
 
@@ -150,7 +150,7 @@ def test_ids_are_printed_in_one_form() -> None:
     assert run(client, "status", ID).stderr == f"tq: there is no task {ID}\n"
 
 
-def test_ctrl_c_before_a_command_has_begun_leaves_no_traceback() -> None:
+def test_ctrl_c_before_a_command_starts_has_no_traceback() -> None:
     code = (
         "from tq.cli import main\n"
         "def interrupted(**_how):\n"
@@ -158,18 +158,18 @@ def test_ctrl_c_before_a_command_has_begun_leaves_no_traceback() -> None:
         "main.new_app = lambda *_: interrupted\n"
         "main.main()"
     )
-    found = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
-    assert (found.returncode, found.stderr) == (130, "")
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
+    assert (result.returncode, result.stderr) == (130, "")
 
 
-def test_a_wrong_address_exits_with_2() -> None:
+def test_invalid_address_exits_with_2() -> None:
     result = program("list", "--brokers", "nowhere:port")
     assert result.returncode == 2
     assert "host:port" in result.stderr
 
 
 @pytest.mark.parametrize(
-    ("typed", "found"),
+    ("typed", "expected"),
     [
         ("tq que", "queue-depth queues"),
         ("tq queues p", "pause"),
@@ -179,16 +179,16 @@ def test_a_wrong_address_exits_with_2() -> None:
         ("tq events --kind co", "completed"),
     ],
 )
-def test_the_shell_completes_commands_states_and_kinds(typed: str, found: str) -> None:
-    words = typed.split()
-    result = program(_TQ_COMPLETE="complete_bash", COMP_WORDS=typed, COMP_CWORD=str(len(words) - 1))
-    assert result.stdout.split() == found.split()
+def test_shell_completes_commands_states_and_kinds(typed: str, expected: str) -> None:
+    arguments = typed.split()
+    result = program(_TQ_COMPLETE="complete_bash", COMP_WORDS=typed, COMP_CWORD=str(len(arguments) - 1))
+    assert result.stdout.split() == expected.split()
 
 
 # ---- config ----------------------------------------------------------------------------------------
 
 
-def test_config_show_tells_where_values_come_from(tmp_path: Path) -> None:
+def test_config_show_lists_the_source_of_each_value(tmp_path: Path) -> None:
     file = tmp_path / "n1.toml"
     file.write_text('[node]\nid = "n7"\n')
     result = program("config", "show", "--config", str(file), "-o", "json", TQ_LEASES__LEASE_MS="40000")
@@ -199,14 +199,14 @@ def test_config_show_tells_where_values_come_from(tmp_path: Path) -> None:
     assert rows["log.format"] == ("text", "default")
 
 
-def test_config_show_says_what_each_value_is_for_when_asked() -> None:
+def test_config_show_verbose_describes_each_setting() -> None:
     key, *_rest = table = run(FakeClient(), "config", "show", "-v").stdout.splitlines()
     assert key == "key\tvalue\torigin\twhat"
     assert "leases.heartbeat_ms\t15000\tdefault\tHow often workers send a heartbeat." in table
     assert run(FakeClient(), "config", "show").stdout.splitlines()[0] == "key\tvalue\torigin"
 
 
-def test_config_check(tmp_path: Path) -> None:
+def test_config_check_validates_the_file(tmp_path: Path) -> None:
     file = tmp_path / "n1.toml"
     file.write_text('[node]\nidd = "n7"\n')
     result = program("config", "check", "--config", str(file))
@@ -227,9 +227,9 @@ def cluster_file(tmp_path: Path) -> Path:
     return file
 
 
-def test_config_check_reads_the_secret_as_a_broker_does(cluster_file: Path) -> None:
+def test_config_check_validates_the_secret(cluster_file: Path) -> None:
     secret = cluster_file.with_name("secret")
-    for prepare, says in (
+    for prepare, expected in (
         (lambda: None, "cannot be read: No such file"),
         (lambda: secret.write_text("s" * 32), "`chmod 600"),
         (lambda: (secret.chmod(0o600), secret.write_text("short")), "5 bytes"),
@@ -237,15 +237,15 @@ def test_config_check_reads_the_secret_as_a_broker_does(cluster_file: Path) -> N
         prepare()
         result = run(FakeClient(), "config", "check", "--config", str(cluster_file))
         assert (result.exit_code, result.stdout) == (2, "")
-        assert says in result.stderr
-    for mark, says in ((b"", ""), (b"\xef\xbb\xbf", "byte-order mark")):
+        assert expected in result.stderr
+    for mark, expected in ((b"", ""), (b"\xef\xbb\xbf", "byte-order mark")):
         secret.write_bytes(mark + b"s" * 32)
         result = run(FakeClient(), "config", "check", "--config", str(cluster_file))
         assert result.exit_code == 0
-        assert says in " ".join(result.stderr.split())
+        assert expected in " ".join(result.stderr.split())
 
 
-def test_config_check_looks_at_addresses_and_leaves_a_running_broker_alone(tmp_path: Path) -> None:
+def test_config_check_tolerates_a_used_port_but_not_an_invalid_data_dir(tmp_path: Path) -> None:
     file = tmp_path / "n1.toml"
     with socket.create_server(("127.0.0.1", 0)) as running:
         file.write_text(f'[node]\nlisten = "127.0.0.1:{running.getsockname()[1]}"\n')
@@ -254,7 +254,7 @@ def test_config_check_looks_at_addresses_and_leaves_a_running_broker_alone(tmp_p
     assert "not a directory" in run(FakeClient(), "config", "check", "--config", str(file)).stderr
 
 
-def test_config_check_tries_the_tls_files(cluster_file: Path) -> None:
+def test_config_check_validates_the_tls_files(cluster_file: Path) -> None:
     secret = cluster_file.with_name("secret")
     secret.write_text("s" * 32)
     secret.chmod(0o600)
@@ -267,7 +267,7 @@ def test_config_check_tries_the_tls_files(cluster_file: Path) -> None:
 
 
 @pytest.mark.parametrize("nodes", [1, 3, 5])
-def test_config_init_writes_what_a_broker_takes(tmp_path: Path, nodes: int) -> None:
+def test_config_init_writes_valid_files(tmp_path: Path, nodes: int) -> None:
     folder = tmp_path / "new one"
     result = run(FakeClient(), "config", "init", str(folder), "--nodes", str(nodes), "--name", 'a "b" ü')
     files = [folder / f"n{n + 1}.toml" for n in range(nodes)]
@@ -287,7 +287,7 @@ def test_config_init_writes_what_a_broker_takes(tmp_path: Path, nodes: int) -> N
 # ---- messages --------------------------------------------------------------------------------------
 
 
-def test_a_terminal_breaks_lines_between_words_and_never_an_id() -> None:
+def test_wrapping_keeps_ids_and_commands_intact() -> None:
     from tests.unit.cli.fake import ID
     from tq.cli.console import wrap_text
 
@@ -299,8 +299,8 @@ def test_a_terminal_breaks_lines_between_words_and_never_an_id() -> None:
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="no such device here")
 @pytest.mark.parametrize("arguments", [["config", "show"], ["config", "show", "--output", "json"], ["list", "--help"]])
-def test_an_answer_that_cannot_be_written_is_told(arguments: list[str]) -> None:
-    """A file on a full disk, say."""
+def test_unwritable_stdout_is_reported(arguments: list[str]) -> None:
+    """Such as a file on a full disk."""
     with open("/dev/full", "w") as full:
         done = subprocess.run(
             [*PROGRAM, *arguments], stdout=full, stderr=subprocess.PIPE, text=True, timeout=60, check=False
@@ -309,7 +309,7 @@ def test_an_answer_that_cannot_be_written_is_told(arguments: list[str]) -> None:
     assert done.stderr == "tq: cannot write to standard output: No space left on device\n"
 
 
-def test_another_error_of_the_system_is_not_taken_for_that_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_os_errors_are_not_reported_as_output_errors(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(**_options: object) -> None:
         raise OSError(28, "of another file")
 
@@ -318,7 +318,7 @@ def test_another_error_of_the_system_is_not_taken_for_that_one(monkeypatch: pyte
         main_module.main()
 
 
-def test_ctrl_c_while_the_program_is_loaded_has_no_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_during_imports_has_no_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
     class Loading:
         def __getattr__(self, name: str) -> None:
             raise KeyboardInterrupt
@@ -329,14 +329,14 @@ def test_ctrl_c_while_the_program_is_loaded_has_no_traceback(monkeypatch: pytest
     assert caught.value.code == 130
 
 
-def test_it_runs_as_a_module_too() -> None:
-    """For who has installed it where no shell looks."""
+def test_tq_runs_as_a_module() -> None:
+    """This helps users whose installation is not on the PATH."""
     done = subprocess.run([sys.executable, "-m", "tq", "--version"], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.startswith("tq ")
 
 
-def test_a_dash_of_a_word_processor_is_named() -> None:
+def test_typographic_dash_is_identified() -> None:
     done = program("submit", "—type", "echo")
     assert done.returncode == 2
     assert "'—type' starts with a typographic dash" in done.stderr

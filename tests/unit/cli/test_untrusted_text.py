@@ -44,9 +44,9 @@ COMMANDS = pytest.mark.parametrize("words", [("status", ID, "-v"), ("events", "-
 
 
 @COMMANDS
-def test_text_cannot_add_lines_or_fields_in_a_pipe(words: tuple[str, ...]) -> None:
+def test_text_cannot_add_lines_or_fields_in_a_pipe(arguments: tuple[str, ...]) -> None:
     def shape(text: str) -> list[int]:
-        result = run(client_with(text), *words)
+        result = run(client_with(text), *arguments)
         assert result.exit_code == 0, result.output
         return [line.count("\t") for line in result.stdout.splitlines() if not line.startswith("  | ")]
 
@@ -54,7 +54,7 @@ def test_text_cannot_add_lines_or_fields_in_a_pipe(words: tuple[str, ...]) -> No
 
 
 @COMMANDS
-def test_text_cannot_control_a_terminal(words: tuple[str, ...]) -> None:
-    shown = run(client_with(HOSTILE), *words, terminal=True, size=(500, 50)).stdout
+def test_text_cannot_control_a_terminal(arguments: tuple[str, ...]) -> None:
+    shown = run(client_with(HOSTILE), *arguments, terminal=True, size=(500, 50)).stdout
     assert "title" in shown
     assert [code for code in ("\x1b]", "\x1b[8m", "\x07", "\x9b", "\r") if code in shown] == []

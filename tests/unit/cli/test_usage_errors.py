@@ -1,4 +1,4 @@
-"""What is refused is told in the words that were typed, not in those of Python or of the protocol."""
+"""Tests that errors use the option names and values that the user typed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ REFUSED = InvalidRequest.of
 
 
 @pytest.mark.parametrize(
-    ("args", "error", "says"),
+    ("args", "error", "expected"),
     [
         (
             ["submit", "-t", "a", "--id", "xyz"],
@@ -23,42 +23,42 @@ REFUSED = InvalidRequest.of
         (["submit", "-t", "a", "--tag", ""], REFUSED("tags", "", "text of 1 .. 128 characters"), "--tag '': text of 1 to 128 characters"),
     ],
 )  # fmt: skip
-def test_a_field_is_named_as_its_option(args: list[str], error: InvalidRequest, says: str) -> None:
+def test_rejected_field_is_named_as_its_option(args: list[str], error: InvalidRequest, expected: str) -> None:
     result = run(FakeClient(submit=error), *args)
-    assert (result.exit_code, result.stderr.splitlines()[-1]) == (2, f"tq: invalid {says}")
+    assert (result.exit_code, result.stderr.splitlines()[-1]) == (2, f"tq: invalid {expected}")
 
 
-def test_a_field_that_was_not_typed_has_its_own_name() -> None:
+def test_field_without_an_option_keeps_its_name() -> None:
     result = run(FakeClient(submit=REFUSED("spec", 1, "must be less")), "submit", "-t", "a")
     assert (result.exit_code, result.stderr.splitlines()[-1]) == (1, "tq: spec is 1: must be less")
 
 
 @pytest.mark.parametrize("option", ["--state", "--type", "--queue", "--tag", "--id", "--worker", "--error", "--since"])
-@pytest.mark.parametrize("verb", ["cancel", "retry", "purge"])
-def test_a_change_by_an_empty_filter_is_refused(verb: str, option: str) -> None:
-    """As by ``--state "$STATE"`` without such a variable: it would take all of the queue."""
+@pytest.mark.parametrize("action", ["cancel", "retry", "purge"])
+def test_empty_filter_value_is_rejected(action: str, option: str) -> None:
+    """An unset variable in ``--state "$STATE"`` would otherwise select the whole queue."""
     client = FakeClient()
-    result = run(client, verb, "--queue", "mail", option, " ", "--yes")
+    result = run(client, action, "--queue", "mail", option, " ", "--yes")
     assert result.exit_code == 2
     assert option in result.stderr
     assert client.requests == []
 
 
-def test_white_space_that_was_copied_with_a_name_is_left_away() -> None:
+def test_names_are_stripped_of_white_space() -> None:
     client = FakeClient()
     assert run(client, "submit", "-t", " echo\n", "-q", "mail\xa0", "--tag", " a b ").exit_code == 0
-    _verb, args, fields = next(call for call in client.requests if call[0] == "submit")
+    _method, args, fields = next(call for call in client.requests if call[0] == "submit")
     assert (args[0], fields["queue"], fields["tags"]) == ("echo", "mail", ["a b"])
 
 
-def test_bounds_in_milliseconds_are_durations() -> None:
+def test_millisecond_limits_are_shown_as_durations() -> None:
     error = REFUSED("timeout_ms", 0, "must be a whole number 1 to 86400000")
     result = run(FakeClient(set_queue=error), "queues", "set", "mail", "--attempt-timeout", "0")
     assert result.stderr == "tq: invalid --attempt-timeout '0': must be 1ms to 1d\n"
 
 
 @pytest.mark.parametrize(
-    ("args", "says"),
+    ("args", "expected"),
     [
         (["list", "--limit", "many"], "'many' must be an integer of at least 1"),
         (["list", "--limit", "0"], "'0' must be an integer of at least 1"),
@@ -69,28 +69,28 @@ def test_bounds_in_milliseconds_are_durations() -> None:
         (["list", "-o", "csv"], "'csv' is not an output format"),
     ],
 )
-def test_a_wrong_use_says_what_to_write(args: list[str], says: str) -> None:
+def test_usage_error_names_the_problem(args: list[str], expected: str) -> None:
     client = FakeClient()
     result = run(client, *args)
     assert result.exit_code == 2
-    assert says in " ".join(result.stderr.split())
+    assert expected in " ".join(result.stderr.split())
     assert client.requests == []
 
 
 @pytest.mark.parametrize(
     ("typed", "number"), [("5", 5), (" 1,000 ", 1_000), ("10_000", 10_000), ("1 000 000", 1_000_000)]
 )
-def test_whole_numbers(typed: str, number: int) -> None:
+def test_integers_may_have_thousands_separators(typed: str, number: int) -> None:
     assert make_integer_parser()(typed) == number
 
 
-def test_several_ids_may_stand_in_one_text() -> None:
+def test_one_argument_may_contain_several_ids() -> None:
     client = FakeClient()
     assert run(client, "cancel", f'"{ID}", {ID.upper()};').exit_code == 0
     assert client.requests[0][1] == ([ID, ID.upper()],)
 
 
-def test_addresses_may_be_parted_as_anywhere() -> None:
+def test_addresses_accept_several_separators() -> None:
     client = FakeClient()
     assert run(client, "list", "--brokers", " a:1; b:2 c:3,\n").exit_code == 0
     assert client.connection is not None
@@ -111,8 +111,8 @@ LONG = "a" * 300
         ["worker", ""],
     ],
 )
-def test_a_name_that_no_file_can_have_is_refused_in_words(args: list[str]) -> None:
-    """As one in a folder that may not be read: looking for it is an error then, and not a no."""
+def test_overlong_file_name_is_reported_without_a_traceback(args: list[str]) -> None:
+    """Checking whether such a path exists raises an error, as it does in an unreadable directory."""
     result = run(FakeClient(), *args)
     assert result.exit_code in (1, 2)
     assert result.stderr.startswith(("tq: ", "Usage: "))

@@ -1,4 +1,4 @@
-"""What somebody should look after, and what is no problem."""
+"""Tests for which conditions count as problems, and for their order."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from tq.client.models import FailureGroup, History, QueueInfo, QueuePause, Queue
 from tq.observability.diagnostics import list_problems
 
 NODE = {"id": "n1", "role": "leader", "reachable": True, "lag": 0, "version": "2.0"}
-WELL: dict[str, Any] = {"cluster": {"leader": "n1"}, "may_lose": 0, "nodes": [NODE]}
+HEALTHY_STATUS: dict[str, Any] = {"cluster": {"leader": "n1"}, "may_lose": 0, "nodes": [NODE]}
 WORKER = WorkerInfo("s", "w1", ("send",), ("mail",), 0, 1.0, 2.0, False, {}, {})
 MAIL = QueueInfo("mail", pending={"normal": 7}, oldest_ready_at=100.0, oldest_ready_age=1.0)
 DEAD = FailureGroup("mail", "send", "smtplib.Away", "shop/mail.py:send", 412, 3, 1.0, 9.0, "no answer", "id")
 
 
-def codes(status: Any = WELL, queues: Any = (), workers: Any = (WORKER,), failures: Any = ()) -> list[str]:
+def codes(status: Any = HEALTHY_STATUS, queues: Any = (), workers: Any = (WORKER,), failures: Any = ()) -> list[str]:
     return [problem.code for problem in list_problems(status, queues, workers, failures)]
 
 
-def test_work_is_no_problem() -> None:
+def test_normal_activity_is_not_a_problem() -> None:
     busy = attrs.evolve(MAIL, running=4, scheduled=10_000, completed=9)
     assert codes(queues=[busy]) == []
-    assert codes(failures=[attrs.evolve(DEAD, dead=0)]) == [], "it will be tried again"
+    assert codes(failures=[attrs.evolve(DEAD, dead=0)]) == [], "a pending retry is not a problem"
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_work_is_no_problem() -> None:
         ({}, (), "no_worker"),
         ({"ready_types": ("send", "print")}, (WORKER,), "no_worker"),
         ({"ready_types": ("send",)}, (WORKER,), None),
-        ({}, None, None),  # nobody knows the workers now
+        ({}, None, None),  # The workers are unknown.
         ({"oldest_ready_age": 301.0}, (WORKER,), "behind"),
         ({"settings": QueueSettings(max_length=7)}, (WORKER,), "queue_full"),
         ({"settings": QueueSettings(max_length=8), "waiting": 9, "asleep": 9}, (WORKER,), None),
@@ -42,57 +42,57 @@ def test_work_is_no_problem() -> None:
         ({"settings": QueueSettings(paused=QueuePause("ann", 5.0)), "pending": {}}, (), None),
     ],
 )
-def test_queues(change: dict[str, Any], workers: Any, code: str | None) -> None:
+def test_queue_problems_are_detected(change: dict[str, Any], workers: Any, code: str | None) -> None:
     assert codes(queues=[attrs.evolve(MAIL, **change)], workers=workers) == ([] if code is None else [code])
 
 
 @pytest.mark.parametrize(
     ("status", "code"),
     [
-        ({**WELL, "cluster": {"leader": None}}, "no_leader"),
-        ({**WELL, "cluster": {"leader": None, "waits": "n2"}}, "not_formed"),
-        ({**WELL, "nodes": [{**NODE, "disk_is_low": True}]}, "disk"),
-        ({**WELL, "nodes": [NODE, {**NODE, "version": "1.9"}]}, "versions"),
-        ({**WELL, "nodes": [{**NODE, "log_time_ahead_ms": 86_400_000}]}, "clock"),
-        ({**WELL, "nodes": [NODE, NODE, {"id": "n3", "reachable": False, "reason": "silence"}]}, "node_down"),
+        ({**HEALTHY_STATUS, "cluster": {"leader": None}}, "no_leader"),
+        ({**HEALTHY_STATUS, "cluster": {"leader": None, "waits": "n2"}}, "not_formed"),
+        ({**HEALTHY_STATUS, "nodes": [{**NODE, "disk_is_low": True}]}, "disk"),
+        ({**HEALTHY_STATUS, "nodes": [NODE, {**NODE, "version": "1.9"}]}, "versions"),
+        ({**HEALTHY_STATUS, "nodes": [{**NODE, "log_time_ahead_ms": 86_400_000}]}, "clock"),
+        ({**HEALTHY_STATUS, "nodes": [NODE, NODE, {"id": "n3", "reachable": False, "reason": "silence"}]}, "node_down"),
     ],
 )
-def test_nodes(status: Any, code: str) -> None:
+def test_node_problems_are_detected(status: Any, code: str) -> None:
     assert codes(status) == [code]
 
 
-def test_a_slow_disk_is_no_problem_of_elections_where_there_are_none() -> None:
+def test_slow_disk_is_not_an_election_problem_on_a_single_node() -> None:
     slow = {**NODE, "raft": {"election_is_short": True}}
-    assert codes({**WELL, "nodes": [slow]}) == []
-    assert codes({**WELL, "nodes": [slow, NODE, NODE]}) == ["slow_disk"]
+    assert codes({**HEALTHY_STATUS, "nodes": [slow]}) == []
+    assert codes({**HEALTHY_STATUS, "nodes": [slow, NODE, NODE]}) == ["slow_disk"]
 
 
-def test_what_died_is_told_by_kind_with_the_command_that_runs_it_again() -> None:
-    (problem,) = list_problems(WELL, [attrs.evolve(MAIL, dead=412)], (WORKER,), [DEAD])
+def test_dead_tasks_are_reported_with_a_retry_command() -> None:
+    (problem,) = list_problems(HEALTHY_STATUS, [attrs.evolve(MAIL, dead=412)], (WORKER,), [DEAD])
     assert str(problem) == "412 dead tasks: Away in shop/mail.py:send"
     assert (
         problem.command
         == "tq retry --state dead --queue mail --type send --error smtplib.Away --place shop/mail.py:send"
     )
-    (problem,) = list_problems(WELL, [attrs.evolve(MAIL, dead=1)], (WORKER,), None)
+    (problem,) = list_problems(HEALTHY_STATUS, [attrs.evolve(MAIL, dead=1)], (WORKER,), None)
     assert str(problem) == "1 dead task in queue mail"
 
 
 @pytest.mark.parametrize("change", [{}, {"dead": 1, "pending": {}}, {"settings": QueueSettings(max_length=1)}])
-def test_a_command_with_a_hostile_name_does_nothing_else(change: dict[str, Any]) -> None:
+def test_names_in_commands_are_shell_quoted(change: dict[str, Any]) -> None:
     queue = attrs.evolve(MAIL, name="mail; reboot", **change)
-    for problem in list_problems(WELL, [queue], [attrs.evolve(WORKER, queues=())], None):
+    for problem in list_problems(HEALTHY_STATUS, [queue], [attrs.evolve(WORKER, queues=())], None):
         assert shlex.split(problem.command).count("mail; reboot") == 1, problem.command
 
 
 @pytest.mark.parametrize(("compensated", "can_retry"), [(1, True), (412, False)])
 def test_a_retry_is_not_recommended_for_compensated_tasks(compensated: int, can_retry: bool) -> None:
-    (problem,) = list_problems(WELL, [MAIL], (WORKER,), [attrs.evolve(DEAD, compensated=compensated)])
+    (problem,) = list_problems(HEALTHY_STATUS, [MAIL], (WORKER,), [attrs.evolve(DEAD, compensated=compensated)])
     assert "tq run-again" in problem.text
     assert problem.command.startswith("tq retry") is bool(problem.tasks) is can_retry
 
 
-def test_the_urgent_comes_first() -> None:
+def test_urgent_problems_come_first() -> None:
     assert codes(queues=[attrs.evolve(MAIL, name="print")], failures=[DEAD]) == ["no_worker", "dead"]
 
 
@@ -112,34 +112,36 @@ def lately(**rates: tuple[float, float, float]) -> History:
         ([TYPO], [CHARGES], (5.0, 4.1, 0.9), ["now dead pay", "now no_worker emial"]),
         ([TYPO], [attrs.evolve(CHARGES, lately=(700, 0, 0, 0))], (5.0, 5.0, 0.0), ["today dead pay", "now no_worker emial"]),
         ([TYPO], [attrs.evolve(CHARGES, dead=3, lately=(3,))], None, ["now no_worker emial", "today dead pay"]),
-        # one in a thousand, as each day
+        # A failure rate of one in a thousand is normal.
         ([], [CHARGES], (900.0, 999.0, 1.0), ["today dead pay"]),
         ([], [attrs.evolve(CHARGES, dead=0, retrying=700)], (5.0, 4.1, 0.9), ["now failing pay"]),
         ([], [attrs.evolve(CHARGES, dead=0, retrying=700)], (900.0, 999.0, 1.0), []),
-        # more are hurt; as many, but for longer
+        # More tasks are affected, or equally many for longer.
         ([attrs.evolve(TYPO, pending={"normal": 900})], [CHARGES], (5.0, 4.1, 0.9), ["now no_worker emial", "now dead pay"]),
         ([attrs.evolve(TYPO, pending={"normal": 700})], [CHARGES], (5.0, 4.1, 0.9), ["now no_worker emial", "now dead pay"]),
     ],
 )  # fmt: skip
-def test_the_worst_is_what_hurts_most(queues: Any, failures: Any, pay: Any, worst: list[str]) -> None:
-    found = list_problems(WELL, queues, (WORKER,), failures, lately(**({} if pay is None else {"pay": pay})))
-    assert [f"{problem.urgency} {problem.code} {problem.about}" for problem in found] == worst
+def test_problems_are_ranked_by_affected_tasks(queues: Any, failures: Any, pay: Any, worst: list[str]) -> None:
+    problems = list_problems(
+        HEALTHY_STATUS, queues, (WORKER,), failures, lately(**({} if pay is None else {"pay": pay}))
+    )
+    assert [f"{problem.urgency} {problem.code} {problem.about}" for problem in problems] == worst
 
 
-def test_what_stops_the_cluster_comes_before_any_number_of_tasks() -> None:
-    assert codes({**WELL, "cluster": {"leader": None}}, [TYPO], failures=[CHARGES]) == [
+def test_cluster_outage_outranks_task_problems() -> None:
+    assert codes({**HEALTHY_STATUS, "cluster": {"leader": None}}, [TYPO], failures=[CHARGES]) == [
         "no_leader",
         "dead",
         "no_worker",
     ]
 
 
-def test_that_there_are_no_workers_is_told_once() -> None:
+def test_missing_workers_are_reported_once() -> None:
     waiting = [
         MAIL,
         attrs.evolve(MAIL, name="print", oldest_ready_at=50.0),
         attrs.evolve(MAIL, name="idle", pending={}),
     ]
-    (problem,) = list_problems(WELL, waiting, ())
+    (problem,) = list_problems(HEALTHY_STATUS, waiting, ())
     assert str(problem) == "No worker is connected, and 14 tasks are pending in 2 queues"
     assert problem.since == 50.0

@@ -1,4 +1,4 @@
-"""The nodes of a cluster in words: what each is, and the line to type where one is wrong."""
+"""Tests for node descriptions, node problems and the commands that fix them."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ def copy(
     }  # fmt: skip
 
 
-def cluster(*standings: str, **more: dict[str, Any]) -> dict[str, Any]:
-    """n1, n2 and so on. more: by node, fields of it."""
+def cluster(*standings: str, **overrides: dict[str, Any]) -> dict[str, Any]:
+    """Return the status of nodes n1, n2, … with these membership states. ``overrides`` sets fields by node ID."""
     nodes: list[dict[str, Any]] = []
     for number, one in enumerate(standings, 1):
         joining = None if one in ("votes", "leaves") else True
         node = {"id": f"n{number}", "reachable": True, "standing": one, "joining": joining}
-        nodes.append(node | more.get(f"n{number}", {}))
+        nodes.append(node | overrides.get(f"n{number}", {}))
     return {"cluster": {"name": "tq", "leader": "n1", "term": 3, "answered_by": "n1"}, "may_lose": 1, "nodes": nodes}
 
 
 @pytest.mark.parametrize(
-    ("node", "said"),
+    ("node", "expected"),
     [
         ({"standing": "votes"}, ""),
         ({}, ""),
@@ -49,8 +49,8 @@ def cluster(*standings: str, **more: dict[str, Any]) -> dict[str, Any]:
         ({"standing": "votes", "copy": copy(70, 900)}, "has 70 of 900 bytes"),
     ],
 )
-def test_what_a_node_is(node: dict[str, Any], said: str) -> None:
-    assert describe_membership(node) == said
+def test_membership_is_described(node: dict[str, Any], expected: str) -> None:
+    assert describe_membership(node) == expected
 
 
 THREE = ("votes", "votes", "votes")
@@ -71,54 +71,54 @@ THREE = ("votes", "votes", "votes")
         (cluster("removed", *THREE), "removed", "tq cluster-status"),
     ],
 )
-def test_the_line_to_type(status: dict[str, Any], code: str, command: str) -> None:
+def test_each_problem_suggests_the_right_command(status: dict[str, Any], code: str, command: str) -> None:
     (problem,) = find_node_problems(status)
     assert (problem.code, problem.command) == (code, command)
 
 
-def test_a_cluster_with_a_spare_or_a_change_under_way_is_well() -> None:
+def test_standby_or_change_in_progress_is_not_a_problem() -> None:
     assert list(find_node_problems(cluster(*THREE, "spare"))) == []
     assert list(find_node_problems(cluster("votes", "leaves", "votes", "votes"))) == []
 
 
-def test_who_waits_is_added_by_one_line() -> None:
+def test_waiting_nodes_share_one_add_command() -> None:
     new = {"reachable": True, "reason": None, "peer": "n4:7380", "address": "n4:7379", "version": "0.3.0"}
     lost = new | {"id": "n6", "reachable": False, "reason": "silence"}
-    known = {"newcomers": [{"id": "n4", **new}, {"id": "n5", **new}, lost]}
-    ready, away, down = find_node_problems(cluster(*THREE, n1=known, n3=DOWN))
+    defaults = {"newcomers": [{"id": "n4", **new}, {"id": "n5", **new}, lost]}
+    ready, away, down = find_node_problems(cluster(*THREE, n1=defaults, n3=DOWN))
     assert (str(ready), ready.command) == ("n4 and n5 are waiting to be added to the cluster", "tq cluster add n4 n5")
     assert str(away).startswith("n6 is waiting to be added, but cannot be reached at its announced address n4:7380")
     assert down.command == "tq cluster add n4 n5"
 
 
-def test_a_new_node_waits_for_a_voter_that_is_away() -> None:
+def test_joining_node_waits_for_an_unreachable_voter() -> None:
     _, joins, _ = find_node_problems(cluster(*THREE, "joins", "joins", n3=DOWN))
     assert joins.text.endswith("when n3 can be reached again or has been removed")
 
 
-def test_who_is_sent_a_copy_is_not_down() -> None:
-    """Its answers wait behind that."""
+def test_node_that_receives_a_copy_is_not_down() -> None:
+    """Its status responses are queued behind the copy."""
     assert list(find_node_problems(cluster(*THREE, "spare", n4=DOWN | {"copy": copy()}))) == []
 
 
-def test_how_fast_who_does_not_keep_up_is() -> None:
+def test_slow_copy_reports_both_speeds() -> None:
     slow = copy(speed=GIB // 1024, log=3 * GIB // 1024)
     (problem,) = find_node_problems(cluster(*THREE, "joins", "joins", n4={"copy": slow}, n5={"standing": "spare"}))
     assert problem.text == "cannot catch up: it receives 1.0 MiB/s, and the log grows by 3.0 MiB/s"
 
 
-def test_all_files_that_differ_are_told_once() -> None:
+def test_outdated_peer_lists_are_reported_once() -> None:
     old = {"listed": ["n1", "n2"]}
     (problem,) = find_node_problems(cluster(*THREE, n1=old, n2=old, n3={"listed": ["n1", "n2", "n3"]}))
     assert "on n1 and n2" in problem.text
     assert problem.action == "list n1, n2 and n3 in cluster.peers"
     waits = {"id": "n9", "reachable": True, "reason": None}
-    told = find_node_problems(cluster(*THREE, n1={"listed": ["n1", "n2", "n3", "n9"], "newcomers": [waits]}))
-    assert [problem.code for problem in told] == ["waiting"]
+    problems = find_node_problems(cluster(*THREE, n1={"listed": ["n1", "n2", "n3", "n9"], "newcomers": [waits]}))
+    assert [problem.code for problem in problems] == ["waiting"]
 
 
-def test_only_those_that_vote_are_a_majority() -> None:
-    """n3 is down and so are two that follow: the rest accepts work."""
+def test_only_voters_count_toward_the_quorum() -> None:
+    """One voter and two non-voters are down, so the cluster still has a quorum."""
     assert "Leader: n1 (term 3)" in format_headline(cluster(*THREE, "joins", "joins", n3=DOWN, n4=DOWN, n5=DOWN))
     assert "no quorum: n1 can reach only 1 of 3" in format_headline(cluster(*THREE, "joins", "joins", n2=DOWN, n3=DOWN))
     assert "no longer includes n1" in format_headline(cluster("removed", *THREE))
@@ -141,12 +141,12 @@ def test_the_headline_starts_with_the_verdict(status: dict[str, Any], verdict: s
     assert format_headline(status).startswith(f"{verdict}. ")
 
 
-def test_without_a_majority_nobody_is_told_to_add_a_node() -> None:
-    found = find_node_problems(cluster(*THREE, n2=DOWN, n3=DOWN))
-    assert {problem.command for problem in found if problem.code == "node_down"} == {"tq restore --help"}
+def test_adding_a_node_is_not_suggested_without_a_quorum() -> None:
+    problems = find_node_problems(cluster(*THREE, n2=DOWN, n3=DOWN))
+    assert {problem.command for problem in problems if problem.code == "node_down"} == {"tq restore --help"}
 
 
-def test_a_list_that_is_ahead_of_the_cluster_is_not_to_be_reverted() -> None:
+def test_peer_list_with_future_nodes_is_not_reverted() -> None:
     (problem,) = find_node_problems(cluster("votes", n1={"listed": ["n1", "n2", "n3"]}))
     assert "n2 and n3" in problem.text
     assert problem.action != "list n1 in cluster.peers"
@@ -161,8 +161,8 @@ def test_a_list_that_is_ahead_of_the_cluster_is_not_to_be_reverted() -> None:
     ],
 )
 def test_the_kind_of_a_rejection_decides_the_advice(kind: str, reason: str, command: str) -> None:
-    way = {"peers": {"n3": {"refused": reason, "refused_kind": kind}}}
-    (problem,) = find_node_problems(cluster(*THREE, n1=way, n3={**DOWN, "reason": reason}))
+    connection = {"peers": {"n3": {"refused": reason, "refused_kind": kind}}}
+    (problem,) = find_node_problems(cluster(*THREE, n1=connection, n3={**DOWN, "reason": reason}))
     assert problem.command == command
 
 

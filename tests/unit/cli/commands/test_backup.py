@@ -1,4 +1,4 @@
-"""tq backup and tq restore, with a cluster that is played, and real files and directories."""
+"""Tests for ``tq backup`` and ``tq restore``, with a fake cluster and real files."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ KEY = KeyCreate("kkkkkkkkkkkk", "ci", ["sha256", bytes(32)], ["submit"], [], 86_
 
 @pytest.fixture(scope="module")
 def state(tmp_path_factory: pytest.TempPathFactory) -> bytes:
-    """Two tasks wait, one runs."""
+    """Return a store snapshot with two pending tasks and one running task."""
     disk = RealDisk(str(tmp_path_factory.mktemp("node")))
     with closing(LmdbStore.open(disk, "store", RealClock())) as store:
         StateMachine(store.txn).apply(
@@ -59,7 +59,7 @@ def state(tmp_path_factory: pytest.TempPathFactory) -> bytes:
 
 
 class Cluster(FakeClient):
-    """Has ``state``, and after ``good`` parts another broker answers, as often as ``losses`` says."""
+    """A fake cluster that serves ``state``. The first ``losses`` downloads fail after ``good`` chunks."""
 
     def __init__(self, state: bytes, losses: int = 0, good: int = 2) -> None:
         super().__init__()
@@ -94,22 +94,22 @@ def config_of(folder: Path) -> Path:
     return config
 
 
-def test_it_is_whole_or_not_there(tmp_path: Path, state: bytes) -> None:
+def test_backup_file_is_complete_or_absent(tmp_path: Path, state: bytes) -> None:
     file = tmp_path / "tq.backup"
     done = run(Cluster(state, losses=ATTEMPTS_MAX - 1), "backup", str(file))
     assert done.exit_code == 0, done.stderr
     assert "index 88" in done.stderr
     assert (file.stat().st_mode & 0o777) == 0o600
-    whole = file.read_bytes()
+    complete = file.read_bytes()
     failed = run(Cluster(state, losses=ATTEMPTS_MAX), "backup", str(file))
     assert failed.exit_code == 1
-    assert file.read_bytes() == whole, "the one that was there stays"
+    assert file.read_bytes() == complete, "the previous backup is kept"
     assert [path.name for path in tmp_path.iterdir()] == ["tq.backup"]
-    told = run(FakeClient(), "backup", "--verify", str(file), "-o", "json")
-    assert '"index": 88' in told.stdout
+    result = run(FakeClient(), "backup", "--verify", str(file), "-o", "json")
+    assert '"index": 88' in result.stdout
 
 
-def test_without_a_leader_it_is_made_with_a_warning(tmp_path: Path, state: bytes) -> None:
+def test_backup_without_a_leader_warns(tmp_path: Path, state: bytes) -> None:
     cluster = Cluster(state)
     cluster.responses["list"] = BrokerUnavailable("nobody leads", detail={"sent": True})
     done = run(cluster, "backup", str(tmp_path / "b"))
@@ -117,29 +117,29 @@ def test_without_a_leader_it_is_made_with_a_warning(tmp_path: Path, state: bytes
     assert "may be missing" in done.stderr
 
 
-def test_where_no_broker_is_reached_nothing_is_said_of_a_leader(tmp_path: Path, state: bytes) -> None:
+def test_unreachable_cluster_fails_without_a_leader_warning(tmp_path: Path, state: bytes) -> None:
     cluster = Cluster(state)
     cluster.responses["list"] = BrokerUnavailable("cannot reach b:1", detail={"sent": False})
     for target in (tmp_path / "b", "-"):
-        found = run(cluster, "backup", str(target))
-        assert (found.exit_code, found.stdout) == (3, "")
-        assert found.stderr.startswith("tq: cannot reach b:1")
+        result = run(cluster, "backup", str(target))
+        assert (result.exit_code, result.stdout) == (3, "")
+        assert result.stderr.startswith("tq: cannot reach b:1")
 
 
-def test_a_broker_without_backups_is_named(tmp_path: Path, state: bytes) -> None:
+def test_broker_without_backup_support_is_reported(tmp_path: Path, state: bytes) -> None:
     cluster = Cluster(state)
-    cluster.read_backup = _not_known  # type: ignore[method-assign]
+    cluster.read_backup = _raise_unsupported  # type: ignore[method-assign]
     failed = run(cluster, "backup", str(tmp_path / "b"))
     assert failed.exit_code == 1
     assert "--brokers" in failed.stderr
     assert list(tmp_path.iterdir()) == []
 
 
-def _not_known(*_: object) -> BackupPart:
+def _raise_unsupported(*_: object) -> BackupPart:
     raise Unsupported("request type 0x18 is not known")
 
 
-def test_what_is_no_backup_is_not_replaced(tmp_path: Path, state: bytes) -> None:
+def test_backup_does_not_overwrite_other_files(tmp_path: Path, state: bytes) -> None:
     config = config_of(tmp_path)
     before = config.read_text()
     refused = run(Cluster(state), "backup", str(config))
@@ -148,12 +148,12 @@ def test_what_is_no_backup_is_not_replaced(tmp_path: Path, state: bytes) -> None
     assert config.read_text() == before
 
 
-def test_a_pipe_is_named_by_a_dash(tmp_path: Path, state: bytes) -> None:
+def test_backup_to_a_fifo_suggests_a_dash(tmp_path: Path, state: bytes) -> None:
     os.mkfifo(tmp_path / "pipe")
     assert "use -" in run(Cluster(state), "backup", str(tmp_path / "pipe")).stderr
 
 
-def test_a_reader_that_stops_has_no_backup(state: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broken_pipe_reports_an_incomplete_backup(state: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(state, losses=1)
     monkeypatch.setattr(backup, "close_output", lambda: None)
     monkeypatch.setattr(backup, "_iter_chunks", _broken_pipe)
@@ -166,52 +166,52 @@ def _broken_pipe(*_: object, **__: object) -> NoReturn:
     raise BrokenPipeError
 
 
-def test_a_terminal_gets_none(state: bytes) -> None:
+def test_backup_is_not_written_to_a_terminal(state: bytes) -> None:
     assert run(Cluster(state), "backup", "-", terminal=True).exit_code == 2
     piped = run(Cluster(state), "backup", "-")
     assert piped.exit_code == 0
     assert piped.stdout_bytes.endswith(state)
 
 
-def broken(whole: bytes) -> dict[str, bytes]:
-    middle = len(whole) // 2
+def broken(complete: bytes) -> dict[str, bytes]:
+    middle = len(complete) // 2
     return {
         "is not a tq backup": b"something else",
-        "ends inside its header": whole[:15],
-        "header is corrupt": whole[:40] + b"!" + whole[41:],
-        "is incomplete: ": whole[:-1],
-        "is corrupt": whole[:middle] + bytes([whole[middle] ^ 1]) + whole[middle + 1 :],
-        "reads only format": whole[:11] + b"\x09" + whole[12:],
+        "ends inside its header": complete[:15],
+        "header is corrupt": complete[:40] + b"!" + complete[41:],
+        "is incomplete: ": complete[:-1],
+        "is corrupt": complete[:middle] + bytes([complete[middle] ^ 1]) + complete[middle + 1 :],
+        "reads only format": complete[:11] + b"\x09" + complete[12:],
     }
 
 
-def test_a_broken_one_is_told_and_leaves_no_trace(tmp_path: Path, file: Path) -> None:
+def test_corrupt_backup_is_reported_and_leaves_no_files(tmp_path: Path, file: Path) -> None:
     config = config_of(tmp_path)
-    for words, data in {**broken(file.read_bytes()), "checksum does not match": file.read_bytes() + b"x"}.items():
+    for expected, data in {**broken(file.read_bytes()), "checksum does not match": file.read_bytes() + b"x"}.items():
         bad = tmp_path / "bad"
         bad.write_bytes(data)
         for command in (["backup", "--verify", str(bad)], ["restore", str(bad), "--config", str(config)]):
-            told = run(FakeClient(), *command)
-            assert told.exit_code == 1, words
-            assert words in told.stderr
+            result = run(FakeClient(), *command)
+            assert result.exit_code == 1, expected
+            assert expected in result.stderr
         assert [path.name for path in (tmp_path / "data").iterdir()] == ["lock"]
     assert run(FakeClient(), "restore", str(file), "--config", str(config)).exit_code == 0
 
 
-def test_a_restored_directory_has_all_tasks_in_line(tmp_path: Path, file: Path) -> None:
+def test_restore_makes_all_unfinished_tasks_pending(tmp_path: Path, file: Path) -> None:
     config = config_of(tmp_path)
     done = run(FakeClient(), "restore", str(file), "--config", str(config))
     assert done.exit_code == 0, done.stderr
     assert "3 pending" in done.stderr
     with read_tasks.open_state(str(tmp_path / "data")) as txn:
-        assert [found["state"] for found in read_tasks.iter_tasks(txn, {})] == ["pending"] * 3
+        assert [task_view["state"] for task_view in read_tasks.iter_tasks(txn, {})] == ["pending"] * 3
     again = run(FakeClient(), "restore", str(file), "--config", str(config))
     assert again.exit_code == 2
     assert "a restore never overwrites data" in again.stderr
 
 
 @pytest.mark.parametrize("is_kept", [True, False])
-def test_keys_come_back_and_are_named_or_stay_away(tmp_path: Path, file: Path, is_kept: bool) -> None:
+def test_restore_lists_or_omits_api_keys(tmp_path: Path, file: Path, is_kept: bool) -> None:
     done = run(
         FakeClient(),
         "restore",
@@ -228,8 +228,8 @@ def test_keys_come_back_and_are_named_or_stay_away(tmp_path: Path, file: Path, i
         assert len(timers) == is_kept
 
 
-def test_the_nodes_of_the_old_cluster_are_shown_if_the_new_one_has_others(tmp_path: Path, file: Path) -> None:
-    """Three of four: a spare forms no cluster with them."""
+def test_restore_prints_the_old_peers_if_they_differ(tmp_path: Path, file: Path) -> None:
+    """Only three of the four old nodes are printed, because an even number cannot form a cluster."""
     config = config_of(tmp_path)
     shown = run(FakeClient(), "restore", str(file), "--config", str(config)).stdout
     assert [line.split('"')[1::2] for line in shown.splitlines()[1:-1]] == [list(row) for row in MEMBERS[:3]]
@@ -247,13 +247,13 @@ def test_the_nodes_of_the_old_cluster_are_shown_if_the_new_one_has_others(tmp_pa
     assert "dead" not in outdated.stderr.splitlines()[-1], "it must not advise starting a replaced machine"
 
 
-def test_one_that_was_cut_short_is_made_anew(tmp_path: Path, file: Path) -> None:
+def test_interrupted_restore_starts_again(tmp_path: Path, file: Path) -> None:
     config = config_of(tmp_path)
     run(FakeClient(), "restore", str(file), "--config", str(config))
     disk = RealDisk(str(tmp_path / "data"))
-    whole = read_identity(disk)
-    assert whole is not None
-    assert whole.admitted_index > NOW * 1_000_000
+    complete = read_identity(disk)
+    assert complete is not None
+    assert complete.admitted_index > NOW * 1_000_000
     begin_restoring(disk, RealRandom(), "n1")
     (tmp_path / "data" / "raft" / "left.tmp").touch()
     done = run(FakeClient(), "restore", str(file), "--config", str(config))
@@ -261,8 +261,8 @@ def test_one_that_was_cut_short_is_made_anew(tmp_path: Path, file: Path) -> None
     assert not (tmp_path / "data" / "raft" / "left.tmp").exists()
 
 
-def test_a_clock_that_is_behind_the_backup_is_refused(tmp_path: Path, state: bytes) -> None:
-    """Fences follow it."""
+def test_restore_rejects_a_clock_behind_the_backup(tmp_path: Path, state: bytes) -> None:
+    """Fencing tokens are derived from the clock."""
     file = tmp_path / "later"
     later = RealClock().wall_ms() / 1000 + 3_600
     assert run(Cluster(state), "backup", str(file), now=lambda: later).exit_code == 0
@@ -271,7 +271,7 @@ def test_a_clock_that_is_behind_the_backup_is_refused(tmp_path: Path, state: byt
     assert "machine's clock" in refused.stderr
 
 
-def test_root_restores_for_the_user_of_the_broker(tmp_path: Path, file: Path, broker_owned_dir: Path) -> None:
+def test_root_restores_as_the_brokers_user(tmp_path: Path, file: Path, broker_owned_dir: Path) -> None:
     config = tmp_path / "n1.toml"
     config.write_text(f'[node]\nid = "n1"\ndata_dir = "{broker_owned_dir}"\n')
     done = run(FakeClient(), "restore", str(file), "--config", str(config))
@@ -282,24 +282,25 @@ def test_root_restores_for_the_user_of_the_broker(tmp_path: Path, file: Path, br
 # ---- a stopped node ----------------------------------------------------------------------------------------
 
 
-def _stopped(folder: Path, *, term: int = 1, more: int = 0) -> None:
-    """One task is in its store, two more are in its log alone, of which one runs.
+def _write_stopped_node(folder: Path, *, term: int = 1, more: int = 0) -> None:
+    """Write a data directory with one task in its store and two more only in its log, of which one is running.
 
     Args:
-        term: of its last entries. more: tasks in it that the others lack.
+        term: The term of the last log entries.
+        more: The number of additional tasks that other nodes do not have.
     """
     disk = RealDisk(str(folder))
-    seats = {id: MemberRecord(bytes(16), 0, addresses=(f"{id}:2", f"{id}:1")) for id in ("n1", "n2", "n3")}
+    members = {id: MemberRecord(bytes(16), 0, addresses=(f"{id}:2", f"{id}:1")) for id in ("n1", "n2", "n3")}
     commands = [
         [Submit([task(1)], False)],
         [ClusterForm(bytes(16), "shop"), Submit([task(2), task(3)], False)],
         [SessionOpen(SESSION, "w", ["work"], ["default"]), Claim(SESSION, 1, [], 1)],
     ]
-    entries = [b"\x01" + encode_entry(1_000, each) for each in commands]
+    entries = [b"\x01" + encode_entry(1_000, command) for command in commands]
     journal = open_journal(disk, RealRandom(), applied_index=0)
     journal.set_term(term, None)
     entries += [b"\x01" + encode_entry(1_000, [Submit([task(10 * term + number)], False)]) for number in range(more)]
-    for index, payload in enumerate([*entries, encode(seats, seats)], 2):
+    for index, payload in enumerate([*entries, encode(members, members)], 2):
         journal.append(payload, index, 1 if index == 2 else term)
     journal.sync()
     journal.close()
@@ -308,11 +309,11 @@ def _stopped(folder: Path, *, term: int = 1, more: int = 0) -> None:
         store.checkpoint(2)
 
 
-def test_the_directory_of_a_stopped_node_will_do(tmp_path: Path) -> None:
-    """What is in its log alone comes, too; it stays as it is, and another node may have it."""
+def test_restore_accepts_a_stopped_nodes_directory(tmp_path: Path) -> None:
+    """Entries that exist only in the log are included. The source is unchanged, so it can be restored again."""
     config = config_of(tmp_path)
     old = tmp_path / "old"
-    _stopped(old)
+    _write_stopped_node(old)
     for _ in range(2):
         done = run(FakeClient(), "restore", str(old), "--config", str(config))
         assert done.exit_code == 0, done.stderr
@@ -335,11 +336,11 @@ def test_a_failed_restore_leaves_the_own_directory_unchanged(
 ) -> None:
     config, data, other = config_of(tmp_path), tmp_path / "data", tmp_path / "other"
     Identity(RealDisk(str(data)), RealRandom(), node_id="n1", peers=[], has_journal=False)
-    _stopped(data)
+    _write_stopped_node(data)
     (data / "lost-1").mkdir()
     other.mkdir()
     if fault != "not mounted":
-        _stopped(other)
+        _write_stopped_node(other)
     if fault == "another cluster":
         begin_joining(RealDisk(str(other)), RealRandom(), "n2", b"o" * 16)
     if fault == "failed write":
@@ -360,8 +361,8 @@ def test_a_corrupt_backup_leaves_a_directory_with_old_files_unchanged(tmp_path: 
 
 def test_a_repeated_restore_does_not_switch_to_an_older_directory(tmp_path: Path) -> None:
     config, data, older = config_of(tmp_path), tmp_path / "data", tmp_path / "older"
-    _stopped(data, term=3, more=1)
-    _stopped(older, term=2)
+    _write_stopped_node(data, term=3, more=1)
+    _write_stopped_node(older, term=2)
     command = ["restore", str(data), str(older), "--config", str(config)]
     assert run(FakeClient(), *command).exit_code == 0
     before = _contents(data)
@@ -370,9 +371,9 @@ def test_a_repeated_restore_does_not_switch_to_an_older_directory(tmp_path: Path
 
 
 @pytest.mark.parametrize("killed", ["never", "while moving", "while restoring"])
-def test_its_own_directory_is_put_aside(tmp_path: Path, killed: str) -> None:
+def test_restore_moves_the_nodes_own_files_aside(tmp_path: Path, killed: str) -> None:
     config, data = config_of(tmp_path), tmp_path / "data"
-    _stopped(data)
+    _write_stopped_node(data)
     (data / "lost+found").mkdir()
     if killed != "never":
         disk = RealDisk(str(data))
@@ -389,13 +390,13 @@ def test_its_own_directory_is_put_aside(tmp_path: Path, killed: str) -> None:
     assert re.search(rf"written at \d.* to {data}/lost-1", " ".join(done.stderr.split()))
     assert (data / "lost+found").is_dir()
     with read_tasks.open_state(str(data)) as txn:
-        assert [found["state"] for found in read_tasks.iter_tasks(txn, {})] == ["pending"] * 3
+        assert [task_view["state"] for task_view in read_tasks.iter_tasks(txn, {})] == ["pending"] * 3
 
 
-def test_a_log_that_diverged_from_a_snapshot_does_not_count(tmp_path: Path, state: bytes) -> None:
-    """The node died when the snapshot was whole, before its log began anew."""
+def test_log_that_diverged_from_a_snapshot_is_ignored(tmp_path: Path, state: bytes) -> None:
+    """The node crashed after it received a complete snapshot but before it reset its log."""
     config, old = config_of(tmp_path), tmp_path / "old"
-    _stopped(old, more=90)
+    _write_stopped_node(old, more=90)
     incoming = IncomingSnapshot(RealDisk(str(old)))
     incoming.write_part(SnapshotId(88, 2, len(state), blake2b(state, digest_size=32).digest()), 0, state)
     assert incoming.finish()
@@ -405,26 +406,26 @@ def test_a_log_that_diverged_from_a_snapshot_does_not_count(tmp_path: Path, stat
     assert "missing" not in done.stderr
 
 
-def test_of_several_directories_the_one_of_the_latest_term_counts(tmp_path: Path) -> None:
-    """The longest log may be that of a node that was cut off before."""
+def test_restore_picks_the_directory_with_the_latest_term(tmp_path: Path) -> None:
+    """The longest log may belong to a node that was partitioned earlier."""
     config, data, cut_off, latest = config_of(tmp_path), tmp_path / "data", tmp_path / "n2", tmp_path / "n3"
-    _stopped(data, term=2)
-    _stopped(cut_off, more=5)
-    _stopped(latest, term=2, more=1)
+    _write_stopped_node(data, term=2)
+    _write_stopped_node(cut_off, more=5)
+    _write_stopped_node(latest, term=2, more=1)
     done = run(FakeClient(), "restore", str(cut_off), str(data), str(latest), "--config", str(config))
     assert done.exit_code == 0, done.stderr
-    said = " ".join(done.stderr.split())
+    output = " ".join(done.stderr.split())
     assert (
         f"{latest} is complete up to entry 6 of term 2; {data}/lost-1 is complete up to entry 5 of term 2; "
         f"{cut_off} is complete up to entry 10 of term 1"
-    ) in said
-    assert "up to entry 6 of term 2, with 4 pending tasks" in said
+    ) in output
+    assert "up to entry 6 of term 2, with 4 pending tasks" in output
 
 
-def test_several_sources_are_directories_of_one_cluster(tmp_path: Path, file: Path) -> None:
+def test_several_sources_must_be_directories_of_one_cluster(tmp_path: Path, file: Path) -> None:
     config, roots = config_of(tmp_path), [tmp_path / "old", tmp_path / "other"]
     for number, root in enumerate(roots):
-        _stopped(root)
+        _write_stopped_node(root)
         begin_joining(RealDisk(str(root)), RealRandom(), "n1", bytes([number]) * 16)
     refused = run(FakeClient(), "restore", *map(str, roots), "--config", str(config))
     assert "belong to different clusters" in " ".join(refused.stderr.split())
@@ -433,11 +434,11 @@ def test_several_sources_are_directories_of_one_cluster(tmp_path: Path, file: Pa
     assert [path.name for path in (tmp_path / "data").iterdir()] == ["lock"]
 
 
-def test_a_directory_that_is_in_use_or_has_nothing(tmp_path: Path) -> None:
+def test_restore_rejects_an_empty_or_locked_directory(tmp_path: Path) -> None:
     config, old = config_of(tmp_path), tmp_path / "old"
     old.mkdir()
     assert "is not a tq data directory" in run(FakeClient(), "restore", str(old), "--config", str(config)).stderr
-    _stopped(old)
+    _write_stopped_node(old)
     disk = RealDisk(str(old))
     disk.lock()
     refused = run(FakeClient(), "restore", str(old), "--config", str(config))
@@ -447,9 +448,9 @@ def test_a_directory_that_is_in_use_or_has_nothing(tmp_path: Path) -> None:
     assert [path.name for path in (tmp_path / "data").iterdir()] == ["lock"]
 
 
-def test_a_damaged_log_is_told(tmp_path: Path) -> None:
+def test_restore_warns_about_a_corrupt_log(tmp_path: Path) -> None:
     config, old = config_of(tmp_path), tmp_path / "old"
-    _stopped(old)
+    _write_stopped_node(old)
     for file in (old / "raft").glob("*.seg"):
         file.unlink()
     done = run(FakeClient(), "restore", str(old), "--config", str(config))
@@ -458,10 +459,10 @@ def test_a_damaged_log_is_told(tmp_path: Path) -> None:
     assert "all later changes are missing" in " ".join(done.stderr.split())
 
 
-def test_a_log_that_does_not_continue_the_store_is_told(tmp_path: Path) -> None:
-    """The store was lost, say, and a start has made an empty one."""
+def test_restore_warns_about_a_gap_between_store_and_log(tmp_path: Path) -> None:
+    """This happens if the store was lost and a later start created an empty one."""
     config, old = config_of(tmp_path), tmp_path / "old"
-    _stopped(old)
+    _write_stopped_node(old)
     shutil.rmtree(old / "raft")
     create_restored_journal(RealDisk(str(old)), RealRandom(), 50)
     done = run(FakeClient(), "restore", str(old), "--config", str(config))

@@ -1,4 +1,4 @@
-"""tq cancel: by id and by filter."""
+"""Tests for ``tq cancel``."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from tq.errors import NotFound
 FILTER = ["--queue", "mail", "--yes"]
 
 
-def test_by_id_and_wait() -> None:
+def test_cancel_by_id_can_wait() -> None:
     client = FakeClient(cancel_many=[Changed(ID, "cancelling")], wait=make_task(state="cancelled"))
     result = run(client, "cancel", ID, "--grace", "2s", "--wait", "5")
     assert result.stdout.splitlines()[1] == f"{ID}\tcancelled"
     assert client.requests == [("cancel_many", ([ID],), {"grace": 2.0}), ("wait", (ID, 5.0), {})]
 
 
-def test_a_refused_cancel_by_id_exits_with_1() -> None:
+def test_rejected_cancellation_exits_with_1() -> None:
     result = run(FakeClient(cancel_many=[Changed(ID, "", NotFound("it is unknown"))]), "cancel", ID)
     assert (result.exit_code, result.stderr) == (1, f"tq: {ID}: it is unknown\n")
 
 
-def test_by_filter_it_is_a_job() -> None:
+def test_cancel_by_filter_starts_a_bulk_operation() -> None:
     client = FakeClient()
     result = run(client, "cancel", *FILTER, "--grace", "2s", "--limit", "7")
     assert (result.exit_code, result.stdout) == (0, "cancelled 7 tasks\n")
@@ -36,7 +36,7 @@ def test_by_filter_it_is_a_job() -> None:
     assert (name, fields) == ("cancel_where", {"queue": "mail", "limit": 7, "grace": 2.0})
 
 
-def test_ended_tasks_are_left_alone_also_where_they_are_named() -> None:
+def test_final_states_in_the_filter_are_ignored() -> None:
     client = FakeClient()
     result = run(client, "cancel", "--state", "dead,failed", "--yes")
     assert (result.exit_code, result.stdout, client.requests) == (0, "cancelled 0 tasks\n", [])
@@ -44,17 +44,17 @@ def test_ended_tasks_are_left_alone_also_where_they_are_named() -> None:
     assert client.requests[0][2]["state"] == ["queued", "running"]
 
 
-def test_running_tasks_are_told_apart() -> None:
+def test_running_tasks_are_counted_separately() -> None:
     client = FakeClient(cancel_where=attrs.evolve(JOB, finished=True, end="finished"))
     assert run(client, "cancel", *FILTER).stdout == "cancelled 4 tasks, asked 1 task to stop\n"
-    found = json.loads(run(client, "cancel", *FILTER, "-o", "json").stdout)
-    assert found["operation"] == ID
-    assert {name: found[name] for name in ("cancelled", "told", "late", "failed")} == {
+    document = json.loads(run(client, "cancel", *FILTER, "-o", "json").stdout)
+    assert document["operation"] == ID
+    assert {name: document[name] for name in ("cancelled", "told", "late", "failed")} == {
         "cancelled": 4, "told": 1, "late": 0, "failed": 1,
     }  # fmt: skip
 
 
-def test_ctrl_c_with_an_old_broker_says_how_far_it_came() -> None:
+def test_ctrl_c_with_an_old_broker_reports_progress() -> None:
     def cancel(progress: Any, **_fields: Any) -> Job:
         progress(Job(ID, "cancel", 1_000, 1_000, False))
         raise KeyboardInterrupt
@@ -67,7 +67,7 @@ def test_ctrl_c_with_an_old_broker_says_how_far_it_came() -> None:
 @pytest.mark.parametrize(
     "args", [[], [ID, "--state", "pending"], [ID, "--limit", "3"], ["--queue", "mail", "--wait", "3s"]]
 )
-def test_wrong_usage_exits_with_2(args: list[str]) -> None:
+def test_invalid_usage_exits_with_2(args: list[str]) -> None:
     client = FakeClient()
     assert run(client, "cancel", *args).exit_code == 2
     assert client.requests == []

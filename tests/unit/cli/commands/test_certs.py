@@ -1,4 +1,4 @@
-"""``tq certs``: what it makes is what nodes and clients take."""
+"""Tests for ``tq certs``."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ def certs(folder: Path, *arguments: str) -> tuple[int, str]:
     return result.exit_code, result.stderr
 
 
-def test_nodes_and_clients_take_what_it_makes(tmp_path: Path) -> None:
-    code, told = certs(tmp_path, "ca")
+def test_nodes_and_clients_accept_the_certificates(tmp_path: Path) -> None:
+    code, stderr = certs(tmp_path, "ca")
     assert code == 0
-    assert "ca.pem and ca.key, valid until 20" in told
+    assert "ca.pem and ca.key, valid until 20" in stderr
     assert certs(tmp_path, "issue", "n1", "--host", "broker1.example", "--host", "127.0.0.1", "--host", "::1")[0] == 0
     assert [file.stat().st_mode & 0o077 for file in (tmp_path / "ca.key", tmp_path / "n1.key")] == [0, 0]
     files = TlsSection(str(tmp_path / "ca.pem"), str(tmp_path / "n1.pem"), str(tmp_path / "n1.key"))
@@ -34,20 +34,20 @@ def test_nodes_and_clients_take_what_it_makes(tmp_path: Path) -> None:
     assert "clients may reject this node's certificate: Hostname mismatch" in warnings[0]
 
 
-def test_files_are_replaced_only_when_that_is_said(tmp_path: Path) -> None:
+def test_files_are_overwritten_only_with_replace(tmp_path: Path) -> None:
     certs(tmp_path, "ca")
     issue = ("issue", "n1", "--host", "a", "--days", "30")
     certs(tmp_path, *issue)
     first = (tmp_path / "n1.pem").read_bytes()
-    code, told = certs(tmp_path, *issue)
+    code, stderr = certs(tmp_path, *issue)
     assert (code, (tmp_path / "n1.pem").read_bytes()) == (2, first)
-    assert "--replace" in told
+    assert "--replace" in stderr
     assert certs(tmp_path, *issue, "--replace")[0] == 0
     assert (tmp_path / "n1.pem").read_bytes() != first
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("arguments", "expected"),
     [
         (("n1", "--host", "a:7379"), "without a port"),
         (("n1", "--host", "no such host"), "without a port"),
@@ -57,23 +57,23 @@ def test_files_are_replaced_only_when_that_is_said(tmp_path: Path) -> None:
         (("n" * 65, "--host", "a"), "maximum is 64"),
     ],
 )
-def test_what_it_does_not_make(tmp_path: Path, arguments: tuple[str, ...], says: str) -> None:
+def test_invalid_names_and_hosts_are_rejected(tmp_path: Path, arguments: tuple[str, ...], expected: str) -> None:
     certs(tmp_path, "ca")
-    code, told = certs(tmp_path, "issue", *arguments)
+    code, stderr = certs(tmp_path, "issue", *arguments)
     assert code == 2
-    assert says in told
+    assert expected in stderr
 
 
-def test_without_a_signer_it_says_how_to_get_one(tmp_path: Path) -> None:
-    code, told = certs(tmp_path, "issue", "n1", "--host", "a")
+def test_missing_or_invalid_ca_is_reported(tmp_path: Path) -> None:
+    code, stderr = certs(tmp_path, "issue", "n1", "--host", "a")
     assert code == 2
-    assert "ca.pem: No such file or directory" in told
-    assert "`tq certs ca`" in told
+    assert "ca.pem: No such file or directory" in stderr
+    assert "`tq certs ca`" in stderr
     certs(tmp_path, "ca")
     (tmp_path / "ca.key").write_text("nonsense")
     assert "cannot sign" in certs(tmp_path, "issue", "n1", "--host", "a")[1]
 
 
-def test_programs_are_told_where_the_files_are(tmp_path: Path) -> None:
+def test_json_output_lists_the_files(tmp_path: Path) -> None:
     result = run(FakeClient(), "certs", "ca", "--folder", str(tmp_path), "-o", "json")
     assert json.loads(result.stdout)["cert_file"] == str(tmp_path / "ca.pem")

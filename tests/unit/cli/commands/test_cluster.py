@@ -1,4 +1,4 @@
-"""tq cluster-status and tq cluster: the nodes."""
+"""Tests for ``tq cluster-status``, ``tq cluster wait-ready`` and ``tq cluster transfer``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tq.errors import BrokerUnavailable, InvalidRequest
 HEALTHY = "Healthy. Cluster tq (c1) tolerates 1 node failure. Leader: n1 (term 3)."
 
 
-def test_cluster_status() -> None:
+def test_status_prints_the_headline_and_nodes() -> None:
     result = run(FakeClient(), "cluster-status")
     header, line = result.stdout.splitlines()
     row = dict(zip(header.split("\t"), line.split("\t"), strict=True))
@@ -24,8 +24,8 @@ def test_cluster_status() -> None:
     assert shown["nodes"][0]["term"] == 3
 
 
-def three(**more: dict[str, Any]) -> dict[str, Any]:
-    """A cluster whose n1 leads. more: by node, fields of it."""
+def make_three_nodes(**overrides: dict[str, Any]) -> dict[str, Any]:
+    """Return the status of a cluster led by n1. ``overrides`` sets fields by node ID."""
     nodes: list[dict[str, Any]] = []
     for id in ("n1", "n2", "n3"):
         nodes.append(
@@ -33,59 +33,59 @@ def three(**more: dict[str, Any]) -> dict[str, Any]:
                 "id": id, "role": "leader" if id == "n1" else "follower", "reachable": True, "term": 3, "leader": "n1",
                 "last": 9, "commit": 9, "applied": 9, "checkpointed": 8, "lag": 0, "disk_free_bytes": 3 << 29,
                 "sync_p99_ms": 1.25, "clock_offset_ms": -12, "uptime_ms": 3_700_000, "version": "0.1.0",
-                "address": "127.0.0.1:7379", **more.get(id, {}),
+                "address": "127.0.0.1:7379", **overrides.get(id, {}),
             }
         )  # fmt: skip
     cluster = {"id": "c1", "name": "tq", "leader": "n1", "term": 3, "answered_by": "n2"}
     return {"cluster": cluster, "may_lose": 1, "nodes": nodes}
 
 
-def calm(found: dict[str, Any]) -> FakeClient:
-    """Nothing waits or has failed."""
-    return FakeClient(cluster_status=found, queues=[], failures=[])
+def make_idle_client(cluster_status: dict[str, Any]) -> FakeClient:
+    """Return a client with no pending or failed tasks."""
+    return FakeClient(cluster_status=cluster_status, queues=[], failures=[])
 
 
-def status(found: dict[str, Any], *args: str) -> Result:
-    return run(calm(found), "cluster-status", *args)
+def status(cluster_status: dict[str, Any], *args: str) -> Result:
+    return run(make_idle_client(cluster_status), "cluster-status", *args)
 
 
-def test_what_waits_for_somebody_is_told_too() -> None:
-    result = run(FakeClient(cluster_status=three()), "cluster-status")
+def test_status_includes_queue_problems() -> None:
+    result = run(FakeClient(cluster_status=make_three_nodes()), "cluster-status")
     assert "queue mail, and 8 tasks" in result.stderr
-    shown = json.loads(run(FakeClient(cluster_status=three()), "cluster-status", "-o", "json").stdout)
+    shown = json.loads(run(FakeClient(cluster_status=make_three_nodes()), "cluster-status", "-o", "json").stdout)
     assert [problem["code"] for problem in shown["problems"]] == ["no_worker", "dead"]
 
 
-def test_a_node_that_is_too_old_to_say_its_commit_is_shown_as_it_is() -> None:
-    header, *lines = status(three(n1={"revision": "25ce1269+dirty"})).stdout.splitlines()
+def test_revision_is_empty_for_older_nodes() -> None:
+    header, *lines = status(make_three_nodes(n1={"revision": "25ce1269+dirty"})).stdout.splitlines()
     rows = [dict(zip(header.split("\t"), line.split("\t"), strict=True)) for line in lines]
     assert [row["revision"] for row in rows] == ["25ce1269+dirty", "", ""]
 
 
-def test_cluster_status_has_units_for_people_and_plain_numbers_for_programs() -> None:
-    result = status(three())
+def test_tables_have_units_and_json_has_plain_numbers() -> None:
+    result = status(make_three_nodes())
     header, line, *_ = result.stdout.splitlines()
     row = dict(zip(header.split("\t"), line.split("\t"), strict=True))
     assert (row["disk_free"], row["sync_p99"], row["clock_offset"], row["uptime"], row["lag"]) == (
         "1.5 GiB", "1.2 ms", "-12 ms", "1h1m", "0"
     )  # fmt: skip
     assert result.stderr == f"{HEALTHY}\n"
-    shown = json.loads(status(three(), "-o", "json").stdout)
-    said = [{name: value for name, value in node.items() if value is not None} for node in shown["nodes"]]
-    assert {**shown, "nodes": said} == three() | {"problems": []}
+    shown = json.loads(status(make_three_nodes(), "-o", "json").stdout)
+    output = [{name: value for name, value in node.items() if value is not None} for node in shown["nodes"]]
+    assert {**shown, "nodes": output} == make_three_nodes() | {"problems": []}
 
 
-def test_each_node_has_the_same_keys_also_when_it_is_down() -> None:
-    found = three()
-    found["nodes"][2] = {"id": "n3", "reachable": False, "reason": "Connection refused"}
-    found["nodes"][1]["of a newer version"] = 7
-    up, newer, down = json.loads(status(found, "-o", "json").stdout)["nodes"]
+def test_unreachable_nodes_have_the_same_json_keys() -> None:
+    cluster_status = make_three_nodes()
+    cluster_status["nodes"][2] = {"id": "n3", "reachable": False, "reason": "Connection refused"}
+    cluster_status["nodes"][1]["of a newer version"] = 7
+    up, newer, down = json.loads(status(cluster_status, "-o", "json").stdout)["nodes"]
     assert list(up) == list(newer) == list(down)
     assert (down["role"], down["applied"], down["of a newer version"]) == (None, None, None)
 
 
 @pytest.mark.parametrize(
-    ("node", "told"),
+    ("node", "expected"),
     [
         ({"reachable": False, "reason": "Connection refused"}, "n3: cannot be reached: Connection refused"),
         ({"joining": True}, "n3: not a voter yet"),
@@ -101,38 +101,40 @@ def test_each_node_has_the_same_keys_also_when_it_is_down() -> None:
         ({"peers": {"n2": {"refused": None, "reachable": False, "reason": "silence"}}}, "n3: cannot reach n2: silence"),
     ],
 )
-def test_cluster_status_tells_what_is_wrong_and_nothing_else(node: dict[str, Any], told: str) -> None:
-    _, trouble = status(three(n3=node)).stderr.splitlines()
-    assert trouble.startswith(told)
+def test_status_reports_exactly_the_nodes_problem(node: dict[str, Any], expected: str) -> None:
+    _, trouble = status(make_three_nodes(n3=node)).stderr.splitlines()
+    assert trouble.startswith(expected)
 
 
-def test_a_long_id_is_shortened_for_people_alone() -> None:
-    found = three()
-    found["cluster"]["id"] = "dd0475bdafb71eb92507061e3c395912"
-    assert "tq (dd0475bd…)" in status(found).stderr
-    assert json.loads(status(found, "-o", "json").stdout)["cluster"] == found["cluster"]
+def test_cluster_id_is_shortened_except_in_json() -> None:
+    cluster_status = make_three_nodes()
+    cluster_status["cluster"]["id"] = "dd0475bdafb71eb92507061e3c395912"
+    assert "tq (dd0475bd…)" in status(cluster_status).stderr
+    assert json.loads(status(cluster_status, "-o", "json").stdout)["cluster"] == cluster_status["cluster"]
 
 
-def test_without_a_majority_or_a_leader_that_comes_first() -> None:
+def test_headline_reports_a_missing_quorum_or_leader() -> None:
     down = {"reachable": False, "reason": "Connection refused"}
-    assert "no quorum: n2 can reach only 1 of 3" in status(three(n1=down, n3=down)).stderr
-    leaderless = three()
+    assert "no quorum: n2 can reach only 1 of 3" in status(make_three_nodes(n1=down, n3=down)).stderr
+    leaderless = make_three_nodes()
     leaderless["cluster"]["leader"] = None
     assert "has no leader" in status(leaderless).stderr
 
 
-def test_that_a_dead_node_cannot_be_reached_is_told_once() -> None:
+def test_unreachable_node_is_reported_once() -> None:
     lost = {"n3": {"refused": "Connection refused", "reachable": False, "reason": "Connection refused"}}
-    found = three(n1={"peers": lost}, n2={"peers": lost}, n3={"reachable": False, "reason": "Connection refused"})
-    assert status(found).stderr.count("Connection refused") == 1
+    cluster_status = make_three_nodes(
+        n1={"peers": lost}, n2={"peers": lost}, n3={"reachable": False, "reason": "Connection refused"}
+    )
+    assert status(cluster_status).stderr.count("Connection refused") == 1
 
 
 # ---- on a terminal ---------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("width", [50, 80, 100, 200])
-def test_no_line_breaks_in_a_terminal(width: int) -> None:
-    result = run(calm(three()), "cluster-status", terminal=True, size=(width, 24))
+def test_status_table_fits_the_terminal(width: int) -> None:
+    result = run(make_idle_client(make_three_nodes()), "cluster-status", terminal=True, size=(width, 24))
     lines = result.stdout.splitlines()
     assert [line.split()[:2] for line in lines[1:]] == [["n1", "leader"], ["n2", "follower"], ["n3", "follower"]]
     assert max(map(len, lines)) <= width
@@ -141,21 +143,27 @@ def test_no_line_breaks_in_a_terminal(width: int) -> None:
 
 def test_wide_adds_columns_on_a_terminal_and_leaves_pipes_unchanged() -> None:
     default, wide = (
-        run(calm(three()), "cluster-status", *args, terminal=True, size=(100, 24)) for args in ([], ["--wide"])
+        run(make_idle_client(make_three_nodes()), "cluster-status", *args, terminal=True, size=(100, 24))
+        for args in ([], ["--wide"])
     )
     assert "checkpointed" not in default.stdout
     assert "checkpointed" in wide.stdout
-    assert status(three(), "--wide").stdout == status(three()).stdout
+    assert status(make_three_nodes(), "--wide").stdout == status(make_three_nodes()).stdout
 
 
 @pytest.mark.parametrize(("terminal", "label"), [(True, "voter"), (False, "votes")])
 def test_membership_is_relabelled_only_on_a_terminal(terminal: bool, label: str) -> None:
-    assert label in run(calm(three(n1={"standing": "votes"})), "cluster-status", terminal=terminal).stdout.split()
+    assert (
+        label
+        in run(
+            make_idle_client(make_three_nodes(n1={"standing": "votes"})), "cluster-status", terminal=terminal
+        ).stdout.split()
+    )
 
 
-def test_a_node_that_is_down_has_that_for_a_role() -> None:
+def test_unreachable_node_has_the_role_down() -> None:
     down = {"id": "n3", "reachable": False, "reason": "Connection refused", "role": None}
-    result = run(calm(three(n3=down)), "cluster-status", terminal=True)
+    result = run(make_idle_client(make_three_nodes(n3=down)), "cluster-status", terminal=True)
     assert result.stdout.splitlines()[3].split()[:2] == ["n3", "down"]
 
 
@@ -163,14 +171,14 @@ def test_a_node_that_is_down_has_that_for_a_role() -> None:
 
 
 def wait_ready(*answers: Any, args: tuple[str, ...] = ()) -> tuple[Result, list[float]]:
-    """Time passes with the pauses. The last answer stays."""
+    """Run ``wait-ready`` against successive responses, repeating the last one. Sleeping advances the clock."""
     left, paused = list(answers), []
 
     def answer() -> Any:
-        found = left.pop(0) if len(left) > 1 else left[0]
-        if isinstance(found, Exception):
-            raise found
-        return found
+        response = left.pop(0) if len(left) > 1 else left[0]
+        if isinstance(response, Exception):
+            raise response
+        return response
 
     client = FakeClient(cluster_status=answer)
     result = run(client, "cluster", "wait-ready", *args, pause=paused.append, now=lambda: NOW + sum(paused))
@@ -178,11 +186,11 @@ def wait_ready(*answers: Any, args: tuple[str, ...] = ()) -> tuple[Result, list[
 
 
 def test_wait_ready_waits_for_a_leader_and_for_all_nodes() -> None:
-    leaderless = three()
+    leaderless = make_three_nodes()
     leaderless["cluster"]["leader"] = None
-    lagging, down = three(n2={"lag": 7}), three(n3={"reachable": False})
+    lagging, down = make_three_nodes(n2={"lag": 7}), make_three_nodes(n3={"reachable": False})
     result, paused = wait_ready(
-        BrokerUnavailable("no broker answers"), leaderless, lagging, down, three(), args=("-v",)
+        BrokerUnavailable("no broker answers"), leaderless, lagging, down, make_three_nodes(), args=("-v",)
     )
     assert (result.exit_code, len(paused)) == (0, 4)
     assert result.stderr.splitlines() == [
@@ -194,50 +202,50 @@ def test_wait_ready_waits_for_a_leader_and_for_all_nodes() -> None:
     ]
 
 
-def test_a_spare_is_ready_without_a_vote() -> None:
-    joins, spare = (three(n3={"joining": True, "standing": standing}) for standing in ("joins", "spare"))
+def test_standby_counts_as_ready() -> None:
+    joins, spare = (make_three_nodes(n3={"joining": True, "standing": standing}) for standing in ("joins", "spare"))
     result, paused = wait_ready(joins, spare)
     assert (result.exit_code, len(paused)) == (0, 1)
 
 
-def test_under_load_a_node_is_ready_that_lags_by_what_came_a_moment_ago() -> None:
+def test_node_that_lags_only_by_new_entries_is_ready() -> None:
     def under_load(commit: int, lag: int) -> dict[str, Any]:
-        return three(n1={"commit": commit}, n2={"lag": lag})
+        return make_three_nodes(n1={"commit": commit}, n2={"lag": lag})
 
     result, paused = wait_ready(under_load(100, 5), under_load(200, 101), under_load(300, 100), under_load(300, 100))
     assert (result.exit_code, len(paused)) == (0, 2)
 
 
-def test_wait_ready_says_what_is_missing_when_the_time_is_over() -> None:
-    result, paused = wait_ready(three(n3={"reachable": False}), args=("--within", "5s"))
+def test_wait_ready_reports_the_missing_node_on_timeout() -> None:
+    result, paused = wait_ready(make_three_nodes(n3={"reachable": False}), args=("--within", "5s"))
     assert result.exit_code == 1
     assert "not ready within 5s: 2 of 3 nodes are reachable and up to date. Waiting for n3" in result.stderr
     assert 5 <= sum(paused) < 6
 
 
-def test_wait_ready_is_content_with_fewer_nodes_if_asked() -> None:
-    result, paused = wait_ready(three(n3={"reachable": False}), args=("--nodes", "2", "-o", "json"))
+def test_wait_ready_accepts_fewer_nodes_if_requested() -> None:
+    result, paused = wait_ready(make_three_nodes(n3={"reachable": False}), args=("--nodes", "2", "-o", "json"))
     assert (result.exit_code, paused) == (0, [])
     assert json.loads(result.stdout)["cluster"]["leader"] == "n1"
 
 
-def test_a_cluster_that_is_not_formed_says_for_whom_it_waits() -> None:
+def test_unformed_cluster_reports_the_missing_node() -> None:
     waits = "n1 waits for n2 (Connection refused) to form the cluster"
     me = {"id": "n1", "role": "waiting", "reachable": True, "waits": waits}
-    found = {
+    cluster_status = {
         "cluster": {"id": None, "name": "tq", "leader": None, "term": None, "answered_by": "n1", "waits": waits},
         "may_lose": 0,
         "nodes": [me, {"id": "n2", "reachable": False, "reason": "Connection refused"}],
     }
-    assert run(calm(found), "cluster-status").stderr.splitlines() == [
+    assert run(make_idle_client(cluster_status), "cluster-status").stderr.splitlines() == [
         f"Unavailable. Cluster tq has not formed yet: {waits}",
         "n2: cannot be reached: Connection refused. Start its broker or its machine",
     ]
-    result, _paused = wait_ready(found, args=("--within", "1s"))
+    result, _paused = wait_ready(cluster_status, args=("--within", "1s"))
     assert f"not ready within 1s: {waits}" in result.stderr
 
 
-def test_transfer_says_who_leads() -> None:
+def test_transfer_prints_the_new_leader() -> None:
     client = FakeClient()
     result = run(client, "cluster", "transfer", "n2")
     assert (result.exit_code, result.stderr) == (0, "n2 is now the leader\n")
@@ -246,7 +254,7 @@ def test_transfer_says_who_leads() -> None:
     assert json.loads(run(FakeClient(), "cluster", "transfer", "-o", "json").stdout) == {"leader": "n2"}
 
 
-def test_transfer_fails_when_another_node_leads_or_none_can() -> None:
+def test_transfer_fails_if_the_target_does_not_become_leader() -> None:
     result = run(FakeClient(), "cluster", "transfer", "n3")
     assert result.exit_code == 1
     assert "n2 became the leader instead of n3" in result.stderr
@@ -256,10 +264,10 @@ def test_transfer_fails_when_another_node_leads_or_none_can() -> None:
     assert "its clock is wrong" in result.stderr
 
 
-def test_wait_ready_for_more_nodes_than_there_are() -> None:
+def test_wait_ready_rejects_more_nodes_than_exist() -> None:
     result = run(FakeClient(), "cluster", "wait-ready", "--nodes", "3", "--within", "0")
     assert (result.exit_code, "only 1 node, but --nodes is 3" in result.stderr) == (1, True)
 
 
-def test_status_is_found_under_both_names() -> None:
+def test_cluster_status_has_an_alias() -> None:
     assert run(FakeClient(), "cluster", "status").stdout == run(FakeClient(), "cluster-status").stdout

@@ -1,4 +1,4 @@
-"""tq cluster add and remove, at a cluster that is played: it goes on while the command looks."""
+"""Tests for ``tq cluster add`` and ``tq cluster remove``, with a fake cluster that advances on each poll."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ from tq.errors import Backpressure, BrokerUnavailable, InvalidRequest
 
 
 class Cluster:
-    """Attributes:
-    steps: who votes after each step to come; the next is taken with each look once it was asked for.
-    busy: so often the change before is not decided yet.
-    emptied: members that came with an empty data directory.
+    """A fake cluster whose membership change advances on each poll.
+
+    Attributes:
+        steps: The voters after each remaining step of the change.
+        busy: How many requests are rejected because the previous change is not committed.
+        emptied: The members that restarted with an empty data directory.
+        asked: The nodes for which a change was requested.
     """
 
     def __init__(self, voters: str = "abc", *steps: str, waits: str = "de") -> None:
@@ -43,7 +46,7 @@ class Cluster:
         self.time += seconds
 
     def status(self) -> dict[str, Any]:
-        if self.time >= self.asked_at + 1:  # they have started anew
+        if self.time >= self.asked_at + 1:  # The replaced nodes have restarted.
             self.emptied = [name for name in self.emptied if name not in self.asked]
         nodes = [{"id": name, "reachable": name not in self.emptied, "snapshot": None} for name in self.members]
         nodes = [node | self.fields.get(str(node["id"]), {}) for node in nodes]
@@ -71,7 +74,7 @@ class Cluster:
         return ask
 
 
-def test_who_is_added_is_shown_asked_for_and_followed_until_it_votes() -> None:
+def test_add_shows_the_plan_confirms_and_waits_for_voters() -> None:
     cluster = Cluster("abc", "abcd", "abcde")
     cluster.busy = 3
     result = cluster.run("add", "d", "e", interactive=True, text="y\n")
@@ -85,7 +88,7 @@ def test_who_is_added_is_shown_asked_for_and_followed_until_it_votes() -> None:
     assert cluster.asked == ["d", "e"]
 
 
-def test_a_single_one_stays_a_spare() -> None:
+def test_single_new_node_becomes_a_standby() -> None:
     result = Cluster().run("add", "d", "--yes")
     assert result.stderr.splitlines()[1:] == [
         "  now            3                   1",
@@ -94,7 +97,7 @@ def test_a_single_one_stays_a_spare() -> None:
     ]
 
 
-def test_who_goes_is_waited_for() -> None:
+def test_remove_waits_until_the_node_has_left() -> None:
     cluster = Cluster("abcd", "acd")
     cluster.busy = 1
     result = cluster.run("remove", "b", "--yes")
@@ -104,13 +107,13 @@ def test_who_goes_is_waited_for() -> None:
     )
 
 
-def test_a_dead_one_goes_before_its_successor_votes() -> None:
+def test_remove_reports_that_the_replacement_is_not_a_voter_yet() -> None:
     result = Cluster("abc", "ac", "acd").run("remove", "b", "--yes")
     assert "cannot tolerate a node failure until d can vote" in result.stderr
     assert "tq cluster wait-ready" in result.stderr
 
 
-def test_one_that_is_down_may_not_fail_again() -> None:
+def test_unreachable_node_reduces_the_reported_tolerance() -> None:
     cluster = Cluster("abcde", "abcd", "abc")
     cluster.emptied = ["b"]
     assert cluster.run("remove", "d", "e", "--dry-run").stdout.splitlines()[1:] == [
@@ -125,15 +128,15 @@ def test_one_that_is_down_may_not_fail_again() -> None:
     )
 
 
-def test_who_is_down_meanwhile_is_named() -> None:
-    """The spare, say, that would vote instead."""
+def test_progress_names_an_unreachable_node() -> None:
+    """Such as the standby that would replace the removed voter."""
     cluster = Cluster("abcd")
     cluster.emptied = ["d"]
     plan, end = cluster.plan, NOW + 7
 
     def still(**changes: Any) -> dict[str, Any]:
-        found = plan(**changes)
-        return found if cluster.time > end else {**found, "members": list("abcd")}
+        planned = plan(**changes)
+        return planned if cluster.time > end else {**planned, "members": list("abcd")}
 
     cluster.plan = still  # type: ignore[method-assign]
     result = cluster.run("remove", "b", "--yes")
@@ -141,7 +144,7 @@ def test_who_is_down_meanwhile_is_named() -> None:
 
 
 @pytest.mark.parametrize("typed", [("add", "e"), ("remove", "a")])
-def test_nothing_is_done_with_dry_run_or_a_no(typed: tuple[str, ...]) -> None:
+def test_dry_run_or_declining_changes_nothing(typed: tuple[str, ...]) -> None:
     cluster = Cluster("abcd", "bcd")
     assert "after          3" in cluster.run(*typed, "--dry-run").stdout
     assert cluster.run(*typed, interactive=True, text="n\n").exit_code == 1
@@ -149,7 +152,7 @@ def test_nothing_is_done_with_dry_run_or_a_no(typed: tuple[str, ...]) -> None:
     assert cluster.asked == []
 
 
-def test_a_name_that_nobody_heard_of_is_refused_after_a_moment() -> None:
+def test_unknown_node_is_rejected_after_a_short_wait() -> None:
     cluster = Cluster()
     result = cluster.run("add", "x", "--yes")
     assert "no node has heard of x" in result.stderr
@@ -157,22 +160,22 @@ def test_a_name_that_nobody_heard_of_is_refused_after_a_moment() -> None:
 
 
 @pytest.mark.parametrize(("tried_after", "ends_after"), [(9, 9), (1_000, 15)])
-def test_where_packets_are_dropped_it_waits_for_what_is_wrong(tried_after: int, ends_after: int) -> None:
+def test_add_waits_for_the_first_connection_attempt(tried_after: int, ends_after: int) -> None:
     cluster = Cluster()
     status = cluster.status
 
     def dropped() -> dict[str, Any]:
-        found = status()
+        cluster_status = status()
         reason = "not tried yet (from b)" if cluster.time < NOW + tried_after else "no connection within 5000 ms"
-        found["nodes"][0]["newcomers"] = [{"id": "d", "reachable": False, "reason": reason}]
-        return found
+        cluster_status["nodes"][0]["newcomers"] = [{"id": "d", "reachable": False, "reason": reason}]
+        return cluster_status
 
     cluster.status = dropped  # type: ignore[method-assign]
     cluster.run("add", "d", "--dry-run")
     assert ends_after <= cluster.time - NOW < ends_after + 1
 
 
-def test_ctrl_c_ends_the_command_alone() -> None:
+def test_ctrl_c_leaves_the_change_running() -> None:
     cluster = Cluster("abc", "abcd", "abcde")
 
     def pause(_seconds: float) -> None:
@@ -184,7 +187,7 @@ def test_ctrl_c_ends_the_command_alone() -> None:
     assert "tq cluster-status" in result.stderr
 
 
-def test_a_member_with_an_empty_directory_gives_the_old_one_up_if_asked() -> None:
+def test_member_with_an_empty_directory_is_replaced_after_confirmation() -> None:
     cluster = Cluster("abc")
     cluster.emptied = ["b"]
     question = "Permanently discard its old data directory?"
@@ -194,7 +197,7 @@ def test_a_member_with_an_empty_directory_gives_the_old_one_up_if_asked() -> Non
     assert cluster.asked == []
     result = cluster.run("add", "b", interactive=True, text="y\n")
     assert cluster.asked == ["b"]
-    assert cluster.emptied == [], "it has waited until that runs"
+    assert cluster.emptied == [], "the command waits until the node is running"
     assert "Add b?" not in result.output
     assert "b is a voter. The cluster tolerates 1 node failure" in result.stderr
 
@@ -271,20 +274,20 @@ def test_a_replacement_for_a_dead_voter_names_the_next_command() -> None:
     assert "tq cluster remove b" in cluster.run("add", "d", "--yes").stderr
 
 
-@pytest.mark.parametrize("found", ["this cluster", "another cluster", "nothing"])
-def test_add_warns_of_a_wrong_client_address(found: str) -> None:
+@pytest.mark.parametrize("responder", ["this cluster", "another cluster", "nothing"])
+def test_add_warns_of_a_wrong_client_address(responder: str) -> None:
     cluster = Cluster()
     cluster.fields["d"] = {"address": "d:1"}
     status = cluster.status
 
     def by_address() -> dict[str, Any]:
         assert cluster.client.connection is not None
-        if cluster.client.connection[0] != "d:1" or found == "this cluster":
+        if cluster.client.connection[0] != "d:1" or responder == "this cluster":
             return status()
-        if found == "nothing":
+        if responder == "nothing":
             raise BrokerUnavailable("Connection refused")
         return {"cluster": {"id": "other"}}
 
     cluster.status = by_address  # type: ignore[method-assign]
     result = cluster.run("add", "d", "--yes")
-    assert (result.exit_code, "d:1" in result.stderr) == (0, found != "this cluster")
+    assert (result.exit_code, "d:1" in result.stderr) == (0, responder != "this cluster")

@@ -1,4 +1,4 @@
-"""tq cluster rebuild, with a cluster that is played and a real directory."""
+"""Tests for ``tq cluster rebuild``, with a fake cluster and a real data directory."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ IDS = ["n1", "n2", "n3"]
 
 
 class Cluster(FakeClient):
-    """Admits whom it is asked to, unless there is something else to answer."""
+    """A fake cluster that admits any node, after first raising the given errors in turn."""
 
     def __init__(self, *answers: Exception | None) -> None:
         super().__init__()
@@ -62,7 +62,7 @@ def used(file: Path) -> bytes | None:
     return incarnation
 
 
-def test_the_others_are_asked_and_the_directory_joins(file: Path) -> None:
+def test_rebuild_registers_a_new_directory(file: Path) -> None:
     before = used(file)
     cluster = Cluster()
     result = run(cluster, "cluster", "rebuild", "--config", str(file), "--yes")
@@ -84,14 +84,14 @@ def test_the_others_are_asked_and_the_directory_joins(file: Path) -> None:
     assert (again.exit_code, "is already rebuilt" in again.stderr) == (0, True)
 
 
-def test_root_rebuilds_for_the_user_of_the_broker(file: Path, broker_owned_dir: Path) -> None:
+def test_root_rebuilds_as_the_brokers_user(file: Path, broker_owned_dir: Path) -> None:
     file.write_text(file.read_text().replace('"data"', f'"{broker_owned_dir}"'))
     result = run(Cluster(), "cluster", "rebuild", "--config", str(file), "--yes")
     assert result.exit_code == 0, result.stderr
     assert (broker_owned_dir / FILE_NAME).exists()
 
 
-def test_nothing_is_touched_before_the_cluster_says_that_it_can_be_done(file: Path) -> None:
+def test_files_are_untouched_until_the_cluster_and_user_agree(file: Path) -> None:
     before = used(file)
     for refusal, code in ((InvalidRequest("n2 runs: stop it"), 1), (BrokerUnavailable("no leader"), 3)):
         result = run(Cluster(refusal), "cluster", "rebuild", "--config", str(file), "--yes")
@@ -104,7 +104,7 @@ def test_nothing_is_touched_before_the_cluster_says_that_it_can_be_done(file: Pa
     assert (file.parent / "data" / "raft" / "term-a").exists()
 
 
-def test_it_goes_on_where_it_was_stopped(file: Path) -> None:
+def test_interrupted_rebuild_resumes(file: Path) -> None:
     used(file)
     stopped = Cluster(None, BrokerUnavailable("the leader died"))
     assert run(stopped, "cluster", "rebuild", "--config", str(file), "--yes").exit_code == 3
@@ -114,7 +114,7 @@ def test_it_goes_on_where_it_was_stopped(file: Path) -> None:
     assert sorted(path.name for path in (file.parent / "data").iterdir()) == [FILE_NAME, "lock", "lost-1"]
 
 
-def test_a_directory_that_is_in_use_is_refused(file: Path) -> None:
+def test_locked_directory_is_rejected(file: Path) -> None:
     disk = RealDisk(str(file.parent / "data"))
     disk.lock()
     cluster = Cluster()
@@ -124,7 +124,7 @@ def test_a_directory_that_is_in_use_is_refused(file: Path) -> None:
     assert "in use" in result.stderr
 
 
-def test_a_group_of_one_is_told_what_can_be_done(tmp_path: Path) -> None:
+def test_single_node_is_advised_to_restore(tmp_path: Path) -> None:
     file = tmp_path / "n1.toml"
     file.write_text('[node]\nid = "n1"\ndata_dir = "data"\n')
     result = run(Cluster(), "cluster", "rebuild", "--config", str(file), "--yes")
@@ -132,10 +132,10 @@ def test_a_group_of_one_is_told_what_can_be_done(tmp_path: Path) -> None:
     assert "`tq restore`" in result.stderr
 
 
-def test_a_cluster_with_tls_and_keys_is_asked_with_the_files_of_the_node(tmp_path: Path) -> None:
+def test_rebuild_uses_the_nodes_own_credentials(tmp_path: Path) -> None:
     folder = tmp_path / "c"
-    made = run(Cluster(), "config", "init", str(folder), *(f"--host=broker{n}" for n in (1, 2, 3)), now=time.time)
-    assert made.exit_code == 0, made.output
+    created = run(Cluster(), "config", "init", str(folder), *(f"--host=broker{n}" for n in (1, 2, 3)), now=time.time)
+    assert created.exit_code == 0, created.output
     config = folder / "broker2" / "broker.toml"
     config.write_text(config.read_text().replace("/var/lib/tq", "data"))
     cluster = Cluster(BrokerUnavailable("no leader"))

@@ -1,4 +1,4 @@
-"""tq cluster roll, at a cluster that is played: a command restarts a node, and time passes with the pauses."""
+"""Tests for ``tq cluster roll``, with a fake cluster whose clock advances when the command sleeps."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from tq.cli.base import CliEnv
 from tq.errors import BrokerUnavailable, InvalidRequest
 
 COMMAND = "ssh {host} upgrade {id}"
-AWAY_S = 2.0
-SEEKS_S = 0.3
-"""So long a node that is back knows no leader."""
+DOWNTIME_S = 2.0
+LEADER_DISCOVERY_S = 0.3
+"""How long a restarted node takes to find the leader."""
 LONG_AGO = NOW - 86_400
 ALL = ["n1", "n2", "n3"]
 
 
 class Cluster:
-    """Nodes n1 … on hosts h1 …; n1 leads.
+    """A fake cluster of nodes n1, n2, … on hosts h1, h2, …, led by n1.
 
     Attributes:
-        upgrade: what a command does besides; by default the node is away for a moment and comes with ``build``.
-        asked: commands, and who was to lead.
+        upgrade: The effect of the shell command. By default, the node is down briefly and returns with ``build``.
+        asked: The shell commands and leadership transfers, in order.
     """
 
     def __init__(self, count: int = 3, **build: str) -> None:
@@ -43,7 +43,7 @@ class Cluster:
         self.upgrade: Callable[[str], int] = self.restart
 
     def restart(self, id: str) -> int:
-        self.nodes[id] |= {**self.build, "started": self.time + AWAY_S}
+        self.nodes[id] |= {**self.build, "started": self.time + DOWNTIME_S}
         return 0
 
     def run(self, *args: str, command: str = COMMAND, **options: Any) -> Result:
@@ -68,7 +68,7 @@ class Cluster:
         return bool(self.nodes[id]["started"] <= self.time)
 
     def follows(self, id: str) -> bool:
-        return bool(self.nodes[id]["started"] + SEEKS_S <= self.time)
+        return bool(self.nodes[id]["started"] + LEADER_DISCOVERY_S <= self.time)
 
     def is_level(self, id: str) -> bool:
         return bool(self.nodes[id].get("level_at", 0) <= self.time)
@@ -88,7 +88,7 @@ class Cluster:
         return {"cluster": cluster, "may_lose": may_lose, "nodes": rows}
 
 
-def test_one_node_after_the_other_the_leader_last() -> None:
+def test_nodes_restart_one_at_a_time_with_the_leader_last() -> None:
     cluster = Cluster()
     result = cluster.run("--yes")
     assert result.exit_code == 0
@@ -99,14 +99,14 @@ def test_one_node_after_the_other_the_leader_last() -> None:
 
 
 @pytest.mark.parametrize(("count", "turns"), [(4, ["n2", "n3", "n4", "leads", "n1"]), (2, ["n2", "n1"])])
-def test_a_spare_has_its_turn_and_hinders_none(count: int, turns: list[str]) -> None:
+def test_standby_is_restarted_and_blocks_nothing(count: int, turns: list[str]) -> None:
     cluster = Cluster(count)
     cluster.spare = f"n{count}"
     assert cluster.run("--yes").exit_code == 0
-    assert [asked.split()[-1] for asked in cluster.asked] == turns
+    assert [requests.split()[-1] for requests in cluster.asked] == turns
 
 
-def test_nobody_is_taken_away_while_another_is_not_up_to_date() -> None:
+def test_no_node_restarts_while_another_lags() -> None:
     cluster = Cluster()
     cluster.nodes["n3"]["level_at"] = NOW + 5
 
@@ -118,7 +118,7 @@ def test_nobody_is_taken_away_while_another_is_not_up_to_date() -> None:
     assert cluster.run("--yes").exit_code == 0
 
 
-def test_it_begins_when_all_have_heard_of_a_new_leader() -> None:
+def test_roll_waits_until_all_nodes_follow_the_leader() -> None:
     cluster = Cluster()
     cluster.nodes["n2"]["started"] = NOW
     assert cluster.run("--yes").exit_code == 0
@@ -131,7 +131,7 @@ def test_dry_run_shows_the_order_and_the_commands() -> None:
     assert (result.exit_code, cluster.asked) == (0, [])
 
 
-def test_it_asks_before_it_acts() -> None:
+def test_roll_asks_for_confirmation() -> None:
     cluster = Cluster()
     result = cluster.run(interactive=True, text="n\n")
     assert (
@@ -144,17 +144,17 @@ def test_it_asks_before_it_acts() -> None:
     assert len(cluster.asked) == 4
 
 
-# ---- what goes wrong ---------------------------------------------------------------------------------
+# ---- failures ----------------------------------------------------------------------------------------
 
 
-def test_it_stops_at_a_node_that_does_not_come_back_and_says_how_to_go_on() -> None:
+def test_roll_aborts_if_a_node_stays_down_and_shows_how_to_resume() -> None:
     cluster = Cluster()
     cluster.upgrade = lambda id: cluster.restart(id) if id == "n2" else cluster.nodes[id].update(started=9e9) or 0
     result = cluster.run("--yes")
     assert (result.exit_code, cluster.asked) == (1, ["ssh h2 upgrade n2", "ssh h3 upgrade n3"])
     assert 600 < cluster.time - NOW < 610
     assert result.stderr.splitlines()[1:] == [
-        "n3 cannot be reached: Connection refused",  # after ten seconds
+        "n3 cannot be reached: Connection refused",  # Progress message after ten seconds.
         "tq: the nodes were not up to date within 10m: n3 cannot be reached: Connection refused",
         "Degraded. Cluster tq (c1) cannot tolerate a node failure. Leader: n1 (term 3).",
         "n3: cannot be reached: Connection refused",
@@ -179,7 +179,7 @@ def test_it_stops_at_a_node_that_does_not_come_back_and_says_how_to_go_on() -> N
 
 
 @pytest.mark.parametrize("build", [{"version": "0.3.0"}, {"revision": "abc"}])
-def test_the_same_command_goes_on_with_those_that_are_left(build: dict[str, str]) -> None:
+def test_repeated_roll_skips_upgraded_nodes(build: dict[str, str]) -> None:
     cluster = Cluster(**build)
     cluster.nodes["n2"] |= {"started": NOW - 60, **build}
     result = cluster.run("--yes")
@@ -187,7 +187,7 @@ def test_the_same_command_goes_on_with_those_that_are_left(build: dict[str, str]
     assert re.match(r"n2 already runs 0\.(3\.0|2\.0 \(abc\))", result.stderr)
 
 
-def test_who_was_upgraded_once_gets_its_turn_when_there_is_a_newer_version() -> None:
+def test_upgraded_node_restarts_again_for_a_newer_version() -> None:
     cluster = Cluster(version="0.4.0")
     cluster.nodes["n2"] |= {"version": "0.3.0", "started": NOW - 60}
     assert cluster.run("--yes").exit_code == 0
@@ -196,8 +196,8 @@ def test_who_was_upgraded_once_gets_its_turn_when_there_is_a_newer_version() -> 
 
 
 @pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])
-def test_where_nobody_can_tell_who_is_left_all_get_their_turn(version: str) -> None:
-    """The version is the same for all, or somebody has restarted an old one since."""
+def test_all_nodes_restart_if_progress_is_ambiguous(version: str) -> None:
+    """Either all nodes have the same version, or an old node was restarted after an upgraded one."""
     cluster = Cluster()
     cluster.nodes["n2"] |= {"version": version, "started": NOW - 60}
     cluster.nodes["n3"]["started"] = NOW - 30
@@ -206,7 +206,7 @@ def test_where_nobody_can_tell_who_is_left_all_get_their_turn(version: str) -> N
     assert len(cluster.asked) == 4
 
 
-def test_a_command_that_fails_ends_it() -> None:
+def test_failing_command_aborts_the_roll() -> None:
     cluster = Cluster()
     cluster.upgrade = lambda _id: 255
     result = cluster.run("--yes")
@@ -215,7 +215,7 @@ def test_a_command_that_fails_ends_it() -> None:
     assert "Remaining: n2, n3 and n1" in result.stderr
 
 
-def test_a_command_that_restarts_nothing_is_not_taken_for_an_upgrade() -> None:
+def test_command_that_restarts_nothing_times_out() -> None:
     cluster = Cluster()
     cluster.upgrade = lambda _id: 0
     result = cluster.run("--yes", "--within", "5s")
@@ -223,7 +223,7 @@ def test_a_command_that_restarts_nothing_is_not_taken_for_an_upgrade() -> None:
     assert "not up to date within 5s: n2 has not restarted" in result.stderr
 
 
-def test_a_restart_may_begin_after_the_command_has_ended() -> None:
+def test_restart_may_begin_after_the_command_exits() -> None:
     cluster = Cluster(version="0.2.0")
     late: list[str] = []
     cluster.upgrade = lambda id: late.append(id) or 0  # type: ignore[func-returns-value]
@@ -238,7 +238,7 @@ def test_a_restart_may_begin_after_the_command_has_ended() -> None:
     assert result.stderr.startswith("n2 restarted with version 0.2.0 (unchanged) and was up to date after 3")
 
 
-def test_ctrl_c_leaves_all_as_it_is_and_says_so() -> None:
+def test_ctrl_c_reports_the_remaining_nodes() -> None:
     cluster = Cluster()
 
     def interrupted(id: str) -> int:
@@ -253,7 +253,7 @@ def test_ctrl_c_leaves_all_as_it_is_and_says_so() -> None:
     assert "Restarted: n2. Remaining: n3 and n1" in result.stderr
 
 
-def test_nobody_takes_over_from_the_leader() -> None:
+def test_failed_leadership_transfer_aborts_the_roll() -> None:
     cluster = Cluster()
     cluster.transfer = lambda: (_ for _ in ()).throw(BrokerUnavailable("n3 did not take over"))  # type: ignore[method-assign]
     result = cluster.run("n1", "--yes")
@@ -261,10 +261,10 @@ def test_nobody_takes_over_from_the_leader() -> None:
     assert "tq: n3 did not take over\n" in result.stderr
 
 
-# ---- who can be spared -------------------------------------------------------------------------------
+# ---- quorum ------------------------------------------------------------------------------------------
 
 
-def test_a_cluster_that_cannot_spare_a_node_is_left_alone() -> None:
+def test_roll_does_not_start_without_a_quorum() -> None:
     cluster = Cluster()
     cluster.leader = None
     cluster.nodes["n1"]["started"] = cluster.nodes["n2"]["started"] = 9e9
@@ -274,16 +274,18 @@ def test_a_cluster_that_cannot_spare_a_node_is_left_alone() -> None:
         assert "Nothing was changed\nUnavailable. Cluster tq (c1) has no quorum" in result.stderr
 
 
-def test_five_can_be_upgraded_while_one_is_dead() -> None:
+def test_five_nodes_can_roll_with_one_down() -> None:
     cluster = Cluster(5)
     cluster.nodes["n4"]["started"] = 9e9
     result = cluster.run("--yes")
     assert result.exit_code == 0
     assert result.stderr.startswith("skipping n4")
-    assert [asked for asked in cluster.asked if "ssh" in asked] == [f"ssh h{n} upgrade n{n}" for n in (2, 3, 5, 1)]
+    assert [requests for requests in cluster.asked if "ssh" in requests] == [
+        f"ssh h{n} upgrade n{n}" for n in (2, 3, 5, 1)
+    ]
 
 
-def test_a_node_alone_is_a_pause_and_that_is_said_before() -> None:
+def test_single_node_roll_warns_about_downtime() -> None:
     cluster = Cluster(1)
     result = cluster.run("--yes", command="upgrade n1")
     assert result.stderr.splitlines() == [
@@ -303,7 +305,7 @@ def test_a_node_alone_is_a_pause_and_that_is_said_before() -> None:
         ("[fd00::2]:7379", "ssh {host} {address}", "ssh fd00::2 '[fd00::2]:7379'"),
     ],
 )
-def test_what_stands_for_a_node_is_replaced_and_nothing_else(address: str, command: str, typed: str) -> None:
+def test_only_known_placeholders_are_replaced(address: str, command: str, typed: str) -> None:
     cluster = Cluster()
     cluster.nodes["n2"]["address"] = address
     assert cluster.run("n2", "--dry-run", command=command).stdout == f"n2: {typed}\n"
@@ -318,8 +320,8 @@ def test_what_stands_for_a_node_is_replaced_and_nothing_else(address: str, comma
         ("-oProxyCommand=x", "h2:7379", "ssh {id}"),
     ],
 )
-def test_what_a_shell_would_take_for_more_than_a_name_is_refused(id: str, address: str, command: str) -> None:
-    """Quotes would not do: ssh gives its words to another shell."""
+def test_values_unsafe_in_a_shell_are_rejected(id: str, address: str, command: str) -> None:
+    """Quoting is not enough, because ssh passes its arguments to a second shell."""
     cluster = Cluster()
     cluster.nodes = {
         id: cluster.nodes["n2"] | {"address": address},
@@ -332,24 +334,24 @@ def test_what_a_shell_would_take_for_more_than_a_name_is_refused(id: str, addres
 
 
 @pytest.mark.parametrize(
-    ("command", "nodes", "told"),
+    ("command", "nodes", "expected"),
     [
         ("systemctl restart tq", [], "placeholders {host}, {id} or {address}"),
         ("ssh", ["{host}", "upgrade"], "no node {host}. Its nodes are n1, n2 and n3"),
     ],
 )
-def test_a_slip_does_nothing(command: str, nodes: list[str], told: str) -> None:
+def test_invalid_usage_restarts_nothing(command: str, nodes: list[str], expected: str) -> None:
     cluster = Cluster()
     result = cluster.run(*nodes, "--yes", command=command)
     assert (result.exit_code, cluster.asked) == (2, [])
-    assert told in result.stderr
+    assert expected in result.stderr
 
 
-def test_what_a_command_prints_is_no_answer(capfd: pytest.CaptureFixture[str]) -> None:
+def test_command_output_goes_to_stderr(capfd: pytest.CaptureFixture[str]) -> None:
     assert CliEnv().run_shell("echo done; exit 3") == 3
     assert capfd.readouterr() == ("", "done\n")
 
 
-def test_a_broker_that_refuses_is_told_as_everywhere() -> None:
+def test_broker_errors_are_reported() -> None:
     result = run(FakeClient(cluster_status=InvalidRequest("no")), "cluster", "roll", COMMAND)
     assert (result.exit_code, result.stderr) == (1, "tq: no\n")

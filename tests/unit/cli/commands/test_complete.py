@@ -1,4 +1,4 @@
-"""tq complete: what is typed becomes the answer."""
+"""Tests for ``tq complete``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ JSON = {"content_type": "application/json"}
 @pytest.mark.parametrize(
     ("typed", "sent"), [(["true"], b"true"), (['{"a": 1}'], b'{"a":1}'), ([], b"null"), (['"yes"'], b'"yes"')]
 )
-def test_an_answer(typed: list[str], sent: bytes) -> None:
+def test_complete_sends_the_json_value(typed: list[str], sent: bytes) -> None:
     client = FakeClient()
     result = run(client, "complete", ID, *typed)
     assert (result.exit_code, result.stdout) == (0, "completed\n")
@@ -26,13 +26,13 @@ def test_an_answer(typed: list[str], sent: bytes) -> None:
     }
 
 
-def test_there_will_be_none() -> None:
+def test_error_option_fails_the_promise() -> None:
     client = FakeClient()
     assert run(client, "complete", ID, "--error", "lost").stdout == "dead\n"
     assert client.requests == [("fail", (ID, "lost"), {})]
 
 
-def test_what_is_no_json_is_not_sent() -> None:
+def test_invalid_json_is_not_sent() -> None:
     client = FakeClient()
     result = run(client, "complete", ID, "yes")
     assert result.exit_code == 2

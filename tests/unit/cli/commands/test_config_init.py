@@ -1,5 +1,4 @@
-"""``tq config init --host``: what it writes for machines of their own is what
-brokers, and those who dial them, take."""
+"""Tests that brokers and clients accept the files that ``tq config init --host`` writes."""
 
 from __future__ import annotations
 
@@ -23,14 +22,14 @@ def init(folder: Path, *hosts: str) -> tuple[int, str]:
 
 
 @pytest.mark.parametrize("hosts", [["10.0.0.1"], HOSTS], ids=len)
-def test_a_broker_takes_each_folder(tmp_path: Path, hosts: list[str]) -> None:
+def test_every_generated_directory_is_valid(tmp_path: Path, hosts: list[str]) -> None:
     assert init(tmp_path, *hosts)[0] == 0
     for host in hosts:
         result = run(FakeClient(), "config", "check", "--config", str(tmp_path / host / "broker.toml"))
         assert (result.exit_code, result.stderr) == (0, "")
 
 
-def test_a_private_key_for_everybody_is_told(tmp_path: Path) -> None:
+def test_world_readable_private_key_is_reported(tmp_path: Path) -> None:
     init(tmp_path, "10.0.0.1")
     key = tmp_path / "10.0.0.1" / "node.key"
     key.chmod(0o644)
@@ -40,12 +39,12 @@ def test_a_private_key_for_everybody_is_told(tmp_path: Path) -> None:
     assert "chmod 600" in result.stderr
 
 
-def test_a_cluster_for_a_trial_on_one_machine(tmp_path: Path) -> None:
-    """With TLS and keys, as it will be; nothing has to be edited."""
+def test_loopback_cluster_works_without_edits(tmp_path: Path) -> None:
+    """It uses TLS and API keys, like a production cluster."""
     ports = ("21379", "21389", "21399")
-    code, told = init(tmp_path, *(f"127.0.0.1:{port}" for port in ports))
+    code, stderr = init(tmp_path, *(f"127.0.0.1:{port}" for port in ports))
     assert code == 0
-    assert "tqs://127.0.0.1:21379,tqs://127.0.0.1:21389" in "".join(told.split())
+    assert "tqs://127.0.0.1:21379,tqs://127.0.0.1:21389" in "".join(stderr.split())
     taken = set()
     for port in ports:
         file = tmp_path / f"127.0.0.1-{port}" / "broker.toml"
@@ -59,7 +58,7 @@ def test_a_cluster_for_a_trial_on_one_machine(tmp_path: Path) -> None:
     assert len(taken) == 12
 
 
-def test_nodes_share_secret_and_admin_and_no_private_key(tmp_path: Path) -> None:
+def test_nodes_share_secrets_but_not_private_keys(tmp_path: Path) -> None:
     init(tmp_path, *HOSTS)
     for name, count in {"secret": 1, "admin.key": 1, "ca.pem": 1, "node.key": 3, "node.pem": 3}.items():
         assert len({(tmp_path / host / name).read_bytes() for host in HOSTS}) == count, name
@@ -69,17 +68,17 @@ def test_nodes_share_secret_and_admin_and_no_private_key(tmp_path: Path) -> None
     assert private == {"ca.key", *(f"{host}/{name}" for host in HOSTS for name in ("secret", "admin.key", "node.key"))}
 
 
-def test_the_example_is_what_it_writes(tmp_path: Path) -> None:
+def test_three_node_example_matches_the_generated_file(tmp_path: Path) -> None:
     init(tmp_path, *HOSTS)
     assert (tmp_path / "broker1" / "broker.toml").read_text() == EXAMPLE.read_text()
 
 
-def test_the_example_of_one_node_is_usable() -> None:
+def test_single_node_example_is_valid() -> None:
     result = run(FakeClient(), "config", "check", "--config", str(EXAMPLE.with_name("one.toml")))
     assert (result.exit_code, result.stderr) == (0, "")
 
 
-def test_nothing_is_replaced(tmp_path: Path) -> None:
+def test_existing_files_are_not_overwritten(tmp_path: Path) -> None:
     init(tmp_path, *HOSTS)
     before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
     code, error = init(tmp_path, "broker3")
@@ -88,13 +87,13 @@ def test_nothing_is_replaced(tmp_path: Path) -> None:
     assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
 
 
-def test_new_nodes_of_a_cluster_that_is_there(tmp_path: Path) -> None:
-    """What they are given fits the others, and lists all; nobody else's files change."""
+def test_add_configures_new_nodes_of_an_existing_cluster(tmp_path: Path) -> None:
+    """The new nodes share the cluster's secrets and list all peers. Existing files do not change."""
     init(tmp_path, *HOSTS)
     before = {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}
-    code, told = init(tmp_path, "broker4", "broker5", "--add")
+    code, stderr = init(tmp_path, "broker4", "broker5", "--add")
     assert code == 0
-    assert told.endswith("`tq cluster add broker4 broker5`\n")
+    assert stderr.endswith("`tq cluster add broker4 broker5`\n")
     assert {path: path.read_bytes() for path in before} == before
     for name in ("secret", "admin.key", "ca.pem"):
         assert (tmp_path / "broker4" / name).read_bytes() == (tmp_path / "broker1" / name).read_bytes()
@@ -113,7 +112,7 @@ def test_new_nodes_of_a_cluster_that_is_there(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("first", "hosts", "says"),
+    ("first", "hosts", "expected"),
     [
         ([], ["broker4"], "no node directories"),
         (["broker1"], ["broker2"], "1, 3, 5 or 7"),
@@ -122,24 +121,24 @@ def test_new_nodes_of_a_cluster_that_is_there(tmp_path: Path) -> None:
         (HOSTS, [], "--host"),
     ],
 )
-def test_new_nodes_that_cannot_be(tmp_path: Path, first: list[str], hosts: list[str], says: str) -> None:
+def test_invalid_additions_write_nothing(tmp_path: Path, first: list[str], hosts: list[str], expected: str) -> None:
     if first:
         init(tmp_path, *first)
     before = sorted(tmp_path.rglob("*"))
     code, error = init(tmp_path, *hosts, "--add")
     assert code == 2
-    assert says in " ".join(error.split())
+    assert expected in " ".join(error.split())
     assert sorted(tmp_path.rglob("*")) == before
 
 
-def test_a_node_alone_has_to_know_of_the_new_ones(tmp_path: Path) -> None:
+def test_adding_to_a_single_node_asks_to_update_its_peers(tmp_path: Path) -> None:
     init(tmp_path, "broker1")
-    code, told = init(tmp_path, "broker2", "broker3", "--add")
+    code, stderr = init(tmp_path, "broker2", "broker3", "--add")
     assert code == 0
-    assert "broker1 needs the same cluster.peers" in told
+    assert "broker1 needs the same cluster.peers" in stderr
 
 
-def test_without_the_key_of_the_ca_nothing_is_added(tmp_path: Path) -> None:
+def test_add_requires_the_ca_key(tmp_path: Path) -> None:
     init(tmp_path, *HOSTS)
     (tmp_path / "ca.key").unlink()
     code, error = init(tmp_path, "broker4", "--add")
@@ -149,7 +148,7 @@ def test_without_the_key_of_the_ca_nothing_is_added(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("hosts", "says"),
+    ("hosts", "expected"),
     [
         (["a", "b"], "1, 3, 5 or 7"),
         (["a", "b", "a"], "different"),
@@ -160,23 +159,23 @@ def test_without_the_key_of_the_ca_nothing_is_added(tmp_path: Path) -> None:
         (["."], "host name or an IP address"),
     ],
 )
-def test_hosts_that_cannot_be(tmp_path: Path, hosts: list[str], says: str) -> None:
+def test_invalid_hosts_are_rejected(tmp_path: Path, hosts: list[str], expected: str) -> None:
     code, error = init(tmp_path, *hosts)
     assert code == 2
-    assert says in " ".join(error.split())
+    assert expected in " ".join(error.split())
     assert list(tmp_path.iterdir()) == []
 
 
-def test_nodes_on_this_machine_and_on_others(tmp_path: Path) -> None:
+def test_nodes_and_host_options_conflict(tmp_path: Path) -> None:
     result = run(FakeClient(), "config", "init", str(tmp_path), "--nodes=3", "--host=broker1")
     assert result.exit_code == 2
     assert "--nodes" in result.stderr
 
 
-# ---- one becomes three -------------------------------------------------------------------------------------
+# ---- expanding a single node ---------------------------------------------------------------------------
 
 
-def alone(folder: Path, more: str = "") -> Path:
+def write_single_node(folder: Path, more: str = "") -> Path:
     file = folder / "old" / "broker.toml"
     file.parent.mkdir()
     file.write_text(
@@ -185,11 +184,11 @@ def alone(folder: Path, more: str = "") -> Path:
     return file
 
 
-def test_a_node_that_was_alone_is_the_first_of_three(tmp_path: Path) -> None:
-    old = alone(tmp_path)
-    code, told = init(tmp_path / "new", f"--from={old}", *HOSTS)
-    assert code == 0, told
-    assert f"n1 keeps its data in {old.parent}/tq-data" in " ".join(told.split())
+def test_single_node_becomes_the_first_of_three(tmp_path: Path) -> None:
+    old = write_single_node(tmp_path)
+    code, stderr = init(tmp_path / "new", f"--from={old}", *HOSTS)
+    assert code == 0, stderr
+    assert f"n1 keeps its data in {old.parent}/tq-data" in " ".join(stderr.split())
     first, *others = (load(tmp_path / "new" / host / "broker.toml", {}).config for host in HOSTS)
     assert (first.node.id, first.node.listen, first.log.level) == ("n1", "0.0.0.0:7400", "error")
     assert (first.node.data_dir, first.cluster.peers[0].client) == (f"{old.parent}/tq-data", "broker1:7400")
@@ -203,7 +202,7 @@ def test_a_node_that_was_alone_is_the_first_of_three(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("more", "hosts", "says"),
+    ("more", "hosts", "expected"),
     [
         ("", ["broker1:7000", "b", "c"], "must use port 7400"),
         ("", [], "--host"),
@@ -212,8 +211,8 @@ def test_a_node_that_was_alone_is_the_first_of_three(tmp_path: Path) -> None:
         ('[auth]\nrequired = false\n[cluster]\npeers = [{id = "n1", peer = "127.0.0.1:1", client = "a:2"}]', HOSTS, "auth.required"),
     ],
 )  # fmt: skip
-def test_a_node_that_cannot_go_on_like_that(tmp_path: Path, more: str, hosts: list[str], says: str) -> None:
-    code, error = init(tmp_path / "new", f"--from={alone(tmp_path, more)}", *hosts)
+def test_unsuitable_single_node_is_rejected(tmp_path: Path, more: str, hosts: list[str], expected: str) -> None:
+    code, error = init(tmp_path / "new", f"--from={write_single_node(tmp_path, more)}", *hosts)
     assert code == 2
-    assert says in " ".join(error.split())
+    assert expected in " ".join(error.split())
     assert not (tmp_path / "new").exists()

@@ -1,4 +1,4 @@
-"""tq cron, against a whole broker in memory."""
+"""Tests for ``tq cron``, against an in-memory broker."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def broker() -> Iterator[MemoryBroker]:
         yield broker
 
 
-class Lent:
-    """The command closes it; the broker goes on."""
+class BorrowedClient:
+    """Lends the broker's client to a command without letting the command close it."""
 
     def __init__(self, broker: MemoryBroker) -> None:
         self.client = broker.client
@@ -48,8 +48,8 @@ class Lent:
 
 
 def run(broker: MemoryBroker, *args: str, terminal: bool = False) -> Result:
-    world = CliEnv(
-        lambda *_where, **_access: Lent(broker),
+    env = CliEnv(
+        lambda *_where, **_access: BorrowedClient(broker),
         lambda: terminal,
         lambda: False,
         lambda _seconds: None,
@@ -57,10 +57,10 @@ def run(broker: MemoryBroker, *args: str, terminal: bool = False) -> Result:
         lambda: (200, 50),
         {"TERM": "xterm", "NO_COLOR": "1"},
     )
-    return CliRunner().invoke(APP, ["cron", *args], obj=world, catch_exceptions=False)
+    return CliRunner().invoke(APP, ["cron", *args], obj=env, catch_exceptions=False)
 
 
-def test_a_schedule_is_set_and_listed_in_both_time_zones(broker: MemoryBroker) -> None:
+def test_schedule_is_listed_in_its_time_zone_and_utc(broker: MemoryBroker) -> None:
     done = run(broker, "set", "report", "30 2 * * *", "--tz", "Europe/Berlin", "--type", "report", "--payload", "{}")
     assert done.stdout.endswith(" at 2024-10-27 02:30 CEST, 2024-10-28 02:30 CET, 2024-10-29 02:30 CET\n")
     first, second, third, fourth = run(broker, "list", terminal=True).stdout.splitlines()
@@ -77,7 +77,7 @@ def test_a_schedule_is_set_and_listed_in_both_time_zones(broker: MemoryBroker) -
     assert shown["next"] == [broker.client.get_cron("report").next[0], *shown["next"][1:]]
 
 
-def test_a_schedule_is_paused_resumed_run_and_removed(broker: MemoryBroker) -> None:
+def test_schedule_can_be_paused_resumed_run_and_removed(broker: MemoryBroker) -> None:
     assert "`tq cron set`" in run(broker).stderr
     run(broker, "set", "beat", "@every 1h", "--type", "beat", "--jitter", "5s", "--grace", "2m")
     assert "`tq cron resume beat`" in run(broker, "pause", "beat", "--reason", "holidays").stdout
@@ -97,14 +97,14 @@ def test_an_invalid_argument_is_not_reported_as_an_option(broker: MemoryBroker) 
     assert result.stderr.startswith("tq: invalid EXPRESSION '0 25 * * *'")
 
 
-def test_times_in_utc_are_told_once(broker: MemoryBroker) -> None:
+def test_utc_schedule_has_no_extra_utc_column(broker: MemoryBroker) -> None:
     broker.client.set_cron("beat", "@daily", "beat")
     lines = run(broker, terminal=True).stdout.splitlines()
     assert "next utc" not in lines[0]
     assert "2024-10-27 00:00 UTC" in lines[1]
 
 
-def test_what_is_wrong_is_a_usage_error(broker: MemoryBroker) -> None:
+def test_invalid_schedule_is_a_usage_error(broker: MemoryBroker) -> None:
     for args in (
         ["61 * * * *"],
         ["@daily", "--tz", "Berlin"],
@@ -116,7 +116,7 @@ def test_what_is_wrong_is_a_usage_error(broker: MemoryBroker) -> None:
         assert done.stderr
 
 
-def test_the_schedules_of_a_module_are_declared_and_old_ones_removed(
+def test_sync_registers_and_prunes_schedules(
     broker: MemoryBroker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

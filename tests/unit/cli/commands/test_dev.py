@@ -1,5 +1,4 @@
-"""tq dev: the lines for tasks that end, and the files of a cluster. How it runs is tried with real
-processes: tests/integration/cluster/test_dev.py."""
+"""Tests for the event output and cluster files of ``tq dev``. The integration tests run it with real processes."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ from tq.devserver.run import NodeAddresses
 from tq.errors import ConfigError
 
 
-def told(*events: Any) -> list[str]:
+def report_lines(*events: Any) -> list[str]:
     lines: list[str] = []
     ends = EventReporter(lines.append)
     for one in events:
@@ -25,8 +24,8 @@ def told(*events: Any) -> list[str]:
     return lines
 
 
-def test_a_line_for_each_task_that_ends() -> None:
-    assert told(
+def test_each_finished_task_prints_a_line() -> None:
+    assert report_lines(
         event(1, "created"),
         event(2, "started", time=2.0),
         event(3, "failed", time=2.25, extra=["Away", "no\ndisk"]),
@@ -42,8 +41,8 @@ def test_a_line_for_each_task_that_ends() -> None:
     ]
 
 
-def test_no_more_lines_than_somebody_reads() -> None:
-    lines = told(
+def test_event_output_is_rate_limited() -> None:
+    lines = report_lines(
         *(event(at, "completed", time=7 + at / 10_000) for at in range(5_000)), event(9_999, "completed", time=9)
     )
     assert len(lines) == LINES_PER_SECOND_MAX + 2
@@ -53,16 +52,16 @@ def test_no_more_lines_than_somebody_reads() -> None:
 PLACES = [NodeAddresses(f"127.0.0.1:40{n}", f"127.0.0.1:41{n}", f"127.0.0.1:42{n}", f"n{n}") for n in (1, 2, 3)]
 
 
-def test_the_files_of_a_cluster_are_made_again_and_its_secret_stays(tmp_path: Path) -> None:
+def test_rewriting_the_configuration_keeps_the_secret(tmp_path: Path) -> None:
     write_cluster_config(tmp_path / "new", PLACES)
     secret = (tmp_path / "new" / "secret").read_bytes()
     write_cluster_config(tmp_path / "new", PLACES)
     assert (tmp_path / "new" / "secret").read_bytes() == secret
-    found = load(tmp_path / "new" / "n2.toml", {}).config
-    assert (found.node.listen, found.node.peer_listen) == (PLACES[1].listen, PLACES[1].peer)
+    loaded = load(tmp_path / "new" / "n2.toml", {}).config
+    assert (loaded.node.listen, loaded.node.peer_listen) == (PLACES[1].listen, PLACES[1].peer)
 
 
-def test_the_data_of_one_broker_are_not_taken_for_those_of_a_cluster(tmp_path: Path) -> None:
+def test_single_node_and_cluster_data_are_not_mixed(tmp_path: Path) -> None:
     (tmp_path / "store").mkdir()
     with pytest.raises(ConfigError, match="single broker"):
         write_cluster_config(tmp_path, PLACES)
@@ -73,7 +72,7 @@ def test_the_data_of_one_broker_are_not_taken_for_those_of_a_cluster(tmp_path: P
 
 
 @pytest.mark.parametrize(
-    ("args", "says"),
+    ("args", "expected"),
     [
         (["--nodes", "2"], "one of 1, 3, 5, 7"),
         (["--kill", "n1", "--start", "n1"], "--kill and --start"),
@@ -81,7 +80,7 @@ def test_the_data_of_one_broker_are_not_taken_for_those_of_a_cluster(tmp_path: P
         (["gone.py"], "gone.py does not exist"),
     ],
 )
-def test_what_it_cannot_do(args: list[str], says: str) -> None:
+def test_invalid_usage_exits_with_2(args: list[str], expected: str) -> None:
     result = run(FakeClient(), "dev", *args)
     assert result.exit_code == 2
-    assert says in result.stderr
+    assert expected in result.stderr

@@ -1,4 +1,4 @@
-"""tq events: a line each, filtered."""
+"""Tests for ``tq events``."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tq.model.enums import EVENT_KINDS
 
 
 def event(index: int, kind: str = "started", **fields: Any) -> TaskEvent:
-    known = {"id": ID, "time": 1.5, "queue": "default", "type": "echo", "fence": 7}
-    return TaskEvent(index, 0, kind, **{**known, **fields})
+    defaults = {"id": ID, "time": 1.5, "queue": "default", "type": "echo", "fence": 7}
+    return TaskEvent(index, 0, kind, **{**defaults, **fields})
 
 
 SOME = [
@@ -27,7 +27,7 @@ SOME = [
 ]
 
 
-def test_lines_of_json() -> None:
+def test_json_output_has_one_event_per_line() -> None:
     client = FakeClient(events=FakeEvents(SOME))
     result = run(client, "events", "--after", "8.3", "--limit", "2", "-o", "json")
     rows = [json.loads(line) for line in result.stdout.splitlines()]
@@ -39,7 +39,7 @@ def test_lines_of_json() -> None:
     )
 
 
-def test_lines_of_a_pipe_and_of_one_task() -> None:
+def test_piped_output_is_tab_separated() -> None:
     client = FakeClient(events=FakeEvents(SOME))
     result = run(client, "events", ID)
     assert (
@@ -50,35 +50,35 @@ def test_lines_of_a_pipe_and_of_one_task() -> None:
 
 
 @pytest.mark.parametrize(
-    ("args", "wanted"),
+    ("args", "expected"),
     [
         (["--kind", "started,completed"], {"kind": ["started", "completed"]}),
         (["-k", "started", "-k", "failed"], {"kind": ["started", "failed"]}),
         (["--type", "echo", "--queue", "mail"], {"type": "echo", "queue": "mail"}),
     ],
 )
-def test_the_broker_is_asked_for_some_alone(args: list[str], wanted: dict[str, Any]) -> None:
+def test_filters_are_passed_to_the_broker(args: list[str], expected: dict[str, Any]) -> None:
     client = FakeClient(events=FakeEvents(SOME), queues=[], workers=[])
     run(client, "events", *args)
     _name, _args, fields = client.requests[0]
-    assert {name: value for name, value in fields.items() if value is not None} == {"timeout": IDLE_CHECK_S, **wanted}
+    assert {name: value for name, value in fields.items() if value is not None} == {"timeout": IDLE_CHECK_S, **expected}
 
 
 @pytest.mark.parametrize(
-    ("width", "wanted"),
+    ("width", "expected"),
     [
         (160, [f"00:00:01.500Z  failed      {ID}  send @mail Away: no disk is there"]),
         (80, [f"00:00:01.500Z  failed      {ID}  send @mail", "               Away: no disk is there"]),
         (40, [f"00:00:01.500Z  failed      {ID}  send @m…", "               Away: no disk is there"]),
     ],
 )
-def test_an_error_is_seen_on_a_terminal_of_any_width(width: int, wanted: list[str]) -> None:
+def test_error_is_visible_at_any_terminal_width(width: int, expected: list[str]) -> None:
     result = run(FakeClient(events=FakeEvents(SOME[2:])), "events", terminal=True, size=(width, 24))
-    assert result.stdout.splitlines() == wanted
+    assert result.stdout.splitlines() == expected
 
 
 @pytest.mark.parametrize(
-    ("kind", "extra", "words"),
+    ("kind", "extra", "expected"),
     [
         ("scheduled", 1_797_559_434_124, "due at 2026-12-18T02:03:54.124Z"),
         ("snoozed", 60_000, "for 1m"),
@@ -89,21 +89,21 @@ def test_an_error_is_seen_on_a_terminal_of_any_width(width: int, wanted: list[st
         ("timed_out", ["TimedOut", ""], "TimedOut"),
     ],
 )
-def test_what_an_event_adds_is_in_words(kind: str, extra: Any, words: str) -> None:
-    assert events.describe_extra(event(1, kind, extra=extra), "" if extra is None else str(extra)) == words
+def test_extra_field_is_described_in_words(kind: str, extra: Any, expected: str) -> None:
+    assert events.describe_extra(event(1, kind, extra=extra), "" if extra is None else str(extra)) == expected
 
 
-def test_it_says_that_it_waits() -> None:
+def test_waiting_message_is_printed() -> None:
     assert run(FakeClient(events=FakeEvents([])), "events").stderr.startswith("waiting for events")
 
 
-def test_an_event_of_a_queue_names_no_task() -> None:
+def test_queue_event_shows_the_queue_instead_of_a_task() -> None:
     paused = event(12, "queue_paused", id="", queue="mail", type="", extra=["ann@here", "holiday"])
     result = run(FakeClient(events=FakeEvents([paused])), "events", terminal=True, size=(100, 24))
     assert result.stdout == f"00:00:01.500Z  queue_paused  {'queue mail':<36}  by ann@here: holiday\n"
 
 
-def test_missing_events_are_said() -> None:
+def test_missed_events_are_reported() -> None:
     class Gap(FakeEvents):
         complete = False
 
@@ -112,7 +112,7 @@ def test_missing_events_are_said() -> None:
     assert "before position 9.0" in warning
 
 
-def test_that_no_broker_answers_is_said_once_and_that_one_does_again() -> None:
+def test_lost_and_restored_connection_are_each_reported_once() -> None:
     answers: list[Any] = [
         Page([], None),
         BrokerUnavailable("no broker"),
@@ -121,11 +121,11 @@ def test_that_no_broker_answers_is_said_once_and_that_one_does_again() -> None:
     ]
 
     def list_(**_fields: Any) -> Page:
-        found = answers.pop(0)
-        if isinstance(found, Exception):
-            raise found
-        assert isinstance(found, Page)
-        return found
+        response = answers.pop(0)
+        if isinstance(response, Exception):
+            raise response
+        assert isinstance(response, Page)
+        return response
 
     happened = FakeEvents(SOME)
     happened.iterations_left = 5
@@ -137,12 +137,12 @@ def test_that_no_broker_answers_is_said_once_and_that_one_does_again() -> None:
 
 
 @pytest.mark.parametrize("args", [["--kind", "nonsense"], ["--after", "x"], ["--after", "1"], ["--limit", "0"]])
-def test_wrong_usage(args: list[str]) -> None:
+def test_invalid_usage_exits_with_2(args: list[str]) -> None:
     client = FakeClient()
     assert run(client, "events", *args).exit_code == 2
     assert client.requests == []
 
 
-def test_kinds_are_those_of_the_client() -> None:
+def test_event_kinds_match_the_client() -> None:
     assert set(events.KIND_COLOURS) <= set(EVENT_KINDS)
     assert events._complete_kind("c") == [kind for kind in EVENT_KINDS if kind[0] == "c"]

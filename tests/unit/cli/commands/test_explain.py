@@ -1,4 +1,4 @@
-"""tq explain: each state, with what to do next."""
+"""Tests for ``tq explain``."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ FAILED = Attempt(
 )
 
 
-def explained(why: str, **facts: Any) -> Explanation:
-    return Explanation(why, {**FACTS, **facts})
+def make_explanation(reason_text: str, **facts: Any) -> Explanation:
+    return Explanation(reason_text, {**FACTS, **facts})
 
 
-def lines_of(found: Explanation, *args: str, terminal: bool = False) -> list[str]:
-    return run(FakeClient(explain=found), "explain", ID, *args, terminal=terminal).stdout.splitlines()
+def lines_of(explanation: Explanation, *args: str, terminal: bool = False) -> list[str]:
+    return run(FakeClient(explain=explanation), "explain", ID, *args, terminal=terminal).stdout.splitlines()
 
 
 @pytest.mark.parametrize("state", STATES)
@@ -64,27 +64,27 @@ def test_every_state_has_a_next_step(state: str) -> None:
         ({"state": "expired"}, f"tq retry {ID}"),
     ],
 )  # fmt: skip
-def test_what_to_do_next(facts: dict[str, Any], step: str) -> None:
-    found = lines_of(explained("so it is", **facts))
-    assert any(line.startswith("next: ") and step in line for line in found), found
+def test_advice_matches_the_tasks_state(facts: dict[str, Any], step: str) -> None:
+    lines = lines_of(make_explanation("so it is", **facts))
+    assert any(line.startswith("next: ") and step in line for line in lines), lines
 
 
-def test_what_workers_take_instead_is_said_where_none_takes_the_task() -> None:
-    """The played worker runs echo from queue default."""
-    found = lines_of(explained("so it is", has_worker=False, queue="defualt"))
-    assert "next: the workers that can run echo only serve these queues: default" in found
-    gone = FakeClient(explain=explained("so it is", has_worker=False), workers=NotLeader("no leader"))
+def test_similar_queue_is_suggested_if_no_worker_takes_the_task() -> None:
+    """The fake worker takes ``echo`` from the default queue."""
+    lines = lines_of(make_explanation("so it is", has_worker=False, queue="defualt"))
+    assert "next: the workers that can run echo only serve these queues: default" in lines
+    gone = FakeClient(explain=make_explanation("so it is", has_worker=False), workers=NotLeader("no leader"))
     assert run(gone, "explain", ID).exit_code == 0
-    client = FakeClient(explain=explained("so it is", has_worker=True))
+    client = FakeClient(explain=make_explanation("so it is", has_worker=True))
     run(client, "explain", ID)
     assert [name for name, _args, _fields in client.requests] == ["explain"]
 
 
-def test_a_task_that_waits_for_its_backoff() -> None:
-    found = explained(
+def test_output_for_a_task_in_backoff() -> None:
+    explanation = make_explanation(
         "scheduled: attempt 1 of 5 failed and the next one waits; due in 4.0 s", state="scheduled", history=[FAILED]
     )
-    assert lines_of(found, terminal=True) == [
+    assert lines_of(explanation, terminal=True) == [
         "scheduled: attempt 1 of 5 failed and the next one waits; due in 4.0 s",
         "  1970-01-12 13:45:40Z      1m  submitted",
         "  1970-01-12 13:46:00Z     40s  attempt 1 failed on w1 after 10s: ValueError: bad news",
@@ -94,18 +94,18 @@ def test_a_task_that_waits_for_its_backoff() -> None:
     ]
 
 
-def test_a_pipe_has_whole_times() -> None:
-    assert lines_of(explained("pending: first in line"))[1] == "  1970-01-12T13:45:40.000Z  submitted"
+def test_piped_output_has_full_timestamps() -> None:
+    assert lines_of(make_explanation("pending: first in line"))[1] == "  1970-01-12T13:45:40.000Z  submitted"
 
 
-def test_the_whole_life_is_told() -> None:
+def test_timeline_lists_every_attempt() -> None:
     history = [
         Attempt("crashed", 1, 1024, NOW - 50, NOW - 45, "w1"),
         Attempt("snoozed", 1, 2048, NOW - 40, NOW - 39, "w2"),
         Attempt("timed_out", 1, 4096, NOW - 30, NOW - 20, "w2", ("TimeoutError", "10 s are over", "")),
         Attempt("stale", 1, 1024, None, NOW - 19, "w1", times=3),
     ]
-    found = explained(
+    explanation = make_explanation(
         "dead: its deadline passed",
         state="dead",
         reason="deadline",
@@ -113,7 +113,7 @@ def test_the_whole_life_is_told() -> None:
         history=history,
         history_dropped=4,
     )
-    assert [line.split("Z  ")[1] for line in lines_of(found) if line.startswith("  ")] == [
+    assert [line.split("Z  ")[1] for line in lines_of(explanation) if line.startswith("  ")] == [
         "submitted",
         "… 4 older attempts are no longer stored",
         "attempt 1 crashed on w1 after 5s",
@@ -124,23 +124,23 @@ def test_the_whole_life_is_told() -> None:
     ]
 
 
-def test_running_is_told_with_where() -> None:
-    found = explained("running on w1", state="running", started_at=NOW - 3, attempt=2, worker="w1")
-    assert "attempt 2 started on w1" in lines_of(found)[2]
+def test_running_attempt_names_its_worker() -> None:
+    explanation = make_explanation("running on w1", state="running", started_at=NOW - 3, attempt=2, worker="w1")
+    assert "attempt 2 started on w1" in lines_of(explanation)[2]
 
 
 def test_verbose_shows_the_facts() -> None:
-    assert "ahead\t3" in lines_of(explained("pending: in line", ahead=3), "-v")
+    assert "ahead\t3" in lines_of(make_explanation("pending: in line", ahead=3), "-v")
 
 
-def test_programs_get_all_of_it() -> None:
-    found = explained("pending: first in line", ahead=0, has_worker=True)
-    shown = json.loads(run(FakeClient(explain=found), "explain", ID, "-o", "json").stdout)
+def test_json_includes_reason_facts_and_advice() -> None:
+    explanation = make_explanation("pending: first in line", ahead=0, has_worker=True)
+    shown = json.loads(run(FakeClient(explain=explanation), "explain", ID, "-o", "json").stdout)
     assert shown["why"] == "pending: first in line"
     assert shown["facts"]["ahead"] == 0
     (advice,) = shown["next"]
     assert "free slot" in advice
 
 
-def test_ids_in_the_sentence_are_written_as_everywhere() -> None:
-    assert lines_of(explained(f"waiting: for task {ID.replace('-', '')}"))[0] == f"waiting: for task {ID}"
+def test_ids_in_the_explanation_are_hyphenated() -> None:
+    assert lines_of(make_explanation(f"waiting: for task {ID.replace('-', '')}"))[0] == f"waiting: for task {ID}"

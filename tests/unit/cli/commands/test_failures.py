@@ -1,4 +1,4 @@
-"""``tq failures``."""
+"""Tests for ``tq failures``."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from tests.unit.cli.fake import ID, NOW, FakeClient, run
 from tq.client.models import FailureGroup
 
 
-def test_it_shows_what_failed_where():
+def test_failures_are_listed_with_error_and_location():
     header, line = run(FakeClient(), "failures").stdout.splitlines()
-    found = dict(zip(header.split("\t"), line.split("\t"), strict=True))
-    assert (found["dead"], found["retrying"], found["error"], found["place"]) == (
+    row = dict(zip(header.split("\t"), line.split("\t"), strict=True))
+    assert (row["dead"], row["retrying"], row["error"], row["place"]) == (
         "2",
         "1",
         "OutOfStock",
@@ -20,18 +20,18 @@ def test_it_shows_what_failed_where():
     assert json.loads(run(FakeClient(), "failures", "-o", "json").stdout)[0]["example"] == ID
 
 
-def test_without_failures_it_says_so():
+def test_no_failures_prints_a_message():
     assert "no dead or retrying tasks" in run(FakeClient(failures=[]), "failures", terminal=True).stderr
 
 
-def test_a_place_is_a_filter():
+def test_place_option_filters_by_location():
     client = FakeClient()
     run(client, "retry", "--place", "shop/mail.py:send", "--yes")
     name, _args, fields = client.requests[-1]
     assert (name, fields["place"]) == ("retry_where", "shop/mail.py:send")
 
 
-def test_eighty_columns_have_the_function_and_the_message() -> None:
+def test_error_and_location_are_not_shortened() -> None:
     group = FailureGroup("billing", "shop.billing.invoices.charge", "shop.errors.CardRefused", "shop/billing/invoices.py:charge", 2, 1, NOW - 60, NOW, "no such card", ID)  # fmt: skip
     header, line = run(FakeClient(failures=[group]), "failures", terminal=True, size=(80, 24)).stdout.splitlines()
     assert "message" in header

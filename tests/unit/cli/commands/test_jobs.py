@@ -1,4 +1,4 @@
-"""``tq jobs``."""
+"""Tests for ``tq jobs``."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from tq.client.models import Job
 OVER = attrs.evolve(JOB, operation="0192f3c5" + ID[8:], finished=True, end="limit")
 
 
-def test_it_lists_what_is_done_to_which_tasks() -> None:
+def test_jobs_are_listed_with_their_filters() -> None:
     header, first, second = run(FakeClient(jobs=[JOB, OVER]), "jobs").stdout.splitlines()
-    found = dict(zip(header.split("\t"), first.split("\t"), strict=True))
-    assert found["tasks"] == "queue mail, until 2001-09-09T01:46:40.250Z"
-    assert [found[name] for name in ("verb", "state", "done", "failed", "by")] == ["cancel", "running", "5", "1", "ana"]
+    row = dict(zip(header.split("\t"), first.split("\t"), strict=True))
+    assert row["tasks"] == "queue mail, until 2001-09-09T01:46:40.250Z"
+    assert [row[name] for name in ("verb", "state", "done", "failed", "by")] == ["cancel", "running", "5", "1", "ana"]
     assert "\tlimit\t" in second
     assert json.loads(run(FakeClient(), "jobs", "-o", "json").stdout)[0]["filter"]["queue"] == "mail"
     assert "no bulk operations" in run(FakeClient(jobs=[]), "jobs", terminal=True).stderr
 
 
-def test_first_digits_name_a_job() -> None:
+def test_id_prefix_selects_a_job() -> None:
     client = FakeClient(jobs=[JOB, OVER])
     assert "queue mail" in run(client, "jobs", "show", "0192-f3c4").stdout
     assert client.requests[-1] == ("get_job", (ID,), {})
-    for digits, said in (("0192", "'0192' matches several"), ("ffff", "'ffff' matches no")):
+    for digits, expected in (("0192", "'0192' matches several"), ("ffff", "'ffff' matches no")):
         result = run(client, "jobs", "stop", digits)
-        assert (result.exit_code, said in result.stderr) == (1, True)
+        assert (result.exit_code, expected in result.stderr) == (1, True)
 
 
-def test_stop() -> None:
+def test_stop_reports_the_outcome() -> None:
     stopped = attrs.evolve(JOB, finished=True, end="stopped", stopped_by="ben")
     client = FakeClient(stop_job=stopped)
     assert run(client, "jobs", "stop", ID).stdout == f"bulk cancel {ID} stopped. Tasks changed: 5\n"
@@ -40,6 +40,6 @@ def test_stop() -> None:
     assert f"{OVER.operation} had already finished (limit)" in late.stdout
 
 
-def test_a_job_of_the_first_release_has_little_to_tell() -> None:
+def test_job_from_an_old_broker_is_listed() -> None:
     result = run(FakeClient(jobs=[Job(ID, "retry", 7, 7, True, end="finished")]), "jobs")
     assert f"{ID}\tretry\tfinished\t7\t0\t" in result.stdout

@@ -1,4 +1,4 @@
-"""tq keys and tq audit, at a whole broker in memory."""
+"""Tests for ``tq keys`` and ``tq audit``, against an in-memory broker."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tq.auth import api_keys, passwords
 from tq.testing import memory_broker
 
 
-class Kept:
-    """A client that commands cannot close."""
+class UnclosableClient:
+    """A client wrapper that commands cannot close."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -23,7 +23,7 @@ class Kept:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._client, name)
 
-    def __enter__(self) -> Kept:
+    def __enter__(self) -> UnclosableClient:
         return self
 
     def __exit__(self, *_raised: object) -> None:
@@ -33,10 +33,10 @@ class Kept:
 @pytest.fixture
 def client() -> Iterator[Any]:
     with memory_broker() as broker:
-        yield Kept(broker.client)
+        yield UnclosableClient(broker.client)
 
 
-def test_create_writes_the_file_and_may_be_run_again(client: Any, tmp_path: Path) -> None:
+def test_create_writes_the_key_file_and_is_repeatable(client: Any, tmp_path: Path) -> None:
     file = tmp_path / "ci.key"
     typed = [
         "keys",
@@ -66,15 +66,15 @@ def test_create_writes_the_file_and_may_be_run_again(client: Any, tmp_path: Path
     assert (other.exit_code, "different permissions" in other.stderr) == (1, True)
 
 
-def test_without_a_file_the_key_is_all_of_standard_output(client: Any) -> None:
-    made = run(client, "keys", "create", "--name", "ci")
-    assert api_keys.parse(made.stdout).text == made.stdout.strip()
-    assert "it cannot be shown again" in made.stderr
-    told = json.loads(run(client, "keys", "create", "--name", "w", "--role", "worker", "-o", "json").stdout)
-    assert (told["role"], told["key"][:3]) == ("worker", "tq_")
+def test_stdout_contains_only_the_new_key(client: Any) -> None:
+    created = run(client, "keys", "create", "--name", "ci")
+    assert api_keys.parse(created.stdout).text == created.stdout.strip()
+    assert "it cannot be shown again" in created.stderr
+    document = json.loads(run(client, "keys", "create", "--name", "w", "--role", "worker", "-o", "json").stdout)
+    assert (document["role"], document["key"][:3]) == ("worker", "tq_")
 
 
-def test_rotate_leaves_the_new_key_in_the_file(client: Any, tmp_path: Path) -> None:
+def test_rotate_stores_the_new_key_in_the_file(client: Any, tmp_path: Path) -> None:
     file = tmp_path / "ci.key"
     run(client, "keys", "create", "--name", "ci", "--key-file", str(file))
     old = api_keys.parse(file.read_text())
@@ -82,7 +82,7 @@ def test_rotate_leaves_the_new_key_in_the_file(client: Any, tmp_path: Path) -> N
     new = api_keys.parse(file.read_text())
     assert (new.id, new.text == old.text) == (old.id, False)
     assert client.list_keys()[0].old_secret_until is not None
-    # It was interrupted when the new one stood in the file, and nobody knew it.
+    # Simulate a rotation that was interrupted after writing the new secret but before registering it.
     third = api_keys.new(_Random(), old.id)
     file.write_text(f"{new.text}\n{third.text}\n")
     assert run(client, "keys", "rotate", "ci", "--key-file", str(file)).exit_code == 0
@@ -122,29 +122,29 @@ def test_list_revoke_and_audit(client: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("typed", "why"),
+    ("typed", "expected"),
     [
         (["--role", "boss"], "one of: app"), (["--rate", "500/m"], "500/s"), (["--expires", "soon"], "--expires"),
         (["--queue", "a*b"], "only at the end"),
     ],
 )  # fmt: skip
-def test_what_is_wrong_is_said_in_the_words_of_who_typed_it(client: Any, typed: list[str], why: str) -> None:
-    told = run(client, "keys", "create", "--name", "ci", *typed)
-    assert told.exit_code in (1, 2)
-    assert why in told.stderr
+def test_invalid_options_are_reported_as_typed(client: Any, typed: list[str], expected: str) -> None:
+    result = run(client, "keys", "create", "--name", "ci", *typed)
+    assert result.exit_code in (1, 2)
+    assert expected in result.stderr
 
 
-def test_a_key_for_the_nodes_is_made_without_a_cluster(tmp_path: Path) -> None:
+def test_new_generates_a_key_offline(tmp_path: Path) -> None:
     file = tmp_path / "admin.key"
-    made = run(None, "keys", "new", str(file))  # type: ignore[arg-type]
-    assert (made.exit_code, file.stat().st_mode & 0o777) == (0, 0o600)
+    created = run(None, "keys", "new", str(file))  # type: ignore[arg-type]
+    assert (created.exit_code, file.stat().st_mode & 0o777) == (0, 0o600)
     text = file.read_text()
-    assert api_keys.parse(text).text not in made.output
+    assert api_keys.parse(text).text not in created.output
     assert run(None, "keys", "new", str(file)).exit_code == 1  # type: ignore[arg-type]
     assert file.read_text() == text
 
 
-def test_a_secret_that_somebody_chose_is_registered_as_it_is(
+def test_user_chosen_secret_is_registered_unchanged(
     client: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(passwords, "ROUNDS", 4)

@@ -1,4 +1,4 @@
-"""tq queues: what is set, and how it is changed."""
+"""Tests for ``tq queues``."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def table(text: str) -> list[dict[str, str]]:
 # ---- queues --------------------------------------------------------------------------------------------
 
 
-def test_the_queues_and_what_is_set() -> None:
+def test_queues_are_listed_with_their_settings() -> None:
     (row,) = table(run(FakeClient(queues=[SET]), "queues").stdout)
     assert (row["name"], row["pending_total"], row["paused"], row["max_length"], row["timeout"], row["finished_keep"], row["retry"]) == (
         "mail", "2", "by ann: provider down", "10000", "30s", "2h", "8 attempts, 5s x2 up to 1h"
@@ -51,7 +51,7 @@ def test_the_queues_and_what_is_set() -> None:
     assert (settings["paused"]["by"], settings["timeout"], shown[0]["pending_total"]) == ("ann", 30.0, 2)
 
 
-def test_the_queues_on_a_narrow_terminal() -> None:
+def test_narrow_terminal_hides_columns() -> None:
     result = run(FakeClient(queues=[SET, QUEUES[1]]), "queues", terminal=True, size=(58, 24))
     assert lines(result.stdout) == [
         "name    pending  running  scheduled  dead  paused",
@@ -68,7 +68,7 @@ def test_pause_and_resume() -> None:
     client.responses["queues"] = [SET]
     assert "`tq queues resume mail`" in done.stdout
     assert run(client, "queues", "resume", "mail").stdout == "resumed queue mail\n"
-    assert [asked for asked in client.requests if asked[0] != "queues"] == [
+    assert [requests for requests in client.requests if requests[0] != "queues"] == [
         ("pause", ("mail",), {"reason": "provider is down"}), ("resume", ("mail",), {}), ("resume", ("mail",), {})
     ]  # fmt: skip
     assert json.loads(run(client, "queues", "pause", "mail", "-o", "json").stdout)["paused"]["by"] == "ann@here"
@@ -87,7 +87,7 @@ def test_pause_and_resume() -> None:
         (["--keep-dead", "default"], {"dead_keep": None}),
     ],
 )
-def test_set(args: list[str], settings: dict[str, Any]) -> None:
+def test_set_passes_settings_to_the_client(args: list[str], settings: dict[str, Any]) -> None:
     client = FakeClient()
     assert run(client, "queues", "set", "mail", *args).exit_code == 0
     assert client.requests[1:] == [("set_queue", ("mail",), settings)]
@@ -103,32 +103,32 @@ def test_set(args: list[str], settings: dict[str, Any]) -> None:
         ["mail"],
     ],
 )
-def test_wrong_usage(args: list[str]) -> None:
+def test_invalid_usage_exits_with_2(args: list[str]) -> None:
     client = FakeClient()
     assert run(client, "queues", *args).exit_code == 2
     assert client.requests == []
 
 
-def test_no_queues_is_said() -> None:
+def test_no_queues_prints_a_message() -> None:
     for command in ("queues", "queue-depth"):
         result = run(FakeClient(queues=[]), command, terminal=True)
         assert (result.stdout, "no queues" in result.stderr) == ("", True)
         assert run(FakeClient(queues=[]), command, "-o", "json").stdout == "[]\n"
 
 
-def test_list_is_the_command_itself() -> None:
+def test_list_subcommand_is_the_default() -> None:
     assert run(FakeClient(queues=[SET]), "queues", "list").stdout == run(FakeClient(queues=[SET]), "queues").stdout
 
 
-def test_an_option_before_the_verb_is_refused_and_not_passed_over() -> None:
-    """``tq queues --brokers PROD pause mail`` would pause it on this machine."""
+def test_option_before_the_subcommand_is_rejected() -> None:
+    """Ignoring it would make ``tq queues --brokers PROD pause mail`` pause the queue on the default broker."""
     client = FakeClient()
     result = run(client, "queues", "--brokers", "prod:7379", "pause", "mail")
     assert (result.exit_code, client.requests) == (2, [])
     assert "after the subcommand 'pause'" in result.stderr
 
 
-def test_a_bound_of_nothing_is_said() -> None:
-    """To other programs 0 means that there is no bound."""
+def test_max_length_of_zero_warns() -> None:
+    """In some other programs, 0 means unlimited."""
     result = run(FakeClient(), "queues", "set", "mail", "--max-length", "0")
     assert (result.exit_code, "--max-length default" in result.stderr) == (0, True)

@@ -1,4 +1,4 @@
-"""tq run-again: which step is meant."""
+"""Tests for the step selection of ``tq run-again``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ STEPS = [
 @pytest.mark.parametrize(
     ("typed", "key"), [([], None), (["--from", "charge"], "a" * 32), (["--from", "3"], "c" * 32), (["--from", "send"], "d" * 32), (["--from", "Shop.send"], "d" * 32), (["--from", "b" * 32], "b" * 32), (["--from", "1"], "a" * 32)]
 )  # fmt: skip
-def test_a_step_is_named_or_counted(typed: list[str], key: str | None) -> None:
+def test_step_is_selected_by_name_key_or_position(typed: list[str], key: str | None) -> None:
     client = FakeClient(steps=StepPage(STEPS, None), run_again=Submitted(RAW_ID))
     result = run(client, "run-again", ID, *typed)
     assert (result.exit_code, result.stdout) == (0, f"{ID}\n")
@@ -28,11 +28,11 @@ def test_a_step_is_named_or_counted(typed: list[str], key: str | None) -> None:
 
 
 @pytest.mark.parametrize(
-    ("step", "said"), [("load", "position: 2, 3"), ("Shop", "are: charge, load, Shop.send"), ("6", "")]
+    ("step", "expected"), [("load", "position: 2, 3"), ("Shop", "are: charge, load, Shop.send"), ("6", "")]
 )
-def test_what_is_no_single_step_is_not_sent(step: str, said: str) -> None:
+def test_unknown_or_ambiguous_step_is_rejected(step: str, expected: str) -> None:
     client = FakeClient(steps=StepPage(STEPS, None))
     result = run(client, "run-again", ID, "--from", step)
     assert result.exit_code == 2
-    assert said in " ".join(result.stderr.split())
-    assert [verb for verb, *_ in client.requests] == ["steps"]
+    assert expected in " ".join(result.stderr.split())
+    assert [method for method, *_ in client.requests] == ["steps"]

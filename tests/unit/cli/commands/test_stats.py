@@ -1,4 +1,4 @@
-"""tq stats."""
+"""Tests for ``tq stats``."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tq.cli.output.stats_help import describe_stat
 from tq.testing import memory_broker
 
 
-def test_a_line_a_number_and_one_document() -> None:
+def test_stats_print_as_lines_or_json() -> None:
     assert "tasks.pending\t4" in run(FakeClient(), "stats").stdout.splitlines()
     assert (
         f"tasks.pending  4      {describe_stat('tasks.pending')}"
@@ -20,19 +20,19 @@ def test_a_line_a_number_and_one_document() -> None:
     assert json.loads(run(FakeClient(), "stats", "-o", "json").stdout) == {"node": "n1", "tasks": {"pending": 4}}
 
 
-def test_numbers_of_a_broker_have_a_word() -> None:
+def test_every_broker_statistic_has_a_description() -> None:
     with memory_broker() as broker:
         client = broker.client
         client.wait(client.submit("nobody", expires_in=1).id, 60)
-        found = flatten(render.to_json(client.stats()))
-    assert [name for name in found if not describe_stat(name)] == []
+        values = flatten(render.to_json(client.stats()))
+    assert [name for name in values if not describe_stat(name)] == []
 
 
-def test_flat() -> None:
+def test_flatten_joins_names_with_dots() -> None:
     assert flatten({"a": {"b": {"c": 1}, "d": 2}, "e": 3}) == {"a.b.c": 1, "a.d": 2, "e": 3}
 
 
-def test_what_is_for_programs_is_not_in_the_table() -> None:
+def test_flatten_omits_buckets_and_expands_events() -> None:
     assert flatten(
         {"submit_seconds": {"count": 2, "sum": 0.1, "buckets": [[0.5, 2], [None, 0]]}, "events": [["mail", "dead", 1]]}
     ) == {"submit_seconds.count": 2, "submit_seconds.sum": 0.1, "events.mail.dead": 1}

@@ -1,3 +1,5 @@
+"""Tests for ``tq stream``."""
+
 from __future__ import annotations
 
 import json
@@ -25,11 +27,11 @@ def client(*pages: list[Part]) -> FakeClient:
         ([], ""),
     ],
 )
-def test_parts_are_shown_until_the_task_has_ended(parts: list[Part], shown: str) -> None:
+def test_parts_are_printed_until_the_task_finishes(parts: list[Part], shown: str) -> None:
     result = run(client([], parts[:1], parts[1:]), "stream", ID)
     assert (result.stdout, result.stderr) == (shown, "the task finished: completed\n")
 
 
-def test_programs_get_a_line_for_each() -> None:
+def test_json_output_has_one_part_per_line() -> None:
     result = run(client([Part(b'"a"', JSON)]), "stream", ID, "--output", "json")
     assert json.loads(result.stdout) == {"data": {"text": '"a"'}, "content_type": JSON}

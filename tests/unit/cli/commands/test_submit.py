@@ -1,4 +1,4 @@
-"""tq submit, and what all commands do with errors."""
+"""Tests for ``tq submit``, and for the error reporting that all commands share."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tq.errors import (
 # ---- submit ----------------------------------------------------------------------------------------
 
 
-def test_submit_prints_the_id_alone() -> None:
+def test_submit_prints_only_the_id() -> None:
     client = FakeClient()
     result = run(client, "submit", "--type", "echo", "--payload", "hello", "--brokers", "b:1", "--timeout", "5")
     assert (result.exit_code, result.stdout, result.stderr) == (0, f"{ID}\n", "")
@@ -38,7 +38,7 @@ def test_submit_prints_the_id_alone() -> None:
     assert client.connection == ("b:1", 5.0)
 
 
-def test_submit_hands_on_every_option() -> None:
+def test_all_options_are_passed_to_the_client() -> None:
     client = FakeClient()
     result = run(
         client, "submit", "-t", "echo", "--queue", "mail", "--priority", "7", "--delay", "1.5", "--expires-in", "9s",
@@ -54,7 +54,7 @@ def test_submit_hands_on_every_option() -> None:
     }  # fmt: skip
 
 
-def test_submit_after_others() -> None:
+def test_after_option_sets_dependencies() -> None:
     client = FakeClient()
     assert run(client, "submit", "-t", "echo", "--after", ID, "--after", f"{ID}:failure").exit_code == 0
     assert client.requests[-1][2]["depends_on"] == [After(ID), After(ID, on="failure")]
@@ -62,7 +62,7 @@ def test_submit_after_others() -> None:
     assert (result.exit_code, "ID, ID:failure or ID:done" in result.stderr) == (2, True)
 
 
-def test_payloads_from_files_and_pipes(tmp_path: Path) -> None:
+def test_payload_is_read_from_a_file_or_stdin(tmp_path: Path) -> None:
     file = tmp_path / "payload"
     file.write_bytes(b"\x00\xff")
     client = FakeClient()
@@ -79,7 +79,7 @@ def worker(*types: str, queues: tuple[str, ...]) -> WorkerInfo:
 
 
 @pytest.mark.parametrize(
-    ("args", "queue", "says"),
+    ("args", "queue", "expected"),
     [
         (["photos.thumbnail"], "thumbs", "submitted to queue thumbs"),
         (["photos.thumbnail", "--queue", "thumbs"], "thumbs", ""),
@@ -98,17 +98,17 @@ def worker(*types: str, queues: tuple[str, ...]) -> WorkerInfo:
         (["other"], "default", "no connected worker takes other from queue default"),
     ],
 )
-def test_a_task_goes_where_its_workers_look(args: list[str], queue: str, says: str) -> None:
+def test_task_goes_to_a_queue_that_its_workers_serve(args: list[str], queue: str, expected: str) -> None:
     workers = [worker("photos.thumbnail", queues=("thumbs", "mail")), worker("echo", queues=("mail", "default"))]
     client = FakeClient(workers=workers)
     result = run(client, "submit", "-p", "{}", "-t", *args)
     assert (result.exit_code, result.stdout) == (0, f"{ID}\n")
     assert client.requests[-1][2]["queue"] == queue
-    assert says in result.stderr
-    assert bool(says) == bool(result.stderr)
+    assert expected in result.stderr
+    assert bool(expected) == bool(result.stderr)
 
 
-def test_a_type_stays_in_the_queue_of_its_newest_task() -> None:
+def test_queue_of_the_newest_task_is_preferred() -> None:
     workers = [worker("photos.thumbnail", queues=("mail", "thumbs"))]
     client = FakeClient(workers=workers, list=Page([make_task(queue="thumbs")], None))
     run(client, "submit", "-p", "{}", "-t", "photos.thumbnail")
@@ -116,37 +116,37 @@ def test_a_type_stays_in_the_queue_of_its_newest_task() -> None:
 
 
 @pytest.mark.parametrize("error", [NotLeader("an election"), BrokerUnavailable("late", detail={"sent": True})])
-def test_a_task_is_submitted_though_nobody_knows_the_workers(error: Exception) -> None:
+def test_submit_succeeds_if_workers_cannot_be_listed(error: Exception) -> None:
     client = FakeClient(workers=error)
     assert run(client, "submit", "-t", "echo").exit_code == 0
     assert client.requests[-1][2]["queue"] == "default"
 
 
 @pytest.mark.parametrize(("typed", "number"), [("high", 225), ("Normal", 150), ("LOW", 50), ("0", 0), ("255", 255)])
-def test_priorities_by_number_and_by_band(typed: str, number: int) -> None:
+def test_priority_accepts_numbers_and_names(typed: str, number: int) -> None:
     client = FakeClient()
     run(client, "submit", "-t", "echo", "--priority", typed)
     assert client.requests[-1][2]["priority"] == number
 
 
-def test_a_moment_to_come() -> None:
+def test_not_before_accepts_a_duration() -> None:
     client = FakeClient()
     run(client, "submit", "-t", "echo", "--not-before", "10m")
     assert client.requests[-1][2]["not_before"] == NOW + 600
 
 
-def test_a_moment_that_has_passed_is_told() -> None:
+def test_not_before_in_the_past_warns() -> None:
     result = run(FakeClient(), "submit", "-t", "echo", "--not-before", "1970-01-02T00:00:00Z")
     assert (result.exit_code, result.stderr) == (0, "--not-before is in the past, so the task can start immediately\n")
 
 
-def test_an_id_is_taken_with_what_was_copied_along() -> None:
+def test_pasted_id_is_stripped() -> None:
     client = FakeClient()
     run(client, "submit", "-t", "echo", "--id", f' "{ID}", ')
     assert client.requests[-1][2]["id"] == ID
 
 
-def test_wait_prints_the_result_alone() -> None:
+def test_wait_prints_only_the_result() -> None:
     client = FakeClient()
     result = run(client, "submit", "-t", "echo", "--wait", "--wait-timeout", "9")
     assert (result.exit_code, result.stdout, result.stderr) == (0, "done", "")
@@ -156,13 +156,13 @@ def test_wait_prints_the_result_alone() -> None:
     assert client.requests[2] == ("wait", (ID, 2.0), {})
 
 
-def test_a_result_in_json_ends_its_line_and_other_bytes_stay_as_they_are() -> None:
+def test_only_json_results_get_a_trailing_newline() -> None:
     for content_type, printed in (("application/json", "7\n"), ("application/octet-stream", "7")):
         done = make_task(state="completed", result=b"7", result_content_type=content_type)
         assert run(FakeClient(wait=done), "submit", "-t", "echo", "--wait").stdout == printed
 
 
-def test_who_waits_for_long_is_told_why() -> None:
+def test_long_wait_prints_an_explanation() -> None:
     def wait(_id: str, timeout: float | None) -> object:
         if timeout == 3.0:
             raise WaitTimeout("not yet")
@@ -176,7 +176,7 @@ def test_who_waits_for_long_is_told_why() -> None:
     assert client.requests[-1] == ("wait", (ID, 6.0), {})
 
 
-def test_who_waits_for_a_slip_in_a_name_is_told_the_near_one() -> None:
+def test_misspelled_type_gets_a_suggestion() -> None:
     facts = {**FACTS, "type": "ecoh", "has_worker": False}
     client = FakeClient(wait=WaitTimeout("not yet"), explain=Explanation("pending: no worker is connected", facts))
     result = run(client, "submit", "-t", "ecoh", "--wait-timeout", "9")
@@ -186,23 +186,23 @@ def test_who_waits_for_a_slip_in_a_name_is_told_the_near_one() -> None:
     assert explanation == "pending: no worker is connected"
 
 
-def test_ctrl_c_before_an_answer_says_whether_a_repeat_is_safe() -> None:
-    for args, says in (
+def test_ctrl_c_before_a_response_reports_whether_repeating_is_safe() -> None:
+    for args, expected in (
         ([], "Running the command again may create a duplicate. Use --id or --idempotency-key"),
         (["--id", ID], "It is safe"),
     ):
         result = run(FakeClient(submit=KeyboardInterrupt()), "submit", "-t", "echo", *args)
         assert (result.exit_code, result.stdout) == (130, "")
-        assert f"may or may not have been submitted. {says}" in result.stderr
+        assert f"may or may not have been submitted. {expected}" in result.stderr
 
 
-def test_ctrl_c_names_the_task_that_goes_on() -> None:
+def test_ctrl_c_while_waiting_prints_the_task_id() -> None:
     result = run(FakeClient(wait=KeyboardInterrupt()), "submit", "-t", "echo", "--wait")
     assert (result.exit_code, result.stdout) == (130, "")
     assert f"`tq status {ID} --watch`" in result.stderr
 
 
-def test_wait_for_a_task_that_dies_exits_with_1_and_says_why() -> None:
+def test_waiting_for_a_dead_task_exits_with_1() -> None:
     dead = make_task(state="dead", reason="attempts", error=("ValueError", "bad address", "Traceback ..."))
     result = run(FakeClient(wait=dead), "submit", "-t", "echo", "--wait")
     assert (result.exit_code, result.stdout) == (1, "")
@@ -212,7 +212,7 @@ def test_wait_for_a_task_that_dies_exits_with_1_and_says_why() -> None:
     assert json.loads(result.stdout)["state"] == "dead"
 
 
-def test_a_duplicate_is_told_beside_the_answer() -> None:
+def test_duplicate_is_reported_on_stderr() -> None:
     client = FakeClient(submit=Submitted(RAW_ID, "duplicate", "running"))
     result = run(client, "submit", "-t", "echo")
     assert (result.exit_code, result.stdout) == (0, f"{ID}\n")
@@ -229,7 +229,7 @@ def test_a_duplicate_is_told_beside_the_answer() -> None:
 
 
 @pytest.mark.parametrize(
-    ("error", "code", "says"),
+    ("error", "code", "expected"),
     [
         (Conflict("the id is taken"), 1, "taken"),
         (InvalidRequest.of("priority", 999, "must be 0 to 255"), 1, "priority is 999"),
@@ -243,29 +243,29 @@ def test_a_duplicate_is_told_beside_the_answer() -> None:
         (InvalidRequest.of("brokers", "x:y", 'write "host:port"'), 2, "host:port"),
     ],
 )
-def test_errors_have_their_exit_code_and_say_what_to_do(error: Exception, code: int, says: str) -> None:
+def test_errors_have_an_exit_code_and_advice(error: Exception, code: int, expected: str) -> None:
     result = run(FakeClient(submit=error), "submit", "-t", "echo", "--output", "json")
     assert result.exit_code == code
     assert result.stdout == ""
-    assert says in result.stderr
+    assert expected in result.stderr
     assert "Traceback" not in result.stderr
 
 
 EXIT_CODES = {
     "UNAVAILABLE": 3, "NOT_LEADER": 3, "UNAUTHENTICATED": 4, "PERMISSION_DENIED": 4, "CONFIG": 2,
 }  # fmt: skip
-"""All others: 1."""
+"""Every other error exits with 1."""
 
 
 @pytest.mark.parametrize("code", sorted(ERRORS))
-def test_each_error_there_is_has_its_exit_code(code: str) -> None:
+def test_every_error_code_has_an_exit_code(code: str) -> None:
     error = ERRORS[code]("it is wrong")
     result = run(FakeClient(submit=error), "submit", "-t", "echo")
     assert (result.exit_code, result.stdout) == (EXIT_CODES.get(code, 1), "")
     assert result.stderr.startswith("tq: it is wrong")
 
 
-def test_a_refused_batch_names_its_tasks() -> None:
+def test_rejected_batch_lists_its_tasks() -> None:
     error = BatchRefused("the batch was refused", items=[Submitted(RAW_ID, "conflict", None)])
     assert f"{ID} conflict" in run(FakeClient(submit=error), "submit", "-t", "echo").stderr
 
@@ -284,14 +284,14 @@ def test_a_refused_batch_names_its_tasks() -> None:
         ["submit", "-t", "echo", "stray"],
     ],
 )
-def test_wrong_usage_exits_with_2(args: list[str]) -> None:
+def test_invalid_usage_exits_with_2(args: list[str]) -> None:
     client = FakeClient()
     result = run(client, *args)
     assert result.exit_code == 2
     assert client.requests == []
 
 
-def test_a_purged_task_is_told_from_one_that_never_was() -> None:
+def test_purged_task_is_reported_as_purged() -> None:
     client = FakeClient(get=NotFound(f"task {ID} has ended and was purged", detail={"purged": True}))
     assert "was purged" in run(client, "status", ID).stderr
 
@@ -300,40 +300,40 @@ def test_interrupt_exits_with_130() -> None:
     assert run(FakeClient(get=KeyboardInterrupt()), "status", ID).exit_code == 130
 
 
-def test_an_id_that_cannot_be_written_is_a_message(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who sees a failure alone submits the task once more."""
+def test_id_goes_to_stderr_if_stdout_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the user would see only a failure and submit the task again."""
 
     def full(*_text: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr("tq.cli.commands.submit.echo", full)
-    said: list[str] = []
-    monkeypatch.setattr("tq.cli.commands.submit.print_message", said.append)
+    output: list[str] = []
+    monkeypatch.setattr("tq.cli.commands.submit.print_message", output.append)
     with pytest.raises(OSError, match="No space"):
         run(FakeClient(), "submit", "-t", "echo")
-    assert said == [f"the task was submitted with ID {ID}"]
+    assert output == [f"the task was submitted with ID {ID}"]
 
 
 @pytest.mark.parametrize("option", ["--deadline", "--expires-in"])
-def test_a_task_that_can_never_start_is_said(option: str) -> None:
+def test_task_that_can_never_start_warns(option: str) -> None:
     result = run(FakeClient(), "submit", "-t", "echo", "--delay", "5s", option, "1s")
     assert "will never start" in result.stderr
     assert run(FakeClient(), "submit", "-t", "echo", "--delay", "5s", option, "6s").stderr == ""
 
 
-def test_a_tag_that_is_given_twice_is_one() -> None:
+def test_repeated_tags_are_deduplicated() -> None:
     client = FakeClient()
     assert run(client, "submit", "-t", "echo", "--tag", "a", "--tag", "b", "--tag", "a").exit_code == 0
-    assert next(fields for verb, _args, fields in client.requests if verb == "submit")["tags"] == ["a", "b"]
+    assert next(fields for method, _args, fields in client.requests if method == "submit")["tags"] == ["a", "b"]
 
 
-def test_a_header_has_one_value() -> None:
+def test_repeated_header_is_rejected() -> None:
     result = run(FakeClient(), "submit", "-t", "echo", "--header", "a=1", "--header", "a=2")
     assert result.exit_code == 2
     assert "'a' is given twice" in result.stderr
 
 
-def test_a_result_cannot_draw_on_a_terminal() -> None:
+def test_result_is_escaped_only_on_a_terminal() -> None:
     done = make_task(state="completed", result=b"a\x1b[2J\xff")
     assert run(FakeClient(wait=done), "submit", "-t", "echo", "--wait", terminal=True).stdout == "a\\x1b[2J\\xff\n"
     assert run(FakeClient(wait=done), "submit", "-t", "echo", "--wait").stdout_bytes == b"a\x1b[2J\xff"

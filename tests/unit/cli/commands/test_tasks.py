@@ -1,4 +1,4 @@
-"""tq status and list: what they ask of the client, and what they print where."""
+"""Tests for ``tq status`` and ``tq list``."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ FAILED = Attempt(
 )
 
 
-def test_status_for_people() -> None:
+def test_status_on_a_terminal() -> None:
     info = make_task(
         state="running", attempt=2, attempts_max=5, fence=4096, worker="w2", started_at=NOW - 30.0, payload=b"hi",
         progress=Progress(3, 10, "resizing"), history=(FAILED,),
@@ -65,10 +65,10 @@ def test_status_of_a_group() -> None:
     ]
 
 
-def test_a_follower_does_not_know_the_progress_so_the_leader_is_asked() -> None:
-    known = make_task(state="running", progress=Progress(3))
+def test_progress_is_fetched_from_the_leader() -> None:
+    defaults = make_task(state="running", progress=Progress(3))
     unknown = make_task(state="running", progress_known=False)
-    client = FakeClient(get=lambda _id, linearizable=False, timeout=None: known if linearizable else unknown)
+    client = FakeClient(get=lambda _id, linearizable=False, timeout=None: defaults if linearizable else unknown)
     assert "progress  3\n" in run(client, "status", ID, terminal=True).stdout.replace("    ", "  ")
 
     def get(_id: str, linearizable: bool = False, timeout: float | None = None) -> Any:
@@ -76,30 +76,30 @@ def test_a_follower_does_not_know_the_progress_so_the_leader_is_asked() -> None:
             raise BrokerUnavailable("no leader")
         return unknown
 
-    assert "running" in run(FakeClient(get=get), "status", ID).stdout, "what is known is better than nothing"
+    assert "running" in run(FakeClient(get=get), "status", ID).stdout, "the task is shown without progress"
     client = FakeClient(get=make_task(progress_known=False))
     run(client, "status", ID)
-    assert [verb for verb, *_ in client.requests] == ["get", "steps"], "only what runs has progress"
+    assert [method for method, *_ in client.requests] == ["get", "steps"], "only running tasks have progress"
 
 
-def test_status_in_a_pipe_has_a_line_a_field() -> None:
+def test_piped_status_has_one_line_per_field() -> None:
     info = make_task(state="running", attempt=2, history=(FAILED,))
     lines = run(FakeClient(get=info), "status", ID).stdout.splitlines()
     assert "state\trunning" in lines
     assert any(line.startswith("past\toutcome failed") and "worker w1" in line for line in lines)
 
 
-def test_a_terminal_is_not_flooded_and_not_steered() -> None:
+def test_long_payload_is_escaped_and_truncated_on_a_terminal() -> None:
     info = make_task(payload=b"\x1b[2Jx" + b"y" * 1_000_000)
     shown = run(FakeClient(get=info), "status", ID, terminal=True).stdout
     assert "\x1b" not in shown
     assert "\\x1b[2Jxyyy" in shown
     assert "1,000,005 characters; use --output json" in shown
     assert len(shown) < 2_000
-    assert "y" * 1_000_000 in run(FakeClient(get=info), "status", ID).stdout, "a pipe gets all of it"
+    assert "y" * 1_000_000 in run(FakeClient(get=info), "status", ID).stdout, "piped output is not truncated"
 
 
-def test_states_have_colours_on_a_terminal_that_wants_them() -> None:
+def test_states_are_coloured_only_on_a_colour_terminal() -> None:
     client = FakeClient(get=make_task(state="dead"), list=Page([make_task(state="dead")], None))
     for command in (["status", ID], ["list"]):
         assert "\x1b[31mdead" in run(client, *command, terminal=True, colour=True).stdout
@@ -107,7 +107,7 @@ def test_states_have_colours_on_a_terminal_that_wants_them() -> None:
         assert "\x1b" not in run(client, *command, colour=True).stdout
 
 
-def test_status_for_programs() -> None:
+def test_status_as_json_and_yaml() -> None:
     info = make_task(fence=4096, payload=b"\xff", result=b"text", error=("E", "m", "t"))
     result = run(FakeClient(get=info), "status", ID, "--output", "json")
     shown = json.loads(result.stdout)
@@ -130,19 +130,19 @@ def event(index: int, kind: str = "started") -> TaskEvent:
     return TaskEvent(index, 0, kind, ID, 1.5, "default", "echo", 7)
 
 
-def test_watch_prints_changes_until_the_end() -> None:
+def test_watch_prints_changes_until_the_task_finishes() -> None:
     infos = iter([make_task(index=9), make_task(state="running", index=10), make_task(state="completed", index=12)])
     client = FakeClient(
         get=lambda *_args, **_kwargs: next(infos), events=FakeEvents([event(9), event(10), event(12), event(13)])
     )
     result = run(client, "status", ID, "--watch", "--output", "json")
     assert [json.loads(line)["state"] for line in result.stdout.splitlines()] == ["pending", "running", "completed"]
-    # Subscribed before the first look, so that nothing falls between; what that look saw is not asked again.
+    # The command subscribes before its first read, so no change is missed, and skips events that the read covered.
     assert [name for name, _args, _fields in client.requests] == ["events", "get", "get", "get"]
     assert client.requests[2][2] == {"min_index": 10}
 
 
-def test_watch_of_an_ended_task_does_not_wait() -> None:
+def test_watching_a_finished_task_returns_immediately() -> None:
     client = FakeClient(get=make_task(state="dead"), events=FakeEvents([event(99)]))
     assert "dead" in run(client, "status", ID, "--watch").stdout
 
@@ -161,7 +161,7 @@ def test_list_is_tsv_in_a_pipe_and_a_table_on_a_terminal() -> None:
     assert ID in on_terminal
 
 
-def test_list_hands_on_every_filter() -> None:
+def test_list_passes_all_filters_to_the_client() -> None:
     client = FakeClient()
     run(
         client, "list", "-s", "dead", "-s", "expired,failed", "--id", "0192f3", "--worker", "w1", "--error", "ValueError",
@@ -174,7 +174,7 @@ def test_list_hands_on_every_filter() -> None:
     }  # fmt: skip
 
 
-def test_list_goes_on_over_short_pages_and_says_where_to_go_on() -> None:
+def test_list_follows_short_pages_and_prints_a_cursor() -> None:
     pages = {None: Page([make_task()], b"\xff1"), b"\xff1": Page([], b"2"), b"2": Page([make_task()] * 2, b"\xfe3")}
     client = FakeClient(list=lambda **fields: pages[fields["cursor"]])
     result = run(client, "list", "--limit", "3", "-o", "json")
@@ -204,7 +204,7 @@ id                  state      type        queue    created  attempt  reason
 
 
 @pytest.mark.parametrize(("width", "shown", "hidden"), [(160, WIDE, ""), (80, NARROW, "priority, ended")])
-def test_list_wide_and_narrow(width: int, shown: str, hidden: str) -> None:
+def test_list_fits_the_terminal(width: int, shown: str, hidden: str) -> None:
     tasks = [
         make_task(id=IDS[0], state="running", attempt=2, created_at=NOW - 120),
         make_task(id=IDS[1], state="dead", type="make.thumb", queue="images", attempt=5, reason="attempts", created_at=NOW - 3_600, ended_at=NOW - 10),
@@ -215,15 +215,15 @@ def test_list_wide_and_narrow(width: int, shown: str, hidden: str) -> None:
     assert (f"hidden columns: {hidden}. " in result.stderr) == bool(hidden)
 
 
-def test_a_narrow_list_has_as_many_digits_of_ids_as_tell_them_apart() -> None:
+def test_abbreviated_ids_stay_distinct() -> None:
     for end, cells in (("0-9d51-2f6e8a4b7c91", 18), ("a-9d52-2f6e8a4b7c90", 23), ("a-9d51-2f6e8a4b7c91", 36)):
         other = f"{ID[:17]}{end}"
-        found = Page([make_task(id=id, tags=("a long one",) * 3) for id in (ID, other)], None)
-        lines = run(FakeClient(list=found), "list", terminal=True, size=(60, 24)).stdout.splitlines()
+        page = Page([make_task(id=id, tags=("a long one",) * 3) for id in (ID, other)], None)
+        lines = run(FakeClient(list=page), "list", terminal=True, size=(60, 24)).stdout.splitlines()
         assert [line.split()[0] for line in lines[1:]] == [ID[:cells], other[:cells]]
 
 
-def test_an_empty_list_is_said_with_what_to_do() -> None:
+def test_empty_list_prints_a_hint() -> None:
     nothing = FakeClient(list=Page([], None))
     result = run(nothing, "list", "--state", "dead", "--queue", "mail", terminal=True)
     assert (result.stdout, result.stderr) == ("", "there are no tasks with state dead, queue mail\n")
@@ -236,7 +236,7 @@ def test_list_in_json_is_one_document() -> None:
     assert [row["id"] for row in shown] == [ID]
 
 
-def test_a_time_that_is_none_exits_with_2() -> None:
+def test_invalid_time_exits_with_2() -> None:
     client = FakeClient()
     result = run(client, "list", "--since", "yesterday")
     assert result.exit_code == 2
@@ -248,14 +248,14 @@ def test_a_time_that_is_none_exits_with_2() -> None:
 
 
 @pytest.mark.parametrize("command", ["status", "explain", "cancel", "retry", "events"])
-def test_the_first_digits_of_an_id_will_do(command: str) -> None:
+def test_commands_accept_an_id_prefix(command: str) -> None:
     client = FakeClient(events=FakeEvents())
     assert run(client, command, "0192F3C4-8b").exit_code == 0
     assert client.requests[0] == ("list", (), {"id_prefix": "0192F3C4-8b", "limit": 6})
     assert ID in str(client.requests[1])
 
 
-def test_digits_that_name_several_tasks_or_none_are_refused() -> None:
+def test_ambiguous_or_unknown_prefix_is_rejected() -> None:
     several = FakeClient(list=Page([make_task(), make_task(state="dead", id=OTHER)], None))
     result = run(several, "cancel", "0192")
     assert result.exit_code == 1
@@ -266,19 +266,19 @@ def test_digits_that_name_several_tasks_or_none_are_refused() -> None:
 
 
 @pytest.mark.parametrize("text", [ID, ID.replace("-", ""), ID.upper()])
-def test_whole_ids_are_left_to_the_client(text: str) -> None:
+def test_full_id_needs_no_lookup(text: str) -> None:
     client = FakeClient()
     run(client, "status", text)
     assert client.requests[0][:2] == ("get", (text,))
 
 
-def test_a_list_on_a_terminal_says_why_tasks_are_dead() -> None:
+def test_terminal_list_shows_errors_of_dead_tasks() -> None:
     client = FakeClient(
         list=Page([make_task(state="dead")], None), get=make_task(state="dead", error=("photos.DiskAway", "no disk is there", "Traceback"))
     )  # fmt: skip
     result = run(client, "list", "--state", "dead", terminal=True, size=(80, 24))
     assert result.stdout.splitlines()[1].startswith(f"{ID[:18]}  dead   DiskAway: no disk…")
-    assert "error" not in run(client, "list", "--state", "dead").stdout, "a pipe has its columns as before"
+    assert "error" not in run(client, "list", "--state", "dead").stdout, "piped columns must not change"
 
 
 STEPS = [
@@ -289,16 +289,16 @@ STEPS = [
 
 
 @pytest.mark.parametrize(
-    ("ended_at", "said"),
+    ("ended_at", "expected"),
     [(None, "timed out"), (NOW - 5.0, "timed out"), (NOW - 20.0, "until 1970-01-12T13:46:30.000Z")],
 )
-def test_status_says_that_a_wait_has_timed_out(ended_at: float | None, said: str) -> None:
+def test_status_shows_a_timed_out_wait(ended_at: float | None, expected: str) -> None:
     waited = StepPage([StepInfo("1", "task", "delivered", NOW - 60.0, NOW - 10.0, tasks=(ID,))], None)
     shown = run(FakeClient(steps=waited, get=make_task(ended_at=ended_at)), "status", ID).stdout
-    assert f"step\tdelivered\tresult {said}\t" in shown
+    assert f"step\tdelivered\tresult {expected}\t" in shown
 
 
-def test_status_says_what_a_task_remembers() -> None:
+def test_status_shows_the_step_history() -> None:
     client = FakeClient(steps=StepPage(STEPS, None))
     shown = run(client, "status", ID, terminal=True, size=(120, 24)).stdout.splitlines()
     assert [line.rstrip() for line in shown[-4:]] == [

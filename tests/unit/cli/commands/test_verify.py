@@ -1,4 +1,4 @@
-"""tq verify: what is printed of a run, and how it exits. The runs are tested by the tests of tq/sim/verify.py."""
+"""Tests for the output and exit code of ``tq verify``. The simulator's own tests cover the runs."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def logs_as_before() -> Iterator[None]:
 
 
 @pytest.fixture
-def played(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
-    """Stories at no cost. Seed 13 breaks a promise, seed 99 is interrupted."""
+def simulated_runs(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
+    """Replace the simulator with instant fake runs. Seed 13 violates a guarantee, and seed 99 is interrupted."""
     seen: list[tuple[int, int]] = []
 
     def play(seed: int, size: int) -> Any:
@@ -41,9 +41,9 @@ def played(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
     return seen
 
 
-def test_kept(played: list[tuple[int, int]]) -> None:
+def test_passing_runs_print_a_summary(simulated_runs: list[tuple[int, int]]) -> None:
     result = run(FakeClient(), "verify", "--seed", "1", "--runs", "3", "--nodes", "5")
-    assert played == [(1, 5), (2, 5), (3, 5)]
+    assert simulated_runs == [(1, 5), (2, 5), (3, 5)]
     assert result.exit_code == 0
     assert "runs      3 clusters of 5 nodes, seeds 1 to 3, in " in result.stdout
     assert "work      300 tasks submitted, 3,000 responses, 150 events received" in result.stdout
@@ -53,9 +53,9 @@ def test_kept(played: list[tuple[int, int]]) -> None:
     assert all(check in result.stdout for check in verify.CHECKS)
 
 
-def test_broken(played: list[tuple[int, int]]) -> None:
+def test_violation_prints_the_seed_and_exits_with_1(simulated_runs: list[tuple[int, int]]) -> None:
     result = run(FakeClient(), "verify", "--seed", "12", "--runs", "9")
-    assert played == [(12, 3), (13, 3)], "it ends at the first breach"
+    assert simulated_runs == [(12, 3), (13, 3)], "the run stops at the first violation"
     assert result.exit_code == 1
     assert "verdict   FAILED with seed 13:" in result.stdout
     assert "lost: 0192: accepted by c1 in index 7" in result.stdout
@@ -63,9 +63,9 @@ def test_broken(played: list[tuple[int, int]]) -> None:
     assert result.stdout.endswith("repeat    tq verify --seed 13 --runs 1 --nodes 3\n")
 
 
-def test_for_programs(played: list[tuple[int, int]]) -> None:
-    kept = json.loads(run(FakeClient(), "verify", "--seed", "1", "--runs", "2", "-o", "json").stdout)
-    assert (kept["verdict"], kept["seeds"], kept["tasks"], kept["failure"]) == (
+def test_json_output(simulated_runs: list[tuple[int, int]]) -> None:
+    document = json.loads(run(FakeClient(), "verify", "--seed", "1", "--runs", "2", "-o", "json").stdout)
+    assert (document["verdict"], document["seeds"], document["tasks"], document["failure"]) == (
         "kept",
         {"first": 1, "runs": 2},
         200,
@@ -77,20 +77,22 @@ def test_for_programs(played: list[tuple[int, int]]) -> None:
     assert broken["failure"]["repeat"] == "tq verify --seed 13 --runs 1 --nodes 3"
 
 
-def test_minutes_and_the_seed_by_the_clock(played: list[tuple[int, int]]) -> None:
+def test_minutes_option_runs_consecutive_seeds_from_the_clock(simulated_runs: list[tuple[int, int]]) -> None:
     assert run(FakeClient(), "verify", "--minutes", "0.01").exit_code == 0
-    assert len(played) > 1
-    assert played[0][0] > 1_700_000_000_000
-    assert [seed for seed, _nodes in played] == list(range(played[0][0], played[0][0] + len(played)))
+    assert len(simulated_runs) > 1
+    assert simulated_runs[0][0] > 1_700_000_000_000
+    assert [seed for seed, _nodes in simulated_runs] == list(
+        range(simulated_runs[0][0], simulated_runs[0][0] + len(simulated_runs))
+    )
 
 
-def test_ctrl_c_tells_what_was_played(played: list[tuple[int, int]]) -> None:
+def test_ctrl_c_reports_the_finished_runs(simulated_runs: list[tuple[int, int]]) -> None:
     result = run(FakeClient(), "verify", "--seed", "97")
     assert result.exit_code == 130
     assert "2 clusters of 3 nodes, seeds 97 to 98" in result.stdout
 
 
-def test_progress_is_for_terminals(played: list[tuple[int, int]]) -> None:
+def test_progress_is_shown_only_on_a_terminal(simulated_runs: list[tuple[int, int]]) -> None:
     args = ["verify", "--seed", "1", "--runs", "2"]
     assert (
         run(FakeClient(), *args, terminal=True).stderr == "\r1 runs, 100 tasks, 3 faults\r2 runs, 200 tasks, 6 faults\n"
@@ -101,6 +103,6 @@ def test_progress_is_for_terminals(played: list[tuple[int, int]]) -> None:
 @pytest.mark.parametrize(
     "args", [["--nodes", "2"], ["--runs", "1", "--minutes", "1"], ["--runs", "0"], ["--seed", "-1"], ["--minutes", "0"]]
 )
-def test_wrong_usage(args: list[str], played: list[tuple[int, int]]) -> None:
+def test_invalid_usage_exits_with_2(args: list[str], simulated_runs: list[tuple[int, int]]) -> None:
     assert run(FakeClient(), "verify", *args).exit_code == 2
-    assert played == []
+    assert simulated_runs == []

@@ -1,4 +1,4 @@
-"""tq workers."""
+"""Tests for ``tq workers``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ BUSY = WorkerInfo(
 LEAVING = WorkerInfo(ID, "w2", ("echo",), ("default",), 1, NOW - 9, NOW - 1, True, {}, {"stuck": 1})
 
 
-def test_for_people() -> None:
+def test_wide_table_shows_all_columns() -> None:
     result = run(FakeClient(workers=[BUSY, LEAVING]), "workers", "--wide", terminal=True)
     assert [line.rstrip() for line in result.stdout.splitlines()] == [
         "name             busy  queues        types                    last seen  draining  stuck  cpu   memory  "
@@ -25,13 +25,13 @@ def test_for_people() -> None:
     ]
 
 
-def test_on_a_narrow_terminal() -> None:
+def test_narrow_terminal_hides_columns() -> None:
     result = run(FakeClient(workers=[BUSY]), "workers", terminal=True, size=(70, 24))
     assert max(map(len, result.stdout.splitlines())) <= 70
     assert "hidden columns" in result.stderr
 
 
-def test_in_a_pipe_and_for_programs() -> None:
+def test_piped_and_json_output() -> None:
     client = FakeClient(workers=[BUSY])
     header, line = run(client, "workers").stdout.splitlines()
     row = dict(zip(header.split("\t"), line.split("\t"), strict=True))
@@ -42,12 +42,12 @@ def test_in_a_pipe_and_for_programs() -> None:
     assert json.loads(run(client, "workers", "-o", "json").stdout)[0]["info"]["slots"] == 4
 
 
-def test_none() -> None:
+def test_no_workers_prints_a_hint() -> None:
     result = run(FakeClient(workers=[]), "workers", terminal=True)
     assert (result.stdout, "`tq worker MODULE`" in result.stderr) == ("", True)
 
 
-def test_a_worker_is_asked_to_drain():
+def test_drain_requests_a_shutdown():
     client = FakeClient(drain_worker=["ab" * 16])
     result = run(client, "workers", "drain", "web-1")
     assert (result.exit_code, "web-1 is shutting down" in result.stdout) == (0, True)

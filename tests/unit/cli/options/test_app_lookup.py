@@ -1,4 +1,4 @@
-"""tq submit --app: the task's declaration says where it goes and what it takes."""
+"""Tests for ``tq submit --app``, which takes the queue and parameters from the task's definition."""
 
 from __future__ import annotations
 
@@ -33,23 +33,23 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("app", ["declared_tasks", "declared_tasks.py:app"])
-def test_its_queue_is_used(app: str) -> None:
+def test_declared_queue_is_used(app: str) -> None:
     client = FakeClient()
     result = run(client, "submit", "-t", TYPE, "-p", '{"name": "x"}', "--app", app)
     assert result.exit_code == 0
-    assert next(fields for verb, _args, fields in client.requests if verb == "submit")["queue"] == "thumbs"
+    assert next(fields for method, _args, fields in client.requests if method == "submit")["queue"] == "thumbs"
 
 
 @pytest.mark.parametrize(
-    ("type", "payload", "says"),
+    ("type", "payload", "expected"),
     [
         (TYPE, '{"nam": "x"}', "--payload: declared_tasks.thumb() has no argument 'nam' (its parameters: name)"),
         (TYPE, "{}", "--payload: declared_tasks.thumb() is missing argument 'name'"),
         ("thumb", "{}", "--type: declared_tasks has no task 'thumb'. Did you mean declared_tasks.thumb?"),
     ],
 )
-def test_what_it_cannot_take_is_refused_before_it_is_submitted(type: str, payload: str, says: str) -> None:
+def test_invalid_type_or_payload_is_rejected_before_submitting(type: str, payload: str, expected: str) -> None:
     client = FakeClient()
     result = run(client, "submit", "-t", type, "-p", payload, "--app", "declared_tasks")
     assert (result.exit_code, client.requests) == (2, [])
-    assert result.stderr.endswith(f"{says}\n")
+    assert result.stderr.endswith(f"{expected}\n")

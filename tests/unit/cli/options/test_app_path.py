@@ -1,4 +1,4 @@
-"""Names of modules as people type them."""
+"""Tests for resolving the ``MODULE[:APP]`` argument."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("./tasks.py:app", "tasks:app"), ("shop/mail.py", "shop.mail"), ("shop/mail", "shop.mail"),
     ],
 )  # fmt: skip
-def test_the_name_of_the_file_will_do(typed: str, module: str) -> None:
+def test_file_names_resolve_to_modules(typed: str, module: str) -> None:
     assert resolve_app_path(typed) == module
 
 
 @pytest.mark.parametrize(
-    ("typed", "says"),
+    ("typed", "expected"),
     [("gone.py", "gone.py does not exist"), ("src/tasks.py", "cd src"), ("../other.py", "cannot be imported")],
 )
-def test_a_file_that_no_import_finds_under_this_name(typed: str, says: str) -> None:
-    """Its tasks would have other names than where they are submitted."""
-    with pytest.raises(typer.BadParameter, match=says):
+def test_file_that_cannot_be_imported_is_rejected(typed: str, expected: str) -> None:
+    """Its tasks would get different names from those that submitters use."""
+    with pytest.raises(typer.BadParameter, match=expected):
         resolve_app_path(typed)
 
 
-def test_a_folder_that_was_removed_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A shell stays in it, and nothing can be found from there."""
+def test_deleted_working_directory_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A shell can remain in a deleted directory, from which nothing can be imported."""
     gone = tmp_path / "gone"
     gone.mkdir()
     monkeypatch.chdir(gone)

@@ -1,4 +1,4 @@
-"""What the shell completes, through its own machinery; and what is said of a queue that nobody has."""
+"""Tests for shell completion and for warnings about unknown queues."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ def worker(name: str, types: tuple[str, ...], queues: tuple[str, ...]) -> Worker
     return WorkerInfo(name, name, types, queues, 0, None, None, False, {}, {})
 
 
-KNOWN: dict[str, Any] = {
+RESPONSES: dict[str, Any] = {
     "queues": [QueueInfo("email"), QueueInfo("images"), QueueInfo("e mail")],
     "workers": [worker("w1", ("echo", "encode"), ("email", "evening")), worker("w2", ("report",), ("default",))],
     "list": Page([make_task(type="echo"), make_task(type="erase")], None),
 }
 
 
-def completed(typed: str, client: FakeClient) -> list[str]:
-    """As bash asks for it."""
+def complete_line(typed: str, client: FakeClient) -> list[str]:
+    """Return the completions that bash would get for a command line."""
 
     def connect(brokers: str | None, timeout: float) -> FakeClient:
         client.connection = (brokers, timeout)
@@ -39,7 +39,7 @@ def completed(typed: str, client: FakeClient) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("typed", "found"),
+    ("typed", "expected"),
     [
         ("tq list --queue ", "default email evening images"),
         ("tq list --queue e", "email evening"),
@@ -63,24 +63,24 @@ def completed(typed: str, client: FakeClient) -> list[str]:
         ("tq config show --config n1", ""),
     ],
 )
-def test_names_are_completed(typed: str, found: str) -> None:
-    assert completed(typed, FakeClient(**KNOWN)) == found.split()
+def test_names_are_completed(typed: str, expected: str) -> None:
+    assert complete_line(typed, FakeClient(**RESPONSES)) == expected.split()
 
 
-def test_the_brokers_of_the_line_are_asked_and_not_for_long() -> None:
-    client = FakeClient(**KNOWN)
-    assert completed("tq list --brokers 127.0.0.1:7 --queue im", client) == ["images"]
+def test_completion_uses_the_typed_brokers_with_a_short_timeout() -> None:
+    client = FakeClient(**RESPONSES)
+    assert complete_line("tq list --brokers 127.0.0.1:7 --queue im", client) == ["images"]
     assert client.connection == ("127.0.0.1:7", completion.COMPLETION_TIMEOUT_S)
     assert completion.COMPLETION_TIMEOUT_S <= 0.5  # two requests
 
 
 @pytest.mark.parametrize("error", [BrokerUnavailable("none answers"), ConfigError("no address")])
-def test_without_a_broker_nothing_is_offered_and_nothing_said(error: Exception) -> None:
-    assert completed("tq queues pause e", FakeClient(queues=error)) == []
+def test_completion_is_silent_without_a_broker(error: Exception) -> None:
+    assert complete_line("tq queues pause e", FakeClient(queues=error)) == []
 
 
 @pytest.mark.parametrize(
-    ("queue", "said"),
+    ("queue", "expected"),
     [
         ("email", ""),
         ("evening", ""),
@@ -89,28 +89,28 @@ def test_without_a_broker_nothing_is_offered_and_nothing_said(error: Exception) 
         ("nights", "queue 'nights' has no tasks, settings or workers"),
     ],
 )
-def test_a_queue_that_nobody_has(queue: str, said: str) -> None:
-    assert completion.check_queue_known(FakeClient(**KNOWN), queue) == said
+def test_unknown_queue_gets_a_warning(queue: str, expected: str) -> None:
+    assert completion.check_queue_known(FakeClient(**RESPONSES), queue) == expected
 
 
-def test_the_default_queue_is_never_in_doubt() -> None:
+def test_default_queue_never_gets_a_warning() -> None:
     assert completion.check_queue_known(FakeClient(queues=[], workers=[]), "default") == ""
 
 
 @pytest.mark.parametrize(
-    ("args", "said"),
+    ("args", "expected"),
     [
         (["queues", "pause", "emial"], "paused it anyway"),
         (["queues", "set", "emial", "--max-length", "5"], "saved the settings anyway"),
         (["queues", "resume", "emial"], "nothing was changed"),
     ],
 )
-def test_a_slip_in_a_name_is_said_and_done_all_the_same(args: list[str], said: str) -> None:
-    result = run(FakeClient(**KNOWN), *args)
+def test_command_for_an_unknown_queue_warns_and_proceeds(args: list[str], expected: str) -> None:
+    result = run(FakeClient(**RESPONSES), *args)
     assert result.exit_code == 0
-    assert result.stderr == f"queue 'emial' has no tasks, settings or workers ({said}). Did you mean 'email'?\n"
+    assert result.stderr == f"queue 'emial' has no tasks, settings or workers ({expected}). Did you mean 'email'?\n"
     args[2] = "email"
-    assert run(FakeClient(**KNOWN), *args).stderr == ""
+    assert run(FakeClient(**RESPONSES), *args).stderr == ""
 
 
 @pytest.mark.parametrize(
@@ -123,13 +123,13 @@ def test_a_slip_in_a_name_is_said_and_done_all_the_same(args: list[str], said: s
         ["purge", "--dry-run"],
     ],
 )
-def test_a_filter_that_finds_nothing_says_that_nobody_has_the_queue(args: list[str]) -> None:
+def test_filter_without_matches_warns_about_an_unknown_queue(args: list[str]) -> None:
     from tests.unit.cli.fake import ID
     from tq.client.models import DryRun, Job
 
     none = Job(ID, "retry", 0, 0, True)
     nothing = {
-        **KNOWN,
+        **RESPONSES,
         "list": Page([], None),
         "retry_where": none,
         "purge_where": none,

@@ -1,4 +1,4 @@
-"""What becomes of a payload on its way from a keyboard or a file, and what is said of one that its task may refuse."""
+"""Tests for reading payloads, and for warnings about payloads that a task may reject."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ OBJECT = '{"name": "grün"}'
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_json_is_taken_as_people_save_it(tmp_path: Path, encoding: str) -> None:
+def test_json_with_a_byte_order_mark_is_converted(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "payload.json"
     file.write_bytes(OBJECT.replace(" ", "\r\n").encode(encoding))
     sent = read_payload(f"@{file}", PYTHON, None)
@@ -23,14 +23,14 @@ def test_json_is_taken_as_people_save_it(tmp_path: Path, encoding: str) -> None:
 
 
 @pytest.mark.parametrize("data", [b"\xef\xbb\xbfa;b\r\n", b"\xff\xfe\x00\x01", b"\xff\xd8\xff"])
-def test_other_files_are_sent_to_the_byte(tmp_path: Path, data: bytes) -> None:
+def test_other_files_are_sent_unchanged(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "payload").write_bytes(data)
     assert read_payload(f"@{tmp_path}/payload", "resize", None).data == data
     assert read_payload(f"@{tmp_path}/payload", PYTHON, "text/csv").data == data
 
 
 @pytest.mark.parametrize(
-    ("text", "type", "content_type", "says"),
+    ("text", "type", "content_type", "expected"),
     [
         ("{name: x}", PYTHON, None, "is not valid JSON (Expecting property name"),
         ("{name: x}", "echo", None, "is not valid JSON"),
@@ -45,24 +45,24 @@ def test_other_files_are_sent_to_the_byte(tmp_path: Path, data: bytes) -> None:
         pytest.param("[" * 100_000, "echo", None, "cannot be parsed", id="deeply nested"),
     ],
 )
-def test_a_payload_that_cannot_fit_is_told(text: str, type: str, content_type: str | None, says: str) -> None:
+def test_unsuitable_payload_warns(text: str, type: str, content_type: str | None, expected: str) -> None:
     sent = read_payload(text, type, content_type)
     assert sent.data == text.encode()
-    assert says in sent.warning
-    assert bool(says) == bool(sent.warning)
+    assert expected in sent.warning
+    assert bool(expected) == bool(sent.warning)
 
 
-def test_an_empty_file_is_told(tmp_path: Path) -> None:
+def test_empty_file_warns(tmp_path: Path) -> None:
     (tmp_path / "empty.json").touch()
     assert read_payload(f"@{tmp_path}/empty.json", "echo", None).warning.startswith(f"{tmp_path}/empty.json is empty")
 
 
-def test_a_file_of_another_code_page_is_told(tmp_path: Path) -> None:
+def test_non_utf8_file_warns(tmp_path: Path) -> None:
     (tmp_path / "payload.json").write_bytes(OBJECT.encode("cp1252"))
     assert "not valid UTF-8" in read_payload(f"@{tmp_path}/payload.json", PYTHON, None).warning
 
 
-def test_the_name_of_a_file_without_its_at_sign_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_name_without_an_at_sign_warns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "payload.json").write_text(OBJECT)
     monkeypatch.chdir(tmp_path)
     client = FakeClient()
@@ -72,7 +72,7 @@ def test_the_name_of_a_file_without_its_at_sign_is_told(tmp_path: Path, monkeypa
     assert "--payload @payload.json" in result.stderr
 
 
-def test_bytes_that_are_no_text_are_a_payload_and_no_name() -> None:
+def test_invalid_utf8_is_allowed_only_in_payloads() -> None:
     client = FakeClient()
     typed = os.fsdecode(b"caf\xe9")
     assert run(client, "submit", "-t", "echo", "-p", typed).exit_code == 0
@@ -85,7 +85,7 @@ def test_bytes_that_are_no_text_are_a_payload_and_no_name() -> None:
     assert client.requests == []
 
 
-def test_quotes_of_a_word_processor_are_named() -> None:
-    """They look right in the line."""
-    found = read_payload("{“name”: “x”}", "shop.mail", None)
-    assert "typographic quote" in found.warning
+def test_typographic_quotes_are_identified() -> None:
+    """They look like ordinary quotes on the command line."""
+    payload = read_payload("{“name”: “x”}", "shop.mail", None)
+    assert "typographic quote" in payload.warning

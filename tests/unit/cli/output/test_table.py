@@ -1,4 +1,4 @@
-"""Tables in terminals of any width: what stands where, cell by cell."""
+"""Tests for table layout at different terminal widths."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def text(width: int, rows: list[list[str]] = ROWS) -> str:
     return "\n".join("".join(piece.text for piece in line).rstrip() for line in drawn(width, rows).lines)
 
 
-def test_wide() -> None:
+def test_wide_terminal_shows_everything() -> None:
     assert text(160) == (
         "id                                    state    type                    attempt  reason\n"
         "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90  running  thumbnail.of.a.picture        1\n"
@@ -38,7 +38,7 @@ def test_wide() -> None:
     assert drawn(160).hidden == []
 
 
-def test_narrow_shortens_long_texts_first() -> None:
+def test_long_text_is_shortened_before_columns_are_hidden() -> None:
     assert text(80) == (
         "id                                    state    type            attempt  reason\n"
         "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90  running  thumbnail.of.…        1\n"
@@ -47,7 +47,7 @@ def test_narrow_shortens_long_texts_first() -> None:
     assert drawn(80).hidden == []
 
 
-def test_narrower_leaves_out_the_last_columns_and_says_which() -> None:
+def test_last_columns_are_hidden_first() -> None:
     assert text(62) == (
         "id                                    state    type\n"
         "0192f3c4-8b1e-7c3a-9d51-2f6e8a4b7c90  running  thumbnail.of.a…\n"
@@ -56,16 +56,16 @@ def test_narrower_leaves_out_the_last_columns_and_says_which() -> None:
     assert drawn(62).hidden == ["attempt", "reason"]
 
 
-def test_the_first_column_is_whole_in_any_case() -> None:
+def test_first_column_is_never_shortened() -> None:
     assert text(10) == f"id\n{ROWS[0][0]}\n{ROWS[1][0]}"
 
 
-def test_what_is_empty_in_each_row_needs_no_room() -> None:
+def test_empty_columns_are_omitted() -> None:
     assert text(160, [["a", "dead", "", "", ""]]) == "id  state\na   dead"
     assert drawn(160, [["a", "dead", "", "", ""]]).hidden == []
 
 
-def test_numbers_stand_at_the_right_and_styles_go_with_their_cells() -> None:
+def test_numbers_are_right_aligned_and_styles_are_kept() -> None:
     table = lay_out(
         [Column("id"), Column("n", is_right_aligned=True)],
         [[Cell("a"), Cell("7", "red")], [Cell("b"), Cell("700")]],
@@ -76,7 +76,7 @@ def test_numbers_stand_at_the_right_and_styles_go_with_their_cells() -> None:
     ]  # fmt: skip
 
 
-def test_wide_characters_count_twice() -> None:
+def test_wide_characters_take_two_cells() -> None:
     assert shorten("東京都庁舎", 7) == "東京都…"
     assert shorten("bill/invoices.py:send", 12, at_front=True) == "…ces.py:send"
     table = lay_out(
@@ -89,13 +89,13 @@ def test_wide_characters_count_twice() -> None:
     st.integers(1, 200),
     st.lists(st.lists(st.text("abc …東é", max_size=60), min_size=5, max_size=5), min_size=1, max_size=5),
 )
-def test_no_line_is_wider_than_the_terminal_but_for_the_first_column(width: int, rows: list[list[str]]) -> None:
+def test_only_the_first_column_can_exceed_the_width(width: int, rows: list[list[str]]) -> None:
     first = max(2, *(cell_len(row[0]) for row in rows))
     table = drawn(width, rows)
     for line in table.lines:
         assert cell_len("".join(piece.text for piece in line)) <= max(width, first)
     assert len({cell_len("".join(piece.text for piece in line)) for line in table.lines}) == 1, (
-        "all lines end at one place"
+        "all lines have the same width"
     )
     used = [column.title for at, column in enumerate(COLUMNS) if at == 0 or any(row[at] for row in rows)]
     assert used[: len(table.lines[0])] + table.hidden == used

@@ -1,4 +1,4 @@
-"""--watch, which is the same for all commands that have it."""
+"""Tests for ``--watch``, which works the same way in every command."""
 
 from __future__ import annotations
 
@@ -17,86 +17,89 @@ COMMANDS = {
     "list": "list", "queues": "queues", "queue-depth": "queues", "workers": "workers", "stats": "stats", "failures": "failures",
     "cluster-status": "cluster_status",
 }  # fmt: skip
-"""Command -> the verb that it asks again and again."""
+"""The client method that each command polls."""
 
 
-def watched(
-    command: str, *args: str, answers: list[Any] | None = None, looks: int = 3, **how: Any
+def run_watch(
+    command: str, *args: str, answers: list[Any] | None = None, refreshes: int = 3, **how: Any
 ) -> tuple[Result, list[float]]:
-    """Ctrl-C after so many looks. answers: of the verb, an error is raised; the last one stays."""
+    """Run a command and press Ctrl-C after ``refreshes`` refreshes.
+
+    ``answers`` are the polled method's successive responses. Exceptions are raised, and the last item is repeated.
+    """
     paused: list[float] = []
     client = FakeClient()
     if answers is not None:
         left = list(answers)
 
         def answer(**_fields: Any) -> Any:
-            found = left.pop(0) if len(left) > 1 else left[0]
-            if isinstance(found, Exception):
-                raise found
-            return found
+            response = left.pop(0) if len(left) > 1 else left[0]
+            if isinstance(response, Exception):
+                raise response
+            return response
 
         client.responses[COMMANDS[command]] = answer
 
     def pause(seconds: float) -> None:
         paused.append(seconds)
-        if len(paused) == looks:
+        if len(paused) == refreshes:
             raise KeyboardInterrupt
 
     return run(client, command, *args, pause=pause, **how), paused
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_line_of_json_a_look_until_ctrl_c(command: str) -> None:
-    result, paused = watched(command, "--watch", "--output", "json")
+def test_json_has_one_line_per_refresh(command: str) -> None:
+    result, paused = run_watch(command, "--watch", "--output", "json")
     assert len([json.loads(line) for line in result.stdout.splitlines()]) == 3
     assert paused == [1.0] * 3
     assert result.exit_code == 130
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_broker_that_is_lost_is_said_and_looked_for(command: str) -> None:
-    known = FakeClient().responses[COMMANDS[command]]
-    result, _paused = watched(
-        command, "-w", "-o", "json", answers=[known, BrokerUnavailable("no broker answers"), known]
+def test_unreachable_broker_is_reported_and_retried(command: str) -> None:
+    defaults = FakeClient().responses[COMMANDS[command]]
+    result, _paused = run_watch(
+        command, "-w", "-o", "json", answers=[defaults, BrokerUnavailable("no broker answers"), defaults]
     )
     assert len(result.stdout.splitlines()) == 2
     assert "tq: no broker answers" in result.stderr
 
 
-def test_every_says_how_often_and_means_watch() -> None:
-    assert watched("queues", "--every", "5s", "-o", "json")[1] == [5.0] * 3
-    assert watched("queues", "--watch", "--every", "1m", "-o", "json")[1] == [60.0] * 3
+def test_every_sets_the_interval_and_implies_watch() -> None:
+    assert run_watch("queues", "--every", "5s", "-o", "json")[1] == [5.0] * 3
+    assert run_watch("queues", "--watch", "--every", "1m", "-o", "json")[1] == [60.0] * 3
     for wrong in ("0", "soon"):
-        result, _paused = watched("queues", "--every", wrong)
+        result, _paused = run_watch("queues", "--every", wrong)
         assert result.exit_code == 2
         assert "--every" in result.stderr
 
 
-def test_a_terminal_is_drawn_anew() -> None:
-    result, _paused = watched("queues", "--watch", terminal=True)
+def test_terminal_is_redrawn() -> None:
+    result, _paused = run_watch("queues", "--watch", terminal=True)
     assert result.stdout.count("\x1b[H\x1b[2J") == 3
     assert result.stdout.count("every 1s, at 13:46:40 UTC") == 3
 
 
-def test_a_terminal_gets_no_more_lines_than_it_has() -> None:
+def test_output_fits_the_terminals_height() -> None:
     many = Page([make_task() for _ in range(100)], None)
-    result, _paused = watched("list", "--watch", answers=[many], looks=1, terminal=True, size=(160, 24))
+    result, _paused = run_watch("list", "--watch", answers=[many], refreshes=1, terminal=True, size=(160, 24))
     assert len(result.stdout.splitlines()) + len(result.stderr.splitlines()) <= 24
     assert "81 more not shown" in result.stderr
     queues = [QueueInfo(f"q{number}", pending={"low": 1}) for number in range(60)]
-    result, _paused = watched("queue-depth", "--watch", answers=[queues], looks=1, terminal=True, size=(100, 24))
+    result, _paused = run_watch("queue-depth", "--watch", answers=[queues], refreshes=1, terminal=True, size=(100, 24))
     assert len(result.stdout.splitlines()) + len(result.stderr.splitlines()) <= 24
 
 
-def test_what_has_no_room_is_said_within_the_lines_too() -> None:
+def test_hidden_row_and_column_notes_fit_too() -> None:
     many = Page([make_task() for _ in range(100)], None)
-    result, _paused = watched("list", "--watch", answers=[many], looks=1, terminal=True, size=(40, 12))
-    said = [line for text in result.stderr.splitlines() for line in wrap_text(text, 40).splitlines()]
-    assert said[0].startswith("95 more not shown")
-    assert len(said) > 2  # the columns that have no room take two lines or more
-    assert len(result.stdout.splitlines()) + len(said) <= 12
+    result, _paused = run_watch("list", "--watch", answers=[many], refreshes=1, terminal=True, size=(40, 12))
+    output = [line for text in result.stderr.splitlines() for line in wrap_text(text, 40).splitlines()]
+    assert output[0].startswith("95 more not shown")
+    assert len(output) > 2  # The note about hidden columns takes at least two lines.
+    assert len(result.stdout.splitlines()) + len(output) <= 12
     numbers = {f"n{number}": number for number in range(60)}
-    result, _paused = watched("stats", "--watch", answers=[numbers], looks=1, terminal=True, size=(80, 24))
+    result, _paused = run_watch("stats", "--watch", answers=[numbers], refreshes=1, terminal=True, size=(80, 24))
     assert len(result.stdout.splitlines()) + len(result.stderr.splitlines()) <= 24
     assert "n0    0" in result.stdout
     assert "41 more not shown" in result.stderr
@@ -104,14 +107,14 @@ def test_what_has_no_room_is_said_within_the_lines_too() -> None:
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_dumb_terminal_gets_no_escape_codes(command: str) -> None:
-    result, _paused = watched(command, "--watch", looks=2, terminal=True, colour=True, term="dumb")
+    result, _paused = run_watch(command, "--watch", refreshes=2, terminal=True, colour=True, term="dumb")
     assert "\x1b" not in result.stdout + result.stderr
     first, second = result.stdout.split("\n\n")
     assert first.splitlines() == second.splitlines()
 
 
-def test_a_pipe_has_a_table_a_look_and_yaml_a_document() -> None:
-    result, _paused = watched("queues", "--watch", looks=2)
+def test_pipes_get_one_table_or_document_per_refresh() -> None:
+    result, _paused = run_watch("queues", "--watch", refreshes=2)
     first, second = result.stdout.split("\n\n")
     assert first.splitlines() == second.splitlines()
-    assert watched("queues", "--watch", "-o", "yaml")[0].stdout.count("---\n") == 3
+    assert run_watch("queues", "--watch", "-o", "yaml")[0].stdout.count("---\n") == 3

@@ -1,4 +1,4 @@
-"""Texts of users stay texts: in each command, on a terminal, in a pipe and in documents."""
+"""Tests that every command escapes user-supplied text on a terminal, in a pipe, and in JSON and YAML."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tq.client.models import Explanation, FailureGroup, Job, Page, QueueInfo, Ta
 from tq.errors import InvalidState
 
 BAD = "a\x1b[31mb\rc\x9bd\u202ee\x07f\x7fg\nstate\tdead"
-"""Colours, moves the cursor, turns letters round, rings, and plays another field."""
+"""Text that sets a colour, moves the cursor, reverses the text direction, rings the bell and imitates a field."""
 UNSEEN = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202e]")
 
 WORKER = WorkerInfo(ID, BAD, (BAD,), (BAD,), 2, 1.5, 2.5, False, {"host": BAD}, {"cpu_percent": 1.0})
@@ -49,19 +49,19 @@ def answers() -> dict[str, Any]:
 
 @pytest.mark.parametrize("command", COMMANDS, ids=" ".join)
 @pytest.mark.parametrize("terminal", [True, False], ids=["terminal", "pipe"])
-def test_no_text_moves_a_cursor_or_plays_a_field(command: list[str], terminal: bool) -> None:
+def test_text_cannot_move_the_cursor_or_forge_a_field(command: list[str], terminal: bool) -> None:
     result = run(FakeClient(**answers()), *command, terminal=terminal)
     assert result.exit_code == 0
     assert UNSEEN.findall(result.output) == []
     if command[0] == "status" and "--verbose" not in command:
         assert [line for line in result.stdout.splitlines() if line.startswith("state")] == [
             "state       dead" if terminal else "state\tdead"
-        ], "one of them is true"
+        ], "only the real state line is printed"
 
 
 @pytest.mark.parametrize("command", COMMANDS[:-1], ids=" ".join)
 @pytest.mark.parametrize("form", ["json", "yaml"])
-def test_documents_have_the_text_itself_and_show_nothing_of_it(command: list[str], form: str) -> None:
+def test_json_and_yaml_escape_text_without_changing_it(command: list[str], form: str) -> None:
     text = run(FakeClient(**answers()), *command, "-o", form).stdout
     assert UNSEEN.findall(text) == []
     document = json.loads(text) if form == "json" else yaml.safe_load(text)
@@ -76,6 +76,6 @@ def texts(value: Any) -> Iterator[str]:
             yield from texts(item)
 
 
-def test_errors_too() -> None:
+def test_error_messages_are_escaped() -> None:
     result = run(FakeClient(get=InvalidState(f"the queue {BAD} is away")), "status", ID)
     assert UNSEEN.findall(result.output) == []
