@@ -10,6 +10,7 @@ from tq.cli.console import print_message
 from tq.cli.output import render
 from tq.errors import BrokerUnavailable, NotLeader
 from tq.model.enums import NODE_KEYS
+from tq.util.quantities import pluralize
 
 POLL_INTERVAL_S: Final = 0.2
 
@@ -72,7 +73,7 @@ def describe_unready(status: Status, required: int | None, new_entries: int) -> 
     if len(ready) >= count:
         return ""
     if count > len(nodes):
-        return f"the cluster has only {len(nodes)} node{'' if len(nodes) == 1 else 's'}, but --nodes is {count}"
+        return f"the cluster has only {pluralize(len(nodes), 'node')}, but --nodes is {count}"
     not_ready = [node["id"] for node in nodes if node not in ready]
     return f"{len(ready)} of {count} nodes are reachable and up to date. Waiting for {', '.join(not_ready)}"
 

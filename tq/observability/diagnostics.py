@@ -13,6 +13,7 @@ from typing import Any, Final, Protocol
 
 from tq.observability import node_diagnostics
 from tq.observability.node_diagnostics import Problem, Urgency
+from tq.util.quantities import pluralize
 from tq.util.shell_quote import command as quote_command
 from tq.util.time_format import format_rough_duration
 
@@ -163,7 +164,7 @@ def scan_problems(
             else:
                 yield problem
         if failures is None and queue.dead:
-            text = f"{_format_tasks(queue.dead, 'dead')} in queue {queue.name}"
+            text = f"{pluralize(queue.dead, 'dead task')} in queue {queue.name}"
             command = quote_command("tq list --state dead --queue {}", queue.name)
             yield Problem("dead", "today", text, queue.name, None, RETRY_ACTION, command, count=queue.dead)
         yield None
@@ -196,15 +197,15 @@ def _check_failure_group(group: Failures, rates: tuple[float, float, float] | No
     )
     urgency: Urgency = "now" if is_failing else "today"
     if not group.dead:
-        text = f"{_format_tasks(group.retrying)} failed and will be retried: {cause}{share_note}"
+        text = f"{pluralize(group.retrying, 'task')} failed and will be retried: {cause}{share_note}"
         return Problem(
             "failing", urgency, text, group.queue, group.first_at, "find the cause", "tq failures", {}, group.retrying
         )
     task_filter = build_group_filter(group)
     options = " ".join(f"--{name} {{}}" for name in task_filter)
-    text = f"{_format_tasks(group.dead, 'dead')}: {cause}{share_note}"
+    text = f"{pluralize(group.dead, 'dead task')}: {cause}{share_note}"
     if group.compensated:
-        text += f". {_format_tasks(group.compensated)} cannot be retried after compensation: use `tq run-again ID`"
+        text += f". {pluralize(group.compensated, 'task')} cannot be retried after compensation: use `tq run-again ID`"
     if group.compensated == group.dead:
         command = quote_command(f"tq list --state dead {options}", *task_filter.values())
         return Problem("dead", urgency, text, group.queue, group.first_at, RUN_AGAIN_ACTION, command, {}, group.dead)
@@ -219,34 +220,6 @@ def build_group_filter(group: Failures) -> dict[str, str]:
 
 
 # ---- queues and workers ------------------------------------------------------------------------------
-
-
-def advise_on_limit(facts: Mapping[str, Any]) -> tuple[str, str] | None:
-    """Return advice and a command for a pending task that a limit blocks, or None if no limit blocks it.
-
-    Args:
-        facts: the facts from ``explain``.
-    """
-    limit, queue = facts.get("limit") or {}, facts["queue"]
-    holder = next((quote_command("tq explain {}", id) for id in limit.get("held_by", ())), "")
-    match limit.get("name"):
-        case "concurrency_key":
-            return "the task can start when a running task with the same concurrency key finishes", holder
-        case "order_key":
-            return "the task can start when the earlier tasks with the same order key have finished", holder
-        case "rate_key":
-            return "the task can start when the rate limit of its key allows", ""
-        case "concurrency":
-            text = (
-                "the task can start when a running task of the queue finishes, or when you raise the concurrency limit"
-            )
-            return text, quote_command("tq queues set {} --concurrency N", queue)
-        case "rate":
-            text = "the task can start when the queue's rate limit allows, or when you raise that limit"
-            return text, quote_command("tq queues set {} --rate RATE", queue)
-    if "ahead" not in facts:  # only a task that has passed its key limits has a position in the queue
-        return "the task can start after the earlier tasks with the same keys", ""
-    return None
 
 
 def group_by_queue(workers: Iterable[Worker]) -> dict[str, list[Worker]]:
@@ -278,7 +251,10 @@ def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]
         )
     if pending and settings.paused is not None:
         pause = settings.paused
-        text = f"Queue {name} was paused by {pause.by}{f' ({pause.reason})' if pause.reason else ''}, and {_format_pending(pending)}"
+        text = (
+            f"Queue {name} was paused by {pause.by}{f' ({pause.reason})' if pause.reason else ''}, and "
+            f"{_format_pending(pending)}"
+        )
         report("paused", "today", text, "resume the queue", quote_command("tq queues resume {}", name), pause.since)
     elif pending and workers is not None and not workers:
         text = f"No worker takes tasks from queue {name}, and {_format_pending(pending)}"
@@ -301,7 +277,10 @@ def check_queue(queue: Queue, workers: Sequence[Worker] | None) -> list[Problem]
             queue.oldest_ready_at,
         )
     elif pending and queue.oldest_ready_age > BACKLOG_AGE_MAX_S:
-        text = f"Queue {name} is falling behind: {_format_pending(pending)}, the oldest for {format_rough_duration(queue.oldest_ready_age)}"
+        text = (
+            f"Queue {name} is falling behind: {_format_pending(pending)}, the oldest for "
+            f"{format_rough_duration(queue.oldest_ready_age)}"
+        )
         report("behind", "now", text, "start more workers", "tq workers", queue.oldest_ready_at)
     return problems
 
@@ -329,15 +308,12 @@ def _check_workers(workers: Sequence[Worker]) -> Iterator[Problem]:
         stuck = worker.stats.get("stuck")
         if stuck:
             text = (
-                f"Worker {worker.name} has {_format_tasks(stuck, 'stuck')} that could not be stopped, which reduces its "
+                f"Worker {worker.name} has {pluralize(stuck, 'stuck task')} that could not be stopped, which reduces "
+                "its "
                 "capacity"
             )
             yield Problem("stuck", "today", text, worker.name, None, "restart the worker", "tq workers", count=stuck)
 
 
-def _format_tasks(count: int, adjective: str = "") -> str:
-    return " ".join(filter(None, [f"{count:,}", adjective, "task" if count == 1 else "tasks"]))
-
-
 def _format_pending(count: int) -> str:
-    return f"{_format_tasks(count)} {'is' if count == 1 else 'are'} pending"
+    return f"{pluralize(count, 'task')} {'is' if count == 1 else 'are'} pending"

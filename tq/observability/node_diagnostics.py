@@ -12,6 +12,7 @@ import attrs
 
 from tq import limits
 from tq.model.enums import RejectionKind, join_names, strip_errno
+from tq.util.quantities import pluralize
 from tq.util.shell_quote import command as quote_command
 from tq.util.time_format import format_rough_duration
 
@@ -105,7 +106,7 @@ def lacks_redundancy(status: Mapping[str, Any]) -> bool:
 
 def describe_tolerance(count: int) -> str:
     """Describe how many node failures the cluster tolerates, as a phrase that follows "the cluster"."""
-    return f"tolerates {count} node failure{'' if count == 1 else 's'}" if count else "cannot tolerate a node failure"
+    return f"tolerates {pluralize(count, 'node failure')}" if count else "cannot tolerate a node failure"
 
 
 def format_reason(reason: object) -> str:
@@ -294,8 +295,10 @@ def _check_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
     ahead_s = max((node.get("log_time_ahead_ms") or 0 for node in nodes), default=0) / 1000
     if ahead_s > LOG_TIME_AHEAD_MAX_S:
         text = (
-            f"The cluster's log time is {format_rough_duration(ahead_s)} ahead of real time, because a node's clock was ahead. For the "
-            f"next {format_rough_duration(2 * ahead_s)}, tasks with a fixed start time start too early, and delays take up to twice as "
+            f"The cluster's log time is {format_rough_duration(ahead_s)} ahead of real time, because a node's clock "
+            "was ahead. For the "
+            f"next {format_rough_duration(2 * ahead_s)}, tasks with a fixed start time start too early, and delays "
+            "take up to twice as "
             "long"
         )
         yield Problem(
@@ -310,7 +313,8 @@ def _check_cluster(status: Mapping[str, Any]) -> Iterator[Problem]:
             f"{version} on {', '.join(nodes_by_tzdata[version])}" for version in sorted(nodes_by_tzdata)
         )
         text = (
-            f"The nodes have different time zone databases ({listing}), so schedules may run at different times after a "
+            f"The nodes have different time zone databases ({listing}), so schedules may run at different times after "
+            "a "
             "leader change"
         )
         yield Problem("time_zones", "today", text, action="upgrade tzdata", command="pip install -U tzdata")
@@ -334,7 +338,8 @@ def _check_peer_lists(nodes: Sequence[Node]) -> Iterator[Problem]:
     extra = {name: peers - ids - newcomer_ids for name, peers in configured.items() if peers - ids - newcomer_ids}
     if missing:
         text = (
-            f"cluster.peers on {join_names(list(missing))} does not list every member (missing: {_format_union(missing)}). A node "
+            f"cluster.peers on {join_names(list(missing))} does not list every member (missing: "
+            f"{_format_union(missing)}). A node "
             "needs that list only if it cannot reach any address in its log"
         )
         yield Problem(
@@ -342,7 +347,8 @@ def _check_peer_lists(nodes: Sequence[Node]) -> Iterator[Problem]:
         )
     if extra:
         text = (
-            f"cluster.peers on {join_names(list(extra))} lists nodes that are not members ({_format_union(extra)}). Start and add "
+            f"cluster.peers on {join_names(list(extra))} lists nodes that are not members ({_format_union(extra)}). "
+            "Start and add "
             "them if they are new, or delete them from the list if they were removed"
         )
         yield Problem("peers", "today", text, "cluster.peers", action="add the nodes, or update the list")
@@ -450,7 +456,10 @@ def _check_node(node: Node, cluster: _ClusterView) -> list[Problem]:
         else:
             report("slow_copy", "today", text, "give it a faster disk or network link")
     elif _has_standing(node, "joins") or (node.get("joining") and node.get("standing") is None):
-        text = f"not a voter yet, so it adds no fault tolerance. It becomes a voter when {_describe_vote_condition(node, cluster)}"
+        text = (
+            "not a voter yet, so it adds no fault tolerance. It becomes a voter when "
+            f"{_describe_vote_condition(node, cluster)}"
+        )
         report("joining", "today", text)
     if node.get("disk_is_low"):
         text = (

@@ -40,7 +40,7 @@ def client_with(text: str) -> FakeClient:
     )
 
 
-COMMANDS = pytest.mark.parametrize("words", [("status", ID, "-v"), ("events", "--limit", "2"), ("explain", ID)])
+COMMANDS = pytest.mark.parametrize("arguments", [("status", ID, "-v"), ("events", "--limit", "2"), ("explain", ID)])
 
 
 @COMMANDS

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from tq.cli.base import reports_errors
 from tq.cli.console import print_message
-from tq.cli.options import completion
+from tq.cli.options import completion, shared
 
 
 def register(app: typer.Typer) -> None:
@@ -19,15 +18,7 @@ def register(app: typer.Typer) -> None:
 
 @reports_errors
 def run(
-    config: Annotated[
-        Path | None,
-        typer.Option(
-            "--config",
-            metavar="FILE",
-            help="Broker configuration file (TOML). Without it, settings come from environment variables and defaults.",
-            autocompletion=completion.complete_files,
-        ),
-    ] = None,
+    config: shared.ConfigFile = None,
     listen: Annotated[
         str | None,
         typer.Option(

@@ -15,6 +15,7 @@ from tq.cli.console import echo, print_message
 from tq.cli.numbers import make_integer_parser
 from tq.cli.options import completion
 from tq.cli.options.payload import BYTE_ORDER_MARKS
+from tq.cli.options.shared import ConfigFile
 from tq.cli.output import render
 from tq.errors import ConfigError
 from tq.util.shell_quote import command
@@ -23,15 +24,6 @@ if TYPE_CHECKING:
     from tq.cli.commands.config_init import Machine
     from tq.config import Config
 
-File = Annotated[
-    Path | None,
-    typer.Option(
-        "--config",
-        metavar="FILE",
-        help="Broker configuration file (TOML). Without it, settings come from environment variables and defaults.",
-        autocompletion=completion.complete_files,
-    ),
-]
 
 PORT_MAX = 65_532
 COLUMNS = ("key", "value", "origin", "what")
@@ -264,7 +256,8 @@ def _init_machines(
     if first_config is not None:
         _print_first_node_steps(machines[0], single_node_file, written[0])
         print_message(
-            f"next, copy the other directories to their machines, start the brokers there, and run `{_format_add_command(names[1:])}`"
+            "next, copy the other directories to their machines, start the brokers there, and run "
+            f"`{_format_add_command(names[1:])}`"
         )
         print_message(
             "delete old VM snapshots of the first machine. A broker started from one would run as a separate single "
@@ -296,7 +289,8 @@ def _print_first_node_steps(machine: Machine, old_file: Path | None, new_file: P
     node = machine.existing_config.config.node
     print_message(
         f"wrote the configuration. {node.id} keeps its data in {node.data_dir}. On {machine.host}, replace {old_file} "
-        f"with the files in {new_file.parent} and restart the broker. Clients on that machine can connect without TLS or "
+        f"with the files in {new_file.parent} and restart the broker. Clients on that machine can connect without TLS "
+        "or "
         "an API key until you set tls.clients and auth.required to true"
     )
 
@@ -306,7 +300,7 @@ def _format_add_command(names: list[str]) -> str:
 
 
 @reports_errors
-def check(config: File = None, output: Output = Format.TABLE) -> None:
+def check(config: ConfigFile = None, output: Output = Format.TABLE) -> None:
     """Check that a broker can start with a configuration.
 
     The command validates the settings, the cluster secret and the TLS files. If they are invalid, it lists the problems
@@ -349,7 +343,7 @@ def check_broker_files(config: Config, warn: Callable[[str], object] = print_mes
 
 @reports_errors
 def show_all(
-    context: typer.Context, config: File = None, output: Output = Format.TABLE, verbose: Verbose = False
+    context: typer.Context, config: ConfigFile = None, output: Output = Format.TABLE, verbose: Verbose = False
 ) -> None:
     """Show the value of every setting and its source: the configuration file, an environment variable or the default.
 

@@ -15,6 +15,7 @@ from tq.cli.base import (
     Format,
     Timeout,
     Verbose,
+    Yes,
     confirm,
     connect,
     fail,
@@ -24,7 +25,7 @@ from tq.cli.base import (
     should_list,
 )
 from tq.cli.console import echo, echo_line, escape_line, print_message
-from tq.cli.options import app_path, completion
+from tq.cli.options import app_path, completion, shared
 from tq.cli.options import payload as payloads
 from tq.cli.options.from_records import parse_fields, with_fields
 from tq.cli.output import render
@@ -137,7 +138,10 @@ def _build_terminal_rows(env: CliEnv, schedule: Any) -> list[dict[str, Any]]:
     """Return a schedule's table rows, one for each upcoming run."""
     last_run = "never"
     if schedule.last_at is not None:
-        last_run = f"{schedule.last_error or schedule.last_state or 'purged'} {times.format_age(schedule.last_at, env.now())} ago"
+        last_run = (
+            f"{schedule.last_error or schedule.last_state or 'purged'} {times.format_age(schedule.last_at, env.now())} "
+            "ago"
+        )
     first_row = {
         "name": schedule.name, "next": _describe_pause(schedule) or ("" if schedule.next else "no more runs"), "last": last_run, "expression": schedule.expression, "tz": schedule.tz,
         "type": schedule.type, "queue": schedule.queue, "skipped": schedule.skipped, "missed": schedule.missed,
@@ -168,26 +172,8 @@ def set_(
             'such as "@every 90s", or a shortcut such as @hourly, @daily or @yearly.',
         ),
     ],
-    type: Annotated[
-        str,
-        typer.Option(
-            "--type",
-            "-t",
-            metavar="TYPE",
-            help="Task type: the name under which workers registered the task.",
-            autocompletion=completion.make_completer(completion.list_types),
-        ),
-    ],
-    payload: Annotated[
-        str,
-        typer.Option(
-            "--payload",
-            "-p",
-            metavar="TEXT|@FILE|-",
-            help="Task payload. For an @app.task function, pass its arguments as a JSON object. Use @FILE to read "
-            "a file, or - for standard input.",
-        ),
-    ] = "",
+    type: shared.TaskType,
+    payload: shared.TaskPayload = "",
     tz: Annotated[
         str, typer.Option("--tz", metavar="ZONE", help="Time zone of the cron expression, such as Europe/Berlin.")
     ] = "UTC",
@@ -256,7 +242,7 @@ def set_(
 def remove(
     context: typer.Context,
     name: Name,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
     common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Remove a schedule.
@@ -363,7 +349,7 @@ def sync(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Show which schedules --prune would remove, without changing anything.")
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
     brokers: Brokers = None,
     verbose: Verbose = False,
     timeout: Timeout = 30.0,

@@ -16,7 +16,7 @@ from tq.cli.base import get_env, new_client, reports_errors
 from tq.cli.commands.events import describe_extra
 from tq.cli.console import echo, sanitize
 from tq.cli.numbers import make_integer_parser
-from tq.cli.options import app_path, completion
+from tq.cli.options import app_path, completion, shared
 from tq.cli.output import render
 from tq.errors import ConfigError, TqError
 
@@ -73,38 +73,12 @@ def run(
         str | None,
         typer.Option("--http", metavar="HOST:PORT", help="Address for the web UI, in the same format as --listen."),
     ] = None,
-    concurrency: Annotated[
-        int,
-        typer.Option(
-            "--concurrency",
-            "-c",
-            metavar="N",
-            parser=make_integer_parser(1, limits.SESSION_TASKS_MAX),
-            help="Maximum number of tasks that the worker runs concurrently.",
-        ),
-    ] = limits.WORKER_CONCURRENCY_DEFAULT,
-    queues: Annotated[
-        str | None,
-        typer.Option(
-            "--queues",
-            "-q",
-            metavar="A,B",
-            help="Comma-separated queues to take tasks from, in order of preference. [default: the queues of the "
-            "app's tasks]",
-        ),
-    ] = None,
+    concurrency: shared.Concurrency = limits.WORKER_CONCURRENCY_DEFAULT,
+    queues: shared.WorkerQueues = None,
     reload: Annotated[
         bool, typer.Option("--reload/--no-reload", help="Restart the worker when your code changes.")
     ] = True,
-    log_level: Annotated[
-        str,
-        typer.Option(
-            "--log-level",
-            metavar="LEVEL",
-            help="Minimum log level: debug, info, warning or error.",
-            autocompletion=completion.LOG_LEVELS,
-        ),
-    ] = "info",
+    log_level: shared.LogLevel = "info",
     log_format: Annotated[
         str,
         typer.Option(

@@ -21,6 +21,7 @@ from tq.cli.output import render
 from tq.cli.provisioning.node_access import use_node_credentials
 from tq.cli.wait_ready import Status, normalize_status
 from tq.errors import BrokerUnavailable, ConfigError, TqError
+from tq.util.quantities import pluralize
 from tq.util.shell_quote import command as quote_command
 
 if TYPE_CHECKING:
@@ -93,7 +94,7 @@ def doctor(
             mark = render.colourize(env, "FAIL", "red", bold=True) if row["state"] == "wrong" else f"{row['state']:<4}"
             prefix = f"{row['node']}: {row['about']}: " if row["node"] else ""
             render.print_wrapped(env, f"{mark} {prefix}{sanitize(row['text'])}", len("FAIL "))
-        print_message(f"{problem_count or 'no'} problem{'' if problem_count == 1 else 's'} found")
+        print_message(f"{pluralize(problem_count, 'problem')} found" if problem_count else "no problems found")
     else:
         render.print_document({"wrong": problem_count, "findings": findings}, common.output)
     if problem_count:
@@ -158,7 +159,8 @@ def _check_cluster(
     if node_id not in (None, *member_ids, *(node["id"] for node in list_newcomers(status))):
         text = find_rejection(status, str(node_id)) or (
             "not a member of this cluster, and not waiting to be added. Start its broker and run "
-            f"`{quote_command('tq cluster add {}', node_id)}`. If the broker is already running, its log shows why it cannot "
+            f"`{quote_command('tq cluster add {}', node_id)}`. If the broker is already running, its log shows why it "
+            "cannot "
             "connect, for example because its cluster secret differs"
         )
         yield _build_finding(node_id, "status", text, is_wrong=True)

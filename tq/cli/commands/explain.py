@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import typer
@@ -12,9 +13,7 @@ from tq.cli.console import escape_line, sanitize, wrap_text
 from tq.cli.options import filters
 from tq.cli.output import groups, render
 from tq.errors import BrokerUnavailable, NotLeader
-from tq.observability.diagnostics import advise_on_limit
-from tq.util.shell_quote import command
-from tq.util.suggest import describe_similar_work
+from tq.observability.task_advice import suggest_fixes
 
 
 def register(app: typer.Typer) -> None:
@@ -31,7 +30,7 @@ def explain(context: typer.Context, id: filters.Id, common: CommonOptions = DEFA
     with connect(context, common) as client:
         explanation = client.explain(filters.resolve_id(client, id))
         facts = render.to_json(explanation.facts)
-        next_steps = [*suggest_similar_work(client, facts), *suggest_next_steps(facts)]
+        next_steps = suggest_next_steps(facts, _fetch_workers(client, facts))
     if common.output is not Format.TABLE:
         render.print_document({"why": explanation.why, "next": next_steps, "facts": facts}, common.output)
         return
@@ -58,15 +57,14 @@ def _format_call(facts: dict[str, Any]) -> str:
     return f"{facts['type']}({facts['arguments']})" + (f", Celery retry {retries}" if retries else "")
 
 
-def suggest_similar_work(client: Any, facts: dict[str, Any]) -> list[str]:
-    """For a task that no worker takes, name a similar type or queue that workers do take. The cause is often a typo."""
+def _fetch_workers(client: Any, facts: dict[str, Any]) -> list[Any]:
+    """List the workers if none takes this task, so that the advice can point out a misspelled type or queue."""
     if facts.get("state") != "pending" or facts.get("has_worker") is not False or facts.get("paused"):
         return []
     try:
-        text = describe_similar_work(client.workers(), facts["type"])
+        return list(client.workers())
     except (BrokerUnavailable, NotLeader):  # Only the leader can list workers, and it is unavailable.
         return []
-    return [text] if text else []
 
 
 def _format_time(env: CliEnv, epoch: float) -> str:
@@ -106,13 +104,14 @@ def _describe_attempt(row: dict[str, Any]) -> str:
     return f"attempt {row['attempt']} {outcome}{on_worker}{duration}{error[:200]}"
 
 
-def suggest_next_steps(facts: dict[str, Any]) -> list[str]:
+def suggest_next_steps(facts: dict[str, Any], workers: Sequence[Any] = ()) -> list[str]:
     """Return advice on what the user can do about the task, with the commands to run."""
-    id, queue, type_ = facts["id"], facts["queue"], facts["type"]
+    id = facts["id"]
     if facts.get("members"):
         return groups.suggest_next_steps(facts)
     failed = any(row["error"] for row in facts.get("history", []))
     trace = [f"run `tq status {id} -v` to see the traceback"] if failed else []
+    fixes = [f"{fix.text}: `{fix.command}`" if fix.command else fix.text for fix in suggest_fixes(facts, workers)]
     match facts["state"]:
         case "scheduled":
             return [*trace, f"the task starts automatically when it is due. To cancel it, run `tq cancel {id}`"]
@@ -130,7 +129,7 @@ def suggest_next_steps(facts: dict[str, Any]) -> list[str]:
         case "waiting":
             return [f"the task continues when its dependencies have finished. To cancel it, run `tq cancel {id}`"]
         case "pending":
-            return _suggest_for_pending(facts, id, queue, type_)
+            return [*fixes, *_suggest_checks(facts, has_fixes=bool(fixes))]
         case "running":
             if facts.get("cancelling"):
                 return [
@@ -145,19 +144,15 @@ def suggest_next_steps(facts: dict[str, Any]) -> list[str]:
         case "dead" | "cancelled" if new_task_id := facts.get("run_again_by"):
             return [*trace, f"the task was rerun as a new task. Check that task with `tq explain {new_task_id}`"]
         case "dead" | "cancelled" if facts.get("is_undone"):
-            manual_steps = [
-                f"the compensation {type_} could not be submitted, so undo its step manually"
-                for _id, type_, _reason in facts.get("refused_undos", ())
-            ]
             rerun = (
                 "the task cannot be retried because its steps were compensated. Run it as a new task with `tq "
                 f"run-again {id}`"
             )
-            return [*trace, *dict.fromkeys(manual_steps), rerun]
+            return [*trace, *fixes, rerun]
         case "dead":
             return [
                 *trace,
-                *_suggest_for_dead(facts),
+                *fixes,
                 f"retry the task with `tq retry {id}`, which resets its attempt count",
             ]
         case "skipped" if facts.get("skipped_by") and facts.get("reason") == "unmet":
@@ -172,41 +167,17 @@ def suggest_next_steps(facts: dict[str, Any]) -> list[str]:
     return []
 
 
-def _suggest_for_pending(facts: dict[str, Any], id: str, queue: str, type_: str) -> list[str]:
+def _suggest_checks(facts: dict[str, Any], *, has_fixes: bool) -> list[str]:
+    """Return the commands that show more about why a task is still pending."""
     if facts.get("paused"):
-        return [f"resume the queue with `{command('tq queues resume {}', queue)}`"]
+        return []
     if facts.get("has_worker") is False:
-        return [
-            f"start a worker that can run {type_}: `{command('tq worker MODULE --queues {}', queue)}`",
-            "run `tq workers` to list the connected workers with their task types and queues",
-        ]
-    if limited := advise_on_limit(facts):
-        text, to_run = limited
-        return [f"adding workers will not help: {text}" + (f" (`{to_run}`)" if to_run else "")]
-    if facts.get("ahead"):
+        return ["run `tq workers` to list the connected workers with their task types and queues"]
+    if facts.get("ahead") and not facts.get("limit"):
         return [
             "check whether the queue is shrinking with `tq queue-depth --watch`, and whether all workers are busy "
-            "with `tq workers`",
-            "to run more tasks concurrently, start more workers or raise their --concurrency",
+            "with `tq workers`"
         ]
+    if has_fixes:
+        return []
     return ["the task starts as soon as a worker has a free slot. Run `tq workers` to see whether all workers are busy"]
-
-
-def _suggest_for_dead(facts: dict[str, Any]) -> list[str]:
-    match facts.get("reason"):
-        case "poison":
-            return [
-                'the task may be crashing its worker. Check the worker log, or isolate the task with executor="process"'
-            ]
-        case "deadline":
-            return ["the task missed the deadline that was set at submission. Retrying it restarts the deadline"]
-        case "permanent":
-            return ["the error above is permanent, so fix its cause before you retry the task"]
-        case "futile":
-            return ["fix the error above and retry the task. It resumes where it stopped"]
-        case "unmet":
-            return [
-                "the error above identifies the dependency that did not complete. Retrying this task also retries "
-                "that dependency"
-            ]
-    return []

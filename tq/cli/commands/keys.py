@@ -13,6 +13,7 @@ from tq.cli.base import (
     DEFAULT_OPTIONS,
     CommonOptions,
     Format,
+    Yes,
     confirm,
     connect,
     fail,
@@ -228,7 +229,7 @@ def _stage_new_secret(client: Any, key: str, file: Path) -> str:
 def revoke(
     context: typer.Context,
     key: Key,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Yes = False,
     common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Revoke an API key immediately.

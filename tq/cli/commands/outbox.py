@@ -8,7 +8,7 @@ import typer
 
 from tq.cli.base import DEFAULT_OPTIONS, CommonOptions, Format, Yes, confirm, connect, reports_errors
 from tq.cli.console import echo
-from tq.cli.options.completion import LOG_FORMATS, LOG_LEVELS
+from tq.cli.options import shared
 from tq.cli.output import render
 from tq.errors import ConfigError
 
@@ -49,18 +49,8 @@ def outbox(
         str | None, typer.Option("--drop", metavar="ROW|all", help="Delete one rejected row, or all of them, and exit.")
     ] = None,
     yes: Yes = False,
-    log_level: Annotated[
-        str,
-        typer.Option(
-            "--log-level",
-            metavar="LEVEL",
-            help="Minimum log level: debug, info, warning or error.",
-            autocompletion=LOG_LEVELS,
-        ),
-    ] = "info",
-    log_format: Annotated[
-        str, typer.Option("--log-format", metavar="text|json", help="Log format.", autocompletion=LOG_FORMATS)
-    ] = "text",
+    log_level: shared.LogLevel = "info",
+    log_format: shared.LogFormat = "text",
     common: CommonOptions = DEFAULT_OPTIONS,
 ) -> None:
     """Relay tasks from a database's transactional outbox table to the brokers.

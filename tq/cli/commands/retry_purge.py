@@ -36,6 +36,7 @@ from tq.cli.output import render
 from tq.cli.output.changes import print_results
 from tq.errors import NotFound, PermissionDenied, TqError
 from tq.model.enums import PURGED
+from tq.util.quantities import pluralize
 
 PAST_TENSE = {"retry": "retried", "purge": "purged", "cancel": "cancelled"}
 MEMBERS_PAGE_SIZE = 1_000
@@ -235,13 +236,15 @@ class BulkCommand:
             render.print_rows(self.env, self.output, rows, LIST_PIPE_COLUMNS, LIST_TERMINAL_COLUMNS)
         truncation_note = f", of which the first {len(rows)} are shown" if preview.count > len(rows) else ""
         print_message(
-            f"would {self.action} {_describe_matches(preview)}{truncation_note}{_describe_compensations(preview)}. Dry run: nothing was changed"
+            f"would {self.action} {_describe_matches(preview)}{truncation_note}{_describe_compensations(preview)}. "
+            "Dry run: nothing was changed"
         )
         if preview.count == 0:
             filters.warn_unknown_names(self.client, task_filter.queue, task_filter.type)
         elif preview.as_of is not None:
             print_message(
-                f"to exclude tasks that are newer than this preview, add --as-of {times.format_timestamp(preview.as_of)}"
+                "to exclude tasks that are newer than this preview, add --as-of "
+                f"{times.format_timestamp(preview.as_of)}"
             )
 
     def _confirm(
@@ -278,7 +281,8 @@ class BulkCommand:
             render.print_document(self.job_to_json(job), self.output)
         if job.failed and job.stopped_by is None:
             print_message(
-                f"skipped {format_task_count(job.failed)} that cannot be {PAST_TENSE[self.action]}. Run `tq explain ID` to see why"
+                f"skipped {format_task_count(job.failed)} that cannot be {PAST_TENSE[self.action]}. Run `tq explain "
+                "ID` to see why"
             )
             self._suggest_run_again()
         elif job.done == 0:
@@ -302,8 +306,8 @@ class BulkCommand:
 def _describe_groups(client: Any, groups: list[str]) -> str:
     """Describe groups by the number of tasks in them, including the tasks of nested groups."""
     count = sum(1 for _ in islice(_iter_member_ids(client, groups, set()), MEMBERS_COUNTED_MAX))
-    members = f"{'at least ' if count == MEMBERS_COUNTED_MAX else ''}{count:,} member task{'' if count == 1 else 's'}"
-    return f"{len(groups):,} group{'' if len(groups) == 1 else 's'} with {members}"
+    members = f"{'at least ' if count == MEMBERS_COUNTED_MAX else ''}{pluralize(count, 'member task')}"
+    return f"{pluralize(len(groups), 'group')} with {members}"
 
 
 def _iter_member_ids(client: Any, groups: list[str], seen: set[str]) -> Iterator[str]:
@@ -390,4 +394,4 @@ def is_tracked_by_broker(job: Any) -> bool:
 
 
 def format_task_count(count: int) -> str:
-    return f"{count:,} task{'' if count == 1 else 's'}"
+    return pluralize(count, "task")

@@ -23,7 +23,7 @@ from tq.cli.base import (
     reports_errors,
 )
 from tq.cli.console import echo, echo_bytes, print_message, sanitize
-from tq.cli.options import app_lookup, completion
+from tq.cli.options import app_lookup, completion, shared
 from tq.cli.options import payload as payloads
 from tq.cli.options.filters import strip_id
 from tq.cli.options.from_records import parse_fields, with_fields
@@ -46,26 +46,8 @@ def register(app: typer.Typer) -> None:
 @with_fields(FIELDS)
 def submit(
     context: typer.Context,
-    type: Annotated[
-        str,
-        typer.Option(
-            "--type",
-            "-t",
-            metavar="TYPE",
-            help="Task type: the name under which workers registered the task.",
-            autocompletion=completion.make_completer(completion.list_types),
-        ),
-    ],
-    payload: Annotated[
-        str,
-        typer.Option(
-            "--payload",
-            "-p",
-            metavar="TEXT|@FILE|-",
-            help="Task payload. For an @app.task function, pass its arguments as a JSON object. Use @FILE to read "
-            "a file, or - for standard input.",
-        ),
-    ] = "",
+    type: shared.TaskType,
+    payload: shared.TaskPayload = "",
     queue: Annotated[
         str | None,
         typer.Option(
@@ -161,7 +143,8 @@ def submit(
                 else "Running the command again may create a duplicate. Use --id or --idempotency-key to prevent that"
             )
             print_message(
-                f"interrupted before a broker responded, so the task may or may not have been submitted. {repeat_advice}"
+                "interrupted before a broker responded, so the task may or may not have been submitted. "
+                f"{repeat_advice}"
             )
             raise typer.Exit(EXIT_INTERRUPTED) from None
         if submitted.outcome != "created":

@@ -13,6 +13,7 @@ from tq.cli.base import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CliEnv, Forma
 from tq.cli.console import echo, print_message
 from tq.cli.numbers import make_integer_parser
 from tq.cli.output import render
+from tq.util.quantities import pluralize
 
 if TYPE_CHECKING:
     from tq.sim.verify import Tally
@@ -151,8 +152,11 @@ def _print_report(env: CliEnv, tally: Tally) -> None:
     from tq.sim.verify import CHECKS
 
     last_seed = tally.first_seed + max(0, tally.runs - 1)
-    clusters = f"{tally.runs} cluster{'' if tally.runs == 1 else 's'} of {tally.nodes} nodes"
-    duration = f"{times.format_duration(tally.wall_ms / 1000)} ({times.format_duration(tally.simulated_ms / 1000)} of simulated time)"
+    clusters = f"{pluralize(tally.runs, 'cluster')} of {tally.nodes} nodes"
+    duration = (
+        f"{times.format_duration(tally.wall_ms / 1000)} ({times.format_duration(tally.simulated_ms / 1000)} of "
+        "simulated time)"
+    )
     _print_row(env, "runs", f"{clusters}, seeds {tally.first_seed} to {last_seed}, in {duration}")
     _print_row(
         env, "work", f"{tally.tasks:,} tasks submitted, {tally.answers:,} responses, {tally.events:,} events received"

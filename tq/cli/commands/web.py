@@ -11,7 +11,7 @@ import typer
 from tq import limits
 from tq.cli.base import Brokers, get_env, reports_errors
 from tq.cli.console import print_message
-from tq.cli.options.completion import LOG_FORMATS, LOG_LEVELS
+from tq.cli.options import shared
 from tq.errors import ConfigError
 
 DEFAULT_ADDRESS = f"127.0.0.1:{limits.PORT_HTTP}"
@@ -103,18 +103,8 @@ def web(
     idle: Annotated[
         float | None, typer.Option("--idle", hidden=True, help="Exit after this many seconds without a request.")
     ] = None,
-    log_level: Annotated[
-        str,
-        typer.Option(
-            "--log-level",
-            metavar="LEVEL",
-            help="Minimum log level: debug, info, warning or error.",
-            autocompletion=LOG_LEVELS,
-        ),
-    ] = "info",
-    log_format: Annotated[
-        str, typer.Option("--log-format", metavar="text|json", help="Log format.", autocompletion=LOG_FORMATS)
-    ] = "text",
+    log_level: shared.LogLevel = "info",
+    log_format: shared.LogFormat = "text",
 ) -> None:
     """Serve the web UI and the HTTP API until the process receives SIGTERM or you press Ctrl-C.
 

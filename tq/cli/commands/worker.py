@@ -12,7 +12,7 @@ from tq import limits
 from tq.cli import times
 from tq.cli.base import Brokers, get_env, is_on_command_line, reports_errors
 from tq.cli.numbers import make_integer_parser
-from tq.cli.options import app_path, completion
+from tq.cli.options import app_path, shared
 
 
 def register(app: typer.Typer) -> None:
@@ -31,16 +31,7 @@ def run(
         ),
     ],
     brokers: Brokers = None,
-    concurrency: Annotated[
-        int,
-        typer.Option(
-            "--concurrency",
-            "-c",
-            metavar="N",
-            parser=make_integer_parser(1, limits.SESSION_TASKS_MAX),
-            help="Maximum number of tasks that the worker runs concurrently.",
-        ),
-    ] = limits.WORKER_CONCURRENCY_DEFAULT,
+    concurrency: shared.Concurrency = limits.WORKER_CONCURRENCY_DEFAULT,
     ahead: Annotated[
         int,
         typer.Option(
@@ -50,17 +41,7 @@ def run(
             help="Maximum number of short tasks to prefetch. Use 0 to disable prefetching.",
         ),
     ] = limits.WORKER_PREFETCH_DEFAULT,
-    queues: Annotated[
-        str | None,
-        typer.Option(
-            "--queues",
-            "-q",
-            metavar="A,B",
-            help="Comma-separated queues to take tasks from, in order of preference. [default: the queues of the "
-            "app's tasks]",
-            autocompletion=completion.make_completer(completion.list_queues, is_list=True),
-        ),
-    ] = None,
+    queues: shared.WorkerQueues = None,
     name: Annotated[
         str | None,
         typer.Option(
@@ -99,19 +80,8 @@ def run(
     celery: Annotated[
         bool, typer.Option("--celery", help="Treat MODULE[:APP] as a Celery app that uses tq as its broker.")
     ] = False,
-    log_level: Annotated[
-        str,
-        typer.Option(
-            "--log-level",
-            metavar="LEVEL",
-            help="Minimum log level: debug, info, warning or error.",
-            autocompletion=completion.LOG_LEVELS,
-        ),
-    ] = "info",
-    log_format: Annotated[
-        str,
-        typer.Option("--log-format", metavar="text|json", help="Log format.", autocompletion=completion.LOG_FORMATS),
-    ] = "text",
+    log_level: shared.LogLevel = "info",
+    log_format: shared.LogFormat = "text",
 ) -> None:
     """Run a worker that takes tasks from the brokers and executes them.
 

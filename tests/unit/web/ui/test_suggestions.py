@@ -25,7 +25,7 @@ TASK = {"type": "pdf", "queue": "print", "reason": None}
         ({"state": "pending", "has_worker": True, "ahead": 3}, "add workers", "tq worker MODULE --concurrency N"),
         ({"state": "pending", "limit": {"name": "order_key", "held_by": ["x"]}}, "order key", "tq explain x"),
         ({"state": "pending", "ahead": 3, "limit": {"name": "rate"}}, "rate limit", "tq queues set print --rate RATE"),
-        ({"state": "dead", "reason": "poison"}, "the worker's log", ""),
+        ({"state": "dead", "reason": "poison"}, "worker log", ""),
         (
             {"state": "cancelled", "is_undone": True, "refused_undos": [["u", "refund", "full"]]},
             "refund",

@@ -1,0 +1,75 @@
+"""Options that several commands declare identically."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from tq import limits
+from tq.cli.numbers import make_integer_parser
+from tq.cli.options import completion
+
+ConfigFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--config",
+        metavar="FILE",
+        help="Broker configuration file (TOML). Without it, settings come from environment variables and defaults.",
+        autocompletion=completion.complete_files,
+    ),
+]
+LogLevel = Annotated[
+    str,
+    typer.Option(
+        "--log-level",
+        metavar="LEVEL",
+        help="Minimum log level: debug, info, warning or error.",
+        autocompletion=completion.LOG_LEVELS,
+    ),
+]
+LogFormat = Annotated[
+    str, typer.Option("--log-format", metavar="text|json", help="Log format.", autocompletion=completion.LOG_FORMATS)
+]
+Concurrency = Annotated[
+    int,
+    typer.Option(
+        "--concurrency",
+        "-c",
+        metavar="N",
+        parser=make_integer_parser(1, limits.SESSION_TASKS_MAX),
+        help="Maximum number of tasks that the worker runs concurrently.",
+    ),
+]
+WorkerQueues = Annotated[
+    str | None,
+    typer.Option(
+        "--queues",
+        "-q",
+        metavar="A,B",
+        help="Comma-separated queues to take tasks from, in order of preference. [default: the queues of the app's "
+        "tasks]",
+        autocompletion=completion.make_completer(completion.list_queues, is_list=True),
+    ),
+]
+TaskType = Annotated[
+    str,
+    typer.Option(
+        "--type",
+        "-t",
+        metavar="TYPE",
+        help="Task type: the name under which workers registered the task.",
+        autocompletion=completion.make_completer(completion.list_types),
+    ),
+]
+TaskPayload = Annotated[
+    str,
+    typer.Option(
+        "--payload",
+        "-p",
+        metavar="TEXT|@FILE|-",
+        help="Task payload. For an @app.task function, pass its arguments as a JSON object. Use @FILE to read a file, "
+        "or - for standard input.",
+    ),
+]

@@ -1,0 +1,89 @@
+"""Suggests how to unblock a pending task or fix a dead one, for both ``tq explain`` and the web UI.
+
+Actions for which the web UI has buttons, such as retrying and cancelling, are left to the callers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+import attrs
+
+from tq.observability.diagnostics import Worker
+from tq.util.shell_quote import command
+from tq.util.suggest import describe_similar_work
+
+
+@attrs.frozen
+class Suggestion:
+    """A piece of advice that starts in lower case, and the command that goes with it, if any."""
+
+    text: str
+    command: str = ""
+
+
+_BY_DEAD_REASON: Final = {
+    "poison": 'the task may be crashing its worker. Check the worker log, or isolate the task with executor="process"',
+    "deadline": "the task missed the deadline that was set at submission. Retrying it restarts the deadline",
+    "permanent": "the error is permanent, so fix its cause before you retry the task",
+    "futile": "fix the cause of the error, then retry the task. It resumes where it stopped",
+    "unmet": "a dependency did not complete. Retrying this task also retries that dependency",
+}
+
+
+def suggest_fixes(facts: Mapping[str, Any], workers: Iterable[Worker] = ()) -> list[Suggestion]:
+    """Return advice for the task that the ``explain`` facts describe. ``workers`` are used to detect typos."""
+    match facts["state"]:
+        case "pending":
+            return _suggest_for_pending(facts, workers)
+        case "dead" | "cancelled" if facts.get("is_undone"):
+            rejected_types = dict.fromkeys(type_ for _id, type_, _reason in facts.get("refused_undos", ()))
+            return [
+                Suggestion(f"the compensation {type_} could not be submitted, so undo its step manually")
+                for type_ in rejected_types
+            ]
+        case "dead" if text := _BY_DEAD_REASON.get(facts.get("reason") or ""):
+            return [Suggestion(text)]
+    return []
+
+
+def _suggest_for_pending(facts: Mapping[str, Any], workers: Iterable[Worker]) -> list[Suggestion]:
+    queue, type_ = facts["queue"], facts["type"]
+    if facts.get("paused"):
+        return [Suggestion("resume the queue to let this task start", command("tq queues resume {}", queue))]
+    if facts.get("has_worker") is False:
+        similar = describe_similar_work(workers, type_)
+        start = Suggestion(
+            f"start a worker that has a handler for {type_}", command("tq worker MODULE --queues {}", queue)
+        )
+        return [Suggestion(similar), start] if similar else [start]
+    if blocked := _describe_blocking_limit(facts):
+        text = f"adding workers will not help, because a limit is blocking this task. It can start {blocked.text}"
+        return [Suggestion(text, blocked.command)]
+    if facts.get("ahead"):
+        text = "to run more tasks concurrently, add workers or raise their concurrency"
+        return [Suggestion(text, "tq worker MODULE --concurrency N")]
+    return []
+
+
+def _describe_blocking_limit(facts: Mapping[str, Any]) -> Suggestion | None:
+    """Return when a task that a limit blocks can start, or None if no limit blocks it."""
+    limit, queue = facts.get("limit") or {}, facts["queue"]
+    explain_holder = next((command("tq explain {}", id) for id in limit.get("held_by", ())), "")
+    match limit.get("name"):
+        case "concurrency_key":
+            return Suggestion("when a running task with the same concurrency key finishes", explain_holder)
+        case "order_key":
+            return Suggestion("when the earlier tasks with the same order key have finished", explain_holder)
+        case "rate_key":
+            return Suggestion("when the rate limit of its key allows")
+        case "concurrency":
+            text = "when a running task of the queue finishes, or when you raise the concurrency limit"
+            return Suggestion(text, command("tq queues set {} --concurrency N", queue))
+        case "rate":
+            text = "when the queue's rate limit allows, or when you raise that limit"
+            return Suggestion(text, command("tq queues set {} --rate RATE", queue))
+    if "ahead" not in facts:  # Only a task that has passed its key limits has a position in the queue.
+        return Suggestion("after the earlier tasks with the same keys")
+    return None
