@@ -71,5 +71,7 @@ def test_every_connecting_command_has_access_options() -> None:
     options_by_command = {name: options for name, options in options_by_command.items() if "--brokers" in options}
     assert {"keys", "list", "cron list"} <= set(options_by_command)
     assert [
-        name for name, options in options_by_command.items() if not {"--api-key-file", "--ca-file", "--insecure"} <= options
+        name
+        for name, options in options_by_command.items()
+        if not {"--api-key-file", "--ca-file", "--insecure"} <= options
     ] == []

@@ -49,7 +49,11 @@ def listed(encoding: str, *arguments: str, terminal: bool = False) -> bytes:
 def test_unencodable_characters_are_replaced_or_escaped(encoding: str) -> None:
     text = listed(encoding, terminal=True).decode(encoding)
     assert text.splitlines()[1].startswith("0192f3c4")
-    expected = {"ascii": r"gr\xfc\xdfe_\U0001f600...", "latin-1": r"grüße_\U0001f600...", "cp1252": r"grüße_\U0001f600…"}
+    expected = {
+        "ascii": r"gr\xfc\xdfe_\U0001f600...",
+        "latin-1": r"grüße_\U0001f600...",
+        "cp1252": r"grüße_\U0001f600…",
+    }
     assert expected.get(encoding, TYPE) in text
 
 

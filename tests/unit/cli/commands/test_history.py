@@ -34,7 +34,11 @@ def test_history_shows_run_times_by_type():
 
 def test_json_includes_all_series():
     document = json.loads(run(FakeClient(history=HISTORY), "history", "-o", "json").stdout)
-    assert (document["step"], document["submitted"], document["marks"][0]["facts"]["node"]) == (10.0, [None, 3, 5], "n2")
+    assert (document["step"], document["submitted"], document["marks"][0]["facts"]["node"]) == (
+        10.0,
+        [None, 3, 5],
+        "n2",
+    )
 
 
 def test_sparkline_merges_values_into_cells():
