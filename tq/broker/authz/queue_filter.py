@@ -25,6 +25,11 @@ from tq.statemachine.workflows import delegation
 from tq.store.txn import ReadTxn
 
 Items = list[Any]
+ERROR_CODE: Final = 0
+ERROR_MESSAGE: Final = 1
+ERROR_DETAIL: Final = 6
+"""Positions in a serialized error (``errors.to_wire``)."""
+_ITEM_ID: Final = 0  # The position of the task ID in every item that a worker reports.
 _TASK_REFERENCE: Final = re.compile(r"((?:task|group) ([0-9a-f]{32})(?:, which [^:;,]*)?)")
 """Matches a reference to another task or group in an error message, including any clause that describes its state."""
 
@@ -103,12 +108,12 @@ def redact_errors(txn: ReadTxn, requester: Requester, items: Items) -> Items:
     if requester.principal.queues.is_unrestricted:
         return items
     for _state, error in items:
-        if error is None or error[0] == NotFound.code:  # NotFound refers only to the item's own task.
+        if error is None or error[ERROR_CODE] == NotFound.code:  # NotFound refers only to the item's own task.
             continue
-        for reference, id in _TASK_REFERENCE.findall(error[1]):
+        for reference, id in _TASK_REFERENCE.findall(error[ERROR_MESSAGE]):
             if not is_task_visible(txn, requester, bytes.fromhex(id)):
-                error[1] = error[1].replace(reference, HIDDEN_TASK)
-                error[6] = {}
+                error[ERROR_MESSAGE] = error[ERROR_MESSAGE].replace(reference, HIDDEN_TASK)
+                error[ERROR_DETAIL] = {}
     return items
 
 
@@ -131,7 +136,7 @@ def find_hidden_leases(
     Raises:
         PermissionDenied: One of the visible tasks is leased to a worker with another API key.
     """
-    key_id, hidden = requester.principal.key, find_hidden_tasks(txn, requester, [item[0] for item in items])
+    key_id, hidden = requester.principal.key, find_hidden_tasks(txn, requester, [item[_ITEM_ID] for item in items])
     if key_id is not None:
         for position, (id, fence, *_) in enumerate(items):
             if position not in hidden and leases.holder_key(id, fence) not in (None, key_id):
@@ -188,8 +193,10 @@ def redact_outcomes(txn: ReadTxn, requester: Requester, outcomes: Items) -> Item
 
 def _redact_outcome(txn: ReadTxn, requester: Requester, item: Sequence[Any]) -> Sequence[Any]:
     id, fence, outcome, body = item
-    if outcome == FOLLOW and not is_task_visible(txn, requester, body[0]):
-        return [id, fence, FAIL, [[*delegation.missing_target_error(body[0]), ""], True, None]]
+    if outcome == FOLLOW:
+        target_id, *_ = body
+        if not is_task_visible(txn, requester, target_id):
+            return [id, fence, FAIL, [[*delegation.missing_target_error(target_id), ""], True, None]]
     if outcome == WAIT:
         awaited, wake_ms, made_progress, *owned_lists = body
         visible = [[other if is_task_visible(txn, requester, other) else NO_ID, is_own] for other, is_own in awaited]

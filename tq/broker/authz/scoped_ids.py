@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import cache
 from typing import Any
 
-from tq.broker.authz.queue_filter import Items, find_hidden_tasks, is_task_visible
+from tq.broker.authz.queue_filter import ERROR_CODE, ERROR_MESSAGE, Items, find_hidden_tasks, is_task_visible
 from tq.broker.core.requester import Requester
 from tq.errors import Conflict, NotFound, TqError, to_wire
 from tq.model import task_spec
@@ -57,9 +57,9 @@ def find_conflicting_specs(
 def find_orphans(
     txn: ReadTxn, requester: Requester, specs: Sequence[bytes], rejected: Collection[int]
 ) -> dict[int, TqError]:
-    """Return errors, by position, for the tasks that depend directly or indirectly on a refused task of the request.
+    """Return errors, by position, for the tasks that depend directly or indirectly on a rejected task of the request.
 
-    Refused tasks do not enter the log, so the state machine would look up their ids among the tasks of all queues.
+    Rejected tasks do not enter the log, so the state machine would look up their ids among the tasks of all queues.
     """
     tasks = dict(_parse_valid(specs))
     dependents: dict[bytes, list[int]] = {}
@@ -91,7 +91,9 @@ def make_submit_filter(txn: ReadTxn, requester: Requester, specs: Sequence[bytes
         outcome, _state, id, error = item
         if id is None:
             # The error for a group whose id or member was purged is the only one that reports a purge.
-            is_hidden = error is not None and error[0] == Conflict.code and error[1].endswith("was purged")
+            is_hidden = (
+                error is not None and error[ERROR_CODE] == Conflict.code and error[ERROR_MESSAGE].endswith("was purged")
+            )
         elif outcome == SubmitOutcome.CREATED or is_task_visible(txn, requester, id):
             is_hidden = False
         elif outcome == SubmitOutcome.DUPLICATE and (content := queries.purged_content(txn, id)) is not None:

@@ -96,5 +96,6 @@ class HistoryHandlers:
 
 def _is_mark_visible(mark: list[Any], visible: QueueScope) -> bool:
     """Return whether the caller may see a chart marker. Some, such as a leader change, belong to no queue."""
-    queue = mark[2].get("queue")
+    _time_ms, _kind, facts = mark
+    queue = facts.get("queue")
     return queue is None or queue in visible

@@ -53,7 +53,7 @@ class KeyValueHandlers:
         if message.ranks is not None:
             check_range("ranks", len(message.ranks), len(items), len(items))
             items = [item if rank is None else [*item, rank] for item, rank in zip(items, message.ranks, strict=True)]
-        size = sum(len(item[2]) for item in items if isinstance(item[2], bytes))
+        size = sum(len(value) for _action, _key, value, *_ in items if isinstance(value, bytes))
         check_batch_bytes("items", size, "values")
         self._propose(
             commands.NotesChange(items),

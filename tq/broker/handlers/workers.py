@@ -164,8 +164,9 @@ class WorkerHandlers:
                 _content_type, data = body
                 size += len(data)
             elif outcome == FAIL:
-                body[0] = [mask_secrets(text) for text in body[0]]
-                size += sum([len(text.encode()) for text in body[0]])
+                error, *_ = body
+                error[:] = [mask_secrets(text) for text in error]
+                size += sum([len(text.encode()) for text in error])
         size += awaited_count * AWAITED_BYTES
         check_batch_bytes("items", size, "results")
         self._leadership.propose(
@@ -197,7 +198,7 @@ class WorkerHandlers:
             for key, value in last_log_lines.notes_for(txn, id, fence, mask_secrets(text)).items()
         ]
         if notes:
-            size = sum([len(note[1]) + len(note[2]) + ITEM_BYTES for note in notes])
+            size = sum([len(key) + len(value) + ITEM_BYTES for _action, key, value, _keep_ms in notes])
             self._leadership.propose(commands.NotesChange(notes), len(notes), size, lambda _result, _index: None)
 
     def checkpoint(self, requester: Requester, message: m.Checkpoint) -> None:
@@ -224,14 +225,14 @@ class WorkerHandlers:
         rid, items = message.rid, message.items
         check_range("items", len(items), 1, limits.BATCH_TASKS_MAX)
         self._leadership.leases.touch(message.session)
-        undos = [item[4] for item in items if item[4] is not None]
+        undos = [undo for _id, _fence, _number, _record, undo, _progress in items if undo is not None]
         if undos:
             for rejected in (
                 *secret_scan.check_specs(undos).values(),
                 *find_hidden_specs(self._replica.txn, requester, undos).values(),
             ):
                 raise rejected
-        size = sum([len(item[3]) for item in items]) + sum(map(len, undos))
+        size = sum([len(record) for _id, _fence, _number, record, _undo, _progress in items]) + sum(map(len, undos))
         check_batch_bytes("items", size, "step records")
         items, hidden = self._split_hidden(requester, items)
         if not items:

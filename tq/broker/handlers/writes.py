@@ -55,7 +55,7 @@ class WriteHandlers:
         txn = self._replica.txn
         groups = message.groups or []
         queue_filter.check_groups(txn, requester, groups)
-        hidden = queue_filter.find_hidden_specs(txn, requester, message.specs, [group[0] for group in groups])
+        hidden = queue_filter.find_hidden_specs(txn, requester, message.specs, [id for id, *_ in groups])
         conflicts = scoped_ids.find_conflicting_specs(txn, requester, message.specs, self._replica.log_time.now_ms())
         self.submit(
             requester, message, conflicts | hidden, scoped_ids.make_submit_filter(txn, requester, message.specs)
@@ -97,7 +97,7 @@ class WriteHandlers:
 
         if groups:
             command = commands.SubmitGroups(specs, groups, message.by)
-            size += sum([GROUP_BYTES + limits.ID_BYTES * (len(group[3]) + len(group[4])) for group in groups])
+            size += sum([GROUP_BYTES + limits.ID_BYTES * (len(members) + len(steps)) for *_, members, steps in groups])
             self._leadership.propose(
                 command, max(1, len(specs) + len(groups)), size, make_responder(requester, rid, reply)
             )

@@ -223,7 +223,9 @@ class ClaimManager:
             for request in self._proposed.get(session, ())
         )
         if not is_repeated:
-            self._lease_holders.release(session, [(queries.id_of_spec(grant[0]), grant[3]) for grant in grants])
+            self._lease_holders.release(
+                session, [(queries.id_of_spec(spec), fence) for spec, _, _, fence, *_ in grants]
+            )
 
     def __len__(self) -> int:
         return len(self._parked)

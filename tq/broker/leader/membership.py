@@ -61,24 +61,24 @@ class MembershipManager:
             NotLeader: this node is not the leader.
             InvalidRequest: the change is not possible now.
         """
-        voting = self._node.membership
+        membership = self._node.membership
         self._node_replacement.check_is_leader()
         to_add, to_remove = parse_node_ids("add", add), parse_node_ids("remove", remove)
         entries = list(self._address_book.nodes)
         for name in to_add:
-            if name not in voting.members:
+            if name not in membership.members:
                 entries.append(self._check_can_join(name, entries).entry)
         replaced = [name for name in to_add if self._find_empty_directory(name) is not None]
         for name in replaced:
             self._node_replacement.replace(name, None, _ignore_result)
-        removed = [name for name in to_remove if name in voting.former_members]
+        removed = [name for name in to_remove if name in membership.former_members]
         to_remove = [name for name in to_remove if name not in removed]
         for name in to_remove:
             self._check_quorum_without(name)
-        steps = voting.plan(to_add, to_remove, self._node.is_unavailable)
+        steps = membership.plan(to_add, to_remove, self._node.is_unavailable)
         return {
-            "members": voting.members,
-            "voters": list(voting.voters),
+            "members": membership.members,
+            "voters": list(membership.voters),
             "steps": [list(voters) for voters in steps],
             "replaced": replaced,
             "removed": removed,

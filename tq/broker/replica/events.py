@@ -38,6 +38,7 @@ ROWS_PER_COST_UNIT: Final = 10  # Building this many rows costs one unit.
 
 Row = list[Any]
 """An event: ``[index, ordinal, kind, id, time_ms, queue, type, fence, extra]``."""
+ORDINAL_COLUMN = 1
 QUEUE_COLUMN = 5
 
 
@@ -277,7 +278,7 @@ class EventStream:
                 rows = [
                     row
                     for row in rows
-                    if row[1] > after_ordinal
+                    if row[ORDINAL_COLUMN] > after_ordinal
                     and row[QUEUE_COLUMN] in queues
                     and (event_filter is None or event_filter.matches_row(row))
                 ]
